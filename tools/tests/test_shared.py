@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import zs3
-from harness import ACL, CHANGED, Server, signed_put, wait_until
+from harness import ACL, CHANGED, Server, signed_put, stored, wait_until
 
 NFS = "rw,vers={},rsize=262144,namlen=255,{}hard,proto=tcp,sec=sys,local_lock={},addr=10.0.0.1"
 UNCACHED = "acregmin=0,acregmax=0,acdirmin=0,acdirmax=0,"
@@ -113,6 +113,20 @@ def test_the_root_of_glusterfs_is_no_data_folder(folder: Path):
     (folder / ".meta/graphs/active").mkdir(parents=True)
     with pytest.raises(OSError, match="use a folder below it"):
         zs3.start(data_dir=folder)
+
+
+@pytest.mark.parametrize(("kind", "is_linked"), [("ext4", True), ("fuse.ceph-fuse", False)])
+def test_old_versions_are_copies_where_hard_links_get_lost(folder, monkeypatch, kind, is_linked):
+    monkeypatch.setattr(zs3, "find_mount", lambda folder: (kind, "/mnt", ""))
+    store = zs3.FileStore(str(folder))
+    store.create_bucket("bucket")
+    store.versions.set_state("bucket", zs3.ENABLED)
+    stored(store, b"old")
+    with open(folder / "bucket/k") as first:
+        stored(store, b"new")
+        saved, = (path for path in (folder / ".versions").rglob("*") if path.is_file())
+        assert os.path.samestat(os.fstat(first.fileno()), saved.stat()) == is_linked
+    assert saved.read_bytes() == b"old"
 
 
 def test_a_clock_that_is_ahead_hides_no_object_from_a_listing(folder, monkeypatch):
