@@ -15,6 +15,7 @@ round the servers take turns at each workload:
     list KEYS cN       pages of 1,000 keys from different places of a bucket with so many
     folders AxB c1     pages of 1,000 common prefixes, from A folders of B keys each
     start              start-up with an empty folder, and the memory of the idle server
+    bytecodes          what Python runs for a PUT, GET and LIST of zs3: the same on every machine
 
 With "close", each request opens a connection. With "cold", the server was just started. This
 process is the load generator: "*" marks rows in which it was busy for 90 % of the time, and may
@@ -33,6 +34,7 @@ import fnmatch
 import html
 import http.client
 import itertools
+import json
 import os
 import platform
 import pwd
@@ -69,9 +71,9 @@ WORKLOADS = [
     "start", *(f"objects {size} c{count}" for size in SIZES for count in (1, 8, 50)
                if size != "64MB" or count < 50),  # 50 bodies would need 3 GB of memory
     "objects 1KB c8 close", "list 2K c1", "list 2K c50", "list 100K c1", "list 100K c1 cold",
-    "folders 1000x10 c1", "folders 1000x100 c1",
+    "folders 1000x10 c1", "folders 1000x100 c1", "bytecodes",
 ]
-DEFAULT_WORKLOADS = "start,objects 1KB c1,objects 1KB c50,objects *MB c1,list 2K c1"
+DEFAULT_WORKLOADS = "start,objects 1KB c1,objects 1KB c50,objects *MB c1,list 2K c1,bytecodes"
 PAGE_KEYS = 1000
 MOST_PUTS = 10_000  # for each second, and to fill a bucket
 TIMEOUT_SECONDS = 60  # of a start and of a response
@@ -84,6 +86,7 @@ VALUES = {
     "p99": "99th percentile of latency, ms",
     "cpu": "Processor time of the server, ms a request",
     "peak": "Peak memory of the server, MB",
+    "bytecodes": "Bytecodes",
 }
 CHECKS = [  # a value of a row, another one, and the limit of their ratio
     ("LIST 100K c1", "median", "LIST 2K c1", "median", 1.3),
@@ -453,6 +456,12 @@ def run(server: Server, workload: str, seconds: float) -> Iterator[tuple[str, Ce
     if workload == "start":
         yield "START", run_start(server) if server.command else {}
         return
+    if workload == "bytecodes":
+        if server.command == COMMANDS["zs3"]:
+            command = [sys.executable, str(HERE / "tools/bytecodes.py"), str(server.program)]
+            for row, number in json.loads(subprocess.check_output(command)).items():
+                yield row, {"bytecodes": number}
+        return
     operation, what, count, *option = workload.split()
     rest = workload.partition(" ")[2]
     if operation == "objects":
@@ -525,7 +534,7 @@ def report(results: Results, names: list[str]) -> None:
 def picture(results: Results, names: list[str], foot: str) -> str:
     """SVG with a bar chart for each row, three side by side."""
     charts = [(f"{row}: {'MB/s' if 'MB' in row else 'requests/s'}", row, "rate")
-              for row in results if row != "START"]
+              for row in results if " " in row]
     charts += [("Start-up, ms, lower is better", "START", "median"),
                ("Idle memory, MB, lower is better", "START", "peak")]
     lines, height = [], 18 * len(names) + 40
