@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import base64
-import fcntl
+import contextlib
 import json
 import re
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -20,8 +21,12 @@ from harness import (
     Client,
     Server,
     distributed,
+    head_bytes,
+    http_chunked,
+    race,
     run_zs3,
     signed_put,
+    wait_for_peers,
     wait_until,
 )
 
@@ -133,22 +138,107 @@ def test_each_way_to_add_data_has_the_limit(server: Server, small: Client) -> No
     other.close()
 
 
+def claimed(server: Server) -> int:
+    with contextlib.suppress(FileNotFoundError, ValueError):  # it is being written
+        state = json.loads((server.data / ".usage/small").read_text().partition("\n")[0])
+        return sum(state["claims"].values())
+    return -1
+
+
 def test_a_count_does_not_forget_an_upload_in_progress(server: Server, small: Client) -> None:
-
-    def state() -> list[int]:  # objects, size, added, counted, begun
-        with open(server.data / ".usage/small") as file:
-            fcntl.flock(file, fcntl.LOCK_SH)
-            return json.load(file)
-
-    small.put("a", b"").ok()
-    before = state()
     with small.connect() as slow:
         slow.send(signed_put(small, "a", 1000) + b"1" * 500)
-        wait_until(lambda: state()[2] == before[2] + 1000)
-        wait_until(lambda: numbers(server, "small") == (1, 0) and state()[4] > before[4])
+        wait_until(lambda: claimed(server) == 1000)
+        assert numbers(server, "small") == (0, 0)
+        assert is_full(small.put("b", b"1" * 25))
+        small.put("b", b"1" * 24).ok()
         slow.send(b"1" * 500)
         slow.answer().ok()
-    assert is_full(small.put("b", b"1" * 100))
+    assert is_full(small.put("c", b"1"))
+
+
+def test_a_cut_or_killed_upload_gives_its_room_back(tmp_path: Path) -> None:
+    with serve(tmp_path, "--quota=small=1K") as server:
+        for is_killed in (False, True):
+            with server.client().connect() as slow:
+                slow.send(signed_put(server.client("small"), "a", 1000) + b"1" * 500)
+                wait_until(lambda: claimed(server) == 1000)
+                if is_killed:
+                    server.kill()
+            wait_until(lambda is_killed=is_killed: claimed(server) == 1000 * is_killed)
+    with serve(tmp_path, "--quota=small=1K") as server, contextlib.closing(
+            server.client("small")) as s3:
+        s3.put("b", b"1" * 1024).ok()
+
+
+def test_of_parallel_uploads_only_those_with_room_are_stored(server: Server, small: Client) -> None:
+    def put(number: int) -> Answer:
+        with contextlib.closing(server.client("small")) as s3:
+            return s3.put(str(number), b"1" * 400)
+
+    assert sorted(answer.status for answer in race(12, put)) == [200] * 2 + [403] * 10
+
+
+def test_an_upload_without_a_length_claims_room_as_it_comes(server: Server, small: Client) -> None:
+    def head(key: str) -> bytes:
+        headers = small.signed_head("PUT", f"/small/{key}", "", {"transfer-encoding": "chunked"})
+        return head_bytes("PUT", f"/small/{key}", headers)
+
+    with small.connect() as slow:
+        slow.send(head("a") + http_chunked(b"1" * 1000)[:-5])
+        wait_until(lambda: claimed(server) == 1000)
+        assert is_full(small.exchange("PUT", head("b") + http_chunked(b"1" * 25, 5)))
+        small.exchange("PUT", head("b") + http_chunked(b"1" * 24, 5)).ok()
+        slow.send(b"0\r\n\r\n")
+        slow.answer().ok()
+
+
+def test_an_object_near_the_limit_can_be_replaced(small: Client) -> None:
+    small.put("a", b"1" * 500).ok()
+    small.put("b", b"1" * 500).ok()
+    small.put("a", b"2" * 524).ok()
+    assert is_full(small.put("a", b"3" * 525))
+    small.copy("a", "a", x_amz_metadata_directive="REPLACE").ok()
+    assert is_full(small.copy("a", "b"))
+    upload = small.create_upload("a")
+    assert is_full(small.put_part("a", upload, 1, b"4" * 525))
+    for _ in range(2):  # a part can be replaced, too
+        etag = small.put_part("a", upload, 1, b"4" * 524).ok().etag
+    assert is_full(small.put_part("a", upload, 2, b"4"))
+    small.complete("a", upload, [(1, etag)]).ok()
+    assert is_full(small.put("c", b"1"))
+
+
+def test_room_that_an_upload_would_free_is_not_used_twice(server: Server, small: Client) -> None:
+    small.put("a", b"1" * 1000).ok()
+    with small.connect() as slow:
+        slow.send(signed_put(small, "a", 1001) + b"1" * 500)
+        wait_until(lambda: claimed(server) == 1)
+        small.delete("a").ok()
+        small.put("b", b"1" * 1000).ok()
+        slow.send(b"1" * 501)
+        assert is_full(slow.answer())
+    assert small.keys() == ["b"]
+
+
+def test_an_object_that_stays_as_a_version_frees_nothing(server: Server) -> None:
+    s3, state = server.client("other-versions"), "<VersioningConfiguration><Status>{}</Status></{}>"
+    s3.on_bucket("PUT").ok()
+    s3.put("k", b"1" * 1_500_000).ok()
+    for status, is_kept in (("Suspended", False), ("Enabled", True)):
+        s3.on_bucket("PUT", "versioning", state.format(status, state[1:24]).encode()).ok()
+        assert is_full(s3.put("k", b"1" * 1_500_000)) == is_kept
+    s3.put("k", b"1").ok()
+    assert is_full(s3.on_key("PUT", "copy", headers={
+        "x-amz-copy-source": "other-versions/k?versionId=null"}))
+    s3.close()
+
+
+def test_the_numbers_of_an_earlier_release_are_counted_again(tmp_path: Path) -> None:
+    (tmp_path / "data/.usage").mkdir(parents=True)
+    (tmp_path / "data/.usage/small").write_text("[1,1000,1000,0,1,1798011357.6,0.001]")
+    with serve(tmp_path, "--quota=small=1K") as server:
+        assert numbers(server, "small") == (0, 0)
 
 
 def test_the_processes_of_a_server_share_the_numbers(tmp_path: Path) -> None:
@@ -161,13 +251,25 @@ def test_the_processes_of_a_server_share_the_numbers(tmp_path: Path) -> None:
         assert outcomes == [200] * 10 + [403] * 20
 
 
-def test_the_nodes_of_a_cluster_count(tmp_path: Path) -> None:
-    with serve(tmp_path, "--quota=small=1K", *distributed([])) as server:
-        s3 = server.client("small")
-        s3.put("a", b"1" * 1000).ok()
-        assert is_full(s3.put("b", b"1" * 25))
-        assert numbers(server, "small") == (1, 1000)
+def test_the_nodes_of_a_cluster_count_the_uploads_to_the_others(tmp_path: Path) -> None:
+    (tmp_path / "other").mkdir()
+    with serve(tmp_path, "--quota=small=1K", *distributed([])) as server, serve(
+            tmp_path / "other", "--quota=small=1K", *distributed([server])) as other:
+        wait_for_peers([server, other])
+        s3, second = server.client("small"), other.client("small")
+        with second.connect() as slow:
+            slow.send(signed_put(second, "slow", 1000) + b"1" * 500)
+            wait_until(lambda: claimed(other) == 1000)
+            s3.put("a", b"1" * 1000).ok()
+            state = json.loads((other.data / ".usage/small").read_text().partition("\n")[0])
+            time.sleep(10 * state["seconds"])  # the rest after a count
+            slow.send(b"1" * 500)
+            assert is_full(slow.answer())
+        assert is_full(s3.put("b", b"1" * 25)) and is_full(second.put("b", b"1" * 25))
+        second.multipart("a", [b"2" * 1024]).ok()
+        assert numbers(server, "small") == (1, 1024)
         s3.close()
+        second.close()
 
 
 @pytest.mark.parametrize("quota", ["photos", "photos=", "photos=10X", "=1G", "photos=-1"])
