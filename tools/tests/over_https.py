@@ -1,0 +1,40 @@
+"""A plug-in for pytest, with which the client of the harness speaks HTTPS to all servers:
+
+    PYTHONPATH=.:tools/tests python -m pytest -p over_https test_zs3.py -k file"""
+
+import socket
+import ssl
+import tempfile
+
+import trustme
+
+import harness
+
+ISSUER, FOLDER = trustme.CA(), tempfile.TemporaryDirectory()
+ISSUER.issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path(f"{FOLDER.name}/pem")
+CONTEXT = ssl.create_default_context(cadata=ISSUER.cert_pem.bytes().decode())
+connect, start = harness.Connection.__init__, harness.Server.__init__
+SECURE = set()  # ports; part 1 alone has no extensions
+
+
+class HalfClosing(ssl.SSLSocket):
+    """Still decrypts after shutdown()."""
+
+    shutdown = socket.socket.shutdown
+
+
+def connect_securely(self, port):
+    connect(self, port)
+    if port in SECURE:
+        self.file.close()
+        self.socket = CONTEXT.wrap_socket(self.socket, server_hostname="localhost")
+        self.file = self.socket.makefile("rb")
+
+
+def start_securely(self, *arguments, **others):
+    start(self, "--extension=https", f"--certificate={FOLDER.name}/pem", *arguments, **others)
+    (SECURE.discard if others.get("prelude") == harness.CORE else SECURE.add)(self.port)
+
+
+CONTEXT.sslsocket_class = HalfClosing
+harness.Connection.__init__, harness.Server.__init__ = connect_securely, start_securely
