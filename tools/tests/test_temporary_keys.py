@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
 from collections.abc import Iterator
 from typing import Any
 from urllib.error import HTTPError
@@ -15,7 +16,7 @@ import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
-from harness import ACL, ADMIN, CHANGED, READER, Server
+from harness import ACL, ADMIN, CHANGED, READER, Server, program
 
 ROLE = {"RoleArn": "arn:aws:iam::000000000000:role/any", "RoleSessionName": "test"}
 BUCKET = "arn:aws:s3:::photos"
@@ -246,3 +247,20 @@ def test_a_key_can_ask_for_its_name(server: Server) -> None:
     for keys in (None, assume(server)):
         found = client(server, "sts", keys).get_caller_identity()
         assert found["Arn"] == f"arn:aws:iam::{found['Account']}:user/{ADMIN[1]}"
+
+
+def test_a_key_ends_when_a_test_lets_time_pass() -> None:
+    subprocess.run(program("""if True:
+        import boto3, os, pytest, zs3
+        with zs3.start(extension="temporary-keys") as server:
+            os.environ.update(server.environment)
+            server.advance(days=1)
+            sts = boto3.client("sts", endpoint_url=server.url)
+            key = sts.get_session_token(DurationSeconds=86400)["Credentials"]
+            s3 = server.client(aws_access_key_id=key["AccessKeyId"], aws_session_token=key[
+                "SessionToken"], aws_secret_access_key=key["SecretAccessKey"])
+            s3.list_buckets()
+            server.advance(days=1)
+            with pytest.raises(s3.exceptions.ClientError, match="ExpiredToken"):
+                s3.list_buckets()
+        """), check=True, timeout=100)
