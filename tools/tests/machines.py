@@ -57,7 +57,8 @@ class Wire(zs3_dist.Peers):
         method, path, query, _, headers = zs3.parse_head(head)
         body = io.BytesIO(bytes(question.body))
         source = types.SimpleNamespace(socket=self.machines.open_socket)
-        wire = types.SimpleNamespace(readinto=body.readinto, source=source)
+        wire = types.SimpleNamespace(
+            readinto=body.readinto, source=source, declared=len(question.body))
         request = zs3.Request(method, path, query, headers, zs3.Settings({}), wire=wire)  # type: ignore[arg-type]
         answer = store.internal(request)
         data = bytes(answer.body)  # type: ignore[arg-type]
@@ -99,7 +100,6 @@ class Machines:
         monkeypatch.setattr(zs3_dist, "JOIN_WAIT_SECONDS", 0.0)
         monkeypatch.setattr(zs3_dist, "KEY_ROUNDS", 1)
         monkeypatch.setattr(zs3_dist, "Peers", type("Wire", (Wire,), {"machines": self}))
-        monkeypatch.setattr(zs3_dist, "Link", self.link)
         monkeypatch.setattr(zs3_dist.threading, "Condition", type("Waits", (Waits,), {
             "machines": self}))
 
@@ -118,15 +118,6 @@ class Machines:
         name = address.partition(":")[0]
         is_cut = (name in self.apart) != (sender.partition(":")[0] in self.apart)
         return None if is_cut else self.stores.get(name)
-
-    def link(self, address: str, _: float) -> Any:
-        """A connection that is only used for GET /_zs3/ping."""
-        name = address.partition(":")[0]
-        if name not in self.stores:
-            raise ConnectionRefusedError
-        answer = zs3_dist.Reply(200, json.dumps(self.ping(name)).encode())
-        send = types.SimpleNamespace(sendall=lambda data: None)
-        return types.SimpleNamespace(socket=send, receive=lambda deadline: answer)
 
     def work(self) -> None:
         """Carry out the steps that nodes have begun in other threads."""
