@@ -213,6 +213,20 @@ def test_versions_arrive_in_order_with_their_tags(pair: Pair, is_away: bool) -> 
     assert shown(pair.there, "k", {"versionId": oldest})[3] == ["old"]
 
 
+def test_a_marker_that_the_mirror_has_left_out_is_not_sent_later(pair: Pair) -> None:
+    """MinIO adds no delete marker after another one."""
+    pair.start_first()
+    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    for change in (pair.here.put, pair.here.delete, pair.here.delete, pair.here.put):
+        change("k").ok()
+    pair.settle()
+    marker = pair.there.on_bucket("GET", "versions").texts("DeleteMarker/VersionId")[0]
+    pair.there.on_key("DELETE", "k", {"versionId": marker}).ok()
+    tag(pair.here, "k", "new").ok()
+    pair.settle()
+    assert history(pair.there, "k") == [b"", None, b""]
+
+
 def test_a_version_that_is_deleted_for_good_stays_there(pair: Pair) -> None:
     pair.start_first()
     s3 = pair.here
@@ -320,6 +334,24 @@ def test_beyond_the_most_notes_writes_wait_for_a_comparison(pair: Pair) -> None:
     pair.line.port = pair.second.port
     wait_until(lambda: pair.there.keys() == pair.here.keys())
     assert objects(pair.there) == objects(pair.here)
+
+
+@pytest.mark.parametrize("seconds", [-600, 600])
+def test_the_clock_of_the_mirror_can_differ(pair: Pair, seconds: int) -> None:
+    pair.second.stop()
+    pair.second, pair.there = pair.serve("second", "--workers=1", prelude=CHANGED.format(f"""
+import time
+now = time.time_ns
+time.time_ns, time.time = lambda: now() + {seconds} * 10**9, lambda: now() / 1e9 + {seconds}"""))
+    pair.line.port = pair.second.port
+    pair.start_first()
+    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    for body in (b"1", b"2", b"3"):
+        pair.here.put("k", body).ok()
+    pair.settle()
+    tag(pair.here, "k", "new").ok()
+    pair.settle()
+    assert history(pair.there, "k") == [b"1", b"2", b"3"]
 
 
 def test_a_file_of_another_program_is_found_and_sent_once(pair: Pair) -> None:
