@@ -28,11 +28,11 @@ REQUESTS = {  # with a number: equal requests would have equal signatures, which
 # Version of Python -> the counts of this checkout. A test holds them within 2 %: if a change needs
 # more bytecodes, or saves some, it changes these numbers.
 COUNTS = {
-    (3, 10): {"PUT": 3697, "GET": 2551, "LIST": 50382},
-    (3, 11): {"PUT": 3999, "GET": 2769, "LIST": 53904},
-    (3, 12): {"PUT": 3608, "GET": 2509, "LIST": 49778},
-    (3, 13): {"PUT": 3612, "GET": 2500, "LIST": 49076},
-    (3, 14): {"PUT": 3791, "GET": 2623, "LIST": 50588},
+    (3, 10): {"PUT": 3617, "GET": 2540, "LIST": 50371},
+    (3, 11): {"PUT": 3921, "GET": 2756, "LIST": 53891},
+    (3, 12): {"PUT": 3535, "GET": 2496, "LIST": 49765},
+    (3, 13): {"PUT": 3544, "GET": 2486, "LIST": 49062},
+    (3, 14): {"PUT": 3721, "GET": 2609, "LIST": 50574},
 }
 
 

@@ -62,7 +62,22 @@ def test_servers_in_tests_show_documents_as_s3_does_and_have_a_page() -> None:
             assert page.url != f"{server.url}/" and b"<title>zs3</title>" in page.read()
 
 
-@pytest.mark.parametrize("text", ["9001/tcp", "localhost", "123456"])
+@pytest.mark.parametrize("text", ["9001/tcp", "localhost", "65536", "localhost:"])
 def test_another_text_than_a_port_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="is not a port such as 9001"):
         zs3.read_arguments([f"--page-port={text}"])
+
+
+def test_the_last_port_is_accepted_and_that_of_kubernetes_ignored(monkeypatch) -> None:
+    assert zs3.read_arguments(["--page-port=65535"]).page_port == "65535"
+    monkeypatch.setenv("ZS3_PAGE_PORT", "tcp://10.0.0.1:9001")  # of a service zs3-page
+    assert zs3.read_arguments([]).page_port == ""
+
+
+@pytest.mark.parametrize(("keys", "address"), [([], "127.0.0.1"), ([ACL], "0.0.0.0")])
+def test_the_default_keys_stay_on_this_machine(keys: list[str], address: str) -> None:
+    """The port of the page answers all requests of S3, too."""
+    args = zs3.read_arguments([*keys, "--port=0", "--console-address=0.0.0.0:0"])
+    for listener in zs3.open_listeners(args):
+        listener.close()
+    assert args.page_host == address

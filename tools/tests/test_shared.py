@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 import time
@@ -127,6 +128,26 @@ def test_old_versions_are_copies_where_hard_links_get_lost(folder, monkeypatch, 
         saved, = (path for path in (folder / ".versions").rglob("*") if path.is_file())
         assert os.path.samestat(os.fstat(first.fileno()), saved.stat()) == is_linked
     assert saved.read_bytes() == b"old"
+
+
+def test_versions_that_a_backup_brings_back_count_after_a_second(folder, monkeypatch):
+    store, later = zs3.FileStore(str(folder)), time.monotonic() + 2
+    store.create_bucket("bucket")
+    assert store.versions.state("bucket") == ""
+    (folder / ".versions/bucket").mkdir(parents=True)
+    monkeypatch.setattr(time, "monotonic", lambda: later)
+    assert store.versions.state("bucket") == zs3.ENABLED
+
+
+def test_a_folder_that_another_machine_removes_during_a_listing_is_empty(tmp_path, monkeypatch):
+    def stale(path):
+        raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "scandir", stale)
+        assert list(zs3.read_names(f"{tmp_path}/removed/")) == []
+        with pytest.raises(OSError, match="Stale"):
+            list(zs3.read_names(f"{tmp_path}/"))
 
 
 def test_a_clock_that_is_ahead_hides_no_object_from_a_listing(folder, monkeypatch):
