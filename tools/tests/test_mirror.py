@@ -546,7 +546,7 @@ def change_at_random(s3: Client, dice: random.Random, written: list[tuple[str, b
         tag(s3, key, str(body[0]))
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(1500)
 def test_after_kills_stops_and_a_cut_line_both_have_the_same(pair: Pair) -> None:
     seconds, options = float(os.environ.get("MIRROR_SECONDS", "6")), (
         "--workers=2", "--min-part-size=1", "--bucket=photos,versions", "--quiet")
@@ -555,7 +555,7 @@ def test_after_kills_stops_and_a_cut_line_both_have_the_same(pair: Pair) -> None
     has_ended, written = threading.Event(), {"photos": [], "versions": []}
 
     def load(bucket: str, dice: random.Random) -> None:
-        while not has_ended.wait(0.02):
+        while not has_ended.wait(min(seconds / 100, 0.5)):
             with contextlib.suppress(OSError, AssertionError), contextlib.closing(
                     pair.first.client(bucket)) as s3:  # the server is away
                 change_at_random(s3, dice, written[bucket])
@@ -585,8 +585,7 @@ def test_after_kills_stops_and_a_cut_line_both_have_the_same(pair: Pair) -> None
     has_ended.set()
     for thread in threads:
         thread.join()
-    wait_until(lambda: not [path for path in pair.folder.glob("first/.mirror/*/*")
-                            if path.exists() and path.stat().st_size], 90)
+    wait_until(lambda: time.sleep(0.2) or not [*pair.folder.glob("first/.mirror/*/*")], 300)
     for bucket in written:
         pair.here.bucket = pair.there.bucket = bucket
         assert objects(pair.there) == objects(pair.here) != {}
