@@ -1,5 +1,4 @@
-"""Values that the processes of a server share, and queues on disk, for other extensions."""
-from zs3 import *
+from zs3 import *  # shared values and queues on disk, for other extensions
 
 
 def shared_value(settings: Settings, name: str, change: Callable[[Any], Any]) -> Any:
@@ -17,6 +16,7 @@ def shared_value(settings: Settings, name: str, change: Callable[[Any], Any]) ->
 
 class Outbox:
     """A queue of JSON messages, files in the folder .NAME. Each is sent at least once."""
+    numbers = itertools.count()  # order the messages of one tick of a clock, which tests can stop
 
     def __init__(self, settings: Settings, name: str) -> None:
         self.folder = f"{settings.options['data_dir']}/.{name}"
@@ -25,7 +25,7 @@ class Outbox:
     @contextlib.contextmanager
     def adding(self, message: Any) -> Iterator[None]:
         """Store a message before a change, and confirm it by a second line after the change."""
-        path = f"{self.folder}/{time.time_ns():020}-{secrets.token_hex(4)}"
+        path = f"{self.folder}/{time.time_ns():020}-{next(self.numbers):012x}{secrets.token_hex(4)}"
         with contextlib.ExitStack() as lock:
             try:
                 os.makedirs(self.folder, exist_ok=True)
@@ -43,7 +43,7 @@ class Outbox:
                 raise
             with contextlib.suppress(OSError):  # it stays unconfirmed
                 os.write(file, f"{json_text(message)}\n".encode())
-                os.rename(path, f"{self.folder}/{time.time_ns():020}{path[-9:]}")
+                os.rename(path, f"{self.folder}/{time.time_ns():020}{path[-21:]}")
 
     def __iter__(self) -> Iterator[tuple[Any, bool]]:
         """Yield (message, whether it is confirmed) in order. Deletes it when the loop goes on."""

@@ -409,6 +409,22 @@ def test_an_old_backup_replaces_nothing_newer_there(pair: Pair) -> None:
     assert pair.there.get("k").body == b"2"
 
 
+def test_a_rule_deletes_nothing_newer_there(pair: Pair) -> None:
+    pair.first, pair.here = pair.serve(
+        "first", "--extension=mirror", f"--mirror={pair.line.url}", "--bucket=photos",
+        prelude=CHANGED.format("zs3.RULES_SECONDS, zs3.STEADY_SECONDS = 0.05, 0.0"))
+    for key in ("newer", "same"):
+        pair.here.put(key, b"1").ok()
+    pair.settle()
+    pair.there.put("newer", b"2").ok()  # as if the first disk were an old backup
+    pair.here.on_bucket("PUT", "lifecycle", (
+        b"<LifecycleConfiguration><Rule><Status>Enabled</Status><Prefix/><Expiration>"
+        b"<Date>2020-01-01T00:00:00Z</Date></Expiration></Rule></LifecycleConfiguration>")).ok()
+    wait_until(lambda: pair.there.keys() == ["newer"] and not pair.here.keys())
+    pair.settle()
+    assert pair.there.get("newer").body == b"2"
+
+
 def test_a_damaged_file_does_not_replace_its_copy(pair: Pair) -> None:
     pair.start_first()
     pair.here.put("k", b"1").ok()
