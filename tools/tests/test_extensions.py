@@ -14,13 +14,10 @@ from harness import ACL, HERE, Server, distributed, race, wait_until
 
 PAGE = (HERE / "docs/extensions.md").read_text()
 FILES = sorted((HERE / "tools/extensions").glob("*.py"))
-# The names of outbox.py are those of zs3.py if there is no such file.
-NAMES = "".join(f"globals().update(load_extension({str(path)!r}))\n"
-                for path in FILES if path.name == "outbox.py")
 
 
 def serve(folder: Path, extension: str, *options: str) -> Server:
-    (folder / "own.py").write_text(NAMES + extension)
+    (folder / "own.py").write_text(extension)
     return Server(ACL, f"--extension={folder}/own.py", "--bucket=photos", *options,
                   data=folder / "data")
 
