@@ -87,7 +87,8 @@ def test_objects_of_release_1_are_unchanged(release_1: tuple[Path, Any]) -> None
 
 
 def test_an_upload_that_began_in_release_1_can_be_completed(release_1: tuple[Path, Any]) -> None:
-    with Server(ACL, "--upload-expiry=0", data=release_1[0]) as server:  # it gets older each day
+    """It is old by the clock, but the folder has no note of the time that would confirm it."""
+    with Server(ACL, data=release_1[0]) as server:
         s3 = server.client("bucket")
         listed = s3.on_key("GET", "unfinished", {"uploadId": UNFINISHED}).ok()
         s3.complete("unfinished", UNFINISHED, [(1, listed.text("Part/ETag"))]).ok()
