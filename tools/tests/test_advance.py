@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import zs3
+from harness import post_presigned
 
 pytest.importorskip("boto3", reason="boto3, which start() returns a client of, is missing")
 from botocore.config import Config
@@ -98,19 +99,13 @@ def test_links_end_and_new_ones_work(server, version):
 
 
 def test_forms_end_and_new_ones_work():
-    def post(form):
-        parts = [f'--b\r\nContent-Disposition: form-data; name="{name}"\r\n\r\n{text}\r\n'
-                 for name, text in (form["fields"] | {"file": "meow"}).items()]
-        headers = {"Content-Type": "multipart/form-data; boundary=b"}
-        body = "".join([*parts, "--b--"]).encode()
-        return status(urllib.request.Request(form["url"], body, headers))
-
     with zs3.start(bucket="photos") as server:
         s3 = server.client()
         form = s3.generate_presigned_post("photos", "k")
-        assert post(form) == 204
+        assert post_presigned(form)[0] == 204
         server.advance(days=1)
-        assert (post(form), post(s3.generate_presigned_post("photos", "k"))) == (403, 204)
+        new = s3.generate_presigned_post("photos", "k")
+        assert [post_presigned(each)[0] for each in (form, new)] == [403, 204]
 
 
 def test_each_server_has_its_own_time_until_reset(server):
