@@ -73,11 +73,11 @@ class Waits(threading.Condition):
 
     machines: Any
 
-    def wait_for(self, predicate: Callable[[], Any], timeout: float | None = None) -> Any:
+    def wait_for(self, predicate: Callable[[], Any], timeout: float) -> Any:
         if not predicate():
             self.machines.work()
         if not predicate():
-            self.machines.sleep(timeout or 0.0)
+            self.machines.sleep(timeout and max(timeout, STEP_SECONDS / 2))
         return predicate()
 
 
