@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
 import os
 import random
 import shutil
@@ -18,6 +19,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote_plus
+from urllib.request import Request, urlopen
 
 import pytest
 
@@ -37,12 +39,16 @@ from harness import (
 )
 
 ENABLED = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
+EXPIRED = (b"<LifecycleConfiguration><Rule><Status>Enabled</Status><Prefix/><Expiration>"
+           b"<Date>2020-01-01T00:00:00Z</Date></Expiration></Rule></LifecycleConfiguration>")
+OFTEN = "zs3.RULES_SECONDS, zs3.STEADY_SECONDS = 0.05, 0.0"
 MIB = 2**20
 # Changes names of an extension before the server starts.
 PATCHED = CHANGED.format("""
 folder = os.path.dirname(zs3.__file__) + "/tools/extensions/"
-zs3.load_extension(folder + "s3_client.py").update({client})
-zs3.load_extension(folder + "mirror.py").update({mirror})""")
+(client := zs3.load_extension(folder + "s3_client.py")).update({client})
+zs3.load_extension(folder + "mirror.py").update({mirror})
+{code}""")
 
 
 class Line:
@@ -93,11 +99,13 @@ class Pair:
         self.second, self.there = self.serve("second", "--workers=1", *options)
         self.line.port = self.second.port
 
-    def start_first(self, *options: str, url: str = "", client: Any = {}, **mirror: Any) -> None:  # noqa: B006
+    def start_first(
+        self, *options: str, url: str = "", client: Any = (), code: str = "", **mirror: Any
+    ) -> None:
         self.first, self.here = self.serve(
             "first", "--extension=mirror", "--bucket=photos", "--workers=1", *options,
             environment={"ZS3_MIRROR": url or self.line.url},
-            prelude=PATCHED.format(client=client, mirror=mirror))
+            prelude=PATCHED.format(client=client, mirror=mirror, code=code))
 
     def start_alone(self) -> None:
         self.first, self.here = self.serve("first", "--bucket=photos", "--workers=1")
@@ -187,6 +195,20 @@ def test_an_object_too_large_for_a_PUT_is_sent_in_parts(pair: Pair, size: int, p
     assert answer.body == data and answer.etag[33:] == (parts or '"')
 
 
+def test_metadata_of_a_form_can_end_with_a_space_or_be_too_long_to_encode(pair: Pair) -> None:
+    pair.start_first()
+    pair.here.on_bucket("PUT", "policy", json.dumps({"Statement": {
+        "Effect": "Allow", "Principal": "*", "Action": "s3:PutObject",
+        "Resource": "arn:aws:s3:::photos/*"}}).encode()).ok()
+    for key, text in (("long", "ü" * 900), ("space", " a cat ")):
+        form = "".join(f'--b\r\ncontent-disposition: form-data; name="{name}"\r\n\r\n{value}\r\n'
+                       for name, value in (("key", key), ("x-amz-meta-a", text), ("file", "x")))
+        kind = {"content-type": "multipart/form-data; boundary=b"}
+        urlopen(Request(f"http://{pair.here.host}/photos", f"{form}--b--".encode(), kind)).close()
+    pair.settle()
+    assert objects(pair.there) == objects(pair.here)
+
+
 def test_parts_that_S3_refuses_are_joined(pair: Pair) -> None:
     pair.start_first("--min-part-size=1")
     pair.here.multipart("k", [b"1", b"2"]).ok()
@@ -211,6 +233,34 @@ def test_versions_arrive_in_order_with_their_tags(pair: Pair, is_away: bool) -> 
     assert history(pair.there, "k") == bodies
     oldest = pair.there.on_bucket("GET", "versions").texts("Version/VersionId")[-1]
     assert shown(pair.there, "k", {"versionId": oldest})[3] == ["old"]
+
+
+def test_tags_of_many_versions_need_no_list_for_each(pair: Pair) -> None:
+    """Otherwise, the time to catch up grows with the square of their number."""
+    pair.start_first()
+    s3 = pair.here
+    s3.on_bucket("PUT", "versioning", ENABLED).ok()
+    versions = [s3.put("k", bytes([n])).ok().headers["x-amz-version-id"] for n in range(10)]
+    pair.settle()
+    os.killpg(pair.second.process.pid, signal.SIGSTOP)
+    before = len(pair.second.lines)
+    for number, version in enumerate(versions):
+        tag(s3, "k", str(number), versionId=version).ok()
+    os.killpg(pair.second.process.pid, signal.SIGCONT)
+    pair.settle()
+    assert sum("GET /photos?versions" in line for line in pair.second.lines[before:]) < 5
+    copies = pair.there.on_bucket("GET", "versions").texts("Version/VersionId")[::-1]
+    assert [shown(pair.there, "k", {"versionId": copy})[3][0] for copy in copies] == [*"0123456789"]
+
+
+def test_versions_are_enabled_again_there(pair: Pair) -> None:
+    """A server with --bucket has the bucket after the loss of its disk, but no versions."""
+    pair.start_first(RETRY_SECONDS=0.0)
+    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    pair.settle()
+    pair.there.on_bucket("PUT", "versioning", ENABLED.replace(b"Enabled", b"Suspended")).ok()
+    wait_until(lambda: pair.here.put("k").ok() and pair.there.on_bucket(
+        "GET", "versioning").text("Status") == "Enabled", 10)
 
 
 def test_a_marker_that_the_mirror_has_left_out_is_not_sent_later(pair: Pair) -> None:
@@ -409,20 +459,42 @@ def test_an_old_backup_replaces_nothing_newer_there(pair: Pair) -> None:
     assert pair.there.get("k").body == b"2"
 
 
-def test_a_rule_deletes_nothing_newer_there(pair: Pair) -> None:
-    pair.first, pair.here = pair.serve(
-        "first", "--extension=mirror", f"--mirror={pair.line.url}", "--bucket=photos",
-        prelude=CHANGED.format("zs3.RULES_SECONDS, zs3.STEADY_SECONDS = 0.05, 0.0"))
+@pytest.mark.parametrize("has_versions", [False, True])
+def test_a_rule_deletes_nothing_newer_there(pair: Pair, has_versions: bool) -> None:
+    pair.start_first(code=OFTEN)
+    if has_versions:
+        pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
     for key in ("newer", "same"):
         pair.here.put(key, b"1").ok()
     pair.settle()
     pair.there.put("newer", b"2").ok()  # as if the first disk were an old backup
-    pair.here.on_bucket("PUT", "lifecycle", (
-        b"<LifecycleConfiguration><Rule><Status>Enabled</Status><Prefix/><Expiration>"
-        b"<Date>2020-01-01T00:00:00Z</Date></Expiration></Rule></LifecycleConfiguration>")).ok()
+    pair.here.on_bucket("PUT", "lifecycle", EXPIRED).ok()
     wait_until(lambda: pair.there.keys() == ["newer"] and not pair.here.keys())
     pair.settle()
     assert pair.there.get("newer").body == b"2"
+
+
+def test_a_rule_deletes_a_copy_that_KMS_gave_another_ETag(pair: Pair) -> None:
+    pair.start_first(code=f'{OFTEN}; client["S3Client"].uses_kms = True')
+    pair.here.put("k", b"1").ok()
+    pair.settle()
+    pair.there.put("k", b"?").ok()
+    pair.here.on_bucket("PUT", "lifecycle", EXPIRED).ok()
+    wait_until(lambda: not pair.there.keys(), 10)
+
+
+def test_a_comparison_hides_nothing_newer_there_by_a_delete_marker(pair: Pair) -> None:
+    pair.there.on_bucket("PUT").ok()
+    pair.there.put("k", b"22").ok()  # as if the first disk were an old backup
+    os.utime(pair.folder / "second/photos/k", (0, time.time() - 60))
+    pair.start_alone()
+    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    pair.here.put("k", b"1").ok()
+    pair.here.delete("k").ok()
+    pair.first.stop()
+    pair.start_first()
+    pair.settle()
+    assert pair.there.get("k").body == b"22"
 
 
 def test_a_damaged_file_does_not_replace_its_copy(pair: Pair) -> None:
@@ -527,6 +599,11 @@ def test_a_server_for_tests_sends_a_change_before_it_answers() -> None:
                 Bucket="photos", LifecycleConfiguration={"Rules": [rule]})
             first.advance(days=3)
             assert second.client().list_objects_v2(Bucket="photos")["KeyCount"] == 0
+            for _ in range(2):  # after reset(), the bucket there has no versions
+                first.reset(), second.reset()
+                first.client().put_bucket_versioning(
+                    Bucket="photos", VersioningConfiguration={"Status": "Enabled"})
+                assert second.client().get_bucket_versioning(Bucket="photos")["Status"]
         """), check=True, timeout=60)
 
 
