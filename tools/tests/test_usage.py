@@ -40,7 +40,7 @@ def serve(folder: Path, *options: str) -> Server:
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    with serve(tmp_path_factory.mktemp("usage"), "--quota=small=1K,other*=2M") as server:
+    with serve(tmp_path_factory.mktemp("usage"), "--quota=small=1K,small*=1G,other*=2M") as server:
         yield server
 
 
