@@ -36,8 +36,8 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     clock = CHANGED.format(f"""import time
 now, path = time.time, {str(folder / "ahead")!r}
 time.time = lambda: now() + zs3.os.stat(path).st_mtime""")
-    with Server(ACL, "--extension=temporary-keys", "--bucket=photos,other", data=folder / "data",
-                prelude=clock) as server:
+    with Server(ACL, "--extension=temporary-keys,watch", "--bucket=photos,other",
+                data=folder / "data", prelude=clock) as server:
         s3 = client(server, "s3")
         for key in ("t1/a", "t2/b"):
             s3.put_object(Bucket="photos", Key=key, Body=b"x")
@@ -140,6 +140,12 @@ def test_a_role_can_assume_another_one(server: Server) -> None:
         assert refused(sts.get_session_token) == "AccessDenied"
 
 
+def test_a_temporary_key_cannot_renew_itself(server: Server) -> None:
+    keys = assume(server, *TABLE, DurationSeconds=900)
+    renewed = client(server, "sts", keys).assume_role(**ROLE)["Credentials"]
+    assert renewed["Expiration"] == keys["Expiration"]
+
+
 def test_the_key_of_a_chain_has_all_of_its_policies(server: Server) -> None:
     """So a job cannot widen its own key."""
     everything = {"Effect": "Allow", "Action": "s3:*", "Resource": "*"}
@@ -177,6 +183,16 @@ def test_a_missing_operation_is_named(server: Server) -> None:
     sts = client(server, "sts")
     code = refused(sts.assume_role_with_web_identity, **ROLE, WebIdentityToken="x" * 20)
     assert code == "NotImplemented"
+
+
+def test_a_listener_ends_with_its_key(server: Server) -> None:
+    keys, ahead = assume(server, DurationSeconds=900), server.data.parent / "ahead"
+    s3 = client(server, "s3", keys)
+    s3.meta.events.register("before-sign", lambda request, **_: request.params.update(events="*"))
+    with urlopen(s3.generate_presigned_url("list_buckets"), timeout=10) as response:
+        os.utime(ahead, (901, 901))
+        assert len(response.read(5)) < 5  # it gets a space each second
+    os.utime(ahead, (0, 0))
 
 
 def test_a_temporary_key_ends(server: Server) -> None:

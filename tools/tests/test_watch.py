@@ -152,6 +152,27 @@ def test_the_lease_of_a_killed_listener_ends(tmp_path: Path) -> None:
     assert not any(b"later" in each.read_bytes() for each in tmp_path.glob("data/.watch/*/*"))
 
 
+def test_a_slow_listener_keeps_its_lease(tmp_path: Path) -> None:
+    """Each line takes a third of a lease, by the clock of the server."""
+    slow = CHANGED.format("""import time
+now, lines, encode = time.time, [], zs3.encode_chunk
+time.time = lambda: now() + 30 * len(lines)
+def encode_slowly(data):
+    if b"eventName" in data:
+        lines.append(data)
+        while len(lines) in (1, 6) and not os.path.exists(f"data/photos/{len(lines) + 5}"):
+            time.sleep(0.01)
+    return encode(data)
+zs3.encode_chunk = encode_slowly""")
+    with serve(tmp_path, "--workers=1", prelude=slow) as server, contextlib.closing(
+            server.client("photos")) as s3, listening(s3) as response:
+        for number in range(7):
+            s3.put(str(number)).ok()
+        assert [next_change(response)[1] for _ in range(5)] == [*"01234"]
+        s3.put("11").ok()
+        assert [next_change(response)[1] for _ in range(3)] == ["5", "6", "11"]
+
+
 def is_mc(path: str | None) -> bool:
     """Midnight Commander has the same name."""
     return bool(path) and b"MinIO" in subprocess.run(
