@@ -1,6 +1,6 @@
 """A plug-in for pytest, with which the client of the harness speaks HTTPS to all servers:
 
-    PYTHONPATH=.:tools/tests python -m pytest -p over_https test_zs3.py -k file"""
+    PYTHONPATH=.:tools/tests python -m pytest -p over_https test_zs3.py"""
 
 import socket
 import ssl
@@ -36,5 +36,5 @@ def start_securely(self, *arguments, **others):
     (SECURE.discard if others.get("prelude") == harness.CORE else SECURE.add)(self.port)
 
 
-CONTEXT.sslsocket_class = HalfClosing
+CONTEXT.sslsocket_class, harness.Client.scheme = HalfClosing, "https"
 harness.Connection.__init__, harness.Server.__init__ = connect_securely, start_securely

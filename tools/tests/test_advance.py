@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import subprocess
 import time
 import urllib.error
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
 
 import pytest
 
 import zs3
-from harness import post_presigned
+from harness import post_presigned, program
 
 pytest.importorskip("boto3", reason="boto3, which start() returns a client of, is missing")
 from botocore.config import Config
@@ -120,6 +122,55 @@ def test_each_server_has_its_own_time_until_reset(server):
     s3.put_object(**PHOTOS, Key="k")
     assert status(ours) == 200
     assert s3.head_object(**PHOTOS, Key="k")["LastModified"].timestamp() <= time.time()
+
+
+def test_a_condition_with_the_time_of_the_server_counts(server):
+    s3 = server.client()
+    s3.put_object(**PHOTOS, Key="k")
+    now = server.advance(days=2)
+    with pytest.raises(s3.exceptions.ClientError, match="304"):
+        s3.get_object(**PHOTOS, Key="k", IfModifiedSince=now)
+    with pytest.raises(s3.exceptions.ClientError, match="PreconditionFailed"):
+        s3.copy_object(**PHOTOS, Key="copy", CopySource="photos/k", CopySourceIfModifiedSince=now)
+
+
+def test_the_times_of_several_threads_add_up(server):
+    with ThreadPoolExecutor(3) as threads:
+        last = max(threads.map(server.advance, [10, 10, 10]))
+    assert abs(last - datetime.now(timezone.utc) - timedelta(days=30)) < timedelta(minutes=1)
+
+
+def test_a_server_that_has_stopped_keeps_its_time(server):
+    server.stop()
+    with pytest.raises(ValueError, match="a server that runs"):
+        server.advance(days=1)
+    assert not Path(server.data_dir).exists()
+
+
+def test_a_test_with_a_stopped_clock_does_not_delay_the_locks_of_the_next_one():
+    """In a process of its own, since the extension changes zs3."""
+    pytest.importorskip("freezegun")
+    subprocess.run(program("""if True:
+        import datetime, freezegun, pytest, zs3
+        def lock_a_day():
+            s3, place = server.client(), {"Bucket": "backups", "Key": "k"}
+            s3.create_bucket(Bucket="backups", ObjectLockEnabledForBucket=True)
+            until = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=1)
+            place["VersionId"] = s3.put_object(
+                **place, ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate=until)["VersionId"]
+            with pytest.raises(s3.exceptions.ClientError, match="AccessDenied"):
+                s3.delete_object(**place)
+            return lambda: s3.delete_object(**place)
+        with zs3.start(extension="object-lock") as server:
+            with freezegun.freeze_time("2020-01-01") as clock:
+                delete = lock_a_day()
+                clock.tick(2 * 86400)
+                delete()
+            server.reset()
+            delete = lock_a_day()
+            server.advance(days=2)
+            delete()
+        """), check=True, timeout=100)
 
 
 def test_time_does_not_go_back(server):

@@ -41,6 +41,8 @@ def test_the_page_is_on_its_port_only_and_documents_elsewhere_run_all_scripts(
             shown = browse(at, "/site/index.html").ok()
             assert ("content-security-policy" in shown.headers) == is_isolated
         assert browse(server.port, host="s3.example.com").status == 403  # perhaps of a proxy
+        secure = s3.unsigned("GET", "/", BROWSER | {"x-forwarded-proto": "https"})
+        assert secure.headers["location"] == f"https://127.0.0.1:{port}/"
         s3.close()
 
 
@@ -74,10 +76,15 @@ def test_the_last_port_is_accepted_and_that_of_kubernetes_ignored(monkeypatch) -
     assert zs3.read_arguments([]).page_port == ""
 
 
-@pytest.mark.parametrize(("keys", "address"), [([], "127.0.0.1"), ([ACL], "0.0.0.0")])
-def test_the_default_keys_stay_on_this_machine(keys: list[str], address: str) -> None:
+@pytest.mark.parametrize(("options", "asked", "address"), [
+    ([], "0.0.0.0", "127.0.0.1"), ([ACL], "0.0.0.0", "0.0.0.0"),
+    (["--host=0.0.0.0"], "127.0.0.1", "127.0.0.1"),
+])
+def test_the_default_keys_stay_on_this_machine(
+    options: list[str], asked: str, address: str
+) -> None:
     """The port of the page answers all requests of S3, too."""
-    args = zs3.read_arguments([*keys, "--port=0", "--console-address=0.0.0.0:0"])
+    args = zs3.read_arguments([*options, "--port=0", f"--console-address={asked}:0"])
     for listener in zs3.open_listeners(args):
         listener.close()
     assert args.page_host == address
