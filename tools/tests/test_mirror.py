@@ -604,6 +604,11 @@ def test_a_server_for_tests_sends_a_change_before_it_answers() -> None:
                 first.client().put_bucket_versioning(
                     Bucket="photos", VersioningConfiguration={"Status": "Enabled"})
                 assert second.client().get_bucket_versioning(Bucket="photos")["Status"]
+            first.advance(days=3)  # its dates are now later than those of their copies
+            place = {"Bucket": "photos", "Key": "k"}
+            ids = [first.client().put_object(**place, Body=body)["VersionId"] for body in "123"]
+            first.client().delete_object_tagging(**place, VersionId=ids[0])
+            assert len(second.client().list_object_versions(Bucket="photos")["Versions"]) == 3
         """), check=True, timeout=60)
 
 
@@ -612,7 +617,8 @@ def test_the_nodes_of_a_cluster_end_with_the_last_change(pair: Pair) -> None:
     nodes: list[Server] = []
     for name in ("first", "other"):
         nodes.append(pair.serve(name, "--extension=mirror", f"--mirror={pair.line.url}",
-                                "--bucket=photos", *distributed(nodes))[0])
+                                "--bucket=photos", "--gossip-interval-ms=100",
+                                *distributed(nodes))[0])
     wait_for_peers(nodes)
     s3 = Client([node.port for node in nodes], "photos")
     for number in range(40):  # the large one takes longer than the next one, of the other node
