@@ -26,7 +26,7 @@ def test_no_extension_is_longer_than_300_lines() -> None:
     assert [path.name for path in FILES if len(path.read_text().splitlines()) > 300] == []
 
 
-@pytest.mark.parametrize("options", [[], distributed([])])
+@pytest.mark.parametrize("options", [[], [*distributed([]), "--gossip-interval-ms=100"]])
 def test_changes_have_the_documented_arguments(tmp_path: Path, options: list[str]) -> None:
     with serve(tmp_path, """
 @step(CHANGING)

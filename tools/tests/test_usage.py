@@ -253,8 +253,9 @@ def test_the_processes_of_a_server_share_the_numbers(tmp_path: Path) -> None:
 
 def test_the_nodes_of_a_cluster_count_the_uploads_to_the_others(tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
-    with serve(tmp_path, "--quota=small=1K", *distributed([])) as server, serve(
-            tmp_path / "other", "--quota=small=1K", *distributed([server])) as other:
+    options = "--quota=small=1K", "--gossip-interval-ms=100"
+    with serve(tmp_path, *options, *distributed([])) as server, serve(
+            tmp_path / "other", *options, *distributed([server])) as other:
         wait_for_peers([server, other])
         s3, second = server.client("small"), other.client("small")
         with second.connect() as slow:

@@ -124,7 +124,8 @@ def test_the_deletion_of_a_version_is_none_while_the_key_has_an_object(s3: Clien
             "Removed:DeleteMarkerCreated", "Created:Put", "Created:Put", "Removed:Delete"]
 
 
-@pytest.mark.parametrize("options", [["--workers=1"], distributed([])])
+@pytest.mark.parametrize("options", [
+    ["--workers=1"], [*distributed([]), "--gossip-interval-ms=100"]])
 def test_listeners_hold_up_neither_other_clients_nor_the_end(
     tmp_path: Path, options: list[str]
 ) -> None:
