@@ -31,6 +31,7 @@ from harness import (
     Client,
     Server,
     distributed,
+    md5_hex,
     percent,
     program,
     run_zs3,
@@ -472,6 +473,20 @@ def test_a_rule_deletes_nothing_newer_there(pair: Pair, has_versions: bool) -> N
     wait_until(lambda: pair.there.keys() == ["newer"] and not pair.here.keys())
     pair.settle()
     assert pair.there.get("newer").body == b"2"
+
+
+def test_the_notes_of_rules_that_release_1_6_0_has_left_are_sent(pair: Pair) -> None:
+    pair.there.on_bucket("PUT").ok()
+    (notes := pair.folder / "first/.mirror/notes").mkdir(parents=True)
+    etag = f'"{md5_hex(b"1")}"'
+    for key, body, mark in (("newer", b"2", etag), ("same", b"1", etag), ("size", b"1", "1")):
+        pair.there.put(key, body).ok()
+        note = {"bucket": "photos", "key": key, "kind": "deletion", "began": 1.0,
+                "version": "null", "expired": mark}
+        (notes / key).write_text(f"{json.dumps(note)}\n" * 2)
+    pair.start_first()
+    pair.settle()
+    assert pair.there.keys() == ["newer"]
 
 
 def test_a_rule_deletes_a_copy_that_KMS_gave_another_ETag(pair: Pair) -> None:
