@@ -489,13 +489,15 @@ def test_the_notes_of_rules_that_release_1_6_0_has_left_are_sent(pair: Pair) -> 
     assert pair.there.keys() == ["newer"]
 
 
-def test_a_rule_deletes_a_copy_that_KMS_gave_another_ETag(pair: Pair) -> None:
-    pair.start_first(code=f'{OFTEN}; client["S3Client"].uses_kms = True')
+def test_a_rule_keeps_a_newer_object_in_parts_of_the_same_size(pair: Pair) -> None:
+    pair.start_first(code=OFTEN)
     pair.here.put("k", b"1").ok()
     pair.settle()
-    pair.there.put("k", b"?").ok()
+    pair.there.multipart("k", [b"2"]).ok()
     pair.here.on_bucket("PUT", "lifecycle", EXPIRED).ok()
-    wait_until(lambda: not pair.there.keys(), 10)
+    wait_until(lambda: not pair.here.keys())
+    pair.settle()
+    assert pair.there.get("k").body == b"2"
 
 
 def test_a_comparison_hides_nothing_newer_there_by_a_delete_marker(pair: Pair) -> None:
