@@ -41,8 +41,8 @@ def test_the_page_is_on_its_port_only_and_documents_elsewhere_run_all_scripts(
             shown = browse(at, "/site/index.html").ok()
             assert ("content-security-policy" in shown.headers) == is_isolated
         assert browse(server.port, host="s3.example.com").status == 403  # perhaps of a proxy
-        secure = s3.unsigned("GET", "/", BROWSER | {"x-forwarded-proto": "https"})
-        assert secure.headers["location"] == f"https://127.0.0.1:{port}/"
+        proxied = s3.unsigned("GET", "/", BROWSER | {"x-forwarded-proto": "https"})
+        assert proxied.headers["location"] == f"http://127.0.0.1:{port}/"  # it has no TLS
         s3.close()
 
 
