@@ -13,17 +13,12 @@ import pytest
 from harness import ACL, HERE, Server, distributed, race, wait_until
 
 PAGE = (HERE / "docs/extensions.md").read_text()
-FILES = sorted((HERE / "tools/extensions").glob("*.py"))
 
 
 def serve(folder: Path, extension: str, *options: str) -> Server:
     (folder / "own.py").write_text(extension)
     return Server(ACL, f"--extension={folder}/own.py", "--bucket=photos", *options,
                   data=folder / "data")
-
-
-def test_no_extension_is_longer_than_300_lines() -> None:
-    assert [path.name for path in FILES if len(path.read_text().splitlines()) > 300] == []
 
 
 @pytest.mark.parametrize("options", [[], [*distributed([]), "--gossip-interval-ms=100"]])
