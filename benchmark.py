@@ -65,13 +65,27 @@ from signing import sign_request  # noqa: E402
 KB, MB = 1024, 1024 * 1024
 SIZES = {"1KB": KB, "64KB": 64 * KB, "1MB": MB, "64MB": 64 * MB}
 BUCKETS = {  # to list: (folders, keys in each); one folder stands for the bucket itself
-    "2K": (1, 2000), "100K": (1, 100_000), "1000x10": (1000, 10), "1000x100": (1000, 100),
+    "2K": (1, 2000),
+    "100K": (1, 100_000),
+    "1000x10": (1000, 10),
+    "1000x100": (1000, 100),
 }
 WORKLOADS = [
-    "start", *(f"objects {size} c{count}" for size in SIZES for count in (1, 8, 50)
-               if size != "64MB" or count < 50),  # 50 bodies would need 3 GB of memory
-    "objects 1KB c8 close", "list 2K c1", "list 2K c50", "list 100K c1", "list 100K c1 cold",
-    "folders 1000x10 c1", "folders 1000x100 c1", "bytecodes",
+    "start",
+    *(
+        f"objects {size} c{count}"
+        for size in SIZES
+        for count in (1, 8, 50)
+        if size != "64MB" or count < 50
+    ),  # 50 bodies would need 3 GB of memory
+    "objects 1KB c8 close",
+    "list 2K c1",
+    "list 2K c50",
+    "list 100K c1",
+    "list 100K c1 cold",
+    "folders 1000x10 c1",
+    "folders 1000x100 c1",
+    "bytecodes",
 ]
 DEFAULT_WORKLOADS = "start,objects 1KB c1,objects 1KB c50,objects *MB c1,list 2K c1,bytecodes"
 PAGE_KEYS = 1000
@@ -149,15 +163,18 @@ class Client:
         return is_complete
 
 
-def load(addresses: list[Address], requests: Iterator[Request], connections: int, seconds: float
-         ) -> tuple[list[float], list[str]]:
+def load(
+    addresses: list[Address], requests: Iterator[Request], connections: int, seconds: float
+) -> tuple[list[float], list[str]]:
     """Send requests for `seconds`, on each connection one after the other. Returns the latencies of
     successful responses, and the beginnings of others."""
     latencies: list[float] = []
     errors: list[str] = []
     poll = select.epoll()
-    idle = [Client(address, poll)
-            for address in itertools.islice(itertools.cycle(addresses), connections)]
+    idle = [
+        Client(address, poll)
+        for address in itertools.islice(itertools.cycle(addresses), connections)
+    ]
     busy: dict[int, Client] = {}  # by the number of the socket
     deadline = time.perf_counter() + seconds
     while True:
@@ -239,9 +256,16 @@ class Server:
         ports = [free_port() for _ in range(3 if "$node" in self.command else 1)]
         self.addresses = [("127.0.0.1", port) for port in ports]
         names = {
-            "python": sys.executable, "program": self.program, "workers": self.workers,
-            "access": ACCESS, "secret": SECRET, "user": pwd.getpwuid(os.geteuid()).pw_name,
-            "data": data, "files": self.folder / "files", "first": ports[0]}
+            "python": sys.executable,
+            "program": self.program,
+            "workers": self.workers,
+            "access": ACCESS,
+            "secret": SECRET,
+            "user": pwd.getpwuid(os.geteuid()).pw_name,
+            "data": data,
+            "files": self.folder / "files",
+            "first": ports[0],
+        }
         began = time.perf_counter()
         for node, port in enumerate(ports):
             names |= {"node": node, "port": port}
@@ -250,13 +274,25 @@ class Server:
             if not node:  # the first node has no cluster to join
                 command = [part for part in command if "--bootstrap" not in part]
             with open(data / "log", "ab") as log:
-                self.processes.append(subprocess.Popen(
-                    command, cwd=data, stdout=log, stderr=log, start_new_session=True,
-                    env={**os.environ, "MINIO_ROOT_USER": ACCESS, "MINIO_ROOT_PASSWORD": SECRET}))
+                self.processes.append(
+                    subprocess.Popen(
+                        command,
+                        cwd=data,
+                        stdout=log,
+                        stderr=log,
+                        start_new_session=True,
+                        env={
+                            **os.environ,
+                            "MINIO_ROOT_USER": ACCESS,
+                            "MINIO_ROOT_PASSWORD": SECRET,
+                        },
+                    )
+                )
         for address in self.addresses:
             while not self.answers(address):
                 if time.perf_counter() - began > TIMEOUT_SECONDS or any(
-                        process.poll() is not None for process in self.processes):
+                    process.poll() is not None for process in self.processes
+                ):
                     raise RuntimeError(f"{self.name} did not start: {self.log_end()}")
                 time.sleep(0.002)
         return time.perf_counter() - began
@@ -289,7 +325,8 @@ class Server:
     def ask(self, method: str, target: str, address: Address | None = None) -> tuple[int, bytes]:
         """Send a request that is not measured. Returns the status and the body."""
         connection = http.client.HTTPConnection(
-            *(address or self.addresses[0]), timeout=TIMEOUT_SECONDS)
+            *(address or self.addresses[0]), timeout=TIMEOUT_SECONDS
+        )
         connection.request(method, target, headers=self.sign(method, target))
         response = connection.getresponse()
         body = response.read()
@@ -333,11 +370,12 @@ DRAWN = itertools.count()
 def draw(size: int) -> memoryview:
     """A body unlike all others, so that a server cannot skip equal blocks."""
     start = next(DRAWN) * 4099 % (len(POOL) - size)
-    return POOL[start:start + size]
+    return POOL[start : start + size]
 
 
-def request(server: Server, method: str, target: str, body: bytes | memoryview = b"",
-            close: bool = False) -> Request:
+def request(
+    server: Server, method: str, target: str, body: bytes | memoryview = b"", close: bool = False
+) -> Request:
     headers = server.sign(method, target, body) | {"connection": "close" if close else "keep-alive"}
     if method == "PUT":
         headers["content-length"] = str(len(body))
@@ -346,8 +384,9 @@ def request(server: Server, method: str, target: str, body: bytes | memoryview =
     return [head + body] if len(body) <= 64 * KB else [head, body]
 
 
-def measure(server: Server, requests: Iterator[Request], connections: int, seconds: float,
-            size: int = 0) -> Cell:
+def measure(
+    server: Server, requests: Iterator[Request], connections: int, seconds: float, size: int = 0
+) -> Cell:
     """Send requests for `seconds`. From 1 MB on, each connection has a thread: a body that is being
     sent must not delay the others."""
     os.sync()  # otherwise the kernel may write the data of previous turns to disk during this one
@@ -355,8 +394,16 @@ def measure(server: Server, requests: Iterator[Request], connections: int, secon
     own_cpu, began = time.process_time(), time.perf_counter()
     groups = connections if size >= MB else 1
     with ThreadPoolExecutor(groups) as pool:
-        started = [pool.submit(load, server.addresses[number % len(server.addresses):], requests,
-                               connections // groups, seconds) for number in range(groups)]
+        started = [
+            pool.submit(
+                load,
+                server.addresses[number % len(server.addresses) :],
+                requests,
+                connections // groups,
+                seconds,
+            )
+            for number in range(groups)
+        ]
     latencies = sorted(itertools.chain(*(future.result()[0] for future in started)))
     errors = [error for future in started for error in future.result()[1]]
     elapsed = time.perf_counter() - began
@@ -388,16 +435,18 @@ def run_start(server: Server) -> Cell:
         other.stop()
 
 
-def run_objects(server: Server, what: str, connections: int, close: bool, seconds: float
-                ) -> Iterator[tuple[str, Cell]]:
+def run_objects(
+    server: Server, what: str, connections: int, close: bool, seconds: float
+) -> Iterator[tuple[str, Cell]]:
     """PUT, GET and DELETE the same objects. Yields each operation and its values."""
     size = SIZES[what]
     count = connections + int(seconds * min(MOST_PUTS, 1000 * MB / size))
-    targets = [f"/bench/{server.name}/{number % 97:02}/{secrets.token_hex(8)}"
-               for number in range(count)]
+    targets = [
+        f"/bench/{server.name}/{number % 97:02}/{secrets.token_hex(8)}" for number in range(count)
+    ]
     puts = iter([request(server, "PUT", target, draw(size), close) for target in targets])
     yield "PUT", measure(server, puts, connections, seconds, size)
-    stored = targets[:count - len(list(puts))]
+    stored = targets[: count - len(list(puts))]
     if len(server.ask("GET", stored[0])[1]) != size:
         raise RuntimeError("GET returns another length than PUT has sent")
     gets = itertools.cycle([request(server, "GET", target, close=close) for target in stored])
@@ -409,8 +458,10 @@ def run_objects(server: Server, what: str, connections: int, close: bool, second
 def listed_keys(what: str) -> list[str]:
     """The keys of a bucket of BUCKETS, in order."""
     folders, each = BUCKETS[what]
-    return [f"d{number // each:04}/k{number % each:04}" if folders > 1 else f"k{number:07}"
-            for number in range(folders * each)]
+    return [
+        f"d{number // each:04}/k{number % each:04}" if folders > 1 else f"k{number:07}"
+        for number in range(folders * each)
+    ]
 
 
 def create_files(bucket: Path, keys: list[str]) -> None:
@@ -432,12 +483,13 @@ def put_keys(server: Server, bucket: str, keys: list[str]) -> None:
     load(server.addresses, puts, 8, TIMEOUT_SECONDS)
 
 
-def run_list(server: Server, operation: str, what: str, connections: int, cold: bool,
-             seconds: float) -> Cell:
+def run_list(
+    server: Server, operation: str, what: str, connections: int, cold: bool, seconds: float
+) -> Cell:
     """Request pages that begin at different keys; with `cold` one page after a start."""
     keys, query, tag = listed_keys(what), f"list-type=2&max-keys={PAGE_KEYS}", b"<Key>"
     put_keys(server, f"list-{what.lower()}", keys)
-    starts = [f"&start-after={key}" for key in keys[:-PAGE_KEYS:max(1, len(keys) // 499)]]
+    starts = [f"&start-after={key}" for key in keys[: -PAGE_KEYS : max(1, len(keys) // 499)]]
     if operation == "folders":
         query, tag, starts = f"delimiter=%2F&{query}", b"<CommonPrefixes>", [""]
     targets = [f"/list-{what.lower()}?{query}{start}" for start in starts]
@@ -473,6 +525,7 @@ def run(server: Server, workload: str, seconds: float) -> Iterator[tuple[str, Ce
 
 
 # ===== 4 Reports =====
+
 
 def note(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
@@ -515,28 +568,72 @@ def ratios(left: list[float], right: list[float], worse: float = 1e9, least: flo
 
 def report(results: Results, names: list[str]) -> None:
     for value, title in VALUES.items():
-        print_table(title, names, {row: [
-            entry(pick(results, row, name, value), "*" * (value == "rate" and any(
-                busy > 0.9 for busy in pick(results, row, name, "busy")))) for name in names]
-            for row in results})
+        print_table(
+            title,
+            names,
+            {
+                row: [
+                    entry(
+                        pick(results, row, name, value),
+                        "*"
+                        * (
+                            value == "rate"
+                            and any(busy > 0.9 for busy in pick(results, row, name, "busy"))
+                        ),
+                    )
+                    for name in names
+                ]
+                for row in results
+            },
+        )
     for other in names[1:]:
-        print_table(f"{names[0]} / {other}", list(VALUES), {row: [
-            ratios(pick(results, row, names[0], value), pick(results, row, other, value),
-                   *((1e9, 0.95) if value == "rate" else (1.05, 0))) for value in VALUES]
-            for row in results})
-    print_table("Ratios within a server", [*names, "limit"], {
-        f"{row}, {value} / {other}, {other_value}": [*(
-            ratios(pick(results, row, name, value), pick(results, other, name, other_value), limit)
-            for name in names), str(limit)]
-        for row, value, other, other_value, limit in CHECKS if row in results and other in results})
+        print_table(
+            f"{names[0]} / {other}",
+            list(VALUES),
+            {
+                row: [
+                    ratios(
+                        pick(results, row, names[0], value),
+                        pick(results, row, other, value),
+                        *((1e9, 0.95) if value == "rate" else (1.05, 0)),
+                    )
+                    for value in VALUES
+                ]
+                for row in results
+            },
+        )
+    print_table(
+        "Ratios within a server",
+        [*names, "limit"],
+        {
+            f"{row}, {value} / {other}, {other_value}": [
+                *(
+                    ratios(
+                        pick(results, row, name, value),
+                        pick(results, other, name, other_value),
+                        limit,
+                    )
+                    for name in names
+                ),
+                str(limit),
+            ]
+            for row, value, other, other_value, limit in CHECKS
+            if row in results and other in results
+        },
+    )
 
 
 def picture(results: Results, names: list[str], foot: str) -> str:
     """SVG with a bar chart for each row, three side by side."""
-    charts = [(f"{row}: {'MB/s' if 'MB' in row else 'requests/s'}", row, "rate")
-              for row in results if " " in row]
-    charts += [("Start-up, ms, lower is better", "START", "median"),
-               ("Idle memory, MB, lower is better", "START", "peak")]
+    charts = [
+        (f"{row}: {'MB/s' if 'MB' in row else 'requests/s'}", row, "rate")
+        for row in results
+        if " " in row
+    ]
+    charts += [
+        ("Start-up, ms, lower is better", "START", "median"),
+        ("Idle memory, MB, lower is better", "START", "peak"),
+    ]
     lines, height = [], 18 * len(names) + 40
     for number, (title, row, value) in enumerate(charts):
         x, y = 20 + 320 * (number % 3), 30 + height * (number // 3)
@@ -550,26 +647,37 @@ def picture(results: Results, names: list[str], foot: str) -> str:
             lines.append(
                 f'<text class="name" x="{x + 82}" y="{y + 3}">{html.escape(name)}</text>'
                 f'<rect class="{kind}" x="{x + 88}" y="{y - 8}" width="{width:.1f}" height="14"/>'
-                f'<text x="{x + 93 + width:.1f}" y="{y + 3}">{label}</text>')
+                f'<text x="{x + 93 + width:.1f}" y="{y + 3}">{label}</text>'
+            )
     bottom = 30 + height * -(-len(charts) // 3)
     style = """text { font: 12px system-ui, sans-serif; fill: #1f2937 }
 .title { font-weight: 600 } .name { text-anchor: end }
 .ours { fill: #d97706 } .other { fill: #64748b }"""
-    return "\n".join([
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 980 {bottom + 10}">',
-        f'<style>{style}</style><rect width="100%" height="100%" rx="8" fill="#fff"/>', *lines,
-        f'<text x="20" y="{bottom - 4}">{html.escape(foot)}</text></svg>\n'])
+    return "\n".join(
+        [
+            f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 980 {bottom + 10}">',
+            f'<style>{style}</style><rect width="100%" height="100%" rx="8" fill="#fff"/>',
+            *lines,
+            f'<text x="20" y="{bottom - 4}">{html.escape(foot)}</text></svg>\n',
+        ]
+    )
 
 
 # ===== 5 Command line =====
 
+
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     add = parser.add_argument
     add("servers", nargs="*", metavar="SERVER", help="default: zs3 and all that are installed")
-    add("--workloads", default=DEFAULT_WORKLOADS, metavar="NAMES",
-        help=f"patterns of: {', '.join(WORKLOADS)} (default: {DEFAULT_WORKLOADS})")
+    add(
+        "--workloads",
+        default=DEFAULT_WORKLOADS,
+        metavar="NAMES",
+        help=f"patterns of: {', '.join(WORKLOADS)} (default: {DEFAULT_WORKLOADS})",
+    )
     add("--rounds", type=int, default=5, help="default: 5")
     add("--seconds", type=float, default=0.5, help="duration of each operation (default: 0.5)")
     add("--picture", metavar="FILE.svg", help="write bar charts to a file")
@@ -585,8 +693,11 @@ def terminate(*_: object) -> None:
 def main() -> None:
     options = arguments()
     patterns = options.workloads.split(",")
-    workloads = [name for name in WORKLOADS
-                 if any(fnmatch.fnmatchcase(name, pattern.strip()) for pattern in patterns)]
+    workloads = [
+        name
+        for name in WORKLOADS
+        if any(fnmatch.fnmatchcase(name, pattern.strip()) for pattern in patterns)
+    ]
     most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
     signal.signal(signal.SIGTERM, terminate)
@@ -610,7 +721,7 @@ def main() -> None:
                     server.stop()
                     servers.remove(server)
             for number in range(options.rounds):
-                for workload, server in itertools.product(workloads, servers[::(-1) ** number]):
+                for workload, server in itertools.product(workloads, servers[:: (-1) ** number]):
                     if (workload, server) in failed:
                         continue
                     note(f"round {number + 1}/{options.rounds}  {workload}  {server.name}")
@@ -626,9 +737,11 @@ def main() -> None:
     names = [server.name for server in servers]
     report(results, names)
     if options.picture:
-        foot = (f"{os.cpu_count()} cores, Linux {platform.release()}, Python "
-                f"{platform.python_version()}; benchmark.py, {datetime.date.today()}, median of "
-                f"{options.rounds} rounds")
+        foot = (
+            f"{os.cpu_count()} cores, Linux {platform.release()}, Python "
+            f"{platform.python_version()}; benchmark.py, {datetime.date.today()}, median of "
+            f"{options.rounds} rounds"
+        )
         Path(options.picture).write_text(picture(results, names, foot))
 
 

@@ -22,7 +22,8 @@ KEY = "counter", "secret"
 REPEATS = 5  # the least counts: the first request fills caches, and so does one in each second
 OBJECTS = 100  # of 1 KB
 REQUESTS = {  # with a number: equal requests would have equal signatures, which are cached
-    "PUT": ("PUT", "/bucket/folder/{:03}"), "GET": ("GET", "/bucket/folder/{:03}"),
+    "PUT": ("PUT", "/bucket/folder/{:03}"),
+    "GET": ("GET", "/bucket/folder/{:03}"),
     "LIST": ("GET", "/bucket?list-type=2&max-keys=10{}"),
 }
 # Version of Python -> the counts of this checkout. A test holds them within 2 %: if a change needs
@@ -97,8 +98,10 @@ def measure(zs3: Any, folder: str) -> dict[str, int]:
 
     for number in range(OBJECTS):
         answer("PUT", f"/bucket/folder/{number:03}")
-    return {name: min(answer(method, target.format(number)) for number in range(REPEATS))
-            for name, (method, target) in REQUESTS.items()}
+    return {
+        name: min(answer(method, target.format(number)) for number in range(REPEATS))
+        for name, (method, target) in REQUESTS.items()
+    }
 
 
 def main() -> None:

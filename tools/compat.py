@@ -77,7 +77,11 @@ UNICODE_TEXT = "Gr\u00fc\u00dfe, \u4e16\u754c"
 LISTED_FOLDERS = [f"many/{number:04}/" for number in range(1100)]  # more than one page, 1,000 keys
 LISTED_KEYS = [f"{folder}key" for folder in LISTED_FOLDERS]
 SPECIAL_KEYS = (
-    "two words.txt", "a+b=c.txt", "100%.txt", "%41%2B%20.txt", "<a>&'quote'.txt",
+    "two words.txt",
+    "a+b=c.txt",
+    "100%.txt",
+    "%41%2B%20.txt",
+    "<a>&'quote'.txt",
     "gr\u00fc\u00dfe/\u65e5\u672c\u8a9e/\U0001f30d.txt",
     "semi;colon,comma@at$dollar!.txt",
     "(round){curly}~tilde#hash.txt",
@@ -130,7 +134,11 @@ class Bucket:
         self.name = name
 
     def request(
-        self, method: str, key: str = "", query: str = "", body: bytes = b"",
+        self,
+        method: str,
+        key: str = "",
+        query: str = "",
+        body: bytes = b"",
         headers: Mapping[str, str] = {},
     ) -> tuple[http.client.HTTPMessage, bytes]:
         """Sign and send a request, with additional `headers`; see send()."""
@@ -233,7 +241,9 @@ class Client:
             "json": json.dumps(items),
             "fields": json.dumps(fields | {"items": items}, default=str),
             "ssl": "--ssl" if self.server.secure else "--no-ssl",
-            "url": self.server.url, "host": self.server.host, "script": self.script,
+            "url": self.server.url,
+            "host": self.server.host,
+            "script": self.script,
         }
         pairs = list(items.items() if isinstance(items, Mapping) else items)
         arguments = [
@@ -242,15 +252,27 @@ class Client:
             for item in (pairs if "{item" in word else [""])
         ]
         environment = {
-            "PATH": SEARCH_PATH, "HOME": str(self.folder), "LC_ALL": "C.UTF-8",
-            "NODE_PATH": NODE_PATH, "RESTIC_PASSWORD": "correct horse battery staple",
-            "AWS_ACCESS_KEY_ID": self.server.access, "AWS_SECRET_ACCESS_KEY": self.server.secret,
-            "AWS_REGION": REGION, "AWS_DEFAULT_REGION": REGION, "AWS_PAGER": "",
+            "PATH": SEARCH_PATH,
+            "HOME": str(self.folder),
+            "LC_ALL": "C.UTF-8",
+            "NODE_PATH": NODE_PATH,
+            "RESTIC_PASSWORD": "correct horse battery staple",
+            "AWS_ACCESS_KEY_ID": self.server.access,
+            "AWS_SECRET_ACCESS_KEY": self.server.secret,
+            "AWS_REGION": REGION,
+            "AWS_DEFAULT_REGION": REGION,
+            "AWS_PAGER": "",
             "AWS_EC2_METADATA_DISABLED": "true",
         }
         done = subprocess.run(
-            [self.path, *arguments], input=stdin, capture_output=True, env=environment,
-            cwd=self.folder, timeout=COMMAND_SECONDS, check=False)
+            [self.path, *arguments],
+            input=stdin,
+            capture_output=True,
+            env=environment,
+            cwd=self.folder,
+            timeout=COMMAND_SECONDS,
+            check=False,
+        )
         output = (done.stderr + done.stdout).decode(errors="replace")
         assert done.returncode == 0, f"{self.name} {command}: {output[-2000:]}"
         return done.stdout
@@ -323,8 +345,11 @@ class Client:
 
     def presign_form(self, key: str) -> Form:
         """A presigned form for a file of at most FORM_BYTES. `key` ends with "${filename}"."""
-        return Form(**json.loads(self.operate(
-            "presign_form", key=key, most=FORM_BYTES, seconds=PRESIGNED_SECONDS)))
+        return Form(
+            **json.loads(
+                self.operate("presign_form", key=key, most=FORM_BYTES, seconds=PRESIGNED_SECONDS)
+            )
+        )
 
     def get_from_host(self, key: str, url: str) -> bytes:
         """Download with the bucket in the host name. `url` has the host localhost."""
@@ -397,8 +422,14 @@ class Boto3(PythonClient):
         """A client object with these settings of botocore.config.Config."""
         config = importlib.import_module("botocore.config").Config(**settings)
         access, secret = self.server.access, self.server.secret
-        return self.module.client("s3", REGION, endpoint_url=url, config=config,
-                                  aws_access_key_id=access, aws_secret_access_key=secret)
+        return self.module.client(
+            "s3",
+            REGION,
+            endpoint_url=url,
+            config=config,
+            aws_access_key_id=access,
+            aws_secret_access_key=secret,
+        )
 
     def at(self, key: str) -> dict[str, str]:
         return {"Bucket": self.bucket.name} | ({"Key": key} if key else {})
@@ -410,29 +441,37 @@ class Boto3(PythonClient):
             "create_bucket": lambda: s3.create_bucket(**where),
             "delete_bucket": lambda: s3.delete_bucket(**where),
             "put": lambda key, data, metadata: s3.upload_fileobj(
-                io.BytesIO(data), **at(key), ExtraArgs={"Metadata": metadata}),
+                io.BytesIO(data), **at(key), ExtraArgs={"Metadata": metadata}
+            ),
             "put_stream": lambda key, data: s3.upload_fileobj(Pipe(data), **at(key)),
             "get": lambda key: s3.get_object(**at(key))["Body"].read(),
             "get_range": lambda key, start, stop: s3.get_object(
-                **at(key), Range=f"bytes={start}-{stop - 1}")["Body"].read(),
+                **at(key), Range=f"bytes={start}-{stop - 1}"
+            )["Body"].read(),
             "list_keys": lambda prefix: list(
-                pages("list_objects_v2").paginate(**where, Prefix=prefix).search("Contents[].Key")),
+                pages("list_objects_v2").paginate(**where, Prefix=prefix).search("Contents[].Key")
+            ),
             "list_folder": lambda prefix: list(
                 pages("list_objects")
                 .paginate(**where, Prefix=prefix, Delimiter="/", PaginationConfig={"PageSize": 300})
-                .search("[Contents[].Key, CommonPrefixes[].Prefix][]")),
+                .search("[Contents[].Key, CommonPrefixes[].Prefix][]")
+            ),
             "copy": lambda source, target: s3.copy(at(source), **at(target)),
             "metadata": lambda key: s3.head_object(**at(key))["Metadata"],
-            "put_tags": lambda key, tags: (
-                s3.put_object_tagging if key else s3.put_bucket_tagging
-            )(**at(key), Tagging=tag_set(tags)),
+            "put_tags": lambda key, tags: (s3.put_object_tagging if key else s3.put_bucket_tagging)(
+                **at(key), Tagging=tag_set(tags)
+            ),
             "tags": lambda key: tag_dict(
-                (s3.get_object_tagging if key else s3.get_bucket_tagging)(**at(key))["TagSet"]),
+                (s3.get_object_tagging if key else s3.get_bucket_tagging)(**at(key))["TagSet"]
+            ),
             "presign": lambda method, key, signature: self.connect(
                 self.server.url, signature_version=signature or None
             ).generate_presigned_url(f"{method.lower()}_object", at(key), PRESIGNED_SECONDS),
-            "presign_form": lambda key: Form(**s3.generate_presigned_post(
-                **at(key), Conditions=[["content-length-range", 1, FORM_BYTES]])),
+            "presign_form": lambda key: Form(
+                **s3.generate_presigned_post(
+                    **at(key), Conditions=[["content-length-range", 1, FORM_BYTES]]
+                )
+            ),
         }
 
     def delete(self, keys: Collection[str]) -> None:
@@ -472,27 +511,39 @@ class Minio(PythonClient):
         server, at, where = self.server, self.at, self.at("")
         self.common = common = importlib.import_module("minio.commonconfig")
         self.s3 = s3 = self.module.Minio(
-            endpoint=server.host, access_key=server.access, secret_key=server.secret,
-            secure=server.secure)
+            endpoint=server.host,
+            access_key=server.access,
+            secret_key=server.secret,
+            secure=server.secure,
+        )
         return {
             "create_bucket": lambda: s3.make_bucket(**where),
             "delete_bucket": lambda: s3.remove_bucket(**where),
             "put": lambda key, data, metadata: s3.put_object(
-                **at(key), data=io.BytesIO(data), length=len(data), metadata=dict(metadata),
-                part_size=PART_BYTES),
+                **at(key),
+                data=io.BytesIO(data),
+                length=len(data),
+                metadata=dict(metadata),
+                part_size=PART_BYTES,
+            ),
             "put_stream": lambda key, data: s3.put_object(
-                **at(key), data=Pipe(data), length=-1, part_size=PART_BYTES),
+                **at(key), data=Pipe(data), length=-1, part_size=PART_BYTES
+            ),
             "get": lambda key: self.get_range(key, 0, 0),
             "list_keys": lambda prefix: [
-                entry.object_name for entry in s3.list_objects(
-                    **where, prefix=prefix, recursive=True)],
+                entry.object_name
+                for entry in s3.list_objects(**where, prefix=prefix, recursive=True)
+            ],
             "list_folder": lambda prefix: [
-                entry.object_name for entry in s3.list_objects(**where, prefix=prefix)],
+                entry.object_name for entry in s3.list_objects(**where, prefix=prefix)
+            ],
             "copy": lambda source, target: s3.copy_object(
-                **at(target), source=common.CopySource(**at(source))),
+                **at(target), source=common.CopySource(**at(source))
+            ),
             "metadata": lambda key: user_metadata(s3.stat_object(**at(key)).metadata.items()),
             "tags": lambda key: dict(
-                (s3.get_object_tags if key else s3.get_bucket_tags)(**at(key))),
+                (s3.get_object_tags if key else s3.get_bucket_tags)(**at(key))
+            ),
             "presign": lambda method, key, signature: (
                 s3.presigned_get_object if method == "GET" else s3.presigned_put_object
             )(**at(key)),
@@ -536,8 +587,13 @@ class S3fs(PythonClient):
         """A file system with these settings of botocore.config.Config."""
         server = self.server
         return self.module.S3FileSystem(
-            key=server.access, secret=server.secret, endpoint_url=server.url,
-            config_kwargs=settings, use_listings_cache=False, skip_instance_cache=True)
+            key=server.access,
+            secret=server.secret,
+            endpoint_url=server.url,
+            config_kwargs=settings,
+            use_listings_cache=False,
+            skip_instance_cache=True,
+        )
 
     def operations(self) -> Operations:
         self.fs = fs = self.connect()
@@ -546,14 +602,15 @@ class S3fs(PythonClient):
             "create_bucket": lambda: fs.mkdir(self.bucket.name),
             "delete_bucket": lambda: fs.rmdir(self.bucket.name),
             "put": lambda key, data, metadata: fs.pipe_file(
-                at(key), data, chunksize=PART_BYTES, Metadata=dict(metadata)),
+                at(key), data, chunksize=PART_BYTES, Metadata=dict(metadata)
+            ),
             "get": lambda key: fs.cat_file(at(key)),
             "get_range": lambda key, start, stop: fs.cat_file(at(key), start=start, end=stop),
-            "list_keys": lambda prefix: [
-                name.removeprefix(at("")) for name in fs.find(at(prefix))],
+            "list_keys": lambda prefix: [name.removeprefix(at("")) for name in fs.find(at(prefix))],
             "list_folder": lambda prefix: [
                 entry["name"].removeprefix(at("")) + "/" * (entry["type"] == "directory")
-                for entry in fs.ls(at(prefix), detail=True)],
+                for entry in fs.ls(at(prefix), detail=True)
+            ],
             "copy": lambda source, target: fs.cp_file(at(source), at(target)),
             "metadata": lambda key: fs.metadata(at(key)),
             "delete": lambda keys: fs.rm([at(key) for key in keys]),
@@ -562,7 +619,8 @@ class S3fs(PythonClient):
                 signature_version=signature or None
             ).url(at(key), PRESIGNED_SECONDS, client_method=f"{method.lower()}_object"),
             "sync_up": lambda source, prefix: fs.put(
-                f"{source}/", at(f"{prefix}/"), recursive=True),
+                f"{source}/", at(f"{prefix}/"), recursive=True
+            ),
         }
 
     def put_stream(self, key: str, data: bytes) -> None:
@@ -594,23 +652,32 @@ class Obstore(PythonClient):
     def operations(self) -> Operations:
         obstore, server = self.module, self.server
         self.store = store = importlib.import_module("obstore.store").S3Store(
-            self.bucket.name, endpoint=server.url, region=REGION,
-            access_key_id=server.access, secret_access_key=server.secret,
-            virtual_hosted_style_request=False, client_options={"allow_http": True})
+            self.bucket.name,
+            endpoint=server.url,
+            region=REGION,
+            access_key_id=server.access,
+            secret_access_key=server.secret,
+            virtual_hosted_style_request=False,
+            client_options={"allow_http": True},
+        )
         return {
             "put": lambda key, data, metadata: obstore.put(
-                store, key, data, attributes=dict(metadata), chunk_size=PART_BYTES),
+                store, key, data, attributes=dict(metadata), chunk_size=PART_BYTES
+            ),
             "put_stream": lambda key, data: obstore.put(store, key, blocks(data)),
             "get": lambda key: bytes(obstore.get(store, key).bytes()),
             "get_range": lambda key, start, stop: bytes(
-                obstore.get_range(store, key, start=start, end=stop)),
+                obstore.get_range(store, key, start=start, end=stop)
+            ),
             "list_keys": lambda prefix: [
-                entry["path"] for batch in obstore.list(store, prefix) for entry in batch],
+                entry["path"] for batch in obstore.list(store, prefix) for entry in batch
+            ],
             "copy": lambda source, target: obstore.copy(store, source, target),
             "metadata": lambda key: obstore.get(store, key).attributes,
             "delete": lambda keys: obstore.delete(store, list(keys)),
             "presign": lambda method, key, signature: obstore.sign(
-                store, method, key, timedelta(seconds=PRESIGNED_SECONDS)),
+                store, method, key, timedelta(seconds=PRESIGNED_SECONDS)
+            ),
         }
 
     def list_folder(self, prefix: str) -> list[str]:
@@ -640,18 +707,25 @@ class PyArrow(PythonClient):
         server, at = self.server, self.at
         self.arrow_fs = importlib.import_module("pyarrow.fs")
         self.fs = fs = self.arrow_fs.S3FileSystem(
-            access_key=server.access, secret_key=server.secret, endpoint_override=server.host,
-            scheme="https" if server.secure else "http", region=REGION,
-            allow_bucket_creation=True, allow_bucket_deletion=True)
+            access_key=server.access,
+            secret_key=server.secret,
+            endpoint_override=server.host,
+            scheme="https" if server.secure else "http",
+            region=REGION,
+            allow_bucket_creation=True,
+            allow_bucket_deletion=True,
+        )
         return {
             "create_bucket": lambda: fs.create_dir(self.bucket.name),
             "delete_bucket": lambda: fs.delete_dir(self.bucket.name),
             "put_stream": lambda key, data: self.write(key, blocks(data)),
             "get": lambda key: fs.open_input_stream(at(key), compression=None).read(),
             "get_range": lambda key, start, stop: fs.open_input_file(at(key)).read_at(
-                stop - start, start),
+                stop - start, start
+            ),
             "list_keys": lambda prefix: [
-                name for name in self.listed(prefix, recursive=True) if not name.endswith("/")],
+                name for name in self.listed(prefix, recursive=True) if not name.endswith("/")
+            ],
             "list_folder": lambda prefix: self.listed(prefix, recursive=False),
             "copy": lambda source, target: fs.copy_file(at(source), at(target)),
             "delete": lambda keys: fs.delete_dir_contents(at(os.path.commonpath(keys))),
@@ -752,8 +826,10 @@ class Aws2(Aws):
 
 class Rclone(Client):
     name = "rclone"
-    program = ("rclone --config= --retries=1 --s3-provider=Other --s3-endpoint={url} --s3-env-auth"
-               " --s3-chunk-size=5Mi --s3-upload-cutoff=5Mi --s3-copy-cutoff=5Mi")
+    program = (
+        "rclone --config= --retries=1 --s3-provider=Other --s3-endpoint={url} --s3-env-auth"
+        " --s3-chunk-size=5Mi --s3-upload-cutoff=5Mi --s3-copy-cutoff=5Mi"
+    )
     commands = {
         "create_bucket": "mkdir :s3:{bucket}",
         "delete_bucket": "rmdir :s3:{bucket}",
@@ -797,8 +873,9 @@ class Rclone(Client):
 
 class S3cmd(Client):
     name = "s3cmd"
-    program = ("s3cmd --host={host} --host-bucket={host} {ssl} --no-progress"
-               " --multipart-chunk-size-mb=5")
+    program = (
+        "s3cmd --host={host} --host-bucket={host} {ssl} --no-progress --multipart-chunk-size-mb=5"
+    )
     commands = {
         "create_bucket": "mb s3://{bucket}",
         "delete_bucket": "rb s3://{bucket}",
@@ -1102,8 +1179,21 @@ class MinioJs(JavaScript):
 # --- 6 Fixtures -----------------------------------------------------------------------------------
 
 
-CLIENTS = (Boto3, Aws1, Aws2, Rclone, S3cmd, S5cmd, Minio, S3fs, Obstore, PyArrow, Restic, AwsSdk,
-           MinioJs)
+CLIENTS = (
+    Boto3,
+    Aws1,
+    Aws2,
+    Rclone,
+    S3cmd,
+    S5cmd,
+    Minio,
+    S3fs,
+    Obstore,
+    PyArrow,
+    Restic,
+    AwsSdk,
+    MinioJs,
+)
 
 
 @pytest.fixture(scope="session")

@@ -125,8 +125,11 @@ class Register:
         tried = set()
         for number, operation in enumerate([] if reads else self.unanswered):
             effect = operation[4:]
-            if operation.invoked <= limit and not prefix.unanswered >> number & 1 and (
-                    effect not in tried):
+            if (
+                operation.invoked <= limit
+                and not prefix.unanswered >> number & 1
+                and (effect not in tried)
+            ):
                 tried.add(effect)  # the earliest of equal ones is enough
                 if operation.fits(prefix.value):
                     yield from self.with_unanswered(prefix, number, following)
@@ -136,7 +139,8 @@ class Register:
     ) -> Iterator[Prefix]:
         """Append an unanswered operation and one that fits only after it."""
         after = Prefix(
-            prefix.answered, prefix.unanswered | 1 << number, self.unanswered[number].writes)
+            prefix.answered, prefix.unanswered | 1 << number, self.unanswered[number].writes
+        )
 
         def needs_it(operation: Operation) -> bool:
             return operation.fits(after.value) and not operation.fits(prefix.value)
@@ -144,8 +148,11 @@ class Register:
         for index in following:
             if needs_it(self.answered[index]):
                 yield self.extend(after, index)
-        if any(needs_it(operation) for rank, operation in enumerate(self.unanswered)
-               if not after.unanswered >> rank & 1):
+        if any(
+            needs_it(operation)
+            for rank, operation in enumerate(self.unanswered)
+            if not after.unanswered >> rank & 1
+        ):
             yield after
 
 
@@ -156,8 +163,12 @@ def unexplained(history: Iterable[Operation]) -> list[Operation]:
     ordered = sorted(history, key=lambda operation: operation.invoked)
     register = Register(
         [operation for operation in ordered if operation.returned < math.inf],
-        [operation for operation in ordered
-         if operation.returned == math.inf and operation.writes != KEEP])
+        [
+            operation
+            for operation in ordered
+            if operation.returned == math.inf and operation.writes != KEEP
+        ],
+    )
     everything = (1 << len(register.answered)) - 1
     longest = Prefix(0, 0, None)
     stack, seen = [longest], {longest}
@@ -178,8 +189,9 @@ def possible(history: Iterable[Operation], invoked: float, returned: float) -> s
     writes = [Operation("", "", -math.inf, -math.inf, writes=None)]
     writes += [operation for operation in history if operation.writes != KEEP]
     newest = max(write.invoked for write in writes if write.returned < invoked)
-    return {write.writes for write in writes
-            if write.invoked <= returned and write.returned >= newest}
+    return {
+        write.writes for write in writes if write.invoked <= returned and write.returned >= newest
+    }
 
 
 # ==== Versions ====
@@ -196,8 +208,11 @@ def with_version_ids(history: History) -> list[Operation]:
         else:
             operations.append(operation)
     created = {operation.key for operation in operations if operation.creates()}
-    seen: dict[str, Value] = {read.key: read.needs for read in [*operations, *history.current]
-                              if read.needs not in (ANY, None)}
+    seen: dict[str, Value] = {
+        read.key: read.needs
+        for read in [*operations, *history.current]
+        if read.needs not in (ANY, None)
+    }
     for listing in history.listings:
         seen |= listing.shown
     for version in sorted(seen.keys() - created):
@@ -255,11 +270,14 @@ def wrong_errors(
     for read in current:
         if read.needs is None:
             versions = newer.get(read.key, set())
-            values = {version: possible(registers[version], read.invoked, read.returned)
-                      for version in versions}
+            values = {
+                version: possible(registers[version], read.invoked, read.returned)
+                for version in versions
+            }
             latest = [read.key, *(version for version in versions if MARKER in values[version])]
-            if not any(all(None in values[other] for other in newer.get(version, ()))
-                       for version in latest):
+            if not any(
+                all(None in values[other] for other in newer.get(version, ())) for version in latest
+            ):
                 yield f"{read} of {read.key}, which exists"
 
 
@@ -300,8 +318,10 @@ def story(register: Iterable[Operation], moment: float, stuck: Sequence[Operatio
     """The operations on a key that were sent shortly before and after this time, one in a line."""
     ordered = sorted(register, key=lambda operation: operation.invoked)
     middle = sum(operation.invoked <= moment for operation in ordered)
-    return "".join(f"\n    {'>>' if operation in stuck else '  '} {operation}"
-                   for operation in ordered[max(0, middle - STORY[0]) : middle + STORY[1]])
+    return "".join(
+        f"\n    {'>>' if operation in stuck else '  '} {operation}"
+        for operation in ordered[max(0, middle - STORY[0]) : middle + STORY[1]]
+    )
 
 
 # ==== Tests of the checker ====
@@ -315,7 +335,8 @@ def is_linearizable(history: Sequence[Operation]) -> bool:
             value: Value = None
             for place, operation in enumerate(order):
                 if not operation.fits(value) or any(
-                        later.returned < operation.invoked for later in order[place:]):
+                    later.returned < operation.invoked for later in order[place:]
+                ):
                     break
                 value = value if operation.writes == KEEP else operation.writes
             else:
@@ -328,12 +349,27 @@ def random_history(rng: random.Random) -> list[Operation]:
     """Up to five operations on few values: writes, reads, deletions, and writes with conditions
     that are true or false."""
     effects: list[tuple[Any, ...]] = [
-        (ANY, (), "1"), (ANY, (), "2"), ("1", (), KEEP), ("2", (), KEEP), (None, (), KEEP),
-        (ANY, (), None), ("1", (), "2"), ("2", (), "1"), (None, (), "1"), (ANY, (None,), KEEP)]
+        (ANY, (), "1"),
+        (ANY, (), "2"),
+        ("1", (), KEEP),
+        ("2", (), KEEP),
+        (None, (), KEEP),
+        (ANY, (), None),
+        ("1", (), "2"),
+        ("2", (), "1"),
+        (None, (), "1"),
+        (ANY, (None,), KEEP),
+    ]
     return [
-        Operation("k", "", invoked, invoked + rng.choice((0.5, rng.randint(1, 6), math.inf)),
-                  *rng.choice(effects))
-        for invoked in rng.choices(range(10), k=rng.randint(1, 5))]
+        Operation(
+            "k",
+            "",
+            invoked,
+            invoked + rng.choice((0.5, rng.randint(1, 6), math.inf)),
+            *rng.choice(effects),
+        )
+        for invoked in rng.choices(range(10), k=rng.randint(1, 5))
+    ]
 
 
 class SimulatedKey:
@@ -369,7 +405,8 @@ class SimulatedKey:
             self.versions.remove(version)
             self.deleted.append(version)
         self.history.operations.append(
-            self.record("DELETE version", version[0], chance < 0.1, writes=None))
+            self.record("DELETE version", version[0], chance < 0.1, writes=None)
+        )
 
     def read(self) -> None:
         """GET without and with a version id, and ListObjectVersions."""

@@ -35,8 +35,12 @@ class Wire(zs3_dist.Peers):
     machines: Machines
 
     def ask(
-        self, questions: Sequence[zs3_dist.Question], enough: Callable[[Any], object], first: int,
-        seconds: float, linger: float = 0,
+        self,
+        questions: Sequence[zs3_dist.Question],
+        enough: Callable[[Any], object],
+        first: int,
+        seconds: float,
+        linger: float = 0,
     ) -> dict[int, zs3_dist.Reply]:
         replies: dict[int, zs3_dist.Reply] = {}
         for number, question in enumerate(questions):
@@ -58,7 +62,8 @@ class Wire(zs3_dist.Peers):
         body = io.BytesIO(bytes(question.body))
         source = types.SimpleNamespace(socket=self.machines.open_socket)
         wire = types.SimpleNamespace(
-            readinto=body.readinto, source=source, declared=len(question.body))
+            readinto=body.readinto, source=source, declared=len(question.body)
+        )
         request = zs3.Request(method, path, query, headers, zs3.Settings({}), wire=wire)  # type: ignore[arg-type]
         answer = store.internal(request)
         data = bytes(answer.body)  # type: ignore[arg-type]
@@ -93,15 +98,18 @@ class Machines:
         self.begun: list[tuple[zs3_dist.Cluster, Any]] = []  # steps for other threads of nodes
         self.open_socket, self._other_end = socket.socketpair()  # of each request
         clock = types.SimpleNamespace(
-            monotonic=lambda: self.now, time=lambda: 1.7e9 + self.now, sleep=self.sleep,
+            monotonic=lambda: self.now,
+            time=lambda: 1.7e9 + self.now,
+            sleep=self.sleep,
             time_ns=lambda: int((1.7e9 + self.now) * 1e9),
         )
         monkeypatch.setattr(zs3_dist, "time", clock)
         monkeypatch.setattr(zs3_dist, "JOIN_WAIT_SECONDS", 0.0)
         monkeypatch.setattr(zs3_dist, "KEY_ROUNDS", 1)
         monkeypatch.setattr(zs3_dist, "Peers", type("Wire", (Wire,), {"machines": self}))
-        monkeypatch.setattr(zs3_dist.threading, "Condition", type("Waits", (Waits,), {
-            "machines": self}))
+        monkeypatch.setattr(
+            zs3_dist.threading, "Condition", type("Waits", (Waits,), {"machines": self})
+        )
 
     def close(self) -> None:
         for name in [*self.stores]:

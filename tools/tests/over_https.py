@@ -1,6 +1,6 @@
 """A plug-in for pytest, with which the client of the harness speaks HTTPS to all servers:
 
-    PYTHONPATH=.:tools/tests python -m pytest -p over_https test_zs3.py"""
+PYTHONPATH=.:tools/tests python -m pytest -p over_https test_zs3.py"""
 
 import socket
 import ssl

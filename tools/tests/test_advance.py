@@ -150,7 +150,8 @@ def test_a_server_that_has_stopped_keeps_its_time(server):
 def test_a_test_with_a_stopped_clock_does_not_delay_the_locks_of_the_next_one():
     """In a process of its own, since the extension changes zs3."""
     pytest.importorskip("freezegun")
-    subprocess.run(program("""if True:
+    subprocess.run(
+        program("""if True:
         import datetime, freezegun, pytest, zs3
         def lock_a_day():
             s3, place = server.client(), {"Bucket": "backups", "Key": "k"}
@@ -170,7 +171,10 @@ def test_a_test_with_a_stopped_clock_does_not_delay_the_locks_of_the_next_one():
             delete = lock_a_day()
             server.advance(days=2)
             delete()
-        """), check=True, timeout=100)
+        """),
+        check=True,
+        timeout=100,
+    )
 
 
 def test_time_does_not_go_back(server):

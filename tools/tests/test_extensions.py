@@ -17,20 +17,28 @@ PAGE = (HERE / "docs/extensions.md").read_text()
 
 def serve(folder: Path, extension: str, *options: str) -> Server:
     (folder / "own.py").write_text(extension)
-    return Server(ACL, f"--extension={folder}/own.py", "--bucket=photos", *options,
-                  data=folder / "data")
+    return Server(
+        ACL, f"--extension={folder}/own.py", "--bucket=photos", *options, data=folder / "data"
+    )
 
 
 @pytest.mark.parametrize("options", [[], [*distributed([]), "--gossip-interval-ms=100"]])
 def test_changes_have_the_documented_arguments(tmp_path: Path, options: list[str]) -> None:
-    with serve(tmp_path, """
+    with (
+        serve(
+            tmp_path,
+            """
 @step(CHANGING)
 def show(request, change, *arguments):
     result = change(*arguments)
     kinds = ["Content" if hasattr(each, "chunks") else "function" if callable(each)
              else type(each).__name__ for each in (*arguments, result)]
     LOG.info("changed: %s", " ".join([request.operation, *kinds]))
-    return result""", *options) as server, contextlib.closing(server.client("photos")) as s3:
+    return result""",
+            *options,
+        ) as server,
+        contextlib.closing(server.client("photos")) as s3,
+    ):
         s3.put("a").ok()
         s3.copy("a", "b").ok()
         s3.multipart("c", [b"1"]).ok()
@@ -45,9 +53,12 @@ def show(request, change, *arguments):
         "PutObject Body dict Condition ObjectInfo",
         "CopyObject Content function Condition ObjectInfo",
         "CompleteMultipartUpload list ObjectInfo Condition ObjectInfo",
-        "DeleteObject Condition NoneType", "DeleteObjectTagging str str NoneType",
-        "DeleteBucketCors str str NoneType", "PutBucketVersioning str NoneType",
-        "DeleteObject Condition dict"]
+        "DeleteObject Condition NoneType",
+        "DeleteObjectTagging str str NoneType",
+        "DeleteBucketCors str str NoneType",
+        "PutBucketVersioning str NoneType",
+        "DeleteObject Condition dict",
+    ]
 
 
 def test_workers_share_a_value(tmp_path: Path) -> None:
@@ -55,22 +66,28 @@ def test_workers_share_a_value(tmp_path: Path) -> None:
         with contextlib.closing(server.client("photos")) as s3:
             return int(s3.on_bucket("GET", "visits").ok().text("Count") or "")
 
-    with serve(tmp_path, """
+    with serve(
+        tmp_path,
+        """
 SUBRESOURCES.add("visits")
 add_routes(Route("GET", BUCKET, ("visits",), lambda store, request: document("Visits", Count=(
     shared_value(request.settings, "visits/left", lambda left: (left or 21) - 1))), "ListBucket"))
-""", "--workers=3") as server:
+""",
+        "--workers=3",
+    ) as server:
         assert sorted(race(20, visit)) == [*range(1, 21)]
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="the command is a script for a shell")
 def test_the_example_of_a_queue_runs_its_command_until_it_succeeds(tmp_path: Path) -> None:
-    example, = re.findall(r"```python\n(# ===== Command.*?)```", PAGE, re.S)
+    (example,) = re.findall(r"```python\n(# ===== Command.*?)```", PAGE, re.S)
     command, done = tmp_path / "command", tmp_path / "done"
     command.write_text(f'#!/bin/sh\ntest -e {done} && echo "$1/$2" >> {done}\n')
     command.chmod(0o755)
-    with serve(tmp_path, example, f"--run={command}") as server, contextlib.closing(
-            server.client("photos")) as s3:
+    with (
+        serve(tmp_path, example, f"--run={command}") as server,
+        contextlib.closing(server.client("photos")) as s3,
+    ):
         for key in "cab":
             s3.put(key).ok()
         assert s3.put("a", if_none_match="*").status == 412

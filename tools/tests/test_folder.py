@@ -98,7 +98,7 @@ def test_an_upload_that_began_in_release_1_can_be_completed(release_1: tuple[Pat
 
 
 def test_objects_of_release_1_are_replaced_and_deleted_with_their_side_files(
-    release_1: tuple[Path, Any]
+    release_1: tuple[Path, Any],
 ) -> None:
     folder, found = release_1
     store = zs3.FileStore(str(folder))
@@ -144,7 +144,8 @@ def test_a_put_that_fails_at_the_rename_leaves_the_previous_object(
 def test_metadata_larger_than_an_extended_attribute_is_kept(disk: Client) -> None:
     """An attribute has at most 4 KB in ext4. The list of 300 parts is larger."""
     number = disk.create_upload(
-        "k", x_amz_checksum_algorithm="CRC32", x_amz_checksum_type="FULL_OBJECT")
+        "k", x_amz_checksum_algorithm="CRC32", x_amz_checksum_type="FULL_OBJECT"
+    )
     parts = [b"%05d" % n * MIN_PART for n in range(300)]
     listed = [(n, disk.put_part("k", number, n, part).ok().etag) for n, part in enumerate(parts, 1)]
     disk.complete("k", number, listed).ok()
@@ -352,9 +353,7 @@ def test_body_and_metadata_agree_while_several_processes_write_and_are_killed(
     pipe, processes = subprocess.PIPE, []
     for seed in range(8):
         command = [sys.executable, "-c", REQUESTS, str(folder), str(seed), kind]
-        processes.append(
-            subprocess.Popen(command, cwd=HERE, stdin=pipe, stdout=pipe, stderr=pipe)
-        )
+        processes.append(subprocess.Popen(command, cwd=HERE, stdin=pipe, stdout=pipe, stderr=pipe))
     for process in processes:
         assert process.stdout and process.stdout.readline() == b"started\n"
     for killed in processes[3:]:
@@ -366,9 +365,7 @@ def test_body_and_metadata_agree_while_several_processes_write_and_are_killed(
         assert process.returncode == 0, errors
 
 
-def test_on_a_read_only_file_system_reads_succeed_and_writes_are_AccessDenied(
-    folder: Path
-) -> None:
+def test_on_a_read_only_file_system_reads_succeed_and_writes_are_AccessDenied(folder: Path) -> None:
     store = zs3.FileStore(str(folder))
     store.create_bucket("bucket")
     stored(store, b"x", "a/k")
@@ -434,7 +431,7 @@ def test_concurrent_complete_and_abort_either_store_the_object_or_not(disk: Clie
 
 
 def test_complete_checks_a_checksum_of_an_algorithm_that_the_upload_did_not_name(
-    disk: Client
+    disk: Client,
 ) -> None:
     whole = b"".join(PARTS)
     for algorithm in ("CRC32", "CRC64NVME", "SHA256"):
@@ -462,8 +459,13 @@ def elements(answer: Any) -> dict[str, str]:
 def test_all_elements_of_list_multipart_uploads(disk: Client) -> None:
     empty = elements(disk.on_bucket("GET", "uploads"))
     assert empty == {
-        "Bucket": disk.bucket, "KeyMarker": "", "UploadIdMarker": "", "NextKeyMarker": "",
-        "NextUploadIdMarker": "", "MaxUploads": "1000", "IsTruncated": "false",
+        "Bucket": disk.bucket,
+        "KeyMarker": "",
+        "UploadIdMarker": "",
+        "NextKeyMarker": "",
+        "NextUploadIdMarker": "",
+        "MaxUploads": "1000",
+        "IsTruncated": "false",
     }
     uploads = sorted((key, disk.create_upload(key)) for key in ("a b", "a b", "c", "d/1", "d/2"))
     place, pages = ("", ""), []
@@ -475,9 +477,13 @@ def test_all_elements_of_list_multipart_uploads(disk: Client) -> None:
         key, upload_id = shown[-1]
         found = elements(page)
         assert found == {
-            "Bucket": disk.bucket, "KeyMarker": place[0].replace(" ", "+"),
-            "UploadIdMarker": place[1], "NextKeyMarker": key, "NextUploadIdMarker": upload_id,
-            "MaxUploads": "2", "EncodingType": "url",
+            "Bucket": disk.bucket,
+            "KeyMarker": place[0].replace(" ", "+"),
+            "UploadIdMarker": place[1],
+            "NextKeyMarker": key,
+            "NextUploadIdMarker": upload_id,
+            "MaxUploads": "2",
+            "EncodingType": "url",
             "IsTruncated": "false" if len(pages) == 4 else "true",
         }
         pages += shown
@@ -493,7 +499,7 @@ def test_all_elements_of_list_multipart_uploads(disk: Client) -> None:
 
 
 def test_an_upload_id_marker_needs_a_key_marker_and_may_be_of_an_aborted_upload(
-    disk: Client
+    disk: Client,
 ) -> None:
     upload_id = disk.create_upload("k")
     alone = disk.on_bucket("GET", "uploads&upload-id-marker=x")
@@ -513,9 +519,16 @@ def test_all_elements_of_list_parts(disk: Client) -> None:
         query = {"uploadId": number, "max-parts": 1, "part-number-marker": marker}
         page = disk.on_key("GET", "k", query)
         assert elements(page) == {
-            "Bucket": disk.bucket, "Key": "k", "UploadId": number, "StorageClass": "STANDARD",
-            "ChecksumAlgorithm": "SHA256", "ChecksumType": "COMPOSITE", "IsTruncated": truncated,
-            "PartNumberMarker": str(marker), "NextPartNumberMarker": shown, "MaxParts": "1",
+            "Bucket": disk.bucket,
+            "Key": "k",
+            "UploadId": number,
+            "StorageClass": "STANDARD",
+            "ChecksumAlgorithm": "SHA256",
+            "ChecksumType": "COMPOSITE",
+            "IsTruncated": truncated,
+            "PartNumberMarker": str(marker),
+            "NextPartNumberMarker": shown,
+            "MaxParts": "1",
         }
         assert page.texts("Part/PartNumber") == [shown]
         assert page.texts("Part/ChecksumSHA256") == [checksum("SHA256", shown.encode())]

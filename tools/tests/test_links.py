@@ -51,14 +51,17 @@ def browse(s3: Client, url: str, method: str = "GET", body: bytes = b"") -> Answ
     return s3.unsigned(method, f"{parts.path}?{parts.query}", {"host": host}, body)
 
 
-@pytest.mark.parametrize(("signed", "opened", "path"), [
-    ("minio:9000", "localhost:9000", "/photos/a%20cat"),
-    ("minio:9000", "127.0.0.1:8080", "/photos/a%20cat"),
-    ("s3.example.com", "localhost", "/photos/a%20cat"),
-    ("photos.minio:9000", "photos.localhost:9000", "/a%20cat"),
-    ("photos.s3.example.com", "photos.s3.localhost", "/a%20cat"),
-    ("localhost", "localhost:9000", "/photos/a%20cat"),  # without the port, as git-annex signs
-])
+@pytest.mark.parametrize(
+    ("signed", "opened", "path"),
+    [
+        ("minio:9000", "localhost:9000", "/photos/a%20cat"),
+        ("minio:9000", "127.0.0.1:8080", "/photos/a%20cat"),
+        ("s3.example.com", "localhost", "/photos/a%20cat"),
+        ("photos.minio:9000", "photos.localhost:9000", "/a%20cat"),
+        ("photos.s3.example.com", "photos.s3.localhost", "/a%20cat"),
+        ("localhost", "localhost:9000", "/photos/a%20cat"),  # without the port, as git-annex signs
+    ],
+)
 def test_a_url_for_a_signed_host_works_at_other_hosts(
     s3: Client, signed: str, opened: str, path: str
 ) -> None:
@@ -66,14 +69,17 @@ def test_a_url_for_a_signed_host_works_at_other_hosts(
     assert s3.unsigned("GET", url, {"host": opened}).ok().body == b"meow"
 
 
-@pytest.mark.parametrize(("signed", "opened", "path"), [
-    ("minio", "localhost:9000", "/photos/a%20cat"),
-    ("minio:9001", "localhost:9000", "/photos/a%20cat"),
-    ("other:9000", "localhost:9000", "/photos/a%20cat"),
-    ("xminio:9000", "localhost:9000", "/photos/a%20cat"),
-    ("videos.minio:9000", "photos.localhost:9000", "/a%20cat"),
-    ("minio:9000", "photos.localhost:9000", "/a%20cat"),  # its path names another bucket
-])
+@pytest.mark.parametrize(
+    ("signed", "opened", "path"),
+    [
+        ("minio", "localhost:9000", "/photos/a%20cat"),
+        ("minio:9001", "localhost:9000", "/photos/a%20cat"),
+        ("other:9000", "localhost:9000", "/photos/a%20cat"),
+        ("xminio:9000", "localhost:9000", "/photos/a%20cat"),
+        ("videos.minio:9000", "photos.localhost:9000", "/a%20cat"),
+        ("minio:9000", "photos.localhost:9000", "/a%20cat"),  # its path names another bucket
+    ],
+)
 def test_a_url_for_any_other_host_is_SignatureDoesNotMatch(
     s3: Client, signed: str, opened: str, path: str
 ) -> None:
@@ -93,9 +99,13 @@ def test_a_url_for_a_signed_host_is_valid_for_its_method_key_and_time_only(s3: C
     assert browse(s3, old).error == "AccessDenied"
 
 
-@pytest.mark.parametrize(("host", "path"), [
-    ("localhost:9000", "/photos/a%20cat"), ("photos.localhost:9000", "/a%20cat"),
-])
+@pytest.mark.parametrize(
+    ("host", "path"),
+    [
+        ("localhost:9000", "/photos/a%20cat"),
+        ("photos.localhost:9000", "/a%20cat"),
+    ],
+)
 def test_a_url_of_signature_version_2_works_at_every_host(s3: Client, host: str, path: str) -> None:
     url = presign_v2("GET", "/photos/a%20cat").partition("?")[2]
     assert s3.unsigned("GET", f"{path}?{url}", {"host": host}).ok().body == b"meow"
@@ -112,8 +122,11 @@ def signer_of_boto3(version: str, style: str) -> Any:
     """A client that sends no requests, but only signs."""
     boto3: Any = pytest.importorskip("boto3")
     return boto3.client(
-        "s3", endpoint_url="http://minio:9000", region_name="us-east-1",
-        aws_access_key_id=ADMIN[1], aws_secret_access_key=ADMIN[2],
+        "s3",
+        endpoint_url="http://minio:9000",
+        region_name="us-east-1",
+        aws_access_key_id=ADMIN[1],
+        aws_secret_access_key=ADMIN[2],
         config=boto3.session.Config(signature_version=version, s3={"addressing_style": style}),
     )
 
@@ -124,8 +137,9 @@ def test_presigned_urls_of_boto3_work_at_another_host(s3: Client, version: str, 
     signer = signer_of_boto3(version, style)
 
     def link(operation: str, **extra: str) -> str:
-        return str(signer.generate_presigned_url(
-            operation, {"Bucket": "photos", "Key": "ä/b+c", **extra}))
+        return str(
+            signer.generate_presigned_url(operation, {"Bucket": "photos", "Key": "ä/b+c", **extra})
+        )
 
     assert urllib.parse.urlsplit(link("get_object")).hostname in ("minio", "photos.minio")
     browse(s3, link("put_object"), "PUT", b"from boto3").ok()
@@ -144,8 +158,10 @@ def test_presigned_forms_of_boto3_work_at_another_host(
     """The policy has no host."""
     form = signer_of_boto3(version, style).generate_presigned_post("photos", "form")
     fields = {**form["fields"], "file": version}
-    lines = [f'--b\r\nContent-Disposition: form-data; name="{name}"\r\n\r\n{value}\r\n'
-             for name, value in fields.items()]
+    lines = [
+        f'--b\r\nContent-Disposition: form-data; name="{name}"\r\n\r\n{value}\r\n'
+        for name, value in fields.items()
+    ]
     url = urllib.parse.urlsplit(form["url"])
     host = url.netloc.replace("minio:9000", f"localhost:{s3.ports[0]}")
     headers = {"host": host, "content-type": "multipart/form-data; boundary=b"}
@@ -154,8 +170,8 @@ def test_presigned_forms_of_boto3_work_at_another_host(
 
 
 def test_the_documented_compose_file_names_the_host_of_its_program() -> None:
-    command, = re.findall(r"command: python /zs3.py (.*--signed-host.*)", MOVING)
-    app, = re.findall(r"AWS_ENDPOINT_URL: http://(.*)", MOVING)
+    (command,) = re.findall(r"command: python /zs3.py (.*--signed-host.*)", MOVING)
+    (app,) = re.findall(r"AWS_ENDPOINT_URL: http://(.*)", MOVING)
     assert zs3.read_arguments(command.split()).signed_host == [app]
 
 
@@ -187,11 +203,20 @@ def test_presigned_urls_of_the_javascript_sdk_work_at_another_host(s3: Client) -
         assert browse(s3, download).ok().body == upload.encode()
 
 
-@pytest.mark.parametrize(("text", "hosts"), [
-    ("minio:9000", ["minio:9000"]), ("a, B:80,[::1]:9000", ["a", "b", "[::1]:9000"]), ("", []),
-    ("http://minio:9000", None), ("minio:", None), ("minio:900000", None), ("*", None),
-    ("a b", None), ("minio:9000/photos", None),
-])
+@pytest.mark.parametrize(
+    ("text", "hosts"),
+    [
+        ("minio:9000", ["minio:9000"]),
+        ("a, B:80,[::1]:9000", ["a", "b", "[::1]:9000"]),
+        ("", []),
+        ("http://minio:9000", None),
+        ("minio:", None),
+        ("minio:900000", None),
+        ("*", None),
+        ("a b", None),
+        ("minio:9000/photos", None),
+    ],
+)
 def test_signed_host_is_a_list_of_hosts_with_optional_ports(
     text: str, hosts: list[str] | None
 ) -> None:

@@ -28,8 +28,12 @@ def put_copy_and_get(server: Server, size: int) -> None:
             connection.send(os.urandom(16).ljust(MiB))  # a cluster stores equal blocks once
         connection.answer().ok()
     upload = s3.create_upload("copy")
-    part = s3.on_key("PUT", "copy", {"partNumber": 1, "uploadId": upload},
-                     headers={"x-amz-copy-source": "photos/k"}).ok()
+    part = s3.on_key(
+        "PUT",
+        "copy",
+        {"partNumber": 1, "uploadId": upload},
+        headers={"x-amz-copy-source": "photos/k"},
+    ).ok()
     s3.complete("copy", upload, [(1, part.text("ETag") or "")]).ok()
     with s3.connect() as connection:
         connection.send(signed_get(s3, "copy"))

@@ -40,8 +40,10 @@ from harness import (
 )
 
 ENABLED = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
-EXPIRED = (b"<LifecycleConfiguration><Rule><Status>Enabled</Status><Prefix/><Expiration>"
-           b"<Date>2020-01-01T00:00:00Z</Date></Expiration></Rule></LifecycleConfiguration>")
+EXPIRED = (
+    b"<LifecycleConfiguration><Rule><Status>Enabled</Status><Prefix/><Expiration>"
+    b"<Date>2020-01-01T00:00:00Z</Date></Expiration></Rule></LifecycleConfiguration>"
+)
 OFTEN = "zs3.RULES_SECONDS, zs3.STEADY_SECONDS = 0.05, 0.0"
 MIB = 2**20
 # Changes names of an extension before the server starts.
@@ -104,9 +106,14 @@ class Pair:
         self, *options: str, url: str = "", client: Any = (), code: str = "", **mirror: Any
     ) -> None:
         self.first, self.here = self.serve(
-            "first", "--extension=mirror", "--bucket=photos", "--workers=1", *options,
+            "first",
+            "--extension=mirror",
+            "--bucket=photos",
+            "--workers=1",
+            *options,
             environment={"ZS3_MIRROR": url or self.line.url},
-            prelude=PATCHED.format(client=client, mirror=mirror, code=code))
+            prelude=PATCHED.format(client=client, mirror=mirror, code=code),
+        )
 
     def start_alone(self) -> None:
         self.first, self.here = self.serve("first", "--bucket=photos", "--workers=1")
@@ -128,8 +135,11 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
 def shown(s3: Client, key: str, query: dict[str, str] | None = None) -> tuple[Any, ...]:
     """The content, metadata and tags of an object or version."""
     answer = s3.get(key, query or {}).ok()
-    metadata = {name: text for name, text in answer.headers.items()
-                if name.startswith(("x-amz-meta-", "content-", "cache-"))}
+    metadata = {
+        name: text
+        for name, text in answer.headers.items()
+        if name.startswith(("x-amz-meta-", "content-", "cache-"))
+    }
     tags = s3.get(key, {"tagging": "", **(query or {})}).ok()
     return answer.body, metadata, tags.texts("TagSet/Tag/Key"), tags.texts("TagSet/Tag/Value")
 
@@ -143,13 +153,19 @@ def history(s3: Client, key: str) -> list[bytes | None]:
     found, query = [], {"versions": "", "prefix": key, "encoding-type": "url"}
     while True:
         page = s3.on_bucket("GET", query).ok()
-        found += [None if node.tag == "DeleteMarker"
-                  else s3.get(key, {"versionId": node.findtext("VersionId")}).ok().body
-                  for node in page.xml if unquote_plus(node.findtext("Key", "")) == key]
+        found += [
+            None
+            if node.tag == "DeleteMarker"
+            else s3.get(key, {"versionId": node.findtext("VersionId")}).ok().body
+            for node in page.xml
+            if unquote_plus(node.findtext("Key", "")) == key
+        ]
         if page.text("IsTruncated") == "false":
             return found[::-1]
-        query |= {"key-marker": unquote_plus(page.text("NextKeyMarker") or ""),
-                  "version-id-marker": page.text("NextVersionIdMarker") or ""}
+        query |= {
+            "key-marker": unquote_plus(page.text("NextKeyMarker") or ""),
+            "version-id-marker": page.text("NextVersionIdMarker") or "",
+        }
 
 
 def tag(s3: Client, key: str, value: str, **query: str) -> Any:
@@ -198,12 +214,25 @@ def test_an_object_too_large_for_a_PUT_is_sent_in_parts(pair: Pair, size: int, p
 
 def test_metadata_of_a_form_can_end_with_a_space_or_be_too_long_to_encode(pair: Pair) -> None:
     pair.start_first()
-    pair.here.on_bucket("PUT", "policy", json.dumps({"Statement": {
-        "Effect": "Allow", "Principal": "*", "Action": "s3:PutObject",
-        "Resource": "arn:aws:s3:::photos/*"}}).encode()).ok()
+    pair.here.on_bucket(
+        "PUT",
+        "policy",
+        json.dumps(
+            {
+                "Statement": {
+                    "Effect": "Allow",
+                    "Principal": "*",
+                    "Action": "s3:PutObject",
+                    "Resource": "arn:aws:s3:::photos/*",
+                }
+            }
+        ).encode(),
+    ).ok()
     for key, text in (("long", "ü" * 900), ("space", " a cat ")):
-        form = "".join(f'--b\r\ncontent-disposition: form-data; name="{name}"\r\n\r\n{value}\r\n'
-                       for name, value in (("key", key), ("x-amz-meta-a", text), ("file", "x")))
+        form = "".join(
+            f'--b\r\ncontent-disposition: form-data; name="{name}"\r\n\r\n{value}\r\n'
+            for name, value in (("key", key), ("x-amz-meta-a", text), ("file", "x"))
+        )
         kind = {"content-type": "multipart/form-data; boundary=b"}
         urlopen(Request(f"http://{pair.here.host}/photos", f"{form}--b--".encode(), kind)).close()
     pair.settle()
@@ -260,8 +289,13 @@ def test_versions_are_enabled_again_there(pair: Pair) -> None:
     pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
     pair.settle()
     pair.there.on_bucket("PUT", "versioning", ENABLED.replace(b"Enabled", b"Suspended")).ok()
-    wait_until(lambda: pair.here.put("k").ok() and pair.there.on_bucket(
-        "GET", "versioning").text("Status") == "Enabled", 10)
+    wait_until(
+        lambda: (
+            pair.here.put("k").ok()
+            and pair.there.on_bucket("GET", "versioning").text("Status") == "Enabled"
+        ),
+        10,
+    )
 
 
 def test_a_marker_that_the_mirror_has_left_out_is_not_sent_later(pair: Pair) -> None:
@@ -390,10 +424,14 @@ def test_beyond_the_most_notes_writes_wait_for_a_comparison(pair: Pair) -> None:
 @pytest.mark.parametrize("seconds", [-600, 600])
 def test_the_clock_of_the_mirror_can_differ(pair: Pair, seconds: int) -> None:
     pair.second.stop()
-    pair.second, pair.there = pair.serve("second", "--workers=1", prelude=CHANGED.format(f"""
+    pair.second, pair.there = pair.serve(
+        "second",
+        "--workers=1",
+        prelude=CHANGED.format(f"""
 import time
 now = time.time_ns
-time.time_ns, time.time = lambda: now() + {seconds} * 10**9, lambda: now() / 1e9 + {seconds}"""))
+time.time_ns, time.time = lambda: now() + {seconds} * 10**9, lambda: now() / 1e9 + {seconds}"""),
+    )
     pair.line.port = pair.second.port
     pair.start_first()
     pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
@@ -481,8 +519,14 @@ def test_the_notes_of_rules_that_release_1_6_0_has_left_are_sent(pair: Pair) -> 
     etag = f'"{md5_hex(b"1")}"'
     for key, body, mark in (("newer", b"2", etag), ("same", b"1", etag), ("size", b"1", "1")):
         pair.there.put(key, body).ok()
-        note = {"bucket": "photos", "key": key, "kind": "deletion", "began": 1.0,
-                "version": "null", "expired": mark}
+        note = {
+            "bucket": "photos",
+            "key": key,
+            "kind": "deletion",
+            "began": 1.0,
+            "version": "null",
+            "expired": mark,
+        }
         (notes / key).write_text(f"{json.dumps(note)}\n" * 2)
     pair.start_first()
     pair.settle()
@@ -558,8 +602,11 @@ def test_a_refused_object_does_not_hold_up_others_and_is_sent_later(pair: Pair) 
 def test_a_refused_bucket_does_not_hold_up_others(pair: Pair) -> None:
     pair.second.stop()
     pair.start_second(f"{ACL},admin@copy-photos:mirror:p@ss/w+rd")
-    pair.start_first("--bucket=other,photos", url=pair.line.url.replace(
-        ":".join(ADMIN[1:]), f"mirror:{percent('p@ss/w+rd')}") + "/copy-?region=eu-north-1")
+    pair.start_first(
+        "--bucket=other,photos",
+        url=pair.line.url.replace(":".join(ADMIN[1:]), f"mirror:{percent('p@ss/w+rd')}")
+        + "/copy-?region=eu-north-1",
+    )
     pair.here.request("PUT", "/other/k", body=b"1").ok()
     pair.here.put("k", b"1").ok()
     pair.settle()
@@ -577,8 +624,10 @@ def test_with_a_wrong_secret_all_notes_wait(pair: Pair) -> None:
     assert not any("not-this-secret" in line for line in pair.first.lines)
 
 
-@pytest.mark.parametrize("url", [
-    "ftp://key:hush@host", "http://hush@host", "http://key:hush@", "http://key:hush@host/a/b"])
+@pytest.mark.parametrize(
+    "url",
+    ["ftp://key:hush@host", "http://hush@host", "http://key:hush@", "http://key:hush@host/a/b"],
+)
 def test_a_wrong_URL_stops_the_start_and_is_not_shown(url: str) -> None:
     done = run_zs3("--extension=mirror", f"--mirror={url}")
     assert done.returncode == 2 and "--mirror" in done.stderr and "hush" not in done.stderr
@@ -591,13 +640,18 @@ def test_HTTPS_is_verified_and_the_URL_can_be_in_a_file(pair: Pair) -> None:
     authority = pytest.importorskip("trustme").CA()
     authority.cert_pem.write_to_path(trusted := str(pair.folder / "ca.pem"))
     authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(
-        own := str(pair.folder / "server.pem"))
+        own := str(pair.folder / "server.pem")
+    )
     pair.second.stop()
     pair.start_second("--extension=https", f"--certificate={own}")
     (pair.folder / "url").write_text(pair.line.url.replace("http", "https", 1) + "\n")
     for line, others in (("VERIFY_FAILED", {}), ("compared", {"SSL_CERT_FILE": trusted})):
-        first, here = pair.serve("first", "--extension=mirror", "--bucket=photos", environment={
-            "ZS3_MIRROR_FILE": str(pair.folder / "url"), **others})
+        first, here = pair.serve(
+            "first",
+            "--extension=mirror",
+            "--bucket=photos",
+            environment={"ZS3_MIRROR_FILE": str(pair.folder / "url"), **others},
+        )
         here.put("k", b"1" * MIB).ok()
         first.wait_for_line(line)
         first.stop()
@@ -605,7 +659,8 @@ def test_HTTPS_is_verified_and_the_URL_can_be_in_a_file(pair: Pair) -> None:
 
 
 def test_a_server_for_tests_sends_a_change_before_it_answers() -> None:
-    subprocess.run(program("""if True:
+    subprocess.run(
+        program("""if True:
         import zs3
         with zs3.start() as second, zs3.start(extension="mirror", bucket="photos", mirror=(
                 second.url.replace("//", "//minioadmin:minioadmin@"))) as first:
@@ -626,16 +681,26 @@ def test_a_server_for_tests_sends_a_change_before_it_answers() -> None:
             ids = [first.client().put_object(**place, Body=body)["VersionId"] for body in "123"]
             first.client().delete_object_tagging(**place, VersionId=ids[0])
             assert len(second.client().list_object_versions(Bucket="photos")["Versions"]) == 3
-        """), check=True, timeout=60)
+        """),
+        check=True,
+        timeout=60,
+    )
 
 
 def test_the_nodes_of_a_cluster_end_with_the_last_change(pair: Pair) -> None:
     pytest.importorskip("blake3", reason="blake3 is not installed")
     nodes: list[Server] = []
     for name in ("first", "other"):
-        nodes.append(pair.serve(name, "--extension=mirror", f"--mirror={pair.line.url}",
-                                "--bucket=photos", "--gossip-interval-ms=100",
-                                *distributed(nodes))[0])
+        nodes.append(
+            pair.serve(
+                name,
+                "--extension=mirror",
+                f"--mirror={pair.line.url}",
+                "--bucket=photos",
+                "--gossip-interval-ms=100",
+                *distributed(nodes),
+            )[0]
+        )
     wait_for_peers(nodes)
     s3 = Client([node.port for node in nodes], "photos")
     for number in range(40):  # the large one takes longer than the next one, of the other node
@@ -664,25 +729,39 @@ def change_at_random(s3: Client, dice: random.Random, written: list[tuple[str, b
 
 @pytest.mark.timeout(1500)
 def test_after_kills_stops_and_a_cut_line_both_have_the_same(pair: Pair) -> None:
-    seconds, options = float(os.environ.get("MIRROR_SECONDS", "6")), (
-        "--workers=2", "--min-part-size=1", "--bucket=photos,versions", "--quiet")
+    seconds, options = (
+        float(os.environ.get("MIRROR_SECONDS", "6")),
+        ("--workers=2", "--min-part-size=1", "--bucket=photos,versions", "--quiet"),
+    )
     pair.start_first(*options)
     pair.here.on_bucket("PUT", "versioning", ENABLED, bucket="versions").ok()
     has_ended, written = threading.Event(), {"photos": [], "versions": []}
 
     def load(bucket: str, dice: random.Random) -> None:
         while not has_ended.wait(min(seconds / 100, 0.5)):
-            with contextlib.suppress(OSError, AssertionError), contextlib.closing(
-                    pair.first.client(bucket)) as s3:  # the server is away
+            with (
+                contextlib.suppress(OSError, AssertionError),
+                contextlib.closing(pair.first.client(bucket)) as s3,
+            ):  # the server is away
                 change_at_random(s3, dice, written[bucket])
 
-    threads = [threading.Thread(target=load, args=(bucket, random.Random(seed)), daemon=True)
-               for seed, bucket in enumerate([*written] * 2)]
+    threads = [
+        threading.Thread(target=load, args=(bucket, random.Random(seed)), daemon=True)
+        for seed, bucket in enumerate([*written] * 2)
+    ]
     for thread in threads:
         thread.start()
     end, pause = time.monotonic() + seconds, min(seconds / 30, 8)
-    for turn, (which, number) in enumerate(itertools.cycle([("line", 0), *itertools.product(
-            ("first", "second"), (signal.SIGKILL, signal.SIGSTOP, signal.SIGTERM))])):
+    for turn, (which, number) in enumerate(
+        itertools.cycle(
+            [
+                ("line", 0),
+                *itertools.product(
+                    ("first", "second"), (signal.SIGKILL, signal.SIGSTOP, signal.SIGTERM)
+                ),
+            ]
+        )
+    ):
         if turn >= 7 and time.monotonic() > end:
             break
         time.sleep(pause * random.uniform(0.5, 1.5))
@@ -707,6 +786,13 @@ def test_after_kills_stops_and_a_cut_line_both_have_the_same(pair: Pair) -> None
         assert objects(pair.there) == objects(pair.here) != {}
     kept = {key: history(pair.there, key) for key in dict(written["versions"])}
     assert all(body in kept[key] for key, body in written["versions"])
-    print(turn, "faults;", *map(len, written.values()), "answered PUTs;",
-          sum(map(len, kept.values())), "versions there,",
-          sum(len(history(pair.here, key)) for key in kept), "here")
+    print(
+        turn,
+        "faults;",
+        *map(len, written.values()),
+        "answered PUTs;",
+        sum(map(len, kept.values())),
+        "versions there,",
+        sum(len(history(pair.here, key)) for key in kept),
+        "here",
+    )

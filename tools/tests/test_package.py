@@ -106,8 +106,11 @@ def test_extensions_are_found_by_name(
     """After pip install, in a clone, and next to a copy of zs3.py."""
     shutil.copy(source / "zs3.py", tmp_path)
     shutil.copy(source / "tools/extensions/events.py", tmp_path)
-    for start in ([commands / "zs3"], [sys.executable, source / "zs3.py"],
-                  [sys.executable, tmp_path / "zs3.py"]):
+    for start in (
+        [commands / "zs3"],
+        [sys.executable, source / "zs3.py"],
+        [sys.executable, tmp_path / "zs3.py"],
+    ):
         assert "--events URL" in run(*start, "--extension=events", "--help", folder=wheel.parent)
         assert "--events" not in run(*start, "--help", folder=wheel.parent)
 

@@ -23,8 +23,9 @@ def browse(port: int, path: str = "/", host: str = "localhost") -> Answer:
     return answer
 
 
-@pytest.mark.parametrize("option", ["--page-port=0", "--console-address=:0",
-                                    "--console-address=127.0.0.1:0"])
+@pytest.mark.parametrize(
+    "option", ["--page-port=0", "--console-address=:0", "--console-address=127.0.0.1:0"]
+)
 def test_the_page_is_on_its_port_only_and_documents_elsewhere_run_all_scripts(
     folder: Path, option: str
 ) -> None:
@@ -57,7 +58,8 @@ def test_servers_in_tests_show_documents_as_s3_does_and_have_a_page() -> None:
     """A report that a test suite uploads can be opened."""
     with zs3.start(bucket="site", public_read="site") as server:
         server.client().put_object(
-            Bucket="site", Key="index.html", Body=b"<p>", ContentType="text/html")
+            Bucket="site", Key="index.html", Body=b"<p>", ContentType="text/html"
+        )
         with urllib.request.urlopen(f"{server.url}/site/index.html") as shown:
             assert "Content-Security-Policy" not in shown.headers
         with urllib.request.urlopen(urllib.request.Request(server.url, headers=BROWSER)) as page:
@@ -76,10 +78,14 @@ def test_the_last_port_is_accepted_and_that_of_kubernetes_ignored(monkeypatch) -
     assert zs3.read_arguments([]).page_port == ""
 
 
-@pytest.mark.parametrize(("options", "asked", "address"), [
-    ([], "0.0.0.0", "127.0.0.1"), ([ACL], "0.0.0.0", "0.0.0.0"),
-    (["--host=0.0.0.0"], "127.0.0.1", "127.0.0.1"),
-])
+@pytest.mark.parametrize(
+    ("options", "asked", "address"),
+    [
+        ([], "0.0.0.0", "127.0.0.1"),
+        ([ACL], "0.0.0.0", "0.0.0.0"),
+        (["--host=0.0.0.0"], "127.0.0.1", "127.0.0.1"),
+    ],
+)
 def test_the_default_keys_stay_on_this_machine(
     options: list[str], asked: str, address: str
 ) -> None:

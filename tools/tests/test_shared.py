@@ -30,18 +30,21 @@ fcntl.flock, zs3.MEET_SECONDS = own_flock, 0.05
 linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc")
 
 
-@pytest.mark.parametrize(("kind", "options", "files", "missing"), [
-    ("ext4", "rw", {}, []),
-    ("nfs4", NFS.format(4.2, UNCACHED, "none"), {}, []),
-    ("nfs4", NFS.format(4.2, "", "none"), {}, ["is not mounted with actimeo=0"]),
-    ("nfs4", NFS.format(4.2, UNCACHED.replace("0", "1"), "none"), {}, ["actimeo=0"]),
-    ("nfs", NFS.format(3, "", "flock"), {}, ["actimeo=0", "local_lock=none"]),
-    ("fuse.glusterfs", "rw", {".meta/root/private": GLUSTER.format(0)}, []),
-    ("fuse.glusterfs", "rw", {".meta/root/private": GLUSTER.format(1)}, ["--entry-timeout=0"]),
-    ("fuse.juicefs", "rw", {".config": JUICE.format(0)}, []),
-    ("fuse.juicefs", "rw", {".config": JUICE.format(10**9)}, ["--dir-entry-cache=0"]),
-    ("fuse.juicefs", "rw", {}, ["may not be mounted with --attr-cache=0"]),
-])
+@pytest.mark.parametrize(
+    ("kind", "options", "files", "missing"),
+    [
+        ("ext4", "rw", {}, []),
+        ("nfs4", NFS.format(4.2, UNCACHED, "none"), {}, []),
+        ("nfs4", NFS.format(4.2, "", "none"), {}, ["is not mounted with actimeo=0"]),
+        ("nfs4", NFS.format(4.2, UNCACHED.replace("0", "1"), "none"), {}, ["actimeo=0"]),
+        ("nfs", NFS.format(3, "", "flock"), {}, ["actimeo=0", "local_lock=none"]),
+        ("fuse.glusterfs", "rw", {".meta/root/private": GLUSTER.format(0)}, []),
+        ("fuse.glusterfs", "rw", {".meta/root/private": GLUSTER.format(1)}, ["--entry-timeout=0"]),
+        ("fuse.juicefs", "rw", {".config": JUICE.format(0)}, []),
+        ("fuse.juicefs", "rw", {".config": JUICE.format(10**9)}, ["--dir-entry-cache=0"]),
+        ("fuse.juicefs", "rw", {}, ["may not be mounted with --attr-cache=0"]),
+    ],
+)
 def test_missing_options_of_a_mount_are_named(kind, options, files, missing, tmp_path, monkeypatch):
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
@@ -58,15 +61,21 @@ def test_the_mount_of_a_folder_is_found(tmp_path):
     assert zs3.find_mount(str(tmp_path / "missing")) == ("", "", "")
 
 
-@pytest.mark.parametrize(("change", "warning"), [
-    (ON_NFS.replace(UNCACHED, ""), "/mnt (nfs4) is not mounted with actimeo=0"),
-    ("zs3.fcntl.flock = lambda *_: None", "its locks have no effect"), (ON_NFS, ""), ("", ""),
-])
+@pytest.mark.parametrize(
+    ("change", "warning"),
+    [
+        (ON_NFS.replace(UNCACHED, ""), "/mnt (nfs4) is not mounted with actimeo=0"),
+        ("zs3.fcntl.flock = lambda *_: None", "its locks have no effect"),
+        (ON_NFS, ""),
+        ("", ""),
+    ],
+)
 def test_the_server_says_at_its_start_why_it_must_be_the_only_one(folder, change, warning):
     with Server(ACL, data=folder, prelude=CHANGED.format(change)) as server:
         server.stop()
     assert [line for line in server.lines if "WARNING" in line] == [
-        f"WARNING: no other server may use this folder: {warning}"] * bool(warning)
+        f"WARNING: no other server may use this folder: {warning}"
+    ] * bool(warning)
 
 
 @linux
@@ -125,7 +134,7 @@ def test_old_versions_are_copies_where_hard_links_get_lost(folder, monkeypatch, 
     stored(store, b"old")
     with open(folder / "bucket/k") as first:
         stored(store, b"new")
-        saved, = (path for path in (folder / ".versions").rglob("*") if path.is_file())
+        (saved,) = (path for path in (folder / ".versions").rglob("*") if path.is_file())
         assert os.path.samestat(os.fstat(first.fileno()), saved.stat()) == is_linked
     assert saved.read_bytes() == b"old"
 

@@ -22,9 +22,14 @@ ROLE = {"RoleArn": "arn:aws:iam::000000000000:role/any", "RoleSessionName": "tes
 BUCKET = "arn:aws:s3:::photos"
 TABLE = [  # as catalogs of tables ask for it
     {"Effect": "Allow", "Action": ["s3:GetObject", "s3:PutObject"], "Resource": f"{BUCKET}/t1/*"},
-    {"Effect": "Allow", "Action": "s3:ListBucket", "Resource": BUCKET,
-     "Condition": {"StringLike": {"s3:prefix": "t1/*"}}},
-    {"Effect": "Allow", "Action": "kms:Decrypt", "Resource": "arn:aws:kms:us-east-1:1:key/k"}]
+    {
+        "Effect": "Allow",
+        "Action": "s3:ListBucket",
+        "Resource": BUCKET,
+        "Condition": {"StringLike": {"s3:prefix": "t1/*"}},
+    },
+    {"Effect": "Allow", "Action": "kms:Decrypt", "Resource": "arn:aws:kms:us-east-1:1:key/k"},
+]
 
 
 @pytest.fixture(scope="module")
@@ -36,8 +41,13 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     clock = CHANGED.format(f"""import time
 now, path = time.time, {str(folder / "ahead")!r}
 time.time = lambda: now() + zs3.os.stat(path).st_mtime""")
-    with Server(ACL, "--extension=temporary-keys,watch", "--bucket=photos,other",
-                data=folder / "data", prelude=clock) as server:
+    with Server(
+        ACL,
+        "--extension=temporary-keys,watch",
+        "--bucket=photos,other",
+        data=folder / "data",
+        prelude=clock,
+    ) as server:
         s3 = client(server, "s3")
         for key in ("t1/a", "t2/b"):
             s3.put_object(Bucket="photos", Key=key, Body=b"x")
@@ -47,11 +57,18 @@ time.time = lambda: now() + zs3.os.stat(path).st_mtime""")
 def client(server: Server, service: str, keys: dict[str, str] | None = None) -> Any:
     keys = keys or {"AccessKeyId": ADMIN[1], "SecretAccessKey": ADMIN[2]}
     return boto3.client(
-        service, endpoint_url=f"http://127.0.0.1:{server.port}", region_name="eu-west-1",
-        aws_access_key_id=keys["AccessKeyId"], aws_secret_access_key=keys["SecretAccessKey"],
+        service,
+        endpoint_url=f"http://127.0.0.1:{server.port}",
+        region_name="eu-west-1",
+        aws_access_key_id=keys["AccessKeyId"],
+        aws_secret_access_key=keys["SecretAccessKey"],
         aws_session_token=keys.get("SessionToken"),
-        config=Config(signature_version="v4" if service == "sts" else "s3v4",
-                      retries={"total_max_attempts": 1}, parameter_validation=False))
+        config=Config(
+            signature_version="v4" if service == "sts" else "s3v4",
+            retries={"total_max_attempts": 1},
+            parameter_validation=False,
+        ),
+    )
 
 
 def assume(server: Server, *statements: dict[str, Any], **given: Any) -> dict[str, str]:
@@ -63,8 +80,13 @@ def assume(server: Server, *statements: dict[str, Any], **given: Any) -> dict[st
 def ask(url: str, fields: dict[str, str] | None = None) -> tuple[int, str]:
     """Status and text of the response to a GET or, with fields, to a form with a file."""
     parts = [*(fields or {}).items(), ("file", "y")]
-    form = "".join(f'--b\r\ncontent-disposition: form-data; name="{name}"\r\n\r\n{text}\r\n'
-                   for name, text in parts) + "--b--\r\n"
+    form = (
+        "".join(
+            f'--b\r\ncontent-disposition: form-data; name="{name}"\r\n\r\n{text}\r\n'
+            for name, text in parts
+        )
+        + "--b--\r\n"
+    )
     headers = {"content-type": "multipart/form-data; boundary=b"}
     try:
         with urlopen(Request(url, form.encode(), headers) if fields else url) as answer:
@@ -98,12 +120,14 @@ def test_a_policy_narrows_what_the_key_may_do(server: Server) -> None:
     assert s3.get_object(Bucket="photos", Key="t1/c")["Body"].read() == b"c"
     assert s3.list_objects_v2(Bucket="photos", Prefix="t1/")["KeyCount"] == 2
     for call, given in (
-        (s3.get_object, {"Key": "t2/b"}), (s3.put_object, {"Key": "t2/b"}),
-        (s3.list_objects_v2, {}), (s3.delete_object, {"Key": "t1/a"}),
+        (s3.get_object, {"Key": "t2/b"}),
+        (s3.put_object, {"Key": "t2/b"}),
+        (s3.list_objects_v2, {}),
+        (s3.delete_object, {"Key": "t1/a"}),
         (s3.list_objects_v2, {"Prefix": "t2/"}),
-        (s3.get_object, {"Key": "t2/missing"}), (s3.put_bucket_versioning, {
-            "VersioningConfiguration": {"Status": "Enabled"}}), (s3.copy_object, {
-                "Key": "t1/d", "CopySource": "photos/t2/b"}),
+        (s3.get_object, {"Key": "t2/missing"}),
+        (s3.put_bucket_versioning, {"VersioningConfiguration": {"Status": "Enabled"}}),
+        (s3.copy_object, {"Key": "t1/d", "CopySource": "photos/t2/b"}),
     ):
         assert refused(call, Bucket="photos", **given) == "AccessDenied", given
     assert refused(s3.list_buckets) == "AccessDenied"
@@ -113,8 +137,15 @@ def test_a_policy_narrows_what_the_key_may_do(server: Server) -> None:
 
 def test_a_deny_of_the_policy_wins(server: Server) -> None:
     everything = {"Effect": "Allow", "Action": "s3:*", "Resource": "*"}
-    s3 = client(server, "s3", assume(server, everything, {
-        "Effect": "Deny", "Action": "s3:GetObject", "Resource": f"{BUCKET}/t2/*"}))
+    s3 = client(
+        server,
+        "s3",
+        assume(
+            server,
+            everything,
+            {"Effect": "Deny", "Action": "s3:GetObject", "Resource": f"{BUCKET}/t2/*"},
+        ),
+    )
     assert s3.list_buckets()["Buckets"]
     s3.get_object(Bucket="photos", Key="t1/a")
     assert refused(s3.get_object, Bucket="photos", Key="t2/b") == "AccessDenied"
@@ -169,8 +200,9 @@ def test_responses_are_in_the_namespace_of_STS(server: Server) -> None:
     """Programs in Go, such as restic, get no key otherwise."""
     seen: list[bytes] = []
     sts = client(server, "sts")
-    sts.meta.events.register("before-parse", lambda response_dict, **_: seen.append(
-        response_dict["body"]))
+    sts.meta.events.register(
+        "before-parse", lambda response_dict, **_: seen.append(response_dict["body"])
+    )
     sts.assume_role(**ROLE)
     assert refused(sts.assume_role, **ROLE, DurationSeconds=1) == "ValidationError"
     roots = [ElementTree.fromstring(body).tag for body in seen]
@@ -247,7 +279,8 @@ def test_only_a_key_gets_temporary_keys(server: Server) -> None:
     assert refused(client(server, "sts", unknown).get_session_token) == "InvalidClientTokenId"
     assert refused(client(server, "sts", assume(server)).get_session_token) == "AccessDenied"
     assert refused(client(server, "sts").get_access_key_info, AccessKeyId="x" * 16) == (
-        "NotImplemented")
+        "NotImplemented"
+    )
 
 
 def test_a_request_for_a_key_must_be_recent(server: Server) -> None:
@@ -266,7 +299,8 @@ def test_a_key_can_ask_for_its_name(server: Server) -> None:
 
 
 def test_a_key_ends_when_a_test_lets_time_pass() -> None:
-    subprocess.run(program("""if True:
+    subprocess.run(
+        program("""if True:
         import boto3, os, pytest, zs3
         with zs3.start(extension="temporary-keys") as server:
             os.environ.update(server.environment)
@@ -279,4 +313,7 @@ def test_a_key_ends_when_a_test_lets_time_pass() -> None:
             server.advance(days=1)
             with pytest.raises(s3.exceptions.ClientError, match="ExpiredToken"):
                 s3.list_buckets()
-        """), check=True, timeout=100)
+        """),
+        check=True,
+        timeout=100,
+    )

@@ -34,8 +34,13 @@ LIMITED = "admin@photos:PHOTOS:photos-secret"
 
 
 def serve(folder: Path, *options: str) -> Server:
-    return Server(f"{ACL},{LIMITED}", "--extension=usage", "--bucket=photos,small", *options,
-                  data=folder / "data")
+    return Server(
+        f"{ACL},{LIMITED}",
+        "--extension=usage",
+        "--bucket=photos,small",
+        *options,
+        data=folder / "data",
+    )
 
 
 @pytest.fixture(scope="module")
@@ -166,8 +171,10 @@ def test_a_cut_or_killed_upload_gives_its_room_back(tmp_path: Path) -> None:
                 if is_killed:
                     server.kill()
             wait_until(lambda is_killed=is_killed: claimed(server) == 1000 * is_killed)
-    with serve(tmp_path, "--quota=small=1K") as server, contextlib.closing(
-            server.client("small")) as s3:
+    with (
+        serve(tmp_path, "--quota=small=1K") as server,
+        contextlib.closing(server.client("small")) as s3,
+    ):
         s3.put("b", b"1" * 1024).ok()
 
 
@@ -229,8 +236,9 @@ def test_an_object_that_stays_as_a_version_frees_nothing(server: Server) -> None
         s3.on_bucket("PUT", "versioning", state.format(status, state[1:24]).encode()).ok()
         assert is_full(s3.put("k", b"1" * 1_500_000)) == is_kept
     s3.put("k", b"1").ok()
-    assert is_full(s3.on_key("PUT", "copy", headers={
-        "x-amz-copy-source": "other-versions/k?versionId=null"}))
+    assert is_full(
+        s3.on_key("PUT", "copy", headers={"x-amz-copy-source": "other-versions/k?versionId=null"})
+    )
     s3.close()
 
 
@@ -254,8 +262,10 @@ def test_the_processes_of_a_server_share_the_numbers(tmp_path: Path) -> None:
 def test_the_nodes_of_a_cluster_count_the_uploads_to_the_others(tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
     options = "--quota=small=1K", "--gossip-interval-ms=100"
-    with serve(tmp_path, *options, *distributed([])) as server, serve(
-            tmp_path / "other", *options, *distributed([server])) as other:
+    with (
+        serve(tmp_path, *options, *distributed([])) as server,
+        serve(tmp_path / "other", *options, *distributed([server])) as other,
+    ):
         wait_for_peers([server, other])
         s3, second = server.client("small"), other.client("small")
         with second.connect() as slow:

@@ -35,8 +35,14 @@ ENABLED = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfigu
 
 
 def serve(folder: Path, *options: str, **others: Any) -> Server:
-    return Server(f"{ACL},{':'.join(LIMITED)}", "--extension=events", "--bucket=photos,other",
-                  *options, data=folder / "data", **others)
+    return Server(
+        f"{ACL},{':'.join(LIMITED)}",
+        "--extension=events",
+        "--bucket=photos,other",
+        *options,
+        data=folder / "data",
+        **others,
+    )
 
 
 @pytest.fixture(scope="module")
@@ -76,8 +82,10 @@ def test_a_listener_gets_the_changes_of_all_processes(server: Server, s3: Client
         s3.delete("copy").ok()
         assert [next_change(response) for _ in range(15)] == [
             *(("s3:ObjectCreated:Put", f"a b+/{number}") for number in range(12)),
-            ("s3:ObjectCreated:Copy", "copy"), ("s3:ObjectCreated:DeleteTagging", "copy"),
-            ("s3:ObjectRemoved:Delete", "copy")]
+            ("s3:ObjectCreated:Copy", "copy"),
+            ("s3:ObjectCreated:DeleteTagging", "copy"),
+            ("s3:ObjectRemoved:Delete", "copy"),
+        ]
     wait_until(lambda: [path.name for path in (server.data / ".watch").iterdir()] == ["leases"])
 
 
@@ -121,11 +129,16 @@ def test_the_deletion_of_a_version_is_none_while_the_key_has_an_object(s3: Clien
         for answer in [s3.delete("k").ok(), *answers]:
             s3.on_key("DELETE", "k", {"versionId": answer.headers["x-amz-version-id"]}).ok()
         assert [next_change(response)[0][9:] for _ in range(4)] == [
-            "Removed:DeleteMarkerCreated", "Created:Put", "Created:Put", "Removed:Delete"]
+            "Removed:DeleteMarkerCreated",
+            "Created:Put",
+            "Created:Put",
+            "Removed:Delete",
+        ]
 
 
-@pytest.mark.parametrize("options", [
-    ["--workers=1"], [*distributed([]), "--gossip-interval-ms=100"]])
+@pytest.mark.parametrize(
+    "options", [["--workers=1"], [*distributed([]), "--gossip-interval-ms=100"]]
+)
 def test_listeners_hold_up_neither_other_clients_nor_the_end(
     tmp_path: Path, options: list[str]
 ) -> None:
@@ -141,8 +154,11 @@ def test_listeners_hold_up_neither_other_clients_nor_the_end(
 def test_the_lease_of_a_killed_listener_ends(tmp_path: Path) -> None:
     path = str(HERE / "tools/extensions/watch.py")
     short = CHANGED.format(f"zs3.load_extension({path!r}).update(LEASE_SECONDS=0.5, PING_LOOKS=1)")
-    with serve(tmp_path, prelude=short) as server, contextlib.closing(
-            server.client("photos")) as s3, listening(s3) as response:
+    with (
+        serve(tmp_path, prelude=short) as server,
+        contextlib.closing(server.client("photos")) as s3,
+        listening(s3) as response,
+    ):
         time.sleep(0.6)  # it is renewed
         s3.put("k").ok()
         assert next_change(response)[1] == "k"
@@ -165,8 +181,11 @@ def encode_slowly(data):
             time.sleep(0.01)
     return encode(data)
 zs3.encode_chunk = encode_slowly""")
-    with serve(tmp_path, "--workers=1", prelude=slow) as server, contextlib.closing(
-            server.client("photos")) as s3, listening(s3) as response:
+    with (
+        serve(tmp_path, "--workers=1", prelude=slow) as server,
+        contextlib.closing(server.client("photos")) as s3,
+        listening(s3) as response,
+    ):
         for number in range(7):
             s3.put(str(number)).ok()
         assert [next_change(response)[1] for _ in range(5)] == [*"01234"]
@@ -176,8 +195,11 @@ zs3.encode_chunk = encode_slowly""")
 
 def is_mc(path: str | None) -> bool:
     """Midnight Commander has the same name."""
-    return bool(path) and b"MinIO" in subprocess.run(
-        [str(path), "--version"], capture_output=True, check=False).stdout
+    return (
+        bool(path)
+        and b"MinIO"
+        in subprocess.run([str(path), "--version"], capture_output=True, check=False).stdout
+    )
 
 
 @pytest.mark.skipif(not is_mc(shutil.which("mc")), reason="MinIO's mc is not installed")
