@@ -57,7 +57,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-sys.path.insert(0, str(HERE / "tools"))
+sys.path.insert(0, str(HERE / "tools/dev"))
 
 from cluster import free_port  # noqa: E402  (found through the line above)
 from signing import sign_request  # noqa: E402
@@ -510,7 +510,7 @@ def run(server: Server, workload: str, seconds: float) -> Iterator[tuple[str, Ce
         return
     if workload == "bytecodes":
         if server.command == COMMANDS["zs3"]:
-            command = [sys.executable, str(HERE / "tools/bytecodes.py"), str(server.program)]
+            command = [sys.executable, str(HERE / "tools/dev/bytecodes.py"), str(server.program)]
             for row, number in json.loads(subprocess.check_output(command)).items():
                 yield row, {"bytecodes": number}
         return

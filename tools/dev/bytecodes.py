@@ -1,0 +1,117 @@
+#!/usr/bin/env python3
+"""Count the bytecodes that Python runs for a request: python tools/dev/bytecodes.py [ZS3.PY]
+
+Prints them as JSON. Unlike a time, the count is the same on every machine with this version of
+Python. It has the whole server with its log, from the received bytes to those of the response. The
+calls of functions in C, such as digests and the system's, count as one bytecode each."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import socket
+import sys
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+KEY = "counter", "secret"
+REPEATS = 5  # the least counts: the first request fills caches, and so does one in each second
+OBJECTS = 100  # of 1 KB
+REQUESTS = {  # with a number: equal requests would have equal signatures, which are cached
+    "PUT": ("PUT", "/bucket/folder/{:03}"),
+    "GET": ("GET", "/bucket/folder/{:03}"),
+    "LIST": ("GET", "/bucket?list-type=2&max-keys=10{}"),
+}
+# Version of Python -> the counts of this checkout. A test holds them within 2 %: if a change needs
+# more bytecodes, or saves some, it changes these numbers.
+COUNTS = {
+    (3, 10): {"PUT": 3617, "GET": 2540, "LIST": 50371},
+    (3, 11): {"PUT": 3921, "GET": 2756, "LIST": 53891},
+    (3, 12): {"PUT": 3535, "GET": 2496, "LIST": 49765},
+    (3, 13): {"PUT": 3544, "GET": 2486, "LIST": 49062},
+    (3, 14): {"PUT": 3721, "GET": 2609, "LIST": 50574},
+}
+
+
+def count(run: Callable[[], object]) -> int:
+    """The number of bytecodes of a call."""
+    counted = 0
+
+    def trace(frame: FrameType, event: str, _: Any) -> Any:
+        nonlocal counted
+        frame.f_trace_opcodes = True
+        counted += event == "opcode"
+        return trace
+
+    sys._getframe().f_trace_opcodes = True  # Python 3.12 looks at it in settrace
+    sys.settrace(trace)
+    try:
+        run()
+    finally:
+        sys.settrace(None)
+    return counted
+
+
+class Wire:
+    """In place of a socket: has received one request, and keeps what is sent."""
+
+    received = sent = b""
+
+    def setsockopt(self, *_: object) -> None:
+        pass
+
+    def recv(self, *_: int) -> bytes:
+        return self.received
+
+    def send(self, data: bytes, _: int) -> int:
+        self.sent = data
+        return len(data)
+
+
+def measure(zs3: Any, folder: str) -> dict[str, int]:
+    """The counts of a module zs3 with an empty data folder."""
+    sign_request = importlib.import_module("signing").sign_request  # imports the same zs3
+    zs3.RACY_SECONDS = -1.0  # as for a folder that has not changed for a while
+    zs3.LOG_FILE._send = len
+    args = zs3.parse_arguments([f"--data-dir={folder}", "--acl=admin:{}:{}".format(*KEY)])
+    zs3.prepare_folder(args)
+    service, wire = zs3.Service(zs3.open_store(args), zs3.make_settings(args)), Wire()
+    service.store.create_bucket("bucket")
+    with socket.socket() as listener:
+        server = zs3.Server(listener, service, args.log_format)
+        connection = zs3.FairConnection(wire, ("127.0.0.1", 1), server)
+
+    def answer(method: str, target: str) -> int:
+        path, _, query = target.partition("?")
+        body = os.urandom(1024) if method == "PUT" else b""
+        headers = sign_request(method, path, query, {"host": "localhost:9000"}, body, KEY)
+        headers |= {"content-length": str(len(body))} if body else {}
+        lines = [f"{method} {target} HTTP/1.1", *map(": ".join, headers.items())]
+        wire.received = "\r\n".join([*lines, "", ""]).encode() + body
+        counted = count(connection.answer)
+        assert wire.sent.startswith(b"HTTP/1.1 200 "), wire.sent
+        return counted
+
+    for number in range(OBJECTS):
+        answer("PUT", f"/bucket/folder/{number:03}")
+    return {
+        name: min(answer(method, target.format(number)) for number in range(REPEATS))
+        for name, (method, target) in REQUESTS.items()
+    }
+
+
+def main() -> None:
+    program = Path(sys.argv[1] if sys.argv[1:] else Path(__file__).parents[2] / "zs3.py")
+    sys.path.insert(0, str(program.resolve().parent))
+    for name in [name for name in os.environ if name.startswith(("ZS3_", "MINIO_"))]:
+        del os.environ[name]
+    with tempfile.TemporaryDirectory() as folder:
+        print(json.dumps(measure(importlib.import_module("zs3"), folder)))
+
+
+if __name__ == "__main__":
+    main()

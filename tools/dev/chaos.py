@@ -1,0 +1,1108 @@
+#!/usr/bin/env python3
+"""Inject faults into a real cluster under load, and check that it keeps its promises to clients.
+
+    python tools/dev/chaos.py chaos --seeds 1-20 --seconds 60    all faults, chosen by a seed
+    python tools/dev/chaos.py chaos --nodes 1                    a server without --distributed
+    python tools/dev/chaos.py founding --times 10                a new cluster loses a disk
+    python tools/dev/chaos.py contention                         all clients change one key
+    python tools/dev/chaos.py gc-race                            garbage collection against PUT
+    python tools/dev/chaos.py planted                            find bugs that were put into a copy
+    python tools/dev/chaos.py selftest                           test the checker of histories
+    python tools/dev/chaos.py shared --servers=URL,URL           test servers that share a folder
+
+A cluster has 3 to 7 processes on loopback. A run consists of rounds. During a round, faults begin
+and end under load. Those that destroy data strike one node only, since the cluster is to survive
+the loss of any *one* node. Then all faults end, and within SETTLE_SECONDS all nodes must return the
+same objects and versions, each block must have its replicas, and unreferenced blocks must be
+deleted. After the last round, all nodes are killed, started again and checked once more.
+
+Some faults need Linux, and are skipped on other systems.
+"""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import itertools
+import math
+import os
+import random
+import resource
+import shutil
+import signal
+import sqlite3
+import sys
+import tempfile
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import quote
+
+from blake3 import blake3
+
+from cluster import (
+    ROOT,
+    UNKNOWN,
+    Answer,
+    Client,
+    Cluster,
+    ClusterError,
+    Node,
+    OtherServer,
+    wait_until,
+)
+from linearizability import (
+    ANY,
+    KEEP,
+    MARKER,
+    VERSION,
+    History,
+    Listing,
+    Operation,
+    Value,
+    selftest,
+    violations,
+)
+from zs3_dist import BLOCK_BYTES, INLINE_BYTES
+
+# ==== Limits ====
+
+REPLICAS = 3
+MAX_NODES = 7
+CLIENTS = 10
+REQUEST_SECONDS = (1.0, 6.0)  # range of the timeouts of clients
+THINK_SECONDS = 0.02  # average pause of a client between two requests
+ROUND_SECONDS = 20.0
+SETTLE_SECONDS = 60.0  # after the last fault, the cluster must be complete within this time
+FAULTS_AT_ONCE = 2
+FAULT_SECONDS = (0.5, 5.0)  # range of durations
+PAUSE_SECONDS = (0.2, 1.5)  # between the starts of two faults
+GRACE_SECONDS = 8.0  # a node that was away for longer is removed, and joins again
+DAY_SECONDS = 86_400
+MIN_PART = "--min-part-size=1"
+FLAGS = (
+    MIN_PART,
+    "--gossip-interval-ms=500",
+    "--gc-grace=3",
+    f"--tombstone-grace={GRACE_SECONDS:.0f}",
+)
+BUCKETS = ("chaos-one", "chaos-two")  # with different owners
+KEYS = tuple(f"{bucket}/{name}" for bucket in BUCKETS for name in ("a", "a/b", "d e"))
+VERSIONED = "chaos-versions"  # a bucket with versions
+VERSIONED_KEYS = tuple(f"{VERSIONED}/{name}{VERSION}" for name in ("a", "a/b"))
+PAGE_STARTS = (  # parameters and elements of ListObjectsV2, ListObjectVersions
+    {"continuation-token": "ContinuationToken"},
+    {"key-marker": "KeyMarker", "version-id-marker": "VersionIdMarker"},
+)
+
+# ==== Records ====
+
+
+class Content(NamedTuple):
+    """The content of an object that a client has sent."""
+
+    sha256: str
+    copy_etag: str  # of a copy, which has no parts
+    blocks: dict[str, int]  # with the size of the part that each belongs to
+
+
+def md5(data: bytes) -> str:
+    return hashlib.md5(data, usedforsecurity=False).hexdigest()
+
+
+class Recorder:
+    """Sends requests, and records them for all clients of a run. Appending to a list and setting an
+    item are atomic.
+
+    A key that ends with VERSION is the current version of an object in a bucket with versions."""
+
+    def __init__(self, seed: int, is_contended: bool = False) -> None:
+        self.history, self.is_contended = History(), is_contended
+        self.keys = [KEYS[:1] if is_contended else KEYS]  # each element gets the same load
+        self.violations: list[str] = []  # answers that are wrong in any history
+        self.counts: Counter[str] = Counter()
+        self.contents: dict[str, Content] = {}  # by ETag
+        self.seen: dict[str, str] = {}  # recent values of keys and versions
+        self.numbers = itertools.count()
+        rng = random.Random(f"{seed} pool")
+        self.pool = [rng.randbytes(20_000 + number) for number in range(3)]
+
+    def create_buckets(self, client: Client) -> None:
+        """A cluster that cannot keep versions is tested without them."""
+        for bucket in (*BUCKETS, VERSIONED):
+            client.retry("PUT", f"/{bucket}")
+        enable = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
+        answer = client.retry("PUT", f"/{VERSIONED}", enable, {"versioning": ""})
+        if answer.code != "NotImplemented" and not self.is_contended:
+            self.keys.append(VERSIONED_KEYS)
+
+    def body(self, rng: random.Random, *sizes: int) -> bytes:
+        """A new body, or one of a few, so that objects have blocks in common."""
+        if rng.random() < 0.2:
+            return rng.choice(self.pool)
+        return b"%d " % next(self.numbers) + rng.randbytes(rng.choice(sizes))
+
+    def expect(self, parts: Sequence[bytes], is_multipart: bool = False) -> str:
+        """Note the content of an object before it is sent. Returns its ETag."""
+        whole = b"".join(parts)
+        etag = copy_etag = md5(whole)
+        if is_multipart:
+            etag = f"{md5(b''.join(bytes.fromhex(md5(part)) for part in parts))}-{len(parts)}"
+        blocks = {
+            blake3(part[start : start + BLOCK_BYTES]).hexdigest(): len(part)
+            for part in parts
+            for start in range(0, len(part), BLOCK_BYTES)
+        }
+        content = Content(hashlib.sha256(whole).hexdigest(), copy_etag, blocks)
+        self.contents[etag] = self.contents[copy_etag] = content
+        return etag
+
+    def call(
+        self,
+        client: Client,
+        method: str,
+        key: str,
+        body: bytes = b"",
+        headers: dict[str, str] | None = None,
+        query: dict[str, str] | None = None,
+        name: str = "",
+    ) -> tuple[Operation, Answer]:
+        """Send a request for an object or version."""
+        path, _, version = key.partition(VERSION)
+        query = (query or {}) | ({"versionId": version} if version else {})
+        invoked = time.monotonic()
+        answer = client.call(method, f"/{path}", body, headers, query)
+        if key.endswith(VERSION):
+            key += answer.headers.get("x-amz-version-id", "")
+        self.counts[f"{name or method}:{answer.status}"] += 1
+        words = [name or method, f"n{client.node.index}", *(headers or ()), str(answer.status)]
+        return Operation(key, " ".join(words), invoked, time.monotonic()), answer
+
+    def add_write(self, operation: Operation, answer: Answer) -> None:
+        """Record a write: it took effect, perhaps did, or its condition was false."""
+        # A long copy or CompleteMultipartUpload is answered before its version id is known.
+        is_nameless = operation.key.endswith(VERSION) and operation.name.startswith("CO")
+        if answer.status in UNKNOWN or (answer.status == 200 and is_nameless):
+            self.history.operations.append(operation._replace(returned=math.inf))
+        elif answer.status in (200, 204) and not operation.key.endswith(VERSION):
+            self.history.operations.append(operation)
+            if VERSION in operation.key and operation.creates():
+                self.seen[operation.key] = str(operation.writes)
+        elif answer.status == 412 and operation.needs != ANY:
+            excludes = (None,) if operation.needs is None else (operation.needs, None)
+            self.history.operations.append(
+                operation._replace(needs=ANY, excludes=excludes, writes=KEEP)
+            )
+        elif answer.code == "NoSuchKey" and operation.needs not in (ANY, None):
+            self.history.operations.append(operation._replace(needs=None, writes=KEEP))
+        else:
+            self.add_error(operation, answer)
+
+    def get(self, client: Client, key: str, method: str = "GET") -> Operation | None:
+        """Read an object or version, and record its ETag. None after an error."""
+        operation, answer = self.call(client, method, key)
+        value: Value = None
+        if answer.status == 200:
+            self.seen[operation.key] = value = answer.etag
+            content, digest = self.contents.get(value), hashlib.sha256(answer.body).hexdigest()
+            if method == "GET" and (not content or digest != content.sha256):
+                self.violations.append(f"{operation}: {key} has content that no client has sent")
+        elif answer.status == 405 or (
+            answer.status == 404 and answer.headers.get("x-amz-delete-marker") == "true"
+        ):
+            value = MARKER
+        elif answer.status != 404 or answer.code not in ("", "NoSuchKey", "NoSuchVersion"):
+            self.add_error(operation, answer)
+            return None
+        operation = operation._replace(needs=value)
+        is_current = key.endswith(VERSION)
+        (self.history.current if is_current else self.history.operations).append(operation)
+        return operation
+
+    def add_error(self, operation: Operation, answer: Answer) -> None:
+        """Record an answer that is a violation, unless it says that nothing was done."""
+        # A clock that has just been set can be wrong for the signature, and parts too small for a
+        # server without MIN_PART.
+        harmless = ("RequestTimeTooSkewed", "EntityTooSmall")
+        if answer.status not in (*UNKNOWN, -1) and answer.code not in harmless:
+            self.violations.append(f"{operation} of {operation.key}: {answer.body[:300]!r}")
+
+    def list(
+        self, next_client: Callable[[], Client], bucket: str, prefix: str = "", size: int = 1000
+    ) -> dict[str, Value] | None:
+        """List the objects or versions in a bucket, `size` in a page. None after an error."""
+        is_versioned, shown = bucket == VERSIONED, dict[str, Value]()
+        query = {"prefix": prefix, "max-keys": str(size)}
+        query |= {"versions": ""} if is_versioned else {"list-type": "2"}
+        started, more = time.monotonic(), True
+        while more:
+            operation, answer = self.call(next_client(), "GET", bucket, query=query, name="LIST")
+            if answer.status != 200:
+                self.add_error(operation, answer)
+                return None
+            for row in answer.elements("Contents", "Version", "DeleteMarker"):
+                fields = {child.tag.rpartition("}")[2]: child.text or "" for child in row}
+                key = f"{bucket}/{fields['Key']}"
+                key += f"{VERSION}{fields['VersionId']}" if is_versioned else ""
+                shown[key] = fields.get("ETag", MARKER).strip('"')
+            more = answer.texts("IsTruncated") == ["true"]
+            query |= {
+                name: "".join(answer.texts(f"Next{element}"))
+                for name, element in PAGE_STARTS[is_versioned].items()
+            }
+        keys = [key.partition(VERSION)[0] for key in KEYS + VERSIONED_KEYS]
+        requested = tuple(key for key in keys if key.startswith(f"{bucket}/{prefix}"))
+        self.history.listings.append(
+            Listing(operation.name, started, operation.returned, requested, shown)
+        )
+        self.seen |= {key: str(value) for key, value in shown.items() if is_versioned}
+        return shown
+
+
+# ==== Load ====
+
+
+class Worker:
+    """A client that sends requests to all nodes, and half of them to the same one."""
+
+    def __init__(self, number: int, cluster: Cluster, recorder: Recorder, seed: str) -> None:
+        self.number, self.cluster, self.recorder = number, cluster, recorder
+        self.rng = random.Random(f"{seed} worker {number}")
+        self.clients: dict[Node, Client] = {}
+
+    def run(self, stop: threading.Event) -> None:
+        while not stop.wait(self.rng.expovariate(1 / THINK_SECONDS)):
+            operation = self.rng.choices([*OPERATIONS], [*OPERATIONS.values()])[0]
+            operation(self, self.rng.choice(self.rng.choice(self.recorder.keys)))
+
+    def client(self) -> Client:
+        """The connection for the next request."""
+        nodes = self.cluster.nodes
+        node = self.rng.choice([nodes[self.number % len(nodes)], self.rng.choice(nodes)])
+        if node not in self.clients:
+            self.clients[node] = Client(node, self.rng.uniform(*REQUEST_SECONDS))
+        return self.clients[node]
+
+    def versions(self, key: str) -> list[str]:
+        """Some versions of an object, the newest first, or the current one."""
+        found = [version for version in [*self.recorder.seen] if version.startswith(key)]
+        if not key.endswith(VERSION) or not found or self.rng.random() < 0.4:
+            return [key]
+        newest = found[: -self.rng.randint(2, 5) : -1]
+        return self.rng.choice((newest, [self.rng.choice(found)]))
+
+    def condition(self, key: str) -> tuple[Value, dict[str, str]]:
+        """The value that a write needs, and the header that says so."""
+        seen, chance = self.recorder.seen.get(key), self.rng.random()
+        chance /= 2 if self.recorder.is_contended else 1
+        if chance < 0.15 and VERSION not in key:
+            return None, {"if-none-match": "*"}
+        if chance < 0.4 and seen and VERSION not in key:
+            return seen, {"if-match": f'"{seen}"'}
+        return ANY, {}
+
+    def put(self, key: str) -> None:
+        """Write an object of up to three blocks."""
+        body = self.recorder.body(self.rng, 0, 100, 2000, 20_000, 200_000, 200_000, 2_500_000)
+        etag, (needs, headers) = self.recorder.expect([body]), self.condition(key)
+        operation, answer = self.recorder.call(self.client(), "PUT", key, body, headers)
+        self.recorder.add_write(operation._replace(needs=needs, writes=etag), answer)
+
+    def delete(self, key: str) -> None:
+        """Delete an object or versions."""
+        needs, headers = self.condition(key)
+        if needs is None:
+            needs, headers = ANY, {}
+        for version in self.versions(key):
+            writes = MARKER if version.endswith(VERSION) else None
+            operation, answer = self.recorder.call(
+                self.client(), "DELETE", version, headers=headers
+            )
+            self.recorder.add_write(operation._replace(needs=needs, writes=writes), answer)
+            if VERSION in version and self.rng.random() < 0.8:  # the others are requested again
+                self.recorder.seen.pop(version, None)
+
+    def get(self, key: str) -> None:
+        for version in self.versions(key):
+            self.recorder.get(self.client(), version)
+
+    def head_everywhere(self, key: str) -> None:
+        """A change that one node has shown must be visible at the next."""
+        for _ in self.cluster.nodes * 2:
+            self.recorder.get(self.client(), key, "HEAD")
+
+    def copy(self, key: str) -> None:
+        """Copy another object or a version, under the condition that it has not changed."""
+        source = self.rng.choice([*self.recorder.seen] or [key])
+        etag = self.recorder.seen.get(source, MARKER)
+        if source == key or etag == MARKER:
+            return
+        path, separator, version = source.partition(VERSION)
+        headers = {
+            "x-amz-copy-source": quote(path) + separator + version,
+            "x-amz-copy-source-if-match": etag,
+        }
+        operation, answer = self.recorder.call(
+            self.client(), "PUT", key, headers=headers, name="COPY"
+        )
+        if answer.status == 200:
+            self.recorder.history.operations.append(operation._replace(key=source, needs=etag))
+        if answer.status != 412 and answer.code not in ("NoSuchKey", "NoSuchVersion"):
+            writes = self.recorder.contents[etag].copy_etag
+            self.recorder.add_write(operation._replace(writes=writes), answer)
+
+    def upload_parts(self, key: str) -> None:
+        """Send each request of a multipart upload to any node. After an error, it is left."""
+        path = f"/{key.partition(VERSION)[0]}"
+        start = self.client().call("POST", path, query={"uploads": ""})
+        if start.status != 200:
+            return
+        upload, rows = {"uploadId": start.texts("UploadId")[0]}, ""
+        parts = [self.recorder.body(self.rng, 20_000) for _ in range(self.rng.randint(1, 3))]
+        for number, part in enumerate(parts, 1):
+            query = {"partNumber": str(number), **upload}
+            if self.client().call("PUT", path, part, query=query).status != 200:
+                return
+            rows += f"<Part><PartNumber>{number}</PartNumber><ETag>{md5(part)}</ETag></Part>"
+        etag = self.recorder.expect(parts, is_multipart=True)
+        body = f"<CompleteMultipartUpload>{rows}</CompleteMultipartUpload>".encode()
+        operation, answer = self.recorder.call(
+            self.client(), "POST", key, body, query=upload, name="COMPLETE"
+        )
+        self.recorder.add_write(operation._replace(writes=etag), answer)
+
+    def list(self, key: str) -> None:
+        """List a bucket or a prefix, in one page, or in small pages from different nodes."""
+        size = self.rng.choice((1000, 1000, 3))
+        self.recorder.list(self.client, key.partition("/")[0], self.rng.choice(("", "a")), size)
+
+
+OPERATIONS: dict[Callable[[Worker, str], None], int] = {  # and their frequencies
+    Worker.put: 30,
+    Worker.get: 30,
+    Worker.head_everywhere: 10,
+    Worker.delete: 10,
+    Worker.copy: 5,
+    Worker.upload_parts: 5,
+    Worker.list: 12,
+}
+
+# ==== Faults ====
+
+End = Callable[[], object]  # ends a fault
+
+
+class Fault(NamedTuple):
+    """`start` begins the fault and returns a function that ends it."""
+
+    start: Callable[[Injector, Node], End]
+    destroys: bool = False  # loses data, so all such faults of a round strike the same node
+    changes_members: bool = False  # so it comes once in a round
+    needs_linux: bool = False
+    is_exclusive: bool = False  # there is no other fault at the same time
+    seconds: tuple[float, float] = FAULT_SECONDS
+
+
+class Injector:
+    """Injects the faults of one round. The seed determines their kinds, times and nodes."""
+
+    def __init__(self, cluster: Cluster, kinds: Sequence[str], rng: random.Random) -> None:
+        self.cluster, self.kinds, self.rng = cluster, kinds, rng
+        self.victim = rng.choice(cluster.nodes)  # the only node that can lose data
+        self.has_changed_members = False
+        self.at_once = FAULTS_AT_ONCE
+        self.active: list[tuple[float, Node, End]] = []  # time of the end
+        self.log: list[str] = []
+
+    def run(self, seconds: float) -> None:
+        """Inject faults for this time, then wait until all have ended."""
+        until = time.monotonic() + seconds
+        while time.monotonic() < until:
+            if len(self.active) < self.at_once and self.kinds:
+                self.inject(self.rng.choice(self.kinds))
+            time.sleep(self.rng.uniform(*PAUSE_SECONDS))
+            self.end_due()
+        wait_until(self.end_due, math.inf)
+
+    def inject(self, kind: str) -> None:
+        """Start a fault, unless it cannot come now."""
+        fault = FAULTS[kind]
+        idle = [node for node in self.cluster.nodes if not node.is_faulty]
+        node = self.victim if fault.destroys else self.rng.choice(idle or [self.victim])
+        if (
+            node not in idle
+            or (fault.is_exclusive and self.active)
+            or (fault.changes_members and self.has_changed_members)
+        ):
+            return
+        self.at_once = 1 if fault.is_exclusive else FAULTS_AT_ONCE
+        self.has_changed_members |= fault.changes_members
+        node.is_faulty = True
+        now, seconds = time.monotonic(), self.rng.uniform(*fault.seconds)
+        self.log.append(f"{now:.3f}-{now + seconds:.3f} {kind} n{node.index}")
+        self.active.append((now + seconds, node, fault.start(self, node)))
+
+    def end_due(self) -> bool:
+        """End the faults whose time is over. Returns whether there are no others."""
+        for fault in [fault for fault in self.active if fault[0] <= time.monotonic()]:
+            _, node, end = fault
+            self.active.remove(fault)
+            node.is_faulty = False
+            end()
+        return not self.active
+
+    def others(self, node: Node) -> list[int]:
+        """The indexes of the other nodes."""
+        return [other.index for other in self.cluster.nodes if other is not node]
+
+    def hold(self, pairs: list[tuple[int, int]], *held: str) -> End:
+        """Hold the messages of links."""
+        self.cluster.network.set(pairs, held)
+        return partial(self.cluster.network.set, pairs)
+
+
+def nothing() -> None:
+    """The end of a fault that needs none."""
+
+
+def kill(injector: Injector, node: Node) -> End:
+    """kill -9, and a restart."""
+    node.kill()
+    return node.start
+
+
+def restart(injector: Injector, node: Node) -> End:
+    """kill -9, an immediate restart, and then time to answer requests without another fault."""
+    node.kill()
+    node.start()
+    node.wait_ready()
+    return nothing
+
+
+def pause(injector: Injector, node: Node) -> End:
+    """The process stops, with all its connections open."""
+    node.signal(signal.SIGSTOP)
+    return partial(node.signal, signal.SIGCONT)
+
+
+def partition(injector: Injector, node: Node) -> End:
+    """The network is divided into two parts."""
+    others = injector.others(node)
+    part = {node.index, *injector.rng.sample(others, injector.rng.randint(0, len(others) - 1))}
+    pairs = itertools.permutations((node.index, *others), 2)
+    return injector.hold(
+        [pair for pair in pairs if len(part.intersection(pair)) == 1], "requests", "responses"
+    )
+
+
+def one_way(injector: Injector, node: Node) -> End:
+    """Some nodes do not receive the requests of this one, or it does not receive their answers."""
+    others, rng = injector.others(node), injector.rng
+    some = rng.sample(others, rng.randint(1, len(others)))
+    return injector.hold(
+        [(node.index, other) for other in some], rng.choice(("requests", "responses"))
+    )
+
+
+def half_way(injector: Injector, node: Node) -> End:
+    """The others elect this node, but receive its entries of the log much later. Until then, a
+    minority has accepted the last one."""
+    return injector.hold([(node.index, other) for other in injector.others(node)], "entries")
+
+
+def slow(injector: Injector, node: Node) -> End:
+    """Each link from this node, or each to it, needs up to 0.3 s for 64 KiB or less."""
+    pairs = [(node.index, other) for other in injector.others(node)]
+    if injector.rng.random() < 0.5:
+        pairs = [(callee, caller) for caller, callee in pairs]
+    for pair in pairs:
+        injector.cluster.network.set([pair], delay=injector.rng.uniform(0.01, 0.3))
+    return partial(injector.cluster.network.set, pairs)
+
+
+def full_disk(injector: Injector, node: Node) -> End:
+    """No file can grow beyond a few bytes, so that some writes fail in the middle."""
+    node.wait_ready()  # it may not start with a full disk
+    node.limit_files(injector.rng.choice((0, 100, 5000, 50_000)))
+    return partial(node.limit_files, resource.RLIM_INFINITY)
+
+
+def clock(injector: Injector, node: Node) -> End:
+    """The node restarts with a clock that is a day slow, a day fast, or right."""
+    node.kill()
+    node.skew = injector.rng.choice((-DAY_SECONDS, DAY_SECONDS, 0))
+    return node.start
+
+
+def corrupt(injector: Injector, node: Node) -> End:
+    """Half of the block files get a wrong bit, are truncated, or are deleted."""
+    for path in node.blocks():
+        damage = injector.rng.choice((flip_bit, flip_bit, truncate, Path.unlink, *[None] * 4))
+        with suppress(FileNotFoundError):  # garbage collection has just deleted the block
+            if damage:
+                damage(path)
+    return nothing
+
+
+def flip_bit(path: Path) -> None:
+    """Flip a bit in the middle of a file."""
+    data = bytearray(path.read_bytes())
+    data[len(data) // 2] ^= 0x40
+    path.write_bytes(data)
+
+
+def truncate(path: Path) -> None:
+    """Remove the second half of a file."""
+    os.truncate(path, path.stat().st_size // 2)
+
+
+def wipe(injector: Injector, node: Node) -> End:
+    """The node restarts with an empty disk."""
+    node.replace_disk()
+    return node.start
+
+
+def found(injector: Injector, node: Node) -> End:
+    """The disk is empty, and the command is that of the first node of a new cluster."""
+    node.replace_disk()
+    node.start(is_first=True)
+    return nothing
+
+
+def power(injector: Injector, node: Node) -> End:
+    """The machine restarts after a loss of power, without --fsync: what the node writes from now on
+    is lost."""
+    node.wait_ready()
+    records, flushed = node.data / ".index" / "records.db", node.folder / "flushed.db"
+    began = time.time()
+    flushed.unlink(missing_ok=True)
+    with closing(sqlite3.connect(records)) as source, closing(sqlite3.connect(flushed)) as copy:
+        source.backup(copy)
+
+    def restart() -> None:
+        node.kill()
+        if durable_rows(records) == durable_rows(flushed):  # others flush all before them, too
+            for file in records.parent.glob("records.db*"):
+                file.unlink()
+            flushed.replace(records)
+            for path in node.blocks():
+                if path.stat().st_ctime > began:
+                    injector.rng.choice((truncate, Path.unlink))(path)
+        boot = f"another-boot {(node.data / '.node_id').stat().st_ino}"
+        with closing(sqlite3.connect(records)) as database:
+            database.execute("INSERT OR REPLACE INTO meta VALUES ('memory', ?)", [boot])
+            database.commit()
+        node.start()
+
+    return restart
+
+
+def durable_rows(records: Path) -> list[Any]:
+    """The rows that a node flushes at once, with everything that it wrote before."""
+    query = "SELECT * FROM meta WHERE name IN ('term', 'lost', 'members') ORDER BY name"
+    with closing(sqlite3.connect(records)) as database:
+        return database.execute(query).fetchall()
+
+
+def join(injector: Injector, node: Node) -> End:
+    """A new node joins."""
+    if len(injector.cluster.nodes) < MAX_NODES:
+        injector.cluster.add()
+    return nothing
+
+
+def wipe_during_join(injector: Injector, node: Node) -> End:
+    """The node loses its disk while a new one joins, and is started again by its old command."""
+    join(injector, node)
+    time.sleep(injector.rng.uniform(0, 2))
+    node.replace_disk()
+    node.start(is_first=injector.rng.random() < 0.5)
+    return nothing
+
+
+def replace(injector: Injector, node: Node) -> End:
+    """The node is lost for good. A new one joins with --forget and its id."""
+    lost = node.id()
+    injector.cluster.remove(node)
+    injector.cluster.add(f"--forget={lost}")
+    return nothing
+
+
+def replace_late(injector: Injector, node: Node) -> End:
+    """The node is lost for good. A new one joins while another one is dead, loses its disk, and
+    only then gets --forget."""
+    lost = node.id()
+    injector.cluster.remove(node)
+    new, dead = injector.cluster.add(), injector.rng.choice(injector.cluster.nodes[:-1])
+    new.is_faulty = dead.is_faulty = True
+    dead.kill()
+
+    def end() -> None:
+        new.replace_disk()
+        new.start(f"--forget={lost}")
+        dead.start()
+        new.is_faulty = dead.is_faulty = False
+
+    return end
+
+
+def forget(injector: Injector, node: Node) -> End:
+    """--forget removes a node that is only away for a while."""
+    other = injector.rng.choice([other for other in injector.cluster.nodes if other is not node])
+    lost = node.id()
+    node.kill()
+    other.kill()
+    other.start(f"--forget={lost}")
+    return node.start
+
+
+LONG = (GRACE_SECONDS, GRACE_SECONDS + 5)
+FAULTS = {
+    "kill": Fault(kill),
+    "restart": Fault(restart),
+    "pause": Fault(pause),
+    "partition": Fault(partition, needs_linux=True),
+    "one-way": Fault(one_way, needs_linux=True),
+    "half-way": Fault(half_way, needs_linux=True),
+    "slow": Fault(slow, needs_linux=True),
+    "full-disk": Fault(full_disk, needs_linux=True),
+    "clock": Fault(clock),
+    "corrupt": Fault(corrupt, destroys=True),
+    "power": Fault(power, destroys=True),
+    "join": Fault(join, changes_members=True),
+    "away": Fault(kill, destroys=True, changes_members=True, seconds=LONG),
+    "wipe": Fault(wipe, destroys=True, changes_members=True),
+    "replace": Fault(replace, destroys=True, changes_members=True),
+    "found": Fault(found, True, True, is_exclusive=True, seconds=LONG),
+    "wipe-join": Fault(wipe_during_join, True, True, is_exclusive=True, seconds=LONG),
+    "replace-late": Fault(replace_late, True, True, is_exclusive=True),
+    "forget": Fault(forget, True, True, is_exclusive=True),
+}
+STANDALONE_FAULTS = ("restart", "pause", "full-disk")
+
+# ==== Completeness ====
+
+
+def wait_complete(cluster: Cluster, recorder: Recorder, collects_garbage: bool = True) -> list[str]:
+    """Wait until all nodes agree, and no block is missing or, if `collects_garbage`, left over.
+    Returns the problems after SETTLE_SECONDS."""
+    for node in cluster.nodes:
+        node.wait_ready()
+    problems: list[str] = []
+
+    def is_complete() -> bool:
+        problems[:] = filter(None, [cluster.unsettled()])
+        if not problems:
+            etags, differences = compare(cluster, recorder)
+            problems[:] = differences
+            if not problems and not cluster.is_standalone:
+                wanted = {
+                    block: size
+                    for etag in recorder.contents.keys() & etags
+                    for block, size in recorder.contents[etag].blocks.items()
+                }
+                problems[:] = unsettled_records(cluster) or wrong_blocks(
+                    cluster, wanted, collects_garbage
+                )
+        return not problems
+
+    wait_until(is_complete, SETTLE_SECONDS, 1.0)
+    return [f"{SETTLE_SECONDS:.0f} s after the faults: {problem}" for problem in problems[:20]]
+
+
+def abort_uploads(client: Client, bucket: str) -> None:
+    """Delete the parts of unfinished uploads, whose blocks are not garbage."""
+    answer = client.call("GET", f"/{bucket}", query={"uploads": ""})
+    if answer.status == 200:
+        for key, upload in zip(answer.texts("Key"), answer.texts("UploadId"), strict=True):
+            client.call("DELETE", f"/{bucket}/{key}", query={"uploadId": upload})
+
+
+def compare(cluster: Cluster, recorder: Recorder) -> tuple[set[Value], list[str]]:
+    """Read all objects at all nodes, and all versions. Returns the ETags, and the differences."""
+    clients, etags, differences = [*map(Client, cluster.nodes)], set(), []
+    for bucket in (*BUCKETS, VERSIONED):
+        abort_uploads(clients[0], bucket)
+    for key in itertools.chain(*recorder.keys):
+        reads = [recorder.get(client, key) for client in clients]
+        found = [read and (read.key, read.needs) for read in reads]
+        etags |= {read.needs for read in reads if read}
+        if None in found or len(set(found)) > 1:
+            differences.append(f"the nodes return {found} for {key}")
+    if VERSIONED_KEYS in recorder.keys:
+        lists = [
+            recorder.list(partial(lambda client: client, client), VERSIONED) for client in clients
+        ]
+        if None in lists or any(
+            [*(rows or {}).items()] != [*(lists[0] or {}).items()] for rows in lists
+        ):
+            differences.append(f"the nodes list the versions {lists}")
+        for version, client in itertools.product(lists[0] or (), clients):
+            read = recorder.get(client, version)
+            etags.add(read and read.needs)
+            if not read:
+                differences.append(f"node {client.node.index} does not return {version}")
+    return etags, differences
+
+
+def unsettled_records(cluster: Cluster) -> list[str]:
+    """The buckets in which the nodes have different versions."""
+    found = []
+    for bucket in (*BUCKETS, VERSIONED):
+        query = "SELECT key, name, head FROM versions WHERE bucket = ?"
+        records = {node.index: node.query_records(query, bucket) for node in cluster.nodes}
+        if any(rows != records[cluster.nodes[0].index] for rows in records.values()):
+            found.append(f"the nodes have different records of {bucket}: {records}")
+    return found
+
+
+def wrong_blocks(cluster: Cluster, wanted: dict[str, int], collects_garbage: bool) -> list[str]:
+    """Missing replicas of the `wanted` blocks, damaged blocks and garbage. Parts of up to
+    INLINE_BYTES can be in records and need no block."""
+    copies: Counter[str] = Counter()
+    wrong = []
+    for node in cluster.nodes:
+        for path in node.blocks():
+            with suppress(FileNotFoundError):  # garbage collection has just deleted the block
+                if blake3(path.read_bytes()).hexdigest() == path.stem:
+                    copies[path.stem] += 1
+                else:
+                    wrong.append(f"node {node.index} has a damaged block {path.stem[:8]}")
+    for name in sorted(wanted):
+        if copies[name] < min(REPLICAS, len(cluster.nodes)) and wanted[name] > INLINE_BYTES:
+            wrong.append(f"block {name[:8]} has {copies[name]} replicas")
+    for name in sorted(copies.keys() - wanted) if collects_garbage else ():
+        query = "SELECT bucket, key FROM refs WHERE hash = ?"
+        references = {
+            node.index: node.query_records(query, bytes.fromhex(name)) for node in cluster.nodes
+        }
+        if ".uploads" not in {bucket for rows in references.values() for bucket, _ in rows}:
+            wrong.append(f"block {name[:8]} of no object is left; references: {references}")
+    return wrong
+
+
+# ==== Runs ====
+
+
+@dataclass
+class Report:
+    """The requests, faults and violations of a run."""
+
+    name: str
+    violations: list[str] = field(default_factory=list)
+    counts: Counter[str] = field(default_factory=Counter)
+    faults: list[str] = field(default_factory=list)
+    seconds: float = 0.0
+
+    def __str__(self) -> str:
+        """The times of faults are shown only with violations."""
+        kinds = Counter(line.split()[1] for line in self.faults)
+        counts, faults = (
+            ", ".join(f"{name} {count}" for name, count in sorted(counter.items()))
+            for counter in (self.counts, kinds)
+        )
+        lines = [f"{self.name}, {self.seconds:.0f} s: {counts}; {faults}"]
+        lines += [*self.faults, *self.violations] if self.violations else ["no violation"]
+        return "\n  ".join(lines)
+
+
+@contextmanager
+def running(report: Report, cluster: Cluster) -> Iterator[Report]:
+    """Start a cluster. The report gets its time, and its violations after the end."""
+    started = time.monotonic()
+    with cluster:
+        try:
+            yield report
+        except ClusterError as error:
+            report.violations.append(str(error))
+    report.violations += cluster.violations
+    report.seconds += time.monotonic() - started
+
+
+def run_together(
+    tasks: Sequence[Callable[[threading.Event], None]], meanwhile: Callable[[], None] = nothing
+) -> None:
+    """Run each task in a thread. Their argument is set when `meanwhile` returns."""
+    stop = threading.Event()
+    with ThreadPoolExecutor(len(tasks)) as pool:
+        started = [pool.submit(task, stop) for task in tasks]
+        try:
+            meanwhile()
+        finally:
+            stop.set()
+    for future in started:
+        future.result()  # raises the exception of the task
+
+
+def chaos(
+    seed: int,
+    seconds: float,
+    nodes: int,
+    kinds: Iterable[str],
+    modules: Path = ROOT,
+    collects_garbage: bool = True,
+    is_contended: bool = False,
+) -> Report:
+    """Run rounds of faults under load, wait after each until the cluster is complete, and restart
+    all nodes at the end. `is_contended`: all clients use one key, mostly with conditions."""
+    rng, recorder = random.Random(f"{seed} faults"), Recorder(seed, is_contended)
+    nodes = nodes or rng.randint(3, 5)
+    kinds = [
+        kind
+        for kind in kinds
+        if (nodes > 1 or kind in STANDALONE_FAULTS)
+        and (sys.platform == "linux" or not FAULTS[kind].needs_linux)
+    ]
+    cluster = Cluster(nodes, modules, FLAGS if nodes > 1 else [MIN_PART])
+    check = partial(wait_complete, cluster, recorder, collects_garbage)
+    with running(Report(f"seed {seed}, {nodes} nodes"), cluster) as report:
+        recorder.create_buckets(Client(cluster.nodes[0]))
+        rounds = max(1, round(seconds / ROUND_SECONDS))
+        for number in range(rounds):
+            injector = Injector(cluster, kinds, rng)
+            tasks = [
+                Worker(client, cluster, recorder, f"{seed} {number}").run
+                for client in range(CLIENTS)
+            ]
+            run_together(tasks, partial(injector.run, seconds / rounds))
+            report.faults += injector.log
+            report.violations += check()
+            if report.violations:
+                break
+        else:
+            for node in cluster.nodes:
+                node.kill()
+            for node in cluster.nodes:
+                node.start()
+            report.violations += check()
+    report.name += "" if VERSIONED_KEYS in recorder.keys else ", without versions"
+    report.counts += recorder.counts
+    report.violations += recorder.violations + violations(recorder.history)
+    return report
+
+
+def delete_buckets(client: Client) -> None:
+    """Delete the buckets of a run, with all versions."""
+    for bucket in (*BUCKETS, VERSIONED):
+        abort_uploads(client, bucket)
+        rows = client.retry("GET", f"/{bucket}", query={"versions": ""})
+        for row in rows.elements("Version", "DeleteMarker"):
+            fields = {child.tag.rpartition("}")[2]: child.text or "" for child in row}
+            client.retry(
+                "DELETE", f"/{bucket}/{fields['Key']}", query={"versionId": fields["VersionId"]}
+            )
+        client.retry("DELETE", f"/{bucket}")
+
+
+def shared(urls: Sequence[str], seed: int, seconds: float) -> Report:
+    """Test running servers that share a folder, without faults."""
+    report, recorder, cluster = Report(f"{len(urls)} servers"), Recorder(seed), Cluster(0)
+    shutil.rmtree(cluster.folder)
+    cluster.nodes = [OtherServer(index, url) for index, url in enumerate(urls)]
+    first, started = Client(cluster.nodes[0]), time.monotonic()
+    delete_buckets(first)  # of a run that was interrupted
+    recorder.create_buckets(first)
+    tasks = [Worker(client, cluster, recorder, str(seed)).run for client in range(CLIENTS)]
+    run_together(tasks, partial(time.sleep, seconds))
+    report.violations = compare(cluster, recorder)[1] + recorder.violations
+    report.violations += violations(recorder.history)
+    delete_buckets(first)
+    report.counts, report.seconds = recorder.counts, time.monotonic() - started
+    return report
+
+
+def founding(times: int) -> Report:
+    """The first of three new nodes loses its disk within 2 s, and is started again by its old
+    command. The three must become a cluster."""
+    report, rng = Report(f"founding, {times} times"), random.Random("founding")
+    for _ in range(times):
+        cluster = Cluster(0, flags=FLAGS)
+        with running(report, cluster):
+            first = cluster.add()
+            first.wait_ready()
+            for node in (cluster.add(), cluster.add()):
+                node.wait_ready()
+            time.sleep(rng.uniform(0, 2))
+            first.replace_disk()
+            first.start(is_first=True)
+            report.violations += filter(None, [cluster.wait_settled(SETTLE_SECONDS)])
+    return report
+
+
+def gc_race(times: int, modules: Path = ROOT) -> Report:
+    """Clients write the same content again at about the time when garbage collection can delete
+    it. Each block has one copy: another one would hide the loss of the first."""
+    flags = (*FLAGS, "--gc-grace=1", "--replicas=1")
+    numbers, cluster = itertools.count(), Cluster(3, modules, flags)
+    with running(Report(f"gc-race, {times} times"), cluster) as report:
+        Client(cluster.nodes[0]).retry("PUT", f"/{BUCKETS[0]}")
+
+        def repeat(number: int, _: threading.Event) -> None:
+            clients, rng = [*map(Client, cluster.nodes)], random.Random(f"gc-race {number}")
+            body = rng.randbytes(INLINE_BYTES + 1000)
+            while next(numbers) < times:
+                path = f"/{BUCKETS[0]}/gc-{number}-{rng.randrange(3)}"
+                rng.choice(clients).retry("PUT", path, body)
+                for seconds in (0, rng.uniform(0, 1.5)):
+                    time.sleep(seconds)
+                    answer = rng.choice(clients).call("GET", path)
+                    report.counts[f"GET:{answer.status}"] += 1
+                    # A busy node can answer 503 for other reasons than a missing block.
+                    if answer.body != body and (
+                        answer.status not in UNKNOWN or b"A block" in answer.body
+                    ):
+                        report.violations.append(f"{path}: {answer.status} {answer.body[:200]!r}")
+                rng.choice(clients).retry("DELETE", path)
+                time.sleep(rng.uniform(0.5, 2.5))
+
+        run_together([partial(repeat, number) for number in range(64)])
+    return report
+
+
+# ==== Planted bugs ====
+
+
+class Planted(NamedTuple):
+    """A bug: the texts of a module to replace, and the run that must find it. Its arguments are the
+    number of the attempt, from 1, and the folder of the changed modules."""
+
+    name: str
+    edits: dict[str, str]
+    find: Callable[[int, Path], Report]
+    module: str = "zs3_dist.py"
+
+
+PLANTED = (
+    Planted(
+        "a leader commits an entry that no majority has accepted",
+        {"log.done == before and is_accepted": "log.done == before or is_accepted"},
+        lambda number, modules: chaos(number, 20, 3, ("half-way", "partition"), modules),
+    ),
+    Planted(
+        "a read does not wait for an entry that others have accepted",
+        {"while asked != log.voters or log.done.position < highest:": "while asked != log.voters:"},
+        lambda number, modules: chaos(number, 20, 3, ("half-way", "slow"), modules),
+    ),
+    Planted(
+        "garbage collection does not look again",
+        {
+            "set(hashes) - needed, needed": (
+                "{b for b in hashes if b not in needed or (b, 0.0) in self._suspects}, needed"
+            ),
+            "self._suspects.get((block, touched), now)": "self._suspects.get((block, 0.0), now)",
+            "suspects[block, touched] = since": "suspects[block, 0.0] = since",
+            "if status.st_mtime == touched:": "if True:",
+        },
+        lambda number, modules: gc_race(300, modules),
+    ),
+    Planted(
+        "a write that is repeated adds a second version",
+        {
+            " if self.log.result(name) is None))": "))",
+            'if self.result(fields["id"]) is None:': "if True:",
+            "INSERT INTO results": "INSERT OR REPLACE INTO results",
+        },
+        lambda number, modules: chaos(number, 20, 3, ("half-way", "slow", "pause"), modules),
+    ),
+    Planted(
+        "a version that was current again returns after its deletion",
+        {
+            "self.forget(bucket, key, same)\n        return {VERSION_ID": (
+                "self.forget(bucket, key, same[is_current:])\n        return {VERSION_ID"
+            )
+        },
+        lambda number, modules: chaos(number, 15, 1, (), modules),
+        "zs3.py",
+    ),
+    Planted(
+        "the oldest version becomes current if the latest is deleted",
+        {"next((name for name in saved if": "next((name for name in reversed(saved) if"},
+        lambda number, modules: chaos(number, 15, 1, (), modules),
+        "zs3.py",
+    ),
+)
+
+
+def changed_module(bug: Planted) -> str:
+    """The source of the module with a bug. ClusterError if the bug does not fit the source."""
+    source = (ROOT / bug.module).read_text()
+    for old, new in bug.edits.items():
+        if source.count(old) != 1:
+            raise ClusterError(f"{bug.name}: {old!r} is there {source.count(old)} times")
+        source = source.replace(old, new)
+    return source
+
+
+def planted(attempts: int) -> Report:
+    """Test copies of the modules with each bug, until there is a violation. It is a violation of
+    the report if there is none."""
+    report = Report("planted")
+    for bug in PLANTED:
+        with tempfile.TemporaryDirectory(prefix="zs3-planted-") as folder:
+            for module in ("zs3.py", "zs3_dist.py"):
+                shutil.copy(ROOT / module, folder)
+            Path(folder, bug.module).write_text(changed_module(bug))
+            for number in range(1, attempts + 1):
+                attempt = bug.find(number, Path(folder))
+                report.seconds += attempt.seconds
+                if attempt.violations:
+                    print(f"{bug.name}: found in attempt {number}: {attempt.violations[0]}")
+                    break
+            else:
+                report.violations.append(f"{bug.name}: not found")
+    return report
+
+
+# ==== Command line ====
+
+RUNS: dict[str, Callable[[argparse.Namespace, int, list[str]], Report]] = {
+    "chaos": lambda args, seed, kinds: chaos(seed, args.seconds, args.nodes, kinds),
+    "contention": lambda args, seed, kinds: chaos(
+        seed, args.seconds, args.nodes, kinds, is_contended=True
+    ),
+    "founding": lambda args, *_: founding(args.times or 5),
+    "gc-race": lambda args, *_: gc_race(args.times or 10_000),
+    "planted": lambda args, *_: planted(args.times or 10),
+    "selftest": lambda *_: Report("selftest", selftest()),
+    "shared": lambda args, seed, _: shared(args.servers.split(","), seed, args.seconds),
+}
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("run", nargs="?", default="chaos", choices=RUNS)
+    parser.add_argument("--seeds", default="1-3", metavar="A-B")
+    parser.add_argument("--seconds", type=float, default=60, help="of faults, for each seed")
+    parser.add_argument("--nodes", type=int, default=0, help="1, or 3 to 7; 0: depends on the seed")
+    parser.add_argument("--faults", default="", metavar="NAME,...", help=", ".join(FAULTS))
+    parser.add_argument("--servers", default="", metavar="URL,...", help="that share a folder")
+    parser.add_argument("--times", type=int, default=0, help="repetitions, or attempts")
+    return parser.parse_args()
+
+
+def main() -> int:
+    """Print a report for each seed. Returns 1 if there is a violation."""
+    args = parse_arguments()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # ends the nodes, too
+    first, _, last = args.seeds.partition("-")
+    seeds = range(int(first), int(last or first) + 1)
+    kinds, failures = args.faults.split(",") if args.faults else [*FAULTS], 0
+    for seed in seeds if args.run in ("chaos", "contention") else (1,):
+        try:
+            report = RUNS[args.run](args, seed, kinds)
+        except ClusterError as error:
+            report = Report(args.run, [str(error)])
+        print(report, flush=True)
+        failures += bool(report.violations)
+    return min(failures, 1)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,443 @@
+"""Start zs3 servers as processes on loopback, whose network, clock and disk can be made to fail.
+
+Each node advertises the port of a proxy, which can delay and hold what the other nodes send to it.
+Clients connect to the node itself. The network and the disk can fail on Linux only.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import http.client
+import itertools
+import json
+import os
+import random
+import re
+import resource
+import shutil
+import signal
+import socket
+import sqlite3
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Any, NamedTuple
+from urllib.parse import quote, unquote, urlencode, urlsplit
+from xml.etree import ElementTree
+
+from signing import sign_headers
+
+ROOT = Path(__file__).resolve().parents[2]
+CREDENTIAL = ("minioadmin", "minioadmin")  # of a server without --acl
+REQUEST_SECONDS = 6.0
+START_SECONDS = 60.0  # until a node is ready: Python alone can take 20 s on a busy machine
+
+# ==== Network ====
+
+# A module on the PYTHONPATH of the nodes. Each connects from a loopback address of its own, by
+# which a proxy recognizes it, and its clock is wrong by CHAOS_SKEW seconds.
+SITECUSTOMIZE = """
+import datetime, os, socket, time
+
+SOURCE, SKEW = os.environ["CHAOS_SOURCE"], int(os.environ["CHAOS_SKEW"])
+
+
+def connect(self, address, connect=socket.socket.connect):
+    if self.family == socket.AF_INET and self.type & socket.SOCK_STREAM:
+        try:
+            self.setsockopt(socket.IPPROTO_IP, 24, 1)  # IP_BIND_ADDRESS_NO_PORT
+            self.bind((SOURCE, 0))
+        except OSError:
+            pass  # already bound, or not Linux
+    return connect(self, address)
+
+
+def by_clock(function):
+    return lambda seconds=None: function(time.time() if seconds is None else seconds)
+
+
+class Now(datetime.datetime):
+    @classmethod
+    def now(cls, tz=None):
+        return cls.fromtimestamp(time.time(), tz)
+
+
+socket.socket.connect = connect
+if SKEW:
+    time.time = lambda time=time.time: time() + SKEW
+    time.time_ns = lambda time_ns=time.time_ns: time_ns() + SKEW * 10**9
+    time.gmtime, time.localtime = by_clock(time.gmtime), by_clock(time.localtime)
+    datetime.datetime = Now
+"""
+
+
+@dataclass
+class Link:
+    """The connections from one node to another. Held bytes arrive when they are released."""
+
+    held: frozenset[str] = frozenset()  # "requests", "responses", or "entries" of the log
+    delay: float = 0.0  # seconds for each piece of at most 64 KiB
+
+    def holds(self, direction: str, data: bytes) -> bool:
+        has_entry = b"POST /_zs3/append " in data
+        return direction in self.held or ("entries" in self.held and has_entry)
+
+
+class Network:
+    """The proxies and links of a cluster. A pair is (index of the caller, index of the callee)."""
+
+    def __init__(self) -> None:
+        self.links: dict[tuple[int, int], Link] = defaultdict(Link)
+        self.changed = threading.Condition()  # guards the links
+        self.is_closed = False
+        self.listeners: list[socket.socket] = []
+
+    def proxy(self, callee: int, port: int) -> int:
+        """Start a proxy for a node that listens on `port`. Returns the port of the proxy."""
+        listener = socket.create_server(("127.0.0.1", 0), backlog=128)
+        self.listeners.append(listener)
+        start_thread(self.accept, listener, callee, port)
+        return int(listener.getsockname()[1])
+
+    def accept(self, listener: socket.socket, callee: int, port: int) -> None:
+        while not self.is_closed:
+            with suppress(OSError):  # the network is closing
+                near, (address, _) = listener.accept()
+                with closing_after_errors(near):
+                    far = socket.create_connection(("127.0.0.1", port))
+                    for end in (near, far):
+                        end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                    link = self.links[int(address.rpartition(".")[2]) - 2, callee]
+                    start_thread(self.forward, near, far, link, "requests")
+                    start_thread(self.forward, far, near, link, "responses")
+
+    def forward(
+        self, source: socket.socket, target: socket.socket, link: Link, direction: str
+    ) -> None:
+        """Copy one direction of a connection until it ends."""
+        with closing_after_errors(source, target):
+            while data := source.recv(65536):
+                time.sleep(link.delay)
+                with self.changed:
+                    while link.holds(direction, data) and not self.is_closed:
+                        self.changed.wait()
+                target.sendall(data)
+            target.shutdown(socket.SHUT_WR)
+
+    def set(
+        self, pairs: Iterable[tuple[int, int]], held: Iterable[str] = (), delay: float = 0.0
+    ) -> None:
+        """Change links. Without `held` and `delay`, they work normally again."""
+        with self.changed:
+            for pair in list(pairs):
+                self.links[pair].held, self.links[pair].delay = frozenset(held), delay
+            self.changed.notify_all()
+
+    def close(self) -> None:
+        self.is_closed = True
+        self.set(self.links)
+        for listener in self.listeners:
+            listener.shutdown(socket.SHUT_RDWR)
+            listener.close()
+
+
+@contextmanager
+def closing_after_errors(*ends: socket.socket) -> Iterator[None]:
+    try:
+        yield
+    except OSError:
+        for end in ends:
+            end.close()
+
+
+def start_thread(function: Callable[..., None], *arguments: object) -> None:
+    threading.Thread(target=function, args=arguments, daemon=True).start()
+
+
+# ==== Clients ====
+
+
+class Answer(NamedTuple):
+    """`status` is 0 if there is no complete answer, and -1 for a refused connection."""
+
+    status: int
+    headers: dict[str, str]  # names in lower case
+    body: bytes
+
+    @property
+    def etag(self) -> str:
+        return self.headers.get("etag", "").strip('"')
+
+    @property
+    def code(self) -> str:
+        return "".join(self.texts("Code")[:1]) if self.status >= 400 else ""
+
+    def elements(self, *names: str) -> list[ElementTree.Element]:
+        """The elements with one of these names, in the order of the document."""
+        found = ElementTree.fromstring(self.body).iter() if self.body else ()
+        return [element for element in found if element.tag.rpartition("}")[2] in names]
+
+    def texts(self, name: str) -> list[str]:
+        return [element.text or "" for element in self.elements(name)]
+
+
+UNKNOWN = (0, 500, 503, 507)  # after these, a write can have taken effect, or do so later
+
+
+class Client:
+    """A connection to a node, for one thread. A request is never repeated."""
+
+    def __init__(self, node: Node, seconds: float = REQUEST_SECONDS) -> None:
+        self.node, self.host = node, node.host
+        if isinstance(node, OtherServer):  # on a slow disk, abandoned requests would queue up
+            seconds = 2 * START_SECONDS
+        self.connection = http.client.HTTPConnection(self.host, timeout=seconds)
+
+    def call(
+        self,
+        method: str,
+        path: str,
+        body: bytes = b"",
+        headers: dict[str, str] | None = None,
+        query: dict[str, str] | None = None,
+    ) -> Answer:
+        """Send a request, which is signed with the time of the node, except under /_zs3/."""
+        target, parameters = quote(path), urlencode(query or {}, quote_via=quote)
+        date = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(time.time() + self.node.skew))
+        digest, sent = hashlib.sha256(body).hexdigest(), {"host": self.host, **(headers or {})}
+        if not path.startswith("/_zs3/"):
+            keys = self.node.credential
+            sent = sign_headers(method, target, parameters, sent, digest, keys, date)
+        try:
+            self.connection.request(method, f"{target}?{parameters}", body, sent)
+            response = self.connection.getresponse()
+            received = {name.lower(): value for name, value in response.getheaders()}
+            answer = Answer(response.status, received, response.read())
+            # A slow CopyObject or CompleteMultipartUpload sends 200 first, and can fail after that.
+            is_late_error = method in ("PUT", "POST") and answer.elements("Error")
+            return answer._replace(status=500) if is_late_error and answer.status == 200 else answer
+        except (OSError, http.client.HTTPException) as error:
+            self.connection.close()
+            return Answer(-1 if isinstance(error, ConnectionRefusedError) else 0, {}, b"")
+
+    def retry(
+        self, method: str, path: str, body: bytes = b"", query: dict[str, str] | None = None
+    ) -> Answer:
+        """Repeat a request until it does not fail. ClusterError after START_SECONDS."""
+        deadline = time.monotonic() + START_SECONDS
+        while (answer := self.call(method, path, body, query=query)).status in (*UNKNOWN, -1):
+            if time.monotonic() > deadline:
+                raise ClusterError(f"{method} {path} at node {self.node.index}: {answer}")
+            time.sleep(0.1)
+        return answer
+
+
+# ==== Nodes ====
+
+
+class ClusterError(Exception):
+    """The servers cannot be tested: one does not start, or does not answer without faults."""
+
+
+def wait_until(condition: Callable[[], object], seconds: float, pause: float = 0.1) -> bool:
+    """Whether the condition becomes true within this time."""
+    deadline = time.monotonic() + seconds
+    while not condition():
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(pause)
+    return True
+
+
+def free_port() -> int:
+    """A port below those of outgoing connections, so that it is free when a node restarts."""
+    while True:
+        port = random.SystemRandom().randrange(20_000, 32_000)
+        with socket.socket() as probe, suppress(OSError):  # in use: try another one
+            probe.bind(("127.0.0.1", port))
+            return port
+
+
+class Node:
+    """A server process, its folder and its address for other nodes."""
+
+    credential = CREDENTIAL
+
+    def __init__(self, index: int, cluster: Cluster) -> None:
+        self.index, self.cluster = index, cluster
+        self.folder = cluster.folder / f"node{index}"
+        self.data, self.log = self.folder / "data", self.folder / "log"
+        self.port = free_port()
+        self.host = f"127.0.0.1:{self.port}"
+        self.address = f"127.0.0.1:{cluster.network.proxy(index, self.port)}"
+        self.process: subprocess.Popen[bytes] | None = None
+        self.skew = 0  # error of its clock in seconds
+        self.flags: Sequence[str] = ()  # of its command, in addition to those of the cluster
+        self.is_faulty = False  # has a fault now, so it gets no other one
+        self.data.mkdir(parents=True)
+
+    def start(self, *flags: str, is_first: bool = False) -> None:
+        """Start the process, without waiting. `is_first`: with the command that founds a cluster,
+        which has no --bootstrap."""
+        cluster = self.cluster
+        command = [sys.executable, str(cluster.modules / "zs3.py"), "--quiet", *cluster.flags]
+        command += [f"--port={self.port}", f"--data-dir={self.data}", *self.flags, *flags]
+        peers = [node.address for node in cluster.nodes if node is not self and not is_first]
+        if not cluster.is_standalone:
+            command += ["--distributed", f"--advertise={self.address}"]
+            command += [f"--bootstrap={','.join(peers)}"] * bool(peers)
+        environment = {
+            "PYTHONPATH": str(cluster.folder),
+            "CHAOS_SKEW": str(self.skew),
+            "CHAOS_SOURCE": f"127.0.1.{self.index + 2}",
+        }
+        self.process = subprocess.Popen(
+            command,
+            env=os.environ | environment,
+            cwd=self.folder,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
+        start_thread(self.write_log, self.process.stdout)
+
+    def write_log(self, pipe: IO[bytes]) -> None:
+        """Copy the output to a file. The process cannot do so while its disk is full."""
+        with pipe, self.log.open("ab", buffering=0) as log:
+            shutil.copyfileobj(pipe, log, 1)
+
+    def signal(self, number: int) -> None:
+        """Send a signal to the process and its workers."""
+        if self.process:
+            with suppress(ProcessLookupError):  # they have ended, which kill() records
+                os.killpg(self.process.pid, number)
+
+    def limit_files(self, size: int) -> None:
+        """Let no file of the process and its workers grow beyond `size` bytes."""
+        if self.process:
+            pid = self.process.pid
+            with suppress(OSError):  # they have ended, which kill() records
+                workers = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+                for process in (pid, *map(int, workers)):
+                    resource.prlimit(process, resource.RLIMIT_FSIZE, (size, resource.RLIM_INFINITY))
+
+    def kill(self) -> None:
+        """kill -9. It is a violation if the process had already ended."""
+        if self.process:
+            if (status := self.process.poll()) is not None:
+                what = f"node {self.index} ended with status {status}: {self.log_end()}"
+                self.cluster.violations.append(what)
+            self.signal(signal.SIGKILL)
+            self.process.wait()
+            self.process = None
+
+    def replace_disk(self) -> None:
+        """Kill the process and remove all its data."""
+        self.kill()
+        shutil.rmtree(self.data)
+        self.data.mkdir()
+
+    def wait_ready(self) -> None:
+        client = Client(self)
+        if not wait_until(lambda: client.call("GET", "/_zs3/health").status == 200, START_SECONDS):
+            raise ClusterError(f"node {self.index} is not ready: {self.log_end()}")
+
+    def log_end(self) -> str:
+        return self.log.read_text(errors="replace")[-2000:]
+
+    def id(self) -> str:
+        return (self.data / ".node_id").read_text().strip()
+
+    def query_records(self, query: str, value: object) -> list[Any]:
+        """Sorted rows of the database of a node."""
+        uri = f"file:{self.data}/.index/records.db?mode=ro"
+        with closing(sqlite3.connect(uri, uri=True, timeout=10)) as database:
+            return sorted(database.execute(query, [value]))
+
+    def blocks(self) -> list[Path]:
+        return sorted((self.data / ".cas").rglob("*.blob"))
+
+
+class OtherServer(Node):
+    """A server that runs already, perhaps on another machine: http://[KEY:SECRET@]HOST:PORT"""
+
+    def __init__(self, index: int, url: str) -> None:
+        parts = urlsplit(url)
+        self.index, self.skew, self.host = index, 0, parts.netloc.rpartition("@")[2]
+        if parts.username and parts.password:
+            self.credential = unquote(parts.username), unquote(parts.password)
+
+
+class Cluster:
+    """Running nodes; a single one is a server without --distributed. They end with the context, and
+    their files are removed."""
+
+    def __init__(self, count: int, modules: Path = ROOT, flags: Sequence[str] = ()) -> None:
+        self.folder = Path(tempfile.mkdtemp(prefix="zs3-chaos-"))
+        self.count, self.modules, self.flags = count, modules, flags
+        self.is_standalone = count == 1
+        self.network = Network()
+        self.nodes: list[Node] = []  # replaced and never changed, since other threads read it
+        self.violations: list[str] = []  # seen in processes and logs
+        self.indexes = itertools.count()
+
+    def __enter__(self) -> Cluster:
+        (self.folder / "sitecustomize.py").write_text(SITECUSTOMIZE)
+        try:
+            for _ in range(self.count):
+                self.add().wait_ready()
+            if status := self.wait_settled(START_SECONDS):
+                raise ClusterError(status)
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for node in self.nodes:
+            node.kill()
+        self.network.close()
+        self.violations += self.tracebacks()
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+    def unsettled(self) -> str:
+        """What the nodes say about the members, unless these are the nodes, or ""."""
+        settled = {"members": len(self.nodes), "joining": False}
+        states = []
+        for node in [] if self.is_standalone else self.nodes:
+            answer = Client(node).call("GET", "/_zs3/ping")
+            status = json.loads(answer.body) if answer.status == 200 else {}
+            states.append({name: status.get(name) for name in (*settled, "joined", "waiting")})
+        is_settled = all(settled.items() <= state.items() for state in states)
+        return "" if is_settled else f"the nodes {[node.index for node in self.nodes]} say {states}"
+
+    def wait_settled(self, seconds: float) -> str:
+        """Wait until unsettled() is "". Returns the last status."""
+        wait_until(lambda: not self.unsettled(), seconds)
+        return self.unsettled()
+
+    def add(self, *flags: str) -> Node:
+        """Start a new node, without waiting."""
+        node = Node(next(self.indexes), self)
+        self.nodes, node.flags = [*self.nodes, node], flags
+        node.start()
+        return node
+
+    def remove(self, node: Node) -> None:
+        """Kill a node that will not be started again."""
+        node.kill()
+        self.nodes = [other for other in self.nodes if other is not node]
+
+    def tracebacks(self) -> list[str]:
+        """The unexpected exceptions in the logs, each once, with their last three frames."""
+        text = "\n".join(log.read_text(errors="replace") for log in self.folder.glob("*/log"))
+        traces = re.findall(r"Traceback \(most recent call last\):\n((?:  .*\n)+.*)", text)
+        seen = Counter("\n    ".join(trace.splitlines()[-7:]) for trace in traces)
+        return [f"{count} times in the logs:\n    {trace}" for trace, count in seen.items()]

@@ -1,0 +1,29 @@
+"""The fixtures of the cluster tests."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator
+
+import pytest
+
+from support.machines import Cluster
+from support.nodes import NODES
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+    """Three simulated machines."""
+    found = Cluster(monkeypatch)
+    yield found
+    found.close()
+
+
+@pytest.fixture
+def no_process_stays() -> Iterator[None]:
+    """Kill the nodes that the test has started."""
+    yield
+    while NODES:
+        node = NODES.pop()
+        node.process.send_signal(signal.SIGCONT)
+        node.kill()

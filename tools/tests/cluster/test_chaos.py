@@ -1,0 +1,41 @@
+"""Short runs of tools/dev/chaos.py, and the checker of its histories."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import chaos
+import linearizability
+from support.servers import Server
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_responses_are_consistent_during_a_short_fault_injection(
+    nodes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for kind, fault in chaos.FAULTS.items():
+        monkeypatch.setitem(chaos.FAULTS, kind, fault._replace(seconds=(0.2, 1.0)))
+    kinds = ("kill", "restart", "pause", "partition", "one-way", "half-way", "slow")
+    # Garbage can stay for 30 s after a request without an answer, so it is not checked.
+    report = chaos.chaos(1, 4.0, nodes, kinds, collects_garbage=False)
+    assert report.violations == []
+
+
+@pytest.mark.parametrize("folders", ["aa", "ab"])
+def test_servers_are_found_to_share_a_folder_or_not(tmp_path: Path, folders: str) -> None:
+    with Server(data=tmp_path / folders[0]) as one, Server(data=tmp_path / folders[1]) as other:
+        urls = [f"http://minioadmin:minioadmin@127.0.0.1:{server.port}" for server in (one, other)]
+        report = chaos.shared(urls, 1, 2.0)
+    assert bool(report.violations) == (folders == "ab"), report
+    assert not [path for path in tmp_path.glob("a/*") if path.name[0] != "."]
+
+
+def test_the_history_checker_finds_the_known_violations_only() -> None:
+    assert linearizability.selftest() == []
+
+
+def test_the_planted_bugs_of_chaos_can_be_applied() -> None:
+    assert len({chaos.changed_module(bug) for bug in chaos.PLANTED}) == len(chaos.PLANTED)

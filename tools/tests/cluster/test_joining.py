@@ -1,0 +1,333 @@
+"""Nodes that join a cluster with records of their own, or need a copy of its records."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import zs3
+import zs3_dist
+from support.machines import Cluster, start
+
+
+def forget_long_log(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, name: str = "a") -> None:
+    """Write so much through a node that its cluster cuts the logs."""
+    monkeypatch.setattr(zs3_dist, "KEPT_BYTES", 20_000)
+    monkeypatch.setattr(zs3_dist, "BATCH", 10)
+    for number in range(100):
+        assert cluster.put(name, f"long-{name}", f"{number}" * 200)
+    cluster.written[f"long-{name}"] = "99" * 200
+
+
+def miss_a_deletion(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node is away, until the others have cut their logs."""
+    cluster.stop("c")
+    cluster.delete("a", "a0")
+    del cluster.written["a0"]
+    forget_long_log(cluster, monkeypatch)
+    cluster.start("c")
+    cluster.settle()
+
+
+def alone(cluster: Cluster) -> None:
+    """A fourth node with objects, which has a cluster of its own until it gets a --bootstrap."""
+    start(cluster, "d")
+    cluster.run(10)
+    cluster.write("d")
+
+
+def test_a_node_that_was_forgotten_once_brings_no_deleted_object_back(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gone = cluster.identity("c")
+    cluster.stop("c")
+    cluster.restart("a", f"--forget={gone}")
+    cluster.settle()
+    cluster.start("c")
+    cluster.settle()
+    miss_a_deletion(cluster, monkeypatch)
+
+
+def test_a_node_that_left_and_comes_back_brings_no_deleted_object_back(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.restart("c", f"--forget={cluster.identity('c')}")
+    assert cluster.run(60, lambda: cluster.ping("a")["members"] == 2)
+    cluster.run(20)
+    miss_a_deletion(cluster, monkeypatch)
+
+
+def test_a_copy_of_the_records_is_made_again_after_its_blocks_were_deleted(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(zs3_dist, "COPY_KEPT_SECONDS", 10)
+    for name in "abc":
+        cluster.restart(name, "--gc-grace=1s")
+        cluster.settle()
+    forget_long_log(cluster, monkeypatch)
+    for name in "de":
+        start(cluster, name, "--bootstrap=a:9000", "--gc-grace=1s")
+        cluster.settle()
+        cluster.run(120)
+
+
+def test_a_full_disk_gets_no_copy_of_the_records(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """It has to stay usable: a new node waits until another one has room."""
+    forget_long_log(cluster, monkeypatch)
+    size = (cluster.folder / "a/.index/records.db").stat().st_size
+    room = zs3_dist.RESERVED_BYTES + 2 * size
+    node = cluster.stores["a"].cluster
+    disk = SimpleNamespace(f_bavail=room, f_frsize=1)
+    monkeypatch.setattr(os, "statvfs", lambda folder: disk)
+    node.make_copy()
+    assert not node.copy[1] and "the records cannot be copied" in caplog.text
+    disk.f_bavail += 1
+    node.make_copy()
+    assert node.copy[1] and not (cluster.folder / "a/.index/records.db.copy").exists()
+
+
+@pytest.mark.parametrize("is_long", [False, True])
+def test_objects_that_are_deleted_while_a_node_brings_them_stay_deleted(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_long: bool
+) -> None:
+    """The cluster does not answer for a moment, or for a long time, so the node begins again."""
+    alone(cluster)
+    monkeypatch.setattr(zs3_dist, "PAGE_BYTES", 1)
+    cluster.stop("d")
+    start(cluster, "d", "--bootstrap=a:9000")
+    propose = zs3_dist.Membership.propose_to
+    keys = [key for key in cluster.written if key[0] == "d"]
+
+    def propose_to(self: Any, answer: Any, commands: Any) -> bool:
+        if keys and keys[0] in cluster.objects("a"):
+            cluster.delete("a", keys[0])
+            del cluster.written[keys.pop(0)]
+            keys.clear()
+            if is_long:
+                forget_long_log(cluster, monkeypatch)
+            return False
+        return propose(self, answer, commands)
+
+    monkeypatch.setattr(zs3_dist.Membership, "propose_to", propose_to)
+    cluster.settle()
+    assert not keys
+
+
+def test_a_write_that_ends_while_the_node_joins_is_kept(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node had begun it before."""
+    alone(cluster)
+    cluster.stop("d")
+    start(cluster, "d", "--bootstrap=a:9000")
+    copied, late = zs3_dist.Membership.copied, ["late"]
+
+    def copied_before_a_write(self: Any, is_own: bool) -> Any:
+        yield from copied(self, is_own)
+        if late:
+            node, key = cluster.stores["d"].cluster, late.pop()
+            monkeypatch.setattr(node, "members", lambda: node.log.members)  # it was asked before
+            assert cluster.put("d", key, "x")
+            cluster.written[key] = "x"
+            monkeypatch.undo()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(zs3_dist.Membership, "copied", copied_before_a_write)
+        cluster.settle()
+
+
+def test_two_versions_null_of_a_key_get_different_ids(cluster: Cluster) -> None:
+    """Both clusters had the object before there were versions."""
+    alone(cluster)
+    for name in "ad":
+        assert cluster.put(name, "both", name)
+        cluster.stores[name].versions.set_state("bucket", zs3.ENABLED)
+    cluster.stop("d")
+    start(cluster, "d", "--bootstrap=a:9000")
+    cluster.written["both"] = "d"
+    cluster.settle()
+    versions = cluster.stores["d"].versions
+    ids = [version.id for version in versions.scan("bucket", "both", "", "", "")]
+    assert len(ids) == 2 and ids[1] == "null" != ids[0]
+
+
+def test_a_copy_of_the_records_of_a_log_that_was_left_is_not_given_out(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two halves of a cluster went on apart. One of them joins the other."""
+    start(cluster, "d", "--bootstrap=a:9000")
+    cluster.settle()
+    forget_long_log(cluster, monkeypatch)
+    cluster.settle()
+    names = {name: cluster.identity(name) for name in "abcd"}
+    cluster.apart = {"c", "d"}
+    cluster.run(15)
+    cluster.restart("a", f"--forget={names['c']},{names['d']}")
+    cluster.restart("c", f"--forget={names['a']},{names['b']}")
+    assert cluster.run(100, lambda: all(cluster.ping(name)["members"] == 2 for name in "abcd"))
+    for name in "abcd":
+        cluster.stores[name].cluster.make_copy()
+    cluster.write("a", "c")
+    cluster.apart = set()
+    cluster.settle()
+    for name in "ef":
+        start(cluster, name, "--bootstrap=a:9000,c:9000")
+        cluster.settle()
+
+
+def test_a_bucket_keeps_its_versions_when_a_node_joins_that_has_suspended_them(
+    cluster: Cluster,
+) -> None:
+    alone(cluster)
+    for name, state in ("a", zs3.ENABLED), ("d", zs3.SUSPENDED):
+        cluster.stores[name].versions.set_state("bucket", state)
+    cluster.stop("d")
+    start(cluster, "d", "--bootstrap=a:9000")
+    cluster.settle()
+    assert cluster.stores["d"].versions.state("bucket") == zs3.ENABLED
+
+
+def runs_without_disk(cluster: Cluster, name: str) -> None:
+    """It was not mounted."""
+    own, unmounted = cluster.folder / name, cluster.folder / "disk"
+    cluster.stop(name)
+    own.rename(unmounted)
+    cluster.start(name)
+    cluster.settle()
+    cluster.stop(name)
+    cluster.replace(name)
+    unmounted.rename(own)
+    cluster.start(name)
+
+
+def is_forgotten_for_a_time(cluster: Cluster, name: str) -> None:
+    gone = cluster.identity(name)
+    cluster.stop(name)
+    cluster.restart("a", f"--forget={gone}")
+    assert cluster.run(60, lambda: cluster.ping("a")["members"] == 2)
+    cluster.start(name)
+
+
+def gets_another_disk(cluster: Cluster, name: str) -> None:
+    cluster.stop(name)
+    cluster.replace(name)
+    cluster.start(name)
+
+
+@pytest.mark.parametrize("events", [
+    (runs_without_disk, is_forgotten_for_a_time), (gets_another_disk, gets_another_disk),
+])  # fmt: skip
+def test_a_restored_cluster_goes_on_though_a_node_with_later_records_starts(
+    cluster: Cluster, events: tuple[Callable[[Cluster, str], None], ...]
+) -> None:
+    """If it does not join with them, it does with an empty folder."""
+    copies = cluster.copies()
+    written = dict(cluster.written)
+    for name, event in zip("bc", events, strict=True):
+        event(cluster, name)
+        cluster.settle()
+    start(cluster, "d", "--bootstrap=a:9000")
+    cluster.write("d")
+    cluster.settle()
+    for name in "abcd":
+        cluster.stop(name)
+    for name in "abc":
+        cluster.replace(name, copies[name])
+        cluster.start(name)
+    cluster.written = written
+    cluster.settle()
+    cluster.run(60)
+    start(cluster, "d", "--bootstrap=a:9000")
+    for _ in range(10):
+        cluster.run(1)
+        assert cluster.put("a", "present", "x")
+    cluster.written["present"] = "x"
+    if gets_another_disk in events:
+        cluster.stop("d")
+        cluster.replace("d")
+        start(cluster, "d", "--bootstrap=a:9000")
+    cluster.settle()
+
+
+def test_a_copy_of_the_records_is_only_on_its_node(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It is in blocks, which no object has. The others need the room for their own records."""
+    forget_long_log(cluster, monkeypatch)
+    node = cluster.stores["a"].cluster
+    node.make_copy()
+    cluster.run(60)
+    for block in node.copy[1]:
+        assert [name for name in "abc" if cluster.stores[name].cluster.blocks.touched(block)] == [
+            "a"
+        ]
+
+
+def test_a_node_with_too_small_a_disk_says_so_before_it_gets_the_records(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    forget_long_log(cluster, monkeypatch)
+    fetched = list[str]()
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            zs3_dist.Blocks,
+            "has_room",
+            lambda blocks, size=0: not (size and blocks.root.parent.name == "d"),
+        )
+        patch.setattr(zs3_dist.Cluster, "_fetch_from", lambda self, block, _: fetched.append(block))
+        start(cluster, "d", "--bootstrap=a:9000")
+        cluster.run(30)
+        assert "needs a disk with 3 MB more" in cluster.ping("d")["waiting"] and not fetched
+    cluster.settle()
+    assert not cluster.ping("d")["waiting"]
+
+
+@pytest.mark.parametrize("writer", ["a", "c"])
+@pytest.mark.parametrize("is_forgotten", [False, True])
+@pytest.mark.parametrize("starts", [False, True])
+def test_two_parts_of_a_cluster_that_went_on_apart_keep_all_objects(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, writer: str, is_forgotten: bool, starts: bool
+) -> None:
+    """One node was cut off and got an order to forget the others, which may have forgotten it, too.
+    Then one part writes so much that it cuts its log."""
+    others, own = ",".join(map(cluster.identity, "ab")), cluster.identity("c")
+    cluster.apart = {"c"}
+    cluster.restart("c", f"--forget={others}")
+    assert cluster.run(60, lambda: cluster.put("c", "c", "c"))
+    cluster.written["c"] = "c"
+    if is_forgotten:
+        cluster.restart("a", f"--forget={own}")
+        assert cluster.run(60, lambda: cluster.ping("b")["members"] == 2)
+    cluster.write("a", "b", "c")
+    forget_long_log(cluster, monkeypatch, writer)
+    for name in "ab" * starts:
+        cluster.restart(name)
+    cluster.apart = set()
+    cluster.settle()
+
+
+def test_a_forgotten_node_gets_past_the_entries_of_both_logs_before_it_asks_to_join(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Up to there, it would also accept its old log from a node that was forgotten with it."""
+    cluster.apart = {"c"}
+    cluster.restart("c", f"--forget={','.join(map(cluster.identity, 'ab'))}")
+    assert cluster.run(60, lambda: cluster.put("c", "c", "c"))
+    cluster.written["c"] = "c"
+    forget_long_log(cluster, monkeypatch)
+    cluster.apart, propose_to, missing = set(), zs3_dist.Membership.propose_to, []
+
+    def watched(self, answer, commands):
+        if commands[0]["do"] == "join":
+            missing.append(answer["done"][0] > self.log.done.position)
+        return propose_to(self, answer, commands)
+
+    monkeypatch.setattr(zs3_dist.Membership, "propose_to", watched)
+    cluster.settle()
+    assert missing and not any(missing)

@@ -1,0 +1,478 @@
+"""The rules of the log: one short history for each, which fails without the rule."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import textwrap
+from typing import Any
+
+import pytest
+
+import zs3_dist
+from support.simulation import RECORD, Node, World
+from zs3 import S3Error
+from zs3_dist import (
+    HANDLERS,
+    Ask,
+    Contact,
+    Log,
+    Member,
+    Message,
+    node_hex,
+    pack,
+    parse_json,
+    parse_message,
+)
+
+# In these histories, nodes do nothing by themselves, and messages arrive only where a line says so.
+
+
+def do(node: Node, steps: Any, *reached: Node, answers: bool = True) -> Any:
+    """Carry out steps of a node, whose messages reach some nodes. Without `answers`, theirs are
+    lost. Returns the result or the error."""
+    got, world, end = None, node.world, node.world.now + 15
+    while world.now < end:
+        try:
+            step = steps.send(got)
+        except StopIteration as stop:
+            return stop.value
+        except S3Error as error:
+            return error
+        got = dict[int, Any]()
+        world.now += 0.001
+        if isinstance(step, Ask):
+            for to in [to for to in step.messages if world.nodes[to.node] in reached]:
+                greeting, answer = deliver(node, world.nodes[to.node], step, reached)
+                if answers:
+                    node.greet(to, greeting)
+                    got[to.node] = answer
+                    if step.enough(got):
+                        break
+        elif not step.until():
+            world.now += step.seconds
+    steps.close()
+    return None
+
+
+def deliver(node: Node, other: Node, step: Ask, reached: tuple[Node, ...]) -> Any:
+    """The greeting and answer of another node."""
+    text = pack([node.greeting(other.own.node), step.messages[other.own]])
+    greeting, fields = parse_message(step.name, text)
+    other.greet(node.own, greeting)
+    if step.name == "propose":
+        answer = do(other, other.serve(node.own, fields), node, *reached)
+    else:
+        answer = HANDLERS[step.name](other, node.own, fields)  # type: ignore[arg-type]
+    return parse_json(pack([other.greeting(node.own.node), answer]).decode())
+
+
+def elect(node: Node, *reached: Node) -> bool:
+    """Whether a node becomes the leader."""
+    for _ in range(3):
+        node.world.now += 10
+        do(node, node.campaign(), *reached)
+        for other in reached:  # as `on_append` has them do
+            do(other, other.look(), node, *reached)
+        if node.leads():
+            return True
+    return False
+
+
+def write(value: str) -> Message:
+    return {
+        "do": "write",
+        "id": value,
+        "bucket": "a",
+        "key": "key",
+        "moment": 1,
+        "value": {"etag": value},
+        "token": "x",
+    }
+
+
+def put(node: Node, value: str, *reached: Node, answers: bool = True, **fields: int) -> bool:
+    """Whether a node, as the leader, answers that a value was written."""
+    command = {**write(value), **fields}
+    results = do(node, node.settle([command]), *reached, answers=answers)
+    return isinstance(results, list) and "name" in results[0]
+
+
+def get(node: Node, *reached: Node) -> str:
+    """The value that a client reads."""
+    if isinstance(do(node, node.catch_up(), *reached), S3Error):
+        return "503"
+    row = node.log.find("a", "key")
+    return row[2]["etag"] if row else "404"
+
+
+def change(leader: Node, command: str, *reached: Node, **fields: Any) -> Any:
+    """Change the members."""
+    fields |= {"do": command, "id": f"c{next(leader.world.numbers)}"}
+    results = do(leader, leader.settle([fields]), *reached)
+    return results[0] if isinstance(results, list) else results
+
+
+def next_process(node: Node, image: bytes = b"", boots: bool = True) -> Node:
+    """A node after a restart: by default, it has lost power."""
+    node.is_dead = True
+    memory = "" if boots else node.log.boot
+    return silence(node.world.add(node.own, image or node.log.flushed, memory))
+
+
+def silence(node: Node) -> Node:
+    node.begin = lambda steps: None  # type: ignore[method-assign]
+    return node
+
+
+def new_voters(leader: Node, *reached: Node) -> list[Node]:
+    """Two new nodes that vote, both from the same entry on."""
+    nodes = [silence(leader.world.add(Contact(number, f"sim:{number}"))) for number in (4, 5)]
+    names = [node.own.as_json() for node in nodes]
+    commands = [{"do": "join", "node": name, "address": address} for name, address in names]
+    commands += [{"do": "vote", "node": name} for name, _ in names]
+    assert "results" in change(leader, "all", *reached, commands=commands)
+    fetch(leader, *nodes, *reached)
+    return nodes
+
+
+def fetch(leader: Node, *nodes: Node) -> None:
+    """Nodes get the entries that another one has carried out."""
+    for node in nodes:
+        while node.log.done.position < leader.log.done.position:
+            node.take({leader.own.node: leader.log.state(node.log.done)})
+
+
+def a_promise_is_on_the_disk(a: Node, b: Node, c: Node) -> None:
+    assert elect(a, b, c) and elect(b, c)
+    c = next_process(c)
+    assert c.log.term == b.log.term
+
+
+def entries_follow_the_same_ones(a: Node, b: Node, c: Node) -> None:
+    assert elect(a, b) and put(a, "1", b)
+    assert not put(a, "2", c)
+
+
+def a_new_leader_goes_on_with_the_entry_of_another_one(
+    a: Node, b: Node, c: Node, d: Node, e: Node
+) -> None:
+    assert elect(a, b, c, d, e) and put(a, "1", b, c)
+    assert get(e, d, c) == "1"
+
+
+def a_new_leader_has_all_entries(a: Node, b: Node, c: Node, d: Node, e: Node) -> None:
+    assert elect(a, b, c, d, e)
+    assert all(put(a, value, b, d) for value in "12345")
+    fetch(a, b), do(e, e.look(), a), do(e, e.look(), a)  # `e` lacks the last one
+    c.world.now += 10
+    do(c, c.campaign(), b, e)  # `c` lacks it, too, since one answer has BATCH entries
+    assert put(c, "6", d, e)
+
+
+def a_majority_accepts_an_entry(a: Node, b: Node, c: Node) -> None:
+    assert elect(a, b, c)
+    assert not put(a, "1")
+
+
+def of_two_voters_both_accept_an_entry(a: Node, b: Node) -> None:
+    assert elect(a, b)
+    assert not put(a, "1") and put(a, "2", b)
+
+
+def of_three_voters_the_second_commits_at_once(a: Node, b: Node, c: Node) -> None:
+    assert elect(a, b, c) and not put(a, "1", b, answers=False)
+    assert b.log.find("a", "key") and not a.log.find("a", "key")
+    assert get(c, b) == "1"
+
+
+def of_five_voters_three_accept_an_entry(a: Node, b: Node, c: Node, d: Node, e: Node) -> None:
+    assert elect(a, b, c, d, e)
+    assert not put(a, "1", b) and not b.log.find("a", "key")
+    assert put(a, "2", b, c)
+
+
+def members_elect_a_leader_after_they_have_changed(a: Node, b: Node, c: Node) -> None:
+    assert elect(b, c) and elect(a, c)
+    d, e = new_voters(a, c)
+    fetch(a, b)  # which does not know that it lost the lead
+    put(b, "1", d, e)
+    put(a, "2", c, d)
+
+
+def a_member_that_lost_power_has_no_vote(a: Node, b: Node, c: Node) -> None:
+    assert elect(a, b, c)
+    image = b.log._db.serialize()
+    assert put(a, "1", b)
+    b = next_process(b, image)
+    assert get(c, b) == "503"
+
+
+def an_old_copy_has_forgotten_its_promises(a: Node, b: Node, c: Node) -> None:
+    assert elect(a, b, c) and put(a, "1", b, c) and get(c, a) == "1"
+    image = c.log._db.serialize()
+    assert elect(b, c) and put(b, "2", c)
+    c = next_process(c, image)
+    assert not put(a, "3", c)
+
+
+def a_snapshot_is_an_old_copy(a: Node, b: Node, c: Node) -> None:
+    assert elect(a, b, c)
+    image = b.log._db.serialize()
+    assert put(a, "1", b, c) and get(c, b) == "1" and put(a, "2", b)
+    b = next_process(b, image, boots=False)
+    assert get(b, c) == "503"
+
+
+def all_voters_together_go_on(a: Node, b: Node, c: Node) -> None:
+    images = [node.log._db.serialize() for node in (a, b, c)]
+    assert elect(a, b, c) and put(a, "1", b, c) and get(c, a) == "1"
+    a.world.has_forgotten = True
+    a, b, c = map(next_process, (a, b, c), images)
+    assert get(a, b) == "503"
+    assert elect(a, b, c) and put(a, "2", b, c)
+
+
+def one_of_two_voters_reads_alone(a: Node, b: Node) -> None:
+    assert elect(a, b) and put(a, "1", b)
+    assert (get(a), get(b)) == ("1", "1")
+
+
+def an_operator_can_give_a_member_up(a: Node, b: Node) -> None:
+    assert elect(a, b) and put(a, "1", b)
+    a.log.given_up = {b.own.node}
+    assert change(a, "leave", nodes=[node_hex(b.own.node)]) == {} and put(a, "2")
+
+
+def only_a_leader_answers_with_an_entry(a: Node, b: Node, c: Node) -> None:
+    assert elect(a, b, c) and elect(b, a, c)
+    fields = {"cluster": "c", "leader": node_hex(a.own.node), "after": a.log.done}
+    assert "append" not in do(a, a.serve(c.own, {**fields, "commands": [write("1")]}))
+
+
+def an_old_command_is_refused(a: Node, b: Node, c: Node) -> None:
+    assert elect(a, b, c)
+    for value in "123456789":
+        assert put(a, value * 200, b)
+    put(a, "1" * 200, b, after=3)
+    assert get(a, b) == "9" * 200
+
+
+def a_read_asks_a_majority(a: Node, b: Node, c: Node) -> None:
+    assert elect(a, b, c) and put(a, "1", b)
+    assert get(c, b) == "1"
+
+
+def a_member_that_was_away_gets_a_copy(a: Node, b: Node, c: Node) -> None:
+    assert elect(a, b, c)
+    for value in "123456789":
+        assert put(a, value * 200, b)
+    assert get(c, b) == "9" * 200
+
+
+def a_voter_follows_the_others(a: Node, b: Node, c: Node) -> None:
+    """An old copy of the folder of `b` was not seen, since `a` was away."""
+    assert elect(a, b, c)
+    image = b.log._db.serialize()
+    assert put(a, "1", b)
+    a.world.has_forgotten = True
+    b = next_process(b, image, boots=False)
+    assert elect(b, c) and put(b, "2", c)
+    get(a, b, c)
+    assert a.successors
+    while a.successors:
+        do(a, a.give_way(), b, c)
+    do(a, a.enter(), b, c)
+    assert get(a, b, c) == "2"
+
+
+def a_copy_replaces_no_other_entries(a: Node, b: Node, c: Node) -> None:
+    """As before, but the others have cut their logs after the entry that contradicts `a`."""
+    assert elect(a, b, c)
+    image = b.log._db.serialize()
+    assert put(a, "a", b)
+    a.world.has_forgotten = True
+    b = next_process(b, image, boots=False)
+    assert elect(b, c) and all(put(b, value * 200, c) for value in "123456789")
+    assert get(a, b, c) == "503" and a.log.find("a", "key")[2] == {"etag": "a"} and a.successors
+
+
+def an_old_copy_counts_if_the_longer_log_is_another_one(a: Node, b: Node, c: Node) -> None:
+    """`b` learns too late that it has an old copy. Without it, neither log has a quorum."""
+    assert elect(a, b, c)
+    image = b.log._db.serialize()
+    assert all(put(a, value, b) for value in "123")
+    a.world.has_forgotten = True
+    b = next_process(b, image, boots=False)
+    assert elect(b, c) and put(b, "4", c)
+    assert get(a, b) == "503" and b.log.is_lost
+    assert get(b, a, c) == "4"
+
+
+def a_log_that_was_cut_can_contradict_a_short_one(a: Node, b: Node, c: Node) -> None:
+    """As before, but `b` and `c` have cut their logs, and `b` loses power."""
+    a_copy_replaces_no_other_entries(a, b, c)
+    b = next_process(a.world.nodes[b.own.node], a.world.nodes[b.own.node].log._db.serialize())
+    assert get(b, a, c) == "9" * 200
+
+
+def without(owner: Any, name: str, *parts: str) -> tuple[Any, str, Any]:
+    """A method in which parts of the source were replaced, each by the next one."""
+    source = textwrap.dedent(inspect.getsource(getattr(owner, name)))
+    for part, instead in zip(parts[::2], parts[1::2], strict=True):
+        assert part in source, part
+        source = source.replace(part, instead)
+    names = dict(vars(zs3_dist))
+    exec(f"from __future__ import annotations\n{source}", names)
+    return owner, name, names[name]
+
+
+RULES = [  # a history, and what replaces the rule: class, name, function
+    (a_promise_is_on_the_disk, without(Log, "enter", "self.flush(term=term)", "pass")),
+    (entries_follow_the_same_ones, (Log, "follows", lambda self, before, entry: True)),
+    (
+        a_new_leader_goes_on_with_the_entry_of_another_one,
+        without(Member, "campaign", "if left:", "log.pending = None\n            if False:"),
+    ),
+    (a_new_leader_has_all_entries, without(Member, "campaign", "votes and has_all", "votes")),
+    (a_majority_accepts_an_entry, without(Member, "replicate", "and is_accepted(answers)", "")),
+    (of_two_voters_both_accept_an_entry, without(Log, "is_quorum", ") > len(", ") >= len(")),
+    (
+        of_three_voters_the_second_commits_at_once,
+        (
+            HANDLERS,
+            "append",
+            without(zs3_dist, "on_append", "@message", "# ", "len(log.voters) == 3", "False")[2],
+        ),
+    ),
+    (of_five_voters_three_accept_an_entry, without(Log, "is_quorum", "2 * len(", "3 * len(")),
+    (
+        members_elect_a_leader_after_they_have_changed,
+        without(
+            Member,
+            "leads",
+            "self.won == (self.log.term, self.log.voters)",
+            "(self.won or (0,))[0] == self.log.term",
+        ),
+    ),
+    (a_member_that_lost_power_has_no_vote, without(Log, "is_quorum", ".difference(lost)", "")),
+    (an_old_copy_has_forgotten_its_promises, without(Log, "is_quorum", ".difference(lost)", "")),
+    (a_snapshot_is_an_old_copy, (Member, "greet", lambda self, sender, greeting: None)),
+    (
+        all_voters_together_go_on,
+        without(Log, "is_quorum", "voters - self.given_up <= set(nodes)", "False"),
+    ),
+    (one_of_two_voters_reads_alone, (Member, "catch_up_alone", lambda self: False)),
+    (an_operator_can_give_a_member_up, without(Log, "is_quorum", "- self.given_up", "")),
+    (only_a_leader_answers_with_an_entry, without(Member, "serve", "self.leads()", "True")),
+    (an_old_command_is_refused, without(Log, "_carry_out_once", "if is_old", "if False")),
+    (a_read_asks_a_majority, (Member, "catch_up", lambda self: (None for _ in ()))),
+    (a_member_that_was_away_gets_a_copy, (Node, "get_copy", lambda self, node: None)),
+    (a_voter_follows_the_others, without(Member, "choose_log", "self.successors = differ", "pass")),
+    (a_copy_replaces_no_other_entries, (Log, "mark", lambda self, position: [position, None])),
+    (
+        an_old_copy_counts_if_the_longer_log_is_another_one,
+        without(Member, "choose_log", "log.set_lost(False)", "pass"),
+    ),
+    (
+        a_log_that_was_cut_can_contradict_a_short_one,
+        without(Log, "state", "> self.done.position + 1", "< 0"),
+    ),
+]
+SHORT_LOGS = (
+    an_old_command_is_refused,
+    a_member_that_was_away_gets_a_copy,
+    a_copy_replaces_no_other_entries,
+    a_log_that_was_cut_can_contradict_a_short_one,
+)
+FEW_ENTRIES = (*SHORT_LOGS, a_new_leader_has_all_entries)
+
+
+@pytest.mark.parametrize(("history", "instead"), RULES)
+def test_each_rule_has_a_history_that_fails_without_it(
+    history: Any, instead: Any, tmp_path: Any, monkeypatch: Any
+) -> None:
+    def run() -> None:
+        size = history.__code__.co_argcount
+        world = World(size, size, str(tmp_path))
+        nodes = [silence(world.nodes[node]) for node in sorted(world.nodes)]  # the first ones vote
+        assert elect(nodes[0], *nodes[1:])
+        assert "is_new" in change(nodes[0], "create", *nodes[1:], bucket="a", record=RECORD)
+        assert all(get(node, *nodes) == "404" for node in nodes)
+        history(*nodes)
+
+    monkeypatch.setattr(zs3_dist, "MAX_VOTERS", 3 if "without_a_vote" in history.__name__ else 7)
+    monkeypatch.setattr(zs3_dist, "KEPT_BYTES", 1000 if history in SHORT_LOGS else 1 << 20)
+    monkeypatch.setattr(zs3_dist, "BATCH", 2 if history in FEW_ENTRIES else 1000)
+    run()
+    (monkeypatch.setitem if instead[0] is HANDLERS else monkeypatch.setattr)(*instead)
+    with pytest.raises(AssertionError):
+        run()
+
+
+class Contended:
+    """A lock that another thread gets first, once."""
+
+    def __init__(self, lock: Any, first: Any) -> None:
+        self.lock, self.first = lock, first
+
+    def __enter__(self) -> Any:
+        first, self.first = self.first, lambda: None
+        first()
+        return self.lock.__enter__()
+
+    def __exit__(self, *error: Any) -> Any:
+        return self.lock.__exit__(*error)
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_a_voter_that_reads_alone_while_a_write_begins_shows_it_but_does_not_answer_it(
+    is_full: bool, tmp_path: Any, monkeypatch: Any
+) -> None:
+    """The other one can lack the entry, also if the disk is full after this one has it."""
+    world = World(2, 2, str(tmp_path))
+    a, b = (silence(world.nodes[node]) for node in sorted(world.nodes))
+    assert elect(a, b) and change(a, "create", b, bucket="a", record=RECORD) and put(a, "1", b)
+    lock = a.log.lock
+
+    def begin() -> None:
+        a.log.lock, a.queued = lock, {"2": write("2")}
+        do(a, a.replicate())
+
+    def flush(**settings: object) -> None:
+        raise OSError("full")
+
+    if is_full:
+        monkeypatch.setattr(a.log, "flush", flush)
+    a.log.lock = Contended(lock, begin)
+    with pytest.raises(OSError) if is_full else contextlib.nullcontext():
+        assert a.catch_up_alone()
+    monkeypatch.undo()
+    assert get(a) == "2" and not put(a, "2")
+    assert get(b, a) == "2" and put(a, "2", b)
+
+
+def test_a_member_without_a_vote_that_lost_power_has_all_entries_again(
+    tmp_path: Any, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(zs3_dist, "MAX_VOTERS", 3)
+    world = World(1, 4, str(tmp_path))
+    a, b, c, d = (silence(world.nodes[node]) for node in sorted(world.nodes))
+    assert elect(a, b, c)
+    d = next_process(d)
+    assert d.log.is_lost
+    do(d, d.tend(), a, b, c)
+    assert not d.log.is_lost
+
+
+def test_a_command_whose_client_has_given_up_is_not_sent_to_another_member(tmp_path: Any) -> None:
+    """It could replace what the client has written elsewhere since then."""
+    world = World(3, 3, str(tmp_path))
+    a, b, c = (silence(world.nodes[node]) for node in sorted(world.nodes))
+    assert elect(a, b, c)
+    c.log.enter(a.log.term)
+    c.queued = {"1": write("1")}
+    steps = c.advance()
+    assert [message["commands"] for message in next(steps).messages.values()] == [[write("1")]]
+    c.queued = {}
+    assert [message["commands"] for message in steps.send({}).messages.values()] == [[]]

@@ -1,0 +1,915 @@
+"""What a node answers its peers, and how it asks them."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import errno
+import http.client
+import http.server
+import itertools
+import json
+import math
+import os
+import random
+import re
+import socket
+import socketserver
+import subprocess
+import threading
+import time
+import types
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+import zs3
+import zs3_dist
+from support.machines import Machines
+from support.peers import Lonely, options
+from support.servers import program
+from support.stores import body_of, part_of_an_upload, raises, stored
+from zs3 import S3Error
+from zs3_dist import Contact, Housekeeping, Message, Reply, pack, parse_message
+
+zs3_dist.KEY_ROUNDS = 1  # the key of a cluster takes 0.1 s
+
+
+CONNECTION = socket.socketpair()  # of each request
+
+
+class Wire:
+    """A request's body as the server gives it."""
+
+    source = types.SimpleNamespace(socket=CONNECTION[0])
+
+    def __init__(self, data: bytes) -> None:
+        self.data, self.declared = data, len(data)
+
+    def readinto(self, view: memoryview) -> int:
+        count = min(len(view), len(self.data))
+        view[:count], self.data = self.data[:count], self.data[count:]
+        return count
+
+
+def peer_request(path: str, headers: dict[str, str], body: bytes) -> zs3.Request:
+    settings = zs3.Settings(credentials={})
+    headers = {**headers, "content-length": str(len(body))}
+    request = zs3.Request("POST", path, "", headers, settings)
+    request.wire = Wire(body)  # type: ignore[assignment]
+    return request
+
+
+def signed(seal: zs3_dist.Seal, to: Contact, path: str, body: bytes) -> zs3.Request:
+    head, _ = seal.request(zs3_dist.Question(to, path, body))
+    headers = dict(line.split(": ", 1) for line in head.decode().split("\r\n")[1:] if line)
+    return peer_request("/_zs3/" + path, headers, body)
+
+
+@pytest.fixture
+def lonely(tmp_path: Path) -> Iterator[Lonely]:
+    one = Lonely(tmp_path)
+    yield one
+    one.store.close()
+
+
+GREETING = ["0", 0, 0]
+GOOD: dict[str, Message] = {
+    "hello": {"cluster": "", "done": [0, "0"]},
+    "find": {"hash": "0" * 64},
+    "forget": {"nodes": ["0" * 40]},
+    "append": {"term": "", "before": [0, "0"], "entry": "[]"},
+    "vote": {"term": "", "after": [0, "0"]},
+    "look": {"after": [0, "0"]},
+    "propose": {
+        "cluster": "0",
+        "leader": "0" * 40,
+        "after": [0, "0"],
+        "commands": [{"do": "none", "id": "1"}],
+    },
+    "have": {"hashes": ["0" * 64], "touch": True},
+    "copy": {},
+    "pinned": {"hashes": ["0" * 64]},
+}
+
+
+def test_a_block_that_cannot_be_read_is_set_aside_and_can_be_stored_again(
+    lonely: Lonely, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    blocks, data = lonely.cluster.blocks, b"x" * 5000
+    name = zs3_dist.block_hash(data)
+    blocks.put(name, data)
+    rotten, read = blocks.path(name).stat().st_ino, Path.read_bytes
+
+    def read_bytes(path: Path) -> bytes:
+        if path.stat().st_ino == rotten:
+            raise OSError(errno.EIO, "a sector cannot be read")
+        return read(path)
+
+    monkeypatch.setattr(Path, "read_bytes", read_bytes)
+    assert blocks.get(name) is None and blocks.touched(name) is None
+    blocks.put(name, data)
+    rotten = blocks.path(name).stat().st_ino
+    blocks.put(name, data)  # in place of what cannot be read
+    assert blocks.get(name) == data
+
+
+def test_without_a_grace_an_unused_block_is_removed_at_the_second_look(
+    lonely: Lonely, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """At the first, a PUT may just have taken it up, after its node was asked."""
+    block = zs3_dist.block_hash(b"x")
+    lonely.cluster.blocks.put(block, b"x")
+    now = itertools.count()
+    monkeypatch.setattr(lonely.cluster, "clock", lambda: float(next(now)))
+    monkeypatch.setattr(lonely.store.closing, "wait", lambda seconds: False)
+    keep = Housekeeping(lonely.store, options(gc_grace=0.0))
+    for left in (True, False):
+        keep.tend()
+        assert (lonely.cluster.blocks.touched(block) is not None) == left
+
+
+def test_blocks_are_listed_only_after_nodes_have_changed(
+    lonely: Lonely, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keep, blocks, listed = Housekeeping(lonely.store, options()), lonely.cluster.blocks, []
+    walk = blocks.walk
+    monkeypatch.setattr(blocks, "walk", lambda: listed.append(1) or walk())
+    for number, expected in ((0, 1), (1, 1), (2, 2)):
+        if number == 2:
+            lonely.cluster.changed_state(lonely.own.node)
+        data = b"%d" % number
+        blocks.put(zs3_dist.block_hash(data), data)
+        keep.tend()
+        assert len(listed) == expected
+        assert (blocks.count, blocks.total_bytes) == (number + 1, number + 1)
+
+
+def test_a_block_that_is_stored_while_others_are_checked_is_checked_later(
+    lonely: Lonely, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keep, blocks = Housekeeping(lonely.store, options()), lonely.cluster.blocks
+    keep.tend()
+    write = zs3.write_all
+    monkeypatch.setattr(zs3, "write_all", lambda *data: (keep.tend(), write(*data)))
+    blocks.put(zs3_dist.block_hash(b"x"), b"x")
+    assert blocks.unchecked == {zs3_dist.block_hash(b"x")}
+
+
+@pytest.mark.parametrize("have_it", [{1, 2}, {1, 2, 3}])
+def test_an_extra_copy_stays_until_all_regular_holders_have_the_block(
+    have_it: set[int], lonely: Lonely, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    blocks, block = lonely.cluster.blocks, zs3_dist.block_hash(b"x")
+    blocks.put(block, b"x")
+    others = [Contact(number, f"sim:{number}") for number in (1, 2, 3)]
+    monkeypatch.setattr(lonely.cluster, "have", lambda *_, touch: {block: have_it})
+    monkeypatch.setattr(lonely.cluster, "holders", lambda block: [*others, lonely.own])
+    Housekeeping(lonely.store, options())._replicate([block])
+    assert (blocks.touched(block) is not None) == (len(have_it) < 3)
+
+
+@pytest.mark.parametrize("is_near", [True, False])
+def test_a_block_that_was_fetched_stays_here_if_it_should_be_here(
+    is_near: bool, lonely: Lonely, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    block, others = zs3_dist.block_hash(b"x"), [Contact(node, f"sim:{node}") for node in (1, 2, 3)]
+    order = [lonely.own, *others] if is_near else [*others, lonely.own]
+    monkeypatch.setattr(lonely.cluster, "holders", lambda block: order)
+    monkeypatch.setattr(lonely.cluster, "_fetch_from", lambda *_: b"x")
+    assert lonely.cluster.fetch(block) == b"x"
+    assert (lonely.cluster.blocks.touched(block) is not None) == is_near
+
+
+def test_the_blocks_of_an_object_are_in_use_while_it_is_sent(lonely: Lonely) -> None:
+    store, data = lonely.store, b"x" * 5000
+    store.create_bucket("bucket")
+    store.put_object("bucket", "k", body_of(data), {}, zs3.NO_CONDITION)
+    assert not lonely.cluster.pins
+    _, content = store.open_object("bucket", "k")
+    assert lonely.cluster.is_pinned(zs3_dist.block_hash(data))
+    content.close()
+    assert not lonely.cluster.pins
+
+
+def test_the_block_of_a_small_part_is_in_use_before_it_is_stored(
+    lonely: Lonely, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    part, info = part_of_an_upload(lonely.store)
+    put_block, seen = lonely.cluster.blocks.put, []
+
+    def put(block: str, data: bytes) -> None:
+        seen.append(lonely.cluster.is_pinned(block))
+        put_block(block, data)
+
+    monkeypatch.setattr(lonely.cluster.blocks, "put", put)
+    lonely.store.concatenate("bucket", [part], info, zs3.NO_CONDITION)
+    assert seen == [True] and not lonely.cluster.pins
+
+
+def test_complete_with_a_part_that_was_replaced_meanwhile_is_InvalidPart(lonely: Lonely) -> None:
+    part, info = part_of_an_upload(lonely.store)
+    lonely.store.put_object(zs3.UPLOADS, part.key, body_of(b"new"), {}, zs3.NO_CONDITION)
+    with raises("InvalidPart"):
+        lonely.store.concatenate("bucket", [part], info, zs3.NO_CONDITION)
+
+
+def test_an_object_of_too_many_blocks_is_EntityTooLarge(
+    lonely: Lonely, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(zs3_dist, "MAX_OBJECT_BLOCKS", 1)
+    store = lonely.store
+    part, info = part_of_an_upload(store)
+    other = part.key[:-1] + "2"
+    parts = [
+        store.put_object(zs3.UPLOADS, key, body_of(b"x" * 5000), {}, zs3.NO_CONDITION)
+        for key in (part.key, other)
+    ]
+    with raises("EntityTooLarge"):
+        store.concatenate("bucket", parts, info, zs3.NO_CONDITION)
+    store.concatenate("bucket", parts[:1], info, zs3.NO_CONDITION)
+
+
+@pytest.mark.parametrize("met", [True, False])
+def test_an_extra_copy_that_a_put_met_while_the_others_were_asked_stays(
+    met: bool, lonely: Lonely, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They may have removed theirs since they said that they have them."""
+    blocks, block = lonely.cluster.blocks, zs3_dist.block_hash(b"x")
+    blocks.put(block, b"x")
+    os.utime(blocks.path(block), (1, 1))
+    others = [Contact(number, f"sim:{number}") for number in (1, 2, 3)]
+
+    def have(hashes: list[str], touch: bool) -> dict[str, set[int]]:
+        if met:
+            blocks.put(block, b"x")
+        return {block: {1, 2, 3}}
+
+    monkeypatch.setattr(lonely.cluster, "have", have)
+    monkeypatch.setattr(lonely.cluster, "holders", lambda block: [*others, lonely.own])
+    Housekeeping(lonely.store, options())._replicate([block])
+    assert (blocks.touched(block) is not None) == met
+
+
+def test_a_small_object_that_was_damaged_on_the_disk_is_an_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with contextlib.closing(Machines(monkeypatch, 1)) as machines:
+        machines.start("a")
+        assert machines.run(30, lambda: machines.put("a", "k", "right"))
+        machines.stop("a")
+        [path] = (machines.folder / "a/.index").glob("*.db")
+        good, bad = (base64.b64encode(text) for text in (b"right", b"wrong"))
+        path.write_bytes(path.read_bytes().replace(good, bad).replace(b"right", b"wrong"))
+        machines.start("a")
+        machines.run(10)
+        with raises("InternalError"):
+            machines.objects("a")
+
+
+def test_a_node_whose_records_are_damaged_says_how_to_go_on(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with contextlib.closing(Machines(monkeypatch, 1)) as machines:
+        for name in "abc":
+            machines.start(name, *["--bootstrap=a:9000"] * (name > "a"))
+            assert machines.run(30, lambda: machines.put("a", "k", "x"))
+        assert machines.run(300, machines.whole)
+        machines.stop("b")
+        [path] = (machines.folder / "b/.index").glob("*.db")
+        path.write_bytes(b"rot" * 5000)
+        with pytest.raises(SystemExit, match=f"{path}.* remove .* joins again"):
+            machines.start("b")
+        path.unlink()
+        machines.start("b", "--bootstrap=a:9000")
+        assert machines.run(300, machines.whole) and machines.objects("b") == {"k": "x"}
+
+
+def test_a_write_of_unknown_outcome_keeps_its_blocks_for_a_while(
+    lonely: Lonely, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with raises("SlowDown"), zs3_dist.Pins(lonely.cluster, ["0" * 64]):
+        raise S3Error("SlowDown")
+    assert lonely.cluster.is_pinned("0" * 64)
+    monkeypatch.setattr(time, "monotonic", lambda clock=time.monotonic: clock() + 31)
+    assert not lonely.cluster.is_pinned("0" * 64)
+
+
+def test_a_repeated_complete_changes_nothing_that_came_after(
+    lonely: Lonely, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """While the first discards parts, that it did not list, its object is replaced."""
+    store, parts = lonely.store, []
+    store.create_bucket("bucket")
+    request = zs3.Request("POST", "/bucket/k", "uploads", {}, zs3.Settings({}, min_part_bytes=1))
+    request.bucket, request.key = "bucket", "k"
+    request.body = body_of(b"")
+    created = zs3.create_multipart_upload(store, request).body
+    assert isinstance(created, bytes)
+    request.query = {"uploadId": re.findall("<UploadId>(.*)</UploadId>", created.decode())[0]}
+    for number in range(1, 4):
+        key = f"bucket/{request.query['uploadId']}/{number:05d}"
+        stored = store.put_object(zs3.UPLOADS, key, body_of(b"x"), {}, zs3.NO_CONDITION)
+        parts.append(zs3.xml(Part=zs3.xml(PartNumber=number, ETag=stored.etag)))
+    listed = zs3.document("CompleteMultipartUpload", *parts[:2]).body
+    assert isinstance(listed, bytes)
+    discard = zs3.discard_upload
+
+    def meanwhile(*given: Any) -> None:
+        monkeypatch.setattr(zs3, "discard_upload", discard)
+        store.put_object("bucket", "k", body_of(b"newer"), {}, zs3.NO_CONDITION)
+        request.body = body_of(listed)
+        with raises("NoSuchUpload"):
+            zs3.complete_multipart_upload(store, request)
+        discard(*given)
+
+    monkeypatch.setattr(zs3, "discard_upload", meanwhile)
+    request.body = body_of(listed)
+    assert zs3.complete_multipart_upload(store, request).status == 200
+    assert store.stat_object("bucket", "k").size == len(b"newer")
+    assert list(store.scan(zs3.UPLOADS, "", "", "")) == []
+
+
+def test_a_refused_peer_is_logged_once(lonely: Lonely, caplog: pytest.LogCaptureFixture) -> None:
+    other = zs3_dist.Seal(lonely.peer.own, "another secret")
+    for client in ("10.0.0.1", "10.0.0.2", "10.0.0.1"):
+        request = signed(other, lonely.own, "hello", pack(GOOD["hello"]))
+        request.client = client
+        assert lonely.store.internal(request).status == 403
+    assert [message.split()[3] for message in caplog.messages] == ["10.0.0.1", "10.0.0.2"]
+    assert "with its secret and release" in caplog.messages[0]
+
+
+@pytest.mark.parametrize(
+    ("replies", "code"),
+    [({7: Reply(503)}, "InsufficientStorage"), ({7: Reply(0)}, "SlowDown"), ({}, "SlowDown"),
+     ({7: Reply(403)}, "SlowDown")],
+)  # fmt: skip
+def test_a_block_without_room_on_any_node_is_another_error_than_silence(
+    lonely: Lonely, replies: dict[int, Reply], code: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    other = lonely.peer.own
+    lonely.cluster.log.members = tuple(sorted((lonely.own, other)))
+    monkeypatch.setattr(lonely.peers, "ask", lambda *_: replies)
+    with pytest.raises(S3Error) as refused:
+        lonely.cluster.store(zs3_dist.block_hash(b"x"), b"x")
+    assert refused.value.code == code
+    assert (other.address in refused.value.message) == (code == "SlowDown")
+
+
+def test_a_file_among_the_blocks_that_is_none_is_left_alone(lonely: Lonely) -> None:
+    block = zs3_dist.block_hash(b"x")
+    lonely.cluster.blocks.put(block, b"x")
+    for name in ("x.blob", f"{block}.blob.bak", f"{'0' * 63}.blob"):
+        (lonely.cluster.blocks.path(block).parent / name).write_bytes(b"x")
+    assert [name for name, _ in lonely.cluster.blocks.walk()] == [block]
+
+
+def test_only_so_many_connections_to_one_peer_are_kept() -> None:
+    with fake_peers(1) as (fakes, peers):
+        address, count = fakes[0].contact.address, zs3_dist.IDLE_LINKS + 1
+        links = [zs3_dist.Link(address, math.inf) for _ in range(count)]
+        for link in links:
+            peers.give(address, link)
+        closed = [link.socket.fileno() < 0 for link in links]
+        assert closed == [False] * zs3_dist.IDLE_LINKS + [True]
+
+
+def test_an_answer_longer_than_any_message_is_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    with fake_peers(1) as (fakes, peers):
+        monkeypatch.setattr(zs3_dist, "MESSAGE_BYTES", -65536)  # with the head, nothing is left
+        answers = peers.ask(questions(fakes), lambda raw: len(raw) == 1, 1, 10.0)
+        assert answers[0].status == 0
+
+
+def test_a_node_says_that_its_blocks_are_gone(lonely: Lonely) -> None:
+    os.rename(lonely.cluster.blocks.root, f"{lonely.cluster.blocks.root}-gone")
+    assert "cannot be read: No such file" in lonely.cluster.waiting()
+
+
+@pytest.mark.parametrize("in_a_cluster", [False, True])
+def test_what_is_left_of_uploads_in_a_deleted_bucket_is_removed(
+    in_a_cluster: bool, lonely: Lonely, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A part that was on its way while the bucket was deleted."""
+    store: Any = lonely.store if in_a_cluster else zs3.FileStore(str(tmp_path / "data"))
+    part_of_an_upload(store)
+    store.delete_bucket("bucket")
+
+    def sleep(seconds: float) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(time, "sleep", sleep)
+    for expiry, left in ((60.0, 1), (-60.0, 0)):
+        with pytest.raises(KeyboardInterrupt):
+            zs3.sweep_uploads(store, expiry)
+        assert len(list(store.scan(zs3.UPLOADS, "", "", ""))) == left
+
+
+@pytest.mark.parametrize("in_a_cluster", [False, True])
+def test_deleting_a_bucket_leaves_the_uploads_of_one_made_again_meanwhile(
+    in_a_cluster: bool, lonely: Lonely, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store: Any = lonely.store if in_a_cluster else zs3.FileStore(str(tmp_path / "data"))
+    store.create_bucket("bucket")
+    old, empty = f"bucket/{'1' * 32}/00001", body_of(b"")
+    store.put_object(zs3.UPLOADS, old, empty, {}, zs3.NO_CONDITION)
+    delete = store.delete_bucket
+
+    def then_make_anew(bucket: str) -> None:
+        delete(bucket)
+        part_of_an_upload(store)
+
+    monkeypatch.setattr(store, "delete_bucket", then_make_anew)
+    request = zs3.Request("DELETE", "/bucket", "", {}, zs3.Settings({}), bucket="bucket")
+    zs3.delete_bucket(store, request)
+    left = [info.key for info in store.scan(zs3.UPLOADS, "", "", "")]
+    assert left == [f"bucket/{'0' * 32}/00001"]
+
+
+@pytest.mark.parametrize("in_a_cluster", [False, True])
+def test_an_upload_begun_in_a_dying_bucket_is_not_in_the_next(
+    in_a_cluster: bool, lonely: Lonely, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store: Any = lonely.store if in_a_cluster else zs3.FileStore(str(tmp_path / "data"))
+    store.create_bucket("bucket")
+    request = zs3.Request("POST", "/bucket/k", "uploads", {}, zs3.Settings({}))
+    request.bucket, request.key = "bucket", "k"
+    request.body = body_of(b"")
+    put, delete = store.put_object, store.delete_bucket
+
+    def put_late(*given: Any) -> zs3.ObjectInfo:
+        zs3.delete_bucket(store, request)
+        return put(*given)
+
+    def delete_late(bucket: str) -> None:
+        assert zs3.create_multipart_upload(store, request).status == 200
+        delete(bucket)
+
+    with monkeypatch.context() as patch, raises("NoSuchBucket"):
+        patch.setattr(store, "put_object", put_late)
+        zs3.create_multipart_upload(store, request)
+    store.create_bucket("bucket")
+    assert zs3.upload_ids(store, "bucket") == set()
+    with monkeypatch.context() as patch:
+        patch.setattr(store, "delete_bucket", delete_late)
+        zs3.delete_bucket(store, request)
+    store.create_bucket("bucket")
+    assert zs3.upload_ids(store, "bucket") == set()
+
+
+@pytest.mark.parametrize("deleted", [False, True])
+def test_a_late_complete_does_not_undo_what_came_after(
+    deleted: bool, lonely: Lonely, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another request may have completed or aborted the upload, and been answered."""
+    store: Any = lonely.store
+    part, info = part_of_an_upload(store)
+    join = store._join
+
+    def late(*given: Any) -> Any:
+        done = join(*given)
+        zs3.discard_upload(store, "bucket", info.upload_id)
+        store.put_object("bucket", "k", body_of(b"new!"), {}, zs3.NO_CONDITION)
+        if deleted:
+            store.delete_object("bucket", "k", zs3.NO_CONDITION)
+        return done
+
+    monkeypatch.setattr(store, "_join", late)
+    with raises("InvalidPart"):
+        store.concatenate("bucket", [part], info, zs3.NO_CONDITION)
+    found = [each.size for each in store.scan("bucket", "", "", "")]
+    assert found == ([] if deleted else [4])
+
+
+def test_every_message_has_a_good_example_and_a_handler(lonely: Lonely) -> None:
+    assert set(GOOD) == set(zs3_dist.MESSAGES)
+    for name, message in GOOD.items():
+        body = pack([GREETING, message])
+        answer = lonely.store.internal(signed(lonely.peer, lonely.own, name, body))
+        assert answer.status == 200, (name, answer)
+
+
+def test_unsigned_and_foreign_requests_change_nothing(lonely: Lonely) -> None:
+    data = b"some block"
+    paths = {**{name: pack(m) for name, m in GOOD.items()}}
+    paths[f"store/{zs3_dist.block_hash(data)}"] = data
+    paths[f"fetch/{zs3_dist.block_hash(data)}"] = b""
+    before = lonely.state()
+    foreign = zs3_dist.Seal(Contact(7, "127.0.0.1:7"), "another secret")
+    other = Contact(9, "127.0.0.1:9")
+    for path, body in paths.items():
+        requests = [
+            peer_request("/_zs3/" + path, {}, body),
+            signed(foreign, lonely.own, path, body),
+            signed(lonely.peer, other, path, body),  # meant for another node
+            *(signed(lonely.peer, lonely.own, path, body) for _ in range(9)),
+        ]
+        requests[3].path = "/_zs3/store/" + "1" * 64  # sealed for another path
+        del requests[4].headers["x-zs3-seal"]
+        requests[5].headers["x-zs3-seal"] = "\xe9" * 64
+        for request, word in zip(requests[6:], range(6), strict=True):
+            words = request.headers["x-zs3-seal"].split(" ")
+            words[word] = words[word][:-1] + ("1" if words[word][-1] != "1" else "2")
+            request.headers["x-zs3-seal"] = " ".join(words)
+        for request in requests:
+            answer = lonely.store.internal(request)
+            assert 400 <= answer.status < 500, (path, answer)
+    assert lonely.state() == before
+
+
+def test_200_malformed_signed_messages_are_refused_and_change_nothing(lonely: Lonely) -> None:
+    pick = random.Random(5)
+    wrong: list[Any] = [
+        None,
+        -1,
+        1 << 70,
+        "x",
+        "\ud800",
+        [],
+        {},
+        [["bucket"]],
+        True,
+        1.5,
+        "0" * 5000,
+        {"a": 1},
+    ]
+    hello = pack([GREETING, GOOD["hello"]])
+    lonely.store.internal(signed(lonely.peer, lonely.own, "hello", hello))
+    before = lonely.state()
+    refused = 0
+    while refused < 200:
+        name = pick.choice([name for name in GOOD if GOOD[name]])
+        message: dict[str, Any] = dict(GOOD[name])
+        field = pick.choice(list(message))
+        what = pick.random()
+        if what < 0.1:
+            del message[field]
+        elif what < 0.2:
+            message["more"] = 1
+        else:
+            message[field] = pick.choice(wrong)
+        greeting = pick.choice([*wrong, *[GREETING] * 50])
+        body = json.dumps([greeting, message]).encode() if what < 0.9 else pick.randbytes(50)
+        try:
+            parse_message(name, body)
+        except (ValueError, RecursionError):
+            answer = lonely.store.internal(signed(lonely.peer, lonely.own, name, body))
+            assert answer.status == 400, (name, body, answer)
+            refused += 1
+    assert lonely.state() == before
+
+
+def test_a_block_that_does_not_match_its_name_is_refused(lonely: Lonely) -> None:
+    answer = lonely.store.internal(signed(lonely.peer, lonely.own, "store/" + "0" * 64, b"x"))
+    assert answer.status == 400
+    assert lonely.cluster.blocks.touched("0" * 64) is None
+
+
+def test_a_message_with_another_body_than_was_sealed_changes_nothing(lonely: Lonely) -> None:
+    sealed = signed(lonely.peer, lonely.own, "find", pack([GREETING, GOOD["find"]]))
+    other = pack([GREETING, {"hash": "1" * 64}])
+    assert lonely.store.internal(peer_request(sealed.path, sealed.headers, other)).status == 400
+
+
+def test_a_command_whose_sender_has_given_up_is_not_carried_out(lonely: Lonely) -> None:
+    """It waited in a connection while this node was stopped. Meanwhile, others had a new leader."""
+    command = {"do": "create", "id": "1", "bucket": "late", "record": {"settings": {}}}
+    own = zs3_dist.node_hex(lonely.own.node)
+    body = pack([GREETING, {**GOOD["propose"], "leader": own, "commands": [command]}])
+    ends = socket.socketpair()
+    for status, bucket in (400, None), (200, command["record"]):
+        request = signed(lonely.peer, lonely.own, "propose", body)
+        if bucket is None:
+            request.wire.source = types.SimpleNamespace(socket=ends[0])  # type: ignore[assignment]
+            ends[1].close()
+        assert lonely.store.internal(request).status == status
+        assert lonely.cluster.log.bucket("late") == bucket
+    ends[0].close()
+
+
+def test_a_command_of_a_later_release_stops_the_log(lonely: Lonely) -> None:
+    """The records of this node would differ from those of the others."""
+    log = lonely.cluster.log
+    before = log.done
+    with log.lock, raises("SlowDown"):
+        log.commit(
+            pack(
+                [
+                    {"do": "create", "id": "1", "bucket": "b", "record": {"settings": {}}},
+                    {"do": "later", "id": "2"},
+                ]
+            ).decode()
+        )
+    assert log.done == before and log.bucket("b") is None
+
+
+class FakePeer(socketserver.ThreadingTCPServer):
+    """Answers {} to every question, or never."""
+
+    daemon_threads = True
+
+    def __init__(self, node: int, silent: bool = False) -> None:
+        super().__init__(("127.0.0.1", 0), FakeAnswers)
+        self.contact = Contact(node, f"127.0.0.1:{self.server_address[1]}")
+        self.seal = zs3_dist.Seal(self.contact, "secret")
+        self.silent, self.asked = silent, 0
+        threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
+
+
+class FakeAnswers(http.server.BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+
+    def do_POST(self) -> None:
+        peer = cast(FakePeer, self.server)
+        self.rfile.read(int(self.headers["content-length"]))
+        peer.asked += 1
+        if not peer.silent:
+            mac = self.headers["x-zs3-seal"].rpartition(" ")[2]
+            self.send_response(200)
+            self.send_header("x-zs3-proof", peer.seal.proof(mac, 200, b"{}"))
+            self.send_header("content-length", "2")
+            self.end_headers()
+            self.wfile.write(b"{}")
+
+    def log_message(self, *_: Any) -> None:
+        pass
+
+
+@contextlib.contextmanager
+def fake_peers(count: int, silent: int = -1) -> Iterator[tuple[list[FakePeer], zs3_dist.Peers]]:
+    """So many, of which one may be silent, and what asks them."""
+    peers = zs3_dist.Peers(zs3_dist.Seal(Contact(99, "127.0.0.1:9"), "secret"))
+    fakes = [FakePeer(number, number == silent) for number in range(count)]
+    try:
+        yield fakes, peers
+    finally:
+        peers.close()
+        for fake in fakes:
+            fake.shutdown()
+            fake.server_close()
+
+
+def questions(fakes: list[FakePeer]) -> list[zs3_dist.Question]:
+    return [zs3_dist.Question(fake.contact, "hello", b"{}") for fake in fakes]
+
+
+def good(answers: Mapping[int, Reply]) -> int:
+    return sum(reply.status == 200 for reply in answers.values())
+
+
+def test_what_holds_this_node_up_is_not_held_against_its_peers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """As a name service that takes longer than the answers may."""
+    with fake_peers(3) as (fakes, peers):
+        three, real = questions(fakes), socket.getaddrinfo
+        unknown = three[1].to._replace(address="unknown.test:1")
+
+        def slowly(host: str, *rest: Any, **named: Any) -> Any:
+            if host == "unknown.test":
+                time.sleep(0.6)
+                raise socket.gaierror("no answer")
+            return real(host, *rest, **named)
+
+        monkeypatch.setattr(socket, "getaddrinfo", slowly)
+        three[1] = three[1]._replace(to=unknown)
+        answers = peers.ask(three, lambda raw: good(raw) >= 2, 3, 0.3)
+        assert answers[0].status == 200
+        assert not peers.skipped(fakes[0].contact.node) and not peers.skipped(fakes[2].contact.node)
+
+
+def test_the_key_of_a_cluster_is_that_of_release_1_5() -> None:
+    """In another process, since these tests have fewer KEY_ROUNDS."""
+    text = "from zs3_dist import *; print(Seal(Contact(7, 'a:1'), 'secret').sign(b'x').hex())"
+    assert subprocess.check_output(program(text), text=True).strip() == (
+        "1b4828071938f64169d98fc1707c5fda679e3f636620950b4623a345e77e042b"
+    )
+
+
+def test_a_sealed_request_is_of_no_bucket_whatever_the_peers_are_called() -> None:
+    seal = zs3_dist.Seal(Contact(1, "n1.s3.test:1"), "secret")
+    head, _ = seal.request(zs3_dist.Question(Contact(2, "n2.s3.test:2"), "hello", b"{}"))
+    method, path, query, _, headers = zs3.parse_head(head)
+    request = zs3.Request(method, path, query, headers, zs3.Settings({}, domain="s3.test"))
+    assert path.startswith("/_zs3/")
+    assert not zs3.parse_host(request.header("host"), "s3.test").bucket
+
+
+@pytest.mark.parametrize("host", ["a..b", "a" * 64, "a_b"])
+def test_a_peer_whose_address_no_resolver_takes_does_not_answer(host: str) -> None:
+    with fake_peers(1) as (fakes, peers):
+        nowhere = zs3_dist.Question(Contact(9, zs3_dist.parse_address(f"{host}:1")), "hello", b"")
+        answers = peers.ask([nowhere, *questions(fakes)], lambda raw: len(raw) == 2, 2, 2.0)
+        assert answers[9].status == 0 and good(answers) == 1
+
+
+def test_while_a_slow_copy_is_waited_for_another_takes_its_place() -> None:
+    with fake_peers(6, silent=2) as (fakes, peers):
+        began = time.monotonic()
+        answers = peers.ask(questions(fakes), lambda raw: good(raw) >= 2, 3, 10.0, 5.0)
+        assert good(answers) == 3 and [fake.asked for fake in fakes] == [1, 1, 1, 1, 0, 0]
+        assert time.monotonic() - began < 3
+
+
+def test_the_answers_of_others_do_not_wait_for_the_name_of_a_dead_peer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    resolve = socket.getaddrinfo
+
+    def slowly(host: str, *rest: Any, **named: Any) -> Any:
+        time.sleep(3.0 if host == "dead.invalid" else 0.0)
+        return resolve(host, *rest, **named)
+
+    monkeypatch.setattr(socket, "getaddrinfo", slowly)
+    with fake_peers(1) as (fakes, peers):
+        dead = zs3_dist.Question(Contact(8, "dead.invalid:1"), "hello", b"{}")
+        began = time.monotonic()
+        for _ in range(3):
+            assert good(peers.ask([dead, *questions(fakes)], lambda raw: good(raw) >= 1, 2, 10.0))
+        assert fakes[0].asked == 3 and time.monotonic() - began < 2
+
+
+def test_an_unreachable_peer_is_skipped_and_the_next_one_asked_at_once() -> None:
+    with fake_peers(3) as (fakes, peers), socket.socket() as nobody:
+        nobody.bind(("127.0.0.1", 0))  # and does not listen
+        dead = fakes[0].contact._replace(address=f"127.0.0.1:{nobody.getsockname()[1]}")
+        unknown = fakes[1].contact._replace(address="no-such-host.invalid:1")
+        asked = [zs3_dist.Question(contact, "hello", b"{}") for contact in (dead, unknown)]
+        began = time.monotonic()
+        answers = peers.ask([*asked, *questions(fakes[2:])], lambda raw: good(raw) >= 1, 1, 100.0)
+        assert [answers[number].status for number in range(3)] == [0, 0, 200]
+        assert time.monotonic() - began < 2.4  # before one more would have been asked anyway
+        assert peers.skipped(0) and peers.skipped(1) and not peers.skipped(2)
+
+
+def test_a_kept_connection_that_broke_is_replaced_or_the_next_peer_asked() -> None:
+    with fake_peers(2) as (fakes, peers):
+        peers.ask(questions(fakes), lambda raw: good(raw) >= 2, 2, 10.0)
+        [link] = peers._idle[fakes[0].contact.address]
+        link.socket.shutdown(socket.SHUT_RDWR)
+        answers = peers.ask(questions(fakes[:1]), lambda raw: good(raw) >= 1, 1, 10.0)
+        assert good(answers) == 1 and fakes[0].asked == 2
+        [link] = peers._idle[fakes[0].contact.address]
+        link.socket.shutdown(socket.SHUT_RDWR)
+        fakes[0].shutdown()
+        fakes[0].server_close()
+        answers = peers.ask(questions(fakes), lambda raw: good(raw) >= 1, 1, 100.0)
+        assert answers[0].status == 0 and answers[1].status == 200 and peers.skipped(0)
+
+
+def test_a_connection_that_its_peer_may_close_is_not_used(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Otherwise the peer would count as silent."""
+    with fake_peers(1) as (fakes, peers):
+        address, clock = fakes[0].contact.address, time.monotonic
+        other, used = (zs3_dist.Link(address, math.inf) for _ in range(2))
+        for link in (other, used):
+            link.used = clock()
+            peers.give(address, link)
+        assert peers.take(address) is used
+        peers.give(address, used)
+        monkeypatch.setattr(time, "monotonic", lambda: clock() + zs3.SOCKET_SECONDS - 1)
+        assert peers.take(address) is None and not peers._idle[address]
+        assert used.socket.fileno() == other.socket.fileno() == -1
+
+
+def test_a_peer_that_answers_too_late_is_slow_though_it_is_heard_from() -> None:
+    with fake_peers(3, silent=2) as (fakes, peers):
+        peers.ask(questions(fakes), lambda raw: good(raw) >= 2, 3, 10.0, 0.2)
+        node = fakes[2].contact.node
+        peers.heard(fakes[2].contact)
+        assert peers.slow(node) and not peers.skipped(node)
+        assert not peers.slow(fakes[0].contact.node)
+
+
+def test_an_answer_without_the_cluster_key_is_no_answer() -> None:
+    with fake_peers(1) as (fakes, peers):
+        fakes[0].seal = zs3_dist.Seal(fakes[0].contact, "another secret")
+        peers.failed(fakes[0].contact)
+        answers = peers.ask(questions(fakes), lambda raw: len(raw) == 1, 1, 10.0)
+        assert answers[0].status == 0 and peers.skipped(0)
+
+
+def test_that_a_peer_is_silent_and_that_it_is_back_is_logged_once(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level("INFO")
+    peers = zs3_dist.Peers(zs3_dist.Seal(Contact(1, "a:1"), "secret"))
+    peer = Contact(2, "b:1")
+    for _ in range(2):
+        for tell in (peers.heard, peers.failed, peers.failed, peers.heard, peers.heard):
+            tell(peer)
+    peers.failed(Contact(0, "c:1"))  # an address at which no node is known yet
+    told = [record.getMessage().partition(" at ")[2] for record in caplog.records]
+    assert told == ["b:1 does not answer", "b:1 answers again"] * 2
+
+
+def test_a_node_that_cannot_be_announced_hears_the_others(
+    lonely: Lonely, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Mute(socket.socket):
+        def sendto(self, *_: object) -> int:
+            raise PermissionError(errno.EPERM, "a firewall")
+
+    packet = zs3_dist.pack(["f" * 40, "127.0.0.1:10"])
+    packet = lonely.peer.sign(packet) + packet
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
+        zs3_dist.join_group(other, "127.0.0.1")
+        monkeypatch.setattr(socket, "socket", Mute)
+        job = threading.Thread(target=zs3_dist.Lookups(lonely.store, options()).discover)
+        job.start()
+        deadline = time.monotonic() + 10
+        while not lonely.cluster.foreign and job.is_alive() and time.monotonic() < deadline:
+            other.sendto(packet, zs3_dist.DISCOVERY_GROUP)
+            time.sleep(0.05)
+        lonely.store.closing.set()
+        job.join()
+    assert lonely.cluster.foreign == {"127.0.0.1:10"}
+
+
+def test_a_job_may_rest_for_longer_than_the_machine_can_wait(lonely: Lonely) -> None:
+    done = threading.Event()
+    lonely.store.jobs = [(done.set, 1e12)]
+    lonely.store.start()
+    [thread] = [each for each in threading.enumerate() if each.name == "zs3-set"]
+    assert done.wait(5)
+    thread.join(0.05)
+    assert thread.is_alive()
+    lonely.store.closing.set()
+    thread.join(5)
+    assert not thread.is_alive()
+
+
+def test_deleting_a_missing_key_succeeds_unless_it_must_match(lonely: Lonely) -> None:
+    lonely.store.create_bucket("bucket")
+    lonely.store.delete_object("bucket", "k", zs3.NO_CONDITION)
+    with raises("NoSuchKey"):
+        lonely.store.delete_object("bucket", "k", zs3.Condition(if_match="*"))
+
+
+def test_the_version_null_is_read_whole_while_it_is_replaced(
+    lonely: Lonely, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, describe = lonely.store, zs3_dist.info_of
+    store.create_bucket("bucket", {zs3.VERSIONING: zs3.SUSPENDED})
+    stored(store, b"first")
+
+    def replaced(row: zs3_dist.Row) -> zs3.ObjectInfo:
+        monkeypatch.setattr(zs3_dist, "info_of", describe)
+        stored(store, b"second")
+        return describe(row)
+
+    monkeypatch.setattr(zs3_dist, "info_of", replaced)
+    info, content = store.versions.select("bucket", "k", "null").open_object("bucket", "k")
+    assert (info.size, *content.chunks(0, 9)) == (5, b"first")
+
+
+def test_a_list_reads_few_rows_for_each_key_or_folder(lonely: Lonely) -> None:
+    log, value = lonely.cluster.log, {"info": {"size": 0, "etag": "", "modified": 0}, "inline": ""}
+    for number in range(2000):
+        log.add("versions", f"{number // 2}", zs3.new_name(number + 1, f"{number:08x}"), value)
+        log.add("folders", f"{number // 20:03}/{number}", zs3.new_name(1, "null"), value)
+    read, rows = list[Any](), log.rows
+    log.rows = lambda *given: read.extend(found := rows(*given)) or found  # type: ignore[method-assign]
+    for bucket, delimiter, count in ("versions", "", 1000), ("folders", "/", 100):
+        read.clear()
+        assert len([*log.scan(bucket, delimiter=delimiter)]) == count
+        assert len(read) < 1000 + 5 * count
+
+
+def test_reads_at_once_fail_together_if_too_few_nodes_answer(
+    lonely: Lonely, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tries = []
+
+    def catch_up() -> Iterator[zs3_dist.Pause]:
+        tries.append(time.monotonic())
+        yield zs3_dist.Pause(0.2)
+        raise S3Error("SlowDown")
+
+    monkeypatch.setattr(lonely.cluster, "catch_up", catch_up)
+    with ThreadPoolExecutor(20) as pool:
+        reads = [pool.submit(lonely.cluster.refresh) for _ in range(20)]
+    assert all(isinstance(read.exception(), S3Error) for read in reads) and len(tries) < 4
+
+
+def test_a_restored_folder_is_another_one_though_it_has_the_same_inode(tmp_path: Path) -> None:
+    own = tmp_path / ".node_id"
+    own.write_text("0")
+    inode, memory = own.stat().st_ino, zs3_dist.memory_of(tmp_path)
+    own.unlink()
+    own.write_text("0")
+    if own.stat().st_ino != inode or memory.endswith(".0000000000000000"):
+        pytest.skip("this file system does not use inodes again, or does not count their uses")
+    assert zs3_dist.memory_of(tmp_path) != memory
+
+
+def test_a_revision_is_the_same_in_all_releases() -> None:
+    """Commands have it as a condition, which each member checks."""
+    row = "ä", "n", {"info": {"size": 1}}
+    assert zs3_dist.revision(row) == "e1f41dd204c96463c0f9f95e39393962"  # of 1.5.0

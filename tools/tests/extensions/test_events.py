@@ -1,0 +1,703 @@
+"""tools/extensions/events.py: which changes are posted, in which order, and configurations."""
+
+from __future__ import annotations
+
+import contextlib
+import http.server
+import json
+import os
+import random
+import socket
+import struct
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote_plus, urlsplit
+from urllib.request import Request, urlopen
+
+import boto3
+import pytest
+from botocore.config import Config
+from botocore.exceptions import BotoCoreError, ClientError
+
+import zs3
+from support.client import signed_get, signed_put
+from support.servers import ACL, CHANGED, HERE, Server, distributed, run_zs3, wait_until
+from support.signatures import ADMIN, WRITER
+
+QUEUE, TOPIC = "arn:aws:sqs:us-east-1:000000000000:thumbnails", "arn:aws:sns:us-east-1:1:changes"
+EXTENSION = str(HERE / "tools/extensions/events.py")
+LAMBDA = "arn:aws:lambda:us-east-1:000000000000:function:resize"
+
+
+class Receiver(http.server.ThreadingHTTPServer):
+    """Collects the records that are posted to it. Its response is `status`, and 500 if it has
+    `most` records."""
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.records: list[dict[str, Any]] = []
+        self.paths: list[str] = []
+        self.messages: list[dict[str, Any]] = []
+        self.status, self.most = 200, 1000
+        threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
+
+    @property
+    def url(self) -> str:
+        return f"http://127.0.0.1:{self.server_port}"
+
+    def seen(self, count: int) -> list[tuple[str, str]]:
+        """The names and keys of the events, when there are `count` of them."""
+        wait_until(lambda: len(self.records) >= count)
+        time.sleep(0.3)  # for one too many
+        found = [
+            (each["eventName"], unquote_plus(each["s3"]["object"]["key"])) for each in self.records
+        ]
+        assert len(found) == count, found
+        self.records.clear()
+        return found
+
+    def stop(self) -> None:
+        self.shutdown()
+        self.server_close()
+
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    server: Receiver
+    protocol_version = "HTTP/1.1"
+
+    def do_POST(self) -> None:
+        message = json.loads(self.rfile.read(int(self.headers["content-length"])))
+        assert self.headers["content-type"] == "application/json"
+        status = self.server.status if len(self.server.records) < self.server.most else 500
+        self.server.messages.append(message)
+        if status == 200 and message.get("Event") != "s3:TestEvent":
+            self.server.records += message["Records"]
+            self.server.paths.append(self.path)
+        self.send_response(status)
+        self.send_header("location", "/elsewhere")
+        self.send_header("content-length", "0")
+        self.end_headers()
+
+    def log_message(self, *_: object) -> None: ...
+
+
+@pytest.fixture
+def receiver() -> Iterator[Receiver]:
+    receiver = Receiver()
+    yield receiver
+    receiver.stop()
+
+
+@pytest.fixture
+def away() -> Iterator[str]:
+    """A URL that refuses connections."""
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        yield f"http://127.0.0.1:{unused.getsockname()[1]}"
+
+
+def serve(folder: Path, urls: str, *options: str, prelude: str = CHANGED.format("")) -> Server:
+    return Server(
+        ACL,
+        "--extension=events",
+        "--bucket=photos",
+        *options,
+        data=folder / "data",
+        environment={"ZS3_EVENTS": urls},
+        prelude=prelude,
+    )
+
+
+def client(server: Server, credential: tuple[str, str, str] = ADMIN) -> Any:
+    return boto3.client(
+        "s3",
+        endpoint_url=f"http://127.0.0.1:{server.port}",
+        region_name="us-east-1",
+        aws_access_key_id=credential[1],
+        aws_secret_access_key=credential[2],
+        config=Config(retries={"total_max_attempts": 1}),
+    )
+
+
+def queue(*events: str, arn: str = QUEUE, **names: str) -> dict[str, Any]:
+    """A QueueConfiguration for the keys with a prefix or suffix."""
+    rules = [{"Name": name, "Value": value} for name, value in names.items()]
+    return {"QueueArn": arn, "Events": list(events or ["s3:ObjectCreated:*"])} | (
+        {"Filter": {"Key": {"FilterRules": rules}}} if rules else {}
+    )
+
+
+def configure(s3: Any, *queues: dict[str, Any], **others: Any) -> None:
+    given = {"QueueConfigurations": list(queues)} if queues else {}
+    s3.put_bucket_notification_configuration(
+        Bucket="photos", NotificationConfiguration=given | others
+    )
+
+
+@pytest.fixture
+def embedded() -> Iterator[Any]:
+    with zs3.start(extension="events", bucket="photos", min_part_size=1) as server:
+        yield server
+
+
+# --- Events ---------------------------------------------------------------------------------------
+
+
+def test_each_change_is_posted_in_order(tmp_path: Path, receiver: Receiver) -> None:
+    with serve(tmp_path, f"{receiver.url}/hook?token=1") as server:
+        s3 = client(server)
+        s3.put_object(Bucket="photos", Key="a b/ü+.txt", Body=b"cat")
+        s3.copy_object(Bucket="photos", Key="copy", CopySource="photos/a b/ü+.txt")
+        upload = s3.create_multipart_upload(Bucket="photos", Key="parts")["UploadId"]
+        named = {"Bucket": "photos", "Key": "parts", "UploadId": upload}
+        part = s3.upload_part(**named, PartNumber=1, Body=b"x")
+        s3.complete_multipart_upload(
+            **named, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": part["ETag"]}]}
+        )
+        s3.put_object_tagging(
+            Bucket="photos", Key="copy", Tagging={"TagSet": [{"Key": "a", "Value": "b"}]}
+        )
+        s3.delete_object_tagging(Bucket="photos", Key="copy")
+        s3.delete_objects(Bucket="photos", Delete={"Objects": [{"Key": "copy"}]})
+        form = s3.generate_presigned_post("photos", "form")
+        fields = "".join(
+            f'--b\r\ncontent-disposition: form-data; name="{name}"\r\n\r\n{text}\r\n'
+            for name, text in [*form["fields"].items(), ("file", "x")]
+        )
+        kind = {"content-type": "multipart/form-data; boundary=b"}
+        urlopen(Request(form["url"], f"{fields}--b--\r\n".encode(), kind)).close()
+        s3.delete_object(Bucket="photos", Key="missing")
+        with pytest.raises(ClientError):
+            s3.put_object(Bucket="photos", Key="parts", Body=b"x", IfNoneMatch="*")
+        assert receiver.seen(8) == [
+            ("ObjectCreated:Put", "a b/ü+.txt"),
+            ("ObjectCreated:Copy", "copy"),
+            ("ObjectCreated:CompleteMultipartUpload", "parts"),
+            ("ObjectTagging:Put", "copy"),
+            ("ObjectTagging:Delete", "copy"),
+            ("ObjectRemoved:Delete", "copy"),
+            ("ObjectCreated:Post", "form"),
+            ("ObjectRemoved:Delete", "missing"),
+        ]
+        assert set(receiver.paths) == {"/hook?token=1"}
+
+
+def test_a_record_is_that_of_S3(embedded: Any) -> None:
+    s3 = embedded.client()
+    s3.put_object(Bucket="photos", Key="a b.txt", Body=b"meow")
+    [record] = embedded.events()
+    assert record["eventSource"] == "aws:s3"
+    assert record["awsRegion"] == "us-east-1"
+    assert record["eventTime"].endswith("Z")
+    assert record["userIdentity"] == {"principalId": "minioadmin"}
+    assert record["requestParameters"] == {"sourceIPAddress": "127.0.0.1"}
+    assert record["s3"]["bucket"]["name"] == "photos"
+    assert record["s3"]["bucket"]["arn"] == "arn:aws:s3:::photos"
+    item = record["s3"]["object"]
+    assert int(item.pop("sequencer"), 16)
+    assert item == {"key": "a+b.txt", "size": 4, "eTag": "4a4be40c96ac6314e91d93f38043a634"}
+
+
+def test_events_have_version_ids(embedded: Any) -> None:
+    s3, place = embedded.client(), {"Bucket": "photos", "Key": "k"}
+    s3.put_bucket_versioning(Bucket="photos", VersioningConfiguration={"Status": "Enabled"})
+    version = s3.put_object(**place, Body=b"1")["VersionId"]
+    marker = s3.delete_object(**place)["VersionId"]
+    s3.delete_object(**place, VersionId=version)
+    found = [(each["eventName"], each["s3"]["object"]["versionId"]) for each in embedded.events()]
+    assert found == [
+        ("ObjectCreated:Put", version),
+        ("ObjectRemoved:DeleteMarkerCreated", marker),
+        ("ObjectRemoved:Delete", version),
+    ]
+
+
+def test_expired_objects_have_events(tmp_path: Path, receiver: Receiver) -> None:
+    often = CHANGED.format("zs3.RULES_SECONDS, zs3.STEADY_SECONDS = 0.05, 0.0")
+    with serve(tmp_path, receiver.url, prelude=often) as server:
+        s3 = client(server)
+        s3.put_object(Bucket="photos", Key="old", Body=b"x")
+        s3.put_bucket_lifecycle_configuration(
+            Bucket="photos",
+            LifecycleConfiguration={
+                "Rules": [
+                    {
+                        "Status": "Enabled",
+                        "Filter": {"Prefix": ""},
+                        "Expiration": {"Date": "2020-01-01"},
+                    }
+                ]
+            },
+        )
+        assert receiver.seen(2) == [
+            ("ObjectCreated:Put", "old"),
+            ("LifecycleExpiration:Delete", "old"),
+        ]
+
+
+def test_a_webhook_gets_the_fields_of_MinIO(tmp_path: Path, receiver: Receiver) -> None:
+    with serve(tmp_path, f"webhook={receiver.url}") as server:
+        s3, events = client(server), ("s3:ObjectCreated:*", "s3:ObjectAccessed:*")  # as by mc
+        configure(s3, queue(*events, arn="arn:minio:sqs::primary:webhook"))
+        s3.put_object(Bucket="photos", Key="2026/my cat+.txt", Body=b"x")
+        receiver.seen(1)
+        assert [(each["EventName"], each["Key"]) for each in receiver.messages] == [
+            ("s3:ObjectCreated:Put", "photos/2026/my cat+.txt")
+        ]
+
+
+def change_at_random(s3: Any, dice: random.Random, versions: list[Any]) -> None:
+    """Change the bucket `photos`. `versions` are those of a recent list."""
+    place, body = {"Bucket": "photos", "Key": f"k {dice.randrange(12)}"}, dice.randbytes(3)
+    named = dice.choice(versions or [{"Key": "k", "VersionId": "null"}])
+    kind = dice.choice(["put"] * 4 + ["copy", "parts", "delete", "many", "version", "tag", "fail"])
+    if kind in ("put", "fail"):
+        s3.put_object(**place, Body=body, **{"IfNoneMatch": "*"} if kind == "fail" else {})
+    elif kind == "copy":
+        s3.copy_object(**place, CopySource={"Bucket": "photos", **named})
+    elif kind == "parts":
+        place["UploadId"] = s3.create_multipart_upload(**place)["UploadId"]
+        parts = [
+            {"PartNumber": n, "ETag": s3.upload_part(**place, PartNumber=n, Body=body)["ETag"]}
+            for n in (1, 2)
+        ]
+        s3.complete_multipart_upload(**place, MultipartUpload={"Parts": parts})
+    elif kind == "many":
+        s3.delete_objects(Bucket="photos", Delete={"Objects": [{"Key": place["Key"]}, named]})
+    elif kind == "tag":
+        s3.delete_object_tagging(**place)
+    else:
+        s3.delete_object(**place if kind == "delete" else place | named)
+
+
+def test_an_index_that_follows_the_events_equals_the_bucket(embedded: Any) -> None:
+    s3, dice, names = embedded.client(), random.Random(1), set()
+    index: dict[tuple[str, str], tuple[str, int] | None] = {}  # by key and version, in their order
+    s3.put_bucket_lifecycle_configuration(
+        Bucket="photos",
+        LifecycleConfiguration={
+            "Rules": [
+                {"Status": "Enabled", "Prefix": "k 1", "Expiration": {"Days": 1}},
+                {
+                    "Status": "Enabled",
+                    "Prefix": "",
+                    "Expiration": {"ExpiredObjectDeleteMarker": True},
+                    "NoncurrentVersionExpiration": {"NoncurrentDays": 3},
+                },
+            ]
+        },
+    )
+    states, versions = {200: "Enabled", 600: "Suspended", 800: "Enabled"}, []
+    for number in range(1, 1001):
+        with contextlib.suppress(ClientError):  # a false condition, or a missing source
+            change_at_random(s3, dice, versions)
+        if number % 200 == 100:
+            embedded.advance(days=6)
+        if number in states:
+            s3.put_bucket_versioning(
+                Bucket="photos", VersioningConfiguration={"Status": states[number]}
+            )
+        if number % 20:
+            continue
+        for record in embedded.events():
+            names.add(name := record["eventName"])
+            item = record["s3"]["object"]
+            place = unquote_plus(item["key"]), item.get("versionId", "null")
+            if not name.startswith("ObjectTagging"):
+                index.pop(place, None)
+            if "Created" in name:  # an object or delete marker
+                index[place] = (f'"{item["eTag"]}"', item["size"]) if "eTag" in item else None
+        page = s3.list_object_versions(Bucket="photos")
+        found = page.get("Versions", []) + page.get("DeleteMarkers", [])
+        assert index == {
+            (each["Key"], each["VersionId"]): (
+                (each["ETag"], each["Size"]) if "ETag" in each else None
+            )
+            for each in found
+        }
+        latest = {key: value for (key, _), value in index.items()}
+        assert {key: value for key, value in latest.items() if value} == {
+            each["Key"]: (each["ETag"], each["Size"])
+            for each in s3.list_objects_v2(Bucket="photos").get("Contents", [])
+        }
+        versions = [{"Key": key, "VersionId": version} for key, version in index]
+    assert len(names) == 8, names
+
+
+# --- Delivery -------------------------------------------------------------------------------------
+
+
+def test_events_wait_for_the_receiver_also_during_a_restart(
+    tmp_path: Path, away: str, receiver: Receiver
+) -> None:
+    with serve(tmp_path, away) as server:
+        s3 = client(server)
+        for number in range(20):
+            s3.put_object(Bucket="photos", Key=f"{number % 3}", Body=b"x" * number)
+        server.wait_for_line(f"cannot send events to {urlsplit(away).netloc}, will try again: ")
+        server.kill()
+    with serve(tmp_path, receiver.url) as server:
+        client(server).delete_object(Bucket="photos", Key="0")
+        wait_until(lambda: len(receiver.records) >= 21)
+        sizes = [each["s3"]["object"].get("size") for each in receiver.records]
+        assert sizes == [*range(20), None]
+        wait_until(lambda: not any((tmp_path / "data/.events/%2A").iterdir()))
+
+
+def test_an_event_is_not_sent_before_its_change(tmp_path: Path, receiver: Receiver) -> None:
+    slow = CHANGED.format("""import time
+rename = zs3.Files.rename
+zs3.Files.rename = lambda *given: (time.sleep(1), rename(*given))[1]""")
+    with serve(tmp_path, receiver.url, prelude=slow) as server:
+        s3 = client(server)
+        writer = threading.Thread(target=s3.put_object, kwargs={"Bucket": "photos", "Key": "k"})
+        writer.start()
+        wait_until(lambda: [*(tmp_path / "data/.events").glob("*/*")])
+        time.sleep(0.5)
+        assert receiver.records == []
+        writer.join()
+        assert receiver.seen(1) == [("ObjectCreated:Put", "k")]
+
+
+def test_a_slow_upload_comes_after_the_changes_that_end_before_it(
+    tmp_path: Path, away: str, receiver: Receiver
+) -> None:
+    with serve(tmp_path, away) as server, server.client().connect() as slow:
+        slow.send(signed_put(server.client("photos"), "k", 2) + b"1")
+        wait_until(lambda: [*(tmp_path / "data/.events").glob("*/*")])
+        client(server).delete_object(Bucket="photos", Key="k")
+        slow.send(b"2")
+        slow.answer().ok()
+    with serve(tmp_path, receiver.url):
+        assert receiver.seen(2) == [("ObjectRemoved:Delete", "k"), ("ObjectCreated:Put", "k")]
+
+
+def test_an_upload_that_is_cut_or_killed_has_no_event(tmp_path: Path, receiver: Receiver) -> None:
+    with serve(tmp_path, receiver.url) as server:
+        client(server).put_object(Bucket="photos", Key="cut", Body=b"x")
+        receiver.seen(1)
+        for key in ("cut", "killed"):
+            with server.client().connect() as slow:
+                slow.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                slow.send(signed_put(server.client("photos"), key, 2) + b"1")
+                wait_until(lambda: [*(tmp_path / "data/.events").glob("*/*")])
+                if key == "killed":
+                    server.kill()
+            wait_until(lambda key=key: key != "cut" or not [*tmp_path.glob("data/.events/*/*")])
+    with serve(tmp_path, receiver.url) as server:
+        client(server).put_object(Bucket="photos", Key="last", Body=b"x")
+        assert receiver.seen(1) == [("ObjectCreated:Put", "last")]
+
+
+@pytest.mark.parametrize("has_happened", [False, True])
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+def test_after_a_kill_an_event_is_sent_if_its_change_has_happened(
+    tmp_path: Path, receiver: Receiver, method: str, has_happened: bool
+) -> None:
+    (tmp_path / "data/photos").mkdir(parents=True)
+    if method == "DELETE":
+        (tmp_path / "data/photos/k").touch()
+    dying = CHANGED.format(f"""zs3.load_extension({EXTENSION!r})
+@zs3.step(zs3.CHANGING)
+def die(request, change, *given): {has_happened} and change(*given), os._exit(9)""")
+    with (
+        serve(tmp_path, receiver.url, "--workers=1", prelude=dying) as server,
+        pytest.raises(ConnectionError),
+        server.client().connect() as connection,
+    ):
+        connection.send(
+            signed_put(server.client("photos"), "k", 1) + b"1"
+            if method == "PUT"
+            else signed_get(server.client("photos"), "k", "DELETE")
+        )
+        connection.answer()
+    with serve(tmp_path, receiver.url):
+        wait_until(lambda: not [*tmp_path.glob("data/.events/*/*")])
+    items = [each["s3"]["object"].get("size") for each in receiver.records]
+    assert items == [1 if method == "PUT" else None] * has_happened
+
+
+def test_files_that_a_loss_of_power_has_damaged_stop_no_events(
+    tmp_path: Path, receiver: Receiver
+) -> None:
+    (folder := tmp_path / "data/.events/%2A").mkdir(parents=True)
+    for number, data in enumerate((b"", bytes(700), b'["", {"Rec')):
+        (folder / f"0{number}").write_bytes(data)
+        os.utime(folder / f"0{number}", (0, 0))
+    with serve(tmp_path, receiver.url) as server:
+        client(server).put_object(Bucket="photos", Key="k", Body=b"x")
+        assert receiver.seen(1) == [("ObjectCreated:Put", "k")]
+        assert not [*folder.iterdir()]
+
+
+def test_events_of_a_renamed_URL_wait_for_it(tmp_path: Path, away: str, receiver: Receiver) -> None:
+    for key, name in (("before", "thumbnails"), ("meanwhile", "renamed")):
+        with serve(tmp_path, f"{name}={away}") as server:
+            if name == "thumbnails":
+                configure(client(server), queue())
+            client(server).put_object(Bucket="photos", Key=key, Body=b"x")
+            server.wait_for_line("cannot send" if name == "thumbnails" else f"has none for {QUEUE}")
+    with serve(tmp_path, f"arn:aws:sqs:*={receiver.url}"):
+        assert sorted(key for _, key in receiver.seen(2)) == ["before", "meanwhile"]
+
+
+def test_a_kill_loses_no_event(tmp_path: Path, receiver: Receiver) -> None:
+    stored: list[str] = []
+
+    def put(s3: Any) -> None:
+        with contextlib.suppress(BotoCoreError):  # the server was killed
+            for _ in range(1000):
+                key = f"k{len(stored)}"
+                s3.put_object(Bucket="photos", Key=key, Body=b"x")
+                stored.append(key)
+
+    for _ in range(5):
+        with serve(tmp_path, receiver.url) as server:
+            writer = threading.Thread(target=put, args=(client(server),))
+            count = len(stored)
+            writer.start()
+            wait_until(lambda count=count: len(stored) > count + 20)
+            server.kill()
+            writer.join()
+    with serve(tmp_path, receiver.url):
+        wait_until(lambda: {*stored} <= {each["s3"]["object"]["key"] for each in receiver.records})
+    order = [each["s3"]["object"]["sequencer"] for each in receiver.records]
+    assert order == sorted(order)
+
+
+@pytest.mark.parametrize("status", [302, 404, 500])
+def test_an_event_is_sent_until_the_response_is_2xx(
+    tmp_path: Path, receiver: Receiver, status: int
+) -> None:
+    receiver.status = status
+    with serve(tmp_path, receiver.url) as server:
+        client(server).put_object(Bucket="photos", Key="k", Body=b"x")
+        server.wait_for_line(f"cannot send events.*{status}")
+        receiver.status = 200
+        assert receiver.seen(1) == [("ObjectCreated:Put", "k")]
+
+
+def test_an_event_is_sent_once_if_a_later_one_fails(tmp_path: Path, receiver: Receiver) -> None:
+    receiver.most = 0
+    with serve(tmp_path, receiver.url) as server:
+        for key in "abcd":
+            client(server).put_object(Bucket="photos", Key=key, Body=b"x")
+        receiver.most = 2
+        wait_until(lambda: len(receiver.records) == 2)
+        time.sleep(0.1)  # the third one is refused
+        receiver.most = 1000
+        assert receiver.seen(4) == [("ObjectCreated:Put", key) for key in "abcd"]
+
+
+def test_the_pause_does_not_grow_while_the_receiver_accepts_some_events(
+    embedded: Any, receiver: Receiver
+) -> None:
+    """Otherwise, one that often fails would get a few events every 10 seconds."""
+    for key in "ab":
+        embedded.client().put_object(Bucket="photos", Key=key)
+    names, receiver.most = zs3.load_extension(EXTENSION), 1
+    settings = zs3.Settings(
+        {}, options={"data_dir": embedded.data_dir, "fsync": False, "events": {"*": receiver.url}}
+    )
+    [outbox] = names["outboxes"](settings)
+    assert [names["send_events"](None, settings, outbox) for _ in range(2)] == [True, False]
+
+
+def test_a_full_queue_does_not_grow(tmp_path: Path, away: str) -> None:
+    small = f"zs3.load_extension({EXTENSION!r}).update(MAX_EVENTS=3, COUNT_SECONDS=1e-6)"
+    with serve(tmp_path, away, prelude=CHANGED.format(small)) as server:
+        for number in range(1, 5):
+            client(server).put_object(Bucket="photos", Key="k", Body=b"x")
+            assert len([*tmp_path.glob("data/.events/*/*")]) == min(number, 3)
+        server.wait_for_line("lost an event: too many wait for their URL")
+
+
+def test_concurrent_changes_of_a_key_are_in_order(tmp_path: Path, receiver: Receiver) -> None:
+    with serve(tmp_path, receiver.url, "--workers=3") as server:
+
+        def put(body: bytes) -> None:
+            s3 = client(server)
+            for _ in range(20):
+                s3.put_object(Bucket="photos", Key="k", Body=body)
+
+        threads = [threading.Thread(target=put, args=(b"x" * size,)) for size in range(4)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        wait_until(lambda: len(receiver.records) >= 80)
+        items = [each["s3"]["object"] for each in receiver.records]
+        items.sort(key=lambda item: item["sequencer"])
+        assert len(items) == 80
+        etag = client(server).head_object(Bucket="photos", Key="k")["ETag"]
+        assert items[-1]["eTag"] == etag.strip('"')
+
+
+def test_a_locked_version_has_no_event_of_its_deletion(tmp_path: Path, receiver: Receiver) -> None:
+    lock = "--extension=object-lock,events"
+    with serve(tmp_path, receiver.url, lock) as server:
+        s3, place = client(server), {"Bucket": "locked", "Key": "k"}
+        s3.create_bucket(Bucket="locked", ObjectLockEnabledForBucket=True)
+        version = s3.put_object(**place, Body=b"x", ObjectLockLegalHoldStatus="ON")["VersionId"]
+        with pytest.raises(ClientError, match="object lock"):
+            s3.delete_object(**place, VersionId=version)
+        assert receiver.seen(1) == [("ObjectCreated:Put", "k")]
+
+
+def test_events_are_in_order_while_the_clock_stands_still(embedded: Any) -> None:
+    with pytest.importorskip("freezegun").freeze_time():
+        for key in "gfedcba":
+            embedded.client().put_object(Bucket="photos", Key=key)
+    assert "".join(each["s3"]["object"]["key"] for each in embedded.events()) == "gfedcba"
+
+
+def test_reset_forgets_events(embedded: Any) -> None:
+    embedded.client().put_object(Bucket="photos", Key="k", Body=b"x")
+    embedded.reset()
+    assert embedded.events() == []
+
+
+# --- Configurations -------------------------------------------------------------------------------
+
+
+def test_a_configuration_selects_events_keys_and_URLs(tmp_path: Path, receiver: Receiver) -> None:
+    urls = f"{receiver.url}/all,thumbnails={receiver.url}/queue,arn:aws:lambda:*={receiver.url}/f"
+    with serve(tmp_path, urls) as server:
+        s3 = client(server)
+        s3.put_object(Bucket="photos", Key="before.jpg", Body=b"x")
+        assert receiver.seen(1) == [("ObjectCreated:Put", "before.jpg")]
+        configure(
+            s3,
+            queue("s3:ObjectCreated:Put", prefix="in/", suffix=".jpg"),
+            LambdaFunctionConfigurations=[
+                {"LambdaFunctionArn": LAMBDA, "Events": ["s3:ObjectRemoved:*"]}
+            ],
+        )
+        for key in ("in/a.jpg", "in/a.png", "out/a.jpg"):
+            s3.put_object(Bucket="photos", Key=key, Body=b"x")
+        assert receiver.seen(1) == [("ObjectCreated:Put", "in/a.jpg")]
+        s3.delete_object(Bucket="photos", Key="in/a.png")
+        assert receiver.seen(1) == [("ObjectRemoved:Delete", "in/a.png")]
+        configure(s3)  # as `terraform destroy` removes it
+        s3.put_object(Bucket="photos", Key="after.jpg", Body=b"x")
+        assert receiver.seen(1) == [("ObjectCreated:Put", "after.jpg")]
+        assert receiver.paths == ["/all", "/queue", "/f", "/all"]
+
+
+def test_the_name_of_an_ARN_comes_before_a_longer_pattern(
+    tmp_path: Path, away: str, receiver: Receiver
+) -> None:
+    with serve(tmp_path, f"arn:aws:sqs:*={away},thumbnails={receiver.url}") as server:
+        configure(client(server), queue())
+        wait_until(lambda: receiver.messages, 10)
+
+
+def test_an_emulator_gets_the_alias_of_a_function(embedded: Any) -> None:
+    to_service = zs3.load_extension(EXTENSION)["to_service"]
+    assert to_service(f"{LAMBDA}:live", "{}")[0] == "/2015-03-31/functions/resize:live/invocations"
+    assert to_service("arn:minio:sqs::function:webhook", "{}")[0] == "/function/webhook"
+    assert to_service(f"{QUEUE} ü", "{}")[0] == "/000000000000/thumbnails%20%C3%BC"  # can be sent
+
+
+@pytest.mark.parametrize("prefix", ["my day=1/", "my+day%3D1/"])
+def test_a_filter_can_be_URL_encoded_as_S3_demands(embedded: Any, prefix: str) -> None:
+    s3 = embedded.client()
+    configure(s3, queue(prefix=prefix, arn="arn:minio:sqs::my-hook:webhook"))
+    for key in ("my day=1/k", "my day=2/k"):
+        s3.put_object(Bucket="photos", Key=key)
+    assert [each["s3"]["object"]["key"] for each in embedded.events()] == ["my+day%3D1/k"]
+
+
+def test_a_configuration_is_returned_as_sent(embedded: Any) -> None:
+    s3 = embedded.client()
+    given = {
+        "QueueConfigurations": [{"Id": "q"} | queue(prefix="a&b/", suffix=".jpg")],
+        "TopicConfigurations": [
+            {"Id": "t", "TopicArn": TOPIC, "Events": ["s3:ObjectRemoved:Delete"]}
+        ],
+        "LambdaFunctionConfigurations": [
+            {"Id": "l", "LambdaFunctionArn": LAMBDA, "Events": ["s3:ObjectTagging:*"]}
+        ],
+    }
+    configure(s3, **given)
+    found = s3.get_bucket_notification_configuration(Bucket="photos")
+    assert {name: found[name] for name in given} == given
+    configure(s3, queue())
+    [found] = s3.get_bucket_notification_configuration(Bucket="photos")["QueueConfigurations"]
+    assert found["Id"]
+    configure(s3)  # removes it
+    assert "QueueConfigurations" not in s3.get_bucket_notification_configuration(Bucket="photos")
+    s3.put_object(Bucket="photos", Key="k", Body=b"x")
+    assert embedded.events() == []
+
+
+@pytest.mark.parametrize(("code", "message", "given"), [
+    ("InvalidArgument", "The event is not supported", [queue("s3:ObjectEaten:*")]),
+    ("InvalidArgument", "The event is not supported", [queue("ObjectCreated:Put")]),
+    ("InvalidArgument", "filter rule name", [queue(infix="x")]),
+    ("InvalidArgument", "not well formed", [queue(arn=TOPIC)]),
+    ("InvalidArgument", "destination configurations", [queue(arn=QUEUE + "2")]),
+    ("InvalidArgument", "not well formed", [queue(arn="http://thumbnails/")]),
+])  # fmt: skip
+def test_a_wrong_configuration_is_refused(
+    tmp_path: Path, away: str, code: str, message: str, given: list[dict[str, Any]]
+) -> None:
+    with serve(tmp_path, f"thumbnails={away}") as server:
+        s3 = client(server)
+        with pytest.raises(ClientError, match=message) as caught:
+            configure(s3, *given)
+        assert caught.value.response["Error"]["Code"] == code
+        found = s3.get_bucket_notification_configuration(Bucket="photos")
+        assert "QueueConfigurations" not in found
+
+
+def test_each_rule_that_selects_a_change_gets_its_event(embedded: Any) -> None:
+    configure(embedded.client(), {"Id": "all"} | queue(), {"Id": "one"} | queue(prefix="a/"))
+    embedded.events()  # those that test the configuration
+    embedded.client().put_object(Bucket="photos", Key="a/k", Body=b"x")
+    assert {each["s3"]["configurationId"] for each in embedded.events()} == {"all", "one"}
+
+
+def test_EventBridge_and_writers_are_refused(tmp_path: Path, receiver: Receiver) -> None:
+    with serve(tmp_path, receiver.url) as server:
+        with pytest.raises(ClientError, match="NotImplemented"):
+            configure(client(server), EventBridgeConfiguration={})
+        with pytest.raises(ClientError, match="AccessDenied"):
+            configure(client(server, WRITER), queue())
+
+
+def test_a_name_is_no_ARN(embedded: Any) -> None:
+    with pytest.raises(ClientError, match="not well formed"):
+        configure(embedded.client(), queue(arn="thumbnails"))
+
+
+@pytest.mark.parametrize(
+    "urls", ["ftp://127.0.0.1/", "127.0.0.1:80", "a=b", "http://a/,http://b/", "q=http://a/ b"]
+)
+def test_wrong_URLs_stop_the_start(urls: str) -> None:
+    done = run_zs3("--extension=events", ZS3_EVENTS=urls)
+    assert done.returncode == 2
+    assert "ZS3_EVENTS" in done.stderr and "://" not in done.stderr  # a URL can have a secret
+
+
+def test_without_URLs_nothing_is_sent(tmp_path: Path) -> None:
+    with serve(tmp_path, "") as server:
+        server.wait_for_line("no events are sent")
+        s3 = client(server)
+        s3.put_object(Bucket="photos", Key="k", Body=b"x")
+        with pytest.raises(ClientError, match="destination configurations"):
+            configure(s3, queue())
+
+
+def test_the_nodes_of_a_cluster_send_the_events_of_their_clients(
+    tmp_path: Path, receiver: Receiver
+) -> None:
+    with serve(tmp_path, receiver.url, *distributed([]), "--gossip-interval-ms=100") as server:
+        s3 = client(server)
+        wait_until(lambda: s3.list_buckets()["Buckets"])
+        s3.put_object(Bucket="photos", Key="k", Body=b"x")
+        s3.delete_objects(Bucket="photos", Delete={"Objects": [{"Key": "k"}]})
+        assert receiver.seen(2) == [("ObjectCreated:Put", "k"), ("ObjectRemoved:Delete", "k")]

@@ -1,0 +1,797 @@
+"""tools/extensions/mirror.py: what reaches the second server, and what it never destroys there.
+
+MIRROR_SECONDS=600 makes the test with kills, stops and a cut line last for so long."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import os
+import random
+import shutil
+import signal
+import socket
+import subprocess
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote_plus
+from urllib.request import Request, urlopen
+
+import pytest
+
+from support.checksums import md5_hex
+from support.client import Client
+from support.samples import AWKWARD_KEYS
+from support.servers import (
+    ACL,
+    CHANGED,
+    Server,
+    distributed,
+    program,
+    run_zs3,
+    wait_for_peers,
+    wait_until,
+)
+from support.signatures import ADMIN, percent
+
+ENABLED = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
+EXPIRED = (
+    b"<LifecycleConfiguration><Rule><Status>Enabled</Status><Prefix/><Expiration>"
+    b"<Date>2020-01-01T00:00:00Z</Date></Expiration></Rule></LifecycleConfiguration>"
+)
+OFTEN = "zs3.RULES_SECONDS, zs3.STEADY_SECONDS = 0.05, 0.0"
+MIB = 2**20
+# Changes names of an extension before the server starts.
+PATCHED = CHANGED.format("""
+folder = os.path.dirname(zs3.__file__) + "/tools/extensions/"
+(client := zs3.load_extension(folder + "s3_client.py")).update({client})
+zs3.load_extension(folder + "mirror.py").update({mirror})
+{code}""")
+
+
+class Line:
+    """A port that leads to `port`. While that is 0, connections are cut."""
+
+    def __init__(self) -> None:
+        self.listener, self.port = socket.create_server(("127.0.0.1", 0)), 0
+        self.url = f"http://{ADMIN[1]}:{ADMIN[2]}@127.0.0.1:{self.listener.getsockname()[1]}"
+        threading.Thread(target=self.accept, daemon=True).start()
+
+    def accept(self) -> None:
+        with contextlib.suppress(OSError):  # the test has ended
+            while True:
+                given = self.listener.accept()[:1]
+                threading.Thread(target=self.connect, args=given, daemon=True).start()
+
+    def connect(self, near: socket.socket) -> None:
+        with contextlib.suppress(OSError), near, socket.socket() as far:
+            far.connect(("127.0.0.1", self.port))
+            for end in (near, far):
+                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            back = threading.Thread(target=self.pass_on, args=(far, near), daemon=True)
+            back.start()
+            self.pass_on(near, far)
+            back.join()
+
+    def pass_on(self, source: socket.socket, target: socket.socket) -> None:
+        with contextlib.suppress(OSError):
+            while (data := source.recv(65536)) and self.port:
+                target.sendall(data)
+        with contextlib.suppress(OSError):  # after SHUT_RD, a client that sends would stall
+            target.shutdown(socket.SHUT_WR)
+
+
+class Pair:
+    """Two servers with the bucket `photos` on the first, and clients of both."""
+
+    def __init__(self, folder: Path, running: contextlib.ExitStack) -> None:
+        self.folder, self.running, self.line = folder, running, Line()
+        running.callback(self.line.listener.close)
+
+    def serve(self, name: str, *options: str, **others: Any) -> tuple[Server, Client]:
+        server = Server(ACL, *options, data=self.folder / name, **others)
+        self.running.enter_context(server)
+        return server, self.running.enter_context(contextlib.closing(server.client("photos")))
+
+    def start_second(self, *options: str) -> None:
+        self.second, self.there = self.serve("second", "--workers=1", *options)
+        self.line.port = self.second.port
+
+    def start_first(
+        self, *options: str, url: str = "", client: Any = (), code: str = "", **mirror: Any
+    ) -> None:
+        self.first, self.here = self.serve(
+            "first",
+            "--extension=mirror",
+            "--bucket=photos",
+            "--workers=1",
+            *options,
+            environment={"ZS3_MIRROR": url or self.line.url},
+            prelude=PATCHED.format(client=client, mirror=mirror, code=code),
+        )
+
+    def start_alone(self) -> None:
+        self.first, self.here = self.serve("first", "--bucket=photos", "--workers=1")
+
+    def settle(self, seconds: float = 30) -> None:
+        """Wait until the first comparison has ended, and no note waits."""
+        self.first.wait_for_line("compared with the mirror", seconds)
+        wait_until(lambda: not [*self.folder.glob("first/.mirror/notes/*")], seconds)
+
+
+@pytest.fixture
+def pair(tmp_path: Path) -> Iterator[Pair]:
+    with contextlib.ExitStack() as running:
+        pair = Pair(tmp_path, running)
+        pair.start_second()
+        yield pair
+
+
+def shown(s3: Client, key: str, query: dict[str, str] | None = None) -> tuple[Any, ...]:
+    """The content, metadata and tags of an object or version."""
+    answer = s3.get(key, query or {}).ok()
+    metadata = {
+        name: text
+        for name, text in answer.headers.items()
+        if name.startswith(("x-amz-meta-", "content-", "cache-"))
+    }
+    tags = s3.get(key, {"tagging": "", **(query or {})}).ok()
+    return answer.body, metadata, tags.texts("TagSet/Tag/Key"), tags.texts("TagSet/Tag/Value")
+
+
+def objects(s3: Client) -> dict[str, tuple[Any, ...]]:
+    return {key: shown(s3, key) for key in [*s3.keys()]}
+
+
+def history(s3: Client, key: str) -> list[bytes | None]:
+    """The contents of all versions of a key, the oldest first. None for a delete marker."""
+    found, query = [], {"versions": "", "prefix": key, "encoding-type": "url"}
+    while True:
+        page = s3.on_bucket("GET", query).ok()
+        found += [
+            None
+            if node.tag == "DeleteMarker"
+            else s3.get(key, {"versionId": node.findtext("VersionId")}).ok().body
+            for node in page.xml
+            if unquote_plus(node.findtext("Key", "")) == key
+        ]
+        if page.text("IsTruncated") == "false":
+            return found[::-1]
+        query |= {
+            "key-marker": unquote_plus(page.text("NextKeyMarker") or ""),
+            "version-id-marker": page.text("NextVersionIdMarker") or "",
+        }
+
+
+def tag(s3: Client, key: str, value: str, **query: str) -> Any:
+    document = f"<Tagging><TagSet><Tag><Key>t</Key><Value>{value}</Value></Tag></TagSet></Tagging>"
+    return s3.on_key("PUT", key, {"tagging": "", **query}, document.encode())
+
+
+def next_second() -> None:
+    """Dates in lists have whole seconds."""
+    time.sleep(1.01 - time.time() % 1)
+
+
+# --- What is sent ---------------------------------------------------------------------------------
+
+
+def test_each_kind_of_change_reaches_the_mirror(pair: Pair) -> None:
+    pair.start_first("--workers=2")
+    s3, other = pair.here, {"x-amz-metadata-directive": "REPLACE", "x-amz-meta-by": "copy"}
+    for key in ["a", *AWKWARD_KEYS, "gone", "tagged", "untagged"]:
+        s3.put(key, key.encode(), x_amz_tagging="a=1&b=x%20y", x_amz_meta_name="c").ok()
+    s3.put("empty", content_type="text/plain", cache_control="no-cache").ok()
+    s3.multipart("parts", [b"1" * 5 * MIB, b"2"], x_amz_meta_a="b").ok()
+    s3.on_bucket("PUT", bucket="without-objects").ok()
+    pair.settle()
+    s3.copy("a", "a", **other).ok()
+    tag(s3, "tagged", "new").ok()
+    s3.on_key("DELETE", "untagged", "tagging").ok()
+    s3.delete("gone").ok()
+    s3.delete_objects(["a/b", "a b"]).ok()
+    pair.settle()
+    assert objects(pair.there) == objects(s3)
+    assert pair.there.head("parts").etag == s3.head("parts").etag
+    pair.there.on_bucket("HEAD", bucket="without-objects").ok()
+    assert not any(ADMIN[2] in line or "again" in line for line in pair.first.lines)
+
+
+@pytest.mark.parametrize(("size", "parts"), [(11 * MIB, ""), (11 * MIB + 1, '-3"')])
+def test_an_object_too_large_for_a_PUT_is_sent_in_parts(pair: Pair, size: int, parts: str) -> None:
+    (pair.folder / "first/photos").mkdir(parents=True)
+    (pair.folder / "first/photos/large").write_bytes(data := random.randbytes(size))
+    pair.start_first(client={"MAX_PUT_BYTES": 11 * MIB, "PART_BYTES": 5 * MIB})
+    pair.settle()
+    answer = pair.there.get("large").ok()
+    assert answer.body == data and answer.etag[33:] == (parts or '"')
+
+
+def test_metadata_of_a_form_can_end_with_a_space_or_be_too_long_to_encode(pair: Pair) -> None:
+    pair.start_first()
+    pair.here.on_bucket(
+        "PUT",
+        "policy",
+        json.dumps(
+            {
+                "Statement": {
+                    "Effect": "Allow",
+                    "Principal": "*",
+                    "Action": "s3:PutObject",
+                    "Resource": "arn:aws:s3:::photos/*",
+                }
+            }
+        ).encode(),
+    ).ok()
+    for key, text in (("long", "ü" * 900), ("space", " a cat ")):
+        form = "".join(
+            f'--b\r\ncontent-disposition: form-data; name="{name}"\r\n\r\n{value}\r\n'
+            for name, value in (("key", key), ("x-amz-meta-a", text), ("file", "x"))
+        )
+        kind = {"content-type": "multipart/form-data; boundary=b"}
+        urlopen(Request(f"http://{pair.here.host}/photos", f"{form}--b--".encode(), kind)).close()
+    pair.settle()
+    assert objects(pair.there) == objects(pair.here)
+
+
+def test_parts_that_S3_refuses_are_joined(pair: Pair) -> None:
+    pair.start_first("--min-part-size=1")
+    pair.here.multipart("k", [b"1", b"2"]).ok()
+    pair.settle()
+    assert pair.there.get("k").body == b"12"
+
+
+@pytest.mark.parametrize("is_away", [False, True])
+def test_versions_arrive_in_order_with_their_tags(pair: Pair, is_away: bool) -> None:
+    pair.line.port *= not is_away
+    pair.start_first()
+    s3, bodies = pair.here, [b"0", b"1", b"1", None, b"2", b"1", None, b"3"]
+    for number, body in enumerate(bodies):
+        (s3.put("k", body) if body else s3.delete("k")).ok()
+        if number == 0:
+            s3.on_bucket("PUT", "versioning", ENABLED).ok()
+        if not is_away:
+            pair.settle()
+    tag(s3, "k", "old", versionId="null").ok()
+    pair.line.port = pair.second.port
+    pair.settle()
+    assert history(pair.there, "k") == bodies
+    oldest = pair.there.on_bucket("GET", "versions").texts("Version/VersionId")[-1]
+    assert shown(pair.there, "k", {"versionId": oldest})[3] == ["old"]
+
+
+def test_tags_of_many_versions_need_no_list_for_each(pair: Pair) -> None:
+    """Otherwise, the time to catch up grows with the square of their number."""
+    pair.start_first()
+    s3 = pair.here
+    s3.on_bucket("PUT", "versioning", ENABLED).ok()
+    versions = [s3.put("k", bytes([n])).ok().headers["x-amz-version-id"] for n in range(10)]
+    pair.settle()
+    os.killpg(pair.second.process.pid, signal.SIGSTOP)
+    before = len(pair.second.lines)
+    for number, version in enumerate(versions):
+        tag(s3, "k", str(number), versionId=version).ok()
+    os.killpg(pair.second.process.pid, signal.SIGCONT)
+    pair.settle()
+    assert sum("GET /photos?versions" in line for line in pair.second.lines[before:]) < 5
+    copies = pair.there.on_bucket("GET", "versions").texts("Version/VersionId")[::-1]
+    assert [shown(pair.there, "k", {"versionId": copy})[3][0] for copy in copies] == [*"0123456789"]
+
+
+def test_versions_are_enabled_again_there(pair: Pair) -> None:
+    """A server with --bucket has the bucket after the loss of its disk, but no versions."""
+    pair.start_first(RETRY_SECONDS=0.0)
+    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    pair.settle()
+    pair.there.on_bucket("PUT", "versioning", ENABLED.replace(b"Enabled", b"Suspended")).ok()
+    wait_until(
+        lambda: (
+            pair.here.put("k").ok()
+            and pair.there.on_bucket("GET", "versioning").text("Status") == "Enabled"
+        ),
+        10,
+    )
+
+
+def test_a_marker_that_the_mirror_has_left_out_is_not_sent_later(pair: Pair) -> None:
+    """MinIO adds no delete marker after another one."""
+    pair.start_first()
+    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    for change in (pair.here.put, pair.here.delete, pair.here.delete, pair.here.put):
+        change("k").ok()
+    pair.settle()
+    marker = pair.there.on_bucket("GET", "versions").texts("DeleteMarker/VersionId")[0]
+    pair.there.on_key("DELETE", "k", {"versionId": marker}).ok()
+    tag(pair.here, "k", "new").ok()
+    pair.settle()
+    assert history(pair.there, "k") == [b"", None, b""]
+
+
+def test_a_version_that_is_deleted_for_good_stays_there(pair: Pair) -> None:
+    pair.start_first()
+    s3 = pair.here
+    s3.on_bucket("PUT", "versioning", ENABLED).ok()
+    versions = [s3.put("k", body).ok().headers["x-amz-version-id"] for body in (b"1", b"2")]
+    pair.settle()
+    s3.on_key("DELETE", "k", {"versionId": versions[1]}).ok()
+    pair.settle()
+    assert pair.there.get("k").body == b"1"
+    s3.on_key("DELETE", "k", {"versionId": versions[0]}).ok()
+    s3.on_bucket("DELETE").ok()
+    pair.settle()
+    assert history(pair.there, "k") == [b"1", b"2", b"1", None]
+
+
+def test_changes_wait_in_order_also_during_a_restart(pair: Pair) -> None:
+    pair.start_first()
+    pair.here.put("gone", b"x").ok()
+    pair.settle()
+    pair.line.port, keys = 0, random.sample("abcdefghij", 10)
+    for key in keys:
+        pair.here.put(key, b"x").ok()
+    pair.here.delete("gone").ok()
+    pair.first.wait_for_line("cannot send to the mirror")
+    pair.first.kill()
+    pair.line.port = pair.second.port
+    pair.start_first()
+    pair.settle()
+    pair.second.wait_for_line("DELETE /photos/gone")
+    sent = [line.split()[6][8:] for line in pair.second.lines if '"PUT /photos/' in line]
+    assert sent == ["gone", *keys] and pair.there.keys() == sorted(keys)
+
+
+# --- Comparisons ----------------------------------------------------------------------------------
+
+
+def test_buckets_that_existed_before_are_completed(pair: Pair) -> None:
+    pair.start_first()
+    for key in ("same", "changed", "metadata", "tags"):
+        pair.here.put(key, b"1").ok()
+    pair.settle()
+    pair.first.stop()
+    pair.start_alone()
+    next_second()
+    pair.here.put("changed", b"2").ok()
+    pair.here.put("metadata", b"1", x_amz_meta_a="b").ok()
+    tag(pair.here, "tags", "new").ok()
+    photos = pair.running.enter_context(contextlib.closing(pair.second.client("photos")))
+    pair.here.bucket = pair.there.bucket = "versions"
+    pair.here.on_bucket("PUT").ok()
+    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    for body in (b"1", b"2"):
+        pair.here.put("k", body).ok()
+    pair.here.delete("k").ok()
+    pair.first.stop()
+    for _ in range(2):  # the second time, nothing is sent
+        pair.start_first()
+        pair.settle()
+        assert history(pair.there, "k") == [b"1", b"2", None]
+        assert objects(photos) == objects(pair.here)
+        pair.first.stop()
+    assert sum('"PUT /photos/same' in line for line in pair.second.lines) == 1
+
+
+def test_lists_of_several_pages_are_compared(pair: Pair) -> None:
+    pair.second.stop()
+    pair.second, pair.there = pair.serve("second", prelude=CHANGED.format("zs3.MAX_PAGE_ITEMS = 2"))
+    pair.line.port = pair.second.port
+    for has_versions in (False, True):
+        pair.start_first()
+        if has_versions:
+            pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+        for key in ("a +", "b%", "c", "c", "c", "d/é"):
+            pair.here.put(key, random.randbytes(8)).ok()
+        pair.settle()
+        pair.first.stop()
+        before = len(pair.second.lines)
+        pair.start_first()
+        pair.settle()
+        pair.first.stop()
+        assert not [line for line in pair.second.lines[before:] if " /photos/" in line]
+
+
+def test_a_mirror_that_has_lost_its_disk_is_filled_again(pair: Pair) -> None:
+    pair.start_first()
+    pair.here.put("old", b"1").ok()
+    pair.settle()
+    pair.second.stop()
+    shutil.rmtree(pair.folder / "second")
+    pair.start_second()
+    pair.here.put("new", b"2").ok()
+    wait_until(lambda: pair.there.head("old").status == pair.there.head("new").status == 200)
+
+
+def test_beyond_the_most_notes_writes_wait_for_a_comparison(pair: Pair) -> None:
+    pair.start_first(MAX_NOTES=3, COUNT_SECONDS=1e-6)
+    for key in ("changed", "gone"):
+        pair.here.put(key, b"1").ok()
+    pair.settle()
+    pair.line.port = 0
+    for number, key in enumerate(("a", "b", "c", "d", "changed"), 1):
+        pair.here.put(key, b"2").ok()  # perhaps in the same second as its copy
+        assert len([*pair.folder.glob("first/.mirror/notes/*")]) == min(number, 3)
+    pair.here.delete("gone").ok()
+    pair.line.port = pair.second.port
+    wait_until(lambda: pair.there.keys() == pair.here.keys())
+    assert objects(pair.there) == objects(pair.here)
+
+
+@pytest.mark.parametrize("seconds", [-600, 600])
+def test_the_clock_of_the_mirror_can_differ(pair: Pair, seconds: int) -> None:
+    pair.second.stop()
+    pair.second, pair.there = pair.serve(
+        "second",
+        "--workers=1",
+        prelude=CHANGED.format(f"""
+import time
+now = time.time_ns
+time.time_ns, time.time = lambda: now() + {seconds} * 10**9, lambda: now() / 1e9 + {seconds}"""),
+    )
+    pair.line.port = pair.second.port
+    pair.start_first()
+    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    for body in (b"1", b"2", b"3"):
+        pair.here.put("k", body).ok()
+    pair.settle()
+    tag(pair.here, "k", "new").ok()
+    pair.settle()
+    assert history(pair.there, "k") == [b"1", b"2", b"3"]
+
+
+def test_a_file_of_another_program_is_found_and_sent_once(pair: Pair) -> None:
+    pair.start_first(COMPARE_SECONDS=0.0)
+    (pair.folder / "first/photos/copied.txt").write_bytes(b"x")
+    wait_until(lambda: pair.there.head("copied.txt").status == 200)
+    before = len(pair.first.lines)
+    wait_until(lambda: len(pair.first.lines) > before + 2)
+    assert sum('"PUT /photos/copied.txt' in line for line in pair.second.lines) == 1
+    assert objects(pair.there) == objects(pair.here)
+
+
+# --- What is never destroyed ----------------------------------------------------------------------
+
+
+def test_an_empty_disk_deletes_nothing_there(pair: Pair) -> None:
+    pair.start_first()
+    for key in "abc":
+        pair.here.put(key, b"only copy").ok()
+    pair.settle()
+    pair.first.stop()
+    shutil.rmtree(pair.folder / "first")
+    pair.start_first()
+    pair.here.delete("a").ok()
+    pair.here.delete_objects("bc").ok()
+    pair.here.on_bucket("DELETE").ok()
+    pair.settle()
+    assert pair.there.keys() == ["a", "b", "c"]
+
+
+def test_a_lost_file_is_not_deleted_there(pair: Pair) -> None:
+    pair.start_first()
+    pair.here.put("k", b"1").ok()
+    pair.settle()
+    pair.line.port = 0
+    pair.here.put("k", b"2").ok()
+    (pair.folder / "first/photos/k").unlink()
+    pair.line.port = pair.second.port
+    pair.settle()
+    assert pair.there.get("k").body == b"1"
+
+
+def test_an_old_backup_replaces_nothing_newer_there(pair: Pair) -> None:
+    pair.start_first()
+    pair.here.put("k", b"1").ok()
+    pair.settle()
+    subprocess.run(["cp", "-a", pair.folder / "first", pair.folder / "backup"], check=True)
+    pair.here.put("k", b"2").ok()
+    pair.settle()
+    pair.first.stop()
+    shutil.rmtree(pair.folder / "first")
+    (pair.folder / "backup").rename(pair.folder / "first")
+    pair.start_first()
+    pair.first.wait_for_line("which keeps 1 objects that are newer")
+    assert pair.there.get("k").body == b"2"
+
+
+@pytest.mark.parametrize("has_versions", [False, True])
+def test_a_rule_deletes_nothing_newer_there(pair: Pair, has_versions: bool) -> None:
+    pair.start_first(code=OFTEN)
+    if has_versions:
+        pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    for key in ("newer", "same"):
+        pair.here.put(key, b"1").ok()
+    pair.settle()
+    pair.there.put("newer", b"2").ok()  # as if the first disk were an old backup
+    pair.here.on_bucket("PUT", "lifecycle", EXPIRED).ok()
+    wait_until(lambda: pair.there.keys() == ["newer"] and not pair.here.keys())
+    pair.settle()
+    assert pair.there.get("newer").body == b"2"
+
+
+def test_the_notes_of_rules_that_release_1_6_0_has_left_are_sent(pair: Pair) -> None:
+    pair.there.on_bucket("PUT").ok()
+    (notes := pair.folder / "first/.mirror/notes").mkdir(parents=True)
+    etag = f'"{md5_hex(b"1")}"'
+    for key, body, mark in (("newer", b"2", etag), ("same", b"1", etag), ("size", b"1", "1")):
+        pair.there.put(key, body).ok()
+        note = {
+            "bucket": "photos",
+            "key": key,
+            "kind": "deletion",
+            "began": 1.0,
+            "version": "null",
+            "expired": mark,
+        }
+        (notes / key).write_text(f"{json.dumps(note)}\n" * 2)
+    pair.start_first()
+    pair.settle()
+    assert pair.there.keys() == ["newer"]
+
+
+def test_a_rule_keeps_a_newer_object_in_parts_of_the_same_size(pair: Pair) -> None:
+    pair.start_first(code=OFTEN)
+    pair.here.put("k", b"1").ok()
+    pair.settle()
+    pair.there.multipart("k", [b"2"]).ok()
+    pair.here.on_bucket("PUT", "lifecycle", EXPIRED).ok()
+    wait_until(lambda: not pair.here.keys())
+    pair.settle()
+    assert pair.there.get("k").body == b"2"
+
+
+def test_a_comparison_hides_nothing_newer_there_by_a_delete_marker(pair: Pair) -> None:
+    pair.there.on_bucket("PUT").ok()
+    pair.there.put("k", b"22").ok()  # as if the first disk were an old backup
+    os.utime(pair.folder / "second/photos/k", (0, time.time() - 60))
+    pair.start_alone()
+    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    pair.here.put("k", b"1").ok()
+    pair.here.delete("k").ok()
+    pair.first.stop()
+    pair.start_first()
+    pair.settle()
+    assert pair.there.get("k").body == b"22"
+
+
+def test_a_damaged_file_does_not_replace_its_copy(pair: Pair) -> None:
+    pair.start_first()
+    pair.here.put("k", b"1").ok()
+    pair.settle()
+    pair.line.port, path = 0, pair.folder / "first/photos/k"
+    pair.here.put("k", b"2").ok()
+    status = path.stat()
+    path.write_bytes(b"?")
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+    pair.line.port = pair.second.port
+    pair.first.wait_for_line("refuses 'photos/k'.*BadDigest")
+    assert pair.there.get("k").body == b"1"
+
+
+def test_a_server_that_is_its_own_mirror_comes_to_rest(pair: Pair) -> None:
+    pair.line.port = 0
+    pair.start_first()
+    pair.line.port = pair.first.port
+    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    pair.here.put("k", b"1", x_amz_tagging="a=b").ok()
+    pair.settle()
+    assert history(pair.here, "k") == [b"1"]
+
+
+# --- Refusals -------------------------------------------------------------------------------------
+
+
+def test_a_refused_object_does_not_hold_up_others_and_is_sent_later(pair: Pair) -> None:
+    pair.second.stop()
+    pair.start_second("--extension=usage", "--quota=photos=1M")
+    pair.start_first(RETRY_SECONDS=0.2)
+    pair.here.put("large", b"1" * 20 * MIB).ok()
+    pair.here.put("small", b"1").ok()
+    pair.first.wait_for_line("refuses 'photos/large'.*QuotaExceeded")
+    wait_until(lambda: pair.there.keys() == ["small"])
+    pair.second.stop()
+    pair.start_second()
+    wait_until(lambda: pair.there.keys() == ["large", "small"])
+    wait_until(lambda: not [*pair.folder.glob("first/.mirror/refused/*")])
+
+
+def test_a_refused_bucket_does_not_hold_up_others(pair: Pair) -> None:
+    pair.second.stop()
+    pair.start_second(f"{ACL},admin@copy-photos:mirror:p@ss/w+rd")
+    pair.start_first(
+        "--bucket=other,photos",
+        url=pair.line.url.replace(":".join(ADMIN[1:]), f"mirror:{percent('p@ss/w+rd')}")
+        + "/copy-?region=eu-north-1",
+    )
+    pair.here.request("PUT", "/other/k", body=b"1").ok()
+    pair.here.put("k", b"1").ok()
+    pair.settle()
+    pair.first.wait_for_line("refuses 'other/k'")
+    answer = pair.there.on_bucket("GET", bucket="copy-photos")
+    assert answer.texts("Contents/Key") == ["k"]
+    assert answer.headers["x-amz-bucket-region"] == "eu-north-1"
+
+
+def test_with_a_wrong_secret_all_notes_wait(pair: Pair) -> None:
+    pair.start_first(url=pair.line.url.replace(ADMIN[2], "not-this-secret"))
+    pair.here.put("k", b"1").ok()
+    pair.first.wait_for_line("cannot send to the mirror.*SignatureDoesNotMatch")
+    assert [*pair.folder.glob("first/.mirror/notes/*")]
+    assert not any("not-this-secret" in line for line in pair.first.lines)
+
+
+@pytest.mark.parametrize(
+    "url",
+    ["ftp://key:hush@host", "http://hush@host", "http://key:hush@", "http://key:hush@host/a/b"],
+)
+def test_a_wrong_URL_stops_the_start_and_is_not_shown(url: str) -> None:
+    done = run_zs3("--extension=mirror", f"--mirror={url}")
+    assert done.returncode == 2 and "--mirror" in done.stderr and "hush" not in done.stderr
+
+
+# --- Other servers --------------------------------------------------------------------------------
+
+
+def test_HTTPS_is_verified_and_the_URL_can_be_in_a_file(pair: Pair) -> None:
+    authority = pytest.importorskip("trustme").CA()
+    authority.cert_pem.write_to_path(trusted := str(pair.folder / "ca.pem"))
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(
+        own := str(pair.folder / "server.pem")
+    )
+    pair.second.stop()
+    pair.start_second("--extension=https", f"--certificate={own}")
+    (pair.folder / "url").write_text(pair.line.url.replace("http", "https", 1) + "\n")
+    for line, others in (("VERIFY_FAILED", {}), ("compared", {"SSL_CERT_FILE": trusted})):
+        first, here = pair.serve(
+            "first",
+            "--extension=mirror",
+            "--bucket=photos",
+            environment={"ZS3_MIRROR_FILE": str(pair.folder / "url"), **others},
+        )
+        here.put("k", b"1" * MIB).ok()
+        first.wait_for_line(line)
+        first.stop()
+    assert pair.there.get("k").body == b"1" * MIB
+
+
+def test_a_server_for_tests_sends_a_change_before_it_answers() -> None:
+    subprocess.run(
+        program("""if True:
+        import zs3
+        with zs3.start() as second, zs3.start(extension="mirror", bucket="photos", mirror=(
+                second.url.replace("//", "//minioadmin:minioadmin@"))) as first:
+            first.client().put_object(Bucket="photos", Key="k", Body=b"1")
+            assert second.client().get_object(Bucket="photos", Key="k")["Body"].read() == b"1"
+            rule = {"Status": "Enabled", "Prefix": "", "Expiration": {"Days": 1}}
+            first.client().put_bucket_lifecycle_configuration(
+                Bucket="photos", LifecycleConfiguration={"Rules": [rule]})
+            first.advance(days=3)
+            assert second.client().list_objects_v2(Bucket="photos")["KeyCount"] == 0
+            for _ in range(2):  # after reset(), the bucket there has no versions
+                first.reset(), second.reset()
+                first.client().put_bucket_versioning(
+                    Bucket="photos", VersioningConfiguration={"Status": "Enabled"})
+                assert second.client().get_bucket_versioning(Bucket="photos")["Status"]
+            first.advance(days=3)  # its dates are now later than those of their copies
+            place = {"Bucket": "photos", "Key": "k"}
+            ids = [first.client().put_object(**place, Body=body)["VersionId"] for body in "123"]
+            first.client().delete_object_tagging(**place, VersionId=ids[0])
+            assert len(second.client().list_object_versions(Bucket="photos")["Versions"]) == 3
+        """),
+        check=True,
+        timeout=60,
+    )
+
+
+def test_the_nodes_of_a_cluster_end_with_the_last_change(pair: Pair) -> None:
+    pytest.importorskip("blake3", reason="blake3 is not installed")
+    nodes: list[Server] = []
+    for name in ("first", "other"):
+        nodes.append(
+            pair.serve(
+                name,
+                "--extension=mirror",
+                f"--mirror={pair.line.url}",
+                "--bucket=photos",
+                "--gossip-interval-ms=100",
+                *distributed(nodes),
+            )[0]
+        )
+    wait_for_peers(nodes)
+    s3 = Client([node.port for node in nodes], "photos")
+    for number in range(40):  # the large one takes longer than the next one, of the other node
+        s3.put(f"{number % 8 // 2}", bytes([number]) * (1 if number % 2 else MIB)).ok()
+    s3.delete("0").ok()
+    wait_until(lambda: not [*pair.folder.glob("*/.mirror/notes/*")])
+    assert objects(pair.there) == objects(s3)
+    s3.close()
+
+
+def change_at_random(s3: Client, dice: random.Random, written: list[tuple[str, bytes]]) -> None:
+    key, body = f"d{dice.randrange(3)}/{dice.randrange(20)}", dice.randbytes(dice.randint(8, 9000))
+    kind = dice.choice(["put"] * 4 + ["delete", "delete", "copy", "tag", "parts"])
+    if kind == "put":
+        s3.put(key, body, x_amz_meta_first=str(body[0]), x_amz_tagging=f"n={body[1]}").ok()
+        written.append((key, body))
+    elif kind == "parts":
+        s3.multipart(key, [body] * (1 + body[0] % 2))
+    elif kind == "delete":
+        s3.delete(key)
+    elif kind == "copy":
+        s3.copy(f"d0/{dice.randrange(20)}", key, x_amz_metadata_directive="REPLACE")
+    else:
+        tag(s3, key, str(body[0]))
+
+
+@pytest.mark.timeout(1500)
+def test_after_kills_stops_and_a_cut_line_both_have_the_same(pair: Pair) -> None:
+    seconds, options = (
+        float(os.environ.get("MIRROR_SECONDS", "6")),
+        ("--workers=2", "--min-part-size=1", "--bucket=photos,versions", "--quiet"),
+    )
+    pair.start_first(*options)
+    pair.here.on_bucket("PUT", "versioning", ENABLED, bucket="versions").ok()
+    has_ended, written = threading.Event(), {"photos": [], "versions": []}
+
+    def load(bucket: str, dice: random.Random) -> None:
+        while not has_ended.wait(min(seconds / 100, 0.5)):
+            with (
+                contextlib.suppress(OSError, AssertionError),
+                contextlib.closing(pair.first.client(bucket)) as s3,
+            ):  # the server is away
+                change_at_random(s3, dice, written[bucket])
+
+    threads = [
+        threading.Thread(target=load, args=(bucket, random.Random(seed)), daemon=True)
+        for seed, bucket in enumerate([*written] * 2)
+    ]
+    for thread in threads:
+        thread.start()
+    end, pause = time.monotonic() + seconds, min(seconds / 30, 8)
+    for turn, (which, number) in enumerate(
+        itertools.cycle(
+            [
+                ("line", 0),
+                *itertools.product(
+                    ("first", "second"), (signal.SIGKILL, signal.SIGSTOP, signal.SIGTERM)
+                ),
+            ]
+        )
+    ):
+        if turn >= 7 and time.monotonic() > end:
+            break
+        time.sleep(pause * random.uniform(0.5, 1.5))
+        if which == "line":
+            pair.line.port = 0
+            time.sleep(pause)
+            pair.line.port = pair.second.port
+            continue
+        os.killpg((server := getattr(pair, which)).process.pid, number)
+        time.sleep(pause)
+        if number == signal.SIGSTOP:
+            os.killpg(server.process.pid, signal.SIGCONT)
+        else:
+            server.process.wait(30)
+            pair.start_first(*options) if which == "first" else pair.start_second("--quiet")
+    has_ended.set()
+    for thread in threads:
+        thread.join()
+    wait_until(lambda: time.sleep(0.2) or not [*pair.folder.glob("first/.mirror/*/*")], 300)
+    for bucket in written:
+        pair.here.bucket = pair.there.bucket = bucket
+        assert objects(pair.there) == objects(pair.here) != {}
+    kept = {key: history(pair.there, key) for key in dict(written["versions"])}
+    assert all(body in kept[key] for key, body in written["versions"])
+    print(
+        turn,
+        "faults;",
+        *map(len, written.values()),
+        "answered PUTs;",
+        sum(map(len, kept.values())),
+        "versions there,",
+        sum(len(history(pair.here, key)) for key in kept),
+        "here",
+    )

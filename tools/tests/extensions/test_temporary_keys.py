@@ -1,0 +1,320 @@
+"""tools/extensions/temporary_keys.py: what a temporary key may do, how long, and wrong requests."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from collections.abc import Iterator
+from typing import Any
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
+from xml.etree import ElementTree
+
+import boto3
+import pytest
+from botocore.config import Config
+from botocore.exceptions import ClientError
+
+from support.servers import ACL, CHANGED, Server, program
+from support.signatures import ADMIN, READER
+
+ROLE = {"RoleArn": "arn:aws:iam::000000000000:role/any", "RoleSessionName": "test"}
+BUCKET = "arn:aws:s3:::photos"
+TABLE = [  # as catalogs of tables ask for it
+    {"Effect": "Allow", "Action": ["s3:GetObject", "s3:PutObject"], "Resource": f"{BUCKET}/t1/*"},
+    {
+        "Effect": "Allow",
+        "Action": "s3:ListBucket",
+        "Resource": BUCKET,
+        "Condition": {"StringLike": {"s3:prefix": "t1/*"}},
+    },
+    {"Effect": "Allow", "Action": "kms:Decrypt", "Resource": "arn:aws:kms:us-east-1:1:key/k"},
+]
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    """Its clock is ahead by the date of a file, which changes at once, so that keys can end."""
+    folder = tmp_path_factory.mktemp("keys")
+    (folder / "ahead").touch()
+    os.utime(folder / "ahead", (0, 0))
+    clock = CHANGED.format(f"""import time
+now, path = time.time, {str(folder / "ahead")!r}
+time.time = lambda: now() + zs3.os.stat(path).st_mtime""")
+    with Server(
+        ACL,
+        "--extension=temporary-keys,watch",
+        "--bucket=photos,other",
+        data=folder / "data",
+        prelude=clock,
+    ) as server:
+        s3 = client(server, "s3")
+        for key in ("t1/a", "t2/b"):
+            s3.put_object(Bucket="photos", Key=key, Body=b"x")
+        yield server
+
+
+def client(server: Server, service: str, keys: dict[str, str] | None = None) -> Any:
+    keys = keys or {"AccessKeyId": ADMIN[1], "SecretAccessKey": ADMIN[2]}
+    return boto3.client(
+        service,
+        endpoint_url=f"http://127.0.0.1:{server.port}",
+        region_name="eu-west-1",
+        aws_access_key_id=keys["AccessKeyId"],
+        aws_secret_access_key=keys["SecretAccessKey"],
+        aws_session_token=keys.get("SessionToken"),
+        config=Config(
+            signature_version="v4" if service == "sts" else "s3v4",
+            retries={"total_max_attempts": 1},
+            parameter_validation=False,
+        ),
+    )
+
+
+def assume(server: Server, *statements: dict[str, Any], **given: Any) -> dict[str, str]:
+    policy = {"Policy": json.dumps({"Version": "2012-10-17", "Statement": statements})}
+    answer = client(server, "sts").assume_role(**ROLE, **(policy if statements else {}), **given)
+    return dict(answer["Credentials"])
+
+
+def ask(url: str, fields: dict[str, str] | None = None) -> tuple[int, str]:
+    """Status and text of the response to a GET or, with fields, to a form with a file."""
+    parts = [*(fields or {}).items(), ("file", "y")]
+    form = (
+        "".join(
+            f'--b\r\ncontent-disposition: form-data; name="{name}"\r\n\r\n{text}\r\n'
+            for name, text in parts
+        )
+        + "--b--\r\n"
+    )
+    headers = {"content-type": "multipart/form-data; boundary=b"}
+    try:
+        with urlopen(Request(url, form.encode(), headers) if fields else url) as answer:
+            return answer.status, answer.read().decode()
+    except HTTPError as error:
+        return error.code, error.read().decode()
+
+
+def refused(call: Any, **given: Any) -> str:
+    with pytest.raises(ClientError) as caught:
+        call(**given)
+    return str(caught.value.response["Error"]["Code"])
+
+
+def test_a_temporary_key_may_do_what_the_first_one_may(server: Server) -> None:
+    for keys in (assume(server), client(server, "sts").get_session_token()["Credentials"]):
+        s3 = client(server, "s3", keys)
+        s3.create_bucket(Bucket="new")
+        s3.delete_bucket(Bucket="new")
+        assert s3.get_object(Bucket="photos", Key="t1/a")["Body"].read() == b"x"
+    reader = {"AccessKeyId": READER[1], "SecretAccessKey": READER[2]}
+    keys = client(server, "sts", reader).get_session_token()["Credentials"]
+    s3 = client(server, "s3", keys)
+    assert s3.get_object(Bucket="photos", Key="t1/a")["Body"].read() == b"x"
+    assert refused(s3.put_object, Bucket="photos", Key="t1/a") == "AccessDenied"
+
+
+def test_a_policy_narrows_what_the_key_may_do(server: Server) -> None:
+    s3 = client(server, "s3", assume(server, *TABLE))
+    s3.put_object(Bucket="photos", Key="t1/c", Body=b"c")
+    assert s3.get_object(Bucket="photos", Key="t1/c")["Body"].read() == b"c"
+    assert s3.list_objects_v2(Bucket="photos", Prefix="t1/")["KeyCount"] == 2
+    for call, given in (
+        (s3.get_object, {"Key": "t2/b"}),
+        (s3.put_object, {"Key": "t2/b"}),
+        (s3.list_objects_v2, {}),
+        (s3.delete_object, {"Key": "t1/a"}),
+        (s3.list_objects_v2, {"Prefix": "t2/"}),
+        (s3.get_object, {"Key": "t2/missing"}),
+        (s3.put_bucket_versioning, {"VersioningConfiguration": {"Status": "Enabled"}}),
+        (s3.copy_object, {"Key": "t1/d", "CopySource": "photos/t2/b"}),
+    ):
+        assert refused(call, Bucket="photos", **given) == "AccessDenied", given
+    assert refused(s3.list_buckets) == "AccessDenied"
+    both = {"Objects": [{"Key": "t1/a"}, {"Key": "t2/b"}]}
+    assert refused(s3.delete_objects, Bucket="photos", Delete=both) == "AccessDenied"
+
+
+def test_a_deny_of_the_policy_wins(server: Server) -> None:
+    everything = {"Effect": "Allow", "Action": "s3:*", "Resource": "*"}
+    s3 = client(
+        server,
+        "s3",
+        assume(
+            server,
+            everything,
+            {"Effect": "Deny", "Action": "s3:GetObject", "Resource": f"{BUCKET}/t2/*"},
+        ),
+    )
+    assert s3.list_buckets()["Buckets"]
+    s3.get_object(Bucket="photos", Key="t1/a")
+    assert refused(s3.get_object, Bucket="photos", Key="t2/b") == "AccessDenied"
+
+
+def test_browsers_use_links_and_forms_of_a_temporary_key(server: Server) -> None:
+    s3 = client(server, "s3", assume(server, *TABLE))
+    link = s3.generate_presigned_url("get_object", {"Bucket": "photos", "Key": "t1/a"})
+    assert ask(link) == (200, "x")
+    link = s3.generate_presigned_url("get_object", {"Bucket": "photos", "Key": "t2/b"})
+    assert ask(link)[0] == 403
+    for key, status in (("t1/form", 204), ("t2/form", 403)):
+        form = s3.generate_presigned_post("photos", key)
+        assert ask(**form)[0] == status
+
+
+def test_a_role_can_assume_another_one(server: Server) -> None:
+    for keys in (assume(server), client(server, "sts").get_session_token()["Credentials"]):
+        sts = client(server, "sts", keys)
+        found = sts.assume_role(**ROLE)["Credentials"]
+        assert client(server, "s3", found).list_buckets()["Buckets"]
+        assert refused(sts.assume_role, **ROLE, DurationSeconds=3601) == "ValidationError"
+        assert refused(sts.get_session_token) == "AccessDenied"
+
+
+def test_a_temporary_key_cannot_renew_itself(server: Server) -> None:
+    keys = assume(server, *TABLE, DurationSeconds=900)
+    renewed = client(server, "sts", keys).assume_role(**ROLE)["Credentials"]
+    assert renewed["Expiration"] == keys["Expiration"]
+
+
+def test_the_key_of_a_chain_has_all_of_its_policies(server: Server) -> None:
+    """So a job cannot widen its own key."""
+    everything = {"Effect": "Allow", "Action": "s3:*", "Resource": "*"}
+    reads = {"Effect": "Allow", "Action": "s3:GetObject", "Resource": "*"}
+    keys = assume(server, *TABLE)
+    for statement in (None, everything, reads):
+        policy = {"Policy": json.dumps({"Statement": [statement]})} if statement else {}
+        keys = client(server, "sts", keys).assume_role(**ROLE, **policy)["Credentials"]
+        s3 = client(server, "s3", keys)
+        assert s3.get_object(Bucket="photos", Key="t1/a")["Body"].read() == b"x"
+        assert refused(s3.get_object, Bucket="photos", Key="t2/b") == "AccessDenied"
+    assert refused(s3.put_object, Bucket="photos", Key="t1/a") == "AccessDenied"
+    large = json.dumps({"Statement": everything}).ljust(2048)
+    keys = client(server, "sts", keys).assume_role(**ROLE, Policy=large)["Credentials"]
+    assert client(server, "s3", keys).get_object(Bucket="photos", Key="t1/a")
+    sts = client(server, "sts", keys)
+    assert refused(sts.assume_role, **ROLE, Policy=large[:-1]) == "PackedPolicyTooLarge"
+
+
+def test_responses_are_in_the_namespace_of_STS(server: Server) -> None:
+    """Programs in Go, such as restic, get no key otherwise."""
+    seen: list[bytes] = []
+    sts = client(server, "sts")
+    sts.meta.events.register(
+        "before-parse", lambda response_dict, **_: seen.append(response_dict["body"])
+    )
+    sts.assume_role(**ROLE)
+    assert refused(sts.assume_role, **ROLE, DurationSeconds=1) == "ValidationError"
+    roots = [ElementTree.fromstring(body).tag for body in seen]
+    namespace = "{https://sts.amazonaws.com/doc/2011-06-15/}"
+    assert roots == [f"{namespace}AssumeRoleResponse", f"{namespace}ErrorResponse"]
+
+
+def test_a_missing_operation_is_named(server: Server) -> None:
+    """It is not signed, so the server cannot see in the scope that it is for STS."""
+    sts = client(server, "sts")
+    code = refused(sts.assume_role_with_web_identity, **ROLE, WebIdentityToken="x" * 20)
+    assert code == "NotImplemented"
+
+
+def test_a_listener_ends_with_its_key(server: Server) -> None:
+    keys, ahead = assume(server, DurationSeconds=900), server.data.parent / "ahead"
+    s3 = client(server, "s3", keys)
+    s3.meta.events.register("before-sign", lambda request, **_: request.params.update(events="*"))
+    with urlopen(s3.generate_presigned_url("list_buckets"), timeout=10) as response:
+        os.utime(ahead, (901, 901))
+        assert len(response.read(5)) < 5  # it gets a space each second
+    os.utime(ahead, (0, 0))
+
+
+def test_a_temporary_key_ends(server: Server) -> None:
+    keys, ahead = assume(server, DurationSeconds=900), server.data.parent / "ahead"
+    s3 = client(server, "s3", keys)
+    for seconds in (0, 890, 901):
+        os.utime(ahead, (seconds, seconds))
+        link = s3.generate_presigned_url("list_buckets", ExpiresIn=3600)
+        status, text = ask(link)
+        assert (status, "ExpiredToken" in text) == ((400, True) if seconds > 900 else (200, False))
+    os.utime(ahead, (0, 0))
+
+
+@pytest.mark.parametrize("wrong", ["SessionToken", "SecretAccessKey", "AccessKeyId"])
+def test_a_part_of_another_key_is_refused(server: Server, wrong: str) -> None:
+    """So a client cannot remove the policy from a token."""
+    keys, other = assume(server, *TABLE), assume(server)
+    s3 = client(server, "s3", keys | {wrong: other[wrong]})
+    assert refused(s3.list_buckets) == "SignatureDoesNotMatch"
+    text, _, proof = keys["SessionToken"].partition(".")
+    for token in (f"{text[:-8]}{text[-4:]}.{proof}", f"{text}.", "x", f"{text}.{proof[:-1]}"):
+        s3 = client(server, "s3", keys | {"SessionToken": token})
+        assert refused(s3.list_buckets) == "InvalidToken"
+
+
+@pytest.mark.parametrize(("code", "given"), [
+    ("ValidationError", {"DurationSeconds": 899}), ("ValidationError", {"DurationSeconds": 43_201}),
+    ("ValidationError", {"PolicyArns": [{"arn": "arn:aws:iam::aws:policy/ReadOnlyAccess"}]}),
+    ("ValidationError", {"Policy": "{" + " " * 2048}), ("MalformedPolicyDocument", {"Policy": "{"}),
+    ("MalformedPolicyDocument", {"Policy": '{"Statement": []}'}),
+    ("MalformedPolicyDocument", {"Policy": '{"Statement": {"Effect": "Allow", "Action": "s3:*"}}'}),
+    ("MalformedPolicyDocument", {"Policy": json.dumps({"Statement": {
+        **TABLE[0], "Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}}})}),
+    ("MalformedPolicyDocument", {"Policy": json.dumps({"Statement": {
+        "Effect": "Allow", "NotAction": "s3:Get*", "Action": "s3:*", "Resource": "*"}})}),
+])  # fmt: skip
+def test_a_wrong_request_is_refused(server: Server, code: str, given: dict[str, Any]) -> None:
+    assert refused(client(server, "sts").assume_role, **ROLE, **given) == code
+
+
+def test_the_limits_of_durations_and_policies_are_accepted(server: Server) -> None:
+    for seconds in (900, 43_200):
+        assume(server, DurationSeconds=seconds)
+    text = json.dumps({"Statement": TABLE[:1]})
+    client(server, "sts").assume_role(**ROLE, Policy=text.ljust(2048))
+
+
+def test_only_a_key_gets_temporary_keys(server: Server) -> None:
+    wrong = {"AccessKeyId": ADMIN[1], "SecretAccessKey": "wrong"}
+    assert refused(client(server, "sts", wrong).get_session_token) == "SignatureDoesNotMatch"
+    unknown = {"AccessKeyId": "unknown", "SecretAccessKey": "wrong"}
+    assert refused(client(server, "sts", unknown).get_session_token) == "InvalidClientTokenId"
+    assert refused(client(server, "sts", assume(server)).get_session_token) == "AccessDenied"
+    assert refused(client(server, "sts").get_access_key_info, AccessKeyId="x" * 16) == (
+        "NotImplemented"
+    )
+
+
+def test_a_request_for_a_key_must_be_recent(server: Server) -> None:
+    ahead = server.data.parent / "ahead"
+    os.utime(ahead, (880, 880))
+    client(server, "sts").get_session_token()
+    os.utime(ahead, (920, 920))
+    assert refused(client(server, "sts").get_session_token) == "RequestTimeTooSkewed"
+    os.utime(ahead, (0, 0))
+
+
+def test_a_key_can_ask_for_its_name(server: Server) -> None:
+    for keys in (None, assume(server)):
+        found = client(server, "sts", keys).get_caller_identity()
+        assert found["Arn"] == f"arn:aws:iam::{found['Account']}:user/{ADMIN[1]}"
+
+
+def test_a_key_ends_when_a_test_lets_time_pass() -> None:
+    subprocess.run(
+        program("""if True:
+        import boto3, os, pytest, zs3
+        with zs3.start(extension="temporary-keys") as server:
+            os.environ.update(server.environment)
+            server.advance(days=1)
+            sts = boto3.client("sts", endpoint_url=server.url)
+            key = sts.get_session_token(DurationSeconds=86400)["Credentials"]
+            s3 = server.client(aws_access_key_id=key["AccessKeyId"], aws_session_token=key[
+                "SessionToken"], aws_secret_access_key=key["SecretAccessKey"])
+            s3.list_buckets()
+            server.advance(days=1)
+            with pytest.raises(s3.exceptions.ClientError, match="ExpiredToken"):
+                s3.list_buckets()
+        """),
+        check=True,
+        timeout=100,
+    )

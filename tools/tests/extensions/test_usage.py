@@ -1,0 +1,276 @@
+"""tools/extensions/usage.py: the numbers of buckets, and limits on both sides."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+import re
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from support.client import Answer, Client, head_bytes, http_chunked, race, signed_put
+from support.servers import ACL, Server, distributed, run_zs3, wait_for_peers, wait_until
+from support.signatures import ADMIN, READER
+
+LIMITED = "admin@photos:PHOTOS:photos-secret"
+
+
+def serve(folder: Path, *options: str) -> Server:
+    return Server(
+        f"{ACL},{LIMITED}",
+        "--extension=usage",
+        "--bucket=photos,small",
+        *options,
+        data=folder / "data",
+    )
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    with serve(tmp_path_factory.mktemp("usage"), "--quota=small=1K,small*=1G,other*=2M") as server:
+        yield server
+
+
+def usage(server: Server, key: tuple[str, str, str] = ADMIN, **headers: str) -> Any:
+    given = base64.b64encode(":".join(key[1:]).encode()).decode()
+    client = server.client("photos")
+    answer = client.unsigned("GET", "/_zs3/usage", {"authorization": f"Basic {given}", **headers})
+    client.close()
+    return answer
+
+
+def is_full(answer: Answer) -> bool:
+    assert answer.status in (200, 403)
+    return b"<Code>QuotaExceeded</Code>" in answer.body
+
+
+def numbers(server: Server, bucket: str) -> tuple[int, int]:
+    text = usage(server).ok().body.decode()
+    found = dict(re.findall(rf'zs3_bucket_(objects|bytes){{bucket="{bucket}"}} (\d+)', text))
+    return int(found["objects"]), int(found["bytes"])
+
+
+def test_the_numbers_have_all_that_takes_space(server: Server) -> None:
+    s3 = server.client("photos")
+    s3.put("a", b"1" * 10).ok()
+    assert numbers(server, "photos") == (1, 10)
+    state = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
+    s3.on_bucket("PUT", "versioning", state).ok()
+    s3.put("a", b"1" * 20).ok()  # the old version stays
+    upload = s3.on_key("POST", "large", "uploads").ok().text("UploadId")
+    s3.on_key("PUT", "large", {"partNumber": 1, "uploadId": upload}, b"1" * 100).ok()
+    (server.data / "photos/copied.txt").write_bytes(b"1" * 1000)  # by another program
+    assert numbers(server, "photos") == (3, 1130)
+    s3.close()
+
+
+def test_a_person_gets_a_table(server: Server) -> None:
+    text = usage(server, accept="text/html").ok().body.decode()
+    assert re.search(r"(?m)^small +\d+ +0\.0 +0\.0$", text)
+
+
+def test_the_table_has_room_for_the_longest_name(server: Server) -> None:
+    s3 = server.client("b" * 63)
+    s3.on_bucket("PUT").ok()
+    lines = usage(server, accept="text/html").ok().body.decode().splitlines()
+    assert len({len(line) for line in lines}) == 1
+    s3.on_bucket("DELETE").ok()
+    s3.close()
+
+
+def test_a_key_sees_its_own_buckets(server: Server) -> None:
+    assert b'"photos"' in usage(server, READER).ok().body
+    text = usage(server, ("", *LIMITED.split(":")[1:])).ok().body
+    assert b'"photos"' in text and b'"small"' not in text
+
+
+@pytest.mark.parametrize("key", [("", ADMIN[1], "wrong"), ("", "unknown", ""), ("", "", "")])
+def test_without_a_key_there_are_no_numbers(server: Server, key: tuple[str, str, str]) -> None:
+    answer = usage(server, key)
+    assert answer.status == 401
+    assert answer.headers["www-authenticate"] == 'Basic realm="zs3"'
+
+
+@pytest.fixture
+def small(server: Server) -> Iterator[Client]:
+    """A client of an empty bucket with a limit of 1,024 bytes."""
+    s3 = server.client("small")
+    yield s3
+    for key in list(s3.keys()):
+        s3.delete(key).ok()
+    s3.close()
+
+
+def test_a_bucket_can_be_filled_up_to_its_limit(small: Client) -> None:
+    small.put("a", b"1" * 1000).ok()
+    assert is_full(small.put("b", b"1" * 25))
+    small.put("b", b"1" * 24).ok()
+    assert is_full(small.put("c", b"1"))
+    small.put("c", b"").ok()
+    small.delete("a").ok()
+    small.put("c", b"1" * 1000).ok()
+    assert sorted(small.keys()) == ["b", "c"]
+
+
+def test_each_way_to_add_data_has_the_limit(server: Server, small: Client) -> None:
+    small.put("a", b"1" * 600).ok()
+    assert is_full(small.copy("a", "b"))
+    upload = small.on_key("POST", "b", "uploads").ok().text("UploadId")
+    query = {"partNumber": 1, "uploadId": upload}
+    assert is_full(small.on_key("PUT", "b", query, b"1" * 500))
+    small.on_key("PUT", "b", query, b"1" * 424).ok()
+    small.on_key("DELETE", "b", {"uploadId": upload}).ok()
+    other = server.client("photos")
+    other.put("unlimited", b"1" * 5000).ok()
+    other.close()
+
+
+def claimed(server: Server) -> int:
+    with contextlib.suppress(FileNotFoundError, ValueError):  # it is being written
+        state = json.loads((server.data / ".usage/small").read_text().partition("\n")[0])
+        return sum(state["claims"].values())
+    return -1
+
+
+def test_a_count_does_not_forget_an_upload_in_progress(server: Server, small: Client) -> None:
+    with small.connect() as slow:
+        slow.send(signed_put(small, "a", 1000) + b"1" * 500)
+        wait_until(lambda: claimed(server) == 1000)
+        assert numbers(server, "small") == (0, 0)
+        assert is_full(small.put("b", b"1" * 25))
+        small.put("b", b"1" * 24).ok()
+        slow.send(b"1" * 500)
+        slow.answer().ok()
+    assert is_full(small.put("c", b"1"))
+
+
+def test_a_cut_or_killed_upload_gives_its_room_back(tmp_path: Path) -> None:
+    with serve(tmp_path, "--quota=small=1K") as server:
+        for is_killed in (False, True):
+            with server.client().connect() as slow:
+                slow.send(signed_put(server.client("small"), "a", 1000) + b"1" * 500)
+                wait_until(lambda: claimed(server) == 1000)
+                if is_killed:
+                    server.kill()
+            wait_until(lambda is_killed=is_killed: claimed(server) == 1000 * is_killed)
+    with (
+        serve(tmp_path, "--quota=small=1K") as server,
+        contextlib.closing(server.client("small")) as s3,
+    ):
+        s3.put("b", b"1" * 1024).ok()
+
+
+def test_of_parallel_uploads_only_those_with_room_are_stored(server: Server, small: Client) -> None:
+    def put(number: int) -> Answer:
+        with contextlib.closing(server.client("small")) as s3:
+            return s3.put(str(number), b"1" * 400)
+
+    assert sorted(answer.status for answer in race(12, put)) == [200] * 2 + [403] * 10
+
+
+def test_an_upload_without_a_length_claims_room_as_it_comes(server: Server, small: Client) -> None:
+    def head(key: str) -> bytes:
+        headers = small.signed_head("PUT", f"/small/{key}", "", {"transfer-encoding": "chunked"})
+        return head_bytes("PUT", f"/small/{key}", headers)
+
+    with small.connect() as slow:
+        slow.send(head("a") + http_chunked(b"1" * 1000)[:-5])
+        wait_until(lambda: claimed(server) == 1000)
+        assert is_full(small.exchange("PUT", head("b") + http_chunked(b"1" * 25, 5)))
+        small.exchange("PUT", head("b") + http_chunked(b"1" * 24, 5)).ok()
+        slow.send(b"0\r\n\r\n")
+        slow.answer().ok()
+
+
+def test_an_object_near_the_limit_can_be_replaced(small: Client) -> None:
+    small.put("a", b"1" * 500).ok()
+    small.put("b", b"1" * 500).ok()
+    small.put("a", b"2" * 524).ok()
+    assert is_full(small.put("a", b"3" * 525))
+    small.copy("a", "a", x_amz_metadata_directive="REPLACE").ok()
+    assert is_full(small.copy("a", "b"))
+    upload = small.create_upload("a")
+    assert is_full(small.put_part("a", upload, 1, b"4" * 525))
+    for _ in range(2):  # a part can be replaced, too
+        etag = small.put_part("a", upload, 1, b"4" * 524).ok().etag
+    assert is_full(small.put_part("a", upload, 2, b"4"))
+    small.complete("a", upload, [(1, etag)]).ok()
+    assert is_full(small.put("c", b"1"))
+
+
+def test_room_that_an_upload_would_free_is_not_used_twice(server: Server, small: Client) -> None:
+    small.put("a", b"1" * 1000).ok()
+    with small.connect() as slow:
+        slow.send(signed_put(small, "a", 1001) + b"1" * 500)
+        wait_until(lambda: claimed(server) == 1)
+        small.delete("a").ok()
+        small.put("b", b"1" * 1000).ok()
+        slow.send(b"1" * 501)
+        assert is_full(slow.answer())
+    assert small.keys() == ["b"]
+
+
+def test_an_object_that_stays_as_a_version_frees_nothing(server: Server) -> None:
+    s3, state = server.client("other-versions"), "<VersioningConfiguration><Status>{}</Status></{}>"
+    s3.on_bucket("PUT").ok()
+    s3.put("k", b"1" * 1_500_000).ok()
+    for status, is_kept in (("Suspended", False), ("Enabled", True)):
+        s3.on_bucket("PUT", "versioning", state.format(status, state[1:24]).encode()).ok()
+        assert is_full(s3.put("k", b"1" * 1_500_000)) == is_kept
+    s3.put("k", b"1").ok()
+    assert is_full(
+        s3.on_key("PUT", "copy", headers={"x-amz-copy-source": "other-versions/k?versionId=null"})
+    )
+    s3.close()
+
+
+def test_the_numbers_of_an_earlier_release_are_counted_again(tmp_path: Path) -> None:
+    (tmp_path / "data/.usage").mkdir(parents=True)
+    (tmp_path / "data/.usage/small").write_text("[1,1000,1000,0,1,1798011357.6,0.001]")
+    with serve(tmp_path, "--quota=small=1K") as server:
+        assert numbers(server, "small") == (0, 0)
+
+
+def test_the_processes_of_a_server_share_the_numbers(tmp_path: Path) -> None:
+    with serve(tmp_path, "--quota=small=1K", "--workers=3") as server:
+        outcomes = []
+        for number in range(30):  # each connection can reach another process
+            s3 = server.client("small")
+            outcomes.append(s3.put(str(number), b"1" * 100).status)
+            s3.close()
+        assert outcomes == [200] * 10 + [403] * 20
+
+
+def test_the_nodes_of_a_cluster_count_the_uploads_to_the_others(tmp_path: Path) -> None:
+    (tmp_path / "other").mkdir()
+    options = "--quota=small=1K", "--gossip-interval-ms=100"
+    with (
+        serve(tmp_path, *options, *distributed([])) as server,
+        serve(tmp_path / "other", *options, *distributed([server])) as other,
+    ):
+        wait_for_peers([server, other])
+        s3, second = server.client("small"), other.client("small")
+        with second.connect() as slow:
+            slow.send(signed_put(second, "slow", 1000) + b"1" * 500)
+            wait_until(lambda: claimed(other) == 1000)
+            s3.put("a", b"1" * 1000).ok()
+            state = json.loads((other.data / ".usage/small").read_text().partition("\n")[0])
+            time.sleep(10 * state["seconds"])  # the rest after a count
+            slow.send(b"1" * 500)
+            assert is_full(slow.answer())
+        assert is_full(s3.put("b", b"1" * 25)) and is_full(second.put("b", b"1" * 25))
+        second.multipart("a", [b"2" * 1024]).ok()
+        assert numbers(server, "small") == (1, 1024)
+        s3.close()
+        second.close()
+
+
+@pytest.mark.parametrize("quota", ["photos", "photos=", "photos=10X", "=1G", "photos=-1"])
+def test_a_wrong_limit_stops_the_start(quota: str) -> None:
+    done = run_zs3("--extension=usage", f"--quota={quota}")
+    assert done.returncode == 2 and "is not a limit such as" in done.stderr

@@ -1,0 +1,213 @@
+"""tools/extensions/watch.py: which changes listeners get, and for how long."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import json
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from support.checksums import sha256_hex
+from support.client import Client, head_bytes
+from support.servers import ACL, CHANGED, HERE, Server, distributed, wait_until
+from support.signatures import ADMIN, Signer
+
+ALL = "events=s3%3AObjectCreated%3A%2A&events=s3%3AObjectRemoved%3A%2A&ping=10"
+LIMITED = ("reader@other", "OTHER", "other-secret")
+ENABLED = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
+
+
+def serve(folder: Path, *options: str, **others: Any) -> Server:
+    return Server(
+        f"{ACL},{':'.join(LIMITED)}",
+        "--extension=events",
+        "--bucket=photos,other",
+        *options,
+        data=folder / "data",
+        **others,
+    )
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    with serve(tmp_path_factory.mktemp("watch"), "--workers=3", "--public-read=other") as server:
+        yield server
+
+
+@pytest.fixture
+def s3(server: Server) -> Iterator[Client]:
+    with contextlib.closing(server.client("photos")) as client:
+        yield client
+
+
+@contextlib.contextmanager
+def listening(s3: Client, path: str = "/photos", query: str = ALL) -> Iterator[Any]:
+    with contextlib.closing(http.client.HTTPConnection(s3.host, timeout=10)) as connection:
+        connection.request("GET", f"{path}?{query}", headers=s3.signed_head("GET", path, query))
+        with connection.getresponse() as response:
+            yield response
+
+
+def next_change(response: Any) -> tuple[str, str]:
+    deadline = time.monotonic() + 10
+    while not (records := json.loads(response.readline())["Records"]):
+        assert time.monotonic() < deadline
+    return records[0]["eventName"], records[0]["s3"]["object"]["key"]
+
+
+def test_a_listener_gets_the_changes_of_all_processes(server: Server, s3: Client) -> None:
+    with listening(s3) as response:
+        for number in range(12):  # each connection can reach another process
+            with contextlib.closing(server.client("photos")) as other:
+                other.put(f"a b+/{number}").ok()
+        s3.copy("a b+/0", "copy").ok()
+        s3.on_key("DELETE", "copy", "tagging").ok()
+        s3.delete("copy").ok()
+        assert [next_change(response) for _ in range(15)] == [
+            *(("s3:ObjectCreated:Put", f"a b+/{number}") for number in range(12)),
+            ("s3:ObjectCreated:Copy", "copy"),
+            ("s3:ObjectCreated:DeleteTagging", "copy"),
+            ("s3:ObjectRemoved:Delete", "copy"),
+        ]
+    wait_until(lambda: [path.name for path in (server.data / ".watch").iterdir()] == ["leases"])
+
+
+def test_a_listener_selects_events_and_keys(s3: Client) -> None:
+    with listening(s3, query="events=s3%3AObjectRemoved%3A%2A&prefix=in&suffix=.jpg") as response:
+        s3.put("in/a.jpg").ok()
+        s3.request("DELETE", "/other/in/other.jpg").ok()
+        for key in ("in/a.png", "out/a.jpg", "in/a.jpg"):
+            s3.delete(key).ok()
+        assert next_change(response) == ("s3:ObjectRemoved:Delete", "in/a.jpg")
+
+
+def test_repeated_events_can_be_signed_in_the_order_of_minio_go(s3: Client) -> None:
+    signer, query = Signer(), "events=b&events=a&ping=10"
+    headers = s3.signed_head("GET", "/photos", query, signer=signer)
+    canonical = signer.canonical_request.replace("events=a&events=b", "events=b&events=a")
+    proof = signer.sign(signer.string_to_sign[:-64] + sha256_hex(canonical.encode()))
+    headers["authorization"] = headers["authorization"][:-64] + proof
+    with s3.connect() as connection:
+        connection.send(head_bytes("GET", f"/photos?{query}", headers))
+        assert connection.file.readline() == b"HTTP/1.1 200 OK\r\n"
+
+
+def test_a_key_gets_the_changes_of_buckets_that_it_may_list(s3: Client) -> None:
+    with listening(s3.using(LIMITED)) as refused, listening(s3, "/missing") as missing:
+        assert (refused.status, missing.status) == (403, 404)
+    with listening(s3.using(LIMITED), "/") as response:
+        s3.put("private").ok()
+        s3.request("PUT", "/other/shown").ok()
+        assert next_change(response) == ("s3:ObjectCreated:Put", "shown")
+    assert s3.unsigned("GET", f"/other?{ALL}").xml.tag == "ListBucketResult"
+    assert s3.unsigned("GET", "/other/shown?events=1").status == 200
+
+
+def test_the_deletion_of_a_version_is_none_while_the_key_has_an_object(s3: Client) -> None:
+    s3.bucket = "versions"
+    s3.on_bucket("PUT").ok()
+    s3.on_bucket("PUT", "versioning", ENABLED).ok()
+    answers = [s3.put("k", b"1").ok(), s3.put("k", b"2").ok()]
+    with listening(s3, "/versions") as response:
+        for answer in [s3.delete("k").ok(), *answers]:
+            s3.on_key("DELETE", "k", {"versionId": answer.headers["x-amz-version-id"]}).ok()
+        assert [next_change(response)[0][9:] for _ in range(4)] == [
+            "Removed:DeleteMarkerCreated",
+            "Created:Put",
+            "Created:Put",
+            "Removed:Delete",
+        ]
+
+
+@pytest.mark.parametrize(
+    "options", [["--workers=1"], [*distributed([]), "--gossip-interval-ms=100"]]
+)
+def test_listeners_hold_up_neither_other_clients_nor_the_end(
+    tmp_path: Path, options: list[str]
+) -> None:
+    with serve(tmp_path, *options) as server, contextlib.ExitStack() as running:
+        s3 = running.enter_context(contextlib.closing(server.client("photos")))
+        responses = [running.enter_context(listening(s3)) for _ in range(5)]
+        s3.put("k").ok()
+        server.process.terminate()
+        assert all(b'"key":"k"' in response.read() for response in responses)
+        assert server.process.wait(5) == 0
+
+
+def test_the_lease_of_a_killed_listener_ends(tmp_path: Path) -> None:
+    path = str(HERE / "tools/extensions/watch.py")
+    short = CHANGED.format(f"zs3.load_extension({path!r}).update(LEASE_SECONDS=0.5, PING_LOOKS=1)")
+    with (
+        serve(tmp_path, prelude=short) as server,
+        contextlib.closing(server.client("photos")) as s3,
+        listening(s3) as response,
+    ):
+        time.sleep(0.6)  # it is renewed
+        s3.put("k").ok()
+        assert next_change(response)[1] == "k"
+        server.kill()
+    time.sleep(0.5)
+    with serve(tmp_path) as server, contextlib.closing(server.client("photos")) as s3:
+        s3.put("later").ok()
+    assert not any(b"later" in each.read_bytes() for each in tmp_path.glob("data/.watch/*/*"))
+
+
+def test_a_slow_listener_keeps_its_lease(tmp_path: Path) -> None:
+    """Each line takes a third of a lease, by the clock of the server."""
+    slow = CHANGED.format("""import time
+now, lines, encode = time.time, [], zs3.encode_chunk
+time.time = lambda: now() + 30 * len(lines)
+def encode_slowly(data):
+    if b"eventName" in data:
+        lines.append(data)
+        while len(lines) in (1, 6) and not os.path.exists(f"data/photos/{len(lines) + 5}"):
+            time.sleep(0.01)
+    return encode(data)
+zs3.encode_chunk = encode_slowly""")
+    with (
+        serve(tmp_path, "--workers=1", prelude=slow) as server,
+        contextlib.closing(server.client("photos")) as s3,
+        listening(s3) as response,
+    ):
+        for number in range(7):
+            s3.put(str(number)).ok()
+        assert [next_change(response)[1] for _ in range(5)] == [*"01234"]
+        s3.put("11").ok()
+        assert [next_change(response)[1] for _ in range(3)] == ["5", "6", "11"]
+
+
+def is_mc(path: str | None) -> bool:
+    """Midnight Commander has the same name."""
+    return (
+        bool(path)
+        and b"MinIO"
+        in subprocess.run([str(path), "--version"], capture_output=True, check=False).stdout
+    )
+
+
+@pytest.mark.skipif(not is_mc(shutil.which("mc")), reason="MinIO's mc is not installed")
+def test_mc_keeps_a_folder_up_to_date(server: Server, s3: Client, tmp_path: Path) -> None:
+    s3.bucket, folder = "watched", tmp_path / "copy"
+    s3.on_bucket("PUT").ok()
+    s3.put("before", b"0").ok()
+    variables = os.environ | {"MC_HOST_s3": f"http://{ADMIN[1]}:{ADMIN[2]}@{s3.host}"}
+    command = ["mc", f"--config-dir={tmp_path}/mc", "mirror", "--watch", "--remove", "--overwrite"]
+    with subprocess.Popen([*command, "s3/watched", folder], env=variables) as process:
+        try:
+            leases = server.data / ".watch/leases"
+            wait_until((folder / "before").exists)
+            wait_until(lambda: leases.exists() and leases.read_bytes().startswith(b'{"'))
+            s3.put("a b/c+d.txt", b"1").ok()
+            s3.delete("before").ok()
+            wait_until((folder / "a b/c+d.txt").exists)
+            wait_until(lambda: not (folder / "before").exists())
+        finally:
+            process.kill()

@@ -1,0 +1,282 @@
+"""Part 1 of zs3.py is a server by itself. Part 2 consists of sections: their map, order and heads
+are those of the code, each can be deleted, and others can be files of their own."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import re
+import socket
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+import trim
+import zs3
+from support.client import Client, complete_document
+from support.samples import MIN_PART
+from support.sections import PARTS, SOURCE, load, serving
+from support.servers import HERE, Server
+from support.signatures import ADMIN
+
+CORE, _, SECTIONS = SOURCE.partition("\n# Part 2: other features\n")
+
+
+def use(s3: Client) -> None:
+    """The operations that each client needs."""
+    assert s3.put("a/cat", b"meow").ok().etag == s3.head("a/cat").ok().etag
+    assert s3.get("a/cat").ok().body == b"meow"
+    assert s3.keys() == ["a/cat"]
+    upload = s3.on_key("POST", "large", "uploads").ok().text("UploadId")
+    parts = []
+    for number in (1, 2):
+        query, body = {"partNumber": number, "uploadId": upload}, b"%d" % number * MIN_PART
+        parts.append((number, s3.on_key("PUT", "large", query, body).ok().etag))
+    s3.on_key("POST", "large", {"uploadId": upload}, complete_document(parts)).ok()
+    assert s3.get("large").ok().body == b"1" * MIN_PART + b"2" * MIN_PART
+    s3.delete("a/cat").ok()
+    assert s3.keys() == ["large"]
+
+
+def test_part_1_refuses_what_only_part_2_has(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with serving(CORE, tmp_path, monkeypatch) as s3:
+        use(s3)
+        s3.put("k", b"x").ok()
+        for query in ("tagging", "acl", "attributes", "restore", "partNumber=1"):
+            assert s3.on_key("GET", "k", query).error in ("NotImplemented", "MethodNotAllowed")
+        for name in ("x-amz-copy-source", "x-amz-tagging", "x-amz-server-side-encryption"):
+            assert s3.put("k", b"y", **{name: "photos/large"}).error == "NotImplemented"
+        assert s3.get("k").body == b"x"
+
+
+def test_a_decision_of_an_extension_does_not_replace_that_of_the_role(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nor does its operation need a name."""
+    more = """
+step(DECIDED)(lambda *_: True)
+add_routes(Route("GET", BUCKET, ("session",), functools.partial(head_bucket), "ListBucket"))
+"""
+    with serving(CORE + more, tmp_path, monkeypatch) as s3:
+        assert s3.unsigned("PUT", "/photos/k", {}, b"x").error == "AccessDenied"
+        s3.on_bucket("GET", "session").ok()
+
+
+def test_part_1_lists_a_bucket_while_a_folder_becomes_an_object(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    core = load(CORE, monkeypatch)
+    store = core.FileStore(str(tmp_path))
+    store.create_bucket("photos")
+    for key in ("0", "a/b"):
+        store.put_object("photos", key, core.Body(io.BytesIO(b"x"), 1), {}, core.NO_CONDITION)
+    listing = store.scan("photos", "", "", "")
+    assert next(listing).key == "0"
+    store.delete_object("photos", "a/b", core.NO_CONDITION)
+    store.put_object("photos", "a", core.Body(io.BytesIO(b"x"), 1), {}, core.NO_CONDITION)
+    assert list(listing) == []
+
+
+def chapter_name(banner: str) -> str:
+    return banner.strip("# \n")
+
+
+def test_the_map_lists_the_sections_in_their_order() -> None:
+    lines = re.findall(r"(?m)^( {4}| {8})([A-Z].*?)(?:: (.+))?$", zs3.__doc__ or "")
+    chapter, found = "", []
+    for indent, name, text in lines:
+        if len(indent) == 8:
+            assert text, f"the map does not say what {name} does"
+            found.append((chapter, name))
+        elif not text:
+            chapter = name
+    expected = [(chapter_name(each.chapter), title) for title, each in PARTS.sections.items()]
+    assert found == expected
+
+
+@pytest.mark.parametrize("title", PARTS.sections)
+def test_the_head_of_a_section_is_true(title: str) -> None:
+    """It says which sections this one uses, and who can skip it."""
+    section = PARTS.sections[title]
+    head = " ".join(re.findall(r"# (.*)", section.text.partition("\n\n")[0].partition("\n#\n")[0]))
+    before, _, uses = head.partition(" Uses: ")
+    assert "Skip it" in before
+    assert uses == (", ".join(sorted(section.uses)) + "." if section.uses else "")
+    above = list(PARTS.sections)[: list(PARTS.sections).index(title)]
+    assert section.uses <= set(above)
+
+
+def test_sections_use_no_private_names_of_part_1() -> None:
+    private = {*re.findall(r"(?:def |self\.)(_[a-z]\w+)", CORE)}
+    own = {*re.findall(r"(?:def |self\.)(_[a-z]\w+)(?=\(| =|:|, self)", SECTIONS)}
+    assert not {*re.findall(r"\.(_[a-z]\w+)", SECTIONS)} & private - own
+
+
+@pytest.mark.parametrize("title", [title for title in PARTS.sections if title != trim.ASSEMBLY])
+def test_a_section_can_be_deleted(
+    title: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With those that use it."""
+    source = trim.write_source(PARTS, trim.with_users(PARTS, {title}))
+    assert f"# ===== {title} =====" not in source
+    with serving(source, tmp_path, monkeypatch) as s3:
+        use(s3)
+
+
+def test_a_smaller_file_without_the_page_forms_versions_and_expiry(tmp_path: Path) -> None:
+    """It has the whole command line, and all other features."""
+    titles = "Web page,Forms,Versions,Expiry"
+    command = [sys.executable, HERE / "tools/trim.py", "--without", titles]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert done.stderr == (
+        f"{done.stdout.count(chr(10))} lines, without: Expiry, Forms, Versions, Web page\n"
+    )
+    (tmp_path / "zs3.py").write_text(done.stdout)
+    flags = (f"--acl={':'.join(ADMIN)}", "--bucket=photos")
+    with Server(*flags, data=tmp_path / "data", script=tmp_path / "zs3.py") as server:
+        s3 = server.client("photos")
+        s3.put("cat", b"meow").ok()
+        s3.copy("cat", "copy").ok()
+        assert s3.keys() == ["cat", "copy"]
+        assert s3.on_bucket("PUT", "lifecycle", b"<LifecycleConfiguration/>").error == (
+            "NotImplemented"
+        )
+        assert b"<html" not in s3.unsigned("GET", "/", {"accept": "text/html"}).body
+        s3.close()
+
+
+@pytest.mark.parametrize(
+    ("flag", "titles", "kept"),
+    [
+        ("--only", "", set()),
+        (
+            "--only",
+            "Copies",
+            {
+                "Copies",
+                "Chunked bodies",
+                "Version ids",
+                "Settings of buckets",
+                "Tags, ACLs and other settings",
+                "Assembly",
+            },
+        ),
+        ("--without", "Hosts,Options", {"CORS", "Copies"}),
+    ],
+)
+def test_the_sections_of_a_smaller_file(flag: str, titles: str, kept: set[str]) -> None:
+    command = [sys.executable, HERE / "tools/trim.py", flag, titles]
+    text = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    found = set(trim.read_source(text).sections) if titles else set()
+    assert found == kept if flag == "--only" else kept < found
+    assert not {"Hosts", "Default keys", "Command line"} & found
+    compile(text, "zs3.py", "exec")
+
+
+def test_an_unknown_section_is_refused() -> None:
+    command = [sys.executable, HERE / "tools/trim.py", "--without", "Web page,Forums"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 2 and "Forums" in done.stderr and not done.stdout
+
+
+def test_the_example_of_the_docs_is_an_extension(tmp_path: Path) -> None:
+    """As a file of its own, and as a part of zs3.py."""
+    pages = (HERE / "docs/extensions.md").read_text()
+    (example,) = re.findall(r"```python\n(# ===== Count.*?)```", pages, re.S)
+    (tmp_path / "count.py").write_text(example)
+    page, end = "\n# ===== Web page", '\nif __name__ == "__main__":\n    command()\n'
+    (tmp_path / "zs3.py").write_text(SOURCE.replace(page, f"\n{example}{page}") + end)
+    for flags in ({"flags": (), "script": tmp_path / "zs3.py"}, {}):
+        extension = [] if flags else [f"--extension={tmp_path / 'count.py'}"]
+        acl = f"--acl={':'.join(ADMIN)}"
+        with Server(acl, "--bucket=photos", *extension, data=tmp_path / "data", **flags) as server:
+            s3 = server.client("photos")
+            for key in ("a", "b"):
+                s3.put(key, b"x").ok()
+            assert s3.on_bucket("GET", "count").text("Objects") == "2"
+            s3.close()
+
+
+def test_an_extension_takes_part_in_changes(tmp_path: Path) -> None:
+    """As the second example of docs/extensions.md does."""
+    pages = (HERE / "docs/extensions.md").read_text()
+    (example,) = re.findall(r"```python\n(@step\(CHANGING.*?)```", pages, re.S)
+    (tmp_path / "deletions.py").write_text(example)
+    flags = f"--acl={':'.join(ADMIN)}", "--bucket=photos", f"--extension={tmp_path}/deletions.py"
+    with Server(*flags, data=tmp_path / "data") as server:
+        s3 = server.client("photos")
+        s3.put("cat", b"x").ok()
+        s3.delete("cat").ok()
+        server.wait_for_line(f"{ADMIN[1]} deleted photos/cat")
+        s3.close()
+
+
+def test_temporary_keys_can_be_an_extension(tmp_path: Path) -> None:
+    extension = tmp_path / "keys.py"
+    extension.write_text("""
+@step(KEY_WANTED)
+def find_temporary_key(access, token):
+    return Credential("reader", access, "short") if (access, token) == ("ASIA1", "token") else None
+""")
+    program = f"""if True:
+        import boto3, urllib.request, zs3
+        with zs3.start(bucket="photos", extension={str(extension)!r}) as server:
+            server.client().put_object(Bucket="photos", Key="k", Body=b"x")
+            keys = dict(aws_access_key_id="ASIA1", aws_secret_access_key="short")
+            s3 = server.client(**keys, aws_session_token="token")
+            assert s3.get_object(Bucket="photos", Key="k")["Body"].read() == b"x"
+            link = s3.generate_presigned_url("get_object", dict(Bucket="photos", Key="k"))
+            assert urllib.request.urlopen(link).read() == b"x"
+            for token, code in (("other", "InvalidAccessKeyId"), (None, "InvalidAccessKeyId")):
+                try:
+                    server.client(**keys, aws_session_token=token).list_buckets()
+                except Exception as error:
+                    assert code in str(error), error
+                else:
+                    raise AssertionError(token)
+        """
+    environment = os.environ | {"PYTHONPATH": str(HERE)}
+    done = subprocess.run(
+        [sys.executable, "-c", program],
+        env=environment,
+        check=False,
+        capture_output=True,
+        text=True,
+    )
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("text", [None, "def f(:", "missing_name", "1 / 0"])
+def test_an_extension_that_fails_is_named(tmp_path: Path, text: str | None) -> None:
+    path = tmp_path / "broken.py"
+    if text is not None:
+        path.write_text(text)
+    with pytest.raises(ValueError, match=r"broken\.py: [A-Za-z]+Error"):
+        zs3.read_arguments([f"--extension={path}"])
+
+
+def test_the_command_of_docs_reading_serves_part_1(tmp_path: Path) -> None:
+    """As docs/reading.md describes it, in a folder with nothing but the first part."""
+    (tmp_path / "zs3.py").write_text(CORE)
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    program = f'import zs3; zs3.serve_folder("data", {port}, "{ADMIN[1]}", "{ADMIN[2]}")'
+    with subprocess.Popen([sys.executable, "-c", program], cwd=tmp_path) as process:
+        try:
+            client = Client([port], "photos", ADMIN)
+            for _ in range(200):
+                with contextlib.suppress(ConnectionRefusedError):
+                    client.on_bucket("PUT").ok()
+                    break
+                time.sleep(0.05)
+            client.put("cat", b"meow").ok()
+            client.close()
+            assert (tmp_path / "data/photos/cat").read_bytes() == b"meow"
+        finally:
+            process.terminate()

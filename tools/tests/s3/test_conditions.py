@@ -1,0 +1,309 @@
+"""Conditional reads, writes and deletes."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+
+import pytest
+
+import zs3
+from support.client import Answer, Client, dashed, head_bytes, race, signed_put, unchanged
+from support.marks import core, one_store
+from support.samples import FUTURE, MISSING_KEY, OTHER, PAST, SAME
+from support.signatures import ADMIN
+from support.uploads import CHUNK_SIGNED, upload
+
+READ_CONDITIONS = [  # (RFC 9110, 13.2.2): headers -> status
+    ({"if-match": SAME}, 200),
+    ({"if-match": OTHER}, 412),
+    ({"if-match": "*"}, 200),
+    ({"if-match": f"{OTHER}, {SAME}"}, 200),
+    ({"if-none-match": SAME}, 304),
+    ({"if-none-match": OTHER}, 200),
+    ({"if-none-match": "*"}, 304),
+    ({"if-none-match": f"{OTHER},{SAME}"}, 304),
+    ({"if-none-match": "W/" + SAME}, 304),
+    ({"if-modified-since": PAST}, 200),
+    (
+        {"if-modified-since": FUTURE},
+        200,
+    ),  # RFC 9110: a date in the future is not valid; S3 may say 304
+    ({"if-modified-since": "{modified}"}, 304),
+    ({"if-modified-since": "not a date"}, 200),
+    ({"if-unmodified-since": PAST}, 412),
+    ({"if-unmodified-since": "{modified}"}, 200),
+    ({"if-unmodified-since": FUTURE}, 200),
+    ({"if-unmodified-since": "not a date"}, 200),
+    # If-Match goes before If-Unmodified-Since, If-None-Match before If-Modified-Since.
+    ({"if-match": SAME, "if-unmodified-since": PAST}, 200),
+    ({"if-match": OTHER, "if-unmodified-since": FUTURE}, 412),
+    ({"if-none-match": OTHER, "if-modified-since": "{modified}"}, 200),
+    ({"if-none-match": SAME, "if-modified-since": PAST}, 304),
+    ({"if-match": OTHER, "if-none-match": SAME}, 412),
+    ({"if-match": SAME, "if-none-match": SAME}, 304),
+    ({"if-unmodified-since": PAST, "if-none-match": SAME}, 412),
+    ({"if-match": SAME, "range": "bytes=1-1"}, 206),
+    ({"if-match": OTHER, "range": "bytes=1-1"}, 412),
+    ({"if-none-match": SAME, "range": "bytes=99-"}, 304),
+]
+
+
+@pytest.mark.parametrize("method", ["GET", "HEAD"])
+@pytest.mark.parametrize(("headers", "status"), READ_CONDITIONS)
+@core
+@one_store
+def test_a_conditional_read_has_the_status_of_rfc_9110(
+    s3: Client, method: str, headers: dict[str, str], status: int
+) -> None:
+    etag = s3.put("k", b"hello", cache_control="max-age=1").ok().etag
+    modified = s3.head("k").headers["last-modified"]
+    filled = {name: value.format(etag=etag, modified=modified) for name, value in headers.items()}
+    answer = s3.on_key(method, "k", headers=filled)
+    if headers.get("if-modified-since") == FUTURE:
+        assert answer.status in (200, 304)
+        return
+    assert answer.status == status
+    if status == 304:
+        assert answer.body == b"" and answer.etag == etag
+        assert answer.headers["last-modified"] == modified
+        assert answer.headers["cache-control"] == "max-age=1"
+    if status == 412 and method == "GET":
+        assert answer.error == "PreconditionFailed"
+        assert (answer.text("Condition") or "").lower() in headers
+    if status < 300 and method == "GET":
+        assert answer.body == (b"e" if status == 206 else b"hello")
+
+
+@core
+def test_an_etag_condition_may_lack_its_quotes(s3: Client) -> None:
+    etag = s3.put("k", b"hello").ok().etag
+    s3.get("k", if_match=etag.strip('"')).ok()
+    assert s3.get("k", if_none_match=etag.strip('"')).status == 304
+
+
+@core
+def test_a_304_to_head_has_no_content_length(s3: Client) -> None:
+    """It would have to be that of the object. (RFC 9110, 8.6)"""
+    etag = s3.put("k", b"hello").ok().etag
+    for method in ("HEAD", "GET"):
+        answer = s3.on_key(method, "k", headers={"if-none-match": etag})
+        assert answer.status == 304 and "content-length" not in answer.headers
+    assert s3.head("k").ok().headers["content-length"] == "5"
+
+
+@pytest.mark.skipif(not hasattr(time, "tzset"), reason="Windows has no time.tzset")
+def test_a_date_without_a_zone_is_utc(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The format of asctime(). (RFC 9110, 5.6.7)"""
+    monkeypatch.setenv("TZ", "Asia/Tokyo")
+    time.tzset()
+    try:
+        for text in ("Sun, 06 Nov 1994 08:49:37 GMT", "Sun Nov  6 08:49:37 1994"):
+            assert zs3.parse_http_date(text) == 784111777
+    finally:
+        monkeypatch.undo()
+        time.tzset()
+
+
+@core
+def test_a_condition_on_a_missing_key_is_NoSuchKey(s3: Client) -> None:
+    for name in ("if_match", "if_none_match"):
+        assert s3.get(MISSING_KEY, **{name: OTHER}).error == "NoSuchKey"
+        assert s3.get(MISSING_KEY, **{name: "*"}).error == "NoSuchKey"
+
+
+WRITE_CONDITIONS = [  # header, value, previous object -> code, or "" for success
+    ("if_none_match", "*", b"", ""),
+    ("if_none_match", "*", b"old", "PreconditionFailed"),
+    ("if_match", SAME, b"old", ""),
+    ("if_match", OTHER, b"old", "PreconditionFailed"),
+    ("if_match", SAME, b"", "NoSuchKey"),
+    ("if_none_match", SAME, b"old", "NotImplemented"),
+    ("if_none_match", OTHER, b"old", "NotImplemented"),
+    ("if_match", "*", b"old", "NotImplemented"),
+]
+
+
+@pytest.mark.parametrize("how", ["put", "complete", "copy", "streamed"])
+@pytest.mark.parametrize(("name", "value", "there", "code"), WRITE_CONDITIONS)
+def test_a_write_whose_condition_is_false_is_PreconditionFailed(
+    s3: Client, how: str, name: str, value: str, there: bytes, code: str
+) -> None:
+    s3.put("source", b"new").ok()
+    etag = s3.put("k", there).ok().etag if there else OTHER
+    condition = {name: value.format(etag=etag)}
+    if how == "put":
+        answer = s3.put("k", b"new", **condition)
+    elif how == "streamed":
+        answer = upload(s3, "k", b"new", CHUNK_SIGNED, headers=dashed(condition))
+    elif how == "copy":
+        answer = s3.copy("source", "k", **condition)
+    else:
+        number = s3.create_upload("k")
+        part = s3.put_part("k", number, 1, b"new").ok()
+        answer = s3.complete("k", number, [(1, part.etag)], **condition)
+    if code:
+        assert answer.error == code
+        if code == "PreconditionFailed":
+            assert (answer.text("Condition") or "").lower() == name.replace("_", "-")
+        assert s3.keys() == (["k", "source"] if there else ["source"])
+        assert not there or s3.get("k").body == there
+    else:
+        answer.ok()
+        assert s3.get("k").body == b"new"
+
+
+@pytest.mark.parametrize("how", ["put", "delete", "copy", "complete"])
+@one_store
+def test_a_write_with_a_date_condition_is_refused_and_changes_nothing(s3: Client, how: str) -> None:
+    """The condition must not be ignored. (RFC 9110, 13.1.4)"""
+    s3.put("k", b"old").ok()
+    number = s3.create_upload("k")
+    part = s3.put_part("k", number, 1, b"new").ok()
+    s3.put("source", b"new").ok()
+    date = {"if_unmodified_since": PAST}
+    write = {
+        "put": lambda: s3.put("k", b"new", **date),
+        "delete": lambda: s3.delete("k", **date),
+        "copy": lambda: s3.copy("source", "k", **date),
+        "complete": lambda: s3.complete("k", number, [(1, part.etag)], **date),
+    }
+    assert write[how]().error == "NotImplemented"
+    s3.delete("source").ok()
+    assert unchanged(s3, "k", b"old")
+    assert s3.on_bucket("GET", "uploads").ok().texts("Upload/UploadId") == [number]
+
+
+@core
+def test_a_write_with_two_conditions_is_NotImplemented_and_changes_nothing(s3: Client) -> None:
+    etag = s3.put("k", b"old").ok().etag
+    for write in (s3.put, s3.delete):
+        assert write("k", if_match=etag, if_none_match="*").error == "NotImplemented"
+    assert unchanged(s3, "k", b"old")
+
+
+def test_complete_with_if_none_match_after_a_deletion_is_ConditionalRequestConflict(
+    s3: Client,
+) -> None:
+    """The object existed when the upload began."""
+    for key, body in (("there", b"old"), ("new", b"")):
+        if body:
+            s3.put(key, body).ok()
+        upload = s3.create_upload(key)
+        parts = [(1, s3.put_part(key, upload, 1, b"x").ok().etag)]
+        s3.delete(key).ok()
+        answer = s3.complete(key, upload, parts, if_none_match="*")
+        if body:
+            assert answer.error == "ConditionalRequestConflict"
+            answer = s3.complete(key, upload, parts)
+        assert answer.ok() and s3.get(key).body == b"x"
+
+
+def test_a_failed_condition_of_complete_leaves_the_upload(s3: Client) -> None:
+    s3.put("k", b"old").ok()
+    number = s3.create_upload("k")
+    part = s3.put_part("k", number, 1, b"new").ok()
+    assert (
+        s3.complete("k", number, [(1, part.etag)], if_none_match="*").error == "PreconditionFailed"
+    )
+    assert s3.on_key("GET", "k", {"uploadId": number}).ok().texts("Part/PartNumber") == ["1"]
+    s3.complete("k", number, [(1, part.etag)], if_match=s3.head("k").etag).ok()
+    assert s3.get("k").body == b"new"
+
+
+@core
+def test_a_deletion_whose_condition_is_false_is_PreconditionFailed(s3: Client) -> None:
+    """(S3 User Guide, "How to perform conditional deletes".)"""
+    etag = s3.put("k", b"old").ok().etag
+    assert s3.delete("k", if_match=OTHER).error == "PreconditionFailed"
+    assert unchanged(s3, "k", b"old")
+    assert s3.delete("k", if_match=etag).status == 204
+    s3.put("k", b"old").ok()
+    assert s3.delete("k", if_match="*").status == 204
+    for value in ("*", etag):
+        assert s3.delete("k", if_match=value).error in ("PreconditionFailed", "NoSuchKey")
+
+
+@core
+def test_a_write_whose_condition_is_false_is_refused_before_or_after_its_body(s3: Client) -> None:
+    """With `Expect: 100-continue`, the server sends either the error, or 100 and reads the body."""
+    s3.put("k", b"old").ok()
+    given = {"if-none-match": "*", "expect": "100-continue", "content-length": "3"}
+    headers = s3.signed_head("PUT", f"/{s3.bucket}/k", "", given)
+    with s3.connect() as connection:
+        connection.send(head_bytes("PUT", f"/{s3.bucket}/k", headers))
+        line = connection.file.readline()
+        if line.startswith(b"HTTP/1.1 100"):
+            assert connection.file.readline() == b"\r\n"
+            connection.send(b"new")
+            assert connection.answer().error == "PreconditionFailed"
+        else:
+            assert line.startswith(b"HTTP/1.1 412")
+    assert unchanged(s3, "k", b"old")
+
+
+@core
+def test_a_condition_holds_until_the_object_is_visible(s3: Client) -> None:
+    """When both uploads begin, there is no object, so the first check succeeds for both."""
+    with s3.connect() as first, s3.connect() as second:
+        for connection, body in ((first, b"1"), (second, b"2")):
+            head = signed_put(s3, "k", 2, expect="100-continue", if_none_match="*")
+            connection.send(head)
+            assert connection.file.readline() == b"HTTP/1.1 100 Continue\r\n"
+            assert connection.file.readline() == b"\r\n"
+            connection.send(body)
+        first.send(b"1")
+        assert first.answer().status == 200
+        second.send(b"2")
+        assert second.answer().error == "PreconditionFailed"
+    assert s3.get("k").body == b"11"
+
+
+@pytest.mark.parametrize("how", ["put", "complete"])
+@core
+def test_of_fifty_clients_with_if_none_match_exactly_one_wins(s3: Client, how: str) -> None:
+    others = [s3.using(ADMIN) for _ in range(50)]
+    finish: dict[int, tuple[str, str]] = {}
+    if how == "complete":
+        for number in range(50):
+            name = s3.create_upload("k")
+            finish[number] = (name, s3.put_part("k", name, 1, b"%d" % number).ok().etag)
+
+    def act(number: int) -> Answer:
+        if how == "put":
+            return others[number].put("k", b"%d" % number, if_none_match="*")
+        name, etag = finish[number]
+        return others[number].complete("k", name, [(1, etag)], if_none_match="*")
+
+    answers = race(50, act)
+    # After 5 seconds, the status of Complete is 200, also if an error follows.
+    lost = [answer.text("Code") for answer in answers if b"<Code>" in answer.body]
+    for client in others:
+        client.close()
+    # S3 can also return 409 ConditionalRequestConflict, and a cluster 503.
+    assert set(lost) <= {
+        "PreconditionFailed",
+        "ConditionalRequestConflict",
+        "OperationAborted",
+        "SlowDown",
+    }
+    assert len(lost) == 49
+    winner = next(answer for answer in answers if b"<Code>" not in answer.body)
+    etag = winner.headers.get("etag") or winner.text("ETag")
+    assert s3.head("k").etag == etag
+
+
+@core
+def test_concurrent_changes_with_if_match_lose_no_update(s3: Client) -> None:
+    s3.put("n", b"").ok()
+
+    def act(number: int) -> Answer:
+        mine = b"%d " % number
+        with contextlib.closing(s3.using(ADMIN)) as client:
+            while mine not in (now := client.get("n").ok()).body:
+                answer = client.put("n", now.body + mine, if_match=now.etag)
+                assert answer.status in (200, 412, 409, 503)  # after a 503, it can be stored
+        return now
+
+    race(8, act)
+    assert sorted(s3.get("n").body.split()) == [b"%d" % number for number in range(8)]

@@ -1,0 +1,178 @@
+"""Index and error documents, as S3 documents them in "Configuring an index document" and
+"Configuring a custom error document"."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from support.client import Client
+from support.servers import ACL, NODE, Server, distributed, without_tracebacks
+
+STATEMENT = (
+    '{"Effect": "%s", "Principal": "*", "Action": "s3:GetObject",'
+    ' "Resource": "arn:aws:s3:::site/%s"}'
+)
+INDEX = "<IndexDocument><Suffix>index.html</Suffix></IndexDocument>"
+ERROR = "<ErrorDocument><Key>oops.html</Key></ErrorDocument>"
+
+
+def put_policy(s3: Client, *statements: tuple[str, str]) -> None:
+    policy = ", ".join(STATEMENT % statement for statement in statements)
+    s3.on_bucket("PUT", "policy", f'{{"Statement": [{policy}]}}'.encode()).ok()
+
+
+def put_website(s3: Client, elements: str) -> Any:
+    document = f"<WebsiteConfiguration>{elements}</WebsiteConfiguration>"
+    return s3.on_bucket("PUT", "website", document.encode())
+
+
+@pytest.fixture(scope="module", params=["folder", "cluster"])
+def s3(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
+    flags = distributed([]) if request.param == "cluster" else []
+    data = tmp_path_factory.mktemp("site") / "data"
+    with Server(ACL, *flags, data=data, prelude=NODE) as server:
+        client = server.client("site")
+        client.on_bucket("PUT").ok()
+        for key in ("index.html", "docs/index.html", "docs/a", "oops.html"):
+            client.put(key, key.encode(), **{"content-type": "text/html"}).ok()
+        put_policy(client, ("Allow", "*"))
+        put_website(client, INDEX + ERROR).ok()
+        with without_tracebacks(server):
+            yield client
+        client.close()
+
+
+PAGES = {  # request of a browser -> status, and the content or the location
+    "/site/": (200, "index.html"), "/site/docs/": (200, "docs/index.html"),
+    "/site/docs/a": (200, "docs/a"), "/site/docs/?utm_source=x&v": (200, "docs/index.html"),
+    "/site/docs": (302, "/site/docs/"), "/site/none": (404, "oops.html"),
+    "/site/none/": (404, "oops.html"), "/site/docs/a/": (404, "oops.html"),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("target", PAGES)
+def test_a_browser_gets_index_and_error_documents(s3: Client, target: str) -> None:
+    status, expected = PAGES[target]
+    for method in ("GET", "HEAD"):
+        answer = s3.unsigned(method, target, {"if-none-match": "*"} if status == 404 else {})
+        assert answer.status == status
+        if status == 302:
+            assert answer.headers["location"] == expected
+        else:
+            assert answer.headers["content-type"] == "text/html"
+            assert answer.headers["content-length"] == str(len(expected))
+            assert answer.body == (expected.encode() if method == "GET" else b"")
+
+
+# Headers of clients without keys
+SDKS = {
+    "boto3": {"amz-sdk-request": "attempt=1", "x-amz-checksum-mode": "ENABLED"},
+    "JavaScript": {"x-amz-user-agent": "aws-sdk-js/3", "accept": "*/*"},
+}
+
+
+@pytest.mark.parametrize("sdk", SDKS)
+def test_an_sdk_without_keys_gets_no_documents(s3: Client, sdk: str) -> None:
+    for target, code in (
+        ("/site/docs/", "AccessDenied"),
+        ("/site/docs", "AccessDenied"),
+        ("/site/none", "AccessDenied"),
+        ("/site/", "AccessDenied"),
+    ):
+        answer = s3.unsigned("GET", target, SDKS[sdk])
+        assert (answer.error, "location" in answer.headers) == (code, False)
+    assert s3.unsigned("GET", "/site/docs/a", SDKS[sdk]).ok().body == b"docs/a"
+
+
+def test_redirects_and_error_documents_are_for_clients_that_read_html(s3: Client) -> None:
+    """To obstore, which sends no header of its own, a redirect would be an object `docs`. Index
+    documents are for all: programs that watch a site read its first page."""
+    html = {"accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
+    cache = {"x-amz-cf-id": "a"}  # of CloudFront, which leaves Accept out
+    for headers, missing, folder in (
+        (html, b"oops.html", 302),
+        (cache, b"oops.html", 302),
+        ({"accept": "*/*"}, b"", 403),
+    ):
+        answer = s3.unsigned("GET", "/site/none", headers)
+        assert answer.body == missing or answer.error == "AccessDenied"
+        assert s3.unsigned("GET", "/site/docs", headers).status == folder
+        assert s3.unsigned("GET", "/site/docs/", headers).ok().body == b"docs/index.html"
+
+
+def test_without_an_index_document_the_object_of_the_folder_is_the_page(s3: Client) -> None:
+    """s3pypi stores the list of a package as `package/`. Consoles create empty objects."""
+    s3.put("package/", b"<a>", **{"content-type": "text/html"}).ok()
+    s3.put("empty/", b"").ok()
+    assert s3.unsigned("GET", "/site/package/").ok().body == b"<a>"
+    assert s3.unsigned("GET", "/site/empty/").body == b"oops.html"
+    s3.put("package/index.html", b"index").ok()
+    assert s3.unsigned("GET", "/site/package/").ok().body == b"index"
+    for key in ("package/", "empty/", "package/index.html"):
+        s3.delete(key).ok()
+
+
+def test_a_redirect_to_a_folder_never_leads_to_another_host(s3: Client) -> None:
+    """Browsers take //host/ and /\\host/ for https://host/."""
+    for name in ("/evil.example", "\\evil.example"):
+        s3.put(f"{name}/index.html", b"x").ok()
+        answer = s3.unsigned("GET", f"/{name}", {"host": "site.localhost"})
+        assert answer.headers["location"] == f"http://site.localhost/{name}/"
+        s3.delete(f"{name}/index.html").ok()
+
+
+def test_behind_a_proxy_for_tls_the_policy_of_the_error_document_sees_tls(s3: Client) -> None:
+    allow, deny = (json.loads(STATEMENT % (effect, "*")) for effect in ("Allow", "Deny"))
+    deny["Condition"] = {"Bool": {"aws:SecureTransport": "false"}}
+    s3.on_bucket("PUT", "policy", json.dumps({"Statement": [allow, deny]}).encode()).ok()
+    answer = s3.unsigned("GET", "/site/none", {"x-forwarded-proto": "https"})
+    put_policy(s3, ("Allow", "*"))
+    assert (answer.status, answer.body) == (404, b"oops.html")
+
+
+def test_the_error_document_alone_can_be_public(s3: Client) -> None:
+    put_policy(s3, ("Allow", "oops.html"))
+    answer = s3.unsigned("GET", "/site/docs/a")
+    put_policy(s3, ("Allow", "*"))
+    assert (answer.status, answer.body) == (403, b"oops.html")
+
+
+def test_signed_and_other_requests_get_no_documents(s3: Client) -> None:
+    assert s3.keys() == ["docs/a", "docs/index.html", "index.html", "oops.html"]
+    assert s3.get("none").error == "NoSuchKey"
+    assert s3.request("GET", "/site/").ok().xml.tag == "ListBucketResult"
+    assert s3.unsigned("GET", "/site/?list-type=2").error == "AccessDenied"
+    assert s3.unsigned("GET", "/site").error == "AccessDenied"
+    assert s3.unsigned("PUT", "/site/docs/").error == "AccessDenied"
+
+
+def test_without_an_error_document_a_browser_gets_the_error_of_s3(s3: Client) -> None:
+    put_policy(s3, ("Allow", "*"), ("Deny", "docs/a"))
+    answer = s3.unsigned("GET", "/site/docs/a")
+    assert (answer.status, answer.body) == (403, b"oops.html")
+    put_website(s3, INDEX).ok()
+    assert s3.unsigned("GET", "/site/docs/a").error == "AccessDenied"
+    assert s3.unsigned("GET", "/site/none").error == "NoSuchKey"
+    put_policy(s3, ("Allow", "*"))
+    put_website(s3, INDEX + ERROR).ok()
+
+
+def test_a_website_configuration_needs_an_index_document(s3: Client) -> None:
+    found = s3.on_bucket("GET", "website").ok()
+    assert found.text("IndexDocument/Suffix") == "index.html"
+    assert found.text("ErrorDocument/Key") == "oops.html"
+    for elements, code in {
+        "": "InvalidArgument", ERROR: "InvalidArgument",
+        INDEX.replace("index.html", "a/b"): "InvalidArgument",
+        "<RedirectAllRequestsTo><HostName>a</HostName></RedirectAllRequestsTo>": "NotImplemented",
+        f"{INDEX}<RoutingRules><RoutingRule/></RoutingRules>": "NotImplemented",
+    }.items():  # fmt: skip
+        assert put_website(s3, elements).error == code
+    s3.on_bucket("DELETE", "website").ok()
+    assert s3.on_bucket("GET", "website").error == "NoSuchWebsiteConfiguration"
+    assert s3.unsigned("GET", "/site/").error == "AccessDenied"
+    put_website(s3, INDEX + ERROR).ok()

@@ -1,0 +1,161 @@
+"""nginx, Caddy and Apache as reverse proxies, with the configurations in docs/server.md."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cluster import free_port
+from support.client import Client, signed_put
+from support.servers import ACL, HERE, Server, reachable, wait_until
+from support.signatures import ADMIN
+
+boto3 = pytest.importorskip("boto3", reason="boto3 is not installed")
+
+DOCUMENTED = (HERE / "docs/server.md").read_text()
+BODY = os.urandom(2**20) * 30
+REFUSED = {
+    "SignatureDoesNotMatch": {},  # the request has a wrong secret
+    "NoSuchBucket": {"Bucket": "missing"},
+    "PreconditionFailed": {"IfNoneMatch": "*"},
+    "MetadataTooLarge": {"Metadata": {"a": "x" * 3000}},
+    "InvalidStorageClass": {"StorageClass": "GLACIER"},
+    "BadDigest": {"ContentMD5": "A" * 22 + "=="},
+}
+
+
+def nginx(folder: Path, port: int, upstream: int) -> list[str]:
+    """Write the documented configuration. Returns the command that starts nginx with it."""
+    text = re.findall(r"```nginx\n(.*?)```", DOCUMENTED, re.S)[0]
+    text = re.sub("/etc/ssl/s3.example.com", f"{folder}/tls", text)
+    text = text.replace("listen 443", f"listen 127.0.0.1:{port}").replace("9000", str(upstream))
+    kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+    folders = " ".join(f"{kind}_temp_path {folder}/{kind};" for kind in kinds)
+    (folder / "nginx.conf").write_text(
+        f"daemon off; master_process off; pid {folder}/pid; error_log {folder}/log; events {{}}"
+        f" http {{ access_log off; {folders} {text} }}"
+    )
+    return ["nginx", "-c", f"{folder}/nginx.conf", "-e", f"{folder}/log"]
+
+
+def caddy(folder: Path, port: int, upstream: int) -> list[str]:
+    """The same for Caddy, with the certificate of the test."""
+    text = re.findall(r"```\n(s3.example.com \{.*?\n\})\n```", DOCUMENTED, re.S)[0]
+    site = f"https://localhost:{port} {{\n bind 127.0.0.1\n tls {folder}/tls.pem {folder}/tls.key"
+    text = text.replace("s3.example.com {", site).replace("9000", str(upstream))
+    (folder / "Caddyfile").write_text(f"{{\n admin off\n auto_https off\n}}\n{text}\n")
+    return ["caddy", "run", "--config", f"{folder}/Caddyfile", "--adapter", "caddyfile"]
+
+
+def apache2(folder: Path, port: int, upstream: int) -> list[str]:
+    """The same for Apache, as Debian packages it."""
+    text = re.findall(r"```apache\n(.*?)```", DOCUMENTED, re.S)[0]
+    text = re.sub("/etc/ssl/s3.example.com", f"{folder}/tls", text).replace("9000", str(upstream))
+    program = shutil.which("apache2", path=f"{os.environ['PATH']}:/usr/sbin") or ""
+    modules = Path(program).parents[1] / "lib/apache2/modules"
+    loaded = "\n".join(
+        f"LoadModule {name}_module {modules}/mod_{name}.so"
+        for name in ("mpm_event", "authz_core", "headers", "proxy", "proxy_http", "ssl")
+    )
+    own = f"PidFile {folder}/pid\nErrorLog {folder}/log\nMutex file:{folder}\n"
+    text = f"{loaded}\nListen 127.0.0.1:{port}\n{own}" + text.replace("*:443", f"*:{port}")
+    (folder / "apache.conf").write_text(text)
+    return [program, "-f", f"{folder}/apache.conf", "-D", "FOREGROUND"]
+
+
+@pytest.fixture(scope="module", params=[nginx, caddy, apache2])
+def url(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """The URL of a proxy for TLS, and a server behind it with the bucket `photos`."""
+    program, folder = request.param.__name__, tmp_path_factory.mktemp("proxy")
+    search = f"{os.environ['PATH']}:/usr/sbin"
+    if not (shutil.which(program, path=search) and shutil.which("openssl")):
+        pytest.skip(f"{program} or openssl is not installed")
+    subprocess.run(
+        ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=localhost",
+         "-keyout", folder / "tls.key", "-out", folder / "tls.pem"],
+        check=True, capture_output=True,
+    )  # fmt: skip
+    port = free_port()
+    homes = dict.fromkeys(("HOME", "XDG_DATA_HOME", "XDG_CONFIG_HOME"), str(folder))
+    with Server(ACL, "--bucket=photos", data=folder / "data") as server:
+        process = subprocess.Popen(
+            request.param(folder, port, server.port),
+            stderr=subprocess.DEVNULL,
+            env=os.environ | homes | {"PATH": search},
+        )
+        try:
+            wait_until(lambda: process.poll() is not None or reachable("127.0.0.1", port))
+            assert process.poll() is None
+            yield f"https://localhost:{port}"
+        finally:
+            process.terminate()
+            process.wait()
+    shutil.rmtree(folder)
+
+
+def client(url: str, secret: str = ADMIN[2]) -> Any:
+    config = boto3.session.Config(
+        retries={"total_max_attempts": 1}, s3={"addressing_style": "path"}
+    )
+    return boto3.client(
+        "s3",
+        endpoint_url=url,
+        region_name="us-east-1",
+        verify=False,
+        config=config,
+        aws_access_key_id=ADMIN[1],
+        aws_secret_access_key=secret,
+    )
+
+
+@pytest.mark.filterwarnings("ignore:Unverified HTTPS request")
+def test_through_a_proxy_a_large_upload_succeeds_or_has_its_error(url: str) -> None:
+    s3, wrong = client(url), client(url, "wrong")
+    s3.put_object(Bucket="photos", Key="k", Body=BODY)
+    assert s3.get_object(Bucket="photos", Key="k")["Body"].read() == BODY
+    for code, change in REFUSED.items():
+        sender = s3 if change else wrong
+        with pytest.raises(s3.exceptions.ClientError) as caught:
+            sender.put_object(**{"Bucket": "photos", "Key": "k", "Body": BODY} | change)
+        assert caught.value.response["Error"]["Code"] == code
+
+
+@pytest.mark.filterwarnings("ignore:Unverified HTTPS request")
+def test_through_a_proxy_metadata_keeps_its_names(url: str) -> None:
+    """Caddy capitalises the names in responses."""
+    s3, metadata = client(url), {"my-name": "1", "my_name": "2", "my.name": "3"}
+    s3.put_object(Bucket="photos", Key="k", Body=b"x", Metadata=metadata)
+    found = s3.head_object(Bucket="photos", Key="k")["Metadata"]
+    assert {name.lower(): value for name, value in found.items()} == metadata
+
+
+@pytest.mark.filterwarnings("ignore:Unverified HTTPS request")
+def test_through_a_proxy_keys_are_unchanged(url: str) -> None:
+    s3 = client(url)
+    for key in ("a//b", "a%2Fb", "a b+c&d;é", "folder/"):
+        s3.put_object(Bucket="photos", Key=key, Body=key.encode())
+        assert s3.get_object(Bucket="photos", Key=key)["Body"].read() == key.encode()
+
+
+@pytest.mark.parametrize("is_proxy", [False, True])
+def test_a_refused_upload_is_answered_after_its_body_only_if_a_proxy_sends_it(
+    disk: Client, is_proxy: bool
+) -> None:
+    header = {"x_forwarded_for": "192.0.2.1"} if is_proxy else {}
+    with disk.connect() as connection:
+        connection.send(signed_put(disk, "k", 2_000_000, if_match='"0"', **header))
+        connection.send(bytes(1_000_000))
+        connection.socket.settimeout(0.5)
+        if is_proxy:
+            with pytest.raises(TimeoutError):
+                connection.socket.recv(1)
+            connection.send(bytes(1_000_000))
+        connection.socket.settimeout(20)
+        assert connection.answer().error == "NoSuchKey"

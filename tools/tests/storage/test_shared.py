@@ -1,0 +1,184 @@
+"""Servers that share a folder of a network file system: what they find out, and leave alone."""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+import zs3
+from support.client import signed_put
+from support.servers import ACL, CHANGED, Server, wait_until
+from support.stores import stored
+
+NFS = "rw,vers={},rsize=262144,namlen=255,{}hard,proto=tcp,sec=sys,local_lock={},addr=10.0.0.1"
+UNCACHED = "acregmin=0,acregmax=0,acdirmin=0,acdirmax=0,"
+GLUSTER = "fd = 9\nentry_timeout = {0}.000000\nattribute_timeout = {0}.000000\ninit_recvd = 1\n"
+JUICE = '"AttrTimeout": 0,\n "DirEntryTimeout": {},\n "NegEntryTimeout": 0,\n "EntryTimeout": 0,'
+ON_NFS = f"zs3.find_mount = lambda folder: ('nfs4', '/mnt', {NFS.format(4.2, UNCACHED, 'none')!r})"
+# A machine whose locks hold on itself, but do not reach the others.
+OWN_LOCKS = """
+import fcntl
+flock = fcntl.flock
+def own_flock(file, operation):
+    if "temp-" not in os.readlink(f"/proc/self/fd/{file.fileno()}"):
+        flock(file, operation)
+fcntl.flock, zs3.MEET_SECONDS = own_flock, 0.05
+"""
+linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc")
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "files", "missing"),
+    [
+        ("ext4", "rw", {}, []),
+        ("nfs4", NFS.format(4.2, UNCACHED, "none"), {}, []),
+        ("nfs4", NFS.format(4.2, "", "none"), {}, ["is not mounted with actimeo=0"]),
+        ("nfs4", NFS.format(4.2, UNCACHED.replace("0", "1"), "none"), {}, ["actimeo=0"]),
+        ("nfs", NFS.format(3, "", "flock"), {}, ["actimeo=0", "local_lock=none"]),
+        ("fuse.glusterfs", "rw", {".meta/root/private": GLUSTER.format(0)}, []),
+        ("fuse.glusterfs", "rw", {".meta/root/private": GLUSTER.format(1)}, ["--entry-timeout=0"]),
+        ("fuse.juicefs", "rw", {".config": JUICE.format(0)}, []),
+        ("fuse.juicefs", "rw", {".config": JUICE.format(10**9)}, ["--dir-entry-cache=0"]),
+        ("fuse.juicefs", "rw", {}, ["may not be mounted with --attr-cache=0"]),
+    ],
+)
+def test_missing_options_of_a_mount_are_named(kind, options, files, missing, tmp_path, monkeypatch):
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.setattr(zs3, "find_mount", lambda folder: (kind, str(tmp_path), options))
+    zs3.make_own_folders(str(tmp_path / "data"))
+    found = list(zs3.mount_problems(str(tmp_path / "data")))
+    assert len(found) == len(missing) and all(map(str.__contains__, found, missing)), found
+
+
+@linux
+def test_the_mount_of_a_folder_is_found(tmp_path):
+    assert zs3.find_mount("/proc/self")[:2] == ("proc", "/proc")
+    assert zs3.find_mount(str(tmp_path / "missing")) == ("", "", "")
+
+
+@pytest.mark.parametrize(
+    ("change", "warning"),
+    [
+        (ON_NFS.replace(UNCACHED, ""), "/mnt (nfs4) is not mounted with actimeo=0"),
+        ("zs3.fcntl.flock = lambda *_: None", "its locks have no effect"),
+        (ON_NFS, ""),
+        ("", ""),
+    ],
+)
+def test_the_server_says_at_its_start_why_it_must_be_the_only_one(folder, change, warning):
+    with Server(ACL, data=folder, prelude=CHANGED.format(change)) as server:
+        server.stop()
+    assert [line for line in server.lines if "WARNING" in line] == [
+        f"WARNING: no other server may use this folder: {warning}"
+    ] * bool(warning)
+
+
+@linux
+@pytest.mark.parametrize("change", [ON_NFS + OWN_LOCKS, "zs3.fcntl.flock = lambda *_: None"])
+def test_an_upload_survives_the_start_of_a_server_that_cannot_see_its_lock(folder, change):
+    with Server(ACL, "--bucket=bucket", data=folder) as first:
+        s3 = first.client("bucket")
+        with s3.connect() as slow:
+            slow.send(signed_put(s3, "slow", 2_000_000) + bytes(1_500_000))
+            wait_until(lambda: any((folder / ".tmp").iterdir()))
+            sweep = f"{change}\nzs3.delete_leftovers({str(folder)!r})"
+            with Server(ACL, data=folder, prelude=CHANGED.format(sweep)):
+                slow.send(bytes(500_000))
+                slow.answer().ok()
+        s3.close()
+
+
+def test_on_a_network_file_system_leftovers_are_deleted_by_their_age(folder, monkeypatch):
+    monkeypatch.setattr(zs3, "find_mount", lambda folder: ("nfs4", "/mnt", ""))
+    zs3.make_own_folders(str(folder))
+    paths = [folder / f".locks/temp-{'0' * 16}", folder / f".tmp/temp-{'0' * 16}-1"]
+    for path in paths:
+        path.touch()
+    now = time.time()
+    for later, is_kept in ((zs3.TEMP_SECONDS - 60, True), (zs3.TEMP_SECONDS + 60, False)):
+        monkeypatch.setattr(time, "time", lambda later=later: now + later)
+        zs3.delete_leftovers(str(folder))
+        assert [path.exists() for path in paths] == [is_kept] * 2
+
+
+@linux
+def test_servers_notice_that_their_locks_do_not_reach_each_other(folder):
+    """Those of the first two do, and the lock of a server that was killed is no sign of it."""
+    right = CHANGED.format(f"{ON_NFS}\nzs3.MEET_SECONDS = 0.05")
+    with Server(ACL, data=folder, prelude=right) as first:
+        with Server(ACL, data=folder, prelude=right) as second:
+            second.kill()
+        time.sleep(0.5)
+        assert not any("WARNING" in line for line in first.lines + second.lines)
+        with Server(ACL, data=folder, prelude=CHANGED.format(ON_NFS + OWN_LOCKS)):
+            first.wait_for_line("another server uses .*, and its locks do not reach this one")
+
+
+def test_the_root_of_glusterfs_is_no_data_folder(folder: Path):
+    (folder / ".meta/graphs/active").mkdir(parents=True)
+    with pytest.raises(OSError, match="use a folder below it"):
+        zs3.start(data_dir=folder)
+
+
+@pytest.mark.parametrize(("kind", "is_linked"), [("ext4", True), ("fuse.ceph-fuse", False)])
+def test_old_versions_are_copies_where_hard_links_get_lost(folder, monkeypatch, kind, is_linked):
+    monkeypatch.setattr(zs3, "find_mount", lambda folder: (kind, "/mnt", ""))
+    store = zs3.FileStore(str(folder))
+    store.create_bucket("bucket")
+    store.versions.set_state("bucket", zs3.ENABLED)
+    stored(store, b"old")
+    with open(folder / "bucket/k") as first:
+        stored(store, b"new")
+        (saved,) = (path for path in (folder / ".versions").rglob("*") if path.is_file())
+        assert os.path.samestat(os.fstat(first.fileno()), saved.stat()) == is_linked
+    assert saved.read_bytes() == b"old"
+
+
+def test_versions_that_a_backup_brings_back_count_after_a_second(folder, monkeypatch):
+    store, later = zs3.FileStore(str(folder)), time.monotonic() + 2
+    store.create_bucket("bucket")
+    assert store.versions.state("bucket") == ""
+    (folder / ".versions/bucket").mkdir(parents=True)
+    monkeypatch.setattr(time, "monotonic", lambda: later)
+    assert store.versions.state("bucket") == zs3.ENABLED
+
+
+def test_a_folder_that_another_machine_removes_during_a_listing_is_empty(tmp_path, monkeypatch):
+    def stale(path):
+        raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "scandir", stale)
+        assert list(zs3.read_names(f"{tmp_path}/removed/")) == []
+        with pytest.raises(OSError, match="Stale"):
+            list(zs3.read_names(f"{tmp_path}/"))
+
+
+def test_a_clock_that_is_ahead_hides_no_object_from_a_listing(folder, monkeypatch):
+    """JuiceFS does not change the date of a folder twice within 100 ms."""
+    store, now, stat = zs3.FileStore(str(folder)), time.time(), os.stat
+    store.create_bucket("bucket")
+    bucket, status = f"{folder}/bucket/", os.stat(folder / "bucket")
+    monkeypatch.setattr(time, "time", lambda: now + zs3.MAX_SKEW_SECONDS)
+    monkeypatch.setattr(os, "stat", lambda path, **more: status if path == bucket else stat(path))
+    for keys in (["a"], ["a", "b"]):
+        (folder / "bucket" / keys[-1]).touch()
+        assert [info.key for info in store.scan("bucket", "", "", "")] == keys
+
+
+def test_the_names_of_a_folder_are_read_until_its_state_has_lasted(folder, monkeypatch):
+    store, began, read, reads = zs3.FileStore(str(folder)), time.monotonic(), zs3.read_names, []
+    store.create_bucket("bucket")
+    monkeypatch.setattr(zs3, "read_names", lambda path: reads.append(path) or read(path))
+    for later, is_read in ((0, True), (-0.1, True), (0.1, True), (0.2, False)):
+        moment = began + (later and zs3.RACY_SECONDS + later)
+        monkeypatch.setattr(time, "monotonic", lambda moment=moment: moment)
+        reads.clear()
+        assert not list(store.scan("bucket", "", "", "")) and bool(reads) == is_read

@@ -1,0 +1,270 @@
+"""Drive headless Chromium through the DevTools protocol."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import os
+import shutil
+import signal
+import subprocess
+import time
+from pathlib import Path
+from typing import Any
+
+from support.servers import wait_until
+
+CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
+FLAGS = (
+    "--headless",
+    "--disable-gpu",
+    "--disable-quic",
+    "--no-first-run",
+    "--disable-sync",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-dev-shm-usage",
+    "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1",
+    "--remote-debugging-pipe",
+    # They take a third of the processor time: pages of the address bar, and spare processes.
+    "--disable-software-rasterizer",
+    "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,"
+    "InitialWebUI,PreloadTopChromeWebUI,RenderDocument,SpareRendererForSitePerProcess",
+)
+
+
+class Browser:
+    """Chromium, driven by its DevTools protocol: JSON between NUL bytes, through the descriptors 3
+    and 4 (https://chromedevtools.github.io/devtools-protocol/). `events` are all that came."""
+
+    def __init__(self, profile: Path) -> None:
+        self.events: list[dict[str, Any]] = []
+        self._number, self._buffer = 0, b""
+        (commands, to_browser), (from_browser, answers) = os.pipe(), os.pipe()
+        # The shell renames the descriptors, which must not be 3 or 4 already.
+        given = [fcntl.fcntl(end, fcntl.F_DUPFD, 10) for end in (commands, answers)]
+        redirect = 'exec "$@" 3<&{} 4>&{}'.format(*given)
+        root = ["--no-sandbox"] if os.geteuid() == 0 else []
+        names = ("HOME", "TMPDIR", "XDG_CONFIG_HOME", "XDG_CACHE_HOME")
+        folders = dict.fromkeys(names, str(profile))
+        self._process = subprocess.Popen(
+            ["bash", "-c", redirect, "bash", CHROMIUM, *FLAGS, *root, f"--user-data-dir={profile}"],
+            pass_fds=given,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+            env=os.environ | folders,
+        )
+        for end in (commands, answers, *given):
+            os.close(end)
+        self._to, self._from = to_browser, from_browser
+
+    def close(self) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signal.SIGTERM)
+        self._process.wait()
+        os.close(self._to)
+        os.close(self._from)
+
+    def call(self, method: str, session: str = "", **parameters: Any) -> Any:
+        """The result of a command."""
+        self._number += 1
+        command = {"id": self._number, "method": method, "params": parameters}
+        if session:
+            command["sessionId"] = session
+        os.write(self._to, json.dumps(command).encode() + b"\0")
+        while True:
+            while b"\0" not in self._buffer:
+                received = os.read(self._from, 2**20)
+                assert received, "Chromium has ended"
+                self._buffer += received
+            text, _, self._buffer = self._buffer.partition(b"\0")
+            message = json.loads(text)
+            if message.get("id") == self._number:
+                assert "error" not in message, message["error"]
+                return message["result"]
+            self.events.append(message)
+
+
+class Tab:
+    """A tab in a session of its own, without the cookies and the storage of others."""
+
+    def __init__(self, browser: Browser, url: str) -> None:
+        self._browser, self.is_phone = browser, False
+        self.context = browser.call("Target.createBrowserContext")  # its id, by name
+        target = browser.call("Target.createTarget", url="about:blank", **self.context)
+        attached = browser.call("Target.attachToTarget", targetId=target["targetId"], flatten=True)
+        self._session = attached["sessionId"]
+        for domain in ("Page", "Runtime", "Log", "Network"):
+            self.call(f"{domain}.enable")
+        self.call("Page.navigate", url=url)
+        self.wait("document.readyState === 'complete' && location.protocol === 'http:'")
+
+    def call(self, method: str, **parameters: Any) -> Any:
+        return self._browser.call(method, self._session, **parameters)
+
+    def run(self, script: str) -> Any:
+        """The value of a JavaScript expression, after its promise if it is one."""
+        answer = self.call(
+            "Runtime.evaluate",
+            expression=script,
+            awaitPromise=True,
+            returnByValue=True,
+            userGesture=True,
+        )
+        assert "exceptionDetails" not in answer, answer["exceptionDetails"]
+        return answer["result"].get("value")
+
+    def wait(self, condition: str) -> Any:
+        """Wait until a JavaScript expression is true, and return its value."""
+        deadline = time.monotonic() + 20
+        while not (value := self.run(condition)):
+            assert time.monotonic() < deadline, f"{condition}; the page: {self.text()}"
+            time.sleep(0.02)
+        return value
+
+    def reload(self, button: str = "") -> None:
+        """Reload the page, or click the button that does so. Meanwhile, no script can run."""
+        before = self._loads()
+        if button:
+            self.click(button)
+        else:
+            self.run("void setTimeout(() => location.reload())")
+        while self._loads() == before:
+            self._browser.call("Browser.getVersion")  # receives events, too
+
+    def _loads(self) -> int:
+        load = ("Page.loadEventFired", self._session)
+        events = self._browser.events
+        return sum((event["method"], event.get("sessionId")) == load for event in events)
+
+    def text(self) -> str:
+        """All visible text."""
+        return str(self.run("document.body.innerText"))
+
+    def see(self, text: str) -> None:
+        """Wait until the page, or its dialog, has this text."""
+        scope = "(document.querySelector('dialog') ?? document.body)"
+        self.wait(f"{scope}?.innerText.includes({json.dumps(text)})")
+
+    def place(self, element: str) -> dict[str, float]:
+        """Wait until the middle of an element can be hit: no other element lies above it. Scrolls
+        if necessary. The element is the value of a JavaScript expression."""
+        script = f"""(() => {{
+            const element = {element}, middle = () => {{
+                const {{x, y, width, height}} = element.getClientRects()[0] ?? new DOMRect();
+                return {{x: x + width / 2, y: y + height / 2}};
+            }};
+            const isHit = ({{x, y}}) => element.contains(document.elementFromPoint(x, y));
+            if (element && !isHit(middle())) element.scrollIntoView({{block: "center"}});
+            return element && isHit(middle()) && middle();
+        }})()"""
+        place = None
+        while place != (place := self.wait(script)):
+            pass  # it moves
+        return dict(place)
+
+    def press(self, element: str, modifiers: int = 0) -> None:
+        """Click with the mouse in the middle of an element, or tap there on a phone."""
+        self.press_at(self.place(element), modifiers)
+
+    def press_at(self, place: dict[str, float], modifiers: int = 0, count: int = 1) -> None:
+        if self.is_phone:
+            self.call("Input.dispatchTouchEvent", type="touchStart", touchPoints=[place])
+            self.call("Input.dispatchTouchEvent", type="touchEnd", touchPoints=[])
+            return
+        for kind in ("mouseMoved", "mousePressed", "mouseReleased"):
+            button = {} if kind == "mouseMoved" else {"button": "left", "clickCount": count}
+            self.call("Input.dispatchMouseEvent", type=kind, modifiers=modifiers, **place, **button)
+
+    def click(self, name: str, modifiers: int = 0) -> None:
+        """Click the link or button with this text."""
+        self.press(named(name), modifiers)
+
+    def select(self, name: str) -> None:
+        """Select the row of the list with this name."""
+        self.press(f"""[...$("list").rows].find(row => row.querySelector("bdi").textContent
+            === {json.dumps(name)})?.querySelector("input")""")
+
+    def write(self, element: str, text: str) -> None:
+        """Replace the text of a field."""
+        self.press(element)
+        self.run(f"{element}.select()")
+        self.call("Input.insertText", text=text)
+
+    def answer(self, text: str, button: str) -> None:
+        """Write into the dialog and click one of its buttons."""
+        self.write("document.querySelector('dialog input')", text)
+        self.click(button)
+
+    def key(self, key: str, text: str = "", modifiers: int = 0) -> None:
+        for kind in ("keyDown", "keyUp"):
+            code = {"Tab": 9, "Enter": 13, "Escape": 27}.get(key, 0)
+            self.call(
+                "Input.dispatchKeyEvent",
+                type=kind,
+                key=key,
+                code=key,
+                text=text,
+                windowsVirtualKeyCode=code,
+                modifiers=modifiers,
+            )
+
+    def sign_in(self, access: str = "minioadmin", secret: str = "minioadmin") -> None:
+        for name, value in (("access", access), ("secret", secret)):
+            self.write(f"$('{name}')", value)
+        self.click("Sign in")
+
+    def drop(self, *files: Path, on: str = "") -> None:
+        """Drop files on the page, or on the link with this text."""
+        data = {"items": [], "files": [str(file) for file in files], "dragOperationsMask": 1}
+        place = self.place(named(on)) if on else {"x": 300, "y": 200}
+        for kind in ("dragEnter", "dragOver", "drop"):
+            self.call("Input.dispatchDragEvent", type=kind, **place, data=data)
+
+    def drag(self, name: str, target: str) -> None:
+        """Drag a link or button with the mouse, and drop it on another one."""
+        start, end = self.place(named(name)), self.place(named(target))
+        steps = [
+            ("mouseMoved", start),
+            ("mousePressed", start),
+            ("mouseMoved", start | {"x": start["x"] + 20}),
+            ("mouseMoved", end),
+            ("mouseMoved", end | {"x": end["x"] + 1}),
+            ("mouseReleased", end),
+        ]
+        for kind, place in steps:
+            self.call("Input.dispatchMouseEvent", type=kind, **place, button="left", clickCount=1)
+
+    def download(self, folder: Path, count: int = 1) -> list[Path]:
+        """Click "Download", and wait for a number of files in a new folder."""
+        folder.mkdir()
+        self._browser.call(
+            "Browser.setDownloadBehavior",
+            behavior="allow",
+            downloadPath=str(folder),
+            eventsEnabled=True,
+            **self.context,
+        )
+        before = len(self._browser.events)
+        self.click("Download")
+        wait_until(
+            lambda: (
+                self.text()
+                and count
+                == sum(
+                    event["params"].get("state") == "completed"
+                    for event in self._browser.events[before:]
+                    if event["method"] == "Browser.downloadProgress"
+                )
+            )
+        )
+        return sorted(folder.iterdir())
+
+
+def named(name: str) -> str:
+    """An expression for the link or button with this text, in the dialog if there is one."""
+    return f"""[...(document.querySelector("dialog") ?? document)
+        .querySelectorAll("a, button")].filter(each => each.offsetParent)
+        .find(each => each.textContent === {json.dumps(name)})"""

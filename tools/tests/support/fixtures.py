@@ -1,0 +1,115 @@
+"""The fixtures that tests of several subjects use. pyproject.toml loads this file as a plugin.
+
+A test that uses `s3` or `service` runs against a standalone server and against three nodes. The
+marks in marks.py change that. A test file can override `s3` with a fixture of its own."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from support.client import Client
+from support.servers import (
+    BUCKET_NUMBERS,
+    CORE,
+    FLAGS,
+    NODE,
+    Server,
+    Service,
+    distributed,
+    wait_for_peers,
+    without_tracebacks,
+)
+
+# Requests to test servers must not go through the proxy of HTTP_PROXY.
+OTHERS = os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "")
+os.environ["no_proxy"] = os.environ["NO_PROXY"] = f"localhost,127.0.0.1,{OTHERS}".rstrip(",")
+
+# Name -> number of nodes of the cluster, or 0 for a standalone server. A larger cluster serves the
+# tests with the variable ZS3_NODES=12.
+STORES = {"file": 0, "three nodes": int(os.environ.get("ZS3_NODES", "3"))}
+
+
+def is_parametrized(metafunc: pytest.Metafunc, name: str) -> bool:
+    """Return whether the test lists the values of this argument itself."""
+    return any(
+        name in str(mark.args[0]) for mark in metafunc.definition.iter_markers("parametrize")
+    )
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """Run each test that needs the fixture `service` against the stores that its marks allow."""
+    marks = {mark.name for mark in metafunc.definition.iter_markers()}
+    if "service" in metafunc.fixturenames and not is_parametrized(metafunc, "service"):
+        stores = ["core"] * ("core" in marks and hasattr(os, "setxattr")) + ["file"]
+        stores += ["three nodes"] * ("one_store" not in marks and sys.platform != "win32")
+        metafunc.parametrize("service", stores, indirect=True, scope="session")
+
+
+@pytest.fixture(scope="session")
+def service(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Service]:
+    folder = tmp_path_factory.mktemp("store")
+    with contextlib.ExitStack() as stack:
+        servers: list[Server] = []
+        if request.param == "core":
+            server = Server(data=folder / "data", prelude=CORE, ready=False)
+            yield Service("core", [stack.enter_context(server)])
+            return
+        for number in range(max(1, STORES[request.param])):
+            data = folder / f"data{number}"
+            if STORES[request.param]:
+                server = Server(*FLAGS, *distributed(servers), data=data, prelude=NODE)
+            else:
+                (data / ".meta").mkdir(parents=True)  # a new folder is stricter than a cluster
+                server = Server(*FLAGS, data=data)
+            servers.append(stack.enter_context(server))
+        if STORES[request.param]:
+            wait_for_peers(servers)
+        yield Service(request.param, servers)
+    shutil.rmtree(folder, ignore_errors=True)
+
+
+@pytest.fixture
+def s3(service: Service) -> Iterator[Client]:
+    """A client with the key of the admin and a new bucket."""
+    client = service.client(f"bucket-{next(BUCKET_NUMBERS)}")
+    client.on_bucket("PUT").ok()
+    with without_tracebacks(*service.servers):
+        yield client
+    client.close()
+
+
+@pytest.fixture(scope="session")
+def shared_file_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    """A standalone server for all tests of a process that use the fixture `disk`."""
+    folder = tmp_path_factory.mktemp("file")
+    with Server(*FLAGS, data=folder / "data") as server:
+        yield server
+    shutil.rmtree(folder)
+
+
+@pytest.fixture
+def disk(shared_file_server: Server) -> Iterator[Client]:
+    """A client of a standalone server with a new bucket, whose folder is `disk.folder`."""
+    client = shared_file_server.client(f"disk-{next(BUCKET_NUMBERS)}")
+    client.folder = shared_file_server.data / client.bucket
+    client.on_bucket("PUT").ok()
+    with without_tracebacks(shared_file_server):
+        yield client
+    client.close()
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Iterator[Path]:
+    """The path of a data folder for a server of the test. Its parent exists."""
+    yield tmp_path / "data"
+    shutil.rmtree(tmp_path, ignore_errors=True)

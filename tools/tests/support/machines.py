@@ -1,0 +1,280 @@
+"""Simulated machines of a cluster: folders and stores are real, the network and the clock are not.
+
+A test sees what an operator and a client see: commands, folders, answers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import io
+import json
+import random
+import shutil
+import socket
+import tempfile
+import threading
+import types
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zs3
+import zs3_dist
+from support.servers import MEMORY
+from zs3 import S3Error
+
+STEP_SECONDS = 0.1  # between two looks at the jobs that are due
+
+
+class Wire(zs3_dist.Peers):
+    """Delivers questions to the stores of `machines` by calls."""
+
+    machines: Machines
+
+    def ask(
+        self,
+        questions: Sequence[zs3_dist.Question],
+        enough: Callable[[Any], object],
+        first: int,
+        seconds: float,
+        linger: float = 0,
+    ) -> dict[int, zs3_dist.Reply]:
+        replies: dict[int, zs3_dist.Reply] = {}
+        for number, question in enumerate(questions):
+            if number >= first and enough(replies):
+                break
+            to = question.to
+            reply = self.deliver(question, to)
+            replies[to.node] = reply
+            if not reply.status:
+                self.failed(to)
+        return replies
+
+    def deliver(self, question: zs3_dist.Question, to: zs3_dist.Contact) -> zs3_dist.Reply:
+        store = self.machines.reached(self.seal.own.address, to.address)
+        if store is None:
+            return zs3_dist.Reply(0)
+        head, mac = self.seal.request(question)
+        method, path, query, _, headers = zs3.parse_head(head)
+        body = io.BytesIO(bytes(question.body))
+        source = types.SimpleNamespace(socket=self.machines.open_socket)
+        wire = types.SimpleNamespace(
+            readinto=body.readinto, source=source, declared=len(question.body)
+        )
+        request = zs3.Request(method, path, query, headers, zs3.Settings({}), wire=wire)  # type: ignore[arg-type]
+        answer = store.internal(request)
+        data = bytes(answer.body)  # type: ignore[arg-type]
+        is_block = question.path.startswith("fetch/") and answer.status == 200
+        proof = "" if is_block else self.seal.proof(mac, answer.status, data)
+        is_valid = answer.headers.get("x-zs3-proof", "") == proof
+        return zs3_dist.Reply(answer.status, data) if is_valid else zs3_dist.Reply(0)
+
+
+class Waits(threading.Condition):
+    """A condition for which time only passes here, after the work of all threads."""
+
+    machines: Any
+
+    def wait_for(self, predicate: Callable[[], Any], timeout: float) -> Any:
+        if not predicate():
+            self.machines.work()
+        if not predicate():
+            self.machines.sleep(timeout and max(timeout, STEP_SECONDS / 2))
+        return predicate()
+
+
+class Machines:
+    """Nodes by name: each has a folder and, while it runs, a store."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+        self.folder = Path(tempfile.mkdtemp(dir=MEMORY or None, prefix="zs3-machines-"))
+        self.now, self.pick, self.looked = 0.0, random.Random(seed), 0.0
+        self.apart: set[str] = set()  # nodes that do not reach the others
+        self.stores: dict[str, Any] = {}
+        self.jobs: dict[str, list[tuple[float, Callable[[], None], float]]] = {}  # next time first
+        self.begun: list[tuple[zs3_dist.Cluster, Any]] = []  # steps for other threads of nodes
+        self.open_socket, self._other_end = socket.socketpair()  # of each request
+        clock = types.SimpleNamespace(
+            monotonic=lambda: self.now,
+            time=lambda: 1.7e9 + self.now,
+            sleep=self.sleep,
+            time_ns=lambda: int((1.7e9 + self.now) * 1e9),
+        )
+        monkeypatch.setattr(zs3_dist, "time", clock)
+        monkeypatch.setattr(zs3_dist, "JOIN_WAIT_SECONDS", 0.0)
+        monkeypatch.setattr(zs3_dist, "KEY_ROUNDS", 1)
+        monkeypatch.setattr(zs3_dist, "Peers", type("Wire", (Wire,), {"machines": self}))
+        monkeypatch.setattr(
+            zs3_dist.threading, "Condition", type("Waits", (Waits,), {"machines": self})
+        )
+
+    def close(self) -> None:
+        for name in [*self.stores]:
+            self.stop(name)
+        self.open_socket.close()
+        self._other_end.close()
+        shutil.rmtree(self.folder)
+
+    def sleep(self, seconds: float) -> None:
+        self.now += seconds
+
+    def reached(self, sender: str, address: str) -> Any:
+        """The store at an address, None if it does not run or cannot be reached."""
+        name = address.partition(":")[0]
+        is_cut = (name in self.apart) != (sender.partition(":")[0] in self.apart)
+        return None if is_cut else self.stores.get(name)
+
+    def work(self) -> None:
+        """Carry out the steps that nodes have begun in other threads."""
+        while self.begun:
+            cluster, steps = self.begun.pop(0)
+            if not cluster.is_busy and not cluster.peers.closed:
+                with contextlib.suppress(S3Error):  # too few nodes answer
+                    cluster.run(steps)
+
+    # --- Operators ---
+
+    def start(self, name: str, *flags: str) -> None:
+        """Run `zs3 --distributed`, with this name as the host name."""
+        data = self.folder / name
+        own = [f"--data-dir={data}", f"--advertise={name}:9000", "--port=9000"]
+        store = zs3_dist.open_store(zs3.parse_arguments(["--distributed", *own, *flags]))
+        begin = functools.partial(lambda *given: self.begun.append(given), store.cluster)
+        store.cluster.begin = begin  # type: ignore[method-assign]
+        self.stores[name] = store
+        self.jobs[name] = [(self.now, *job) for job in store.jobs]
+
+    def stop(self, name: str) -> None:
+        del self.jobs[name]
+        self.stores.pop(name).close()
+
+    def copy(self, name: str) -> Path:
+        """A snapshot of the folder of a node that is stopped."""
+        target = Path(tempfile.mkdtemp(dir=self.folder))
+        return shutil.copytree(self.folder / name, target, dirs_exist_ok=True)
+
+    def replace(self, name: str, copy: Path | None = None) -> None:
+        """Replace the folder of a node that does not run by a copy, or empty it."""
+        shutil.rmtree(self.folder / name, ignore_errors=True)
+        if copy:
+            shutil.copytree(copy, self.folder / name)
+
+    def remove_id(self, name: str) -> None:
+        (self.folder / name / ".node_id").unlink()
+
+    def ping(self, name: str) -> dict[str, Any]:
+        answer = self.stores[name].internal(
+            zs3.Request("GET", "/_zs3/ping", "", {}, zs3.Settings({}))
+        )
+        status: dict[str, Any] = json.loads(answer.body)
+        return status
+
+    def run(self, seconds: float, until: Callable[[], object] = bool) -> bool:
+        """Let time pass, for as long as `until` is false. Returns whether it became true."""
+        end = self.now + seconds
+        while self.now < end:
+            if self.now - self.looked >= 1:
+                self.looked = self.now
+                if until():
+                    return True
+            self.now += STEP_SECONDS
+            self.work()
+            for name in self.pick.sample([*self.jobs], len(self.jobs)):
+                self._run_jobs(name)
+        return bool(until())
+
+    def _run_jobs(self, name: str) -> None:
+        for index, (due, job, interval) in enumerate(self.jobs[name]):
+            if due <= self.now:
+                with contextlib.suppress(S3Error):  # too few nodes answer
+                    job()
+                self.jobs[name][index] = self.now + interval, job, interval
+
+    def whole(self) -> bool:
+        """Whether all nodes say that they are one cluster, which is complete."""
+        pings = [self.ping(name) for name in self.stores]
+        return all(ping["complete"] and ping["members"] == len(pings) for ping in pings)
+
+    # --- Clients ---
+
+    def put(self, name: str, key: str, text: str) -> bool:
+        """Whether an object was stored; its bucket is created if necessary."""
+        data = text.encode()
+        with contextlib.suppress(S3Error):
+            self.stores[name].create_bucket("bucket", {})
+            body = zs3.Body(io.BytesIO(data), len(data))
+            self.stores[name].put_object("bucket", key, body, {}, zs3.NO_CONDITION)
+            return True
+        return False
+
+    def delete(self, name: str, key: str) -> None:
+        self.stores[name].delete_object("bucket", key, zs3.NO_CONDITION)
+
+    def objects(self, name: str) -> Mapping[str, str]:
+        """The texts of all objects by key."""
+        store, found = self.stores[name], {}
+        for info in store.scan("bucket", "", "", ""):
+            content = store.open_object("bucket", info.key)[1]
+            found[info.key] = b"".join(map(bytes, content.chunks(0, info.size))).decode()
+            content.close()
+        return found
+
+
+COMMANDS = {"a": (), "b": ("--bootstrap=a:9000",), "c": ("--bootstrap=a:9000",)}
+QUICK = "--gossip-interval-ms=3000"
+
+
+class Cluster(Machines):
+    """Three nodes that were started by the commands of docs/cluster.md, and their clients."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, count: int = 3) -> None:
+        super().__init__(monkeypatch, seed=count)
+        self.written: dict[str, str] = {}
+        for name in "abc"[:count]:
+            self.start(name)
+            assert self.run(30, lambda name=name: self.ping(name)["joined"])
+        self.write(*"abc"[:count])
+        self.settle()
+
+    def start(self, name: str, *flags: str) -> None:
+        super().start(name, QUICK, *COMMANDS[name], *flags)
+
+    def restart(self, name: str, *flags: str) -> None:
+        self.stop(name)
+        self.start(name, *flags)
+
+    def write(self, *names: str) -> None:
+        """An inline object and one with a block through each of these nodes, if it takes them."""
+        for name in names:
+            for size in (1, 5000):
+                key = f"{name}{len(self.written)}"
+                if self.put(name, key, key * size):
+                    self.written[key] = key * size
+
+    def settle(self) -> None:
+        """All nodes become one cluster, and have everything that was answered."""
+        assert self.run(300, self.whole), [self.ping(name) for name in self.stores]
+        for name in self.stores:
+            assert self.objects(name) == self.written
+
+    def copies(self) -> dict[str, Path]:
+        """Snapshots of the folders of all nodes, each of which was stopped for it."""
+        found = {}
+        for name in "abc":
+            self.stop(name)
+            found[name] = self.copy(name)
+            self.start(name)
+            self.settle()
+        return found
+
+    def identity(self, name: str) -> str:
+        found: str = self.ping(name)["id"]
+        return found
+
+
+def start(cluster: Cluster, name: str, *flags: str) -> None:
+    """Start a node with other flags than the usual ones."""
+    Machines.start(cluster, name, QUICK, *flags)

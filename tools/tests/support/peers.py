@@ -1,0 +1,46 @@
+"""A cluster node that runs alone in the process of the test, and a peer that talks to it."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+from typing import Any
+
+import zs3
+import zs3_dist
+from zs3_dist import Contact, pack
+
+DEFAULTS = zs3.parse_arguments(["--distributed"])
+
+
+def options(**changes: Any) -> argparse.Namespace:
+    """The options of a node."""
+    return argparse.Namespace(**{**vars(DEFAULTS), **changes})
+
+
+class Lonely:
+    """A node of a cluster of one, with a disk, and a peer's seal."""
+
+    def __init__(self, folder: Path) -> None:
+        given = options(data_dir=str(folder), advertise="127.0.0.1:9", cluster_secret="secret")
+        self.store = zs3_dist.open_store(given)
+        self.cluster = self.store.cluster
+        self.own, self.peers = self.cluster.own, self.cluster.peers
+        own, address = self.own.as_json()
+        found = {
+            "do": "found",
+            "id": "0",
+            "cluster": "0",
+            "replicas": 3,
+            "voters": [own],
+            "members": {own: address},
+        }
+        with self.cluster.log.lock:
+            self.cluster.log.commit(pack([found]).decode())
+        self.peer = zs3_dist.Seal(Contact(7, "127.0.0.1:7"), "secret")
+
+    def state(self) -> str:
+        """All that a request could change."""
+        dump = "\n".join(self.cluster.log._db.iterdump())
+        blocks = sorted(block for block, _ in self.cluster.blocks.walk())
+        return f"{dump}{blocks}{self.cluster.contacts()}"

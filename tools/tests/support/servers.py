@@ -1,0 +1,263 @@
+"""Start zs3 servers as processes, read their logs, and wait for them."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import json
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from support.client import Client
+from support.samples import MIN_PART
+from support.signatures import ADMIN, READER, WRITER
+
+# The root of the repository.
+HERE = Path(__file__).resolve().parents[3]
+# Otherwise each of the hundreds of servers would compile zs3.py again.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+# A folder in memory, where a flush costs nothing, or an empty string.
+MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else ""
+
+
+# Starts the server as `python zs3.py` does. The braces stand for Python that changes zs3 before,
+# for example a limit.
+CHANGED = "import os, zs3\n{}\nos._exit(zs3.main())"
+
+
+def program(text: str = CHANGED.format(""), folder: Path = HERE) -> list[str]:
+    """The command of a Python that imports the modules of this clone, or of another folder."""
+    start = f"import sys; sys.path[0] = {str(folder)!r}\n{text}"
+    return [sys.executable, "-X", "utf8", "-c", start]
+
+
+class Server:
+    """A zs3 process on a free port of 127.0.0.1. A thread collects the lines of its log."""
+
+    def __init__(
+        self, *arguments: str, data: Path, environment: Mapping[str, str] | None = None,
+        prelude: str = CHANGED.format(""),
+        script: Path | None = None, flags: Iterable[str] = (), ready: bool = True,
+    ) -> None:  # fmt: skip
+        """Runs the Python text `prelude`, or the file `script` with `flags` of Python. Waits until
+        the server is healthy or, without `ready`, until it listens."""
+        inherited = {
+            name: value
+            for name, value in os.environ.items()
+            if not name.startswith(("ZS3_", "MINIO_", "AWS_"))
+        }
+        self.data = data
+        self.started = time.monotonic()
+        start = [sys.executable, *flags, str(script)] if script else program(prelude)
+        command = [*start, "--port=0", f"--data-dir={data}", *arguments]
+        self.process = subprocess.Popen(
+            command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, cwd=data.parent,
+            env=inherited | dict(environment or {}), start_new_session=True,
+        )  # fmt: skip
+        self.lines: list[str] = []
+        self.line_added = threading.Condition()  # guards `lines`
+        self.reader = threading.Thread(target=self.read_log, daemon=True)
+        self.reader.start()
+        try:
+            banner = self.wait_for_line(r"http://[^\s/]+:\d+")
+            self.port = int(re.findall(r"http://[^\s/]+:(\d+)", banner)[0])
+            while ready and not self.healthy():
+                time.sleep(0.01)
+        except BaseException:
+            self.kill()
+            raise
+
+    def healthy(self) -> bool:
+        """Whether the server is ready. An error if it has ended, or is not ready after 30 s. Reads
+        until the end of the connection, so that the server does not count it in later tests."""
+        assert self.process.poll() is None and time.monotonic() < self.started + 30, self.lines
+        with socket.create_connection(("127.0.0.1", self.port), timeout=30) as connection:
+            connection.sendall(
+                b"GET /_zs3/health HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n"
+            )
+            return connection.makefile("rb").read().startswith(b"HTTP/1.1 200")
+
+    def read_log(self) -> None:
+        assert self.process.stderr
+        for line in self.process.stderr:
+            with self.line_added:
+                self.lines.append(line.decode(errors="replace").rstrip("\n"))
+                self.line_added.notify_all()
+        with self.line_added:
+            self.line_added.notify_all()
+
+    def wait_for_line(self, pattern: str, seconds: float = 20) -> str:
+        """Wait for a line of the log that matches `pattern`. Returns the first one, which may be
+        older than this call."""
+        expression = re.compile(pattern)
+        deadline = time.monotonic() + seconds
+        searched = 0
+        with self.line_added:
+            while True:
+                for line in self.lines[searched:]:
+                    if expression.search(line):
+                        return line
+                searched = len(self.lines)
+                left = deadline - time.monotonic()
+                alive = self.process.poll() is None
+                if not self.line_added.wait(min(left, 0.2)) and (left <= 0 or not alive):
+                    raise AssertionError(f"no line with {pattern!r} in: {self.lines[-20:]}")
+
+    def client(self, bucket: str = "", credential: tuple[str, str, str] = ADMIN) -> Client:
+        return Client([self.port], bucket, credential)
+
+    def stop(self) -> int:
+        """Send SIGTERM. Returns the exit status."""
+        self.process.terminate()
+        try:
+            return self.process.wait(20)
+        finally:
+            self.kill()
+
+    def kill(self) -> None:
+        """Send SIGKILL to the process and its workers, and wait for the end of the log."""
+        if self.process.poll() is None:
+            if sys.platform == "win32":
+                self.process.kill()
+            else:  # also the workers, which would end gracefully
+                os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.wait(20)
+        self.reader.join(20)
+        if self.process.stderr:
+            self.process.stderr.close()
+
+    def __enter__(self) -> Server:
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        if self.process.poll() is None:
+            self.process.terminate()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self.process.wait(10)
+        self.kill()
+        assert kind or not any("Traceback" in line for line in self.lines), "\n".join(self.lines)
+
+
+def run_zs3(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
+    """Run zs3 with options that do not start a server, or with invalid ones."""
+    names = {
+        name: value for name, value in os.environ.items() if not name.startswith(("ZS3_", "MINIO_"))
+    }
+    return subprocess.run(
+        check=False, args=[*program(), *arguments],
+        env=names | environment, text=True,
+        timeout=30,
+        capture_output=True,
+    )  # fmt: skip
+
+
+def with_mounts(*mounts: Sequence[str], change: str = "") -> str:
+    """A prelude for Server that runs mount(8) with each of these lists of arguments before. Other
+    processes do not see the mounts, which end with the server. `change` is Python that changes zs3.
+    Skips the test if it may not mount."""
+    if subprocess.run(["unshare", "-m", "true"], check=False, capture_output=True).returncode:
+        pytest.skip("mounting is not allowed here")
+    return f"""
+import ctypes, subprocess
+assert ctypes.CDLL(None).unshare(0x20000) == 0  # CLONE_NEWNS
+for arguments in {[["--make-rprivate", "/"], *map(list, mounts)]!r}:
+    subprocess.run(["mount", *arguments], check=True)
+{CHANGED.format(change)}"""
+
+
+def wait_until(condition: Callable[[], object], seconds: float = 30) -> None:
+    """Wait until the condition is true. An error after `seconds`."""
+    deadline = time.monotonic() + seconds
+    while not condition():
+        assert time.monotonic() < deadline, f"still false after {seconds} s"
+        time.sleep(0.01)
+
+
+def reachable(address: str, port: int) -> bool:
+    try:
+        socket.create_connection((address, port), timeout=2).close()
+    except OSError:
+        return False
+    return True
+
+
+ACL = "--acl=" + ",".join(":".join(credential) for credential in (ADMIN, WRITER, READER))
+FLAGS = (
+    ACL, "--public-read=public-bucket", "--bucket=public-bucket",
+    "--cors-origin=https://app.example",
+    "--domain=s3.test", f"--min-part-size={MIN_PART}",
+)  # fmt: skip
+
+# A program that runs part 1 of zs3.py alone, as serve_folder() does.
+CORE = f"""
+import pathlib, socket, types
+source, _, _ = pathlib.Path(sys.path[0], "zs3.py").read_text().partition("\\n# Part 2")
+zs3 = sys.modules["zs3"] = types.ModuleType("zs3")
+exec(compile(source, "zs3.py", "exec"), vars(zs3))
+credentials = {{row[1]: zs3.Credential(*row) for row in {(ADMIN, WRITER, READER)}}}
+settings = zs3.Settings(credentials, min_part_bytes={MIN_PART})
+listener = socket.create_server(("127.0.0.1", 0))
+print("http://%s:%d" % listener.getsockname(), file=sys.stderr, flush=True)
+folder = next(flag.partition("=")[2] for flag in sys.argv if flag.startswith("--data-dir="))
+zs3.HttpServer(listener, zs3.Service(zs3.FileStore(folder), settings)).serve_forever()
+"""
+
+
+class Service(NamedTuple):
+    """The servers that the suite tests, and their name in STORES."""
+
+    name: str
+    servers: list[Server]
+
+    def client(self, bucket: str = "", credential: tuple[str, str, str] = ADMIN) -> Client:
+        return Client([server.port for server in self.servers], bucket, credential)
+
+
+QUICK_KEY = "import zs3_dist; zs3_dist.KEY_ROUNDS = 1"  # it takes longer than the rest of a start
+
+# A prelude for a node of a cluster. It need not wait until others could find it before it founds a
+# cluster, and it sends few keys in a message, so that a listing needs several.
+NODE = CHANGED.format(f"{QUICK_KEY}; zs3_dist.BATCH, zs3_dist.FOUND_PROBES = 20, 0")
+
+
+def distributed(bootstrap: list[Server]) -> list[str]:
+    """The options of a node that joins these, or founds a cluster."""
+    peers = ",".join(f"127.0.0.1:{server.port}" for server in bootstrap)
+    return ["--distributed", "--host=127.0.0.1", *([f"--bootstrap={peers}"] if peers else [])]
+
+
+def wait_for_peers(servers: list[Server]) -> None:
+    """Wait until each node of a cluster lists all other nodes."""
+
+    def lists_the_others(client: Client) -> bool:
+        peers = json.loads(client.unsigned("GET", "/_zs3/peers").ok().body)
+        return len(peers["peers"] if isinstance(peers, dict) else peers) >= len(servers) - 1
+
+    for server in servers:
+        with contextlib.closing(server.client()) as client:
+            wait_until(functools.partial(lists_the_others, client))
+
+
+BUCKET_NUMBERS = itertools.count(1)
+
+
+@contextlib.contextmanager
+def without_tracebacks(*servers: Server) -> Iterator[None]:
+    """No server logs a traceback during the block."""
+    before = [len(server.lines) for server in servers]
+    yield
+    for server, start in zip(servers, before, strict=True):
+        log = server.lines[start:]
+        assert not any("Traceback" in line for line in log), "\n".join(log)
