@@ -9,6 +9,7 @@ import sys
 from support.servers import HERE
 
 
+@pytest.mark.slow
 def test_benchmark_prints_the_ratios_of_two_versions():
     options = ["--rounds=1", "--seconds=0.05", "--workloads"]
     command = [sys.executable, str(HERE / "benchmark.py"), "zs3", f"old={HERE / 'zs3.py'}"]

@@ -13,6 +13,7 @@ import zs3
 from support.checksums import md5_base64
 from support.client import Answer, Client, race
 from support.forms import BOUNDARY, post_form, signed_form
+from support.marks import seeds
 from support.samples import AWKWARD_KEYS
 from support.signatures import ADMIN, READER, WRITER
 from support.versions import Row, delete, id_of, set_versioning, state_of, version_pages, versions
@@ -414,7 +415,7 @@ def test_every_node_shows_versions_as_soon_as_a_bucket_has_them(s3: Client) -> N
 KEYS = ["a", "a/b", "a/b/c", "a-b", "dir/", "dir/x", "b//x", "b/x", "/c", "é", "n" * 300]
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", seeds(5))
 def test_random_requests_have_the_results_of_the_model(s3: Client, seed: int) -> None:
     dice, model = random.Random(seed), Model()
     for number in range(100):

@@ -347,6 +347,7 @@ def patterns(module: types.ModuleType) -> Iterator[re.Pattern[Any]]:
                 yield re.compile(eval(ast.unparse(value), vars(module)))
 
 
+@pytest.mark.slow
 def test_no_pattern_takes_long_over_what_anyone_may_send() -> None:
     """One that tries every division of a run among its pieces would stop the whole process."""
     for module in (zs3, zs3_dist):

@@ -255,6 +255,7 @@ kill_at_each_call(prepare, work, clean)
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("disk", ["", "/dev/shm"])
 def test_after_a_kill_at_any_system_call_a_bucket_can_be_deleted(folder: Path, disk: str) -> None:
     """With `disk`, the bucket is a link to another file system."""

@@ -89,7 +89,7 @@ def s3(folder: Path, request: pytest.FixtureRequest) -> Iterator[Client]:
         client.close()
 
 
-@pytest.mark.parametrize("has_versions", [False, True])
+@pytest.mark.parametrize("has_versions", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_each_key_is_an_object_of_its_own(s3: Client, has_versions: bool) -> None:
     """Also for a server on another system that gets the folder."""
     if has_versions:

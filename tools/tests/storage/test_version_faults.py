@@ -24,6 +24,7 @@ import pytest
 
 import zs3
 from support.checksums import md5_hex
+from support.marks import seeds
 from support.samples import DAY
 from support.servers import HERE
 
@@ -433,7 +434,7 @@ class World:
         assert {row for row in rows if row[1] is not None} <= {*self.read(key)[0]}
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 def test_whatever_happens_no_version_is_lost_or_deleted_early(tmp_path: Path, seed: int) -> None:
     """In a process of its own, since it changes the clock and forks."""
     program = (

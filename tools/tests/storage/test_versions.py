@@ -337,6 +337,7 @@ kill_at_each_call(lambda: open(folder + ".log", "w").close(), work, check)
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["k", "a//b"])
 def test_after_a_kill_at_any_step_each_version_is_there(folder: Path, key: str) -> None:
     """And none that was deleted for good."""

@@ -1,4 +1,4 @@
-"""Marks that choose the stores that a test runs against. See fixtures.py."""
+"""Marks that choose when a test runs, and against which stores. See fixtures.py."""
 
 from __future__ import annotations
 
@@ -9,7 +9,14 @@ from support.samples import is_possible
 # The outcome does not depend on the store, so the test does not run against three nodes.
 one_store = pytest.mark.one_store
 
-long_keys = pytest.mark.skipif(not is_possible("k" * 1024), reason="no path is so long here")
-
 # The test also runs against part 1 of zs3.py alone.
 core = pytest.mark.core
+
+long_keys = pytest.mark.skipif(
+    not is_possible("k" * 1024), reason="paths are too short on this system"
+)
+
+
+def seeds(count: int) -> list[object]:
+    """Return the seeds of a randomized test. All but the first are marked slow."""
+    return [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, count))]
