@@ -1,4 +1,4 @@
-"""The interface for extensions is that of docs/extensions.md: changes, shared values and queues."""
+"""The documented interface for extensions: changes, shared values and queues."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from support.client import race
 from support.servers import ACL, HERE, Server, distributed, wait_until
 
-PAGE = (HERE / "docs/extensions.md").read_text()
+PAGE = (HERE / "docs/internals/writing-extensions.md").read_text()
 
 
 def serve(folder: Path, extension: str, *options: str) -> Server:

@@ -1,29 +1,28 @@
-"""The documentation agrees with the code: operations, limits, errors, options and examples."""
+"""The documentation agrees with the code: operations, limits, errors and options."""
 
 from __future__ import annotations
 
 import re
-from pathlib import Path
-
-import pytest
 
 import zs3
 import zs3_dist
 from support.client import STATUS, Client
-from support.servers import HERE, Server
+from support.docs import PAGES, read
+from support.servers import HERE
 
-PAGES = [HERE / "README.md", *sorted((HERE / "docs").glob("*.md"))]
-README = "\n".join(path.read_text() for path in PAGES if path.exists())
-UNITS = {"": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
+DOCS = "\n".join(read(page) for page in PAGES if page != "CHANGELOG.md")
+UNITS = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
+UNITS |= dict.fromkeys(("", "bytes", "characters", "seconds"), 1)
 
 
 def table_rows(*titles: str) -> list[list[str]]:
     """The cells of all tables in the documentation whose heads begin with these titles."""
     found = []
-    for block in re.findall(r"(?:^\|.*\n)+", README, re.M):
+    for block in re.findall(r"(?:^\|.*\n)+", DOCS, re.M):
         rows = [[cell.strip() for cell in row.strip("|").split("|")] for row in block.splitlines()]
         if rows[0][: len(titles)] == list(titles):
             found += rows[2:]
+    assert found, f"no table has the columns {titles}"
     return found
 
 
@@ -44,7 +43,7 @@ def test_the_documented_operations_are_those_of_the_code() -> None:
 def test_reading_a_missing_configuration_has_the_documented_response(disk: Client) -> None:
     disk.put("k", b"x").ok()
     for _, _, resource, narrowed, _, response in table_rows(
-        "Operation", "Method", "Resource", "Sub-resource", "Permission", "Answer"
+        "Operation", "Method", "Resource", "Subresource", "Permission", "Response"
     ):
         name = narrowed.strip("`?")
         answer = (
@@ -61,47 +60,45 @@ def test_reading_a_missing_configuration_has_the_documented_response(disk: Clien
 def test_the_documented_limits_are_those_of_the_code() -> None:
     modules = {"zs3": zs3, "zs3_dist": zs3_dist}
     names = set()
-    for name, value, *_ in table_rows("Limit", "Value"):
+    for _, value, name in table_rows("Limit", "Value", "Constant"):
         module, _, constant = name.strip("`").rpartition(".")
         number, _, unit = value.partition(" ")
         names.add(constant)
-        if modules[module or "zs3"]:
-            assert getattr(modules[module or "zs3"], constant) == int(number) * UNITS[unit], name
+        assert getattr(modules[module or "zs3"], constant) == int(number) * UNITS[unit], name
     assert {name for name in vars(zs3) if re.match("(MAX|MIN)_", name)} <= names
 
 
-def test_documented_errors_and_options_exist() -> None:
-    words = set(re.findall("`([A-Z][A-Za-z0-9]+)`", README))
+def options_in(directory: str) -> set[str]:
+    """The names of the options that the extensions or commands in a directory declare."""
+    source = "".join(path.read_text("utf-8") for path in (HERE / directory).rglob("*.py"))
+    return set(re.findall(r'(?:Option\(\s*"|"--)([a-z-]+)"', source))
+
+
+def test_documented_errors_exist() -> None:
+    words = set(re.findall("`([A-Z][A-Za-z0-9]+)`", DOCS))
     assert words & set(STATUS) <= set(zs3.ERRORS)
-    others = re.compile(  # lines with options of other programs
-        "aws|CLI|benchmark|curl|docker|container|`init: |--workloads|entryPoints|`mc "
+
+
+def test_documented_options_and_variables_exist() -> None:
+    other_programs = re.compile(
+        "aws|CLI|benchmark|curl|docker|container|`init: |--workloads|entryPoints|`mc |rclone|rsync"
+        "|--user=|--endpoint-url|--s3-|--overwrite|--force|xn--|--table-s3"
     )
-    ours = [line for line in README.splitlines() if not others.search(line)]
-    commands = "\n".join(line for line in ours if "python3 zs3.py" in line)
-    flags = {*re.findall("`--([a-z-]+)", "\n".join(ours)), *re.findall(" --([a-z-]+)", commands)}
-    tools = "".join((HERE / "tools" / name).read_text() for name in ("trim.py", "from_minio.py"))
-    flags -= set(re.findall('"--([a-z-]+)"', tools))
-    extensions = "".join(path.read_text() for path in (HERE / "tools/extensions").glob("*.py"))
-    options = {*re.findall(r'Option\(\s*"(.+?)"', extensions), *(each.name for each in zs3.OPTIONS)}
+    lines = [line for line in DOCS.splitlines() if not other_programs.search(line)]
+    commands = "\n".join(line for line in lines if "python3 zs3.py" in line)
+    flags = {*re.findall("`--([a-z-]+)", "\n".join(lines)), *re.findall(" --([a-z-]+)", commands)}
+    scripts = "".join((HERE / "tools" / name).read_text() for name in ("trim.py", "from_minio.py"))
+    flags -= set(re.findall('"--([a-z-]+)"', scripts))
+    flags -= options_in("tools/commands") | options_in("tools/testing")
+    options = options_in("tools/extensions") | {option.name for option in zs3.OPTIONS}
     aliases = {name.lstrip("-") for names in zs3.ALIASES.values() for name in names}
-    assert flags <= options | aliases | {"help", "version"}
+    assert flags - options - aliases - {"help", "version"} == set()
     variables = {"ZS3_" + name.upper().replace("-", "_") for name in options}
-    named = {name.removesuffix("_FILE") for name in re.findall("ZS3_[A-Z_]+", README)}
-    assert named <= variables | {"ZS3_"}
+    named = {name.removesuffix("_FILE") for name in re.findall("ZS3_[A-Z_]+", DOCS)}
+    assert named - variables == set()
 
 
-def test_the_boto3_example_of_the_readme_runs_twice(
-    folder: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    code = re.findall(r"```python\n(.*?)```", README, re.S)[0]
-    monkeypatch.chdir(HERE)
-    with Server("--bucket=photos", data=folder) as server:
-        for _ in range(2):
-            exec(
-                compile(
-                    code.replace("localhost:9000", f"127.0.0.1:{server.port}"), "README.md", "exec"
-                ),
-                {},
-            )
-    assert capsys.readouterr().out.strip()
-    assert [path for path in (folder / "photos").rglob("*") if path.is_file()]
+def test_every_option_is_in_the_configuration_reference() -> None:
+    options = options_in("tools/extensions") | {option.name for option in zs3.OPTIONS}
+    documented = re.findall(r"(?m)^\| `--([a-z-]+)`", read("docs/reference/configuration.md"))
+    assert options - set(documented) == set()

@@ -187,7 +187,7 @@ def test_an_unknown_section_is_refused() -> None:
 
 def test_the_example_of_the_docs_is_an_extension(tmp_path: Path) -> None:
     """As a file of its own, and as a part of zs3.py."""
-    pages = (HERE / "docs/extensions.md").read_text()
+    pages = (HERE / "docs/internals/writing-extensions.md").read_text()
     (example,) = re.findall(r"```python\n(# ===== Count.*?)```", pages, re.S)
     (tmp_path / "count.py").write_text(example)
     page, end = "\n# ===== Web page", '\nif __name__ == "__main__":\n    command()\n'
@@ -204,8 +204,8 @@ def test_the_example_of_the_docs_is_an_extension(tmp_path: Path) -> None:
 
 
 def test_an_extension_takes_part_in_changes(tmp_path: Path) -> None:
-    """As the second example of docs/extensions.md does."""
-    pages = (HERE / "docs/extensions.md").read_text()
+    """As the second example of docs/internals/writing-extensions.md does."""
+    pages = (HERE / "docs/internals/writing-extensions.md").read_text()
     (example,) = re.findall(r"```python\n(@step\(CHANGING.*?)```", pages, re.S)
     (tmp_path / "deletions.py").write_text(example)
     flags = f"--acl={':'.join(ADMIN)}", "--bucket=photos", f"--extension={tmp_path}/deletions.py"

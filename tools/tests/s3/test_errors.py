@@ -16,8 +16,8 @@ def test_each_error_has_the_status_of_the_s3_reference() -> None:
 
 
 def test_each_error_is_in_a_test() -> None:
-    """docs/operations.md also counts: a test compares it with the responses."""
-    files = [HERE / "test_zs3.py", HERE / "docs/operations.md"]
+    """The table of operations also counts: a test compares it with the responses."""
+    files = [HERE / "test_zs3.py", HERE / "docs/reference/s3-operations.md"]
     files += HERE.glob("tools/tests/*/test_*.py")
     words = {word for path in files for word in re.findall(r"\w+", path.read_text("utf-8"))}
     assert set(zs3.ERRORS) - words == set()

@@ -20,7 +20,7 @@ from support.client import Answer, Client, head_bytes
 from support.servers import HERE, Server
 from support.signatures import ADMIN, Signer, key_path, presign, presign_v2
 
-MOVING = (HERE / "docs/moving.md").read_text()
+DOCKER_GUIDE = (HERE / "docs/guides/docker.md").read_text()
 OPTIONS = [f"--acl={':'.join(ADMIN)}", "--signed-host=Minio:9000,s3.example.com:443"]
 
 
@@ -161,8 +161,8 @@ def test_presigned_forms_of_boto3_work_at_another_host(
 
 
 def test_the_documented_compose_file_names_the_host_of_its_program() -> None:
-    (command,) = re.findall(r"command: python /zs3.py (.*--signed-host.*)", MOVING)
-    (app,) = re.findall(r"AWS_ENDPOINT_URL: http://(.*)", MOVING)
+    (command,) = re.findall(r"command: python /zs3.py (.*--signed-host.*)", DOCKER_GUIDE)
+    (app,) = re.findall(r"AWS_ENDPOINT_URL: http://(.*)", DOCKER_GUIDE)
     assert zs3.read_arguments(command.split()).signed_host == [app]
 
 

@@ -1,4 +1,4 @@
-"""nginx, Caddy and Apache as reverse proxies, with the configurations in docs/server.md."""
+"""nginx, Caddy and Apache as reverse proxies, with the configurations in docs/guides/https.md."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from support.signatures import ADMIN
 
 boto3 = pytest.importorskip("boto3", reason="boto3 is not installed")
 
-DOCUMENTED = (HERE / "docs/server.md").read_text()
+DOCUMENTED = (HERE / "docs/guides/https.md").read_text()
 BODY = os.urandom(2**20) * 30
 REFUSED = {
     "SignatureDoesNotMatch": {},  # the request has a wrong secret

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import gc
-import json
 import os
 import re
-import shutil
 import signal
 import socket
 import socketserver
@@ -303,32 +301,6 @@ def test_each_sub_resource_of_the_sdk_is_known():
         assert asked <= zs3.SUBRESOURCES | {"versionId"}, name
 
 
-def test_policies_and_tags_move_by_the_program_of_the_page():
-    """From MinIO, in docs/moving.md; here from another zs3."""
-    blocks = re.findall(r"```python\n(.*?)```", (HERE / "docs/moving.md").read_text(), re.DOTALL)
-    (program,) = [block for block in blocks if "put_bucket_policy" in block]
-    statement = {
-        "Effect": "Allow",
-        "Principal": "*",
-        "Action": "s3:GetObject",
-        "Resource": "arn:aws:s3:::photos/*",
-    }
-    policy = json.dumps({"Version": "2012-10-17", "Statement": [statement]})
-    with (
-        zs3.start(acl="admin:app:old-secret", bucket="photos,logs") as old,
-        zs3.start(acl="admin:app:new-secret", bucket="photos,logs") as new,
-    ):
-        old.client().put_bucket_policy(Bucket="photos", Policy=policy)
-        for server, tags in ((old, "a=1"), (new, "")):
-            server.client().put_object(Bucket="photos", Key="é & b", Body=b"x", Tagging=tags)
-        program = program.replace("http://minio:9000", old.url).replace("http://s3:9000", new.url)
-        exec(program, {})
-        tags = new.client().get_object_tagging(Bucket="photos", Key="é & b")["TagSet"]
-        assert tags == [{"Key": "a", "Value": "1"}]
-        with urllib.request.urlopen(f"{new.url}/photos/%C3%A9%20%26%20b") as answer:
-            assert answer.read() == b"x"
-
-
 def test_clients_need_no_proxy(monkeypatch):
     monkeypatch.setenv("HTTP_PROXY", "http://127.0.0.1:1")
     monkeypatch.setenv("no_proxy", "intranet")
@@ -598,40 +570,3 @@ def test_a_wrong_option_is_a_ValueError(options, message, tmp_path, monkeypatch,
 def test_an_unknown_option_is_named_without_the_secret_in_its_url():
     with pytest.raises(ValueError, match=r"--backup=http://\.\.\.@host"):
         zs3.start(backup="http://key:secret@host")
-
-
-def test_a_client_that_is_made_at_import_uses_the_server_of_conftest(tmp_path):
-    """With the conftest.py of docs/tests.md, also in a worker of pytest-xdist."""
-    blocks = re.findall(r"```python\n(.*?)```", (HERE / "docs/tests.md").read_text(), re.DOTALL)
-    (conftest,) = [block for block in blocks if "# conftest.py" in block]
-    (tmp_path / "conftest.py").write_text(conftest)
-    (tmp_path / "program.py").write_text("import boto3\ns3 = boto3.client('s3')\n")
-    (tmp_path / "test_program.py").write_text("""if True:
-        import program, pytest
-
-        @pytest.mark.parametrize("name", "ab")
-        def test_save(name):
-            program.s3.put_object(Bucket="photos", Key=name, Body=b"meow")
-            assert program.s3.list_objects_v2(Bucket="photos")["KeyCount"] == 1
-
-        def test_that_fails():
-            assert 0
-        """)
-    shutil.copy(HERE / "zs3.py", tmp_path)
-    command = [sys.executable, "-m", "pytest", "-q", "-n1", "-p", "no:cacheprovider"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert re.search(r"^1 failed, 2 passed", done.stdout, re.MULTILINE), done.stdout + done.stderr
-    assert done.stderr == ""
-
-
-@pytest.mark.parametrize("page", ["README.md", "docs/tests.md"])
-def test_the_fixtures_of_the_page_work_in_an_empty_folder(page, tmp_path):
-    blocks = re.findall(r"```python\n(.*?)```", (HERE / page).read_text(), re.DOTALL)
-    examples = [block for block in blocks if "def test_" in block]
-    for number, example in enumerate(examples):
-        (tmp_path / f"test_{number}.py").write_text(example)
-    shutil.copy(HERE / "zs3.py", tmp_path)
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    passed = re.search(r"^(\d+) passed in", done.stdout, re.MULTILINE)
-    assert passed and int(passed[1]) == len(examples) > 0, done.stdout + done.stderr

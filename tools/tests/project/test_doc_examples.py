@@ -1,0 +1,122 @@
+"""The examples in the README and the guides run as written."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import urllib.request
+from pathlib import Path
+
+import pytest
+
+import zs3
+from support.docs import code_blocks, read
+from support.servers import HERE
+
+pytest.importorskip("boto3", reason="the examples use boto3")
+
+TESTING_GUIDE = "docs/guides/testing.md"
+
+
+def run_pytest(directory: Path, *options: str) -> str:
+    """Run pytest as a user would, next to a copy of zs3.py. Return its output."""
+    shutil.copy(HERE / "zs3.py", directory)
+    environment = {name: value for name, value in os.environ.items() if name[:4] != "AWS_"}
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *options]
+    done = subprocess.run(
+        command, cwd=directory, env=environment, capture_output=True, text=True, check=False
+    )
+    assert done.stderr == ""
+    return done.stdout
+
+
+def test_the_first_screen_of_the_readme_runs_the_server_and_the_tests() -> None:
+    first_screen = read("README.md").splitlines()[:25]
+    assert any(line.startswith("python3 zs3.py") for line in first_screen)
+    assert "python3 tools/tests" in first_screen  # .ci/run takes its command from this line
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/guides/clients.md"])
+def test_the_boto3_example_runs_twice(page: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    (example,) = code_blocks(page, "python", "endpoint_url")
+    monkeypatch.chdir(HERE)
+    with zs3.start(bucket="photos") as server:
+        monkeypatch.setenv("NO_PROXY", "127.0.0.1")
+        for _ in range(2):
+            exec(example.replace("http://localhost:9000", server.url), {})
+        assert Path(server.data_dir, "photos/2026/cat.txt").read_bytes() in (b"meow\n", b"purr\n")
+
+
+def test_the_fixture_of_the_readme_points_new_boto3_clients_at_zs3(tmp_path: Path) -> None:
+    (example,) = code_blocks("README.md", "python", "@pytest.fixture")
+    check = """
+def test_endpoint(s3):
+    assert boto3.client("s3").meta.endpoint_url == s3.meta.endpoint_url
+    assert s3.meta.endpoint_url.startswith("http://127.0.0.1:")
+"""
+    (tmp_path / "test_example.py").write_text(example + check)
+    assert re.search(r"(?m)^1 passed", run_pytest(tmp_path, "-k", "test_endpoint"))
+
+
+@pytest.mark.parametrize("page", ["README.md", TESTING_GUIDE])
+def test_the_example_tests_pass_in_an_empty_directory(page: str, tmp_path: Path) -> None:
+    examples = code_blocks(page, "python", "def test_")
+    for number, example in enumerate(examples):
+        (tmp_path / f"test_{number}.py").write_text(example)
+    count = "".join(examples).count("def test_")
+    output = run_pytest(tmp_path)
+    assert re.search(rf"(?m)^{count} passed in", output), output
+
+
+def test_a_client_created_at_import_time_uses_the_server_of_conftest(tmp_path: Path) -> None:
+    (conftest,) = code_blocks(TESTING_GUIDE, "python", "# conftest.py")
+    (tmp_path / "conftest.py").write_text(conftest)
+    (tmp_path / "program.py").write_text("import boto3\ns3 = boto3.client('s3')\n")
+    (tmp_path / "test_program.py").write_text("""
+import program, pytest
+
+@pytest.mark.parametrize("name", "ab")
+def test_save(name):
+    assert program.s3.meta.endpoint_url.startswith("http://127.0.0.1:")
+    program.s3.put_object(Bucket="photos", Key=name, Body=b"meow")
+    assert program.s3.list_objects_v2(Bucket="photos")["KeyCount"] == 1
+
+def test_that_fails():
+    assert 0
+""")
+    output = run_pytest(tmp_path, "-n1")  # in a worker of pytest-xdist
+    assert re.search(r"(?m)^1 failed, 2 passed", output), output
+
+
+def test_the_migration_script_copies_policies_and_tags() -> None:
+    (script,) = code_blocks("docs/guides/migrate-from-minio.md", "python", "put_bucket_policy")
+    statement = {
+        "Effect": "Allow",
+        "Principal": "*",
+        "Action": "s3:GetObject",
+        "Resource": "arn:aws:s3:::photos/*",
+    }
+    policy = json.dumps({"Version": "2012-10-17", "Statement": [statement]})
+    with (
+        zs3.start(acl="admin:app:old-secret", bucket="photos,logs") as old,
+        zs3.start(acl="admin:app:new-secret", bucket="photos,logs") as new,
+    ):
+        old.client().put_bucket_policy(Bucket="photos", Policy=policy)
+        for server, tags in ((old, "a=1"), (new, "")):
+            server.client().put_object(Bucket="photos", Key="é & b", Body=b"x", Tagging=tags)
+        exec(script.replace("http://minio:9000", old.url).replace("http://s3:9000", new.url), {})
+        tags = new.client().get_object_tagging(Bucket="photos", Key="é & b")["TagSet"]
+        assert tags == [{"Key": "a", "Value": "1"}]
+        with urllib.request.urlopen(f"{new.url}/photos/%C3%A9%20%26%20b") as response:
+            assert response.read() == b"x"
+
+
+def test_the_server_accepts_the_arguments_of_the_kubernetes_manifest() -> None:
+    (manifest,) = code_blocks("docs/guides/kubernetes.md", "yaml")
+    (arguments,) = re.findall(r"args: \[(.*)\]", manifest)
+    (mount,) = re.findall(r"name: data, mountPath: (.*)\}", manifest)
+    assert zs3.read_arguments(arguments.split(", ")).data_dir.startswith(f"{mount}/")
