@@ -1,4 +1,4 @@
-"""tools/style.py reports each violation of its rules."""
+"""tools/dev/style.py reports each violation of its rules."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def main():
 def style(path: Path, source: str) -> list[str]:
     """The findings of the command in a file, without their path."""
     path.write_text(source)
-    command = [sys.executable, str(HERE / "tools/style.py"), str(path)]
+    command = [sys.executable, str(HERE / "tools/dev/style.py"), str(path)]
     done = subprocess.run(command, check=False, capture_output=True, text=True)
     assert done.returncode == bool(done.stdout), done.stderr
     return [line.removeprefix(f"{path}:") for line in done.stdout.splitlines()]

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Check the style rules of this project that ruff does not have: python tools/style.py [FILE ...]
+"""Check the structure of the two modules: python tools/dev/style.py [FILE ...]
 
 Prints `file:line: message` for each finding, and exits with status 1 if there are any. zs3.py and
 zs3_dist.py are checked together: a name that one defines may be used in the other.
@@ -16,25 +16,29 @@ from collections.abc import Iterator
 from itertools import chain, zip_longest
 from pathlib import Path
 
-MODULES = ("zs3.py", "zs3_dist.py")
+ROOT = Path(__file__).resolve().parents[2]
+sys.path.insert(0, str(ROOT))
+
+from tools.trim import ALIASES, MODULES, Function, defined_names, names_read  # noqa: E402
 
 ALLOWED = {  # a name -> the reason why it may be unused, or used above its section
-    "main": "the entry point, which the last lines name in a string",
-    "serve_folder": "starts a server that consists of part 1 only",
-    "start": "for tests of other projects",
-    **dict.fromkeys(("shared_value", "Outbox", ".adding", ".keep_sending"), "for extensions"),
-    **dict.fromkeys(
-        (".wrap", "ROUTES", "STEPS", "PARAMETERS", "steps_of", "setting"), "for extensions"
-    ),
-    ".reset": "for tests of other projects",
-    ".advance": "for tests of other projects",
-    ".delete_objects": "a store may have it: zs3.py calls it by getattr()",
-    ".clock_is_wrong": "a store may have it: zs3.py calls it by getattr()",
+    "main": "the entry point, which command() names in a string",
+    "serve_parent": "the entry point of a ServerProcess, which names it in a string",
+    "serve_folder": "starts a server that consists of Part 1 only",
     "WireBody": "the unread body of a request, which the section about bodies reads",
     "TRANSFER_ENCODINGS": "a table to which sections about bodies add rows",
+    "WEB_PAGE": "the console's HTML and JavaScript come after all Python code",
+    **dict.fromkeys(("start", ".reset", ".advance"), "for other projects' tests"),
+    **dict.fromkeys(
+        (
+            *("shared_value", "Outbox", ".adding", ".keep_sending", ".wrap", "steps_of", "step"),
+            *("EXTENSIONS", "HEALTH_PATHS", "RELOADED", "REPORTED", ".cluster_status"),
+            *(".unready_reason", ".maintenance_reason"),
+        ),
+        "for extensions",
+    ),
 }
 
-Function = ast.FunctionDef | ast.AsyncFunctionDef
 Findings = Iterator[tuple[str, int, str]]  # path, line, message
 
 
@@ -61,36 +65,8 @@ class Module:
     def section(self, node: ast.expr | ast.stmt) -> int:
         return sum(line <= node.lineno for line in self.banners.values())
 
-
-def defined_names(node: ast.stmt) -> list[str]:
-    if isinstance(node, Function | ast.ClassDef):
-        return [node.name]
-    targets = node.targets if isinstance(node, ast.Assign) else []
-    targets = [node.target] if isinstance(node, ast.AnnAssign) else targets
-    names = [name for target in targets for name in ast.walk(target) if isinstance(name, ast.Name)]
-    return [name.id for name in names if isinstance(name.ctx, ast.Store) and name.id[:2] != "__"]
-
-
-def names_read(node: ast.AST) -> Iterator[tuple[str, ast.expr]]:
-    """The names that a statement or method reads, except its own variables: `f` for f and zs3.f,
-    and `.f` for any attribute f."""
-    nodes = list(ast.walk(node))
-    own = {part.arg for part in nodes if isinstance(part, ast.arg)}
-    if isinstance(node, Function):
-        own |= {
-            part.id
-            for part in nodes
-            if isinstance(part, ast.Name) and isinstance(part.ctx, ast.Store)
-        }
-    for part in nodes:
-        if isinstance(part, ast.Name) and isinstance(part.ctx, ast.Load) and part.id not in own:
-            yield part.id, part
-        elif isinstance(part, ast.Attribute) and isinstance(part.ctx, ast.Load):
-            yield "." + part.attr, part
-            if isinstance(part.value, ast.Name) and f"{part.value.id}.py" in MODULES:
-                yield part.attr, part
-        elif isinstance(part, ast.Call) and ast.unparse(part.func) == "getattr":
-            yield "." + ast.unparse(part.args[1]).strip("'"), part
+    def title(self, node: ast.stmt) -> str:
+        return ["", *self.banners][self.section(node)]
 
 
 def check_sections(modules: list[Module]) -> Findings:
@@ -152,7 +128,8 @@ def check_unused(modules: list[Module]) -> Findings:
         for node in module.tree.body:
             decorators = getattr(node, "decorator_list", [])
             registered = {name for part in decorators for name, _ in names_read(part)} & known
-            names = [] if registered else defined_names(node)
+            is_alias = module.title(node) == ALIASES
+            names = [] if registered or is_alias else defined_names(node)
             places |= dict.fromkeys(names, (module.path, node.lineno))
             parts: list[ast.AST] = [node]
             if isinstance(node, ast.ClassDef) and own_classes.issuperset(
@@ -215,8 +192,7 @@ def check_errors(modules: list[Module]) -> Findings:
 
 
 def main() -> int:
-    root = Path(__file__).resolve().parent.parent
-    every = [root / name for name in MODULES]
+    every = [ROOT / name for name in MODULES]
     paths = [Path(name) for name in sys.argv[1:]] or every
     modules = [Module(path) for path in paths if path.name in MODULES]
     checks = (
