@@ -19,7 +19,6 @@ import pytest
 
 import zs3
 from support.client import Client
-from support.peers import Lonely
 from support.samples import DAY, MIN_PART
 from support.servers import ACL, CHANGED, Server
 from support.signatures import ADMIN, READER, WRITER, http_date
@@ -79,7 +78,11 @@ class Expiring(Client):
 
 @pytest.fixture(params=["file", "cluster"])
 def s3(request: Any, tmp_path: Path) -> Iterator[Expiring]:
-    store = zs3.FileStore(str(tmp_path)) if request.param == "file" else Lonely(tmp_path).store
+    if request.param == "file":
+        store = zs3.FileStore(str(tmp_path))
+    else:
+        peers = pytest.importorskip("support.peers", reason="clusters need a Unix system")
+        store = peers.Lonely(tmp_path).store
     credentials = {row[1]: zs3.Credential(*row) for row in (ADMIN, WRITER, READER)}
     service = zs3.Service(store, zs3.Settings(credentials, min_part_bytes=MIN_PART))
     with socket.create_server(("127.0.0.1", 0)) as listener:

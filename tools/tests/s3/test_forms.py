@@ -19,7 +19,7 @@ from botocore.config import Config
 from support.checksums import checksum
 from support.client import Answer, Client
 from support.forms import BOUNDARY, UNTIL, file_part, part, post, post_form, sign, signed_form
-from support.servers import ACL, BUCKET_NUMBERS, FLAGS, NODE, Server, without_tracebacks
+from support.servers import ACL, BUCKET_NUMBERS, FLAGS, Server, without_tracebacks
 from support.signatures import ADMIN, READER
 
 # The credential of the examples in the documentation of AWS.
@@ -29,7 +29,7 @@ EXAMPLE = ("admin", "AKIAIOSFODNN7EXAMPLE", "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMP
 @pytest.fixture(scope="module")
 def server(request: pytest.FixtureRequest, tmp_path_factory: Any) -> Iterator[Server]:
     flags = (f"{ACL},{':'.join(EXAMPLE)}", *FLAGS[1:], *getattr(request, "param", []))
-    with Server(*flags, data=tmp_path_factory.mktemp("forms") / "data", prelude=NODE) as server:
+    with Server(*flags, data=tmp_path_factory.mktemp("forms") / "data") as server:
         yield server
 
 

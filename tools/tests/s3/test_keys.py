@@ -14,7 +14,7 @@ import zs3
 from support.client import Answer, Client, complete_document
 from support.forms import post_form, signed_form
 from support.samples import MIN_PART
-from support.servers import NODE, Server, distributed, without_tracebacks
+from support.servers import Server, single_server, without_tracebacks
 from support.signatures import ADMIN, presign, presign_v2
 
 Credential = tuple[str, str, str]
@@ -29,9 +29,8 @@ BUCKETS = ("open", "photos", "secret", "videos")
 
 @pytest.fixture(scope="module", params=["folder", "cluster"])
 def server(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    flags = distributed([]) if request.param == "cluster" else []
     data = tmp_path_factory.mktemp("keys") / "data"
-    with Server(*FLAGS, *flags, data=data, prelude=NODE) as running:
+    with single_server(request.param, *FLAGS, data=data) as running:
         s3 = running.client()
         for bucket in BUCKETS:
             acl = {"x-amz-acl": "public-read" if bucket == "open" else "private"}

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from support.client import Client
-from support.servers import ACL, NODE, Server, distributed, without_tracebacks
+from support.servers import ACL, single_server, without_tracebacks
 
 STATEMENT = (
     '{"Effect": "%s", "Principal": "*", "Action": "s3:GetObject",'
@@ -32,9 +32,8 @@ def put_website(s3: Client, elements: str) -> Any:
 
 @pytest.fixture(scope="module", params=["folder", "cluster"])
 def s3(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
-    flags = distributed([]) if request.param == "cluster" else []
     data = tmp_path_factory.mktemp("site") / "data"
-    with Server(ACL, *flags, data=data, prelude=NODE) as server:
+    with single_server(request.param, ACL, data=data) as server:
         client = server.client("site")
         client.on_bucket("PUT").ok()
         for key in ("index.html", "docs/index.html", "docs/a", "oops.html"):

@@ -27,7 +27,7 @@ FLAGS = (
     "--disable-dev-shm-usage",
     "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1",
     "--remote-debugging-pipe",
-    # They take a third of the processor time: pages of the address bar, and spare processes.
+    # The address bar's pages and spare renderers would take a third of the CPU time.
     "--disable-software-rasterizer",
     "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,"
     "InitialWebUI,PreloadTopChromeWebUI,RenderDocument,SpareRendererForSitePerProcess",
@@ -35,8 +35,11 @@ FLAGS = (
 
 
 class Browser:
-    """Chromium, driven by its DevTools protocol: JSON between NUL bytes, through the descriptors 3
-    and 4 (https://chromedevtools.github.io/devtools-protocol/). `events` are all that came."""
+    """Chromium, driven through the DevTools protocol
+    (https://chromedevtools.github.io/devtools-protocol/).
+
+    Messages are JSON, separated by NUL bytes, on file descriptors 3 and 4. `events` collects every
+    event that the browser sends."""
 
     def __init__(self, profile: Path) -> None:
         self.events: list[dict[str, Any]] = []
@@ -68,7 +71,7 @@ class Browser:
         os.close(self._from)
 
     def call(self, method: str, session: str = "", **parameters: Any) -> Any:
-        """The result of a command."""
+        """Send a command and return its result."""
         self._number += 1
         command = {"id": self._number, "method": method, "params": parameters}
         if session:
@@ -88,11 +91,11 @@ class Browser:
 
 
 class Tab:
-    """A tab in a session of its own, without the cookies and the storage of others."""
+    """A tab that shares no cookies or storage with other tabs."""
 
     def __init__(self, browser: Browser, url: str) -> None:
         self._browser, self.is_phone = browser, False
-        self.context = browser.call("Target.createBrowserContext")  # its id, by name
+        self.context = browser.call("Target.createBrowserContext")  # its ID, as a parameter
         target = browser.call("Target.createTarget", url="about:blank", **self.context)
         attached = browser.call("Target.attachToTarget", targetId=target["targetId"], flatten=True)
         self._session = attached["sessionId"]
@@ -105,7 +108,7 @@ class Tab:
         return self._browser.call(method, self._session, **parameters)
 
     def run(self, script: str) -> Any:
-        """The value of a JavaScript expression, after its promise if it is one."""
+        """Evaluate a JavaScript expression and return its value. A promise is awaited."""
         answer = self.call(
             "Runtime.evaluate",
             expression=script,
@@ -125,7 +128,7 @@ class Tab:
         return value
 
     def reload(self, button: str = "") -> None:
-        """Reload the page, or click the button that does so. Meanwhile, no script can run."""
+        """Reload the page, or click the button that reloads it, and wait until it has loaded."""
         before = self._loads()
         if button:
             self.click(button)
@@ -140,7 +143,7 @@ class Tab:
         return sum((event["method"], event.get("sessionId")) == load for event in events)
 
     def text(self) -> str:
-        """All visible text."""
+        """Return all visible text."""
         return str(self.run("document.body.innerText"))
 
     def see(self, text: str) -> None:
@@ -149,8 +152,9 @@ class Tab:
         self.wait(f"{scope}?.innerText.includes({json.dumps(text)})")
 
     def place(self, element: str) -> dict[str, float]:
-        """Wait until the middle of an element can be hit: no other element lies above it. Scrolls
-        if necessary. The element is the value of a JavaScript expression."""
+        """Return the coordinates of an element's center, once no other element covers it.
+
+        `element` is a JavaScript expression. The page is scrolled if necessary."""
         script = f"""(() => {{
             const element = {element}, middle = () => {{
                 const {{x, y, width, height}} = element.getClientRects()[0] ?? new DOMRect();
@@ -162,11 +166,11 @@ class Tab:
         }})()"""
         place = None
         while place != (place := self.wait(script)):
-            pass  # it moves
+            pass  # it is still moving
         return dict(place)
 
     def press(self, element: str, modifiers: int = 0) -> None:
-        """Click with the mouse in the middle of an element, or tap there on a phone."""
+        """Click the center of an element, or tap it if the tab emulates a phone."""
         self.press_at(self.place(element), modifiers)
 
     def press_at(self, place: dict[str, float], modifiers: int = 0, count: int = 1) -> None:
@@ -183,7 +187,7 @@ class Tab:
         self.press(named(name), modifiers)
 
     def select(self, name: str) -> None:
-        """Select the row of the list with this name."""
+        """Select the row with this name."""
         self.press(f"""[...$("list").rows].find(row => row.querySelector("bdi").textContent
             === {json.dumps(name)})?.querySelector("input")""")
 
@@ -194,7 +198,7 @@ class Tab:
         self.call("Input.insertText", text=text)
 
     def answer(self, text: str, button: str) -> None:
-        """Write into the dialog and click one of its buttons."""
+        """Fill in the dialog and click one of its buttons."""
         self.write("document.querySelector('dialog input')", text)
         self.click(button)
 
@@ -224,7 +228,7 @@ class Tab:
             self.call("Input.dispatchDragEvent", type=kind, **place, data=data)
 
     def drag(self, name: str, target: str) -> None:
-        """Drag a link or button with the mouse, and drop it on another one."""
+        """Drag a link or button with the mouse, and drop it on another link or button."""
         start, end = self.place(named(name)), self.place(named(target))
         steps = [
             ("mouseMoved", start),
@@ -238,7 +242,7 @@ class Tab:
             self.call("Input.dispatchMouseEvent", type=kind, **place, button="left", clickCount=1)
 
     def download(self, folder: Path, count: int = 1) -> list[Path]:
-        """Click "Download", and wait for a number of files in a new folder."""
+        """Click "Download", and wait until the files have arrived in a new directory."""
         folder.mkdir()
         self._browser.call(
             "Browser.setDownloadBehavior",
@@ -264,7 +268,9 @@ class Tab:
 
 
 def named(name: str) -> str:
-    """An expression for the link or button with this text, in the dialog if there is one."""
+    """Return a JavaScript expression for the link or button with this text.
+
+    If a dialog is open, only the dialog is searched."""
     return f"""[...(document.querySelector("dialog") ?? document)
         .querySelectorAll("a, button")].filter(each => each.offsetParent)
         .find(each => each.textContent === {json.dumps(name)})"""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 
 
 def crc_table(polynomial: int) -> list[int]:
-    """The 256 remainders of a reflected CRC."""
+    """Return the lookup table of a reflected CRC."""
     table = list(range(256))
     for _ in range(8):
         table = [value >> 1 ^ (polynomial if value & 1 else 0) for value in table]
@@ -43,8 +43,9 @@ def checksum(algorithm: str, data: bytes) -> str:
 
 
 def checksum_of_checksums(algorithm: str, parts: Iterable[bytes]) -> str:
-    """The COMPOSITE checksum of a multipart object: the checksum of the raw checksums of its parts,
-    and the number of parts."""
+    """Return the COMPOSITE checksum of a multipart object.
+
+    It is the checksum of the parts' raw checksums, followed by the number of parts."""
     raw = [CHECKSUMS[algorithm](part) for part in parts]
     return f"{checksum(algorithm, b''.join(raw))}-{len(raw)}"
 

@@ -56,9 +56,10 @@ STATUS = {
 
 
 def parse_xml(document: bytes) -> ET.Element:
-    """The root of a document, with names without their namespace. S3 writes characters that XML 1.0
-    excludes as references, such as "&#x1;". The parser would refuse them, so they pass it as
-    characters for private use."""
+    """Parse a document and remove the namespace from its element names.
+
+    S3 writes references such as "&#x1;" for characters that XML 1.0 forbids. The parser would
+    reject them, so they are mapped to private-use characters while it runs."""
     text = re.sub(
         "&#x(0?[0-8bcef]|1[0-9a-f]|fff[ef]);",
         lambda m: chr(0xF0000 + int(m[1], 16)),
@@ -82,7 +83,7 @@ class Answer(NamedTuple):
     body: bytes
 
     def ok(self) -> Answer:
-        """This response. Its status must be 2xx."""
+        """Assert that the status is 2xx, and return this response."""
         assert 200 <= self.status < 300, (self.status, self.body[:2000])
         return self
 
@@ -96,7 +97,7 @@ class Answer(NamedTuple):
 
     @property
     def error(self) -> str:
-        """The code of the error, which must have all elements, and the status of the code."""
+        """The error code. Asserts that the error document is complete and matches the status."""
         assert self.status >= 300, (self.status, self.body[:2000])
         assert self.headers.get("content-type") == "application/xml", (self.status, self.headers)
         root = self.xml
@@ -109,7 +110,7 @@ class Answer(NamedTuple):
         return code
 
     def text(self, path: str) -> str | None:
-        """The text of the first element with this path in the XML body. None without one."""
+        """Return the text of the first element at this path in the XML body, or None."""
         element = self.xml.find(path)
         return None if element is None else element.text or ""
 
@@ -124,8 +125,9 @@ def read_exactly(file: Any, length: int) -> bytes:
 
 
 def read_answer(file: Any, method: str = "GET") -> Answer:
-    """Read a response, after any 100 Continue. ConnectionError if the server has closed the
-    connection."""
+    """Read a response, skipping any 100 Continue.
+
+    Raises ConnectionError if the server has closed the connection."""
     status = 100
     while status == 100:
         line = file.readline()
@@ -153,7 +155,7 @@ def read_answer(file: Any, method: str = "GET") -> Answer:
 
 
 class Connection:
-    """A TCP connection, on which a test sends the bytes of its choice."""
+    """A TCP connection on which a test can send any bytes."""
 
     def __init__(self, port: int) -> None:
         self.socket = socket.create_connection(("127.0.0.1", port), timeout=20)
@@ -167,7 +169,7 @@ class Connection:
         return read_answer(self.file, method)
 
     def closed(self) -> bool:
-        """Whether the server closes the connection without sending another byte."""
+        """Return whether the server closes the connection without sending another byte."""
         with contextlib.suppress(ConnectionError):
             return self.file.read(1) == b""
         return True
@@ -194,13 +196,13 @@ def head_bytes(
 
 
 def http_chunked(body: bytes, size: int = 1000) -> bytes:
-    """A body in the transfer coding "chunked" of HTTP, with chunks of `size` bytes."""
+    """Encode a body with HTTP's chunked transfer coding, in chunks of `size` bytes."""
     pieces = [body[at : at + size] for at in range(0, len(body), size)]
     return b"".join(b"%x\r\n%b\r\n" % (len(piece), piece) for piece in pieces) + b"0\r\n\r\n"
 
 
 class Client:
-    """An S3 client for one bucket. It sends requests to several nodes in rotation."""
+    """An S3 client for one bucket. Given several ports, it sends requests to them in turn."""
 
     scheme = "http"  # see over_https.py
 
@@ -209,7 +211,7 @@ class Client:
     ) -> None:
         self.ports = ports
         self.bucket = bucket
-        self.folder = Path()  # that of the bucket, only set by the fixture `disk`
+        self.folder = Path()  # the bucket's directory; only the fixture `disk` sets it
         self.credential = credential
         self.host = f"127.0.0.1:{ports[0]}"
         self.idle: dict[int, Connection] = {}  # by port
@@ -227,7 +229,7 @@ class Client:
         return Connection(next(self.rotation))
 
     def exchange(self, method: str, data: bytes) -> Answer:
-        """Send a request on an idle connection, or on a new one if the server has closed that."""
+        """Send a request and return the response. Reconnects if the idle connection was closed."""
         port = next(self.rotation)
         if connection := self.idle.pop(port, None):
             try:
@@ -251,13 +253,13 @@ class Client:
         self, method: str, path: str, query: str = "", headers: Mapping[str, str] | None = None,
         payload: str = "UNSIGNED-PAYLOAD", signer: Signer | None = None,
     ) -> dict[str, str]:  # fmt: skip
-        """`headers`, those that a signature needs, and the signature."""
+        """Return `headers` together with the signature and the headers that it requires."""
         signer = signer or Signer(self.credential)
         given = {name.lower(): value for name, value in (headers or {}).items()}
         signed = {
             "host": self.host, "x-amz-date": signer.date, "x-amz-content-sha256": payload, **given
         }  # fmt: skip
-        # The signatures of boto3 do not cover these headers either.
+        # boto3 does not sign these headers either.
         unsigned = ("content-length", "expect", "transfer-encoding", "connection")
         to_sign = {name: value for name, value in signed.items() if name not in unsigned}
         signature = signer.signature(method, path, query, to_sign, signed["x-amz-content-sha256"])
@@ -285,7 +287,7 @@ class Client:
             head_bytes(method, target, {"host": self.host} | length | dict(headers or {})) + body,
         )
 
-    # The operations. Their last arguments are headers, with "_" for "-" in keywords.
+    # The operations. Keyword arguments become headers, with "_" standing for "-".
 
     def service(self, query: Mapping[str, object] | str = "", **headers: str) -> Answer:
         return self.request("GET", "/", query, headers=dashed(headers))
@@ -320,12 +322,12 @@ class Client:
         return self.on_key("PUT", key, headers={"x-amz-copy-source": copy_source} | dashed(headers))
 
     def list(self, version: int = 2, **parameters: object) -> Answer:
-        """ListObjectsV2, or ListObjects with version=1. "_" in the name of a parameter is "-"."""
+        """Call ListObjectsV2, or ListObjects if version=1. Write "_" for "-" in parameters."""
         names = {name.replace("_", "-"): value for name, value in parameters.items()}
         return self.on_bucket("GET", ({"list-type": 2} if version == 2 else {}) | names).ok()
 
     def keys(self, prefix: str = "") -> Sequence[str]:
-        """All keys with a prefix. There must be at most one page of them."""
+        """Return all keys with a prefix. They must fit on one page."""
         answer = self.list(prefix=prefix, encoding_type="url")
         assert answer.text("IsTruncated") == "false"
         return [urllib.parse.unquote_plus(key) for key in answer.texts("Contents/Key")]
@@ -370,7 +372,9 @@ def signed_put(s3: Client, key: str, length: int, **headers: str) -> bytes:
 
 
 def post_presigned(form: Mapping[str, Any]) -> tuple[int, bytes]:
-    """Send a form of boto3's generate_presigned_post with a small file. Returns status and body."""
+    """Upload a small file with a form from boto3's generate_presigned_post.
+
+    Returns the status and the body."""
     parts = [
         f'--b\r\nContent-Disposition: form-data; name="{name}"\r\n\r\n{text}\r\n'
         for name, text in (form["fields"] | {"file": "meow"}).items()
@@ -388,13 +392,12 @@ def post_presigned(form: Mapping[str, Any]) -> tuple[int, bytes]:
 
 
 def dashed(headers: Mapping[str, str]) -> dict[str, str]:
-    """Header names from keyword arguments: x_amz_meta_a -> x-amz-meta-a."""
+    """Turn keyword arguments into header names: x_amz_meta_a becomes x-amz-meta-a."""
     return {name.replace("_", "-"): value for name, value in headers.items()}
 
 
 def xml_text(text: str) -> str:
-    """Escape character data. Parsers replace a carriage return by a line feed, so it becomes a
-    reference."""
+    """Escape text for XML, including carriage returns, which parsers turn into line feeds."""
     for character, escape in {"&": "&amp;", "<": "&lt;", ">": "&gt;", "\r": "&#13;"}.items():
         text = text.replace(character, escape)
     return text
@@ -408,7 +411,7 @@ def delete_document(keys: Iterable[str], quiet: bool = False) -> bytes:
 def complete_document(
     parts: Iterable[tuple[object, str]], extra: Mapping[object, str] | None = None
 ) -> bytes:
-    """The body of CompleteMultipartUpload. `extra` has more elements of a part, by part number."""
+    """Return a CompleteMultipartUpload body. `extra` maps part numbers to more XML."""
     items = "".join(
         f"<Part><PartNumber>{number}</PartNumber><ETag>{xml_text(etag)}</ETag>"
         f"{(extra or {}).get(number, '')}</Part>"
@@ -418,7 +421,7 @@ def complete_document(
 
 
 def unchanged(s3: Client, key: str, body: bytes) -> bool:
-    """Whether the bucket has this object and no other, for example after a refused write."""
+    """Return whether the bucket holds exactly this object, for example after a refused write."""
     return s3.get(key).body == body and s3.keys() == [key]
 
 
@@ -437,8 +440,10 @@ def race(clients: int, act: Callable[[int], Answer]) -> list[Answer]:
 def upload_with_checksums(
     s3: Client, key: str, parts: list[bytes], algorithm: str, kind: str, **wrong: str
 ) -> Answer:
-    """Upload an object in parts, with a checksum in each request. `wrong` replaces the checksum of
-    UploadPart (part=), of the list of parts (listed=) or of the object (object=)."""
+    """Upload an object in parts, with a checksum in each request.
+
+    `wrong` replaces a checksum: in UploadPart (part=), in the list of parts (listed=), or for the
+    whole object (object=)."""
     name = f"x-amz-checksum-{algorithm.lower()}"
     asked = {"x-amz-checksum-algorithm": algorithm, "x-amz-checksum-type": kind}
     number = s3.on_key("POST", key, "uploads", headers=asked).ok().text("UploadId") or ""
@@ -472,12 +477,12 @@ def preflight(s3: Client, origin: str, method: str = "PUT", path: str = "") -> A
 
 
 def decode_words(value: str) -> str:
-    """Decode a header with RFC 2047 words."""
+    """Decode the RFC 2047 encoded words in a header."""
     assert value.isascii() and value.isprintable()
     return str(make_header(decode_header(value)))
 
 
 def tagging(tags: Iterable[tuple[str, str]]) -> bytes:
-    """The document of PutObjectTagging and PutBucketTagging."""
+    """Return the body for PutObjectTagging or PutBucketTagging."""
     rows = "".join(f"<Tag><Key>{key}</Key><Value>{value}</Value></Tag>" for key, value in tags)
     return f"<Tagging><TagSet>{rows}</TagSet></Tagging>".encode()

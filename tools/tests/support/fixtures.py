@@ -31,8 +31,8 @@ from support.servers import (
 OTHERS = os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "")
 os.environ["no_proxy"] = os.environ["NO_PROXY"] = f"localhost,127.0.0.1,{OTHERS}".rstrip(",")
 
-# Name -> number of nodes of the cluster, or 0 for a standalone server. A larger cluster serves the
-# tests with the variable ZS3_NODES=12.
+# The number of nodes of each store, or 0 for a standalone server. To run the tests against a larger
+# cluster, set ZS3_NODES=12.
 STORES = {"file": 0, "three nodes": int(os.environ.get("ZS3_NODES", "3"))}
 
 
@@ -69,7 +69,7 @@ def service(
             if STORES[request.param]:
                 server = Server(*FLAGS, *distributed(servers), data=data, prelude=NODE)
             else:
-                (data / ".meta").mkdir(parents=True)  # a new folder is stricter than a cluster
+                (data / ".meta").mkdir(parents=True)  # a new directory has stricter rules
                 server = Server(*FLAGS, data=data)
             servers.append(stack.enter_context(server))
         if STORES[request.param]:
@@ -80,7 +80,7 @@ def service(
 
 @pytest.fixture
 def s3(service: Service) -> Iterator[Client]:
-    """A client with the key of the admin and a new bucket."""
+    """A client with the admin's key and a new bucket."""
     client = service.client(f"bucket-{next(BUCKET_NUMBERS)}")
     client.on_bucket("PUT").ok()
     with without_tracebacks(*service.servers):
@@ -90,7 +90,7 @@ def s3(service: Service) -> Iterator[Client]:
 
 @pytest.fixture(scope="session")
 def shared_file_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    """A standalone server for all tests of a process that use the fixture `disk`."""
+    """The standalone server behind the fixture `disk`, shared by all tests in a worker."""
     folder = tmp_path_factory.mktemp("file")
     with Server(*FLAGS, data=folder / "data") as server:
         yield server
@@ -99,7 +99,7 @@ def shared_file_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ser
 
 @pytest.fixture
 def disk(shared_file_server: Server) -> Iterator[Client]:
-    """A client of a standalone server with a new bucket, whose folder is `disk.folder`."""
+    """A client of a standalone server, with a new bucket whose directory is `disk.folder`."""
     client = shared_file_server.client(f"disk-{next(BUCKET_NUMBERS)}")
     client.folder = shared_file_server.data / client.bucket
     client.on_bucket("PUT").ok()
@@ -110,6 +110,6 @@ def disk(shared_file_server: Server) -> Iterator[Client]:
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Iterator[Path]:
-    """The path of a data folder for a server of the test. Its parent exists."""
+    """A path for a data directory. It does not exist yet, but its parent does."""
     yield tmp_path / "data"
     shutil.rmtree(tmp_path, ignore_errors=True)

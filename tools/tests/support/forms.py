@@ -19,7 +19,7 @@ BOUNDARY = "----WebKitFormBoundary7MA4YWxkTrZu0gW"
 def sign(
     policy: str | bytes, credential: tuple[str, str, str] = ADMIN, v4: bool = False
 ) -> dict[str, str]:
-    """The fields of a form that have the policy and its signature."""
+    """Return the form fields that carry a policy and its signature."""
     text = base64.b64encode(policy.encode() if isinstance(policy, str) else policy).decode()
     if not v4:
         proof = hmac.digest(credential[2].encode(), text.encode(), "sha1")
@@ -32,7 +32,7 @@ def signed_form(
     bucket: str, fields: Mapping[str, str], conditions: list[Any] | None = None, *,
     v4: bool = False, credential: tuple[str, str, str] = ADMIN, until: str = UNTIL,
 ) -> dict[str, str]:  # fmt: skip
-    """All fields of a form. By default, the policy has one condition for each of `fields`."""
+    """Return all fields of a form. By default, the policy has a condition for each field."""
     if conditions is None:
         conditions = [
             ["starts-with", f"${name}", value.partition("${filename}")[0]]
@@ -54,7 +54,7 @@ def signed_form(
 
 
 def part(name: str, value: str | bytes, more: str = "") -> bytes:
-    """A field in the encoding of browsers. `more` has further parameters and headers."""
+    """Encode a form field as browsers do. `more` is appended to its Content-Disposition."""
     head = f'--{BOUNDARY}\r\nContent-Disposition: form-data; name="{name}"{more}\r\n\r\n'
     return head.encode() + (value.encode() if isinstance(value, str) else value) + b"\r\n"
 

@@ -36,6 +36,6 @@ def walk(s3: Client, version: int, **parameters: object) -> Iterator[Page]:
 
 
 def objects(keys: Iterable[str], prefix: str, marker: str) -> list[zs3.ObjectInfo]:
-    """The result of Store.scan() for a set of keys."""
+    """Return what Store.scan() should yield for a bucket with these keys."""
     found = [key for key in keys if key.startswith(prefix) and key > marker]
     return [zs3.ObjectInfo(key, 0, "", 0.0) for key in sorted(found, key=str.encode)]

@@ -15,11 +15,11 @@ ISSUER, FOLDER = trustme.CA(), tempfile.TemporaryDirectory()
 ISSUER.issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path(f"{FOLDER.name}/pem")
 CONTEXT = ssl.create_default_context(cadata=ISSUER.cert_pem.bytes().decode())
 connect, start = Connection.__init__, Server.__init__
-SECURE = set()  # ports; part 1 alone has no extensions
+SECURE = set()  # the ports that speak HTTPS; part 1 alone cannot load the extension
 
 
 class HalfClosing(ssl.SSLSocket):
-    """Still decrypts after shutdown()."""
+    """A TLS socket that still decrypts after shutdown()."""
 
     shutdown = socket.socket.shutdown
 

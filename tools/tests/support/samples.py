@@ -11,11 +11,10 @@ from support.signatures import percent
 MISSING_KEY = "there/is/nothing/here"
 MIN_PART = 64  # --min-part-size of the servers under test: small parts make fast tests
 
-
 DAY = 86400
 
 AWKWARD_KEYS = [
-    "a/b",  # the tests have stored the key "a" before
+    "a/b",  # conflicts with the key "a", which the tests store first
     "a/", "a//b", "a///", "/a", "//", "/", "dir/", "dir/sub/", "a-b", "a.b", "a0", "a b", "a+b",
     "a%b", "a%2Fb",
     "a%20b", "a&b=c", "a;b", "a?b", "a#b", "a:b", "a*b", "a|b", "a\\b", "a\"b'c", "<a>&amp;</a>",
@@ -33,7 +32,7 @@ AWKWARD_KEYS = [
 
 
 def is_possible(key: str) -> bool:
-    """Whether a path can have it. On macOS, paths have 1,023 bytes, with the data folder."""
+    """Return whether the key fits in a path. macOS allows 1,023 bytes for the whole path."""
     return sys.platform != "darwin" or len(percent(key)) < 850
 
 
@@ -43,20 +42,18 @@ DATA = random.Random(7).randbytes(3500)
 
 FRAMING_ERRORS = ("IncompleteBody", "InvalidChunkSizeError", "InvalidRequest")
 
-
 PARTS = [b"a" * MIN_PART, b"b" * (MIN_PART + 7), b"c"]
 
-
+# The credentials in the examples of the S3 API reference.
 EXAMPLE = ("", "AKIAIOSFODNN7EXAMPLE", "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY")
 EMPTY_SHA256 = sha256_hex(b"")
 
-
+# An access key that no server knows.
 STRANGER = ("", "AKIASTRANGER", "whatever")
-
 
 EVERY_ATTRIBUTE = {"x-amz-object-attributes": "ETag,Checksum,ObjectParts,StorageClass,ObjectSize"}
 
-
+# Values for conditional headers. A test replaces SAME by the ETag of its object.
 OTHER = '"0123456789abcdef0123456789abcdef"'
 PAST, FUTURE = "Mon, 01 Jan 2001 00:00:00 GMT", "Fri, 01 Jan 2100 00:00:00 GMT"
 SAME = "{etag}"

@@ -28,19 +28,22 @@ from support.signatures import ADMIN, READER, WRITER
 HERE = Path(__file__).resolve().parents[3]
 # Otherwise each of the hundreds of servers would compile zs3.py again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-# A folder in memory, where a flush costs nothing, or an empty string.
+# A directory in memory, where fsync costs nothing. Empty if the system has none.
 MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else ""
 
 
-# Starts the server as `python zs3.py` does. The braces stand for Python that changes zs3 before,
-# for example a limit.
+# A program that starts the server. The braces take Python source that modifies zs3 first, for
+# example to lower a limit.
 CHANGED = "import os, zs3\n{}\nos._exit(zs3.main())"
 
 
 def program(text: str = CHANGED.format(""), folder: Path = HERE) -> list[str]:
-    """The command of a Python that imports the modules of this clone, or of another folder."""
+    """Return a command that runs `text` in a new Python, with zs3 imported from `folder`."""
     start = f"import sys; sys.path[0] = {str(folder)!r}\n{text}"
     return [sys.executable, "-X", "utf8", "-c", start]
+
+
+UNIX_OPTIONS = re.compile(r"--distributed$|--workers=(?!1$)")
 
 
 class Server:
@@ -51,8 +54,11 @@ class Server:
         prelude: str = CHANGED.format(""),
         script: Path | None = None, flags: Iterable[str] = (), ready: bool = True,
     ) -> None:  # fmt: skip
-        """Runs the Python text `prelude`, or the file `script` with `flags` of Python. Waits until
-        the server is healthy or, without `ready`, until it listens."""
+        """Run the Python source `prelude`, or the file `script` with the interpreter's `flags`.
+
+        Waits until the server is healthy. If `ready` is false, waits only until it listens."""
+        if sys.platform == "win32" and any(map(UNIX_OPTIONS.match, arguments)):
+            pytest.skip("clusters and workers need a Unix system")
         inherited = {
             name: value
             for name, value in os.environ.items()
@@ -80,8 +86,9 @@ class Server:
             raise
 
     def healthy(self) -> bool:
-        """Whether the server is ready. An error if it has ended, or is not ready after 30 s. Reads
-        until the end of the connection, so that the server does not count it in later tests."""
+        """Return whether the server is ready. Fails if it has exited or 30 seconds have passed.
+
+        It reads until the server closes the connection, so that later tests do not count it."""
         assert self.process.poll() is None and time.monotonic() < self.started + 30, self.lines
         with socket.create_connection(("127.0.0.1", self.port), timeout=30) as connection:
             connection.sendall(
@@ -99,8 +106,7 @@ class Server:
             self.line_added.notify_all()
 
     def wait_for_line(self, pattern: str, seconds: float = 20) -> str:
-        """Wait for a line of the log that matches `pattern`. Returns the first one, which may be
-        older than this call."""
+        """Return the first log line that matches `pattern`, waiting for one if necessary."""
         expression = re.compile(pattern)
         deadline = time.monotonic() + seconds
         searched = 0
@@ -119,7 +125,7 @@ class Server:
         return Client([self.port], bucket, credential)
 
     def stop(self) -> int:
-        """Send SIGTERM. Returns the exit status."""
+        """Send SIGTERM and return the exit status."""
         self.process.terminate()
         try:
             return self.process.wait(20)
@@ -131,7 +137,7 @@ class Server:
         if self.process.poll() is None:
             if sys.platform == "win32":
                 self.process.kill()
-            else:  # also the workers, which would end gracefully
+            else:  # kill the workers too, or they would shut down gracefully
                 os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait(20)
         self.reader.join(20)
@@ -151,7 +157,7 @@ class Server:
 
 
 def run_zs3(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    """Run zs3 with options that do not start a server, or with invalid ones."""
+    """Run a zs3 command that exits by itself, such as --help or an invalid option."""
     names = {
         name: value for name, value in os.environ.items() if not name.startswith(("ZS3_", "MINIO_"))
     }
@@ -164,9 +170,10 @@ def run_zs3(*arguments: str, **environment: str) -> subprocess.CompletedProcess[
 
 
 def with_mounts(*mounts: Sequence[str], change: str = "") -> str:
-    """A prelude for Server that runs mount(8) with each of these lists of arguments before. Other
-    processes do not see the mounts, which end with the server. `change` is Python that changes zs3.
-    Skips the test if it may not mount."""
+    """Return a prelude for Server that first runs mount(8) with each list of arguments.
+
+    The mounts are private to the server and end with it. `change` is Python source that modifies
+    zs3. Skips the test if mounting is not allowed."""
     if subprocess.run(["unshare", "-m", "true"], check=False, capture_output=True).returncode:
         pytest.skip("mounting is not allowed here")
     return f"""
@@ -178,7 +185,7 @@ for arguments in {[["--make-rprivate", "/"], *map(list, mounts)]!r}:
 
 
 def wait_until(condition: Callable[[], object], seconds: float = 30) -> None:
-    """Wait until the condition is true. An error after `seconds`."""
+    """Wait until the condition is true. Fails after `seconds`."""
     deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, f"still false after {seconds} s"
@@ -216,7 +223,7 @@ zs3.HttpServer(listener, zs3.Service(zs3.FileStore(folder), settings)).serve_for
 
 
 class Service(NamedTuple):
-    """The servers that the suite tests, and their name in STORES."""
+    """The servers of one store, and the store's name in STORES of fixtures.py."""
 
     name: str
     servers: list[Server]
@@ -225,17 +232,25 @@ class Service(NamedTuple):
         return Client([server.port for server in self.servers], bucket, credential)
 
 
-QUICK_KEY = "import zs3_dist; zs3_dist.KEY_ROUNDS = 1"  # it takes longer than the rest of a start
+QUICK_KEY = "import zs3_dist; zs3_dist.KEY_ROUNDS = 1"  # key derivation would dominate the start
 
-# A prelude for a node of a cluster. It need not wait until others could find it before it founds a
-# cluster, and it sends few keys in a message, so that a listing needs several.
+# A prelude for a cluster node. The node founds a cluster without waiting to be discovered, and sends
+# few keys per message, so that a listing takes several messages.
 NODE = CHANGED.format(f"{QUICK_KEY}; zs3_dist.BATCH, zs3_dist.FOUND_PROBES = 20, 0")
 
 
 def distributed(bootstrap: list[Server]) -> list[str]:
-    """The options of a node that joins these, or founds a cluster."""
+    """Return the options for a node that joins these nodes, or founds a cluster if there are
+    none."""
     peers = ",".join(f"127.0.0.1:{server.port}" for server in bootstrap)
     return ["--distributed", "--host=127.0.0.1", *([f"--bootstrap={peers}"] if peers else [])]
+
+
+def single_server(kind: str, *arguments: str, data: Path) -> Server:
+    """Start a cluster of one node if `kind` is "cluster", and otherwise a standalone server."""
+    if kind == "cluster":
+        return Server(*arguments, *distributed([]), data=data, prelude=NODE)
+    return Server(*arguments, data=data)
 
 
 def wait_for_peers(servers: list[Server]) -> None:
@@ -255,7 +270,7 @@ BUCKET_NUMBERS = itertools.count(1)
 
 @contextlib.contextmanager
 def without_tracebacks(*servers: Server) -> Iterator[None]:
-    """No server logs a traceback during the block."""
+    """Assert that none of the servers logs a traceback during the block."""
     before = [len(server.lines) for server in servers]
     yield
     for server, start in zip(servers, before, strict=True):

@@ -17,7 +17,7 @@ READER = ("reader", "AKIAREADER", "reader-secret")
 
 
 def percent(text: str | bytes, safe: str = "") -> str:
-    """UriEncode of Signature Version 4: encodes all but the unreserved characters."""
+    """Percent-encode all but the unreserved characters, like UriEncode in Signature Version 4."""
     return urllib.parse.quote(text, safe="-_.~" + safe)
 
 
@@ -26,7 +26,7 @@ def key_path(bucket: str, key: str) -> str:
 
 
 def query_string(parameters: Mapping[str, object]) -> str:
-    """The value None makes a name without "=": {"uploads": None} -> "uploads"."""
+    """Encode query parameters. A value of None omits the "=": {"uploads": None} gives "uploads"."""
     return "&".join(
         percent(name) if value is None else f"{percent(name)}={percent(str(value))}"
         for name, value in parameters.items()
@@ -64,8 +64,10 @@ class Signer:
     def signature(
         self, method: str, path: str, query: str, headers: Mapping[str, str], payload: str
     ) -> str:
-        """The signature covers all `headers`, whose names are in lower case. `query` is percent-
-        encoded, and `payload` is the value of x-amz-content-sha256."""
+        """Return the signature of a request.
+
+        It covers all `headers`, whose names must be in lower case. `query` is already
+        percent-encoded, and `payload` is the value of x-amz-content-sha256."""
         pairs = []
         for item in query.split("&") if query else []:
             name, _, value = item.partition("=")
@@ -89,13 +91,13 @@ class Signer:
         )
 
     def chunk(self, data: bytes) -> str:
-        """The signature of the next chunk of a streaming body."""
+        """Return the signature of the next chunk of a streaming body."""
         parts = ["AWS4-HMAC-SHA256-PAYLOAD", self.date, self.scope, self.seed, sha256_hex(b"")]
         self.seed = self.sign("\n".join([*parts, sha256_hex(data)]))
         return self.seed
 
     def trailer(self, lines: str) -> str:
-        """The signature of the trailer; each line ends in a line feed."""
+        """Return the signature of a trailer. Each of its lines must end in a line feed."""
         parts = ["AWS4-HMAC-SHA256-TRAILER", self.date, self.scope, self.seed]
         return self.sign("\n".join([*parts, sha256_hex(lines.encode())]))
 
@@ -106,8 +108,9 @@ def presign(
     credential: tuple[str, str, str] = ADMIN, headers: Mapping[str, str] | None = None,
     when: float | None = None,
 ) -> str:  # fmt: skip
-    """The path and query of a presigned URL. The signature also covers `headers`, which the request
-    must have."""
+    """Return the path and query of a presigned URL.
+
+    The signature covers `headers`, so the request must send them."""
     signer = Signer(credential, amz_date(when))
     signed = {"host": host, **(headers or {})}
     parameters = {
@@ -128,8 +131,10 @@ def presign_v2(
     method: str, path: str, query: Mapping[str, str] | None = None, *,
     credential: tuple[str, str, str] = ADMIN, expires: object = 4000000000, kind: str = "",
 ) -> str:  # fmt: skip
-    """The path and query of a presigned URL of Signature Version 2. `query` has sub-resources and
-    x-amz-* headers, and `kind` is the Content-Type that the request must have."""
+    """Return the path and query of a URL that is presigned with Signature Version 2.
+
+    `query` holds subresources and x-amz-* headers. `kind` is the Content-Type that the request must
+    send."""
     given = dict(query or {})
     amz = "".join(f"{name}:{given[name]}\n" for name in sorted(given) if name.startswith("x-amz"))
     covered = "&".join(f"{name}={given[name]}" for name in sorted(given) if name[:6] != "x-amz-")
@@ -138,3 +143,11 @@ def presign_v2(
     proof = base64.b64encode(hmac.new(credential[2].encode(), text.encode(), "sha1").digest())
     signed = {"AWSAccessKeyId": credential[1], "Expires": expires, "Signature": proof.decode()}
     return f"{path}?{query_string({**given, **signed})}"
+
+
+def basic_authorization(credential: tuple[str, str, str]) -> dict[str, str]:
+    """Return the header that sends an access key and its secret by HTTP Basic authentication."""
+    _, access_key, secret = credential
+    return {
+        "authorization": "Basic " + base64.b64encode(f"{access_key}:{secret}".encode()).decode()
+    }

@@ -11,8 +11,8 @@ import pytest
 
 import zs3
 
-# The beginning of a program that kills a function at each of its system calls, and tests the files
-# after each kill.
+# The start of a program that kills a function at each of its system calls in turn, and checks the
+# files after each kill.
 KILLING = """
 import io, itertools, os, shutil, sys, traceback
 import zs3
@@ -62,7 +62,7 @@ def kill_at_each_call(prepare, work, check):
 
 @contextlib.contextmanager
 def raises(code: str) -> Iterator[None]:
-    """The block raises S3Error(code)."""
+    """Assert that the block raises S3Error with this code."""
     with pytest.raises(zs3.S3Error) as caught:
         yield
     assert caught.value.code == code
@@ -77,7 +77,7 @@ def stored(store: zs3.FileStore, body: bytes, key: str = "k", **headers: str) ->
 
 
 def part_of_an_upload(store: zs3.Store) -> tuple[zs3.ObjectInfo, zs3.ObjectInfo]:
-    """Create a bucket and store a part. Returns the part, and the object to make from it."""
+    """Create a bucket and store a part. Returns the part and the object that it would become."""
     store.create_bucket("bucket")
     key, body = f"bucket/{'0' * 32}/00001", body_of(b"old")
     part = store.put_object(zs3.UPLOADS, key, body, {}, zs3.NO_CONDITION)
@@ -85,7 +85,7 @@ def part_of_an_upload(store: zs3.Store) -> tuple[zs3.ObjectInfo, zs3.ObjectInfo]
 
 
 def flushes(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """A list to which each later os.fsync() adds the path of its file."""
+    """Replace os.fsync() by a recorder. Returns the list of the paths that get flushed."""
     paths: list[str] = []
     monkeypatch.setattr(os, "fsync", lambda fd: paths.append(os.readlink(f"/proc/self/fd/{fd}")))
     return paths

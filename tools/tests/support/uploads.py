@@ -16,7 +16,9 @@ TRAILER_UNSIGNED = "STREAMING-UNSIGNED-PAYLOAD-TRAILER"
 def aws_chunked(
     mode: str, signer: Signer, pieces: list[bytes], trailer: str, wrong: str = ""
 ) -> bytes:
-    """A body in aws-chunked encoding. `trailer` is "name:value" or "", `wrong` the error in it."""
+    """Encode a body as aws-chunked.
+
+    `trailer` is "name:value" or empty. `wrong` names a mistake to build in."""
     out = []
     for number, data in enumerate([*pieces, b""]):
         piece, where = data, f"chunk {number}" if data else "the last chunk"
@@ -57,7 +59,9 @@ def upload(
     framing: str = "length",
     query: str = "", headers: Mapping[str, str] | None = None, chunk: int = 1000,
 ) -> Answer:  # fmt: skip
-    """PUT with a value of x-amz-content-sha256, a checksum in a header or trailer, and an error."""
+    """Send PutObject with `mode` as x-amz-content-sha256; "hash" stands for the body's real hash.
+
+    `algorithm` adds a checksum in a header or trailer. `wrong` names a mistake to build in."""
     given = {name.lower(): value for name, value in (headers or {}).items()}
     streamed, trailing = mode.startswith("STREAMING"), mode.endswith("TRAILER")
     signer = Signer(s3.credential)

@@ -23,7 +23,7 @@ def id_of(answer: Answer) -> str | None:
 
 
 class Row(NamedTuple):
-    """A version in a list; a delete marker has no size."""
+    """A row of ListObjectVersions. A delete marker has no size."""
 
     key: str
     id: str
@@ -32,7 +32,7 @@ class Row(NamedTuple):
 
 
 def versions(s3: Client, size: int = 1000, **parameters: object) -> list[Row]:
-    """All versions, from pages of this size."""
+    """Return all versions, fetched in pages of this size."""
     return [row for page in version_pages(s3, size, **parameters) for row in page]
 
 
