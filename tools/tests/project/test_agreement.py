@@ -28,14 +28,20 @@ def table_rows(*titles: str) -> list[list[str]]:
 
 def test_the_documented_operations_are_those_of_the_code() -> None:
     documented = []
-    for _, method, resource, narrowed, action, *_ in table_rows("Operation", "Method"):
+    for operation, method, resource, narrowed, action, *_ in table_rows("Operation", "Method"):
         subresources = re.search(r"`\?([^`]*)`", narrowed)
         header = re.search("`([^`?]*):`", narrowed)
         names = {*subresources[1].split("&")} if subresources else set()
         names |= {header[1]} if header else set()
-        documented.append((method, resource, sorted(names), action))
+        documented.append((operation, method, resource, sorted(names), action))
     assert sorted(documented) == sorted(
-        (route.method, route.resource, sorted(route.subresources), f"`s3:{route.action}`")
+        (
+            f"`{route.name}`",
+            route.method,
+            route.resource,
+            sorted(route.subresources),
+            f"`s3:{route.action}`",
+        )
         for route in zs3.ROUTES.values()
     )
 
