@@ -11,6 +11,7 @@ import linearizability
 from support.servers import Server
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_responses_are_consistent_during_a_short_fault_injection(
@@ -24,6 +25,7 @@ def test_responses_are_consistent_during_a_short_fault_injection(
     assert report.violations == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folders", ["aa", "ab"])
 def test_servers_are_found_to_share_a_folder_or_not(tmp_path: Path, folders: str) -> None:
     with Server(data=tmp_path / folders[0]) as one, Server(data=tmp_path / folders[1]) as other:

@@ -82,6 +82,7 @@ def test_a_hung_and_a_dead_node_cost_one_pause_each(tmp_path: Path) -> None:
         nodes[2].process.send_signal(signal.SIGCONT)
 
 
+@pytest.mark.slow
 def test_of_two_nodes_either_reads_alone_and_a_write_says_what_to_do(tmp_path: Path) -> None:
     first, second = start_cluster(tmp_path, 2)
     first.ask("PUT", "/bucket")
@@ -174,6 +175,7 @@ def test_nodes_that_were_all_given_the_same_list_found_one_cluster(tmp_path: Pat
         node.members(3)
 
 
+@pytest.mark.slow
 def test_the_state_of_a_node_that_waits_for_its_cluster_is_shown_at_once(tmp_path: Path) -> None:
     node = Process(tmp_path / "0", "--bootstrap=127.0.0.1:1")
     node.wait(lambda ping: not ping["joined"])
@@ -277,6 +279,7 @@ def test_the_founder_that_lost_its_disk_undoes_nothing_that_it_answered(tmp_path
         assert node.ask("GET", "/bucket/c")[0] == 404
 
 
+@pytest.mark.slow
 def test_a_new_node_that_is_emptied_while_another_is_dead_locks_nothing(tmp_path: Path) -> None:
     """Then --forget names the wrong node, and the right one."""
     nodes = start_cluster(tmp_path, 3, "--tombstone-grace=1h")
@@ -317,6 +320,7 @@ def test_a_cluster_is_complete_when_a_node_has_the_blocks_that_it_missed(tmp_pat
         assert len(list(nodes[2].data.glob(".cas/??/*.blob"))) == 3
 
 
+@pytest.mark.slow
 def test_the_copy_of_a_disk_does_not_become_a_second_node_of_one_identity(tmp_path: Path) -> None:
     nodes = start_cluster(tmp_path, 3)
     nodes[2].kill()
@@ -352,6 +356,7 @@ def test_a_member_silent_for_the_grace_is_forgotten_and_comes_back(tmp_path: Pat
         assert node.ask("GET", "/bucket/0")[0] == 404
 
 
+@pytest.mark.slow
 def test_damaged_and_missing_blocks_are_healed_and_deleting_gives_all_back(tmp_path: Path) -> None:
     nodes = start_cluster(tmp_path, 3)
     nodes[0].ask("PUT", "/bucket")
@@ -484,6 +489,7 @@ def test_the_first_bucket_can_be_made_while_the_node_starts(
     assert node.ask("PUT", "/bucket")[0] == 200
 
 
+@pytest.mark.slow
 def test_what_changed_while_a_node_hung_reaches_it_within_ten_seconds(tmp_path: Path) -> None:
     """Though each looks at what the others have only every 30 seconds."""
     nodes = start_cluster(tmp_path, 3, "--gossip-interval-ms=30000", "--tombstone-grace=1h")

@@ -220,6 +220,7 @@ def gets_another_disk(cluster: Cluster, name: str) -> None:
     cluster.start(name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("events", [
     (runs_without_disk, is_forgotten_for_a_time), (gets_another_disk, gets_another_disk),
 ])  # fmt: skip

@@ -46,6 +46,7 @@ def one_disk_is_lost_and_one_node_reverted(cluster: Cluster, copies: Copies) -> 
     cluster.remove_id("c")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [*map("".join, itertools.permutations("abc"))])
 @pytest.mark.parametrize(
     "loss",

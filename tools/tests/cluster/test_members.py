@@ -252,6 +252,7 @@ def test_a_full_disk_takes_deletions_but_no_objects(
     assert cluster.ping("a")["waiting"] == "The disk of a:9000 is full."
 
 
+@pytest.mark.slow
 def test_an_idle_cluster_is_quiet_however_many_nodes_and_blocks_it_has(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -284,6 +285,7 @@ def test_a_key_has_many_versions_also_at_a_node_that_was_away(cluster: Cluster) 
     assert [version.id for version in versions.scan("bucket", "k", "k", "", "")] == ids[-2::-2]
 
 
+@pytest.mark.slow
 def test_a_node_with_a_wrong_clock_says_so_and_deletes_no_upload() -> None:
     with Processes(3) as cluster:
         wrong, client = cluster.nodes[0], Client(cluster.nodes[1])
@@ -299,6 +301,7 @@ def test_a_node_with_a_wrong_clock_says_so_and_deletes_no_upload() -> None:
         assert client.retry("GET", "/bucket", query={"uploads": ""}).texts("UploadId")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_no_answer_is_wrong_whatever_happens_to_one_node_after_another(
     cluster: Cluster, seed: int

@@ -341,6 +341,7 @@ def forget_last_changes(node: Process, key: str) -> None:
         assert db.execute("DELETE FROM registers WHERE key = ?", (key.encode(),)).rowcount
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(3600)
 def test_an_upgrade_of_all_nodes_keeps_everything_and_the_way_back(tmp_path: Path) -> None:
     cluster = Upgrade(tmp_path)
@@ -361,6 +362,7 @@ def test_an_upgrade_of_all_nodes_keeps_everything_and_the_way_back(tmp_path: Pat
     cluster.compare()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(3600)
 def test_an_upgrade_of_one_node_after_the_other_while_clients_go_on(tmp_path: Path) -> None:
     """Two of three nodes go on without the last one, which can also be forgotten."""
@@ -400,6 +402,7 @@ def test_an_upgrade_of_one_node_after_the_other_while_clients_go_on(tmp_path: Pa
     cluster.compare(third)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(3600)
 def test_an_upgrade_after_a_loss_of_power_waits_for_the_last_values(tmp_path: Path) -> None:
     """The missing node comes back at another address, and without .node_id."""
@@ -423,6 +426,7 @@ def test_an_upgrade_after_a_loss_of_power_waits_for_the_last_values(tmp_path: Pa
     assert third.ping()["node"] == cluster.ids[2]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize(("count", "commit"), [(1, RELEASE), (2, "8b04eaf")])
 def test_an_upgrade_of_a_small_cluster(count: int, commit: str, tmp_path: Path) -> None:
@@ -439,6 +443,7 @@ def test_an_upgrade_of_a_small_cluster(count: int, commit: str, tmp_path: Path) 
     assert cluster.nodes[0].ask("PUT", "/plain/more", b"x")[0] == 200
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(3600)
 def test_upgraded_nodes_do_not_leave_their_records_for_an_empty_cluster(tmp_path: Path) -> None:
     """Their first node founded it, since it has lost its disk, and was started before them."""
@@ -454,6 +459,7 @@ def test_upgraded_nodes_do_not_leave_their_records_for_an_empty_cluster(tmp_path
     cluster.compare()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("is_copy", [False, True])
 def test_a_node_that_lost_its_log_does_not_go_on_with_the_old_records(
