@@ -128,7 +128,7 @@ def test_a_new_worker_keeps_the_numbers_but_not_the_requests_in_progress(tmp_pat
         pid = server.process.pid
         for worker in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
             os.kill(int(worker), signal.SIGKILL)
-        server.wait_for_line("workers ended")
+        server.wait_for_line("workers exited")
         s3 = server.client("photos")
         s3.get("k").ok()
         s3.close()

@@ -298,7 +298,7 @@ def test_locked_objects_are_not_served_without_the_extension(folder: Path) -> No
     with Server(ACL, EXTENSION, data=folder) as server:
         client(server).create_bucket(Bucket="photos", ObjectLockEnabledForBucket=True)
     done = run_zs3("--port=0", f"--data-dir={folder}")
-    assert done.returncode and "its objects need --extension=object-lock" in done.stderr
+    assert done.returncode and "requires --extension=object-lock" in done.stderr
     with Server(ACL, EXTENSION, data=folder) as server:
         assert client(server).get_object_lock_configuration(Bucket="photos")
 

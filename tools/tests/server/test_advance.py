@@ -143,7 +143,7 @@ def test_the_times_of_several_threads_add_up(server):
 
 def test_a_server_that_has_stopped_keeps_its_time(server):
     server.stop()
-    with pytest.raises(ValueError, match="a server that runs"):
+    with pytest.raises(ValueError, match="needs a running"):
         server.advance(days=1)
     assert not Path(server.data_dir).exists()
 
@@ -179,12 +179,12 @@ def test_a_test_with_a_stopped_clock_does_not_delay_the_locks_of_the_next_one():
 
 
 def test_time_does_not_go_back(server):
-    with pytest.raises(ValueError, match="forward"):
+    with pytest.raises(ValueError, match="backward"):
         server.advance(seconds=-1)
     assert server.advance().timestamp() <= time.time()
 
 
 def test_a_node_of_a_cluster_keeps_its_time():
     pytest.importorskip("zs3_dist")
-    with zs3.start(distributed=True) as node, pytest.raises(ValueError, match="cluster"):
+    with zs3.start(distributed=True) as node, pytest.raises(ValueError, match="standalone"):
         node.advance(days=1)

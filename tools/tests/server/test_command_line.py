@@ -253,7 +253,7 @@ def test_an_acl_without_an_entry_is_refused(
         with pytest.raises(SystemExit):
             zs3.parse_arguments(argument)
         monkeypatch.delenv("ZS3_ACL", raising=False)
-        assert "--acl has no entry" in capsys.readouterr().err
+        assert "--acl has no entries" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -271,9 +271,9 @@ def test_the_default_keys_are_for_local_names(folder: Path, host: str, served: b
         zs3.Settings({}, domain="mine.example", only_local=True),
     )
     request = zs3.Request("GET", "/", "", {"host": f"{host}:9000"}, service.settings)
-    assert (b"The default keys" in service.respond(request).body) != served
+    assert (b"only with local host names" in service.respond(request).body) != served
     service.settings = request.settings = zs3.Settings({})
-    assert b"The default keys" not in service.respond(request).body
+    assert b"only with local host names" not in service.respond(request).body
 
 
 def test_the_default_keys_are_not_for_the_posts_of_pages(folder: Path) -> None:
@@ -289,7 +289,7 @@ def test_the_default_keys_are_not_for_the_posts_of_pages(folder: Path) -> None:
     ):  # fmt: skip
         head = {"host": "localhost:9000"} | ({"origin": origin} if origin else {})
         answer = service.respond(zs3.Request(method, "/bucket/k", "uploads", head, settings))
-        assert (b"The default keys" not in answer.body) == served
+        assert (b"POST requests are blocked" not in answer.body) == served
         assert answer.status in (403, 404)  # it has no signature
 
 
@@ -303,7 +303,7 @@ def test_a_folder_is_that_of_one_mode(folder: Path, capsys: pytest.CaptureFixtur
     assert "it contains the buckets of a standalone server" in capsys.readouterr().err
     (folder / ".node_id").write_text("0" * 40)
     assert zs3.main(standalone) == 1
-    assert "it is the folder of a node, which needs --distributed" in capsys.readouterr().err
+    assert "it belongs to a cluster node; start with --distributed" in capsys.readouterr().err
     zs3.prepare_folder(zs3.parse_arguments([*standalone, "--distributed"]))
     (folder / ".node_id").unlink()
     zs3.prepare_folder(zs3.parse_arguments(standalone))
@@ -348,7 +348,7 @@ def test_distributed_mode_without_its_module_says_which(tmp_path: Path) -> None:
     run = subprocess.run(
         command, cwd=tmp_path, capture_output=True, text=True, timeout=30, check=False
     )
-    assert run.returncode == 1 and "needs zs3_dist.py in the folder of zs3.py" in run.stderr
+    assert run.returncode == 1 and "requires zs3_dist.py in the same directory" in run.stderr
 
 
 def test_minios_variables_are_honoured(folder: Path) -> None:
@@ -407,7 +407,7 @@ def test_the_banner_has_an_address_that_can_be_opened(folder: Path) -> None:
     with Server(ACL, data=folder) as server:
         assert server.lines[0].endswith(f" at http://localhost:{server.port}")
     with Server(data=folder) as server:
-        assert server.wait_for_line("only this machine or container can connect")
+        assert server.wait_for_line("Only this machine or container can connect")
 
 
 def test_an_access_key_beyond_ascii(folder: Path) -> None:
@@ -519,7 +519,7 @@ def test_a_file_with_keys_in_any_form_that_editors_write(
 
 
 NO_COLONS, NO_ROLE = "entry 1 has no colons", "entry 1 does not begin with a role"
-NO_END, NO_TEXT = "entry 1 must end with its secret", "it is not text in UTF-8 or UTF-16"
+NO_END, NO_TEXT = "entry 1 must end with its secret", "the file is not UTF-8 or UTF-16 text"
 BAD_KEY_FILES: dict[str, tuple[str | bytes, str]] = {  # and what the message says
     "columns of a spreadsheet": (KEYS.replace(":", ","), NO_COLONS),
     "columns with semicolons": (KEYS.replace(":", ";"), NO_COLONS),
@@ -539,7 +539,7 @@ BAD_KEY_FILES: dict[str, tuple[str | bytes, str]] = {  # and what the message sa
     "no secret": ("admin:ANN", "entry 1 has no secret"),
     "a secret with a comma": (
         f"{BOB}\nadmin:ANN:first,secret",
-        "entry 3 has no colons, and a secret",
+        "entry 3 has no colons .*cannot contain a comma",
     ),
     "an access key twice": (f"{ANN}\n{ANN}", "entry 2 repeats an access key"),
     "semicolons between": (f"{ANN};{BOB}", NO_END),
@@ -555,7 +555,7 @@ BAD_KEY_FILES: dict[str, tuple[str | bytes, str]] = {  # and what the message sa
     "a key store": (b"\x30\x82\0\1", NO_TEXT),
     "nothing": ("", "is empty"),
     "blank lines": (" \r\n\r\n", "is empty"),
-    "comments alone": ("# Ann\n# Bob\n", "has no entry|is empty"),
+    "comments alone": ("# Ann\n# Bob\n", "has no entries|is empty"),
 }
 
 
@@ -590,7 +590,9 @@ def test_a_file_with_a_password_has_one_line(
 ) -> None:
     with pytest.raises(SystemExit):
         keys_of("MINIO_ROOT_PASSWORD", tmp_path / "file", "minio\npass", monkeypatch)
-    assert "MINIO_ROOT_PASSWORD_FILE: it must have one line" in capsys.readouterr().err
+    assert (
+        "MINIO_ROOT_PASSWORD_FILE: the file must have exactly one line" in capsys.readouterr().err
+    )
     begins = keys_of("MINIO_ROOT_PASSWORD", tmp_path / "file", "#1 of all", monkeypatch)
     assert begins["minioadmin"] == ("admin", "#1 of all")
 
@@ -625,7 +627,7 @@ os.rename = os.replace = full
 
 def test_the_banner_says_whose_secret_is_the_default_one(folder: Path) -> None:
     with Server(data=folder, environment={"MINIO_ROOT_USER": "app"}) as server:
-        assert server.wait_for_line("access key app, secret minioadmin")
+        assert server.wait_for_line(r"default credentials \(app / minioadmin\)")
 
 
 def test_check_asks_a_running_server(folder: Path) -> None:
@@ -637,7 +639,7 @@ def test_check_asks_a_running_server(folder: Path) -> None:
     (folder / "a-file").write_bytes(b"in the place of a bucket")
     with Server(ACL, "--bucket=a-file", data=folder, ready=False) as server:
         answer = run_zs3("--check", f"--port={server.port}")
-        assert answer.returncode == 1 and "responds 503" in answer.stderr
+        assert answer.returncode == 1 and "returned 503" in answer.stderr
         server.wait_for_line("GET /_zs3/health .* 503 ")
     with socket.create_server(
         ("127.0.0.1", 0)
@@ -698,7 +700,7 @@ def test_a_port_of_ipv6_that_another_program_has_is_said_and_ipv4_served(folder:
     with socket.create_server(("::1", 0), family=socket.AF_INET6) as other:
         port = other.getsockname()[1]
         with Server(f"--port={port}", data=folder) as server:
-            server.wait_for_line(f"another program uses port {port} of ::1")
+            server.wait_for_line(f"another program is using port {port} on ::1")
             assert server.port == port
             server.client().unsigned("GET", "/_zs3/health").ok()
 
@@ -722,7 +724,7 @@ def test_the_default_buckets_of_minio(monkeypatch: pytest.MonkeyPatch) -> None:
     assert args.public_read == ["photos", "web"]
     assert zs3.parse_arguments(["--bucket=music"]).bucket == ["music"]
     monkeypatch.setenv("MINIO_DEFAULT_BUCKETS", "My_Photos")
-    with pytest.raises(ValueError, match="MINIO_DEFAULT_BUCKETS: 'My_Photos' is no valid bucket"):
+    with pytest.raises(ValueError, match="MINIO_DEFAULT_BUCKETS: 'My_Photos' is not a valid"):
         zs3.read_arguments([])
 
 
@@ -741,7 +743,7 @@ def test_the_folder_of_another_server_is_refused(
     before = list(folder.iterdir())
     assert zs3.main(["--port=0", f"--data-dir={folder}", *mode]) == 1
     message = capsys.readouterr().err
-    assert f"it has objects of {server}" in message and "docs/moving.md" in message
+    assert f"it contains {server} data" in message and "docs/moving.md" in message
     is_copied = server in ("MinIO", "RustFS")
     assert (f"python3 tools/from_minio.py {folder} " in message) == is_copied
     assert list(folder.iterdir()) == before
@@ -752,7 +754,7 @@ def test_a_folder_of_minio_in_which_zs3_has_objects_is_served(folder: Path) -> N
     (folder / ".minio.sys").mkdir(parents=True)
     (folder / ".tmp").mkdir()
     with Server(ACL, data=folder) as server:
-        server.wait_for_line("WARNING: the folder also has objects of MinIO")
+        server.wait_for_line("WARNING: the data directory also has MinIO data")
 
 
 def test_a_folder_of_minio_with_plain_files_is_served(folder: Path) -> None:
@@ -796,7 +798,7 @@ def test_a_root_user_of_minio_without_access_is_in_the_banner(folder: Path) -> N
     for keys, is_missing in (("writer:web:secret", True), ("admin:app:password", False)):
         with Server(f"--acl={keys}", data=folder, environment=root) as server:
             server.wait_for_line("access keys: ")
-            line = "WARNING: the MINIO_ROOT_USER app has no access.* add admin:app:PASSWORD"
+            line = r"WARNING: MINIO_ROOT_USER \(app\) has no access.* Add admin:app:PASSWORD"
             assert bool(re.search(line, "\n".join(server.lines))) == is_missing
 
 
@@ -809,7 +811,9 @@ def test_variables_with_the_quotes_or_line_end_of_their_file_are_refused(
     """Otherwise, the data go to another folder, and clients have another secret."""
     for text in ("name\r", '"name"', "'name'"):
         monkeypatch.setenv(name, text)
-        with pytest.raises(ValueError, match=f"{name} has quotes .* or ends with a carriage"):
+        with pytest.raises(
+            ValueError, match=f"{name} is enclosed in quotes or ends with a carriage"
+        ):
             zs3.read_arguments([])
     for text in ("na'me", "", 'name"'):
         monkeypatch.setenv(name, text)
@@ -833,16 +837,16 @@ def test_the_message_about_a_bad_bucket_name_has_the_allowed_characters(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Also of folders, which would otherwise be missing without a word."""
-    rule = "3 to 63 of a-z, 0-9, - and ., with a letter or digit at both ends"
+    rule = "3 to 63 lowercase letters, digits, hyphens or periods"
     for flag in ("--bucket=My_Photos", "--public-read=My_Photos"):
         with pytest.raises(SystemExit):
             zs3.parse_arguments([flag])
-        assert f"'My_Photos' is no valid bucket name: {rule}" in capsys.readouterr().err
+        assert f"'My_Photos' is not a valid bucket name: use {rule}" in capsys.readouterr().err
     for name in ("My Photos", "photos", ".hidden", "lost+found"):
         (folder / name).mkdir(parents=True)
     with Server(ACL, data=folder) as server:
-        line = server.wait_for_line("cannot be a bucket")
-        assert "'My Photos' cannot" in line and rule in line
+        line = server.wait_for_line("a bucket is a directory")
+        assert "ignoring 'My Photos'" in line and rule in line
         s3 = server.client()
         assert s3.service().texts("Buckets/Bucket/Name") == ["photos"]
         s3.close()
@@ -897,7 +901,7 @@ def test_a_bucket_that_cannot_be_made_is_tried_until_it_can(folder: Path) -> Non
     folder.mkdir()
     (folder / "one-bucket").write_bytes(b"a file in its place")
     with Server(ACL, "--bucket=one-bucket,two-bucket", data=folder, ready=False) as server:
-        server.wait_for_line("one-bucket.*NoSuchBucket.*In its place is a file")
+        server.wait_for_line("one-bucket.*NoSuchBucket.*is a file or a dangling symlink")
         assert not server.healthy()
         (folder / "one-bucket").unlink()
         while not server.healthy():

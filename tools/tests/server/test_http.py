@@ -850,7 +850,7 @@ def test_tls_is_refused_at_once(disk: Client) -> None:
     with disk.connect() as connection:
         connection.send(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")
         answer = connection.answer()
-        assert answer.status == 400 and b"speaks http:// only" in answer.body
+        assert answer.status == 400 and b"does not support TLS" in answer.body
 
 
 def test_a_panic_of_a_library_ends_one_connection(folder: Path) -> None:
@@ -1276,7 +1276,7 @@ def test_a_signal_finishes_the_requests_under_way_and_exits_0(folder: Path, numb
         s3.close()
     assert (folder / "bucket/slow").read_bytes() == b"0123456789"
     assert server.lines[-1] == "zs3: stopped by a signal"
-    assert not [line for line in server.lines if "Traceback" in line or "was killed" in line]
+    assert not [line for line in server.lines if "Traceback" in line or "that crashed" in line]
 
 
 @pytest.mark.parametrize("more", [b"\r\n", b"GET / HT"])

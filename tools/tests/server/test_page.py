@@ -207,7 +207,7 @@ def test_an_upload_never_replaces_an_object_that_the_list_lacks(tab: Tab, s3: An
     tab.see("Drop files")
     s3.put_object(Bucket="photos", Key="a", Body=b"old")
     tab.run("void upload([['a', new File(['new'], 'a')]])")
-    tab.see("photos/a: The name is taken.")
+    tab.see("photos/a: That name already exists.")
     tab.click("Close")
     assert s3.get_object(Bucket="photos", Key="a")["Body"].read() == b"old"
 
@@ -231,7 +231,7 @@ def test_long_lists_filter_and_order(tab: Tab, s3: Any, data: Path) -> None:
     tab.run("$('order').value = $('filter').value = ''; history.back()")
     tab.select("a b")
     tab.click("Delete")
-    tab.see("a b\n505 in all")
+    tab.see("a b\n505 in total")
     tab.click("Delete")
     tab.see("Nothing here yet")
     assert keys(s3) == []
@@ -288,7 +288,7 @@ def test_buckets_are_created_and_deleted(tab: Tab, s3: Any) -> None:
     tab.press("$('list').querySelector('input')")
     for button in ("Cancel", "Delete"):
         tab.click("Delete")
-        tab.see("new\n2 in all\nThis cannot be undone.\nTo confirm, type new")
+        tab.see("new\n2 in total\nThis cannot be undone.\nTo confirm, type new")
         tab.answer("photos", "Delete")
         assert tab.run("document.querySelector('dialog input:invalid') !== null")
         tab.answer("new", button)
@@ -513,7 +513,7 @@ def test_deletions_are_undone(
     tab.press("$('list').rows[1].querySelector('input')")
     tab.click("Delete")
     if access == "WIM":
-        tab.see("3 in all\nThis can be undone.")
+        tab.see("3 in total\nThis can be undone.")
         tab.click("Delete")
     tab.wait("$('list').rows.length === 1")
     assert keys(s3) == ["kept"]
@@ -552,7 +552,7 @@ def test_deleted_files_are_deleted_for_good(browser: Browser, versions: zs3.Runn
     tab.click("Close")
     select_all(tab)
     tab.click("Delete")
-    tab.see("a\nfolder\nonly a marker\n3 in all")
+    tab.see("a\nfolder\nonly a marker\n3 in total")
     tab.click("Delete")
     tab.see("Deleted files: 0")
     s3.delete_bucket(Bucket="photos")
@@ -596,7 +596,7 @@ def test_suspended_versions_promise_nothing(browser: Browser, versions: zs3.Runn
     tab.sign_in("ANN", "first")
     for name in ("photos", "a", "Delete"):
         tab.click(name)
-    tab.see("1 in all\nThis cannot be undone.")
+    tab.see("1 in total\nThis cannot be undone.")
     for name in ("Cancel", "a", "Versions"):
         tab.click(name)
     tab.wait("$('list').rows.length === 2")
@@ -631,7 +631,7 @@ def test_a_bucket_without_versions_has_no_buttons_for_them(tab: Tab, s3: Any) ->
         "Clear",
     ]
     tab.click("Delete")
-    tab.see("a\n1 in all\nThis cannot be undone.")
+    tab.see("a\n1 in total\nThis cannot be undone.")
     tab.click("Cancel")
     sent = str(requests(tab))
     assert sent.count("?versioning=") == 1 and "versions" not in sent
@@ -720,7 +720,7 @@ def test_a_changed_request_has_its_line_marked(tab: Tab) -> None:
     tab.run("""void (fetch = (fetch => (target, options) =>
         fetch(target.replace("prefix=", "prefix=x"), options))(fetch))""")
     tab.run("void show()")
-    tab.see("The secret is wrong, or a proxy changes requests")
+    tab.see("The secret key is wrong, or a proxy is modifying requests")
     tab.click("Close")
     steps(tab)
     assert tab.run("[...document.querySelectorAll('mark')].map(line => line.textContent)") == [
@@ -761,11 +761,11 @@ def test_after_a_reload_the_keys_are_those_of_one_day(tab: Tab) -> None:
         tab.run(script)
         if "sessionStorage" in script:
             tab.reload()
-        tab.see("Enter the secret again.")
+        tab.see("Enter your secret key again.")
         tab.click("Close")
         assert tab.run("$('access').value") == "minioadmin"
         tab.sign_in(secret="wrong")
-        tab.see("The secret is wrong")
+        tab.see("The secret key is wrong")
         tab.click("Close")
         tab.sign_in()
         tab.see("Drop files")
@@ -776,7 +776,7 @@ def test_errors_are_explained(browser: Browser) -> None:
         tab = Tab(browser, server.url)
         for access, secret, text in (
             ("EVE", "first", "The AWS Access Key Id you provided does not exist"),
-            ("BOB", "first", "The secret is wrong"),
+            ("BOB", "first", "The secret key is wrong"),
         ):
             tab.sign_in(access, secret)
             tab.see(text)
@@ -788,7 +788,7 @@ def test_errors_are_explained(browser: Browser) -> None:
         tab.see("photos/a: Access Denied")
         tab.click("Close")
     tab.click("Buckets")
-    tab.see("The server does not answer")
+    tab.see("The server is not responding")
 
 
 def test_a_stored_page_cannot_read_the_secret(browser: Browser, tab: Tab, s3: Any) -> None:
@@ -1025,7 +1025,7 @@ def test_a_row_that_a_search_hides_is_not_deleted(tab: Tab, s3: Any) -> None:
     tab.write("$('filter')", "cat")
     tab.see("1 selected")
     tab.click("Delete")
-    tab.see("1 in all")
+    tab.see("1 in total")
     tab.click("Delete")
     wait_until(lambda: keys(s3) == ["dogs/a"])
 
@@ -1052,7 +1052,7 @@ def test_a_selection_moves_no_row(phone: Tab, s3: Any) -> None:
         phone.press_at(place)
     phone.see("4 selected")
     phone.click("Delete")
-    phone.see("a\nb\nc\nd\n4 in all")
+    phone.see("a\nb\nc\nd\n4 in total")
     phone.click("Delete")
     phone.wait("$('list').rows.length === 1")
     assert keys(s3) == ["e"]
@@ -1073,7 +1073,7 @@ def test_a_selection_can_be_a_range_or_all(tab: Tab, data: Path) -> None:
     tab.wait("$('list').querySelector(':checked') === null && $('chosen').hidden")
     tab.key("a", modifiers=2)  # Ctrl
     tab.key("Delete")
-    tab.see("1200 in all")
+    tab.see("1200 in total")
     tab.click("Cancel")
     tab.wait("!document.querySelector('dialog')")
     tab.key("Escape")
@@ -1137,13 +1137,13 @@ def test_files_are_moved_to_another_folder(tab: Tab, s3: Any) -> None:
         tab.click(name)
         tab.wait("$('folder').ariaBusy === 'false'")
         tab.click("Move here")
-        tab.see("First open the folder")
+        tab.see("Open the destination folder first")
         tab.click("Close")
     tab.click("photos")
     tab.click("b")
     tab.wait("$('list').rows.length === 1")
     tab.click("Move here")
-    tab.see("photos/a/2: The name is taken.")
+    tab.see("photos/a/2: That name already exists.")
     assert keys(s3) == ["a/2", "b/1", "b/2"]
     tab.click("Close")
 
@@ -1253,4 +1253,4 @@ def test_a_bucket_that_stays_public_is_not_called_private(browser: Browser) -> N
         tab.see("Save")
         tab.press("document.querySelectorAll('dialog [type=checkbox]')[1]")
         tab.click("Save")
-        tab.see("Anyone may still read this bucket")
+        tab.see("This bucket is still public")

@@ -38,9 +38,11 @@ def nginx(folder: Path, port: int, upstream: int) -> list[str]:
     text = text.replace("listen 443", f"listen 127.0.0.1:{port}").replace("9000", str(upstream))
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     folders = " ".join(f"{kind}_temp_path {folder}/{kind};" for kind in kinds)
+    # As root, nginx looks up the group "nobody" by default, which Debian does not have.
+    user = "user root root;" if os.geteuid() == 0 else ""
     (folder / "nginx.conf").write_text(
-        f"daemon off; master_process off; pid {folder}/pid; error_log {folder}/log; events {{}}"
-        f" http {{ access_log off; {folders} {text} }}"
+        f"{user} daemon off; master_process off; pid {folder}/pid; error_log {folder}/log;"
+        f" events {{}} http {{ access_log off; {folders} {text} }}"
     )
     return ["nginx", "-c", f"{folder}/nginx.conf", "-e", f"{folder}/log"]
 

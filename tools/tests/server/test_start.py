@@ -38,6 +38,7 @@ def resources(folder: Path) -> tuple[set[threading.Thread], list[str], list[str]
 @pytest.mark.skipif(not os.path.exists("/proc/self/fd"), reason="the system has no /proc/self/fd")
 def test_20_starts_and_stops_leave_no_thread_file_or_socket(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    zs3.look_up.cache_clear()  # it keeps the stores of earlier tests open, until a server stops
     before = resources(tmp_path)
     for number in range(20):
         with zs3.start(bucket="photos") as server:
@@ -174,7 +175,9 @@ def test_other_services_get_an_error_that_their_clients_show(service, operation)
     with zs3.start() as server:
         keys = {"aws_access_key_id": "any", "aws_secret_access_key": "any"}
         client = boto3.client(service, endpoint_url=server.url, region_name="eu-west-1", **keys)
-        with pytest.raises(Exception, match=rf": This server has only S3, not {service}\. Set "):
+        with pytest.raises(
+            Exception, match=rf": This server implements only S3, not {service}\. Set "
+        ):
             getattr(client, operation)()
 
 
@@ -552,11 +555,11 @@ def test_the_types_have_the_options_of_the_command_line():
 @pytest.mark.parametrize(
     "options, message",
     [
-        ({"bucket": "No"}, "argument --bucket: 'No' is no valid bucket name"),
+        ({"bucket": "No"}, "argument --bucket: 'No' is not a valid bucket name"),
         ({"buckets": "photos"}, "unrecognized arguments: --buckets=photos"),
         ({"workers": "many"}, "argument --workers: "),
-        ({"page": False}, "there is no option page"),
-        ({"pages": None, "own_process": True}, "there is no option pages"),
+        ({"page": False}, "unknown option: page"),
+        ({"pages": None, "own_process": True}, "unknown option: pages"),
     ],
 )
 def test_a_wrong_option_is_a_ValueError(options, message, tmp_path, monkeypatch, capfd):

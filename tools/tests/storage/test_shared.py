@@ -67,7 +67,7 @@ def test_the_mount_of_a_folder_is_found(tmp_path):
     ("change", "warning"),
     [
         (ON_NFS.replace(UNCACHED, ""), "/mnt (nfs4) is not mounted with actimeo=0"),
-        ("zs3.fcntl.flock = lambda *_: None", "its locks have no effect"),
+        ("zs3.fcntl.flock = lambda *_: None", "file locks do not work on it"),
         (ON_NFS, ""),
         ("", ""),
     ],
@@ -76,7 +76,7 @@ def test_the_server_says_at_its_start_why_it_must_be_the_only_one(folder, change
     with Server(ACL, data=folder, prelude=CHANGED.format(change)) as server:
         server.stop()
     assert [line for line in server.lines if "WARNING" in line] == [
-        f"WARNING: no other server may use this folder: {warning}"
+        f"WARNING: do not share the data directory with another server: {warning}"
     ] * bool(warning)
 
 
@@ -118,12 +118,12 @@ def test_servers_notice_that_their_locks_do_not_reach_each_other(folder):
         time.sleep(0.5)
         assert not any("WARNING" in line for line in first.lines + second.lines)
         with Server(ACL, data=folder, prelude=CHANGED.format(ON_NFS + OWN_LOCKS)):
-            first.wait_for_line("another server uses .*, and its locks do not reach this one")
+            first.wait_for_line("another server is using .*, but its file locks are not visible")
 
 
 def test_the_root_of_glusterfs_is_no_data_folder(folder: Path):
     (folder / ".meta/graphs/active").mkdir(parents=True)
-    with pytest.raises(OSError, match="use a folder below it"):
+    with pytest.raises(OSError, match="use a subdirectory"):
         zs3.start(data_dir=folder)
 
 

@@ -188,10 +188,10 @@ def test_the_log_names_files_that_cannot_be_objects(folder: Path) -> None:
         for _ in range(2):
             assert s3.keys() == [f"{longest}/{'f' * 19}"]
         s3.close()
-        server.wait_for_line(f"/{'f' * 20}' is in no listing")
-        assert sum("in no listing" in line for line in server.lines) == 1
+        server.wait_for_line(f"omitting .*/{'f' * 20}' from listings")
+        assert sum("from listings" in line for line in server.lines) == 1
     with Server(ACL, data=folder) as server:
-        assert "loose" in server.wait_for_line("cannot be a bucket")
+        assert "loose" in server.wait_for_line("a bucket is a directory")
 
 
 def test_the_content_type_of_a_file_without_metadata_is_that_of_its_extension(disk: Client) -> None:

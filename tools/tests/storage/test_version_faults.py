@@ -160,7 +160,7 @@ def test_a_file_system_without_locks_keeps_no_versions(
         raise OSError(errno.ENOLCK, "No locks available")
 
     monkeypatch.setattr(fcntl, "flock", no_locks)
-    with pytest.raises(zs3.S3Error, match="Versions need a file system with locks"):
+    with pytest.raises(zs3.S3Error, match="requires a file system that supports locks"):
         bucket.enable()
 
 

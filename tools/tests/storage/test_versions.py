@@ -194,7 +194,7 @@ def test_the_release_before_loses_no_version(folder: Path, monkeypatch: pytest.M
         s3.put("gone", b"1").ok()
         s3.delete("gone").ok()
         s3.close()
-    source = trim.write_source(PARTS, ["Versions"])
+    source = trim.write_source(PARTS, ["Versioning"])
     with serving(source, folder, monkeypatch) as s3:
         assert s3.keys() == ["k"] and s3.get("k").ok().body == b"22"
         assert list(s3.on_bucket("GET", "versioning").ok().xml) == []

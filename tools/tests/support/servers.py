@@ -234,8 +234,8 @@ class Service(NamedTuple):
 
 QUICK_KEY = "import zs3_dist; zs3_dist.KEY_ROUNDS = 1"  # key derivation would dominate the start
 
-# A prelude for a cluster node. The node founds a cluster without waiting to be discovered, and sends
-# few keys per message, so that a listing takes several messages.
+# A prelude for a cluster node. The node founds a cluster without waiting to be discovered, and
+# sends few keys per message, so that a listing takes several messages.
 NODE = CHANGED.format(f"{QUICK_KEY}; zs3_dist.BATCH, zs3_dist.FOUND_PROBES = 20, 0")
 
 
