@@ -1006,6 +1006,7 @@ STARTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", STARTS)
 def test_the_server_starts_under_any_name_as_a_link_and_with_dash_m(
     tmp_path: Path, how: str

@@ -146,6 +146,7 @@ def test_one_failed_file_does_not_end_an_upload(tab: Tab, s3: Any) -> None:
     assert sorted(keys(s3)) == sorted(set(names) - {"x" * 1025})
 
 
+@pytest.mark.slow
 def test_a_part_that_fails_is_sent_again(tab: Tab, s3: Any, tmp_path: Path) -> None:
     file = tmp_path / f"20 MB {SCRIPT.replace('/', '')} %2F é+&#?.bin"
     body = os.urandom(2**20) * 20
@@ -212,6 +213,7 @@ def test_an_upload_never_replaces_an_object_that_the_list_lacks(tab: Tab, s3: An
     assert s3.get_object(Bucket="photos", Key="a")["Body"].read() == b"old"
 
 
+@pytest.mark.slow
 def test_long_lists_filter_and_order(tab: Tab, s3: Any, data: Path) -> None:
     (data / "photos/a b").mkdir(parents=True)
     for number in range(505):
@@ -237,6 +239,7 @@ def test_long_lists_filter_and_order(tab: Tab, s3: Any, data: Path) -> None:
     assert keys(s3) == []
 
 
+@pytest.mark.slow
 def test_the_order_holds_for_the_next_folder(tab: Tab, data: Path) -> None:
     """Although its first row is on the second page."""
     (data / "photos/f").mkdir()
@@ -250,6 +253,7 @@ def test_the_order_holds_for_the_next_folder(tab: Tab, data: Path) -> None:
     tab.run("$('order').value = ''")
 
 
+@pytest.mark.slow
 def test_folders_are_created_and_renamed(tab: Tab, s3: Any) -> None:
     s3.put_object(Bucket="photos", Key="old/a", Body=b"x", ACL="public-read")
     tab.click("photos")
@@ -369,6 +373,7 @@ def test_a_folder_is_downloaded_as_an_archive(tab: Tab, s3: Any, tmp_path: Path)
         assert path.name == name and 0 <= time.time() - date < 300
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "names"), [(2**31 - 1, ["f.zip"]), (2**31, ["a", "b"])])
 def test_files_that_are_too_large_for_an_archive_are_downloaded_one_by_one(
     tab: Tab, s3: Any, tmp_path: Path, size: int, names: list[str]
@@ -456,6 +461,7 @@ def versions() -> Iterator[zs3.RunningServer]:
         yield server
 
 
+@pytest.mark.slow
 def test_an_old_version_is_shown_and_brought_back(
     browser: Browser, versions: zs3.RunningServer
 ) -> None:
@@ -499,6 +505,7 @@ def test_an_old_version_is_shown_and_brought_back(
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("access", "secret"), [("ANN", "first"), ("WIM", "second")])
 def test_deletions_are_undone(
     browser: Browser, versions: zs3.RunningServer, access: str, secret: str
@@ -558,6 +565,7 @@ def test_deleted_files_are_deleted_for_good(browser: Browser, versions: zs3.Runn
     s3.delete_bucket(Bucket="photos")
 
 
+@pytest.mark.slow
 def test_pages_of_versions(browser: Browser, versions: zs3.RunningServer) -> None:
     """Wherever the first page ends, the lists are the same."""
     s3 = versions.client()
@@ -586,6 +594,7 @@ def test_pages_of_versions(browser: Browser, versions: zs3.RunningServer) -> Non
         assert len(set(read)) == 1 and len(json.loads(read[0])) == found
 
 
+@pytest.mark.slow
 def test_suspended_versions_promise_nothing(browser: Browser, versions: zs3.RunningServer) -> None:
     """A new version replaces the current one for good, if that has no version id."""
     s3, suspended = versions.client(), {"Status": "Suspended"}
@@ -637,6 +646,7 @@ def test_a_bucket_without_versions_has_no_buttons_for_them(tab: Tab, s3: Any) ->
     assert sent.count("?versioning=") == 1 and "versions" not in sent
 
 
+@pytest.mark.slow
 def test_each_role_sees_only_buttons_that_work(
     browser: Browser, versions: zs3.RunningServer
 ) -> None:
@@ -750,6 +760,7 @@ def test_the_secret_stays_in_the_tab(browser: Browser) -> None:
     assert "Credential=ANN/" in str(requests) and "the+secret" not in str(requests)
 
 
+@pytest.mark.slow
 def test_after_a_reload_the_keys_are_those_of_one_day(tab: Tab) -> None:
     """The next day, with the page open or not, the page asks for the secret."""
     tab.click("photos")
@@ -771,6 +782,7 @@ def test_after_a_reload_the_keys_are_those_of_one_day(tab: Tab) -> None:
         tab.see("Drop files")
 
 
+@pytest.mark.slow
 def test_errors_are_explained(browser: Browser) -> None:
     with zs3.start(acl="admin:ANN:first,reader:BOB:second", bucket="photos") as server:
         tab = Tab(browser, server.url)
@@ -791,6 +803,7 @@ def test_errors_are_explained(browser: Browser) -> None:
     tab.see("The server is not responding")
 
 
+@pytest.mark.slow
 def test_a_stored_page_cannot_read_the_secret(browser: Browser, tab: Tab, s3: Any) -> None:
     """It opens the web page and waits until a user signs in."""
     s3.put_object(Bucket="photos", Key="a.html", Body=b"<p>page", ContentType="text/html")
@@ -912,6 +925,7 @@ def test_photos_have_thumbnails_without_being_loaded(
     assert received < 9 * 70_000
 
 
+@pytest.mark.slow
 def test_the_viewer_turns_to_the_next_file(tab: Tab, s3: Any) -> None:
     for name in ("IMG 10.txt", "img 9.txt", "Été.txt", "f/a"):
         s3.put_object(Bucket="photos", Key=name, Body=name.encode())
@@ -936,6 +950,7 @@ def test_the_viewer_turns_to_the_next_file(tab: Tab, s3: Any) -> None:
     tab.see("No preview.")
 
 
+@pytest.mark.slow
 def test_the_viewer_goes_on_after_a_deletion(tab: Tab, s3: Any) -> None:
     """With the next file, or the last one. Not if the user decides otherwise."""
     for name in "abc":
@@ -965,6 +980,7 @@ def test_a_click_with_ctrl_or_shift_selects_a_row(tab: Tab, s3: Any) -> None:
     assert tab.run("location.hash") == "#/photos/"
 
 
+@pytest.mark.slow
 def test_rows_are_dragged_to_a_folder_and_back(tab: Tab, s3: Any) -> None:
     for name in ("a b/1", "c/2", "d", "e", "f"):
         s3.put_object(Bucket="photos", Key=name)
@@ -993,6 +1009,7 @@ def test_files_are_dropped_on_a_folder_or_bucket(tab: Tab, s3: Any, tmp_path: Pa
     wait_until(lambda: s3.get_object(Bucket="photos", Key="a b/cat")["Body"].read() == b"new")
 
 
+@pytest.mark.slow
 def test_a_search_finds_files_in_folders(tab: Tab, s3: Any) -> None:
     """They can be renamed where they are, and moved without their folders."""
     for name in ("cats/cat", "a/b/Cat 1", "a/b/dog", "a/cat/", "cat 2", "to/dog"):
@@ -1042,6 +1059,7 @@ def test_a_swipe_turns_to_the_next_file(phone: Tab, s3: Any) -> None:
     phone.wait("document.querySelector('dialog h2')?.textContent === 'b'")
 
 
+@pytest.mark.slow
 def test_a_selection_moves_no_row(phone: Tab, s3: Any) -> None:
     """Otherwise, the next tap would select another file."""
     for name in ("a/1", "b/1", "c", "d", "e"):
@@ -1058,6 +1076,7 @@ def test_a_selection_moves_no_row(phone: Tab, s3: Any) -> None:
     assert keys(s3) == ["e"]
 
 
+@pytest.mark.slow
 def test_a_selection_can_be_a_range_or_all(tab: Tab, data: Path) -> None:
     (data / "photos").mkdir(exist_ok=True)
     for number in range(1200):
@@ -1102,6 +1121,7 @@ def test_back_closes_a_file_then_leaves_its_folder(tab: Tab, s3: Any) -> None:
         tab.wait(f"$('path').textContent === '{place}' && !document.querySelector('dialog')")
 
 
+@pytest.mark.slow
 def test_a_deletion_goes_by_the_settings_of_its_bucket(
     browser: Browser, versions: zs3.RunningServer
 ) -> None:
@@ -1126,6 +1146,7 @@ def test_a_deletion_goes_by_the_settings_of_its_bucket(
     tab.see("This cannot be undone.")
 
 
+@pytest.mark.slow
 def test_files_are_moved_to_another_folder(tab: Tab, s3: Any) -> None:
     for name in ("a/1", "a/2", "b/2"):
         s3.put_object(Bucket="photos", Key=name, Body=name.encode())
@@ -1148,6 +1169,7 @@ def test_files_are_moved_to_another_folder(tab: Tab, s3: Any) -> None:
     tab.click("Close")
 
 
+@pytest.mark.slow
 def test_a_deletion_is_undone_at_once(browser: Browser, versions: zs3.RunningServer) -> None:
     s3 = versions.client()
     for name in ("f/a", "f/b", "deleted before"):
@@ -1180,6 +1202,7 @@ def test_settings_of_a_bucket(tab: Tab, s3: Any, server: zs3.RunningServer) -> N
         assert ask(server, "GET", "/photos/a", {})[0].status == status
 
 
+@pytest.mark.slow
 def test_old_versions_are_deleted_after_some_days(tab: Tab, s3: Any) -> None:
     """After 30, unless the user changes it. Rules of other clients stay."""
 

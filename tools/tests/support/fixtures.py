@@ -36,6 +36,18 @@ os.environ["no_proxy"] = os.environ["NO_PROXY"] = f"localhost,127.0.0.1,{OTHERS}
 STORES = {"file": 0, "three nodes": int(os.environ.get("ZS3_NODES", "3"))}
 
 
+# The timeout is there to end a test that hangs. A slow test does a fixed, large amount of work,
+# which can take longer than the usual two minutes on a machine that is busy with other work.
+SLOW_TIMEOUT_SECONDS = 600
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Give slow tests a longer timeout, unless they set their own."""
+    for item in items:
+        if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_SECONDS))
+
+
 def is_parametrized(metafunc: pytest.Metafunc, name: str) -> bool:
     """Return whether the test lists the values of this argument itself."""
     return any(
