@@ -1,4 +1,4 @@
-"""tools/extensions/mirror.py: what reaches the second server, and what it never destroys there.
+"""The mirror: what reaches the target, and what it never destroys on the target.
 
 MIRROR_SECONDS=600 makes the test with kills, stops and a cut line last for so long."""
 
@@ -11,20 +11,29 @@ import os
 import random
 import shutil
 import signal
-import socket
 import subprocess
 import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
-from urllib.parse import unquote_plus
 from urllib.request import Request, urlopen
 
 import pytest
 
 from support.checksums import md5_hex
 from support.client import Client
+from support.mirrors import (
+    ENABLED,
+    EXPIRED,
+    MIB,
+    OFTEN,
+    Pair,
+    history,
+    next_second,
+    objects,
+    shown,
+    tag,
+)
 from support.samples import AWKWARD_KEYS
 from support.servers import (
     ACL,
@@ -38,143 +47,11 @@ from support.servers import (
 )
 from support.signatures import ADMIN, percent
 
-ENABLED = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
-EXPIRED = (
-    b"<LifecycleConfiguration><Rule><Status>Enabled</Status><Prefix/><Expiration>"
-    b"<Date>2020-01-01T00:00:00Z</Date></Expiration></Rule></LifecycleConfiguration>"
-)
-OFTEN = "zs3.RULES_SECONDS, zs3.STEADY_SECONDS = 0.05, 0.0"
-MIB = 2**20
-# Changes names of an extension before the server starts.
-PATCHED = CHANGED.format("""
-folder = os.path.dirname(zs3.__file__) + "/tools/extensions/"
-(client := zs3.load_extension(folder + "s3_client.py")).update({client})
-zs3.load_extension(folder + "mirror.py").update({mirror})
-{code}""")
-
-
-class Line:
-    """A port that leads to `port`. While that is 0, connections are cut."""
-
-    def __init__(self) -> None:
-        self.listener, self.port = socket.create_server(("127.0.0.1", 0)), 0
-        self.url = f"http://{ADMIN[1]}:{ADMIN[2]}@127.0.0.1:{self.listener.getsockname()[1]}"
-        threading.Thread(target=self.accept, daemon=True).start()
-
-    def accept(self) -> None:
-        with contextlib.suppress(OSError):  # the test has ended
-            while True:
-                given = self.listener.accept()[:1]
-                threading.Thread(target=self.connect, args=given, daemon=True).start()
-
-    def connect(self, near: socket.socket) -> None:
-        with contextlib.suppress(OSError), near, socket.socket() as far:
-            far.connect(("127.0.0.1", self.port))
-            for end in (near, far):
-                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            back = threading.Thread(target=self.pass_on, args=(far, near), daemon=True)
-            back.start()
-            self.pass_on(near, far)
-            back.join()
-
-    def pass_on(self, source: socket.socket, target: socket.socket) -> None:
-        with contextlib.suppress(OSError):
-            while (data := source.recv(65536)) and self.port:
-                target.sendall(data)
-        with contextlib.suppress(OSError):  # after SHUT_RD, a client that sends would stall
-            target.shutdown(socket.SHUT_WR)
-
-
-class Pair:
-    """Two servers with the bucket `photos` on the first, and clients of both."""
-
-    def __init__(self, folder: Path, running: contextlib.ExitStack) -> None:
-        self.folder, self.running, self.line = folder, running, Line()
-        running.callback(self.line.listener.close)
-
-    def serve(self, name: str, *options: str, **others: Any) -> tuple[Server, Client]:
-        server = Server(ACL, *options, data=self.folder / name, **others)
-        self.running.enter_context(server)
-        return server, self.running.enter_context(contextlib.closing(server.client("photos")))
-
-    def start_second(self, *options: str) -> None:
-        self.second, self.there = self.serve("second", "--workers=1", *options)
-        self.line.port = self.second.port
-
-    def start_first(
-        self, *options: str, url: str = "", client: Any = (), code: str = "", **mirror: Any
-    ) -> None:
-        self.first, self.here = self.serve(
-            "first",
-            "--extension=mirror",
-            "--bucket=photos",
-            "--workers=1",
-            *options,
-            environment={"ZS3_MIRROR": url or self.line.url},
-            prelude=PATCHED.format(client=client, mirror=mirror, code=code),
-        )
-
-    def start_alone(self) -> None:
-        self.first, self.here = self.serve("first", "--bucket=photos", "--workers=1")
-
-    def settle(self, seconds: float = 30) -> None:
-        """Wait until the first comparison has ended, and no note waits."""
-        self.first.wait_for_line("compared with the mirror", seconds)
-        wait_until(lambda: not [*self.folder.glob("first/.mirror/notes/*")], seconds)
-
 
 @pytest.fixture
 def pair(tmp_path: Path) -> Iterator[Pair]:
-    with contextlib.ExitStack() as running:
-        pair = Pair(tmp_path, running)
-        pair.start_second()
+    with Pair(tmp_path) as pair:
         yield pair
-
-
-def shown(s3: Client, key: str, query: dict[str, str] | None = None) -> tuple[Any, ...]:
-    """The content, metadata and tags of an object or version."""
-    answer = s3.get(key, query or {}).ok()
-    metadata = {
-        name: text
-        for name, text in answer.headers.items()
-        if name.startswith(("x-amz-meta-", "content-", "cache-"))
-    }
-    tags = s3.get(key, {"tagging": "", **(query or {})}).ok()
-    return answer.body, metadata, tags.texts("TagSet/Tag/Key"), tags.texts("TagSet/Tag/Value")
-
-
-def objects(s3: Client) -> dict[str, tuple[Any, ...]]:
-    return {key: shown(s3, key) for key in [*s3.keys()]}
-
-
-def history(s3: Client, key: str) -> list[bytes | None]:
-    """The contents of all versions of a key, the oldest first. None for a delete marker."""
-    found, query = [], {"versions": "", "prefix": key, "encoding-type": "url"}
-    while True:
-        page = s3.on_bucket("GET", query).ok()
-        found += [
-            None
-            if node.tag == "DeleteMarker"
-            else s3.get(key, {"versionId": node.findtext("VersionId")}).ok().body
-            for node in page.xml
-            if unquote_plus(node.findtext("Key", "")) == key
-        ]
-        if page.text("IsTruncated") == "false":
-            return found[::-1]
-        query |= {
-            "key-marker": unquote_plus(page.text("NextKeyMarker") or ""),
-            "version-id-marker": page.text("NextVersionIdMarker") or "",
-        }
-
-
-def tag(s3: Client, key: str, value: str, **query: str) -> Any:
-    document = f"<Tagging><TagSet><Tag><Key>t</Key><Value>{value}</Value></Tag></TagSet></Tagging>"
-    return s3.on_key("PUT", key, {"tagging": "", **query}, document.encode())
-
-
-def next_second() -> None:
-    """Dates in lists have whole seconds."""
-    time.sleep(1.01 - time.time() % 1)
 
 
 # --- What is sent ---------------------------------------------------------------------------------
@@ -198,14 +75,14 @@ def test_each_kind_of_change_reaches_the_mirror(pair: Pair) -> None:
     assert objects(pair.there) == objects(s3)
     assert pair.there.head("parts").etag == s3.head("parts").etag
     pair.there.on_bucket("HEAD", bucket="without-objects").ok()
-    assert not any(ADMIN[2] in line or "again" in line for line in pair.first.lines)
+    assert not any(ADMIN[2] in line or "retrying" in line for line in pair.first.lines)
 
 
 @pytest.mark.parametrize(("size", "parts"), [(11 * MIB, ""), (11 * MIB + 1, '-3"')])
 def test_an_object_too_large_for_a_PUT_is_sent_in_parts(pair: Pair, size: int, parts: str) -> None:
     (pair.folder / "first/photos").mkdir(parents=True)
     (pair.folder / "first/photos/large").write_bytes(data := random.randbytes(size))
-    pair.start_first(client={"MAX_PUT_BYTES": 11 * MIB, "PART_BYTES": 5 * MIB})
+    pair.start_first(MAX_PUT_BYTES=11 * MIB, PART_BYTES=5 * MIB)
     pair.settle()
     answer = pair.there.get("large").ok()
     assert answer.body == data and answer.etag[33:] == (parts or '"')
@@ -284,7 +161,7 @@ def test_tags_of_many_versions_need_no_list_for_each(pair: Pair) -> None:
 
 def test_versions_are_enabled_again_there(pair: Pair) -> None:
     """A server with --bucket has the bucket after the loss of its disk, but no versions."""
-    pair.start_first(RETRY_SECONDS=0.0)
+    pair.start_first(BUCKET_CHECK_SECONDS=0.0)
     pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
     pair.settle()
     pair.there.on_bucket("PUT", "versioning", ENABLED.replace(b"Enabled", b"Suspended")).ok()
@@ -326,7 +203,7 @@ def test_a_version_that_is_deleted_for_good_stays_there(pair: Pair) -> None:
     assert history(pair.there, "k") == [b"1", b"2", b"1", None]
 
 
-def test_changes_wait_in_order_also_during_a_restart(pair: Pair) -> None:
+def test_changes_wait_during_an_outage_and_a_restart(pair: Pair) -> None:
     pair.start_first()
     pair.here.put("gone", b"x").ok()
     pair.settle()
@@ -334,17 +211,17 @@ def test_changes_wait_in_order_also_during_a_restart(pair: Pair) -> None:
     for key in keys:
         pair.here.put(key, b"x").ok()
     pair.here.delete("gone").ok()
-    pair.first.wait_for_line("cannot send to the mirror")
+    pair.first.wait_for_line("mirror: cannot reach the target")
     pair.first.kill()
     pair.line.port = pair.second.port
     pair.start_first()
     pair.settle()
     pair.second.wait_for_line("DELETE /photos/gone")
     sent = [line.split()[6][8:] for line in pair.second.lines if '"PUT /photos/' in line]
-    assert sent == ["gone", *keys] and pair.there.keys() == sorted(keys)
+    assert sorted(sent) == sorted(["gone", *keys]) and pair.there.keys() == sorted(keys)
 
 
-# --- Comparisons ----------------------------------------------------------------------------------
+# --- Resyncs --------------------------------------------------------------------------------------
 
 
 def test_buckets_that_existed_before_are_completed(pair: Pair) -> None:
@@ -358,7 +235,7 @@ def test_buckets_that_existed_before_are_completed(pair: Pair) -> None:
     pair.here.put("changed", b"2").ok()
     pair.here.put("metadata", b"1", x_amz_meta_a="b").ok()
     tag(pair.here, "tags", "new").ok()
-    photos = pair.running.enter_context(contextlib.closing(pair.second.client("photos")))
+    photos = pair.enter_context(contextlib.closing(pair.second.client("photos")))
     pair.here.bucket = pair.there.bucket = "versions"
     pair.here.on_bucket("PUT").ok()
     pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
@@ -405,8 +282,8 @@ def test_a_mirror_that_has_lost_its_disk_is_filled_again(pair: Pair) -> None:
     wait_until(lambda: pair.there.head("old").status == pair.there.head("new").status == 200)
 
 
-def test_beyond_the_most_notes_writes_wait_for_a_comparison(pair: Pair) -> None:
-    pair.start_first(MAX_NOTES=3, COUNT_SECONDS=1e-6)
+def test_writes_beyond_a_full_queue_are_left_to_a_resync(pair: Pair) -> None:
+    pair.start_first(MAX_QUEUED=3, COUNT_SECONDS=1e-6)
     for key in ("changed", "gone"):
         pair.here.put(key, b"1").ok()
     pair.settle()
@@ -443,7 +320,7 @@ time.time_ns, time.time = lambda: now() + {seconds} * 10**9, lambda: now() / 1e9
 
 
 def test_a_file_of_another_program_is_found_and_sent_once(pair: Pair) -> None:
-    pair.start_first(COMPARE_SECONDS=0.0)
+    pair.start_first(RESYNC_SECONDS=0.0)
     (pair.folder / "first/photos/copied.txt").write_bytes(b"x")
     wait_until(lambda: pair.there.head("copied.txt").status == 200)
     before = len(pair.first.lines)
@@ -493,7 +370,7 @@ def test_an_old_backup_replaces_nothing_newer_there(pair: Pair) -> None:
     shutil.rmtree(pair.folder / "first")
     (pair.folder / "backup").rename(pair.folder / "first")
     pair.start_first()
-    pair.first.wait_for_line("which keeps 1 objects that are newer")
+    pair.first.wait_for_line("1 objects differ on the target.*'photos/k'")
     assert pair.there.get("k").body == b"2"
 
 
@@ -512,7 +389,7 @@ def test_a_rule_deletes_nothing_newer_there(pair: Pair, has_versions: bool) -> N
     assert pair.there.get("newer").body == b"2"
 
 
-def test_the_notes_of_rules_that_release_1_6_0_has_left_are_sent(pair: Pair) -> None:
+def test_expirations_that_version_1_6_0_has_queued_are_sent(pair: Pair) -> None:
     pair.there.on_bucket("PUT").ok()
     (notes := pair.folder / "first/.mirror/notes").mkdir(parents=True)
     etag = f'"{md5_hex(b"1")}"'
@@ -543,7 +420,7 @@ def test_a_rule_keeps_a_newer_object_in_parts_of_the_same_size(pair: Pair) -> No
     assert pair.there.get("k").body == b"2"
 
 
-def test_a_comparison_hides_nothing_newer_there_by_a_delete_marker(pair: Pair) -> None:
+def test_a_resync_hides_nothing_newer_there_by_a_delete_marker(pair: Pair) -> None:
     pair.there.on_bucket("PUT").ok()
     pair.there.put("k", b"22").ok()  # as if the first disk were an old backup
     os.utime(pair.folder / "second/photos/k", (0, time.time() - 60))
@@ -567,7 +444,7 @@ def test_a_damaged_file_does_not_replace_its_copy(pair: Pair) -> None:
     path.write_bytes(b"?")
     os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
     pair.line.port = pair.second.port
-    pair.first.wait_for_line("refuses 'photos/k'.*BadDigest")
+    pair.first.wait_for_line("cannot replicate 'photos/k'.*BadDigest")
     assert pair.there.get("k").body == b"1"
 
 
@@ -581,16 +458,16 @@ def test_a_server_that_is_its_own_mirror_comes_to_rest(pair: Pair) -> None:
     assert history(pair.here, "k") == [b"1"]
 
 
-# --- Refusals -------------------------------------------------------------------------------------
+# --- Rejections -----------------------------------------------------------------------------------
 
 
-def test_a_refused_object_does_not_hold_up_others_and_is_sent_later(pair: Pair) -> None:
+def test_a_rejected_object_does_not_hold_up_others_and_is_sent_later(pair: Pair) -> None:
     pair.second.stop()
     pair.start_second("--extension=usage", "--quota=photos=1M")
-    pair.start_first(RETRY_SECONDS=0.2)
+    pair.start_first(MAX_RETRY_SECONDS=0.2)
     pair.here.put("large", b"1" * 20 * MIB).ok()
     pair.here.put("small", b"1").ok()
-    pair.first.wait_for_line("refuses 'photos/large'.*QuotaExceeded")
+    pair.first.wait_for_line("cannot replicate 'photos/large'.*QuotaExceeded")
     wait_until(lambda: pair.there.keys() == ["small"])
     pair.second.stop()
     pair.start_second()
@@ -598,7 +475,7 @@ def test_a_refused_object_does_not_hold_up_others_and_is_sent_later(pair: Pair) 
     wait_until(lambda: not [*pair.folder.glob("first/.mirror/refused/*")])
 
 
-def test_a_refused_bucket_does_not_hold_up_others(pair: Pair) -> None:
+def test_a_rejected_bucket_does_not_hold_up_others(pair: Pair) -> None:
     pair.second.stop()
     pair.start_second(f"{ACL},admin@copy-photos:mirror:p@ss/w+rd")
     pair.start_first(
@@ -609,16 +486,16 @@ def test_a_refused_bucket_does_not_hold_up_others(pair: Pair) -> None:
     pair.here.request("PUT", "/other/k", body=b"1").ok()
     pair.here.put("k", b"1").ok()
     pair.settle()
-    pair.first.wait_for_line("refuses 'other/k'")
+    pair.first.wait_for_line("cannot replicate 'other/k'")
     answer = pair.there.on_bucket("GET", bucket="copy-photos")
     assert answer.texts("Contents/Key") == ["k"]
     assert answer.headers["x-amz-bucket-region"] == "eu-north-1"
 
 
-def test_with_a_wrong_secret_all_notes_wait(pair: Pair) -> None:
+def test_with_a_wrong_secret_all_changes_wait(pair: Pair) -> None:
     pair.start_first(url=pair.line.url.replace(ADMIN[2], "not-this-secret"))
     pair.here.put("k", b"1").ok()
-    pair.first.wait_for_line("cannot send to the mirror.*SignatureDoesNotMatch")
+    pair.first.wait_for_line("mirror: the target rejected the credentials.*SignatureDoesNotMatch")
     assert [*pair.folder.glob("first/.mirror/notes/*")]
     assert not any("not-this-secret" in line for line in pair.first.lines)
 
@@ -726,6 +603,7 @@ def change_at_random(s3: Client, dice: random.Random, written: list[tuple[str, b
         tag(s3, key, str(body[0]))
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1500)
 def test_after_kills_stops_and_a_cut_line_both_have_the_same(pair: Pair) -> None:
     seconds, options = (

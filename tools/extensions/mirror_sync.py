@@ -1,0 +1,444 @@
+"""What the mirror sends for one key. This is a library for mirror.py, not an extension.
+
+A queued change only names a key. The mirror sends the difference between the source and the target
+as they are then, so a change can be sent twice, or together with later changes of its key.
+
+The target may hold the only copy of an object, so there are two levels of trust:
+
+- A client's change is replicated exactly: it replaces or deletes the target's object.
+- Everything else, such as what a resync finds, only adds. It replaces an object only if the
+  source's object was written after this data directory began to mirror to this target (see
+  Pairing), and after the target's object. Any other difference is reported and left alone.
+
+Versions and buckets are never deleted on the target."""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import itertools
+import json
+import math
+import os
+import time
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+from urllib.parse import quote, urlencode
+
+from zs3 import TAGS, ObjectInfo, Store, Version, Versions, existing, versions_in
+
+from .mirror_target import Target, UnsafeKeyError, has_same_metadata, tags_of
+from .remote_server import RemoteError
+
+HISTORY_SECONDS = 10.0  # how far before a change its key's versions are compared; dates are coarse
+MAX_TAGS = 10  # S3 "Object tagging"
+
+# The kinds of changes. A creation is a write to a key that had no object.
+WRITE = "write"
+CREATION = "creation"
+DELETION = "deletion"
+TAGGING = "tagging"
+RESYNC = "resync"
+STORED_FIELDS = ("bucket", "key", "kind", "began", "version", "expired")
+
+
+class Change(NamedTuple):
+    """A reason why a key may differ on the target. If the key is empty, it is about the bucket."""
+
+    bucket: str
+    key: str
+    kind: str = WRITE
+    began: float = 0.0  # the date of the version that the change concerns
+    version: str = ""  # the ID of the version that was written or tagged
+    expired: str = ""  # the fingerprint of an object that a lifecycle rule deleted
+    # These two come from the queue entry, and are not part of the message.
+    queued: float = math.inf
+    is_confirmed: bool = True
+
+    def message(self) -> dict[str, Any]:
+        """Return the change as a message for the queue."""
+        return {name: getattr(self, name) for name in STORED_FIELDS}
+
+
+class Outcome(enum.Enum):
+    """The result of replicating a key."""
+
+    UNCHANGED = enum.auto()
+    SENT = enum.auto()
+    DIFFERENT = enum.auto()  # the target's object differs, and must not be replaced
+
+
+def fingerprint(info: ObjectInfo) -> str:
+    """Return an object's ETag if its copy is sure to have the same ETag, and otherwise its size."""
+    return str(info.size) if "-" in info.etag else f'"{info.etag}"'
+
+
+class Pairing(NamedTuple):
+    """The record that a data directory has mirrored to a target since a certain time.
+
+    The record is only valid in the file that zs3 wrote. A data directory that was copied, for
+    example from a backup, starts again: its objects may be stale, whatever their dates say."""
+
+    target: str
+    since: float
+    is_backup: bool = False  # if so, the changes that were queued before `since` may be stale, too
+
+    @classmethod
+    def load(cls, path: str, target: str) -> tuple[Pairing, bool]:
+        """Return the record for a target, and whether it was on disk. Otherwise, it begins now."""
+        try:
+            with open(path, "rb") as file:
+                fields = json.load(file)
+                status = os.fstat(file.fileno())
+            stored = cls(fields["target"], fields["since"], fields["is_backup"])
+            is_original = fields["file"] == [status.st_ino, int(status.st_mtime)]
+        except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):
+            return cls(target, time.time()), False
+        if is_original and stored.target == target:
+            return stored, True
+        return cls(target, time.time(), is_backup=not is_original), False
+
+    def save(self, path: str) -> None:
+        """Write the record. Raises OSError."""
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        temporary = f"{path}.new"
+        mtime = int(self.since) // 2 * 2 - 2  # FAT keeps even seconds; no copy is made at this time
+        with open(temporary, "w", encoding="utf-8") as file:
+            json.dump(self._asdict() | {"file": [os.fstat(file.fileno()).st_ino, mtime]}, file)
+        os.utime(temporary, (mtime, mtime))
+        os.replace(temporary, path)
+
+
+def history(versions: Iterable[Version], key: str, after: float) -> list[Version]:
+    """Return a key's latest version from a listing, and those after a time, oldest first."""
+
+    def is_wanted(version: Version) -> bool:
+        return version.key == key and (version.is_latest or version.info.modified > after)
+
+    return list(itertools.takewhile(is_wanted, versions))[::-1]
+
+
+class Replicator:
+    """Replicates keys from a store to a target. Each key may have only one thread at a time."""
+
+    def __init__(
+        self,
+        store: Store,
+        target: Target,
+        pairing: Pairing,
+        overwrites: bool,
+        skipped: Callable[[], float],
+        requeue: Callable[[Change], None] | None,
+    ) -> None:
+        self.store = store
+        self.target = target
+        self.pairing = pairing
+        self.overwrites = overwrites  # --mirror-overwrite
+        self.skipped = skipped  # returns how far a test has moved the store's clock
+        self.requeue = requeue  # in a cluster: see _check_for_race
+
+    def prepare(self, bucket: str) -> Versions | None:
+        """Create a bucket on the target. Return its local versions if both sides keep versions."""
+        versions = existing(versions_in, self.store, bucket)
+        return versions if self.target.prepare(bucket, versions is not None) else None
+
+    def replicate(self, changes: Sequence[Change]) -> Outcome:
+        """Send what some changes of one key require. Raises one of FAILURES."""
+        bucket = changes[0].bucket
+        key = changes[0].key
+        versions = self.prepare(bucket)
+        if not key:
+            return Outcome.UNCHANGED
+        latest = versions.find(bucket, key, "") if versions else None
+        try:
+            self.target.check_key(bucket, key)
+        except UnsafeKeyError:
+            if latest or existing(self.store.stat_object, bucket, key):
+                raise
+            return Outcome.UNCHANGED  # it was never sent, so there is nothing to delete
+        job = KeyJob(self, bucket, key, changes)
+        if versions and latest:
+            return job.send_versions(versions, latest)
+        return job.send_current(self.store)
+
+    def is_ours(self, info: ObjectInfo) -> bool:
+        """Return whether an object, on either side, was written since the pairing began."""
+        return self.overwrites or info.modified >= self.pairing.since
+
+    def may_replace(self, local: ObjectInfo, remote: ObjectInfo) -> bool:
+        """Return whether an object may replace the target's object without a client's change."""
+        return self.is_ours(local) and int(local.modified) > remote.modified
+
+
+class KeyJob:
+    """One attempt to replicate one key."""
+
+    def __init__(
+        self, replicator: Replicator, bucket: str, key: str, changes: Sequence[Change]
+    ) -> None:
+        self.replicator = replicator
+        self.target = replicator.target
+        self.bucket = bucket
+        self.key = key
+        self.changes = changes
+        # Listings can hide a key, or be out of date, so every decision rests on this response.
+        self.current = self.target.current(bucket, key)
+        self.remote = self.current.info if self.current and not self.current.is_marker else None
+        self.is_exact = any(map(self._is_trusted, changes))
+        self.tagged = {
+            change.version
+            for change in changes
+            if change.kind == TAGGING and not self._is_from_backup(change)
+        }
+
+    # --- Trust ---
+
+    def _is_from_backup(self, change: Change) -> bool:
+        pairing = self.replicator.pairing
+        return pairing.is_backup and change.queued < pairing.since
+
+    def _is_trusted(self, change: Change) -> bool:
+        """Return whether a change is a client's wish that the target should follow exactly."""
+        if change.kind in (RESYNC, TAGGING) or not change.began:  # in 1.6, a resync had no date
+            return False
+        if self.remote is None:
+            return not (self.current and self._is_from_backup(change))
+        if self._is_from_backup(change) and self.remote.modified >= int(change.queued):
+            return False
+        if change.expired:  # a lifecycle rule may be running on an old backup
+            marks = (f'"{self.remote.etag}"', str(self.remote.size))
+            return self.remote.modified < int(change.began) or change.expired in marks
+        if not change.is_confirmed:  # the server crashed, perhaps before it made the change
+            local = existing(self.replicator.store.stat_object, self.bucket, self.key)
+            return local is None or self.replicator.is_ours(local)
+        return not (change.kind == CREATION and self._is_copied_back(self.remote))
+
+    def _is_copied_back(self, remote: ObjectInfo) -> bool:
+        """Return whether a client has restored the target's object, perhaps without its tags."""
+        if self._is_our_upload(remote):
+            return False
+        found = existing(self.replicator.store.open_object, self.bucket, self.key)
+        if not found:
+            return False
+        with contextlib.closing(found[1]) as content:
+            return self.target.has_content(self.bucket, found[0], content, remote)
+
+    def _is_our_upload(self, remote: ObjectInfo) -> bool:
+        """Return whether the target's object was uploaded since the pairing began."""
+        since = int(self.replicator.pairing.since)  # the target's dates have whole seconds
+        return self.replicator.overwrites or remote.modified >= since
+
+    # --- The current object ---
+
+    def send_current(self, store: Store) -> Outcome:
+        """Replicate the object that `store` has for the key, or its absence."""
+        found = existing(store.open_object, self.bucket, self.key)
+        if not found:
+            return self._send_absence()
+        local, content = found
+        with contextlib.closing(content):
+            remote = self.remote
+            if remote is None:
+                if self.current and not (self.is_exact or self.replicator.is_ours(local)):
+                    return Outcome.DIFFERENT  # it was deleted after the source was backed up
+            elif self.is_exact:
+                if local.etag == remote.etag and has_same_metadata(local, remote):
+                    return self._send_tags(local, remote)
+            elif not self.replicator.may_replace(local, remote):
+                return self._compare(local, remote)
+            elif self.target.has_content(self.bucket, local, content, remote):
+                is_plain_file = local.etag.endswith("-0")  # it has lost its metadata, or had none
+                if is_plain_file or not self._is_our_upload(remote):
+                    return self._compare(local, remote, has_same_content=True)
+                if has_same_metadata(local, remote):
+                    return self._send_tags(local, remote)
+                local = self._with_remote_tags(local)
+            self.target.upload(self.bucket, local, content, replaces=remote is not None)
+        self._check_for_race(local)
+        return Outcome.SENT
+
+    def _send_absence(self) -> Outcome:
+        """Delete the target's object, if the key was deleted. A lost file deletes nothing."""
+        is_deleted = any(change.kind == DELETION for change in self.changes)
+        if not (self.remote and self.is_exact and is_deleted):
+            return Outcome.UNCHANGED
+        self.target.delete(self.bucket, self.key)
+        self._check_for_race(None)
+        return Outcome.SENT
+
+    def _compare(
+        self, local: ObjectInfo, remote: ObjectInfo, has_same_content: bool = False
+    ) -> Outcome:
+        """Handle an object that must not be replaced: at most, it gets tags."""
+        is_copy = self.target.is_copy(
+            self.bucket, Version(self.key, local), Version(self.key, remote)
+        )
+        if not (has_same_content or is_copy):
+            return Outcome.DIFFERENT
+        outcome = self._send_tags(local, remote)
+        # A later copy can differ only because the target rewrites some headers.
+        if int(local.modified) > remote.modified and not has_same_metadata(local, remote):
+            return Outcome.DIFFERENT
+        return outcome
+
+    def _with_remote_tags(self, local: ObjectInfo) -> ObjectInfo:
+        """Return an object's metadata with the tags of the target's object added."""
+        remote_tags = self.target.get_tags(self.bucket, self.key) or {}
+        tags = tags_of(local) | remote_tags
+        if len(tags) > MAX_TAGS:
+            tags = remote_tags
+        return replace(local, headers=local.headers | {TAGS: urlencode(tags, quote_via=quote)})
+
+    def _send_tags(self, local: ObjectInfo, remote: ObjectInfo) -> Outcome:
+        """Update the tags of the target's current object. Only a client's change removes tags."""
+        tags = tags_of(local)
+        is_tagged = local.headers.get("x-amz-version-id", "null") in self.tagged
+        is_exact = self.is_exact or is_tagged
+        if not (tags or is_exact or remote.headers.get("x-amz-tagging-count", "0") != "0"):
+            return Outcome.UNCHANGED
+        stored = self.target.get_tags(self.bucket, self.key)
+        if stored is None or stored == tags:
+            return Outcome.UNCHANGED
+        if is_exact:
+            self.target.put_tags(self.bucket, self.key, tags)
+            self._check_for_race(local)
+            return Outcome.SENT
+        merged = stored | tags if self.replicator.overwrites else tags | stored
+        if merged == stored or len(merged) > MAX_TAGS or not self._is_our_upload(remote):
+            return Outcome.DIFFERENT
+        if not self.target.put_tags(self.bucket, self.key, merged):
+            return Outcome.UNCHANGED  # the target cannot store these tags
+        return Outcome.SENT if merged == tags else Outcome.DIFFERENT
+
+    def _check_for_race(self, sent: ObjectInfo | None) -> None:
+        """Queue the key again if it changed while it was sent.
+
+        In a cluster, another node may have sent that later change first."""
+        if self.replicator.requeue:
+            now = existing(self.replicator.store.stat_object, self.bucket, self.key)
+            states = [info and (info.etag, info.modified, tags_of(info)) for info in (sent, now)]
+            if states[0] != states[1]:
+                self.replicator.requeue(Change(self.bucket, self.key, DELETION, time.time()))
+
+    # --- Versions ---
+
+    def send_versions(self, versions: Versions, latest: Version) -> Outcome:
+        """Send the versions that the target lacks, oldest first."""
+        if self._is_only_new_version(versions, latest):
+            self._send_version(versions, latest)
+            return Outcome.SENT
+
+        began = min(change.began for change in self.changes)
+        after = began - HISTORY_SECONDS - self.replicator.skipped()
+        local = history(versions.scan(self.bucket, self.key, "", "", ""), self.key, after)
+        listed = self.target.scan(self.bucket, True, self.key)
+        remote = history(listed, self.key, after - HISTORY_SECONDS)
+        if not local:
+            return Outcome.UNCHANGED  # the versions have just been deleted
+        if self.remote and not remote:  # the target's listing hides the key
+            return self._send_latest(versions, local[-1])
+
+        missing, copies = self._match(local, remote)
+        for version, copy in copies:
+            if version.id in self.tagged and not version.is_marker:
+                self.target.set_tags(self.bucket, self.key, tags_of(version.info), copy.id)
+        if remote and not self.is_exact:
+            is_current = self.target.is_copy(self.bucket, local[-1], remote[-1])
+            if is_current and all(version.is_marker for version in missing):
+                return self._send_latest(versions, local[-1])
+            is_known = any(copy is remote[-1] for _, copy in copies)
+            if not self._may_extend(local[-1], remote[-1], is_known, bool(missing)):
+                return Outcome.DIFFERENT
+            self.is_exact = True
+        if not missing:
+            return self._send_latest(versions, local[-1])
+        self._send_missing(versions, missing, local[-1])
+        return Outcome.SENT
+
+    def _is_only_new_version(self, versions: Versions, latest: Version) -> bool:
+        """Return whether the target lacks just the latest version, which needs no listing."""
+        if not self.is_exact or len(self.changes) > 1 or self.changes[0].version != latest.id:
+            return False
+        newest = itertools.islice(versions.scan(self.bucket, self.key, "", "", ""), 2)
+        found = [version for version in newest if version.key == self.key]
+        if not found or found[0].id != latest.id:
+            return False
+        if len(found) == 1:
+            return self.current is None and not latest.is_marker
+        if self.remote is None or found[1].is_marker:
+            return False
+        return found[1].info.etag == self.remote.etag != latest.info.etag
+
+    def _match(
+        self, local: list[Version], remote: list[Version]
+    ) -> tuple[list[Version], list[tuple[Version, Version]]]:
+        """Return the local versions that have no copy, and the others with their copies."""
+        missing: list[Version] = []
+        copies = []
+        unmatched = list(remote)
+        for version in local:
+            matches = (
+                each for each in unmatched if self.target.is_copy(self.bucket, version, each)
+            )
+            if copy := next(matches, None):
+                unmatched.remove(copy)
+                copies.append((version, copy))
+                # An earlier delete marker need not arrive: MinIO adds none after another one.
+                missing = [each for each in missing if not each.is_marker]
+            else:
+                missing.append(version)
+        return missing, copies
+
+    def _may_extend(self, latest: Version, top: Version, is_known: bool, has_missing: bool) -> bool:
+        """Return whether a resync may add versions on top of the target's latest version.
+
+        `is_known` says whether that version is a copy of a local version."""
+        if not latest.is_marker and self.replicator.may_replace(latest.info, top.info):
+            return True
+        if not is_known or (top.is_marker and not has_missing):
+            return False
+        # We were interrupted, or the key has changed while the extension was not loaded.
+        is_after_top = self.replicator.may_replace(latest.info, top.info)
+        return is_after_top or self._is_our_upload(top.info)
+
+    def _send_latest(self, versions: Versions, latest: Version) -> Outcome:
+        """Make the latest version the target's current object, as far as the changes allow."""
+        if not latest.is_marker:
+            return self.send_current(versions.select(self.bucket, self.key, latest.id))
+        if self.remote is None:
+            return Outcome.UNCHANGED
+        if not self.is_exact:
+            return Outcome.DIFFERENT
+        self._send_version(versions, latest)
+        return Outcome.SENT
+
+    def _send_missing(self, versions: Versions, missing: list[Version], latest: Version) -> None:
+        """Send versions in order, with the latest on top. A rejected version stops no other."""
+        rejection: Exception | None = None
+        has_sent = False
+        for version in missing:
+            if version is not latest:
+                try:
+                    self._send_version(versions, version)
+                    has_sent = True
+                except (RemoteError, ValueError) as error:
+                    if isinstance(error, RemoteError) and error.is_temporary:
+                        raise
+                    rejection = error
+        if has_sent or missing[-1] is latest:
+            self._send_version(versions, latest)
+        if rejection:
+            raise rejection
+
+    def _send_version(self, versions: Versions, version: Version) -> None:
+        if version.is_marker:
+            self.target.delete(self.bucket, self.key)
+            self._check_for_race(None)
+            return
+        store = versions.select(self.bucket, self.key, version.id)
+        if found := existing(store.open_object, self.bucket, self.key):
+            info, content = found
+            with contextlib.closing(content):
+                self.target.upload(self.bucket, info, content, replaces=self.remote is not None)
+            self._check_for_race(info)

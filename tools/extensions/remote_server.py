@@ -1,0 +1,684 @@
+"""A small S3 client, shared by the mirror and by `zs3 restore`. It is a library, not an extension.
+
+    client = RemoteServer("https://ACCESS_KEY:SECRET_KEY@s3.example.com/prefix-?region=fr-par")
+
+One client serves any number of threads. It keeps connections open, repeats requests that fail for a
+temporary reason, and follows a bucket to its region. Its methods raise one of FAILURES."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import functools
+import http.client
+import itertools
+import os
+import random
+import re
+import ssl
+import threading
+import time
+import urllib.request
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import NamedTuple
+from urllib.parse import quote, unquote, unquote_plus, urlsplit
+from xml.etree.ElementTree import Element
+
+from zs3 import (
+    ObjectInfo,
+    S3Error,
+    Version,
+    canonical_request,
+    new_digest,
+    parse_http_date,
+    parse_xml,
+    signature,
+    signing_key,
+    string_to_sign,
+)
+
+Blocks = Callable[[], Iterable[bytes | memoryview]]  # yields a request body, once for each attempt
+
+DEFAULT_REGION = "us-east-1"
+UNSIGNED_PAYLOAD = "UNSIGNED-PAYLOAD"
+ATTEMPTS = 5  # of one request
+FIRST_BACKOFF_SECONDS = 0.2  # doubles after each attempt
+MAX_RETRY_AFTER_SECONDS = 300.0
+TIMEOUT_SECONDS = 60.0
+CLOCK_NOISE_SECONDS = 5.0  # a Date header this close to our clock does not show a different clock
+MAX_RESPONSE_BYTES = 32 * 2**20  # of an XML response
+DOWNLOAD_BLOCK_BYTES = 256 * 2**10
+MAX_MESSAGE_CHARS = 300
+PAGE_ITEMS = 1000
+
+URL = re.compile(
+    r"(?P<scheme>https?)://(?:(?P<access>[^:]+):(?P<secret>.+)@)?"
+    r"(?P<host>[\w.-]+(?::\d+)?|\[[\da-f:]+\](?::\d+)?)"
+    r"(?:/(?P<prefix>[a-z0-9.-]*))?(?:\?(?P<query>[!-~]+))?",
+    re.ASCII,
+)
+URL_PARAMETERS = {"region": r"[\w-]+", "addressing": "path|virtual", "session-token": "[!-~]+"}
+HOST_REGION = re.compile(r"(?:^|\.)s3(?:-fips)?[.-](?:dualstack\.)?([a-z]+-[a-z-]+-\d+)\.")
+AWS_HOST = re.compile(r"s3(?:[.-][a-z]+-[a-z-]+-\d+)?\.amazonaws\.com")
+VIRTUAL_ONLY_DOMAINS = (".aliyuncs.com", ".myqcloud.com")  # Alibaba OSS and Tencent COS
+
+TEMPORARY_STATUSES = {408, 429, 500, 502, 503, 504}
+TEMPORARY_CODES = {"InternalError", "OperationAborted", "RequestTimeout", "SlowDown"}
+CREDENTIAL_CODES = {
+    "AuthorizationHeaderMalformed",
+    "ExpiredToken",
+    "InvalidAccessKeyId",
+    "InvalidToken",
+    "RequestTimeTooSkewed",
+    "SignatureDoesNotMatch",
+    "Unauthorized",
+}
+GARAGE_CREDENTIAL_MESSAGE = re.compile("Invalid signature|No such key:")  # its code is AccessDenied
+
+
+class RemoteError(http.client.HTTPException):
+    """An error response, with the server's own error code and message."""
+
+    def __init__(self, status: int, code: str, message: str = "") -> None:
+        super().__init__(status, code)
+        self.status = status
+        self.code = code
+        self.message = message
+
+    def __str__(self) -> str:
+        return f"{self.status} {self.code}" + (f": {self.message}" if self.message else "")
+
+    @property
+    def is_temporary(self) -> bool:
+        """Whether the same request may succeed a moment later."""
+        return self.status in TEMPORARY_STATUSES or self.code in TEMPORARY_CODES
+
+    @property
+    def is_unsupported(self) -> bool:
+        """Whether the server says that it lacks the requested feature."""
+        return self.status in (405, 501) or self.code in ("NotImplemented", "NotSupported")
+
+    @property
+    def is_about_credentials(self) -> bool:
+        """Whether the server would reject any request with these credentials."""
+        if self.status == 403 and GARAGE_CREDENTIAL_MESSAGE.search(self.message):
+            return True
+        return self.code in CREDENTIAL_CODES
+
+
+class RetryNowError(http.client.HTTPException):
+    """An attempt failed for a reason that the next attempt won't have."""
+
+
+# Network errors, error responses, responses that make no sense, and errors of the local store.
+FAILURES = (OSError, http.client.HTTPException, ValueError, S3Error)
+
+
+def printable(text: str) -> str:
+    """Return text from another server as one short line that is safe to log."""
+    return "".join(char if char.isprintable() else " " for char in text[:MAX_MESSAGE_CHARS]).strip()
+
+
+def describe_error(error: BaseException) -> str:
+    """Return an error as one line for the log."""
+    return printable(str(error)) or type(error).__name__
+
+
+def content_md5(digest: bytes) -> dict[str, str]:
+    """Return the Content-MD5 header for a digest."""
+    return {"content-md5": base64.b64encode(digest).decode()}
+
+
+def md5_of(blocks: Iterable[bytes | memoryview]) -> bytes:
+    """Return the MD5 digest of some data."""
+    digest = new_digest("MD5")
+    for block in blocks:
+        digest.update(block)
+    return bytes(digest.digest())
+
+
+def is_encrypted(headers: Mapping[str, str]) -> bool:
+    """Return whether an object is encrypted in such a way that its ETag is not an MD5."""
+    if "x-amz-server-side-encryption-customer-algorithm" in headers:
+        return True
+    return headers.get("x-amz-server-side-encryption", "").startswith("aws:kms")
+
+
+# --- Addresses ---
+
+
+@dataclass(frozen=True)
+class Endpoint:
+    """The address of an S3 server and the credentials for it."""
+
+    scheme: str
+    host: str
+    prefix: str  # of all bucket names
+    region: str
+    is_virtual_hosted: bool
+    access_key: str
+    secret_key: str = field(repr=False)
+    session_token: str = field(repr=False)
+
+    def __str__(self) -> str:
+        return f"{self.scheme}://{self.host}/{self.prefix}".removesuffix("/")
+
+
+def parse_url(url: str) -> Endpoint:
+    """Parse a server's URL. Raises ValueError, with a message that repeats nothing from the URL."""
+    found = URL.fullmatch(url)
+    if not found:
+        raise ValueError("it must be a URL such as https://ACCESS_KEY:SECRET_KEY@HOST:9000")
+    parameters: dict[str, str] = {}
+    for pair in found["query"].split("&") if found["query"] else ():
+        name, _, value = unquote(pair).partition("=")
+        if name in parameters or not re.fullmatch(URL_PARAMETERS.get(name, "(?!)"), value):
+            raise ValueError(
+                "the URL's parameters can be region=NAME, addressing=path or addressing=virtual,"
+                " and session-token=TOKEN"
+            )
+        parameters[name] = value
+
+    token = parameters.get("session-token", "")
+    if found["access"]:
+        access_key = unquote(found["access"])
+        secret_key = unquote(found["secret"])
+    else:
+        access_key = os.environ.get("AWS_ACCESS_KEY_ID", "")
+        secret_key = os.environ.get("AWS_SECRET_ACCESS_KEY", "")
+        token = token or os.environ.get("AWS_SESSION_TOKEN", "")
+    if not (access_key and secret_key):
+        raise ValueError(
+            "the URL has no credentials: put ACCESS_KEY:SECRET_KEY@ before the host, or set"
+            " AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+        )
+    if not (access_key + token).isprintable():  # http.client would quote them in its error
+        raise ValueError("the access key or the session token contains a control character")
+
+    host = found["host"]
+    in_host = HOST_REGION.search(host)
+    addressing = "virtual" if host.endswith(VIRTUAL_ONLY_DOMAINS) else "path"
+    return Endpoint(
+        scheme=found["scheme"],
+        host=host,
+        prefix=found["prefix"] or "",
+        region=parameters.get("region") or (in_host[1] if in_host else DEFAULT_REGION),
+        is_virtual_hosted=parameters.get("addressing", addressing) == "virtual",
+        access_key=access_key,
+        secret_key=secret_key,
+        session_token=token,
+    )
+
+
+@functools.lru_cache(maxsize=4)
+def tls_context(_trusted_file: str | None) -> ssl.SSLContext:
+    """Return the TLS context for a value of SSL_CERT_FILE. Loading the certificates is slow."""
+    return ssl.create_default_context()
+
+
+def new_connection(scheme: str, host: str) -> http.client.HTTPConnection:
+    """Return an unopened connection. HTTPS uses HTTPS_PROXY, unless NO_PROXY has the host."""
+    if scheme == "http":
+        return http.client.HTTPConnection(host, timeout=TIMEOUT_SECONDS)
+    context = tls_context(os.environ.get("SSL_CERT_FILE"))
+    proxy_url = urllib.request.getproxies_environment().get("https")
+    if not proxy_url or urllib.request.proxy_bypass_environment(host):  # type: ignore[attr-defined]
+        return http.client.HTTPSConnection(host, timeout=TIMEOUT_SECONDS, context=context)
+    try:
+        proxy = urlsplit(proxy_url if "://" in proxy_url else f"http://{proxy_url}")
+        port = proxy.port or 80
+    except ValueError:  # its message can quote the proxy's password
+        proxy = urlsplit("")
+    if proxy.scheme != "http" or not proxy.hostname:
+        raise ValueError("HTTPS_PROXY must be a URL such as http://proxy:3128")
+    headers = {}
+    if proxy.username:
+        user = f"{unquote(proxy.username)}:{unquote(proxy.password or '')}"
+        headers["Proxy-Authorization"] = "Basic " + base64.b64encode(user.encode()).decode()
+    connection = http.client.HTTPSConnection(
+        proxy.hostname, port, timeout=TIMEOUT_SECONDS, context=context
+    )
+    connection.set_tunnel(host, headers=headers)
+    return connection
+
+
+# --- Responses ---
+
+
+class Reply(NamedTuple):
+    """A successful response. Header names are in lower case."""
+
+    headers: dict[str, str]
+    body: bytes
+
+    def document(self, root: str) -> Element:
+        """Parse the body as an XML document with this root element. Raises ValueError."""
+        try:
+            return parse_xml(self.body.strip(), root)
+        except S3Error:
+            raise ValueError(f"the server's response is not a valid {root} document") from None
+
+
+def response_headers(response: http.client.HTTPResponse) -> dict[str, str]:
+    """Return the headers of a response, with names in lower case."""
+    return {name.lower(): value for name, value in response.getheaders()}
+
+
+def error_fields(body: bytes) -> dict[str, str]:
+    """Return the elements of an S3 error document, or {} if the body is something else."""
+    try:
+        return {node.tag: node.text or "" for node in parse_xml(body.strip(), "Error")}
+    except S3Error:
+        return {}
+
+
+def object_info(key: str, headers: dict[str, str]) -> ObjectInfo:
+    """Return what the response to HeadObject says about an object."""
+    modified = parse_http_date(headers.get("last-modified", ""))
+    if modified is None:
+        raise ValueError("the server's response has no valid Last-Modified header")
+    etag = headers.get("etag", "").removeprefix("W/").strip('"')
+    return ObjectInfo(key, int(headers.get("content-length", 0)), etag, modified, headers)
+
+
+def parse_date(text: str) -> float:
+    """Parse the date in a listing, such as 2026-01-31T12:00:00.123Z. Raises ValueError."""
+    seconds = datetime.fromisoformat(text[:19] + "+00:00").timestamp()
+    fraction = re.match(r"\.\d+", text[19:])
+    return seconds + float(fraction[0]) if fraction else seconds
+
+
+def page_text(page: Element, node: Element, name: str) -> str:
+    """Return a key or marker from a listing. Some servers ignore the request to encode them."""
+    text = node.findtext(name, "")
+    return unquote_plus(text) if page.findtext("EncodingType") == "url" else text
+
+
+def parse_page(page: Element) -> list[Version]:
+    """Return the objects or versions on a page, sorted by key and then newest first."""
+    found = []
+    for node in page:
+        if node.tag in ("Contents", "Version", "DeleteMarker"):
+            key = page_text(page, node, "Key")
+            size = int(node.findtext("Size") or 0)
+            etag = node.findtext("ETag", "").strip('"')
+            version = Version(
+                key,
+                ObjectInfo(key, size, etag, parse_date(node.findtext("LastModified", ""))),
+                id=node.findtext("VersionId", ""),
+                is_latest=node.findtext("IsLatest") != "false",
+                is_marker=node.tag == "DeleteMarker",
+            )
+            found.append(version)
+    # Some servers list delete markers apart from versions, so only the dates give their order.
+    runs = sum(1 for _ in itertools.groupby(found, lambda version: version.is_marker))
+    if runs == 2:
+        found.sort(key=lambda version: -version.info.modified)
+    return sorted(found, key=lambda version: (version.key, not version.is_latest))
+
+
+def version_query(version: str) -> dict[str, str]:
+    """Return the query that selects a version, or the current object if `version` is empty."""
+    return {"versionId": version} if version else {}
+
+
+# --- The client ---
+
+
+class Call(NamedTuple):
+    """A request before it is signed. The bucket's name lacks the endpoint's prefix."""
+
+    method: str
+    bucket: str
+    key: str
+    query: Mapping[str, str]
+    headers: Mapping[str, str]
+    body: bytes | Blocks = b""
+
+
+class RemoteServer:
+    """A client for one S3 server. See the module's docstring."""
+
+    def __init__(self, url: str, attempts: int = ATTEMPTS) -> None:
+        self.endpoint = parse_url(url)
+        self.attempts = attempts
+        self.clock_offset = 0.0  # how many seconds the server's clock is ahead of ours
+        self.server_name = ""  # its Server header
+        self._regions: dict[str, str] = {}  # by bucket, where the server has named another region
+        self._not_before = 0.0  # the monotonic time at which a Retry-After ends
+        self._signs_spaces = False  # see _sign
+        self._idle: dict[str, list[http.client.HTTPConnection]] = {}  # by host
+        self._lock = threading.Lock()  # guards _idle
+
+    def close(self) -> None:
+        """Close the idle connections. The client stays usable."""
+        with self._lock:
+            for connection in itertools.chain(*self._idle.values()):
+                connection.close()
+            self._idle.clear()
+
+    def region(self, bucket: str) -> str:
+        """Return the region of a bucket, as far as it is known."""
+        return self._regions.get(bucket, self.endpoint.region)
+
+    # --- One attempt ---
+
+    def _locate(self, call: Call) -> tuple[str, str]:
+        """Return the host and the path of a request."""
+        host = self.endpoint.host
+        if not call.bucket:
+            return host, "/"
+        if call.bucket in self._regions and AWS_HOST.fullmatch(host):
+            host = f"s3.{self._regions[call.bucket]}.amazonaws.com"
+        bucket = self.endpoint.prefix + call.bucket
+        if self.endpoint.is_virtual_hosted:
+            return f"{bucket}.{host}", quote(f"/{call.key}")
+        return host, quote(f"/{bucket}/{call.key}" if call.key else f"/{bucket}")
+
+    def _sign(self, call: Call, host: str, path: str, query: str) -> dict[str, str]:
+        """Return the headers of a request, with a Signature Version 4."""
+        date = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(time.time()))
+        headers = {"host": host, "x-amz-date": date, "x-amz-content-sha256": UNSIGNED_PAYLOAD}
+        headers |= call.headers
+        if self.endpoint.session_token:
+            headers["x-amz-security-token"] = self.endpoint.session_token
+        names = ";".join(sorted(headers))
+        canonical = canonical_request(call.method, path, query, headers, names, UNSIGNED_PAYLOAD)
+        if self._signs_spaces:  # unlike S3, Garage does not collapse the spaces in a header
+            for name, value in call.headers.items():
+                collapsed = re.sub("[ \t]+", " ", value)
+                canonical = canonical.replace(f"\n{name}:{collapsed}\n", f"\n{name}:{value}\n")
+        region = self.region(call.bucket)
+        scope = f"{date[:8]}/{region}/s3/aws4_request"
+        key = signing_key(self.endpoint.secret_key, date[:8], region)
+        proof = signature(key, string_to_sign(date, scope, canonical))
+        headers["authorization"] = (
+            f"AWS4-HMAC-SHA256 Credential={self.endpoint.access_key}/{scope}, "
+            f"SignedHeaders={names}, Signature={proof}"
+        )
+        return headers
+
+    @contextlib.contextmanager
+    def _exchange(self, call: Call) -> Iterator[http.client.HTTPResponse]:
+        """Send a request once, and yield its response, which is unread unless it is an error."""
+        host, path = self._locate(call)
+        query = "&".join(f"{name}={quote(value, '')}" for name, value in call.query.items())
+        with self._lock:
+            idle = self._idle.get(host)
+            reused = idle.pop() if idle else None
+        connection = reused or new_connection(self.endpoint.scheme, host)
+        is_reusable = False
+        try:
+            if not reused:
+                connection.connect()
+            region = self.region(call.bucket)
+            headers = self._sign(call, host, path, query)
+            body = call.body() if callable(call.body) else call.body
+            is_sent = False
+            try:
+                # A server can reject an upload before it has read it all. Its response says why.
+                with contextlib.suppress(ConnectionError, ssl.SSLEOFError):
+                    target = f"{path}?{query}" if query else path
+                    connection.request(call.method, target, body or None, headers)
+                    is_sent = True
+                response = connection.getresponse()
+            except (ConnectionError, ssl.SSLEOFError) as error:
+                if not reused:
+                    raise
+                self.close()  # the server has closed this idle connection, and probably the others
+                raise RetryNowError(describe_error(error)) from error
+            try:
+                self._observe(response)
+                if response.status >= 300:
+                    raise self._error(call, region, response, response.read(MAX_RESPONSE_BYTES))
+                yield response
+            finally:
+                is_reusable = is_sent and response.isclosed() and not response.length
+                response.close()
+        finally:
+            if is_reusable and connection.sock:
+                with self._lock:
+                    self._idle.setdefault(host, []).append(connection)
+            else:
+                connection.close()
+
+    def _observe(self, response: http.client.HTTPResponse) -> None:
+        """Learn the server's name and clock from a response, and how long it wants us to wait."""
+        self.server_name = response.getheader("server", "")
+        server_time = parse_http_date(response.getheader("date", "")) or time.time()
+        offset = server_time - time.time()
+        self.clock_offset = offset if abs(offset) > CLOCK_NOISE_SECONDS else 0.0
+        retry_after = response.getheader("retry-after", "").strip()
+        if retry_after and response.status in TEMPORARY_STATUSES:
+            if retry_after.isdecimal():
+                seconds = float(retry_after)
+            else:
+                seconds = (parse_http_date(retry_after) or 0) - server_time
+            end = time.monotonic() + min(seconds, MAX_RETRY_AFTER_SECONDS)
+            self._not_before = max(self._not_before, end)
+
+    def _error(
+        self, call: Call, signed_region: str, response: http.client.HTTPResponse, body: bytes
+    ) -> http.client.HTTPException:
+        """Return the exception for an error response."""
+        fields = error_fields(body)
+        message = fields.get("Message", "")
+        for secret in filter(None, (self.endpoint.secret_key, self.endpoint.session_token)):
+            message = message.replace(secret, "[hidden]")
+        code = printable(fields.get("Code") or response.reason)
+        error = RemoteError(response.status, code, printable(message))
+        region = response.getheader("x-amz-bucket-region") or fields.get("Region", "")
+        is_misdirected = response.status in (301, 307) or code == "AuthorizationHeaderMalformed"
+        if is_misdirected and region != signed_region and re.fullmatch(r"[\w-]+", region, re.ASCII):
+            self._regions[call.bucket] = region
+            return RetryNowError(str(error))
+        has_spaces = any("  " in value or "\t" in value for value in call.headers.values())
+        if has_spaces and "Invalid signature" in message:
+            self._signs_spaces = True
+            return RetryNowError(str(error))
+        if response.status == 404 and response.getheader("x-amz-delete-marker") == "true":
+            return RemoteError(404, "DeleteMarker", error.message)
+        return error
+
+    def _send_once(self, call: Call) -> Reply:
+        """Send a request once, and read its response."""
+        with self._exchange(call) as response:
+            body = response.read(MAX_RESPONSE_BYTES)
+            if len(body) == MAX_RESPONSE_BYTES:
+                raise ValueError("the server's response is too large")
+            if response.length:
+                raise http.client.IncompleteRead(body, response.length)
+            response.read()  # finishes the response, so that the connection can be used again
+            # CompleteMultipartUpload can fail after the server has sent the status 200.
+            if call.method == "POST" and error_fields(body):
+                raise self._error(call, self.region(call.bucket), response, body)
+            return Reply(response_headers(response), body)
+
+    # --- Retries ---
+
+    def _pause_or_raise(self, error: Exception, failures: int, attempts: int) -> None:
+        """Wait before the next attempt, or raise the error if there should be none."""
+        if isinstance(error, RetryNowError) and failures < attempts + 3:
+            return
+        if isinstance(error, RemoteError):
+            is_temporary = error.is_temporary
+        else:
+            is_temporary = not isinstance(error, ssl.SSLCertVerificationError)
+        if not is_temporary or failures >= attempts:
+            raise error
+        time.sleep(FIRST_BACKOFF_SECONDS * 2 ** (failures - 1) * random.uniform(0.5, 1))
+
+    def _honor_retry_after(self) -> None:
+        """Wait until the server wants requests again."""
+        remaining = self._not_before - time.monotonic()
+        if remaining > 0:
+            time.sleep(remaining)
+
+    def request(
+        self,
+        method: str,
+        bucket: str,
+        key: str = "",
+        query: Mapping[str, str] | None = None,
+        headers: Mapping[str, str] | None = None,
+        body: bytes | Blocks = b"",
+        attempts: int = 0,
+    ) -> Reply:
+        """Send a request, and repeat it after temporary errors.
+
+        If `body` is a function, `headers` must include its content-length."""
+        headers = dict(headers or {})
+        if body and isinstance(body, bytes):
+            headers |= content_md5(md5_of([body]))
+        call = Call(method, bucket, key, query or {}, headers, body)
+        failures = 0
+        while True:
+            self._honor_retry_after()
+            try:
+                return self._send_once(call)
+            except (OSError, http.client.HTTPException) as error:
+                failures += 1
+                self._pause_or_raise(error, failures, attempts or self.attempts)
+
+    def download(self, bucket: str, key: str, etag: str, version: str = "") -> Iterator[bytes]:
+        """Yield the content of an object that has this ETag. Resumes if the connection breaks."""
+        received = 0
+        failures = 0
+        while True:
+            self._honor_retry_after()
+            headers = {"range": f"bytes={received}-"} if received else {}
+            try:
+                call = Call("GET", bucket, key, version_query(version), headers)
+                with self._exchange(call) as response:
+                    if response.getheader("etag", "").removeprefix("W/").strip('"') != etag:
+                        raise ValueError("the object changed on the server while it was being read")
+                    content_range = response.getheader("content-range", "")
+                    if received and not content_range.startswith(f"bytes {received}-"):
+                        raise ValueError("the download broke off, and the server cannot resume it")
+                    while block := response.read(DOWNLOAD_BLOCK_BYTES):
+                        received += len(block)
+                        failures = 0
+                        yield block
+                    if response.length:
+                        raise http.client.IncompleteRead(b"", response.length)
+                    return
+            except (OSError, http.client.HTTPException) as error:
+                failures += 1
+                self._pause_or_raise(error, failures, self.attempts)
+
+    # --- Operations ---
+
+    def check(self, bucket: str = "") -> None:
+        """Raise an error if the server is unavailable or rejects the credentials. Tries once."""
+        try:
+            self.request("GET", bucket, query={"location": ""} if bucket else {}, attempts=1)
+        except RemoteError as error:
+            if error.is_temporary or error.is_about_credentials:
+                raise
+
+    def request_head(self, bucket: str, key: str, query: Mapping[str, str]) -> dict[str, str]:
+        """Send a HEAD request for an object or bucket, and return the response's headers."""
+        try:
+            return self.request("HEAD", bucket, key, query).headers
+        except RemoteError as error:
+            if error.status not in (400, 401, 403):
+                raise
+        # The response to HEAD has no body. The same GET fails with the server's explanation, or
+        # learns the bucket's region.
+        if key:
+            self.request("GET", bucket, key, query, {"range": "bytes=0-0"})
+        else:
+            self.request("GET", bucket, query={"list-type": "2", "max-keys": "1"})
+        return self.request("HEAD", bucket, key, query).headers
+
+    def head(self, bucket: str, key: str, version: str = "") -> ObjectInfo | None:
+        """Return the metadata of an object or version, or None if it does not exist."""
+        try:
+            return object_info(key, self.request_head(bucket, key, version_query(version)))
+        except RemoteError as error:
+            if error.status != 404:
+                raise
+            return None
+
+    def list_buckets(self) -> list[str]:
+        """Return the buckets whose names begin with the endpoint's prefix, without the prefix."""
+        names: list[str] = []
+        query: dict[str, str] = {}
+        while True:
+            page = self.request("GET", "", query=query).document("ListAllMyBucketsResult")
+            names += [node.findtext("Name", "") for node in page.iter("Bucket")]
+            token = page.findtext("ContinuationToken")
+            if not token or token == query.get("continuation-token"):
+                break
+            query = {"continuation-token": token}
+        prefix = self.endpoint.prefix
+        return sorted(name.removeprefix(prefix) for name in names if name.startswith(prefix))
+
+    def versioning(self, bucket: str) -> str:
+        """Return Enabled, Suspended, or "" if the bucket has never had versioning."""
+        try:
+            reply = self.request("GET", bucket, query={"versioning": ""})
+        except RemoteError as error:
+            if not error.is_unsupported:
+                raise
+            return ""
+        status = re.search(rb"<Status>(Enabled|Suspended)</Status>", reply.body)
+        return status[1].decode() if status else ""  # servers differ in the root element
+
+    def get_tags(self, bucket: str, key: str, version: str = "") -> dict[str, str] | None:
+        """Return the tags of an object or version, or None if the server does not support tags."""
+        try:
+            reply = self.request("GET", bucket, key, {"tagging": ""} | version_query(version))
+        except RemoteError as error:
+            if not error.is_unsupported:
+                raise
+            return None
+        tags = reply.document("Tagging").iter("Tag")
+        return {tag.findtext("Key", ""): tag.findtext("Value", "") for tag in tags}
+
+    def scan(
+        self, bucket: str, prefix: str = "", versions: bool = False, page_items: int = PAGE_ITEMS
+    ) -> Iterator[Version]:
+        """Yield the objects, or all versions, whose keys begin with a prefix.
+
+        They are sorted by key, newest first, as far as the server's pages are."""
+        common = {"encoding-type": "url", "max-keys": str(page_items), "prefix": prefix}
+        position = {"versions": ""} if versions else {"list-type": "2"}
+        while True:
+            try:
+                reply = self.request("GET", bucket, query=position | common)
+            except RemoteError as error:
+                if position != {"list-type": "2"} or not error.is_unsupported:
+                    raise
+                position = {"marker": ""}  # the server has only the first version of ListObjects
+                continue
+            page = reply.document("ListVersionsResult" if versions else "ListBucketResult")
+            yield from parse_page(page)
+            if page.findtext("IsTruncated") != "true":
+                return
+            following = next_versions_page(page) if versions else next_objects_page(page)
+            if not following or following == position:
+                raise ValueError("the server's listing is truncated, but has no next page")
+            position = following
+
+
+def next_objects_page(page: Element) -> dict[str, str] | None:
+    """Return the query for the page after a truncated page of objects."""
+    if token := page.findtext("NextContinuationToken"):
+        return {"list-type": "2", "continuation-token": token}
+    keys = [page_text(page, node, "Key") for node in page.iter("Contents")]
+    marker = page_text(page, page, "NextMarker") or (keys[-1] if keys else "")
+    return {"marker": marker} if marker else None
+
+
+def next_versions_page(page: Element) -> dict[str, str] | None:
+    """Return the query for the page after a truncated page of versions."""
+    key = page_text(page, page, "NextKeyMarker")
+    if not key:
+        return None
+    query = {"versions": "", "key-marker": key}
+    if version := page.findtext("NextVersionIdMarker"):
+        query["version-id-marker"] = version
+    return query

@@ -1,0 +1,265 @@
+"""The mirror with providers that differ from S3. They are imitated, in front of a zs3 server."""
+
+from __future__ import annotations
+
+import re
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from support.mirrors import (
+    ENABLED,
+    MIB,
+    Answered,
+    Asked,
+    Pair,
+    Provider,
+    error,
+    history,
+    shown,
+    tag,
+)
+from support.servers import wait_until
+
+
+@pytest.fixture
+def pair(tmp_path: Path) -> Iterator[Pair]:
+    with Pair(tmp_path) as pair:
+        yield pair
+
+
+@pytest.fixture
+def provider(pair: Pair) -> Provider:
+    return pair.provider()
+
+
+def test_keys_that_the_target_rewrites_never_touch_another_key(
+    pair: Pair, provider: Provider
+) -> None:
+    aliases = {"/a": "a", "b//c": "b/c", "d\\e": "d/e", "f/": "f", "e\u0301": "\u00e9", " g": "g"}
+
+    def answer(asked: Asked) -> Answered:
+        path, mark, query = asked.target.partition("?")
+        path = re.sub("/+", "/", path.replace("%5C", "/")).removesuffix("/")
+        path = path.replace("e%CC%81", "%C3%A9").replace("%20", "")
+        return provider.forward(asked._replace(target=path + mark + query))
+
+    provider.answer = answer
+    pair.start_first(url=provider.url, MAX_RETRY_SECONDS=0.2)
+    for key in aliases.values():
+        pair.here.put(key, b"plain").ok()
+    pair.settle()
+    for key in aliases:
+        pair.here.put(key, b"odd").ok()
+    pair.settle()
+    report = pair.report()
+    assert report["rejected"] == len(aliases) and "rewrites keys" in report["last_error"]
+    for key in aliases:
+        pair.here.delete(key).ok()
+    wait_until(lambda: pair.report()["caught_up"])
+    assert {key: pair.there.get(key).body for key in pair.there.keys()} == dict.fromkeys(  # noqa: SIM118
+        aliases.values(), b"plain"
+    )
+
+
+def test_the_test_of_a_key_leaves_no_version_behind(pair: Pair) -> None:
+    pair.start_first()
+    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    pair.here.put("/a").ok()
+    pair.settle()
+    listing = pair.there.on_bucket("GET", "versions")
+    assert listing.texts("Version/Key") + listing.texts("DeleteMarker/Key") == ["/a"]
+
+
+@pytest.mark.parametrize(
+    "refusal",
+    [
+        error(400, "InvalidArgument", "Unsupported header 'x-amz-tagging' received"),
+        error(501, "NotImplemented"),
+        error(400, "InvalidTag"),
+        None,  # the header is ignored
+    ],
+)
+def test_without_tags_objects_still_arrive_and_the_log_says_so_once(
+    pair: Pair, provider: Provider, refusal: Answered | None
+) -> None:
+    def answer(asked: Asked) -> Answered:
+        if "?tagging" in asked.target and (asked.method == "PUT" or not refusal):
+            return refusal or error(501, "NotImplemented")
+        if asked.headers.pop("x-amz-tagging", None) and refusal:
+            return refusal
+        return provider.forward(asked)
+
+    provider.answer = answer
+    pair.start_first(url=provider.url)
+    for key in "ab":
+        pair.here.put(key, b"1", x_amz_tagging="a=b").ok()
+    pair.here.multipart("c", [b"1"], x_amz_tagging="a=b").ok()
+    tag(pair.here, "a", "new").ok()
+    wait_until(lambda: pair.report()["caught_up"])
+    assert pair.there.keys() == ["a", "b", "c"]
+    assert sum("mirror:" in line and "tags" in line for line in pair.first.lines) == 1
+    assert "tags" in pair.report()["limitations"][0]
+
+
+def test_tags_that_we_may_not_write_are_a_rejected_change(pair: Pair, provider: Provider) -> None:
+    def answer(asked: Asked) -> Answered:
+        if asked.method == "PUT" and ("x-amz-tagging" in asked.headers or "?tag" in asked.target):
+            return error(403, "AccessDenied", "No PutObjectTagging")
+        return provider.forward(asked)
+
+    provider.answer = answer
+    pair.start_first(url=provider.url, MAX_RETRY_SECONDS=0.2)
+    pair.here.put("k", b"1", x_amz_tagging="a=b").ok()
+    pair.first.wait_for_line("cannot replicate 'photos/k': 403 AccessDenied: No PutObjectTagging")
+    assert pair.there.get("k").body == b"1"
+    provider.answer = provider.forward
+    wait_until(lambda: pair.report()["caught_up"])
+    assert shown(pair.there, "k") == shown(pair.here, "k")
+
+
+def test_each_request_of_a_multipart_upload_is_retried(pair: Pair, provider: Provider) -> None:
+    failed = set()
+
+    def answer(asked: Asked) -> Answered:
+        if "upload" in asked.target and asked.target not in failed:
+            failed.add(asked.target)
+            is_completion = asked.method == "POST" and "uploadId" in asked.target
+            return error(200 if is_completion else 503, "InternalError")
+        return provider.forward(asked)
+
+    provider.answer = answer
+    pair.start_first(url=provider.url)
+    pair.here.multipart("k", [b"1" * 5 * MIB, b"2"]).ok()
+    pair.settle()
+    assert pair.there.head("k").etag == pair.here.head("k").etag
+    assert sum("partNumber" in each for each in provider.writes()) == 4
+    assert not pair.report()["last_error"]
+
+
+def test_unequal_parts_are_tried_once(pair: Pair, provider: Provider) -> None:
+    def answer(asked: Asked) -> Answered:
+        if asked.method == "POST" and "uploadId" in asked.target:
+            return error(400, "InvalidPart", "All non-trailing parts must have the same length.")
+        return provider.forward(asked)
+
+    provider.answer = answer
+    pair.start_first(url=provider.url)
+    for key in "ab":
+        pair.here.multipart(key, [b"1" * 5 * MIB, b"2" * 6 * MIB]).ok()
+        pair.settle()
+        assert pair.there.get(key).body == pair.here.get(key).body
+    assert sum("?uploads" in each for each in provider.writes()) == 1
+    assert not pair.there.on_bucket("GET", "uploads").texts("Upload/Key")
+
+
+def test_an_object_too_large_for_the_provider_is_sent_in_parts(
+    pair: Pair, provider: Provider
+) -> None:
+    provider.answer = lambda asked: (
+        error(413, "EntityTooLarge") if len(asked.body) > 5 * MIB else provider.forward(asked)
+    )
+    pair.start_first(url=provider.url, PART_BYTES=5 * MIB)
+    pair.here.put("k", b"1" * 6 * MIB).ok()
+    pair.settle()
+    assert pair.there.get("k").body == b"1" * 6 * MIB
+
+
+def test_a_target_without_versions_gets_current_objects(pair: Pair, provider: Provider) -> None:
+    provider.answer = lambda asked: (
+        error(501, "NotImplemented") if "?version" in asked.target else provider.forward(asked)
+    )
+    pair.start_first(url=provider.url)
+    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    for key in "aab":
+        pair.here.put(key, b"1").ok()
+        pair.settle()
+    pair.here.delete("b").ok()
+    wait_until(lambda: pair.report()["caught_up"])
+    assert pair.there.keys() == ["a"]
+    assert "does not keep versions" in pair.report()["limitations"][0]
+
+
+@pytest.mark.parametrize("has_versions", [False, True])
+def test_a_key_that_listings_hide_is_neither_replaced_nor_sent_again(
+    pair: Pair, provider: Provider, has_versions: bool
+) -> None:
+    def answer(asked: Asked) -> Answered:
+        answered = provider.forward(asked)
+        return answered._replace(body=re.sub(rb"<(Contents|Version)>.*</\1>", b"", answered.body))
+
+    pair.start_first(url=provider.url)
+    if has_versions:
+        pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    for key in ("newer", "same", "same"):
+        pair.here.put(key, str(time.time()).encode()).ok()
+    pair.settle()
+    pair.first.stop()
+    pair.there.put("newer", b"2").ok()
+    provider.answer = answer
+    provider.requests.clear()
+    pair.start_first(url=provider.url)
+    pair.settle()
+    assert provider.writes() == []
+    wait_until(lambda: pair.report()["different_keys"] == ["photos/newer"])
+
+
+def test_a_rejected_version_does_not_keep_back_the_latest(pair: Pair, provider: Provider) -> None:
+    pair.start_alone()
+    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    for body in (b"bad", b"good"):
+        pair.here.put("k", body).ok()
+    pair.first.stop()
+    provider.answer = lambda asked: (
+        error(400, "BadDigest") if asked.body == b"bad" else provider.forward(asked)
+    )
+    pair.start_first(url=provider.url, MAX_RETRY_SECONDS=0.1)
+    wait_until(lambda: provider.writes().count("PUT /photos/k") > 3)
+    assert history(pair.there, "k") == [b"good"]
+    provider.answer = provider.forward
+    wait_until(lambda: pair.report()["caught_up"])
+    assert history(pair.there, "k") == [b"good", b"bad", b"good"]
+
+
+def test_large_uploads_block_no_other_key_and_their_own_key_stays_in_order(
+    pair: Pair, provider: Provider
+) -> None:
+    release = threading.Event()
+    pair.callback(release.set)
+
+    def answer(asked: Asked) -> Answered:
+        if len(asked.body) >= 1000:
+            release.wait(30)
+        return provider.forward(asked)
+
+    provider.answer = answer
+    pair.start_first(url=provider.url, LARGE_BYTES=1000)
+    for number in range(25):  # more than there are threads
+        pair.here.put(f"large{number}", bytes(1000)).ok()
+    wait_until(lambda: "PUT /photos/large0" in provider.writes())
+    pair.here.put("large0", b"later").ok()
+    pair.here.put("small", b"1").ok()
+    wait_until(lambda: pair.there.head("small").status == 200)
+    assert pair.there.keys() == ["small"]
+    release.set()
+    pair.settle()
+    assert len(pair.there.keys()) == 26 and pair.there.get("large0").body == b"later"
+
+
+def test_small_objects_are_sent_in_parallel(pair: Pair, provider: Provider) -> None:
+    together = threading.Barrier(8)
+
+    def answer(asked: Asked) -> Answered:
+        if asked.body == b"x":
+            together.wait(20)
+        return provider.forward(asked)
+
+    provider.answer = answer
+    pair.start_first(url=provider.url)
+    for key in "abcdefgh":
+        pair.here.put(key, b"x").ok()
+    pair.settle()
+    assert len(pair.there.keys()) == 8 and not together.broken

@@ -1,0 +1,271 @@
+"""What the mirror knows about its target, what it reports, and how it copes with a failing disk."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from support.mirrors import (
+    ENABLED,
+    Pair,
+    error,
+    history,
+    next_second,
+    objects,
+    report_of,
+    setup_code,
+    shown,
+    tag,
+)
+from support.servers import wait_until, with_mounts
+from support.signatures import ADMIN
+
+
+@pytest.fixture
+def pair(tmp_path: Path) -> Iterator[Pair]:
+    with Pair(tmp_path) as pair:
+        yield pair
+
+
+# --- A source without a record of mirroring to the target -----------------------------------------
+
+
+def prepare_differences(pair: Pair) -> None:
+    """Give the source newer objects than the target, without the mirror."""
+    pair.there.on_bucket("PUT").ok()
+    for key in ("content", "metadata", "tags", "target-only"):
+        pair.there.put(key, b"1", x_amz_tagging="keep=yes").ok()
+    pair.start_alone()
+    next_second()
+    pair.here.put("content", b"2").ok()
+    pair.here.put("metadata", b"1", x_amz_meta_mtime="1").ok()
+    pair.here.put("tags", b"1", x_amz_tagging="keep=no").ok()
+    pair.here.put("missing", b"1").ok()
+    pair.first.stop()
+
+
+def test_a_new_source_only_adds_and_reports_the_differences_also_later(pair: Pair) -> None:
+    prepare_differences(pair)
+    before = objects(pair.there)
+    for _ in range(2):
+        pair.start_first()
+        pair.first.wait_for_line(
+            "resync finished: compared 4 keys.* 3 differ, 1 only on the target"
+        )
+        wait_until(lambda: not pair.report()["resyncing"])
+        report = pair.report()
+        assert report["different_keys"] == ["photos/content", "photos/metadata", "photos/tags"]
+        assert not report["caught_up"] and "3 objects differ" in report["problems"][0]
+        assert objects(pair.there) == before | {"missing": shown(pair.here, "missing")}
+        pair.first.stop()
+    pair.start_first()
+    pair.here.put("content", b"3").ok()  # a client settles one of them
+    pair.settle()
+    wait_until(lambda: pair.report()["differences"] == 2)
+    assert pair.there.get("content").body == b"3"
+
+
+def test_mirror_overwrite_replaces_older_objects_but_removes_no_tags(pair: Pair) -> None:
+    prepare_differences(pair)
+    pair.start_first("--mirror-overwrite")
+    pair.settle()
+    assert pair.there.get("content").body == b"2"
+    assert pair.there.head("metadata").headers["x-amz-meta-mtime"] == "1"
+    assert [shown(pair.there, key)[3] for key in ("metadata", "tags")] == [["yes"], ["no"]]
+
+
+@pytest.mark.parametrize("has_versions", [False, True])
+@pytest.mark.parametrize("flag", ["-r", "-a"])
+def test_a_restored_backup_changes_nothing_on_the_target(
+    pair: Pair, flag: str, has_versions: bool
+) -> None:
+    """The backup includes .mirror, with a queued write and a queued deletion."""
+    provider = pair.provider()
+    pair.start_first(url=provider.url)
+    if has_versions:
+        pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    for key in ("changed", "same", "back", "retagged"):
+        pair.here.put(key, b"1", content_type="text/x", x_amz_tagging="t=old").ok()
+    pair.settle()
+    provider.answer = lambda _: error(503, "SlowDown")
+    pair.here.put("changed", b"2").ok()
+    pair.here.delete("back").ok()
+    subprocess.run(["cp", flag, pair.folder / "first", pair.folder / "backup"], check=True)
+    provider.answer = provider.forward
+    for key in ("changed", "back"):
+        pair.here.put(key, b"newer").ok()
+    tag(pair.here, "retagged", "new").ok()
+    wait_until(lambda: pair.report()["caught_up"])
+    pair.first.stop()
+    shutil.rmtree(pair.folder / "first")
+    next_second()
+    subprocess.run(["cp", flag, pair.folder / "backup", pair.folder / "first"], check=True)
+    provider.requests.clear()
+    pair.start_first(url=provider.url)
+    pair.settle()
+    assert provider.writes() == []
+    wait_until(lambda: "photos/changed" in pair.report()["different_keys"])
+
+
+def test_an_object_deleted_after_the_backup_stays_deleted_on_a_versioned_target(pair: Pair) -> None:
+    pair.there.on_bucket("PUT").ok()
+    pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
+    pair.there.put("k", b"1").ok()
+    pair.there.delete("k").ok()
+    (pair.folder / "first/photos").mkdir(parents=True)
+    (pair.folder / "first/photos/k").write_bytes(b"1")
+    pair.start_first()
+    pair.settle()
+    assert history(pair.there, "k") == [b"1", None]
+
+
+def test_a_client_that_copies_an_object_back_removes_no_tags(pair: Pair) -> None:
+    pair.there.on_bucket("PUT").ok()
+    pair.there.put("single", b"1", x_amz_tagging="keep=yes").ok()
+    pair.there.multipart("parts", [b"1"], x_amz_tagging="keep=yes").ok()
+    before = objects(pair.there)
+    next_second()
+    pair.start_first()
+    for key in before:
+        pair.here.put(key, b"1", x_amz_meta_mtime="1").ok()
+    pair.settle()
+    assert objects(pair.there) == before
+
+
+def test_the_record_is_for_one_target(pair: Pair) -> None:
+    pair.there.on_bucket("PUT", bucket="other-photos").ok()
+    pair.there.request("PUT", "/other-photos/k", body=b"only copy").ok()
+    pair.start_first()
+    next_second()
+    pair.here.put("k", b"1").ok()
+    pair.settle()
+    pair.first.stop()
+    pair.start_first(url=f"{pair.line.url}/other-")
+    pair.settle()
+    assert pair.there.request("GET", "/other-photos/k").body == b"only copy"
+
+
+# --- The report -----------------------------------------------------------------------------------
+
+
+def test_every_worker_reports_an_outage_and_the_recovery(pair: Pair) -> None:
+    pair.line.port = 0
+    pair.start_first("--workers=2")
+    for key in "abc":
+        pair.here.put(key).ok()
+    wait_until(lambda: pair.report()["online"] is False)
+    for report in [pair.report() for _ in range(8)]:
+        assert (report["queued"], report["last_resync"], report["caught_up"]) == (3, None, False)
+        assert report["oldest_seconds"] > 0 and "cannot reach" in report["problems"][0]
+        assert ADMIN[2] not in str(report)
+    pair.line.port = pair.second.port
+    wait_until(lambda: pair.report()["caught_up"])
+    report = pair.report()
+    assert (report["queued"], report["oldest_seconds"], report["problems"]) == (0, 0, [])
+    assert time.time() - 30 < report["last_resync"] <= time.time()
+
+
+def test_an_idle_mirror_notices_that_its_credentials_are_revoked(pair: Pair) -> None:
+    provider = pair.provider()
+    pair.start_first(url=provider.url, CHECK_SECONDS=0.1)
+    wait_until(lambda: pair.report()["caught_up"])
+    words = f"Forbidden: Invalid signature\n{ADMIN[2]}"  # Garage's, and a hostile rest
+    provider.answer = lambda _: error(403, "AccessDenied", words)
+    wait_until(lambda: pair.report()["online"] is False)
+    assert pair.report()["last_error"] == (
+        "the target rejected the credentials"
+        " (403 AccessDenied: Forbidden: Invalid signature [hidden])"
+    )
+
+
+@pytest.mark.parametrize("failing", ["list-type", "/photos/k"])
+def test_a_failed_resync_is_not_reported_as_done_and_is_retried(pair: Pair, failing: str) -> None:
+    (pair.folder / "first/photos").mkdir(parents=True)
+    (pair.folder / "first/photos/k").touch()
+    provider = pair.provider()
+    provider.answer = lambda asked: (
+        error(403, "AccessDenied", "Over quota")
+        if failing in asked.target
+        else provider.forward(asked)
+    )
+    pair.start_first(url=provider.url, MAX_RETRY_SECONDS=0.2)
+    pair.first.wait_for_line("resync incomplete")
+    wait_until(lambda: pair.report()["problems"])
+    report = pair.report()
+    assert "Over quota" in report["problems"][0]
+    assert (report["last_resync"], report["caught_up"]) == (None, False)
+    assert not any("resync finished" in line for line in pair.first.lines)
+    provider.answer = provider.forward
+    wait_until(lambda: pair.report()["caught_up"])
+    assert pair.there.keys() == ["k"]
+
+
+def test_a_corrupted_queue_file_stops_nothing_and_is_reported(pair: Pair) -> None:
+    (queue := pair.folder / "first/.mirror/notes").mkdir(parents=True)
+    for name, text in {"1": "[1]\n", "2": "{\n", "3": "\0\0"}.items():
+        (queue / name).write_text(text)
+        os.utime(queue / name, (0, 0))
+    pair.start_first()
+    pair.here.put("k").ok()
+    pair.settle()
+    assert pair.there.keys() == ["k"] and "could not be queued" in pair.report()["problems"][0]
+
+
+# --- Disks ----------------------------------------------------------------------------------------
+
+
+def start_on_tmpfs(pair: Pair, options: str) -> Path:
+    """Start the source on a small disk of its own. Returns the disk, as this process sees it."""
+    disk = pair.folder / "first"
+    disk.mkdir()
+    pair.first, pair.here = pair.serve(
+        "first",
+        "--extension=mirror",
+        "--bucket=photos",
+        "--workers=2",
+        environment={"ZS3_MIRROR": pair.line.url},
+        prelude=with_mounts(
+            ["-t", "tmpfs", "-o", options, "tmpfs", str(disk)], change=setup_code()
+        ),
+    )
+    return Path(f"/proc/{pair.first.process.pid}/root{disk}")
+
+
+def test_a_deletion_on_a_full_disk_is_counted_and_reaches_the_target(pair: Pair) -> None:
+    disk = start_on_tmpfs(pair, "size=1m")
+    pair.here.put("k").ok()  # it is empty, so its deletion makes no room
+    wait_until(lambda: pair.report()["caught_up"])
+    with pytest.raises(OSError, match="No space"):
+        (disk / ".filler").write_bytes(bytes(2**21))
+    pair.here.delete("k").ok()
+    for report in [pair.report() for _ in range(8)]:
+        assert (report["queued"], report["caught_up"]) == (1, False)
+        assert "cannot write" in report["problems"][0]
+    (disk / ".filler").unlink()
+    wait_until(lambda: pair.report()["caught_up"])
+    assert pair.there.keys() == []
+
+
+def test_queued_changes_are_sent_once_from_a_read_only_disk(pair: Pair) -> None:
+    pair.line.port = 0
+    pair.start_first()
+    pair.here.put("k", b"1").ok()
+    pair.first.wait_for_line("cannot reach")
+    pair.first.stop()
+    provider, disk = pair.provider(), str(pair.folder / "first")
+    first, _ = pair.serve(
+        "first",
+        "--extension=mirror",
+        environment={"ZS3_MIRROR": provider.url},
+        prelude=with_mounts(
+            ["--bind", disk, disk], ["-o", "remount,bind,ro", disk], change=setup_code()
+        ),
+    )
+    wait_until(lambda: report_of(first)["caught_up"])
+    assert provider.writes() == ["PUT /photos", "PUT /photos/k"]
