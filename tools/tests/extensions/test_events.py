@@ -24,8 +24,10 @@ from botocore.exceptions import BotoCoreError, ClientError
 
 import zs3
 from support.client import signed_get, signed_put
+from support.mirrors import report_of, setup_code
 from support.servers import ACL, CHANGED, HERE, Server, distributed, run_zs3, wait_until
 from support.signatures import ADMIN, WRITER
+from tools.extensions.event_delivery import service_post
 
 QUEUE, TOPIC = "arn:aws:sqs:us-east-1:000000000000:thumbnails", "arn:aws:sns:us-east-1:1:changes"
 EXTENSION = str(HERE / "tools/extensions/events.py")
@@ -42,6 +44,8 @@ class Receiver(http.server.ThreadingHTTPServer):
         self.paths: list[str] = []
         self.messages: list[dict[str, Any]] = []
         self.status, self.most = 200, 1000
+        self.fails_every_other = False
+        self.authorization: str | None = None
         threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
 
     @property
@@ -72,14 +76,19 @@ class Handler(http.server.BaseHTTPRequestHandler):
         message = json.loads(self.rfile.read(int(self.headers["content-length"])))
         assert self.headers["content-type"] == "application/json"
         status = self.server.status if len(self.server.records) < self.server.most else 500
+        if self.server.fails_every_other and len(self.server.messages) % 2:
+            status = 500
         self.server.messages.append(message)
+        self.server.authorization = self.headers["authorization"]
         if status == 200 and message.get("Event") != "s3:TestEvent":
             self.server.records += message["Records"]
             self.server.paths.append(self.path)
         self.send_response(status)
         self.send_header("location", "/elsewhere")
-        self.send_header("content-length", "0")
+        body = b"" if status == 200 else f"Cannot POST {self.path}\nat all".encode()
+        self.send_header("content-length", str(len(body)))
         self.end_headers()
+        self.wfile.write(body)
 
     def log_message(self, *_: object) -> None: ...
 
@@ -273,6 +282,7 @@ def change_at_random(s3: Any, dice: random.Random, versions: list[Any]) -> None:
         s3.delete_object(**place if kind == "delete" else place | named)
 
 
+@pytest.mark.slow
 def test_an_index_that_follows_the_events_equals_the_bucket(embedded: Any) -> None:
     s3, dice, names = embedded.client(), random.Random(1), set()
     index: dict[tuple[str, str], tuple[str, int] | None] = {}  # by key and version, in their order
@@ -309,7 +319,7 @@ def test_an_index_that_follows_the_events_equals_the_bucket(embedded: Any) -> No
             if not name.startswith("ObjectTagging"):
                 index.pop(place, None)
             if "Created" in name:  # an object or delete marker
-                index[place] = (f'"{item["eTag"]}"', item["size"]) if "eTag" in item else None
+                index[place] = (f'"{item["eTag"]}"', item["size"]) if "size" in item else None
         page = s3.list_object_versions(Bucket="photos")
         found = page.get("Versions", []) + page.get("DeleteMarkers", [])
         assert index == {
@@ -337,7 +347,7 @@ def test_events_wait_for_the_receiver_also_during_a_restart(
         s3 = client(server)
         for number in range(20):
             s3.put_object(Bucket="photos", Key=f"{number % 3}", Body=b"x" * number)
-        server.wait_for_line(f"cannot send events to {urlsplit(away).netloc}, will try again: ")
+        server.wait_for_line(f"cannot send events to {urlsplit(away).netloc}: ")
         server.kill()
     with serve(tmp_path, receiver.url) as server:
         client(server).delete_object(Bucket="photos", Key="0")
@@ -439,7 +449,9 @@ def test_events_of_a_renamed_URL_wait_for_it(tmp_path: Path, away: str, receiver
             if name == "thumbnails":
                 configure(client(server), queue())
             client(server).put_object(Bucket="photos", Key=key, Body=b"x")
-            server.wait_for_line("cannot send" if name == "thumbnails" else f"has none for {QUEUE}")
+            server.wait_for_line(
+                "cannot send" if name == "thumbnails" else f"has no URL for '{QUEUE}'"
+            )
     with serve(tmp_path, f"arn:aws:sqs:*={receiver.url}"):
         assert sorted(key for _, key in receiver.seen(2)) == ["before", "meanwhile"]
 
@@ -493,26 +505,27 @@ def test_an_event_is_sent_once_if_a_later_one_fails(tmp_path: Path, receiver: Re
 
 
 def test_the_pause_does_not_grow_while_the_receiver_accepts_some_events(
-    embedded: Any, receiver: Receiver
+    tmp_path: Path, receiver: Receiver
 ) -> None:
-    """Otherwise, one that often fails would get a few events every 10 seconds."""
-    for key in "ab":
-        embedded.client().put_object(Bucket="photos", Key=key)
-    names, receiver.most = zs3.load_extension(EXTENSION), 1
-    settings = zs3.Settings(
-        {}, options={"data_dir": embedded.data_dir, "fsync": False, "events": {"*": receiver.url}}
-    )
-    [outbox] = names["outboxes"](settings)
-    assert [names["send_events"](None, settings, outbox) for _ in range(2)] == [True, False]
+    """Otherwise, a receiver that often fails would get a few events every 10 seconds."""
+    receiver.fails_every_other = True
+    with serve(tmp_path, receiver.url) as server, contextlib.closing(server.client("photos")) as s3:
+        for number in range(10):
+            s3.put(str(number)).ok()
+        wait_until(lambda: len(receiver.records) == 10, 15)  # doubled pauses would take 40 s
 
 
 def test_a_full_queue_does_not_grow(tmp_path: Path, away: str) -> None:
-    small = f"zs3.load_extension({EXTENSION!r}).update(MAX_EVENTS=3, COUNT_SECONDS=1e-6)"
+    small = setup_code(COUNT_SECONDS=1e-6)
+    small += f"zs3.load_extension({EXTENSION!r}).update(MAX_EVENTS=3)"
     with serve(tmp_path, away, prelude=CHANGED.format(small)) as server:
         for number in range(1, 5):
             client(server).put_object(Bucket="photos", Key="k", Body=b"x")
             assert len([*tmp_path.glob("data/.events/*/*")]) == min(number, 3)
-        server.wait_for_line("lost an event: too many wait for their URL")
+        server.wait_for_line("lost a message: 3 events are already waiting")
+        report = report_of(server, "events")
+        assert (report["queued"], report["lost"]) == (3, 1)
+        assert any("1 events for * were lost" in problem for problem in report["problems"])
 
 
 def test_concurrent_changes_of_a_key_are_in_order(tmp_path: Path, receiver: Receiver) -> None:
@@ -595,11 +608,12 @@ def test_the_name_of_an_ARN_comes_before_a_longer_pattern(
         wait_until(lambda: receiver.messages, 10)
 
 
-def test_an_emulator_gets_the_alias_of_a_function(embedded: Any) -> None:
-    to_service = zs3.load_extension(EXTENSION)["to_service"]
-    assert to_service(f"{LAMBDA}:live", "{}")[0] == "/2015-03-31/functions/resize:live/invocations"
-    assert to_service("arn:minio:sqs::function:webhook", "{}")[0] == "/function/webhook"
-    assert to_service(f"{QUEUE} ü", "{}")[0] == "/000000000000/thumbnails%20%C3%BC"  # can be sent
+def test_an_emulator_gets_the_alias_of_a_function() -> None:
+    assert (
+        service_post(f"{LAMBDA}:live", "{}")[0] == "/2015-03-31/functions/resize:live/invocations"
+    )
+    assert service_post("arn:minio:sqs::function:webhook", "{}")[0] == "/function/webhook"
+    assert service_post(f"{QUEUE} ü", "{}")[0] == "/000000000000/thumbnails%20%C3%BC"  # can be sent
 
 
 @pytest.mark.parametrize("prefix", ["my day=1/", "my+day%3D1/"])
@@ -614,7 +628,7 @@ def test_a_filter_can_be_URL_encoded_as_S3_demands(embedded: Any, prefix: str) -
 def test_a_configuration_is_returned_as_sent(embedded: Any) -> None:
     s3 = embedded.client()
     given = {
-        "QueueConfigurations": [{"Id": "q"} | queue(prefix="a&b/", suffix=".jpg")],
+        "QueueConfigurations": [{"Id": "q"} | queue(Prefix="a&b/", Suffix=".jpg")],
         "TopicConfigurations": [
             {"Id": "t", "TopicArn": TOPIC, "Events": ["s3:ObjectRemoved:Delete"]}
         ],
@@ -640,7 +654,7 @@ def test_a_configuration_is_returned_as_sent(embedded: Any) -> None:
     ("InvalidArgument", "filter rule name", [queue(infix="x")]),
     ("InvalidArgument", "not well formed", [queue(arn=TOPIC)]),
     ("InvalidArgument", "destination configurations", [queue(arn=QUEUE + "2")]),
-    ("InvalidArgument", "not well formed", [queue(arn="http://thumbnails/")]),
+    ("InvalidArgument", "could not be parsed", [queue(arn="http://thumbnails/")]),
 ])  # fmt: skip
 def test_a_wrong_configuration_is_refused(
     tmp_path: Path, away: str, code: str, message: str, given: list[dict[str, Any]]
@@ -654,11 +668,14 @@ def test_a_wrong_configuration_is_refused(
         assert "QueueConfigurations" not in found
 
 
-def test_each_rule_that_selects_a_change_gets_its_event(embedded: Any) -> None:
-    configure(embedded.client(), {"Id": "all"} | queue(), {"Id": "one"} | queue(prefix="a/"))
-    embedded.events()  # those that test the configuration
-    embedded.client().put_object(Bucket="photos", Key="a/k", Body=b"x")
-    assert {each["s3"]["configurationId"] for each in embedded.events()} == {"all", "one"}
+def test_outside_of_tests_overlapping_rules_each_get_their_event(
+    tmp_path: Path, receiver: Receiver
+) -> None:
+    with serve(tmp_path, receiver.url) as server:
+        configure(client(server), {"Id": "all"} | queue(), {"Id": "one"} | queue(prefix="a/"))
+        client(server).put_object(Bucket="photos", Key="a/k", Body=b"x")
+        wait_until(lambda: len(receiver.records) == 2)
+    assert {each["s3"]["configurationId"] for each in receiver.records} == {"all", "one"}
 
 
 def test_EventBridge_and_writers_are_refused(tmp_path: Path, receiver: Receiver) -> None:
@@ -670,7 +687,7 @@ def test_EventBridge_and_writers_are_refused(tmp_path: Path, receiver: Receiver)
 
 
 def test_a_name_is_no_ARN(embedded: Any) -> None:
-    with pytest.raises(ClientError, match="not well formed"):
+    with pytest.raises(ClientError, match="could not be parsed"):
         configure(embedded.client(), queue(arn="thumbnails"))
 
 
@@ -701,3 +718,151 @@ def test_the_nodes_of_a_cluster_send_the_events_of_their_clients(
         s3.put_object(Bucket="photos", Key="k", Body=b"x")
         s3.delete_objects(Bucket="photos", Delete={"Objects": [{"Key": "k"}]})
         assert receiver.seen(2) == [("ObjectCreated:Put", "k"), ("ObjectRemoved:Delete", "k")]
+
+
+# --- As in S3 -------------------------------------------------------------------------------------
+
+
+def test_records_of_tags_markers_and_expirations_have_the_fields_of_S3(embedded: Any) -> None:
+    s3, place = embedded.client(), {"Bucket": "photos", "Key": "k"}
+    s3.put_bucket_versioning(Bucket="photos", VersioningConfiguration={"Status": "Enabled"})
+    written = s3.put_object(**place, Body=b"1")
+    embedded.events()
+    s3.put_object_tagging(**place, Tagging={"TagSet": [{"Key": "a", "Value": "b"}]})
+    s3.delete_object_tagging(**place)
+    s3.put_object_acl(**place, ACL="private")
+    records = embedded.events()
+    assert len(records) == 3
+    for record in records:
+        assert record["eventVersion"] == "2.3"
+        etag, version = written["ETag"].strip('"'), written["VersionId"]
+        assert record["s3"]["object"] == {"key": "k", "eTag": etag, "versionId": version}
+    rule = {"Status": "Enabled", "Prefix": "", "Expiration": {"Days": 1}}
+    s3.put_bucket_lifecycle_configuration(Bucket="photos", LifecycleConfiguration={"Rules": [rule]})
+    embedded.advance(days=3)
+    s3.delete_object(**place)
+    expired, deleted = embedded.events()
+    assert (expired["eventVersion"], deleted["eventVersion"]) == ("2.3", "2.1")
+    assert expired["userIdentity"] == {"principalId": "s3.amazonaws.com"}
+    assert deleted["s3"]["object"].keys() == {"key", "eTag", "versionId", "sequencer"}
+    assert deleted["s3"]["object"]["eTag"] == "d41d8cd98f00b204e9800998ecf8427e"
+
+
+@pytest.mark.parametrize(("message", "rules"), [
+    ("ambiguously", [queue(), queue(prefix="a/")]),
+    ("ambiguously", [queue(suffix="jpg"), queue(suffix="pg")]),
+    ("ambiguously", [queue(prefix="a=b"), queue(prefix="a%3D")]),
+    ("ambiguously", [queue(prefix="a"), queue(suffix="b")]),
+    ("ambiguously", [queue("s3:ObjectCreated:Put"), queue()]),
+    ("Same ID", [{"Id": "x"} | queue(prefix=each) for each in "ab"]),
+    ("not supported", [queue("s3:ObjectAccessed:*")]),
+    ("not supported", [queue("s3:Replication:Whatever")]),
+    ("FIFO", [queue(arn=QUEUE + ".fifo")]),
+    ("cannot exceed", [queue(prefix="a" * 1025)]),
+    ("at most 100", [queue(prefix=f"{number}/") for number in range(101)]),
+    ("", [queue(prefix="a" * 1024)]),
+    ("", [queue(prefix=f"{number}/") for number in range(100)]),
+    ("", [queue("s3:ObjectCreated:Put"), queue("s3:ObjectCreated:Post")]),
+    ("", [queue(prefix="a/", suffix=".jpg"), queue(prefix="a/", suffix=".png")]),
+    ("", [queue("s3:ObjectRestore:*", "s3:LifecycleTransition")]),
+    ("", [queue(arn=f"arn:minio:sqs::{name}:webhook") for name in "ab"]),
+])  # fmt: skip
+def test_a_server_for_tests_validates_rules_as_S3_does(
+    embedded: Any, message: str, rules: list[dict[str, Any]]
+) -> None:
+    s3 = embedded.client()
+    expected = pytest.raises(ClientError, match=f"InvalidArgument.*{message}")
+    with expected if message else contextlib.nullcontext():
+        configure(s3, *rules)
+    found = s3.get_bucket_notification_configuration(Bucket="photos")
+    assert len(found.get("QueueConfigurations", [])) == (0 if message else len(rules))
+
+
+def test_no_element_of_a_configuration_is_ignored(tmp_path: Path, away: str) -> None:
+    rule = "<FilterRule><Name>prefix</Name><Value>a</Value></FilterRule>"
+    wrong = {
+        "<Prefix>a</Prefix>": "MalformedXML",
+        f"<Queue>{QUEUE}2</Queue>": "MalformedXML",
+        f"<Topic>{TOPIC}</Topic>": "MalformedXML",
+        f"<Filter>{rule}</Filter>": "MalformedXML",
+        f"<Filter><Key>{rule}</Key></Filter>": "MalformedXML",
+        "<Filter>a/</Filter>": "MalformedXML",
+        "<Id><Name>a</Name></Id>": "MalformedXML",
+        f"<Filter><S3Key>{rule}</S3Key></Filter>" * 2: "MalformedXML",
+        f"<Filter><S3Key>{rule}{rule}</S3Key></Filter>": "InvalidArgument",
+        "<Event>s3:Replication:*</Event>": "NotImplemented",
+    }
+    with serve(tmp_path, away) as server, contextlib.closing(server.client("photos")) as s3:
+        for extra, code in (wrong | {f"<Filter><S3Key>{rule}</S3Key></Filter>": None}).items():
+            content = f"<Queue>{QUEUE}</Queue><Event>s3:ObjectCreated:*</Event>{extra}"
+            document = (
+                f"<NotificationConfiguration><QueueConfiguration>{content}"
+                "</QueueConfiguration></NotificationConfiguration>"
+            )
+            answer = s3.on_bucket("PUT", "notification", document.encode())
+            assert (answer.text("Code") if answer.body else None) == code, extra
+
+
+def test_reads_have_events_only_if_a_rule_selects_them(embedded: Any) -> None:
+    s3, place = embedded.client(), {"Bucket": "photos", "Key": "k"}
+    s3.put_object(**place, Body=b"1")
+    s3.head_object(**place)
+    assert [each["eventName"] for each in embedded.events()] == ["ObjectCreated:Put"]
+    configure(s3, queue("s3:ObjectAccessed:*", arn="arn:minio:sqs::primary:webhook"))
+    s3.head_object(**place)
+    s3.get_object(**place)["Body"].read()
+    with pytest.raises(ClientError):
+        s3.head_object(Bucket="photos", Key="missing")
+    found = [(each["eventName"], each["s3"]["object"]["size"]) for each in embedded.events()]
+    assert found == [("ObjectAccessed:Head", 1), ("ObjectAccessed:Get", 1)]
+
+
+def test_the_validation_of_destinations_can_be_skipped(tmp_path: Path, away: str) -> None:
+    with serve(tmp_path, f"other={away}") as server:
+        client(server).put_bucket_notification_configuration(
+            Bucket="photos",
+            NotificationConfiguration={"QueueConfigurations": [queue()]},
+            SkipDestinationValidation=True,
+        )
+        assert not [*tmp_path.glob("data/.events/*/*")]  # there is no test event
+
+
+# --- The state of the queue -----------------------------------------------------------------------
+
+
+def test_every_worker_reports_a_rejected_event_without_the_secrets_of_the_URL(
+    tmp_path: Path, receiver: Receiver
+) -> None:
+    receiver.status = 422
+    url = receiver.url.replace("//", "//alice:hush1@") + "/hush2?token=hush3"
+    with serve(tmp_path, url, "--workers=2", prelude=CHANGED.format(setup_code())) as server:
+        for key in ("bad", "later"):
+            client(server).put_object(Bucket="photos", Key=key)
+        line = server.wait_for_line("422 Unprocessable.*Cannot POST.*at all.*'photos/bad'")
+        wait_until(lambda: report_of(server, "events")["rejected"])
+        for report in [report_of(server, "events") for _ in range(8)]:
+            assert (report["queued"], report["rejected"]) == (2, 1)
+            assert report["oldest_seconds"] > 0 and "422" in report["problems"][0]
+            assert "hush" not in json.dumps(report) + "".join(server.lines)
+        os.unlink(line.rpartition("delete ")[2])
+        receiver.status = 200
+        wait_until(lambda: not report_of(server, "events")["queued"])
+        assert receiver.records[-1]["s3"]["object"]["key"] == "later"
+        assert report_of(server, "events")["problems"] == []
+    assert receiver.authorization == "Basic YWxpY2U6aHVzaDE="
+
+
+def test_events_wait_in_memory_while_their_queue_cannot_be_written(
+    tmp_path: Path, receiver: Receiver
+) -> None:
+    (tmp_path / "data").mkdir()
+    (obstacle := tmp_path / "data/.events").touch()
+    with serve(
+        tmp_path, receiver.url, "--workers=1", prelude=CHANGED.format(setup_code())
+    ) as server:
+        for key in "ab":
+            client(server).put_object(Bucket="photos", Key=key)
+        report = report_of(server, "events")
+        assert report["queued"] == 2 and "cannot write" in report["problems"][0]
+        obstacle.unlink()
+        assert receiver.seen(2) == [("ObjectCreated:Put", "a"), ("ObjectCreated:Put", "b")]

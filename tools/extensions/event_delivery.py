@@ -1,0 +1,126 @@
+"""Posting event notifications to webhooks, and to emulators of SQS, SNS and Lambda.
+
+This is a library for events.py, not an extension."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import http.client
+import json
+import re
+import time
+from typing import Any, NamedTuple
+from urllib.parse import quote, unquote, unquote_plus
+
+from .remote_server import printable
+
+TIMEOUT_SECONDS = 30.0
+MAX_RESPONSE_BYTES = 64 * 2**10
+URL = re.compile(
+    r"(?P<scheme>https?)://(?:(?P<user>[^/@\s]+)@)?"
+    r"(?P<host>[\w.-]+(?::\d+)?|\[[\da-f:]+\](?::\d+)?)(?P<path>/[!-~]*)?",
+    re.ASCII,
+)
+
+
+class ReceiverError(http.client.HTTPException):
+    """A response with a status other than 2xx."""
+
+    def __init__(self, status: int, text: str) -> None:
+        super().__init__(f"{status} {text}")
+        self.status = status
+
+
+class Post(NamedTuple):
+    """The path, body and headers of a POST request."""
+
+    path: str
+    body: str
+    headers: dict[str, str]
+
+
+def to_json(message: Any) -> str:
+    """Return a message as compact JSON."""
+    return json.dumps(message, separators=(",", ":"))
+
+
+def service_post(arn: str, message: str) -> Post:
+    """Return the request that gives a message to SQS, SNS or Lambda.
+
+    Emulators find the service, region and account in the signature, which they do not check."""
+    service, region, account, name = quote(arn, ":$").split(":", 5)[2:]
+    scope = f"{account}/{time.strftime('%Y%m%d')}/{region}/{service}/aws4_request"
+    headers = {
+        "Authorization": f"AWS4-HMAC-SHA256 Credential={scope}, SignedHeaders=host, Signature=0",
+        "Content-Type": "application/x-www-form-urlencoded",
+    }
+    text = quote(message, "")
+    if service == "sqs":
+        return Post(f"/{account}/{name}", f"Action=SendMessage&MessageBody={text}", headers)
+    if service == "sns":
+        topic = f"TopicArn={quote(arn, '')}&Subject=Amazon+S3+Notification"
+        return Post("/", f"Action=Publish&{topic}&Message={text}", headers)
+    headers["X-Amz-Invocation-Type"] = "Event"
+    path = f"/2015-03-31/functions/{name.removeprefix('function:')}/invocations"
+    return Post(path, message, headers)
+
+
+def object_path(record: dict[str, Any]) -> str:
+    """Return the bucket and key of an event record."""
+    return unquote_plus(f"{record['s3']['bucket']['name']}/{record['s3']['object']['key']}")
+
+
+class Receiver:
+    """A connection to one URL of --events. Only its host may be shown: the rest can be a secret."""
+
+    def __init__(self, url: str, is_emulator: bool) -> None:
+        found = URL.fullmatch(url)
+        if not found:
+            raise ValueError("the URL is invalid")
+        self.host = found["host"]
+        self.is_emulator = is_emulator
+        self._path = found["path"] or "/"
+        self._headers = {"Content-Type": "application/json"}
+        words = re.split("[/?&=:]", f"{found['user'] or ''}/{self._path}")
+        if found["user"]:
+            token = base64.b64encode(unquote(found["user"]).encode()).decode()
+            self._headers["Authorization"] = f"Basic {token}"
+            words.append(token)
+        self._secrets = {form for word in words for form in (word, unquote(word)) if len(form) > 3}
+        is_secure = found["scheme"] == "https"
+        kind = http.client.HTTPSConnection if is_secure else http.client.HTTPConnection
+        self._connection = kind(self.host, timeout=TIMEOUT_SECONDS)
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._connection.close()
+
+    def _webhook_post(self, message: dict[str, Any]) -> Post:
+        """Return the request for a webhook, which gets MinIO's fields as well as S3's."""
+        extra = {}
+        for record in message.get("Records", []):
+            extra = {"EventName": f"s3:{record['eventName']}", "Key": object_path(record)}
+        return Post(self._path, to_json(message | extra), self._headers)
+
+    def post(self, arn: str, message: dict[str, Any]) -> bool:
+        """Post a message. Return False if an emulator lacks its destination, which drops it.
+
+        Raises OSError or HTTPException if it should be sent again."""
+        if self.is_emulator:
+            post = service_post(arn, to_json(message))
+        else:
+            post = self._webhook_post(message)
+        self._connection.request("POST", post.path, post.body, post.headers)
+        with contextlib.closing(self._connection.getresponse()) as response:
+            body = response.read(MAX_RESPONSE_BYTES)
+            if not response.isclosed() and response.read(1):
+                self.close()  # the rest of the body is not worth reading
+        if self.is_emulator and response.status in (400, 404):
+            return False
+        if not 200 <= response.status < 300:
+            text = f"{response.reason}: {body.decode('utf-8', 'backslashreplace')}"
+            for secret in sorted(self._secrets, key=len, reverse=True):  # error pages quote the URL
+                text = text.replace(secret, "[hidden]")
+            raise ReceiverError(response.status, printable(text).removesuffix(":"))
+        return True
