@@ -1,0 +1,168 @@
+"""Download one object for `zs3 restore`, and check it against what the server says about it."""
+
+from __future__ import annotations
+
+import base64
+import math
+import os
+import re
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
+
+import zs3
+
+from ..extensions.remote_server import (
+    RemoteError,
+    RemoteServer,
+    is_encrypted,
+    md5_of,
+    version_query,
+)
+
+MD5_ETAG = re.compile(r"[0-9a-f]{32}")
+MULTIPART_ETAG = re.compile(r"[0-9a-f]{32}-([1-9]\d{0,4})")
+CHECKSUM_ALGORITHMS = ("SHA256", "SHA1", "CRC32", "CRC32C", "CRC64NVME")
+# For servers that don't reveal the sizes of parts: those that common clients use.
+USUAL_PART_BYTES = tuple(size * 2**20 for size in (8, 5, 16, 64, 10, 15, 32, 50, 100, 128))
+MAX_GUESSES = 4
+
+
+class MismatchError(ValueError):
+    """An object's content does not match its ETag or checksum."""
+
+
+class Download(NamedTuple):
+    """What was learned from an object's content."""
+
+    etag: str
+    part_sizes: list[int]
+    is_verified: bool  # otherwise, only its size could be checked
+
+
+def split(blocks: Iterable[bytes], sizes: list[int]) -> Iterator[tuple[int, memoryview]]:
+    """Cut blocks at the ends of parts, and yield each piece with the index of its part."""
+    index = 0
+    room = sizes[0]
+    for block in blocks:
+        rest = memoryview(block)
+        while rest:
+            while not room:
+                index += 1
+                if index == len(sizes):
+                    raise MismatchError("the server sent more bytes than the object has")
+                room = sizes[index]
+            piece = rest[:room]
+            rest = rest[room:]
+            room -= len(piece)
+            yield index, piece
+
+
+def matches_multipart_etag(digests: list[str], etag: str) -> bool:
+    """Return whether parts with these MD5s make up an object with this ETag."""
+    # Some versions of Garage hash the parts' MD5s as text, where S3 hashes their bytes.
+    as_text = f"{md5_of([''.join(digests).encode()]).hex()}-{len(digests)}"
+    return etag in (zs3.multipart_etag(digests), as_text)
+
+
+class Downloader:
+    """Downloads one version of an object into an open file."""
+
+    def __init__(
+        self, client: RemoteServer, bucket: str, remote: zs3.ObjectInfo, version: str
+    ) -> None:
+        self.client = client
+        self.bucket = bucket
+        self.remote = remote  # the response to HeadObject
+        self.version = version
+        found = MULTIPART_ETAG.fullmatch(remote.etag)
+        self.part_count = int(found[1]) if found else 0
+
+    def _head(self, query: dict[str, str], headers: dict[str, str]) -> dict[str, str]:
+        """Send a HeadObject with optional features. Return {} if the server lacks them."""
+        query = query | version_query(self.version)
+        try:
+            return self.client.request("HEAD", self.bucket, self.remote.key, query, headers).headers
+        except RemoteError as error:
+            if error.is_temporary or error.status == 404:
+                raise
+            return {}
+
+    def _part_sizes(self) -> list[int]:
+        """Return the sizes of a multipart object's parts, or [] if the server does not tell."""
+        if self.part_count == 1:
+            return [self.remote.size]
+        sizes: list[int] = []
+        for number in range(1, self.part_count + 1):
+            headers = self._head({"partNumber": str(number)}, {})
+            sizes.append(int(headers.get("content-length", 0)))
+            if not headers or sum(sizes) > self.remote.size:  # the server ignores partNumber
+                return []
+        return sizes if sum(sizes) == self.remote.size else []
+
+    def _guess_part_sizes(self, content: zs3.FileContent) -> list[int]:
+        """Return equal part sizes with which the content has the ETag, or [] if none is found."""
+        size = self.remote.size
+        smallest = math.ceil(size / self.part_count / 2**20) * 2**20
+        candidates = [
+            part
+            for part in dict.fromkeys((*USUAL_PART_BYTES, smallest))
+            if part and math.ceil(size / part) == self.part_count
+        ]
+        for part in candidates[:MAX_GUESSES]:
+            starts = range(0, size, part)
+            digests = [md5_of(content.chunks(start, part)).hex() for start in starts]
+            if matches_multipart_etag(digests, self.remote.etag):
+                return [min(part, size - start) for start in starts]
+        return []
+
+    def _check_checksum(self, content: zs3.FileContent) -> bool:
+        """Compare the content with the object's checksum. Return False if there is none."""
+        headers = self._head({}, {"x-amz-checksum-mode": "ENABLED"})
+        if self.part_count and headers.get("x-amz-checksum-type") != "FULL_OBJECT":
+            return False
+        for algorithm in CHECKSUM_ALGORITHMS:
+            if expected := headers.get(f"x-amz-checksum-{algorithm.lower()}"):
+                digest = zs3.new_digest(algorithm)
+                for block in content.chunks(0, self.remote.size):
+                    digest.update(block)
+                if base64.b64encode(digest.digest()).decode() != expected:
+                    raise MismatchError(f"its content does not match its {algorithm} checksum")
+                return True
+        return False
+
+    def write_to(
+        self, file: int, on_progress: Callable[[int], None], keeps_mismatch: bool
+    ) -> Download:
+        """Download and verify the object. Raises MismatchError, or one of the client's FAILURES."""
+        remote = self.remote
+        sizes = self._part_sizes()
+        digests = [zs3.new_digest("MD5") for _ in sizes or [remote.size]]
+        received = 0
+        blocks = self.client.download(self.bucket, remote.key, remote.etag, self.version)
+        for index, piece in split(blocks, sizes or [remote.size]):
+            digests[index].update(piece)
+            zs3.write_all(file, piece)
+            received += len(piece)
+            on_progress(len(piece))
+        if received != remote.size:
+            raise MismatchError(f"the server sent {received} of {remote.size} bytes")
+
+        md5s = [digest.digest().hex() for digest in digests]
+        etag = zs3.multipart_etag(md5s) if sizes else md5s[0]
+        content = zs3.FileContent(file, os.fstat(file))
+        try:
+            if is_encrypted(remote.headers):
+                return Download(etag, sizes, self._check_checksum(content))
+            if sizes or MD5_ETAG.fullmatch(remote.etag):
+                if etag != remote.etag and not matches_multipart_etag(md5s, remote.etag):
+                    raise MismatchError(f"its ETag is {remote.etag}, but its content has {etag}")
+                return Download(etag, sizes, is_verified=True)
+            if not self.part_count:  # the ETag is no digest
+                return Download(etag, [], self._check_checksum(content))
+            if guessed := self._guess_part_sizes(content):
+                return Download(remote.etag, guessed, is_verified=True)
+            return Download(remote.etag, [], self._check_checksum(content))
+        except MismatchError as error:
+            if not keeps_mismatch:
+                raise MismatchError(f"{error}; --keep-mismatched restores it anyway") from None
+            return Download(etag, sizes, is_verified=False)

@@ -1,0 +1,85 @@
+"""Decide which versions of a key `zs3 restore` still has to copy.
+
+Each restored object has a stored header that names the version it came from. So a second run needs
+no journal, and can tell its own copies from objects that clients have written since."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import replace
+from typing import NamedTuple
+
+from zs3 import Version
+
+ORIGIN = "zs3-restored"  # a stored header; clients never see those that begin with zs3-
+TICK_SECONDS = 1e-5  # separates versions with the same date
+
+
+class Plan(NamedTuple):
+    """The remote versions of a key that are missing locally, oldest first."""
+
+    older: list[Version]  # they belong below a version that is already there
+    newer: list[Version]
+    is_conflict: bool  # `newer` would replace an object that no restore has written
+
+
+def origin_of(remote: Version) -> str:
+    """Return the value of ORIGIN for the copy of a remote version."""
+    identity = f"{remote.key}\n{remote.id or 'null'}\n{remote.info.etag}"
+    return f"{int(remote.info.modified)} {hashlib.sha256(identity.encode()).hexdigest()[:16]}"
+
+
+def stored_origin(local: Version) -> str:
+    """Return a local version's ORIGIN, or "" if it has been copied or edited since the restore."""
+    origin = local.info.headers.get(ORIGIN, "")
+    date = origin.partition(" ")[0]
+    is_untouched = date.isdecimal() and abs(int(date) - local.info.modified) <= 2  # FAT rounds
+    return origin if is_untouched and not local.info.etag.endswith("-0") else ""
+
+
+def with_distinct_dates(versions: list[Version]) -> list[Version]:
+    """Make the dates of a key's versions, oldest first, differ where they are equal."""
+    result: list[Version] = []
+    for before, version in zip([None, *versions], versions, strict=False):
+        is_tie = before is not None and before.info.modified == version.info.modified
+        date = result[-1].info.modified + TICK_SECONDS if is_tie else version.info.modified
+        result.append(version._replace(info=replace(version.info, modified=date)))
+    return result
+
+
+def find_copies(local: list[Version], remote: list[Version]) -> dict[int, int]:
+    """Map the position of each remote object that has a local copy to that copy's position."""
+    by_origin = {stored_origin(version): at for at, version in enumerate(local)}
+    by_etag: dict[str, list[int]] = {}  # the objects that no restore has written
+    for at, version in enumerate(local):
+        if not version.is_marker and not stored_origin(version):
+            by_etag.setdefault(version.info.etag, []).append(at)
+    copies = {}
+    for at, version in enumerate(remote):
+        if version.is_marker:
+            continue
+        if origin_of(version) in by_origin:
+            copies[at] = by_origin[origin_of(version)]
+        elif by_etag.get(version.info.etag):
+            copies[at] = by_etag[version.info.etag].pop(0)
+    return copies
+
+
+def make_plan(local: list[Version], remote: list[Version]) -> Plan:
+    """Compare the local and remote versions of a key. Both lists begin with the oldest."""
+    copies = find_copies(local, remote)
+    last_copied = max(copies, default=-1)
+    older = [
+        version
+        for at, version in enumerate(remote[: last_copied + 1])
+        if at not in copies and not version.is_marker
+    ]
+    newer = remote[last_copied + 1 :]
+    unmatched = local[max(copies.values(), default=-1) + 1 :]
+    # Delete markers have no metadata, so they are matched by their position.
+    while newer and unmatched and newer[0].is_marker and unmatched[0].is_marker:
+        newer = newer[1:]
+        unmatched = unmatched[1:]
+    # A copy whose original has since been replaced or deleted may be replaced too.
+    is_foreign = bool(unmatched) and not stored_origin(unmatched[-1])
+    return Plan(older, newer, is_conflict=is_foreign and bool(newer))
