@@ -33,7 +33,9 @@ def test_the_documented_operations_are_those_of_the_code() -> None:
         header = re.search("`([^`?]*):`", narrowed)
         names = {*subresources[1].split("&")} if subresources else set()
         names |= {header[1]} if header else set()
-        documented.append((operation, method, resource, sorted(names), action))
+        # S3 has two names for these operations. The docs use the SDKs' name, the routes the other.
+        name = re.sub(r"(Lifecycle|Notification)Configuration`", r"\1`", operation)
+        documented.append((name, method, resource, sorted(names), action))
     assert sorted(documented) == sorted(
         (
             f"`{route.name}`",
