@@ -108,7 +108,8 @@ def test_extensions_are_found_by_name(
 ) -> None:
     """After pip install, in a clone, and next to a copy of zs3.py."""
     shutil.copy(source / "zs3.py", tmp_path)
-    shutil.copy(source / "tools/extensions/events.py", tmp_path)
+    for file in (source / "tools/extensions").glob("*.py"):  # events.py imports its neighbors
+        shutil.copy(file, tmp_path)
     for start in (
         [commands / "zs3"],
         [sys.executable, source / "zs3.py"],
