@@ -35,8 +35,6 @@ DEFAULT_JOBS = 16
 MAX_JOBS = 256
 TERMINAL_PROGRESS_SECONDS = 0.5
 LOG_PROGRESS_SECONDS = 10.0
-# MinIO leaves `a/b` out of a listing if there is an object `a`. These servers list every key.
-COMPLETE_LISTERS = ("AmazonS3", "cloudflare", "zs3")
 DISK_ERRORS = (errno.ENOSPC, errno.EROFS, getattr(errno, "EDQUOT", errno.ENOSPC))
 
 
@@ -54,7 +52,6 @@ class Progress:
         self._began = time.monotonic()
         self._shown = self._began
         self._line_chars = 0
-        self._failed: set[str] = set()
         self._lock = threading.Lock()  # guards the counts and the terminal
 
     def add(self, name: str, number: int = 1) -> None:
@@ -84,10 +81,7 @@ class Progress:
             print(text, flush=True)
 
     def fail(self, name: str, reason: str) -> None:
-        """Report something that was not copied. A second pass over a prefix can find it again."""
-        if name in self._failed:
-            return
-        self._failed.add(name)
+        """Report something that was not copied."""
         self.add("failed")
         self.say(f"not restored: {name!r}: {reason}")
 
@@ -121,12 +115,10 @@ class Restore:
         self._files = cast(Any, store.files)
         self._has_tags = not options.no_tags
         self._stop_reason = ""
-        self._has_versions = False  # whether the current bucket has versions on the server
-        self._hidden_prefixes: list[str] = []  # of the current bucket: see COMPLETE_LISTERS
         # The store takes its dates from now(), so each thread sets the date of what it writes.
         self._clock = threading.local()
         self._files.now = lambda: getattr(self._clock, "nanoseconds", 0) or time.time_ns()
-        self._keys: queue.Queue[tuple[str, list[zs3.Version], bool]] = queue.Queue(options.jobs * 4)
+        self._keys: queue.Queue[tuple[str, list[zs3.Version]]] = queue.Queue(options.jobs * 4)
         for _ in range(options.jobs):
             threading.Thread(target=self._work, daemon=True).start()
 
@@ -138,44 +130,33 @@ class Restore:
             if not zs3.is_bucket_name(bucket):
                 raise ValueError("this is not a valid bucket name in zs3")
             state = self.client.versioning(bucket)
-            self._has_versions = bool(state)
-            keys = self._list_keys(bucket, "")
+            keys = self._list_keys(bucket, has_versions=bool(state))
             first = list(itertools.islice(keys, 1))  # fails before anything is created
             self.store.create_bucket(bucket)
             if state and self.versions.state(bucket) != zs3.ENABLED:
                 self.versions.set_state(bucket, zs3.ENABLED)
-            self._restore_keys(bucket, itertools.chain(first, keys), is_first_pass=True)
-            done = set()
-            while self._hidden_prefixes:
-                prefix = self._hidden_prefixes.pop()
-                if prefix not in done:
-                    done.add(prefix)
-                    keys = self._list_keys(bucket, prefix)
-                    self._restore_keys(bucket, keys, is_first_pass=False)
+            self._restore_keys(bucket, itertools.chain(first, keys))
             if state == zs3.SUSPENDED:
                 self.versions.set_state(bucket, state)
             self.progress.add("buckets")
         except FAILURES as error:
-            self._hidden_prefixes.clear()
             self._report(bucket, bucket, error)
         if self._stop_reason:
             raise StoppedError(self._stop_reason)
 
-    def _list_keys(self, bucket: str, prefix: str) -> Iterator[list[zs3.Version]]:
+    def _list_keys(self, bucket: str, has_versions: bool) -> Iterator[list[zs3.Version]]:
         """Yield the versions of each key, oldest first."""
-        listing = self.client.scan(bucket, prefix, self._has_versions)
+        listing = self.client.scan(bucket, versions=has_versions)
         for _, group in itertools.groupby(listing, lambda version: version.key):
             yield with_distinct_dates(list(group)[::-1])
 
-    def _restore_keys(
-        self, bucket: str, keys: Iterator[list[zs3.Version]], is_first_pass: bool
-    ) -> None:
+    def _restore_keys(self, bucket: str, keys: Iterator[list[zs3.Version]]) -> None:
         """Hand keys to the threads, and wait until they are done."""
         try:
             for versions in keys:
                 if self._stop_reason:
                     break
-                self._keys.put((bucket, versions, is_first_pass))
+                self._keys.put((bucket, versions))
         except FAILURES:
             self._keys.join()
             raise
@@ -199,28 +180,15 @@ class Restore:
 
     def _work(self) -> None:
         while True:
-            bucket, versions, is_first_pass = self._keys.get()
+            bucket, versions = self._keys.get()
             key = versions[0].key
             try:
-                if not self._stop_reason:
-                    self._look_below(bucket, key)
-                    if not self._restore_key(bucket, key, versions) and is_first_pass:
-                        self.progress.add("present")
+                if not self._stop_reason and not self._restore_key(bucket, key, versions):
+                    self.progress.add("present")
             except Exception as error:  # a thread that died would leave keys out silently
                 self._report(bucket, f"{bucket}/{key}", error)
             finally:
                 self._keys.task_done()
-
-    def _look_below(self, bucket: str, key: str) -> None:
-        """Find out whether an object may hide other keys from the listing."""
-        if self.client.server_name.startswith(COMPLETE_LISTERS) or key.endswith("/"):
-            return
-        try:
-            if any(self.client.scan(bucket, f"{key}/", self._has_versions, page_items=1)):
-                self._hidden_prefixes.append(f"{key}/")
-        except RemoteError as error:
-            if error.status != 400:  # no key can have this prefix, which may be too long
-                raise
 
     def _local_versions(self, bucket: str, key: str) -> list[zs3.Version]:
         """Return the versions that the data directory has of a key, oldest first."""
@@ -318,7 +286,12 @@ class Restore:
             if not download.is_verified:
                 unverified.append(version)
             parts = tuple(map(zs3.PartInfo, download.part_sizes))
-            return replace(remote, key=place[1], etag=download.etag, headers=headers, parts=parts)
+            info = zs3.ObjectInfo(place[1], remote.size, download.etag, 0.0, headers, parts=parts)
+            if download.crc32:
+                return replace(
+                    info, checksums={"CRC32": download.crc32}, checksum_type="FULL_OBJECT"
+                )
+            return info
 
         def check_unchanged(current: zs3.ObjectInfo | None) -> None:
             if is_current and current != before:  # a server is running on the data directory
@@ -450,6 +423,11 @@ def run(restore: Restore, buckets: list[str]) -> int:
     if hasattr(os, "sync") and not restore.options.fsync:  # Windows has none
         os.sync()
     restore.progress.say(restore.progress.summary())
+    if restore.client.server_name.startswith("MinIO"):
+        restore.progress.say(
+            "MinIO does not list a key such as a/b while it has an object a, so any such keys"
+            " were not found."
+        )
     if reason:
         print(f"zs3 restore: {reason}. Run the same command again to continue.", file=sys.stderr)
     return 1 if reason or restore.progress.counts["failed"] else 0

@@ -37,6 +37,7 @@ class Download(NamedTuple):
     etag: str
     part_sizes: list[int]
     is_verified: bool  # otherwise, only its size could be checked
+    crc32: str = ""  # if the ETag cannot be recomputed, so that `zs3 verify` can check the copy
 
 
 def split(blocks: Iterable[bytes], sizes: list[int]) -> Iterator[tuple[int, memoryview]]:
@@ -62,6 +63,14 @@ def matches_multipart_etag(digests: list[str], etag: str) -> bool:
     # Some versions of Garage hash the parts' MD5s as text, where S3 hashes their bytes.
     as_text = f"{md5_of([''.join(digests).encode()]).hex()}-{len(digests)}"
     return etag in (zs3.multipart_etag(digests), as_text)
+
+
+def checksum(algorithm: str, content: zs3.FileContent) -> str:
+    """Return a checksum of a whole file, in base64."""
+    digest = zs3.new_digest(algorithm)
+    for block in content.chunks(0, content.status.st_size):
+        digest.update(block)
+    return base64.b64encode(digest.digest()).decode()
 
 
 class Downloader:
@@ -122,10 +131,7 @@ class Downloader:
             return False
         for algorithm in CHECKSUM_ALGORITHMS:
             if expected := headers.get(f"x-amz-checksum-{algorithm.lower()}"):
-                digest = zs3.new_digest(algorithm)
-                for block in content.chunks(0, self.remote.size):
-                    digest.update(block)
-                if base64.b64encode(digest.digest()).decode() != expected:
+                if checksum(algorithm, content) != expected:
                     raise MismatchError(f"its content does not match its {algorithm} checksum")
                 return True
         return False
@@ -161,7 +167,8 @@ class Downloader:
                 return Download(etag, [], self._check_checksum(content))
             if guessed := self._guess_part_sizes(content):
                 return Download(remote.etag, guessed, is_verified=True)
-            return Download(remote.etag, [], self._check_checksum(content))
+            is_verified = self._check_checksum(content)
+            return Download(remote.etag, [], is_verified, checksum("CRC32", content))
         except MismatchError as error:
             if not keeps_mismatch:
                 raise MismatchError(f"{error}; --keep-mismatched restores it anyway") from None

@@ -32,6 +32,8 @@ from .mirror_target import Target, UnsafeKeyError, has_same_metadata, tags_of
 from .remote_server import RemoteError
 
 HISTORY_SECONDS = 10.0  # how far before a change its key's versions are compared; dates are coarse
+COMPLETE_LISTERS = ("AmazonS3", "zs3")  # the Server headers of targets that list every key
+CONTEXT_VERSIONS = 10  # older versions that are matched too, to tell equal versions apart
 MAX_TAGS = 10  # S3 "Object tagging"
 
 # The kinds of changes. A creation is a write to a key that had no object.
@@ -110,13 +112,16 @@ class Pairing(NamedTuple):
         os.replace(temporary, path)
 
 
-def history(versions: Iterable[Version], key: str, after: float) -> list[Version]:
-    """Return a key's latest version from a listing, and those after a time, oldest first."""
-
-    def is_wanted(version: Version) -> bool:
-        return version.key == key and (version.is_latest or version.info.modified > after)
-
-    return list(itertools.takewhile(is_wanted, versions))[::-1]
+def history(versions: Iterable[Version], key: str, after: float, context: int) -> list[Version]:
+    """Return a key's versions after a time, and `context` earlier versions, oldest first."""
+    found = []
+    for version in itertools.takewhile(lambda version: version.key == key, versions):
+        if version.info.modified <= after and not version.is_latest:
+            context -= 1
+            if context < 0:
+                break
+        found.append(version)
+    return found[::-1]
 
 
 class Replicator:
@@ -159,8 +164,20 @@ class Replicator:
             return Outcome.UNCHANGED  # it was never sent, so there is nothing to delete
         job = KeyJob(self, bucket, key, changes)
         if versions and latest:
-            return job.send_versions(versions, latest)
-        return job.send_current(self.store)
+            outcome = job.send_versions(versions, latest)
+        else:
+            outcome = job.send_current(self.store)
+        if not self.target.client.server_name.startswith(COMPLETE_LISTERS):
+            self._check_nesting(bucket, key)
+        return outcome
+
+    def _check_nesting(self, bucket: str, key: str) -> None:
+        """If the source has both `a` and `a/b`, check that the target lists the latter."""
+        for end in (at for at, char in enumerate(key) if char == "/" and at):
+            if existing(self.store.stat_object, bucket, key[:end]):
+                self.target.check_listed(bucket, key, parent=key[:end])
+        if below := existing(lambda: next(self.store.scan(bucket, f"{key}/", "", ""), None)):
+            self.target.check_listed(bucket, below.key, parent=key)
 
     def is_ours(self, info: ObjectInfo) -> bool:
         """Return whether an object, on either side, was written since the pairing began."""
@@ -331,15 +348,17 @@ class KeyJob:
 
         began = min(change.began for change in self.changes)
         after = began - HISTORY_SECONDS - self.replicator.skipped()
-        local = history(versions.scan(self.bucket, self.key, "", "", ""), self.key, after)
+        listed = versions.scan(self.bucket, self.key, "", "", "")
+        local = history(listed, self.key, after, CONTEXT_VERSIONS)
         listed = self.target.scan(self.bucket, True, self.key)
-        remote = history(listed, self.key, after - HISTORY_SECONDS)
+        remote = history(listed, self.key, after - HISTORY_SECONDS, 3 * CONTEXT_VERSIONS)
         if not local:
             return Outcome.UNCHANGED  # the versions have just been deleted
         if self.remote and not remote:  # the target's listing hides the key
             return self._send_latest(versions, local[-1])
 
         missing, copies = self._match(local, remote)
+        missing = [each for each in missing if each.info.modified > after or each is local[-1]]
         for version, copy in copies:
             if version.id in self.tagged and not version.is_marker:
                 self.target.set_tags(self.bucket, self.key, tags_of(version.info), copy.id)
@@ -375,19 +394,29 @@ class KeyJob:
     ) -> tuple[list[Version], list[tuple[Version, Version]]]:
         """Return the local versions that have no copy, and the others with their copies."""
         missing: list[Version] = []
-        copies = []
-        unmatched = list(remote)
+        copies: list[tuple[Version, Version]] = []
+        unmatched = dict(enumerate(remote))
+        previous = -1  # the position of the last copy
         for version in local:
-            matches = (
-                each for each in unmatched if self.target.is_copy(self.bucket, version, each)
-            )
-            if copy := next(matches, None):
-                unmatched.remove(copy)
-                copies.append((version, copy))
-                # An earlier delete marker need not arrive: MinIO adds none after another one.
-                missing = [each for each in missing if not each.is_marker]
-            else:
+            matches = [
+                at
+                for at, each in unmatched.items()
+                if self.target.is_copy(self.bucket, version, each)
+            ]
+            # All delete markers look alike, so only their place in the history identifies them.
+            # A version can also have arrived out of order.
+            in_order = [at for at in matches if at > previous]
+            candidates = in_order if in_order or version.is_marker else matches
+            if not candidates:
                 missing.append(version)
+                continue
+            follows_marker = bool(copies) and copies[-1][0].is_marker and not missing
+            if version.is_marker and follows_marker and candidates[0] > previous + 1:
+                continue  # MinIO adds no delete marker after another one
+            previous = candidates[0]
+            copies.append((version, unmatched.pop(previous)))
+            # A delete marker below a version that has arrived would only add noise on top of it.
+            missing = [each for each in missing if not each.is_marker]
         return missing, copies
 
     def _may_extend(self, latest: Version, top: Version, is_known: bool, has_missing: bool) -> bool:

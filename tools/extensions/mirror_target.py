@@ -5,6 +5,7 @@ This is a library for mirror.py, not an extension. It decides nothing about what
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import secrets
 import threading
@@ -48,6 +49,7 @@ MAX_PARTS = 10_000
 MAX_METADATA_BYTES = 2048
 PART_BYTES = 64 * 2**20  # of an object that cannot be sent in one request or in its own parts
 BUCKET_CHECK_SECONDS = 60.0  # a bucket is checked again after this time: it may have been replaced
+MAX_PARENTS = 20  # objects that are checked for hiding other keys; more would flood the log
 HISTORY_PAGE_ITEMS = 50  # the newest versions of a key are usually enough
 
 
@@ -143,6 +145,7 @@ class Target:
         self._known_buckets: set[str] = set()  # that the target has had while we ran
         self.limitations: dict[str, str] = {}  # what the target lacks, by subject
         self._limitations_lock = threading.Lock()
+        self._checked_parents: set[tuple[str, str]] = set()  # see check_listed
         self._encrypted_buckets: set[str] = set()  # their ETags are not MD5s
         self._takes_tag_header: dict[str, bool] = {}  # by bucket, once it is known
         self._quirks: dict[tuple[str, str], str] = {}  # by bucket and probe: the problem, or ""
@@ -217,15 +220,31 @@ class Target:
             if quirk.applies(key):
                 with self._bucket_locks[bucket]:
                     if (bucket, quirk.probe) not in self._quirks:
-                        if self._is_stored_apart(bucket, key):
-                            return
-                        self._quirks[bucket, quirk.probe] = self._probe(bucket, quirk)
+                        is_safe = self._is_stored_apart(bucket, key)
+                        problem = "" if is_safe else self._probe(bucket, quirk)
+                        self._quirks[bucket, quirk.probe] = problem
                 if problem := self._quirks[bucket, quirk.probe]:
                     raise UnsafeKeyError(problem)
 
+    def check_listed(self, bucket: str, key: str, parent: str) -> None:
+        """Warn if the object `parent` hides a key below it from listings, as it does in MinIO."""
+        if (bucket, parent) in self._checked_parents or len(self._checked_parents) >= MAX_PARENTS:
+            return
+        if not (self.client.head(bucket, key) and self.client.head(bucket, parent)):
+            return  # one of them is still on its way, and will be checked then
+        self._checked_parents.add((bucket, parent))
+        if not self._is_listed(bucket, key):
+            self._note_limitation(
+                f"{bucket}/{parent}",
+                f"the target does not list the keys below the object {f'{bucket}/{parent}'!r},"
+                f" such as {key!r}, so `zs3 restore` will not find them",
+            )
+
     def _is_stored_apart(self, bucket: str, key: str) -> bool:
         """Return whether the target already has this very key, which saves a probe."""
-        if not self._is_listed(bucket, key):
+        # Without a prefix, the listing cannot echo the key: MinIO answers the prefix /a with /a,
+        # although its object is named a.
+        if key not in self._first_keys(bucket, after=key[:-1]):
             return False
         # Cloudflare R2 lists a key as it was written, but finds it under its other forms too.
         composed = unicodedata.normalize("NFC", key)
@@ -233,14 +252,17 @@ class Target:
             return True
         return self._is_listed(bucket, composed)
 
-    def _is_listed(self, bucket: str, key: str) -> bool:
+    def _first_keys(self, bucket: str, prefix: str = "", after: str = "") -> list[str]:
+        listing = self.client.scan(bucket, prefix, page_items=HISTORY_PAGE_ITEMS, after=after)
         try:
-            first = next(self.client.scan(bucket, key, page_items=1), None)
+            return [version.key for version in itertools.islice(listing, HISTORY_PAGE_ITEMS)]
         except RemoteError as error:
-            if error.status != 400:  # the server does not accept such a prefix
+            if error.status != 400:  # the server does not accept such a key
                 raise
-            return False
-        return first is not None and first.key == key
+            return []
+
+    def _is_listed(self, bucket: str, key: str) -> bool:
+        return key in self._first_keys(bucket, prefix=key)
 
     def _probe(self, bucket: str, quirk: KeyQuirk) -> str:
         """Write and delete an empty test object. Return the problem with such keys, or ""."""

@@ -639,20 +639,28 @@ class RemoteServer:
         return {tag.findtext("Key", ""): tag.findtext("Value", "") for tag in tags}
 
     def scan(
-        self, bucket: str, prefix: str = "", versions: bool = False, page_items: int = PAGE_ITEMS
+        self,
+        bucket: str,
+        prefix: str = "",
+        versions: bool = False,
+        page_items: int = PAGE_ITEMS,
+        after: str = "",
     ) -> Iterator[Version]:
-        """Yield the objects, or all versions, whose keys begin with a prefix.
+        """Yield the objects, or all versions, whose keys have a prefix and follow `after`.
 
         They are sorted by key, newest first, as far as the server's pages are."""
         common = {"encoding-type": "url", "max-keys": str(page_items), "prefix": prefix}
         position = {"versions": ""} if versions else {"list-type": "2"}
+        if after:
+            position["key-marker" if versions else "start-after"] = after
+        first_position = position
         while True:
             try:
                 reply = self.request("GET", bucket, query=position | common)
             except RemoteError as error:
-                if position != {"list-type": "2"} or not error.is_unsupported:
+                if versions or position is not first_position or not error.is_unsupported:
                     raise
-                position = {"marker": ""}  # the server has only the first version of ListObjects
+                position = {"marker": after}  # the server lacks ListObjectsV2
                 continue
             page = reply.document("ListVersionsResult" if versions else "ListBucketResult")
             yield from parse_page(page)

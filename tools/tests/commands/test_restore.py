@@ -141,22 +141,6 @@ def test_a_second_run_updates_its_own_copies_but_keeps_what_clients_wrote(pair: 
     assert objects(pair.here) == objects(pair.there)
 
 
-def test_keys_that_an_object_hides_from_the_listing_are_found(pair: Pair) -> None:
-    for key in ("report", "report/2026.pdf"):
-        pair.there.put(key, b"1").ok()
-    provider = pair.provider()
-
-    def answer(asked: Asked) -> Answered:
-        answered = provider.forward(asked)
-        if asked.target.endswith("prefix="):  # as MinIO does
-            hidden = rb"<Contents><Key>report(/|%2F).*?</Contents>"
-            return answered._replace(body=re.sub(hidden, b"", answered.body))
-        return answered
-
-    provider.answer = answer
-    assert "Restored 2 objects" in restored(pair, url=provider.url)
-
-
 def test_part_sizes_are_guessed_if_the_server_does_not_tell_them(pair: Pair) -> None:
     pair.there.multipart("usual", [b"1" * 5 * MIB, b"2"]).ok()
     pair.there.multipart("unusual", [b"1" * (5 * MIB + 1), b"2"]).ok()

@@ -14,6 +14,7 @@ import signal
 import subprocess
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from urllib.request import Request, urlopen
@@ -615,7 +616,7 @@ def test_after_kills_stops_and_a_cut_line_both_have_the_same(pair: Pair) -> None
     has_ended, written = threading.Event(), {"photos": [], "versions": []}
 
     def load(bucket: str, dice: random.Random) -> None:
-        while not has_ended.wait(min(seconds / 100, 0.5)):
+        while not has_ended.wait(0.03):
             with (
                 contextlib.suppress(OSError, AssertionError),
                 contextlib.closing(pair.first.client(bucket)) as s3,
@@ -657,12 +658,14 @@ def test_after_kills_stops_and_a_cut_line_both_have_the_same(pair: Pair) -> None
     has_ended.set()
     for thread in threads:
         thread.join()
-    wait_until(lambda: time.sleep(0.2) or not [*pair.folder.glob("first/.mirror/*/*")], 300)
+    wait_until(lambda: time.sleep(0.2) or pair.report()["caught_up"], 300)
     for bucket in written:
         pair.here.bucket = pair.there.bucket = bucket
         assert objects(pair.there) == objects(pair.here) != {}
     kept = {key: history(pair.there, key) for key in dict(written["versions"])}
     assert all(body in kept[key] for key, body in written["versions"])
+    for key, bodies in kept.items():  # a version can arrive twice, but none may be missing
+        assert not Counter(filter(None, history(pair.here, key))) - Counter(bodies), key
     print(
         turn,
         "faults;",

@@ -45,6 +45,9 @@ def test_keys_that_the_target_rewrites_never_touch_another_key(
         path, mark, query = asked.target.partition("?")
         path = re.sub("/+", "/", path.replace("%5C", "/")).removesuffix("/")
         path = path.replace("e%CC%81", "%C3%A9").replace("%20", "")
+        if "prefix=%2Fa" in query:  # MinIO echoes a prefix that it takes for an object's key
+            answered = provider.forward(asked._replace(target=f"{path}?list-type=2&prefix=a"))
+            return answered._replace(body=answered.body.replace(b"<Key>a<", b"<Key>/a<"))
         return provider.forward(asked._replace(target=path + mark + query))
 
     provider.answer = answer
@@ -205,6 +208,20 @@ def test_a_key_that_listings_hide_is_neither_replaced_nor_sent_again(
     pair.settle()
     assert provider.writes() == []
     wait_until(lambda: pair.report()["different_keys"] == ["photos/newer"])
+
+
+@pytest.mark.parametrize("keys", [("a", "a/b"), ("a/b", "a")])
+def test_a_key_that_no_restore_could_find_is_reported(
+    pair: Pair, provider: Provider, keys: tuple[str, str]
+) -> None:
+    provider.answer = lambda asked: provider.forward(
+        asked._replace(target=asked.target.replace("prefix=a%2F", "prefix=nothing"))
+    )
+    pair.start_first(url=provider.url)
+    for key in keys:
+        pair.here.put(key).ok()
+        pair.settle()
+    pair.first.wait_for_line("does not list the keys below the object 'photos/a', such as 'a/b'")
 
 
 def test_a_rejected_version_does_not_keep_back_the_latest(pair: Pair, provider: Provider) -> None:

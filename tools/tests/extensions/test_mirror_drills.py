@@ -1,0 +1,348 @@
+"""Drills of the mirror and `zs3 restore` against real servers: zs3, MinIO and Garage.
+
+Tests that need `minio`, `mc` or `garage` are skipped if the program is not on PATH. Run pytest with
+-s to see the figures."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import queue
+import random
+import shutil
+import socket
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import boto3
+import pytest
+from botocore.config import Config
+from botocore.exceptions import ClientError
+
+from cluster import free_port
+from support.mirrors import MIB, Line, report_of, restore, setup_code
+from support.servers import CHANGED, Server, reachable, wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+
+DEFAULT = "minioadmin"
+BUCKETS = ("plain", "versioned")
+ODD_KEYS = [
+    "dir/", "dir/sub/", "a b+c%20&=?#.txt", "日本語/キー", "e\u0301", "\u00e9", "back\\slash",
+    " space ",
+    "logo.png", "/logo.png", "two//slashes", "report", "report/2026.pdf", "n" * 200, "<&'\">",
+]  # fmt: skip
+
+
+class Remote(NamedTuple):
+    port: int
+    access: str = DEFAULT
+    secret: str = DEFAULT
+    region: str = "us-east-1"
+
+    @property
+    def url(self) -> str:
+        return f"http://{self.access}:{self.secret}@127.0.0.1:{self.port}"
+
+    def client(self) -> Any:
+        return boto3.client(
+            "s3",
+            endpoint_url=f"http://127.0.0.1:{self.port}",
+            aws_access_key_id=self.access,
+            aws_secret_access_key=self.secret,
+            region_name=self.region,
+            config=Config(proxies={}, request_checksum_calculation="when_required"),
+        )
+
+
+@contextlib.contextmanager
+def running(command: list[str], port: int, **variables: str) -> Iterator[None]:
+    if not shutil.which(command[0]):
+        pytest.skip(f"{command[0]} is not installed")
+    quiet = subprocess.DEVNULL
+    with subprocess.Popen(
+        command, env=os.environ | variables, stdout=quiet, stderr=quiet
+    ) as process:
+        try:
+            wait_until(lambda: reachable("127.0.0.1", port))
+            yield
+        finally:
+            process.kill()
+
+
+@contextlib.contextmanager
+def minio(folder: Path) -> Iterator[Remote]:
+    remote = Remote(free_port())
+    command = [
+        "minio",
+        "server",
+        f"--certs-dir={folder}/certs",
+        f"--address=127.0.0.1:{remote.port}",
+    ]
+    with running(
+        [*command, f"{folder}/minio"], remote.port, MINIO_UPDATE="off", MINIO_BROWSER="off"
+    ):
+        remote.client().list_buckets()  # boto3 retries until the server has initialized
+        yield remote
+
+
+@contextlib.contextmanager
+def garage(folder: Path) -> Iterator[Remote]:
+    remote = Remote(free_port(), "GK" + "1" * 24, "2" * 64, "garage")
+    address = f"127.0.0.1:{free_port()}"
+    (folder / "garage.toml").write_text(f"""
+metadata_dir = "{folder}/garage-meta"
+data_dir = "{folder}/garage-data"
+replication_factor = 1
+rpc_bind_addr = "{address}"
+rpc_public_addr = "{address}"
+rpc_secret = "{"3" * 64}"
+[s3_api]
+s3_region = "garage"
+api_bind_addr = "127.0.0.1:{remote.port}"
+""")
+    command = ["garage", "-c", str(folder / "garage.toml")]
+
+    def run(*arguments: str) -> str:
+        return subprocess.run(
+            [*command, *arguments], check=True, capture_output=True
+        ).stdout.decode()
+
+    with running([*command, "server"], remote.port):
+        run("layout", "assign", "-z", "a", "-c", "1G", run("node", "id", "-q")[:16])
+        run("layout", "apply", "--version", "1")
+        run("key", "import", "--yes", remote.access, remote.secret)
+        run("key", "allow", "--create-bucket", remote.access)
+        yield remote
+
+
+@contextlib.contextmanager
+def other_zs3(folder: Path) -> Iterator[Remote]:
+    with Server("--quiet", "--workers=1", data=folder / "target") as server:
+        yield Remote(server.port)
+
+
+def start_source(data: Path, url: str) -> Server:
+    options = ("--extension=mirror", f"--mirror={url}", "--quiet", "--workers=1")
+    return Server(*options, data=data, prelude=CHANGED.format(setup_code()))
+
+
+def write_objects(s3: Any, wait_for_mirror: Callable[[], None]) -> dict[str, list[str]]:
+    """Write 2,000 varied objects. Returns the keys by bucket."""
+    dice = random.Random(1)
+    for bucket in BUCKETS:
+        s3.create_bucket(Bucket=bucket)
+    s3.put_bucket_versioning(Bucket="versioned", VersioningConfiguration={"Status": "Enabled"})
+    keys = {
+        bucket: ODD_KEYS
+        + [f"d{number % 7}/{number}.bin" for number in range(count - len(ODD_KEYS))]
+        for bucket, count in zip(BUCKETS, (1600, 400), strict=True)
+    }
+    extras = [
+        {},
+        {"Tagging": "project=a&path=x%2Fy%20z"},
+        {"Metadata": {"a": "b", "spaces": "two  spaces"}, "ContentType": "text/plain"},
+        {"CacheControl": "no-cache", "ContentEncoding": "gzip", "ContentLanguage": "de"},
+        {"Expires": "2100-01-01", "ContentDisposition": "inline", "Tagging": "a=1"},
+    ]
+    for bucket, names in keys.items():
+        for number, key in enumerate(names):
+            place = {"Bucket": bucket, "Key": key}
+            if number % 400 == 399:
+                upload = s3.create_multipart_upload(**place, **extras[1] | extras[2])["UploadId"]
+                parts = []
+                for at, size in enumerate((5 * MIB, dice.choice((5, 6)) * MIB, 7), 1):
+                    body = dice.randbytes(size)
+                    part = s3.upload_part(**place, UploadId=upload, PartNumber=at, Body=body)
+                    parts.append({"PartNumber": at, "ETag": part["ETag"]})
+                s3.complete_multipart_upload(
+                    **place, UploadId=upload, MultipartUpload={"Parts": parts}
+                )
+                continue
+            steps = ["put"]
+            if bucket == "versioned" and key not in ODD_KEYS:
+                steps += dice.choice(([], ["put"], ["delete"], ["delete", "put"], ["put", "put"]))
+            for step in steps:
+                if step == "delete":
+                    s3.delete_object(**place)
+                    continue
+                size = 0 if key.endswith("/") else dice.choice((0, 1, 100, 5000, 100_000))
+                s3.put_object(**place, Body=dice.randbytes(size), **dice.choice(extras))
+            if key == "logo.png":  # /logo.png is most dangerous once this object has arrived
+                wait_for_mirror()
+    return keys
+
+
+def describe(s3: Any, has_tags: bool, **place: str) -> dict[str, Any] | None:
+    """Everything that a client can see of an object or version, except its date and ID."""
+    try:
+        found = s3.get_object(**place)
+    except ClientError:
+        return None
+    names = (
+        "ETag",
+        "Metadata",
+        "ContentType",
+        "CacheControl",
+        "ContentEncoding",
+        "ContentLanguage",
+    )
+    fields = {name: found.get(name) for name in (*names, "ContentDisposition", "ExpiresString")}
+    fields["content"] = hashlib.sha256(found["Body"].read()).hexdigest()
+    if has_tags and found.get("TagCount"):
+        fields["tags"] = {
+            tag["Key"]: tag["Value"] for tag in s3.get_object_tagging(**place)["TagSet"]
+        }
+    return fields
+
+
+def snapshot(s3: Any, keys: dict[str, list[str]], is_complete: bool) -> dict[tuple[str, str], Any]:
+    """Each key's object. Where the server `is_complete`, also its tags, versions and markers."""
+
+    def describe_key(place: tuple[str, str]) -> Any:
+        bucket, key = place
+        found: list[Any] = [describe(s3, is_complete, Bucket=bucket, Key=key)]
+        if is_complete and bucket == "versioned" and key not in ODD_KEYS:
+            page = s3.list_object_versions(Bucket=bucket, Prefix=key)
+            found.append(len(page.get("DeleteMarkers", [])))
+            for version in page["Versions"]:
+                found.append(
+                    describe(s3, True, Bucket=bucket, Key=key, VersionId=version["VersionId"])
+                )
+        return found
+
+    places = [(bucket, key) for bucket, names in keys.items() for key in names]
+    with ThreadPoolExecutor(2) as pool:
+        return dict(zip(places, pool.map(describe_key, places), strict=True))
+
+
+class WatchedLine(Line):
+    """Notes the requests that would change the server."""
+
+    def __init__(self, port: int) -> None:
+        super().__init__()
+        self.port = port
+        self.writes: list[bytes] = []
+
+    def pass_on(self, source: socket.socket, target: socket.socket) -> None:
+        with contextlib.suppress(OSError):
+            while data := source.recv(65536):
+                if data.startswith((b"PUT /", b"POST /", b"DELETE /")):
+                    self.writes.append(data.partition(b"\r")[0])
+                target.sendall(data)
+            target.shutdown(socket.SHUT_WR)
+
+
+@pytest.mark.parametrize(
+    ("start_target", "unstorable"),
+    [
+        (other_zs3, set()),
+        (minio, {"/logo.png", "two//slashes"}),
+        (garage, {"/logo.png"}),
+    ],
+)
+def test_a_lost_source_is_restored_and_the_target_does_not_change(
+    tmp_path: Path, start_target: Any, unstorable: set[str]
+) -> None:
+    is_complete = start_target is not garage  # it has neither tags nor versions
+    data = tmp_path / "source"
+    with start_target(tmp_path) as remote:
+        with start_source(data, remote.url) as source:
+
+            def wait_for_mirror() -> None:
+                wait_until(lambda: not report_of(source)["queued"], 300)
+
+            keys = write_objects(Remote(source.port).client(), wait_for_mirror)
+            wait_for_mirror()
+            report = report_of(source)
+            assert report["rejected"] == len(unstorable) * len(BUCKETS), source.lines
+            hidden = {"report/2026.pdf"} if start_target is minio else set()
+            assert bool(hidden) == ("'report/2026.pdf'" in str(report["limitations"]))
+            keys = {
+                bucket: [key for key in keys[bucket] if key not in unstorable | hidden]
+                for bucket in keys
+            }
+            original = snapshot(Remote(source.port).client(), keys, is_complete)
+        shutil.rmtree(data)
+
+        line = WatchedLine(remote.port)
+        with line.listener:
+            url = remote._replace(port=line.listener.getsockname()[1]).url
+            began = time.monotonic()
+            done = restore(url, data)
+            print(
+                f"\n{done.stdout.strip()} ({time.monotonic() - began:.1f} s)", report["limitations"]
+            )
+            assert done.returncode == 0 and "only be checked" not in done.stdout, done
+            with start_source(data, url) as source:
+                print(source.wait_for_line("mirror: resync (finished|incomplete)", 300))
+                assert snapshot(Remote(source.port).client(), keys, is_complete) == original
+                assert report_of(source)["caught_up"], source.lines
+            assert line.writes == []
+
+
+class SlowLine(Line):
+    """Delays the data by half of a round trip in each direction."""
+
+    ROUND_TRIP_SECONDS = 0.025
+
+    def pass_on(self, source: socket.socket, target: socket.socket) -> None:
+        on_the_way: queue.SimpleQueue[tuple[float, bytes]] = queue.SimpleQueue()
+
+        def deliver() -> None:
+            with contextlib.suppress(OSError):
+                for arrival, data in iter(on_the_way.get, None):
+                    time.sleep(max(arrival - time.monotonic(), 0))
+                    target.sendall(data)
+                target.shutdown(socket.SHUT_WR)
+
+        thread = threading.Thread(target=deliver, daemon=True)
+        thread.start()
+        with contextlib.suppress(OSError):
+            while data := source.recv(65536):
+                on_the_way.put((time.monotonic() + self.ROUND_TRIP_SECONDS / 2, data))
+        on_the_way.put(None)
+        thread.join()
+
+
+def test_a_first_sync_over_a_slow_line_is_as_fast_as_mc_mirror(tmp_path: Path) -> None:
+    if not shutil.which("mc"):
+        pytest.skip("mc is not installed")
+    count = int(os.environ.get("MIRROR_OBJECTS", "1000"))
+    data = tmp_path / "source"
+    line = SlowLine()
+    with minio(tmp_path) as remote, line.listener:
+        line.port = remote.port
+        url = remote._replace(port=line.listener.getsockname()[1]).url
+        with Server("--quiet", "--bucket=photos", data=data) as source:
+            with contextlib.closing(source.client("photos", ("admin", DEFAULT, DEFAULT))) as s3:
+                for number in range(count):
+                    s3.put(f"{number % 10}/{number}", random.randbytes(1024)).ok()
+            remote.client().create_bucket(Bucket="by-mc")
+            began = time.monotonic()
+            subprocess.run(
+                ["mc", "-q", f"--config-dir={tmp_path}/mc", "mirror", "from/photos", "to/by-mc"],
+                env=os.environ | {"MC_HOST_from": Remote(source.port).url, "MC_HOST_to": url},
+                check=True,
+                capture_output=True,
+            )
+            mc_seconds = time.monotonic() - began
+        began = time.monotonic()
+        with start_source(data, url) as source:
+            source.wait_for_line(f"resync finished: compared {count} keys, sent {count},", 900)
+            seconds = time.monotonic() - began
+            status = Path(f"/proc/{source.process.pid}/status")
+            peak = status.read_text().split("VmHWM:")[1].split()[0] if status.exists() else "0"
+        for bucket in ("photos", "by-mc"):
+            pages = remote.client().get_paginator("list_objects_v2").paginate(Bucket=bucket)
+            assert sum(page["KeyCount"] for page in pages) == count
+    print(
+        f"\n{count} objects: zs3 {seconds:.1f} s in {int(peak) // 1024} MiB, mc {mc_seconds:.1f} s"
+    )
+    assert seconds <= mc_seconds and int(peak) < 100 * 1024
