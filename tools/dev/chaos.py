@@ -91,6 +91,7 @@ FLAGS = (
     MIN_PART,
     "--gossip-interval-ms=500",
     "--gc-grace=3",
+    "--scrub-interval=10s",
     f"--tombstone-grace={GRACE_SECONDS:.0f}",
 )
 BUCKETS = ("chaos-one", "chaos-two")  # with different owners
@@ -993,8 +994,8 @@ PLANTED = (
     Planted(
         "garbage collection does not look again",
         {
-            "set(hashes) - needed, needed": (
-                "{b for b in hashes if b not in needed or (b, 0.0) in self._suspects}, needed"
+            "sorted(set(blocks) - left)": (
+                "sorted(b for b in blocks if b not in left or (b, 0.0) in self._suspects)"
             ),
             "self._suspects.get((block, touched), now)": "self._suspects.get((block, 0.0), now)",
             "suspects[block, touched] = since": "suspects[block, 0.0] = since",
@@ -1005,7 +1006,7 @@ PLANTED = (
     Planted(
         "a write that is repeated adds a second version",
         {
-            " if self.log.result(name) is None))": "))",
+            " if self.log.result(name) is None)": ")",
             'if self.result(fields["id"]) is None:': "if True:",
             "INSERT INTO results": "INSERT OR REPLACE INTO results",
         },

@@ -81,12 +81,12 @@ def test_a_full_disk_gets_no_copy_of_the_records(
     """It has to stay usable: a new node waits until another one has room."""
     forget_long_log(cluster, monkeypatch)
     size = (cluster.folder / "a/.index/records.db").stat().st_size
-    room = zs3_dist.RESERVED_BYTES + 2 * size
+    room = zs3_dist.RESERVED_BYTES + 3 * size
     node = cluster.stores["a"].cluster
-    disk = SimpleNamespace(f_bavail=room, f_frsize=1)
+    disk = SimpleNamespace(f_bavail=room, f_blocks=room, f_frsize=1)
     monkeypatch.setattr(os, "statvfs", lambda folder: disk)
     node.make_copy()
-    assert not node.copy[1] and "the records cannot be copied" in caplog.text
+    assert not node.copy[1] and "cannot make a snapshot" in caplog.text
     disk.f_bavail += 1
     node.make_copy()
     assert node.copy[1] and not (cluster.folder / "a/.index/records.db.copy").exists()
@@ -101,7 +101,7 @@ def test_objects_that_are_deleted_while_a_node_brings_them_stay_deleted(
     monkeypatch.setattr(zs3_dist, "PAGE_BYTES", 1)
     cluster.stop("d")
     start(cluster, "d", "--bootstrap=a:9000")
-    propose = zs3_dist.Membership.propose_to
+    propose = zs3_dist.Rejoin.propose_to
     keys = [key for key in cluster.written if key[0] == "d"]
 
     def propose_to(self: Any, answer: Any, commands: Any) -> bool:
@@ -114,7 +114,7 @@ def test_objects_that_are_deleted_while_a_node_brings_them_stay_deleted(
             return False
         return propose(self, answer, commands)
 
-    monkeypatch.setattr(zs3_dist.Membership, "propose_to", propose_to)
+    monkeypatch.setattr(zs3_dist.Rejoin, "propose_to", propose_to)
     cluster.settle()
     assert not keys
 
@@ -126,10 +126,10 @@ def test_a_write_that_ends_while_the_node_joins_is_kept(
     alone(cluster)
     cluster.stop("d")
     start(cluster, "d", "--bootstrap=a:9000")
-    copied, late = zs3_dist.Membership.copied, ["late"]
+    copied, late = zs3_dist.Rejoin.copied, ["late"]
 
-    def copied_before_a_write(self: Any, is_own: bool) -> Any:
-        yield from copied(self, is_own)
+    def copied_before_a_write(self: Any) -> Any:
+        yield from copied(self)
         if late:
             node, key = cluster.stores["d"].cluster, late.pop()
             monkeypatch.setattr(node, "members", lambda: node.log.members)  # it was asked before
@@ -138,7 +138,7 @@ def test_a_write_that_ends_while_the_node_joins_is_kept(
             monkeypatch.undo()
 
     with monkeypatch.context() as patch:
-        patch.setattr(zs3_dist.Membership, "copied", copied_before_a_write)
+        patch.setattr(zs3_dist.Rejoin, "copied", copied_before_a_write)
         cluster.settle()
 
 
@@ -281,7 +281,7 @@ def test_a_node_with_too_small_a_disk_says_so_before_it_gets_the_records(
             "has_room",
             lambda blocks, size=0: not (size and blocks.root.parent.name == "d"),
         )
-        patch.setattr(zs3_dist.Cluster, "_fetch_from", lambda self, block, _: fetched.append(block))
+        patch.setattr(zs3_dist.Cluster, "fetch_from", lambda self, block, _: fetched.append(block))
         start(cluster, "d", "--bootstrap=a:9000")
         cluster.run(30)
         assert "needs a disk with 3 MB more" in cluster.ping("d")["waiting"] and not fetched
@@ -321,14 +321,16 @@ def test_a_forgotten_node_gets_past_the_entries_of_both_logs_before_it_asks_to_j
     cluster.restart("c", f"--forget={','.join(map(cluster.identity, 'ab'))}")
     assert cluster.run(60, lambda: cluster.put("c", "c", "c"))
     cluster.written["c"] = "c"
+    cluster.restart("a", f"--forget={cluster.identity('c')}")
+    assert cluster.run(60, lambda: cluster.ping("b")["members"] == 2)
     forget_long_log(cluster, monkeypatch)
-    cluster.apart, propose_to, missing = set(), zs3_dist.Membership.propose_to, []
+    cluster.apart, propose_to, missing = set(), zs3_dist.Rejoin.propose_to, []
 
     def watched(self, answer, commands):
         if commands[0]["do"] == "join":
             missing.append(answer["done"][0] > self.log.done.position)
         return propose_to(self, answer, commands)
 
-    monkeypatch.setattr(zs3_dist.Membership, "propose_to", watched)
+    monkeypatch.setattr(zs3_dist.Rejoin, "propose_to", watched)
     cluster.settle()
     assert missing and not any(missing)

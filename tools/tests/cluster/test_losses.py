@@ -14,6 +14,7 @@ import pytest
 
 from support.machines import QUICK, Cluster, Machines
 from zs3 import S3Error
+from zs3_dist import FORGET_ADVICE_SECONDS, Contact
 
 Copies = dict[str, Path]
 
@@ -98,6 +99,10 @@ def test_one_order_goes_on_without_two_of_three_nodes(cluster: Cluster, with_dis
         cluster.stop(name)
     cluster.run(5)
     assert not cluster.put("c", "key", "x")
+    cluster.run(FORGET_ADVICE_SECONDS - 30)
+    assert "Missing" in cluster.ping("c")["waiting"]
+    assert "--forget" not in str(cluster.ping("c"))
+    cluster.run(30)
     assert f"--forget={','.join(sorted(lost))}" in cluster.ping("c")["waiting"]
     cluster.restart("c", f"--forget={','.join(lost)}")
     assert cluster.run(60, cluster.whole)
@@ -173,7 +178,7 @@ def test_of_two_nodes_with_one_folder_only_the_one_that_went_on_is_a_member(
     cluster.start("c")
     assert cluster.run(60, lambda: "has the id of this folder" in cluster.ping("c")["waiting"])
     former, member = cluster.stores["c"].cluster, cluster.stores["a"].cluster
-    assert not member.call("look", {"after": member.log.done}, former.own)  # it has no vote
+    assert not member.call("look", {"after": member.log.done}, Contact(0, former.own.address))
     cluster.stop("c")
     cluster.settle()
 

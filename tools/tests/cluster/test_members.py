@@ -125,7 +125,7 @@ def test_of_two_missing_nodes_the_one_that_can_help_is_named(cluster: Cluster) -
         cluster.stop(name)
     cluster.replace("a")
     cluster.start("a")
-    cluster.run(60)
+    cluster.run(zs3_dist.FORGET_ADVICE_SECONDS + 10)
     for text in (cluster.ping(name)["waiting"] for name in "ac"):
         assert "b:9000" in text and "a:9000" not in text and order in text
     cluster.start("b")
@@ -201,6 +201,7 @@ def test_two_nodes_that_lost_power_wait_for_the_third_unless_with_fsync(
         cluster.start(name, *flags)
     cluster.run(60)
     if not flags:
+        cluster.run(zs3_dist.FORGET_ADVICE_SECONDS)
         assert all(order in cluster.ping(name)["waiting"] for name in "ab")
         with raises("SlowDown"):
             cluster.objects("a")
@@ -402,13 +403,13 @@ def test_a_node_that_leaves_takes_no_more_blocks(monkeypatch: pytest.MonkeyPatch
             machines.start(name, *flags)
             assert machines.run(30, lambda name=name: machines.ping(name)["joined"])
         written = {f"{number}": f"{number}" * 5000 for number in range(40)}
-        copy_blocks = zs3_dist.Membership.copy_blocks
+        copy_blocks = zs3_dist.Rejoin.copy_blocks
 
-        def write_then(self: zs3_dist.Membership, *given: Any) -> None:
+        def write_then(self: zs3_dist.Rejoin, *given: Any) -> None:
             copy_blocks(self, *given)
             assert all(machines.put("a", key, written[key]) for key in written)
 
-        monkeypatch.setattr(zs3_dist.Membership, "copy_blocks", write_then)
+        monkeypatch.setattr(zs3_dist.Rejoin, "copy_blocks", write_then)
         gone = machines.ping("c")["id"]
         machines.stop("c")
         machines.start("c", *flags, f"--forget={gone}")

@@ -92,6 +92,8 @@ GOOD: dict[str, Message] = {
     },
     "have": {"hashes": ["0" * 64], "touch": True},
     "copy": {},
+    "check": {"hashes": ["0" * 64]},
+    "lost": {},
     "pinned": {"hashes": ["0" * 64]},
 }
 
@@ -179,7 +181,7 @@ def test_a_block_that_was_fetched_stays_here_if_it_should_be_here(
     block, others = zs3_dist.block_hash(b"x"), [Contact(node, f"sim:{node}") for node in (1, 2, 3)]
     order = [lonely.own, *others] if is_near else [*others, lonely.own]
     monkeypatch.setattr(lonely.cluster, "holders", lambda block: order)
-    monkeypatch.setattr(lonely.cluster, "_fetch_from", lambda *_: b"x")
+    monkeypatch.setattr(lonely.cluster, "fetch_from", lambda *_: b"x")
     assert lonely.cluster.fetch(block) == b"x"
     assert (lonely.cluster.blocks.touched(block) is not None) == is_near
 

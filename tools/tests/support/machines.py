@@ -198,6 +198,11 @@ class Machines:
         pings = [self.ping(name) for name in self.stores]
         return all(ping["complete"] and ping["members"] == len(pings) for ping in pings)
 
+    def describe(self) -> str:
+        """What each node says about the cluster, for the message of a failed assertion."""
+        fields = ("address", "members", "complete", "problems")
+        return "\n".join(str([self.ping(name)[field] for field in fields]) for name in self.stores)
+
     # --- Clients ---
 
     def put(self, name: str, key: str, text: str) -> bool:
@@ -228,7 +233,7 @@ QUICK = "--gossip-interval-ms=3000"
 
 
 class Cluster(Machines):
-    """Three nodes that were started by the commands of docs/cluster.md, and their clients."""
+    """Three nodes that were started by the commands of docs/guides/cluster.md, and their clients."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, count: int = 3) -> None:
         super().__init__(monkeypatch, seed=count)
@@ -256,7 +261,7 @@ class Cluster(Machines):
 
     def settle(self) -> None:
         """All nodes become one cluster, and have everything that was answered."""
-        assert self.run(300, self.whole), [self.ping(name) for name in self.stores]
+        assert self.run(300, self.whole), self.describe()
         for name in self.stores:
             assert self.objects(name) == self.written
 

@@ -1,6 +1,6 @@
 """The log of a cluster: seeded histories of members with a simulated network, clock and disk.
 
-`PYTHONPATH=.:tools/dev python tools/tests/support/simulation.py FIRST COUNT` checks a range of
+`PYTHONPATH=.:tools/dev:tools/tests python -m support.simulation FIRST COUNT` checks a range of
 seeds.
 
 Disks lose power, and go back to snapshots, at any moment. In each history, all members have the
@@ -28,6 +28,7 @@ import pytest
 
 import zs3_dist
 from linearizability import ANY, KEEP, Operation, possible, story, unexplained
+from support.changes import random_change
 from zs3 import LOG, S3Error
 from zs3_dist import (
     CONNECT_SECONDS,
@@ -62,11 +63,14 @@ class Disk(Log):
         super().__init__(":memory:", world.fsync, memory)
 
     def open(self) -> None:
-        self._db = sqlite3.connect(":memory:", isolation_level=None)
+        self._db = zs3_dist.connect(":memory:")
         if self.image:
             self._db.deserialize(self.image)
         else:
             self._db.executescript(zs3_dist.SCHEMA)
+
+    def second_connection(self) -> Any:
+        return contextlib.nullcontext(self._db)
 
     def flush(self, **settings: object) -> None:
         super().flush(**settings)
@@ -125,9 +129,12 @@ class Disk(Log):
 class Node(Member):
     """A member whose messages and threads are events of the world."""
 
+    disk_class = Disk
+    is_withdrawn = False  # see `Cluster.withdrawal`
+
     def __init__(self, world: World, own: Contact, image: bytes, memory: str) -> None:
         self.world = world
-        super().__init__(own, Disk(image, world, memory), lambda: world.now, world.pick)
+        super().__init__(own, self.disk_class(image, world, memory), lambda: world.now, world.pick)
         self.paused: list[Process] = []
         self.hangs_until = self.disk_seconds = 0.0
         self.is_dead = self.tends = False
@@ -209,7 +216,7 @@ class Node(Member):
 
     def get_copy(self, node: int) -> None:
         path = f"{self.world.folder}/copy{next(self.world.numbers)}"
-        self.world.nodes[node].log.rows("VACUUM INTO ?", path)
+        self.world.nodes[node].log.export(path)
         try:
             self.log.install(path)
         finally:
@@ -335,6 +342,8 @@ def answered(operation: Operation, result: Message) -> Operation:
 class World:
     """Members, their clock and network, and the clients of some objects."""
 
+    node_class = Node
+
     def __init__(
         self, seed: int, size: int, folder: str, fsync: bool = False, kinds: tuple[str, ...] = ()
     ) -> None:
@@ -374,7 +383,8 @@ class World:
                 log.commit(pack(first).decode())
 
     def add(self, contact: Contact, image: bytes = b"", memory: str = "") -> Node:
-        self.nodes[contact.node] = node = Node(self, contact, image, memory or self.boot(contact))
+        node = self.node_class(self, contact, image, memory or self.boot(contact))
+        self.nodes[contact.node] = node
         return node
 
     def is_unaware(self, node: int) -> bool:
@@ -466,6 +476,8 @@ class World:
             self.after(node.disk_seconds * self.pick.random(), handle, node, node)
 
         def handle(node: Node) -> None:
+            if node.is_withdrawn:
+                return
             greeting, fields = parse_message(name, message)
             with contextlib.suppress(*DISK_ERRORS):
                 node.greet(sender.own, greeting)
@@ -527,6 +539,20 @@ class World:
             self.after(pick.uniform(0, 0.2), self.client, None, count - 1)
 
         Process(node, node.catch_up() if do == "GET" else node.settle([fields]), end)
+
+    def administrator(self, count: int) -> None:
+        """Change versions, tags, locks and bucket configurations, one after another."""
+        if count == 0:
+            return
+        node = self.pick.choice(list(self.nodes.values()))
+
+        def end(_: object) -> None:
+            self.after(self.pick.uniform(0, 0.1), self.administrator, None, count - 1)
+
+        if node.is_dead or node.is_withdrawn or not node.is_member():
+            return end(None)
+        fields = random_change(self.pick, node.log, self.now, f"c{next(self.numbers)}")
+        Process(node, node.settle([fields], 1.0), end)
 
     # --- Faults ---
 
@@ -710,6 +736,7 @@ def history(world: World) -> str:
         return f"no leader at first: {results}"
     for _ in range(6):
         world.after(pick.random(), world.client, None, 8)
+    world.after(pick.random(), world.administrator, None, 15)
     for node in world.nodes.values():
         world.after(pick.random(), world.save, node, node)
     world.after(pick.random(), world.fault)
@@ -760,8 +787,16 @@ def history(world: World) -> str:
             stuck = unexplained(operations)
         if stuck:
             return f"not linearizable{story(operations, stuck[0].invoked, stuck)}"
-    tables = [node.log.rows("SELECT * FROM versions") for node in members]
-    return "" if all(table == tables[0] for table in tables) else "the records differ"
+    return compare_metadata(members)
+
+
+def compare_metadata(nodes: Collection[Node]) -> str:
+    """Describe how the metadata of these nodes differs or is inconsistent, or return ""."""
+    queries = ("SELECT * FROM versions ORDER BY 1, 2, 3", "SELECT * FROM buckets ORDER BY 1")
+    states = [[*map(node.log.rows, queries), node.log.summary] for node in nodes]
+    if any(state != states[0] for state in states):
+        return "the metadata differs"
+    return "".join(node.log.find_corruption() for node in nodes)
 
 
 if __name__ == "__main__":
