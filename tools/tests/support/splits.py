@@ -312,15 +312,15 @@ def check_merge_command(world: SplitWorld, effect: Effect, final: Place) -> Iter
             if old or (not name and new not in {own[f] for f in ours & own.keys()}):
                 yield f"put an old object under a conflict key: {fact}"
             continue
-        if fact not in ours or new != own.get(fact):
-            if not is_bucket_gone:
-                yield f"made a change that the node had not made: {fact}: {old} -> {new}"
+        if (fact not in ours or new != own.get(fact)) and not is_bucket_gone:
+            yield f"made a change that the node had not made: {fact}: {old} -> {new}"
         # If the cluster's log was compacted, nothing shows that it created and deleted a bucket.
         is_visible = attempt.has_kept_history or fact[:3] in {f[:3] for f in effect.before}
         is_contested = fact in theirs and is_visible
-        if is_contested and not (name in (LEGAL_HOLD, RETENTION) and new not in (None, "OFF")):
-            if not (name in zs3_dist.VERSIONING_SETTINGS and old is None):
-                yield f"undid a change of the cluster: {fact}: {old} -> {new}"
+        is_stricter = name in (LEGAL_HOLD, RETENTION) and new not in (None, "OFF")
+        is_first_lock = name in zs3_dist.VERSIONING_SETTINGS and old is None
+        if is_contested and not (is_stricter or is_first_lock):
+            yield f"undid a change of the cluster: {fact}: {old} -> {new}"
         if key and not name:
             latest = [
                 versions_of(facts, bucket, key)[:1] for facts in (effect.before, effect.after)
