@@ -27,9 +27,10 @@ from urllib.parse import quote, urlencode
 
 import zs3
 
+from ..extensions.mirror_target import has_same_metadata, tags_of
 from ..extensions.remote_server import FAILURES, RemoteError, RemoteServer, describe_error
 from .restore_download import Downloader
-from .restore_history import ORIGIN, make_plan, origin_of, with_distinct_dates
+from .restore_history import ORIGIN, make_plan, origin_of, stored_origin, with_distinct_dates
 
 DEFAULT_JOBS = 16
 MAX_JOBS = 256
@@ -203,7 +204,14 @@ class Restore:
     def _restore_key(self, bucket: str, key: str, remote: list[zs3.Version]) -> bool:
         """Copy the versions of a key that are missing. Return False if there are none."""
         zs3.check_key(key)
-        plan = make_plan(self._local_versions(bucket, key), remote)
+        local = self._local_versions(bucket, key)
+        plan = make_plan(local, remote)
+        if (
+            self.options.overwrite
+            and not plan.newer
+            and self._differs(bucket, local[-1], remote[-1])
+        ):
+            plan = plan._replace(newer=remote[-1:])
         if plan.is_conflict and not self.options.overwrite:
             raise ValueError("the data directory has a different object; --overwrite replaces it")
         for version in plan.older + plan.newer:
@@ -219,6 +227,19 @@ class Restore:
                 if self._stop_reason:
                     break
         return bool(plan.older or plan.newer)
+
+    def _differs(self, bucket: str, local: zs3.Version, remote: zs3.Version) -> bool:
+        """Return whether two latest versions differ in their content, metadata or tags."""
+        if local.is_marker or remote.is_marker:
+            return local.is_marker != remote.is_marker
+        is_our_copy = stored_origin(local) == origin_of(remote)
+        if not is_our_copy and local.info.etag != remote.info.etag:
+            return True
+        found = self.client.head(bucket, remote.key, remote.id)
+        if found is None or not has_same_metadata(local.info, found):
+            return True
+        tags = self.client.get_tags(bucket, remote.key, remote.id) if self._has_tags else None
+        return tags is not None and tags != tags_of(local.info)
 
     @contextlib.contextmanager
     def _dated(self, version: zs3.Version) -> Iterator[None]:

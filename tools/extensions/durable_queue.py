@@ -305,14 +305,22 @@ class DurableQueue:
                 discard(f"{self.directory}/{name}")
                 self._undeletable.remove(name)
 
+    def _is_unfinished(self, name: str) -> bool:
+        try:
+            return self.read(name) is None
+        except OSError:
+            return False
+
     def measure(self) -> tuple[int, float]:
         """Return the number of messages, on disk and in memory, and the oldest one's age."""
         names = self.names()
         count = len(names)
-        times = [queued_at(name) for name in names[:1]]
-        for number, oldest, _ in self._unsaved_counts(self.state.read()).values():
+        # A client's slow upload has a file too, but nobody is late with sending it.
+        oldest = next((name for name in names if not self._is_unfinished(name)), None)
+        times = [queued_at(oldest)] if oldest else []
+        for number, since, _ in self._unsaved_counts(self.state.read()).values():
             count += int(number)
-            times.append(oldest)
+            times.append(since)
         return count, max(time.time() - min(times), 0.0) if times else 0.0
 
     def recent_losses(self) -> int:

@@ -95,7 +95,7 @@ class Pairing(NamedTuple):
                 status = os.fstat(file.fileno())
             stored = cls(fields["target"], fields["since"], fields["is_backup"])
             is_original = fields["file"] == [status.st_ino, int(status.st_mtime)]
-        except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):
+        except (OSError, ValueError, KeyError, TypeError):
             return cls(target, time.time()), False
         if is_original and stored.target == target:
             return stored, True

@@ -39,6 +39,7 @@ from .remote_server import (
     is_encrypted,
     md5_of,
     object_info,
+    parse_etag,
     version_query,
 )
 
@@ -146,7 +147,7 @@ class Target:
         self.limitations: dict[str, str] = {}  # what the target lacks, by subject
         self._limitations_lock = threading.Lock()
         self._checked_parents: set[tuple[str, str]] = set()  # see check_listed
-        self._encrypted_buckets: set[str] = set()  # their ETags are not MD5s
+        self._opaque_buckets: set[str] = set()  # their ETags are not MD5s
         self._takes_tag_header: dict[str, bool] = {}  # by bucket, once it is known
         self._quirks: dict[tuple[str, str], str] = {}  # by bucket and probe: the problem, or ""
         self._prepared: dict[tuple[str, bool], tuple[float, bool]] = {}  # see prepare
@@ -309,7 +310,7 @@ class Target:
                 return Version(key, ObjectInfo(key, 0, "", 0.0), id="", is_marker=True)
             return None
         if is_encrypted(info.headers):
-            self._encrypted_buckets.add(bucket)
+            self._opaque_buckets.add(bucket)
         return Version(key, self._with_our_clock(info), id="")
 
     def scan(self, bucket: str, versions: bool, key: str = "") -> Iterator[Version]:
@@ -324,7 +325,7 @@ class Target:
     def can_compare_etags(self, bucket: str, local: ObjectInfo, remote: ObjectInfo) -> bool:
         """Return whether the two ETags would be equal if the contents were."""
         has_same_part_count = local.etag.partition("-")[2] == remote.etag.partition("-")[2]
-        return has_same_part_count and bucket not in self._encrypted_buckets
+        return has_same_part_count and bucket not in self._opaque_buckets
 
     def is_copy(self, bucket: str, local: Version, remote: Version) -> bool:
         """Return whether a version on the target has the content of a local version.
@@ -348,7 +349,7 @@ class Target:
         if local.size != remote.size or self.can_compare_etags(bucket, local, remote):
             return False
         digest = md5_of(content.chunks(0, local.size))
-        if "-" not in remote.etag and bucket not in self._encrypted_buckets:
+        if "-" not in remote.etag and bucket not in self._opaque_buckets:
             return digest.hex() == remote.etag
         return digest == md5_of(self.client.download(bucket, remote.key, remote.etag))
 
@@ -480,8 +481,8 @@ class Target:
         reply = self.client.request(
             "PUT", bucket, key, query, headers, lambda: read_exactly(content, start, size)
         )
-        if is_encrypted(reply.headers):
-            self._encrypted_buckets.add(bucket)
+        if parse_etag(reply.headers.get("etag", "")) != digest.hex():
+            self._opaque_buckets.add(bucket)
         return reply.headers.get("etag", "")
 
     def _upload_parts(
@@ -512,7 +513,9 @@ class Target:
                 raise ValueError("the local file is corrupted: it does not match its ETag")
             body = xml(CompleteMultipartUpload=xml(Part=parts)).encode()
             reply = self.client.request("POST", bucket, key, upload, body=body)
-            reply.document("CompleteMultipartUploadResult")  # the status 200 alone proves nothing
+            result = reply.document("CompleteMultipartUploadResult")  # 200 alone proves nothing
+            if parse_etag(result.findtext("ETag", "")) != multipart_etag(digests):
+                self._opaque_buckets.add(bucket)
         except FAILURES:
             with contextlib.suppress(*FAILURES):  # the first error is the one to report
                 self.client.request("DELETE", bucket, key, upload, attempts=1)

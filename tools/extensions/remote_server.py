@@ -274,12 +274,18 @@ def error_fields(body: bytes) -> dict[str, str]:
         return {}
 
 
+def parse_etag(text: str) -> str:
+    """Return an ETag without its quotes. Alibaba OSS writes MD5s in upper case."""
+    etag = text.removeprefix("W/").strip('"')
+    return etag.lower() if re.fullmatch(r"[0-9A-F]{32}(-\d+)?", etag) else etag
+
+
 def object_info(key: str, headers: dict[str, str]) -> ObjectInfo:
     """Return what the response to HeadObject says about an object."""
     modified = parse_http_date(headers.get("last-modified", ""))
     if modified is None:
         raise ValueError("the server's response has no valid Last-Modified header")
-    etag = headers.get("etag", "").removeprefix("W/").strip('"')
+    etag = parse_etag(headers.get("etag", ""))
     return ObjectInfo(key, int(headers.get("content-length", 0)), etag, modified, headers)
 
 
@@ -303,7 +309,7 @@ def parse_page(page: Element) -> list[Version]:
         if node.tag in ("Contents", "Version", "DeleteMarker"):
             key = page_text(page, node, "Key")
             size = int(node.findtext("Size") or 0)
-            etag = node.findtext("ETag", "").strip('"')
+            etag = parse_etag(node.findtext("ETag", ""))
             version = Version(
                 key,
                 ObjectInfo(key, size, etag, parse_date(node.findtext("LastModified", ""))),
@@ -552,7 +558,7 @@ class RemoteServer:
             try:
                 call = Call("GET", bucket, key, version_query(version), headers)
                 with self._exchange(call) as response:
-                    if response.getheader("etag", "").removeprefix("W/").strip('"') != etag:
+                    if parse_etag(response.getheader("etag", "")) != etag:
                         raise ValueError("the object changed on the server while it was being read")
                     content_range = response.getheader("content-range", "")
                     if received and not content_range.startswith(f"bytes {received}-"):

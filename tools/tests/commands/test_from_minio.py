@@ -909,7 +909,7 @@ def test_wrong_folders_are_refused(
     (other.drives[0] / ".minio.sys/format.json").write_text('{"id": "y", "format": "xl"}')
     for arguments, text in (
         ([str(tmp_path), str(folder)], "is not a volume of MinIO"),
-        ([drive, drive], "it has objects of MinIO"),
+        ([drive, drive], "it contains MinIO data"),
         ([drive, f"{drive}/new"], "the data folder is in the volume"),
         ([drive, str(other.drives[0]), str(folder)], "drives of different servers"),
     ):

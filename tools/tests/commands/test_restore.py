@@ -137,8 +137,10 @@ def test_a_second_run_updates_its_own_copies_but_keeps_what_clients_wrote(pair: 
     pair.here.put("written", b"by a client").ok()
     assert "'photos/written': the data directory has a different" in restored(pair, status=1)
     assert [pair.here.get(key).body for key in ("changed", "written")] == [b"2", b"by a client"]
-    restored(pair, "--overwrite")
+    pair.here.put("changed", b"2", x_amz_tagging="only=here").ok()
+    assert "Restored 2 objects" in restored(pair, "--overwrite")
     assert objects(pair.here) == objects(pair.there)
+    assert "Restored 0 objects" in restored(pair, "--overwrite")
 
 
 def test_part_sizes_are_guessed_if_the_server_does_not_tell_them(pair: Pair) -> None:

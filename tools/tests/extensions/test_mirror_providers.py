@@ -224,6 +224,24 @@ def test_a_key_that_no_restore_could_find_is_reported(
     pair.first.wait_for_line("does not list the keys below the object 'photos/a', such as 'a/b'")
 
 
+def test_ETags_in_upper_case_are_no_difference(pair: Pair, provider: Provider) -> None:
+    """Alibaba OSS sends these."""
+
+    def answer(asked: Asked) -> Answered:
+        answered = provider.forward(asked)
+        body = re.sub(rb"[0-9a-f]{32}", lambda found: found[0].upper(), answered.body)
+        etag = answered.headers.get("etag", "").upper()
+        return answered._replace(headers=answered.headers | {"etag": etag}, body=body)
+
+    provider.answer = answer
+    pair.start_first(url=provider.url)
+    pair.here.put("k", b"1").ok()
+    pair.settle()
+    pair.first.stop()
+    pair.start_first(url=provider.url)
+    pair.first.wait_for_line("compared 1 keys, sent 0, 0 differ")
+
+
 def test_a_rejected_version_does_not_keep_back_the_latest(pair: Pair, provider: Provider) -> None:
     pair.start_alone()
     pair.here.on_bucket("PUT", "versioning", ENABLED).ok()

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+import zs3
 from support.mirrors import (
     ENABLED,
     Pair,
@@ -215,6 +216,23 @@ def test_a_corrupted_queue_file_stops_nothing_and_is_reported(pair: Pair) -> Non
     pair.here.put("k").ok()
     pair.settle()
     assert pair.there.keys() == ["k"] and "could not be queued" in pair.report()["problems"][0]
+
+
+def test_new_credentials_in_the_file_are_used_after_a_reload(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = pair.folder / "url"
+    file.write_text(pair.line.url.replace(ADMIN[2], "expired"))
+    monkeypatch.setenv("ZS3_MIRROR_FILE", str(file))
+    with zs3.start(extension="mirror", bucket="photos") as first:
+        first.client().put_object(Bucket="photos", Key="a")
+        assert pair.there.head("a").status == 404
+        file.write_text(pair.line.url)
+        service = zs3.RUNNING[first].service
+        for reload in service.settings.api.steps_of(zs3.RELOADED):
+            reload(service)
+        first.client().put_object(Bucket="photos", Key="b")
+    assert pair.there.keys() == ["a", "b"]
 
 
 # --- Disks ----------------------------------------------------------------------------------------
