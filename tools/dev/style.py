@@ -32,8 +32,7 @@ ALLOWED = {  # a name -> the reason why it may be unused, or used above its sect
     **dict.fromkeys(
         (
             *("shared_value", "Outbox", ".adding", ".keep_sending", ".wrap", "steps_of", "step"),
-            *("EXTENSIONS", "HEALTH_PATHS", "RELOADED", "REPORTED", ".cluster_status"),
-            *(".unready_reason", ".maintenance_reason"),
+            *("EXTENSIONS", "HEALTH_PATHS", "read_lines", "session_allows", "validate_policy"),
         ),
         "for extensions",
     ),

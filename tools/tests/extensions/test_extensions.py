@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import json
 import re
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+import zs3
 from support.client import race
 from support.servers import ACL, HERE, Server, distributed, wait_until
 
@@ -81,7 +83,7 @@ add_routes(Route("GET", BUCKET, ("visits",), lambda store, request: document("Vi
 
 @pytest.mark.skipif(sys.platform == "win32", reason="the command is a script for a shell")
 def test_the_example_of_a_queue_runs_its_command_until_it_succeeds(tmp_path: Path) -> None:
-    (example,) = re.findall(r"```python\n(# ===== Command.*?)```", PAGE, re.S)
+    (example,) = re.findall(r"```python\n(...Run a command.*?)```", PAGE, re.S)
     command, done = tmp_path / "command", tmp_path / "done"
     command.write_text(f'#!/bin/sh\ntest -e {done} && echo "$1/$2" >> {done}\n')
     command.chmod(0o755)
@@ -99,3 +101,15 @@ def test_the_example_of_a_queue_runs_its_command_until_it_succeeds(tmp_path: Pat
     with serve(tmp_path, example, f"--run={command}", "--workers=2"):
         wait_until(lambda: not [*(tmp_path / "data/.run").iterdir()])
     assert done.read_text().split() == ["photos/c", "photos/a", "photos/b"]
+
+
+def test_the_bundled_extensions_use_only_the_supported_interface() -> None:
+    section = PAGE.partition("## The supported interface")[2]
+    supported = set(re.findall(r"`(\w+)`", section.partition("\nExtensions for")[0])) - {"zs3"}
+    assert supported <= vars(zs3).keys()
+    for path in (HERE / "tools/extensions").rglob("*.py"):
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+            if isinstance(node, ast.ImportFrom) and node.module == "zs3":
+                assert {each.name for each in node.names} <= supported, path.name
+            elif isinstance(node, ast.Attribute) and ast.unparse(node.value) == "zs3":
+                assert node.attr in supported, path.name

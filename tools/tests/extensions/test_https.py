@@ -123,7 +123,7 @@ def test_a_browser_is_redirected_to_the_port_of_the_page_by_https(
 def test_other_machines_need_https(server: Server) -> None:
     client = server.client("photos")
     for answer in (client.get("k"), client.unsigned("GET", "/_zs3/usage", {"authorization": "x"})):
-        assert answer.error == "InvalidRequest" and b"https:// only" in answer.body
+        assert answer.error == "InvalidRequest" and b"requires https://" in answer.body
     assert client.unsigned("GET", "/minio/health/object").error == "InvalidRequest"
     for path in ("/_zs3/health", "/minio/health/live"):  # as probes of Kubernetes ask
         assert client.unsigned("GET", path).status == 200
@@ -174,7 +174,7 @@ def test_a_stalled_handshake_keeps_no_client_waiting(server: Server, files: File
 def test_the_log_says_why_a_client_has_no_tls(server: Server) -> None:
     with pytest.raises(ssl.SSLError), Connection(server.port) as connection:
         ssl.create_default_context().wrap_socket(connection.socket, server_hostname="localhost")
-    server.wait_for_line("TLS has failed: .*unknown ca")
+    server.wait_for_line("TLS failed: .*unknown ca")
 
 
 def test_a_policy_can_require_https(tmp_path: Path, files: Files) -> None:
@@ -214,7 +214,7 @@ def test_a_renewed_certificate_is_used_when_its_key_has_come(tmp_path: Path) -> 
         first = serial()
         (tmp_path / "second.pem").replace(tmp_path / "first.pem")
         assert serial() == first
-        server.wait_for_line("former certificate: .* the key is that of another certificate")
+        server.wait_for_line("previous certificate: .* the key belongs to another certificate")
         date = (tmp_path / "first.key").stat().st_mtime_ns
         os.utime(tmp_path / "second.key", ns=(date, date))  # as in images, and stores of secrets
         (tmp_path / "second.key").replace(tmp_path / "first.key")
@@ -222,7 +222,7 @@ def test_a_renewed_certificate_is_used_when_its_key_has_come(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(("names", "message"), [
-    ("first.pem,second.key", "the key is that of another certificate"),
+    ("first.pem,second.key", "the key belongs to another certificate"),
     ("first.key,first.pem", "it must be a certificate and then its key"),
     ("first.pem", "it must be a certificate and then its key"),
     ("missing.pem", "No such file"), ("locked.pem,locked.key", "the key has a password"),
@@ -260,7 +260,7 @@ def test_the_page_can_send_forms_with_the_default_keys(files: Files) -> None:
             with files.connect(int(host.partition(":")[2])) as connection:
                 headers = {"host": host, "origin": origin, "content-length": "0"}
                 connection.send(head_bytes("POST", "/photos?delete", headers))
-                assert (b"not for pages" in connection.answer().body) != is_own
+                assert (b"POST requests are blocked" in connection.answer().body) != is_own
 
 
 def test_the_nodes_of_a_cluster_can_have_it(files: Files, tmp_path: Path) -> None:
@@ -284,3 +284,20 @@ def test_the_nodes_of_a_cluster_can_have_it(files: Files, tmp_path: Path) -> Non
                 head = client.signed_head(method, "/photos", headers={"content-length": "0"})
                 connection.send(head_bytes(method, "/photos", head))
                 connection.answer(method).ok()
+
+
+@pytest.mark.parametrize(
+    ("damage", "cause"),
+    [
+        (lambda pem: pem.decode().encode("utf-16"), "UTF-16"),
+        (lambda pem: pem.replace(b"-----\n-----BEGIN", b"----------BEGIN"), "line break"),
+        (lambda pem: b"  " + pem.replace(b"\n", b"\n  "), "indented"),
+        (lambda pem: ssl.PEM_cert_to_DER_cert(pem[pem.index(b"-----BEGIN C") :].decode()), "DER"),
+        (lambda pem: pem[:-200], "not valid PEM"),
+    ],
+)
+def test_an_unusable_certificate_is_rejected_with_the_cause(tmp_path, damage, cause):
+    issued = trustme.CA().issue_cert("localhost")
+    (tmp_path / "both.pem").write_bytes(damage(issued.private_key_and_cert_chain_pem.bytes()))
+    with pytest.raises(ValueError, match=cause):
+        zs3.start(extension="https", certificate=tmp_path / "both.pem")

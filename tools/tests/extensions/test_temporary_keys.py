@@ -256,9 +256,13 @@ def test_a_part_of_another_key_is_refused(server: Server, wrong: str) -> None:
     ("ValidationError", {"PolicyArns": [{"arn": "arn:aws:iam::aws:policy/ReadOnlyAccess"}]}),
     ("ValidationError", {"Policy": "{" + " " * 2048}), ("MalformedPolicyDocument", {"Policy": "{"}),
     ("MalformedPolicyDocument", {"Policy": '{"Statement": []}'}),
+    ("MalformedPolicyDocument", {"Policy": json.dumps({"Statement": {
+        "Effect": "Deny", "Action": "s3:DeleteObjekt", "Resource": "*"}})}),
+    ("MalformedPolicyDocument", {"Policy": json.dumps({"Statement": {
+        "Effect": "Deny", "Action": "s3:DeleteObject", "Resource": BUCKET}})}),
     ("MalformedPolicyDocument", {"Policy": '{"Statement": {"Effect": "Allow", "Action": "s3:*"}}'}),
     ("MalformedPolicyDocument", {"Policy": json.dumps({"Statement": {
-        **TABLE[0], "Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}}})}),
+        **TABLE[0], "Condition": {"IpAddress": {"aws:VpcSourceIp": "10.0.0.0/8"}}}})}),
     ("MalformedPolicyDocument", {"Policy": json.dumps({"Statement": {
         "Effect": "Allow", "NotAction": "s3:Get*", "Action": "s3:*", "Resource": "*"}})}),
 ])  # fmt: skip
@@ -294,7 +298,10 @@ def test_a_request_for_a_key_must_be_recent(server: Server) -> None:
 
 
 def test_a_key_can_ask_for_its_name(server: Server) -> None:
-    for keys in (None, assume(server)):
+    role = client(server, "sts", assume(server)).get_caller_identity()
+    assert role["Arn"] == "arn:aws:sts::000000000000:assumed-role/any/test"
+    assert role["UserId"].startswith("AROA") and role["UserId"].endswith(":test")
+    for keys in (None, client(server, "sts").get_session_token()["Credentials"]):
         found = client(server, "sts", keys).get_caller_identity()
         assert found["Arn"] == f"arn:aws:iam::{found['Account']}:user/{ADMIN[1]}"
 

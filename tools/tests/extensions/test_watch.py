@@ -77,7 +77,8 @@ def test_a_listener_gets_the_changes_of_all_processes(server: Server, s3: Client
             ("s3:ObjectCreated:DeleteTagging", "copy"),
             ("s3:ObjectRemoved:Delete", "copy"),
         ]
-    wait_until(lambda: [path.name for path in (server.data / ".watch").iterdir()] == ["leases"])
+    wait_until(lambda: os.listdir(server.data / ".watch") == [".listeners"])
+    assert not list(server.data.glob(".watch/.listeners/*/*"))
 
 
 def test_a_listener_selects_events_and_keys(s3: Client) -> None:
@@ -157,7 +158,7 @@ def test_the_lease_of_a_killed_listener_ends(tmp_path: Path) -> None:
     time.sleep(0.5)
     with serve(tmp_path) as server, contextlib.closing(server.client("photos")) as s3:
         s3.put("later").ok()
-    assert not any(b"later" in each.read_bytes() for each in tmp_path.glob("data/.watch/*/*"))
+    assert not any(b"later" in each.read_bytes() for each in tmp_path.glob("data/.watch/[!.]*/*"))
 
 
 def test_a_slow_listener_keeps_its_lease(tmp_path: Path) -> None:
@@ -202,12 +203,40 @@ def test_mc_keeps_a_folder_up_to_date(server: Server, s3: Client, tmp_path: Path
     command = ["mc", f"--config-dir={tmp_path}/mc", "mirror", "--watch", "--remove", "--overwrite"]
     with subprocess.Popen([*command, "s3/watched", folder], env=variables) as process:
         try:
-            leases = server.data / ".watch/leases"
             wait_until((folder / "before").exists)
-            wait_until(lambda: leases.exists() and leases.read_bytes().startswith(b'{"'))
+            wait_until(lambda: list(server.data.glob(".watch/.listeners/watched/*")))
             s3.put("a b/c+d.txt", b"1").ok()
             s3.delete("before").ok()
             wait_until((folder / "a b/c+d.txt").exists)
             wait_until(lambda: not (folder / "before").exists())
         finally:
             process.kill()
+
+
+def test_a_listener_learns_only_what_its_credentials_may_list_and_read(tmp_path: Path) -> None:
+    bob = ("anyone", "bob", "secret-of-bob")
+    arn = "arn:aws:s3:::photos"
+    top = {"StringEquals": {"s3:prefix": "", "s3:delimiter": "/"}}
+    tagged = {"StringEquals": {"s3:ExistingObjectTag/shared": "yes"}}
+    statements = [
+        {"Action": "s3:ListBucket", "Resource": arn, "Condition": top},
+        {"Action": "s3:GetObject", "Resource": f"{arn}/*", "Condition": tagged},
+    ]
+    policy = [each | {"Effect": "Allow", "Principal": {"AWS": "bob"}} for each in statements]
+    flags = f"{ACL},{':'.join(bob)}", "--extension=watch", "--bucket=photos"
+    with Server(*flags, data=tmp_path / "data") as server:
+        s3 = server.client("photos")
+        s3.on_bucket("PUT", "policy", json.dumps({"Statement": policy}).encode()).ok()
+        query = "delimiter=%2F&events=s3%3A%2A&prefix="
+        with contextlib.closing(http.client.HTTPConnection(s3.host, timeout=30)) as connection:
+            signed = s3.using(bob).signed_head("GET", "/photos", query)
+            connection.request("GET", f"/photos?{query}", headers=signed)
+            response = connection.getresponse()
+            s3.put("ann/diary", x_amz_meta_note="in a folder").ok()
+            s3.put("top", x_amz_meta_note="private").ok()
+            s3.put("top", x_amz_meta_note="shared", x_amz_tagging="shared=yes").ok()
+            first, second = (json.loads(response.readline())["Records"][0] for _ in range(2))
+        s3.close()
+    assert first["s3"]["object"]["key"] == "top" and "private" not in str(first)
+    assert ADMIN[1] not in str(first)
+    assert second["s3"]["object"]["userMetadata"] == {"X-Amz-Meta-Note": "shared"}

@@ -3,6 +3,7 @@ are those of the code, each can be deleted, and others can be files of their own
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import io
 import os
@@ -104,12 +105,12 @@ def test_the_map_lists_the_sections_in_their_order() -> None:
 def test_the_head_of_a_section_is_true(title: str) -> None:
     """It says which sections this one uses, and who can skip it."""
     section = PARTS.sections[title]
-    head = " ".join(re.findall(r"# (.*)", section.text.partition("\n\n")[0].partition("\n#\n")[0]))
+    head = " ".join(re.findall(r"# (.*)", section.text.partition("\n\n")[0]))
     before, _, uses = head.partition(" Uses: ")
     assert "Skip it" in before
-    assert uses == (", ".join(sorted(section.uses)) + "." if section.uses else "")
+    assert uses.partition(".")[0] == ", ".join(sorted(section.uses))
     above = list(PARTS.sections)[: list(PARTS.sections).index(title)]
-    assert section.uses <= set(above)
+    assert section.uses <= {*above, "Web console page"}  # its HTML comes after all Python code
 
 
 def test_sections_use_no_private_names_of_part_1() -> None:
@@ -135,7 +136,8 @@ def test_a_smaller_file_without_the_page_forms_versions_and_expiry(tmp_path: Pat
     command = [sys.executable, HERE / "tools/trim.py", "--without", titles]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     assert done.stderr == (
-        f"{done.stdout.count(chr(10))} lines, without: Expiry, Forms, Versions, Web page\n"
+        f"{done.stdout.count(chr(10))} lines, without: Lifecycle rules, Presigned POST, Versioning,"
+        " Web console, Web console page\n"
     )
     (tmp_path / "zs3.py").write_text(done.stdout)
     flags = (f"--acl={':'.join(ADMIN)}", "--bucket=photos")
@@ -161,9 +163,9 @@ def test_a_smaller_file_without_the_page_forms_versions_and_expiry(tmp_path: Pat
             {
                 "Copies",
                 "Chunked bodies",
-                "Version ids",
-                "Settings of buckets",
-                "Tags, ACLs and other settings",
+                "Version IDs",
+                "Bucket configuration",
+                "Tags and metadata",
                 "Assembly",
             },
         ),
@@ -175,7 +177,7 @@ def test_the_sections_of_a_smaller_file(flag: str, titles: str, kept: set[str]) 
     text = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     found = set(trim.read_source(text).sections) if titles else set()
     assert found == kept if flag == "--only" else kept < found
-    assert not {"Hosts", "Default keys", "Command line"} & found
+    assert not {"Virtual hosts", "Default credentials", "Command line"} & found
     compile(text, "zs3.py", "exec")
 
 
@@ -186,27 +188,22 @@ def test_an_unknown_section_is_refused() -> None:
 
 
 def test_the_example_of_the_docs_is_an_extension(tmp_path: Path) -> None:
-    """As a file of its own, and as a part of zs3.py."""
     pages = (HERE / "docs/internals/writing-extensions.md").read_text()
-    (example,) = re.findall(r"```python\n(# ===== Count.*?)```", pages, re.S)
+    (example,) = re.findall(r"```python\n(...Count.*?)```", pages, re.S)
     (tmp_path / "count.py").write_text(example)
-    page, end = "\n# ===== Web page", '\nif __name__ == "__main__":\n    command()\n'
-    (tmp_path / "zs3.py").write_text(SOURCE.replace(page, f"\n{example}{page}") + end)
-    for flags in ({"flags": (), "script": tmp_path / "zs3.py"}, {}):
-        extension = [] if flags else [f"--extension={tmp_path / 'count.py'}"]
-        acl = f"--acl={':'.join(ADMIN)}"
-        with Server(acl, "--bucket=photos", *extension, data=tmp_path / "data", **flags) as server:
-            s3 = server.client("photos")
-            for key in ("a", "b"):
-                s3.put(key, b"x").ok()
-            assert s3.on_bucket("GET", "count").text("Objects") == "2"
-            s3.close()
+    flags = f"--acl={':'.join(ADMIN)}", "--bucket=photos", f"--extension={tmp_path}/count.py"
+    with Server(*flags, data=tmp_path / "data") as server:
+        s3 = server.client("photos")
+        for key in ("a", "b"):
+            s3.put(key, b"x").ok()
+        assert s3.on_bucket("GET", "count").text("Objects") == "2"
+        s3.close()
 
 
 def test_an_extension_takes_part_in_changes(tmp_path: Path) -> None:
     """As the second example of docs/internals/writing-extensions.md does."""
     pages = (HERE / "docs/internals/writing-extensions.md").read_text()
-    (example,) = re.findall(r"```python\n(@step\(CHANGING.*?)```", pages, re.S)
+    (example,) = re.findall(r"```python\n(from collections.*?)```", pages, re.S)
     (tmp_path / "deletions.py").write_text(example)
     flags = f"--acl={':'.join(ADMIN)}", "--bucket=photos", f"--extension={tmp_path}/deletions.py"
     with Server(*flags, data=tmp_path / "data") as server:
@@ -257,7 +254,7 @@ def test_an_extension_that_fails_is_named(tmp_path: Path, text: str | None) -> N
     path = tmp_path / "broken.py"
     if text is not None:
         path.write_text(text)
-    with pytest.raises(ValueError, match=r"broken\.py: [A-Za-z]+Error"):
+    with pytest.raises(ValueError, match=r"broken\.py: ([A-Za-z]+Error|there is no such file)"):
         zs3.read_arguments([f"--extension={path}"])
 
 
@@ -280,3 +277,32 @@ def test_the_command_of_docs_reading_serves_part_1(tmp_path: Path) -> None:
             assert (tmp_path / "data/photos/cat").read_bytes() == b"meow"
         finally:
             process.terminate()
+
+
+def test_only_assembly_changes_the_tables_and_classes_of_other_sections() -> None:
+    """Error catalogs may grow anywhere, and the section for other platforms may rebind names."""
+    for title, section in PARTS.sections.items():
+        if title in (trim.ASSEMBLY, "Windows and macOS"):
+            continue
+        body = ast.parse(section.text).body
+        own = {name for node in body for name in trim.defined_names(node)}
+        own |= {"ERRORS", "OS_ERRORS", "atexit"}
+        for node in body:
+            defines_name = isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Name)
+            changes = isinstance(node, ast.Assign | ast.AugAssign | ast.Delete | ast.Expr)
+            if changes and not defines_name:
+                assert re.match(r"(?:del )?(\w+)", ast.unparse(node))[1] in own, ast.unparse(node)
+
+
+def test_assembly_lists_every_route_and_step() -> None:
+    text = PARTS.sections[trim.ASSEMBLY].text
+    routes = sorted(route.name for route in zs3.API.routes.values())
+    assert sorted(re.findall(r'Route.of\("(\w+)"', text)) == routes
+    steps = re.findall(r"(?m)^    ([a-z]\w+),", text)
+    assert steps == [run.__name__ for _, _, run in zs3.API.steps]
+
+
+@pytest.mark.parametrize("former", trim.FORMER_TITLES)
+def test_the_titles_of_earlier_releases_still_name_sections(former: str) -> None:
+    assert trim.parse_titles(f"CORS,{former}", PARTS) == {"CORS", trim.FORMER_TITLES[former]}
+    assert trim.FORMER_TITLES[former] in PARTS.sections

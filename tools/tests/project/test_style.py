@@ -28,9 +28,9 @@ ERRORS |= {
 ERRORS["NoSuchTag"] = (404, "Missing.")
 STEPS = []
 
-def step(function): STEPS.append(function)
+def hook(function): STEPS.append(function)
 
-@step
+@hook
 def refuse(size: Options):
     if size > MAX_BYTES:
         raise S3Error("NoSuchKey" if size == "0" else "SlowDown")
@@ -79,7 +79,7 @@ def style(path: Path, source: str) -> list[str]:
             ["21: Options is not defined in part 1", "23: S3Error", "34: suppress", "35: zs3 is"],
         ),
         ("size > MAX_BYTES", "size > 1024", ["8: MAX_BYTES is never used"]),
-        ("@step\n", "", ["8: MAX_BYTES", "16: STEPS", "18: step", "20: refuse is never"]),
+        ("@hook\n", "", ["8: MAX_BYTES", "16: STEPS", "18: hook", "20: refuse is never"]),
         ("self._read()", "self", ["32: ._read is never used"]),
         ("S3: deleting a missing key succeeds", "noqa", ["29: ignores an exception without"]),
         ("        # The client may have disconnected.", "", ["34: ignores an exception without"]),

@@ -193,7 +193,7 @@ def test_an_admin_can_repair_a_policy(s3: Client) -> None:
     put_policy(s3, statement("Deny * * .,/*")).ok()
     answer = s3.get("cat")
     assert answer.error == "AccessDenied"
-    assert "The policy of the bucket denies s3:GetObject." in (answer.text("Message") or "")
+    assert "The bucket policy denies s3:GetObject." in (answer.text("Message") or "")
     assert s3.on_bucket("GET", "policyStatus").error == "AccessDenied"
     s3.on_bucket("GET", "policy").ok()
     assert s3.using(WRITER).on_bucket("DELETE", "policy").error == "AccessDenied"
@@ -479,8 +479,17 @@ REFUSED: list[tuple[Any, str, str]] = [
      "Conditions"),
     ({**GET, "Action": ["s3:GetObject", "s3:GetObjekt"]}, "NotImplemented", "s3:getobjekt"),
     ({"Effect": "Deny", "Principal": "*", "NotAction": "s3:GetObject", "Resource": "x"},
-     "NotImplemented", "NotAction"),
-    ({**GET, "Condition": {"IpAddress": {"aws:SourceIp": "::1"}}}, "NotImplemented", "IpAddress"),
+     "MalformedPolicy", "invalid resource"),
+    ({**GET, "NotAction": "s3:PutObject"}, "MalformedPolicy", "either Action or NotAction"),
+    ({**GET, "Condition": {"IpAddress": {"aws:VpcSourceIp": "::1"}}}, "NotImplemented", "Vpc"),
+    ({**GET, "Condition": {"IpAddress": {"aws:Referer": "::1"}}}, "NotImplemented", "IpAddress"),
+    ({**GET, "Condition": {"IpAddress": {"aws:SourceIp": "10/8"}}}, "MalformedPolicy", "10/8"),
+    ({**GET, "Condition": {"StringEquals": {"aws:SourceIp": "::/0"}}}, "MalformedPolicy", "CIDR"),
+    ({**GET, "Condition": {"DateLessThan": {"aws:CurrentTime": "May"}}}, "MalformedPolicy", "May"),
+    ({**GET, "Condition": {"ArnLike": {"aws:PrincipalArn": "arn:aws:iam::1:role/a"}}},
+     "NotImplemented", "roles"),
+    (statement("Allow * GetObject /${aws:username/*"), "MalformedPolicy", "brace"),
+    (statement("Deny * GetObject /B\ufffdro/*"), "MalformedPolicy", "UTF-8"),
     ({**GET, "Condition": {"NumericLessThan": {"s3:TlsVersion": "1.2"}}}, "NotImplemented",
      "s3:TlsVersion"),
     ({**GET, "Condition": {"NumericLessThan": {"s3:TlsVersion": 1.2}}}, "NotImplemented",
@@ -488,7 +497,7 @@ REFUSED: list[tuple[Any, str, str]] = [
     ({**GET, "Condition": {"Bool": {"aws:SecureTransport": "no"}}}, "MalformedPolicy", "Bool"),
     ({**GET, "Condition": {"StringLike": {"s3:prefix": "a"}}}, "MalformedPolicy", "Conditions"),
     ({**GET, "Condition": "x"}, "MalformedPolicy", "JSON"),
-    (statement("Allow * GetObject /${aws:username}/*"), "NotImplemented", "variable"),
+    (statement("Allow * GetObject /${aws:SourceVpc}/*"), "NotImplemented", "variable"),
     (statement("Allow * GetObject ."), "MalformedPolicy", "Action does not apply"),
     (statement("Allow * ListBucket /*"), "MalformedPolicy", "Action does not apply"),
     (statement("Allow * GetObject x/*"), "MalformedPolicy", "invalid resource"),
@@ -674,9 +683,9 @@ def test_a_policy_for_backups(s3: Client) -> None:
 STORED: list[tuple[dict[str, Any], tuple[int, int, int]]] = [
     (GET | {"Sid": "For ${team}"}, (200, 200, 200)),
     (LIST | {"Condition": {"StringLike": {"s3:prefix": "${a}"}}}, (403, 200, 200)),
-    (GET | {"Condition": {"IpAddress": {"aws:SourceIp": "::1"}}}, (403, 200, 200)),
+    (GET | {"Condition": {"IpAddress": {"aws:VpcSourceIp": "::1"}}}, (403, 200, 200)),
     (
-        GET | {"Effect": "Deny", "Condition": {"IpAddress": {"aws:SourceIp": "::1"}}},
+        GET | {"Effect": "Deny", "Condition": {"IpAddress": {"aws:VpcSourceIp": "::1"}}},
         (403, 403, 200),
     ),
     (GET | {"Effect": "Deny", "Action": "s3:PutObjectRetention"}, (403, 200, 200)),

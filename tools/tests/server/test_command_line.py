@@ -451,7 +451,7 @@ def test_a_variable_may_come_in_a_file(
     (tmp_path / "empty").touch()
     for file, why in (("missing", "No such file"), ("empty", "is empty")):
         monkeypatch.setenv(f"{name}_FILE", str(tmp_path / file))
-        with pytest.raises(ValueError, match=f"{name}_FILE: .*{why}"):
+        with pytest.raises(ValueError, match=f"{name}_FILE.*{why}"):
             zs3.read_arguments([])
     monkeypatch.setenv(f"{name}_FILE", "")
     access = beside.get("MINIO_ROOT_USER", "minioadmin")
@@ -743,9 +743,11 @@ def test_the_folder_of_another_server_is_refused(
     before = list(folder.iterdir())
     assert zs3.main(["--port=0", f"--data-dir={folder}", *mode]) == 1
     message = capsys.readouterr().err
-    assert f"it contains {server} data" in message and "docs/moving.md" in message
+    assert (
+        f"it contains {server} data" in message and "docs/guides/migrate-from-minio.md" in message
+    )
     is_copied = server in ("MinIO", "RustFS")
-    assert (f"python3 tools/from_minio.py {folder} " in message) == is_copied
+    assert (f"zs3 import-minio {folder} " in message) == is_copied
     assert list(folder.iterdir()) == before
 
 

@@ -556,7 +556,7 @@ def test_the_types_have_the_options_of_the_command_line():
     "options, message",
     [
         ({"bucket": "No"}, "argument --bucket: 'No' is not a valid bucket name"),
-        ({"buckets": "photos"}, "unrecognized arguments: --buckets=photos"),
+        ({"buckets": "photos"}, "unrecognized arguments: --buckets=..."),
         ({"workers": "many"}, "argument --workers: "),
         ({"page": False}, "unknown option: page"),
         ({"pages": None, "own_process": True}, "unknown option: pages"),
@@ -571,5 +571,5 @@ def test_a_wrong_option_is_a_ValueError(options, message, tmp_path, monkeypatch,
 
 
 def test_an_unknown_option_is_named_without_the_secret_in_its_url():
-    with pytest.raises(ValueError, match=r"--backup=http://\.\.\.@host"):
+    with pytest.raises(ValueError, match=r"--backup=\.\.\.$"):
         zs3.start(backup="http://key:secret@host")
