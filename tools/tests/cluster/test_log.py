@@ -31,6 +31,12 @@ def test_nodes_that_return_with_their_own_changes_undo_nothing(start, tmp_path):
         (zs3_dist.Merge, "_is_ours", lambda *_: True, "old object|had not made"),
         (zs3_dist.Merge, "_is_ours", lambda *_: False, "dropped a new version"),
         (zs3_dist.Merge, "_has_changed_settings", lambda *_: False, "undid a change"),
+        (
+            zs3_dist.KeyState,
+            "is_shared",
+            lambda s, n: n in s.ours and n in s.theirs,
+            "dropped a new",
+        ),
         (zs3_dist.Merge, "_merge_headers", lambda *_: (), "dropped a change"),
         (zs3_dist.Merge, "_place_version", lambda _, s, name: (s.key, name), "current version"),
     ],

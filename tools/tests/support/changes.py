@@ -85,6 +85,7 @@ def write(pick: random.Random, kind: str, key: str, now: float, identity: str) -
         "do": "write",
         "key": key,
         "value": None if kind == "delete" else value,
-        "moment": int((1000 + now + pick.uniform(-5, 5)) * 1e9),  # the nodes' clocks differ
+        # Clocks are coarse and can be far behind, so two sides can give versions the same name.
+        "moment": (int(now) + pick.choice((0, 0, 995, 1000))) * 10**9,
         "token": f"{pick.getrandbits(32):08x}",
     }

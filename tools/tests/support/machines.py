@@ -106,6 +106,8 @@ class Machines:
         monkeypatch.setattr(zs3_dist, "time", clock)
         monkeypatch.setattr(zs3_dist, "JOIN_WAIT_SECONDS", 0.0)
         monkeypatch.setattr(zs3_dist, "KEY_ROUNDS", 1)
+        monkeypatch.setattr(zs3_dist, "REST_SECONDS", 0.0)  # these two pauses are in real time
+        monkeypatch.setattr(zs3_dist, "SCRUB_BYTES_PER_SECOND", 1e15)
         monkeypatch.setattr(zs3_dist, "Peers", type("Wire", (Wire,), {"machines": self}))
         monkeypatch.setattr(
             zs3_dist.threading, "Condition", type("Waits", (Waits,), {"machines": self})

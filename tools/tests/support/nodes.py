@@ -22,6 +22,8 @@ from zs3_dist import Message
 QUICK = ("--gossip-interval-ms=300", "--gc-grace=1", "--tombstone-grace=3")
 NODES: list[Process] = []
 
+DEFAULT_ADMIN = ("admin", "minioadmin", "minioadmin")
+
 
 class Process:
     """`python zs3.py --distributed` on a port of its own; with `cwd`, in the folder it chooses."""
@@ -51,15 +53,19 @@ class Process:
         self.process.kill()
         self.process.wait()
 
-    def ask(self, method: str, path: str, body: bytes = b"") -> tuple[int, bytes]:
+    def ask(
+        self, method: str, path: str, body: bytes = b"", credential: Any = DEFAULT_ADMIN
+    ) -> tuple[int, bytes]:
+        """Send a request. It is anonymous if `credential` is None."""
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=60)
-        signer = Signer(("admin", "minioadmin", "minioadmin"))
+        signer = Signer(credential or DEFAULT_ADMIN)
         digest = sha256_hex(body)
         raw_path, _, query = path.partition("?")
         headers = {"host": f"127.0.0.1:{self.port}", "x-amz-date": signer.date}
         headers["x-amz-content-sha256"] = digest
         proof = signer.signature(method, raw_path, query, headers, digest)
-        headers["authorization"] = signer.authorization(headers, proof)
+        if credential:
+            headers["authorization"] = signer.authorization(headers, proof)
         with contextlib.closing(connection):
             connection.request(method, path, body, headers)
             answer = connection.getresponse()

@@ -74,8 +74,8 @@ def versions_of(facts: Facts, bucket: str, key: str) -> list[str]:
 class Effect(NamedTuple):
     """What one command did."""
 
-    position: int
     id: str
+    asserted: Fact | None  # the header that a client set, even if it had that value already
     before: Facts
     after: Facts
 
@@ -96,7 +96,11 @@ class RecordingDisk(Disk):
         super()._carry_out_once(fields, position)
         if self.effects is not None and fields["do"] != "none":
             before, self.facts = self.facts, facts_of(self)
-            self.effects.append(Effect(position, fields["id"], before, self.facts))
+            asserted = None
+            if fields["do"] == "set" and fields["key"] and self.result(fields["id"]) == {}:
+                row = self.find(fields["bucket"], fields["key"], fields["version"])
+                asserted = row and (fields["bucket"], row[0], row[1], fields["name"])
+            self.effects.append(Effect(fields["id"], asserted, before, self.facts))
 
     def replace_with(self, other: Log) -> None:
         super().replace_with(other)
@@ -299,7 +303,8 @@ def check_merge_command(world: SplitWorld, effect: Effect, final: Place) -> Iter
     """Yield what a command of a merge did that it must not do."""
     attempt = world.attempts[effect.id]
     own = world.facts[attempt.own]
-    ours = changed_by(world.effects_after_fork(attempt.own, final))
+    our_effects = world.effects_after_fork(attempt.own, final)
+    ours = changed_by(our_effects) | {effect.asserted for effect in our_effects}
     clients = [e for e in world.effects_after_fork(attempt.kept, attempt.own) if e.id[0] == "c"]
     theirs = changed_by(clients)
     for fact in differences(effect.before, effect.after):

@@ -1,0 +1,376 @@
+"""A cluster finds its own damage, repairs what it can, and tells the truth about the rest."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import sqlite3
+from collections import Counter
+from types import SimpleNamespace
+
+import pytest
+
+import zs3
+import zs3_dist
+from support.machines import Cluster, start
+from support.nodes import BIG, start_cluster
+from support.stores import raises
+from zs3_dist import RESERVED_BYTES, block_hash
+
+
+def files(cluster, text):
+    return sorted(cluster.folder.glob(f"*/.cas/??/{block_hash(text.encode())}.blob"))
+
+
+def copies(cluster):
+    """How many blocks have each number of copies."""
+    names = Counter(path.name for path in cluster.folder.glob("*/.cas/??/*.blob"))
+    return dict(Counter(names.values()))
+
+
+def row(cluster, name, at="a"):
+    [found] = [each for each in cluster.ping(at)["nodes"] if each["address"] == f"{name}:9000"]
+    return found
+
+
+def add_node(cluster, name="d"):
+    start(cluster, name, "--bootstrap=a:9000")
+    cluster.settle()
+
+
+# --- Blocks ---
+
+
+@pytest.mark.parametrize("found_by", ["restart", "audit", "read"])
+def test_a_block_without_any_copy_is_reported_until_its_object_is_deleted(
+    cluster, found_by, caplog
+):
+    add_node(cluster)
+    for path in files(cluster, cluster.written["a1"]):
+        path.unlink()
+    if found_by == "restart":
+        for name in "abc":
+            cluster.restart(name)
+    if found_by == "read":
+        with raises("SlowDown"):
+            cluster.objects("b")
+    assert cluster.run(130 if found_by == "audit" else 5, lambda: cluster.ping("a")["lost_blocks"])
+    cluster.run(10)
+    for name in "abcd":
+        ping = cluster.ping(name)
+        assert (ping["complete"], ping["lost_blocks"]) == (False, 1)
+        assert "no copy left" in ping["waiting"] and "bucket" not in json.dumps(ping)
+        assert cluster.stores[name].lost_objects() == {
+            "objects": [{"bucket": "bucket", "key": "a1", "version_id": "null", "lost_blocks": 1}],
+            "truncated": False,
+            "unreachable_nodes": [],
+        }
+    assert caplog.text.count("lost object: bucket bucket, key 'a1'") == 1
+    cluster.delete("a", "a1")
+    del cluster.written["a1"]
+    cluster.settle()
+
+
+def test_the_list_of_lost_objects_says_when_it_is_cut_short(cluster):
+    for path in cluster.folder.glob("*/.cas/??/*.blob"):
+        path.unlink()
+    cluster.restart("a")
+    assert cluster.run(30, lambda: cluster.ping("a")["lost_blocks"] == 3)
+    lists = [cluster.stores["a"].lost_objects(limit) for limit in (2, 3)]
+    assert [(len(each["objects"]), each["truncated"]) for each in lists] == [(2, True), (3, False)]
+    cluster.stop("c")
+    assert cluster.stores["a"].lost_objects()["unreachable_nodes"] == ["c:9000"]
+
+
+def test_a_block_that_only_an_offline_node_has_is_unavailable_but_not_lost(cluster):
+    cluster.stop("c")
+    for path in files(cluster, cluster.written["a1"])[:2]:
+        path.unlink()
+    cluster.run(20)
+    ping = cluster.ping("a")
+    assert [ping[name] for name in zs3_dist.BLOCK_COUNTS] == [2, 1, 0]
+    cluster.start("c")
+    cluster.settle()
+    assert copies(cluster) == {3: 3}
+
+
+def test_only_an_administrator_can_list_lost_objects(tmp_path, no_process_stays):
+    acl = "--acl=admin:minioadmin:minioadmin,writer:bob:bobs-secret"
+    [node] = start_cluster(tmp_path, 1, acl)
+    node.ask("PUT", "/bucket")
+    node.ask("PUT", "/bucket/secret-name", BIG)
+    next(node.data.glob(".cas/??/*.blob")).unlink()
+    node.kill()
+    node.start()
+    node.wait(lambda ping: ping["lost_blocks"])
+    status, body = node.ask("GET", "/_zs3/lost")
+    assert (status, json.loads(body)["objects"][0]["key"]) == (200, "secret-name")
+    for credential in None, ("writer", "bob", "bobs-secret"), ("admin", "minioadmin", "wrong"):
+        status, body = node.ask("GET", "/_zs3/lost", credential=credential)
+        assert status == 403 and b"secret-name" not in body
+    for page in "ping", "peers":
+        status, body = node.ask("GET", f"/_zs3/{page}", credential=None)
+        assert status == 200 and b"secret-name" not in body
+
+
+# --- Full disks ---
+
+
+@pytest.fixture
+def free(monkeypatch):
+    """The free bytes of each node's disk of 1 GiB, by name. Other nodes have plenty."""
+    sizes = {}
+
+    def statvfs(path):
+        available = sizes.get(path.parent.name, 1 << 29)
+        return SimpleNamespace(f_bavail=available, f_blocks=1 << 30, f_frsize=1)
+
+    monkeypatch.setattr(os, "statvfs", statvfs)
+    return sizes
+
+
+def write_blocks(cluster, count=20):
+    for number in range(count):
+        cluster.written[f"k{number}"] = f"{number} " * 3000
+        assert cluster.put("a", f"k{number}", cluster.written[f"k{number}"])
+
+
+HEADROOM = RESERVED_BYTES + (1 << 30) // 20
+
+
+@pytest.mark.parametrize("space", [0, HEADROOM, HEADROOM + 1])
+def test_the_blocks_of_a_full_node_go_to_other_nodes(cluster, free, space, caplog):
+    add_node(cluster)
+    assert cluster.run(60, lambda: copies(cluster) == {3: 3})
+    before = len([*cluster.folder.glob("d/.cas/??/*.blob")])
+    free["d"] = space
+    write_blocks(cluster, 40)
+    cluster.settle()
+    cluster.run(60)
+    is_full = space <= HEADROOM
+    added = len([*cluster.folder.glob("d/.cas/??/*.blob")]) - before
+    assert copies(cluster) == {3: 43} and (added <= 1) == is_full == row(cluster, "d")["full"]
+    assert caplog.text.count("cannot be stored here") <= 1
+
+
+def test_a_nearly_full_node_gets_blocks_if_no_other_node_can_take_them(cluster, free):
+    free["c"] = RESERVED_BYTES + 1
+    write_blocks(cluster)
+    cluster.settle()
+    assert copies(cluster) == {3: 23}
+
+
+def test_too_few_nodes_with_space_are_reported_and_repaired_when_space_returns(
+    cluster, free, caplog
+):
+    free["c"] = RESERVED_BYTES
+    write_blocks(cluster)
+    assert not cluster.ping("b")["complete"]
+    cluster.run(120)
+    ping = cluster.ping("b")
+    assert ping["under_replicated_blocks"] == 20 and "Free space on c:9000" in ping["waiting"]
+    assert caplog.text.count("cannot be stored here") <= 1
+    del free["c"]
+    cluster.settle()
+    assert copies(cluster) == {3: 23}
+
+
+# --- Metadata ---
+
+DAMAGE = {
+    "key": "UPDATE versions SET key = CAST('z0' AS BLOB) WHERE key = CAST('a0' AS BLOB)",
+    "content": "UPDATE versions SET tail = CAST('xx' AS BLOB) WHERE key = CAST('a0' AS BLOB)",
+    "json": "UPDATE versions SET tail = '{' WHERE key = CAST('a1' AS BLOB)",
+    "bucket": """UPDATE buckets SET record = '{"created": 0, "settings": {"policy": "x"}}'""",
+    "refs": "DELETE FROM refs WHERE key = CAST('a1' AS BLOB)",
+    "log": "UPDATE log SET entry = '[]' WHERE position = 3",
+}
+
+
+def damage(cluster, name, how):
+    """Change the database of a stopped node."""
+    path = cluster.folder / name / ".index/records.db"
+    with contextlib.closing(sqlite3.connect(path, isolation_level=None)) as db:
+        [page] = db.execute("SELECT rootpage FROM sqlite_master WHERE name = 'versions'").fetchone()
+        if how in DAMAGE:
+            db.execute(DAMAGE[how])
+            return
+    with open(path, "r+b") as file:
+        file.seek(0 if how == "header" else (page - 1) * 4096)
+        file.write(bytes(4096))
+
+
+@pytest.mark.parametrize("how", [*DAMAGE, "page", "header"])
+def test_a_node_with_corrupted_metadata_fetches_a_good_copy(cluster, how):
+    cluster.stop("c")
+    damage(cluster, "c", how)
+    cluster.start("c")
+    assert not cluster.ping("a")["complete"]
+    cluster.settle()
+    assert not cluster.stores["c"].cluster.log.find_corruption()
+    assert [*cluster.folder.glob("c/.index/set-aside/*/records.db")]
+    cluster.stop("a")
+    cluster.run(5)
+    assert cluster.put("c", "votes", "again")
+
+
+def test_a_corrupted_node_serves_nothing_while_it_cannot_get_a_copy(cluster):
+    cluster.stop("c")
+    damage(cluster, "c", "key")
+    cluster.apart = {"c"}
+    cluster.start("c")
+    cluster.run(30)
+    assert "is corrupted" in cluster.stores["c"].unready_reason()
+    assert row(cluster, "c", at="c")["metadata"] == "corrupted"
+    cluster.apart = set()
+    cluster.settle()
+
+
+def test_corruption_under_a_running_node_is_found_by_the_periodic_check(cluster):
+    cluster.stores["b"].cluster.log.rows(DAMAGE["key"])
+    cluster.run(3 * zs3_dist.AUDIT_ROUNDS + 10)
+    cluster.settle()
+
+
+def diverge(cluster, name):
+    """Make a node's metadata differ in a way that is consistent in itself."""
+    log = cluster.stores[name].cluster.log
+    with log.transaction():
+        log.remove("bucket", "a0", "null")
+        log.recount()
+    log.read()
+
+
+def test_a_node_whose_metadata_differs_from_the_majority_is_replaced(cluster):
+    diverge(cluster, "b")
+    assert not any(cluster.ping(name)["complete"] for name in "abc")
+    cluster.settle()
+
+
+def test_two_nodes_with_different_metadata_say_so_and_discard_nothing(monkeypatch):
+    with contextlib.closing(Cluster(monkeypatch, count=2)) as cluster:
+        diverge(cluster, "b")
+        cluster.run(60)
+        ping = cluster.ping("a")
+        assert not ping["complete"] and "differs from the metadata of b:9000" in ping["waiting"]
+        assert cluster.objects("a") == cluster.written
+
+
+@pytest.mark.parametrize("names", ["a", "abc"])
+def test_without_an_intact_copy_the_cluster_serves_what_is_left_and_says_so(monkeypatch, names):
+    with contextlib.closing(Cluster(monkeypatch, count=len(names))) as cluster:
+        monkeypatch.setattr(zs3_dist, "KEPT_BYTES", 1000)  # a whole log would restore everything
+        monkeypatch.setattr(zs3_dist, "BATCH", 2)
+        cluster.write(*names)
+        cluster.settle()
+        for name in names:
+            cluster.stop(name)
+            damage(cluster, name, "key")
+        for name in names:
+            cluster.start(name)
+        cluster.run(60)
+        assert all(cluster.objects(name)["z0"] == "a0" for name in names)
+        assert not cluster.ping("a")["complete"]
+        [best] = [name for name in names if "against a backup" in cluster.ping(name)["waiting"]]
+        cluster.restart(best)
+        assert cluster.run(60, cluster.whole)
+
+
+# --- The scrub ---
+
+
+def test_the_scrub_waits_for_its_interval_and_reports_what_it_repaired(cluster):
+    cluster.restart("c", "--scrub-interval=300s")
+    finished = row(cluster, "c")["scrub"]["last_finished"]
+    assert row(cluster, "c")["scrub"]["next_start"] == finished + 300
+    path = files(cluster, cluster.written["a1"])[2]
+    path.write_bytes(b"rot")
+    cluster.run(finished + 295 - zs3_dist.time.time())
+    assert path.read_bytes() == b"rot"
+    cluster.run(10)
+    scrub = row(cluster, "c")["scrub"]
+    assert [scrub[f"{name}_blocks"] for name in ("checked", "corrupted", "repaired")] == [3, 1, 1]
+    assert path.read_text() == cluster.written["a1"] and scrub["last_finished"] > finished
+
+
+def test_the_scrub_resumes_after_a_restart(cluster, monkeypatch):
+    write_blocks(cluster)
+    monkeypatch.setattr(zs3_dist, "SCRUB_STEP_BYTES", 1)
+    verify, verified = zs3_dist.Scrub._verify, []
+    monkeypatch.setattr(zs3_dist.Scrub, "_verify", lambda *a: verified.append(a[1]) or verify(*a))
+    cluster.restart("c", "--scrub-interval=1s")
+    assert cluster.run(30, lambda: len(verified) >= 8)
+    cluster.restart("c")
+    scrub = row(cluster, "c")["scrub"]
+    assert scrub["running"] and scrub["progress"] == zs3_dist.fraction(verified[-1])
+    cluster.run(60)
+    assert verified == sorted(path.stem for path in cluster.folder.glob("c/.cas/??/*.blob"))
+    assert row(cluster, "c")["scrub"]["checked_blocks"] == 23
+
+
+# --- The state of all nodes ---
+
+
+def test_every_node_knows_the_state_of_all_nodes_without_asking(cluster, monkeypatch):
+    cluster.run(10)
+    monkeypatch.setattr(cluster, "reached", lambda *_: pytest.fail("a message was sent"))
+    for store in cluster.stores.values():
+        status = store.cluster_status()
+        assert status["complete"] and status["ready"] and not status["problems"]
+        assert (status["objects"], len(status["nodes"])) == (6, 3)
+        assert not store.unready_reason() and not store.maintenance_reason()
+        for node in status["nodes"]:
+            assert (node["state"], node["version"], node["blocks"]) == ("online", zs3.VERSION, 3)
+            assert node["last_contact_seconds"] <= 4 and node["metadata"] == "ok"
+            assert 0 < node["free_bytes"] <= node["total_bytes"]
+
+
+def test_readiness_and_maintenance_follow_the_quorum(cluster):
+    store = cluster.stores["a"]
+    cluster.stop("c")
+    cluster.run(5)
+    assert not store.unready_reason() and "only 1 of 3" in store.maintenance_reason()
+    status = store.cluster_status()
+    assert "Node c:9000 is offline" in status["problems"][0] and not status["complete"]
+    cluster.stop("b")
+    cluster.run(5)
+    assert "no quorum" in store.unready_reason()
+    cluster.start("b")
+    assert cluster.run(10, lambda: not store.unready_reason())
+
+
+@pytest.mark.parametrize("ending", ["returns", "is replaced", "is forgotten"])
+def test_a_dropped_node_stays_listed(cluster, ending):
+    gone = cluster.identity("c")
+    cluster.stop("c")
+    cluster.restart("a", "--tombstone-grace=20s")
+    assert cluster.run(60, lambda: cluster.ping("b")["members"] == 2)
+    cluster.restart("b")
+    cluster.run(20)
+    ping = cluster.ping("b")
+    assert (row(cluster, "c", at="b")["state"], ping["missing_nodes"]) == ("dropped", 1)
+    assert not ping["complete"] and "only 2 of 3 nodes" in ping["problems"][-1]
+    peers = cluster.stores["b"].overview.peers()
+    assert [(peer["member"], peer["silent"]) for peer in peers] == [(True, False), (False, True)]
+    if ending == "is forgotten":
+        cluster.restart("b", f"--forget={gone}")
+    else:
+        if ending == "is replaced":
+            cluster.replace("c")
+        cluster.start("c")
+    cluster.settle()
+    assert {node["state"] for node in cluster.ping("a")["nodes"]} == {"online"}
+
+
+def test_a_node_that_cannot_apply_changes_makes_the_cluster_incomplete(cluster, monkeypatch):
+    def fail(entry):
+        raise sqlite3.OperationalError("database or disk is full")
+
+    assert cluster.put("a", "first", "x")
+    [name, *_] = [name for name in "bc" if not cluster.stores[name].cluster.leads()]
+    monkeypatch.setattr(cluster.stores[name].cluster.log, "commit", fail)
+    assert cluster.put("a", "second", "x")
+    cluster.run(30)
+    assert f"Node {name}:9000 has not applied" in str(cluster.ping("a")["problems"])
+    assert not cluster.ping("a")["complete"]

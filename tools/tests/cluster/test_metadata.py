@@ -1,0 +1,146 @@
+"""The metadata database of a node: its size, its cost, and its exchange with release 1.6.1."""
+
+from __future__ import annotations
+
+import json
+import os
+import sqlite3
+import sys
+import types
+
+import pytest
+
+import zs3
+import zs3_dist
+from support.peers import Lonely
+from support.releases import released
+from support.stores import body_of, stored
+from zs3_dist import Log, pack
+
+PREVIOUS = "c21fbaf"  # release 1.6.1
+VALUES = (
+    {"inline": ""},
+    {"inline": "eHl6" * 300},
+    {"inline": "eA==", "parts": [[1, 1, "etag"]]},
+    {"blocks": [[5000, "ab" * 32]]},
+)
+
+
+@pytest.fixture
+def old(monkeypatch):
+    """The module zs3_dist of the previous release."""
+    module = types.ModuleType("old_zs3_dist")
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    exec(released("zs3_dist.py", PREVIOUS), module.__dict__)
+    return module
+
+
+@pytest.fixture
+def store(tmp_path):
+    found = Lonely(tmp_path).store
+    found.create_bucket("bucket")
+    yield found
+    found.close()
+
+
+def fill(log):
+    """Apply the same entries to the log of any release."""
+    record = {"created": 1.0, "settings": {zs3.VERSIONING: zs3.ENABLED}}
+    commands = [{"do": "create", "bucket": "bucket", "record": record}]
+    for number, tail in enumerate([*VALUES, None] * 20):
+        value = tail and {"info": {"size": 1, "etag": f"{number}", "modified": 1.5}, **tail}
+        fields = {"key": f"é{number % 7}", "value": value, "moment": number, "token": "0" * 8}
+        commands.append({"do": "write", "bucket": "bucket", **fields})
+    with log.lock:
+        for number, fields in enumerate(commands):
+            log.commit(pack([{"id": f"{number}", **fields}]).decode())
+    return log
+
+
+def contents(log):
+    versions = [row for number in range(7) for row in log.versions("bucket", f"é{number}")]
+    assert len(versions) == 100
+    revisions = list(map(zs3_dist.revision, versions))
+    return versions, revisions, log.bucket("bucket"), log.rows("SELECT * FROM refs"), log.done
+
+
+def test_a_database_of_the_previous_release_is_migrated(old, tmp_path):
+    path = str(tmp_path / "records.db")
+    before = fill(old.Log(path))
+    expected = contents(before)
+    before.close()
+    size = os.path.getsize(path)
+    log = Log(path)
+    assert contents(log) == expected and not log.find_corruption()
+    assert log.summary == fill(Log(":memory:")).summary and log.summary.objects == 80
+    log.close()
+    assert os.path.getsize(path) < size
+
+
+def test_an_interrupted_migration_changes_nothing(old, tmp_path, monkeypatch):
+    path = str(tmp_path / "records.db")
+    fill(old.Log(path)).close()
+    with monkeypatch.context() as patch, pytest.raises(sqlite3.OperationalError):
+        patch.setattr(zs3_dist, "compact_tail", lambda tail: 1 / 0)
+        Log(path)
+    assert contents(old.Log(path)) == contents(Log(path))
+
+
+def test_the_previous_release_rejects_a_migrated_database(old, tmp_path):
+    path = str(tmp_path / "records.db")
+    fill(Log(path)).close()
+    with pytest.raises(sqlite3.OperationalError, match="imported"):
+        old.Log(path)
+
+
+def test_both_releases_install_each_others_snapshots(old, tmp_path):
+    new_source, old_source = fill(Log(str(tmp_path / "new.db"))), fill(old.Log(":memory:"))
+    new_source.export(str(tmp_path / "from-new"))
+    old_source.rows("VACUUM INTO ?", str(tmp_path / "from-old"))
+    for number, (kind, name) in enumerate([(old.Log, "new"), (Log, "old"), (Log, "new")]):
+        log = kind(str(tmp_path / f"{number}.db"))
+        log.install(str(tmp_path / f"from-{name}"))
+        assert contents(log) == contents(new_source)
+        if kind is Log:
+            assert log.summary == new_source.summary and not log.find_corruption()
+    key, name, _ = log.find("bucket", "é0")
+    assert log.stamp_of("bucket", key, name) == new_source.stamp_of("bucket", key, name) == 100
+
+
+def test_an_object_of_1000_bytes_takes_less_than_2000_bytes(store):
+    headers = {"content-type": "application/octet-stream", "x-amz-meta-mtime": "1700000000.123"}
+    for number in range(600):
+        key = f"backups/2030/{os.urandom(16).hex()}-{number}"
+        store.put_object("bucket", key, body_of(os.urandom(1000)), headers, zs3.NO_CONDITION)
+    log = store.cluster.log
+    log.rows("DELETE FROM log")  # the log and its results have a fixed maximum size
+    log.rows("DELETE FROM results")
+    pages = log.one("PRAGMA page_count") - log.one("PRAGMA freelist_count")
+    assert pages * log.one("PRAGMA page_size") / 600 < 2000
+
+
+def test_the_status_counts_objects_without_reading_them(store):
+    store.versions.set_state("bucket", zs3.ENABLED)
+    versions = [stored(store, b"x").headers[zs3.VERSION_ID] for _ in range(3)]
+    store.change("bucket", "k", "x-amz-tagging", "a=b")
+    store.delete_object("bucket", "k", zs3.NO_CONDITION)
+    store.delete_object("bucket", "k", zs3.NO_CONDITION, versions[0])
+    store.put_object(zs3.UPLOADS, "part", body_of(b"x"), {}, zs3.NO_CONDITION)
+    statements = []
+    store.cluster.log._db.set_trace_callback(statements.append)
+    assert json.loads(pack(store.status()))["objects"] == 2
+    assert not any("versions" in statement for statement in statements)
+
+
+def test_a_listing_does_not_read_block_hashes(store):
+    stored(store, b"x" * 5000)
+    columns = set()
+
+    def note(action, table, column, *_):
+        columns.add((table, column))
+        return sqlite3.SQLITE_OK
+
+    store.cluster.log._db.set_authorizer(note)
+    assert [info.size for info in store.scan("bucket", "", "", "")] == [5000]
+    assert len(list(store.versions.scan("bucket", "", "", "", ""))) == 1
+    assert ("versions", "head") in columns and ("versions", "tail") not in columns
