@@ -1,4 +1,4 @@
-"""tools/extensions/metrics.py: the numbers of requests and buckets, and who may read them."""
+"""tools/extensions/metrics.py: metrics of requests, buckets and health, and access to them."""
 
 from __future__ import annotations
 
@@ -17,10 +17,13 @@ from typing import Any
 
 import pytest
 
+from cluster import free_port
 from support.client import Answer, signed_put
-from support.servers import ACL, Server, distributed, wait_until
+from support.corruption import flip_bit
+from support.servers import ACL, Server, distributed, run_zs3, wait_until, with_mounts
 from support.signatures import ADMIN, READER, presign
 
+NOBODY = ("anyone", "NOBODY", "nobody-secret")
 CLUSTER = "/minio/v2/metrics/cluster"
 SHOWN = """
     minio_cluster_bucket_total minio_cluster_capacity_usable_free_bytes
@@ -34,7 +37,7 @@ SHOWN = """
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     with Server(
-        ACL,
+        f"{ACL},{':'.join(NOBODY)}",
         "--extension=metrics",
         "--quota=photos=1M",
         "--bucket=photos",
@@ -51,7 +54,11 @@ def basic(key: tuple[str, str, str]) -> str:
 def bearer(key: tuple[str, str, str], seconds: float = 900) -> str:
     """A token as `mc admin prometheus generate` makes it."""
     claims = {"iss": "prometheus", "sub": key[1], "exp": int(time.time() + seconds)}
-    pieces = [json.dumps(piece).encode() for piece in ({"alg": "HS512", "typ": "JWT"}, claims)]
+    return signed_token(key, json.dumps(claims).encode())
+
+
+def signed_token(key: tuple[str, str, str], claims: bytes) -> str:
+    pieces = [b'{"alg":"HS512","typ":"JWT"}', claims]
     text = b".".join(base64.urlsafe_b64encode(piece).rstrip(b"=") for piece in pieces)
     proof = base64.urlsafe_b64encode(hmac.digest(key[2].encode(), text, "sha512")).rstrip(b"=")
     return f"Bearer {(text + b'.' + proof).decode()}"
@@ -70,14 +77,24 @@ def numbers(server: Server, name: str, label: str = "api") -> dict[str, int]:
     return {key: int(value) for key, value in found}
 
 
+def values(server: Server, path: str = CLUSTER) -> dict[str, float]:
+    """Return the value of each metric name's last series."""
+    text = page(server, path).ok().body.decode()
+    return {name: float(value) for name, value in re.findall(r"(?m)^(\w+){.*} (\S+)$", text)}
+
+
+def check_with_promtool(body: bytes) -> None:
+    if shutil.which("promtool"):
+        subprocess.run(["promtool", "check", "metrics"], input=body, check=True, timeout=30)
+
+
 def serve(folder: Path) -> Server:
     return Server(ACL, "--extension=metrics", "--bucket=photos", "--workers=3", data=folder / "d")
 
 
 def test_requests_are_counted_in_all_processes(tmp_path: Path) -> None:
     with serve(tmp_path) as server:
-        shown = re.findall(r"(?m)^(\w+){", page(server, CLUSTER).ok().body.decode())
-        assert set(SHOWN.split()) <= set(shown)  # also before the first request
+        wait_until(lambda: set(SHOWN.split()) <= set(values(server)))  # before the first request
         for _ in range(9):  # each connection can reach another process
             s3 = server.client("photos")
             s3.put("k", b"1" * 100).ok()
@@ -156,9 +173,9 @@ def test_an_upload_is_in_progress_until_it_ends(server: Server) -> None:
 def test_buckets_have_the_numbers_of_the_extension_usage(server: Server) -> None:
     s3 = server.client("photos")
     s3.put("k", b"1" * 100).ok()
-    wanted = page(server, "/_zs3/usage").ok().body.decode()
-    size = int(re.findall(r'zs3_bucket_bytes{bucket="photos"} (\d+)', wanted)[0])
-    assert numbers(server, "minio_bucket_usage_total_bytes", "bucket") == {"photos": size}
+    size = sum(path.stat().st_size for path in (server.data / "photos").iterdir())
+    sizes = "minio_bucket_usage_total_bytes"
+    wait_until(lambda: numbers(server, sizes, "bucket") == {"photos": size})
     assert numbers(server, "minio_bucket_quota_total_bytes", "bucket") == {"photos": 2**20}
     s3.close()
 
@@ -173,8 +190,8 @@ def test_a_dashboard_of_minio_finds_its_names(server: Server) -> None:
 
 @pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is not installed")
 def test_promtool_has_no_objection(server: Server) -> None:
-    body = page(server).ok().body
-    subprocess.run(["promtool", "check", "metrics"], input=body, check=True, timeout=30)
+    for path in ("/_zs3/metrics", "/_zs3/usage"):
+        check_with_promtool(page(server, path).ok().body)
 
 
 # Functions, because a token that is created while tests are collected can expire before it is used.
@@ -188,17 +205,26 @@ AUTHORIZATIONS = {
     "one part": (lambda: "Bearer x", 401),
     "empty parts": (lambda: "Bearer ..", 401),
     "not base64": (lambda: "Bearer é.é.é", 401),
+    "claims are a list": (lambda: signed_token(READER, b"[]"), 401),
+    "claims are not JSON": (lambda: signed_token(READER, b"\xff{"), 401),
+    "claims are too deep": (lambda: signed_token(READER, b"[" * 4000), 401),
+    "expiry is text": (
+        lambda: signed_token(READER, b'{"sub":"%b","exp":"1"}' % READER[1].encode()),
+        401,
+    ),
+    "basic without permissions": (lambda: basic(NOBODY), 403),
+    "bearer without permissions": (lambda: bearer(NOBODY), 403),
 }
 
 
 @pytest.mark.parametrize("case", AUTHORIZATIONS)
-def test_the_numbers_need_a_key(server: Server, case: str) -> None:
+def test_metrics_require_valid_credentials(server: Server, case: str) -> None:
     authorization, status = AUTHORIZATIONS[case]
-    for path in ("/_zs3/metrics", CLUSTER):
+    for path in ("/_zs3/metrics", "/_zs3/usage", CLUSTER):
         assert page(server, path, authorization()).status == status
 
 
-def test_public_numbers_need_none(tmp_path: Path) -> None:
+def test_public_metrics_require_no_credentials(tmp_path: Path) -> None:
     public = {"MINIO_PROMETHEUS_AUTH_TYPE": "public"}
     with Server(ACL, "--extension=metrics", data=tmp_path / "data", environment=public) as server:
         assert page(server, CLUSTER, "").status == 200
@@ -229,4 +255,101 @@ def test_each_node_of_a_cluster_counts_its_requests(tmp_path: Path) -> None:
         s3.put("k", b"1" * 100).ok()
         s3.close()
         assert numbers(server, "minio_s3_requests_total") == {"getobject": 0, "putobject": 1}
-        assert numbers(server, "minio_bucket_usage_total_bytes", "bucket") == {"photos": 100}
+        sizes = "minio_bucket_usage_total_bytes"
+        wait_until(lambda: numbers(server, sizes, "bucket") == {"photos": 100})
+
+
+def test_a_label_cannot_break_the_page(server: Server) -> None:
+    with server.client().connect() as connection:
+        head = f'GET {CLUSTER} HTTP/1.1\r\nhost: a"b\\é\r\nauthorization: {basic(ADMIN)}\r\n\r\n'
+        connection.send(head.encode("latin-1"))
+        body = connection.answer().ok().body
+    assert r'server="a\"b\\é"}'.encode() in body
+    check_with_promtool(body)
+
+
+@pytest.mark.skipif(not hasattr(signal, "SIGHUP"), reason="there is no SIGHUP")
+def test_revoked_credentials_stop_working(tmp_path: Path) -> None:
+    acl = tmp_path / "acl"
+    acl.write_text(f"{':'.join(ADMIN)}\n{':'.join(READER)}\n")
+    environment = {"ZS3_ACL_FILE": str(acl)}
+    with Server(
+        "--extension=metrics", "--workers=1", data=tmp_path / "data", environment=environment
+    ) as server:
+
+        def statuses() -> set[int]:
+            return {page(server, given=given).status for given in (basic(READER), bearer(READER))}
+
+        assert statuses() == {200}
+        acl.write_text(":".join(ADMIN))
+        server.process.send_signal(signal.SIGHUP)
+        wait_until(lambda: statuses() == {401})
+        page(server).ok()
+
+
+def test_a_failing_mirror_and_webhook_are_visible(tmp_path: Path) -> None:
+    limited = ("reader@other", "LIMITED", "limited-secret")
+    flags = (
+        f"{ACL},{':'.join(limited)}",
+        "--extension=metrics,mirror,events",
+        "--bucket=photos",
+        f"--mirror=http://alice:hunter2@127.0.0.1:{free_port()}",
+        f"--events=http://127.0.0.1:{free_port()}/hunter2",
+    )
+    with Server(*flags, data=tmp_path / "data") as server:
+        s3 = server.client("photos")
+        for key in "abc":
+            s3.put(key).ok()
+        s3.close()
+        errors = {"zs3_mirror_last_error_info", "zs3_events_last_error_info"}
+        wait_until(lambda: errors <= set(values(server)))
+        found = values(server, "/minio/v2/metrics/node")
+        assert found["minio_node_replication_link_online"] == found["zs3_mirror_caught_up"] == 0
+        assert found["minio_node_replication_last_minute_queued_count"] >= 3
+        assert found["minio_notify_target_queue_length"] == 3
+        assert found["zs3_mirror_rejected_changes"] == found["zs3_events_target_online"] == 0
+        assert found["zs3_mirror_lag_seconds"] > 0 and found["zs3_events_lag_seconds"] > 0
+        assert found["zs3_mirror_last_error_timestamp_seconds"] > time.time() - 120
+        assert "zs3_mirror_last_resync_timestamp_seconds" not in found
+        body = page(server).ok().body
+        assert b"hunter2" not in body
+        check_with_promtool(body)
+        assert b"last_error_info" not in page(server, given=basic(limited)).ok().body
+
+
+def test_the_last_verification_is_visible(tmp_path: Path) -> None:
+    with serve(tmp_path) as server:
+        s3 = server.client("photos")
+        s3.put("k", b"1").ok()
+        s3.close()
+        assert "zs3_verify_corrupted_objects" not in values(server)
+        flip_bit(server.data / "photos/k")
+        assert run_zs3("verify", f"--data-dir={server.data}").returncode == 1
+        found = values(server)
+        assert found["zs3_verify_corrupted_objects"] == 1
+        assert found["zs3_verify_finished_timestamp_seconds"] > time.time() - 120
+        for damaged in ("{", "[1]", '{"corrupted": "x"}'):
+            (server.data / ".verify/last.json").write_text(damaged)
+            assert "zs3_verify_corrupted_objects" not in values(server)
+
+
+def test_bucket_sizes_are_exported_from_a_read_only_disk(tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    with Server(ACL, "--bucket=photos", data=data):
+        (data / "photos/k").write_bytes(b"123")
+    prelude = with_mounts(["--bind", str(data), str(data)], ["-o", "remount,bind,ro", str(data)])
+    with Server(ACL, "--extension=metrics", data=data, prelude=prelude) as server:
+        wait_until(lambda: values(server).get("minio_cluster_usage_total_bytes") == 3)
+
+
+def test_a_replaced_data_directory_is_unhealthy_and_stays_empty(tmp_path: Path) -> None:
+    with serve(tmp_path) as server:
+        assert values(server)["minio_cluster_health_status"] == 1
+        server.data.rename(tmp_path / "moved")
+        server.data.mkdir()
+        wait_until(lambda: "minio_cluster_bucket_total" not in values(server))
+        found = values(server)
+        assert found["minio_cluster_health_status"] == 0
+        assert "minio_node_drive_free_bytes" not in found
+        assert page(server, "/_zs3/usage").status == 503
+        assert list(server.data.iterdir()) == []

@@ -1,4 +1,4 @@
-"""tools/extensions/usage.py: the numbers of buckets, and limits on both sides."""
+"""tools/extensions/usage.py: the sizes of buckets, and quotas."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ from typing import Any
 import pytest
 
 from support.client import Answer, Client, head_bytes, http_chunked, race, signed_put
-from support.servers import ACL, Server, distributed, run_zs3, wait_for_peers, wait_until
+from support.servers import ACL, CHANGED, Server, distributed, run_zs3, wait_for_peers, wait_until
 from support.signatures import ADMIN, READER
 
 LIMITED = "admin@photos:PHOTOS:photos-secret"
+EXACT_SECONDS = 30  # a scrape does not wait for a slow machine, but the periodic count takes longer
 
 
 def serve(folder: Path, *options: str) -> Server:
@@ -49,27 +50,29 @@ def is_full(answer: Answer) -> bool:
     return b"<Code>QuotaExceeded</Code>" in answer.body
 
 
-def numbers(server: Server, bucket: str) -> tuple[int, int]:
+def numbers(server: Server, bucket: str) -> tuple[int, int] | None:
     text = usage(server).ok().body.decode()
     found = dict(re.findall(rf'zs3_bucket_(objects|bytes){{bucket="{bucket}"}} (\d+)', text))
-    return int(found["objects"]), int(found["bytes"])
+    return (int(found["objects"]), int(found["bytes"])) if found else None
 
 
-def test_the_numbers_have_all_that_takes_space(server: Server) -> None:
+def test_the_numbers_include_everything_that_takes_space(server: Server) -> None:
     s3 = server.client("photos")
     s3.put("a", b"1" * 10).ok()
-    assert numbers(server, "photos") == (1, 10)
+    wait_until(lambda: numbers(server, "photos") == (1, 10), EXACT_SECONDS)
     state = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
     s3.on_bucket("PUT", "versioning", state).ok()
     s3.put("a", b"1" * 20).ok()  # the old version stays
     upload = s3.on_key("POST", "large", "uploads").ok().text("UploadId")
     s3.on_key("PUT", "large", {"partNumber": 1, "uploadId": upload}, b"1" * 100).ok()
     (server.data / "photos/copied.txt").write_bytes(b"1" * 1000)  # by another program
-    assert numbers(server, "photos") == (3, 1130)
+    s3.delete("a").ok()  # a delete marker is not an object
+    wait_until(lambda: numbers(server, "photos") == (3, 1130), EXACT_SECONDS)
     s3.close()
 
 
-def test_a_person_gets_a_table(server: Server) -> None:
+def test_a_browser_gets_a_table(server: Server) -> None:
+    wait_until(lambda: numbers(server, "small"))
     text = usage(server, accept="text/html").ok().body.decode()
     assert re.search(r"(?m)^small +\d+ +0\.0 +0\.0$", text)
 
@@ -83,14 +86,15 @@ def test_the_table_has_room_for_the_longest_name(server: Server) -> None:
     s3.close()
 
 
-def test_a_key_sees_its_own_buckets(server: Server) -> None:
+def test_credentials_see_only_their_own_buckets(server: Server) -> None:
+    wait_until(lambda: numbers(server, "photos"))
     assert b'"photos"' in usage(server, READER).ok().body
     text = usage(server, ("", *LIMITED.split(":")[1:])).ok().body
     assert b'"photos"' in text and b'"small"' not in text
 
 
 @pytest.mark.parametrize("key", [("", ADMIN[1], "wrong"), ("", "unknown", ""), ("", "", "")])
-def test_without_a_key_there_are_no_numbers(server: Server, key: tuple[str, str, str]) -> None:
+def test_wrong_credentials_are_Unauthorized(server: Server, key: tuple[str, str, str]) -> None:
     answer = usage(server, key)
     assert answer.status == 401
     assert answer.headers["www-authenticate"] == 'Basic realm="zs3"'
@@ -98,7 +102,7 @@ def test_without_a_key_there_are_no_numbers(server: Server, key: tuple[str, str,
 
 @pytest.fixture
 def small(server: Server) -> Iterator[Client]:
-    """A client of an empty bucket with a limit of 1,024 bytes."""
+    """A client of an empty bucket with a quota of 1,024 bytes."""
     s3 = server.client("small")
     yield s3
     for key in list(s3.keys()):
@@ -106,7 +110,7 @@ def small(server: Server) -> Iterator[Client]:
     s3.close()
 
 
-def test_a_bucket_can_be_filled_up_to_its_limit(small: Client) -> None:
+def test_a_bucket_can_be_filled_up_to_its_quota(small: Client) -> None:
     small.put("a", b"1" * 1000).ok()
     assert is_full(small.put("b", b"1" * 25))
     small.put("b", b"1" * 24).ok()
@@ -117,7 +121,7 @@ def test_a_bucket_can_be_filled_up_to_its_limit(small: Client) -> None:
     assert sorted(small.keys()) == ["b", "c"]
 
 
-def test_each_way_to_add_data_has_the_limit(server: Server, small: Client) -> None:
+def test_every_way_to_add_data_is_limited_by_the_quota(server: Server, small: Client) -> None:
     small.put("a", b"1" * 600).ok()
     assert is_full(small.copy("a", "b"))
     upload = small.on_key("POST", "b", "uploads").ok().text("UploadId")
@@ -141,7 +145,7 @@ def test_a_count_does_not_forget_an_upload_in_progress(server: Server, small: Cl
     with small.connect() as slow:
         slow.send(signed_put(small, "a", 1000) + b"1" * 500)
         wait_until(lambda: claimed(server) == 1000)
-        assert numbers(server, "small") == (0, 0)
+        wait_until(lambda: numbers(server, "small") == (0, 0), EXACT_SECONDS)
         assert is_full(small.put("b", b"1" * 25))
         small.put("b", b"1" * 24).ok()
         slow.send(b"1" * 500)
@@ -149,7 +153,7 @@ def test_a_count_does_not_forget_an_upload_in_progress(server: Server, small: Cl
     assert is_full(small.put("c", b"1"))
 
 
-def test_a_cut_or_killed_upload_gives_its_room_back(tmp_path: Path) -> None:
+def test_an_interrupted_upload_releases_its_space(tmp_path: Path) -> None:
     with serve(tmp_path, "--quota=small=1K") as server:
         for is_killed in (False, True):
             with server.client().connect() as slow:
@@ -187,7 +191,7 @@ def test_an_upload_without_a_length_claims_room_as_it_comes(server: Server, smal
         slow.answer().ok()
 
 
-def test_an_object_near_the_limit_can_be_replaced(small: Client) -> None:
+def test_an_object_near_the_quota_can_be_replaced(small: Client) -> None:
     small.put("a", b"1" * 500).ok()
     small.put("b", b"1" * 500).ok()
     small.put("a", b"2" * 524).ok()
@@ -233,10 +237,10 @@ def test_the_numbers_of_an_earlier_release_are_counted_again(tmp_path: Path) -> 
     (tmp_path / "data/.usage").mkdir(parents=True)
     (tmp_path / "data/.usage/small").write_text("[1,1000,1000,0,1,1798011357.6,0.001]")
     with serve(tmp_path, "--quota=small=1K") as server:
-        assert numbers(server, "small") == (0, 0)
+        wait_until(lambda: numbers(server, "small") == (0, 0), EXACT_SECONDS)
 
 
-def test_the_processes_of_a_server_share_the_numbers(tmp_path: Path) -> None:
+def test_workers_share_a_quota(tmp_path: Path) -> None:
     with serve(tmp_path, "--quota=small=1K", "--workers=3") as server:
         outcomes = []
         for number in range(30):  # each connection can reach another process
@@ -265,12 +269,41 @@ def test_the_nodes_of_a_cluster_count_the_uploads_to_the_others(tmp_path: Path) 
             assert is_full(slow.answer())
         assert is_full(s3.put("b", b"1" * 25)) and is_full(second.put("b", b"1" * 25))
         second.multipart("a", [b"2" * 1024]).ok()
-        assert numbers(server, "small") == (1, 1024)
+        wait_until(lambda: numbers(server, "small") == (1, 1024), EXACT_SECONDS)
         s3.close()
         second.close()
 
 
 @pytest.mark.parametrize("quota", ["photos", "photos=", "photos=10X", "=1G", "photos=-1"])
-def test_a_wrong_limit_stops_the_start(quota: str) -> None:
+def test_an_invalid_quota_stops_the_start(quota: str) -> None:
     done = run_zs3("--extension=usage", f"--quota={quota}")
-    assert done.returncode == 2 and "is not a limit such as" in done.stderr
+    assert done.returncode == 2 and "is not a quota such as" in done.stderr
+
+
+# Counting the bucket `photos` is logged, and does not finish while the file `hold` exists.
+HELD_COUNT = CHANGED.format("""
+import time
+def scan(store, bucket, *arguments, scan=zs3.FileStore.scan):
+    if bucket == "photos":
+        zs3.LOG.warning("counting photos")
+        while os.path.exists("hold"):
+            time.sleep(0.01)
+    return scan(store, bucket, *arguments)
+zs3.FileStore.scan = scan""")
+
+
+def test_a_slow_count_runs_once_for_all_workers_and_delays_no_scrape(tmp_path: Path) -> None:
+    (tmp_path / "hold").touch()
+    flags = (ACL, "--extension=usage", "--bucket=photos,small", "--workers=3")
+    with Server(*flags, data=tmp_path / "data", prelude=HELD_COUNT) as server:
+        server.wait_for_line("counting photos")
+        for answer in race(12, lambda _: usage(server)):
+            assert b'"photos"' not in answer.ok().body  # unknown, rather than 0
+        assert re.search(rb"photos +counting", usage(server, accept="text/html").body)
+        wait_until(lambda: numbers(server, "small") == (0, 0), EXACT_SECONDS)
+        assert sum("counting photos" in line for line in server.lines) == 1
+        (tmp_path / "hold").unlink()
+        wait_until(lambda: numbers(server, "photos") == (0, 0), EXACT_SECONDS)
+        (tmp_path / "hold").touch()
+        (tmp_path / "data/photos/k").touch()
+        assert numbers(server, "photos") == (0, 0)  # the previous count

@@ -1,0 +1,131 @@
+# Example Prometheus alert rules for the metrics extension. Add this file to `rule_files`, and scrape
+# /minio/v2/metrics/cluster on every server or node in a job named zs3. The quota alert also needs
+# /minio/v2/metrics/bucket. Scraping only /_zs3/metrics provides both.
+groups:
+  - name: zs3
+    rules:
+      - alert: Zs3Down
+        expr: up{job="zs3"} == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} does not respond to scrapes. Check the server's log."
+
+      - alert: Zs3NotReady
+        expr: minio_cluster_health_status == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot serve requests. Run zs3 status to see why."
+
+      - alert: Zs3ServerErrors
+        expr: >
+          sum by (job, instance) (rate(minio_s3_requests_5xx_errors_total[5m]))
+          > 0.05 * sum by (job, instance) (rate(minio_s3_requests_total[5m]))
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "More than 5% of the requests to {{ $labels.instance }} fail. Check its log."
+
+      - alert: Zs3DiskNearlyFull
+        expr: minio_node_drive_free_bytes < 0.1 * minio_node_drive_total_bytes
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is over 90% full. Delete objects or add space."
+
+      - alert: Zs3QuotaNearlyUsed
+        expr: minio_bucket_usage_total_bytes > 0.9 * (minio_bucket_quota_total_bytes > 0)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The bucket {{ $labels.bucket }} uses over 90% of its quota."
+
+      - alert: Zs3CertificateExpiring
+        expr: zs3_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} has under 14 days left. Renew it."
+
+      # Clusters. Every node reports the same totals, so these rules take the maximum.
+
+      - alert: Zs3NodeOffline
+        expr: max by (job) (minio_cluster_nodes_offline_total) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A cluster node is offline. Run zs3 status to see which."
+
+      - alert: Zs3BlocksUnderReplicated
+        expr: max by (job) (zs3_cluster_under_replicated_blocks) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "Some blocks have had too few copies for an hour. Run zs3 status to see why."
+
+      - alert: Zs3BlocksUnavailable
+        expr: max by (job) (zs3_cluster_unavailable_blocks) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Some objects cannot be read. Start the nodes that are offline."
+
+      - alert: Zs3BlocksLost
+        expr: max by (job) (zs3_cluster_lost_blocks) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The cluster has lost data. Run zs3 verify to list the objects."
+
+      # Replication and event notifications
+
+      - alert: Zs3MirrorFailing
+        expr: minio_node_replication_link_online == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use the mirror's target. Run zs3 status to see why."
+
+      - alert: Zs3MirrorBehind
+        expr: zs3_mirror_lag_seconds > 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "The mirror of {{ $labels.instance }} is more than an hour behind."
+
+      - alert: Zs3MirrorDiffers
+        expr: zs3_mirror_different_objects > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The mirror's target has objects that differ from {{ $labels.instance }}."
+
+      - alert: Zs3EventsBehind
+        expr: zs3_events_lag_seconds > 600
+        labels: {severity: warning}
+        annotations:
+          summary: "Event notifications of {{ $labels.instance }} have waited for over 10 minutes."
+
+      - alert: Zs3EventsLost
+        expr: zs3_events_lost > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has dropped event notifications. Run zs3 status."
+
+      # Verification. These metrics exist once `zs3 verify` has run.
+
+      - alert: Zs3ObjectsCorrupted
+        expr: zs3_verify_corrupted_objects > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has corrupted objects. Run zs3 verify --repair."
+
+      - alert: Zs3VerificationIncomplete
+        expr: zs3_verify_unreadable_paths > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "zs3 verify could not read all files of {{ $labels.instance }}."
+
+      - alert: Zs3VerificationOverdue
+        expr: time() - zs3_verify_finished_timestamp_seconds > 35 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has not been verified for 35 days. Run zs3 verify."

@@ -1,0 +1,130 @@
+"""Serve pages that Prometheus can scrape. This is a library for the usage and metrics extensions.
+
+Prometheus cannot sign requests as S3 clients do, so these pages accept basic authentication, and
+the bearer tokens that `mc admin prometheus generate` creates.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import hmac
+import json
+import time
+from collections.abc import Callable, Iterable, Mapping
+from typing import NamedTuple
+
+from zs3 import (
+    Credential,
+    Request,
+    Response,
+    S3Error,
+    Service,
+    check_host,
+    error_response,
+    key_allows,
+)
+
+LABEL_ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
+PUBLIC_ROLE = "reader"  # what anonymous clients may see on a public page
+
+# --- The text format ---
+
+Sample = tuple[Mapping[str, str], float | None]  # labels, and a value or None if it is unknown
+
+
+class Family(NamedTuple):
+    """All series that have the same metric name."""
+
+    name: str
+    help: str
+    samples: list[Sample]
+    type: str = ""  # omitted for MinIO's names, whose suffixes contradict their types
+
+
+def single(name: str, text: str, value: float | None) -> Family:
+    """Return a family with one series, which has no labels of its own."""
+    return Family(name, text, [({}, value)])
+
+
+def format_families(families: Iterable[Family], common_labels: Mapping[str, str]) -> str:
+    """Return a page in Prometheus's text exposition format, without the unknown values."""
+    lines = []
+    for family in families:
+        samples = [(labels, value) for labels, value in family.samples if value is not None]
+        if samples:
+            lines.append(f"# HELP {family.name} {family.help}")
+        if samples and family.type:
+            lines.append(f"# TYPE {family.name} {family.type}")
+        for labels, value in samples:
+            pairs = {**labels, **common_labels}.items()
+            text = ",".join(f'{name}="{label.translate(LABEL_ESCAPES)}"' for name, label in pairs)
+            number = int(value) if value == int(value) else round(value, 3)
+            lines.append(f"{family.name}{{{text}}} {number}")
+    return "".join(f"{line}\n" for line in lines)
+
+
+# --- Authentication ---
+
+
+def decode_segment(text: str) -> bytes:
+    """Decode a segment of a JSON Web Token. Raises ValueError."""
+    return base64.urlsafe_b64decode(f"{text}==")
+
+
+def token_credential(request: Request, token: str) -> Credential | None:
+    """Return the credential that signed an unexpired JSON Web Token (RFC 7519) with HS512.
+
+    Raises ValueError if the token is malformed.
+    """
+    header, payload, proof = token.split(".")
+    signed = f"{header}.{payload}".encode()
+    signature = decode_segment(proof)
+    for credential in list(request.settings.credentials.values()):  # SIGHUP can change the table
+        expected = hmac.digest(credential.secret.encode(), signed, "sha512")
+        if not hmac.compare_digest(expected, signature):
+            continue
+        claims = json.loads(decode_segment(payload))
+        if not isinstance(claims, dict) or not isinstance(claims.get("exp"), int | float):
+            raise ValueError("the token has no expiration time")
+        if claims.get("sub") == credential.access and claims["exp"] > time.time():
+            return credential
+    return None
+
+
+def basic_credential(request: Request, encoded: str) -> Credential | None:
+    """Return the credential for basic authentication. Raises ValueError if it is malformed."""
+    access, _, secret = base64.b64decode(encoded, validate=True).decode().partition(":")
+    credential = request.settings.credentials.get(access)
+    if credential and hmac.compare_digest(credential.secret.encode(), secret.encode()):
+        return credential
+    return None
+
+
+def find_role(request: Request) -> str:
+    """Return the role of the request's credentials, or "" if they are missing or wrong."""
+    scheme, _, value = request.header("authorization").partition(" ")
+    check = {"basic": basic_credential, "bearer": token_credential}.get(scheme.lower())
+    with contextlib.suppress(ValueError, RecursionError):  # malformed credentials are wrong
+        if check and (credential := check(request, value)):
+            return credential.role
+    return ""
+
+
+def serve_page(
+    service: Service, request: Request, render: Callable[[str], str], is_public: bool = False
+) -> Response:
+    """Authenticate a request, and respond with the text render(role). Raises AccessDenied."""
+    if request.settings.only_local:
+        check_host(service, request)
+    role = PUBLIC_ROLE if is_public else find_role(request)
+    if not role:
+        refusal = error_response(request, S3Error("Unauthorized"))
+        refusal.headers["WWW-Authenticate"] = 'Basic realm="zs3"'
+        return refusal
+    if not key_allows(role, "", "ListAllMyBuckets"):
+        raise S3Error("AccessDenied", "This page requires the role reader, writer or admin.")
+    text = render(role)
+    request.is_logged = False
+    headers = {"Content-Type": "text/plain; charset=utf-8"}
+    return Response(200, headers, text.encode(errors="replace"))

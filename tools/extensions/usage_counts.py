@@ -1,0 +1,260 @@
+"""Count the objects and bytes of buckets. This is a library for the usage extension.
+
+A bucket is counted by listing it, so the count includes files that other applications added. The
+latest count is kept in the file .usage/BUCKET, which all worker processes share.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import threading
+import time
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+from zs3 import (
+    UPLOADS,
+    ObjectInfo,
+    S3Error,
+    Service,
+    Store,
+    check_ready,
+    fcntl,
+    flocked,
+    shared_value,
+    versions_in,
+    warn_once,
+)
+
+COUNT_SECONDS = 60.0  # the interval between background counts of a bucket
+REST_FACTOR = 10  # after a count, a bucket rests for this many times the count's duration
+QUICK_SECONDS = 0.1  # a report recounts as many small buckets as fit into this time
+MIN_COUNT_SECONDS = 0.001  # what a count is assumed to take at least
+MAX_WAIT_SECONDS = 0.5  # a report stops waiting for those buckets after this time
+COUNT_LOCKS = 64  # buckets share this many lock files
+
+
+class Count(NamedTuple):
+    """A bucket's latest count. Since then, uploads have added up to `added - counted` bytes."""
+
+    objects: int = 0
+    size: int = 0
+    added: int = 0  # the bytes of all finished uploads that had a quota
+    counted: int = 0  # the value of `added` when the count began
+    at: float = 0.0  # when the count ended; 0 if the bucket has never been counted
+    seconds: float = 0.0  # how long the count took
+    claims: dict[str, int] = {}  # the bytes of each upload in progress, by its lock file's name
+
+    def is_older_than(self, seconds: float) -> bool:
+        """Return whether the count has this age. A count from the future has any age."""
+        return not 0 <= time.time() - self.at < seconds
+
+    def rest_seconds(self) -> float:
+        """Return how long to wait before the bucket may be counted again."""
+        rest = self.seconds * REST_FACTOR
+        return 0.0 if self.is_older_than(rest) else max(self.at + rest - time.time(), 0.0)
+
+
+def is_ready(service: Service) -> bool:
+    """Return whether the server has its disk and, in a cluster, a quorum."""
+    try:
+        check_ready(service)
+    except (S3Error, OSError):
+        return False
+    return True
+
+
+def usage_directory(service: Service) -> str:
+    """Return the directory with the counts and the lock files of uploads."""
+    return f"{service.settings.options['data_dir']}/.usage"
+
+
+def parse_count(value: object) -> Count:
+    """Convert stored JSON to a Count. Any other format means that the bucket needs a count."""
+    if isinstance(value, dict) and value.keys() == set(Count._fields):
+        return Count(**value)
+    return Count()
+
+
+def update_count(service: Service, bucket: str, change: Callable[[Count], Count]) -> Count:
+    """Replace a bucket's stored Count with change(count), and return it. Raises OSError."""
+    stored = shared_value(
+        service.settings, f"usage/{bucket}", lambda old: change(parse_count(old))._asdict()
+    )
+    return Count(**stored)
+
+
+def read_count(service: Service, bucket: str) -> Count:
+    """Return a bucket's stored Count. This works on a full or read-only disk."""
+    try:
+        with open(f"{usage_directory(service)}/{bucket}", "rb") as file:
+            text = file.readline()
+        with contextlib.suppress(ValueError):  # the file is being written, so wait for its lock
+            return parse_count(json.loads(text))
+        return update_count(service, bucket, lambda count: count)
+    except OSError:  # usually, the bucket has not been counted yet
+        return Count()
+
+
+def without(claims: Mapping[str, int], ended: set[str]) -> dict[str, int]:
+    """Return the claims that have not ended."""
+    return {name: size for name, size in claims.items() if name not in ended}
+
+
+def abandoned_claims(service: Service, claims: Iterable[str]) -> set[str]:
+    """Return the claims of processes that have crashed, and delete their lock files."""
+    abandoned = set()
+    for name in claims:
+        path = f"{usage_directory(service)}/.{name}"
+        # An upload in progress holds the lock. After any other error, a later count tries again.
+        with contextlib.suppress(OSError), flocked(path, fcntl.LOCK_EX | fcntl.LOCK_NB):
+            abandoned.add(name)
+            os.unlink(path)
+    return abandoned
+
+
+def stored_objects(store: Store, bucket: str) -> Iterator[ObjectInfo]:
+    """Yield a bucket's objects and noncurrent versions, without delete markers."""
+    versions = versions_in(store, bucket)
+    if versions is None:
+        return store.scan(bucket, "", "", "")
+    return (each.info for each in versions.scan(bucket, "", "", "", "") if not each.is_marker)
+
+
+def measure_bucket(service: Service, bucket: str) -> Callable[[Count], Count]:
+    """List a bucket, and return the change for update_count(). Raises S3Error or OSError."""
+    began = time.monotonic()
+    before = read_count(service, bucket)
+    abandoned = abandoned_claims(service, before.claims)
+    objects = 0
+    size = sum(part.size for part in service.store.scan(UPLOADS, f"{bucket}/", "", ""))
+    for info in stored_objects(service.store, bucket):
+        objects += 1
+        size += info.size
+    return lambda stored: Count(
+        objects=objects,
+        size=size,
+        added=stored.added,
+        counted=before.added,
+        at=time.time(),
+        seconds=time.monotonic() - began,
+        claims=without(stored.claims, abandoned),
+    )
+
+
+@contextlib.contextmanager
+def counting_turn(service: Service, bucket: str) -> Iterator[bool]:
+    """Yield whether to count a bucket: False if another thread or process is counting it."""
+    stripe = zlib.crc32(bucket.encode()) % COUNT_LOCKS
+    path = f"{usage_directory(service)}/.counting-{stripe}"
+    is_free = True
+    with contextlib.ExitStack() as stack:
+        try:
+            os.makedirs(usage_directory(service), exist_ok=True)
+            stack.enter_context(flocked(path, fcntl.LOCK_EX | fcntl.LOCK_NB))
+        except BlockingIOError:
+            is_free = False
+        except OSError:
+            pass  # the disk is full or read-only, so each process counts for itself
+        yield is_free
+
+
+class BucketCounter:
+    """Keeps the counts of one server's buckets up to date. Each worker process has a copy."""
+
+    def __init__(self) -> None:
+        self._buckets: list[str] | None = None  # from the latest listing; None if it failed
+        self._unsaved: dict[str, Count] = {}  # the counts that the disk could not store
+        self._refresh: threading.Thread | None = None
+        self._refresh_deadline = 0.0
+        self._lock = threading.Lock()  # guards the two previous attributes
+
+    def latest_counts(self, service: Service) -> dict[str, Count] | None:
+        """Return each bucket's count, or None if the buckets cannot be listed.
+
+        Small buckets are recounted first, so that their numbers are exact. That happens in another
+        thread, because a small bucket may have grown and a cluster may be slow to respond.
+        """
+        if service.settings.is_for_tests:  # tests expect exact numbers, and run no STARTED steps
+            for bucket in self._list_buckets(service):
+                self._count(service, bucket)
+        else:
+            self._refresh_small_buckets(service)
+        buckets = self._buckets
+        return None if buckets is None else {name: self._latest(service, name) for name in buckets}
+
+    def keep_counting(self, service: Service) -> None:
+        """Count each bucket that is due and that no other worker is counting. Never returns."""
+        while True:
+            for bucket in self._list_buckets(service):
+                count = self._latest(service, bucket)
+                if count.is_older_than(COUNT_SECONDS) and not count.rest_seconds():
+                    self._count(service, bucket, count.at)
+            time.sleep(COUNT_SECONDS)
+
+    def forget(self) -> None:
+        """Drop the counts that are kept in memory."""
+        self._unsaved.clear()
+
+    def _refresh_small_buckets(self, service: Service) -> None:
+        """Start a recount unless one is running, and wait until its deadline at most."""
+        with self._lock:
+            if self._refresh is None or not self._refresh.is_alive():
+                thread = threading.Thread(target=self._count_small, args=(service,), daemon=True)
+                thread.start()
+                self._refresh = thread
+                self._refresh_deadline = time.monotonic() + MAX_WAIT_SECONDS
+            thread = self._refresh
+            seconds = self._refresh_deadline - time.monotonic()
+        thread.join(max(seconds, 0))
+
+    def _count_small(self, service: Service) -> None:
+        """Count the buckets that were quickest to count last time, and then the new buckets."""
+        counts = {bucket: self._latest(service, bucket) for bucket in self._list_buckets(service)}
+        chosen = []
+        budget = QUICK_SECONDS
+        for bucket in sorted(counts, key=lambda name: counts[name].seconds):
+            budget -= max(counts[bucket].seconds, MIN_COUNT_SECONDS)
+            if budget < 0:
+                break
+            chosen.append(bucket)
+        for bucket in sorted(chosen, key=lambda name: not counts[name].at):
+            self._count(service, bucket, counts[bucket].at)
+
+    def _list_buckets(self, service: Service) -> list[str]:
+        """Return the names of the buckets, or [] while the store is unavailable."""
+        names = None
+        with contextlib.suppress(S3Error, OSError):  # health checks report an unavailable store
+            if is_ready(service):
+                names = [info.name for info in service.store.list_buckets()]
+        self._buckets = names
+        return names or []
+
+    def _latest(self, service: Service, bucket: str) -> Count:
+        stored = read_count(service, bucket)
+        unsaved = self._unsaved.get(bucket)
+        return unsaved if unsaved and unsaved.at > stored.at else stored
+
+    def _count(self, service: Service, bucket: str, last_seen: float | None = None) -> None:
+        """Count a bucket, unless another worker has replaced the count from `last_seen`."""
+        if not is_ready(service):
+            return  # nothing may be written below the mount point of an unmounted disk
+        with counting_turn(service, bucket) as is_free:
+            if not is_free or last_seen not in (None, self._latest(service, bucket).at):
+                return
+            try:
+                change = measure_bucket(service, bucket)
+            except (S3Error, OSError) as error:
+                if not (isinstance(error, S3Error) and error.code == "NoSuchBucket"):
+                    warn_once("usage: cannot count the bucket %s: %s", bucket, str(error))
+                return
+            if not is_ready(service):
+                return
+            try:
+                update_count(service, bucket, change)
+                self._unsaved.pop(bucket, None)
+            except OSError:  # the disk is full or read-only
+                self._unsaved[bucket] = change(Count())

@@ -1,0 +1,191 @@
+"""Enforce bucket quotas. This is a library for the usage extension.
+
+An upload claims its space before it is stored, less the size of the object that it replaces. If
+there is no room, the bucket is counted again before the upload is rejected, unless the previous
+count was slow and recent. Cluster nodes don't share claims, so they count more often instead.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import functools
+import math
+import os
+import re
+import secrets
+import time
+from collections.abc import Callable, Iterator
+from fnmatch import fnmatchcase
+from typing import Any
+
+from zs3 import (
+    BLOCK_BYTES,
+    ENABLED,
+    UPLOADS,
+    VERSION_ID,
+    BlockReader,
+    Body,
+    Condition,
+    ObjectInfo,
+    Request,
+    S3Error,
+    Service,
+    Settings,
+    Store,
+    flocked,
+    parse_names,
+    versions_in,
+)
+
+from .usage_counts import Count, measure_bucket, update_count, usage_directory, without
+
+UNITS = {"": 1, "K": 2**10, "M": 2**20, "G": 2**30, "T": 2**40}
+MAX_PAUSE_SECONDS = 1.0  # an upload waits this long at most for a bucket's rest between counts
+
+
+def parse_quota(text: str) -> dict[str, int]:
+    """Parse --quota into a table: bucket name or pattern -> bytes."""
+    quotas = {}
+    for entry in parse_names(text):
+        found = re.fullmatch(r"([a-z0-9.*?-]+)=(\d{1,15})([KMGT]?)", entry)
+        if not found:
+            raise argparse.ArgumentTypeError(f"{entry!r} is not a quota such as photos=10G or *=1T")
+        quotas[found[1]] = int(found[2]) * UNITS[found[3]]
+    return quotas
+
+
+def quota_of(settings: Settings, bucket: str) -> float:
+    """Return the quota for a bucket's name, or else for the longest pattern, or else infinity."""
+    quotas: dict[str, int] = settings.options.get("quota") or {}
+    if bucket in quotas:
+        return quotas[bucket]
+    patterns = [pattern for pattern in quotas if fnmatchcase(bucket, pattern)]
+    return quotas[max(patterns, key=len)] if patterns else math.inf
+
+
+def freed_bytes(store: Store, bucket: str, replaced: ObjectInfo | None) -> int:
+    """Return the bytes that replacing an object or part frees: none if it remains as a version."""
+    if replaced is None or replaced.headers.get(VERSION_ID, "null") != "null":
+        return 0
+    versions = None if bucket == UPLOADS else versions_in(store, bucket)
+    if versions and versions.state(bucket) == ENABLED:
+        return 0
+    return replaced.size
+
+
+class Claim:
+    """The space that one upload reserves in its bucket's quota."""
+
+    def __init__(self, request: Request) -> None:
+        self.service = Service(request.store, request.settings)
+        self.bucket = request.bucket
+        self.quota = quota_of(request.settings, request.bucket)
+        self.overdraft = 0  # by how many bytes the upload may exceed the quota
+        self._name = secrets.token_hex(8)
+        self._size = 0  # of the upload, as far as it is known
+        self._freed = 0  # the size of the object that it replaces
+        self._reserved = 0
+        self._has_room = False
+        self._was_checked = False
+
+    def write(
+        self,
+        place: str,
+        change: Callable[..., Any],
+        source: Any,
+        details: Any,
+        condition: Condition,
+    ) -> Any:
+        """Call `change`, which is a put_object or copy_object, if the upload fits.
+
+        `place` is the bucket, or UPLOADS for a part. Raises QuotaExceeded.
+        """
+        if not isinstance(source, Body):
+            details = functools.cache(details)  # describing a copy can read all of its content
+            self._size = details().size
+        elif source.declared is None:
+            source.source = BlockReader(self._read_unsized(source.source))
+        else:
+            self._size = source.declared
+        check: Callable[[ObjectInfo | None], None] = functools.partial(self._check, place)
+        guards = (*condition.guards, check)
+        os.makedirs(usage_directory(self.service), exist_ok=True)
+        path = f"{usage_directory(self.service)}/.{self._name}"
+        added = 0
+        with flocked(path):  # shows other processes that the claim is still in use
+            try:
+                info = change(source, details, condition._replace(guards=guards))
+                added = self._reserved
+                return info
+            finally:
+                with contextlib.suppress(OSError):  # the next count drops the claim
+                    update_count(self.service, self.bucket, lambda old: self._release(old, added))
+                    os.unlink(path)
+
+    def _check(self, place: str, current: ObjectInfo | None) -> None:
+        """Reserve space, given the object that the upload would replace."""
+        self._freed = freed_bytes(self.service.store, place, current)
+        # After its first call, the store holds the object key's lock, which a count needs too.
+        may_count = not self._was_checked
+        self._was_checked = True
+        self._reserve(may_count)
+
+    def _read_unsized(self, source: Any) -> Iterator[memoryview]:
+        """Yield the blocks of a body without a declared length, as long as they fit."""
+        buffer = memoryview(bytearray(BLOCK_BYTES))
+        while length := source.readinto(buffer):
+            self._size += length
+            self._reserve(may_count=True)
+            yield buffer[:length]
+
+    def _reserve(self, may_count: bool) -> None:
+        """Reserve the space that the upload needs so far. Raises QuotaExceeded."""
+        is_node = self.service.store.local_files is None
+        # A node checks again each time, because other nodes may have stored uploads meanwhile.
+        if self._size - self._freed <= (0 if is_node else self._reserved):
+            return
+        count = update_count(self.service, self.bucket, self._add_to)
+        pause = count.rest_seconds()
+        if self._has_room:
+            should_count = is_node and not pause and count.seconds < MAX_PAUSE_SECONDS
+        else:
+            should_count = (may_count or is_node) and pause < MAX_PAUSE_SECONDS
+        if should_count:
+            time.sleep(pause)
+            update_count(self.service, self.bucket, measure_bucket(self.service, self.bucket))
+            update_count(self.service, self.bucket, self._add_to)
+        if not self._has_room:
+            raise S3Error("QuotaExceeded", BucketName=self.bucket, Limit=int(self.quota))
+
+    def _add_to(self, count: Count) -> Count:
+        """Return `count` with this claim, which grows only if there is room."""
+        needed = self._size - self._freed
+        other_claims = sum(count.claims.values()) - self._reserved
+        used = count.size + count.added - count.counted + other_claims
+        self._has_room = bool(count.at) and used + needed <= self.quota + self.overdraft
+        if self._has_room:
+            self._reserved = max(self._reserved, needed)
+        return count._replace(claims=count.claims | {self._name: self._reserved})
+
+    def _release(self, count: Count, added: int) -> Count:
+        """Return `count` without this claim, and with the bytes that the upload has added."""
+        return count._replace(added=count.added + added, claims=without(count.claims, {self._name}))
+
+
+class ClaimingStore:
+    """A view of a store in which the part of a multipart upload must fit into a quota."""
+
+    def __init__(self, store: Store, claim: Claim) -> None:
+        self._store = store
+        self._claim = claim
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._store, name)
+
+    def put_object(
+        self, bucket: str, key: str, body: Body, headers: dict[str, str], condition: Condition
+    ) -> Any:
+        """Like Store.put_object. Raises QuotaExceeded."""
+        put_part = functools.partial(self._store.put_object, bucket, key)
+        return self._claim.write(UPLOADS, put_part, body, headers, condition)
