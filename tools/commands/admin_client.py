@@ -1,0 +1,185 @@
+"""Ask a running zs3 server about its state. This is a library for `zs3 status` and `zs3 verify`."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import http.client
+import json
+import re
+import ssl
+import time
+from typing import Any
+
+import zs3
+
+TIMEOUT_SECONDS = 30.0
+MAX_RESPONSE_BYTES = 64 * 2**20
+LOCAL_ADDRESSES = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}  # for wildcard addresses
+CREDENTIAL_CODES = ("InvalidAccessKeyId", "SignatureDoesNotMatch")
+CREDENTIAL_ADVICE = (
+    "Pass an admin's credentials as you do for the server: with --acl, ZS3_ACL, or MINIO_ROOT_USER"
+    " and MINIO_ROOT_PASSWORD."
+)
+
+
+class ServerError(Exception):
+    """The server's state is unknown. The message says why, and what to do."""
+
+
+def parse_options(parser: argparse.ArgumentParser, arguments: list[str]) -> argparse.Namespace:
+    """Like parser.parse_args(), but don't print a mistyped option's value: it may be a secret."""
+    options, unknown = parser.parse_known_args(arguments)
+    if unknown:
+        parser.error(f"unrecognized argument: {re.split('[=:]', unknown[0])[0]}")
+    return options
+
+
+def add_server_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options that select a server. They have the same names as the server's options."""
+    parser.add_argument("--host", metavar="ADDRESS", help="the server's address (localhost)")
+    parser.add_argument("--port", metavar="PORT", help=f"the server's port ({zs3.PORT})")
+    parser.add_argument(
+        "--acl",
+        metavar="ROLE:ACCESS:SECRET,...",
+        help="credentials, of which the first admin is used (admin:minioadmin:minioadmin)",
+    )
+    parser.add_argument("--https", action="store_true", help="connect with HTTPS")
+
+
+def server_option(name: str, given: str | None) -> Any:
+    """Parse a server option from its flag, its variable or its default. Raises ValueError."""
+    (option,) = (each for each in zs3.SERVER_OPTIONS if each.name == name)
+    if given is not None:
+        return zs3.parse_value(option.kind, given, f"argument --{name}")
+    variable = f"ZS3_{name.replace('-', '_').upper()}"
+    text = zs3.environment(variable)
+    if text is None or text.startswith("tcp://"):  # Kubernetes sets ZS3_PORT for a service `zs3`
+        text = option.default
+    return zs3.parse_value(option.kind, text, variable)
+
+
+def find_admin(acl: str | None) -> zs3.Credential:
+    """Return the first admin of a server with this --acl and environment. Raises ValueError."""
+    options = argparse.Namespace(acl=server_option("acl", acl), bucket=[], public_read=[])
+    zs3.read_minio_variables(options)
+    credentials: zs3.Credentials = options.credentials
+    for credential in credentials.values():
+        if credential.role == "admin":
+            if not credential.access.isprintable():
+                raise ValueError("the admin's access key contains a control character")
+            return credential
+    raise ValueError("--acl has no admin who may use all buckets")
+
+
+class AdminClient:
+    """A client for the JSON endpoints under /_zs3/. It never uses a proxy."""
+
+    def __init__(self, options: argparse.Namespace) -> None:
+        """Take the options of add_server_options(). Raises ValueError."""
+        host = server_option("host", options.host).strip("[]")
+        self.host: str = LOCAL_ADDRESSES.get(host, host)
+        self.port: int = server_option("port", options.port)
+        if "/" in host or host.count(":") == 1 or not host.isprintable() or " " in host:
+            raise ValueError("--host must be a host name or an IP address; use --port for the port")
+        self.address = f"[{self.host}]:{self.port}" if ":" in host else f"{self.host}:{self.port}"
+        self.url = f"{'https' if options.https else 'http'}://{self.address}"
+        self._uses_https: bool = options.https
+        self._admin = find_admin(options.acl)
+
+    def status(self) -> dict[str, Any]:
+        """Return the server's status report. Raises ServerError."""
+        report = self._get("/_zs3/status")
+        if not {"version", "ready", "problems"} <= report.keys():
+            raise self._other_server()
+        if report.get("cluster"):
+            # The report came from the node's memory. A ping makes the node contact the others.
+            with contextlib.suppress(ServerError):  # the first report is still true for its age
+                self._get("/_zs3/ping")
+                report = self._get("/_zs3/status")
+        return report
+
+    def lost_objects(self) -> dict[str, Any]:
+        """Return a cluster's list of the objects that have lost blocks. Raises ServerError."""
+        return self._get("/_zs3/lost")
+
+    def _get(self, path: str) -> dict[str, Any]:
+        status, body = self._send(path)
+        if status != 200:
+            raise self._explain(status, body)
+        with contextlib.suppress(ValueError, RecursionError):  # not JSON
+            document = json.loads(body)
+            if isinstance(document, dict):
+                return document
+        raise self._other_server()
+
+    def _send(self, path: str) -> tuple[int, bytes]:
+        """Send a signed GET request, and return the response's status and body."""
+        kind = http.client.HTTPSConnection if self._uses_https else http.client.HTTPConnection
+        try:
+            with contextlib.closing(kind(self.host, self.port, timeout=TIMEOUT_SECONDS)) as server:
+                server.request("GET", path, headers=self._signed_headers(path))
+                response = server.getresponse()
+                return response.status, response.read(MAX_RESPONSE_BYTES)
+        except ssl.SSLCertVerificationError as error:
+            raise ServerError(
+                f"The certificate of {self.url} is not trusted: {error.verify_message}. Renew the"
+                " certificate, use one of its names as --host, or set SSL_CERT_FILE to your CA."
+            ) from None
+        except TimeoutError:
+            raise ServerError(
+                f"{self.url} did not respond within {TIMEOUT_SECONDS:.0f} seconds. Check the"
+                " network, the server's log, and whether its disk hangs."
+            ) from None
+        except (OSError, http.client.HTTPException, UnicodeError) as error:
+            reason = getattr(error, "strerror", None) or type(error).__name__
+            raise ServerError(
+                f"No response from {self.url}: {reason}. Start the server, or check --host, --port"
+                " and --https."
+            ) from None
+
+    def _signed_headers(self, path: str) -> dict[str, str]:
+        """Return the headers of a GET request, with a Signature Version 4."""
+        date = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        payload_hash = zs3.sha256_hex(b"")
+        host = self.address.encode("idna").decode()
+        headers = {"host": host, "x-amz-content-sha256": payload_hash, "x-amz-date": date}
+        names = ";".join(headers)
+        canonical = zs3.canonical_request("GET", path, "", headers, names, payload_hash)
+        scope = f"{date[:8]}/{zs3.REGION}/s3/aws4_request"
+        key = zs3.signing_key(self._admin.secret, date[:8], zs3.REGION)
+        proof = zs3.signature(key, zs3.string_to_sign(date, scope, canonical))
+        access = self._admin.access.encode().decode("latin-1")  # http.client sends Latin-1
+        headers["authorization"] = (
+            f"AWS4-HMAC-SHA256 Credential={access}/{scope}, "
+            f"SignedHeaders={names}, Signature={proof}"
+        )
+        return headers
+
+    def _explain(self, status: int, body: bytes) -> ServerError:
+        """Return the error for a response that is not 200."""
+        try:
+            fields = zs3.child_texts(zs3.parse_xml(body, "Error"))
+        except zs3.S3Error:
+            fields = {}
+        code = fields.get("Code", "")
+        message = fields.get("Message", "")[:300].rstrip(".")
+        if code in CREDENTIAL_CODES:
+            return ServerError(
+                f"{self.url} rejected the credentials of {self._admin.access} ({code})."
+                f" {CREDENTIAL_ADVICE}"
+            )
+        if "HTTPS" in message and not self._uses_https:
+            return ServerError(f"{self.url} requires HTTPS. Add --https.")
+        if code == "AccessDenied":
+            return ServerError(f"{self.url} denied access: {message}. {CREDENTIAL_ADVICE}")
+        if status in (400, 404) and code in ("", "NoSuchKey", "NoSuchBucket", "InvalidBucketName"):
+            return self._other_server()
+        reason = f"{status} {code}: {message}" if code else status
+        return ServerError(f"{self.url} returned {reason}. Check the server's log.")
+
+    def _other_server(self) -> ServerError:
+        return ServerError(
+            f"{self.url} has no status report, so it is not zs3 1.7.0 or later. Check --host and"
+            " --port, or upgrade the server."
+        )

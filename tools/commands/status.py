@@ -1,0 +1,299 @@
+"""Show the state of a running server or cluster, and what needs attention.
+
+The address and the credentials come from the same options and environment variables as the
+server's, so in the server's container, `zs3 status` needs no arguments.
+
+Exit status: 0 if nothing needs attention, 1 if something does or if the server cannot be asked,
+2 for invalid arguments."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import shutil
+import textwrap
+from collections.abc import Iterator
+from typing import Any
+
+from .admin_client import AdminClient, ServerError, add_server_options, parse_options
+from .formatting import (
+    format_bytes,
+    format_duration,
+    format_table,
+    format_time,
+    object_name,
+    plural,
+    printable,
+)
+
+MAX_BUCKET_ROWS = 8
+MAX_LOST_ROWS = 5
+MAX_LINE_CHARS = 100
+LABEL_CHARS = 14
+UNKNOWN = "-"
+VERIFICATION_FIELDS = {"finished", "intact", "corrupted", "repaired", "unreadable", "unchecked"}
+
+Report = dict[str, Any]  # the JSON of GET /_zs3/status, or one of its sections
+
+# --- Collecting ---
+
+
+def all_problems(report: Report) -> list[str]:
+    """Return the problems of the server and of every section of its report, without repetition."""
+    problems = list(report["problems"])
+    for section in report.values():
+        if isinstance(section, dict):
+            problems += section.get("problems") or ()
+    if not report["ready"] and not problems:
+        problems.append(report["unready_reason"])
+    return list(dict.fromkeys(problems))
+
+
+def collect(client: AdminClient) -> Report:
+    """Return the server's report, with all problems at its top level."""
+    try:
+        report = client.status()
+    except ServerError as error:
+        return {"url": client.url, "reachable": False, "healthy": False, "problems": [str(error)]}
+    if report.get("cluster") and report["cluster"]["lost_blocks"]:
+        with contextlib.suppress(ServerError):  # the problems mention the loss anyway
+            report["lost"] = client.lost_objects()
+    problems = all_problems(report)
+    summary = {"url": client.url, "reachable": True, "healthy": not problems, "problems": problems}
+    return report | summary
+
+
+# --- The sections of the screen. Each function yields the lines next to one label. ---
+
+
+def describe_space(free_bytes: int, total_bytes: int) -> str:
+    """Return the free space of a disk."""
+    used = f" ({1 - free_bytes / total_bytes:.0%} used)" if total_bytes else ""
+    return f"{format_bytes(free_bytes)} free of {format_bytes(total_bytes)}{used}"
+
+
+def server_lines(report: Report) -> Iterator[str]:
+    state = "ready" if report["ready"] else "NOT READY (clients get 503 errors)"
+    yield f"zs3 {report['version']} at {report['url']}, {state}"
+
+
+def disk_lines(report: Report) -> Iterator[str]:
+    disk = report["disk"]
+    space = describe_space(disk["free_bytes"], disk["total_bytes"]) if disk else "not available"
+    yield f"{report['data_dir']}: {space}"
+
+
+def extension_lines(report: Report) -> Iterator[str]:
+    if report["extensions"]:
+        yield ", ".join(report["extensions"])
+
+
+def bucket_lines(report: Report) -> Iterator[str]:
+    names = report["buckets"]
+    if not names:
+        yield "cannot be listed" if names is None else "none"
+        return
+    if "usage" not in report:
+        more = f" and {len(names) - MAX_BUCKET_ROWS:,} more" if len(names) > MAX_BUCKET_ROWS else ""
+        yield f"{', '.join(names[:MAX_BUCKET_ROWS])}{more} (for sizes, add --extension=usage)"
+        return
+    usage = {name: report["usage"]["buckets"].get(name, {}) for name in names}
+    largest = sorted(names, key=lambda name: -(usage[name].get("bytes") or 0))
+    yield from format_table([bucket_row(name, usage[name]) for name in largest[:MAX_BUCKET_ROWS]])
+    if rest := largest[MAX_BUCKET_ROWS:]:
+        yield f"and {len(rest):,} more; --json lists all buckets"
+
+
+def bucket_row(name: str, usage: Report) -> list[str]:
+    quota = "" if usage.get("quota") is None else f"quota {format_bytes(usage['quota'])}"
+    if usage.get("bytes") is None:
+        return [name, "not counted yet", "", quota]
+    return [name, format_bytes(usage["bytes"]), plural(usage["objects"], "object"), quota]
+
+
+def describe_queue(queue: Report) -> str:
+    """Return how much waits in the queue of the mirror or of an event target."""
+    parts = [f"{queue['queued']:,} queued"]
+    parts += [f"{queue[name]:,} {name}" for name in ("rejected", "lost") if queue.get(name)]
+    if queue["oldest_seconds"]:
+        parts.append(f"{format_duration(queue['oldest_seconds'])} behind")
+    return ", ".join(parts)
+
+
+def describe_target(queue: Report) -> str:
+    """Return whether the target of a queue accepts requests."""
+    return {True: "online", False: "FAILING", None: "not contacted yet"}[queue["online"]]
+
+
+def mirror_lines(report: Report) -> Iterator[str]:
+    mirror = report.get("mirror")
+    if not mirror:
+        return
+    progress = "caught up" if mirror["caught_up"] else describe_queue(mirror)
+    yield f"{mirror['target']}: {describe_target(mirror)}, {progress}"
+    resync = format_time(mirror["last_resync"]) if mirror["last_resync"] else "never"
+    yield f"last complete resync: {resync}{'; a resync is pending' if mirror['resyncing'] else ''}"
+    yield from (f"note: {limitation}" for limitation in mirror["limitations"])
+
+
+def event_lines(report: Report) -> Iterator[str]:
+    events = report.get("events")
+    if not events:
+        return
+    for target in events["targets"]:
+        name = target["host"] if target["name"] == "*" else f"{target['name']} ({target['host']})"
+        yield f"{name}: {describe_target(target)}, {describe_queue(target)}"
+    if not events["targets"]:
+        yield describe_queue(events)
+
+
+def certificate_lines(report: Report) -> Iterator[str]:
+    if certificate := report.get("certificate"):
+        yield f"valid until {format_time(certificate['expires'])}"
+
+
+def verification_lines(report: Report) -> Iterator[str]:
+    if report["cluster"] or not report["ready"]:
+        return  # nodes scrub their blocks instead, and the result is on the disk that is missing
+    result = report["verification"]
+    if not isinstance(result, dict) or not result.keys() >= VERIFICATION_FIELDS:
+        yield "no result; `zs3 verify` checks the stored objects for corruption"
+        return
+    counts = [f"{result['intact']:,} intact", f"{result['corrupted']:,} corrupted"]
+    optional = {"repaired": "repaired", "unreadable": "unreadable", "unchecked": "without checksum"}
+    counts += [f"{result[name]:,} {text}" for name, text in optional.items() if result[name]]
+    yield f"{format_time(result['finished'])}: {', '.join(counts)}"
+
+
+def node_lines(report: Report) -> Iterator[str]:
+    cluster = report["cluster"]
+    if not cluster:
+        return
+    nodes = cluster["nodes"]
+    online = sum(node["state"] == "online" for node in nodes)
+    yield f"{online} of {len(nodes)} online"
+    header = ["ADDRESS", "ID", "STATE", "VERSION", "FREE", "BLOCKS", "REPAIR", "LAST SCRUB"]
+    yield from format_table([header, *map(node_row, nodes)])
+
+
+def node_row(node: Report) -> list[str]:
+    address = f"{node['address']}{' (this)' if node['self'] else ''}"
+    if node["state"] != "online":  # its last numbers may no longer be true
+        silence = node["last_contact_seconds"]
+        state = node["state"].upper() + (f" {format_duration(silence)}" if silence else "")
+        return [address, node["id"][:8], state, *[UNKNOWN] * 5]
+    flags = ["FULL"] if node["full"] else []
+    if node["metadata"] in ("corrupted", "diverged"):
+        flags.append(f"METADATA {node['metadata'].upper()}")
+    return [
+        address,
+        node["id"][:8],
+        ", ".join(["online", *flags]),
+        node["version"] or UNKNOWN,
+        UNKNOWN if node["free_bytes"] is None else format_bytes(node["free_bytes"]),
+        UNKNOWN if node["blocks"] is None else f"{node['blocks']:,}",
+        describe_repair(node["repair"]),
+        describe_scrub(node["scrub"]),
+    ]
+
+
+def describe_repair(repair: Report | None) -> str:
+    """Return the progress of a node's repair."""
+    if not repair:
+        return UNKNOWN
+    state = f"{repair['progress']:.0%} done" if repair["running"] else "idle"
+    return f"{state}, {repair['queued_blocks']:,} to copy" if repair["queued_blocks"] else state
+
+
+def describe_scrub(scrub: Report | None) -> str:
+    """Return the progress of a node's scrub, or the day on which the last scrub finished."""
+    if not scrub:
+        return UNKNOWN
+    if scrub["running"]:
+        state = f"running, {scrub['progress']:.0%}"
+    else:
+        state = format_time(scrub["last_finished"])[:10] if scrub["last_finished"] else "not yet"
+    corrupted = scrub["corrupted_blocks"]
+    return f"{state}, {corrupted:,} corrupted" if corrupted else state
+
+
+def block_lines(report: Report) -> Iterator[str]:
+    cluster = report["cluster"]
+    if not cluster:
+        return
+    yield (
+        f"{cluster['under_replicated_blocks']:,} with too few copies,"
+        f" {cluster['unavailable_blocks']:,} only on offline nodes, {cluster['lost_blocks']:,} lost"
+    )
+    online = [node for node in cluster["nodes"] if node["state"] == "online"]
+    if not report["ready"] or any(
+        not node["repair"] or node["repair"]["running"] for node in online
+    ):
+        yield "the true numbers may be higher, because not every node has finished counting"
+
+
+def lost_object_lines(report: Report) -> Iterator[str]:
+    objects = report.get("lost", {}).get("objects", [])
+    for lost in objects[:MAX_LOST_ROWS]:
+        version = "" if lost["version_id"] == "null" else lost["version_id"]
+        yield object_name(lost["bucket"], lost["key"], version)
+    if len(objects) > MAX_LOST_ROWS:
+        yield "and more; `zs3 verify` lists them"
+
+
+SECTIONS = {
+    "Server": server_lines,
+    "Disk": disk_lines,
+    "Extensions": extension_lines,
+    "Buckets": bucket_lines,
+    "Mirror": mirror_lines,
+    "Events": event_lines,
+    "Certificate": certificate_lines,
+    "Verification": verification_lines,
+    "Nodes": node_lines,
+    "Blocks": block_lines,
+    "Lost objects": lost_object_lines,
+}
+
+
+def screen_lines(report: Report) -> Iterator[str]:
+    """Yield the facts, and then the problems."""
+    if report["reachable"]:
+        for label, lines_of in SECTIONS.items():
+            for number, line in enumerate(lines_of(report)):
+                yield f"{'' if number else label:{LABEL_CHARS}}{printable(line)}"
+        yield ""
+    if not report["problems"]:
+        yield "Nothing needs attention."
+        return
+    yield "Needs attention:"
+    wrapper = textwrap.TextWrapper(
+        min(shutil.get_terminal_size((MAX_LINE_CHARS, 0)).columns, MAX_LINE_CHARS),
+        initial_indent="  - ",
+        subsequent_indent="    ",
+        break_long_words=False,  # paths and options must survive copying and pasting
+        break_on_hyphens=False,
+    )
+    for problem in report["problems"]:
+        yield from wrapper.wrap(printable(problem))
+
+
+def main(arguments: list[str]) -> int:
+    """Run `zs3 status`, and return its exit status."""
+    parser = argparse.ArgumentParser(
+        "zs3 status",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    add_server_options(parser)
+    parser.add_argument("--json", action="store_true", help="print the full report as JSON")
+    options = parse_options(parser, arguments)
+    try:
+        client = AdminClient(options)
+    except ValueError as error:
+        parser.error(str(error))
+    report = collect(client)
+    print(json.dumps(report, indent=2) if options.json else "\n".join(screen_lines(report)))
+    return 0 if report["healthy"] else 1

@@ -1,0 +1,221 @@
+"""Check stored objects for corruption, and repair them from the mirror.
+
+Reads every object and noncurrent version in a data directory, and compares it with its ETag or
+checksum. The server can keep running. `zs3 status` and the metrics show the latest result.
+
+For a cluster, pass a running node's --port instead, to list the objects that the cluster has lost.
+
+Exit status: 0 if nothing is corrupted, 1 if something is corrupted or lost, 2 if the check was
+incomplete or the arguments are invalid."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import logging
+import os
+import re
+import sys
+from collections.abc import Iterator
+
+import zs3
+
+from .admin_client import AdminClient, ServerError, add_server_options, parse_options, server_option
+from .formatting import printable
+from .verify_cluster import check_node_id, verify_cluster
+from .verify_files import DataDirectory, Result, State, StoredFile, check_file, identity
+from .verify_repair import Repairer, RepairError
+from .verify_report import Tally, store_result
+
+RATE_UNITS = {"": 1, "K": 2**10, "M": 2**20, "G": 2**30}
+
+
+class SkippedDirectories(logging.Handler):
+    """Counts the unreadable directories, which zs3's listings skip with only a warning."""
+
+    def __init__(self, tally: Tally) -> None:
+        super().__init__(logging.WARNING)
+        self._tally = tally
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if record.msg != zs3.TOO_LONG and isinstance(record.args, tuple):  # too long for a key
+            self._tally.add_unreadable_directory(str(record.args[0]), str(record.args[-1]))
+
+
+class Verification:
+    """One pass over the buckets of a standalone server."""
+
+    def __init__(self, directory: DataDirectory, tally: Tally, repairer: Repairer | None) -> None:
+        self._directory = directory
+        self._tally = tally
+        self._repairer = repairer
+
+    def check_bucket(self, bucket: str) -> None:
+        """Check the current objects first, because an overwrite makes them noncurrent."""
+        # A current version can have a second link among the noncurrent versions.
+        linked = set()
+        is_versioned = os.path.isdir(f"{self._directory.root}/.versions/{bucket}")
+        for file in self._listed(bucket, self._directory.current_files(bucket)):
+            result = self._check(file)
+            status = result.status if result and result.state is not State.REPAIRED else None
+            if is_versioned and status and status.st_nlink > 1:
+                linked.add(identity(status))
+        for file in self._listed(bucket, self._directory.noncurrent_files(bucket)):
+            with contextlib.suppress(OSError):  # _check() handles the same error
+                if linked and identity(os.stat(file.path)) in linked:
+                    continue
+            self._check(file)
+
+    def _listed(self, bucket: str, files: Iterator[StoredFile]) -> Iterator[StoredFile]:
+        """Yield the files, and report an error that ends their listing."""
+        path = f"{self._directory.root}/{bucket}"
+        try:
+            yield from files
+        except OSError as error:
+            is_deleted = not os.path.lexists(path) and os.path.isdir(f"{self._directory.root}/.tmp")
+            if not is_deleted:
+                self._tally.add_unreadable_directory(error.filename or path, error.strerror or "")
+
+    def _check(self, file: StoredFile) -> Result | None:
+        """Check a file, repair it if necessary, and count it."""
+        result = check_file(self._directory, file, self._tally.add_bytes)
+        if result is None:
+            return None
+        if result.state is State.CORRUPTED and self._repairer:
+            try:
+                self._repairer.repair(file, result)
+                reason = f"{result.reason}; replaced with a verified copy from the mirror"
+                result = result._replace(state=State.REPAIRED, reason=reason)
+            except RepairError as error:
+                result = result._replace(reason=f"{result.reason}; not repaired: {error}")
+        self._tally.add_file(file, result.state, result.reason)
+        return result
+
+
+def find_buckets(directory: DataDirectory, wanted: list[str]) -> list[str]:
+    """Return the buckets to check. Raises ValueError if this is not zs3's data, or OSError."""
+    buckets = directory.bucket_names()
+    if not os.path.isdir(f"{directory.root}/.locks") and not os.path.isdir(
+        f"{directory.root}/.meta"
+    ):
+        raise ValueError(
+            f"{directory.root} is not a zs3 data directory. Check --data-dir, and that its disk is"
+            " mounted"
+        )
+    if missing := sorted(set(wanted) - set(buckets)):
+        raise ValueError(f"{directory.root} has no bucket {missing[0]}")
+    return [bucket for bucket in buckets if bucket in wanted or not wanted]
+
+
+def verify_directory(root: str, options: argparse.Namespace) -> int:
+    """Verify a standalone server's files, and return the exit status. Raises ValueError."""
+    directory = DataDirectory(root)
+    tally = Tally(options.max_rate)
+    buckets = find_buckets(directory, options.bucket)
+    disk = os.stat(root)
+    with contextlib.ExitStack() as stack:
+        stack.callback(tally.clear_progress)
+        repairer = None
+        if options.repair:
+            url = options.mirror or zs3.environment("ZS3_MIRROR")
+            if not url:
+                raise ValueError("--repair needs the mirror's URL in --mirror or ZS3_MIRROR")
+            repairer = stack.enter_context(contextlib.closing(Repairer(root, url, tally.add_bytes)))
+        handler = SkippedDirectories(tally)
+        zs3.LOG.addHandler(handler)
+        stack.callback(zs3.LOG.removeHandler, handler)
+        verification = Verification(directory, tally, repairer)
+        for bucket in buckets:
+            verification.check_bucket(bucket)
+    if os.stat(root).st_dev != disk.st_dev:  # its files would look as if clients had deleted them
+        raise ValueError(f"the disk of {root} was unmounted during the verification")
+    for line in [*tally.summary_lines(), *tally.problems(root)]:
+        tally.say(line)
+    if options.bucket:
+        tally.say("`zs3 status` keeps showing the last verification of all buckets.")
+    else:
+        try:
+            store_result(root, tally.result(root))
+        except OSError as error:
+            print(f"zs3 verify: `zs3 status` won't show this result: {error}", file=sys.stderr)
+    if tally.counts[State.CORRUPTED]:
+        return 1
+    return 2 if tally.counts[State.UNREADABLE] else 0
+
+
+def verify_server(root: str | None, options: argparse.Namespace) -> int:
+    """Ask a cluster node for the lost objects. `root` is its data directory, if that is known."""
+    client = AdminClient(options)
+    report = client.status()
+    if root:
+        check_node_id(report, root)
+    if not report["cluster"]:
+        raise ValueError(
+            f"{client.url} is a standalone server. On its machine, run"
+            f" `zs3 verify --data-dir={report['data_dir']}`"
+        )
+    if options.repair or options.bucket or options.max_rate:
+        raise ValueError("--repair, --bucket and --max-rate are not supported for a cluster")
+    return verify_cluster(client, report["cluster"])
+
+
+def verify(options: argparse.Namespace) -> int:
+    """Verify the data directory or the cluster that the options name."""
+    if options.data_dir is None and (options.port or options.host):
+        return verify_server(None, options)
+    root = os.path.abspath(server_option("data-dir", options.data_dir) or "data")
+    if os.path.exists(f"{root}/.node_id"):
+        return verify_server(root, options)
+    return verify_directory(root, options)
+
+
+def parse_rate(text: str) -> int:
+    """Parse --max-rate into bytes per second."""
+    found = re.fullmatch(r"([1-9][0-9]{0,14})([KMG]?)", text)
+    if not found:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a rate such as 500K or 50M")
+    return int(found[1]) * RATE_UNITS[found[2]]
+
+
+def make_parser() -> argparse.ArgumentParser:
+    """Return the parser of the command's options."""
+    parser = argparse.ArgumentParser(
+        "zs3 verify",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    parser.add_argument("--data-dir", metavar="PATH", help="the server's data directory (data)")
+    parser.add_argument(
+        "--bucket",
+        metavar="BUCKET,...",
+        type=zs3.parse_buckets,
+        default=[],
+        help="check only these buckets, and don't store the result",
+    )
+    parser.add_argument(
+        "--max-rate",
+        metavar="BYTES",
+        type=parse_rate,
+        default=0,
+        help="read at most this much per second, such as 50M (no limit)",
+    )
+    parser.add_argument(
+        "--repair", action="store_true", help="replace corrupted files with copies from the mirror"
+    )
+    parser.add_argument("--mirror", metavar="URL", help="the server's --mirror, for --repair")
+    add_server_options(parser)
+    return parser
+
+
+def main(arguments: list[str]) -> int:
+    """Run `zs3 verify`, and return its exit status."""
+    options = parse_options(make_parser(), arguments)
+    try:
+        return verify(options)
+    except OSError as error:
+        message = f"cannot use {error.filename or 'the data directory'}: {error.strerror}"
+    except (ServerError, ValueError) as error:
+        message = str(error)
+    print(f"zs3 verify: {printable(message)}", file=sys.stderr)
+    return 2

@@ -1,0 +1,74 @@
+"""List the objects that a cluster has lost, for `zs3 verify`.
+
+The nodes find corrupted blocks themselves, and replace them from other nodes. What remains to be
+reported is the objects for which no node has a good copy.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import zs3
+
+from .admin_client import AdminClient, ServerError
+from .formatting import format_time, object_name, plural, printable
+
+
+def check_node_id(report: dict[str, Any], root: str) -> None:
+    """Raise ServerError unless the report comes from the node that uses a data directory."""
+    with open(f"{root}/.node_id", encoding="utf-8", errors="replace") as file:
+        node_id = file.read().strip()
+    if not report["cluster"] or report["cluster"]["id"] != node_id:
+        raise ServerError(
+            f"{root} belongs to a cluster node, but the server that responded uses"
+            f" {report['data_dir']}. Pass that node's --port."
+        )
+
+
+def doubts(cluster: dict[str, Any], lost: dict[str, Any]) -> list[str]:
+    """Return the reasons why the list of lost objects may be incomplete."""
+    reasons = []
+    if lost["truncated"]:
+        reasons.append("More objects are lost than the cluster lists at once.")
+    if lost["unreachable_nodes"]:
+        nodes = ", ".join(lost["unreachable_nodes"])
+        reasons.append(f"These nodes did not report: {nodes}. Start or upgrade them.")
+    if cluster["unavailable_blocks"]:
+        blocks = plural(cluster["unavailable_blocks"], "block")
+        reasons.append(f"No node that is online has a copy of {blocks}.")
+    if any(node["repair"] and node["repair"]["running"] for node in cluster["nodes"]):
+        reasons.append("A node is still checking its blocks. Verify again when it has finished.")
+    return reasons
+
+
+def describe_scrubs(cluster: dict[str, Any]) -> str:
+    """Return how recently the nodes have read their blocks."""
+    times = [node["scrub"] and node["scrub"]["last_finished"] for node in cluster["nodes"]]
+    if not all(times):
+        return "Not every node has finished a scrub, which finds corrupted blocks."
+    return f"Every node has scrubbed its blocks since {format_time(min(times))}."
+
+
+def verify_cluster(client: AdminClient, cluster: dict[str, Any]) -> int:
+    """Print the lost objects, and return the exit status. Raises ServerError."""
+    lost = client.lost_objects()
+    for each in lost["objects"]:
+        version = "" if each["version_id"] == "null" else each["version_id"]
+        name = object_name(each["bucket"], each["key"], version)
+        if each["bucket"] == zs3.UPLOADS:
+            name = f"a part of an incomplete multipart upload ({each['key']})"
+        print(printable(f"lost: {name}: {plural(each['lost_blocks'], 'block')} without a copy"))
+    reasons = doubts(cluster, lost)
+    if lost["objects"]:
+        print(
+            f"The cluster has lost {plural(len(lost['objects']), 'object')}. Upload each object"
+            " again from a backup, or delete it."
+        )
+    elif not reasons:
+        print("The nodes' latest checks found no lost objects.")
+    if reasons:
+        print(printable(f"The result is incomplete. {' '.join(reasons)}"))
+    print(describe_scrubs(cluster))
+    if lost["objects"]:
+        return 1
+    return 2 if reasons else 0

@@ -1,0 +1,314 @@
+"""Find the files of a data directory and compare them with their checksums, for `zs3 verify`.
+
+Nothing here writes, and no lock is held while content is read, so a server can keep running. That
+works because the server never changes a file's content: it renames a new file into place.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import enum
+import errno
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+import zs3
+from zs3 import os  # on Windows, this variant lets the server replace a file that is open here
+
+Blocks = Iterable[bytes | memoryview]
+DIGEST_ETAG = re.compile(r"[0-9a-f]{32}(-[1-9]\d*)?")  # an MD5, or the MD5 of the parts' MD5s
+
+
+class State(enum.Enum):
+    """The result of checking a file. The values are the field names in .verify/last.json."""
+
+    INTACT = "intact"
+    CORRUPTED = "corrupted"
+    REPAIRED = "repaired"
+    UNREADABLE = "unreadable"  # nothing is known about the content
+    UNCHECKED = "unchecked"  # there is no checksum
+    EDITED = "edited"  # another application has changed the file, so its checksum is out of date
+
+
+class StoredFile(NamedTuple):
+    """The file of an object or of a noncurrent version."""
+
+    bucket: str
+    key: str
+    version: str  # "" for the current version
+    path: str
+    place: tuple[str, str]  # the bucket and key under which the server keeps its metadata
+
+
+class Result(NamedTuple):
+    """What check_file() found. `expected` is the metadata that the content should match."""
+
+    state: State
+    reason: str = ""
+    status: os.stat_result | None = None
+    expected: zs3.ObjectInfo | None = None
+
+
+def identity(status: os.stat_result) -> tuple[int, ...]:
+    """Return a value that changes with a file's content, but not with its tags or its links."""
+    return status.st_dev, status.st_ino, status.st_mtime_ns, status.st_size
+
+
+# --- Comparing content ---
+
+
+def part_md5s(blocks: Blocks, sizes: Sequence[int]) -> list[str]:
+    """Return the MD5 of each part of some content. The last part gets all remaining bytes."""
+    md5s: list[str] = []
+    digest = zs3.new_digest("MD5")
+    missing = sizes[0]
+    for block in blocks:
+        rest = memoryview(block)
+        while len(rest) > missing and len(md5s) < len(sizes) - 1:
+            digest.update(rest[:missing])
+            rest = rest[missing:]
+            md5s.append(digest.digest().hex())
+            digest = zs3.new_digest("MD5")
+            missing = sizes[len(md5s)]
+        digest.update(rest)
+        missing -= len(rest)
+    md5s.append(digest.digest().hex())
+    return md5s + [zs3.new_digest("MD5").digest().hex()] * (len(sizes) - len(md5s))  # empty parts
+
+
+def matches_etag(info: zs3.ObjectInfo, blocks: Blocks) -> bool:
+    """Return whether some content has an object's ETag."""
+    if "-" not in info.etag:
+        return part_md5s(blocks, [info.size]) == [info.etag]
+    md5s = part_md5s(blocks, [part.size for part in info.parts])
+    # `zs3 restore` keeps the ETags of some Garage versions, which hash the parts' MD5s as text.
+    as_text = zs3.new_digest("MD5")
+    as_text.update("".join(md5s).encode())
+    return info.etag in (zs3.multipart_etag(md5s), f"{as_text.digest().hex()}-{len(md5s)}")
+
+
+def has_digest_etag(info: zs3.ObjectInfo) -> bool:
+    """Return whether an object's ETag can be computed from its content."""
+    return bool(DIGEST_ETAG.fullmatch(info.etag)) and ("-" not in info.etag or bool(info.parts))
+
+
+def full_checksum(info: zs3.ObjectInfo) -> tuple[str, str] | None:
+    """Return the algorithm and the value of an object's full-object checksum, if it has one."""
+    for algorithm, value in info.checksums.items():
+        if algorithm in zs3.CHECKSUMS and value and "-" not in value:
+            return algorithm, value
+    return None
+
+
+def matches(info: zs3.ObjectInfo, read: Callable[[], Blocks]) -> bool:
+    """Return whether the content that read() yields has an object's ETag or else its checksum.
+
+    The checksum decides for an imported object whose ETag was never a digest of its content.
+    """
+    if has_digest_etag(info) and matches_etag(info, read()):
+        return True
+    checksum = full_checksum(info)
+    if checksum is None:
+        return False
+    algorithm, value = checksum
+    digest = zs3.new_digest(algorithm)
+    for block in read():
+        digest.update(block)
+    return base64.b64encode(digest.digest()).decode() == value
+
+
+# --- Reading metadata ---
+
+
+class Record(NamedTuple):
+    """An object's stored metadata, and the modification time for which it was written."""
+
+    info: zs3.ObjectInfo
+    mtime_ns: int
+
+
+def decode_record(key: str, text: bytes) -> Record:
+    """Decode a metadata record, even if it no longer fits its file. Raises ValueError."""
+    try:
+        if text.startswith(b"{"):
+            fields = json.loads(text)
+            info = zs3.ObjectInfo.from_record(key, fields | {"modified": 0.0})
+            numbers = [info.size, *(part.size for part in info.parts)]
+            texts = [info.etag, *info.checksums.values()]
+            if not all(isinstance(number, int) and number >= 0 for number in numbers):
+                raise ValueError("a size is not a number")
+            if not all(isinstance(each, str) for each in texts):
+                raise ValueError("a checksum is not text")
+            return Record(info, int(fields["mtime"]))
+        mtime, size, md5, *checksums = text.decode().split(" ")
+        digest = base64.b64decode(md5, validate=True)
+        if len(digest) != 16:
+            raise ValueError("the MD5 has the wrong length")
+        by_algorithm = dict(pair.split("=", 1) for pair in checksums)
+        return Record(
+            zs3.ObjectInfo(key, int(size), digest.hex(), 0.0, {}, by_algorithm), int(mtime)
+        )
+    except (AttributeError, KeyError, TypeError, RecursionError) as error:
+        raise ValueError("the record lacks a field") from error
+
+
+class DataDirectory(zs3.VersionedFiles):
+    """A read-only view of a standalone server's files."""
+
+    def __init__(self, root: str) -> None:
+        super().__init__(root, lambda *paths: None)
+
+    @contextlib.contextmanager
+    def lock(self, name: str, operation: int = 0) -> Iterator[None]:
+        """Keep the server's writers out during a `with` block, without creating a lock file."""
+        with contextlib.ExitStack() as stack:
+            with contextlib.suppress(OSError):  # no writer has used it, or the disk has no locks
+                file = stack.enter_context(open(f"{self.root}/.locks/{name}", "rb", buffering=0))
+                zs3.fcntl.flock(file, zs3.fcntl.LOCK_SH)
+                stack.callback(zs3.fcntl.flock, file, zs3.fcntl.LOCK_UN)
+            yield
+
+    def bucket_names(self) -> list[str]:
+        """Return the buckets, including those whose symbolic link leads nowhere. Raises OSError."""
+        names = filter(zs3.is_bucket_name, sorted(os.listdir(self.root)))
+        return [name for name in names if not os.path.isfile(f"{self.root}/{name}")]
+
+    def current_files(self, bucket: str) -> Iterator[StoredFile]:
+        """Yield the files of a bucket's current objects. Raises OSError."""
+        os.stat(f"{self.root}/{bucket}/")
+        for directory in (".keys", ".meta"):  # the server treats them as empty if it is denied
+            with contextlib.suppress(FileNotFoundError):
+                os.stat(f"{self.root}/{directory}/{bucket}/.")
+        for key, path in self.keys(bucket, "", "")(""):
+            yield StoredFile(bucket, key, "", path, (bucket, key))
+
+    def noncurrent_files(self, bucket: str) -> Iterator[StoredFile]:
+        """Yield the files of a bucket's noncurrent versions, without delete markers."""
+        place = f".versions/{bucket}"
+        for key, directory in self.saved_keys(bucket, "")(""):
+            for name in sorted(zs3.read_names(directory)):
+                if zs3.NAME_FORM.fullmatch(name) and not name.endswith("m"):
+                    path = f"{directory}/{name}"
+                    saved_key = path.removeprefix(f"{self.root}/{place}/")
+                    yield StoredFile(bucket, key, zs3.id_of(name), path, (place, saved_key))
+
+    def find_record(self, file: StoredFile, content: zs3.FileContent) -> Record | None:
+        """Return the record of an open file, or None if it has none.
+
+        Raises ValueError if the record is malformed, or OSError.
+        """
+        text = self.read(content.file, content.status, *file.place)
+        if text != b"{}":
+            return decode_record(file.key, text)
+        # The server ignores a sidecar file whose records don't fit the file's size and time.
+        for path in self._side_paths(*file.place, content.status):
+            with contextlib.suppress(FileNotFoundError), open(path, "rb") as sidecar:
+                fields = json.load(sidecar)
+                records = [
+                    decode_record(file.key, json.dumps(each).encode())
+                    for each in (fields if isinstance(fields, list) else [fields])
+                    if each
+                ]
+                same_time = [
+                    each for each in records if each.mtime_ns == content.status.st_mtime_ns
+                ]
+                return next(iter(same_time or records), None)
+        return None
+
+
+# --- Checking a file ---
+
+
+class Snapshot(NamedTuple):
+    """An open file and its metadata."""
+
+    content: zs3.FileContent
+    record: Record | None
+    is_malformed: bool = False  # the file has a record that cannot be decoded
+
+
+class KeyLocks(zs3.FileStore):
+    """Provides only FileStore.lock(). A complete FileStore would create files."""
+
+    def __init__(self, directory: DataDirectory) -> None:
+        self.files = directory
+
+
+@contextlib.contextmanager
+def opened(directory: DataDirectory, file: StoredFile) -> Iterator[Snapshot]:
+    """Open a file and read its metadata. Raises OSError."""
+    descriptor = os.open(file.path, os.O_RDONLY | os.O_NONBLOCK)  # opening a FIFO would block
+    try:
+        content = zs3.FileContent(descriptor, zs3.file_status(descriptor))
+        try:
+            snapshot = Snapshot(content, directory.find_record(file, content))
+        except ValueError:
+            snapshot = Snapshot(content, None, is_malformed=True)
+        yield snapshot
+    finally:
+        os.close(descriptor)
+
+
+def essence(snapshot: Snapshot) -> tuple[object, ...]:
+    """Return what a result depends on. Changing an object's tags does not change it."""
+    record = snapshot.record
+    digest = record and (record.mtime_ns, record.info.size, record.info.etag)
+    return identity(snapshot.content.status), digest, snapshot.is_malformed
+
+
+def compare(snapshot: Snapshot, on_read: Callable[[int], None]) -> Result:
+    """Compare an open file with its metadata."""
+    content, record, is_malformed = snapshot
+    status = content.status
+    if is_malformed:
+        return Result(State.CORRUPTED, "its metadata is malformed", status)
+    if record is None or not (has_digest_etag(record.info) or full_checksum(record.info)):
+        return Result(State.UNCHECKED, status=status)
+
+    def read() -> Blocks:
+        for block in content.chunks(0, status.st_size):
+            on_read(len(block))
+            yield block
+
+    expected = record.info
+    reason = f"it has {status.st_size:,} bytes instead of {expected.size:,}"
+    if status.st_size == expected.size:
+        try:
+            if matches(expected, read):
+                return Result(State.INTACT, status=status)
+        except OSError as error:
+            if error.errno == errno.ESTALE:  # another machine has just replaced the file
+                raise
+            return Result(State.CORRUPTED, f"reading failed: {error.strerror}", status, expected)
+        reason = "its content does not match its checksum"
+    if status.st_mtime_ns != record.mtime_ns:
+        return Result(State.EDITED, "another application has changed the file", status)
+    return Result(State.CORRUPTED, reason, status, expected)
+
+
+def check_file(
+    directory: DataDirectory, file: StoredFile, on_read: Callable[[int], None]
+) -> Result | None:
+    """Check a file, and call on_read(bytes) for each block. Return None if the file is gone.
+
+    During a write, a file and its sidecar file can briefly disagree. Any result other than INTACT
+    therefore counts only if both look the same again while no write to the key is in progress.
+    """
+    for _ in range(zs3.RACE_TRIES):
+        try:
+            with opened(directory, file) as first:
+                result = compare(first, on_read)
+            if result.state is State.INTACT:
+                return result
+            with KeyLocks(directory).lock(file.bucket, file.key), opened(directory, file) as second:
+                if essence(second) == essence(first):
+                    return result
+        except OSError as error:
+            if error.errno in zs3.NO_FILE:
+                return None
+            if error.errno != errno.ESTALE:
+                return Result(State.UNREADABLE, error.strerror or str(error))
+    return Result(State.UNCHECKED)  # it keeps changing

@@ -1,0 +1,148 @@
+"""Replace corrupted files with copies from the mirror's target, for `zs3 verify --repair`.
+
+A copy is used only if it matches the local object's own ETag or checksum. The repaired file keeps
+its metadata, version ID and date, so a repair is not a write: it creates no version and no event.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import secrets
+import shutil
+from collections.abc import Callable, Iterator
+
+import zs3
+from zs3 import os  # on Windows, this variant can rename a file that is open
+
+from ..extensions.remote_server import FAILURES, RemoteError, RemoteServer, describe_error
+from .verify_files import Result, StoredFile, identity, matches
+
+MAX_CANDIDATES = 20  # how many of the target's versions to download for one file
+
+
+class RepairError(Exception):
+    """A file could not be repaired. The message says why."""
+
+
+def require_owner(root: str) -> None:
+    """Raise ValueError unless this user owns the server's files.
+
+    A repair can create lock files, which the server could not open if they had another owner.
+    """
+    with contextlib.suppress(AttributeError, FileNotFoundError):  # Windows, or a new directory
+        owner = os.stat(f"{root}/.locks").st_uid
+        if owner != os.geteuid():
+            raise ValueError(
+                f"--repair must run as the server's user: put sudo -u '#{owner}' before the command"
+            )
+
+
+class Repairer:
+    """Repairs the files of one data directory, also while a server uses it."""
+
+    def __init__(self, root: str, mirror_url: str, on_read: Callable[[int], None]) -> None:
+        """on_read(bytes) is called for each downloaded block. Raises ValueError or OSError."""
+        try:
+            self._target = RemoteServer(mirror_url)
+        except ValueError as error:
+            raise ValueError(f"--mirror: {error}") from None
+        require_owner(root)
+        api = zs3.API.copy()
+        api.extensions |= set(zs3.BUNDLED_EXTENSIONS)  # a repair is safe under Object Lock too
+        self._store = zs3.FileStore(root, api=api)
+        self._on_read = on_read
+
+    def close(self) -> None:
+        self._target.close()
+        self._store.close()
+
+    def repair(self, file: StoredFile, found: Result) -> None:
+        """Replace a corrupted file. Raises RepairError."""
+        if found.expected is None or found.status is None:
+            raise RepairError("there is no checksum with which to verify a copy")
+        try:
+            candidates = self._candidates(file, found.expected)
+            for candidate in candidates:
+                if self._try_copy(file, found.expected, found.status, candidate):
+                    return
+        except FAILURES as error:
+            raise RepairError(describe_error(error)) from None
+        if not candidates:
+            raise RepairError("the mirror's target has no object with this key and size")
+        raise RepairError("no copy on the mirror's target matches the checksum")
+
+    def _candidates(self, file: StoredFile, expected: zs3.ObjectInfo) -> list[zs3.Version]:
+        """Return the target's versions that could have the right content, the likeliest first.
+
+        The target has its own version IDs, and its ETags can differ for the same content.
+        """
+        try:
+            versions = self._versions(file, include_noncurrent=True)
+        except RemoteError as error:
+            if not (error.is_unsupported or error.code == "AccessDenied"):
+                raise
+            versions = self._versions(file, include_noncurrent=False)
+        fitting = [each for each in versions if each.info.size == expected.size]
+        return sorted(fitting, key=lambda each: each.info.etag != expected.etag)[:MAX_CANDIDATES]
+
+    def _versions(self, file: StoredFile, include_noncurrent: bool) -> list[zs3.Version]:
+        listing = self._target.scan(file.bucket, file.key, versions=include_noncurrent)
+        same_key = itertools.takewhile(lambda version: version.key == file.key, listing)
+        return [version for version in same_key if not version.is_marker]
+
+    def _try_copy(
+        self,
+        file: StoredFile,
+        expected: zs3.ObjectInfo,
+        corrupted: os.stat_result,
+        candidate: zs3.Version,
+    ) -> bool:
+        """Download a version, and put it in the file's place if it matches. Raises FAILURES."""
+        with self._temporary_file(file) as (path, descriptor):
+            version = "" if candidate.is_latest else candidate.id
+            size = 0
+            for block in self._target.download(file.bucket, file.key, candidate.info.etag, version):
+                size += len(block)
+                if size > expected.size:
+                    return False
+                zs3.write_all(descriptor, memoryview(block))
+                self._on_read(len(block))
+            os.fsync(descriptor)
+            copy = zs3.FileContent(descriptor, os.fstat(descriptor))
+            read = functools.partial(copy.chunks, 0, size)
+            if size != expected.size or not matches(expected, read):
+                return False
+            self._replace(file, path, expected, corrupted)
+        return True
+
+    @contextlib.contextmanager
+    def _temporary_file(self, file: StoredFile) -> Iterator[tuple[str, int]]:
+        """Yield the path and the descriptor of a new file on the same disk as `file`."""
+        files = self._store.files
+        is_in_bucket = file.path.startswith(f"{files.root}/{file.bucket}/")
+        directory = files.temp_folder(file.bucket) if is_in_bucket else f"{files.root}/.tmp"
+        path = f"{directory}/repair-{secrets.token_hex(8)}"
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+        try:
+            yield path, descriptor
+        finally:
+            os.close(descriptor)
+            zs3.discard(path)
+
+    def _replace(
+        self, file: StoredFile, copy: str, expected: zs3.ObjectInfo, corrupted: os.stat_result
+    ) -> None:
+        """Give a verified copy the file's metadata, and rename it into place."""
+        with self._store.lock(file.bucket, file.key):  # it guards all versions of the key
+            if not os.path.exists(file.path) or identity(os.stat(file.path)) != identity(corrupted):
+                raise RepairError("a client has just replaced or deleted it; verify again")
+            with contextlib.suppress(AttributeError, PermissionError):  # not a group of this user
+                os.chown(copy, -1, corrupted.st_gid)
+            shutil.copystat(file.path, copy)  # the mode, the times and the extended attributes
+            if self._store.files.stat(copy, *file.place).etag != expected.etag:
+                raise RepairError("its metadata could not be copied")
+            zs3.sync(copy)
+            os.rename(copy, file.path)
+        zs3.sync(os.path.dirname(file.path))
