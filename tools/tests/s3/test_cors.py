@@ -7,6 +7,7 @@ import json
 
 import pytest
 
+import zs3
 from support.client import Answer, Client
 
 RULE = {"AllowedOrigin": "https://app.shop.example", "AllowedMethod": "GET"}
@@ -92,7 +93,11 @@ def test_rules_that_an_earlier_release_accepted_are_still_applied(disk: Client) 
 def test_a_configuration_is_returned_without_unknown_elements(disk: Client) -> None:
     """A browser that opens a presigned URL of it would run scripts in these elements."""
     script = '<x:script xmlns:x="http://www.w3.org/1999/xhtml">alert()</x:script>'
-    put(disk, configuration(ID="a &lt;b&gt;").replace(b"<ID>", script.encode() + b"<ID>")).ok()
+    stored = configuration(ID="a &lt;b&gt;").replace(b"<ID>", script.encode() + b"<ID>")
+    assert put(disk, stored).error == "MalformedXML"
+    store = zs3.FileStore(str(disk.folder.parent))  # earlier releases stored such documents
+    store.change(disk.bucket, "", "cors", stored.decode())
+    store.close()
     body = disk.on_bucket("GET", "cors").ok().body
     assert b"script" not in body and b"<ID>a &lt;b&gt;</ID>" in body
 

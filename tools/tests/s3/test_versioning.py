@@ -310,7 +310,7 @@ def test_the_versioning_of_a_bucket(s3: Client) -> None:
     assert s3.on_bucket("GET", "versioning").ok().text("MfaDelete") == "Disabled"
     mfa = "<Status>Enabled</Status><MfaDelete>Enabled</MfaDelete>"
     for inner, code in (
-        ("", "MalformedXML"),
+        ("", "IllegalVersioningConfigurationException"),
         ("<Status>on</Status>", "MalformedXML"),
         (mfa, "NotImplemented"),
     ):

@@ -254,9 +254,7 @@ def test_settings_of_a_bucket_on_aws_are_kept_without_effect():
         for key in ("a", "parts", "copy"):  # the default encryption of the bucket
             assert s3.head_object(**place, Key=key)["ServerSideEncryption"] == "AES256"
         s3.delete_bucket_encryption(**place)
-        assert "ServerSideEncryption" not in s3.put_object(**place, Key="a", Body=b"meow")
-        with pytest.raises(s3.exceptions.ClientError, match="ConfigurationNotFound"):
-            s3.get_bucket_encryption(**place)
+        assert s3.get_bucket_encryption(**place)["ServerSideEncryptionConfiguration"] != encryption
         encryption["Rules"][0]["ApplyServerSideEncryptionByDefault"]["SSEAlgorithm"] = "aws:kms"
         moves[0]["StorageClass"] = "CHEAP"
         with pytest.raises(s3.exceptions.ClientError, match="NotImplemented"):

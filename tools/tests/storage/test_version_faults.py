@@ -448,3 +448,26 @@ def test_whatever_happens_no_version_is_lost_or_deleted_early(tmp_path: Path, se
         env=os.environ | {"PYTHONPATH": path}, capture_output=True, text=True,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout[-1000:] + done.stderr
+
+
+def test_a_failed_overwrite_keeps_the_sidecar_metadata_of_a_restored_version(monkeypatch):
+    monkeypatch.delattr(zs3.os, "setxattr", raising=False)  # as on macOS
+    place = zs3.PortableFiles.rename
+
+    def fail_in_the_bucket(files, temp, path, bucket):
+        if bucket == "photos":
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return place(files, temp, path, bucket)
+
+    with zs3.start(bucket="photos") as server:
+        s3 = server.client()
+        s3.put_bucket_versioning(Bucket="photos", VersioningConfiguration={"Status": "Enabled"})
+        key = {"Bucket": "photos", "Key": "k"}
+        first = s3.put_object(**key, Body=b"A", Metadata={"m": "1"})
+        s3.delete_object(**key, VersionId=s3.put_object(**key, Body=b"B")["VersionId"])
+        monkeypatch.setattr(zs3.PortableFiles, "rename", fail_in_the_bucket)
+        with pytest.raises(s3.exceptions.ClientError, match="InsufficientStorage"):
+            s3.put_object(**key, Body=b"CC")
+        found = s3.head_object(**key)
+    assert (found["ETag"], found["VersionId"]) == (first["ETag"], first["VersionId"])
+    assert found["Metadata"] == {"m": "1"}

@@ -31,6 +31,7 @@ STATUS = {
     "InvalidTag": 400, "InvalidToken": 400, "NoSuchVersion": 404,
     "NoSuchAnnotation": 404, "NoSuchConfiguration": 404,
     "AuthorizationHeaderMalformed": 400,
+    "IllegalLocationConstraintException": 400, "IllegalVersioningConfigurationException": 400,
     "ConditionalRequestConflict": 409,
     "AuthorizationQueryParametersError": 400,
     "BadDigest": 400, "BadRequest": 400, "BucketAlreadyExists": 409, "BucketAlreadyOwnedByYou": 409,

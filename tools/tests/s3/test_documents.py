@@ -1,0 +1,117 @@
+"""Each element of an XML request body takes effect, or the request is rejected."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+import zs3
+from support.checksums import md5_base64
+from support.client import complete_document
+from support.servers import ACL, Server
+
+TAG = "<Tag><Key>a</Key><Value>b</Value></Tag>"
+OWNER = f"<ID>{zs3.OWNER_ID}</ID>"
+# Sub-resource -> a valid document.
+DOCUMENTS = {
+    "acl": f"<AccessControlPolicy><Owner>{OWNER}</Owner><AccessControlList><Grant><Grantee>{OWNER}"
+    "</Grantee><Permission>FULL_CONTROL</Permission></Grant></AccessControlList>"
+    "</AccessControlPolicy>",
+    "accelerate": "<AccelerateConfiguration><Status>Suspended</Status></AccelerateConfiguration>",
+    "cors": "<CORSConfiguration><CORSRule><ID>a</ID><AllowedOrigin>*</AllowedOrigin><AllowedMethod>"
+    "GET</AllowedMethod><MaxAgeSeconds>1</MaxAgeSeconds></CORSRule></CORSConfiguration>",
+    "delete": "<Delete><Quiet>true</Quiet><Object><Key>k</Key></Object></Delete>",
+    "encryption": "<ServerSideEncryptionConfiguration><Rule><ApplyServerSideEncryptionByDefault>"
+    "<SSEAlgorithm>AES256</SSEAlgorithm></ApplyServerSideEncryptionByDefault><BucketKeyEnabled>true"
+    "</BucketKeyEnabled></Rule></ServerSideEncryptionConfiguration>",
+    "lifecycle": f"<LifecycleConfiguration><Rule><ID>a</ID><Status>Enabled</Status><Filter>{TAG}"
+    "</Filter><Expiration><Days>1</Days></Expiration></Rule></LifecycleConfiguration>",
+    "ownershipControls": "<OwnershipControls><Rule><ObjectOwnership>ObjectWriter</ObjectOwnership>"
+    "</Rule></OwnershipControls>",
+    "publicAccessBlock": "<PublicAccessBlockConfiguration><BlockPublicAcls>true</BlockPublicAcls>"
+    "</PublicAccessBlockConfiguration>",
+    "requestPayment": "<RequestPaymentConfiguration><Payer>BucketOwner</Payer>"
+    "</RequestPaymentConfiguration>",
+    "tagging": f"<Tagging><TagSet>{TAG}</TagSet></Tagging>",
+    "versioning": "<VersioningConfiguration><Status>Enabled</Status><MfaDelete>Disabled</MfaDelete>"
+    "</VersioningConfiguration>",
+    "website": "<WebsiteConfiguration><IndexDocument><Suffix>i</Suffix></IndexDocument>"
+    "<ErrorDocument><Key>e</Key></ErrorDocument></WebsiteConfiguration>",
+    "": "<CreateBucketConfiguration><LocationConstraint>us-east-1</LocationConstraint>"
+    f"<Tags>{TAG}</Tags></CreateBucketConfiguration>",
+}
+REPEATABLE = {"AllowedOrigin", "AllowedMethod"}
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    data = tmp_path_factory.mktemp("documents") / "data"
+    with Server(ACL, "--cloud-headers", data=data) as server:
+        yield server
+
+
+@pytest.fixture
+def s3(server, request):
+    client = server.client(f"b-{zs3.sha256_hex(request.node.name.encode())[:16]}")
+    client.on_bucket("PUT").ok()
+    yield client
+    client.close()
+
+
+def send(s3, name, text):
+    body = text.encode()
+    method = "POST" if name == "delete" else "PUT"
+    return s3.on_bucket(method, name, body, {"content-md5": md5_base64(body)})
+
+
+def damaged(text):
+    """Yield the document with an unknown child in each element, and with each text repeated."""
+    for end in re.finditer("</", text):
+        yield f"{text[: end.start()]}<Unknown>1</Unknown>{text[end.start() :]}"
+    for leaf in re.finditer(r"<(\w+)>[^<]*</\1>", text):
+        if leaf[1] not in REPEATABLE:
+            yield text[: leaf.end()] + leaf[0] + text[leaf.end() :]
+
+
+@pytest.mark.parametrize("name", DOCUMENTS)
+def test_an_unknown_or_repeated_element_is_rejected_anywhere(s3, name):
+    for text in damaged(DOCUMENTS[name]):
+        assert send(s3, name, text).error in ("MalformedXML", "NotImplemented"), text
+    send(s3, name, DOCUMENTS[name]).ok()
+
+
+def test_a_list_of_parts_with_an_unknown_or_repeated_element_is_rejected(s3):
+    upload = s3.create_upload("k")
+    text = complete_document([(1, s3.put_part("k", upload, 1, b"x").etag)]).decode()
+    for wrong in damaged(text):
+        assert s3.on_key("POST", "k", {"uploadId": upload}, wrong.encode()).error == "MalformedXML"
+    s3.on_key("POST", "k", {"uploadId": upload}, text.encode()).ok()
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new"),
+    [
+        ("delete", "true", "yes"),
+        ("versioning", "Disabled", "Off"),
+        ("lifecycle", "</Days>", "</Days><ExpiredObjectDeleteMarker>1</ExpiredObjectDeleteMarker>"),
+        ("cors", "CORSRule", "Rule"),
+        ("tagging", TAG, "a=b"),
+        ("requestPayment", "<Payer>BucketOwner</Payer>", "<Status>Suspended</Status>"),
+    ],
+)
+def test_a_value_that_would_have_no_effect_is_rejected(s3, name, old, new):
+    answer = send(s3, name, DOCUMENTS[name].replace(old, new))
+    assert answer.error in ("MalformedXML", "NotImplemented")
+
+
+@pytest.mark.parametrize("name", ["cors", "website"])
+def test_a_document_that_is_not_utf_8_is_rejected(s3, name):
+    body = re.sub(">[ai]<", ">\xe9<", DOCUMENTS[name]).encode("latin-1")
+    assert s3.on_bucket("PUT", name, body).error == "MalformedXML"
+
+
+def test_misspelled_tags_do_not_delete_the_tags(s3):
+    send(s3, "tagging", DOCUMENTS["tagging"]).ok()
+    assert send(s3, "tagging", DOCUMENTS["tagging"].replace("Tag>", "tag>")).status == 400
+    assert s3.on_bucket("GET", "tagging").texts("TagSet/Tag/Key") == ["a"]
