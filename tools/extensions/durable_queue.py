@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import errno
 import itertools
 import json
 import re
@@ -21,7 +22,19 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 # On Windows, zs3 replaces `os` and `fcntl` with versions that behave as they do on POSIX systems.
-from zs3 import LOG, ClientDisconnected, S3Error, discard, fcntl, flocked, os, sync, write_all
+from zs3 import (
+    LOG,
+    ClientDisconnected,
+    S3Error,
+    Settings,
+    check_data_directory,
+    discard,
+    fcntl,
+    flocked,
+    os,
+    sync,
+    write_all,
+)
 
 MAX_UNSAVED = 10_000  # messages that a process keeps in memory while the disk cannot store them
 COUNT_SECONDS = 10.0  # how long the length of a queue is cached
@@ -65,12 +78,22 @@ def read_file(file: int) -> bytes:
     return bytes(os.pread(file, os.fstat(file).st_size, 0))
 
 
+def make_directory(settings: Settings, path: str) -> None:
+    """Create a directory, unless the data directory's disk is unmounted. Raises OSError."""
+    try:
+        check_data_directory(settings)
+    except S3Error:
+        raise OSError(errno.ENODEV, "the data directory was unmounted or replaced") from None
+    os.makedirs(path, exist_ok=True)
+
+
 class SharedState:
     """A small JSON object in a file, which all workers can read and update.
 
     While the file cannot be written, a process keeps its updates in memory."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, settings: Settings, path: str) -> None:
+        self.settings = settings
         self.path = path
         self._unsaved: State | None = None
         self._lock = threading.Lock()  # guards _unsaved
@@ -105,7 +128,7 @@ class SharedState:
         """Merge the result of change(state) into the state, atomically."""
         with self._lock:
             try:
-                os.makedirs(os.path.dirname(self.path), exist_ok=True)
+                make_directory(self.settings, os.path.dirname(self.path))
                 with flocked(self.path) as file:
                     stored = self._parse(file.fileno())
                     state = stored if self._unsaved is None else self._unsaved
@@ -134,12 +157,12 @@ class SharedState:
 
 
 class DurableQueue:
-    """The messages in one directory. Each process has its own instance."""
+    """The messages in DATA/.NAME. Each process has its own instance."""
 
-    def __init__(self, directory: str, fsync: bool = False) -> None:
-        self.directory = directory
-        self.fsync = fsync
-        self.state = SharedState(f"{directory}.state")
+    def __init__(self, settings: Settings, name: str) -> None:
+        self.settings = settings
+        self.directory = f"{settings.options['data_dir']}/.{name}"
+        self.state = SharedState(settings, f"{self.directory}.state")
         self._unsaved: collections.deque[Entry] = collections.deque()
         self._saving = threading.Lock()  # lets one thread at a time empty _unsaved
         self._undeletable: set[str] = set()  # finished messages on a read-only disk
@@ -153,11 +176,11 @@ class DurableQueue:
     def _create(self, name: str, data: bytes | memoryview, stack: contextlib.ExitStack) -> int:
         """Write a new file, which stays locked until `stack` is closed. Raises OSError."""
         path = f"{self.directory}/{name}"
-        os.makedirs(self.directory, exist_ok=True)
+        make_directory(self.settings, self.directory)
         file = stack.enter_context(flocked(path)).fileno()
         try:
             write_all(file, memoryview(data))
-            if self.fsync:
+            if self.settings.options["fsync"]:
                 sync(path, self.directory)
         except OSError:
             discard(path)
@@ -366,7 +389,7 @@ class DurableQueue:
         while self._sender_lock is None:
             try:
                 try:
-                    os.makedirs(self.directory, exist_ok=True)
+                    make_directory(self.settings, self.directory)
                     self._sender_lock = self._try_lock(os.O_RDWR | os.O_CREAT, fcntl.LOCK_EX)
                 except OSError:
                     if not os.access(f"{self.directory}.lock", os.F_OK):

@@ -26,7 +26,17 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 from urllib.parse import quote, urlencode
 
-from zs3 import TAGS, ObjectInfo, Store, Version, Versions, existing, versions_in
+from zs3 import (
+    TAGS,
+    ObjectInfo,
+    Settings,
+    Store,
+    Version,
+    Versions,
+    check_data_directory,
+    existing,
+    versions_in,
+)
 
 from .mirror_target import Target, UnsafeKeyError, has_same_metadata, tags_of
 from .remote_server import RemoteError
@@ -130,17 +140,16 @@ class Replicator:
     def __init__(
         self,
         store: Store,
+        settings: Settings,
         target: Target,
         pairing: Pairing,
-        overwrites: bool,
-        skipped: Callable[[], float],
         requeue: Callable[[Change], None] | None,
     ) -> None:
         self.store = store
         self.target = target
         self.pairing = pairing
-        self.overwrites = overwrites  # --mirror-overwrite
-        self.skipped = skipped  # returns how far a test has moved the store's clock
+        self.settings = settings
+        self.overwrites: bool = settings.options["mirror_overwrite"]
         self.requeue = requeue  # in a cluster: see _check_for_race
 
     def prepare(self, bucket: str) -> Versions | None:
@@ -280,6 +289,7 @@ class KeyJob:
         is_deleted = any(change.kind == DELETION for change in self.changes)
         if not (self.remote and self.is_exact and is_deleted):
             return Outcome.UNCHANGED
+        check_data_directory(self.replicator.settings)  # on an unmounted disk, every key is absent
         self.target.delete(self.bucket, self.key)
         self._check_for_race(None)
         return Outcome.SENT
@@ -347,7 +357,7 @@ class KeyJob:
             return Outcome.SENT
 
         began = min(change.began for change in self.changes)
-        after = began - HISTORY_SECONDS - self.replicator.skipped()
+        after = began - HISTORY_SECONDS - self.replicator.settings.skipped()
         listed = versions.scan(self.bucket, self.key, "", "", "")
         local = history(listed, self.key, after, CONTEXT_VERSIONS)
         listed = self.target.scan(self.bucket, True, self.key)

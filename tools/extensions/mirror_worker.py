@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from zs3 import LOG, Settings, Store, existing
+from zs3 import LOG, Settings, Store, check_data_directory, existing
 
 from .durable_queue import DurableQueue, Entry, new_name, queued_at
 from .mirror_resync import Resync
@@ -49,8 +49,8 @@ class Queues:
 
     def __init__(self, settings: Settings) -> None:
         self.directory = f"{settings.options['data_dir']}/.mirror"
-        self.waiting = DurableQueue(f"{self.directory}/notes", settings.options["fsync"])
-        self.rejected = DurableQueue(f"{self.directory}/refused", settings.options["fsync"])
+        self.waiting = DurableQueue(settings, "mirror/notes")
+        self.rejected = DurableQueue(settings, "mirror/refused")
         self.state = self.waiting.state
 
     def leave_to_resync(self, began: float) -> None:
@@ -94,6 +94,7 @@ class Worker:
 
     def __init__(self, store: Store, settings: Settings, queues: Queues) -> None:
         self.store = store
+        self.settings = settings
         self.queues = queues
         self.client: RemoteServer = settings.options["mirror"]
         self.target = Target(self.client, self._request_resync)
@@ -102,10 +103,9 @@ class Worker:
         pairing, self._is_pairing_saved = Pairing.load(self._pairing_path, name)
         self.replicator = Replicator(
             store,
+            settings,
             self.target,
             pairing,
-            overwrites=settings.options["mirror_overwrite"],
-            skipped=settings.skipped,
             requeue=self._requeue if settings.options["distributed"] else None,
         )
 
@@ -175,6 +175,7 @@ class Worker:
 
     def _schedule(self) -> None:
         """Fill the lanes, and start whatever is due."""
+        check_data_directory(self.settings)
         self.queues.waiting.tidy()
         self.queues.rejected.tidy()
         self._save_pairing()
@@ -254,6 +255,7 @@ class Worker:
     def _is_outage(self, bucket: str) -> bool:
         """After a failure, find out whether other keys would fail too. If so, go offline."""
         if self._online:
+            check_data_directory(self.settings)
             self.store.list_buckets()  # raises if the cause is a cluster without a quorum
             try:
                 self.client.check(bucket)
@@ -377,6 +379,7 @@ class Worker:
             if isinstance(error, UnsafeKeyError) or not self._is_outage(place[0]):
                 self._reject(place, tasks, error, time.monotonic() - began)
             return None
+        check_data_directory(self.settings)  # without the disk, every key seems to need nothing
         for task in tasks:
             if isinstance(task.source, DurableQueue):
                 task.source.remove(task.name)
@@ -506,6 +509,7 @@ class Worker:
                     text = f"cannot resync the bucket {bucket}: {describe_error(error)}"
                     resync.errors[bucket] = text
                     self.target.forget_buckets()
+        check_data_directory(self.settings)  # without the disk, there was nothing to compare
         for place in unseen:  # they differed, perhaps in a way that listings don't show
             self._submit(resync, Change(*place, RESYNC))
 

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import subprocess
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-import zs3
 from support.mirrors import (
     ENABLED,
+    Answered,
+    Asked,
     Pair,
     error,
     history,
@@ -218,21 +221,17 @@ def test_a_corrupted_queue_file_stops_nothing_and_is_reported(pair: Pair) -> Non
     assert pair.there.keys() == ["k"] and "could not be queued" in pair.report()["problems"][0]
 
 
-def test_new_credentials_in_the_file_are_used_after_a_reload(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.skipif(not hasattr(signal, "SIGHUP"), reason="Windows has no SIGHUP")
+def test_new_credentials_in_the_file_are_used_after_SIGHUP(pair: Pair) -> None:
     file = pair.folder / "url"
     file.write_text(pair.line.url.replace(ADMIN[2], "expired"))
-    monkeypatch.setenv("ZS3_MIRROR_FILE", str(file))
-    with zs3.start(extension="mirror", bucket="photos") as first:
-        first.client().put_object(Bucket="photos", Key="a")
-        assert pair.there.head("a").status == 404
-        file.write_text(pair.line.url)
-        service = zs3.RUNNING[first].service
-        for reload in service.settings.api.steps_of(zs3.RELOADED):
-            reload(service)
-        first.client().put_object(Bucket="photos", Key="b")
-    assert pair.there.keys() == ["a", "b"]
+    options = ("--extension=mirror", "--bucket=photos", "--workers=2")
+    first, here = pair.serve("first", *options, environment={"ZS3_MIRROR_FILE": str(file)})
+    here.put("k").ok()
+    first.wait_for_line("rejected the credentials")
+    file.write_text(pair.line.url)
+    first.process.send_signal(signal.SIGHUP)
+    wait_until(lambda: pair.there.head("k").status == 200)
 
 
 # --- Disks ----------------------------------------------------------------------------------------
@@ -268,6 +267,35 @@ def test_a_deletion_on_a_full_disk_is_counted_and_reaches_the_target(pair: Pair)
     (disk / ".filler").unlink()
     wait_until(lambda: pair.report()["caught_up"])
     assert pair.there.keys() == []
+
+
+def test_without_its_data_directory_the_mirror_writes_and_deletes_nothing(pair: Pair) -> None:
+    provider, is_asked, release = pair.provider(), threading.Event(), threading.Event()
+    pair.callback(release.set)
+    pair.start_first(url=provider.url, RESYNC_SECONDS=0.2)
+    pair.here.put("k", b"1").ok()
+    pair.settle()
+
+    def answer(asked: Asked) -> Answered:
+        if asked.target == "/photos/k":
+            is_asked.set()
+            release.wait(30)
+        return provider.forward(asked)
+
+    provider.answer = answer
+    pair.here.delete("k").ok()
+    assert is_asked.wait(30)
+    pair.here.put("k", b"2").ok()
+    data = pair.folder / "first"
+    data.rename(pair.folder / "away")
+    data.mkdir()
+    pair.first.wait_for_line("mirror: .*unmounted or replaced")
+    release.set()
+    time.sleep(1)  # for the mirror to do harm
+    assert pair.there.get("k").body == b"1" and not [*data.iterdir()]
+    data.rmdir()
+    (pair.folder / "away").rename(data)
+    wait_until(lambda: pair.there.get("k").body == b"2")
 
 
 def test_queued_changes_are_sent_once_from_a_read_only_disk(pair: Pair) -> None:
