@@ -1,24 +1,183 @@
-"""A short run of benchmark.py."""
+"""benchmark.py: its load generators count correctly, and short runs report every row."""
 
 from __future__ import annotations
 
+import http.server
 import re
+import shutil
 import subprocess
 import sys
+import threading
+import time
+from contextlib import ExitStack, contextmanager
+from xml.etree import ElementTree
 
 import pytest
 
 from support.servers import HERE
 
+if sys.platform != "linux":
+    pytest.skip("benchmark.py runs on Linux", allow_module_level=True)
+
+from benchmarking import reports
+from benchmarking.load import GENERATORS
+from benchmarking.servers import Server
+from benchmarking.workloads import signed_request
+
+OLD = f"old={HERE / 'zs3.py'}"
+
+
+def needs(program):
+    return pytest.mark.skipif(not shutil.which(program), reason=f"{program} is not installed")
+
+
+each_generator = pytest.mark.parametrize(
+    "generator", ["built-in", pytest.param("wrk", marks=needs("wrk"))]
+)
+
+
+def benchmark(*arguments):
+    command = [sys.executable, HERE / "benchmark.py", "--rounds=1", "--seconds=0.05", *arguments]
+    return subprocess.run(command, check=False, capture_output=True, text=True)
+
+
+def output_of(*arguments):
+    done = benchmark(*arguments)
+    assert done.returncode == 0, done.stderr
+    assert not re.search("failed|not measured", done.stderr), done.stderr
+    return done.stdout
+
+
+class RecordingServer(http.server.ThreadingHTTPServer):
+    request_queue_size = 64
+
+
+@contextmanager
+def recording_server(seen, delay=0):
+    """Yield the address of a server that records GET /NUMBER, and rejects every fourth number."""
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+
+        def do_GET(self):
+            number = int(self.path[1:])
+            seen.append(number)
+            time.sleep(delay)
+            self.send_response_only(200 if number % 4 else 503)
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+
+    with RecordingServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+        try:
+            yield server.server_address
+        finally:
+            server.shutdown()
+
+
+def numbered_requests(count):
+    return [[b"GET /%d HTTP/1.1\r\nHost: test\r\n\r\n" % number] for number in range(count)]
+
+
+@each_generator
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_each_request_is_sent_once_and_only_successes_count(generator, nodes):
+    seen = [[] for _ in range(nodes)]
+    with ExitStack() as stack:
+        addresses = [stack.enter_context(recording_server(numbers)) for numbers in seen]
+        outcome = GENERATORS[generator](addresses, numbered_requests(100), 8, 60)
+    assert all(seen)
+    assert sorted(number for numbers in seen for number in numbers) == list(range(100))
+    assert sorted(outcome.sent) == list(range(100))
+    assert outcome.successes == 75
+
+
+@each_generator
+def test_sending_stops_in_time_and_outstanding_responses_count(generator):
+    seen = []
+    with recording_server(seen, delay=0.05) as address:
+        outcome = GENERATORS[generator]([address], numbered_requests(1000), 4, 0.2)
+    assert 0 < len(seen) <= 4 * 5
+    assert sorted(outcome.sent) == sorted(seen)
+    assert outcome.successes == sum(number % 4 != 0 for number in seen)
+    assert outcome.seconds >= 0.2
+    assert outcome.latency(0.5) >= 0.05
+
+
+def test_requests_for_one_object_have_different_signatures(tmp_path):
+    server = Server("other=http://127.0.0.1:1,access,secret", tmp_path)
+    heads = [signed_request(server, "GET", "/bucket/key")[0] for _ in range(100)]
+    assert len({re.search(rb"Signature=(\w+)", head)[1] for head in heads}) == 100
+
+
+def test_markdown_has_medians_and_puts_clusters_in_rows_of_their_own():
+    rates = {"zs3": [1000, 3000, 2000], "garage": [4000, 4000, 1000], "zs3-cluster": [50, 60, 70]}
+    cells = {name: [{"rate": rate} for rate in values] for name, values in rates.items()}
+    lines = reports.markdown({"GET 1KB c50": cells}, list(rates)).splitlines()
+    assert lines[0] == "| Workload | Unit | zs3 | garage | zs3 / garage |"
+    assert lines[2] == "| GET 1 KB, 50 connections | requests/s | 2,000 | 4,000 | 0.75 |"
+    assert lines[3] == "| Three nodes, GET 1 KB, 50 connections | requests/s | 60.0 |  |  |"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["zs3", "--workloads=lsit*"], "no workload matches 'lsit*'"),
+        (["zs3", "--rounds=0"], "must be greater than zero"),
+        (["zs3", "--picture=missing/chart.svg"], "does not exist"),
+        (["zs3", "zs3"], "a different name"),
+        (["old=missing.py"], "is not a file"),
+        (["unheard-of"], "unknown server"),
+    ],
+)
+def test_a_bad_argument_is_reported_before_anything_runs(arguments, message):
+    done = benchmark(*arguments)
+    assert done.returncode == 2
+    assert message in done.stderr
+
 
 @pytest.mark.slow
-def test_benchmark_prints_the_ratios_of_two_versions():
-    options = ["--rounds=1", "--seconds=0.05", "--workloads"]
-    command = [sys.executable, str(HERE / "benchmark.py"), "zs3", f"old={HERE / 'zs3.py'}"]
-    command += [*options, "objects 1KB c8,list 2K c1,bytecodes"]
-    done = subprocess.run(command, check=True, capture_output=True, text=True)
-    assert "error" not in done.stderr
-    ratios = done.stdout.partition("zs3 / old")[2]
-    for row in ("PUT 1KB c8", "GET 1KB c8", "DELETE 1KB c8", "LIST 2K c1"):
-        assert ratios.count(f"\n{row} ") == 1
+@each_generator
+def test_benchmark_prints_the_ratios_of_two_versions(generator):
+    workloads = "objects 1KB c8*,list 2K c1,bytecodes"
+    output = output_of("zs3", OLD, f"--generator={generator}", f"--workloads={workloads}")
+    assert f"Load generator: {generator}." in output
+    ratios = output.partition("zs3 / old")[2]
+    for row in ("PUT 1KB c8", "GET 1KB c8", "DELETE 1KB c8", "GET 1KB c8 close", "LIST 2K c1"):
+        assert ratios.count(f"\n{row}  ") == 1
     assert re.search(r"\nLIST +- .* 1 ±0%\n", ratios)
+
+
+@pytest.mark.slow
+def test_the_comparison_has_the_same_rows_in_its_table_and_its_chart(tmp_path):
+    chart = tmp_path / "chart.svg"
+    options = ["--workloads=comparison", "--markdown", f"--picture={chart}"]
+    output = output_of("zs3", "zs3-cluster", *options)
+    labels = re.findall(r"^\| (.+?) \| \S+ \| [\d,.]+(?:\\\*)? \|$", output, re.MULTILINE)
+    assert labels == [
+        "PUT 1 KB, 50 connections",
+        "GET 1 KB, 50 connections",
+        "LIST of 100 keys, 8 connections",
+        "PUT 1 MB, 8 connections",
+        "GET 1 MB, 8 connections",
+        "Startup",
+        "Startup of the installed command",
+        "Idle memory",
+        "Three nodes, PUT 1 KB, 50 connections",
+        "Three nodes, GET 1 KB, 50 connections",
+    ]
+    assert [text.text for text in ElementTree.parse(chart).findall("*[@class='title']")] == labels
+    assert re.search(r"\n- zs3 \(zs3 [\d.]+\): does not flush", output)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param("minio", marks=needs("minio")),
+        pytest.param("garage", marks=needs("garage")),
+        pytest.param("garage-cluster", marks=needs("garage")),
+    ],
+)
+def test_another_server_is_set_up_and_measured(name):
+    assert re.search(r"\nLIST 100 c8 +\d", output_of(name, "--workloads=list 100 c8"))

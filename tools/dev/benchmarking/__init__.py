@@ -1,0 +1,1 @@
+"""The parts of benchmark.py: load generators, servers, workloads and reports."""

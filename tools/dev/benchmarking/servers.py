@@ -1,0 +1,407 @@
+"""Start, stop and observe the servers to measure.
+
+Every server listens on the loopback interface only, and contacts no other host.
+"""
+
+from __future__ import annotations
+
+import http.client
+import os
+import pwd
+import re
+import secrets
+import signal
+import string
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from cluster import free_port
+from signing import sign_request
+
+from .load import KB, TIMEOUT_SECONDS, Address
+
+REPOSITORY = Path(__file__).resolve().parents[3]
+ACCESS = "GK" + secrets.token_hex(12)  # Garage requires these two formats
+SECRET = secrets.token_hex(32)
+CLUSTER_NODES = 3
+
+
+@dataclass(frozen=True)
+class Kind:
+    """How to run a server.
+
+    The command and the configuration file are templates. $data is the server's own directory.
+    $files is a directory that several servers share, in which each file is an object.
+    """
+
+    command: str
+    durability: str
+    config: str = ""
+    version_option: str = "--version"
+
+
+NGINX_CONFIG = """
+daemon off; worker_processes 1; user $user; pid $data/pid; error_log $data/error.log;
+events { worker_connections 4096; }
+http {
+  access_log off; sendfile on; tcp_nodelay on; keepalive_requests 1000000;
+  client_max_body_size 0; client_body_temp_path $files/.nginx;
+  server {
+    listen 127.0.0.1:$port; root $files;
+    dav_methods PUT DELETE; create_full_put_path on;
+  }
+}
+"""
+GARAGE_CONFIG = """
+metadata_dir = "$data/$node/meta"
+data_dir = "$data/$node/data"
+db_engine = "lmdb"
+metadata_fsync = false
+data_fsync = false
+replication_factor = $nodes
+consistency_mode = "consistent"
+rpc_bind_addr = "127.0.0.1:$second_port"
+rpc_public_addr = "127.0.0.1:$second_port"
+rpc_secret = "$secret"
+
+[s3_api]
+s3_region = "us-east-1"
+api_bind_addr = "127.0.0.1:$port"
+"""
+ZS3 = "$python $program --host=127.0.0.1 --port=$port --acl=admin:$access:$secret"
+GARAGE = "garage --config $config server"
+NO_FLUSH = "does not flush a write to disk before it responds"
+GARAGE_DURABILITY = f"{NO_FLUSH} (LMDB, metadata_fsync and data_fsync off, as by default)"
+KINDS = {
+    "zs3": Kind(f"{ZS3} --data-dir=$files $workers", f"{NO_FLUSH} (no --fsync, as by default)"),
+    "zs3-cluster": Kind(
+        f"{ZS3} --data-dir=$data/$node --distributed $bootstrap",
+        f"three nodes; {NO_FLUSH} (no --fsync, as by default)",
+    ),
+    "minio": Kind(
+        "minio server --quiet --address=127.0.0.1:$port --console-address=127.0.0.1:$second_port "
+        "--certs-dir=$data/certs $data/minio",
+        "one drive; flushes each write to disk before it responds, as by default",
+    ),
+    "garage": Kind(GARAGE, GARAGE_DURABILITY, GARAGE_CONFIG),
+    "garage-cluster": Kind(
+        GARAGE,
+        f"three nodes, replication_factor 3, consistent mode; {GARAGE_DURABILITY}",
+        GARAGE_CONFIG,
+    ),
+    "rclone": Kind(
+        "rclone serve s3 --addr=127.0.0.1:$port --auth-key=$access,$secret $files", NO_FLUSH
+    ),
+    "moto": Kind(
+        "moto_server --host=127.0.0.1 --port=$port",
+        "keeps nothing after it exits",
+        version_option="",
+    ),
+    "nginx": Kind("nginx -c $config", NO_FLUSH, NGINX_CONFIG, version_option="-v"),
+}
+EXTERNAL = Kind("", "unknown, because the benchmark did not start this server")
+
+# The script that pip installs as `zs3`, with the module's directory in place of site-packages.
+INSTALLED_COMMAND = """\
+import sys
+sys.path.insert(0, {directory!r})
+from zs3 import command
+sys.exit(command())
+"""
+
+
+def environment(folder: Path) -> dict[str, str]:
+    """Return the variables for a server, without any that would change its default settings."""
+    prefixes = ("ZS3_", "MINIO_", "GARAGE_", "RCLONE_", "PYTHONDONTWRITEBYTECODE")
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(prefixes)}
+    return inherited | {
+        "PYTHONPYCACHEPREFIX": str(folder / "bytecode"),  # also works for a read-only checkout
+        "MINIO_ROOT_USER": ACCESS,
+        "MINIO_ROOT_PASSWORD": SECRET,
+        "MINIO_BROWSER": "off",
+        "MINIO_UPDATE": "off",
+        "MINIO_CALLHOME_ENABLE": "off",
+        "RUST_LOG": "warn",  # Garage logs every request otherwise
+    }
+
+
+def free_ports(count: int) -> list[int]:
+    ports: set[int] = set()
+    while len(ports) < count:
+        ports.add(free_port())
+    return list(ports)
+
+
+def sizes_mb(path: Path) -> dict[str, float]:
+    """Return the sizes in a file of /proc, by name."""
+    return {name: int(kb) / KB for name, kb in re.findall(r"(\w+):\s*(\d+) kB", path.read_text())}
+
+
+@dataclass
+class Usage:
+    """The sums over all processes of a server. Memory that they share counts for each process."""
+
+    cpu_seconds: float = 0
+    peak_mb: float = 0
+
+
+class Server:
+    """A server to measure, given as a name in KINDS, NAME=PATH or NAME=URL,ACCESS,SECRET.
+
+    PATH is a zs3.py. The name of a zs3 server can end with -cluster, or with -w and the number of
+    workers. Raises ValueError for any other argument.
+    """
+
+    def __init__(self, argument: str, folder: Path) -> None:
+        self.argument = argument
+        self.folder = folder
+        self.files = folder / "files"
+        self.name, _, place = argument.partition("=")
+        self.credential = (ACCESS, SECRET)
+        self.addresses: list[Address] = []
+        self.processes: list[subprocess.Popen[bytes]] = []
+        self.is_cluster = self.name.endswith("-cluster")
+        self.program: Path | None = None  # the zs3.py, if this is zs3
+        if external := re.fullmatch(r"http://([^:/,]+)(?::(\d+))?/?,([^,]*),([^,]*)", place):
+            self.kind = EXTERNAL
+            self.addresses = [(external[1], int(external[2] or 80))]
+            self.credential = (external[3], external[4])
+        elif "://" in place:
+            raise ValueError(f"give a running server as {self.name}=http://HOST:PORT,ACCESS,SECRET")
+        elif place or self.name.startswith("zs3"):
+            self.kind = KINDS["zs3-cluster" if self.is_cluster else "zs3"]
+            self.program = Path(place or REPOSITORY / "zs3.py").resolve()
+            if not self.program.is_file():
+                raise ValueError(f"{self.program} is not a file; give the path of a zs3.py")
+        elif self.name in KINDS:
+            self.kind = KINDS[self.name]
+        else:
+            raise ValueError(
+                f"unknown server {self.name}; use one of {', '.join(KINDS)}, "
+                "or give the server's URL or the path of its zs3.py"
+            )
+        self.has_files = "$files" in self.kind.command + self.kind.config
+
+    def version(self) -> str:
+        """Return the version that the program reports, or "" if it has no such option."""
+        if self.program:
+            command = [sys.executable, str(self.program)]
+        else:
+            command = self.kind.command.split()[:1]
+        if not command or not self.kind.version_option:
+            return ""
+        output = self.run([*command, self.kind.version_option])
+        return re.split(r" [(\[]|\n", output)[0]
+
+    def run(self, command: list[str]) -> str:
+        """Run a command with the server's environment, and return its output."""
+        done = subprocess.run(
+            command,
+            env=environment(self.folder),
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_SECONDS,
+            check=False,
+        )
+        if done.returncode:
+            raise RuntimeError(f"{command[0]} failed: {done.stderr[-500:]}")
+        return (done.stdout or done.stderr).strip()
+
+    def prepare(self, as_installed: bool) -> list[list[str]]:
+        """Choose ports, write configuration files, and return the command of each node."""
+        self.data = Path(tempfile.mkdtemp(prefix=f"{self.name}-", dir=self.folder))
+        nodes = CLUSTER_NODES if self.is_cluster else 1
+        ports = free_ports(2 * nodes)
+        self.addresses = [("127.0.0.1", port) for port in ports[:nodes]]
+        program = self.program
+        if program and as_installed:
+            script = INSTALLED_COMMAND.format(directory=str(program.parent))
+            program = self.data / "zs3"
+            program.write_text(script)
+        workers = re.search(r"-w(\d+)$", self.name)
+        commands = []
+        for node in range(nodes):
+            config = self.data / f"config-{node}"
+            values = {
+                "python": sys.executable,
+                "program": program,
+                "workers": f"--workers={workers[1]}" if workers else "",
+                "bootstrap": f"--bootstrap=127.0.0.1:{ports[0]}" if node else "",
+                "access": ACCESS,
+                "secret": SECRET,
+                "user": pwd.getpwuid(os.geteuid()).pw_name,
+                "data": self.data,
+                "files": self.files,
+                "config": config,
+                "node": node,
+                "nodes": nodes,
+                "port": ports[node],
+                "second_port": ports[nodes + node],
+            }
+            config.write_text(string.Template(self.kind.config).substitute(values))
+            words = [string.Template(word).substitute(values) for word in self.kind.command.split()]
+            commands.append([word for word in words if word])
+        return commands
+
+    def start(self, as_installed: bool = False) -> float:
+        """Start the server, and return the seconds until every node has answered a request.
+
+        With `as_installed`, zs3 starts the way the installed command does. The time does not
+        include the commands that set up Garage.
+        """
+        if self.kind is EXTERNAL:
+            return 0.0
+        commands = self.prepare(as_installed)
+        began = time.perf_counter()
+        with open(self.data / "log", "ab") as log:
+            for command in commands:
+                process = subprocess.Popen(
+                    command,
+                    cwd=self.data,
+                    env=environment(self.folder),
+                    stdout=log,
+                    stderr=log,
+                    start_new_session=True,
+                )
+                self.processes.append(process)
+        for address in self.addresses:
+            while not self.answers(address):
+                has_exited = any(process.poll() is not None for process in self.processes)
+                if has_exited or time.perf_counter() - began > TIMEOUT_SECONDS:
+                    raise RuntimeError(f"{self.name} did not start: {self.end_of_log()}")
+                time.sleep(0.002)
+        seconds = time.perf_counter() - began
+        if self.kind.command == GARAGE:
+            self.set_up_garage()
+        return seconds
+
+    def set_up_garage(self) -> None:
+        """Connect the nodes, give each a share of the data, and create the access key."""
+
+        def garage(*arguments: str, node: int = 0) -> str:
+            return self.run(["garage", "--config", str(self.data / f"config-{node}"), *arguments])
+
+        for node in range(len(self.addresses)):
+            identity = garage("node", "id", "--quiet", node=node)
+            for earlier_node in range(node):
+                garage("node", "connect", identity, node=earlier_node)
+            node_id = identity.partition("@")[0]
+            garage("layout", "assign", f"--zone=zone{node}", "--capacity=100G", node_id)
+        garage("layout", "apply", "--version=1")
+        garage("key", "import", "--yes", ACCESS, SECRET)
+        garage("key", "allow", "--create-bucket", ACCESS)
+
+    def end_of_log(self) -> str:
+        if self.kind is EXTERNAL:
+            return ""
+        return (self.data / "log").read_text(errors="replace")[-500:]
+
+    def answers(self, address: Address) -> bool:
+        try:
+            return self.ask("GET", "/", address)[0] < 500
+        except OSError:  # the server is not listening yet
+            return False
+
+    def stop(self) -> None:
+        for number in (signal.SIGTERM, signal.SIGKILL):
+            for process in self.processes:
+                try:
+                    os.killpg(process.pid, number)  # start_new_session made it a group leader
+                    process.wait(10)
+                except (ProcessLookupError, subprocess.TimeoutExpired):
+                    pass  # the group has ended, or gets the next signal
+        self.processes = []
+
+    def sign(self, method: str, target: str, body: bytes | memoryview = b"") -> dict[str, str]:
+        """Return the headers of a request. `target` must be in canonical form.
+
+        Like the AWS SDKs, this gives each request an ID. The ID is signed, so no two requests have
+        the same signature, and a server gains nothing by remembering earlier requests.
+        """
+        path, _, query = target.partition("?")
+        headers = {
+            "host": "{}:{}".format(*self.addresses[0]),
+            "amz-sdk-invocation-id": secrets.token_hex(16),
+        }
+        return sign_request(method, path, query, headers, body, self.credential)
+
+    def ask(self, method: str, target: str, address: Address | None = None) -> tuple[int, bytes]:
+        """Send a request that is not measured, and return the status and the body."""
+        host, port = address or self.addresses[0]
+        with closing(http.client.HTTPConnection(host, port, TIMEOUT_SECONDS)) as connection:
+            connection.request(method, target, headers=self.sign(method, target))
+            response = connection.getresponse()
+            return response.status, response.read()
+
+    def create_bucket(self, bucket: str) -> None:
+        """Create a bucket unless it exists, and wait until every node knows it."""
+        if self.has_files:
+            (self.files / bucket).mkdir(exist_ok=True)
+            return
+        self.wait_for("PUT", f"/{bucket}", self.addresses[0], (200, 409))
+        for address in self.addresses:
+            self.wait_for("HEAD", f"/{bucket}", address, (200,))
+
+    def wait_for(
+        self, method: str, target: str, address: Address, statuses: tuple[int, ...]
+    ) -> None:
+        """Repeat a request until it succeeds: servers can answer before their storage is ready."""
+        deadline = time.perf_counter() + TIMEOUT_SECONDS
+        while True:
+            status, body = self.ask(method, target, address)
+            if status in statuses:
+                return
+            if time.perf_counter() > deadline:
+                raise RuntimeError(f"{method} {target} failed: {status} {body[:200]!r}")
+            time.sleep(0.1)
+
+    def process_folders(self) -> dict[Path, list[str]]:
+        """Return each process's folder in /proc, and the fields after the name in its stat file."""
+        sessions = {str(process.pid) for process in self.processes}
+        folders = {}
+        for folder in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):  # the process has exited
+                fields = (folder / "stat").read_text().rpartition(")")[2].split()
+                if fields[3] in sessions:  # the state, parent and group come first: see proc(5)
+                    folders[folder] = fields
+        return folders
+
+    def usage(self, reset_peak: bool = False) -> Usage:
+        """Return the CPU time and memory of the server, which are zero for an external server."""
+        usage = Usage()
+        for folder, fields in self.process_folders().items():
+            ticks = int(fields[11]) + int(fields[12])  # in user mode and in the kernel
+            usage.cpu_seconds += ticks / os.sysconf("SC_CLK_TCK")
+            with suppress(OSError):  # the process has exited
+                usage.peak_mb += sizes_mb(folder / "status").get("VmHWM", 0)
+                if reset_peak:
+                    (folder / "clear_refs").write_text("5")
+        return usage
+
+    def resident_mb(self) -> float:
+        """Return the resident memory of all processes, counting the pages that they share once.
+
+        The kernel's Pss would also divide the program's code among unrelated processes that run
+        the same program, so mapped files are taken from the process that has the most.
+        """
+        anonymous = 0.0
+        mapped_files = 0.0
+        for folder in self.process_folders():
+            shares = sizes_mb(folder / "smaps_rollup")
+            anonymous += shares["Pss_Anon"] + shares["Pss_Shmem"]
+            mapped_files = max(mapped_files, sizes_mb(folder / "status")["RssFile"])
+        return anonymous + mapped_files
+
+    def wait_until_idle(self) -> None:
+        """Allow up to a second for background work, which would slow down the next measurement."""
+        deadline = time.perf_counter() + 1
+        while time.perf_counter() < deadline:
+            before = self.usage().cpu_seconds
+            time.sleep(0.05)
+            if self.usage().cpu_seconds - before < 0.015:  # at most one clock tick
+                return

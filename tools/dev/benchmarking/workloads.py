@@ -1,0 +1,338 @@
+"""The workloads, and how one turn of a server at a workload is measured."""
+
+from __future__ import annotations
+
+import fnmatch
+import functools
+import itertools
+import json
+import os
+import secrets
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from .load import GENERATORS, KB, MB, TIMEOUT_SECONDS, Request, send_with_python
+from .servers import EXTERNAL, REPOSITORY, Server
+
+SIZES = {"1KB": KB, "64KB": 64 * KB, "1MB": MB, "64MB": 64 * MB}
+LISTED_BUCKETS = {  # (folders, keys in each); with one folder, the keys are at the top level
+    "100": (1, 100),
+    "2K": (1, 2000),
+    "100K": (1, 100_000),
+    "1000x10": (1000, 10),
+    "1000x100": (1000, 100),
+}
+WORKLOADS = [
+    "start",
+    "start installed",
+    *(f"objects {size} c{count}" for size in ("1KB", "64KB", "1MB") for count in (1, 8, 50)),
+    "objects 64MB c1",
+    "objects 64MB c8",  # 50 bodies of this size would need 3 GB of memory
+    "objects 1KB c8 close",
+    "list 100 c8",
+    "list 2K c1",
+    "list 2K c50",
+    "list 100K c1",
+    "list 100K c1 cold",
+    "folders 1000x10 c1",
+    "folders 1000x100 c1",
+    "bytecodes",
+]
+DEFAULT_WORKLOADS = "start,objects 1KB c1,objects 1KB c50,objects *MB c1,list 2K c1,bytecodes"
+PAGE_KEYS = 1000
+MAX_UPLOADED_KEYS = 10_000  # to fill a bucket for listing
+IDLE_SECONDS = 0.5  # from the first response until idle memory is measured
+
+# Requests are signed in advance. The first turn assumes these rates, and later turns go by the
+# best rate so far. A server that uses up its requests has a shorter turn.
+ASSUMED_REQUESTS_PER_SECOND = 10_000
+ASSUMED_BYTES_PER_SECOND = {"PUT": 200 * MB, "GET": 3000 * MB}
+SPARE_REQUESTS_FACTOR = 1.3
+
+Cell = dict[str, float]  # the values that one turn measured, such as "rate"
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The workloads for single servers and for clusters."""
+
+    workloads: list[str]
+    cluster_workloads: list[str]
+    measures_delete: bool = True
+
+    def includes(self, workload: str, server: Server) -> bool:
+        return workload in (self.cluster_workloads if server.is_cluster else self.workloads)
+
+
+NAMED_PLANS = {
+    "comparison": Plan(
+        ["objects 1KB c50", "list 100 c8", "objects 1MB c8", "start", "start installed"],
+        cluster_workloads=["objects 1KB c50"],
+        measures_delete=False,
+    ),
+}
+
+
+def choose_plan(text: str) -> Plan:
+    """Return a named plan, or the plan for comma-separated patterns. Raises ValueError."""
+    if text in NAMED_PLANS:
+        return NAMED_PLANS[text]
+    chosen = set()
+    for pattern in text.split(","):
+        matches = fnmatch.filter(WORKLOADS, pattern.strip())
+        if not matches:
+            raise ValueError(f"no workload matches {pattern!r}; --help lists the workloads")
+        chosen.update(matches)
+    workloads = [name for name in WORKLOADS if name in chosen]
+    return Plan(workloads, workloads)
+
+
+def note(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
+# ===== Requests and buckets =====
+
+BODY_NUMBERS = itertools.count()
+
+
+@functools.cache
+def random_bytes() -> memoryview:
+    return memoryview(os.urandom(96 * MB))
+
+
+def new_body(size: int) -> memoryview:
+    """Return a body that differs from all others, so that a server cannot skip equal blocks."""
+    pool = random_bytes()
+    start = next(BODY_NUMBERS) * 4099 % (len(pool) - size)
+    return pool[start : start + size]
+
+
+def signed_request(
+    server: Server, method: str, target: str, size: int = 0, close: bool = False
+) -> Request:
+    """Return a request with a body of `size` bytes. With `close`, it ends its connection."""
+    body = new_body(size) if size else b""
+    headers = server.sign(method, target, body)
+    headers["connection"] = "close" if close else "keep-alive"
+    if method == "PUT":
+        headers["content-length"] = str(len(body))
+    lines = [f"{method} {target} HTTP/1.1", *map(": ".join, headers.items()), "", ""]
+    head = "\r\n".join(lines).encode()
+    return [head + body] if size <= 64 * KB else [head, body]
+
+
+def listed_keys(name: str) -> list[str]:
+    """Return the keys of a bucket in LISTED_BUCKETS, in order."""
+    folders, each = LISTED_BUCKETS[name]
+    if folders == 1:
+        return [f"k{number:07}" for number in range(each)]
+    return [f"d{folder:04}/k{number:04}" for folder in range(folders) for number in range(each)]
+
+
+def listed_bucket(server: Server, name: str) -> str:
+    """Return the name of the bucket to list.
+
+    Servers that store objects as files share the large buckets. Every server gets the bucket of
+    100 keys through PUT requests, so it has the metadata that the server itself writes.
+    """
+    if name == "100" and server.has_files:
+        return f"list-100-{server.name.encode().hex()[:48]}"
+    return f"list-{name.lower()}"
+
+
+def create_files(plan: Plan, servers: list[Server]) -> None:
+    """Create the buckets of the servers that store objects as files, before those servers start."""
+    names = {name.split()[1] for name in plan.workloads if name.startswith(("list", "folders"))}
+    for server in servers:
+        if not server.has_files:
+            continue
+        (server.files / "bench").mkdir(parents=True, exist_ok=True)
+        for name in names:
+            bucket = server.files / listed_bucket(server, name)
+            if bucket.exists():
+                continue
+            bucket.mkdir()
+            paths = [] if name == "100" else [bucket / key for key in listed_keys(name)]
+            for folder in {path.parent for path in paths}:
+                folder.mkdir(exist_ok=True)
+            for path in paths:
+                os.mknod(path)
+
+
+def fill_bucket(server: Server, name: str) -> None:
+    """Upload the empty objects of a bucket in LISTED_BUCKETS, unless the server has them."""
+    bucket = listed_bucket(server, name)
+    keys = listed_keys(name)
+    if server.ask("HEAD", f"/{bucket}/{keys[-1]}")[0] == 200:
+        return
+    if len(keys) > MAX_UPLOADED_KEYS:
+        raise RuntimeError("this bucket is too large to upload; it needs a server that uses files")
+    server.create_bucket(bucket)
+    puts = [signed_request(server, "PUT", f"/{bucket}/{key}") for key in keys]
+    outcome = send_with_python(server.addresses, puts, 8, TIMEOUT_SECONDS)
+    if outcome.successes < len(keys):
+        raise RuntimeError(f"could not fill the bucket {bucket}: {outcome.first_error}")
+
+
+# ===== Measurements =====
+
+
+class Runner:
+    """Runs the workloads of a plan on one server."""
+
+    def __init__(self, server: Server, plan: Plan, generator: str, seconds: float) -> None:
+        self.server = server
+        self.plan = plan
+        self.generator = generator
+        self.seconds = seconds
+        self.best_rates: dict[str, float] = {}  # requests per second, by row
+
+    def run(self, workload: str) -> Iterator[tuple[str, Cell]]:
+        """Yield the name and the values of each row of a workload."""
+        operation, _, details = workload.partition(" ")
+        if operation == "start":
+            yield from self.run_start(as_installed=bool(details))
+        elif operation == "bytecodes":
+            yield from self.run_bytecodes()
+        elif operation == "objects":
+            yield from self.run_objects(details)
+        else:
+            yield from self.run_list(operation, details)
+
+    def request_count(self, row: str, connections: int, size: int = 0) -> int:
+        """Return how many requests to prepare for a turn."""
+        rate: float = ASSUMED_REQUESTS_PER_SECOND
+        if row in self.best_rates:
+            rate = self.best_rates[row] * SPARE_REQUESTS_FACTOR
+        elif size:
+            rate = min(rate, ASSUMED_BYTES_PER_SECOND[row.split(maxsplit=1)[0]] / size)
+        return connections + int(rate * self.seconds)
+
+    def measure(
+        self, row: str, requests: list[Request], connections: int, seconds: float, size: int = 0
+    ) -> tuple[Cell, list[int]]:
+        """Send requests, and return the values and the indexes of the requests that were sent."""
+        server = self.server
+        os.sync()  # otherwise the kernel may write the data of earlier turns during this turn
+        before = server.usage(reset_peak=True)
+        outcome = GENERATORS[self.generator](server.addresses, requests, connections, seconds)
+        server.wait_until_idle()
+        after = server.usage()
+        failures = len(outcome.sent) - outcome.successes
+        if failures:
+            note(f"{row}, {server.name}: {failures} requests failed. {outcome.first_error}")
+        if not outcome.successes:
+            raise RuntimeError("no request succeeded")
+        rate = outcome.successes / outcome.seconds
+        self.best_rates[row] = max(rate, self.best_rates.get(row, 0))
+        cell = {
+            "rate": rate * size / 1e6 if size >= MB else rate,
+            "median": outcome.latency(0.5) * 1000,
+            "p99": outcome.latency(0.99) * 1000,
+            "busy": outcome.cpu_seconds / outcome.seconds,
+            "failures": failures,
+        }
+        if server.kind is not EXTERNAL:
+            cell["cpu"] = (after.cpu_seconds - before.cpu_seconds) * 1000 / outcome.successes
+            cell["peak"] = after.peak_mb
+        return cell, outcome.sent
+
+    def run_start(self, as_installed: bool) -> Iterator[tuple[str, Cell]]:
+        """Start a second instance of the server in an empty directory.
+
+        The first instance has already filled the page cache and Python's bytecode cache.
+        """
+        if self.server.kind is EXTERNAL or (as_installed and not self.server.program):
+            return
+        instance = Server(self.server.argument, self.server.folder)
+        instance.files = Path(tempfile.mkdtemp(dir=instance.folder))
+        try:
+            seconds = instance.start(as_installed)
+            time.sleep(IDLE_SECONDS)
+            cell = {"startup": seconds * 1000, "idle": instance.resident_mb()}
+        finally:
+            instance.stop()
+        yield "START installed" if as_installed else "START", cell
+
+    def run_bytecodes(self) -> Iterator[tuple[str, Cell]]:
+        if not self.server.program or self.server.is_cluster:
+            return
+        script = REPOSITORY / "tools/dev/bytecodes.py"
+        output = subprocess.check_output([sys.executable, script, self.server.program])
+        for row, count in json.loads(output).items():
+            yield row, {"bytecodes": count}
+
+    def run_objects(self, details: str) -> Iterator[tuple[str, Cell]]:
+        """PUT new objects, then GET and DELETE them."""
+        server = self.server
+        size_name, count, *options = details.split()
+        size = SIZES[size_name]
+        connections = int(count.removeprefix("c"))
+        request: Callable[..., Request] = functools.partial(
+            signed_request, server, close="close" in options
+        )
+
+        row = f"PUT {details}"
+        targets = [
+            f"/bench/{server.name}/{number % 97:02}/{secrets.token_hex(8)}"
+            for number in range(self.request_count(row, connections, size))
+        ]
+        puts = [request("PUT", target, size) for target in targets]
+        cell, sent = self.measure(row, puts, connections, self.seconds, size)
+        yield row, cell
+
+        row = f"GET {details}"
+        stored = [targets[index] for index in sent]
+        status, body = server.ask("GET", stored[0])
+        if status != 200 or len(body) != size:
+            raise RuntimeError(f"GET returned status {status} and {len(body)} of {size} bytes")
+        gets = [
+            request("GET", stored[number % len(stored)])
+            for number in range(self.request_count(row, connections, size))
+        ]
+        yield row, self.measure(row, gets, connections, self.seconds, size)[0]
+
+        if self.plan.measures_delete:
+            row = f"DELETE {details}"
+            deletes = [request("DELETE", target) for target in stored]
+            yield row, self.measure(row, deletes, connections, TIMEOUT_SECONDS)[0]
+
+    def run_list(self, operation: str, details: str) -> Iterator[tuple[str, Cell]]:
+        """Request pages that begin at different keys, or with "cold" one page after a restart."""
+        server = self.server
+        row = f"{operation.upper()} {details}"
+        name, count, *options = details.split()
+        connections = int(count.removeprefix("c"))
+        fill_bucket(server, name)
+        keys = listed_keys(name)
+        query = f"list-type=2&max-keys={PAGE_KEYS}"
+        if operation == "folders":
+            tag = b"<CommonPrefixes>"
+            queries = [f"delimiter=%2F&{query}"]
+        else:
+            tag = b"<Key>"
+            starts = keys[: -PAGE_KEYS : max(1, len(keys) // 499)]
+            queries = [f"{query}&start-after={key}" for key in starts] or [query]
+        targets = [f"/{listed_bucket(server, name)}?{query}" for query in queries]
+        if "cold" in options:
+            if not server.has_files:
+                raise RuntimeError("only a server that uses files keeps its objects over a restart")
+            server.stop()
+            server.start()
+            total = 1
+        else:
+            entries = server.ask("GET", targets[0])[1].count(tag)
+            expected = min(PAGE_KEYS, len(keys))
+            if entries != expected:
+                raise RuntimeError(f"a page has {entries} entries instead of {expected}")
+            total = self.request_count(row, connections)
+        pages = [
+            signed_request(server, "GET", targets[number % len(targets)]) for number in range(total)
+        ]
+        yield row, self.measure(row, pages, connections, self.seconds)[0]
