@@ -2,6 +2,9 @@
 
 Type checkers read the annotations of an installed package only if it has a py.typed file or a stub
 package. A single module cannot have py.typed, so zs3.py is copied to `zs3-stubs/__init__.pyi`.
+
+An editable wheel also gets a package zs3_tools that refers to the directory tools. Without it,
+pytest could not import the plugin that the wheel registers, and would not start.
 """
 
 from __future__ import annotations
@@ -25,6 +28,10 @@ class Stubs(BuildHookInterface[Any]):
         for module in ("zs3", "zs3_dist"):
             copy = shutil.copy(Path(self.root, f"{module}.py"), self.folder.name)
             build_data["force_include"][copy] = f"{module}-stubs/__init__.pyi"
+        if version == "editable":
+            package = Path(self.folder.name, "zs3_tools.py")
+            package.write_text(f"__path__ = [{str(Path(self.root, 'tools'))!a}]\n")
+            build_data["force_include"][str(package)] = "zs3_tools/__init__.py"
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         """Remove the temporary copies after the build."""

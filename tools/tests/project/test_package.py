@@ -147,3 +147,19 @@ def test_an_editable_installation_follows_the_sources(source: Path, tmp_path: Pa
     module.write_text(re.sub("(?m)^VERSION = .*", 'VERSION = "changed"', module.read_text()))
     for start in ([commands / "zs3"], [commands / "python", "-m", "zs3"]):
         assert run(*start, "--version", folder=tmp_path) == "zs3 changed\n"
+    run(commands / "python", "-c", "import zs3_tools.testing", folder=tmp_path)  # as pytest does
+
+
+@pytest.mark.slow
+def test_pytest_finds_the_installed_plugin(commands: Path, tmp_path: Path, monkeypatch) -> None:
+    """The test file has no conftest.py and does not import zs3."""
+    (packages,) = commands.parent.glob("lib/*/site-packages")
+    monkeypatch.setenv("PYTHONPATH", str(packages))  # pytest and boto3 are not installed there
+    (tmp_path / "test_a.py").write_text(f"""
+import sys
+
+def test_a(zs3_client):
+    assert zs3_client.list_buckets()["Buckets"] == []
+    assert sys.modules["zs3"].__file__.startswith({str(packages)!r})
+""")
+    assert "1 passed" in run(sys.executable, "-m", "pytest", "-q", folder=tmp_path)

@@ -1,0 +1,24 @@
+"""Helpers for testing your own programs against zs3. See docs/guides/testing.md.
+
+    plugin.py      the pytest plugin, with the fixtures zs3_server and zs3_client
+    decorator.py   use_zs3, for unittest
+    server.py      start() and S3Server: failures on demand and the list of received requests
+    shared.py      the server that the tests of one process share, and its environment variables
+    extension.py   the server's side of server.py
+
+pytest imports this package in every test suite on the machine, so it imports zs3 only when a
+server starts.
+"""
+
+from .decorator import use_zs3
+from .server import ReceivedRequest, S3Server, start
+from .shared import WrongEndpointError, current_server
+
+__all__ = [
+    "ReceivedRequest",
+    "S3Server",
+    "WrongEndpointError",
+    "current_server",
+    "start",
+    "use_zs3",
+]

@@ -1,0 +1,74 @@
+"""A decorator that gives unittest tests a zs3 server."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import unittest
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar, overload
+
+from .server import S3Server
+from .shared import SHARED, current_server
+
+Target = TypeVar("Target", bound=Callable[..., Any])
+
+
+def server_for(options: Mapping[str, Any]) -> contextlib.AbstractContextManager[S3Server]:
+    """Return a context in which the shared server has these options.
+
+    Without options, an enclosing decorator or fixture keeps its server and its data.
+    """
+    if SHARED.users and not options:
+        return contextlib.nullcontext(current_server())
+    return SHARED.using(options)
+
+
+def decorate_class(case: Any, options: Mapping[str, Any]) -> None:
+    """Make each test of a class run with a server, including setUp, tearDown and cleanups."""
+    run = getattr(case.run, "without_zs3", case.run)  # a subclass replaces its parent's options
+
+    @functools.wraps(run)
+    def run_with_server(test: Any, *arguments: Any, **keywords: Any) -> Any:
+        with server_for(options) as test.zs3_server:
+            return run(test, *arguments, **keywords)
+
+    vars(run_with_server)["without_zs3"] = run
+    case.run = run_with_server
+
+
+def decorate_function(function: Callable[..., Any], options: Mapping[str, Any]) -> Any:
+    """Return a function or coroutine function that runs `function` with a server."""
+
+    @functools.wraps(function)
+    def with_server(*arguments: Any, **keywords: Any) -> Any:
+        with server_for(options):
+            return function(*arguments, **keywords)
+
+    @functools.wraps(function)
+    async def with_server_async(*arguments: Any, **keywords: Any) -> Any:
+        with server_for(options):
+            return await function(*arguments, **keywords)
+
+    return with_server_async if inspect.iscoroutinefunction(function) else with_server
+
+
+@overload
+def use_zs3(target: Target, /) -> Target: ...
+@overload
+def use_zs3(**options: Any) -> Callable[[Target], Target]: ...
+def use_zs3(target: Any = None, /, **options: Any) -> Any:
+    """Run a test, or each test of a TestCase class, with its S3 clients pointed at an empty server.
+
+    Write `@use_zs3`, or pass the options of start(): `@use_zs3(bucket="photos")`. The server is
+    current_server(), and in a decorated class also `self.zs3_server`.
+    """
+    if target is None:
+        return lambda target: use_zs3(target, **options)
+    if isinstance(target, type) and issubclass(target, unittest.TestCase):
+        decorate_class(target, options)
+        return target
+    if isinstance(target, type) or not callable(target):
+        raise TypeError("use_zs3 decorates a function or a subclass of unittest.TestCase")
+    return decorate_function(target, options)

@@ -1,0 +1,144 @@
+"""The pytest plugin: the fixtures zs3_server and zs3_client, the marker zs3, and three settings.
+
+A test uses zs3 if it has one of the fixtures or the marker, or if zs3_autostart is set. For other
+tests, the plugin starts nothing and changes nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Generator, Iterator
+from typing import Any
+
+import pytest
+
+from .server import S3Server
+from .shared import SHARED, current_server
+
+SHOWN_REQUESTS = 50  # in the report of a failed test
+BOOLEANS = {"true": True, "false": False}
+IS_STARTED = pytest.StashKey[bool]()  # on the Config: zs3_autostart has been handled
+IN_USE = pytest.StashKey[contextlib.ExitStack]()  # on a test that uses zs3; closed after teardown
+
+# --- Configuration ---
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addini(
+        "zs3_options",
+        "options of the zs3 server, one NAME=VALUE per line, such as bucket=photos",
+        type="linelist",
+    )
+    parser.addini(
+        "zs3_autostart",
+        "start zs3 before conftest.py and the tests are imported, and use it in every test",
+        type="bool",
+        default=False,
+    )
+    parser.addini(
+        "zs3_reset", "delete zs3's buckets before each test (true)", type="bool", default=True
+    )
+
+
+def configured_options(config: pytest.Config) -> dict[str, Any]:
+    """Return the options in the setting zs3_options. Raises UsageError."""
+    options = {}
+    for line in config.getini("zs3_options"):
+        name, equals, value = (text.strip() for text in line.partition("="))
+        if not (name and equals):
+            raise pytest.UsageError("zs3_options: each line must have the form NAME=VALUE")
+        options[name.replace("-", "_")] = BOOLEANS.get(value.lower(), value)
+    return options
+
+
+def autostart(config: pytest.Config) -> None:
+    """With zs3_autostart, start the server, and point clients at it until pytest exits."""
+    if IS_STARTED in config.stash or not config.getini("zs3_autostart"):
+        return
+    config.stash[IS_STARTED] = True
+    session = contextlib.ExitStack()
+    try:
+        session.enter_context(SHARED.using(configured_options(config)))
+    except ValueError as error:
+        raise pytest.UsageError(f"zs3_options: {error}") from None
+    config.add_cleanup(session.close)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
+    autostart(early_config)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line(
+        "markers", "zs3(**options): run the test with a zs3 server that has these options"
+    )
+    autostart(config)  # if a conftest.py has loaded this plugin, the hook above was not called
+
+
+def pytest_report_header(config: pytest.Config) -> list[str]:
+    if IS_STARTED not in config.stash:
+        return []
+    return [f"zs3: S3 clients use {current_server().url}, which encrypts nothing"]
+
+
+# --- Tests ---
+
+
+def use_server(item: pytest.Item) -> S3Server:
+    """Point S3 clients at the shared server until a test has been torn down."""
+    if IN_USE not in item.stash:
+        options = configured_options(item.config)
+        for marker in reversed(list(item.iter_markers("zs3"))):  # the closest marker comes last
+            if marker.args:
+                raise ValueError('the marker zs3 takes only keywords, such as bucket="photos"')
+            options |= marker.kwargs
+        stack = contextlib.ExitStack()
+        stack.enter_context(SHARED.using(options, item.config.getini("zs3_reset")))
+        item.stash[IN_USE] = stack
+    return current_server()
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Set up the server before all fixtures, because any of them may create a client."""
+    if IN_USE in item.stash:  # the test is being run again
+        del item.stash[IN_USE]
+    has_fixture = "zs3_server" in getattr(item, "fixturenames", ())
+    if has_fixture or item.get_closest_marker("zs3") or IS_STARTED in item.config.stash:
+        use_server(item)
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Iterator[None]:
+    """Restore the environment after all fixtures have been torn down."""
+    yield
+    if IN_USE in item.stash:
+        item.stash[IN_USE].close()
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
+    """Add the S3 requests of a failed test to its report."""
+    report = (yield).get_result()
+    server = SHARED.server
+    if report.failed and IN_USE in item.stash and server and not server.is_stopped:
+        lines = [str(request) for request in server.requests()]
+        if len(lines) > SHOWN_REQUESTS:
+            omitted = len(lines) - SHOWN_REQUESTS
+            lines[:omitted] = [f"({omitted} earlier requests are not shown)"]
+        if lines:
+            report.sections.append(("S3 requests received by zs3", "\n".join(lines)))
+
+
+@pytest.fixture
+def zs3_server(request: pytest.FixtureRequest) -> S3Server:
+    """An empty S3 server. The clients that are created during the test connect to it."""
+    return use_server(request.node)
+
+
+@pytest.fixture
+def zs3_client(zs3_server: S3Server) -> Iterator[Any]:
+    """A boto3 S3 client for zs3_server."""
+    client = zs3_server.client()
+    yield client
+    client.close()

@@ -1,0 +1,196 @@
+"""A test server that can fail on demand, and that lists the requests it has received."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+    import zs3
+
+TOOLS = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+EXTENSION = os.path.join(TOOLS, "testing", "extension.py")
+# Name -> path. Unlike a name, a path cannot be mistaken for a script `aws` in the user's project.
+AWS_EXTENSIONS = {
+    "aws": os.path.join(TOOLS, "extensions", "aws.py"),
+    "object-lock": os.path.join(TOOLS, "extensions", "object_lock.py"),
+}
+
+
+@dataclass(frozen=True)
+class ReceivedRequest:
+    """A request that the server has received, and its outcome."""
+
+    operation: str  # as in the S3 API reference, such as PutObject; "" if it is not supported
+    method: str
+    bucket: str
+    key: str
+    status: int | None  # None if no response has been sent
+    error: str  # the S3 error code, or ""
+    injected: str  # what a fault did to the request: "delay", "error", "disconnect" or ""
+    query: Mapping[str, str] = field(repr=False)
+    headers: Mapping[str, str] = field(repr=False)  # with lower-case names; secrets are hidden
+
+    def __str__(self) -> str:
+        path = f"/{self.bucket}/{self.key}" if self.key else f"/{self.bucket}"
+        words = [
+            self.operation or self.method,
+            path if path.isprintable() else ascii(path),
+            "->",
+            str(self.status or "no response"),
+            self.error,
+            f"(injected {self.injected})" if self.injected else "",
+        ]
+        return " ".join(filter(None, words))
+
+
+class S3Server:
+    """A server of zs3.start() with methods that inject faults and list requests.
+
+    fail(), delay() and disconnect() select requests in the same way. `operation` is a name from the
+    S3 API reference, such as "PutObject". In `operation`, `bucket` and `key`, * matches any text.
+    The fault applies to the next `times` matching requests, or to all if `times` is None. They
+    raise ValueError for an invalid argument, such as an unknown operation.
+    """
+
+    def __init__(self, running: zs3.RunningServer) -> None:
+        self._running = running
+        self.url = running.url
+        self.data_dir = running.data_dir
+        self.environment = running.environment
+        self.is_stopped = False
+
+    def fail(
+        self,
+        operation: str = "*",
+        error: str = "InternalError",
+        *,
+        bucket: str = "*",
+        key: str = "*",
+        times: int | None = 1,
+        status: int | None = None,
+    ) -> None:
+        """Respond with an S3 error instead of performing the operation.
+
+        `status` is needed only for an error code that zs3 does not know. For DeleteObjects with a
+        `key`, the request succeeds and reports the error for each matching key.
+        """
+        self._add("error", operation, bucket, key, times, error=error, status=status)
+
+    def delay(
+        self,
+        operation: str = "*",
+        seconds: float = 1.0,
+        *,
+        bucket: str = "*",
+        key: str = "*",
+        times: int | None = 1,
+    ) -> None:
+        """Wait before performing the operation, even if the client gives up in the meantime."""
+        self._add("delay", operation, bucket, key, times, seconds=seconds)
+
+    def disconnect(
+        self,
+        operation: str = "*",
+        after_bytes: int | None = None,
+        *,
+        bucket: str = "*",
+        key: str = "*",
+        times: int | None = 1,
+    ) -> None:
+        """Close the connection after `after_bytes` of the body, by default half of it.
+
+        PutObject and UploadPart break off in the request's body, and store nothing. Other
+        operations are performed, and break off in the response's body, at the latest before its
+        last byte. A response without a body is not sent at all.
+        """
+        self._add("disconnect", operation, bucket, key, times, after_bytes=after_bytes)
+
+    def _add(
+        self, kind: str, operation: str, bucket: str, key: str, times: int | None, **more: object
+    ) -> None:
+        selection = {"operation": operation, "bucket": bucket, "key": key, "times": times}
+        self.call("add_fault", {"kind": kind, **selection, **more})
+
+    def clear_faults(self) -> None:
+        """Remove all faults. Requests that are still being delayed are dropped."""
+        self.call("clear_faults")
+
+    def requests(
+        self, operation: str = "*", *, bucket: str = "*", key: str = "*"
+    ) -> list[ReceivedRequest]:
+        """Return the matching requests since the last reset(), in the order of their arrival."""
+        return [ReceivedRequest(**found) for found in self.call("requests", operation, bucket, key)]
+
+    def clear_requests(self) -> None:
+        """Forget the requests received so far."""
+        self.call("clear_requests")
+
+    def client(self, **options: Any) -> Any:
+        """Return a boto3 client for this server, passing `options` to boto3.client."""
+        return self._running.client(**options)
+
+    def advance(
+        self, days: float = 0, hours: float = 0, minutes: float = 0, seconds: float = 0
+    ) -> datetime:
+        """Move the server's clock forward, and return its new time."""
+        return self._running.advance(days, hours, minutes, seconds)
+
+    def reset(self) -> None:
+        """Remove all buckets, faults and recorded requests, and undo advance()."""
+        self.clear_faults()  # first, so that no delayed upload arrives after the reset
+        self._running.reset()
+        self.clear_requests()
+
+    def call(self, name: str, *arguments: Any) -> Any:
+        """Call a method that an extension adds. Raises ValueError after stop()."""
+        if self.is_stopped:
+            raise ValueError("the server has been stopped")
+        return self._running.call(name, *arguments)
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        """Return a method that an extension adds, such as events()."""
+        method: Callable[..., Any] = getattr(vars(self).get("_running"), name)
+        return method
+
+    def stop(self) -> None:
+        """Stop the server, and delete its data unless `data_dir` was given."""
+        import zs3  # noqa: PLC0415  # see the docstring of the package
+
+        try:
+            if self._running in zs3.RUNNING:  # not in a forked process, and not stopped yet
+                self.clear_faults()  # ends the delays, for which stop() would wait
+        finally:
+            self.is_stopped = True
+            self._running.stop()
+
+    def __enter__(self) -> S3Server:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+
+def start(
+    *,
+    aws: bool = True,
+    any_credentials: bool = True,
+    own_process: bool = False,
+    **options: Unpack[zs3.StartOptions],
+) -> S3Server:
+    """Like zs3.start(), but by default with any credentials, and with the AWS_EXTENSIONS.
+
+    The option `extension` adds further extensions. aws=False leaves out the AWS_EXTENSIONS.
+    """
+    import zs3  # noqa: PLC0415  # see the docstring of the package
+
+    chosen = zs3.parse_names(zs3.to_text(options.get("extension") or ""))
+    names = [*AWS_EXTENSIONS, *chosen] if aws else chosen
+    # An extension is loaded only once. EXTENSION comes last, because it wraps the others.
+    options["extension"] = [*(AWS_EXTENSIONS.get(name, name) for name in names), EXTENSION]
+    return S3Server(zs3.start(own_process=own_process, any_credentials=any_credentials, **options))

@@ -1,0 +1,29 @@
+"""Runs pytest in another directory, with this copy of zs3 and of its pytest plugin."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from support.servers import HERE
+
+
+def run_pytest(directory: Path, *options: str) -> str:
+    """Run pytest as a user would, with the files of the wheel. Return its output."""
+    shutil.copy(HERE / "zs3.py", directory)
+    for name in ("extensions", "testing"):
+        shutil.copytree(HERE / "tools" / name, directory / "zs3_tools" / name, dirs_exist_ok=True)
+    (directory / "zs3_tools/__init__.py").touch()  # takes precedence over an installed copy
+    environment = {name: value for name, value in os.environ.items() if name[:4] != "AWS_"}
+    environment["AWS_EC2_METADATA_DISABLED"] = "true"
+    plugins = ["-p", "no:cacheprovider", "-p", "no:zs3", "-p", "zs3_tools.testing.plugin"]
+    # Without its own directory, pytest would delete the old directories of other runs as it exits.
+    temporary = f"--basetemp={directory / 'temporary'}"
+    command = [sys.executable, "-m", "pytest", "-q", temporary, *plugins, *options]
+    done = subprocess.run(
+        command, cwd=directory, env=environment, capture_output=True, text=True, check=False
+    )
+    return done.stdout + done.stderr
