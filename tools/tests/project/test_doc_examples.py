@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
 import re
-import shutil
-import subprocess
-import sys
 import urllib.request
 from pathlib import Path
 
@@ -15,23 +11,12 @@ import pytest
 
 import zs3
 from support.docs import code_blocks, read
+from support.plugin import run_pytest
 from support.servers import HERE
 
 pytest.importorskip("boto3", reason="the examples use boto3")
 
 TESTING_GUIDE = "docs/guides/testing.md"
-
-
-def run_pytest(directory: Path, *options: str) -> str:
-    """Run pytest as a user would, next to a copy of zs3.py. Return its output."""
-    shutil.copy(HERE / "zs3.py", directory)
-    environment = {name: value for name, value in os.environ.items() if name[:4] != "AWS_"}
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *options]
-    done = subprocess.run(
-        command, cwd=directory, env=environment, capture_output=True, text=True, check=False
-    )
-    assert done.stderr == ""
-    return done.stdout
 
 
 def test_the_first_screen_of_the_readme_runs_the_server_and_the_tests() -> None:
@@ -62,7 +47,7 @@ def test_endpoint(s3):
     assert re.search(r"(?m)^1 passed", run_pytest(tmp_path, "-k", "test_endpoint"))
 
 
-@pytest.mark.parametrize("page", ["README.md", TESTING_GUIDE])
+@pytest.mark.parametrize("page", ["README.md", TESTING_GUIDE, "docs/reference/aws-emulation.md"])
 def test_the_example_tests_pass_in_an_empty_directory(page: str, tmp_path: Path) -> None:
     examples = code_blocks(page, "python", "def test_")
     for number, example in enumerate(examples):
@@ -72,9 +57,9 @@ def test_the_example_tests_pass_in_an_empty_directory(page: str, tmp_path: Path)
     assert re.search(rf"(?m)^{count} passed in", output), output
 
 
-def test_a_client_created_at_import_time_uses_the_server_of_conftest(tmp_path: Path) -> None:
-    (conftest,) = code_blocks(TESTING_GUIDE, "python", "# conftest.py")
-    (tmp_path / "conftest.py").write_text(conftest)
+def test_a_client_created_at_import_time_uses_the_autostarted_server(tmp_path: Path) -> None:
+    (settings,) = code_blocks(TESTING_GUIDE, "toml", "zs3_autostart")
+    (tmp_path / "pyproject.toml").write_text(settings)
     (tmp_path / "program.py").write_text("import boto3\ns3 = boto3.client('s3')\n")
     (tmp_path / "test_program.py").write_text("""
 import program, pytest
