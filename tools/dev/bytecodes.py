@@ -29,11 +29,11 @@ REQUESTS = {  # with a number: equal requests would have equal signatures, which
 # Version of Python -> the counts of this checkout. A test holds them within 2 %: if a change needs
 # more bytecodes, or saves some, it changes these numbers.
 COUNTS = {
-    (3, 10): {"PUT": 3617, "GET": 2540, "LIST": 50371},
-    (3, 11): {"PUT": 3921, "GET": 2756, "LIST": 53891},
-    (3, 12): {"PUT": 3535, "GET": 2496, "LIST": 49765},
-    (3, 13): {"PUT": 3544, "GET": 2486, "LIST": 49062},
-    (3, 14): {"PUT": 3721, "GET": 2609, "LIST": 50574},
+    (3, 10): {"PUT": 3424, "GET": 2396, "LIST": 19921},
+    (3, 11): {"PUT": 3729, "GET": 2615, "LIST": 21146},
+    (3, 12): {"PUT": 3364, "GET": 2362, "LIST": 20067},
+    (3, 13): {"PUT": 3389, "GET": 2366, "LIST": 20277},
+    (3, 14): {"PUT": 3555, "GET": 2482, "LIST": 21264},
 }
 
 

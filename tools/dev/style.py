@@ -22,7 +22,7 @@ sys.path.insert(0, str(ROOT))
 from tools.trim import ALIASES, MODULES, Function, defined_names, names_read  # noqa: E402
 
 ALLOWED = {  # a name -> the reason why it may be unused, or used above its section
-    "main": "the entry point, which command() names in a string",
+    "command": "the entry point of the installed package",
     "serve_parent": "the entry point of a ServerProcess, which names it in a string",
     "serve_folder": "starts a server that consists of Part 1 only",
     "WireBody": "the unread body of a request, which the section about bodies reads",

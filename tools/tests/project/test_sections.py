@@ -136,8 +136,8 @@ def test_a_smaller_file_without_the_page_forms_versions_and_expiry(tmp_path: Pat
     command = [sys.executable, HERE / "tools/trim.py", "--without", titles]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     assert done.stderr == (
-        f"{done.stdout.count(chr(10))} lines, without: Lifecycle rules, Presigned POST, Versioning,"
-        " Web console, Web console page\n"
+        f"{done.stdout.count(chr(10))} lines, without: Amazon S3 in tests, Lifecycle rules,"
+        " Presigned POST, Versioning, Web console, Web console page\n"
     )
     (tmp_path / "zs3.py").write_text(done.stdout)
     flags = (f"--acl={':'.join(ADMIN)}", "--bucket=photos")

@@ -459,7 +459,7 @@ def test_a_variable_may_come_in_a_file(
     without = {access: zs3.Credential("admin", access, secret)}
     assert zs3.parse_arguments([]).credentials == without
     monkeypatch.setenv(f"{name}_FILE", "a-secret")  # that of Docker is looked for in its folder
-    with pytest.raises(ValueError, match="/run/secrets/a-secret"):
+    with pytest.raises(ValueError, match="its name in /run/secrets"):
         zs3.read_arguments([])
     monkeypatch.setenv(name, "admin:a:b")  # what is given itself counts
     assert zs3.parse_arguments([]).credentials

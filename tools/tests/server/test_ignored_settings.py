@@ -42,7 +42,7 @@ def test_a_misplaced_secret_is_not_shown(option, tmp_path, monkeypatch):
 @pytest.mark.parametrize("name", ["ZS3_ACL", "ZS3_CLUSTER_SECRET", "MINIO_ROOT_PASSWORD"])
 def test_a_secret_in_place_of_a_path_is_not_shown(name, monkeypatch):
     monkeypatch.setenv(f"{name}_FILE", SECRET)
-    assert error_of() == f"{name}_FILE must be the path of a file: No such file or directory"
+    assert error_of().startswith(f"{name}_FILE must be the path") and SECRET not in error_of()
 
 
 def test_a_password_file_for_another_option_is_not_shown(tmp_path, monkeypatch):

@@ -43,6 +43,7 @@ def test_a_removed_data_folder_is_created_again_by_create_bucket(folder: Path) -
         s3 = server.client("bucket")
         s3.put("k", b"x").ok()
         folder.rename(folder.parent / "removed")  # the server would create folders during rmtree()
+        shutil.rmtree(folder.parent / "removed")
         assert s3.put("k", b"x").error == s3.get("k").error == "NoSuchBucket"
         assert s3.service().ok().texts("Buckets/Bucket/Name") == []
         s3.on_bucket("PUT").ok()
@@ -232,6 +233,7 @@ def test_temporary_files_are_removed_also_after_the_data_folder_was_removed(fold
     run = CHANGED.format("zs3.SWEEP_SECONDS, zs3.TEMP_SECONDS = 0.05, -1.0")
     with Server(ACL, data=folder, prelude=run):
         folder.rename(folder.parent / "removed")
+        shutil.rmtree(folder.parent / "removed")
         wait_until((folder / ".tmp").is_dir)
         (folder / ".tmp/left-behind").touch()
         wait_until(lambda: not (folder / ".tmp/left-behind").exists())

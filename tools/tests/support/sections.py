@@ -19,7 +19,7 @@ from support.samples import MIN_PART
 from support.servers import HERE
 from support.signatures import ADMIN
 
-SOURCE = (HERE / "zs3.py").read_text().partition('\nif __name__ == "__main__":')[0]
+SOURCE = (HERE / "zs3.py").read_text()
 PARTS = trim.read_source(SOURCE)
 
 

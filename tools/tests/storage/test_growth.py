@@ -1,0 +1,100 @@
+"""The caches and windows of listings return current results, and their cost follows the request."""
+
+import os
+import random
+import tracemalloc
+
+import pytest
+
+import zs3
+
+
+@pytest.fixture
+def store(tmp_path):
+    opened = zs3.FileStore(str(tmp_path))
+    opened.create_bucket("photos")
+    yield opened
+    opened.close()
+
+
+def keys(store, prefix="", start="", delimiter=""):
+    return [info.key for info in store.scan("photos", prefix, start, delimiter)]
+
+
+@pytest.mark.parametrize("is_changing", [True, False])
+def test_a_directory_larger_than_the_window_is_listed_in_order(
+    store, tmp_path, monkeypatch, is_changing
+):
+    monkeypatch.setattr(zs3, "WINDOW_NAMES", 4)
+    monkeypatch.setattr(zs3, "WIDEST_WINDOW_NAMES", 8)
+    monkeypatch.setattr(zs3, "RACY_SECONDS", 1e9 if is_changing else -1.0)
+    rng = random.Random(1)
+    names = {"".join(rng.choices("ab-0é", k=rng.randint(1, 4))) for _ in range(150)}
+    expected = sorted(name + rng.choice(["", "", "/k"]) for name in sorted(names))
+    for key in expected:
+        (tmp_path / "photos" / key).parent.mkdir(exist_ok=True)
+        (tmp_path / "photos" / key).touch()
+    for start in ["", *rng.sample(expected, 10), "a/", "zzz"]:
+        for prefix in ("", "a", "a/", "b-"):
+            wanted = [key for key in expected if key.startswith(prefix) and key >= start]
+            assert keys(store, prefix, start) == keys(store, prefix, start, "/") == wanted
+
+
+def test_a_page_of_a_changing_directory_does_not_hold_all_names(store, tmp_path, monkeypatch):
+    monkeypatch.setattr(zs3, "WINDOW_NAMES", 50)
+    monkeypatch.setattr(zs3, "RACY_SECONDS", 1e9)
+    for number in range(3000):
+        (tmp_path / "photos" / f"{number:0100}").touch()
+    tracemalloc.start()
+    try:
+        assert next(store.scan("photos", "", "", "")).key == "0" * 100
+        assert tracemalloc.get_traced_memory()[1] < 3000 * 100 / 2
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_listing_does_not_read_the_directories_above_its_prefix(store, tmp_path, monkeypatch):
+    (tmp_path / "photos/2026/may").mkdir(parents=True)
+    (tmp_path / "photos/2026/may/cat").touch()
+    if not store.files.is_exact("photos"):
+        pytest.skip("on this disk, only a directory's names prove how it is spelled")
+    read = []
+    scandir = os.scandir
+    monkeypatch.setattr(zs3.os, "scandir", lambda path: read.append(path) or scandir(path))
+    assert keys(store, "2026/may/c") == ["2026/may/cat"]
+    assert set(read) == {f"{tmp_path}/photos/2026/may/"}
+
+
+@pytest.mark.parametrize("prefix", ["../other/", "a/../../other/", "./", "a//", "/", ".zs3-tmp/"])
+def test_a_prefix_cannot_lead_to_another_directory(store, tmp_path, prefix):
+    for path in ("other/secret", "photos/a/k", "photos/.zs3-tmp/k"):
+        (tmp_path / path).parent.mkdir()
+        (tmp_path / path).touch()
+    assert keys(store, prefix) == []
+
+
+def test_a_cached_listing_shows_each_change_at_once(monkeypatch):
+    monkeypatch.setattr(zs3, "RACY_SECONDS", 0.05)  # longer than a tick of the kernel's clock
+
+    def listed():
+        return s3.list_objects_v2(Bucket="photos", **options)["Contents"][0]
+
+    def settle():
+        listed()
+        zs3.time.sleep(0.1)
+        return listed(), listed()
+
+    options = {}
+    with zs3.start(bucket="photos") as server:
+        s3 = server.client()
+        etag = s3.put_object(Bucket="photos", Key="a b", Body=b"meow")["ETag"]
+        first, again = settle()
+        assert first == again and first["ETag"] == etag and "Owner" not in first
+        options = {"FetchOwner": True}
+        assert "Owner" in listed()
+        with open(f"{server.data_dir}/photos/a b", "r+b") as file:
+            file.write(b"purr")
+        assert listed()["ETag"] != etag
+        settle()
+        s3.put_object(Bucket="photos", Key="a b", Body=b"meow", StorageClass="GLACIER")
+        assert (listed()["ETag"], listed()["StorageClass"]) == (etag, "GLACIER")
