@@ -433,6 +433,7 @@ def buttons(tab: Tab) -> list[str]:
         tab.run("""(() => {
         const all = (document.querySelector("dialog") ?? document).querySelectorAll("button");
         return [...all].filter(each => each.offsetParent)
+            .filter(each => each.id !== "open-status") // it appears later; see test_status_page.py
             .filter(each => !each.closest("#list") && each.className !== "turn")
             .map(each => each.textContent);
     })()""")
