@@ -99,6 +99,22 @@ def test_an_invalid_restore_changes_nothing(s3):
     assert "Restore" not in s3.head_object(**CAT)
 
 
+def test_listings_show_the_restore_of_each_version_on_request(server, s3):
+    s3.put_bucket_versioning(**PHOTOS, VersioningConfiguration={"Status": "Enabled"})
+    odd = {"Key": "a b+<&>é"}
+    old = s3.put_object(**PHOTOS, **odd, StorageClass="GLACIER")["VersionId"]
+    s3.put_object(**PHOTOS, **odd, StorageClass="GLACIER")
+    restore(s3, **odd, VersionId=old)
+    wanted = PHOTOS | {"OptionalObjectAttributes": ["RestoreStatus"]}
+    found = [item.get("RestoreStatus") for item in s3.list_object_versions(**wanted)["Versions"]]
+    assert found == [None, {"IsRestoreInProgress": True}]
+    restore(s3, **odd)
+    now = server.advance(hours=5)
+    status = s3.list_objects_v2(**wanted)["Contents"][0]["RestoreStatus"]
+    assert not status["IsRestoreInProgress"] and status["RestoreExpiryDate"] > now
+    assert "RestoreStatus" not in s3.list_objects_v2(**PHOTOS)["Contents"][0]
+
+
 def test_objects_move_through_the_classes_and_then_expire(server, s3):
     set_rules(s3, moves(STANDARD_IA=3, GLACIER=6) | {"Expiration": {"Days": 9}})
     s3.put_object(**CAT, Body=LARGE)

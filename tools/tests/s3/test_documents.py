@@ -47,7 +47,7 @@ REPEATABLE = {"AllowedOrigin", "AllowedMethod"}
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
     data = tmp_path_factory.mktemp("documents") / "data"
-    with Server(ACL, "--cloud-headers", data=data) as server:
+    with Server(ACL, "--cloud-headers", "--extension=object-lock", data=data) as server:
         yield server
 
 
@@ -76,6 +76,8 @@ def damaged(text):
 
 @pytest.mark.parametrize("name", DOCUMENTS)
 def test_an_unknown_or_repeated_element_is_rejected_anywhere(s3, name):
+    if not name:  # CreateBucket
+        s3.on_bucket("DELETE").ok()
     for text in damaged(DOCUMENTS[name]):
         assert send(s3, name, text).error in ("MalformedXML", "NotImplemented"), text
     send(s3, name, DOCUMENTS[name]).ok()
@@ -115,3 +117,30 @@ def test_misspelled_tags_do_not_delete_the_tags(s3):
     send(s3, "tagging", DOCUMENTS["tagging"]).ok()
     assert send(s3, "tagging", DOCUMENTS["tagging"].replace("Tag>", "tag>")).status == 400
     assert s3.on_bucket("GET", "tagging").texts("TagSet/Tag/Key") == ["a"]
+
+
+def test_creating_a_bucket_again_does_not_drop_other_tags(s3):
+    assert send(s3, "", DOCUMENTS[""]).error == "BucketAlreadyOwnedByYou"
+    send(s3, "tagging", DOCUMENTS["tagging"]).ok()
+    send(s3, "", DOCUMENTS[""]).ok()
+
+
+LOCK_DOCUMENTS = {
+    "object-lock": "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule>"
+    "<DefaultRetention><Mode>GOVERNANCE</Mode><Days>1</Days></DefaultRetention></Rule>"
+    "</ObjectLockConfiguration>",
+    "legal-hold": "<LegalHold><Status>ON</Status></LegalHold>",
+    "retention": "<Retention><Mode>GOVERNANCE</Mode><RetainUntilDate>2999-01-01T00:00:00Z"
+    "</RetainUntilDate></Retention>",
+}
+
+
+def test_object_lock_rejects_unknown_elements_and_event_holds(s3):
+    s3.on_bucket("PUT", headers={"x-amz-bucket-object-lock-enabled": "true"}).ok()
+    s3.put("k").ok()
+    for name, valid in LOCK_DOCUMENTS.items():
+        path = f"/{s3.bucket}" if name == "object-lock" else f"/{s3.bucket}/k"
+        for text in damaged(valid):
+            assert s3.request("PUT", path, name, text.encode()).error == "MalformedXML", text
+        s3.request("PUT", path, name, valid.encode()).ok()
+    assert s3.put("k", x_amz_object_lock_event_hold="ON").error == "NotImplemented"
