@@ -104,6 +104,7 @@ def test_a_killed_restore_continues_where_it_stopped(pair: Pair) -> None:
     assert pair.here.on_bucket("GET", "versioning").text("Status") == "Suspended"
 
 
+@pytest.mark.slow
 def test_corrupted_objects_are_named_and_a_later_run_fills_the_gaps(pair: Pair) -> None:
     pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
     for body in (b"first", b"bad", b"last"):
@@ -143,6 +144,7 @@ def test_a_second_run_updates_its_own_copies_but_keeps_what_clients_wrote(pair: 
     assert "Restored 0 objects" in restored(pair, "--overwrite")
 
 
+@pytest.mark.slow
 def test_part_sizes_are_guessed_if_the_server_does_not_tell_them(pair: Pair) -> None:
     pair.there.multipart("usual", [b"1" * 5 * MIB, b"2"]).ok()
     pair.there.multipart("unusual", [b"1" * (5 * MIB + 1), b"2"]).ok()
@@ -159,6 +161,7 @@ def test_part_sizes_are_guessed_if_the_server_does_not_tell_them(pair: Pair) -> 
         assert pair.here.head(key).etag == pair.there.head(key).etag
 
 
+@pytest.mark.slow
 def test_an_object_encrypted_with_KMS_is_checked_by_its_checksum(pair: Pair) -> None:
     pair.there.put("k", b"123456789", x_amz_checksum_crc32="y/Q5Jg==").ok()
     etag = pair.there.head("k").etag.strip('"')
@@ -177,6 +180,7 @@ def test_an_object_encrypted_with_KMS_is_checked_by_its_checksum(pair: Pair) -> 
     assert pair.here.head("k").etag == f'"{etag}"' and provider.writes() == []
 
 
+@pytest.mark.slow
 def test_tags_that_cannot_be_read_are_not_dropped_silently(pair: Pair) -> None:
     pair.there.put("k", b"1", x_amz_tagging="a=b").ok()
     provider = pair.provider()
@@ -187,6 +191,7 @@ def test_tags_that_cannot_be_read_are_not_dropped_silently(pair: Pair) -> None:
     assert "Restored 1 objects" in restored(pair, "--no-tags", url=provider.url)
 
 
+@pytest.mark.slow
 def test_the_prefix_and_bucket_select_what_is_restored(pair: Pair) -> None:
     for bucket in ("acme-one", "acme-two"):
         pair.there.on_bucket("PUT", bucket=bucket).ok()
@@ -197,6 +202,7 @@ def test_the_prefix_and_bucket_select_what_is_restored(pair: Pair) -> None:
     assert sorted(path.name for path in (pair.folder / "first").glob("[!.]*")) == ["one", "two"]
 
 
+@pytest.mark.slow
 def test_bad_input_creates_nothing_and_shows_no_secret(pair: Pair) -> None:
     wrong = pair.line.url.replace(ADMIN[2], "hush")
     outputs = [

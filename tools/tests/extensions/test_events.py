@@ -456,6 +456,7 @@ def test_events_of_a_renamed_URL_wait_for_it(tmp_path: Path, away: str, receiver
         assert sorted(key for _, key in receiver.seen(2)) == ["before", "meanwhile"]
 
 
+@pytest.mark.slow
 def test_a_kill_loses_no_event(tmp_path: Path, receiver: Receiver) -> None:
     stored: list[str] = []
 
@@ -504,6 +505,7 @@ def test_an_event_is_sent_once_if_a_later_one_fails(tmp_path: Path, receiver: Re
         assert receiver.seen(4) == [("ObjectCreated:Put", key) for key in "abcd"]
 
 
+@pytest.mark.slow
 def test_the_pause_does_not_grow_while_the_receiver_accepts_some_events(
     tmp_path: Path, receiver: Receiver
 ) -> None:

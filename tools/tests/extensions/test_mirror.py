@@ -225,6 +225,7 @@ def test_changes_wait_during_an_outage_and_a_restart(pair: Pair) -> None:
 # --- Resyncs --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_buckets_that_existed_before_are_completed(pair: Pair) -> None:
     pair.start_first()
     for key in ("same", "changed", "metadata", "tags"):
@@ -253,6 +254,7 @@ def test_buckets_that_existed_before_are_completed(pair: Pair) -> None:
     assert sum('"PUT /photos/same' in line for line in pair.second.lines) == 1
 
 
+@pytest.mark.slow
 def test_lists_of_several_pages_are_compared(pair: Pair) -> None:
     pair.second.stop()
     pair.second, pair.there = pair.serve("second", prelude=CHANGED.format("zs3.MAX_PAGE_ITEMS = 2"))
@@ -299,6 +301,7 @@ def test_writes_beyond_a_full_queue_are_left_to_a_resync(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("seconds", [-600, 600])
+@pytest.mark.slow
 def test_the_clock_of_the_mirror_can_differ(pair: Pair, seconds: int) -> None:
     pair.second.stop()
     pair.second, pair.there = pair.serve(
@@ -513,6 +516,7 @@ def test_a_wrong_URL_stops_the_start_and_is_not_shown(url: str) -> None:
 # --- Other servers --------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_HTTPS_is_verified_and_the_URL_can_be_in_a_file(pair: Pair) -> None:
     authority = pytest.importorskip("trustme").CA()
     authority.cert_pem.write_to_path(trusted := str(pair.folder / "ca.pem"))
@@ -564,6 +568,7 @@ def test_a_server_for_tests_sends_a_change_before_it_answers() -> None:
     )
 
 
+@pytest.mark.slow
 def test_the_nodes_of_a_cluster_end_with_the_last_change(pair: Pair) -> None:
     pytest.importorskip("blake3", reason="blake3 is not installed")
     nodes: list[Server] = []

@@ -86,6 +86,7 @@ def test_the_test_of_a_key_leaves_no_version_behind(pair: Pair) -> None:
         None,  # the header is ignored
     ],
 )
+@pytest.mark.slow
 def test_without_tags_objects_still_arrive_and_the_log_says_so_once(
     pair: Pair, provider: Provider, refusal: Answered | None
 ) -> None:
@@ -108,6 +109,7 @@ def test_without_tags_objects_still_arrive_and_the_log_says_so_once(
     assert "tags" in pair.report()["limitations"][0]
 
 
+@pytest.mark.slow
 def test_tags_that_we_may_not_write_are_a_rejected_change(pair: Pair, provider: Provider) -> None:
     def answer(asked: Asked) -> Answered:
         if asked.method == "PUT" and ("x-amz-tagging" in asked.headers or "?tag" in asked.target):
@@ -143,6 +145,7 @@ def test_each_request_of_a_multipart_upload_is_retried(pair: Pair, provider: Pro
     assert not pair.report()["last_error"]
 
 
+@pytest.mark.slow
 def test_unequal_parts_are_tried_once(pair: Pair, provider: Provider) -> None:
     def answer(asked: Asked) -> Answered:
         if asked.method == "POST" and "uploadId" in asked.target:
@@ -159,6 +162,7 @@ def test_unequal_parts_are_tried_once(pair: Pair, provider: Provider) -> None:
     assert not pair.there.on_bucket("GET", "uploads").texts("Upload/Key")
 
 
+@pytest.mark.slow
 def test_an_object_too_large_for_the_provider_is_sent_in_parts(
     pair: Pair, provider: Provider
 ) -> None:
@@ -187,6 +191,7 @@ def test_a_target_without_versions_gets_current_objects(pair: Pair, provider: Pr
 
 
 @pytest.mark.parametrize("has_versions", [False, True])
+@pytest.mark.slow
 def test_a_key_that_listings_hide_is_neither_replaced_nor_sent_again(
     pair: Pair, provider: Provider, has_versions: bool
 ) -> None:
@@ -211,6 +216,7 @@ def test_a_key_that_listings_hide_is_neither_replaced_nor_sent_again(
 
 
 @pytest.mark.parametrize("keys", [("a", "a/b"), ("a/b", "a")])
+@pytest.mark.slow
 def test_a_key_that_no_restore_could_find_is_reported(
     pair: Pair, provider: Provider, keys: tuple[str, str]
 ) -> None:
@@ -224,6 +230,7 @@ def test_a_key_that_no_restore_could_find_is_reported(
     pair.first.wait_for_line("does not list the keys below the object 'photos/a', such as 'a/b'")
 
 
+@pytest.mark.slow
 def test_ETags_in_upper_case_are_no_difference(pair: Pair, provider: Provider) -> None:
     """Alibaba OSS sends these."""
 
@@ -242,6 +249,7 @@ def test_ETags_in_upper_case_are_no_difference(pair: Pair, provider: Provider) -
     pair.first.wait_for_line("compared 1 keys, sent 0, 0 differ")
 
 
+@pytest.mark.slow
 def test_a_rejected_version_does_not_keep_back_the_latest(pair: Pair, provider: Provider) -> None:
     pair.start_alone()
     pair.here.on_bucket("PUT", "versioning", ENABLED).ok()

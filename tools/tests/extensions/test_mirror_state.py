@@ -75,6 +75,7 @@ def test_a_new_source_only_adds_and_reports_the_differences_also_later(pair: Pai
     assert pair.there.get("content").body == b"3"
 
 
+@pytest.mark.slow
 def test_mirror_overwrite_replaces_older_objects_but_removes_no_tags(pair: Pair) -> None:
     prepare_differences(pair)
     pair.start_first("--mirror-overwrite")
@@ -86,6 +87,7 @@ def test_mirror_overwrite_replaces_older_objects_but_removes_no_tags(pair: Pair)
 
 @pytest.mark.parametrize("has_versions", [False, True])
 @pytest.mark.parametrize("flag", ["-r", "-a"])
+@pytest.mark.slow
 def test_a_restored_backup_changes_nothing_on_the_target(
     pair: Pair, flag: str, has_versions: bool
 ) -> None:
@@ -142,6 +144,7 @@ def test_a_client_that_copies_an_object_back_removes_no_tags(pair: Pair) -> None
     assert objects(pair.there) == before
 
 
+@pytest.mark.slow
 def test_the_record_is_for_one_target(pair: Pair) -> None:
     pair.there.on_bucket("PUT", bucket="other-photos").ok()
     pair.there.request("PUT", "/other-photos/k", body=b"only copy").ok()
@@ -189,6 +192,7 @@ def test_an_idle_mirror_notices_that_its_credentials_are_revoked(pair: Pair) -> 
 
 
 @pytest.mark.parametrize("failing", ["list-type", "/photos/k"])
+@pytest.mark.slow
 def test_a_failed_resync_is_not_reported_as_done_and_is_retried(pair: Pair, failing: str) -> None:
     (pair.folder / "first/photos").mkdir(parents=True)
     (pair.folder / "first/photos/k").touch()
@@ -222,6 +226,7 @@ def test_a_corrupted_queue_file_stops_nothing_and_is_reported(pair: Pair) -> Non
 
 
 @pytest.mark.skipif(not hasattr(signal, "SIGHUP"), reason="Windows has no SIGHUP")
+@pytest.mark.slow
 def test_new_credentials_in_the_file_are_used_after_SIGHUP(pair: Pair) -> None:
     file = pair.folder / "url"
     file.write_text(pair.line.url.replace(ADMIN[2], "expired"))
@@ -269,6 +274,7 @@ def test_a_deletion_on_a_full_disk_is_counted_and_reaches_the_target(pair: Pair)
     assert pair.there.keys() == []
 
 
+@pytest.mark.slow
 def test_without_its_data_directory_the_mirror_writes_and_deletes_nothing(pair: Pair) -> None:
     provider, is_asked, release = pair.provider(), threading.Event(), threading.Event()
     pair.callback(release.set)
@@ -298,6 +304,7 @@ def test_without_its_data_directory_the_mirror_writes_and_deletes_nothing(pair: 
     wait_until(lambda: pair.there.get("k").body == b"2")
 
 
+@pytest.mark.slow
 def test_queued_changes_are_sent_once_from_a_read_only_disk(pair: Pair) -> None:
     pair.line.port = 0
     pair.start_first()
