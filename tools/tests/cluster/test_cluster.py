@@ -239,7 +239,7 @@ def test_the_folder_of_a_running_node_is_refused_to_another(tmp_path: Path) -> N
     first = Process(tmp_path / "data")
     first.members(1)
     second = Process(tmp_path / "data")
-    second.logs("waiting for its end")
+    second.logs("waiting for it to stop")
     second.process.send_signal(signal.SIGTERM)
     assert second.process.wait(30) == 1
     second.logs("give this one its own")
@@ -251,7 +251,7 @@ def test_a_restarted_node_waits_for_the_end_of_the_one_before(tmp_path: Path) ->
     first.members(1)
     node = first.ping()["node"]
     second = Process(tmp_path / "data")
-    second.logs("waiting for its end")
+    second.logs("waiting for it to stop")
     first.kill()
     second.members(1)
     assert second.ping()["node"] == node
@@ -300,7 +300,7 @@ def test_a_new_node_that_is_emptied_while_another_is_dead_locks_nothing(tmp_path
     for number in (0, 2):  # the node 0 answers
         live[1].kill()
         live[1].start(f"--forget={names[number]}")
-        live[1].logs(f"{names[number]} {'was forgotten' if number else 'answers: stop it first'}")
+        live[1].logs(f"{names[number]} {'was removed' if number else 'is responding; stop it'}")
     for node in live:
         node.members(3)
         assert node.ask("GET", "/bucket/key") == (200, BIG)
@@ -328,7 +328,7 @@ def test_the_copy_of_a_disk_does_not_become_a_second_node_of_one_identity(tmp_pa
     nodes[2].start()
     nodes[2].members(3)
     copy = Process(tmp_path / "copy", bootstrap=nodes[0])
-    copy.logs("has the id of this folder: it is an old copy")
+    copy.logs("has the same ID: it is an old copy")
     time.sleep(2)
     assert not copy.ping()["joined"]
     assert "with an empty folder" in copy.ping()["waiting"]

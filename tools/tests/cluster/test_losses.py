@@ -176,7 +176,7 @@ def test_of_two_nodes_with_one_folder_only_the_one_that_went_on_is_a_member(
     cluster.settle()
     cluster.write("a", "d")
     cluster.start("c")
-    assert cluster.run(60, lambda: "has the id of this folder" in cluster.ping("c")["waiting"])
+    assert cluster.run(60, lambda: "has the same ID" in cluster.ping("c")["waiting"])
     former, member = cluster.stores["c"].cluster, cluster.stores["a"].cluster
     assert not member.call("look", {"after": member.log.done}, Contact(0, former.own.address))
     cluster.stop("c")
@@ -227,7 +227,7 @@ def test_a_node_that_lost_only_its_records_keeps_its_blocks(cluster: Cluster) ->
         path.unlink()
     cluster.start("a", "--gc-grace=1s")
     cluster.run(60)
-    assert "no records" in cluster.ping("a")["waiting"]
+    assert "no metadata" in cluster.ping("a")["waiting"]
     cluster.stop("a")
     for path, data in copies.items():
         path.write_bytes(data)

@@ -31,7 +31,7 @@ def restart_all(cluster: Cluster, *flags: str) -> None:
 
 @pytest.mark.parametrize(("flag", "logged"), [
     ("--bootstrap=gone:9000", "gone:9000"),
-    ("--advertise=elsewhere:9000", "this node does not answer at elsewhere:9000: see --advertise"),
+    ("--advertise=elsewhere:9000", "this node cannot reach itself at elsewhere:9000: check --advertise"),
 ])  # fmt: skip
 def test_a_new_node_with_a_wrong_address_names_it_and_does_not_join(
     cluster: Cluster, flag: str, logged: str, caplog: pytest.LogCaptureFixture
@@ -90,7 +90,7 @@ def test_a_node_that_answers_again_within_ten_seconds_is_not_forgotten(
     cluster.run(5)
     cluster.apart = set()
     cluster.run(60)
-    assert f"--forget: node {name} answers: stop it first" in caplog.text
+    assert f"--forget: node {name} is responding; stop it" in caplog.text
     cluster.settle()
 
 
@@ -295,7 +295,7 @@ def test_a_node_with_a_wrong_clock_says_so_and_deletes_no_upload() -> None:
         wrong.skew = 1200
         wrong.kill()
         wrong.start("--upload-expiry=1s")
-        assert wait_until(lambda: "other nodes have another time" in wrong.log.read_text(), 60)
+        assert wait_until(lambda: "clock differs from the other nodes" in wrong.log.read_text(), 60)
         time.sleep(2)
         pings = [Client(node).retry("GET", "/_zs3/ping").body for node in cluster.nodes]
         assert [json.loads(ping)["clock_is_wrong"] for ping in pings] == [True, False, False]

@@ -342,7 +342,7 @@ def test_a_refused_peer_is_logged_once(lonely: Lonely, caplog: pytest.LogCapture
         request.client = client
         assert lonely.store.internal(request).status == 403
     assert [message.split()[3] for message in caplog.messages] == ["10.0.0.1", "10.0.0.2"]
-    assert "with its secret and release" in caplog.messages[0]
+    assert "cluster secret and release" in caplog.messages[0]
 
 
 @pytest.mark.parametrize(
@@ -808,7 +808,7 @@ def test_that_a_peer_is_silent_and_that_it_is_back_is_logged_once(
             tell(peer)
     peers.failed(Contact(0, "c:1"))  # an address at which no node is known yet
     told = [record.getMessage().partition(" at ")[2] for record in caplog.records]
-    assert told == ["b:1 does not answer", "b:1 answers again"] * 2
+    assert told == ["b:1 is not responding", "b:1 is responding again"] * 2
 
 
 def test_a_node_that_cannot_be_announced_hears_the_others(

@@ -376,7 +376,7 @@ def test_an_upgrade_of_one_node_after_the_other_while_clients_go_on(tmp_path: Pa
     first.wait(lambda ping: all(address in ping["waiting"] for address in addresses))
     first.kill()
     first.start(f"--forget={cluster.ids[1]},{cluster.ids[2]}")  # refused: they serve clients
-    first.logs("answers: stop it first if it must go")  # for good, also if they stop
+    first.logs("is responding; stop it first")  # for good, also if they stop
     first.wait(lambda ping: all(address in ping["waiting"] for address in addresses))
     assert second.ask("PUT", "/plain/second", b"x")[0] == 200
     second.kill()
