@@ -6,6 +6,8 @@ import contextlib
 import json
 import os
 import sqlite3
+import subprocess
+import sys
 from collections import Counter
 from types import SimpleNamespace
 
@@ -174,6 +176,58 @@ def test_too_few_nodes_with_space_are_reported_and_repaired_when_space_returns(
     del free["c"]
     cluster.settle()
     assert copies(cluster) == {3: 23}
+
+
+@pytest.fixture
+def mount():
+    """A function that mounts a tmpfs of some MiB at a new directory."""
+    mounted = []
+
+    def mount(path, size):
+        path.mkdir()
+        command = ["mount", "-t", "tmpfs", "-o", f"size={size}m", "tmpfs", path]
+        if sys.platform != "linux" or subprocess.run(command, check=False).returncode:
+            pytest.skip("cannot mount a tmpfs")
+        mounted.append(path)
+
+    yield mount
+    for path in filter(os.path.ismount, mounted):
+        subprocess.run(["umount", "--lazy", path], check=True)
+
+
+@pytest.mark.slow
+def test_four_nodes_with_disks_of_different_sizes_keep_three_copies(
+    tmp_path, mount, no_process_stays
+):
+    for number, size in enumerate((200, 120, 32, 110)):
+        mount(tmp_path / str(number), size)
+    nodes = start_cluster(tmp_path, 4, "--tombstone-grace=1h")
+    nodes[0].ask("PUT", "/bucket")
+    bodies = [os.urandom(4 << 20) for _ in range(16)]
+    for number, body in enumerate(bodies):
+        assert nodes[number % 4].ask("PUT", f"/bucket/{number}", body)[0] == 200
+
+    def counts():
+        return Counter(path.name for path in tmp_path.glob("*/.cas/??/*.blob")).values()
+
+    for node in nodes:
+        ping = node.wait(lambda ping: ping["complete"] and list(counts()) == [3] * 64)
+        full = [row["address"] for row in ping["nodes"] if row["full"]]
+        assert full == [f"127.0.0.1:{nodes[2].port}"]
+    assert [nodes[2].ask("GET", f"/bucket/{number}")[1] for number in range(16)] == bodies
+
+
+@pytest.mark.slow
+def test_a_node_whose_disk_is_unmounted_counts_as_offline_and_writes_nothing(
+    tmp_path, mount, no_process_stays
+):
+    mount(tmp_path / "2", 64)
+    nodes = start_cluster(tmp_path, 3, "--tombstone-grace=1h")
+    nodes[0].ask("PUT", "/bucket")
+    subprocess.run(["umount", "--lazy", nodes[2].data], check=True)
+    assert nodes[0].ask("PUT", "/bucket/key", BIG)[0] == 200
+    ping = nodes[0].wait(lambda ping: ping["under_replicated_blocks"] == 3)
+    assert "is offline" in ping["problems"][0] and not [*nodes[2].data.iterdir()]
 
 
 # --- Metadata ---

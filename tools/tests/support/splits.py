@@ -351,6 +351,8 @@ def check_finished_merge(
     noted = {(change.bucket, change.key) for change in set_aside}
     for fact in differences(base, own) & differences(own, kept) - merged:
         bucket, key, version, name = fact
+        etag = own.get((bucket, key, version, ""))
+        is_on_both_sides = etag and etag == kept.get((bucket, key, version, ""))
         if key and not name and fact in own:
             is_saved = any(change.name == version for change in set_aside)
             is_marker = version.endswith("m") and (bucket, key) in noted
@@ -358,7 +360,7 @@ def check_finished_merge(
                 yield f"dropped a new version silently: {fact}"
         elif (bucket, key) in noted or not attempt.has_own_history:
             COUNTS["set aside"] += 1
-        elif key and (bucket, key, version, "") not in kept.keys() & own.keys() and name:
+        elif key and name and not is_on_both_sides:
             pass  # a header of a version that is gone, or under a conflict key
         elif key and not name and any(k.startswith(f"{key}.conflict-") for _, k, _, _ in merged):
             pass  # the version that replaced it is under a conflict key
