@@ -159,7 +159,7 @@ def test_without_a_network_it_is_said_that_others_need_another_address(
     monkeypatch.setattr(zs3_dist, "DISCOVERY_GROUP", ("256.0.0.1", 9083))
     arguments = zs3.parse_arguments(["--distributed", "--host=0.0.0.0", "--port=9000"])
     assert zs3_dist.advertised(arguments) == "127.0.0.1:9000"
-    assert "need an --advertise" in caplog.text
+    assert "set --advertise" in caplog.text
 
 
 def test_nodes_that_were_all_given_the_same_list_found_one_cluster(tmp_path: Path) -> None:
@@ -242,7 +242,7 @@ def test_the_folder_of_a_running_node_is_refused_to_another(tmp_path: Path) -> N
     second.logs("waiting for it to stop")
     second.process.send_signal(signal.SIGTERM)
     assert second.process.wait(30) == 1
-    second.logs("give this one its own")
+    second.logs("give each its own")
     assert first.ask("PUT", "/bucket")[0] == 200
 
 

@@ -238,6 +238,7 @@ DAMAGE = {
     "json": "UPDATE versions SET tail = '{' WHERE key = CAST('a1' AS BLOB)",
     "bucket": """UPDATE buckets SET record = '{"created": 0, "settings": {"policy": "x"}}'""",
     "refs": "DELETE FROM refs WHERE key = CAST('a1' AS BLOB)",
+    "members": "UPDATE meta SET value = 'x' || value WHERE name = 'members'",
     "log": "UPDATE log SET entry = '[]' WHERE position = 3",
 }
 

@@ -341,7 +341,7 @@ def test_a_refused_peer_is_logged_once(lonely: Lonely, caplog: pytest.LogCapture
         request = signed(other, lonely.own, "hello", pack(GOOD["hello"]))
         request.client = client
         assert lonely.store.internal(request).status == 403
-    assert [message.split()[3] for message in caplog.messages] == ["10.0.0.1", "10.0.0.2"]
+    assert [message.split()[4] for message in caplog.messages] == ["10.0.0.1:", "10.0.0.2:"]
     assert "cluster secret and release" in caplog.messages[0]
 
 
