@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import re
+import subprocess
 
 import pytest
 
 from support.client import STATUS
 from support.sections import SOURCE, load
-from support.servers import HERE
+from support.servers import HERE, program
 
 
 @pytest.fixture(scope="module")
@@ -18,10 +20,15 @@ def errors() -> dict[str, tuple[int, str]]:
         return load(SOURCE, monkeypatch).ERRORS
 
 
-def test_each_error_has_the_status_of_the_s3_reference(errors) -> None:
-    assert {code: status for code, (status, _) in errors.items()} == {
-        code: STATUS[code] for code in errors
-    }
+@pytest.fixture(scope="module")
+def statuses() -> dict[str, int]:
+    """The status of each code, from a new process: extensions add codes to the one of the tests."""
+    text = "import json, zs3; print(json.dumps({code: row[0] for code, row in zs3.ERRORS.items()}))"
+    return json.loads(subprocess.check_output(program(text)))
+
+
+def test_each_error_has_the_status_of_the_s3_reference(statuses: dict[str, int]) -> None:
+    assert statuses == {code: STATUS[code] for code in statuses}
 
 
 def test_each_error_is_in_a_test(errors) -> None:

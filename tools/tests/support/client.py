@@ -52,7 +52,7 @@ STATUS = {
     "ReplicationConfigurationNotFoundError": 404, "RequestHeaderSectionTooLarge": 431,
     "RequestTimeout": 400, "RequestTimeTooSkewed": 403,
     "ServerSideEncryptionConfigurationNotFoundError": 404, "SignatureDoesNotMatch": 403,
-    "SlowDown": 503, "XAmzContentSHA256Mismatch": 400,
+    "ServiceUnavailable": 503, "SlowDown": 503, "XAmzContentSHA256Mismatch": 400,
 }  # fmt: skip
 
 

@@ -60,8 +60,13 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Run each test that needs the fixture `service` against the stores that its marks allow."""
     marks = {mark.name for mark in metafunc.definition.iter_markers()}
     if "service" in metafunc.fixturenames and not is_parametrized(metafunc, "service"):
-        stores = ["core"] * ("core" in marks and hasattr(os, "setxattr")) + ["file"]
-        stores += ["three nodes"] * ("one_store" not in marks and sys.platform != "win32")
+        stores: list[object] = ["file"]
+        if "core" in marks and hasattr(os, "setxattr"):
+            stores.insert(0, "core")
+        if "one_store" not in marks and sys.platform != "win32":
+            # The quick run checks only the core tests against a cluster.
+            speed = () if "core" in marks else pytest.mark.slow
+            stores.append(pytest.param("three nodes", marks=speed))
         metafunc.parametrize("service", stores, indirect=True, scope="session")
 
 
