@@ -7,6 +7,7 @@ tests, the plugin starts nothing and changes nothing.
 from __future__ import annotations
 
 import contextlib
+import weakref
 from collections.abc import Generator, Iterator
 from typing import Any
 
@@ -17,8 +18,10 @@ from .shared import SHARED, current_server
 
 SHOWN_REQUESTS = 50  # in the report of a failed test
 BOOLEANS = {"true": True, "false": False}
-IS_STARTED = pytest.StashKey[bool]()  # on the Config: zs3_autostart has been handled
-IN_USE = pytest.StashKey[contextlib.ExitStack]()  # on a test that uses zs3; closed after teardown
+# pytest's stash would suit these, but pytest 6 has none, and must be able to load this file too.
+AUTOSTARTED: weakref.WeakSet[pytest.Config] = weakref.WeakSet()
+# A test that uses zs3 -> what to close after its teardown.
+IN_USE: weakref.WeakKeyDictionary[pytest.Item, contextlib.ExitStack] = weakref.WeakKeyDictionary()
 
 # --- Configuration ---
 
@@ -53,9 +56,9 @@ def configured_options(config: pytest.Config) -> dict[str, Any]:
 
 def autostart(config: pytest.Config) -> None:
     """With zs3_autostart, start the server, and point clients at it until pytest exits."""
-    if IS_STARTED in config.stash or not config.getini("zs3_autostart"):
+    if config in AUTOSTARTED or not config.getini("zs3_autostart"):
         return
-    config.stash[IS_STARTED] = True
+    AUTOSTARTED.add(config)
     session = contextlib.ExitStack()
     try:
         session.enter_context(SHARED.using(configured_options(config)))
@@ -77,7 +80,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_report_header(config: pytest.Config) -> list[str]:
-    if IS_STARTED not in config.stash:
+    if config not in AUTOSTARTED:
         return []
     return [f"zs3: S3 clients use {current_server().url}, which encrypts nothing"]
 
@@ -87,7 +90,7 @@ def pytest_report_header(config: pytest.Config) -> list[str]:
 
 def use_server(item: pytest.Item) -> S3Server:
     """Point S3 clients at the shared server until a test has been torn down."""
-    if IN_USE not in item.stash:
+    if item not in IN_USE:
         options = configured_options(item.config)
         for marker in reversed(list(item.iter_markers("zs3"))):  # the closest marker comes last
             if marker.args:
@@ -95,16 +98,15 @@ def use_server(item: pytest.Item) -> S3Server:
             options |= marker.kwargs
         stack = contextlib.ExitStack()
         stack.enter_context(SHARED.using(options, item.config.getini("zs3_reset")))
-        item.stash[IN_USE] = stack
+        IN_USE[item] = stack
     return current_server()
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Set up the server before all fixtures, because any of them may create a client."""
-    if IN_USE in item.stash:  # the test is being run again
-        del item.stash[IN_USE]
+    IN_USE.pop(item, None)  # in case the test is being run again
     has_fixture = "zs3_server" in getattr(item, "fixturenames", ())
-    if has_fixture or item.get_closest_marker("zs3") or IS_STARTED in item.config.stash:
+    if has_fixture or item.get_closest_marker("zs3") or item.config in AUTOSTARTED:
         use_server(item)
 
 
@@ -112,8 +114,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 def pytest_runtest_teardown(item: pytest.Item) -> Iterator[None]:
     """Restore the environment after all fixtures have been torn down."""
     yield
-    if IN_USE in item.stash:
-        item.stash[IN_USE].close()
+    if item in IN_USE:
+        IN_USE[item].close()
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -121,7 +123,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
     """Add the S3 requests of a failed test to its report."""
     report = (yield).get_result()
     server = SHARED.server
-    if report.failed and IN_USE in item.stash and server and not server.is_stopped:
+    if report.failed and item in IN_USE and server and not server.is_stopped:
         lines = [str(request) for request in server.requests()]
         if len(lines) > SHOWN_REQUESTS:
             omitted = len(lines) - SHOWN_REQUESTS

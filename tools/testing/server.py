@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
@@ -153,10 +153,9 @@ class S3Server:
             raise ValueError("the server has been stopped")
         return self._running.call(name, *arguments)
 
-    def __getattr__(self, name: str) -> Callable[..., Any]:
-        """Return a method that an extension adds, such as events()."""
-        method: Callable[..., Any] = getattr(vars(self).get("_running"), name)
-        return method
+    def events(self) -> list[dict[str, Any]]:
+        """Return the event notifications since the last call. Needs the extension `events`."""
+        return list(self.call("events"))
 
     def stop(self) -> None:
         """Stop the server, and delete its data unless `data_dir` was given."""

@@ -83,6 +83,7 @@ def test_the_wheel_has_the_modules_their_stubs_and_the_licence(wheel: Path) -> N
         for path in tools.glob(pattern):
             name = path.relative_to(tools).as_posix()
             assert files.pop(f"zs3_tools/{name}") == path.read_bytes()
+    assert files.pop("zs3_tools/testing/py.typed") == b""
     assert all(name.startswith(f"{info}/") for name in files)
     assert files[f"{info}/licenses/LICENSE"] == (HERE / "LICENSE").read_bytes()
     metadata = email.message_from_bytes(files[f"{info}/METADATA"])
