@@ -95,7 +95,7 @@ def test_of_two_nodes_either_reads_alone_and_a_write_says_what_to_do(tmp_path: P
     status, text = second.ask("PUT", "/bucket/more", b"x")
     assert status == 503
     assert f"127.0.0.1:{first.port} ({node_id})".encode() in text
-    assert b"--forget" in text
+    assert b"--forget" not in text  # it is suggested only after minutes
     second.kill()
     second.start(f"--forget={node_id}")
     second.members(1)
@@ -328,10 +328,10 @@ def test_the_copy_of_a_disk_does_not_become_a_second_node_of_one_identity(tmp_pa
     nodes[2].start()
     nodes[2].members(3)
     copy = Process(tmp_path / "copy", bootstrap=nodes[0])
-    copy.logs("has the same ID: it is an old copy")
+    copy.logs("has the same ID, so this data directory is an old copy")
     time.sleep(2)
     assert not copy.ping()["joined"]
-    assert "with an empty folder" in copy.ping()["waiting"]
+    assert "with an empty directory" in copy.ping()["waiting"]
     nodes[2].members(3)
     copy.kill()
     shutil.rmtree(copy.data)
