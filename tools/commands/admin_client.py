@@ -103,8 +103,12 @@ class AdminClient:
         """Return a cluster's list of the objects that have lost blocks. Raises ServerError."""
         return self._get("/_zs3/lost")
 
-    def _get(self, path: str) -> dict[str, Any]:
-        status, body = self._send(path)
+    def request_block_check(self) -> None:
+        """Ask all nodes to look for missing blocks now. Raises ServerError."""
+        self._get("/_zs3/lost?check=true")
+
+    def _get(self, target: str) -> dict[str, Any]:
+        status, body = self._send(target)
         if status != 200:
             raise self._explain(status, body)
         with contextlib.suppress(ValueError, RecursionError):  # not JSON
@@ -113,12 +117,12 @@ class AdminClient:
                 return document
         raise self._other_server()
 
-    def _send(self, path: str) -> tuple[int, bytes]:
+    def _send(self, target: str) -> tuple[int, bytes]:
         """Send a signed GET request, and return the response's status and body."""
         kind = http.client.HTTPSConnection if self._uses_https else http.client.HTTPConnection
         try:
             with contextlib.closing(kind(self.host, self.port, timeout=TIMEOUT_SECONDS)) as server:
-                server.request("GET", path, headers=self._signed_headers(path))
+                server.request("GET", target, headers=self._signed_headers(target))
                 response = server.getresponse()
                 return response.status, response.read(MAX_RESPONSE_BYTES)
         except ssl.SSLCertVerificationError as error:
@@ -138,14 +142,15 @@ class AdminClient:
                 " and --https."
             ) from None
 
-    def _signed_headers(self, path: str) -> dict[str, str]:
+    def _signed_headers(self, target: str) -> dict[str, str]:
         """Return the headers of a GET request, with a Signature Version 4."""
         date = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
         payload_hash = zs3.sha256_hex(b"")
         host = self.address.encode("idna").decode()
         headers = {"host": host, "x-amz-content-sha256": payload_hash, "x-amz-date": date}
         names = ";".join(headers)
-        canonical = zs3.canonical_request("GET", path, "", headers, names, payload_hash)
+        path, _, query = target.partition("?")
+        canonical = zs3.canonical_request("GET", path, query, headers, names, payload_hash)
         scope = f"{date[:8]}/{zs3.REGION}/s3/aws4_request"
         key = zs3.signing_key(self._admin.secret, date[:8], zs3.REGION)
         proof = zs3.signature(key, zs3.string_to_sign(date, scope, canonical))

@@ -156,7 +156,7 @@ def verify_server(root: str | None, options: argparse.Namespace) -> int:
         )
     if options.repair or options.bucket or options.max_rate:
         raise ValueError("--repair, --bucket and --max-rate are not supported for a cluster")
-    return verify_cluster(client, report["cluster"])
+    return verify_cluster(client)
 
 
 def verify(options: argparse.Namespace) -> int:

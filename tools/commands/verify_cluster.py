@@ -6,12 +6,17 @@ reported is the objects for which no node has a good copy.
 
 from __future__ import annotations
 
+import sys
+import time
 from typing import Any
 
 import zs3
 
 from .admin_client import AdminClient, ServerError
 from .formatting import format_time, object_name, plural, printable
+
+POLL_SECONDS = 1.0
+MAX_WAIT_SECONDS = 300.0  # for the nodes to finish checking their blocks
 
 
 def check_node_id(report: dict[str, Any], root: str) -> None:
@@ -25,6 +30,26 @@ def check_node_id(report: dict[str, Any], root: str) -> None:
         )
 
 
+def is_checking(cluster: dict[str, Any]) -> bool:
+    """Return whether a node that is online has not finished checking its blocks."""
+    online = [node for node in cluster["nodes"] if node["state"] == "online"]
+    return any(node["repair"] and node["repair"]["running"] for node in online)
+
+
+def check_blocks(client: AdminClient) -> dict[str, Any]:
+    """Have the nodes check their blocks, and return the cluster's state afterwards."""
+    client.request_block_check()
+    deadline = time.monotonic() + MAX_WAIT_SECONDS
+    if sys.stderr.isatty():
+        print("Waiting for the nodes to check their blocks...", file=sys.stderr)
+    while True:
+        cluster: dict[str, Any] = client.status()["cluster"]
+        # Without a quorum, the nodes cannot finish.
+        if not (is_checking(cluster) and cluster["ready"]) or time.monotonic() > deadline:
+            return cluster
+        time.sleep(POLL_SECONDS)
+
+
 def doubts(cluster: dict[str, Any], lost: dict[str, Any]) -> list[str]:
     """Return the reasons why the list of lost objects may be incomplete."""
     reasons = []
@@ -36,7 +61,9 @@ def doubts(cluster: dict[str, Any], lost: dict[str, Any]) -> list[str]:
     if cluster["unavailable_blocks"]:
         blocks = plural(cluster["unavailable_blocks"], "block")
         reasons.append(f"No node that is online has a copy of {blocks}.")
-    if any(node["repair"] and node["repair"]["running"] for node in cluster["nodes"]):
+    if not cluster["ready"]:
+        reasons.append("This node is not ready. Run `zs3 status` to see why.")
+    elif is_checking(cluster):
         reasons.append("A node is still checking its blocks. Verify again when it has finished.")
     return reasons
 
@@ -49,8 +76,9 @@ def describe_scrubs(cluster: dict[str, Any]) -> str:
     return f"Every node has scrubbed its blocks since {format_time(min(times))}."
 
 
-def verify_cluster(client: AdminClient, cluster: dict[str, Any]) -> int:
+def verify_cluster(client: AdminClient) -> int:
     """Print the lost objects, and return the exit status. Raises ServerError."""
+    cluster = check_blocks(client)
     lost = client.lost_objects()
     for each in lost["objects"]:
         version = "" if each["version_id"] == "null" else each["version_id"]

@@ -10,6 +10,8 @@ import base64
 import contextlib
 import enum
 import errno
+import functools
+import hashlib
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -20,6 +22,8 @@ from zs3 import os  # on Windows, this variant lets the server replace a file th
 
 Blocks = Iterable[bytes | memoryview]
 DIGEST_ETAG = re.compile(r"[0-9a-f]{32}(-[1-9]\d*)?")  # an MD5, or the MD5 of the parts' MD5s
+# Not zs3's MD5, which hashes in a second thread. For files, the kernel already reads ahead.
+new_md5 = functools.partial(hashlib.md5, usedforsecurity=False)
 
 
 class State(enum.Enum):
@@ -63,20 +67,20 @@ def identity(status: os.stat_result) -> tuple[int, ...]:
 def part_md5s(blocks: Blocks, sizes: Sequence[int]) -> list[str]:
     """Return the MD5 of each part of some content. The last part gets all remaining bytes."""
     md5s: list[str] = []
-    digest = zs3.new_digest("MD5")
+    digest = new_md5()
     missing = sizes[0]
     for block in blocks:
         rest = memoryview(block)
         while len(rest) > missing and len(md5s) < len(sizes) - 1:
             digest.update(rest[:missing])
             rest = rest[missing:]
-            md5s.append(digest.digest().hex())
-            digest = zs3.new_digest("MD5")
+            md5s.append(digest.hexdigest())
+            digest = new_md5()
             missing = sizes[len(md5s)]
         digest.update(rest)
         missing -= len(rest)
-    md5s.append(digest.digest().hex())
-    return md5s + [zs3.new_digest("MD5").digest().hex()] * (len(sizes) - len(md5s))  # empty parts
+    md5s.append(digest.hexdigest())
+    return md5s + [new_md5().hexdigest()] * (len(sizes) - len(md5s))  # empty parts
 
 
 def matches_etag(info: zs3.ObjectInfo, blocks: Blocks) -> bool:
@@ -85,9 +89,8 @@ def matches_etag(info: zs3.ObjectInfo, blocks: Blocks) -> bool:
         return part_md5s(blocks, [info.size]) == [info.etag]
     md5s = part_md5s(blocks, [part.size for part in info.parts])
     # `zs3 restore` keeps the ETags of some Garage versions, which hash the parts' MD5s as text.
-    as_text = zs3.new_digest("MD5")
-    as_text.update("".join(md5s).encode())
-    return info.etag in (zs3.multipart_etag(md5s), f"{as_text.digest().hex()}-{len(md5s)}")
+    as_text = new_md5("".join(md5s).encode())
+    return info.etag in (zs3.multipart_etag(md5s), f"{as_text.hexdigest()}-{len(md5s)}")
 
 
 def has_digest_etag(info: zs3.ObjectInfo) -> bool:
