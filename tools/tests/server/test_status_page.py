@@ -1,0 +1,153 @@
+"""The status page of the web console, in headless Chromium."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cluster import free_port
+from support.browser import CHROMIUM, Browser, Tab
+from support.corruption import flip_bit
+from support.servers import ACL, NODE, Server, distributed, run_zs3, wait_for_peers
+from support.signatures import ADMIN, READER
+
+pytestmark = pytest.mark.slow
+
+LIMITED = ("admin@photos", "LIMITED", "limited-secret")
+MARKUP = "<img src=x onerror=alert(1)>"
+SCREENS = {
+    "desktop": {"width": 1280, "height": 800, "mobile": False},
+    "phone": {"width": 360, "height": 740, "mobile": True},
+}
+
+
+@pytest.fixture(scope="module")
+def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    if CHROMIUM is None:
+        pytest.skip("Chromium is not installed")
+    profile = tmp_path_factory.mktemp("profile")
+    chromium = Browser(profile)
+    yield chromium
+    chromium.close()
+    shutil.rmtree(profile)
+    assert [
+        event for event in chromium.events if event["method"] == "Runtime.exceptionThrown"
+    ] == []
+
+
+def signed_in(
+    browser: Browser,
+    server: Server,
+    credential: tuple[str, str, str] = ADMIN,
+    screen: str = "desktop",
+) -> Tab:
+    tab = Tab(browser, f"http://127.0.0.1:{server.port}/")
+    tab.call("Emulation.setDeviceMetricsOverride", deviceScaleFactor=1, **SCREENS[screen])
+    tab.is_phone = screen == "phone"
+    tab.call("Emulation.setTouchEmulationEnabled", enabled=tab.is_phone)
+    tab.sign_in(*credential[1:])
+    return tab
+
+
+def refresh_until(tab: Tab, text: str) -> None:
+    for _ in range(100):
+        tab.see("attention")
+        if text in tab.text():
+            return
+        tab.click("Refresh")
+    raise AssertionError(f"no {text!r} in {tab.text()}")
+
+
+def fits(tab: Tab, screen: str) -> bool:
+    return tab.run("document.documentElement.scrollWidth") <= SCREENS[screen]["width"]
+
+
+@pytest.mark.parametrize("screen", SCREENS)
+def test_an_admin_sees_sizes_facts_and_problems(
+    browser: Browser, tmp_path: Path, screen: str
+) -> None:
+    flags = (
+        ACL,
+        "--extension=usage,mirror,events",
+        f"--bucket=photos,{'b' * 63}",
+        f"--mirror=http://alice:hunter2@127.0.0.1:{free_port()}",
+        f"--events=http://127.0.0.1:{free_port()}/",
+    )
+    with Server(*flags, data=tmp_path / "data") as server:
+        with contextlib.closing(server.client("photos")) as s3:
+            s3.put(MARKUP, bytes(1500)).ok()
+        flip_bit(next((server.data / "photos").iterdir()))
+        run_zs3("verify", f"--data-dir={server.data}")
+        tab = signed_in(browser, server, screen=screen)
+        tab.see("1.5 kB")
+        assert fits(tab, screen)
+        tab.click("Status")
+        refresh_until(tab, "The mirror is not sending")
+        text = tab.text()
+        for fact in ("Needs attention", "1.5 kB, 1 object", "free of", "Failing", "Event notif"):
+            assert fact in text
+        assert f"photos/{MARKUP}" in text and "hunter2" not in text
+        assert fits(tab, screen)
+        tab.reload()
+        tab.see("Needs attention")
+        tab.click("Back")
+        tab.see("New bucket")
+        assert "Needs attention" not in tab.text()
+
+
+@pytest.mark.parametrize("credential", [READER, LIMITED], ids=["reader", "limited admin"])
+def test_other_users_get_no_status(
+    browser: Browser, tmp_path: Path, credential: tuple[str, str, str]
+) -> None:
+    with Server(f"{ACL},{':'.join(LIMITED)}", "--bucket=photos", data=tmp_path / "data") as server:
+        tab = signed_in(browser, server, credential)
+        tab.see("photos")
+        tab.run("location.hash = '#status'")
+        tab.see("The status is unknown")
+        assert str(server.data) not in tab.text()
+        tab.click("Back")
+        tab.see("photos")
+        assert "Status" not in tab.text()
+
+
+def test_a_stopped_server_does_not_look_healthy(browser: Browser, tmp_path: Path) -> None:
+    with Server(ACL, data=tmp_path / "data") as server:
+        tab = signed_in(browser, server)
+        tab.click("Status")
+        tab.see("Nothing needs attention")
+    tab.click("Refresh")
+    tab.see("The status is unknown")
+    assert "Ready" not in tab.text()
+
+
+def test_an_admin_can_sign_in_to_learn_that_the_disk_is_gone(
+    browser: Browser, tmp_path: Path
+) -> None:
+    with Server(ACL, data=tmp_path / "data") as server:
+        server.data.rename(tmp_path / "moved")
+        server.data.mkdir()
+        tab = signed_in(browser, server)
+        tab.see("Not ready")
+        assert "mount" in tab.text()
+
+
+@pytest.mark.parametrize("screen", SCREENS)
+def test_a_cluster_shows_its_nodes(browser: Browser, tmp_path: Path, screen: str) -> None:
+    pytest.importorskip("blake3", reason="blake3 is not installed")
+    flags = (ACL, "--gossip-interval-ms=200")
+    with (
+        Server(*flags, *distributed([]), data=tmp_path / "a", prelude=NODE) as first,
+        Server(*flags, *distributed([first]), data=tmp_path / "b", prelude=NODE) as second,
+    ):
+        wait_for_peers([first, second])
+        tab = signed_in(browser, first, screen=screen)
+        tab.click("Status")
+        refresh_until(tab, "2 of 2")
+        assert f"Node 127.0.0.1:{first.port} (this node)" in tab.text()
+        second.kill()
+        refresh_until(tab, f"Node 127.0.0.1:{second.port} is offline")
+        assert "1 of 2" in tab.text() and fits(tab, screen)
