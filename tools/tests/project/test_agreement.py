@@ -73,7 +73,7 @@ def test_the_documented_limits_are_those_of_the_code() -> None:
         number, _, unit = value.partition(" ")
         names.add(constant)
         assert getattr(modules[module or "zs3"], constant) == int(number) * UNITS[unit], name
-    assert {name for name in vars(zs3) if re.match("(MAX|MIN)_", name)} <= names
+    assert {name for name in vars(zs3) if re.match("(MAX|MIN)_", name)} - names == set()
 
 
 def options_in(directory: str) -> set[str]:
