@@ -29,11 +29,11 @@ REQUESTS = {  # with a number: equal requests would have equal signatures, which
 # Version of Python -> the counts of this checkout. A test holds them within 2 %: if a change needs
 # more bytecodes, or saves some, it changes these numbers.
 COUNTS = {
-    (3, 10): {"PUT": 3424, "GET": 2396, "LIST": 19921},
-    (3, 11): {"PUT": 3729, "GET": 2615, "LIST": 21146},
-    (3, 12): {"PUT": 3364, "GET": 2362, "LIST": 20067},
-    (3, 13): {"PUT": 3389, "GET": 2366, "LIST": 20277},
-    (3, 14): {"PUT": 3555, "GET": 2482, "LIST": 21264},
+    (3, 10): {"PUT": 3427, "GET": 2399, "LIST": 19949},
+    (3, 11): {"PUT": 3732, "GET": 2618, "LIST": 21175},
+    (3, 12): {"PUT": 3367, "GET": 2365, "LIST": 20090},
+    (3, 13): {"PUT": 3392, "GET": 2369, "LIST": 20300},
+    (3, 14): {"PUT": 3558, "GET": 2485, "LIST": 21298},
 }
 
 

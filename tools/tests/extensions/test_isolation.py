@@ -120,6 +120,27 @@ def test_an_extension_can_import_a_neighbor_and_add_a_method(extension, own_proc
         assert not hasattr(plain, "double")
 
 
+def test_a_neighbor_module_that_adds_a_step_does_so_for_each_server(extension):
+    extension(
+        "from zs3 import ROUTED, Response, step\nstep(ROUTED)(lambda *_: Response(418))", "tea"
+    )
+    path = extension("from . import tea")
+    for _ in range(2):
+        with zs3.start(extension=path) as server, pytest.raises(ClientError, match="418"):
+            server.client().list_buckets()
+
+
+def test_a_running_server_is_not_affected_while_another_one_loads(extension):
+    with zs3.start() as running:
+        url = f"{running.url}/_zs3/health"
+        text = f"""import urllib.request
+Server.handler = None
+urllib.request.build_opener(urllib.request.ProxyHandler({{}})).open({url!r}).close()
+Server.handler = FairConnection
+"""
+        zs3.start(extension=extension(text)).stop()
+
+
 @pytest.mark.slow
 def test_mypy_rejects_wrong_parameters_and_a_misspelled_stage(extension, tmp_path):
     path = extension("""from zs3 import ROUTED, Request, Service, step

@@ -225,6 +225,82 @@ def test_a_policy_that_is_not_utf_8_is_rejected(users, encoding):
     assert answer.error == "MalformedPolicy" and "UTF-8" in answer.text("Message")
 
 
+@pytest.mark.parametrize(
+    ("resource", "is_valid"),
+    [
+        ("arn:*:s3:::home/*", True),
+        ("arn:aws:s3:*:*:home/k", True),
+        ("arn:aws:*", True),
+        ("home/*", True),
+        ("arn:aws:s3::home/*", False),
+        ("arn:aws:s3:us-east-1:1:home/*", False),
+        ("s3://home/*", False),
+    ],
+)
+def test_the_deny_of_a_session_policy_takes_effect_or_is_rejected(
+    server, users, resource, is_valid
+):
+    allow = {"Effect": "Allow", "Action": "s3:*", "Resource": "*"}
+    policy = document(allow, {"Effect": "Deny", "Action": "s3:GetObject", "Resource": resource})
+    if not is_valid:
+        with pytest.raises(ClientError, match="MalformedPolicyDocument"):
+            temporary(server, ADMIN, policy)
+        return
+    client, token = temporary(server, ADMIN, policy)
+    assert (client.get("k", **token).status, client.put("k", **token).status) == (403, 200)
+    client.close()
+
+
+@pytest.mark.parametrize(
+    "useless",
+    [
+        statement("Allow", "s3:*", principal={"AWS": "arn:aws:iam::000000000000:user/*"}),
+        statement("Allow", "s3:*", IpAddress={}),
+        statement("Deny", "s3:*", Bool={"aws:SourceIp": "true"}),
+        statement("Deny", "s3:*", StringEquals={"aws:SecureTransport": "False"}),
+        statement("Allow", "s3:*", DateGreaterThan={"aws:CurrentTime": "20990101"}),
+    ],
+)
+def test_a_statement_that_would_not_do_what_it_says_is_rejected(users, useless):
+    answer = users["admin"].on_bucket("PUT", "policy", document(useless).encode())
+    assert answer.error == "MalformedPolicy"
+
+
+@pytest.mark.parametrize(
+    ("date", "status"), [("2099", 403), ("2099-01", 403), ("2020-01-01", 200), (1577836800, 200)]
+)
+def test_the_formats_of_dates(users, date, status):
+    put_policy(users, statement("Allow", "s3:*", DateGreaterThan={"aws:CurrentTime": date}))
+    assert users["ann"].get("k").status == status
+
+
+def test_only_a_copy_counts_as_a_copy(users):
+    deny = statement("Deny", "s3:PutObject", StringEquals={"s3:RequestObjectTag/public": "yes"})
+    put_policy(users, statement("Allow", "s3:*"), deny)
+    tagged = {"x-amz-tagging": "public=yes", "x-amz-copy-source": "home/k"}
+    assert post_form(users["ann"], {"key": "a", **tagged}).status == 403
+    assert users["ann"].on_key("POST", "a", "uploads", headers=tagged).status == 403
+
+
+def test_the_condition_of_a_copy_is_not_checked_against_its_source(users):
+    admin = users["admin"]
+    admin.put("source", x_amz_tagging="lock=1").ok()
+    locked = {"s3:ExistingObjectTag/lock": "1"}
+    put_policy(users, statement("Deny", "s3:GetObject", f"{ARN}/k", StringEquals=locked))
+    admin.copy("source", "k", if_match=admin.head("k").etag).ok()
+
+
+@pytest.mark.parametrize(("proxy", "status"), [("127.0.0.1", 200), ("10.0.0.1", 403)])
+def test_only_a_trusted_proxy_can_claim_https(proxy, status):
+    with zs3.start(acl=":".join(ADMIN), bucket="home", trusted_proxy=proxy) as server:
+        admin = Client([port_of(server)], "home", ADMIN)
+        put_policy(
+            {"admin": admin}, statement("Deny", "s3:*", Bool={"aws:SecureTransport": "False"})
+        )
+        assert admin.put("k", x_forwarded_proto="https").status == status
+        admin.close()
+
+
 # --- An independent model ---
 
 ACTIONS = ["s3:*", "s3:Get*", "s3:GetObject", "s3:PutObject", "s3:ListBucket", "s3:?utObject"]

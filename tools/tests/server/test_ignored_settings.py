@@ -49,10 +49,14 @@ def test_a_password_file_for_another_option_is_not_shown(tmp_path, monkeypatch):
     (tmp_path / "file").write_text(SECRET)
     monkeypatch.setenv("ZS3_PORT_FILE", str(tmp_path / "file"))
     assert error_of().startswith("ZS3_PORT_FILE: the file's content is not an integer")
+    monkeypatch.setenv("ZS3_EXTENSION_FILE", str(tmp_path / "file"))
+    assert "ZS3_EXTENSION_FILE" in error_of() and SECRET not in error_of()
 
 
 def test_the_value_of_an_unknown_option_is_not_shown():
     assert error_of("--secret-key", SECRET) == "unrecognized arguments: --secret-key ..."
+    for flag in (f"-p{SECRET}", f"--bucket=ann:{SECRET}", f"--domain=Admin:ann:{SECRET}"):
+        assert SECRET not in error_of(flag)
 
 
 def test_a_session_token_is_not_logged(tmp_path):
