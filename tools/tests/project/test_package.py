@@ -79,7 +79,7 @@ def test_the_wheel_has_the_modules_their_stubs_and_the_licence(wheel: Path) -> N
         text = (HERE / f"{module}.py").read_bytes()
         assert files.pop(f"{module}.py") == files.pop(f"{module}-stubs/__init__.pyi") == text
     tools = HERE / "tools"
-    for pattern in ("commands/*.py", "extensions/*.py", "from_minio.py", "testing/**/*.py"):
+    for pattern in ("commands/*.py", "extensions/*.*", "from_minio.py", "testing/**/*.py"):
         for path in tools.glob(pattern):
             name = path.relative_to(tools).as_posix()
             assert files.pop(f"zs3_tools/{name}") == path.read_bytes()
