@@ -212,7 +212,7 @@ def test_a_read_error_is_corruption(
         raise OSError(errno.EIO, "Input/output error")
 
     photos.put("k", b"1").ok()
-    monkeypatch.setattr(os, "pread", fail)
+    monkeypatch.setattr(zs3.os, "pread", fail)
     run = verify()
     assert run.status == 1
     assert "corrupted: photos/k: reading failed: Input/output error" in run.text
@@ -248,6 +248,7 @@ def test_what_cannot_be_read_is_never_reported_as_fine(data: Path, denied: str) 
     assert stored_result(data)["problems"]
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="symbolic links need a privilege")
 def test_a_bucket_whose_disk_is_missing_is_unreadable(
     photos: Client, data: Path, verify: Verify
 ) -> None:
@@ -439,7 +440,9 @@ def test_a_repair_does_not_undo_a_newer_write(
     for s3 in (photos, target):
         s3.put("k", b"old").ok()
     flip_bit(data / "photos/k")
-    monkeypatch.setattr(os, "fsync", lambda _: photos.put("k", b"new").ok())  # after the download
+    monkeypatch.setattr(
+        zs3.os, "fsync", lambda _: photos.put("k", b"new").ok()
+    )  # after the download
     assert "a client has just replaced or deleted it" in verify("--repair", option).text
     assert photos.get("k").ok().body == b"new"
 
