@@ -16,6 +16,7 @@ import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
+import zs3
 from support.servers import ACL, CHANGED, Server, program
 from support.signatures import ADMIN, READER
 
@@ -325,3 +326,17 @@ def test_a_key_ends_when_a_test_lets_time_pass() -> None:
         check=True,
         timeout=100,
     )
+
+
+def test_made_up_credentials_can_assume_a_role_whose_policy_takes_effect() -> None:
+    with zs3.start(any_credentials=True, extension="temporary-keys", bucket="photos") as server:
+        where = {"endpoint_url": server.url, "region_name": "us-east-1"}
+        sts = boto3.client("sts", aws_access_key_id="made", aws_secret_access_key="up", **where)
+        keys = sts.assume_role(**ROLE, Policy=json.dumps({"Statement": TABLE}))["Credentials"]
+        s3 = server.client(
+            aws_access_key_id=keys["AccessKeyId"],
+            aws_secret_access_key=keys["SecretAccessKey"],
+            aws_session_token=keys["SessionToken"],
+        )
+        s3.put_object(Bucket="photos", Key="t1/a", Body=b"")
+        assert refused(s3.put_object, Bucket="photos", Key="t2/a", Body=b"") == "AccessDenied"

@@ -78,3 +78,8 @@ def test_standard_headers_have_their_usual_case(s3):
         head = connection.file.read().decode()
     assert "\nContent-Type: text/plain" in head and "\nCache-Control: no-store" in head
     assert "\nx-amz-meta-a: b" in head
+
+
+def test_a_standalone_server_cannot_be_stopped_without_an_interruption(s3):
+    """MinIO answers the same for a single server."""
+    assert s3.unsigned("GET", "/minio/health/cluster?maintenance=true").status == 412
