@@ -33,6 +33,7 @@ COUNT_SECONDS = 60.0  # the interval between background counts of a bucket
 REST_FACTOR = 10  # after a count, a bucket rests for this many times the count's duration
 QUICK_SECONDS = 0.1  # a report recounts as many small buckets as fit into this time
 MIN_COUNT_SECONDS = 0.001  # what a count is assumed to take at least
+SMALL_OBJECTS = 1000  # a slow count of so few objects was probably slowed by a busy machine
 MAX_WAIT_SECONDS = 0.5  # a report stops waiting for those buckets after this time
 COUNT_LOCKS = 64  # buckets share this many lock files
 
@@ -162,14 +163,26 @@ def counting_turn(service: Service, bucket: str) -> Iterator[bool]:
         yield is_free
 
 
+def quickest_buckets(counts: Mapping[str, Count]) -> list[str]:
+    """Return the buckets that should fit into QUICK_SECONDS. New buckets come last."""
+    chosen = []
+    budget = QUICK_SECONDS
+    for bucket in sorted(counts, key=lambda name: counts[name].seconds):
+        budget -= max(counts[bucket].seconds, MIN_COUNT_SECONDS)
+        if budget < 0:
+            break
+        chosen.append(bucket)
+    return sorted(chosen, key=lambda name: not counts[name].at)
+
+
 class BucketCounter:
     """Keeps the counts of one server's buckets up to date. Each worker process has a copy."""
 
     def __init__(self) -> None:
         self._buckets: list[str] | None = None  # from the latest listing; None if it failed
         self._unsaved: dict[str, Count] = {}  # the counts that the disk could not store
-        self._refresh: threading.Thread | None = None
         self._refresh_deadline = 0.0
+        self._refreshed: threading.Event | None = None  # set when a recount has finished
         self._lock = threading.Lock()  # guards the two previous attributes
 
     def latest_counts(self, service: Service) -> dict[str, Count] | None:
@@ -202,27 +215,29 @@ class BucketCounter:
     def _refresh_small_buckets(self, service: Service) -> None:
         """Start a recount unless one is running, and wait until its deadline at most."""
         with self._lock:
-            if self._refresh is None or not self._refresh.is_alive():
-                thread = threading.Thread(target=self._count_small, args=(service,), daemon=True)
-                thread.start()
-                self._refresh = thread
+            if self._refreshed is None or self._refreshed.is_set():
+                event = threading.Event()
+                threading.Thread(target=self._refresh, args=(service, event), daemon=True).start()
+                self._refreshed = event
                 self._refresh_deadline = time.monotonic() + MAX_WAIT_SECONDS
-            thread = self._refresh
+            refreshed = self._refreshed
             seconds = self._refresh_deadline - time.monotonic()
-        thread.join(max(seconds, 0))
+        refreshed.wait(max(seconds, 0))
 
-    def _count_small(self, service: Service) -> None:
-        """Count the buckets that were quickest to count last time, and then the new buckets."""
-        counts = {bucket: self._latest(service, bucket) for bucket in self._list_buckets(service)}
-        chosen = []
-        budget = QUICK_SECONDS
-        for bucket in sorted(counts, key=lambda name: counts[name].seconds):
-            budget -= max(counts[bucket].seconds, MIN_COUNT_SECONDS)
-            if budget < 0:
+    def _refresh(self, service: Service, refreshed: threading.Event) -> None:
+        """Recount the small buckets, and set `refreshed` when the report need wait no longer."""
+        try:
+            counts = {name: self._latest(service, name) for name in self._list_buckets(service)}
+            for bucket in quickest_buckets(counts):
+                self._count(service, bucket, counts[bucket].at)
+        finally:
+            refreshed.set()
+        # Without another try, one slow count would make a small bucket pass for a large bucket.
+        for bucket, count in counts.items():
+            was_slowed = count.seconds > QUICK_SECONDS and count.objects <= SMALL_OBJECTS
+            if was_slowed and not count.rest_seconds():
+                self._count(service, bucket, count.at)
                 break
-            chosen.append(bucket)
-        for bucket in sorted(chosen, key=lambda name: not counts[name].at):
-            self._count(service, bucket, counts[bucket].at)
 
     def _list_buckets(self, service: Service) -> list[str]:
         """Return the names of the buckets, or [] while the store is unavailable."""

@@ -307,3 +307,14 @@ def test_a_slow_count_runs_once_for_all_workers_and_delays_no_scrape(tmp_path: P
         (tmp_path / "hold").touch()
         (tmp_path / "data/photos/k").touch()
         assert numbers(server, "photos") == (0, 0)  # the previous count
+
+
+def test_a_small_bucket_is_recounted_soon_after_one_slow_count(tmp_path: Path) -> None:
+    (tmp_path / "data/.usage").mkdir(parents=True)
+    (tmp_path / "data/photos").mkdir()
+    (tmp_path / "data/photos/k").write_bytes(b"1")
+    count = dict.fromkeys(("objects", "size", "added", "counted"), 0)
+    count |= {"at": time.time(), "seconds": 0.15, "claims": {}}
+    (tmp_path / "data/.usage/photos").write_text(json.dumps(count))
+    with serve(tmp_path) as server:
+        wait_until(lambda: numbers(server, "photos") == (1, 1), EXACT_SECONDS)
