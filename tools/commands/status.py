@@ -26,6 +26,7 @@ from .formatting import (
     plural,
     printable,
 )
+from .verify_cluster import doubts
 
 MAX_BUCKET_ROWS = 8
 MAX_LOST_ROWS = 5
@@ -117,7 +118,7 @@ def describe_queue(queue: Report) -> str:
     parts = [f"{queue['queued']:,} queued"]
     parts += [f"{queue[name]:,} {name}" for name in ("rejected", "lost") if queue.get(name)]
     if queue["oldest_seconds"]:
-        parts.append(f"{format_duration(queue['oldest_seconds'])} behind")
+        parts.append(f"the oldest unsent for {format_duration(queue['oldest_seconds'])}")
     return ", ".join(parts)
 
 
@@ -132,8 +133,11 @@ def mirror_lines(report: Report) -> Iterator[str]:
         return
     progress = "caught up" if mirror["caught_up"] else describe_queue(mirror)
     yield f"{mirror['target']}: {describe_target(mirror)}, {progress}"
-    resync = format_time(mirror["last_resync"]) if mirror["last_resync"] else "never"
-    yield f"last complete resync: {resync}{'; a resync is pending' if mirror['resyncing'] else ''}"
+    if mirror["last_resync"]:
+        pending = "; another is pending" if mirror["resyncing"] else ""
+        yield f"last complete resync: {format_time(mirror['last_resync'])}{pending}"
+    else:
+        yield "last complete resync: never, so the target may lack older objects too"
     yield from (f"note: {limitation}" for limitation in mirror["limitations"])
 
 
@@ -151,6 +155,8 @@ def event_lines(report: Report) -> Iterator[str]:
 def certificate_lines(report: Report) -> Iterator[str]:
     if certificate := report.get("certificate"):
         yield f"valid until {format_time(certificate['expires'])}"
+        if report["url"].startswith("http:"):
+            yield "this port serves HTTPS; only clients on the same machine may also use HTTP"
 
 
 def verification_lines(report: Report) -> Iterator[str]:
@@ -174,10 +180,10 @@ def node_lines(report: Report) -> Iterator[str]:
     online = sum(node["state"] == "online" for node in nodes)
     yield f"{online} of {len(nodes)} online"
     header = ["ADDRESS", "ID", "STATE", "VERSION", "FREE", "BLOCKS", "REPAIR", "LAST SCRUB"]
-    yield from format_table([header, *map(node_row, nodes)])
+    yield from format_table([header, *(node_row(node, cluster["ready"]) for node in nodes)])
 
 
-def node_row(node: Report) -> list[str]:
+def node_row(node: Report, is_ready: bool) -> list[str]:
     address = f"{node['address']}{' (this)' if node['self'] else ''}"
     if node["state"] != "online":  # its last numbers may no longer be true
         silence = node["last_contact_seconds"]
@@ -193,7 +199,7 @@ def node_row(node: Report) -> list[str]:
         node["version"] or UNKNOWN,
         UNKNOWN if node["free_bytes"] is None else format_bytes(node["free_bytes"]),
         UNKNOWN if node["blocks"] is None else f"{node['blocks']:,}",
-        describe_repair(node["repair"]),
+        describe_repair(node["repair"]) if is_ready else "paused",
         describe_scrub(node["scrub"]),
     ]
 
@@ -202,8 +208,8 @@ def describe_repair(repair: Report | None) -> str:
     """Return the progress of a node's repair."""
     if not repair:
         return UNKNOWN
-    state = f"{repair['progress']:.0%} done" if repair["running"] else "idle"
-    return f"{state}, {repair['queued_blocks']:,} to copy" if repair["queued_blocks"] else state
+    # The queue is not shown, because it includes blocks that cannot be copied, such as lost blocks.
+    return f"running, {repair['progress']:.0%}" if repair["running"] else "idle"
 
 
 def describe_scrub(scrub: Report | None) -> str:
@@ -234,12 +240,19 @@ def block_lines(report: Report) -> Iterator[str]:
 
 
 def lost_object_lines(report: Report) -> Iterator[str]:
-    objects = report.get("lost", {}).get("objects", [])
+    listing = report.get("lost")
+    if not listing or not listing["objects"]:
+        return
+    objects = listing["objects"]
     for lost in objects[:MAX_LOST_ROWS]:
         version = "" if lost["version_id"] == "null" else lost["version_id"]
         yield object_name(lost["bucket"], lost["key"], version)
     if len(objects) > MAX_LOST_ROWS:
         yield "and more; `zs3 verify` lists them"
+    elif doubts(report["cluster"], listing):
+        yield "this list may be incomplete; `zs3 verify` says why"
+    else:
+        yield "these are all known losses; the cluster cannot repair them"
 
 
 SECTIONS = {

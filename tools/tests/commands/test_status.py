@@ -139,9 +139,11 @@ def test_a_wrong_mirror_secret_needs_attention(server: Server, tmp_path: Path) -
         put(source, "photos", "k", b"1")
         wait_until(lambda: status(source).stdout.count("FAILING") == 2)
         done = status(source)
-    assert re.search(r"Mirror +http://127.0.0.1:\d+: FAILING, \d queued, .* behind", done.stdout)
+    assert re.search(
+        r"Mirror +http://127.0.0.1:\d+: FAILING, \d queued, the oldest unsent", done.stdout
+    )
     assert re.search(r"Events +127.0.0.1:\d+: FAILING, 1 queued", done.stdout)
-    assert "SignatureDoesNotMatch" in advice(done) and "--mirror" in advice(done)
+    assert "SignatureDoesNotMatch" in advice(done) and "secret key in --mirror" in advice(done)
     assert "hunter2" not in done.stdout
 
 
