@@ -210,6 +210,20 @@ def test_a_record_is_that_of_S3(embedded: Any) -> None:
     assert item == {"key": "a+b.txt", "size": 4, "eTag": "4a4be40c96ac6314e91d93f38043a634"}
 
 
+def test_a_new_retention_period_is_an_event() -> None:
+    with zs3.start(extension="events,object-lock") as server:
+        s3, place = server.client(), {"Bucket": "locked", "Key": "k"}
+        s3.create_bucket(Bucket="locked", ObjectLockEnabledForBucket=True)
+        version = s3.put_object(**place, Body=b"1")["VersionId"]
+        retention = {"Mode": "COMPLIANCE", "RetainUntilDate": "2100-01-01"}
+        s3.put_object_retention(**place, Retention=retention)
+        with pytest.raises(ClientError, match="AccessDenied"):
+            s3.put_object_retention(**place, Retention={})
+        events = server.events()
+    found = [(each["eventName"], each["s3"]["object"]["versionId"]) for each in events]
+    assert found == [("ObjectCreated:Put", version), ("ObjectRetention:Put", version)]
+
+
 def test_events_have_version_ids(embedded: Any) -> None:
     s3, place = embedded.client(), {"Bucket": "photos", "Key": "k"}
     s3.put_bucket_versioning(Bucket="photos", VersioningConfiguration={"Status": "Enabled"})
