@@ -422,7 +422,7 @@ def test_an_access_key_beyond_ascii(folder: Path) -> None:
 def test_a_health_check_may_have_parameters(path: str, folder: Path) -> None:
     """But a link to an object of this name is no health check."""
     service = zs3.Service(zs3.FileStore(str(folder)), zs3.Settings({}), ready=True)
-    for query, healthy in (("maintenance=true", True), ("_=1", True), ("X-Amz-Signature=0", False)):
+    for query, healthy in (("verbose=true", True), ("_=1", True), ("X-Amz-Signature=0", False)):
         request = zs3.Request("GET", path, query, {"host": "localhost"}, service.settings)
         assert (service.respond(request).status == 200) == healthy
 
