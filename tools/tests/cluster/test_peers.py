@@ -93,6 +93,7 @@ GOOD: dict[str, Message] = {
     "have": {"hashes": ["0" * 64], "touch": True},
     "copy": {},
     "check": {"hashes": ["0" * 64]},
+    "check_files": {},
     "lost": {},
     "pinned": {"hashes": ["0" * 64]},
 }

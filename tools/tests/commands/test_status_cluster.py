@@ -78,6 +78,8 @@ def test_a_dead_node_and_then_a_lost_quorum_need_attention(nodes: list[Server]) 
     assert done.returncode == 1 and "1 of 3 online" in done.stdout and "quorum" in done.stdout
     assert metric(first, "minio_cluster_nodes_offline_total") == 2
     assert metric(first, "minio_cluster_health_status") == 0
+    incomplete = run("verify", first)
+    assert incomplete.returncode == 2 and "not ready" in incomplete.stdout
 
 
 def test_a_lost_block_names_its_object(nodes: list[Server], tmp_path: Path) -> None:
@@ -88,7 +90,7 @@ def test_a_lost_block_names_its_object(nodes: list[Server], tmp_path: Path) -> N
     assert other.returncode == 2 and "Pass that node's --port" in other.stderr
     for path in list(tmp_path.glob("*/.cas/*/*.blob")):
         path.unlink()
+    lost = run("verify", first)  # before the nodes would notice by themselves
+    assert lost.returncode == 1 and "lost: photos/cat.jpg" in lost.stdout
     assert status_with(first, r"Lost objects +photos/cat.jpg").returncode == 1
     assert metric(first, "zs3_cluster_lost_blocks") == 1
-    lost = run("verify", first)
-    assert lost.returncode == 1 and "lost: photos/cat.jpg" in lost.stdout
