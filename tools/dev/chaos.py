@@ -714,7 +714,12 @@ def wait_complete(cluster: Cluster, recorder: Recorder, collects_garbage: bool =
                 )
         return not problems
 
-    wait_until(is_complete, SETTLE_SECONDS, 1.0)
+    # A check takes long on a busy machine. Only a check that begins after the deadline can fail.
+    deadline = time.monotonic() + SETTLE_SECONDS
+    is_last = False
+    while not is_complete() and not is_last:
+        time.sleep(1.0)
+        is_last = time.monotonic() > deadline
     return [f"{SETTLE_SECONDS:.0f} s after the faults: {problem}" for problem in problems[:20]]
 
 

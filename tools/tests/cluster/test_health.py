@@ -388,6 +388,7 @@ def test_readiness_and_maintenance_follow_the_quorum(cluster):
     assert not store.unready_reason() and "only 1 of 3" in store.maintenance_reason()
     status = store.cluster_status()
     assert "Node c:9000 is offline" in status["problems"][0] and not status["complete"]
+    assert "If one more node fails" in status["problems"][1] and not row(cluster, "c")["complete"]
     cluster.stop("b")
     cluster.run(5)
     assert "no quorum" in store.unready_reason()
@@ -405,7 +406,7 @@ def test_a_dropped_node_stays_listed(cluster, ending):
     cluster.run(20)
     ping = cluster.ping("b")
     assert (row(cluster, "c", at="b")["state"], ping["missing_nodes"]) == ("dropped", 1)
-    assert not ping["complete"] and "only 2 of 3 nodes" in ping["problems"][-1]
+    assert not ping["complete"] and "only 2 of 3 nodes" in str(ping["problems"])
     peers = cluster.stores["b"].overview.peers()
     assert [(peer["member"], peer["silent"]) for peer in peers] == [(True, False), (False, True)]
     if ending == "is forgotten":
@@ -415,7 +416,9 @@ def test_a_dropped_node_stays_listed(cluster, ending):
             cluster.replace("c")
         cluster.start("c")
     cluster.settle()
-    assert {node["state"] for node in cluster.ping("a")["nodes"]} == {"online"}
+    ping = cluster.ping("a")
+    assert {node["state"] for node in ping["nodes"]} == {"online"}
+    assert ("only 2 of 3 nodes" in str(ping["problems"])) == (ending == "is forgotten")
 
 
 def test_a_node_that_cannot_apply_changes_makes_the_cluster_incomplete(cluster, monkeypatch):
