@@ -332,6 +332,25 @@ def test_without_an_intact_copy_the_cluster_serves_what_is_left_and_says_so(monk
         assert cluster.run(60, cluster.whole)
 
 
+@pytest.mark.parametrize("entries", [0, 3])
+def test_a_corrupted_node_neither_waits_for_nor_copies_a_node_that_is_still_joining(
+    monkeypatch, entries
+):
+    with contextlib.closing(Cluster(monkeypatch, count=1)) as cluster:
+        source = cluster.stores["a"].cluster
+        cluster.start("b")
+        joining = cluster.stores["b"].cluster
+        cluster.jobs["b"] = [job for job in cluster.jobs["b"] if job[1].__name__ == "audit"]
+        source.propose("join", node=cluster.identity("b"), address="b:9000")
+        with joining.log.lock:
+            for entry in source.log.state(zs3_dist.START)["entries"][:entries]:
+                joining.log.commit(entry)
+        source.log.rows(DAMAGE["key"])
+        source.log.is_suspect = True
+        cluster.run(5)
+        assert source.is_best_copy and len(cluster.objects("a")) == len(cluster.written)
+
+
 # --- The scrub ---
 
 
