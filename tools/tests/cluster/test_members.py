@@ -31,7 +31,7 @@ def restart_all(cluster: Cluster, *flags: str) -> None:
 
 @pytest.mark.parametrize(("flag", "logged"), [
     ("--bootstrap=gone:9000", "gone:9000"),
-    ("--advertise=elsewhere:9000", "this node cannot reach itself at elsewhere:9000: check --advertise"),
+    ("--advertise=elsewhere:9000", "cannot reach itself at elsewhere:9000: check --advertise"),
 ])  # fmt: skip
 def test_a_new_node_with_a_wrong_address_names_it_and_does_not_join(
     cluster: Cluster, flag: str, logged: str, caplog: pytest.LogCaptureFixture
