@@ -129,6 +129,31 @@ def test_a_put_that_fails_at_the_rename_leaves_the_previous_object(
     assert store.stat_object("bucket", "k") == new
 
 
+def test_a_failed_put_keeps_the_metadata_of_a_version_that_became_current_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The object and its saved version are then links to one file, with one mtime."""
+    monkeypatch.setattr(os, "setxattr", no_attributes)
+    rename = os.rename
+
+    def fail(source: str, target: str) -> None:
+        if target.endswith("/photos/k"):
+            raise OSError(errno.ENOSPC, "the disk is full")
+        rename(source, target)
+
+    with zs3.start(bucket="photos") as server:
+        s3, place = server.client(), {"Bucket": "photos", "Key": "k"}
+        s3.put_bucket_versioning(Bucket="photos", VersioningConfiguration={"Status": "Enabled"})
+        first = s3.put_object(**place, Body=b"A", Metadata={"m": "1"})
+        s3.delete_object(**place, VersionId=s3.put_object(**place, Body=b"B")["VersionId"])
+        monkeypatch.setattr(os, "rename", fail)
+        with pytest.raises(s3.exceptions.ClientError):
+            s3.put_object(**place, Body=b"CC")
+        found = s3.head_object(**place)
+    assert (found["ETag"], found["VersionId"]) == (first["ETag"], first["VersionId"])
+    assert found["Metadata"] == {"m": "1"}
+
+
 def test_metadata_larger_than_an_extended_attribute_is_kept(disk: Client) -> None:
     """An attribute has at most 4 KB in ext4. The list of 300 parts is larger."""
     number = disk.create_upload(
