@@ -7,6 +7,7 @@ import tracemalloc
 import pytest
 
 import zs3
+from support.stores import stored
 
 
 @pytest.fixture
@@ -71,6 +72,16 @@ def test_a_prefix_cannot_lead_to_another_directory(store, tmp_path, prefix):
         (tmp_path / path).parent.mkdir()
         (tmp_path / path).touch()
     assert keys(store, prefix) == []
+
+
+def test_a_first_listing_stats_each_object_once(store, monkeypatch):
+    store.create_bucket("bucket")
+    stored(store, b"meow")
+    paths = []
+    stat = os.stat
+    monkeypatch.setattr(zs3.os, "stat", lambda path: paths.append(path) or stat(path))
+    assert [info.key for info in store.scan("bucket", "", "", "")] == ["k"]
+    assert sum(path.endswith("/bucket/k") for path in paths) == 1
 
 
 def test_a_cached_listing_shows_each_change_at_once(monkeypatch):
