@@ -27,7 +27,6 @@ def test_nodes_that_return_with_their_own_changes_undo_nothing(start, tmp_path):
     ("owner", "name", "replacement", "violation"),
     [
         (zs3_dist, "weakens_lock", lambda *_: False, "weakened a lock"),
-        (zs3_dist, "is_locked", lambda value: False, "weakened a lock"),
         (zs3_dist.Merge, "_is_ours", lambda *_: True, "old object|had not made"),
         (zs3_dist.Merge, "_is_ours", lambda *_: False, "dropped a new version"),
         (zs3_dist.Merge, "_has_changed_settings", lambda *_: False, "undid a change"),

@@ -113,6 +113,28 @@ def test_a_lock_is_made_stricter_but_never_weaker(cluster):
     assert {line["key"] for line in set_aside(cluster)} == {"held", "locked"}
 
 
+@pytest.mark.parametrize(
+    ("header", "value", "is_kept"),
+    [
+        (LEGAL_HOLD, "ON", True),
+        (LEGAL_HOLD, "OFF", False),
+        (RETENTION, "GOVERNANCE 2999-01-01T00:00:00.000Z", True),
+        (RETENTION, "COMPLIANCE 2001-01-01T00:00:00.000Z", False),
+    ],
+)
+def test_a_locked_version_is_not_deleted_even_if_the_cluster_left_it_alone(
+    cluster, header, value, is_kept
+):
+    a = cluster.stores["a"]
+    a.versions.set_state("bucket", zs3.ENABLED)
+    version = stored(a, b"x", **{header: value}).headers[zs3.VERSION_ID]
+    split_off(cluster)
+    cluster.stores["c"].delete_object("bucket", "k", zs3.NO_CONDITION, version)
+    assert cluster.put("a", "other", "x")
+    reunite(cluster)
+    assert ("k" in cluster.objects("a")) == is_kept
+
+
 def test_objects_in_a_bucket_that_the_cluster_deleted_are_saved_as_files(cluster):
     cluster.stores["a"].create_bucket("gone")
     split_off(cluster)
