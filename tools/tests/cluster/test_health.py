@@ -163,6 +163,12 @@ def test_a_nearly_full_node_gets_blocks_if_no_other_node_can_take_them(cluster, 
     assert copies(cluster) == {3: 23}
 
 
+@pytest.mark.parametrize("extra", [0, 1])
+def test_a_full_node_takes_uploads_while_it_has_room_for_their_metadata(cluster, free, extra):
+    free["c"] = RESERVED_BYTES // 2 + extra
+    assert cluster.put("c", "key", "x" * 5000) == bool(extra)
+
+
 def test_too_few_nodes_with_space_are_reported_and_repaired_when_space_returns(
     cluster, free, caplog
 ):
