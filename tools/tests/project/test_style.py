@@ -50,7 +50,7 @@ class Store:
 # ===== 3 Command line =====
 class Options: pass
 
-def main():
+def command():
     Store().scan()
     print(Options)
 '''
