@@ -5,9 +5,11 @@ import json
 import os
 import shutil
 import sys
+import time
 
 import pytest
 
+import zs3
 from support.servers import ACL, Server, wait_until
 from support.signatures import ADMIN, READER
 
@@ -31,11 +33,12 @@ def statuses(s3):
 @pytest.mark.parametrize("replacement", ["nothing", "empty", "copy"])
 def test_a_replaced_data_directory_is_unavailable_until_it_is_back(s3, tmp_path, replacement):
     data = tmp_path / "data"
-    data.rename(tmp_path / "moved")
-    if replacement == "empty":
-        data.mkdir()
-    elif replacement == "copy":
-        shutil.copytree(tmp_path / "moved", data)
+    with zs3.flocked(f"{data}/.locks/clock"):  # or a background thread could be writing the time
+        data.rename(tmp_path / "moved")
+        if replacement == "empty":
+            data.mkdir()
+        elif replacement == "copy":
+            shutil.copytree(tmp_path / "moved", data)
     before = sorted(data.rglob("*"))
     answers = s3.put("dog"), s3.get("cat"), s3.on_bucket("PUT"), s3.service(), s3.delete("cat")
     assert {(each.status, each.text("Code")) for each in answers} == {(503, "ServiceUnavailable")}
@@ -50,6 +53,17 @@ def test_a_replaced_data_directory_is_unavailable_until_it_is_back(s3, tmp_path,
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows cannot delete files in use")
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows cannot rename a directory in use")
+def test_noting_the_time_creates_nothing_if_the_disk_goes_just_after_the_check(
+    tmp_path, monkeypatch
+):
+    data = tmp_path / "data"
+    with contextlib.closing(zs3.FileStore(str(data))) as store:
+        monkeypatch.setattr(store.files, "guard", lambda: data.rename(tmp_path / "moved"))
+        zs3.note_time(store, time.time(), zs3.uptime())
+        assert (tmp_path / "moved").exists() and not data.exists()
+
+
 def test_a_deleted_data_directory_is_created_again(s3, tmp_path):
     wait_until((tmp_path / "data/.locks/time").exists)  # the last file that the start writes
     shutil.rmtree(tmp_path / "data")
