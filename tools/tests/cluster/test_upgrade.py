@@ -416,9 +416,14 @@ def test_an_upgrade_after_a_loss_of_power_waits_for_the_last_values(tmp_path: Pa
     cluster.stop()
     forget_last_changes(first, "last")
     cluster.start(first, second)
+
+    def misses_only_the_third(ping: dict[str, Any]) -> bool:
+        """A node that has just started also misses the nodes that it has not yet heard from."""
+        missing = [node for node in cluster.ids if node in ping["waiting"]]
+        return bool(ping["members"] == 3 and missing == [cluster.ids[2]])
+
     for node in (first, second):
-        node.wait(lambda ping: ping["members"] == 3 and cluster.ids[2] in ping["waiting"])
-        assert cluster.ids[1] not in node.ping()["waiting"]
+        node.wait(misses_only_the_third)
     third.port = free_port()
     (third.data / ".node_id").unlink()
     cluster.start(third)
