@@ -17,16 +17,15 @@ from typing import Any
 from urllib.parse import unquote_plus, urlsplit
 from urllib.request import Request, urlopen
 
-import boto3
 import pytest
-from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
 import zs3
+from support.boto import client
 from support.client import signed_get, signed_put
 from support.mirrors import report_of, setup_code
 from support.servers import ACL, CHANGED, HERE, Server, distributed, run_zs3, wait_until
-from support.signatures import ADMIN, WRITER
+from support.signatures import WRITER
 from tools.extensions.event_delivery import service_post
 
 QUEUE, TOPIC = "arn:aws:sqs:us-east-1:000000000000:thumbnails", "arn:aws:sns:us-east-1:1:changes"
@@ -117,17 +116,6 @@ def serve(folder: Path, urls: str, *options: str, prelude: str = CHANGED.format(
         data=folder / "data",
         environment={"ZS3_EVENTS": urls},
         prelude=prelude,
-    )
-
-
-def client(server: Server, credential: tuple[str, str, str] = ADMIN) -> Any:
-    return boto3.client(
-        "s3",
-        endpoint_url=f"http://127.0.0.1:{server.port}",
-        region_name="us-east-1",
-        aws_access_key_id=credential[1],
-        aws_secret_access_key=credential[2],
-        config=Config(retries={"total_max_attempts": 1}),
     )
 
 

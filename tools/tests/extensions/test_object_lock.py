@@ -9,11 +9,10 @@ from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
 
-import boto3
 import pytest
-from botocore.config import Config
 from botocore.exceptions import ClientError
 
+from support.boto import client
 from support.client import post_presigned
 from support.servers import ACL, HERE, NODE, Server, distributed, program, run_zs3
 from support.signatures import ADMIN, WRITER
@@ -30,17 +29,6 @@ LOCKS += [{"ObjectLockLegalHoldStatus": "ON"}]
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     with Server(ACL, EXTENSION, data=tmp_path_factory.mktemp("lock") / "data") as server:
         yield server
-
-
-def client(server: Server, credential: tuple[str, str, str] = ADMIN) -> Any:
-    return boto3.client(
-        "s3",
-        endpoint_url=f"http://127.0.0.1:{server.port}",
-        region_name="us-east-1",
-        aws_access_key_id=credential[1],
-        aws_secret_access_key=credential[2],
-        config=Config(retries={"total_max_attempts": 1}),
-    )
 
 
 class Bucket:
