@@ -7,8 +7,16 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.machines import Cluster
+from support.machines import Cluster, Machines
 from support.nodes import NODES
+
+
+@pytest.fixture
+def machines(monkeypatch: pytest.MonkeyPatch) -> Iterator[Machines]:
+    """Simulated machines, none of which runs a node yet."""
+    found = Machines(monkeypatch, seed=0)
+    yield found
+    found.close()
 
 
 @pytest.fixture

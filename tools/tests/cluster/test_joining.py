@@ -11,7 +11,7 @@ import pytest
 
 import zs3
 import zs3_dist
-from support.machines import Cluster, start
+from support.machines import QUICK, STEP_SECONDS, Cluster, Machines, start
 
 
 def forget_long_log(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, name: str = "a") -> None:
@@ -334,3 +334,56 @@ def test_a_forgotten_node_gets_past_the_entries_of_both_logs_before_it_asks_to_j
     monkeypatch.setattr(zs3_dist.Rejoin, "propose_to", watched)
     cluster.settle()
     assert missing and not any(missing)
+
+
+def found_separate_clusters(machines: Machines, names: str) -> dict[str, str]:
+    """Give each node a cluster of its own, oldest first, and stop it. Return all their objects."""
+    written = {}
+    for name in names:
+        machines.start(name, QUICK)
+        assert machines.run(30, lambda name=name: machines.ping(name)["joined"])
+        for size in (1, 5000):
+            written[f"{name}{size}"] = name * size
+            assert machines.put(name, f"{name}{size}", name * size)
+        machines.stop(name)
+    return written
+
+
+def test_a_joining_node_follows_a_cluster_that_has_moved_into_another_cluster(
+    machines: Machines,
+) -> None:
+    """Node c has handed its objects to b, but is not a member yet when b joins a."""
+    written = found_separate_clusters(machines, "abc")
+    machines.start("b", QUICK)
+    machines.start("c", QUICK, "--bootstrap=b:9000")
+    logs = [machines.stores[name].cluster.log for name in "bc"]
+    for _ in range(100):
+        if logs[0].cluster != logs[1].cluster:
+            machines.run(STEP_SECONDS / 2)
+    assert logs[0].cluster == logs[1].cluster and len(logs[0].members) == 1
+    for name in "bc":
+        machines.stop(name)
+
+    machines.start("a", QUICK)
+    machines.start("b", QUICK, "--bootstrap=a:9000")
+    assert machines.run(300, machines.whole), machines.describe()
+    machines.delete("a", "c1")  # the old copy on c must not bring it back
+    del written["c1"]
+
+    machines.start("c", QUICK, "--bootstrap=b:9000")
+    assert machines.run(300, machines.whole), machines.describe()
+    assert [machines.objects(name) for name in "abc"] == [written] * 3
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_single_node_clusters_that_meet_in_any_order_become_one_cluster(
+    machines: Machines, seed: int
+) -> None:
+    """Nodes with --discover create a cluster each if they miss each other's first announcements."""
+    machines.pick.seed(seed)
+    written = found_separate_clusters(machines, "abc")
+    for name in machines.pick.sample("abc", 3):
+        machines.start(name, QUICK, "--bootstrap=a:9000,b:9000,c:9000")
+        machines.run(machines.pick.uniform(0, 0.6))
+    assert machines.run(300, machines.whole), machines.describe()
+    assert [machines.objects(name) for name in "abc"] == [written] * 3
