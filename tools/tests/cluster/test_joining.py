@@ -387,3 +387,28 @@ def test_single_node_clusters_that_meet_in_any_order_become_one_cluster(
         machines.run(machines.pick.uniform(0, 0.6))
     assert machines.run(300, machines.whole), machines.describe()
     assert [machines.objects(name) for name in "abc"] == [written] * 3
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_new_nodes_that_discover_each_other_create_only_one_cluster(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, seed: int
+) -> None:
+    """With a cluster each, they could end up as two clusters, which never merge."""
+    next_announcement: dict[str, float] = {}
+
+    def discover(self: Any) -> None:
+        address = self.cluster.own.address
+        if machines.now >= next_announcement.get(address, 0):
+            next_announcement[address] = machines.now + zs3_dist.DISCOVERY_SECONDS
+            for store in machines.stores.values():
+                if self.cluster.own not in store.cluster.log.members:
+                    store.cluster.foreign.add(address)
+
+    monkeypatch.setattr(zs3_dist.Lookups, "discover", discover)
+    caplog.set_level("INFO", "zs3")
+    machines.pick.seed(seed)
+    for name in "abcde":
+        machines.start(name, QUICK, "--discover")
+        machines.run(machines.pick.uniform(0, 0.2))
+    assert machines.run(300, machines.whole), machines.describe()
+    assert caplog.text.count("created a new, empty cluster") == 1
