@@ -128,6 +128,7 @@ class Recorder:
         self.history, self.is_contended = History(), is_contended
         self.keys = [KEYS[:1] if is_contended else KEYS]  # each element gets the same load
         self.violations: list[str] = []  # answers that are wrong in any history
+        self.errors: list[str] = []  # requests that failed, with their times and reasons
         self.counts: Counter[str] = Counter()
         self.contents: dict[str, Content] = {}  # by ETag
         self.seen: dict[str, str] = {}  # recent values of keys and versions
@@ -229,6 +230,8 @@ class Recorder:
 
     def add_error(self, operation: Operation, answer: Answer) -> None:
         """Record an answer that is a violation, unless it says that nothing was done."""
+        reason = "".join(answer.texts("Message")) if answer.status else "no response"
+        self.errors.append(f"{operation}: {reason}")
         # A clock that has just been set can be wrong for the signature, and parts too small for a
         # server without MIN_PART.
         harmless = ("RequestTimeTooSkewed", "EntityTooSmall")
@@ -714,12 +717,7 @@ def wait_complete(cluster: Cluster, recorder: Recorder, collects_garbage: bool =
                 )
         return not problems
 
-    # A check takes long on a busy machine. Only a check that begins after the deadline can fail.
-    deadline = time.monotonic() + SETTLE_SECONDS
-    is_last = False
-    while not is_complete() and not is_last:
-        time.sleep(1.0)
-        is_last = time.monotonic() > deadline
+    wait_until(is_complete, SETTLE_SECONDS, 1.0)
     return [f"{SETTLE_SECONDS:.0f} s after the faults: {problem}" for problem in problems[:20]]
 
 
@@ -741,7 +739,8 @@ def compare(cluster: Cluster, recorder: Recorder) -> tuple[set[Value], list[str]
         found = [read and (read.key, read.needs) for read in reads]
         etags |= {read.needs for read in reads if read}
         if None in found or len(set(found)) > 1:
-            differences.append(f"the nodes return {found} for {key}")
+            errors = recorder.errors[-found.count(None) :] if None in found else []
+            differences.append("; ".join([f"the nodes return {found} for {key}", *errors]))
     if VERSIONED_KEYS in recorder.keys:
         lists = [
             recorder.list(partial(lambda client: client, client), VERSIONED) for client in clients
