@@ -144,3 +144,23 @@ def test_a_listing_does_not_read_block_hashes(store):
     assert [info.size for info in store.scan("bucket", "", "", "")] == [5000]
     assert len(list(store.versions.scan("bucket", "", "", "", ""))) == 1
     assert ("versions", "head") in columns and ("versions", "tail") not in columns
+
+
+def test_finding_a_version_reads_the_content_of_no_other_version(store, monkeypatch):
+    stored(store, b"null")
+    store.versions.set_state("bucket", zs3.ENABLED)
+    ids = [stored(store, b"x").headers[zs3.VERSION_ID] for _ in range(50)]
+    listed = list(store.versions.scan("bucket", "", "", "", ""))
+    rows_read = []
+    rows = store.cluster.log.rows
+
+    def counted(*query):
+        found = rows(*query)
+        rows_read.append(len(found))
+        return found
+
+    monkeypatch.setattr(store.cluster.log, "rows", counted)
+    for version, expected in (("", listed[0]), (ids[30], listed[19]), ("null", listed[50])):
+        assert store.versions.find("bucket", "k", version) == expected
+    assert store.versions.find("bucket", "k", "0" * 24) is None
+    assert max(rows_read) == 1
