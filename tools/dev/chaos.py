@@ -996,6 +996,11 @@ PLANTED = (
         lambda number, modules: chaos(number, 20, 3, ("half-way", "slow"), modules),
     ),
     Planted(
+        "a read relies on a quorum read that began before it arrived",
+        {"self.reader.arrived < began and": "self.reader.arrived < began + 0.5 and"},
+        lambda number, modules: chaos(number, 20, 3, ("half-way", "slow"), modules),
+    ),
+    Planted(
         "garbage collection does not look again",
         {
             "sorted(set(blocks) - left)": (
