@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 import zs3
-from support.browser import CHROMIUM, Browser, Tab
+from support.browser import Browser, Tab, running_chromium
 from support.servers import wait_until
 
 BROWSER = {"Accept": "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8"}
@@ -52,13 +52,8 @@ def server(data: Path) -> Iterator[zs3.RunningServer]:
 
 @pytest.fixture(scope="module")
 def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
-    if CHROMIUM is None:
-        pytest.skip("Chromium is not installed")
-    profile = tmp_path_factory.mktemp("profile")
-    browser = Browser(profile)
-    yield browser
-    browser.close()
-    shutil.rmtree(profile)
+    with running_chromium(tmp_path_factory.mktemp("profile")) as browser:
+        yield browser
 
 
 @pytest.fixture(scope="module")

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from cluster import free_port
-from support.browser import CHROMIUM, Browser, Tab
+from support.browser import Browser, Tab, running_chromium
 from support.corruption import flip_bit
 from support.servers import ACL, NODE, Server, distributed, run_zs3, wait_for_peers
 from support.signatures import ADMIN, READER
@@ -27,13 +26,8 @@ SCREENS = {
 
 @pytest.fixture(scope="module")
 def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
-    if CHROMIUM is None:
-        pytest.skip("Chromium is not installed")
-    profile = tmp_path_factory.mktemp("profile")
-    chromium = Browser(profile)
-    yield chromium
-    chromium.close()
-    shutil.rmtree(profile)
+    with running_chromium(tmp_path_factory.mktemp("profile")) as chromium:
+        yield chromium
     assert [
         event for event in chromium.events if event["method"] == "Runtime.exceptionThrown"
     ] == []

@@ -3,13 +3,11 @@ zs3."""
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator
 
 import pytest
 
-import support.browser
-from support.browser import CHROMIUM, Browser, Tab
+from support.browser import Browser, Tab, running_chromium
 from support.client import Client
 from support.servers import ACL, Server
 from support.signatures import presign
@@ -40,18 +38,8 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 @pytest.fixture(scope="module")
 def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
-    """Chromium that resolves zs3.test to 127.0.0.1. With that host, a page is no secure context."""
-    if CHROMIUM is None:
-        pytest.skip("Chromium is not installed")
-    profile = tmp_path_factory.mktemp("profile")
-    with pytest.MonkeyPatch.context() as patch:
-        hosts = "MAP zs3.test 127.0.0.1, MAP *.localhost 127.0.0.1"
-        rules = f"--host-resolver-rules={hosts}, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
-        patch.setattr(support.browser, "FLAGS", (*support.browser.FLAGS, rules))
-        browser = Browser(profile)
-    yield browser
-    browser.close()
-    shutil.rmtree(profile)
+    with running_chromium(tmp_path_factory.mktemp("profile")) as chromium:
+        yield chromium
 
 
 def test_a_presigned_page_cannot_read_the_form_of_the_web_page(

@@ -10,8 +10,11 @@ import shutil
 import signal
 import subprocess
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 from support.servers import wait_until
 
@@ -25,7 +28,9 @@ FLAGS = (
     "--disable-background-networking",
     "--disable-component-update",
     "--disable-dev-shm-usage",
-    "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1",
+    # A page at zs3.test is not a secure context, unlike a page at localhost.
+    "--host-resolver-rules=MAP zs3.test 127.0.0.1, MAP *.localhost 127.0.0.1,"
+    " MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
     "--remote-debugging-pipe",
     # The address bar's pages and spare renderers would take a third of the CPU time.
     "--disable-software-rasterizer",
@@ -274,3 +279,13 @@ def named(name: str) -> str:
     return f"""[...(document.querySelector("dialog") ?? document)
         .querySelectorAll("a, button")].filter(each => each.offsetParent)
         .find(each => each.textContent === {json.dumps(name)})"""
+
+
+@contextlib.contextmanager
+def running_chromium(profile: Path) -> Iterator[Browser]:
+    """Run Chromium with an empty profile directory, or skip the test if it is not installed."""
+    if CHROMIUM is None:
+        pytest.skip("Chromium is not installed")
+    with contextlib.closing(Browser(profile)) as browser:
+        yield browser
+    shutil.rmtree(profile)
