@@ -349,8 +349,9 @@ def found_separate_clusters(machines: Machines, names: str) -> dict[str, str]:
     return written
 
 
+@pytest.mark.parametrize("is_offline", [False, True])
 def test_a_joining_node_follows_a_cluster_that_has_moved_into_another_cluster(
-    machines: Machines,
+    machines: Machines, is_offline: bool
 ) -> None:
     """Node c has handed its objects to b, but is not a member yet when b joins a."""
     written = found_separate_clusters(machines, "abc")
@@ -370,7 +371,14 @@ def test_a_joining_node_follows_a_cluster_that_has_moved_into_another_cluster(
     machines.delete("a", "c1")  # the old copy on c must not bring it back
     del written["c1"]
 
-    machines.start("c", QUICK, "--bootstrap=b:9000")
+    if is_offline:  # c can learn of the move only from the other nodes
+        machines.start("d", QUICK, "--bootstrap=a:9000")
+        assert machines.run(300, machines.whole), machines.describe()
+        machines.stop("b")
+    machines.start("c", QUICK, "--bootstrap=a:9000,b:9000")
+    assert machines.run(300, lambda: machines.ping("c")["joined"]), machines.describe()
+    if is_offline:
+        machines.start("b", QUICK, "--bootstrap=a:9000")
     assert machines.run(300, machines.whole), machines.describe()
     assert [machines.objects(name) for name in "abc"] == [written] * 3
 

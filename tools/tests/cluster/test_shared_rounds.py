@@ -107,6 +107,19 @@ def test_only_a_read_of_blocks_gives_up_the_leader_thread(store, extra, count):
     assert len(waits) == count
 
 
+def test_reads_give_up_the_leader_thread_while_the_other_nodes_are_far_away(store, monkeypatch):
+    def catch_up():
+        yield zs3_dist.Pause(2 * zs3_dist.NEARBY_SECONDS)
+
+    monkeypatch.setattr(store.cluster, "catch_up", catch_up)
+    waits = []
+    for _ in range(zs3_dist.TIMED_READS):
+        read(store, math.inf, lambda: waits.append(True))
+    assert not waits
+    read(store, math.inf, lambda: waits.append(True))
+    assert waits
+
+
 @pytest.mark.parametrize(
     ("sent", "is_known"),
     [(GET, [True]), (GET + GET, [True, False]), (b"\r\n" + GET, [False])],
@@ -141,12 +154,12 @@ def test_changes_that_wait_together_share_a_round_and_get_their_own_results():
     batches = []
     may_end = threading.Event()
 
-    def run(commands):
-        batches.append(len(commands))
+    def run(shared):
+        batches.append(len(shared.commands))
         may_end.wait(60)
-        return [{"result": command["id"]} for command in commands]
+        return [{"result": command["id"]} for command in shared.commands]
 
-    rounds = zs3_dist.Rounds(run)
+    rounds = zs3_dist.Rounds(run, lambda: S3Error("SlowDown"))
     with ThreadPoolExecutor(11) as pool:
         first = pool.submit(rounds.join, {"id": "first"})
         wait_until(lambda: batches)
@@ -156,6 +169,24 @@ def test_changes_that_wait_together_share_a_round_and_get_their_own_results():
     assert first.result() == [{"result": "first"}]
     assert [each.result() for each in others] == [[{"result": number}] for number in range(10)]
     assert batches == [1, 10]
+
+
+def test_the_time_limit_of_a_change_includes_its_wait_for_the_previous_round(store, monkeypatch):
+    limits = []
+
+    def settle(commands, seconds):
+        limits.append(seconds)
+        if len(limits) == 1:
+            wait_until(lambda: store.cluster.changes._next)
+            yield zs3_dist.Pause(0.2)
+        return [{} for _ in commands]
+
+    monkeypatch.setattr(store.cluster, "settle", settle)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(store.cluster.change, "none")
+        wait_until(lambda: limits)
+        store.cluster.change("none")
+    assert limits[1] <= zs3_dist.OPERATION_SECONDS - 0.2
 
 
 def test_a_failed_change_does_not_fail_the_others_of_its_round(store):
