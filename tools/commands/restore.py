@@ -29,6 +29,7 @@ import zs3
 
 from ..extensions.mirror_target import has_same_metadata, tags_of
 from ..extensions.remote_server import FAILURES, RemoteError, RemoteServer, describe_error
+from .formatting import plural
 from .restore_download import Downloader
 from .restore_history import ORIGIN, make_plan, origin_of, stored_origin, with_distinct_dates
 
@@ -63,9 +64,10 @@ class Progress:
             if now >= self._shown + self._interval:
                 self._shown = now
                 mebibytes = self.counts["bytes"] / 2**20
+                copied = plural(self.counts["objects"], "object")
                 line = (
-                    f"{self.counts['objects']} objects copied, {self.counts['present']} already"
-                    f" present, {mebibytes:.1f} MiB at {mebibytes / (now - self._began):.1f} MiB/s"
+                    f"{copied} copied, {self.counts['present']:,} already present,"
+                    f" {mebibytes:.1f} MiB at {mebibytes / (now - self._began):.1f} MiB/s"
                 )
                 if self._is_terminal:
                     print(f"\r{line:{self._line_chars}}", end="", file=sys.stderr, flush=True)
@@ -89,16 +91,21 @@ class Progress:
     def summary(self) -> str:
         """Return the totals."""
         counts = self.counts
+        objects = plural(counts["objects"], "object")
+        versions = "or version" if counts["objects"] == 1 else "and versions"
+        markers = plural(counts["markers"], "delete marker")
         lines = [
-            f"Restored {counts['objects']} objects and versions ({counts['bytes'] / 2**20:.1f} MiB)"
-            f" and {counts['markers']} delete markers in {counts['buckets']} buckets."
+            f"Restored {objects} {versions} ({counts['bytes'] / 2**20:.1f} MiB)"
+            f" and {markers} in {plural(counts['buckets'], 'bucket')}."
         ]
-        optional = {
-            "present": "{} keys were already present.",
-            "unverified": "{} objects could only be checked by their size.",
-            "failed": "{} were NOT restored; see above.",
-        }
-        lines += [text.format(counts[name]) for name, text in optional.items() if counts[name]]
+        if present := counts["present"]:
+            verb = "was" if present == 1 else "were"
+            lines.append(f"{plural(present, 'key')} {verb} already present.")
+        if unverified := counts["unverified"]:
+            lines.append(f"{plural(unverified, 'object')} could only be checked by size.")
+        if failed := counts["failed"]:
+            verb = "was" if failed == 1 else "were"
+            lines.append(f"{failed:,} {verb} NOT restored; see above.")
         return "\n".join(lines)
 
 

@@ -43,6 +43,15 @@ def restored(pair: Pair, *options: str, url: str = "", status: int = 0) -> str:
     return done.stdout + done.stderr
 
 
+def test_the_summary_uses_the_singular_for_one_of_a_kind(pair: Pair) -> None:
+    pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
+    pair.there.put("a", b"1").ok()
+    pair.there.delete("a").ok()
+    summary = "Restored 1 object or version (0.0 MiB) and 1 delete marker in 1 bucket."
+    assert summary in restored(pair)
+    assert "1 key was already present." in restored(pair)
+
+
 @pytest.mark.slow
 def test_everything_comes_back_and_the_mirror_has_nothing_to_send(pair: Pair) -> None:
     s3 = pair.there
@@ -98,7 +107,7 @@ def test_a_killed_restore_continues_where_it_stopped(pair: Pair) -> None:
         assert is_stuck.wait(30)
         process.kill()
     release.set()
-    assert "Restored 1 objects" in restored(pair)
+    assert "Restored 1 object or version" in restored(pair)
     pair.start_alone()
     assert history(pair.here, "b") == [b"11", b"11", b"22"]
     assert pair.here.on_bucket("GET", "versioning").text("Status") == "Suspended"
@@ -123,7 +132,7 @@ def test_corrupted_objects_are_named_and_a_later_run_fills_the_gaps(pair: Pair) 
     pair.start_alone()
     assert history(pair.here, "k") == [b"first", b"last"] and pair.here.keys() == ["k"]
     done = restore(provider.url, pair.folder / "other", "--keep-mismatched")
-    assert done.returncode == 0 and "2 objects could only be checked by their size" in done.stdout
+    assert done.returncode == 0 and "2 objects could only be checked by size" in done.stdout
     restored(pair)  # beside the running server
     assert history(pair.here, "k") == [b"first", b"bad", b"last"]
     assert pair.here.head("parts").etag == pair.there.head("parts").etag
@@ -155,7 +164,7 @@ def test_part_sizes_are_guessed_if_the_server_does_not_tell_them(pair: Pair) -> 
         else provider.forward(asked)
     )
     output = restored(pair, url=provider.url)
-    assert "1 objects could only be checked" in output and "does not support tags" in output
+    assert "1 object could only be checked" in output and "does not support tags" in output
     pair.start_alone()
     for key in ("usual", "unusual"):
         assert pair.here.head(key).etag == pair.there.head(key).etag
@@ -188,7 +197,7 @@ def test_tags_that_cannot_be_read_are_not_dropped_silently(pair: Pair) -> None:
         error(403, "AccessDenied") if "tagging" in asked.target else provider.forward(asked)
     )
     assert "--no-tags" in restored(pair, url=provider.url, status=1)
-    assert "Restored 1 objects" in restored(pair, "--no-tags", url=provider.url)
+    assert "Restored 1 object or version" in restored(pair, "--no-tags", url=provider.url)
 
 
 @pytest.mark.slow
