@@ -213,6 +213,8 @@ def main(arguments: list[str]) -> int:
     options = parse_options(make_parser(), arguments)
     try:
         return verify(options)
+    except BrokenPipeError:
+        raise  # the output was closed, which says nothing about the data directory
     except OSError as error:
         message = f"cannot use {error.filename or 'the data directory'}: {error.strerror}"
     except (ServerError, ValueError) as error:

@@ -485,3 +485,14 @@ def test_root_leaves_no_file_that_the_server_cannot_use(
     run = verify("--repair", mirror[0])
     assert run.status == 2 and "sudo -u '#1234'" in run.text
     assert {path.stat().st_uid for path in data.rglob("*")} == {1234}
+
+
+def test_a_closed_output_is_not_blamed_on_the_data_directory(data: Path) -> None:
+    with serving(data):
+        pass
+    reading, writing = os.pipe()
+    os.close(reading)
+    command = [*program(), "verify", f"--data-dir={data}"]
+    with open(writing, "wb") as closed:
+        done = subprocess.run(command, stdout=closed, stderr=subprocess.PIPE, check=False)
+    assert (done.returncode, done.stderr) == (141, b"")
