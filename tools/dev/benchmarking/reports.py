@@ -207,13 +207,12 @@ def markdown(results: Results, names: list[str]) -> str:
             else:
                 line.append("")
         for other in others:
-            numbers = ratios(row.columns[first], row.columns[other])
-            line.append(f"{statistics.median(numbers):.2f}" if numbers else "")
+            ours, theirs = (statistics.median(row.columns[name] or [0]) for name in (first, other))
+            line.append(f"{ours / theirs:.2f}" if ours and theirs else "")
         lines.append(line)
     table = "\n".join(f"| {' | '.join(line)} |" for line in lines)
     legend = (
-        "Each figure is the median of the rounds, and each ratio is the median of the ratios\n"
-        f"within a round. Rounds differed by up to ±{widest_spread:.0%}.\n"
+        f"Each figure is the median of the rounds, which differed by up to ±{widest_spread:.0%}.\n"
         "For startup time and memory, lower is better. Startup is the time to the first response,\n"
         "and idle memory covers all of a server's processes."
     )

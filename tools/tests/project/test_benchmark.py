@@ -115,7 +115,7 @@ def test_markdown_has_medians_and_puts_clusters_in_rows_of_their_own():
     cells = {name: [{"rate": rate} for rate in values] for name, values in rates.items()}
     lines = reports.markdown({"GET 1KB c50": cells}, list(rates)).splitlines()
     assert lines[0] == "| Workload | Unit | zs3 | garage | zs3 / garage |"
-    assert lines[2] == "| GET 1 KB, 50 connections | requests/s | 2,000 | 4,000 | 0.75 |"
+    assert lines[2] == "| GET 1 KB, 50 connections | requests/s | 2,000 | 4,000 | 0.50 |"
     assert lines[3] == "| Three nodes, GET 1 KB, 50 connections | requests/s | 60.0 |  |  |"
 
 
