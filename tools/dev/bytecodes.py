@@ -29,11 +29,11 @@ REQUESTS = {  # with a number: equal requests would have equal signatures, which
 # Version of Python -> the counts of this checkout. A test holds them within 2 %: if a change needs
 # more bytecodes, or saves some, it changes these numbers.
 COUNTS = {
-    (3, 10): {"PUT": 3427, "GET": 2399, "LIST": 17272},
-    (3, 11): {"PUT": 3732, "GET": 2618, "LIST": 18402},
-    (3, 12): {"PUT": 3367, "GET": 2365, "LIST": 17213},
-    (3, 13): {"PUT": 3392, "GET": 2369, "LIST": 16924},
-    (3, 14): {"PUT": 3558, "GET": 2485, "LIST": 17823},
+    (3, 10): {"PUT": 3466, "GET": 2438, "LIST": 17311},
+    (3, 11): {"PUT": 3773, "GET": 2659, "LIST": 18443},
+    (3, 12): {"PUT": 3405, "GET": 2403, "LIST": 17251},
+    (3, 13): {"PUT": 3433, "GET": 2410, "LIST": 16965},
+    (3, 14): {"PUT": 3601, "GET": 2528, "LIST": 17866},
 }
 
 

@@ -683,6 +683,21 @@ def test_a_log_that_no_program_reads_stops_neither_requests_nor_sigterm(
         os.close(reader)
 
 
+def test_each_concurrent_request_is_logged_once_without_a_further_request(folder: Path) -> None:
+    server = Server(ACL, "--workers=2", data=folder)
+    try:
+        with contextlib.ExitStack() as stack:
+            address = "127.0.0.1", server.port
+            clients = [stack.enter_context(socket.create_connection(address)) for _ in range(80)]
+            for number, client in enumerate(clients):
+                client.sendall(b"GET /bucket/%d. HTTP/1.1\r\nhost: localhost\r\n\r\n" % number)
+            for number in range(len(clients)):
+                server.wait_for_line(rf'^127.0.0.1 - - \S+ \S+ "GET /bucket/{number}\. ')
+    finally:
+        server.stop()
+    assert sum(line.count('"GET /bucket/') for line in server.lines) == len(clients)
+
+
 def test_a_log_whose_reader_has_ended_stops_no_request(folder: Path) -> None:
     """As that of `zs3 2>&1 | head`."""
     with contextlib.closing(socket.create_server(("127.0.0.1", 0))) as free:
