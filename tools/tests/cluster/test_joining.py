@@ -132,7 +132,7 @@ def test_a_write_that_ends_while_the_node_joins_is_kept(
         yield from copied(self)
         if late:
             node, key = cluster.stores["d"].cluster, late.pop()
-            monkeypatch.setattr(node, "wait_until_serving", lambda: None)  # it has passed this
+            monkeypatch.setattr(node, "is_member", lambda: True)  # it has passed this check
             assert cluster.put("d", key, "x")
             cluster.written[key] = "x"
             monkeypatch.undo()
