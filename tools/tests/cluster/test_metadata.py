@@ -31,7 +31,8 @@ def old(monkeypatch):
     """The module zs3_dist of the previous release."""
     module = types.ModuleType("old_zs3_dist")
     monkeypatch.setitem(sys.modules, module.__name__, module)
-    exec(released("zs3_dist.py", PREVIOUS), module.__dict__)
+    with zs3.configuring(zs3.API.copy()):  # the module adds a step
+        exec(released("zs3_dist.py", PREVIOUS), module.__dict__)
     return module
 
 

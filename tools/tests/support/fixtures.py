@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+import zs3
 from support.client import Client
 from support.servers import (
     BUCKET_NUMBERS,
@@ -68,6 +69,14 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
             speed = () if "core" in marks else pytest.mark.slow
             stores.append(pytest.param("three nodes", marks=speed))
         metafunc.parametrize("service", stores, indirect=True, scope="session")
+
+
+@pytest.fixture(autouse=True)
+def unchanged_api() -> Iterator[None]:
+    """Fail a test that changes zs3.API, because later tests would depend on their order."""
+    before = [*zs3.API.steps], [*zs3.API.options]
+    yield
+    assert (zs3.API.steps, zs3.API.options) == before
 
 
 @pytest.fixture(scope="session")
