@@ -1273,3 +1273,10 @@ def test_a_bucket_that_stays_public_is_not_called_private(browser: Browser) -> N
         tab.press("document.querySelectorAll('dialog [type=checkbox]')[1]")
         tab.click("Save")
         tab.see("This bucket is still public")
+
+
+def test_the_page_warns_before_it_is_left_during_an_operation(tab: Tab) -> None:
+    assert not tab.run("onbeforeunload()")
+    tab.run("document.body.append(document.createElement('progress'))")
+    assert tab.run("onbeforeunload()")
+    tab.reload()  # the next test starts like this, whatever the page is still doing

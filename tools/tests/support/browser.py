@@ -135,6 +135,8 @@ class Tab:
     def reload(self, button: str = "") -> None:
         """Reload the page, or click the button that reloads it, and wait until it has loaded."""
         before = self._loads()
+        # While an operation is running, the page would ask before it is left, and block the tab.
+        self.run("onbeforeunload = null")
         if button:
             self.click(button)
         else:
