@@ -154,6 +154,10 @@ class SummaryRow:
     columns: dict[str, Series]
     marks: dict[str, str]
 
+    def medians(self) -> dict[str, float]:
+        """Return the median of each column that was measured."""
+        return {name: statistics.median(values) for name, values in self.columns.items() if values}
+
 
 def column_names(names: list[str]) -> list[str]:
     return list(dict.fromkeys(name.removesuffix("-cluster") for name in names))
@@ -198,16 +202,18 @@ def markdown(results: Results, names: list[str]) -> str:
     widest_spread = 0.0
     for row in summary_rows(results, names):
         line = [row.label, row.unit]
+        medians = row.medians()
         for column, numbers in row.columns.items():
             if numbers:
-                middle = statistics.median(numbers)
+                middle = medians[column]
                 text = f"{middle:,.0f}" if middle >= 100 else f"{middle:.1f}"
                 line.append(text + row.marks[column].replace("*", r"\*"))
                 widest_spread = max(widest_spread, spread(numbers))
             else:
                 line.append("")
         for other in others:
-            ours, theirs = (statistics.median(row.columns[name] or [0]) for name in (first, other))
+            ours = medians.get(first)
+            theirs = medians.get(other)
             line.append(f"{ours / theirs:.2f}" if ours and theirs else "")
         lines.append(line)
     table = "\n".join(f"| {' | '.join(line)} |" for line in lines)
@@ -238,7 +244,7 @@ def panel(row: SummaryRow, x: int, y: int) -> list[str]:
         f'<text x="{x}" y="{y + 15}">{row.unit}, {better} is better</text>',
     ]
     y += LINE_HEIGHT
-    medians = {name: statistics.median(values) for name, values in row.columns.items() if values}
+    medians = row.medians()
     for name, value in medians.items():
         y += LINE_HEIGHT
         width = BAR_WIDTH * value / (max(medians.values()) or 1)

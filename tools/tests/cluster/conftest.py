@@ -4,11 +4,21 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from support.machines import Cluster, Machines
 from support.nodes import NODES
+from support.peers import Lonely
+
+
+@pytest.fixture
+def lonely(tmp_path: Path) -> Iterator[Lonely]:
+    """A node that runs alone in the test's process."""
+    node = Lonely(tmp_path)
+    yield node
+    node.store.close()
 
 
 @pytest.fixture

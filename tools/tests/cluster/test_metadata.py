@@ -12,7 +12,6 @@ import pytest
 
 import zs3
 import zs3_dist
-from support.peers import Lonely
 from support.releases import released
 from support.stores import body_of, stored
 from zs3_dist import Log, pack
@@ -37,11 +36,9 @@ def old(monkeypatch):
 
 
 @pytest.fixture
-def store(tmp_path):
-    found = Lonely(tmp_path).store
-    found.create_bucket("bucket")
-    yield found
-    found.close()
+def store(lonely):
+    lonely.store.create_bucket("bucket")
+    return lonely.store
 
 
 def fill(log):

@@ -69,13 +69,6 @@ def signed(seal: zs3_dist.Seal, to: Contact, path: str, body: bytes) -> zs3.Requ
     return peer_request("/_zs3/" + path, headers, body)
 
 
-@pytest.fixture
-def lonely(tmp_path: Path) -> Iterator[Lonely]:
-    one = Lonely(tmp_path)
-    yield one
-    one.store.close()
-
-
 GREETING = ["0", 0, 0]
 GOOD: dict[str, Message] = {
     "hello": {"cluster": "", "done": [0, "0"]},

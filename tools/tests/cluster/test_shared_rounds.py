@@ -15,7 +15,6 @@ import pytest
 import zs3
 import zs3_dist
 from support.nodes import start_cluster
-from support.peers import Lonely
 from support.servers import wait_until
 from support.stores import stored
 from zs3 import S3Error
@@ -24,12 +23,10 @@ GET = b"GET /bucket/k HTTP/1.1\r\nhost: localhost\r\n\r\n"
 
 
 @pytest.fixture
-def store(tmp_path):
-    found = Lonely(tmp_path).store
-    found.create_bucket("bucket")
-    stored(found, b"x")
-    yield found
-    found.close()
+def store(lonely):
+    lonely.store.create_bucket("bucket")
+    stored(lonely.store, b"x")
+    return lonely.store
 
 
 @pytest.fixture
