@@ -23,6 +23,7 @@ from typing import Any
 import pytest
 
 import zs3
+import zs3_dist
 from cluster import free_port
 from support.checksums import checksum, md5_base64
 from support.client import Answer, Client, complete_document
@@ -479,6 +480,8 @@ def test_a_node_that_lost_its_log_does_not_go_on_with_the_old_records(
     cluster.start()
     cluster.compare()
     assert first.ask("PUT", "/plain/last", b"x")[0] == 200
+    # A background job marks the old records as out of date, shortly after clients are served.
+    wait_until(lambda: not any(zs3_dist.read_view(node.data) for node in cluster.nodes))
     cluster.stop()
     for node in (first, second):
         if is_copy:
