@@ -320,7 +320,8 @@ def test_a_folder_that_cannot_be_written_is_said_at_the_start(
     message = capsys.readouterr().err
     assert f"no permission to read and write in {folder}{part}; " in message
     user = os.geteuid()
-    assert f"{folder} belongs to user {user}, and the server runs as user {user}\n" in message
+    users = f"belongs to user {user}, and the server runs as user {user}\n"
+    assert f"{folder}{part} {users}" in message
     read_only = types.SimpleNamespace(f_flag=os.ST_RDONLY)
     monkeypatch.setattr(os, "statvfs", lambda path: read_only)  # then reading is what is wanted
     zs3.prepare_folder(zs3.parse_arguments([f"--data-dir={folder}"]))
@@ -339,6 +340,19 @@ def test_a_folder_of_another_user_is_refused_with_both_users() -> None:
             run = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
             users = f"{folder} belongs to user 0, and the server runs as user 4321\n"
             assert run.returncode == 1 and users in run.stderr
+
+
+def test_after_an_incomplete_chown_the_error_names_what_the_old_user_still_owns():
+    if os.geteuid():
+        pytest.skip("only root can become another user")
+    with tempfile.TemporaryDirectory() as folder:
+        os.mkdir(f"{folder}/.tmp", 0o755)
+        os.chown(folder, 4321, 4321)
+        command = program(CHANGED.format("os.setuid(4321)"))
+        command += ["--port=0", f"--data-dir={folder}"]
+        run = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    assert run.returncode == 1
+    assert f"{folder}/.tmp belongs to user 0, and the server runs as user 4321" in run.stderr
 
 
 def test_distributed_mode_without_its_module_says_which(tmp_path: Path) -> None:
