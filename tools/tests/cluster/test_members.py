@@ -395,6 +395,32 @@ def test_a_new_node_brings_the_order_to_forget_one_of_two(monkeypatch: pytest.Mo
         cluster.settle()
 
 
+def test_when_two_members_forget_the_same_node_the_slower_member_logs_no_error(cluster, caplog):
+    """This also happens when several members take over the --forget of a new node."""
+    gone = cluster.identity("c")
+    cluster.stop("c")
+    for name in "ab":
+        cluster.restart(name, f"--forget={gone}")
+        cluster.run(5)
+    cluster.run(60)
+    assert f"node {gone} was removed from the cluster" in caplog.text
+    assert f"--forget: {gone} has already been removed from the cluster" in caplog.text
+    assert "is not a member" not in caplog.text
+
+
+def test_forgetting_a_node_that_was_never_a_member_logs_an_error(cluster, caplog):
+    stranger = "1" * 40
+    cluster.restart("a", f"--forget={stranger}")
+    cluster.run(30)
+    assert f"--forget: {stranger} is not a member of this cluster" in caplog.text
+
+
+def test_forget_with_a_short_id_says_where_to_find_the_full_id(cluster):
+    short = cluster.identity("c")[:8]
+    with pytest.raises(SystemExit, match=f"40 hex digits .*/_zs3/peers.* not {short}"):
+        cluster.restart("a", f"--forget={short}")
+
+
 def test_a_node_that_leaves_takes_no_more_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     """With one replica, only this node would have them."""
     with contextlib.closing(Machines(monkeypatch, 1)) as machines:

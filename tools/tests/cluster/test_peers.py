@@ -277,11 +277,17 @@ def test_a_node_whose_records_are_damaged_says_how_to_go_on(
         machines.stop("b")
         [path] = (machines.folder / "b/.index").glob("*.db")
         path.write_bytes(b"rot" * 5000)
-        with pytest.raises(SystemExit, match=f"{path}.* remove .* joins again"):
+        with pytest.raises(SystemExit, match=f"{path}.* --bootstrap, and it joins again"):
             machines.start("b")
-        path.unlink()
         machines.start("b", "--bootstrap=a:9000")
         assert machines.run(300, machines.whole) and machines.objects("b") == {"k": "x"}
+
+
+def test_a_database_that_is_inaccessible_but_not_corrupted_points_to_the_disk(monkeypatch):
+    with contextlib.closing(Machines(monkeypatch, 1)) as machines:
+        (machines.folder / "a/.index/records.db").mkdir(parents=True)
+        with pytest.raises(SystemExit, match=r"records\.db: .*\. Check the disk"):
+            machines.start("a")
 
 
 def test_a_write_of_unknown_outcome_keeps_its_blocks_for_a_while(
