@@ -170,7 +170,7 @@ class DataDirectory(zs3.VersionedFiles):
         with contextlib.ExitStack() as stack:
             with contextlib.suppress(OSError):  # no writer has used it, or the disk has no locks
                 file = stack.enter_context(open(f"{self.root}/.locks/{name}", "rb", buffering=0))
-                zs3.fcntl.flock(file, zs3.fcntl.LOCK_SH)
+                zs3.lock_file(file, zs3.fcntl.LOCK_SH)
                 stack.callback(zs3.fcntl.flock, file, zs3.fcntl.LOCK_UN)
             yield
 

@@ -31,6 +31,7 @@ from zs3 import (
     discard,
     fcntl,
     flocked,
+    lock_file,
     os,
     sync,
     write_all,
@@ -117,7 +118,7 @@ class SharedState:
             return {}
         try:
             with contextlib.suppress(OSError):  # a file system without locks has only one worker
-                fcntl.flock(file, fcntl.LOCK_SH)
+                lock_file(file, fcntl.LOCK_SH)
             return self._parse(file)
         except OSError:
             return {}

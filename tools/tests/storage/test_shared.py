@@ -6,6 +6,7 @@ import errno
 import os
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -119,6 +120,46 @@ def test_servers_notice_that_their_locks_do_not_reach_each_other(folder):
         assert not any("WARNING" in line for line in first.lines + second.lines)
         with Server(ACL, data=folder, prelude=CHANGED.format(ON_NFS + OWN_LOCKS)):
             first.wait_for_line("another server is using .*, but its file locks are not visible")
+
+
+@pytest.mark.parametrize(
+    ("kind", "conflict", "blocks"),
+    [
+        ("nfs", errno.EAGAIN, False),
+        ("nfs4", errno.EAGAIN, False),
+        ("ext4", errno.EAGAIN, True),
+        ("cifs", errno.EACCES, True),
+    ],
+)
+def test_a_write_waits_for_a_locked_key_and_only_on_nfs_does_it_poll(
+    folder, monkeypatch, kind, conflict, blocks
+):
+    """On NFS, a blocking call can sleep for 30 seconds after the lock has become free."""
+    flock = zs3.fcntl.flock
+    waits = []  # for each call that found the file locked, whether that call blocks
+
+    def recording_flock(file, operation):
+        try:
+            flock(file, operation | zs3.fcntl.LOCK_NB)
+        except BlockingIOError:
+            waits.append(not operation & zs3.fcntl.LOCK_NB)
+            if operation & zs3.fcntl.LOCK_NB:
+                raise OSError(conflict, os.strerror(conflict)) from None
+            flock(file, operation)
+
+    monkeypatch.setattr(zs3, "find_mount", lambda folder: (kind, "/mnt", ""))
+    monkeypatch.setattr(zs3, "MOUNT_TYPES", {})
+    store = zs3.FileStore(str(folder))
+    store.create_bucket("bucket")
+    monkeypatch.setattr(zs3.fcntl, "flock", recording_flock)
+    with ThreadPoolExecutor(1) as pool:
+        with store.lock("bucket", "k"):
+            write = pool.submit(stored, store, b"new")
+            wait_until(lambda: any(waits) or len(waits) > 3)
+            assert not (folder / "bucket/k").exists()
+        write.result()
+    assert (folder / "bucket/k").read_bytes() == b"new"
+    assert any(waits) == blocks
 
 
 def test_the_root_of_glusterfs_is_no_data_folder(folder: Path):
