@@ -12,7 +12,7 @@ from support.servers import HERE
 
 DOCS = "\n".join(read(page) for page in PAGES if page != "CHANGELOG.md")
 UNITS = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
-UNITS |= dict.fromkeys(("", "bytes", "characters", "seconds"), 1)
+UNITS |= dict.fromkeys(("", "bytes", "characters", "second", "seconds"), 1)
 
 
 def table_rows(*titles: str) -> list[list[str]]:
@@ -90,7 +90,7 @@ def test_documented_errors_exist() -> None:
 def test_documented_options_and_variables_exist() -> None:
     other_programs = re.compile(
         "aws|CLI|benchmark|curl|docker|container|`init: |--workloads|entryPoints|`mc |rclone|rsync"
-        "|--user=|--endpoint-url|--s3-|--overwrite|--force|xn--|--table-s3"
+        "|--user=|--endpoint|--s3-|--overwrite|--force|xn--|--table-s3|--root-ca|--prefix|--storage"
     )
     lines = [line for line in DOCS.splitlines() if not other_programs.search(line)]
     commands = "\n".join(line for line in lines if "python3 zs3.py" in line)
