@@ -408,11 +408,24 @@ def test_when_two_members_forget_the_same_node_the_slower_member_logs_no_error(c
     assert "is not a member" not in caplog.text
 
 
-def test_forgetting_a_node_that_was_never_a_member_logs_an_error(cluster, caplog):
+def test_forgetting_a_node_that_was_never_a_member_logs_its_id(cluster, caplog):
     stranger = "1" * 40
     cluster.restart("a", f"--forget={stranger}")
     cluster.run(30)
     assert f"--forget: {stranger} is not a member of this cluster" in caplog.text
+
+
+def test_without_a_quorum_a_mistyped_id_next_to_a_correct_id_is_logged_once(cluster, caplog):
+    lost = [cluster.identity(name) for name in "bc"]
+    mistyped = "2" * 40
+    for name in "bc":
+        cluster.stop(name)
+    cluster.restart("a", f"--forget={lost[0]},{mistyped}")
+    cluster.run(60)
+    assert caplog.text.count("is not a member") == 1
+    assert f"--forget: {mistyped} is not a member of this cluster" in caplog.text
+    cluster.restart("a", f"--forget={','.join(lost)}")
+    assert cluster.run(60, lambda: cluster.ping("a")["members"] == 1)
 
 
 def test_forget_with_a_short_id_says_where_to_find_the_full_id(cluster):
