@@ -1010,6 +1010,8 @@ def test_stale_uploads_and_temporary_files_are_removed_at_start(folder: Path) ->
         s3.put_part("stale", s3.create_upload("stale"), 1, b"x").ok()
         s3.put("k", b"x").ok()
         s3.close()
+        # Without this file, the next start doesn't trust the clock, and keeps the upload.
+        wait_until((folder / ".locks/time").exists)
         server.stop()
     (folder / ".tmp/left-behind").write_bytes(b"half an object")
     age(folder, 8 * DAY)
@@ -1047,6 +1049,7 @@ def test_an_upload_is_removed_after_upload_expiry(folder: Path) -> None:
         number = s3.create_upload("k")
         s3.put_part("k", number, 1, b"x").ok()
         s3.close()
+        wait_until((folder / ".locks/time").exists)  # so that later starts trust the clock
         server.stop()
     age(folder, 6 * DAY)
     for flags in ([], ["--upload-expiry=0"]):
