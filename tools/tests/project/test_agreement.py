@@ -90,7 +90,7 @@ def test_documented_errors_exist() -> None:
 def test_documented_options_and_variables_exist() -> None:
     other_programs = re.compile(
         "aws|CLI|benchmark|curl|docker|container|`init: |--workloads|entryPoints|`mc |rclone|rsync"
-        "|--user=|--endpoint|--s3-|--overwrite|--force|xn--|--table-s3|--root-ca|--prefix|--storage"
+        "|--user=|--endpoint-url|--s3-|--overwrite|--force|xn--|--table-s3"
     )
     lines = [line for line in DOCS.splitlines() if not other_programs.search(line)]
     commands = "\n".join(line for line in lines if "python3 zs3.py" in line)
@@ -98,6 +98,7 @@ def test_documented_options_and_variables_exist() -> None:
     scripts = "".join((HERE / "tools" / name).read_text() for name in ("trim.py", "from_minio.py"))
     flags -= set(re.findall('"--([a-z-]+)"', scripts))
     flags -= options_in("tools/commands") | options_in("tools/testing")
+    flags -= {"endpoint", "prefix", "root-ca-pem-path", "storage"}  # of Kopia and Prometheus
     options = options_in("tools/extensions") | {option.name for option in zs3.OPTIONS}
     aliases = {name.lstrip("-") for names in zs3.ALIASES.values() for name in names}
     assert flags - options - aliases - {"help", "version"} == set()
