@@ -147,7 +147,7 @@ def test_a_write_waits_for_a_locked_key_and_only_on_nfs_does_it_poll(
                 raise OSError(conflict, os.strerror(conflict)) from None
             flock(file, operation)
 
-    monkeypatch.setattr(zs3, "find_mount", lambda folder: (kind, "/mnt", ""))
+    monkeypatch.setattr(zs3, "read_mount", lambda device: (kind, "/mnt", ""))
     monkeypatch.setattr(zs3, "MOUNT_TYPES", {})
     store = zs3.FileStore(str(folder))
     store.create_bucket("bucket")
@@ -160,6 +160,26 @@ def test_a_write_waits_for_a_locked_key_and_only_on_nfs_does_it_poll(
         write.result()
     assert (folder / "bucket/k").read_bytes() == b"new"
     assert any(waits) == blocks
+
+
+@pytest.mark.parametrize(("kind", "polls"), [("nfs4", True), ("ext4", False), ("", False)])
+def test_waiting_for_locks_reads_the_mount_table_until_one_read_succeeds(
+    tmp_path, monkeypatch, kind, polls
+):
+    reads = []
+
+    def read_mount(device):
+        reads.append(device)
+        if len(reads) == 1:
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+        return kind, "", ""
+
+    monkeypatch.setattr(zs3, "read_mount", read_mount)
+    monkeypatch.setattr(zs3, "MOUNT_TYPES", {})
+    with open(tmp_path / "lock", "wb", buffering=0) as file:
+        results = [zs3.poll_lock_on_nfs(file, zs3.fcntl.LOCK_EX) for _ in range(4)]
+    assert results == [False, polls, polls, polls]
+    assert len(reads) == 2
 
 
 def test_the_root_of_glusterfs_is_no_data_folder(folder: Path):
