@@ -1,0 +1,59 @@
+"""The backup guide's commands produce a copy that is complete without the original."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+import zs3
+from support.docs import code_blocks
+
+pytest.importorskip("boto3", reason="the objects are written and compared with boto3")
+
+GUIDE = "docs/guides/backup.md"
+KEYS = ("a", "a/b", "dir/", ".tmp/x", "é & b")
+
+
+def contents(client):
+    """Return every version of every object, with its ETag, content and metadata."""
+    found = {}
+    for bucket in [each["Name"] for each in client.list_buckets()["Buckets"]]:
+        for version in client.list_object_versions(Bucket=bucket).get("Versions", ()):
+            key, version_id = version["Key"], version["VersionId"]
+            got = client.get_object(Bucket=bucket, Key=key, VersionId=version_id)
+            found[bucket, key, version_id] = (got["ETag"], got["Body"].read(), got["Metadata"])
+    return found
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the guide uses GNU tar and rsync 3")
+@pytest.mark.parametrize(("program", "copy"), [("tar", "restored"), ("rsync", "backup")])
+def test_a_backup_includes_versions_metadata_and_buckets_that_are_symbolic_links(
+    tmp_path, program, copy
+):
+    if not shutil.which(program):
+        pytest.skip(f"{program} is not installed")
+    data, other_disk = tmp_path / "data", tmp_path / "other-disk"
+    data.mkdir()
+    other_disk.mkdir()
+    (data / "linked").symlink_to(other_disk)
+    with zs3.start(data_dir=data, bucket="plain") as server:
+        client = server.client()
+        for bucket in ("plain", "linked"):
+            client.put_bucket_versioning(
+                Bucket=bucket, VersioningConfiguration={"Status": "Enabled"}
+            )
+            for key in KEYS:
+                for body in (b"old", b"new"):
+                    client.put_object(Bucket=bucket, Key=key, Body=body, Metadata={"by": "ann"})
+        expected = contents(client)
+        for command in code_blocks(GUIDE, "sh", f"{program} --"):
+            subprocess.run(["sh", "-ec", command], cwd=tmp_path, check=True)
+    shutil.rmtree(data)
+    shutil.rmtree(other_disk)
+
+    assert len(expected) == 2 * len(KEYS) * 2
+    with zs3.start(data_dir=tmp_path / copy) as server:
+        assert contents(server.client()) == expected
