@@ -280,9 +280,11 @@ def test_large_uploads_block_no_other_key_and_their_own_key_stays_in_order(
 
     provider.answer = answer
     pair.start_first(url=provider.url, LARGE_BYTES=1000)
-    for number in range(25):  # more than there are threads
-        pair.here.put(f"large{number}", bytes(1000)).ok()
+    pair.here.put("large0", bytes(1000)).ok()
+    # Different keys are sent in any order, so the others could take all threads before this key.
     wait_until(lambda: "PUT /photos/large0" in provider.writes())
+    for number in range(1, 25):  # more than there are threads
+        pair.here.put(f"large{number}", bytes(1000)).ok()
     pair.here.put("large0", b"later").ok()
     pair.here.put("small", b"1").ok()
     wait_until(lambda: pair.there.head("small").status == 200)
