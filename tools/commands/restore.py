@@ -27,11 +27,11 @@ from urllib.parse import quote, urlencode
 
 import zs3
 
-from ..extensions.mirror_target import has_same_metadata, tags_of
-from ..extensions.remote_server import FAILURES, RemoteError, RemoteServer, describe_error
-from .formatting import plural
-from .restore_download import Downloader
-from .restore_history import ORIGIN, make_plan, origin_of, stored_origin, with_distinct_dates
+from ..extensions._mirror.target import has_same_metadata, tags_of
+from ..extensions._shared.remote_server import FAILURES, RemoteError, RemoteServer, describe_error
+from ._restore.download import Downloader
+from ._restore.history import ORIGIN, make_plan, origin_of, stored_origin, with_distinct_dates
+from ._shared.formatting import plural
 
 DEFAULT_JOBS = 16
 MAX_JOBS = 256

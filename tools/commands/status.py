@@ -16,8 +16,8 @@ import textwrap
 from collections.abc import Iterator
 from typing import Any
 
-from .admin_client import AdminClient, ServerError, add_server_options, parse_options
-from .formatting import (
+from ._shared.admin_client import AdminClient, ServerError, add_server_options, parse_options
+from ._shared.formatting import (
     format_bytes,
     format_duration,
     format_table,
@@ -26,7 +26,7 @@ from .formatting import (
     plural,
     printable,
 )
-from .verify_cluster import doubts
+from ._verify.cluster import doubts
 
 MAX_BUCKET_ROWS = 8
 MAX_LOST_ROWS = 5

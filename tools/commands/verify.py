@@ -20,12 +20,18 @@ from collections.abc import Iterator
 
 import zs3
 
-from .admin_client import AdminClient, ServerError, add_server_options, parse_options, server_option
-from .formatting import printable
-from .verify_cluster import check_node_id, verify_cluster
-from .verify_files import DataDirectory, Result, State, StoredFile, check_file, identity
-from .verify_repair import Repairer, RepairError
-from .verify_report import Tally, store_result
+from ._shared.admin_client import (
+    AdminClient,
+    ServerError,
+    add_server_options,
+    parse_options,
+    server_option,
+)
+from ._shared.formatting import printable
+from ._verify.cluster import check_node_id, verify_cluster
+from ._verify.files import DataDirectory, Result, State, StoredFile, check_file, identity
+from ._verify.repair import Repairer, RepairError
+from ._verify.report import Tally, store_result
 
 RATE_UNITS = {"": 1, "K": 2**10, "M": 2**20, "G": 2**30}
 

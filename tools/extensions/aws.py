@@ -7,12 +7,12 @@ encryption, and every object stays a plain file. Do not use it to protect data.
 
 This file lists the routes and steps. Their code is in one library per subject:
 
-    aws_encryption.py       SSE-S3, SSE-KMS, SSE-C and a bucket's default encryption
-    aws_archive.py          archive storage classes and RestoreObject
-    aws_transitions.py      lifecycle transitions
-    aws_configurations.py   logging, replication, inventory and other stored configurations
-    aws_websites.py         website redirects
-    aws_owner.py            ExpectedBucketOwner
+    _aws/encryption.py       SSE-S3, SSE-KMS, SSE-C and a bucket's default encryption
+    _aws/archive.py          archive storage classes and RestoreObject
+    _aws/transitions.py      lifecycle transitions
+    _aws/configurations.py   logging, replication, inventory and other stored configurations
+    _aws/websites.py         website redirects
+    _aws/owner.py            ExpectedBucketOwner
 """
 
 from __future__ import annotations
@@ -30,12 +30,7 @@ from zs3 import (
     Route,
 )
 
-from . import aws_archive as archive
-from . import aws_configurations as configurations
-from . import aws_encryption as encryption
-from . import aws_owner as owner
-from . import aws_transitions as transitions
-from . import aws_websites as websites
+from ._aws import archive, configurations, encryption, owner, transitions, websites
 
 # --- Options ---
 

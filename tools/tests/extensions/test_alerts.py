@@ -75,7 +75,8 @@ def test_every_rule_has_a_case() -> None:
 
 
 def test_the_rules_use_only_metrics_that_the_extension_exports() -> None:
-    source = "".join(path.read_text() for path in RULES.parent.glob("metrics*.py"))
+    paths = [RULES.parent / "metrics.py", *RULES.parent.glob("_metrics/*.py")]
+    source = "".join(path.read_text() for path in paths)
     used = set(re.findall(r"\b(?:minio|zs3)_\w+", RULES.read_text()))
     assert [name for name in used if f'"{name}"' not in source] == []
 

@@ -26,7 +26,7 @@ from support.client import signed_get, signed_put
 from support.mirrors import report_of, setup_code
 from support.servers import ACL, CHANGED, HERE, Server, distributed, run_zs3, wait_until
 from support.signatures import WRITER
-from tools.extensions.event_delivery import service_post
+from tools.extensions._events.delivery import service_post
 
 QUEUE, TOPIC = "arn:aws:sqs:us-east-1:000000000000:thumbnails", "arn:aws:sns:us-east-1:1:changes"
 EXTENSION = str(HERE / "tools/extensions/events.py")

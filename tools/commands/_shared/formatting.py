@@ -1,4 +1,4 @@
-"""Format numbers, times and names for a terminal. This is a library for the commands."""
+"""Format numbers, times and names for a terminal."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Convert a server's status report to metrics. This is a library for the metrics extension.
+"""Convert a server's status report to metrics.
 
 The report has the format of GET /_zs3/status. A fact has MinIO's metric name if MinIO has the same
 fact, and otherwise a name that starts with zs3_. Unknown facts have no series.
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from .prometheus import Family, Sample, single
+from .._shared.prometheus import Family, Sample, single
 
 Report = Mapping[str, Any]
 Table = Sequence[tuple[str, str, str]]  # a metric's name, its field in the report, and its help

@@ -1,4 +1,4 @@
-"""Serve pages that Prometheus can scrape. This is a library for the usage and metrics extensions.
+"""Serve pages that Prometheus can scrape.
 
 Prometheus cannot sign requests as S3 clients do, so these pages accept basic authentication, and
 the bearer tokens that `mc admin prometheus generate` creates.

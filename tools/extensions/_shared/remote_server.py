@@ -1,4 +1,4 @@
-"""A small S3 client, shared by the mirror and by `zs3 restore`. It is a library, not an extension.
+"""A small S3 client, shared by the mirror and by `zs3 restore`.
 
     client = RemoteServer("https://ACCESS_KEY:SECRET_KEY@s3.example.com/prefix-?region=fr-par")
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import zs3
 
-from .formatting import format_bytes, format_duration, object_name, plural, printable
-from .verify_files import State, StoredFile
+from .._shared.formatting import format_bytes, format_duration, object_name, plural, printable
+from .files import State, StoredFile
 
 PROGRESS_SECONDS = 0.5
 MAX_BURST_SECONDS = 0.1  # after a slow stretch, --max-rate lets reading catch up by this much

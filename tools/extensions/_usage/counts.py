@@ -1,4 +1,4 @@
-"""Count the objects and bytes of buckets. This is a library for the usage extension.
+"""Count the objects and bytes of buckets.
 
 A bucket is counted by listing it, so the count includes files that other applications added. The
 latest count is kept in the file .usage/BUCKET, which all worker processes share.

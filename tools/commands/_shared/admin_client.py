@@ -1,4 +1,4 @@
-"""Ask a running zs3 server about its state. This is a library for `zs3 status` and `zs3 verify`."""
+"""Ask a running zs3 server about its state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A resync compares the listings of the source and the target. This is a library for mirror.py.
+"""A resync compares the listings of the source and the target.
 
 It finds objects that were there before the mirror, files that other programs have added, and
 objects that the target has lost. A listing is only a hint: the Replicator looks at each key again.
@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 
 from zs3 import LOG, TAGS, Version, existing
 
-from .mirror_sync import RESYNC, WRITE, Change, Outcome, Replicator
+from .sync import RESYNC, WRITE, Change, Outcome, Replicator
 
 PROGRESS_SECONDS = 30.0
 

@@ -30,7 +30,7 @@ from zs3 import (
     xml,
 )
 
-from .remote_server import (
+from .._shared.remote_server import (
     DEFAULT_REGION,
     FAILURES,
     RemoteError,

@@ -1,4 +1,4 @@
-"""Count S3 requests across worker processes. This is a library for the metrics extension."""
+"""Count S3 requests across worker processes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping
 
 from zs3 import Request, Response, S3Error, Settings, fcntl, find_route, flocked, operation_name
 
-from .prometheus import Family, Sample
+from .._shared.prometheus import Family, Sample
 
 # Each operation has a row of counters: one for each of these metrics, then one for each bound.
 COUNTERS = {

@@ -1,4 +1,4 @@
-"""Enforce bucket quotas. This is a library for the usage extension.
+"""Enforce bucket quotas.
 
 An upload claims its space before it is stored, less the size of the object that it replaces. If
 there is no room, the bucket is counted again before the upload is rejected, unless the previous
@@ -38,7 +38,7 @@ from zs3 import (
     versions_in,
 )
 
-from .usage_counts import Count, measure_bucket, update_count, usage_directory, without
+from .counts import Count, measure_bucket, update_count, usage_directory, without
 
 UNITS = {"": 1, "K": 2**10, "M": 2**20, "G": 2**30, "T": 2**40}
 MAX_PAUSE_SECONDS = 1.0  # an upload waits this long at most for a bucket's rest between counts

@@ -1,4 +1,4 @@
-"""What the mirror sends for one key. This is a library for mirror.py, not an extension.
+"""What the mirror sends for one key.
 
 A queued change only names a key. The mirror sends the difference between the source and the target
 as they are then, so a change can be sent twice, or together with later changes of its key.
@@ -38,8 +38,8 @@ from zs3 import (
     versions_in,
 )
 
-from .mirror_target import Target, UnsafeKeyError, has_same_metadata, tags_of
-from .remote_server import RemoteError
+from .._shared.remote_server import RemoteError
+from .target import Target, UnsafeKeyError, has_same_metadata, tags_of
 
 HISTORY_SECONDS = 10.0  # how far before a change its key's versions are compared; dates are coarse
 COMPLETE_LISTERS = ("AmazonS3", "zs3")  # the Server headers of targets that list every key

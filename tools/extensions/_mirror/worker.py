@@ -1,4 +1,4 @@
-"""The threads that work through the mirror's queue. This is a library for mirror.py.
+"""The threads that work through the mirror's queue.
 
     queue of changes ----+                      +--> threads for small objects --+
     rejected changes ----+--> one lane per key -+                                +--> Replicator
@@ -20,11 +20,11 @@ from typing import Any, NamedTuple
 
 from zs3 import LOG, Settings, Store, check_data_directory, existing
 
-from .durable_queue import DurableQueue, Entry, new_name, queued_at
-from .mirror_resync import Resync
-from .mirror_sync import RESYNC, WRITE, Change, Outcome, Pairing, Replicator
-from .mirror_target import Target, UnsafeKeyError
-from .remote_server import FAILURES, RemoteError, RemoteServer, describe_error
+from .._shared.durable_queue import DurableQueue, Entry, new_name, queued_at
+from .._shared.remote_server import FAILURES, RemoteError, RemoteServer, describe_error
+from .resync import Resync
+from .sync import RESYNC, WRITE, Change, Outcome, Pairing, Replicator
+from .target import Target, UnsafeKeyError
 
 SMALL_THREADS = 16
 LARGE_THREADS = 4

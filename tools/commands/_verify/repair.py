@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterator
 import zs3
 from zs3 import os  # on Windows, this variant can rename a file that is open
 
-from ..extensions.remote_server import FAILURES, RemoteError, RemoteServer, describe_error
-from .verify_files import Result, StoredFile, identity, matches
+from ...extensions._shared.remote_server import FAILURES, RemoteError, RemoteServer, describe_error
+from .files import Result, StoredFile, identity, matches
 
 MAX_CANDIDATES = 20  # how many of the target's versions to download for one file
 

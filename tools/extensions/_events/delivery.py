@@ -13,7 +13,7 @@ import time
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote, unquote_plus
 
-from .remote_server import printable
+from .._shared.remote_server import printable
 
 TIMEOUT_SECONDS = 30.0
 MAX_RESPONSE_BYTES = 64 * 2**10

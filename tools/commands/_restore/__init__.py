@@ -1,0 +1,1 @@
+"""The steps of `zs3 restore`. This package is private."""

@@ -1,0 +1,1 @@
+"""The steps of `zs3 verify`. This package is private."""

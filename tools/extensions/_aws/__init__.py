@@ -1,0 +1,1 @@
+"""The features of the aws extension. This package is private."""

@@ -1,0 +1,1 @@
+"""The rules and the delivery of the events extension. This package is private."""

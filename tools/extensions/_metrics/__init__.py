@@ -1,0 +1,1 @@
+"""What the metrics extension measures. This package is private."""

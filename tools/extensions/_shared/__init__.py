@@ -1,0 +1,1 @@
+"""Code that several extensions and commands use. This package is private."""

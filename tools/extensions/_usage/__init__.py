@@ -1,0 +1,1 @@
+"""The counts and quotas of the usage extension. This package is private."""
