@@ -10,6 +10,7 @@ from __future__ import annotations
 import importlib
 import json
 import os
+import runpy
 import socket
 import sys
 import tempfile
@@ -18,6 +19,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+OWN_PROGRAM = Path(__file__).resolve().parents[2] / "zs3.py"
 KEY = "counter", "secret"
 REPEATS = 5  # the least counts: the first request fills caches, and so does one in each second
 OBJECTS = 100  # of 1 KB
@@ -74,7 +76,8 @@ class Wire:
 
 def measure(zs3: Any, folder: str) -> dict[str, int]:
     """The counts of a module zs3 with an empty data folder."""
-    sign_request = importlib.import_module("signing").sign_request  # imports the same zs3
+    client = runpy.run_path(str(OWN_PROGRAM))  # the measured file may be too old to sign requests
+    credential = client["Credential"]("admin", *KEY)
     zs3.RACY_SECONDS = -1.0  # as for a folder that has not changed for a while
     zs3.LOG_FILE._send = len
     args = zs3.parse_arguments([f"--data-dir={folder}", "--acl=admin:{}:{}".format(*KEY)])
@@ -88,7 +91,8 @@ def measure(zs3: Any, folder: str) -> dict[str, int]:
     def answer(method: str, target: str) -> int:
         path, _, query = target.partition("?")
         body = os.urandom(1024) if method == "PUT" else b""
-        headers = sign_request(method, path, query, {"host": "localhost:9000"}, body, KEY)
+        head = method, path, query, {"host": "localhost:9000"}
+        headers = client["sign_request"](*head, credential, zs3.REGION, zs3.sha256_hex(body))
         headers |= {"content-length": str(len(body))} if body else {}
         lines = [f"{method} {target} HTTP/1.1", *map(": ".join, headers.items())]
         wire.received = "\r\n".join([*lines, "", ""]).encode() + body
@@ -105,7 +109,7 @@ def measure(zs3: Any, folder: str) -> dict[str, int]:
 
 
 def main() -> None:
-    program = Path(sys.argv[1] if sys.argv[1:] else Path(__file__).parents[2] / "zs3.py")
+    program = Path(sys.argv[1]) if sys.argv[1:] else OWN_PROGRAM
     sys.path.insert(0, str(program.resolve().parent))
     for name in [name for name in os.environ if name.startswith(("ZS3_", "MINIO_"))]:
         del os.environ[name]

@@ -1,10 +1,9 @@
-"""Sign requests with AWS Signature Version 4, for the other tools: uses the functions of zs3.py."""
+"""Call zs3.sign_request with a pair of keys, from scripts that cannot import zs3 themselves."""
 
 from __future__ import annotations
 
 import hashlib
 import sys
-import time
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -20,7 +19,7 @@ def sign_headers(
     headers: Mapping[str, str],
     payload: str,
     credential: tuple[str, str],
-    amz_date: str,
+    amz_date: str = "",
     region: str = "us-east-1",
 ) -> dict[str, str]:
     """`headers` and those that a signature adds.
@@ -28,18 +27,10 @@ def sign_headers(
     The names in `headers` are in lower case and include `host`. `path` is percent-encoded,
     `payload` is the value of x-amz-content-sha256, and `credential` is (access key, secret).
     """
-    access, secret = credential
-    signed = {**headers, "x-amz-date": amz_date, "x-amz-content-sha256": payload}
-    signed_headers = ";".join(sorted(signed))
-    scope = f"{amz_date[:8]}/{region}/s3/aws4_request"
-    canonical = zs3.canonical_request(method, path, raw_query, signed, signed_headers, payload)
-    string_to_sign = zs3.string_to_sign(amz_date, scope, canonical)
-    signature = zs3.signature(zs3.signing_key(secret, amz_date[:8], region), string_to_sign)
-    authorization = (
-        f"{zs3.ALGORITHM} Credential={access}/{scope}, SignedHeaders={signed_headers}, "
-        f"Signature={signature}"
+    keys = zs3.Credential("", *credential)
+    return zs3.sign_request(
+        method, path, raw_query, headers, keys, region, payload, amz_date=amz_date
     )
-    return signed | {"authorization": authorization}
 
 
 def sign_request(
@@ -52,5 +43,5 @@ def sign_request(
 ) -> dict[str, str]:
     """The result of sign_headers() for this body and the present time."""
     digest = hashlib.sha256(body).hexdigest()
-    amz_date = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-    return sign_headers(method, path, raw_query, headers, digest, credential, amz_date)
+
+    return sign_headers(method, path, raw_query, headers, digest, credential)

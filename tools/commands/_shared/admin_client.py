@@ -8,7 +8,6 @@ import http.client
 import json
 import re
 import ssl
-import time
 from typing import Any
 
 import zs3
@@ -144,22 +143,11 @@ class AdminClient:
 
     def _signed_headers(self, target: str) -> dict[str, str]:
         """Return the headers of a GET request, with a Signature Version 4."""
-        date = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-        payload_hash = zs3.sha256_hex(b"")
-        host = self.address.encode("idna").decode()
-        headers = {"host": host, "x-amz-content-sha256": payload_hash, "x-amz-date": date}
-        names = ";".join(headers)
         path, _, query = target.partition("?")
-        canonical = zs3.canonical_request("GET", path, query, headers, names, payload_hash)
-        scope = f"{date[:8]}/{zs3.REGION}/s3/aws4_request"
-        key = zs3.signing_key(self._admin.secret, date[:8], zs3.REGION)
-        proof = zs3.signature(key, zs3.string_to_sign(date, scope, canonical))
-        access = self._admin.access.encode().decode("latin-1")  # http.client sends Latin-1
-        headers["authorization"] = (
-            f"AWS4-HMAC-SHA256 Credential={access}/{scope}, "
-            f"SignedHeaders={names}, Signature={proof}"
+        headers = {"host": self.address.encode("idna").decode()}
+        return zs3.sign_request(
+            "GET", path, query, headers, self._admin, zs3.REGION, zs3.EMPTY_SHA256
         )
-        return headers
 
     def _explain(self, status: int, body: bytes) -> ServerError:
         """Return the error for a response that is not 200."""

@@ -126,6 +126,14 @@ def test_a_policy_for_a_small_network_is_not_public(users, source, is_public):
     assert users["admin"].on_bucket("GET", "policyStatus").text("IsPublic") == is_public
 
 
+@pytest.mark.parametrize(
+    ("user", "is_public"), [("ann", "false"), ("a*", "true"), (["ann", "anonymous"], "true")]
+)
+def test_a_policy_for_a_fixed_user_id_is_not_public(users, user, is_public):
+    put_policy(users, statement("Allow", "s3:GetObject", StringLike={"aws:userid": user}))
+    assert users["admin"].on_bucket("GET", "policyStatus").text("IsPublic") == is_public
+
+
 def test_home_folders(users):
     top = {"s3:prefix": ["", "home/", "home/${aws:username}"], "s3:delimiter": ["/"]}
     put_policy(

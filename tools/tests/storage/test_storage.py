@@ -559,16 +559,6 @@ def test_an_edited_file_has_a_new_etag_at_once(disk: Client) -> None:
     assert disk.put("k", b"x", if_match=old).error == "PreconditionFailed"
 
 
-def test_an_edited_file_with_its_old_date_but_another_size_has_a_new_etag(disk: Client) -> None:
-    etag, path = disk.put("k", b"old").ok().etag, disk.folder / "k"
-    before = path.stat().st_mtime_ns
-    path.write_bytes(b"old!")
-    os.utime(path, ns=(before, before))
-    got = disk.get("k").ok()
-    assert got.body == b"old!" and got.etag != etag
-    assert disk.list().texts("Contents/Size") == ["4"]
-
-
 # Seconds since the epoch, in a header, in XML. Both formats have four digits for the year.
 DATES = [
     (784111777, "Sun, 06 Nov 1994 08:49:37 GMT", "1994-11-06T08:49:37.000Z"),

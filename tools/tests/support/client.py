@@ -29,7 +29,7 @@ STATUS = {
     "InvalidPolicyDocument": 400, "MalformedACLError": 400, "UnexpectedContent": 400,
     "MalformedPOSTRequest": 400, "MaxPostPreDataLengthExceeded": 400,
     "InvalidTag": 400, "InvalidToken": 400, "NoSuchVersion": 404,
-    "NoSuchAnnotation": 404, "NoSuchConfiguration": 404,
+    "NoSuchAnnotation": 404, "NoSuchConfiguration": 404, "ObjectCorrupted": 500,
     "AuthorizationHeaderMalformed": 400,
     "IllegalLocationConstraintException": 400, "IllegalVersioningConfigurationException": 400,
     "ConditionalRequestConflict": 409,
