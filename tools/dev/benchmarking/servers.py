@@ -20,7 +20,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster import free_port
+from ports import reserve_port
 from signing import sign_request
 
 from .load import KB, TIMEOUT_SECONDS, Address
@@ -130,13 +130,6 @@ def environment(folder: Path) -> dict[str, str]:
     }
 
 
-def free_ports(count: int) -> list[int]:
-    ports: set[int] = set()
-    while len(ports) < count:
-        ports.add(free_port())
-    return list(ports)
-
-
 def sizes_mb(path: Path) -> dict[str, float]:
     """Return the sizes in a file of /proc, by name."""
     return {name: int(kb) / KB for name, kb in re.findall(r"(\w+):\s*(\d+) kB", path.read_text())}
@@ -216,7 +209,7 @@ class Server:
         """Choose ports, write configuration files, and return the command of each node."""
         self.data = Path(tempfile.mkdtemp(prefix=f"{self.name}-", dir=self.folder))
         nodes = CLUSTER_NODES if self.is_cluster else 1
-        ports = free_ports(2 * nodes)
+        ports = [reserve_port() for _ in range(2 * nodes)]
         self.addresses = [("127.0.0.1", port) for port in ports[:nodes]]
         program = self.program
         if program and as_installed:

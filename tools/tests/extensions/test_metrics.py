@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from cluster import free_port
+from ports import reserve_port
 from support.client import Answer, signed_put
 from support.corruption import flip_bit
 from support.servers import ACL, Server, distributed, run_zs3, wait_until, with_mounts
@@ -293,8 +293,8 @@ def test_a_failing_mirror_and_webhook_are_visible(tmp_path: Path) -> None:
         f"{ACL},{':'.join(limited)}",
         "--extension=metrics,mirror,events",
         "--bucket=photos",
-        f"--mirror=http://alice:hunter2@127.0.0.1:{free_port()}",
-        f"--events=http://127.0.0.1:{free_port()}/hunter2",
+        f"--mirror=http://alice:hunter2@127.0.0.1:{reserve_port()}",
+        f"--events=http://127.0.0.1:{reserve_port()}/hunter2",
     )
     with Server(*flags, data=tmp_path / "data") as server:
         s3 = server.client("photos")

@@ -8,7 +8,6 @@ import contextlib
 import io
 import os
 import re
-import socket
 import subprocess
 import sys
 import time
@@ -18,6 +17,7 @@ import pytest
 
 import trim
 import zs3
+from ports import reserve_port
 from support.client import Client, complete_document
 from support.samples import MIN_PART
 from support.sections import PARTS, SOURCE, load, serving
@@ -261,8 +261,7 @@ def test_an_extension_that_fails_is_named(tmp_path: Path, text: str | None) -> N
 def test_the_command_of_docs_reading_serves_part_1(tmp_path: Path) -> None:
     """As docs/reading.md describes it, in a folder with nothing but the first part."""
     (tmp_path / "zs3.py").write_text(CORE)
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = reserve_port()
     program = f'import zs3; zs3.serve_folder("data", {port}, "{ADMIN[1]}", "{ADMIN[2]}")'
     with subprocess.Popen([sys.executable, "-c", program], cwd=tmp_path) as process:
         try:

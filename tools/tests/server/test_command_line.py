@@ -20,6 +20,7 @@ from pathlib import Path
 import pytest
 
 import zs3
+from ports import reserve_port
 from support.client import ORIGIN, Client, preflight
 from support.servers import ACL, CHANGED, HERE, Server, program, reachable, run_zs3
 from support.signatures import ADMIN, percent, presign
@@ -645,7 +646,7 @@ def test_the_banner_says_whose_secret_is_the_default_one(folder: Path) -> None:
 
 
 def test_check_asks_a_running_server(folder: Path) -> None:
-    with Server(ACL, data=folder) as server:
+    with Server(ACL, f"--port={reserve_port()}", data=folder) as server:
         assert run_zs3("--check", f"--port={server.port}").returncode == 0
         assert run_zs3("--check", ZS3_PORT=str(server.port)).returncode == 0
     answer = run_zs3("--check", f"--port={server.port}")
@@ -711,12 +712,12 @@ def test_localhost_answers_over_ipv4_and_ipv6(folder: Path, flags: list[str]) ->
 
 @pytest.mark.skipif(not HAS_IPV6, reason="no IPv6 here")
 def test_a_port_of_ipv6_that_another_program_has_is_said_and_ipv4_served(folder: Path) -> None:
-    with socket.create_server(("::1", 0), family=socket.AF_INET6) as other:
-        port = other.getsockname()[1]
-        with Server(f"--port={port}", data=folder) as server:
-            server.wait_for_line(f"another program is using port {port} on ::1")
-            assert server.port == port
-            server.client().unsigned("GET", "/_zs3/health").ok()
+    port = reserve_port()
+    other = socket.create_server(("::1", port), family=socket.AF_INET6)
+    with other, Server(f"--port={port}", data=folder) as server:
+        server.wait_for_line(f"another program is using port {port} on ::1")
+        assert server.port == port
+        server.client().unsigned("GET", "/_zs3/health").ok()
 
 
 def test_python_3_9_gets_a_message() -> None:
@@ -884,8 +885,7 @@ def test_the_log_never_gets_into_another_file_or_connection(
     folder: Path,
 ) -> None:
     """The parent process may have closed its standard input, output and error."""
-    with contextlib.closing(socket.create_server(("127.0.0.1", 0))) as free:
-        port = free.getsockname()[1]
+    port = reserve_port()
     command = f'exec "{sys.executable}" "{HERE / "zs3.py"}" --port={port} "--data-dir={folder}"'
     process = subprocess.Popen(["sh", "-c", f"{command} <&- >&- 2>&-"])
     try:

@@ -25,6 +25,7 @@ import pytest
 
 import zs3
 import zs3_dist
+from ports import reserve_port
 from support.checksums import md5_hex, multipart_etag
 from support.client import (
     ORIGIN,
@@ -652,8 +653,7 @@ def test_a_log_that_no_program_reads_stops_neither_requests_nor_sigterm(
     folder: Path, kind: str
 ) -> None:
     """As that of a test fixture with stderr=PIPE. What was dropped is counted."""
-    with contextlib.closing(socket.create_server(("127.0.0.1", 0))) as free:
-        port = free.getsockname()[1]
+    port = reserve_port()
     if kind == "a socket":
         reader, writer = (end.detach() for end in socket.socketpair())
     else:
@@ -700,8 +700,7 @@ def test_each_concurrent_request_is_logged_once_without_a_further_request(folder
 
 def test_a_log_whose_reader_has_ended_stops_no_request(folder: Path) -> None:
     """As that of `zs3 2>&1 | head`."""
-    with contextlib.closing(socket.create_server(("127.0.0.1", 0))) as free:
-        port = free.getsockname()[1]
+    port = reserve_port()
     arguments = (ACL, "--bucket=bucket", f"--port={port}", f"--data-dir={folder}")
     command = [sys.executable, str(HERE / "zs3.py"), *arguments]
     process = subprocess.Popen(command, stderr=subprocess.PIPE)
@@ -1183,7 +1182,8 @@ def test_two_servers_on_one_data_folder(folder: Path) -> None:
 
 
 def test_workers_share_one_socket(folder: Path) -> None:
-    with Server(ACL, "--bucket=bucket", "--workers=3", data=folder) as server:
+    port = f"--port={reserve_port()}"
+    with Server(ACL, "--bucket=bucket", "--workers=3", port, data=folder) as server:
         s3 = server.client("bucket")
         check_sharing(s3)
         s3.close()

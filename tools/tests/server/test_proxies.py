@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from cluster import free_port
+from ports import reserve_port
 from support.client import Client, signed_put
 from support.servers import ACL, HERE, Server, reachable, wait_until
 from support.signatures import ADMIN
@@ -84,7 +84,7 @@ def url(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]
          "-keyout", folder / "tls.key", "-out", folder / "tls.pem"],
         check=True, capture_output=True,
     )  # fmt: skip
-    port = free_port()
+    port = reserve_port()
     homes = dict.fromkeys(("HOME", "XDG_DATA_HOME", "XDG_CONFIG_HOME"), str(folder))
     with Server(ACL, "--bucket=photos", data=folder / "data") as server:
         process = subprocess.Popen(

@@ -21,6 +21,7 @@ from pathlib import Path
 import pytest
 
 import zs3
+from ports import reserve_port
 from support.servers import HERE
 
 boto3 = pytest.importorskip("boto3", reason="boto3, which start() returns a client of, is missing")
@@ -387,7 +388,7 @@ def test_a_process_that_is_forked_during_start_does_not_keep_the_server(tmp_path
     thread.start()
     began.wait()
     try:
-        server = zs3.start(bucket="photos", own_process=True)
+        server = zs3.start(bucket="photos", own_process=True, port=reserve_port())
         started.append(server)
         thread.join()
         before = time.monotonic()
@@ -527,9 +528,9 @@ def test_a_process_that_another_module_changes(module, change, tmp_path):
 
 
 def test_forked_processes_neither_end_the_server_nor_keep_its_port(tmp_path):
-    text = """if True:
+    text = f"""if True:
         import os, signal, socket, sys, zs3
-        with zs3.start(bucket="photos") as server:
+        with zs3.start(bucket="photos", port={reserve_port()}) as server:
             if not os.fork():
                 sys.exit()  # leaves the block, and calls the functions of atexit
             os.wait()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import free_port
+from ports import reserve_port
 from support.browser import Browser, Tab, running_chromium
 from support.corruption import flip_bit
 from support.servers import ACL, NODE, Server, distributed, run_zs3, wait_for_peers
@@ -68,8 +68,8 @@ def test_an_admin_sees_sizes_facts_and_problems(
         ACL,
         "--extension=usage,mirror,events",
         f"--bucket=photos,{'b' * 63}",
-        f"--mirror=http://alice:hunter2@127.0.0.1:{free_port()}",
-        f"--events=http://127.0.0.1:{free_port()}/",
+        f"--mirror=http://alice:hunter2@127.0.0.1:{reserve_port()}",
+        f"--events=http://127.0.0.1:{reserve_port()}/",
     )
     with Server(*flags, data=tmp_path / "data") as server:
         with contextlib.closing(server.client("photos")) as s3:
