@@ -39,8 +39,8 @@ def resize(path, size):
 
 
 def copy_part(s3, source, **headers):
-    query = {"partNumber": 1, "uploadId": s3.create_upload("joined")}
-    return s3.on_key("PUT", "joined", query, x_amz_copy_source=f"{s3.bucket}/{source}", **headers)
+    upload = s3.create_upload("joined")
+    return s3.put_part("joined", upload, 1, x_amz_copy_source=f"{s3.bucket}/{source}", **headers)
 
 
 @pytest.mark.parametrize("size", [0, 4, 6])
