@@ -34,6 +34,8 @@ def test_an_unsigned_form_with_a_nested_policy_leaves_the_server_running(tmp_pat
     }
     with Server(ACL, "--bucket=photos", "--workers=1", data=tmp_path / "data") as server:
         s3 = server.client("photos")
+        assert s3.unsigned("POST", "/photos", headers, body.encode()).error == "AccessDenied"
+        s3.on_bucket("PUT", "acl", headers={"x-amz-acl": "public-read-write"}).ok()
         response = s3.unsigned("POST", "/photos", headers, body.encode())
-        assert response.error in ("InvalidPolicyDocument", "AccessDenied")
+        assert response.error == "InvalidPolicyDocument"
         assert s3.get("k").error == "NoSuchKey"
