@@ -4,6 +4,8 @@
     decorator.py   use_zs3, for unittest
     server.py      start() and S3Server: failures on demand and the list of received requests
     shared.py      the server that the tests of one process share, and its environment variables
+    guard.py       blocks requests to Amazon S3
+    lifetimes.py   keeps fixtures that outlive a test away from Amazon S3
     extension.py   the server's side of server.py
 
 pytest imports this package in every test suite on the machine, so it imports zs3 only when a
@@ -11,8 +13,9 @@ server starts.
 """
 
 from .decorator import use_zs3
+from .guard import WrongEndpointError
 from .server import ReceivedRequest, S3Server, start
-from .shared import WrongEndpointError, current_server
+from .shared import current_server
 
 __all__ = [
     "ReceivedRequest",

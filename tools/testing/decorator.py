@@ -13,6 +13,7 @@ from .server import S3Server
 from .shared import SHARED, current_server
 
 Target = TypeVar("Target", bound=Callable[..., Any])
+CLASS_FIXTURES = ("setUpClass", "tearDownClass", "doClassCleanups")
 
 
 def server_for(options: Mapping[str, Any]) -> contextlib.AbstractContextManager[S3Server]:
@@ -36,6 +37,20 @@ def decorate_class(case: Any, options: Mapping[str, Any]) -> None:
 
     vars(run_with_server)["without_zs3"] = run
     case.run = run_with_server
+    for name in CLASS_FIXTURES:
+        decorate_class_fixture(case, name, options)
+
+
+def decorate_class_fixture(case: Any, name: str, options: Mapping[str, Any]) -> None:
+    """Make a class method run with the server, and with the data that the last test has left."""
+    method = inspect.getattr_static(case, name)
+
+    def with_server(subclass: type) -> Any:
+        is_pointed = SHARED.users > 0  # by a subclass, for example
+        with contextlib.nullcontext() if is_pointed else SHARED.using(options, reset=False):
+            return method.__get__(None, subclass)()
+
+    setattr(case, name, classmethod(with_server))
 
 
 def decorate_function(function: Callable[..., Any], options: Mapping[str, Any]) -> Any:

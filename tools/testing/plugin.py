@@ -1,7 +1,7 @@
-"""The pytest plugin: the fixtures zs3_server and zs3_client, the marker zs3, and three settings.
+"""The pytest plugin: zs3_server and the other fixtures, the marker zs3, and three settings.
 
 A test uses zs3 if it has one of the fixtures or the marker, or if zs3_autostart is set. For other
-tests, the plugin starts nothing and changes nothing.
+tests, the plugin starts nothing and changes nothing, except as lifetimes.py describes.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from .lifetimes import Lifetimes
 from .server import S3Server
 from .shared import SHARED, current_server
 
@@ -22,6 +23,8 @@ BOOLEANS = {"true": True, "false": False}
 AUTOSTARTED: weakref.WeakSet[pytest.Config] = weakref.WeakSet()
 # A test that uses zs3 -> what to close after its teardown.
 IN_USE: weakref.WeakKeyDictionary[pytest.Item, contextlib.ExitStack] = weakref.WeakKeyDictionary()
+SERVER_FIXTURES = {"zs3_server", "zs3_module_server", "zs3_session_server"}
+LIFETIMES = Lifetimes()
 
 # --- Configuration ---
 
@@ -105,7 +108,8 @@ def use_server(item: pytest.Item) -> S3Server:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Set up the server before all fixtures, because any of them may create a client."""
     IN_USE.pop(item, None)  # in case the test is being run again
-    has_fixture = "zs3_server" in getattr(item, "fixturenames", ())
+    LIFETIMES.test = item
+    has_fixture = SERVER_FIXTURES.intersection(getattr(item, "fixturenames", ()))
     if has_fixture or item.get_closest_marker("zs3") or item.config in AUTOSTARTED:
         use_server(item)
 
@@ -113,9 +117,31 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_teardown(item: pytest.Item) -> Iterator[None]:
     """Restore the environment after all fixtures have been torn down."""
+    if item in IN_USE:
+        LIFETIMES.note_use(getattr(item, "fixturenames", ()))
     yield
     if item in IN_USE:
         IN_USE[item].close()
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any]) -> Iterator[None]:
+    if fixturedef.scope == "function":
+        yield
+    else:
+        with LIFETIMES.setting_up(fixturedef):
+            yield
+
+
+def pytest_fixture_post_finalizer(fixturedef: pytest.FixtureDef[Any]) -> None:
+    LIFETIMES.end(fixturedef)
+
+
+def pytest_unconfigure(config: pytest.Config) -> None:
+    """Restore the environment if Ctrl+C has interrupted a test, which skips its teardown."""
+    for item, stack in list(IN_USE.items()):
+        if item.config is config:
+            stack.close()
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -130,6 +156,29 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
             lines[:omitted] = [f"({omitted} earlier requests are not shown)"]
         if lines:
             report.sections.append(("S3 requests received by zs3", "\n".join(lines)))
+
+
+# --- Fixtures ---
+
+
+def lasting_server() -> Iterator[S3Server]:
+    """Yield the server of the test that is being set up, and keep its data from then on."""
+    assert LIFETIMES.test
+    server = use_server(LIFETIMES.test)
+    with SHARED.keeping_data():
+        yield server
+
+
+@pytest.fixture(scope="session")
+def zs3_session_server() -> Iterator[S3Server]:
+    """The S3 server, for fixtures of any scope. It is not reset until the session ends."""
+    yield from lasting_server()
+
+
+@pytest.fixture(scope="module")
+def zs3_module_server() -> Iterator[S3Server]:
+    """The S3 server, for module and class fixtures. It is not reset until the module ends."""
+    yield from lasting_server()
 
 
 @pytest.fixture

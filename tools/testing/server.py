@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -132,7 +133,18 @@ class S3Server:
         self.call("clear_requests")
 
     def client(self, **options: Any) -> Any:
-        """Return a boto3 client for this server, passing `options` to boto3.client."""
+        """Return a boto3 client for this server, passing `options` to boto3.client.
+
+        Raises ModuleNotFoundError if boto3 is not installed.
+        """
+        try:
+            importlib.import_module("boto3")
+        except ModuleNotFoundError as error:
+            raise ModuleNotFoundError(
+                "zs3_client and client() need boto3: run `pip install boto3`. For another client"
+                " library, use the fixture zs3_server and its url.",
+                name=error.name,
+            ) from error
         return self._running.client(**options)
 
     def advance(

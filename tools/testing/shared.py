@@ -7,26 +7,14 @@ its URL: it is reset between tests, and restarted on the same port if a test nee
 from __future__ import annotations
 
 import contextlib
-import functools
-import importlib
 import os
-import re
 import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
 from urllib.parse import urlsplit
 
+from .guard import GUARD
 from .server import S3Server, start
-
-# Amazon's S3 endpoints, with or without a bucket: global, regional, dual-stack, FIPS and others.
-# S3 Control is a separate service, and so is a host such as s3.execute-api.REGION.amazonaws.com.
-AMAZON_S3_HOST = re.compile(
-    r"(.+\.)?s3(-(?!control)[a-z0-9-]+)?(\.dualstack)?(\.[a-z]+(-[a-z]+)+-\d+)?\.amazonaws\.com(\.cn)?"
-)
-
-
-class WrongEndpointError(AssertionError):
-    """A test that uses zs3 was about to send a request to Amazon S3."""
 
 
 @contextlib.contextmanager
@@ -44,35 +32,38 @@ def environment_with(variables: Mapping[str, str]) -> Iterator[None]:
                 os.environ[name] = value
 
 
-@contextlib.contextmanager
-def amazon_s3_blocked() -> Iterator[None]:
-    """Make botocore raise WrongEndpointError instead of sending a request to Amazon S3.
+def swap_default_credentials(credentials: object) -> object:
+    """Replace the credentials that boto3's default session has found, and return them.
 
-    This catches the clients that the environment variables do not reach.
+    With None, the session looks for credentials again. Replacing the session itself would lose its
+    settings, and make each test load the S3 model anew.
     """
-    try:
-        session_class = importlib.import_module("botocore.httpsession").URLLib3Session
-    except ImportError:  # the tests use another client library
-        yield
-        return
-    send = session_class.send
+    default = getattr(sys.modules.get("boto3"), "DEFAULT_SESSION", None)
+    session: Any = getattr(default, "_session", None)
+    found = getattr(session, "_credentials", None)
+    if session is None or getattr(found, "method", "") == "explicit":
+        return None
+    session._credentials = credentials
+    return found
 
-    @functools.wraps(send)
-    def checked_send(session: Any, request: Any) -> Any:
-        host = urlsplit(request.url).hostname or ""
-        if AMAZON_S3_HOST.fullmatch(host):
-            raise WrongEndpointError(
-                f"blocked a request to {host}. If the client was created before the test began, set"
-                " zs3_autostart = true in pytest's configuration. Otherwise, remove its"
-                " endpoint_url, or upgrade to boto3 1.28 or later."
-            )
-        return send(session, request)
 
-    session_class.send = checked_send
+def forget_file_systems() -> None:
+    """Empty the cache of s3fs, whose objects keep their endpoint, credentials and listings."""
+    if file_system := getattr(sys.modules.get("s3fs"), "S3FileSystem", None):
+        file_system.clear_instance_cache()
+
+
+@contextlib.contextmanager
+def clients_pointed_at(server: S3Server) -> Iterator[None]:
+    """Send new clients to a server, and block the other clients, within a `with` block."""
+    credentials = swap_default_credentials(None)
+    forget_file_systems()
     try:
-        yield
+        with environment_with(server.environment), GUARD.blocking():
+            yield
     finally:
-        session_class.send = send
+        swap_default_credentials(credentials)
+        forget_file_systems()
 
 
 class SharedServer:
@@ -81,6 +72,7 @@ class SharedServer:
     def __init__(self) -> None:
         self.server: S3Server | None = None
         self.users = 0  # how many `using` blocks are open
+        self.keepers = 0  # how many `keeping_data` blocks are open
         self._options: Mapping[str, Any] = {}
 
     def _running_with(self, options: Mapping[str, Any]) -> S3Server:
@@ -90,33 +82,54 @@ class SharedServer:
         old = self.server
         if old and not old.is_stopped and options == self._options:
             return old
+        if old and not old.is_stopped and self.keepers:
+            raise ValueError(
+                "other options would restart the server, and delete the data of the fixtures that"
+                " use zs3_module_server or zs3_session_server. Set the options in zs3_options."
+            )
         self.stop()
         port: dict[str, Any] = {"port": urlsplit(old.url).port} if old else {}
         self.server = start(**{**port, **options})
         self._options = dict(options)
-        boto3: Any = sys.modules.get("boto3")
-        if boto3 and old and old.environment != self.server.environment:
-            boto3.DEFAULT_SESSION = None  # it keeps the credentials that it first found
         return self.server
 
     @contextlib.contextmanager
     def using(self, options: Mapping[str, Any], reset: bool = True) -> Iterator[S3Server]:
         """Point S3 clients at a server with these options within a `with` block.
 
-        The server has no faults or recorded requests at first, and with `reset` no data either.
+        The server has no faults or recorded requests at first. With `reset`, it has no data either,
+        unless a `keeping_data` block is open.
         """
         server = self._running_with(options)
-        if reset:
+        if reset and not self.keepers:
             server.reset()
         server.clear_requests()
-        self.users += 1
         try:
-            with environment_with(server.environment), amazon_s3_blocked():
+            with self.using_as_it_is():
                 yield server
         finally:
-            self.users -= 1
             if not server.is_stopped:
                 server.clear_faults()
+
+    @contextlib.contextmanager
+    def using_as_it_is(self) -> Iterator[None]:
+        """Point S3 clients at the server that a test has used before, even if it has stopped."""
+        assert self.server
+        self.users += 1
+        try:
+            with clients_pointed_at(self.server):
+                yield
+        finally:
+            self.users -= 1
+
+    @contextlib.contextmanager
+    def keeping_data(self) -> Iterator[None]:
+        """Neither reset nor restart the server within a `with` block."""
+        self.keepers += 1
+        try:
+            yield
+        finally:
+            self.keepers -= 1
 
     def stop(self) -> None:
         """Stop the server. zs3 also does that when the process exits."""

@@ -1,16 +1,15 @@
-"""use_zs3, and the guard that keeps requests from reaching Amazon S3."""
+"""use_zs3, the decorator for unittest."""
 
 from __future__ import annotations
 
 import os
-import types
+import sys
 import unittest
 
 import boto3
 import pytest
-from botocore.httpsession import URLLib3Session
 
-from tools.testing import WrongEndpointError, current_server, use_zs3
+from tools.testing import current_server, use_zs3
 from tools.testing.shared import SHARED
 
 
@@ -19,6 +18,7 @@ def restored(monkeypatch):
     """Check that each test leaves the environment as it was, and stop the shared server."""
     monkeypatch.setattr(boto3, "DEFAULT_SESSION", boto3.DEFAULT_SESSION)
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "from-the-shell")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "made-up")
     before = {name: text for name, text in os.environ.items() if name.startswith("AWS")}
     yield
     SHARED.stop()
@@ -93,28 +93,38 @@ def test_wrong_uses_are_rejected(tmp_path):
         use_zs3(data_dir=tmp_path)(buckets)()
 
 
-@pytest.mark.parametrize(
-    ("host", "is_blocked"),
-    [
-        ("s3.amazonaws.com", True),
-        ("photos.s3.eu-west-1.amazonaws.com", True),
-        ("a.b.s3-fips.dualstack.us-gov-west-1.amazonaws.com", True),
-        ("s3.cn-north-1.amazonaws.com.cn", True),
-        ("sqs.us-east-1.amazonaws.com", False),
-        ("123456789012.s3-control.us-east-1.amazonaws.com", False),
-        ("127.0.0.1", False),
-    ],
-)
-def test_requests_for_amazon_s3_do_not_reach_the_transport(host, is_blocked, monkeypatch):
-    """The transport is a stub, so nothing is sent in either case."""
-    monkeypatch.setattr(URLLib3Session, "send", lambda session, request: "passed on")
+def test_class_fixtures_use_the_server_too():
+    seen = []
 
-    def send():
-        return URLLib3Session.send(None, types.SimpleNamespace(url=f"https://{host}/"))
+    @use_zs3
+    class Case(unittest.TestCase):
+        @classmethod
+        def setUpClass(cls):
+            cls.s3 = current_server().client()
+            cls.addClassCleanup(lambda: seen.append(current_server().url))
 
-    if is_blocked:
-        with pytest.raises(WrongEndpointError, match="zs3_autostart"):
-            use_zs3(send)()
-    else:
-        assert use_zs3(send)() == "passed on"
-    assert send() == "passed on"
+        def test_create(self):
+            self.s3.create_bucket(Bucket="photos")
+
+        @classmethod
+        def tearDownClass(cls):
+            current_server().client().delete_bucket(Bucket="photos")
+
+    assert run(Case) == 1
+    assert seen == [SHARED.server.url]
+
+
+def test_the_default_session_gets_its_own_credentials_back():
+    boto3.setup_default_session()
+
+    def access_key():
+        return boto3.DEFAULT_SESSION.get_credentials().access_key
+
+    keys = [use_zs3(access_key)(), access_key(), use_zs3(access_key)(), access_key()]
+    assert keys == ["zs3-test-access-key", "from-the-shell"] * 2
+
+
+def test_a_missing_boto3_is_explained(monkeypatch):
+    monkeypatch.setitem(sys.modules, "boto3", None)
+    with pytest.raises(ModuleNotFoundError, match="pip install boto3"):
+        use_zs3(lambda: current_server().client())()
