@@ -13,6 +13,15 @@ This file lists the routes and steps. Their code is in one library per subject:
     _aws/configurations.py   logging, replication, inventory and other stored configurations
     _aws/websites.py         website redirects
     _aws/owner.py            ExpectedBucketOwner
+    _aws/grants.py           ACL grants and all canned ACLs
+    _aws/policies.py         bucket policies about services, roles, organizations and VPCs
+
+The following libraries change only test servers:
+
+    _aws/strictness.py       requests that Amazon S3 treats less leniently
+    _aws/checksums.py        the checksums of multipart uploads and presigned POSTs
+    _aws/fields.py           response fields
+    _aws/errors.py           the messages and details of errors
 """
 
 from __future__ import annotations
@@ -21,8 +30,10 @@ from zs3 import (
     ANSWERED,
     API,
     CHANGING,
+    COMPLETED,
     DUE,
     ENCRYPTION,
+    RECEIVED,
     ROUTED,
     SHOWN,
     STARTED,
@@ -30,7 +41,20 @@ from zs3 import (
     Route,
 )
 
-from ._aws import archive, configurations, encryption, owner, transitions, websites
+from ._aws import (
+    archive,
+    checksums,
+    configurations,
+    encryption,
+    errors,
+    fields,
+    grants,
+    owner,
+    policies,
+    strictness,
+    transitions,
+    websites,
+)
 
 # --- Options ---
 
@@ -54,10 +78,12 @@ API.options.append(
 del API.refused_headers[ENCRYPTION]
 del API.refused_headers["x-amz-copy-source-server-side-encryption"]
 del API.refused_headers[websites.REDIRECT]
-API.stored_names.update([*encryption.STORED, websites.REDIRECT])
+del API.refused_headers[grants.HEADER_PREFIX]
+API.acl_checks.update(dict.fromkeys(grants.CANNED, grants.check_canned))
+API.stored_names.update([*encryption.STORED, websites.REDIRECT, grants.STORED])
 API.returned_names.update(encryption.STORED)
 # A copy does not inherit these headers from its source.
-API.cloud_headers.update(dict.fromkeys([*encryption.STORED, websites.REDIRECT], ()))
+API.cloud_headers.update(dict.fromkeys([*encryption.STORED, websites.REDIRECT, grants.STORED], ()))
 
 # --- Routes ---
 
@@ -88,13 +114,52 @@ API.wrap("GetObjectAttributes", encryption.check_attributes)
 API.wrap("ListObjects", archive.list_with_restores)
 API.wrap("ListObjectsV2", archive.list_with_restores)
 API.wrap("ListObjectVersions", archive.list_with_restores)
+API.wrap("CreateBucket", grants.create_bucket)
+API.wrap("GetBucketAcl", grants.get_acl)
+API.wrap("GetObjectAcl", grants.get_acl)
+API.wrap("PutBucketAcl", grants.put_acl)
+API.wrap("PutObjectAcl", grants.put_acl)
+API.wrap("GetBucketPolicy", policies.get_policy)
+API.wrap("PutBucketPolicy", policies.put_policy)
 
 # --- Steps ---
 
 API.step(ROUTED, first=True)(owner.check_owner)
 API.add_steps(ROUTED, encryption.choose_encryption, encryption.check_part, websites.check_redirect)
-API.add_steps(CHANGING, configurations.keep_versioning)
+API.add_steps(ROUTED, grants.read_grant_headers)
+API.add_steps(CHANGING, configurations.keep_versioning, grants.keep_acls_enabled)
 API.add_steps(SHOWN, encryption.check_read, archive.check_read)
 API.add_steps(ANSWERED, websites.redirect)
 API.add_steps(DUE, transitions.move_objects)
 API.add_steps(STARTED, transitions.keep_moving_objects)
+
+# --- Test servers only ---
+
+API.wrap("CopyObject", strictness.make_private)
+API.wrap("PutObject", strictness.make_private)
+API.wrap("CreateBucket", strictness.create_bucket)
+API.wrap("DeleteObjects", strictness.delete_objects)
+API.wrap("PutBucketTagging", strictness.put_tagging)
+API.wrap("PutObjectTagging", strictness.put_tagging)
+
+API.wrap("CompleteMultipartUpload", checksums.complete_upload)
+API.wrap("GetObjectAttributes", checksums.get_attributes)
+API.wrap("ListParts", checksums.list_parts)
+API.wrap("PostObject", checksums.post_object)
+API.wrap("UploadPart", checksums.upload_part)
+
+API.wrap("CreateBucket", fields.create_bucket)
+API.wrap("GetBucketLocation", fields.get_location)
+API.wrap("HeadBucket", fields.head_bucket)
+API.wrap("ListBuckets", fields.list_buckets)
+API.wrap("ListMultipartUploads", fields.list_uploads)
+API.wrap("PostObject", fields.post_object)
+for name in fields.WITH_OWNERS:
+    API.wrap(name, fields.remove_display_names)
+
+API.step(RECEIVED, first=True)(strictness.require_signed_headers)
+API.step(ROUTED, first=True)(strictness.accept_url_as_source)
+API.add_steps(ROUTED, strictness.check_request)
+API.add_steps(COMPLETED, strictness.make_upload_private, checksums.add_default_checksum)
+API.add_steps(SHOWN, checksums.show_checksum, fields.show_metadata)
+API.add_steps(ANSWERED, fields.show_cors, errors.reword_error)

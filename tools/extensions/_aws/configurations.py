@@ -16,6 +16,7 @@ from zs3 import (
     BUCKET_CONFIGURATIONS,
     ENABLED,
     ERRORS,
+    REGION,
     S3_NAMESPACE,
     STORAGE_CLASSES,
     VERSIONING,
@@ -41,7 +42,7 @@ from zs3 import (
 )
 
 ERRORS |= {
-    "CrossLocationLoggingProhibitted": (403, "Cross S3 location logging not allowed."),  # sic
+    "CrossLocationLoggingProhibitted": (403, "Cross S3 location logging not allowed. "),  # sic
     "IdMismatch": (400, "Document ID does not match the specified configuration ID."),
     "InvalidBucketState": (409, "The request is not valid for the current state of the bucket."),
     "InvalidS3DestinationBucket": (400, "Invalid bucket ARN."),
@@ -83,7 +84,7 @@ LOGGING: Schema = {
     "TargetGrants": "Grant*",
     "Grant": "Grantee Permission",
     "Grantee": "ID? DisplayName? URI? EmailAddress?",
-    "Permission": ("FULL_CONTROL", "READ", "WRITE"),
+    "Permission": ("FULL_CONTROL", "READ", "WRITE", "READ_ACP", "WRITE_ACP"),
     "TargetObjectKeyFormat": "SimplePrefix? PartitionedPrefix?",
     "SimplePrefix": "",
     "PartitionedPrefix": "PartitionDateSource?",
@@ -111,7 +112,12 @@ def put_logging(store: Store, request: Request) -> Response:
         if target is None:
             raise S3Error("InvalidTargetBucketForLogging", TargetBucket=name)
         if bucket_region(target) != bucket_region(source):
-            raise S3Error("CrossLocationLoggingProhibitted")
+            region = bucket_region(source)
+            raise S3Error(
+                "CrossLocationLoggingProhibitted",
+                SourceBucketLocation=None if region == REGION else region,
+                TargetBucketLocation=bucket_region(target),
+            )
     text = re.sub("(?s)<Grantee>(.*?)</Grantee>", with_grantee_type, content_of(tree))
     store.change(request.bucket, "", "logging", text)
     return Response(200)
@@ -120,12 +126,12 @@ def put_logging(store: Store, request: Request) -> Response:
 def put_accelerate(store: Store, request: Request) -> Response:
     """PUT ?accelerate. Raises InvalidRequest if the bucket's name has a period."""
     schema: Schema = {"AccelerateConfiguration": "Status", "Status": ("Enabled", "Suspended")}
-    tree = parse_xml(request.body.read_all(), "AccelerateConfiguration", schema)
     if "." in request.bucket:
         raise S3Error(
             "InvalidRequest",
             "S3 Transfer Acceleration is not supported for buckets with periods (.) in their names",
         )
+    tree = parse_xml(request.body.read_all(), "AccelerateConfiguration", schema)
     store.change(request.bucket, "", "accelerate", content_of(tree))
     return Response(200)
 
@@ -302,6 +308,7 @@ class Collection(NamedTuple):
     subresource: str
     root: str
     schema: Schema
+    mismatch_code: str = "IdMismatch"  # the error if the document has another ID than the URL
 
     @property
     def setting(self) -> str:
@@ -347,7 +354,7 @@ class Collection(NamedTuple):
         tree = parse_xml(request.body.read_all(), self.root, self.schema)
         check_filters(tree)
         if tree.findtext("Id") != name:
-            raise S3Error("IdMismatch")
+            raise S3Error(self.mismatch_code)
         if not all(bucket_of_arn(node.text or "") for node in tree.iter("Bucket")):
             raise S3Error("InvalidS3DestinationBucket")
         for tiering in tree.iter("Tiering"):
@@ -378,8 +385,13 @@ class Collection(NamedTuple):
 
 
 COLLECTIONS = (
-    Collection("analytics", "AnalyticsConfiguration", ANALYTICS),
-    Collection("intelligent-tiering", "IntelligentTieringConfiguration", INTELLIGENT_TIERING),
+    Collection("analytics", "AnalyticsConfiguration", ANALYTICS, "MalformedXML"),
+    Collection(
+        "intelligent-tiering",
+        "IntelligentTieringConfiguration",
+        INTELLIGENT_TIERING,
+        "MalformedXML",
+    ),
     Collection("inventory", "InventoryConfiguration", INVENTORY),
     Collection("metrics", "MetricsConfiguration", METRICS),
 )

@@ -58,6 +58,7 @@ STORED = (ENCRYPTION, KMS_KEY, KMS_CONTEXT, BUCKET_KEY, CUSTOMER_ALGORITHM, CUST
 KMS_ALGORITHMS = ("aws:kms", "aws:kms:dsse")
 ALGORITHMS = ("AES256", *KMS_ALGORITHMS)
 CUSTOMER_KEY_BYTES = 32
+MAX_ALGORITHM_CHARS = 12  # shown in an error; a longer value may be a key in the wrong header
 MANAGED_KEY_ID = "00000000-0000-4000-8000-000000000000"  # stands for the AWS managed key aws/s3
 SSE_C = "Requests specifying Server Side Encryption with Customer provided keys must provide"
 
@@ -74,6 +75,7 @@ SCHEMA: Schema = {
 
 def requested_default(store: Store, request: Request) -> str:
     """Validate a PutBucketEncryption request, and return the configuration to store."""
+    store.stat_bucket(request.bucket)  # S3 reports a missing bucket first
     rule = parse_xml(request.body.read_all(), ROOT, SCHEMA)[0]
     if rule.find("ApplyServerSideEncryptionByDefault") is None:
         rule.insert(0, Element("ApplyServerSideEncryptionByDefault"))
@@ -113,7 +115,9 @@ def decoded(text: str) -> bytes:
         return b""
 
 
-def customer_key_md5(headers: Mapping[str, str], prefix: str = CUSTOMER) -> str:
+def customer_key_md5(
+    headers: Mapping[str, str], prefix: str = CUSTOMER, is_read: bool = False
+) -> str:
     """Validate a request's SSE-C headers, and return the key's MD5, or "" if there are none.
 
     Raises InvalidArgument or InvalidEncryptionAlgorithmError. No message contains the key.
@@ -126,8 +130,12 @@ def customer_key_md5(headers: Mapping[str, str], prefix: str = CUSTOMER) -> str:
     if not key:
         raise invalid(ENCRYPTION, None, f"{SSE_C} an appropriate secret key.")
     if algorithm != "AES256":
-        raise S3Error("InvalidEncryptionAlgorithmError", ArgumentName=ENCRYPTION)
-    if len(decoded(key)) != CUSTOMER_KEY_BYTES:
+        raise S3Error(
+            "InvalidEncryptionAlgorithmError",
+            ArgumentName=ENCRYPTION,
+            ArgumentValue=algorithm[:MAX_ALGORITHM_CHARS],
+        )
+    if len(decoded(key)) != CUSTOMER_KEY_BYTES and not is_read:  # then it is just the wrong key
         raise invalid(ENCRYPTION, None, "The secret key was invalid for the specified algorithm.")
     if not md5:
         raise invalid(ENCRYPTION, None, f"{SSE_C} the client calculated MD5 of the secret key.")
@@ -259,7 +267,7 @@ def check_part(service: Service, request: Request) -> None:
 
 def check_key(request: Request, info: ObjectInfo, prefix: str = CUSTOMER) -> None:
     """Raise InvalidRequest or AccessDenied unless a read has the object's SSE-C key, if any."""
-    given = customer_key_md5(request.headers, prefix)
+    given = customer_key_md5(request.headers, prefix, is_read=True)
     expected = info.headers.get(CUSTOMER_MD5, "")
     if given and not expected:
         text = "The encryption parameters are not applicable to this object."
@@ -293,4 +301,6 @@ def check_source(operation: Operation, store: Store, request: Request) -> Respon
     """Wrap a copy to check the key of its source."""
     with open_copy_source(store, request) as (source, _):
         check_key(request, source, SOURCE_CUSTOMER)
+    if source.headers.get(ENCRYPTION) in KMS_ALGORITHMS and CUSTOMER_MD5 not in request.headers:
+        request.headers.setdefault(ENCRYPTION, "AES256")  # a change, so it can replace its source
     return operation(store, request)

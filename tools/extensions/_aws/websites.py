@@ -56,7 +56,11 @@ SCHEMA: Schema = {
 }
 # Element -> the pattern of its text, and the message for another text.
 FORMS = {
-    "Protocol": ("https?", "Invalid protocol, protocol can be http or https."),
+    "Protocol": (
+        "https?",
+        "Invalid protocol, protocol can be http or https. If not defined the protocol will be"
+        " selected automatically.",
+    ),
     "HttpRedirectCode": ("30[1-578]", "The HTTP redirect code must be 3XX, except 300."),
     "HttpErrorCodeReturnedEquals": ("[45][0-9][0-9]", "The HTTP error code must be 4XX or 5XX."),
 }

@@ -135,7 +135,9 @@ def test_each_part_needs_the_key_of_its_upload(s3, checksum):
         assert error_of(s3.upload_part, **upload, PartNumber=1, **key) == "InvalidRequest"
     part = s3.upload_part(**upload, PartNumber=1, Body=b"meow", **KEY)
     assert encryption_of(part) == SHOWN_KEY
-    listed = {"PartNumber": 1, "ETag": part["ETag"], "ChecksumCRC32": part["ChecksumCRC32"]}
+    listed = {"PartNumber": 1, "ETag": part["ETag"]}
+    if checksum:
+        listed["ChecksumCRC32"] = part["ChecksumCRC32"]
     upload["MultipartUpload"] = {"Parts": [listed]}
     complete = s3.complete_multipart_upload
     assert error_of(complete, **upload) == ("InvalidRequest" if checksum else "")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 
 import pytest
 
@@ -15,7 +16,9 @@ INDEX = {"IndexDocument": {"Suffix": "index.html"}}
 @pytest.fixture
 def visit(server, s3):
     """A function that returns the status and the Location that a browser gets for a path."""
-    s3.put_bucket_acl(**PHOTOS, ACL="public-read")
+    statement = {"Effect": "Allow", "Principal": "*", "Action": ["s3:GetObject", "s3:ListBucket"]}
+    statement["Resource"] = ["arn:aws:s3:::photos", "arn:aws:s3:::photos/*"]
+    s3.put_bucket_policy(**PHOTOS, Policy=json.dumps({"Statement": statement}))
     with contextlib.closing(raw_client(server)) as raw:
 
         def visit(path, **headers):

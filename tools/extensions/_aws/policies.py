@@ -1,0 +1,212 @@
+"""Bucket policies about AWS services, roles, organizations and VPCs, for the aws extension.
+
+The server evaluates only what concerns its own clients. A policy that names anything else is
+translated into a policy that the server can enforce:
+
+- No client is a service, a role or another account, so these principals match nobody.
+- An Allow with a condition in FOREIGN_KEY allows nothing.
+- A Deny with such a condition is decided now, once for signed and once for anonymous requests.
+
+The translation carries the original in its Id, so that both are stored in one step.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+from zs3 import (
+    MAX_POLICY_BYTES,
+    OPERATOR,
+    POLICY,
+    USER_ARN,
+    Operation,
+    Request,
+    Response,
+    S3Error,
+    Store,
+    as_patterns,
+    compare,
+    is_blocked,
+    is_public,
+    make_change,
+    parse_bucket_policy,
+    shallow,
+    strict_text,
+    validate_policy,
+    without_repetition,
+)
+
+from .common import peek_body
+
+ORIGINAL = "zs3-original:"  # begins the Id of a translated policy
+NOBODY = USER_ARN + "(nobody,)"  # an access key cannot contain a comma
+FOREIGN_PRINCIPAL = re.compile(
+    r"[0-9]{12}|arn:[\w-]+:(iam|sts)::[0-9*?]*:(root|(assumed-)?role/.+|federated-user/.+)"
+    r"|arn:[\w-]+:iam::cloudfront:user/.+"
+)
+SERVICE = re.compile(r"[a-z0-9.-]+\.(amazonaws\.com(\.cn)?|amazon\.com|aws\.internal)")
+# The condition keys that describe AWS's accounts, services and networks, in lower case.
+FOREIGN_KEY = re.compile(
+    "aws:source(account|arn|identity|orgid|orgpaths|owner|vpc|vpcarn|vpce)|aws:vpc[a-z]+"
+    "|aws:principal(account|isawsservice|orgid|orgpaths|servicename|servicenameslist|tag/.+|type)"
+    "|aws:calledvia(first|last)?|aws:viaawsservice|aws:multifactorauth(age|present)"
+    "|aws:resource(account|orgid|orgpaths)|s3:resourceaccount|s3:tlsversion"
+    "|s3:dataaccesspoint(account|arn)|s3:accesspointnetworkorigin"
+)
+Json = dict[str, Any]
+
+
+def as_list(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [value]
+
+
+# --- Principals ---
+
+
+def own_principals(principal: Any) -> Any:
+    """Return the part of a Principal that can name clients of this server, or None."""
+    if not isinstance(principal, dict) or not principal:
+        return principal
+    for kind, names in principal.items():
+        is_valid = kind in ("AWS", "CanonicalUser", "Federated", "Service") and all(
+            isinstance(name, str) and (kind != "Service" or SERVICE.fullmatch(name))
+            for name in as_list(names)
+        )
+        if not (is_valid and names):
+            raise S3Error("MalformedPolicy", "Invalid principal in policy")
+    names = as_list(principal.get("AWS", []))
+    own = [name for name in names if not FOREIGN_PRINCIPAL.fullmatch(name)]
+    if [*principal] == ["AWS"] and own == names:
+        return principal
+    return {"AWS": own} if own else None
+
+
+# --- Conditions ---
+
+
+def foreign_values(request: Request, is_signed: bool) -> dict[str, str]:
+    """Return the keys in FOREIGN_KEY that a request to this server has, with their values."""
+    account = next(iter(request.settings.options["aws_account"]), "")
+    values = {
+        "aws:resourceaccount": account,
+        "s3:resourceaccount": account,
+        "aws:principalaccount": account if is_signed else "anonymous",
+        "aws:principaltype": "User" if is_signed else "Anonymous",
+    }
+    if is_signed:
+        values |= {"aws:principalisawsservice": "false", "aws:viaawsservice": "false"}
+    return values
+
+
+def holds(operator: str, found: str | None, wanted: Any) -> bool:
+    """Return whether a value meets a condition. (IAM "Condition operators")"""
+    quantifier, _, operator = operator.rpartition(":")
+    patterns = as_patterns(wanted, r"\[" if "Like" in operator else r"[\[*?]")
+    if operator.startswith(("Bool", "Null")):
+        patterns = [pattern.lower() for pattern in patterns]
+    if operator == "Null":
+        return patterns == ["true" if found is None else "false"]
+    is_negated = "Not" in operator
+    if found is None and quantifier:
+        return quantifier == "ForAllValues" or "IfExists" in operator
+    if found is None:
+        return is_negated or "IfExists" in operator
+    if not operator.startswith(("String", "Bool")):
+        raise S3Error("MalformedPolicy", f"{operator} cannot compare the text {found}.")
+    return any(compare(operator, found, pattern) for pattern in patterns) != is_negated
+
+
+def split_conditions(conditions: Json) -> tuple[Json, list[tuple[str, str, Any]]]:
+    """Return the conditions that the server can test, and the others as (operator, key, value)."""
+    own: Json = {operator: {} for operator, tests in conditions.items() if not tests}
+    foreign = []
+    for operator, tests in conditions.items():
+        for key, value in tests.items():
+            plain_operator = re.sub("^(ForAllValues|ForAnyValue):", "", operator)
+            if FOREIGN_KEY.fullmatch(key.lower()) and OPERATOR.fullmatch(plain_operator):
+                as_patterns(value)  # raises MalformedPolicy
+                foreign.append((operator, key.lower(), value))
+            elif key.lower() == "aws:principalarn":
+                own.setdefault(operator, {})[key] = without_roles(value)
+            else:
+                own.setdefault(operator, {})[key] = value
+    return own, foreign
+
+
+def without_roles(value: Any) -> Any:
+    """Replace the ARNs that no client can have in a value of aws:PrincipalArn."""
+    if isinstance(value, list):
+        return [without_roles(name) for name in value]
+    return NOBODY if isinstance(value, str) and FOREIGN_PRINCIPAL.fullmatch(value) else value
+
+
+# --- Statements ---
+
+
+def translate(request: Request, statement: Json) -> tuple[Json, list[Json]]:
+    """Return a statement's remainder for the server to validate, and the statements to enforce."""
+    if not statement.get("Principal"):
+        return statement, [statement]  # the server rejects it
+    principal = own_principals(statement["Principal"])
+    conditions, foreign = split_conditions(statement.get("Condition") or {})
+    own = statement | {"Principal": principal or "*"}
+    if statement.get("Condition"):
+        own["Condition"] = conditions
+    if principal is None or (foreign and statement.get("Effect") != "Deny"):
+        return own, [own | {"Principal": {"AWS": NOBODY}}]
+    if not foreign:
+        return own, [own]
+    enforced = []
+    for is_signed in (True, False):
+        values = foreign_values(request, is_signed)
+        applies = all(holds(operator, values.get(key), wanted) for operator, key, wanted in foreign)
+        # The unusual case keeps this key apart from the statement's own aws:username.
+        null = conditions.get("Null", {}) | {"AWS:userNAME": not is_signed}
+        changes = {"Condition": conditions | {"Null": null}}
+        enforced.append(own | (changes if applies else {"Principal": {"AWS": NOBODY}}))
+    return own, enforced
+
+
+def translated_policy(request: Request, text: str) -> str | None:
+    """Validate a policy, and return its translation, or None if it needs none or is malformed."""
+    try:
+        policy = json.loads(shallow(text), object_pairs_hook=without_repetition)
+        statements = as_list(policy["Statement"])
+        pairs = [translate(request, statement) for statement in statements]
+    except (AttributeError, KeyError, TypeError, ValueError):  # the server says what is wrong
+        return None
+    enforced = [statement for _, translation in pairs for statement in translation]
+    if enforced == statements and not str(policy.get("Id")).startswith(ORIGINAL):
+        return None
+    remainder = policy | {"Statement": [own for own, _ in pairs]}
+    validate_policy(json.dumps(remainder), request.bucket, request.settings)
+    return json.dumps(policy | {"Id": ORIGINAL + text, "Statement": enforced})
+
+
+# --- Operations ---
+
+
+def put_policy(operation: Operation, store: Store, request: Request) -> Response:
+    """Wrap PutBucketPolicy to store the translation of a policy that needs it."""
+    text = strict_text(peek_body(request, MAX_POLICY_BYTES), "MalformedPolicy").strip()
+    if (translation := translated_policy(request, text)) is None:
+        return operation(store, request)
+    settings = store.stat_bucket(request.bucket).settings
+    policy = parse_bucket_policy(translation, request.bucket, served=request.settings.api.actions)
+    if is_blocked(settings, "BlockPublicPolicy") and any(map(is_public, policy)):
+        text = "Block Public Access (BlockPublicPolicy) forbids this policy."
+        raise S3Error("AccessDenied", text)
+    make_change(request, store.change, POLICY, translation)
+    return Response(204)
+
+
+def get_policy(operation: Operation, store: Store, request: Request) -> Response:
+    """Wrap GetBucketPolicy to return the original of a translated policy."""
+    response = operation(store, request)
+    assert isinstance(response.body, bytes)
+    name = str(json.loads(response.body).get("Id"))
+    if name.startswith(ORIGINAL):
+        response.body = name.removeprefix(ORIGINAL).encode(errors="replace")
+    return response
