@@ -14,12 +14,14 @@ import argparse
 import contextlib
 import logging
 import os
-import re
 import sys
 from collections.abc import Iterator
 
 import zs3
 
+from ..extensions._shared.connections import parse_rate
+from ..extensions._shared.remote_server import RemoteServer
+from ..extensions._shared.replaced_files import ReplacedFiles
 from ._shared.admin_client import (
     AdminClient,
     ServerError,
@@ -30,10 +32,8 @@ from ._shared.admin_client import (
 from ._shared.formatting import printable
 from ._verify.cluster import check_node_id, verify_cluster
 from ._verify.files import DataDirectory, Result, State, StoredFile, check_file, identity
-from ._verify.repair import Repairer, RepairError
+from ._verify.repair import Repairer, RepairError, open_for_repair, require_owner
 from ._verify.report import Tally, store_result
-
-RATE_UNITS = {"": 1, "K": 2**10, "M": 2**20, "G": 2**30}
 
 
 class SkippedDirectories(logging.Handler):
@@ -89,8 +89,11 @@ class Verification:
             return None
         if result.state is State.CORRUPTED and self._repairer:
             try:
-                self._repairer.repair(file, result)
-                reason = f"{result.reason}; replaced with a verified copy from the mirror"
+                kept = self._repairer.repair(file, result)
+                reason = (
+                    f"{result.reason}; replaced with a verified copy from the mirror; the"
+                    f" corrupted file is now {kept}"
+                )
                 result = result._replace(state=State.REPAIRED, reason=reason)
             except RepairError as error:
                 result = result._replace(reason=f"{result.reason}; not repaired: {error}")
@@ -113,6 +116,22 @@ def find_buckets(directory: DataDirectory, wanted: list[str]) -> list[str]:
     return [bucket for bucket in buckets if bucket in wanted or not wanted]
 
 
+def open_repairer(
+    root: str, url: str | None, tally: Tally, stack: contextlib.ExitStack
+) -> Repairer:
+    """Return a Repairer that `stack` will close. Raises ValueError or OSError."""
+    url = url or zs3.environment("ZS3_MIRROR")
+    if not url:
+        raise ValueError("--repair needs the mirror's URL in --mirror or ZS3_MIRROR")
+    try:
+        target = stack.enter_context(contextlib.closing(RemoteServer(url)))
+    except ValueError as error:
+        raise ValueError(f"--mirror: {error}") from None
+    require_owner(root)
+    store = stack.enter_context(contextlib.closing(open_for_repair(root)))
+    return Repairer(store, target, ReplacedFiles(root), tally.add_bytes)
+
+
 def verify_directory(root: str, options: argparse.Namespace) -> int:
     """Verify a standalone server's files, and return the exit status. Raises ValueError."""
     directory = DataDirectory(root)
@@ -120,13 +139,8 @@ def verify_directory(root: str, options: argparse.Namespace) -> int:
     buckets = find_buckets(directory, options.bucket)
     disk = os.stat(root)
     with contextlib.ExitStack() as stack:
-        stack.callback(tally.clear_progress)
-        repairer = None
-        if options.repair:
-            url = options.mirror or zs3.environment("ZS3_MIRROR")
-            if not url:
-                raise ValueError("--repair needs the mirror's URL in --mirror or ZS3_MIRROR")
-            repairer = stack.enter_context(contextlib.closing(Repairer(root, url, tally.add_bytes)))
+        stack.callback(tally.progress.clear)
+        repairer = open_repairer(root, options.mirror, tally, stack) if options.repair else None
         handler = SkippedDirectories(tally)
         zs3.LOG.addHandler(handler)
         stack.callback(zs3.LOG.removeHandler, handler)
@@ -136,9 +150,9 @@ def verify_directory(root: str, options: argparse.Namespace) -> int:
     if os.stat(root).st_dev != disk.st_dev:  # its files would look as if clients had deleted them
         raise ValueError(f"the disk of {root} was unmounted during the verification")
     for line in [*tally.summary_lines(), *tally.problems(root)]:
-        tally.say(line)
+        tally.progress.say(line)
     if options.bucket:
-        tally.say("`zs3 status` keeps showing the last verification of all buckets.")
+        tally.progress.say("`zs3 status` keeps showing the last verification of all buckets.")
     else:
         try:
             store_result(root, tally.result(root))
@@ -173,14 +187,6 @@ def verify(options: argparse.Namespace) -> int:
     if os.path.exists(f"{root}/.node_id"):
         return verify_server(root, options)
     return verify_directory(root, options)
-
-
-def parse_rate(text: str) -> int:
-    """Parse --max-rate into bytes per second."""
-    found = re.fullmatch(r"([1-9][0-9]{0,14})([KMG]?)", text)
-    if not found:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a rate such as 500K or 50M")
-    return int(found[1]) * RATE_UNITS[found[2]]
 
 
 def make_parser() -> argparse.ArgumentParser:

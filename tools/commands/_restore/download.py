@@ -6,7 +6,7 @@ import base64
 import math
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 import zs3
@@ -15,10 +15,12 @@ from ...extensions._shared.remote_server import (
     RemoteError,
     RemoteServer,
     is_encrypted,
+    is_gzip,
     md5_of,
     version_query,
 )
 
+EMPTY_MD5 = md5_of([]).hex()
 MD5_ETAG = re.compile(r"[0-9a-f]{32}")
 MULTIPART_ETAG = re.compile(r"[0-9a-f]{32}-([1-9]\d{0,4})")
 CHECKSUM_ALGORITHMS = ("SHA256", "SHA1", "CRC32", "CRC32C", "CRC64NVME")
@@ -28,7 +30,11 @@ MAX_GUESSES = 4
 
 
 class MismatchError(ValueError):
-    """An object's content does not match its ETag or checksum."""
+    """An object's content does not match its ETag, or these checksums."""
+
+    def __init__(self, text: str, checksums: Mapping[str, str] = {}) -> None:
+        super().__init__(text)
+        self.checksums = checksums
 
 
 class Download(NamedTuple):
@@ -37,10 +43,28 @@ class Download(NamedTuple):
     etag: str
     part_sizes: list[int]
     is_verified: bool  # otherwise, only its size could be checked
-    crc32: str = ""  # if the ETag cannot be recomputed, so that `zs3 verify` can check the copy
+    checksums: Mapping[str, str] = {}  # so that `zs3 verify` can check it if the ETag won't do
+    mismatch: str = ""  # what is wrong with content that is kept anyway
 
 
-def split(blocks: Iterable[bytes], sizes: list[int]) -> Iterator[tuple[int, memoryview]]:
+def part_md5s(
+    blocks: Iterable[bytes | memoryview], sizes: list[int], write: Callable[[memoryview], object]
+) -> list[str]:
+    """Pass some content to write(), and return the MD5 of each part. Raises MismatchError."""
+    digests = [zs3.new_digest("MD5") for _ in sizes]
+    received = 0
+    for index, piece in split(blocks, sizes):
+        digests[index].update(piece)
+        write(piece)
+        received += len(piece)
+    if received != sum(sizes):
+        raise MismatchError(f"the server sent {received} of {sum(sizes)} bytes")
+    return [digest.digest().hex() for digest in digests]
+
+
+def split(
+    blocks: Iterable[bytes | memoryview], sizes: list[int]
+) -> Iterator[tuple[int, memoryview]]:
     """Cut blocks at the ends of parts, and yield each piece with the index of its part."""
     index = 0
     room = sizes[0]
@@ -65,16 +89,8 @@ def matches_multipart_etag(digests: list[str], etag: str) -> bool:
     return etag in (zs3.multipart_etag(digests), as_text)
 
 
-def checksum(algorithm: str, content: zs3.FileContent) -> str:
-    """Return a checksum of a whole file, in base64."""
-    digest = zs3.new_digest(algorithm)
-    for block in content.chunks(0, content.status.st_size):
-        digest.update(block)
-    return base64.b64encode(digest.digest()).decode()
-
-
 class Downloader:
-    """Downloads one version of an object into an open file."""
+    """Downloads and verifies one version of an object."""
 
     def __init__(
         self, client: RemoteServer, bucket: str, remote: zs3.ObjectInfo, version: str
@@ -85,6 +101,27 @@ class Downloader:
         self.version = version
         found = MULTIPART_ETAG.fullmatch(remote.etag)
         self.part_count = int(found[1]) if found else 0
+        self._file: int | None = None  # has the content, once it has been downloaded
+
+    def _download(self) -> Iterable[bytes]:
+        remote = self.remote
+        if remote.etag == EMPTY_MD5 and not remote.size:
+            return []
+        return self.client.download(
+            self.bucket, remote.key, remote.etag, self.version, is_gzip(remote)
+        )
+
+    def _read_again(self) -> Iterable[bytes | memoryview]:
+        if self._file is None:
+            return self._download()
+        return zs3.FileContent(self._file, os.fstat(self._file)).chunks(0, self.remote.size)
+
+    def _checksum(self, algorithm: str) -> str:
+        """Return a checksum of the whole content, in base64."""
+        digest = zs3.new_digest(algorithm)
+        for block in self._read_again():
+            digest.update(block)
+        return base64.b64encode(digest.digest()).decode()
 
     def _head(self, query: dict[str, str], headers: dict[str, str]) -> dict[str, str]:
         """Send a HeadObject with optional features. Return {} if the server lacks them."""
@@ -108,7 +145,7 @@ class Downloader:
                 return []
         return sizes if sum(sizes) == self.remote.size else []
 
-    def _guess_part_sizes(self, content: zs3.FileContent) -> list[int]:
+    def _guess_part_sizes(self) -> list[int]:
         """Return equal part sizes with which the content has the ETag, or [] if none is found."""
         size = self.remote.size
         smallest = math.ceil(size / self.part_count / 2**20) * 2**20
@@ -118,58 +155,55 @@ class Downloader:
             if part and math.ceil(size / part) == self.part_count
         ]
         for part in candidates[:MAX_GUESSES]:
-            starts = range(0, size, part)
-            digests = [md5_of(content.chunks(start, part)).hex() for start in starts]
-            if matches_multipart_etag(digests, self.remote.etag):
-                return [min(part, size - start) for start in starts]
+            sizes = [min(part, size - start) for start in range(0, size, part)]
+            if matches_multipart_etag(part_md5s(self._read_again(), sizes, len), self.remote.etag):
+                return sizes
         return []
 
-    def _check_checksum(self, content: zs3.FileContent) -> bool:
+    def _check_checksum(self) -> bool:
         """Compare the content with the object's checksum. Return False if there is none."""
         headers = self._head({}, {"x-amz-checksum-mode": "ENABLED"})
         if self.part_count and headers.get("x-amz-checksum-type") != "FULL_OBJECT":
             return False
         for algorithm in CHECKSUM_ALGORITHMS:
             if expected := headers.get(f"x-amz-checksum-{algorithm.lower()}"):
-                if checksum(algorithm, content) != expected:
-                    raise MismatchError(f"its content does not match its {algorithm} checksum")
+                if self._checksum(algorithm) != expected:
+                    text = f"its content does not match its {algorithm} checksum"
+                    raise MismatchError(text, {algorithm: expected})
                 return True
         return False
 
-    def write_to(
-        self, file: int, on_progress: Callable[[int], None], keeps_mismatch: bool
+    def read(
+        self, write: Callable[[memoryview], object], file: int | None, keeps_mismatch: bool
     ) -> Download:
-        """Download and verify the object. Raises MismatchError, or one of the client's FAILURES."""
-        remote = self.remote
-        sizes = self._part_sizes()
-        digests = [zs3.new_digest("MD5") for _ in sizes or [remote.size]]
-        received = 0
-        blocks = self.client.download(self.bucket, remote.key, remote.etag, self.version)
-        for index, piece in split(blocks, sizes or [remote.size]):
-            digests[index].update(piece)
-            zs3.write_all(file, piece)
-            received += len(piece)
-            on_progress(len(piece))
-        if received != remote.size:
-            raise MismatchError(f"the server sent {received} of {remote.size} bytes")
+        """Pass the content to write(), and verify it. Raises MismatchError or one of FAILURES.
 
-        md5s = [digest.digest().hex() for digest in digests]
-        etag = zs3.multipart_etag(md5s) if sizes else md5s[0]
-        content = zs3.FileContent(file, os.fstat(file))
+        Some checks read the content again: from `file` if write() fills it, or from the server."""
+        sizes = self._part_sizes()
+        md5s = part_md5s(self._download(), sizes or [self.remote.size], write)
+        self._file = file
         try:
-            if is_encrypted(remote.headers):
-                return Download(etag, sizes, self._check_checksum(content))
-            if sizes or MD5_ETAG.fullmatch(remote.etag):
-                if etag != remote.etag and not matches_multipart_etag(md5s, remote.etag):
-                    raise MismatchError(f"its ETag is {remote.etag}, but its content has {etag}")
-                return Download(etag, sizes, is_verified=True)
-            if not self.part_count:  # the ETag is no digest
-                return Download(etag, [], self._check_checksum(content))
-            if guessed := self._guess_part_sizes(content):
-                return Download(remote.etag, guessed, is_verified=True)
-            is_verified = self._check_checksum(content)
-            return Download(remote.etag, [], is_verified, checksum("CRC32", content))
+            return self._verify(sizes, md5s)
         except MismatchError as error:
             if not keeps_mismatch:
                 raise MismatchError(f"{error}; --keep-mismatched restores it anyway") from None
-            return Download(etag, sizes, is_verified=False)
+            # With the server's ETag, the copy stays recognizable as corrupted.
+            return Download(self.remote.etag, sizes, False, error.checksums, str(error))
+
+    def _verify(self, sizes: list[int], md5s: list[str]) -> Download:
+        remote = self.remote
+        etag = zs3.multipart_etag(md5s) if sizes else md5s[0]
+        if etag == remote.etag:
+            return Download(etag, sizes, is_verified=True)
+        if is_encrypted(remote.headers):
+            return Download(etag, sizes, self._check_checksum())
+        if sizes or MD5_ETAG.fullmatch(remote.etag):
+            if not matches_multipart_etag(md5s, remote.etag):
+                raise MismatchError(f"its ETag is {remote.etag}, but its content has {etag}")
+            return Download(etag, sizes, is_verified=True)
+        if not self.part_count:  # the ETag is no digest
+            return Download(etag, [], self._check_checksum())
+        guessed = self._guess_part_sizes()
+        is_verified = bool(guessed) or self._check_checksum()
+        checksums = {} if self._file is None else {"CRC32": self._checksum("CRC32")}
+        return Download(remote.etag, guessed, is_verified, checksums)

@@ -1,7 +1,7 @@
 """Decide which versions of a key `zs3 restore` still has to copy.
 
-Each restored object has a stored header that names the version it came from. So a second run needs
-no journal, and can tell its own copies from objects that clients have written since."""
+Each restored object and delete marker has a stored header that names the version it came from. So a
+second run can tell its own copies from what clients have written since."""
 
 from __future__ import annotations
 
@@ -9,18 +9,19 @@ import hashlib
 from dataclasses import replace
 from typing import NamedTuple
 
-from zs3 import Version
+from zs3 import NO_RECORD, Version
 
 ORIGIN = "zs3-restored"  # a stored header; clients never see those that begin with zs3-
 TICK_SECONDS = 1e-5  # separates versions with the same date
 
 
 class Plan(NamedTuple):
-    """The remote versions of a key that are missing locally, oldest first."""
+    """How the local versions of a key compare with the remote versions. Oldest come first."""
 
-    older: list[Version]  # they belong below a version that is already there
-    newer: list[Version]
-    is_conflict: bool  # `newer` would replace an object that no restore has written
+    copies: list[tuple[Version, Version]]  # a local version and its original
+    older: list[Version]  # missing, and they belong below a version that is already there
+    newer: list[Version]  # missing, and they belong on top
+    is_conflict: bool  # `newer` would replace or hide a change that the server does not have
 
 
 def origin_of(remote: Version) -> str:
@@ -32,9 +33,11 @@ def origin_of(remote: Version) -> str:
 def stored_origin(local: Version) -> str:
     """Return a local version's ORIGIN, or "" if it has been copied or edited since the restore."""
     origin = local.info.headers.get(ORIGIN, "")
+    if local.is_marker:
+        return origin
     date = origin.partition(" ")[0]
     is_untouched = date.isdecimal() and abs(int(date) - local.info.modified) <= 2  # FAT rounds
-    return origin if is_untouched and not local.info.etag.endswith("-0") else ""
+    return origin if is_untouched and not local.info.etag.endswith(NO_RECORD) else ""
 
 
 def with_distinct_dates(versions: list[Version]) -> list[Version]:
@@ -47,21 +50,33 @@ def with_distinct_dates(versions: list[Version]) -> list[Version]:
     return result
 
 
+def is_same(local: Version, remote: Version) -> bool:
+    """Return whether a local version can stand for a remote version."""
+    if local.is_marker or remote.is_marker:
+        return local.is_marker == remote.is_marker
+    origin = stored_origin(local)
+    if origin == origin_of(remote):
+        return True
+    # A listing without versions has no IDs, so a copy from another run may have another ORIGIN.
+    has_same_date = origin.partition(" ")[0] == str(int(remote.info.modified))
+    return local.info.etag == remote.info.etag and (has_same_date or not origin)
+
+
 def find_copies(local: list[Version], remote: list[Version]) -> dict[int, int]:
-    """Map the position of each remote object that has a local copy to that copy's position."""
+    """Map the position of each remote version that has a local copy to that copy's position."""
     by_origin = {stored_origin(version): at for at, version in enumerate(local)}
-    by_etag: dict[str, list[int]] = {}  # the objects that no restore has written
+    origins = set(map(origin_of, remote))
+    by_etag: dict[str, list[int]] = {}  # the other objects
     for at, version in enumerate(local):
-        if not version.is_marker and not stored_origin(version):
+        if not version.is_marker and stored_origin(version) not in origins:
             by_etag.setdefault(version.info.etag, []).append(at)
     copies = {}
     for at, version in enumerate(remote):
-        if version.is_marker:
-            continue
+        candidates = [] if version.is_marker else by_etag.get(version.info.etag, [])
         if origin_of(version) in by_origin:
             copies[at] = by_origin[origin_of(version)]
-        elif by_etag.get(version.info.etag):
-            copies[at] = by_etag[version.info.etag].pop(0)
+        elif candidates and is_same(local[candidates[0]], version):
+            copies[at] = candidates.pop(0)
     return copies
 
 
@@ -76,10 +91,13 @@ def make_plan(local: list[Version], remote: list[Version]) -> Plan:
     ]
     newer = remote[last_copied + 1 :]
     unmatched = local[max(copies.values(), default=-1) + 1 :]
-    # Delete markers have no metadata, so they are matched by their position.
+    # The delete markers of clients have no ORIGIN, so they are matched by their position.
     while newer and unmatched and newer[0].is_marker and unmatched[0].is_marker:
         newer = newer[1:]
         unmatched = unmatched[1:]
+    if not newer and not is_same(local[-1], remote[-1]):
+        newer = remote[-1:]  # it has a copy, but not on top
     # A copy whose original has since been replaced or deleted may be replaced too.
     is_foreign = bool(unmatched) and not stored_origin(unmatched[-1])
-    return Plan(older, newer, is_conflict=is_foreign and bool(newer))
+    pairs = [(local[own], remote[at]) for at, own in copies.items()]
+    return Plan(pairs, older, newer, is_conflict=is_foreign and bool(newer))

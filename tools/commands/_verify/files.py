@@ -12,13 +12,14 @@ import enum
 import errno
 import functools
 import hashlib
-import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import zs3
 from zs3 import os  # on Windows, this variant lets the server replace a file that is open here
+
+from ...extensions._shared.records import Record, find_record
 
 Blocks = Iterable[bytes | memoryview]
 DIGEST_ETAG = re.compile(r"[0-9a-f]{32}(-[1-9]\d*)?")  # an MD5, or the MD5 of the parts' MD5s
@@ -123,39 +124,7 @@ def matches(info: zs3.ObjectInfo, read: Callable[[], Blocks]) -> bool:
     return base64.b64encode(digest.digest()).decode() == value
 
 
-# --- Reading metadata ---
-
-
-class Record(NamedTuple):
-    """An object's stored metadata, and the modification time for which it was written."""
-
-    info: zs3.ObjectInfo
-    mtime_ns: int
-
-
-def decode_record(key: str, text: bytes) -> Record:
-    """Decode a metadata record, even if it no longer fits its file. Raises ValueError."""
-    try:
-        if text.startswith(b"{"):
-            fields = json.loads(text)
-            info = zs3.ObjectInfo.from_record(key, fields | {"modified": 0.0})
-            numbers = [info.size, *(part.size for part in info.parts)]
-            texts = [info.etag, *info.checksums.values()]
-            if not all(isinstance(number, int) and number >= 0 for number in numbers):
-                raise ValueError("a size is not a number")
-            if not all(isinstance(each, str) for each in texts):
-                raise ValueError("a checksum is not text")
-            return Record(info, int(fields["mtime"]))
-        mtime, size, md5, *checksums = text.decode().split(" ")
-        digest = base64.b64decode(md5, validate=True)
-        if len(digest) != 16:
-            raise ValueError("the MD5 has the wrong length")
-        by_algorithm = dict(pair.split("=", 1) for pair in checksums)
-        return Record(
-            zs3.ObjectInfo(key, int(size), digest.hex(), 0.0, {}, by_algorithm), int(mtime)
-        )
-    except (AttributeError, KeyError, TypeError, RecursionError) as error:
-        raise ValueError("the record lacks a field") from error
+# --- Finding files ---
 
 
 class DataDirectory(zs3.VersionedFiles):
@@ -173,6 +142,10 @@ class DataDirectory(zs3.VersionedFiles):
                 zs3.lock_file(file, zs3.fcntl.LOCK_SH)
                 stack.callback(zs3.fcntl.flock, file, zs3.fcntl.LOCK_UN)
             yield
+
+    def bucket_status(self, bucket: str) -> os.stat_result:
+        """Stat a bucket's directory, without creating zs3's own directories."""
+        return zs3.Files.bucket_status(self, bucket)
 
     def bucket_names(self) -> list[str]:
         """Return the buckets, including those whose symbolic link leads nowhere. Raises OSError."""
@@ -198,29 +171,6 @@ class DataDirectory(zs3.VersionedFiles):
                     saved_key = path.removeprefix(f"{self.root}/{place}/")
                     yield StoredFile(bucket, key, zs3.id_of(name), path, (place, saved_key))
 
-    def find_record(self, file: StoredFile, content: zs3.FileContent) -> Record | None:
-        """Return the record of an open file, or None if it has none.
-
-        Raises ValueError if the record is malformed, or OSError.
-        """
-        text = self.read(content.file, content.status, *file.place)
-        if text != b"{}":
-            return decode_record(file.key, text)
-        # The server ignores a sidecar file whose records don't fit the file's size and time.
-        for path in self._side_paths(*file.place, content.status):
-            with contextlib.suppress(FileNotFoundError), open(path, "rb") as sidecar:
-                fields = json.load(sidecar)
-                records = [
-                    decode_record(file.key, json.dumps(each).encode())
-                    for each in (fields if isinstance(fields, list) else [fields])
-                    if each
-                ]
-                same_time = [
-                    each for each in records if each.mtime_ns == content.status.st_mtime_ns
-                ]
-                return next(iter(same_time or records), None)
-        return None
-
 
 # --- Checking a file ---
 
@@ -233,11 +183,13 @@ class Snapshot(NamedTuple):
     is_malformed: bool = False  # the file has a record that cannot be decoded
 
 
-class KeyLocks(zs3.FileStore):
-    """Provides only FileStore.lock(). A complete FileStore would create files."""
+class ReadOnlyStore(zs3.FileStore):
+    """Provides the methods of a FileStore that read. A complete FileStore would create files."""
 
     def __init__(self, directory: DataDirectory) -> None:
+        self._root = directory.root
         self.files = directory
+        self.versions = directory.versions_for(self)
 
 
 @contextlib.contextmanager
@@ -247,7 +199,7 @@ def opened(directory: DataDirectory, file: StoredFile) -> Iterator[Snapshot]:
     try:
         content = zs3.FileContent(descriptor, zs3.file_status(descriptor))
         try:
-            snapshot = Snapshot(content, directory.find_record(file, content))
+            snapshot = Snapshot(content, find_record(directory, file.place, content))
         except ValueError:
             snapshot = Snapshot(content, None, is_malformed=True)
         yield snapshot
@@ -277,6 +229,7 @@ def compare(snapshot: Snapshot, on_read: Callable[[int], None]) -> Result:
             yield block
 
     expected = record.info
+    is_edited = status.st_mtime_ns != record.mtime_ns
     reason = f"it has {status.st_size:,} bytes instead of {expected.size:,}"
     if status.st_size == expected.size:
         try:
@@ -287,7 +240,7 @@ def compare(snapshot: Snapshot, on_read: Callable[[int], None]) -> Result:
                 raise
             return Result(State.CORRUPTED, f"reading failed: {error.strerror}", status, expected)
         reason = "its content does not match its checksum"
-    if status.st_mtime_ns != record.mtime_ns:
+    if is_edited or (status.st_size != expected.size and zs3.may_hide_edit(status)):
         return Result(State.EDITED, "another application has changed the file", status)
     return Result(State.CORRUPTED, reason, status, expected)
 
@@ -306,7 +259,8 @@ def check_file(
                 result = compare(first, on_read)
             if result.state is State.INTACT:
                 return result
-            with KeyLocks(directory).lock(file.bucket, file.key), opened(directory, file) as second:
+            lock = ReadOnlyStore(directory).lock(file.bucket, file.key)
+            with lock, opened(directory, file) as second:
                 if essence(second) == essence(first):
                     return result
         except OSError as error:

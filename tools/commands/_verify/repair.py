@@ -2,6 +2,7 @@
 
 A copy is used only if it matches the local object's own ETag or checksum. The repaired file keeps
 its metadata, version ID and date, so a repair is not a write: it creates no version and no event.
+The corrupted file is moved aside, because it may be an edit that someone wants to keep.
 """
 
 from __future__ import annotations
@@ -16,7 +17,14 @@ from collections.abc import Callable, Iterator
 import zs3
 from zs3 import os  # on Windows, this variant can rename a file that is open
 
-from ...extensions._shared.remote_server import FAILURES, RemoteError, RemoteServer, describe_error
+from ...extensions._shared.remote_server import (
+    FAILURES,
+    RemoteError,
+    RemoteServer,
+    describe_error,
+    is_gzip,
+)
+from ...extensions._shared.replaced_files import ReplacedFiles
 from .files import Result, StoredFile, identity, matches
 
 MAX_CANDIDATES = 20  # how many of the target's versions to download for one file
@@ -39,39 +47,51 @@ def require_owner(root: str) -> None:
             )
 
 
+def open_for_repair(root: str, fsync: bool = False) -> zs3.FileStore:
+    """Open a data directory whose buckets may need extensions. Raises OSError.
+
+    The caller must not delete a version that Object Lock protects."""
+    api = zs3.API.copy()
+    api.extensions |= set(zs3.BUNDLED_EXTENSIONS)
+    return zs3.FileStore(root, fsync, api)
+
+
 class Repairer:
     """Repairs the files of one data directory, also while a server uses it."""
 
-    def __init__(self, root: str, mirror_url: str, on_read: Callable[[int], None]) -> None:
-        """on_read(bytes) is called for each downloaded block. Raises ValueError or OSError."""
-        try:
-            self._target = RemoteServer(mirror_url)
-        except ValueError as error:
-            raise ValueError(f"--mirror: {error}") from None
-        require_owner(root)
-        api = zs3.API.copy()
-        api.extensions |= set(zs3.BUNDLED_EXTENSIONS)  # a repair is safe under Object Lock too
-        self._store = zs3.FileStore(root, api=api)
+    def __init__(
+        self,
+        store: zs3.FileStore,
+        target: RemoteServer,
+        replaced: ReplacedFiles,
+        on_read: Callable[[int], None],
+    ) -> None:
+        """on_read(bytes) is called for each downloaded block."""
+        self._store = store
+        self._target = target
+        self._replaced = replaced
         self._on_read = on_read
 
-    def close(self) -> None:
-        self._target.close()
-        self._store.close()
-
-    def repair(self, file: StoredFile, found: Result) -> None:
-        """Replace a corrupted file. Raises RepairError."""
+    def repair(self, file: StoredFile, found: Result) -> str:
+        """Replace a corrupted file, and return its new path. Raises RepairError."""
         if found.expected is None or found.status is None:
             raise RepairError("there is no checksum with which to verify a copy")
         try:
             candidates = self._candidates(file, found.expected)
-            for candidate in candidates:
-                if self._try_copy(file, found.expected, found.status, candidate):
-                    return
         except FAILURES as error:
             raise RepairError(describe_error(error)) from None
         if not candidates:
             raise RepairError("the mirror's target has no object with this key and size")
-        raise RepairError("no copy on the mirror's target matches the checksum")
+        reason = "no copy on the mirror's target matches the checksum"
+        for candidate in candidates:
+            try:
+                if kept := self._try_copy(file, found.expected, found.status, candidate):
+                    return kept
+            except FAILURES as error:
+                reason = describe_error(error)
+                if not isinstance(error, RemoteError) or error.is_temporary:
+                    break  # the other versions would fail too
+        raise RepairError(reason)
 
     def _candidates(self, file: StoredFile, expected: zs3.ObjectInfo) -> list[zs3.Version]:
         """Return the target's versions that could have the right content, the likeliest first.
@@ -98,24 +118,25 @@ class Repairer:
         expected: zs3.ObjectInfo,
         corrupted: os.stat_result,
         candidate: zs3.Version,
-    ) -> bool:
-        """Download a version, and put it in the file's place if it matches. Raises FAILURES."""
+    ) -> str:
+        """Download a version. If it matches, return what _replace() returns. Raises FAILURES."""
         with self._temporary_file(file) as (path, descriptor):
             version = "" if candidate.is_latest else candidate.id
             size = 0
-            for block in self._target.download(file.bucket, file.key, candidate.info.etag, version):
+            etag = candidate.info.etag
+            blocks = self._target.download(file.bucket, file.key, etag, version, is_gzip(expected))
+            for block in blocks:
                 size += len(block)
                 if size > expected.size:
-                    return False
+                    return ""
                 zs3.write_all(descriptor, memoryview(block))
                 self._on_read(len(block))
             os.fsync(descriptor)
             copy = zs3.FileContent(descriptor, os.fstat(descriptor))
             read = functools.partial(copy.chunks, 0, size)
             if size != expected.size or not matches(expected, read):
-                return False
-            self._replace(file, path, expected, corrupted)
-        return True
+                return ""
+            return self._replace(file, path, expected, corrupted)
 
     @contextlib.contextmanager
     def _temporary_file(self, file: StoredFile) -> Iterator[tuple[str, int]]:
@@ -133,8 +154,8 @@ class Repairer:
 
     def _replace(
         self, file: StoredFile, copy: str, expected: zs3.ObjectInfo, corrupted: os.stat_result
-    ) -> None:
-        """Give a verified copy the file's metadata, and rename it into place."""
+    ) -> str:
+        """Give a verified copy the file's metadata and place. Return the old file's new path."""
         with self._store.lock(file.bucket, file.key):  # it guards all versions of the key
             if not os.path.exists(file.path) or identity(os.stat(file.path)) != identity(corrupted):
                 raise RepairError("a client has just replaced or deleted it; verify again")
@@ -144,5 +165,7 @@ class Repairer:
             if self._store.files.stat(copy, *file.place).etag != expected.etag:
                 raise RepairError("its metadata could not be copied")
             zs3.sync(copy)
+            kept = self._replaced.keep_file(file.path, file.bucket, file.key)
             os.rename(copy, file.path)
         zs3.sync(os.path.dirname(file.path))
+        return kept

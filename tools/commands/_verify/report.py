@@ -6,18 +6,17 @@ import contextlib
 import json
 import os
 import shlex
-import sys
 import time
 from collections import Counter
 from typing import Any
 
 import zs3
 
-from .._shared.formatting import format_bytes, format_duration, object_name, plural, printable
+from ...extensions._shared.connections import RateLimit
+from .._shared.formatting import format_bytes, format_duration, object_name, plural
+from .._shared.progress import ProgressLine
 from .files import State, StoredFile
 
-PROGRESS_SECONDS = 0.5
-MAX_BURST_SECONDS = 0.1  # after a slow stretch, --max-rate lets reading catch up by this much
 MAX_STORED_NAMES = 100  # of corrupted objects, in .verify/last.json
 MAX_PRINTED_EDITS = 20
 
@@ -31,20 +30,14 @@ class Tally:
         self._corrupted: list[dict[str, str]] = []
         self._started = time.time()
         self._began = time.monotonic()
-        self._max_rate = max_bytes_per_second
-        self._next_read = self._began  # the earliest time that --max-rate allows
-        self._next_progress = self._began if sys.stderr.isatty() else float("inf")
-        self._progress_chars = 0
+        self._rate_limit = RateLimit(max_bytes_per_second)
+        self.progress = ProgressLine(self._describe_progress)
 
     def add_bytes(self, length: int) -> None:
         """Count a block that has been read, and wait if that was too fast."""
         self._bytes_read += length
-        if self._max_rate:
-            now = time.monotonic()
-            self._next_read = max(self._next_read, now - MAX_BURST_SECONDS)
-            self._next_read += length / self._max_rate
-            time.sleep(max(self._next_read - now, 0))
-        self._show_progress()
+        self._rate_limit.wait(length)
+        self.progress.update()
 
     def add_file(self, file: StoredFile, state: State, reason: str) -> None:
         """Count a file, and print its name if there is something to say about it."""
@@ -54,36 +47,21 @@ class Tally:
                 {"bucket": file.bucket, "key": file.key, "version_id": file.version}
             )
         if reason and (state is not State.EDITED or self.counts[state] <= MAX_PRINTED_EDITS):
-            self.say(f"{state.value}: {object_name(file.bucket, file.key, file.version)}: {reason}")
-        self._show_progress()
+            name = object_name(file.bucket, file.key, file.version)
+            self.progress.say(f"{state.value}: {name}: {reason}")
+        self.progress.update()
 
     def add_unreadable_directory(self, path: str, reason: str) -> None:
         """Count a directory whose files could not be checked."""
         self.counts[State.UNREADABLE] += 1
-        self.say(f"unreadable: the directory {path}: {reason}")
+        self.progress.say(f"unreadable: the directory {path}: {reason}")
 
-    def say(self, text: str) -> None:
-        """Print a line of the result in place of the progress line."""
-        self.clear_progress()
-        print(printable(text), flush=True)
-
-    def clear_progress(self) -> None:
-        """Remove the progress line from the terminal."""
-        if self._progress_chars:
-            print(f"\r{'':{self._progress_chars}}\r", end="", file=sys.stderr, flush=True)
-            self._progress_chars = 0
-
-    def _show_progress(self) -> None:
-        now = time.monotonic()
-        if now >= self._next_progress:
-            self._next_progress = now + PROGRESS_SECONDS
-            rate = self._bytes_read / max(now - self._began, PROGRESS_SECONDS)
-            line = (
-                f"{plural(self.counts.total(), 'file')}, {format_bytes(self._bytes_read)} at"
-                f" {format_bytes(rate)}/s, {self.counts[State.CORRUPTED]:,} corrupted"
-            )
-            print(f"\r{line:{self._progress_chars}}", end="", file=sys.stderr, flush=True)
-            self._progress_chars = len(line)
+    def _describe_progress(self, seconds: float) -> str:
+        return (
+            f"{plural(self.counts.total(), 'file')}, {format_bytes(self._bytes_read)} at"
+            f" {format_bytes(self._bytes_read / seconds)}/s,"
+            f" {self.counts[State.CORRUPTED]:,} corrupted"
+        )
 
     def summary_lines(self) -> list[str]:
         """Return the totals."""

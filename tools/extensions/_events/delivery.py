@@ -11,15 +11,17 @@ import json
 import re
 import time
 from typing import Any, NamedTuple
-from urllib.parse import quote, unquote, unquote_plus
+from urllib.parse import quote, unquote, unquote_plus, urljoin
 
-from .._shared.remote_server import printable
+from .._shared.remote_server import printable, retry_after_seconds
 
 TIMEOUT_SECONDS = 30.0
 MAX_RESPONSE_BYTES = 64 * 2**10
+MAX_REDIRECTS = 5
+URL_PUNCTUATION = "%/?&=:;,+@!$'()*[]"
 URL = re.compile(
     r"(?P<scheme>https?)://(?:(?P<user>[^/@\s]+)@)?"
-    r"(?P<host>[\w.-]+(?::\d+)?|\[[\da-f:]+\](?::\d+)?)(?P<path>/[!-~]*)?",
+    r"(?P<host>[\w.-]+(?::\d+)?|\[[\da-f:]+\](?::\d+)?)(?P<path>[/?][!-~]*)?",
     re.ASCII,
 )
 
@@ -27,9 +29,10 @@ URL = re.compile(
 class ReceiverError(http.client.HTTPException):
     """A response with a status other than 2xx."""
 
-    def __init__(self, status: int, text: str) -> None:
+    def __init__(self, status: int, text: str, retry_seconds: float = 0.0) -> None:
         super().__init__(f"{status} {text}")
         self.status = status
+        self.retry_seconds = retry_seconds  # how long its Retry-After asks us to wait
 
 
 class Post(NamedTuple):
@@ -80,7 +83,8 @@ class Receiver:
             raise ValueError("the URL is invalid")
         self.host = found["host"]
         self.is_emulator = is_emulator
-        self._path = found["path"] or "/"
+        self._origin = f"{found['scheme']}://{self.host}"
+        self._path = "/" + (found["path"] or "").removeprefix("/")
         self._headers = {"Content-Type": "application/json"}
         words = re.split("[/?&=:]", f"{found['user'] or ''}/{self._path}")
         if found["user"]:
@@ -103,6 +107,15 @@ class Receiver:
             extra = {"EventName": f"s3:{record['eventName']}", "Key": object_path(record)}
         return Post(self._path, to_json(message | extra), self._headers)
 
+    def _send(self, post: Post) -> tuple[http.client.HTTPResponse, bytes]:
+        """Send a request, and return its response and the beginning of the response's body."""
+        self._connection.request("POST", post.path, post.body, post.headers)
+        with contextlib.closing(self._connection.getresponse()) as response:
+            body = response.read(MAX_RESPONSE_BYTES)
+            if not response.isclosed() and response.read(1):
+                self.close()  # the rest of the body is not worth reading
+        return response, body
+
     def post(self, arn: str, message: dict[str, Any]) -> bool:
         """Post a message. Return False if an emulator lacks its destination, which drops it.
 
@@ -111,16 +124,22 @@ class Receiver:
             post = service_post(arn, to_json(message))
         else:
             post = self._webhook_post(message)
-        self._connection.request("POST", post.path, post.body, post.headers)
-        with contextlib.closing(self._connection.getresponse()) as response:
-            body = response.read(MAX_RESPONSE_BYTES)
-            if not response.isclosed() and response.read(1):
-                self.close()  # the rest of the body is not worth reading
+        response, body = self._send(post)
+        for _ in range(MAX_REDIRECTS):
+            if response.status not in (307, 308):  # the other redirects turn a POST into a GET
+                break
+            location = urljoin(self._origin + post.path, response.getheader("location", ""))
+            if not location.startswith(f"{self._origin}/"):
+                text = "redirects to another host or scheme, so put the new URL in --events"
+                raise ReceiverError(response.status, text)
+            post = post._replace(path=quote(location.removeprefix(self._origin), URL_PUNCTUATION))
+            response, body = self._send(post)
         if self.is_emulator and response.status in (400, 404):
             return False
         if not 200 <= response.status < 300:
             text = f"{response.reason}: {body.decode('utf-8', 'backslashreplace')}"
             for secret in sorted(self._secrets, key=len, reverse=True):  # error pages quote the URL
                 text = text.replace(secret, "[hidden]")
-            raise ReceiverError(response.status, printable(text).removesuffix(":"))
+            text = printable(text).removesuffix(":")
+            raise ReceiverError(response.status, text, retry_after_seconds(response))
         return True

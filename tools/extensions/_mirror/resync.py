@@ -9,10 +9,13 @@ from __future__ import annotations
 import heapq
 import itertools
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from zs3 import LOG, TAGS, Version, existing
 
+from .configuration import has_object_lock
+from .reserved_keys import CONFIGURATION_PREFIX, PROBE_KEY, SAVED_NAMES, is_reserved
 from .sync import RESYNC, WRITE, Change, Outcome, Replicator
 
 PROGRESS_SECONDS = 30.0
@@ -46,33 +49,57 @@ class Resync:
         self.target = replicator.target
         self.checks_tags = checks_tags  # listings show no tags, so this costs requests
         self.unqueued = unqueued  # the first and last time that a full queue dropped a write
+        self.began = time.time()
+        self.buckets: set[str] | None = None  # the source's, once they have been listed
         self.finished_buckets: set[str] = set()
         self.errors: dict[str, str] = {}  # by bucket
         self.compared = 0
         self.only_on_target = 0
         self.pending = 0
+        self._unsettled: Counter[str] = Counter()  # by bucket: keys that are not sent or queued
         self.sent = 0
         self.rejected = 0
         self._next_progress = time.monotonic() + PROGRESS_SECONDS
 
-    def finish_key(self, outcome: Outcome | None) -> None:
-        """Count a key that compare() has yielded. Its outcome is None if it could not be sent."""
+    def start_key(self, bucket: str) -> None:
+        """Count a key that compare() has yielded."""
+        self.pending += 1
+        self._unsettled[bucket] += 1
+
+    def finish_key(self, bucket: str, outcome: Outcome | None) -> None:
+        """Count the outcome of a key, which is None if an outage or a fault has dropped it."""
         self.pending -= 1
-        if outcome is None:
+        if outcome is not None:
+            self._unsettled[bucket] -= 1
+        if outcome in (None, Outcome.REJECTED):
             self.rejected += 1
         elif outcome is Outcome.SENT:
             self.sent += 1
+
+    def has_covered(self, bucket: str) -> bool:
+        """Return whether all that a bucket had when the resync began is sent or queued."""
+        if self.buckets is None:
+            return False
+        is_compared = bucket in self.finished_buckets or bucket not in self.buckets
+        return is_compared and not self._unsettled[bucket]
 
     def compare(self, bucket: str) -> Iterator[Change]:
         """Yield a change for each key of a bucket that may differ. Raises one of FAILURES."""
         store = self.replicator.store
         versions = self.replicator.prepare(bucket)
+        checks_locks = False  # like tags, they are not in listings
+        if self.replicator.saves_configuration:
+            checks_locks = self.checks_tags and has_object_lock(store, bucket)
+            for name in SAVED_NAMES:
+                yield Change(bucket, CONFIGURATION_PREFIX + name, RESYNC)
         if versions:
             listing = versions.scan(bucket, "", "", "", "")
         else:
             listing = (Version(info.key, info) for info in store.scan(bucket, "", "", ""))
         for key, local, remote in join(listing, self.target.scan(bucket, versions is not None)):
             if not local:
+                if is_reserved(key) or PROBE_KEY.fullmatch(key):
+                    continue
                 # If the target's pages are out of order, the key has been seen, or will be.
                 if not remote[0].is_marker and not existing(store.stat_object, bucket, key):
                     self.only_on_target += 1
@@ -81,7 +108,7 @@ class Resync:
             self._log_progress(bucket)
             if self.unqueued and local[0].info.modified >= self.unqueued[0] - 1:
                 yield Change(bucket, key, WRITE, self.unqueued[0])
-            elif self._may_differ(bucket, local, remote):
+            elif checks_locks or self._may_differ(bucket, local, remote):
                 yield Change(bucket, key, RESYNC)
 
     def _may_differ(self, bucket: str, local: list[Version], remote: list[Version]) -> bool:

@@ -10,6 +10,9 @@ The target may hold the only copy of an object, so there are two levels of trust
   source's object was written after this data directory began to mirror to this target (see
   Pairing), and after the target's object. Any other difference is reported and left alone.
 
+A file that another application has edited is no client's change. If the file was only truncated, it
+is reported as a difference. Otherwise, a client's upload that it replaces is kept in .replaced.
+
 Versions and buckets are never deleted on the target."""
 
 from __future__ import annotations
@@ -27,8 +30,15 @@ from typing import Any, NamedTuple
 from urllib.parse import quote, urlencode
 
 from zs3 import (
+    FOUND,
+    LOG,
+    NO_RECORD,
     TAGS,
+    Content,
+    FileContent,
     ObjectInfo,
+    PortableFiles,
+    S3Error,
     Settings,
     Store,
     Version,
@@ -38,8 +48,13 @@ from zs3 import (
     versions_in,
 )
 
+from .._shared.records import find_record
 from .._shared.remote_server import RemoteError
-from .target import Target, UnsafeKeyError, has_same_metadata, tags_of
+from .._shared.replaced_files import ReplacedFiles
+from .._shared.uploader import has_same_metadata, tags_of
+from .configuration import configuration_document, locks_document, save_document
+from .reserved_keys import CONFIGURATION_PREFIX, locks_key
+from .target import Target, UnsafeKeyError
 
 HISTORY_SECONDS = 10.0  # how far before a change its key's versions are compared; dates are coarse
 COMPLETE_LISTERS = ("AmazonS3", "zs3")  # the Server headers of targets that list every key
@@ -50,7 +65,7 @@ MAX_TAGS = 10  # S3 "Object tagging"
 WRITE = "write"
 CREATION = "creation"
 DELETION = "deletion"
-TAGGING = "tagging"
+TAGGING = "tagging"  # or another change that leaves the content alone
 RESYNC = "resync"
 STORED_FIELDS = ("bucket", "key", "kind", "began", "version", "expired")
 
@@ -64,13 +79,17 @@ class Change(NamedTuple):
     began: float = 0.0  # the date of the version that the change concerns
     version: str = ""  # the ID of the version that was written or tagged
     expired: str = ""  # the fingerprint of an object that a lifecycle rule deleted
+    copied_from: str = ""  # the BUCKET/KEY that CopyObject read
     # These two come from the queue entry, and are not part of the message.
     queued: float = math.inf
     is_confirmed: bool = True
 
     def message(self) -> dict[str, Any]:
         """Return the change as a message for the queue."""
-        return {name: getattr(self, name) for name in STORED_FIELDS}
+        message = {name: getattr(self, name) for name in STORED_FIELDS}
+        if self.copied_from:
+            message["copied_from"] = self.copied_from
+        return message
 
 
 class Outcome(enum.Enum):
@@ -79,6 +98,8 @@ class Outcome(enum.Enum):
     UNCHANGED = enum.auto()
     SENT = enum.auto()
     DIFFERENT = enum.auto()  # the target's object differs, and must not be replaced
+    HELD = enum.auto()  # the key has no object, and its deletion must wait: see deletions.py
+    REJECTED = enum.auto()  # the key's changes were set aside, to be retried
 
 
 def fingerprint(info: ObjectInfo) -> str:
@@ -150,6 +171,7 @@ class Replicator:
         self.pairing = pairing
         self.settings = settings
         self.overwrites: bool = settings.options["mirror_overwrite"]
+        self.saves_configuration: bool = settings.options["mirror_configuration"]
         self.requeue = requeue  # in a cluster: see _check_for_race
 
     def prepare(self, bucket: str) -> Versions | None:
@@ -157,10 +179,15 @@ class Replicator:
         versions = existing(versions_in, self.store, bucket)
         return versions if self.target.prepare(bucket, versions is not None) else None
 
-    def replicate(self, changes: Sequence[Change]) -> Outcome:
+    def replicate(self, changes: Sequence[Change], may_delete: bool) -> Outcome:
         """Send what some changes of one key require. Raises one of FAILURES."""
         bucket = changes[0].bucket
         key = changes[0].key
+        is_by_client = any(change.kind != RESYNC for change in changes)
+        if key.startswith(CONFIGURATION_PREFIX) and not self._has_object(bucket, key):
+            return self._save(configuration_document, bucket, key, key, changes)
+        if key and is_by_client and not may_delete and not self._has_object(bucket, key):
+            return Outcome.HELD
         versions = self.prepare(bucket)
         if not key:
             return Outcome.UNCHANGED
@@ -168,25 +195,54 @@ class Replicator:
         try:
             self.target.check_key(bucket, key)
         except UnsafeKeyError:
-            if latest or existing(self.store.stat_object, bucket, key):
+            if latest or self._has_object(bucket, key):
                 raise
             return Outcome.UNCHANGED  # it was never sent, so there is nothing to delete
-        job = KeyJob(self, bucket, key, changes)
+        job = KeyJob(self, changes, may_delete)
         if versions and latest:
             outcome = job.send_versions(versions, latest)
         else:
             outcome = job.send_current(self.store)
         if not self.target.client.server_name.startswith(COMPLETE_LISTERS):
             self._check_nesting(bucket, key)
+        if outcome in (Outcome.SENT, Outcome.UNCHANGED):
+            saved = self._save(locks_document, bucket, key, locks_key(key), changes)
+            if saved is Outcome.DIFFERENT:
+                return saved
         return outcome
+
+    def _has_object(self, bucket: str, key: str) -> bool:
+        return existing(self.store.stat_object, bucket, key) is not None
+
+    def _save(
+        self,
+        describe: Callable[[Store, str, str], bytes | None],
+        bucket: str,
+        key: str,
+        saved_key: str,
+        changes: Sequence[Change],
+    ) -> Outcome:
+        """With --mirror-configuration, save describe(store, bucket, key) as an object."""
+        body = describe(self.store, bucket, key) if self.saves_configuration else None
+        if body is None:
+            return Outcome.UNCHANGED
+        self.prepare(bucket)
+        is_trusted = any(change.began and not self.is_from_backup(change) for change in changes)
+        since = 0.0 if is_trusted or self.overwrites else self.pairing.since
+        is_saved = save_document(self.target, bucket, saved_key, body, since)
+        return Outcome.UNCHANGED if is_saved else Outcome.DIFFERENT
 
     def _check_nesting(self, bucket: str, key: str) -> None:
         """If the source has both `a` and `a/b`, check that the target lists the latter."""
         for end in (at for at, char in enumerate(key) if char == "/" and at):
-            if existing(self.store.stat_object, bucket, key[:end]):
+            if self._has_object(bucket, key[:end]):
                 self.target.check_listed(bucket, key, parent=key[:end])
         if below := existing(lambda: next(self.store.scan(bucket, f"{key}/", "", ""), None)):
             self.target.check_listed(bucket, below.key, parent=key)
+
+    def is_from_backup(self, change: Change) -> bool:
+        """Return whether a change was queued in the data directory of which ours is a copy."""
+        return self.pairing.is_backup and change.queued < self.pairing.since
 
     def is_ours(self, info: ObjectInfo) -> bool:
         """Return whether an object, on either side, was written since the pairing began."""
@@ -200,37 +256,32 @@ class Replicator:
 class KeyJob:
     """One attempt to replicate one key."""
 
-    def __init__(
-        self, replicator: Replicator, bucket: str, key: str, changes: Sequence[Change]
-    ) -> None:
+    def __init__(self, replicator: Replicator, changes: Sequence[Change], may_delete: bool) -> None:
         self.replicator = replicator
         self.target = replicator.target
-        self.bucket = bucket
-        self.key = key
+        self.bucket = changes[0].bucket
+        self.key = changes[0].key
         self.changes = changes
+        self.may_delete = may_delete
         # Listings can hide a key, or be out of date, so every decision rests on this response.
-        self.current = self.target.current(bucket, key)
+        self.current = self.target.current(self.bucket, self.key)
         self.remote = self.current.info if self.current and not self.current.is_marker else None
         self.is_exact = any(map(self._is_trusted, changes))
         self.tagged = {
             change.version
             for change in changes
-            if change.kind == TAGGING and not self._is_from_backup(change)
+            if change.kind == TAGGING and not self.replicator.is_from_backup(change)
         }
 
     # --- Trust ---
-
-    def _is_from_backup(self, change: Change) -> bool:
-        pairing = self.replicator.pairing
-        return pairing.is_backup and change.queued < pairing.since
 
     def _is_trusted(self, change: Change) -> bool:
         """Return whether a change is a client's wish that the target should follow exactly."""
         if change.kind in (RESYNC, TAGGING) or not change.began:  # in 1.6, a resync had no date
             return False
         if self.remote is None:
-            return not (self.current and self._is_from_backup(change))
-        if self._is_from_backup(change) and self.remote.modified >= int(change.queued):
+            return not (self.current and self.replicator.is_from_backup(change))
+        if self.replicator.is_from_backup(change) and self.remote.modified >= int(change.queued):
             return False
         if change.expired:  # a lifecycle rule may be running on an old backup
             marks = (f'"{self.remote.etag}"', str(self.remote.size))
@@ -274,18 +325,67 @@ class KeyJob:
             elif not self.replicator.may_replace(local, remote):
                 return self._compare(local, remote)
             elif self.target.has_content(self.bucket, local, content, remote):
-                is_plain_file = local.etag.endswith("-0")  # it has lost its metadata, or had none
+                is_plain_file = local.etag.endswith(
+                    NO_RECORD
+                )  # it has lost its metadata, or had none
                 if is_plain_file or not self._is_our_upload(remote):
                     return self._compare(local, remote, has_same_content=True)
                 if has_same_metadata(local, remote):
                     return self._send_tags(local, remote)
                 local = self._with_remote_tags(local)
-            self.target.upload(self.bucket, local, content, replaces=remote is not None)
+            if remote and local.etag.endswith(NO_RECORD):
+                if self._is_truncated(local, content, remote):
+                    return Outcome.DIFFERENT
+                self._keep_upload(content, remote)
+            self.target.upload(self.bucket, local, content)
         self._check_for_race(local)
         return Outcome.SENT
 
+    def _is_truncated(self, local: ObjectInfo, content: Content, remote: ObjectInfo) -> bool:
+        """Return whether a file is just the beginning of the target's object, or is empty."""
+        if self.replicator.overwrites or local.size >= remote.size:
+            return False
+        start = 0
+        with contextlib.closing(self.target.download(self.bucket, remote)) as blocks:
+            for block in blocks:
+                own = b"".join(content.chunks(start, len(block)))
+                if not block.startswith(own):
+                    return False
+                if len(own) < len(block):
+                    break
+                start += len(block)
+        return True
+
+    def _keep_upload(self, content: Content, remote: ObjectInfo) -> None:
+        """If a file was edited after a client uploaded it, download the upload's last copy."""
+        files = self.replicator.store.local_files
+        if not (isinstance(files, PortableFiles) and isinstance(content, FileContent)):
+            return
+        try:
+            record = find_record(files, (self.bucket, self.key), content)
+        except ValueError:
+            is_upload = True  # the record is corrupted, so perhaps the file is corrupted too
+        else:
+            is_upload = record is not None and self._may_be_upload(record.info, remote)
+        if is_upload:
+            blocks = self.target.download(self.bucket, remote)
+            path = ReplacedFiles(files.root).keep_content(blocks, self.bucket, self.key)
+            text = "mirror: another application has changed %r; its previous content is now in %r"
+            LOG.warning(text, f"{self.bucket}/{self.key}", path)
+
+    def _may_be_upload(self, recorded: ObjectInfo, remote: ObjectInfo) -> bool:
+        """Return whether the target's object may be the upload that a file's record describes."""
+        if recorded.etag.endswith(NO_RECORD):
+            # A change of tags has overwritten the record, or a lifecycle rule has added it.
+            return FOUND not in recorded.headers
+        if self.target.can_compare_etags(self.bucket, recorded, remote):
+            return recorded.etag == remote.etag
+        return recorded.size == remote.size
+
     def _send_absence(self) -> Outcome:
         """Delete the target's object, if the key was deleted. A lost file deletes nothing."""
+        if not self.may_delete:
+            return Outcome.HELD
         is_deleted = any(change.kind == DELETION for change in self.changes)
         if not (self.remote and self.is_exact and is_deleted):
             return Outcome.UNCHANGED
@@ -352,6 +452,8 @@ class KeyJob:
 
     def send_versions(self, versions: Versions, latest: Version) -> Outcome:
         """Send the versions that the target lacks, oldest first."""
+        if self._must_wait(latest):
+            return Outcome.HELD
         if self._is_only_new_version(versions, latest):
             self._send_version(versions, latest)
             return Outcome.SENT
@@ -364,6 +466,8 @@ class KeyJob:
         remote = history(listed, self.key, after - HISTORY_SECONDS, 3 * CONTEXT_VERSIONS)
         if not local:
             return Outcome.UNCHANGED  # the versions have just been deleted
+        if self._must_wait(local[-1]):
+            return Outcome.HELD
         if self.remote and not remote:  # the target's listing hides the key
             return self._send_latest(versions, local[-1])
 
@@ -384,6 +488,11 @@ class KeyJob:
             return self._send_latest(versions, local[-1])
         self._send_missing(versions, missing, local[-1])
         return Outcome.SENT
+
+    def _must_wait(self, latest: Version) -> bool:
+        """Return whether the latest version is a delete marker that may not be sent yet."""
+        is_history = not self.remote and all(change.kind == RESYNC for change in self.changes)
+        return latest.is_marker and not (self.may_delete or is_history)
 
     def _is_only_new_version(self, versions: Versions, latest: Version) -> bool:
         """Return whether the target lacks just the latest version, which needs no listing."""
@@ -461,7 +570,7 @@ class KeyJob:
                 try:
                     self._send_version(versions, version)
                     has_sent = True
-                except (RemoteError, ValueError) as error:
+                except (RemoteError, S3Error, ValueError) as error:
                     if isinstance(error, RemoteError) and error.is_temporary:
                         raise
                     rejection = error
@@ -479,5 +588,5 @@ class KeyJob:
         if found := existing(store.open_object, self.bucket, self.key):
             info, content = found
             with contextlib.closing(content):
-                self.target.upload(self.bucket, info, content, replaces=self.remote is not None)
+                self.target.upload(self.bucket, info, content)
             self._check_for_race(info)

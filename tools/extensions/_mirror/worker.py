@@ -5,7 +5,8 @@
     Resync --------------+                      +--> threads for large objects --+
 
 Only one thread at a time works on a key, and it takes all waiting changes of that key together. A
-change stays on disk until the target has it, so an outage or a crash just empties the lanes."""
+change stays on disk until the target has it, so an outage or a crash just empties the lanes. If a
+key has no object, its changes leave their lane until deletions.py lets them go."""
 
 from __future__ import annotations
 
@@ -22,6 +23,8 @@ from zs3 import LOG, Settings, Store, check_data_directory, existing
 
 from .._shared.durable_queue import DurableQueue, Entry, new_name, queued_at
 from .._shared.remote_server import FAILURES, RemoteError, RemoteServer, describe_error
+from .deletions import DeletionOrder, Place
+from .reserved_keys import PROBE_PREFIX
 from .resync import Resync
 from .sync import RESYNC, WRITE, Change, Outcome, Pairing, Replicator
 from .target import Target, UnsafeKeyError
@@ -40,8 +43,8 @@ FIRST_RETRY_SECONDS = 1.0  # of a rejected change or a failed resync; it doubles
 MAX_RETRY_SECONDS = 60.0
 CHECK_SECONDS = 60.0  # how often an idle mirror checks that the target is still there
 RESYNC_SECONDS = 3600.0
-
-Place = tuple[str, str]  # a bucket and a key
+CLOCKS_DIFFER = "the clocks of this machine and the target differ too much"
+ENTRIES_PER_SECOND = 10_000  # a pass over this many entries is followed by a second's rest
 
 
 class Queues:
@@ -69,6 +72,7 @@ class Task(NamedTuple):
     change: Change
     source: DurableQueue | Resync
     name: str = ""
+    may_delete: bool = False
 
 
 def shown(place: Place) -> str:
@@ -84,6 +88,8 @@ def resync_suffix(place: Place) -> str:
 def describe_outage(error: BaseException) -> str:
     """Return why nothing can be sent, in the target's own words if it has responded."""
     if isinstance(error, RemoteError):
+        if error.code == "RequestTimeTooSkewed":
+            return f"{CLOCKS_DIFFER} ({error})"
         what = "rejected the credentials" if error.is_about_credentials else "is unavailable"
         return f"the target {what} ({error})"
     return f"cannot reach the target ({describe_error(error)})"
@@ -97,10 +103,13 @@ class Worker:
         self.settings = settings
         self.queues = queues
         self.client: RemoteServer = settings.options["mirror"]
-        self.target = Target(self.client, self._request_resync)
         self._pairing_path = f"{queues.directory}/pairing"
         name = f"{self.client.endpoint.host}/{self.client.endpoint.prefix}"
         pairing, self._is_pairing_saved = Pairing.load(self._pairing_path, name)
+        # The name stays the same across restarts, but differs between the nodes of a cluster.
+        probe_name = PROBE_PREFIX + hashlib.sha256(str(pairing.since).encode()).hexdigest()[:15]
+        max_rate = settings.options["mirror_max_rate"]
+        self.target = Target(self.client, self._request_resync, probe_name, max_rate)
         self.replicator = Replicator(
             store,
             settings,
@@ -112,6 +121,8 @@ class Worker:
         self._lock = threading.Condition()  # guards the lanes, and what the threads count
         self._lanes: dict[Place, list[Task]] = {}  # of waiting or active keys
         self._loaded: set[str] = set()  # the file names of the lanes' tasks
+        self._order = DeletionOrder()
+        self._held: dict[Place, list[Task]] = {}  # the tasks of the order's holds
         self._retries: dict[str, tuple[float, float]] = {}  # by file name: time and last pause
         self._different: set[Place] = set()
         self._more_different = 0  # beyond MAX_DIFFERENT_KEYS
@@ -125,8 +136,11 @@ class Worker:
         self._next_check = 0.0
         self._unread: Iterator[str] = iter(())  # the rest of a listing of the queue
         self._has_read_queue = False
+        self._next_listing = 0.0
+        self._next_release = 0.0
         self._next_sweep = 0.0
         self._resync: Resync | None = None  # the latest
+        self._good_resync: Resync | None = None  # the latest that compared all buckets
         self._is_resyncing = False
         self._next_resync = 0.0
         self._rest_until = 0.0  # a resync is not repeated or continued before this time
@@ -164,6 +178,8 @@ class Worker:
             if not self._online:
                 self._next_check = 0.0
             for _ in range(len(self.queues.waiting.names()) // MAX_LOADED + 2):
+                self._next_listing = 0.0
+                self._next_release = 0.0
                 self._schedule()
                 self._send_ready()
             self._publish()
@@ -185,6 +201,7 @@ class Worker:
             self._load_waiting()
             self._load_rejected()
             self._start_resync()
+            self._release_deletions()
         self._publish()
 
     def _save_pairing(self) -> None:
@@ -214,6 +231,7 @@ class Worker:
                 "resyncing": self._is_resyncing or not self._is_resync_complete,
                 "differences": len(self._different) + self._more_different,
                 "different_keys": [shown(place)[:200] for place in examples],
+                "held_deletions": len(self._held),
                 "limitations": list(self.target.limitations.values()),
             }
         if fields != self._published:
@@ -269,23 +287,29 @@ class Worker:
     def _add(self, task: Task) -> None:
         place = task.change.bucket, task.change.key
         with self._lock:
-            if task.name:
-                self._loaded.add(task.name)
-            if place not in self._lanes:
-                self._lanes[place] = []
-                self._small.put(place)
-            self._lanes[place].append(task)
+            self._fill_lane(place, [*self._take_held(place), task])
+
+    def _fill_lane(self, place: Place, tasks: list[Task]) -> None:
+        """Append tasks to a key's lane. The caller holds the lock."""
+        self._loaded.update(task.name for task in tasks if task.name)
+        if place not in self._lanes:
+            self._lanes[place] = []
+            self._small.put(place)
+        self._lanes[place] += tasks
 
     def _load(self, source: DurableQueue, name: str) -> None:
         """Put a queue's file in its lane, unless it is there already or not yet ready."""
-        if name in self._loaded:
-            return
+        with self._lock:
+            if name in self._loaded or name in self._order.held_names:
+                return
         try:
             entry = source.read(name)
         except OSError as error:  # the other files may be readable
             self._record_fault(error)
             return
         if entry is None:
+            with self._lock:
+                self._order.skip(name)
             return
         try:
             change = Change(
@@ -295,14 +319,23 @@ class Worker:
             self.queues.waiting.count_loss(f"{source.directory}/{name} is corrupted")
             source.remove(name)
             return
+        with self._lock:
+            self._order.note_change(name, change)
         self._add(Task(change, source, name))
 
     def _load_waiting(self) -> None:
         room = max(MAX_LOADED - len(self._loaded), 0)
         names = list(itertools.islice(self._unread, room))
-        if len(names) < room:
-            known = self._loaded.union(names)
-            self._unread = iter([name for name in self.queues.waiting.names() if name not in known])
+        if len(names) < room and time.monotonic() >= self._next_listing:
+            with self._lock:
+                known = self._loaded.union(names, self._order.held_names)
+                open_holds = self._order.open_holds()
+                self._next_listing = time.monotonic() + len(self._held) / ENTRIES_PER_SECOND
+            found = [name for name in self.queues.waiting.settled_names() if name not in known]
+            rejected = [] if self._has_read_queue else self.queues.rejected.names()
+            with self._lock:
+                self._order.note_listing(sorted(found + rejected), open_holds)
+            self._unread = iter(found)
             names += itertools.islice(self._unread, room - len(names))
             self._has_read_queue = True
         for name in names:
@@ -312,17 +345,73 @@ class Worker:
         now = time.monotonic()
         if now < self._next_sweep:
             return
-        names = self.queues.rejected.names()
-        self._next_sweep = now + FIRST_RETRY_SECONDS / 2 + len(names) / 10_000
         with self._lock:
-            self._retries = {name: self._retries.get(name, (0.0, 0.0)) for name in names}
-            due = sorted((when, name) for name, (when, _) in self._retries.items() if when <= now)
+            known = set(self._retries)
+        names = self.queues.rejected.names()
+        self._next_sweep = now + FIRST_RETRY_SECONDS / 2 + len(names) / ENTRIES_PER_SECOND
+        with self._lock:
+            for name in known.difference(names):
+                del self._retries[name]
+            for name in names:
+                self._retries.setdefault(name, (0.0, 0.0))
+            idle = self._retries.keys() - self._order.held_names
+            due = sorted((self._retries[name][0], name) for name in idle)
+        due = [(when, name) for when, name in due if when <= now]
         # Most of the room stays free for new changes.
         for _, name in due[: max(MAX_LOADED // 4 - len(self._loaded), SMALL_THREADS)]:
             self._load(self.queues.rejected, name)
         if self._waits_for_rejected and not names:
             self._waits_for_rejected = False
             self._request_resync()
+
+    # --- Deletions ---
+
+    def _hold(self, place: Place, tasks: list[Task]) -> None:
+        """Let the tasks of a key without an object wait. The caller holds the lock."""
+        tasks = [task._replace(may_delete=False) for task in tasks if task.name]
+        if self._lanes[place]:  # the key has changed again
+            self._fill_lane(place, tasks)
+        elif tasks:
+            self._held[place] = tasks
+            self._order.hold(place, {task.name: task.change for task in tasks})
+
+    def _take_held(self, place: Place) -> list[Task]:
+        """End the hold on a key, if it has one, and return its tasks. The caller holds the lock."""
+        if place in self._held:
+            self._order.lift(place)
+        return self._held.pop(place, [])
+
+    def _release_deletions(self) -> None:
+        """Put the deletions whose earlier writes have arrived back in their lanes."""
+        if not self._held or time.monotonic() < self._next_release:
+            return
+        if self.queues.waiting.has_unsaved():  # these writes wait in memory, unknown to the order
+            return
+        with self._lock:
+            known = self._order.names()
+        self._next_release = time.monotonic() + len(known) / ENTRIES_PER_SECOND / 5
+        # An entry moves from the first queue to the second, so this order cannot miss it.
+        gone = known.difference(self.queues.waiting.names(), self.queues.rejected.names())
+        unqueued = self.queues.state.read().get("unqueued")
+        with self._lock:
+            for name in gone:
+                self._order.forget(name)
+            for place in self._order.find_ready(lambda change: self._is_compared(change, unqueued)):
+                self._order.release(place)
+                tasks = self._take_held(place)
+                self._fill_lane(place, [task._replace(may_delete=True) for task in tasks])
+
+    def _is_compared(self, deletion: Change, unqueued: list[float] | None) -> bool:
+        """Return whether a resync has found the writes before a deletion that no queue has.
+
+        They were made before the server started, or while the queue was full."""
+        last_unqueued = 0.0
+        if unqueued and unqueued[0] <= deletion.queued:
+            last_unqueued = min(unqueued[1], deletion.queued)
+        return any(
+            resync and resync.began >= last_unqueued and resync.has_covered(deletion.bucket)
+            for resync in (self._resync, self._good_resync)
+        )
 
     # --- Sending ---
 
@@ -356,7 +445,9 @@ class Worker:
             for task in tasks:
                 self._loaded.discard(task.name)
                 if isinstance(task.source, Resync):
-                    task.source.finish_key(outcome)
+                    task.source.finish_key(place[0], outcome)
+            if outcome is Outcome.HELD:
+                self._hold(place, tasks)
             if self._lanes[place]:
                 self._small.put(place)
             else:
@@ -364,26 +455,34 @@ class Worker:
             self._lock.notify_all()
 
     def _attempt(self, place: Place, tasks: list[Task]) -> Outcome | None:
-        """Replicate a key and settle its tasks. Return None if that failed."""
+        """Replicate a key and settle its tasks. Return None during an outage."""
         began = time.monotonic()
         changes = [task.change for task in tasks]
+        may_delete = all(task.may_delete for task in tasks)
         try:
             try:
-                outcome = self.replicator.replicate(changes)
+                outcome = self.replicator.replicate(changes, may_delete)
             except RemoteError as error:
                 if error.code != "NoSuchBucket":
                     raise
                 self.target.forget_buckets()
-                outcome = self.replicator.replicate(changes)
+                outcome = self.replicator.replicate(changes, may_delete)
         except Exception as error:
             if isinstance(error, UnsafeKeyError) or not self._is_outage(place[0]):
                 self._reject(place, tasks, error, time.monotonic() - began)
+                return Outcome.REJECTED
             return None
         check_data_directory(self.settings)  # without the disk, every key seems to need nothing
+        if outcome is Outcome.HELD:
+            if not any(task.name for task in tasks):  # a resync found it, and must not wait for it
+                self._requeue(changes[0])
+            return outcome
         for task in tasks:
             if isinstance(task.source, DurableQueue):
                 task.source.remove(task.name)
         with self._lock:
+            for task in tasks:
+                self._order.forget(task.name)
             self._outage_pause = 0.0
             if outcome is not Outcome.DIFFERENT:
                 self._different.discard(place)
@@ -397,16 +496,22 @@ class Worker:
         """Set a key's changes aside, so that other keys don't wait for them."""
         text = f"cannot replicate {shown(place)!r}: {describe_error(error)}"
         is_large = self._is_large(place)
+        is_permanent = isinstance(error, UnsafeKeyError) or (
+            isinstance(error, RemoteError) and error.is_permanent
+        )
         for task in tasks:
             name = task.name or new_name(resync_suffix(place))
+            if task.source is not self.queues.rejected:
+                self._set_aside(task, name)
             with self._lock:
+                if not task.name:
+                    self._order.note_change(name, task.change._replace(queued=time.time()))
+                self._order.note_rejection(name, is_permanent)
                 _, pause = self._retries.get(name, (0.0, 0.0))
                 pause = next_pause(pause)
                 # An upload that fails at its very end must not keep the connection busy.
                 wait = max(pause, 10 * seconds) if is_large else pause
                 self._retries[name] = time.monotonic() + wait, pause
-            if task.source is not self.queues.rejected:
-                self._set_aside(task, name)
         self.queues.state.set_error(text)
         if any(task.source is not self.queues.rejected for task in tasks):
             LOG.warning("mirror: %s; retrying", text, exc_info=not isinstance(error, FAILURES))
@@ -477,6 +582,8 @@ class Worker:
             if self._next_resync == math.inf:
                 self._next_resync = now + max(RESYNC_SECONDS, now - began)
             self._is_resync_complete = not (is_superseded or resync.errors or resync.rejected)
+            if resync.buckets is not None and all(map(resync.has_covered, resync.buckets)):
+                self._good_resync = resync
         try:
             if not is_superseded and not (resync.errors and resync.errors == earlier_errors):
                 self._report_resync(resync)
@@ -489,7 +596,9 @@ class Worker:
         with self._lock:
             unseen = set(self._different)
         resync.errors.clear()
-        for bucket in (info.name for info in self.store.list_buckets()):
+        buckets = [info.name for info in self.store.list_buckets()]
+        resync.buckets = set(buckets)
+        for bucket in buckets:
             if bucket in resync.finished_buckets:
                 continue
             try:
@@ -509,6 +618,8 @@ class Worker:
                     text = f"cannot resync the bucket {bucket}: {describe_error(error)}"
                     resync.errors[bucket] = text
                     self.target.forget_buckets()
+                else:
+                    resync.finished_buckets.add(bucket)
         check_data_directory(self.settings)  # without the disk, there was nothing to compare
         for place in unseen:  # they differed, perhaps in a way that listings don't show
             self._submit(resync, Change(*place, RESYNC))
@@ -516,7 +627,7 @@ class Worker:
     def _submit(self, resync: Resync, change: Change) -> None:
         with self._lock:
             self._lock.wait_for(lambda: resync.pending < MAX_RESYNC_KEYS)
-            resync.pending += 1
+            resync.start_key(change.bucket)
         self._add(Task(change, resync))
         if not self._has_threads:
             self._send_ready()

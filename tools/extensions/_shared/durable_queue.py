@@ -347,6 +347,10 @@ class DurableQueue:
             times.append(since)
         return count, max(time.time() - min(times), 0.0) if times else 0.0
 
+    def has_unsaved(self) -> bool:
+        """Return whether any process has messages that wait in memory."""
+        return bool(self._unsaved_counts(self.state.read()))
+
     def recent_losses(self) -> int:
         """Return how many messages have been lost, or 0 if the last loss is more than a day ago."""
         state = self.state.read()
@@ -355,7 +359,7 @@ class DurableQueue:
 
     def disk_problems(self, subject: str) -> list[str]:
         """Return a sentence for the operator if the disk keeps the queue from working."""
-        if not (self._cannot_lock or self._unsaved_counts(self.state.read())):
+        if not (self._cannot_lock or self.has_unsaved()):
             return []
         return [f"{subject} cannot write to {self.directory}. Make room, or make it writable."]
 

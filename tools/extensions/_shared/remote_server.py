@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import functools
 import http.client
 import itertools
 import os
@@ -18,7 +17,6 @@ import re
 import ssl
 import threading
 import time
-import urllib.request
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -27,31 +25,31 @@ from urllib.parse import quote, unquote, unquote_plus, urlsplit
 from xml.etree.ElementTree import Element
 
 from zs3 import (
+    Credential,
     ObjectInfo,
     S3Error,
     Version,
-    canonical_request,
     new_digest,
     parse_http_date,
     parse_xml,
-    signature,
-    signing_key,
-    string_to_sign,
+    sign_request,
 )
+
+from .connections import connect, new_connection
 
 Blocks = Callable[[], Iterable[bytes | memoryview]]  # yields a request body, once for each attempt
 
 DEFAULT_REGION = "us-east-1"
-UNSIGNED_PAYLOAD = "UNSIGNED-PAYLOAD"
 ATTEMPTS = 5  # of one request
 FIRST_BACKOFF_SECONDS = 0.2  # doubles after each attempt
 MAX_RETRY_AFTER_SECONDS = 300.0
-TIMEOUT_SECONDS = 60.0
 CLOCK_NOISE_SECONDS = 5.0  # a Date header this close to our clock does not show a different clock
 MAX_RESPONSE_BYTES = 32 * 2**20  # of an XML response
 DOWNLOAD_BLOCK_BYTES = 256 * 2**10
 MAX_MESSAGE_CHARS = 300
 PAGE_ITEMS = 1000
+GENERATION = "generation "  # begins the version IDs of Google Cloud Storage, which are numbers
+ACCEPT_GZIP = {"accept-encoding": "gzip"}
 
 URL = re.compile(
     r"(?P<scheme>https?)://(?:(?P<access>[^:]+):(?P<secret>.+)@)?"
@@ -61,6 +59,8 @@ URL = re.compile(
 )
 URL_PARAMETERS = {"region": r"[\w-]+", "addressing": "path|virtual", "session-token": "[!-~]+"}
 HOST_REGION = re.compile(r"(?:^|\.)s3(?:-fips)?[.-](?:dualstack\.)?([a-z]+-[a-z-]+-\d+)\.")
+HETZNER_REGION = re.compile(r"(?:^|\.)(\w+)\.your-objectstorage\.com(?::\d+)?$")
+REDIRECT_HOST = re.compile(r"[\w.-]+(?::\d+)?|\[[\da-f:]+\](?::\d+)?", re.ASCII)
 AWS_HOST = re.compile(r"s3(?:[.-][a-z]+-[a-z-]+-\d+)?\.amazonaws\.com")
 VIRTUAL_ONLY_DOMAINS = (".aliyuncs.com", ".myqcloud.com")  # Alibaba OSS and Tencent COS
 
@@ -75,6 +75,7 @@ CREDENTIAL_CODES = {
     "SignatureDoesNotMatch",
     "Unauthorized",
 }
+PASSING_CAUSE = re.compile(r"(?i)quota|full|space\b|capacity|BadDigest|IncompleteBody|InvalidPart")
 GARAGE_CREDENTIAL_MESSAGE = re.compile("Invalid signature|No such key:")  # its code is AccessDenied
 
 
@@ -93,7 +94,16 @@ class RemoteError(http.client.HTTPException):
     @property
     def is_temporary(self) -> bool:
         """Whether the same request may succeed a moment later."""
+        if self.code == "ObjectCorrupted":  # zs3 reports it with the status 500
+            return False
         return self.status in TEMPORARY_STATUSES or self.code in TEMPORARY_CODES
+
+    @property
+    def is_permanent(self) -> bool:
+        """Whether the server objects to the request itself, so that time will not help."""
+        if self.is_temporary or self.is_about_credentials or PASSING_CAUSE.search(str(self)):
+            return False
+        return self.status in (400, 413, 414, 501)
 
     @property
     def is_unsupported(self) -> bool:
@@ -110,6 +120,14 @@ class RemoteError(http.client.HTTPException):
 
 class RetryNowError(http.client.HTTPException):
     """An attempt failed for a reason that the next attempt won't have."""
+
+
+class RedirectError(RetryNowError):
+    """The server wants a request to go to another host and path."""
+
+    def __init__(self, text: str, location: tuple[str, str]) -> None:
+        super().__init__(text)
+        self.location = location
 
 
 # Network errors, error responses, responses that make no sense, and errors of the local store.
@@ -144,6 +162,21 @@ def is_encrypted(headers: Mapping[str, str]) -> bool:
     if "x-amz-server-side-encryption-customer-algorithm" in headers:
         return True
     return headers.get("x-amz-server-side-encryption", "").startswith("aws:kms")
+
+
+def is_gzip(info: ObjectInfo) -> bool:
+    """Return whether an object is stored with `Content-Encoding: gzip`."""
+    return "gzip" in info.headers.get("content-encoding", "").lower()
+
+
+def may_be_decompressed(headers: Mapping[str, str]) -> bool:
+    """Return whether a response may not describe the stored bytes.
+
+    Google and Cloudflare decompress a gzip object unless the request accepts gzip. No other request
+    should accept it, because Cloudflare then compresses other objects, and drops their length."""
+    is_stored_compressed = headers.get("x-goog-stored-content-encoding") == "gzip"
+    is_changed = is_stored_compressed or headers.get("etag", "").startswith("W/")
+    return is_changed and "content-encoding" not in headers
 
 
 # --- Addresses ---
@@ -198,7 +231,7 @@ def parse_url(url: str) -> Endpoint:
         raise ValueError("the access key or the session token contains a control character")
 
     host = found["host"]
-    in_host = HOST_REGION.search(host)
+    in_host = HOST_REGION.search(host) or HETZNER_REGION.search(host)
     addressing = "virtual" if host.endswith(VIRTUAL_ONLY_DOMAINS) else "path"
     return Endpoint(
         scheme=found["scheme"],
@@ -212,38 +245,6 @@ def parse_url(url: str) -> Endpoint:
     )
 
 
-@functools.lru_cache(maxsize=4)
-def tls_context(_trusted_file: str | None) -> ssl.SSLContext:
-    """Return the TLS context for a value of SSL_CERT_FILE. Loading the certificates is slow."""
-    return ssl.create_default_context()
-
-
-def new_connection(scheme: str, host: str) -> http.client.HTTPConnection:
-    """Return an unopened connection. HTTPS uses HTTPS_PROXY, unless NO_PROXY has the host."""
-    if scheme == "http":
-        return http.client.HTTPConnection(host, timeout=TIMEOUT_SECONDS)
-    context = tls_context(os.environ.get("SSL_CERT_FILE"))
-    proxy_url = urllib.request.getproxies_environment().get("https")
-    if not proxy_url or urllib.request.proxy_bypass_environment(host):  # type: ignore[attr-defined]
-        return http.client.HTTPSConnection(host, timeout=TIMEOUT_SECONDS, context=context)
-    try:
-        proxy = urlsplit(proxy_url if "://" in proxy_url else f"http://{proxy_url}")
-        port = proxy.port or 80
-    except ValueError:  # its message can quote the proxy's password
-        proxy = urlsplit("")
-    if proxy.scheme != "http" or not proxy.hostname:
-        raise ValueError("HTTPS_PROXY must be a URL such as http://proxy:3128")
-    headers = {}
-    if proxy.username:
-        user = f"{unquote(proxy.username)}:{unquote(proxy.password or '')}"
-        headers["Proxy-Authorization"] = "Basic " + base64.b64encode(user.encode()).decode()
-    connection = http.client.HTTPSConnection(
-        proxy.hostname, port, timeout=TIMEOUT_SECONDS, context=context
-    )
-    connection.set_tunnel(host, headers=headers)
-    return connection
-
-
 # --- Responses ---
 
 
@@ -253,17 +254,30 @@ class Reply(NamedTuple):
     headers: dict[str, str]
     body: bytes
 
-    def document(self, root: str) -> Element:
-        """Parse the body as an XML document with this root element. Raises ValueError."""
-        try:
-            return parse_xml(self.body.strip(), root)
-        except S3Error:
-            raise ValueError(f"the server's response is not a valid {root} document") from None
+    def document(self, *roots: str) -> Element:
+        """Parse the body as an XML document with one of these root elements. Raises ValueError."""
+        for root in roots:
+            with contextlib.suppress(S3Error):  # reported below
+                return parse_xml(self.body.strip(), root)
+        raise ValueError(f"the server's response is not a valid {roots[0]} document")
 
 
 def response_headers(response: http.client.HTTPResponse) -> dict[str, str]:
     """Return the headers of a response, with names in lower case."""
     return {name.lower(): value for name, value in response.getheaders()}
+
+
+def retry_after_seconds(response: http.client.HTTPResponse) -> float:
+    """Return how long a temporary error asks us to wait, up to a limit."""
+    if response.status not in TEMPORARY_STATUSES:
+        return 0.0
+    text = response.getheader("retry-after", "").strip()
+    if text.isdecimal():
+        seconds = float(text)
+    else:
+        server_time = parse_http_date(response.getheader("date", "")) or time.time()
+        seconds = (parse_http_date(text) or 0) - server_time
+    return max(min(seconds, MAX_RETRY_AFTER_SECONDS), 0.0)
 
 
 def error_fields(body: bytes) -> dict[str, str]:
@@ -310,23 +324,28 @@ def parse_page(page: Element) -> list[Version]:
             key = page_text(page, node, "Key")
             size = int(node.findtext("Size") or 0)
             etag = parse_etag(node.findtext("ETag", ""))
+            generation = node.findtext("Generation") if node.tag == "Version" else None
             version = Version(
                 key,
                 ObjectInfo(key, size, etag, parse_date(node.findtext("LastModified", ""))),
-                id=node.findtext("VersionId", ""),
+                id=node.findtext("VersionId", GENERATION + generation if generation else ""),
                 is_latest=node.findtext("IsLatest") != "false",
                 is_marker=node.tag == "DeleteMarker",
             )
             found.append(version)
+            if deleted := node.findtext("DeletedTime"):  # Google has no delete markers
+                found[-1] = version._replace(is_latest=False, since=parse_date(deleted))
     # Some servers list delete markers apart from versions, so only the dates give their order.
     runs = sum(1 for _ in itertools.groupby(found, lambda version: version.is_marker))
-    if runs == 2:
+    if runs == 2 or page.find("Version/Generation") is not None:  # Google begins with the oldest
         found.sort(key=lambda version: -version.info.modified)
     return sorted(found, key=lambda version: (version.key, not version.is_latest))
 
 
 def version_query(version: str) -> dict[str, str]:
     """Return the query that selects a version, or the current object if `version` is empty."""
+    if version.startswith(GENERATION):
+        return {"generation": version.removeprefix(GENERATION)}
     return {"versionId": version} if version else {}
 
 
@@ -342,6 +361,7 @@ class Call(NamedTuple):
     query: Mapping[str, str]
     headers: Mapping[str, str]
     body: bytes | Blocks = b""
+    location: tuple[str, str] | None = None  # the host and path to which it was redirected
 
 
 class RemoteServer:
@@ -373,6 +393,8 @@ class RemoteServer:
 
     def _locate(self, call: Call) -> tuple[str, str]:
         """Return the host and the path of a request."""
+        if call.location:
+            return call.location
         host = self.endpoint.host
         if not call.bucket:
             return host, "/"
@@ -385,26 +407,25 @@ class RemoteServer:
 
     def _sign(self, call: Call, host: str, path: str, query: str) -> dict[str, str]:
         """Return the headers of a request, with a Signature Version 4."""
-        date = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(time.time()))
-        headers = {"host": host, "x-amz-date": date, "x-amz-content-sha256": UNSIGNED_PAYLOAD}
-        headers |= call.headers
-        if self.endpoint.session_token:
-            headers["x-amz-security-token"] = self.endpoint.session_token
-        names = ";".join(sorted(headers))
-        canonical = canonical_request(call.method, path, query, headers, names, UNSIGNED_PAYLOAD)
-        if self._signs_spaces:  # unlike S3, Garage does not collapse the spaces in a header
+        endpoint = self.endpoint
+        headers = {"host": host, **call.headers}
+        if endpoint.session_token:
+            headers["x-amz-security-token"] = endpoint.session_token
+        # Google and Cloudflare rewrite this header before they check the signature.
+        unsigned = {name: headers.pop(name) for name in ACCEPT_GZIP if name in headers}
+
+        def keep_spaces(canonical: str) -> str:
+            """Unlike S3, Garage does not collapse the spaces in a header."""
             for name, value in call.headers.items():
                 collapsed = re.sub("[ \t]+", " ", value)
                 canonical = canonical.replace(f"\n{name}:{collapsed}\n", f"\n{name}:{value}\n")
+            return canonical
+
+        credential = Credential("", endpoint.access_key, endpoint.secret_key)
+        amend: Callable[[str], str] = keep_spaces if self._signs_spaces else str
         region = self.region(call.bucket)
-        scope = f"{date[:8]}/{region}/s3/aws4_request"
-        key = signing_key(self.endpoint.secret_key, date[:8], region)
-        proof = signature(key, string_to_sign(date, scope, canonical))
-        headers["authorization"] = (
-            f"AWS4-HMAC-SHA256 Credential={self.endpoint.access_key}/{scope}, "
-            f"SignedHeaders={names}, Signature={proof}"
-        )
-        return headers
+        signed = sign_request(call.method, path, query, headers, credential, region, amend=amend)
+        return signed | unsigned
 
     @contextlib.contextmanager
     def _exchange(self, call: Call) -> Iterator[http.client.HTTPResponse]:
@@ -418,7 +439,7 @@ class RemoteServer:
         is_reusable = False
         try:
             if not reused:
-                connection.connect()
+                connect(connection)
             region = self.region(call.bucket)
             headers = self._sign(call, host, path, query)
             body = call.body() if callable(call.body) else call.body
@@ -456,14 +477,8 @@ class RemoteServer:
         server_time = parse_http_date(response.getheader("date", "")) or time.time()
         offset = server_time - time.time()
         self.clock_offset = offset if abs(offset) > CLOCK_NOISE_SECONDS else 0.0
-        retry_after = response.getheader("retry-after", "").strip()
-        if retry_after and response.status in TEMPORARY_STATUSES:
-            if retry_after.isdecimal():
-                seconds = float(retry_after)
-            else:
-                seconds = (parse_http_date(retry_after) or 0) - server_time
-            end = time.monotonic() + min(seconds, MAX_RETRY_AFTER_SECONDS)
-            self._not_before = max(self._not_before, end)
+        if seconds := retry_after_seconds(response):
+            self._not_before = max(self._not_before, time.monotonic() + seconds)
 
     def _error(
         self, call: Call, signed_region: str, response: http.client.HTTPResponse, body: bytes
@@ -480,6 +495,12 @@ class RemoteServer:
         if is_misdirected and region != signed_region and re.fullmatch(r"[\w-]+", region, re.ASCII):
             self._regions[call.bucket] = region
             return RetryNowError(str(error))
+        if response.status in (307, 308):
+            location = urlsplit(response.getheader("location", ""))
+            host = location.netloc or self._locate(call)[0]
+            is_same_scheme = location.scheme in ("", self.endpoint.scheme)  # never leave HTTPS
+            if is_same_scheme and REDIRECT_HOST.fullmatch(host) and location.geturl():
+                return RedirectError(str(error), (host, quote(unquote(location.path or "/"))))
         has_spaces = any("  " in value or "\t" in value for value in call.headers.values())
         if has_spaces and "Invalid signature" in message:
             self._signs_spaces = True
@@ -504,10 +525,12 @@ class RemoteServer:
 
     # --- Retries ---
 
-    def _pause_or_raise(self, error: Exception, failures: int, attempts: int) -> None:
-        """Wait before the next attempt, or raise the error if there should be none."""
+    def _next_attempt(self, call: Call, error: Exception, failures: int, attempts: int) -> Call:
+        """Wait for the next attempt and return it, or raise the error if there should be none."""
         if isinstance(error, RetryNowError) and failures < attempts + 3:
-            return
+            if isinstance(error, RedirectError):
+                return call._replace(location=error.location)
+            return call
         if isinstance(error, RemoteError):
             is_temporary = error.is_temporary
         else:
@@ -515,6 +538,7 @@ class RemoteServer:
         if not is_temporary or failures >= attempts:
             raise error
         time.sleep(FIRST_BACKOFF_SECONDS * 2 ** (failures - 1) * random.uniform(0.5, 1))
+        return call
 
     def _honor_retry_after(self) -> None:
         """Wait until the server wants requests again."""
@@ -536,7 +560,8 @@ class RemoteServer:
 
         If `body` is a function, `headers` must include its content-length."""
         headers = dict(headers or {})
-        if body and isinstance(body, bytes):
+        # A bucket with Object Lock requires Content-MD5 even for an empty object.
+        if isinstance(body, bytes) and (body or (method == "PUT" and key)):
             headers |= content_md5(md5_of([body]))
         call = Call(method, bucket, key, query or {}, headers, body)
         failures = 0
@@ -546,18 +571,26 @@ class RemoteServer:
                 return self._send_once(call)
             except (OSError, http.client.HTTPException) as error:
                 failures += 1
-                self._pause_or_raise(error, failures, attempts or self.attempts)
+                call = self._next_attempt(call, error, failures, attempts or self.attempts)
 
-    def download(self, bucket: str, key: str, etag: str, version: str = "") -> Iterator[bytes]:
-        """Yield the content of an object that has this ETag. Resumes if the connection breaks."""
+    def download(
+        self, bucket: str, key: str, etag: str, version: str = "", accepts_gzip: bool = False
+    ) -> Iterator[bytes]:
+        """Yield the content of an object that has this ETag. Resumes if the connection breaks.
+
+        Pass `accepts_gzip` if you know that the object is_gzip()."""
         received = 0
         failures = 0
+        call = Call("GET", bucket, key, version_query(version), {})
         while True:
             self._honor_retry_after()
             headers = {"range": f"bytes={received}-"} if received else {}
+            call = call._replace(headers=headers | ACCEPT_GZIP if accepts_gzip else headers)
             try:
-                call = Call("GET", bucket, key, version_query(version), headers)
                 with self._exchange(call) as response:
+                    if not accepts_gzip and may_be_decompressed(response_headers(response)):
+                        accepts_gzip = True
+                        continue
                     if parse_etag(response.getheader("etag", "")) != etag:
                         raise ValueError("the object changed on the server while it was being read")
                     content_range = response.getheader("content-range", "")
@@ -572,7 +605,7 @@ class RemoteServer:
                     return
             except (OSError, http.client.HTTPException) as error:
                 failures += 1
-                self._pause_or_raise(error, failures, self.attempts)
+                call = self._next_attempt(call, error, failures, self.attempts)
 
     # --- Operations ---
 
@@ -587,14 +620,18 @@ class RemoteServer:
     def request_head(self, bucket: str, key: str, query: Mapping[str, str]) -> dict[str, str]:
         """Send a HEAD request for an object or bucket, and return the response's headers."""
         try:
-            return self.request("HEAD", bucket, key, query).headers
+            headers = self.request("HEAD", bucket, key, query).headers
+            if may_be_decompressed(headers):
+                stored = self.request("HEAD", bucket, key, query, ACCEPT_GZIP).headers
+                return stored if "content-length" in stored else headers
+            return headers
         except RemoteError as error:
-            if error.status not in (400, 401, 403):
+            if error.status not in (400, 401, 403, 500):
                 raise
         # The response to HEAD has no body. The same GET fails with the server's explanation, or
         # learns the bucket's region.
         if key:
-            self.request("GET", bucket, key, query, {"range": "bytes=0-0"})
+            self.request("GET", bucket, key, query, {"range": "bytes=0-0"}, attempts=1)
         else:
             self.request("GET", bucket, query={"list-type": "2", "max-keys": "1"})
         return self.request("HEAD", bucket, key, query).headers
@@ -668,7 +705,8 @@ class RemoteServer:
                     raise
                 position = {"marker": after}  # the server lacks ListObjectsV2
                 continue
-            page = reply.document("ListVersionsResult" if versions else "ListBucketResult")
+            roots = ["ListVersionsResult"] if versions else []
+            page = reply.document(*roots, "ListBucketResult")  # Google's root for versions, too
             yield from parse_page(page)
             if page.findtext("IsTruncated") != "true":
                 return
@@ -689,6 +727,9 @@ def next_objects_page(page: Element) -> dict[str, str] | None:
 
 def next_versions_page(page: Element) -> dict[str, str] | None:
     """Return the query for the page after a truncated page of versions."""
+    if generation := page.findtext("NextGenerationMarker"):  # Google
+        marker = page_text(page, page, "NextMarker")
+        return {"versions": "", "marker": marker, "generation-marker": generation}
     key = page_text(page, page, "NextKeyMarker")
     if not key:
         return None

@@ -20,12 +20,13 @@ from support.mirrors import (
     Pair,
     error,
     history,
+    next_second,
     objects,
     restore,
     shown,
 )
 from support.samples import AWKWARD_KEYS
-from support.servers import HERE, wait_until
+from support.servers import HERE, run_zs3, wait_until
 from support.signatures import ADMIN
 
 
@@ -132,7 +133,8 @@ def test_corrupted_objects_are_named_and_a_later_run_fills_the_gaps(pair: Pair) 
     pair.start_alone()
     assert history(pair.here, "k") == [b"first", b"last"] and pair.here.keys() == ["k"]
     done = restore(provider.url, pair.folder / "other", "--keep-mismatched")
-    assert done.returncode == 0 and "2 objects could only be checked by size" in done.stdout
+    assert done.returncode == 0 and "2 objects were kept despite a mismatch" in done.stdout
+    assert run_zs3("verify", f"--data-dir={pair.folder}/other").stdout.count("corrupted: ") == 2
     restored(pair)  # beside the running server
     assert history(pair.here, "k") == [b"first", b"bad", b"last"]
     assert pair.here.head("parts").etag == pair.there.head("parts").etag
@@ -147,8 +149,10 @@ def test_a_second_run_updates_its_own_copies_but_keeps_what_clients_wrote(pair: 
     pair.here.put("written", b"by a client").ok()
     assert "'photos/written': the data directory has a different" in restored(pair, status=1)
     assert [pair.here.get(key).body for key in ("changed", "written")] == [b"2", b"by a client"]
+    next_second()
     pair.here.put("changed", b"2", x_amz_tagging="only=here").ok()
-    assert "Restored 2 objects" in restored(pair, "--overwrite")
+    assert "different and newer object" in restored(pair, "--overwrite", status=1)
+    assert "Restored 2 objects" in restored(pair, "--overwrite-newer")
     assert objects(pair.here) == objects(pair.there)
     assert "Restored 0 objects" in restored(pair, "--overwrite")
 

@@ -25,7 +25,7 @@ import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
-from cluster import free_port
+from ports import reserve_port
 from support.mirrors import MIB, Line, report_of, restore, setup_code
 from support.servers import CHANGED, Server, reachable, wait_until
 
@@ -78,7 +78,7 @@ def running(command: list[str], port: int, **variables: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def minio(folder: Path) -> Iterator[Remote]:
-    remote = Remote(free_port())
+    remote = Remote(reserve_port())
     command = [
         "minio",
         "server",
@@ -94,8 +94,8 @@ def minio(folder: Path) -> Iterator[Remote]:
 
 @contextlib.contextmanager
 def garage(folder: Path) -> Iterator[Remote]:
-    remote = Remote(free_port(), "GK" + "1" * 24, "2" * 64, "garage")
-    address = f"127.0.0.1:{free_port()}"
+    remote = Remote(reserve_port(), "GK" + "1" * 24, "2" * 64, "garage")
+    address = f"127.0.0.1:{reserve_port()}"
     (folder / "garage.toml").write_text(f"""
 metadata_dir = "{folder}/garage-meta"
 data_dir = "{folder}/garage-data"

@@ -1,0 +1,196 @@
+"""Restore buckets: create each bucket, hand its keys to threads, and then configure it.
+
+A bucket that a restore has created has a journal, so that a later run can finish it. The settings
+of any other bucket are never changed."""
+
+from __future__ import annotations
+
+import errno
+import functools
+import itertools
+import queue
+import threading
+import time
+from collections.abc import Iterator
+
+import zs3
+
+from ...extensions._mirror.reserved_keys import CONFIGURATION_NAMES, LOCK_NAME
+from ...extensions._mirror.resync import join
+from ...extensions._shared.remote_server import FAILURES, RemoteServer, describe_error
+from .configuration import Configuration
+from .destination import JOURNAL, Destination, Journal
+from .keys import BucketJob, KeyJob
+from .options import Options
+from .report import Count, Report
+from .source import CANNOT_LIST_VERSIONS, SourceBucket
+
+DISK_ERRORS = (errno.ENOSPC, errno.EROFS, getattr(errno, "EDQUOT", errno.ENOSPC))
+
+
+class StoppedError(Exception):
+    """The restore cannot go on. The message says why."""
+
+
+class Restore:
+    """Copies buckets into a data directory, several keys at a time."""
+
+    def __init__(
+        self, client: RemoteServer, destination: Destination, options: Options, report: Report
+    ) -> None:
+        self.client = client
+        self.destination = destination
+        self.options = options
+        self.report = report
+        self._stop_reason = ""
+        self._keys: queue.Queue[KeyJob | None] = queue.Queue(options.jobs * 4)
+        for _ in range(options.jobs):
+            threading.Thread(target=self._work, daemon=True).start()
+
+    def close(self) -> None:
+        """Let the idle threads exit, without waiting for the others."""
+        self._stop_reason = self._stop_reason or "interrupted"
+        for _ in range(min(self.options.jobs, self._keys.maxsize - self._keys.qsize())):
+            self._keys.put_nowait(None)
+
+    def restore_bucket(self, bucket: str) -> None:
+        """Restore one bucket, and report what fails. Raises StoppedError."""
+        try:
+            self._restore_bucket(bucket)
+        except FAILURES as error:
+            self._report_error(bucket, bucket, error)
+        if self._stop_reason:
+            raise StoppedError(self._stop_reason)
+
+    def _restore_bucket(self, bucket: str) -> None:
+        if not zs3.is_bucket_name(bucket):
+            raise ValueError("this is not a valid bucket name in zs3")
+        began = time.time()
+        source = SourceBucket(self.client, bucket, self.options, self.report)
+        keys = source.keys()
+        first = list(itertools.islice(keys, 1))  # fails before anything is created
+        configuration = Configuration(source, self.report) if self.options.configuration else None
+        versioning = self._wanted_versioning(source, configuration)
+        is_new = self.destination.settings(bucket) is None
+        if self.options.writes:
+            self._prepare(bucket, versioning, began + self.client.clock_offset)
+        self._configure(configuration, bucket, [LOCK_NAME])  # before any version gets a lock
+        job = self._describe(source, configuration, versioning)
+        # An empty bucket on the server is more likely an accident than a reason to remove it all.
+        job.may_remove = bool(first) and not is_new and self._may_remove(job)
+        self._restore_keys(job, itertools.chain(first, keys), has_local_keys=not is_new)
+        if self._stop_reason:
+            return
+        if source.may_hide_versions and source.has_shown_version_id:
+            self.report.fail(bucket, CANNOT_LIST_VERSIONS)
+        self._configure(configuration, bucket, list(CONFIGURATION_NAMES[1:]))
+        journal = self.destination.journal(bucket)
+        if self.options.writes and journal and not journal.is_finished:
+            if versioning == zs3.SUSPENDED:
+                self.destination.versions.set_state(bucket, versioning)
+            self.destination.update_journal(bucket, is_finished=True)
+        self.report.add(Count.BUCKETS)
+
+    def _wanted_versioning(self, source: SourceBucket, configuration: Configuration | None) -> str:
+        """Return the versioning state that a new bucket gets."""
+        saved = configuration.versioning() if configuration else None
+        if saved is not None and not self.options.check:
+            return saved
+        return "" if self.options.current_only else source.versioning
+
+    def _prepare(self, bucket: str, versioning: str, now: float) -> None:
+        """Create a bucket, or continue with a bucket that an earlier run has created."""
+        server = str(self.client.endpoint)
+        self.destination.store.create_bucket(bucket, {JOURNAL: Journal(server, now).text()})
+        journal = self.destination.journal(bucket)
+        if journal is None:
+            return
+        if journal.source not in ("", server):
+            self.destination.update_journal(bucket, source="")
+        if versioning and not journal.is_finished:
+            self.destination.versions.set_state(bucket, zs3.ENABLED)
+
+    def _describe(
+        self, source: SourceBucket, configuration: Configuration | None, versioning: str
+    ) -> BucketJob:
+        """Return what the keys need to know about a bucket, which a rehearsal has not created."""
+        settings = self.destination.settings(source.name)
+        journal = self.destination.journal(source.name)
+        if settings is None or (journal and not journal.is_finished and versioning):
+            state = zs3.ENABLED if versioning else ""
+        else:
+            state = self.destination.versions.state(source.name)
+        return BucketJob(
+            source,
+            self.destination,
+            self.options,
+            self.report,
+            configuration,
+            on_error=functools.partial(self._report_error, source.name),
+            versioning=state,
+            exists=settings is not None,
+            has_locks=settings is None or LOCK_NAME in settings,
+            may_remove=False,
+            began=journal.began if journal else 0.0,
+        )
+
+    def _may_remove(self, job: BucketJob) -> bool:
+        """Return whether a bucket is nothing but an earlier restore from the same server."""
+        journal = self.destination.journal(job.source.name)
+        if not journal or journal.source != str(self.client.endpoint):
+            return False
+        if job.versioning and not job.source.versioning:  # the listing lacks noncurrent versions
+            return False
+        return self.destination.is_unused(job.source.name)
+
+    def _configure(
+        self, configuration: Configuration | None, bucket: str, names: list[str]
+    ) -> None:
+        if configuration is None or self.options.check:
+            return
+        for name in names:
+            try:
+                configuration.apply(self.destination, name, self.options.writes)
+            except FAILURES as error:
+                self._report_error(bucket, f"{bucket}?{name}", error)
+
+    def _report_error(self, bucket: str, name: str, error: Exception) -> None:
+        """Report a failure, and stop the restore if everything else would fail too."""
+        if self._stop_reason:
+            return
+        if isinstance(error, OSError) and error.errno in DISK_ERRORS:
+            self._stop_reason = f"cannot write to the data directory: {error.strerror}"
+            return
+        try:
+            self.client.check(bucket)
+        except FAILURES as outage:
+            self._stop_reason = f"{self.client.endpoint}: {describe_error(outage)}"
+            return
+        self.report.fail(name, describe_error(error))
+
+    # --- Keys ---
+
+    def _restore_keys(
+        self, job: BucketJob, keys: Iterator[list[zs3.Version]], has_local_keys: bool
+    ) -> None:
+        """Hand the keys of both sides to the threads, and wait until they are done."""
+        local = self.destination.scan(job.source.name) if has_local_keys else iter(())
+        try:
+            for key, _, remote in join(local, itertools.chain.from_iterable(keys)):
+                if self._stop_reason:
+                    break
+                self._keys.put(KeyJob(job, key, remote))
+        except FAILURES:
+            self._keys.join()
+            raise
+        self._keys.join()
+
+    def _work(self) -> None:
+        while job := self._keys.get():
+            try:
+                if not self._stop_reason:
+                    job.run()
+            except Exception as error:  # a thread that died would leave keys out silently
+                self._report_error(job.bucket, job.name, error)
+            finally:
+                self._keys.task_done()

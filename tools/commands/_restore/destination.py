@@ -1,0 +1,197 @@
+"""The data directory that `zs3 restore` fills. A server may be using it at the same time."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import json
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple, cast
+
+import zs3
+
+from ...extensions._shared.replaced_files import ReplacedFiles
+from .._verify.files import DataDirectory, ReadOnlyStore, StoredFile
+from .._verify.repair import open_for_repair
+from .history import ORIGIN, origin_of, stored_origin
+from .options import Options
+
+JOURNAL = "zs3-restore"  # a bucket setting
+
+
+class Journal(NamedTuple):
+    """What a bucket that a restore has created remembers. Other buckets have no journal."""
+
+    source: str  # the server's URL, or "" once several servers have been restored into the bucket
+    began: float  # by the server's clock
+    is_finished: bool = False
+    digests: Mapping[str, str] = {}  # of the configuration that a restore has applied, by name
+
+    def text(self) -> str:
+        """Return the value of the bucket setting."""
+        return json.dumps(self._asdict() | {"digests": dict(self.digests)})
+
+
+def open_store(directory: str, fsync: bool) -> zs3.FileStore:
+    """Open a standalone data directory, or create it as the server would. Raises OSError."""
+    os.makedirs(directory, exist_ok=True)
+    zs3.check_owner(directory, distributed=False)
+    locks = f"{directory}/.locks"
+    owner = os.stat(locks if os.path.isdir(locks) else directory).st_uid
+    if owner and hasattr(os, "geteuid") and os.geteuid() == 0:
+        advice = f"put sudo -u '#{owner}' before the command"
+        raise OSError(0, f"its owner could not use files that root creates; {advice}")
+    if not os.path.exists(f"{directory}/.meta"):
+        os.makedirs(f"{directory}/{zs3.AS_S3}")
+    return open_for_repair(directory, fsync)
+
+
+class Destination:
+    """A data directory. With --dry-run, it is only read. Methods raise OSError or S3Error."""
+
+    def __init__(self, options: Options) -> None:
+        self.root = os.path.abspath(options.data_dir)
+        self.directory = DataDirectory(self.root)
+        self.replaced = ReplacedFiles(self.root)
+        self._is_ignored = options.check
+        if options.writes:
+            self.store = open_store(self.root, options.fsync)
+        else:
+            if not options.check and os.path.lexists(self.root):
+                zs3.check_owner(self.root, distributed=False)
+            self.store = ReadOnlyStore(self.directory)
+        self.versions = cast(zs3.Versions, self.store.versions)
+        self._files = cast(Any, self.store.files)
+        # The store takes its dates from now(), so each thread sets the date of what it writes.
+        self._clock = threading.local()
+        self._files.now = lambda: getattr(self._clock, "nanoseconds", 0) or time.time_ns()
+
+    def close(self) -> None:
+        self.store.close()
+
+    # --- Buckets ---
+
+    def settings(self, bucket: str) -> Mapping[str, str] | None:
+        """Return a bucket's configuration, or None if the bucket does not exist."""
+        info = None if self._is_ignored else zs3.existing(self.store.stat_bucket, bucket)
+        return info.settings if info else None
+
+    def journal(self, bucket: str) -> Journal | None:
+        """Return a bucket's journal, or None if no restore has created the bucket."""
+        text = (self.settings(bucket) or {}).get(JOURNAL)
+        return Journal(**json.loads(text)) if text else None
+
+    def update_journal(self, bucket: str, **fields: Any) -> None:
+        """Change some fields of an existing journal."""
+        if journal := self.journal(bucket):
+            self.store.change(bucket, "", JOURNAL, journal._replace(**fields).text())
+
+    def scan(self, bucket: str) -> Iterator[zs3.Version]:
+        """Yield all versions in a bucket, sorted by key and then newest first."""
+        if self.versions.state(bucket):
+            return self.versions.scan(bucket, "", "", "", "")
+        return (zs3.Version(info.key, info) for info in self.store.scan(bucket, "", "", ""))
+
+    def is_unused(self, bucket: str) -> bool:
+        """Return whether a bucket has only restored versions, and is not the source of a mirror."""
+        return not os.path.exists(f"{self.root}/.mirror") and all(
+            map(stored_origin, self.scan(bucket))
+        )
+
+    # --- Reading versions ---
+
+    def versions_of(self, bucket: str, key: str) -> list[zs3.Version]:
+        """Return the versions of a key, oldest first."""
+        if not self.versions.state(bucket):
+            info = zs3.existing(self.store.stat_object, bucket, key)
+            return [zs3.Version(key, info)] if info else []
+        if self.versions.find(bucket, key, "") is None:
+            return []
+        listing = self.versions.scan(bucket, key, "", "", "")
+        return list(itertools.takewhile(lambda version: version.key == key, listing))[::-1]
+
+    def file_of(self, bucket: str, version: zs3.Version) -> StoredFile:
+        """Return the file of a version. Raises NoSuchKey if it has just been moved or deleted."""
+        place = bucket, version.key
+        if not version.is_latest:
+            place = self._files.saved_place(bucket, version.key, version.mark)
+        path = next(filter(os.path.isfile, self._files.paths(*place)), None)
+        if path is None:
+            raise zs3.S3Error("NoSuchKey", "A client has just changed this key.")
+        return StoredFile(bucket, version.key, "" if version.is_latest else version.id, path, place)
+
+    def view_of(self, bucket: str, version: zs3.Version) -> zs3.Store:
+        """Return a store in which a version's key refers to that version."""
+        if self.versions.state(bucket):
+            return self.versions.select(bucket, version.key, version.id)
+        return self.store
+
+    # --- Changing versions ---
+
+    @contextlib.contextmanager
+    def _dated(self, remote: zs3.Version) -> Iterator[int]:
+        """Give what this thread writes the date of a remote version. Yields it in nanoseconds."""
+        self._clock.nanoseconds = round(remote.info.modified * 1e6) * 1000
+        try:
+            yield self._clock.nanoseconds
+        finally:
+            self._clock.nanoseconds = 0
+
+    def add_current(
+        self,
+        bucket: str,
+        remote: zs3.Version,
+        fill: Callable[[int], zs3.ObjectInfo],
+        before: zs3.ObjectInfo | None,
+    ) -> zs3.ObjectInfo:
+        """Store a key's current object, unless that is no longer `before`."""
+        with self._dated(remote):
+            return self.store.write(bucket, remote.key, unless_changed(before), fill)
+
+    def add_noncurrent(
+        self, bucket: str, remote: zs3.Version, fill: Callable[[int], zs3.ObjectInfo]
+    ) -> None:
+        """Store a noncurrent version. Its date gives its place in the key's history."""
+        with self._dated(remote) as nanoseconds:
+            name = zs3.new_name(nanoseconds)
+            self._files.make_place(bucket)
+            place: tuple[str, str] = self._files.saved_place(bucket, remote.key, name)
+
+            def fill_named(file: int) -> zs3.ObjectInfo:
+                info = fill(file)
+                info.key = place[1]
+                info.headers |= zs3.name_header(name, remote.key)
+                return info
+
+            self.store.write(*place, zs3.NO_CONDITION, fill_named)
+
+    def add_marker(self, bucket: str, remote: zs3.Version, before: zs3.ObjectInfo | None) -> None:
+        """Add a delete marker, unless the key's current object is no longer `before`."""
+        files = self._files
+        with self._dated(remote), self.store.lock(bucket, remote.key):
+            unless_changed(before).check(files.find(bucket, remote.key, files.stat))
+            files.delete(bucket, remote.key)
+            place = files.saved_place(bucket, remote.key, files.saved(bucket, remote.key)[0])
+            files.find(
+                *place, functools.partial(files.change, name=ORIGIN, value=origin_of(remote))
+            )
+
+    def remove(self, bucket: str, version: zs3.Version) -> None:
+        """Permanently delete a version, unless a client has replaced it."""
+        condition = zs3.NO_CONDITION if version.is_marker else unless_changed(version.info)
+        self.view_of(bucket, version).delete_object(bucket, version.key, condition)
+
+
+def unless_changed(before: zs3.ObjectInfo | None) -> zs3.Condition:
+    """Return a condition that raises ValueError if a client has written the object meanwhile."""
+
+    def check(current: zs3.ObjectInfo | None) -> None:
+        states = [info and (info.etag, info.modified) for info in (before, current)]
+        if states[0] != states[1]:
+            raise ValueError("a client wrote this key during the restore")
+
+    return zs3.Condition(guards=(check,))

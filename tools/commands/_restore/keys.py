@@ -1,0 +1,385 @@
+"""Restore one key.
+
+A local file is replaced only by a verified download, and only after it has been moved aside. Who
+wrote the key's latest local version decides what else is needed:
+
+    an earlier restore                       nothing
+    a client, before the server's version    --overwrite
+    a client, after the server's version     --overwrite-newer
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+import zs3
+
+from ...extensions._mirror.reserved_keys import LEGAL_HOLD, RETENTION
+from ...extensions._shared.remote_server import FAILURES, md5_of
+from ...extensions._shared.uploader import has_same_metadata, tags_of
+from .._verify.files import State, check_file
+from .._verify.repair import Repairer, RepairError
+from .configuration import Configuration, Lock, digest, is_stronger
+from .destination import Destination
+from .download import Downloader
+from .history import ORIGIN, Plan, find_copies, is_same, make_plan, origin_of, stored_origin
+from .options import Options
+from .report import Count, Report
+from .source import SourceBucket
+
+# A stored header with digests of the tags that a restore has set. Other tags are a client's.
+RESTORED_TAGS = "zs3-restored-tags"
+
+
+@dataclass
+class BucketJob:
+    """What the keys of a bucket share."""
+
+    source: SourceBucket
+    destination: Destination
+    options: Options
+    report: Report
+    configuration: Configuration | None
+    on_error: Callable[[str, Exception], None]  # reports the name of what failed
+    versioning: str  # the state of the local bucket while its keys are restored
+    exists: bool  # False if this run only pretends to create the bucket
+    has_locks: bool  # the local bucket uses Object Lock
+    may_remove: bool  # restored versions may go once the server no longer has them
+    began: float  # when the first restore into this bucket began, or 0
+
+
+class KeyJob:
+    """Restores one key. `remote` has its versions on the server, oldest first."""
+
+    def __init__(self, job: BucketJob, key: str, remote: list[zs3.Version]) -> None:
+        self.job = job
+        self.source = job.source
+        self.destination = job.destination
+        self.options = job.options
+        self.report = job.report
+        self.bucket = job.source.name
+        self.key = key
+        self.name = f"{self.bucket}/{key}"
+        self.remote = remote
+        self.local: list[zs3.Version] = []
+        self.current: zs3.ObjectInfo | None = None  # the local object, as this job expects it
+        self.locks: dict[str, Lock] = {}  # by remote version ID
+        self.is_plain_copy = False  # a file without metadata has the server's content
+        self.is_present = True
+
+    def run(self) -> None:
+        """Restore the key, and report the versions that fail. Raises one of FAILURES."""
+        zs3.check_key(self.key)
+        if self.job.exists:
+            self._set_local(self.destination.versions_of(self.bucket, self.key))
+        if self.job.may_remove and self._find_stale():
+            self.remote = self.source.versions_of(self.key)  # one listing is too little evidence
+            self._remove(self._find_stale())
+        wanted = self._wanted()
+        if not wanted:
+            self.report.add(Count.ONLY_LOCAL, self.current is not None)
+            return
+        if self.job.configuration and self.job.has_locks:
+            self.locks = self.job.configuration.locks(self.remote)
+        plan = make_plan(self._with_matching_etag(wanted[-1]), wanted)
+        for local, remote in plan.copies:
+            if not local.is_marker:
+                self._for_version(remote, functools.partial(self._update, local, remote))
+        if not plan.newer and self._differs(self.local[-1], wanted[-1]):
+            is_foreign = not stored_origin(self.local[-1])
+            plan = plan._replace(newer=wanted[-1:], is_conflict=is_foreign)
+        for version in plan.older:
+            self._for_version(version, functools.partial(self._copy, version, is_current=False))
+        if plan.newer and self._may_extend(plan):
+            self._extend(plan)
+        self.report.add(Count.PRESENT, self.is_present)
+
+    def _set_local(self, versions: list[zs3.Version]) -> None:
+        self.local = versions
+        is_live = versions and versions[-1].is_latest and not versions[-1].is_marker
+        self.current = versions[-1].info if is_live else None
+
+    def _wanted(self) -> list[zs3.Version]:
+        """Return the remote versions that the bucket should get."""
+        if self.job.versioning and not self.options.current_only:
+            return self.remote
+        wanted = [version for version in self.remote[-1:] if not version.is_marker]
+        if not self.options.current_only:
+            objects = sum(not version.is_marker for version in self.remote)
+            self.report.add(Count.NONCURRENT, objects - len(wanted))
+        return wanted
+
+    def _for_version(self, remote: zs3.Version, action: Callable[[], None]) -> None:
+        """Run an action and report its failure. The other versions are still worth having."""
+        try:
+            action()
+        except (*FAILURES, RepairError) as error:
+            self.is_present = False
+            self.job.on_error(
+                f"{self.name} (version {remote.id})" if remote.id else self.name, error
+            )
+
+    def _set_aside(self, local: zs3.Version, verb: str) -> None:
+        """Keep the file of a version that is about to be replaced or removed, and say where."""
+        self.is_present = False
+        self.report.add(Count.SET_ASIDE)
+        if self.options.dry_run:
+            self.report.say(f"would {verb}: {self.name!r}")
+            return
+        file = self.destination.file_of(self.bucket, local)
+        path = self.destination.replaced.keep_file(file.path, self.bucket, self.key)
+        self.report.say(f"{verb}: {self.name!r}: the local file is now {path!r}")
+
+    # --- Versions that the server no longer has ---
+
+    def _find_stale(self) -> list[zs3.Version]:
+        """Return the copies from earlier runs that a first run would not make now."""
+        if not self.job.versioning:  # if the key has an object, a download replaces the copy
+            is_deleted = not self.remote or self.remote[-1].is_marker
+            return list(filter(stored_origin, self.local)) if is_deleted else []
+        kept = set(find_copies(self.local, self.remote).values())
+        return [
+            version
+            for at, version in enumerate(self.local)
+            if at not in kept
+            and stored_origin(version)
+            and {RETENTION, LEGAL_HOLD}.isdisjoint(version.info.headers)
+        ]
+
+    def _remove(self, stale: list[zs3.Version]) -> None:
+        for version in stale:  # oldest first, so that no file moves
+            if not version.is_marker:
+                self._set_aside(version, "remove")
+            if self.options.writes:
+                self.destination.remove(self.bucket, version)
+        if self.options.writes:
+            self._set_local(self.destination.versions_of(self.bucket, self.key))
+        else:
+            self._set_local([version for version in self.local if version not in stale])
+
+    # --- Versions that are already there ---
+
+    def _with_matching_etag(self, latest: zs3.Version) -> list[zs3.Version]:
+        """Return the local versions. The latest gets the remote ETag if it has the same content.
+
+        A file without metadata, joined parts and SSE-KMS all lead to different ETags."""
+        own = self.current
+        if not own or own.size != latest.info.size or own.wrong_size is not None:
+            return self.local
+        if latest.is_marker or stored_origin(self.local[-1]) or is_same(self.local[-1], latest):
+            return self.local
+        _, content = self.destination.store.open_object(self.bucket, self.key)
+        with contextlib.closing(content):
+            md5 = md5_of(content.chunks(0, own.size))
+        if md5.hex() != latest.info.etag and md5 != md5_of(self.source.content(latest)):
+            return self.local
+        self.is_plain_copy = own.etag.endswith(zs3.NO_RECORD)
+        headers = {name: value for name, value in own.headers.items() if name != ORIGIN}
+        info = replace(own, etag=latest.info.etag, headers=headers)
+        return [*self.local[:-1], self.local[-1]._replace(info=info)]
+
+    def _update(self, local: zs3.Version, remote: zs3.Version) -> None:
+        """Make sure that a copy is intact, and has the tags and the lock that it should have."""
+        self._repair(local)
+        if self.source.may_hide_versions:
+            self.source.head(remote)  # shows whether the bucket has versioning
+        changes = self._new_tags(local, remote) if stored_origin(local) else {}
+        for name, value in self.locks.get(remote.id, {}).items():
+            if is_stronger(name, value, local.info.headers.get(name, "")):
+                changes[name] = value
+        self.report.add(Count.UPDATED, bool(changes))
+        if self.options.writes:
+            for name, value in changes.items():
+                self.destination.view_of(self.bucket, local).change(
+                    self.bucket, self.key, name, value
+                )
+        local.info.headers.update(changes)
+
+    def _repair(self, local: zs3.Version) -> None:
+        file = self.destination.file_of(self.bucket, local)
+        result = check_file(self.destination.directory, file, lambda _size: None)
+        if result is None or result.state is State.UNREADABLE:
+            raise ValueError(
+                f"cannot read its local copy: {result.reason if result else 'it is gone'}"
+            )
+        if result.state is not State.CORRUPTED:
+            return
+        if self.options.dry_run:
+            self._set_aside(local, "repair")
+            return
+        self.is_present = False
+        repairer = Repairer(
+            self.destination.store,
+            self.source.client,
+            self.destination.replaced,
+            self.report.add_bytes,
+        )
+        try:
+            path = repairer.repair(file, result)
+        except RepairError as error:
+            if not (self.options.keep_mismatched and stored_origin(local)):
+                raise RepairError(f"its local copy is corrupted, and {error}") from None
+            self.report.add(Count.MISMATCHED)
+            return
+        self.report.add(Count.SET_ASIDE)
+        self.report.say(f"repair: {self.name!r}: the corrupted local file is now {path!r}")
+
+    def _new_tags(self, local: zs3.Version, remote: zs3.Version) -> dict[str, str]:
+        """Return the stored headers that update a copy's tags, unless a client has changed them."""
+        own = local.info.headers.get(zs3.TAGS, "")
+        restored = local.info.headers.get(RESTORED_TAGS, digest(b""))
+        tags = self.source.tags(remote) if digest(own.encode()) in restored else None
+        if tags is None or tags_in(tags) == tags_in(own):
+            return {}
+        # Both digests count, in case the run is interrupted between the two changes.
+        return {RESTORED_TAGS: f"{digest(own.encode())} {digest(tags.encode())}", zs3.TAGS: tags}
+
+    def _differs(self, local: zs3.Version, remote: zs3.Version) -> bool:
+        """Return whether a current object with the right content should be copied again."""
+        if local.is_marker:
+            return False
+        # Dates have whole seconds, so an object can have changed in the second of its download.
+        is_recent = remote.id in ("", "null") and remote.info.modified >= self.job.began - 2
+        if not (self.options.overwrite or (is_recent and stored_origin(local))):
+            return False
+        if self.is_plain_copy or not has_same_metadata(local.info, self.source.head(remote)):
+            return True
+        tags = self.source.tags(remote) if self.options.overwrite else None
+        return tags is not None and tags_in(tags) != tags_of(local.info)
+
+    # --- Missing versions ---
+
+    def _may_extend(self, plan: Plan) -> bool:
+        """Return whether the missing versions may go on top. Raises ValueError for a conflict."""
+        if not self.local or stored_origin(self.local[-1]) or self.is_plain_copy:
+            return True
+        latest = plan.newer[-1]
+        modified = self.local[-1].info.modified
+        if is_same(self.local[-1], latest) and not latest.is_marker:
+            modified = int(modified)  # it may be the original, and the server's date is rounded
+        is_newer = modified > latest.info.modified - self.source.client.clock_offset
+        if self.options.overwrite_newer or not (is_newer or plan.is_conflict):
+            return True
+        if self.options.overwrite:
+            if not is_newer:
+                return True
+        elif any(remote == latest for _, remote in plan.copies):
+            self.report.say(f"kept: {self.name!r}: the data directory has a later version too")
+            return False
+        if is_newer:
+            raise ValueError(
+                "the data directory has a different and newer object, which was kept;"
+                " --overwrite-newer replaces it"
+            )
+        raise ValueError("the data directory has a different object; --overwrite replaces it")
+
+    def _extend(self, plan: Plan) -> None:
+        """Put the missing versions on top of the key's history."""
+        newer = plan.newer
+        if self.job.versioning == zs3.SUSPENDED:  # each write would replace the previous write
+            # So does this one, so a null version that is still wanted needs another copy.
+            displaced = [remote for local, remote in plan.copies if local.id == "null"]
+            for version in (*displaced, *newer[:-1]):
+                if not version.is_marker and version != newer[-1]:
+                    self._for_version(version, functools.partial(self._copy, version, False))
+            newer = newer[-1:]
+        for version in newer:
+            if version.is_marker:
+                self._for_version(version, functools.partial(self._add_marker, version))
+            else:
+                self._for_version(version, functools.partial(self._copy, version, is_current=True))
+
+    def _displaced(self) -> zs3.Version | None:
+        """Return the local version whose file the next write or delete marker would destroy."""
+        if self.job.versioning == zs3.ENABLED or (self.is_plain_copy and not self.job.versioning):
+            return None
+        return next((own for own in self.local if own.id == "null" and not own.is_marker), None)
+
+    def _announce(self) -> None:
+        """Name a client's object that is about to be replaced, and keep what would be lost."""
+        if displaced := self._displaced():
+            self._set_aside(displaced, "replace")
+        elif self.current and self.local and not stored_origin(self.local[-1]):
+            verb = "would replace" if self.options.dry_run else "replace"
+            fate = "becomes a noncurrent version" if self.job.versioning else "has the same content"
+            self.report.say(f"{verb}: {self.name!r}: the local object {fate}")
+        self.local = []
+
+    def _add_marker(self, marker: zs3.Version) -> None:
+        self.is_present = False
+        self._announce()
+        if self.options.writes:
+            self.destination.add_marker(self.bucket, marker, self.current)
+        self.current = None
+        self.report.add(Count.MARKERS)
+
+    def _copy(self, version: zs3.Version, is_current: bool) -> None:
+        """Download a version. It becomes the key's current object, or a noncurrent version."""
+        self.is_present = False
+        if self.options.dry_run:
+            if is_current:
+                self._announce()
+            self.report.say(
+                f"would copy: {self.name!r}"
+                + ("" if version.is_latest else f" (version {version.id})")
+            )
+            self.report.add_bytes(version.info.size)
+        else:
+            fill = functools.partial(self._download, version, is_current)
+            if self.options.check:
+                fill(None)
+            elif is_current:
+                self.current = self.destination.add_current(
+                    self.bucket, version, fill, self.current
+                )
+            else:
+                self.destination.add_noncurrent(self.bucket, version, fill)
+        self.report.add(Count.OBJECTS)
+
+    def _download(self, version: zs3.Version, is_current: bool, file: int | None) -> zs3.ObjectInfo:
+        """Download and verify a version, into a file if there is one. Return its metadata."""
+        remote = self.source.head(version)
+        headers = self._stored_headers(version, remote)
+
+        def write(block: memoryview) -> None:
+            if file is not None:
+                zs3.write_all(file, block)
+            self.report.add_bytes(len(block))
+
+        keeps_mismatch = self.options.keep_mismatched and not (is_current and self._displaced())
+        downloader = Downloader(self.source.client, self.bucket, remote, version.id)
+        download = downloader.read(write, file, keeps_mismatch)
+        if download.mismatch:
+            self.report.add(Count.MISMATCHED)
+            self.report.say(f"mismatch: {self.name!r}: {download.mismatch}")
+        elif not download.is_verified:
+            self.report.add(Count.UNVERIFIED)
+        if is_current:
+            self._announce()
+        parts = tuple(map(zs3.PartInfo, download.part_sizes))
+        info = zs3.ObjectInfo(self.key, remote.size, download.etag, 0.0, headers, parts=parts)
+        if download.checksums:
+            return replace(info, checksums=dict(download.checksums), checksum_type="FULL_OBJECT")
+        return info
+
+    def _stored_headers(self, version: zs3.Version, remote: zs3.ObjectInfo) -> dict[str, str]:
+        """Return the metadata, tags and lock of a remote version, as zs3 stores them."""
+        headers = {
+            name: value
+            for name, value in remote.headers.items()
+            if name.startswith("x-amz-meta-") or (value and name in zs3.STORED_HEADERS)
+        }
+        if tags := self.source.tags(version):
+            headers |= {zs3.TAGS: tags, RESTORED_TAGS: digest(tags.encode())}
+        is_locked = RETENTION in remote.headers or remote.headers.get(LEGAL_HOLD) == "ON"
+        if is_locked and self.options.writes and not self.job.configuration:
+            self.report.add(Count.LOCKED)
+        return headers | self.locks.get(version.id, {}) | {ORIGIN: origin_of(version)}
+
+
+def tags_in(text: str) -> dict[str, str]:
+    """Return the tags in a stored header."""
+    return dict(zs3.split_query(text))

@@ -1,0 +1,126 @@
+"""Count and print what `zs3 restore` does, and what it leaves out."""
+
+from __future__ import annotations
+
+import enum
+import threading
+from collections import Counter
+
+from .._shared.formatting import plural
+from .._shared.progress import ProgressLine
+from .options import Options
+
+LOG_PROGRESS_SECONDS = 10.0
+
+
+class Count(enum.Enum):
+    """What the report counts."""
+
+    BUCKETS = enum.auto()
+    OBJECTS = enum.auto()
+    MARKERS = enum.auto()
+    BYTES = enum.auto()
+    PRESENT = enum.auto()
+    UPDATED = enum.auto()
+    SET_ASIDE = enum.auto()
+    UNVERIFIED = enum.auto()
+    MISMATCHED = enum.auto()
+    NONCURRENT = enum.auto()
+    LOCKED = enum.auto()
+    ONLY_LOCAL = enum.auto()
+    FAILED = enum.auto()
+
+
+# The lines of the summary after the first: a noun to count, and what to say. {was} agrees with it.
+SUMMARY_LINES = {
+    Count.PRESENT: ("key", "{was} already present."),
+    Count.UPDATED: ("object", "{was} updated with the server's tags or locks."),
+    Count.SET_ASIDE: ("file", "{was} moved to .replaced in the data directory; see above."),
+    Count.UNVERIFIED: ("object", "could only be checked by size."),
+    Count.MISMATCHED: ("object", "{was} kept despite a mismatch. `zs3 verify` reports them."),
+    Count.NONCURRENT: ("noncurrent version", "{was} not restored: the bucket has no versioning."),
+    Count.LOCKED: ("object", "{was} restored WITHOUT Object Lock retention or legal hold."),
+    Count.ONLY_LOCAL: ("object", "{was} found only in the data directory, and left there."),
+}
+NO_CONFIGURATION = (
+    "Bucket policies, CORS rules, lifecycle rules and Object Lock settings were not restored."
+    " --configuration copies them."
+)
+
+
+class Report:
+    """The result so far. Thread-safe."""
+
+    def __init__(self, options: Options) -> None:
+        self.counts: Counter[Count] = Counter()
+        self._options = options
+        self._notes: dict[str, None] = {}  # an ordered set
+        self._progress = ProgressLine(self._describe_progress, LOG_PROGRESS_SECONDS)
+        self._lock = threading.Lock()  # guards the counts and the notes
+
+    def _describe_progress(self, seconds: float) -> str:
+        mebibytes = self.counts[Count.BYTES] / 2**20
+        verb = "copied" if self._options.writes else "checked"
+        return (
+            f"{plural(self.counts[Count.OBJECTS], 'object')} {verb},"
+            f" {self.counts[Count.PRESENT]:,} already present,"
+            f" {mebibytes:.1f} MiB at {mebibytes / seconds:.1f} MiB/s"
+        )
+
+    def add(self, count: Count, number: int = 1) -> None:
+        """Add to a count."""
+        with self._lock:
+            self.counts[count] += number
+        self._progress.update()
+
+    def add_bytes(self, size: int) -> None:
+        """Count a block that has been downloaded."""
+        self.add(Count.BYTES, size)
+
+    def say(self, text: str) -> None:
+        """Print a line now."""
+        self._progress.say(text)
+
+    def note(self, text: str) -> None:
+        """Add a line to the summary, unless it has that line."""
+        with self._lock:
+            self._notes[text] = None
+
+    def fail(self, name: str, reason: str) -> None:
+        """Report something that is missing from the result."""
+        self.add(Count.FAILED)
+        label = "not restored" if self._options.writes else "not restorable"
+        self.say(f"{label}: {name!r}: {reason}")
+
+    def summary_lines(self) -> list[str]:
+        """Return the totals, and what was left out."""
+        counts = self.counts
+        options = self._options
+        verb = "Checked" if options.check else "Restored"
+        if options.dry_run:
+            verb = "Nothing was changed. A real run would restore"
+        versions = "or version" if counts[Count.OBJECTS] == 1 else "and versions"
+        lines = [
+            f"{verb} {plural(counts[Count.OBJECTS], 'object')} {versions}"
+            f" ({counts[Count.BYTES] / 2**20:.1f} MiB) and"
+            f" {plural(counts[Count.MARKERS], 'delete marker')} in"
+            f" {plural(counts[Count.BUCKETS], 'bucket')}."
+        ]
+        for count, (noun, text) in SUMMARY_LINES.items():
+            if counts[count]:
+                was = "was" if counts[count] == 1 else "were"
+                if options.dry_run and count is not Count.PRESENT:
+                    was = "would be"
+                lines.append(f"{plural(counts[count], noun)} {text.format(was=was)}")
+        if options.current_only:
+            lines.append("Noncurrent versions and delete markers were left out.")
+        if options.no_tags:
+            lines.append("Tags were left out.")
+        if not (options.configuration or options.check):
+            lines.append(NO_CONFIGURATION)
+        lines += self._notes
+        if failed := counts[Count.FAILED]:
+            was = "was" if failed == 1 else "were"
+            verdict = f"{was} NOT restored" if options.writes else "could NOT be restored"
+            lines.append(f"{failed:,} {verdict}; see above.")
+        return lines

@@ -1,0 +1,144 @@
+"""A bucket on the S3 server that `zs3 restore` reads. Nothing here changes the server."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from urllib.parse import quote, urlencode
+
+import zs3
+
+from ...extensions._mirror.reserved_keys import PROBE_KEY, is_reserved
+from ...extensions._shared.remote_server import GENERATION, RemoteError, RemoteServer
+from .download import EMPTY_MD5
+from .history import with_distinct_dates
+from .options import Options
+from .report import Report
+
+HISTORY_PAGE_ITEMS = 50
+CANNOT_LIST_VERSIONS = (
+    "the server did not allow listing its versions, so only current objects were copied. Grant"
+    " s3:ListBucketVersions and s3:GetObjectVersion, or use --current-only"
+)
+
+
+def in_order(versions: list[zs3.Version]) -> list[zs3.Version]:
+    """Return the listed versions of a key, oldest first."""
+    ordered = versions[::-1]
+    if not ordered[0].id.startswith(GENERATION):
+        return ordered
+    # Google lists them oldest first, and a deleted key just has no latest version.
+    ordered.sort(key=lambda each: (each.is_latest, each.info.modified))
+    last = ordered[-1]
+    if not last.is_latest:
+        date = last.since if last.since < math.inf else last.info.modified
+        info = zs3.ObjectInfo(last.key, 0, "", date)
+        ordered.append(zs3.Version(last.key, info, id="deleted", is_marker=True))
+    return ordered
+
+
+class SourceBucket:
+    """Lists and reads one bucket. Thread-safe. Methods raise one of FAILURES."""
+
+    def __init__(self, client: RemoteServer, name: str, options: Options, report: Report) -> None:
+        self.client = client
+        self.name = name
+        self._options = options
+        self._report = report
+        self._has_tags = not options.no_tags
+        self.versioning = ""  # ENABLED, SUSPENDED, or "" if only current objects are listed
+        self.may_hide_versions = False  # the server did not allow listing versions
+        self.has_shown_version_id = False
+        if options.as_of is not None or not options.current_only:
+            self.versioning = self._find_versioning()
+        if options.as_of is not None and not self.versioning:
+            raise ValueError("--as-of needs a bucket with versioning, and permission to list that")
+
+    def _find_versioning(self) -> str:
+        """Return the versioning state, as far as the credentials can find out and use it."""
+        state = None
+        try:
+            state = self.client.versioning(self.name)
+        except RemoteError as error:
+            if error.status != 403 or error.is_about_credentials:
+                raise
+        if state == "":
+            return ""
+        try:
+            listing = self.client.scan(self.name, versions=True, page_items=1 if state else 1000)
+            if state:
+                next(listing, None)
+                return state
+            return zs3.ENABLED if any(each.id not in ("", "null") for each in listing) else ""
+        except RemoteError as error:
+            if not (error.status == 403 or error.is_unsupported) or error.is_about_credentials:
+                raise
+        self.may_hide_versions = True
+        self.has_shown_version_id = bool(state)
+        self._report.note(
+            f"The server did not allow listing the versions in {self.name}, so any noncurrent"
+            " versions were left out."
+        )
+        return ""
+
+    def keys(self, prefix: str = "") -> Iterator[list[zs3.Version]]:
+        """Yield the versions of each key, oldest first. With --as-of, later ones are left out."""
+        page_items = HISTORY_PAGE_ITEMS if prefix else 1000
+        listing = self.client.scan(self.name, prefix, bool(self.versioning), page_items)
+        as_of = math.inf if self._options.as_of is None else self._options.as_of
+        for key, group in itertools.groupby(listing, lambda version: version.key):
+            if is_reserved(key):
+                continue
+            versions = in_order(list(group))
+            if PROBE_KEY.fullmatch(key) and not any(each.info.size for each in versions):
+                continue
+            if versions := [each for each in versions if each.info.modified <= as_of]:
+                yield with_distinct_dates(versions)
+
+    def versions_of(self, key: str) -> list[zs3.Version]:
+        """List one key again. Raises ValueError if the server has it, but does not list it."""
+        versions = next(self.keys(key), [])
+        if versions and versions[0].key == key:
+            return versions
+        if self._options.as_of is None and self.client.head(self.name, key):
+            raise ValueError("the server has this key, but leaves it out of its listings")
+        return []
+
+    def head(self, version: zs3.Version) -> zs3.ObjectInfo:
+        """Return the metadata of a listed version."""
+        found = self.client.head(self.name, version.key, version.id)
+        if found is None:
+            raise ValueError("it is in the server's listing, but the server cannot find it")
+        if found.headers.get(zs3.VERSION_ID, "null") != "null":
+            self.has_shown_version_id = True
+        if found.size == 0 and version.info.etag == EMPTY_MD5:
+            return replace(found, etag=EMPTY_MD5)  # MinIO encrypts the ETag of a folder marker
+        if version.info.etag and found.etag != version.info.etag:
+            raise ValueError(
+                "the server returned another object than it listed; it may have changed"
+            )
+        return found
+
+    def tags(self, version: zs3.Version) -> str | None:
+        """Return a version's tags as zs3 stores them, or None if tags are not restored."""
+        # The header x-amz-tagging-count is no shortcut: S3 omits it if we may not read tags.
+        if not self._has_tags:
+            return None
+        try:
+            tags = self.client.get_tags(self.name, version.key, version.id)
+        except RemoteError as error:
+            if error.status != 403:
+                raise
+            text = f"cannot read its tags ({error}); --no-tags restores objects without them"
+            raise ValueError(text) from None
+        if tags is None:
+            self._has_tags = False
+            self._report.note("The server does not support tags, so none were restored.")
+            return None
+        return urlencode(tags, quote_via=quote)
+
+    def content(self, version: zs3.Version) -> Iterable[bytes]:
+        """Yield the content of a listed version, without verifying it."""
+        return self.client.download(self.name, version.key, version.info.etag, version.id)

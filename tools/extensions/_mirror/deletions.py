@@ -1,0 +1,154 @@
+"""Holds each deletion back until the earlier writes of its bucket are on the target.
+
+A rename is a copy and a deletion, and restic writes a new pack before it deletes the old packs. If
+the deletion arrived first, the target would lack data that it had, and that the source still has.
+
+    Queue:   1 write b   2 delete a   3 write c   4 delete b        (a was renamed to b, then to c)
+
+Deletion 2 waits for write 1. But b is gone by now, so write 1 is held together with deletion 4,
+which waits for write 3. In this way, deletion 2 waits until c has arrived.
+
+A write that the target keeps rejecting must not hold deletions back forever. If the target can
+never store its object, it holds back only the deletion of the key from which it was copied. After
+MAX_HOLD_SECONDS, it holds back nothing.
+
+This file is bookkeeping only. It uses no disk, network or lock, and it orders changes by their
+position in the queue, not by the clock."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import time
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+
+from .reserved_keys import is_reserved
+from .sync import DELETION, TAGGING, Change
+
+MAX_HOLD_SECONDS = 7 * 86_400.0
+CONVINCING_REJECTIONS = 5  # in a row; fewer could be an accident
+
+Place = tuple[str, str]  # a bucket and a key
+
+
+@dataclass(slots=True)
+class Write:
+    """A queued write that the target does not have yet."""
+
+    change: Change
+    rejections: int = 0
+    is_unstorable: bool = False
+
+    def is_overdue(self) -> bool:
+        """Return whether deletions have waited long enough for this write."""
+        is_old = time.time() - self.change.queued > MAX_HOLD_SECONDS
+        return is_old and self.rejections >= CONVINCING_REJECTIONS
+
+
+@dataclass(slots=True)
+class Hold:
+    """The changes of a key that no longer has an object, by the names of their queue entries."""
+
+    changes: Mapping[str, Change]
+    until: float  # it waits for the writes before this position; infinite until the next listing
+
+
+class DeletionOrder:
+    """Knows the entries of both queues, and decides which deletions may be sent."""
+
+    def __init__(self) -> None:
+        self._numbers = itertools.count(1)
+        self._positions: dict[str, int] = {}  # by name, of all known entries
+        self._unread: set[str] = set()  # any of them may be a write
+        self._writes: dict[str, Write] = {}
+        self.holds: dict[Place, Hold] = {}
+        self.held_names: set[str] = set()
+
+    def names(self) -> set[str]:
+        """Return the names of the known entries."""
+        return set(self._positions)
+
+    def open_holds(self) -> list[Hold]:
+        """Return the holds that wait for a listing. Call this before the listing begins."""
+        return [hold for hold in self.holds.values() if hold.until == math.inf]
+
+    def note_listing(self, names: Iterable[str], open_holds: Iterable[Hold] = ()) -> None:
+        """Learn the entries of a queue, oldest first."""
+        for name in names:
+            if name not in self._positions:
+                self._positions[name] = next(self._numbers)
+                self._unread.add(name)
+        for hold in open_holds:
+            hold.until = next(self._numbers)
+
+    def note_change(self, name: str, change: Change) -> None:
+        """Learn what an entry says. An entry that no listing showed comes before all others."""
+        self._positions.setdefault(name, 0)
+        self._unread.discard(name)
+        if change.key and change.kind not in (DELETION, TAGGING) and not is_reserved(change.key):
+            self._writes.setdefault(name, Write(change))
+
+    def note_rejection(self, name: str, is_permanent: bool) -> None:
+        """Learn that the target has rejected an entry, perhaps for a reason that cannot pass."""
+        if write := self._writes.get(name):
+            write.rejections += 1
+            write.is_unstorable = is_permanent and write.rejections >= CONVINCING_REJECTIONS
+
+    def skip(self, name: str) -> None:
+        """Forget a listed entry whose change is unfinished. It is renamed when it is finished."""
+        if name in self._unread:
+            self.forget(name)
+
+    def forget(self, name: str) -> None:
+        """Forget an entry that has left the queues."""
+        self._positions.pop(name, None)
+        self._unread.discard(name)
+        self._writes.pop(name, None)
+
+    def hold(self, place: Place, changes: Mapping[str, Change]) -> None:
+        """Hold the changes of a key that has no object."""
+        last = max(changes, key=lambda name: self._positions.get(name, 0))
+        # If the last change is a write, the key's deletion is further back in the queue.
+        until = math.inf if last in self._writes else self._positions.get(last, 0)
+        self.holds[place] = Hold(changes, until)
+        self.held_names.update(changes)
+
+    def lift(self, place: Place) -> None:
+        """End the hold on a key."""
+        self.held_names.difference_update(self.holds.pop(place).changes)
+
+    def find_ready(self, is_compared: Callable[[Change], bool]) -> list[Place]:
+        """Return the held keys that may be deleted now, oldest first.
+
+        is_compared(change) says whether a resync has sent the earlier writes that no queue has."""
+        first_unread = min((self._positions[name] for name in self._unread), default=math.inf)
+        limits: dict[str, float] = {}  # by bucket: the position of the first unsent write
+        originals: set[str] = set()  # the keys from which unsent objects were copied
+
+        def wait_for(name: str, blocks_bucket: bool) -> None:
+            change = self._writes[name].change
+            originals.add(change.copied_from)
+            if blocks_bucket:
+                limit = limits.get(change.bucket, math.inf)
+                limits[change.bucket] = min(limit, self._positions[name])
+
+        for name, write in self._writes.items():
+            if name not in self.held_names and not write.is_overdue():
+                wait_for(name, blocks_bucket=not write.is_unstorable)
+        ready = []
+        # The latest come first, because the writes in a hold that stays can block earlier holds.
+        for place, hold in sorted(self.holds.items(), key=lambda item: -item[1].until):
+            is_early = hold.until >= min(first_unread, limits.get(place[0], math.inf))
+            is_early = is_early or not all(map(is_compared, hold.changes.values()))
+            if is_early or "/".join(place) in originals:
+                for name in hold.changes.keys() & self._writes.keys():
+                    wait_for(name, blocks_bucket=is_early)
+            else:
+                ready.append(place)
+        return ready[::-1]
+
+    def release(self, place: Place) -> None:
+        """Stop waiting for the writes of a key that find_ready() has returned."""
+        for name in self.holds[place].changes:
+            self._writes.pop(name, None)

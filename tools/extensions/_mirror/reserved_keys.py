@@ -1,0 +1,36 @@
+"""The keys on a target that hold the mirror's own data. `zs3 restore` does not copy them.
+
+With --mirror-configuration, each bucket on the target has these objects:
+
+    .zs3-mirror/configuration/NAME   the body of PUT ?NAME, or nothing if that is not configured
+    .zs3-mirror/locks/SHA256_OF_KEY  the versions of a key with their locks, newest first, as JSON
+"""
+
+from __future__ import annotations
+
+import re
+
+from zs3 import sha256_hex
+
+CONFIGURATION_PREFIX = ".zs3-mirror/configuration/"
+LOCKS_PREFIX = ".zs3-mirror/locks/"
+VERSIONING_NAME = "versioning"  # its object has only the state, such as Enabled
+LOCK_NAME = "object-lock"
+# The subresources of a bucket that are saved and restored, in the order in which they are applied.
+CONFIGURATION_NAMES = (LOCK_NAME, "cors", "lifecycle", "website", "policy", "publicAccessBlock")
+SAVED_NAMES = (*CONFIGURATION_NAMES, VERSIONING_NAME)
+# The stored headers of the object-lock extension. The retention is a mode, a space and a date.
+RETENTION = "x-amz-object-lock-mode"
+LEGAL_HOLD = "x-amz-object-lock-legal-hold"
+PROBE_PREFIX = "zs3-probe-"
+PROBE_KEY = re.compile(rf"[/ ]?{PROBE_PREFIX}[0-9a-f]{{16}}(//?x|\\x|/| |e\u0301|\u00e9)?")
+
+
+def is_reserved(key: str) -> bool:
+    """Return whether a key is one under which the mirror saves configuration or locks."""
+    return key.startswith((CONFIGURATION_PREFIX, LOCKS_PREFIX))
+
+
+def locks_key(key: str) -> str:
+    """Return the key under which the locks of a key's versions are saved."""
+    return LOCKS_PREFIX + sha256_hex(key.encode())

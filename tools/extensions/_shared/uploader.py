@@ -1,0 +1,318 @@
+"""Write objects to another S3 server, with fallbacks for providers that differ from S3.
+
+The mirror and S3Client share this. It decides nothing about what to send."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import re
+import threading
+from collections.abc import Iterator, Mapping
+from urllib.parse import parse_qsl
+
+from zs3 import (
+    LOG,
+    STORED_HEADERS,
+    TAGS,
+    Content,
+    ObjectInfo,
+    encode_metadata,
+    multipart_etag,
+    object_headers,
+    verify_source,
+    xml,
+)
+
+from .connections import RateLimit
+from .remote_server import (
+    DEFAULT_REGION,
+    FAILURES,
+    RemoteError,
+    RemoteServer,
+    content_md5,
+    md5_of,
+    parse_etag,
+    version_query,
+)
+
+# S3 "Multipart upload limits" and "Working with object metadata"
+MAX_PUT_BYTES = 5 * 2**30
+MIN_PART_BYTES = 5 * 2**20
+MAX_PARTS = 10_000
+MAX_METADATA_BYTES = 2048
+PART_BYTES = 64 * 2**20  # of an object that cannot be sent in one request or in its own parts
+
+
+def tags_of(info: ObjectInfo) -> dict[str, str]:
+    """Return the tags of a local object."""
+    return dict(parse_qsl(info.headers.get(TAGS, ""), keep_blank_values=True))
+
+
+def metadata_of(headers: Mapping[str, str], encodes: bool = True) -> dict[str, str]:
+    """Return the metadata in an object's stored headers or response headers, as clients see it."""
+    metadata = {"content-type": "binary/octet-stream"}
+    for name, value in headers.items():
+        is_user_defined = name.startswith("x-amz-meta-")
+        if is_user_defined and encodes and not value.isascii():
+            metadata[name] = encode_metadata(value).strip(" \t")
+        elif is_user_defined or name in STORED_HEADERS:
+            metadata[name] = value.strip(" \t")  # a presigned POST can store spaces around a value
+    return metadata
+
+
+def has_same_metadata(local: ObjectInfo, remote: ObjectInfo) -> bool:
+    """Return whether an object on the target has the metadata of a local object."""
+    return metadata_of(object_headers(local)) == metadata_of(remote.headers)
+
+
+def upload_headers(info: ObjectInfo) -> dict[str, str]:
+    """Return the headers that give an upload the metadata of a local object."""
+    headers = metadata_of(object_headers(info))
+    size = sum(
+        len(name.removeprefix("x-amz-meta-")) + len(value)
+        for name, value in headers.items()
+        if name.startswith("x-amz-meta-")
+    )
+    if size > MAX_METADATA_BYTES:  # too large once encoded, so send it as its client did
+        return metadata_of(object_headers(info), encodes=False)
+    return headers
+
+
+def equal_parts(size: int) -> list[int]:
+    """Return the sizes of equal parts for an object of this size."""
+    part = max(PART_BYTES, math.ceil(size / MAX_PARTS))
+    return [min(part, size - start) for start in range(0, size, part)]
+
+
+def has_equal_parts(sizes: list[int]) -> bool:
+    """Return whether all parts have one size, except for a smaller last part."""
+    return len(set(sizes[:-1])) <= 1 and sizes[-1] <= sizes[0]
+
+
+def read_exactly(content: Content, start: int, size: int) -> Iterator[bytes | memoryview]:
+    """Yield a range of an object. Raises ValueError if another program has truncated its file."""
+    for block in content.chunks(start, size):
+        size -= len(block)
+        yield block
+    if size:
+        raise ValueError("the local file is shorter than its object")
+
+
+class Uploader:
+    """Changes buckets and objects on a target. Thread-safe. Methods raise one of FAILURES."""
+
+    def __init__(self, client: RemoteServer, max_bytes_per_second: int = 0) -> None:
+        self.client = client
+        self.limitations: dict[str, str] = {}  # what the target lacks, by subject
+        self._limitations_lock = threading.Lock()
+        self._rate_limit = RateLimit(max_bytes_per_second)
+        self._opaque_buckets: set[str] = set()  # their ETags are not MD5s
+        self._takes_tag_header: dict[str, bool] = {}  # by bucket, once it is known
+
+    def _note_limitation(self, subject: str, text: str) -> None:
+        """Log, once, that the target lacks something."""
+        with self._limitations_lock:
+            if subject in self.limitations:
+                return
+            self.limitations = self.limitations | {subject: text}  # readers need no lock
+        LOG.warning("mirror: %s", text)
+
+    # --- Buckets ---
+
+    def create_bucket(self, bucket: str) -> bool:
+        """Create a bucket unless it exists, and return whether it is new."""
+        try:
+            self.client.request_head(bucket, "", {})
+            return False
+        except RemoteError as error:
+            if error.status != 404:
+                raise
+        region = self.client.region(bucket)
+        location = xml(CreateBucketConfiguration=xml(LocationConstraint=region)).encode()
+        try:
+            self.client.request("PUT", bucket, body=b"" if region == DEFAULT_REGION else location)
+        except RemoteError as error:
+            if re.search("Location|Region", error.code):
+                hint = f"zs3 asked for the region {region}; add ?region=NAME to the URL"
+                raise RemoteError(error.status, error.code, f"{error.message} ({hint})") from None
+            if error.code != "BucketAlreadyOwnedByYou":  # by an earlier attempt, or another node
+                raise
+        return True
+
+    def enable_versioning(self, bucket: str) -> bool:
+        """Enable versioning. Return False if the target does not support it."""
+        if self.client.versioning(bucket) == "Enabled":
+            return True
+        body = xml(VersioningConfiguration=xml(Status="Enabled")).encode()
+        try:
+            self.client.request("PUT", bucket, query={"versioning": ""}, body=body)
+        except RemoteError as error:
+            if not error.is_unsupported:
+                raise
+            text = f"the target does not keep versions, so it gets only current objects ({error})"
+            self._note_limitation("versions", text)
+            return False
+        return True
+
+    # --- Tags ---
+
+    def get_tags(self, bucket: str, key: str, version: str = "") -> dict[str, str] | None:
+        """Return the tags of an object, or None if the target does not support tags."""
+        tags = self.client.get_tags(bucket, key, version)
+        if tags is None:
+            self._note_limitation("tags", "the target does not store tags, so it gets none")
+        return tags
+
+    def put_tags(self, bucket: str, key: str, tags: Mapping[str, str], version: str = "") -> bool:
+        """Replace the tags of an object. Return False if the target cannot store them."""
+        query = {"tagging": ""} | version_query(version)
+        rows = [xml(Key=name, Value=value) for name, value in tags.items()]
+        try:
+            if tags:
+                body = xml(Tagging=xml(TagSet=xml(Tag=rows))).encode()
+                self.client.request("PUT", bucket, key, query, body=body)
+            else:
+                self.client.request("DELETE", bucket, key, query)
+        except RemoteError as error:
+            is_invalid = error.code in ("InvalidTag", "InvalidArgument", "InvalidRequest")
+            if not (error.is_unsupported or is_invalid):
+                raise
+            text = f"the target rejects some tags, first those of {f'{bucket}/{key}'!r} ({error})"
+            self._note_limitation("tags", f"{text}; such objects are sent without their tags")
+            return False
+        return True
+
+    def set_tags(self, bucket: str, key: str, tags: Mapping[str, str], version: str = "") -> None:
+        """Give an object exactly these tags, unless it has them or the target cannot store them."""
+        # Reading first also protects the object on a server that ignores `?tagging`.
+        stored = self.get_tags(bucket, key, version)
+        if stored is not None and stored != tags:
+            self.put_tags(bucket, key, tags, version)
+
+    # --- Writing ---
+
+    def delete(self, bucket: str, key: str) -> None:
+        """Delete an object. In a versioned bucket, this adds a delete marker."""
+        try:
+            self.client.request("DELETE", bucket, key)
+        except RemoteError as error:
+            if error.code != "NoSuchKey":  # unlike S3, some servers report a missing key
+                raise
+
+    def upload(self, bucket: str, info: ObjectInfo, content: Content) -> None:
+        """Upload an object with its metadata and tags, unless its file is corrupted."""
+        headers = upload_headers(info)
+        tags = tags_of(info)
+        if tags and self._takes_tag_header.get(bucket, True):
+            try:
+                tagged = headers | {TAGS: info.headers[TAGS]}
+                self._upload_content(bucket, info, content, tagged)
+            except RemoteError as error:
+                may_be_tags = error.code in ("AccessDenied", "InvalidArgument", "InvalidRequest")
+                if not (may_be_tags or error.is_unsupported or "tag" in str(error).lower()):
+                    raise
+                self._upload_content(bucket, info, content, headers)
+                if error.is_unsupported or "nsupported" in error.message:
+                    self._takes_tag_header[bucket] = False
+            else:
+                if bucket in self._takes_tag_header:
+                    return
+                # Check the first tagged object of a bucket: Garage silently drops the header.
+                with contextlib.suppress(RemoteError):  # we may not read tags
+                    self._takes_tag_header[bucket] = self.get_tags(bucket, info.key) != {}
+                if self._takes_tag_header.setdefault(bucket, True):
+                    return
+        else:
+            self._upload_content(bucket, info, content, headers)
+        if tags:
+            self.set_tags(bucket, info.key, tags)
+
+    def _upload_content(
+        self, bucket: str, info: ObjectInfo, content: Content, headers: dict[str, str]
+    ) -> None:
+        """Upload an object in its original parts if the target allows it, which keeps its ETag."""
+        sizes = [part.size for part in info.parts]
+        are_large_enough = sizes and min(sizes[:-1], default=MIN_PART_BYTES) >= MIN_PART_BYTES
+        if are_large_enough and (has_equal_parts(sizes) or "parts" not in self.limitations):
+            try:
+                self._upload_parts(bucket, info, content, headers, sizes)
+                return
+            except RemoteError as error:
+                is_about_parts = error.code in ("InvalidPart", "EntityTooSmall")
+                if has_equal_parts(sizes) or not is_about_parts:
+                    raise
+                text = "the target rejects parts of unequal size, so such objects get a new ETag"
+                self._note_limitation("parts", f"{text} ({error})")
+        if info.size <= MAX_PUT_BYTES:
+            if "-" in info.etag:
+                digest = md5_of(content.chunks(0, info.size))
+                verify_source(info, content)  # the copy gets a new ETag, which would hide a fault
+            else:
+                digest = bytes.fromhex(info.etag)  # the target rejects content that differs
+            try:
+                self._put(bucket, info.key, {}, headers, content, 0, info.size, digest)
+                return
+            except RemoteError as error:
+                is_too_large = error.status == 413 or error.code == "EntityTooLarge"
+                if not is_too_large or info.size <= PART_BYTES:
+                    raise
+        self._upload_parts(bucket, info, content, headers, equal_parts(info.size))
+
+    def _put(
+        self,
+        bucket: str,
+        key: str,
+        query: dict[str, str],
+        headers: dict[str, str],
+        content: Content,
+        start: int,
+        size: int,
+        digest: bytes,
+    ) -> str:
+        """Send a range of a local object as an object or part. Return its ETag."""
+        headers = headers | content_md5(digest) | {"content-length": str(size)}
+
+        def body() -> Iterator[bytes | memoryview]:
+            return self._rate_limit.paced(read_exactly(content, start, size))
+
+        reply = self.client.request("PUT", bucket, key, query, headers, body)
+        if parse_etag(reply.headers.get("etag", "")) != digest.hex():
+            self._opaque_buckets.add(bucket)
+        return reply.headers.get("etag", "")
+
+    def _upload_parts(
+        self,
+        bucket: str,
+        info: ObjectInfo,
+        content: Content,
+        headers: dict[str, str],
+        sizes: list[int],
+    ) -> None:
+        """Send a multipart upload, and complete it only if the content is intact."""
+        key = info.key
+        reply = self.client.request("POST", bucket, key, {"uploads": ""}, headers)
+        upload_id = reply.document("InitiateMultipartUploadResult").findtext("UploadId", "")
+        upload = {"uploadId": upload_id}
+        try:
+            parts = []
+            digests = []
+            start = 0
+            for number, size in enumerate(sizes, 1):
+                digest = md5_of(content.chunks(start, size))
+                query = {"partNumber": str(number)} | upload
+                part_etag = self._put(bucket, key, query, {}, content, start, size, digest)
+                parts.append(xml(PartNumber=number, ETag=part_etag))
+                digests.append(digest.hex())
+                start += size
+            if multipart_etag(digests) != info.etag:  # or these are not the original parts
+                verify_source(info, content)
+            body = xml(CompleteMultipartUpload=xml(Part=parts)).encode()
+            reply = self.client.request("POST", bucket, key, upload, body=body)
+            result = reply.document("CompleteMultipartUploadResult")  # 200 alone proves nothing
+            if parse_etag(result.findtext("ETag", "")) != multipart_etag(digests):
+                self._opaque_buckets.add(bucket)
+        except FAILURES:
+            with contextlib.suppress(*FAILURES):  # the first error is the one to report
+                self.client.request("DELETE", bucket, key, upload, attempts=1)
+            raise
