@@ -70,10 +70,8 @@ def host_in_data(connection: object, data: Any = b"", *_: object, **__: object) 
     return found and (found[1] or found[2])
 
 
-def host_in_buffers(connection: object, buffers: object = (), *_: object) -> object:
-    if not isinstance(buffers, (list, tuple)):  # reading an iterator would use it up
-        return None
-    return host_in_data(connection, *buffers[:1])
+def host_in_buffers(connection: object, buffers: Any = (), *_: object) -> object:
+    return host_in_data(connection, next(iter(buffers), b""))
 
 
 def host_of_botocore(session: object, request: Any) -> object:
@@ -145,6 +143,8 @@ class Guard:
 
         @functools.wraps(function)
         def checked(*arguments: Any, **keywords: Any) -> Any:
+            if find_host is host_in_buffers:  # checking an iterator must not use it up
+                arguments = tuple([*a] if isinstance(a, Iterator) else a for a in arguments)
             self._check(find_host(*arguments, **keywords))
             return function(*arguments, **keywords)
 

@@ -82,6 +82,16 @@ def test_an_open_connection_sends_nothing(listener, data):
         assert peer.recv(6) == b"a body"
 
 
+@pytest.mark.skipif(not hasattr(socket.socket, "sendmsg"), reason="Windows has no sendmsg")
+def test_an_iterator_of_buffers_is_checked_and_not_used_up(listener):
+    client = socket.create_connection(listener.getsockname())
+    with client, listener.accept()[0] as peer, GUARD.blocking():
+        with pytest.raises(WrongEndpointError):
+            client.sendmsg(iter([PUT, b"body"]))  # as asyncio sends since Python 3.12
+        client.sendmsg(iter([b"a", b"b"]))
+        assert peer.recv(2) == b"ab"
+
+
 def test_an_open_tls_connection_sends_nothing():
     authority = trustme.CA()
     server_context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
