@@ -13,6 +13,7 @@ import contextlib
 import json
 import shutil
 import textwrap
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -22,17 +23,14 @@ from ._shared.formatting import (
     format_duration,
     format_table,
     format_time,
-    object_name,
     plural,
     printable,
 )
-from ._verify.cluster import doubts
+from ._status.cluster import block_lines, lost_object_lines, node_lines
 
 MAX_BUCKET_ROWS = 8
-MAX_LOST_ROWS = 5
 MAX_LINE_CHARS = 100
 LABEL_CHARS = 14
-UNKNOWN = "-"
 VERIFICATION_FIELDS = {"finished", "intact", "corrupted", "repaired", "unreadable", "unchecked"}
 
 Report = dict[str, Any]  # the JSON of GET /_zs3/status, or one of its sections
@@ -154,7 +152,8 @@ def event_lines(report: Report) -> Iterator[str]:
 
 def certificate_lines(report: Report) -> Iterator[str]:
     if certificate := report.get("certificate"):
-        yield f"valid until {format_time(certificate['expires'])}"
+        state = "expired on" if certificate["expires"] < time.time() else "valid until"
+        yield f"{state} {format_time(certificate['expires'])}"
         if report["url"].startswith("http:"):
             yield "this port serves HTTPS; only clients on the same machine may also use HTTP"
 
@@ -168,91 +167,9 @@ def verification_lines(report: Report) -> Iterator[str]:
         return
     counts = [f"{result['intact']:,} intact", f"{result['corrupted']:,} corrupted"]
     optional = {"repaired": "repaired", "unreadable": "unreadable", "unchecked": "without checksum"}
-    counts += [f"{result[name]:,} {text}" for name, text in optional.items() if result[name]]
+    optional["edited"] = "changed by another application"
+    counts += [f"{result[name]:,} {text}" for name, text in optional.items() if result.get(name)]
     yield f"{format_time(result['finished'])}: {', '.join(counts)}"
-
-
-def node_lines(report: Report) -> Iterator[str]:
-    cluster = report["cluster"]
-    if not cluster:
-        return
-    nodes = cluster["nodes"]
-    online = sum(node["state"] == "online" for node in nodes)
-    yield f"{online} of {len(nodes)} online"
-    header = ["ADDRESS", "ID", "STATE", "VERSION", "FREE", "BLOCKS", "REPAIR", "LAST SCRUB"]
-    yield from format_table([header, *(node_row(node, cluster["ready"]) for node in nodes)])
-
-
-def node_row(node: Report, is_ready: bool) -> list[str]:
-    address = f"{node['address']}{' (this)' if node['self'] else ''}"
-    if node["state"] != "online":  # its last numbers may no longer be true
-        silence = node["last_contact_seconds"]
-        state = node["state"].upper() + (f" {format_duration(silence)}" if silence else "")
-        return [address, node["id"][:8], state, *[UNKNOWN] * 5]
-    flags = ["FULL"] if node["full"] else []
-    if node["metadata"] in ("corrupted", "diverged"):
-        flags.append(f"METADATA {node['metadata'].upper()}")
-    return [
-        address,
-        node["id"][:8],
-        ", ".join(["online", *flags]),
-        node["version"] or UNKNOWN,
-        UNKNOWN if node["free_bytes"] is None else format_bytes(node["free_bytes"]),
-        UNKNOWN if node["blocks"] is None else f"{node['blocks']:,}",
-        describe_repair(node["repair"]) if is_ready else "paused",
-        describe_scrub(node["scrub"]),
-    ]
-
-
-def describe_repair(repair: Report | None) -> str:
-    """Return the progress of a node's repair."""
-    if not repair:
-        return UNKNOWN
-    # The queue is not shown, because it includes blocks that cannot be copied, such as lost blocks.
-    return f"running, {repair['progress']:.0%}" if repair["running"] else "idle"
-
-
-def describe_scrub(scrub: Report | None) -> str:
-    """Return the progress of a node's scrub, or the day on which the last scrub finished."""
-    if not scrub:
-        return UNKNOWN
-    if scrub["running"]:
-        state = f"running, {scrub['progress']:.0%}"
-    else:
-        state = format_time(scrub["last_finished"])[:10] if scrub["last_finished"] else "not yet"
-    corrupted = scrub["corrupted_blocks"]
-    return f"{state}, {corrupted:,} corrupted" if corrupted else state
-
-
-def block_lines(report: Report) -> Iterator[str]:
-    cluster = report["cluster"]
-    if not cluster:
-        return
-    yield (
-        f"{cluster['under_replicated_blocks']:,} with too few copies,"
-        f" {cluster['unavailable_blocks']:,} only on offline nodes, {cluster['lost_blocks']:,} lost"
-    )
-    online = [node for node in cluster["nodes"] if node["state"] == "online"]
-    if not report["ready"] or any(
-        not node["repair"] or node["repair"]["running"] for node in online
-    ):
-        yield "the true numbers may be higher, because not every node has finished counting"
-
-
-def lost_object_lines(report: Report) -> Iterator[str]:
-    listing = report.get("lost")
-    if not listing or not listing["objects"]:
-        return
-    objects = listing["objects"]
-    for lost in objects[:MAX_LOST_ROWS]:
-        version = "" if lost["version_id"] == "null" else lost["version_id"]
-        yield object_name(lost["bucket"], lost["key"], version)
-    if len(objects) > MAX_LOST_ROWS:
-        yield "and more; `zs3 verify` lists them"
-    elif doubts(report["cluster"], listing):
-        yield "this list may be incomplete; `zs3 verify` says why"
-    else:
-        yield "these are all known losses; the cluster cannot repair them"
 
 
 SECTIONS = {

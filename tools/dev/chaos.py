@@ -16,7 +16,7 @@ the loss of any *one* node. Then all faults end, and within SETTLE_SECONDS all n
 same objects and versions, each block must have its replicas, and unreferenced blocks must be
 deleted. After the last round, all nodes are killed, started again and checked once more.
 
-Some faults need Linux, and are skipped on other systems.
+Some faults need Linux, and are skipped on other systems. The fault `fill` also needs root.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from __future__ import annotations
 import argparse
 import hashlib
 import itertools
+import json
 import math
 import os
 import random
@@ -56,6 +57,7 @@ from cluster import (
     ClusterError,
     Node,
     OtherServer,
+    can_mount,
     wait_until,
 )
 from linearizability import (
@@ -86,6 +88,7 @@ FAULT_SECONDS = (0.5, 5.0)  # range of durations
 PAUSE_SECONDS = (0.2, 1.5)  # between the starts of two faults
 GRACE_SECONDS = 8.0  # a node that was away for longer is removed, and joins again
 DAY_SECONDS = 86_400
+PAGE_BYTES = 4096  # of SQLite
 MIN_PART = "--min-part-size=1"
 FLAGS = (
     MIN_PART,
@@ -538,6 +541,72 @@ def full_disk(injector: Injector, node: Node) -> End:
     return partial(node.limit_files, resource.RLIM_INFINITY)
 
 
+def fill(injector: Injector, node: Node) -> End:
+    """The node's file system is full, or nearly full."""
+    node.wait_ready()  # zs3 cannot create a data directory on a full disk
+    node.resize_disk(injector.rng.choice((0, 0, 100_000, 4 << 20)))
+    return node.resize_disk
+
+
+def rot(injector: Injector, node: Node) -> End:
+    """Bits flip in the database of any node, while it runs or while it is stopped."""
+    node.wait_ready()
+    is_stopped = injector.rng.random() < 0.5
+    if is_stopped:
+        node.kill()
+    records = node.data / ".index" / "records.db"
+    columns = ROTTING_COLUMNS + KEY_COLUMNS if is_stopped else ROTTING_COLUMNS
+    with closing(sqlite3.connect(records, timeout=SETTLE_SECONDS)) as database, database:
+        database.execute("BEGIN IMMEDIATE")
+        for table, column in injector.rng.sample(columns, injector.rng.randint(1, 2)):
+            flip_bit_in_row(database, table, column, injector.rng)
+    return node.start if is_stopped else nothing
+
+
+ROTTING_COLUMNS = (
+    ("versions", "head"),
+    ("versions", "tail"),
+    ("buckets", "record"),
+    ("log", "entry"),
+    ("log", "digest"),
+    ("results", "result"),
+    ("refs", "hash"),
+    ("meta", "value"),
+)
+# A running node cannot notice at once that a row has become invisible.
+KEY_COLUMNS = (("versions", "key"), ("versions", "name"), ("buckets", "name"), ("meta", "name"))
+
+
+def flip_bit_in_row(db: sqlite3.Connection, table: str, column: str, rng: random.Random) -> None:
+    """Flip a bit in one value of a column."""
+    key = "hash" if table == "refs" else "rowid"
+    query = f"SELECT {key}, CAST({column} AS BLOB), TYPEOF({column}) FROM {table}"
+    if rows := db.execute(f"{query} WHERE LENGTH({column})").fetchall():
+        place, value, kind = rng.choice(rows)
+        data = bytearray(value)
+        data[rng.randrange(len(data))] ^= 1 << rng.randrange(7)
+        update = f"UPDATE OR IGNORE {table} SET {column} = CAST(? AS {kind}) WHERE {key} = ?"
+        db.execute(update, (data, place))
+
+
+def rot_file(injector: Injector, node: Node) -> End:
+    """Any bits flip in the database file of a stopped node, or a page of it is zeroed."""
+    node.wait_ready()
+    node.kill()
+    records = node.data / ".index" / "records.db"
+    with closing(sqlite3.connect(records)) as database:
+        database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    data, rng = bytearray(records.read_bytes()), injector.rng
+    if rng.random() < 0.5:
+        start = rng.randrange(len(data) // PAGE_BYTES) * PAGE_BYTES
+        data[start : start + PAGE_BYTES] = bytes(PAGE_BYTES)
+    else:
+        for _ in range(rng.choice((1, 20))):
+            data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
+    records.write_bytes(data)
+    return node.start
+
+
 def clock(injector: Injector, node: Node) -> End:
     """The node restarts with a clock that is a day slow, a day fast, or right."""
     node.kill()
@@ -584,7 +653,7 @@ def power(injector: Injector, node: Node) -> End:
     """The machine restarts after a loss of power, without --fsync: what the node writes from now on
     is lost."""
     node.wait_ready()
-    records, flushed = node.data / ".index" / "records.db", node.folder / "flushed.db"
+    records, flushed = node.data / ".index" / "records.db", node.disk / "flushed.db"
     began = time.time()
     flushed.unlink(missing_ok=True)
     with closing(sqlite3.connect(records)) as source, closing(sqlite3.connect(flushed)) as copy:
@@ -677,6 +746,9 @@ FAULTS = {
     "half-way": Fault(half_way, needs_linux=True),
     "slow": Fault(slow, needs_linux=True),
     "full-disk": Fault(full_disk, needs_linux=True),
+    "fill": Fault(fill, needs_linux=True),
+    "rot": Fault(rot),
+    "rot-file": Fault(rot_file, destroys=True, changes_members=True, is_exclusive=True),
     "clock": Fault(clock),
     "corrupt": Fault(corrupt, destroys=True),
     "power": Fault(power, destroys=True),
@@ -712,8 +784,10 @@ def wait_complete(cluster: Cluster, recorder: Recorder, collects_garbage: bool =
                     for etag in recorder.contents.keys() & etags
                     for block, size in recorder.contents[etag].blocks.items()
                 }
-                problems[:] = unsettled_records(cluster) or wrong_blocks(
-                    cluster, wanted, collects_garbage
+                problems[:] = (
+                    incomplete_nodes(cluster)
+                    or unsettled_records(cluster)
+                    or wrong_blocks(cluster, wanted, collects_garbage)
                 )
         return not problems
 
@@ -757,12 +831,24 @@ def compare(cluster: Cluster, recorder: Recorder) -> tuple[set[Value], list[str]
     return etags, differences
 
 
+def incomplete_nodes(cluster: Cluster) -> list[str]:
+    """Return what the nodes say, unless they say that the cluster is complete."""
+    answers = [Client(node).call("GET", "/_zs3/ping") for node in cluster.nodes]
+    pings: list[Any] = [
+        json.loads(answer.body) if answer.status == 200 else {} for answer in answers
+    ]
+    return [f"not complete: {ping.get('problems')}" for ping in pings if not ping.get("complete")]
+
+
 def unsettled_records(cluster: Cluster) -> list[str]:
     """The buckets in which the nodes have different versions."""
     found = []
     for bucket in (*BUCKETS, VERSIONED):
         query = "SELECT key, name, head FROM versions WHERE bucket = ?"
-        records = {node.index: node.query_records(query, bucket) for node in cluster.nodes}
+        try:
+            records = {node.index: node.query_records(query, bucket) for node in cluster.nodes}
+        except sqlite3.DatabaseError as error:
+            return [f"a database cannot be read: {error}"]
         if any(rows != records[cluster.nodes[0].index] for rows in records.values()):
             found.append(f"the nodes have different records of {bucket}: {records}")
     return found
@@ -773,13 +859,16 @@ def wrong_blocks(cluster: Cluster, wanted: dict[str, int], collects_garbage: boo
     INLINE_BYTES can be in records and need no block."""
     copies: Counter[str] = Counter()
     wrong = []
+    has_repaired = any(cluster.folder.glob("*/disk/data/.index/set-aside"))
     for node in cluster.nodes:
         for path in node.blocks():
             with suppress(FileNotFoundError):  # garbage collection has just deleted the block
-                if blake3(path.read_bytes()).hexdigest() == path.stem:
+                data = path.read_bytes()
+                is_snapshot = path.stem not in wanted and data and not len(data) % PAGE_BYTES
+                if blake3(data).hexdigest() != path.stem:
+                    wrong.append(f"node {node.index} has a corrupted block {path.stem[:8]}")
+                elif not (is_snapshot and has_repaired):  # a snapshot is kept for ten minutes
                     copies[path.stem] += 1
-                else:
-                    wrong.append(f"node {node.index} has a damaged block {path.stem[:8]}")
     for name in sorted(wanted):
         if copies[name] < min(REPLICAS, len(cluster.nodes)) and wanted[name] > INLINE_BYTES:
             wrong.append(f"block {name[:8]} has {copies[name]} replicas")
@@ -864,8 +953,9 @@ def chaos(
         for kind in kinds
         if (nodes > 1 or kind in STANDALONE_FAULTS)
         and (sys.platform == "linux" or not FAULTS[kind].needs_linux)
+        and (kind != "fill" or can_mount())
     ]
-    cluster = Cluster(nodes, modules, FLAGS if nodes > 1 else [MIN_PART])
+    cluster = Cluster(nodes, modules, FLAGS if nodes > 1 else [MIN_PART], "fill" in kinds)
     check = partial(wait_complete, cluster, recorder, collects_garbage)
     with running(Report(f"seed {seed}, {nodes} nodes"), cluster) as report:
         recorder.create_buckets(Client(cluster.nodes[0]))
@@ -1009,6 +1099,7 @@ PLANTED = (
             "self._suspects.get((block, touched), now)": "self._suspects.get((block, 0.0), now)",
             "suspects[block, touched] = since": "suspects[block, 0.0] = since",
             "if status.st_mtime == touched:": "if True:",
+            "elif self.cluster.audit.checked <= since:": "elif False:",
         },
         lambda number, modules: gc_race(300, modules),
     ),
@@ -1017,7 +1108,6 @@ PLANTED = (
         {
             " if self.log.result(name) is None)": ")",
             'if self.result(fields["id"]) is None:': "if True:",
-            "INSERT INTO results": "INSERT OR REPLACE INTO results",
         },
         lambda number, modules: chaos(number, 20, 3, ("half-way", "slow", "pause"), modules),
     ),

@@ -6,6 +6,7 @@ Clients connect to the node itself. The network and the disk can fail on Linux o
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import http.client
 import itertools
@@ -32,11 +33,13 @@ from typing import IO, Any, NamedTuple
 from urllib.parse import quote, unquote, urlencode, urlsplit
 from xml.etree import ElementTree
 
+from ports import reserve_port
 from signing import sign_headers
 
 ROOT = Path(__file__).resolve().parents[2]
 CREDENTIAL = ("minioadmin", "minioadmin")  # of a server without --acl
 REQUEST_SECONDS = 6.0
+DISK_BYTES = 2 << 30  # of a node's own file system, which takes memory only as it fills
 START_SECONDS = 60.0  # until a node is ready: Python alone can take 20 s on a busy machine
 
 # ==== Network ====
@@ -265,6 +268,22 @@ def free_port() -> int:
             return port
 
 
+def mount(*arguments: str | Path) -> None:
+    """Run mount(8). Raises ClusterError."""
+    done = subprocess.run(["mount", *arguments], check=False, capture_output=True, text=True)
+    if done.returncode:
+        raise ClusterError(f"mount has failed: {done.stderr.strip()}")
+
+
+@functools.cache
+def can_mount() -> bool:
+    """Return whether this process may mount a tmpfs, which needs Linux and root."""
+    with tempfile.TemporaryDirectory() as directory, suppress(ClusterError, OSError):
+        mount("-t", "tmpfs", "tmpfs", directory)
+        return not subprocess.run(["umount", directory], check=False).returncode
+    return False
+
+
 class Node:
     """A server process, its folder and its address for other nodes."""
 
@@ -273,15 +292,20 @@ class Node:
     def __init__(self, index: int, cluster: Cluster) -> None:
         self.index, self.cluster = index, cluster
         self.folder = cluster.folder / f"node{index}"
-        self.data, self.log = self.folder / "data", self.folder / "log"
-        self.port = free_port()
+        self.disk = self.folder / "disk"
+        self.data = self.disk / "data"
+        self.log = self.folder / "log"
+        self.port = reserve_port()
         self.host = f"127.0.0.1:{self.port}"
         self.address = f"127.0.0.1:{cluster.network.proxy(index, self.port)}"
         self.process: subprocess.Popen[bytes] | None = None
         self.skew = 0  # error of its clock in seconds
         self.flags: Sequence[str] = ()  # of its command, in addition to those of the cluster
         self.is_faulty = False  # has a fault now, so it gets no other one
-        self.data.mkdir(parents=True)
+        self.disk.mkdir(parents=True)
+        if cluster.has_own_disks:
+            mount("-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", self.disk)
+        self.data.mkdir()
 
     def start(self, *flags: str, is_first: bool = False) -> None:
         """Start the process, without waiting. `is_first`: with the command that founds a cluster,
@@ -327,6 +351,18 @@ class Node:
                 workers = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
                 for process in (pid, *map(int, workers)):
                     resource.prlimit(process, resource.RLIMIT_FSIZE, (size, resource.RLIM_INFINITY))
+
+    def resize_disk(self, free_bytes: int = DISK_BYTES) -> None:
+        """Leave only this much space on the node's own file system."""
+        if not wait_until(lambda: self._try_resize(free_bytes), START_SECONDS):
+            raise ClusterError(f"the disk of node {self.index} cannot be resized")
+
+    def _try_resize(self, free_bytes: int) -> bool:
+        with suppress(ClusterError):  # the node has just written more than the new size
+            size = shutil.disk_usage(self.disk).used + free_bytes
+            mount("-o", f"remount,size={max(size, 4096)}", self.disk)
+            return True
+        return False
 
     def kill(self) -> None:
         """kill -9. It is a violation if the process had already ended."""
@@ -379,7 +415,14 @@ class Cluster:
     """Running nodes; a single one is a server without --distributed. They end with the context, and
     their files are removed."""
 
-    def __init__(self, count: int, modules: Path = ROOT, flags: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        count: int,
+        modules: Path = ROOT,
+        flags: Sequence[str] = (),
+        has_own_disks: bool = False,
+    ) -> None:
+        self.has_own_disks = has_own_disks  # whether each node gets a tmpfs
         self.folder = Path(tempfile.mkdtemp(prefix="zs3-chaos-"))
         self.count, self.modules, self.flags = count, modules, flags
         self.is_standalone = count == 1
@@ -405,6 +448,8 @@ class Cluster:
             node.kill()
         self.network.close()
         self.violations += self.tracebacks()
+        for disk in filter(os.path.ismount, self.folder.glob("*/disk")):
+            subprocess.run(["umount", "--lazy", disk], check=True)
         shutil.rmtree(self.folder, ignore_errors=True)
 
     def unsettled(self) -> str:

@@ -224,10 +224,10 @@ def test_the_journal_of_the_records_shrinks_after_a_large_change(tmp_path: Path)
     """As when a node gets the records of a large cluster."""
     records = zs3_dist.Records(str(tmp_path / "records.db"))
     journal, text = tmp_path / "records.db-wal", "x" * (80 << 20)
-    records.set_meta("large", text)
+    records.rows("CREATE TABLE large AS SELECT ?", text)
     assert journal.stat().st_size > len(text)
     for _ in range(2):
         records.rows("PRAGMA wal_checkpoint(PASSIVE)")
-        records.set_meta("large", "")
+        records.rows("INSERT INTO large VALUES (1)")
     assert journal.stat().st_size < len(text)
     records._db.close()

@@ -17,7 +17,7 @@ import pytest
 
 import zs3
 import zs3_dist
-from cluster import free_port
+from ports import reserve_port
 from support.nodes import BIG, Process, start_cluster
 from support.servers import CHANGED, QUICK_KEY, program, wait_until
 
@@ -35,7 +35,7 @@ def test_a_cluster_whose_nodes_all_have_new_addresses_reunites(
     for node in nodes:
         node.kill()
     for node in nodes:
-        node.port = free_port()
+        node.port = reserve_port()
     addresses = ",".join(f"127.0.0.1:{node.port}" for node in nodes)
     for node in nodes:
         node.join = [f"--bootstrap={addresses}"]
@@ -138,7 +138,7 @@ def test_a_damaged_node_id_is_restored_from_the_records(tmp_path: Path, junk: by
     log.set_meta("node", f"{7:040x}")
     log.close()
     (tmp_path / ".node_id").write_bytes(junk)
-    assert zs3_dist.node_id(tmp_path, "sim:1") == 7
+    assert zs3_dist.node_id(tmp_path, "sim:1") == (7, True)
     assert (tmp_path / ".node_id").read_text() == f"{7:040x}\n"
 
 

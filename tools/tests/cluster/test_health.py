@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import sqlite3
@@ -15,7 +14,7 @@ import pytest
 
 import zs3
 import zs3_dist
-from support.machines import Cluster, start
+from support.machines import start
 from support.nodes import BIG, start_cluster
 from support.stores import raises
 from zs3_dist import RESERVED_BYTES, block_hash
@@ -234,127 +233,6 @@ def test_a_node_whose_disk_is_unmounted_counts_as_offline_and_writes_nothing(
     assert nodes[0].ask("PUT", "/bucket/key", BIG)[0] == 200
     ping = nodes[0].wait(lambda ping: ping["under_replicated_blocks"] == 3)
     assert "is offline" in ping["problems"][0] and not [*nodes[2].data.iterdir()]
-
-
-# --- Metadata ---
-
-DAMAGE = {
-    "key": "UPDATE versions SET key = CAST('z0' AS BLOB) WHERE key = CAST('a0' AS BLOB)",
-    "content": "UPDATE versions SET tail = CAST('xx' AS BLOB) WHERE key = CAST('a0' AS BLOB)",
-    "json": "UPDATE versions SET tail = '{' WHERE key = CAST('a1' AS BLOB)",
-    "bucket": """UPDATE buckets SET record = '{"created": 0, "settings": {"policy": "x"}}'""",
-    "refs": "DELETE FROM refs WHERE key = CAST('a1' AS BLOB)",
-    "members": "UPDATE meta SET value = 'x' || value WHERE name = 'members'",
-    "log": "UPDATE log SET entry = '[]' WHERE position = 3",
-}
-
-
-def damage(cluster, name, how):
-    """Change the database of a stopped node."""
-    path = cluster.folder / name / ".index/records.db"
-    with contextlib.closing(sqlite3.connect(path, isolation_level=None)) as db:
-        [page] = db.execute("SELECT rootpage FROM sqlite_master WHERE name = 'versions'").fetchone()
-        if how in DAMAGE:
-            db.execute(DAMAGE[how])
-            return
-    with open(path, "r+b") as file:
-        file.seek(0 if how == "header" else (page - 1) * 4096)
-        file.write(bytes(4096))
-
-
-@pytest.mark.parametrize("how", [*DAMAGE, "page", "header"])
-def test_a_node_with_corrupted_metadata_fetches_a_good_copy(cluster, how):
-    cluster.stop("c")
-    damage(cluster, "c", how)
-    cluster.start("c")
-    assert not cluster.ping("a")["complete"]
-    cluster.settle()
-    assert not cluster.stores["c"].cluster.log.find_corruption()
-    assert [*cluster.folder.glob("c/.index/set-aside/*/records.db")]
-    cluster.stop("a")
-    cluster.run(5)
-    assert cluster.put("c", "votes", "again")
-
-
-def test_a_corrupted_node_serves_nothing_while_it_cannot_get_a_copy(cluster):
-    cluster.stop("c")
-    damage(cluster, "c", "key")
-    cluster.apart = {"c"}
-    cluster.start("c")
-    cluster.run(30)
-    assert "is corrupted" in cluster.stores["c"].unready_reason()
-    assert row(cluster, "c", at="c")["metadata"] == "corrupted"
-    cluster.apart = set()
-    cluster.settle()
-
-
-def test_corruption_under_a_running_node_is_found_by_the_periodic_check(cluster):
-    cluster.stores["b"].cluster.log.rows(DAMAGE["key"])
-    cluster.run(3 * zs3_dist.AUDIT_ROUNDS + 10)
-    cluster.settle()
-
-
-def diverge(cluster, name):
-    """Make a node's metadata differ in a way that is consistent in itself."""
-    log = cluster.stores[name].cluster.log
-    with log.transaction():
-        log.remove("bucket", "a0", "null")
-        log.recount()
-    log.read()
-
-
-def test_a_node_whose_metadata_differs_from_the_majority_is_replaced(cluster):
-    diverge(cluster, "b")
-    assert not any(cluster.ping(name)["complete"] for name in "abc")
-    cluster.settle()
-
-
-def test_two_nodes_with_different_metadata_say_so_and_discard_nothing(monkeypatch):
-    with contextlib.closing(Cluster(monkeypatch, count=2)) as cluster:
-        diverge(cluster, "b")
-        cluster.run(60)
-        ping = cluster.ping("a")
-        assert not ping["complete"] and "differs from the metadata of b:9000" in ping["waiting"]
-        assert cluster.objects("a") == cluster.written
-
-
-@pytest.mark.parametrize("names", ["a", "abc"])
-def test_without_an_intact_copy_the_cluster_serves_what_is_left_and_says_so(monkeypatch, names):
-    with contextlib.closing(Cluster(monkeypatch, count=len(names))) as cluster:
-        monkeypatch.setattr(zs3_dist, "KEPT_BYTES", 1000)  # a whole log would restore everything
-        monkeypatch.setattr(zs3_dist, "BATCH", 2)
-        cluster.write(*names)
-        cluster.settle()
-        for name in names:
-            cluster.stop(name)
-            damage(cluster, name, "key")
-        for name in names:
-            cluster.start(name)
-        cluster.run(60)
-        assert all(cluster.objects(name)["z0"] == "a0" for name in names)
-        assert not cluster.ping("a")["complete"]
-        [best] = [name for name in names if "against a backup" in cluster.ping(name)["waiting"]]
-        cluster.restart(best)
-        assert cluster.run(60, cluster.whole)
-
-
-@pytest.mark.parametrize("entries", [0, 3])
-def test_a_corrupted_node_neither_waits_for_nor_copies_a_node_that_is_still_joining(
-    monkeypatch, entries
-):
-    with contextlib.closing(Cluster(monkeypatch, count=1)) as cluster:
-        source = cluster.stores["a"].cluster
-        cluster.start("b")
-        joining = cluster.stores["b"].cluster
-        cluster.jobs["b"] = [job for job in cluster.jobs["b"] if job[1].__name__ == "audit"]
-        source.propose("join", node=cluster.identity("b"), address="b:9000")
-        with joining.log.lock:
-            for entry in source.log.state(zs3_dist.START)["entries"][:entries]:
-                joining.log.commit(entry)
-        source.log.rows(DAMAGE["key"])
-        source.log.is_suspect = True
-        cluster.run(5)
-        assert source.is_best_copy and len(cluster.objects("a")) == len(cluster.written)
 
 
 # --- The scrub ---

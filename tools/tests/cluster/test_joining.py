@@ -80,16 +80,15 @@ def test_a_full_disk_gets_no_copy_of_the_records(
 ) -> None:
     """It has to stay usable: a new node waits until another one has room."""
     forget_long_log(cluster, monkeypatch)
-    size = (cluster.folder / "a/.index/records.db").stat().st_size
-    room = zs3_dist.RESERVED_BYTES + 3 * size
     node = cluster.stores["a"].cluster
+    room = zs3_dist.RESERVED_BYTES + 3 * node.log.file_bytes()
     disk = SimpleNamespace(f_bavail=room, f_blocks=room, f_frsize=1)
     monkeypatch.setattr(os, "statvfs", lambda folder: disk)
-    node.make_copy()
-    assert not node.copy[1] and "cannot make a snapshot" in caplog.text
+    node.snapshot.make()
+    assert not node.snapshot._made[2] and "cannot make a snapshot" in caplog.text
     disk.f_bavail += 1
-    node.make_copy()
-    assert node.copy[1] and not (cluster.folder / "a/.index/records.db.copy").exists()
+    node.snapshot.make()
+    assert node.snapshot._made[2] and not [*cluster.folder.glob("a/.index/records.db.*")]
 
 
 @pytest.mark.parametrize("is_long", [False, True])
@@ -172,7 +171,7 @@ def test_a_copy_of_the_records_of_a_log_that_was_left_is_not_given_out(
     cluster.restart("c", f"--forget={names['a']},{names['b']}")
     assert cluster.run(100, lambda: all(cluster.ping(name)["members"] == 2 for name in "abcd"))
     for name in "abcd":
-        cluster.stores[name].cluster.make_copy()
+        cluster.stores[name].cluster.snapshot.make()
     cluster.write("a", "c")
     cluster.apart = set()
     cluster.settle()
@@ -262,9 +261,9 @@ def test_a_copy_of_the_records_is_only_on_its_node(
     """It is in blocks, which no object has. The others need the room for their own records."""
     forget_long_log(cluster, monkeypatch)
     node = cluster.stores["a"].cluster
-    node.make_copy()
+    node.snapshot.make()
     cluster.run(60)
-    for block in node.copy[1]:
+    for block in node.snapshot._made[2]:
         assert [name for name in "abc" if cluster.stores[name].cluster.blocks.touched(block)] == [
             "a"
         ]
@@ -281,10 +280,10 @@ def test_a_node_with_too_small_a_disk_says_so_before_it_gets_the_records(
             "has_room",
             lambda blocks, size=0: not (size and blocks.root.parent.name == "d"),
         )
-        patch.setattr(zs3_dist.Cluster, "fetch_from", lambda self, block, _: fetched.append(block))
+        patch.setattr(zs3_dist.Storage, "fetch_from", lambda self, block, _: fetched.append(block))
         start(cluster, "d", "--bootstrap=a:9000")
         cluster.run(30)
-        assert "needs a disk with 3 MB more" in cluster.ping("d")["waiting"] and not fetched
+        assert "needs 19 MiB free" in cluster.ping("d")["waiting"] and not fetched
     cluster.settle()
     assert not cluster.ping("d")["waiting"]
 
@@ -410,7 +409,7 @@ def test_new_nodes_that_discover_each_other_create_only_one_cluster(
             next_announcement[address] = machines.now + zs3_dist.DISCOVERY_SECONDS
             for store in machines.stores.values():
                 if self.cluster.own not in store.cluster.log.members:
-                    store.cluster.foreign.add(address)
+                    store.cluster.requests.foreign.add(address)
 
     monkeypatch.setattr(zs3_dist.Lookups, "discover", discover)
     caplog.set_level("INFO", "zs3")

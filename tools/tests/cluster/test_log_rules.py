@@ -140,7 +140,7 @@ def fetch(leader: Node, *nodes: Node) -> None:
     """Nodes get the entries that another one has carried out."""
     for node in nodes:
         while node.log.done.position < leader.log.done.position:
-            node.take({leader.own.node: leader.log.state(node.log.done)})
+            do(node, node.take({leader.own.node: leader.log.state(node.log.done)}))
 
 
 def a_promise_is_on_the_disk(a: Node, b: Node, c: Node) -> None:
@@ -365,7 +365,7 @@ RULES = [  # a history, and what replaces the rule: class, name, function
     (one_of_two_voters_reads_alone, (Member, "catch_up_alone", lambda self: False)),
     (an_operator_can_give_a_member_up, without(Log, "is_quorum", "- self.given_up", "")),
     (only_a_leader_answers_with_an_entry, without(Member, "serve", "self.leads()", "True")),
-    (an_old_command_is_refused, without(Log, "_carry_out_once", "if is_old", "if False")),
+    (an_old_command_is_refused, without(Log, "_apply_once", "if is_old", "if False")),
     (a_read_asks_a_majority, (Member, "catch_up", lambda self: (None for _ in ()))),
     (a_member_that_was_away_gets_a_copy, (Node, "get_copy", lambda self, node: None)),
     (a_voter_follows_the_others, without(Member, "choose_log", "self.successors = differ", "pass")),

@@ -78,7 +78,7 @@ def test_a_database_of_the_previous_release_is_migrated(old, tmp_path):
 def test_an_interrupted_migration_changes_nothing(old, tmp_path, monkeypatch):
     path = str(tmp_path / "records.db")
     fill(old.Log(path)).close()
-    with monkeypatch.context() as patch, pytest.raises(sqlite3.OperationalError):
+    with monkeypatch.context() as patch, pytest.raises(sqlite3.DatabaseError):
         patch.setattr(zs3_dist, "compact_tail", lambda tail: 1 / 0)
         Log(path)
     assert contents(old.Log(path)) == contents(Log(path))

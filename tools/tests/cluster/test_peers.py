@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import errno
 import http.client
@@ -74,8 +73,8 @@ GOOD: dict[str, Message] = {
     "hello": {"cluster": "", "done": [0, "0"]},
     "find": {"hash": "0" * 64},
     "forget": {"nodes": ["0" * 40]},
-    "append": {"term": "", "before": [0, "0"], "entry": "[]"},
-    "vote": {"term": "", "after": [0, "0"]},
+    "append": {"term": "0" * 56, "before": [0, "0"], "entry": "[]"},
+    "vote": {"term": "0" * 56, "after": [0, "0"]},
     "look": {"after": [0, "0"]},
     "propose": {
         "cluster": "0",
@@ -85,6 +84,7 @@ GOOD: dict[str, Message] = {
     },
     "have": {"hashes": ["0" * 64], "touch": True},
     "copy": {},
+    "remains": {},
     "check": {"hashes": ["0" * 64]},
     "check_files": {},
     "lost": {},
@@ -119,13 +119,14 @@ def test_without_a_grace_an_unused_block_is_removed_at_the_second_look(
     """At the first, a PUT may just have taken it up, after its node was asked."""
     block = zs3_dist.block_hash(b"x")
     lonely.cluster.blocks.put(block, b"x")
-    now = itertools.count()
+    now = itertools.count(int(time.monotonic()) + 1)
     monkeypatch.setattr(lonely.cluster, "clock", lambda: float(next(now)))
     monkeypatch.setattr(lonely.store.closing, "wait", lambda seconds: False)
     keep = Housekeeping(lonely.store, options(gc_grace=0.0))
     for left in (True, False):
         keep.tend()
         assert (lonely.cluster.blocks.touched(block) is not None) == left
+        zs3_dist.Audit(lonely.store, options())
 
 
 def test_blocks_are_listed_only_after_nodes_have_changed(
@@ -162,8 +163,9 @@ def test_an_extra_copy_stays_until_all_regular_holders_have_the_block(
     blocks, block = lonely.cluster.blocks, zs3_dist.block_hash(b"x")
     blocks.put(block, b"x")
     others = [Contact(number, f"sim:{number}") for number in (1, 2, 3)]
-    monkeypatch.setattr(lonely.cluster, "have", lambda *_, touch: {block: have_it})
-    monkeypatch.setattr(lonely.cluster, "holders", lambda block: [*others, lonely.own])
+    monkeypatch.setattr(lonely.cluster.storage, "have", lambda *_, touch: {block: have_it})
+    monkeypatch.setattr(lonely.cluster.storage, "holders", lambda block: [*others, lonely.own])
+    monkeypatch.setattr(lonely.cluster.storage, "vouchers", lambda *_: {block: {1, 2, 3}})
     Housekeeping(lonely.store, options())._replicate([block])
     assert (blocks.touched(block) is not None) == (len(have_it) < 3)
 
@@ -174,9 +176,9 @@ def test_a_block_that_was_fetched_stays_here_if_it_should_be_here(
 ) -> None:
     block, others = zs3_dist.block_hash(b"x"), [Contact(node, f"sim:{node}") for node in (1, 2, 3)]
     order = [lonely.own, *others] if is_near else [*others, lonely.own]
-    monkeypatch.setattr(lonely.cluster, "holders", lambda block: order)
-    monkeypatch.setattr(lonely.cluster, "fetch_from", lambda *_: b"x")
-    assert lonely.cluster.fetch(block) == b"x"
+    monkeypatch.setattr(lonely.cluster.storage, "holders", lambda block: order)
+    monkeypatch.setattr(lonely.cluster.storage, "fetch_from", lambda *_: b"x")
+    assert lonely.cluster.storage.fetch(block) == b"x"
     assert (lonely.cluster.blocks.touched(block) is not None) == is_near
 
 
@@ -184,11 +186,11 @@ def test_the_blocks_of_an_object_are_in_use_while_it_is_sent(lonely: Lonely) -> 
     store, data = lonely.store, b"x" * 5000
     store.create_bucket("bucket")
     store.put_object("bucket", "k", body_of(data), {}, zs3.NO_CONDITION)
-    assert not lonely.cluster.pins
+    assert not lonely.cluster.storage.pins
     _, content = store.open_object("bucket", "k")
-    assert lonely.cluster.is_pinned(zs3_dist.block_hash(data))
+    assert lonely.cluster.storage.is_pinned(zs3_dist.block_hash(data))
     content.close()
-    assert not lonely.cluster.pins
+    assert not lonely.cluster.storage.pins
 
 
 def test_the_block_of_a_small_part_is_in_use_before_it_is_stored(
@@ -198,12 +200,12 @@ def test_the_block_of_a_small_part_is_in_use_before_it_is_stored(
     put_block, seen = lonely.cluster.blocks.put, []
 
     def put(block: str, data: bytes) -> None:
-        seen.append(lonely.cluster.is_pinned(block))
+        seen.append(lonely.cluster.storage.is_pinned(block))
         put_block(block, data)
 
     monkeypatch.setattr(lonely.cluster.blocks, "put", put)
     lonely.store.concatenate("bucket", [part], info, zs3.NO_CONDITION)
-    assert seen == [True] and not lonely.cluster.pins
+    assert seen == [True] and not lonely.cluster.storage.pins
 
 
 def test_complete_with_a_part_that_was_replaced_meanwhile_is_InvalidPart(lonely: Lonely) -> None:
@@ -244,43 +246,11 @@ def test_an_extra_copy_that_a_put_met_while_the_others_were_asked_stays(
             blocks.put(block, b"x")
         return {block: {1, 2, 3}}
 
-    monkeypatch.setattr(lonely.cluster, "have", have)
-    monkeypatch.setattr(lonely.cluster, "holders", lambda block: [*others, lonely.own])
+    monkeypatch.setattr(lonely.cluster.storage, "have", have)
+    monkeypatch.setattr(lonely.cluster.storage, "holders", lambda block: [*others, lonely.own])
+    monkeypatch.setattr(lonely.cluster.storage, "vouchers", lambda *_: {block: {1, 2, 3}})
     Housekeeping(lonely.store, options())._replicate([block])
     assert (blocks.touched(block) is not None) == met
-
-
-def test_a_small_object_that_was_damaged_on_the_disk_is_an_error(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    with contextlib.closing(Machines(monkeypatch, 1)) as machines:
-        machines.start("a")
-        assert machines.run(30, lambda: machines.put("a", "k", "right"))
-        machines.stop("a")
-        [path] = (machines.folder / "a/.index").glob("*.db")
-        good, bad = (base64.b64encode(text) for text in (b"right", b"wrong"))
-        path.write_bytes(path.read_bytes().replace(good, bad).replace(b"right", b"wrong"))
-        machines.start("a")
-        machines.run(10)
-        with raises("InternalError"):
-            machines.objects("a")
-
-
-def test_a_node_whose_records_are_damaged_says_how_to_go_on(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    with contextlib.closing(Machines(monkeypatch, 1)) as machines:
-        for name in "abc":
-            machines.start(name, *["--bootstrap=a:9000"] * (name > "a"))
-            assert machines.run(30, lambda: machines.put("a", "k", "x"))
-        assert machines.run(300, machines.whole)
-        machines.stop("b")
-        [path] = (machines.folder / "b/.index").glob("*.db")
-        path.write_bytes(b"rot" * 5000)
-        with pytest.raises(SystemExit, match=f"{path}.* --bootstrap, and it joins again"):
-            machines.start("b")
-        machines.start("b", "--bootstrap=a:9000")
-        assert machines.run(300, machines.whole) and machines.objects("b") == {"k": "x"}
 
 
 def test_a_database_that_is_inaccessible_but_not_corrupted_points_to_the_disk(monkeypatch):
@@ -293,11 +263,11 @@ def test_a_database_that_is_inaccessible_but_not_corrupted_points_to_the_disk(mo
 def test_a_write_of_unknown_outcome_keeps_its_blocks_for_a_while(
     lonely: Lonely, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with raises("SlowDown"), zs3_dist.Pins(lonely.cluster, ["0" * 64]):
+    with raises("SlowDown"), zs3_dist.Pins(lonely.cluster.storage, ["0" * 64]):
         raise S3Error("SlowDown")
-    assert lonely.cluster.is_pinned("0" * 64)
+    assert lonely.cluster.storage.is_pinned("0" * 64)
     monkeypatch.setattr(time, "monotonic", lambda clock=time.monotonic: clock() + 31)
-    assert not lonely.cluster.is_pinned("0" * 64)
+    assert not lonely.cluster.storage.is_pinned("0" * 64)
 
 
 def test_a_repeated_complete_changes_nothing_that_came_after(
@@ -357,7 +327,7 @@ def test_a_block_without_room_on_any_node_is_another_error_than_silence(
     lonely.cluster.log.members = tuple(sorted((lonely.own, other)))
     monkeypatch.setattr(lonely.peers, "ask", lambda *_: replies)
     with pytest.raises(S3Error) as refused:
-        lonely.cluster.store(zs3_dist.block_hash(b"x"), b"x")
+        lonely.cluster.storage.store(zs3_dist.block_hash(b"x"), b"x")
     assert refused.value.code == code
     assert (other.address in refused.value.message) == (code == "SlowDown")
 
@@ -389,7 +359,7 @@ def test_an_answer_longer_than_any_message_is_none(monkeypatch: pytest.MonkeyPat
 
 def test_a_node_says_that_its_blocks_are_gone(lonely: Lonely) -> None:
     os.rename(lonely.cluster.blocks.root, f"{lonely.cluster.blocks.root}-gone")
-    assert "cannot be read: No such file" in lonely.cluster.waiting()
+    assert "cannot be read: No such file" in lonely.cluster.overview.waiting()
 
 
 @pytest.mark.parametrize("in_a_cluster", [False, True])
@@ -826,12 +796,14 @@ def test_a_node_that_cannot_be_announced_hears_the_others(
         job = threading.Thread(target=zs3_dist.Lookups(lonely.store, options()).discover)
         job.start()
         deadline = time.monotonic() + 10
-        while not lonely.cluster.foreign and job.is_alive() and time.monotonic() < deadline:
+        while (
+            not lonely.cluster.requests.foreign and job.is_alive() and time.monotonic() < deadline
+        ):
             other.sendto(packet, zs3_dist.DISCOVERY_GROUP)
             time.sleep(0.05)
         lonely.store.closing.set()
         job.join()
-    assert lonely.cluster.foreign == {"127.0.0.1:10"}
+    assert lonely.cluster.requests.foreign == {"127.0.0.1:10"}
 
 
 def test_a_job_may_rest_for_longer_than_the_machine_can_wait(lonely: Lonely) -> None:

@@ -24,7 +24,7 @@ import pytest
 
 import zs3
 import zs3_dist
-from cluster import free_port
+from ports import reserve_port
 from support.checksums import checksum, md5_base64
 from support.client import Answer, Client, complete_document
 from support.nodes import BIG, Process, start_cluster
@@ -425,7 +425,7 @@ def test_an_upgrade_after_a_loss_of_power_waits_for_the_last_values(tmp_path: Pa
 
     for node in (first, second):
         node.wait(misses_only_the_third)
-    third.port = free_port()
+    third.port = reserve_port()
     (third.data / ".node_id").unlink()
     cluster.start(third)
     cluster.compare(third)
@@ -438,7 +438,7 @@ def test_an_upgrade_after_a_loss_of_power_waits_for_the_last_values(tmp_path: Pa
 def test_an_upgrade_of_a_small_cluster(count: int, commit: str, tmp_path: Path) -> None:
     cluster = Upgrade(tmp_path, count, commit)
     cluster.stop()
-    cluster.nodes[0].port = free_port()
+    cluster.nodes[0].port = reserve_port()
     cluster.start(cluster.nodes[0])
     if count == 2:  # both have to accept a change
         cluster.nodes[0].wait(lambda ping: cluster.ids[1] in ping["waiting"])

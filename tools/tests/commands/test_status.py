@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import free_port
+from ports import reserve_port
 from support.corruption import flip_bit
 from support.servers import ACL, HERE, Server, run_zs3, wait_until
 from support.signatures import ADMIN, READER
@@ -94,7 +94,7 @@ def test_invalid_arguments_exit_with_2(server: Server, argument: str, expected: 
 
 
 def test_a_stopped_server_needs_attention() -> None:
-    done = run_zs3("status", f"--port={free_port()}", "--json")
+    done = run_zs3("status", f"--port={reserve_port()}", "--json")
     report = json.loads(done.stdout)
     assert (done.returncode, report["reachable"], report["healthy"]) == (1, False, False)
     assert "Start the server" in report["problems"][0]
@@ -133,7 +133,7 @@ def test_a_wrong_mirror_secret_needs_attention(server: Server, tmp_path: Path) -
         "--extension=mirror,events",
         "--bucket=photos",
         f"--mirror=http://{ADMIN[1]}:hunter2@127.0.0.1:{server.port}",
-        f"--events=http://127.0.0.1:{free_port()}/hunter2",
+        f"--events=http://127.0.0.1:{reserve_port()}/hunter2",
     )
     with Server(*flags, data=tmp_path / "data") as source:
         put(source, "photos", "k", b"1")

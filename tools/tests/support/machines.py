@@ -82,12 +82,16 @@ class Waits(threading.Condition):
         if not predicate():
             self.machines.work()
         if not predicate():
-            self.machines.sleep(timeout and max(timeout, STEP_SECONDS / 2))
+            self.machines.now += timeout and max(timeout, self.machines.shortest_wait)
         return predicate()
 
 
 class Machines:
     """Nodes by name: each has a folder and, while it runs, a store."""
+
+    job_errors: tuple[type[Exception], ...] = (S3Error,)  # after which a job just runs again
+    shortest_wait = STEP_SECONDS / 2
+    wire = Wire
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
         self.folder = Path(tempfile.mkdtemp(dir=MEMORY or None, prefix="zs3-machines-"))
@@ -108,7 +112,7 @@ class Machines:
         monkeypatch.setattr(zs3_dist, "KEY_ROUNDS", 1)
         monkeypatch.setattr(zs3_dist, "REST_SECONDS", 0.0)  # these two pauses are in real time
         monkeypatch.setattr(zs3_dist, "SCRUB_BYTES_PER_SECOND", 1e15)
-        monkeypatch.setattr(zs3_dist, "Peers", type("Wire", (Wire,), {"machines": self}))
+        monkeypatch.setattr(zs3_dist, "Peers", type("Wire", (self.wire,), {"machines": self}))
         monkeypatch.setattr(
             zs3_dist.threading, "Condition", type("Waits", (Waits,), {"machines": self})
         )
@@ -143,7 +147,10 @@ class Machines:
         """Run `zs3 --distributed`, with this name as the host name."""
         data = self.folder / name
         own = [f"--data-dir={data}", f"--advertise={name}:9000", "--port=9000"]
-        store = zs3_dist.open_store(zs3.parse_arguments(["--distributed", *own, *flags]))
+        self.add(name, zs3_dist.open_store(zs3.parse_arguments(["--distributed", *own, *flags])))
+
+    def add(self, name: str, store: zs3_dist.DistributedStore) -> None:
+        """Let a node that has just been opened take part."""
         begin = functools.partial(lambda *given: self.begun.append(given), store.cluster)
         store.cluster.begin = begin  # type: ignore[method-assign]
         self.stores[name] = store
@@ -191,7 +198,7 @@ class Machines:
     def _run_jobs(self, name: str) -> None:
         for index, (due, job, interval) in enumerate(self.jobs[name]):
             if due <= self.now:
-                with contextlib.suppress(S3Error):  # too few nodes answer
+                with contextlib.suppress(*self.job_errors):
                     job()
                 self.jobs[name][index] = self.now + interval, job, interval
 
@@ -209,13 +216,16 @@ class Machines:
 
     def put(self, name: str, key: str, text: str) -> bool:
         """Whether an object was stored; its bucket is created if necessary."""
-        data = text.encode()
         with contextlib.suppress(S3Error):
             self.stores[name].create_bucket("bucket", {})
-            body = zs3.Body(io.BytesIO(data), len(data))
-            self.stores[name].put_object("bucket", key, body, {}, zs3.NO_CONDITION)
+            self.upload(name, key, text)
             return True
         return False
+
+    def upload(self, name: str, key: str, text: str) -> None:
+        data = text.encode()
+        body = zs3.Body(io.BytesIO(data), len(data))
+        self.stores[name].put_object("bucket", key, body, {}, zs3.NO_CONDITION)
 
     def delete(self, name: str, key: str) -> None:
         self.stores[name].delete_object("bucket", key, zs3.NO_CONDITION)

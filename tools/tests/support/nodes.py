@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, cast
 
-from cluster import free_port
+from ports import reserve_port
 from support.checksums import sha256_hex
 from support.servers import CHANGED, QUICK_KEY, program
 from support.signatures import Signer
@@ -35,7 +35,7 @@ class Process:
     ) -> None:
         self.data, self.flags, self.cwd = data, flags, cwd
         self.join = [f"--bootstrap=127.0.0.1:{bootstrap.port}"] if bootstrap else []
-        self.port = free_port()
+        self.port = reserve_port()
         self.start()
         NODES.append(self)
 

@@ -66,8 +66,6 @@ class Disk(Log):
         self._db = zs3_dist.connect(":memory:")
         if self.image:
             self._db.deserialize(self.image)
-        else:
-            self._db.executescript(zs3_dist.SCHEMA)
 
     def second_connection(self) -> Any:
         return contextlib.nullcontext(self._db)
@@ -184,7 +182,7 @@ class Node(Member):
             return
         other = self.pick.choice(others).own
         if self.own in self.world.leaving:
-            self.follow((yield Ask("look", {other: {"after": self.log.done}})))
+            yield from self.follow((yield Ask("look", {other: {"after": self.log.done}})))
             return
         node, address = self.own.as_json()
         join = {
@@ -205,14 +203,14 @@ class Node(Member):
         while answers and not self.is_member():
             place = self.log.done
             answers = yield Ask("look", {other: {"after": place}})
-            self.follow(answers)
+            yield from self.follow(answers)
             if place == self.log.done:
                 return
 
-    def follow(self, answers: Any) -> None:
+    def follow(self, answers: Any) -> Any:
         if any(state and self.log.contradicts(state) for state in answers.values()):
             self.log.forget_all()
-        self.take(answers)
+        yield from self.take(answers)
 
     def get_copy(self, node: int) -> None:
         path = f"{self.world.folder}/copy{next(self.world.numbers)}"

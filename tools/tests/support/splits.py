@@ -92,8 +92,8 @@ class RecordingDisk(Disk):
             self.world.effects[place] = self.effects
             self.world.facts[place] = self.facts
 
-    def _carry_out_once(self, fields: Message, position: int) -> None:
-        super()._carry_out_once(fields, position)
+    def _apply_once(self, fields: Message, position: int) -> None:
+        super()._apply_once(fields, position)
         if self.effects is not None and fields["do"] != "none":
             before, self.facts = self.facts, facts_of(self)
             asserted = None
@@ -102,8 +102,8 @@ class RecordingDisk(Disk):
                 asserted = row and (fields["bucket"], row[0], row[1], fields["name"])
             self.effects.append(Effect(fields["id"], asserted, before, self.facts))
 
-    def replace_with(self, other: Log) -> None:
-        super().replace_with(other)
+    def replace_with(self, other: Log, **settings: str) -> None:
+        super().replace_with(other, **settings)
         self.flushed = self._db.serialize()
 
 
@@ -183,11 +183,11 @@ class RejoiningNode(Node):
             if not self.queued and not self.is_busy:
                 yield from self.switch_to(other.own.node)
         elif self.own in self.log.members:
-            self.take((yield Ask("look", {other.own: {"after": self.log.done}})))
+            yield from self.take((yield Ask("look", {other.own: {"after": self.log.done}})))
         else:
             node, address = self.own.as_json()
             yield from self.propose(other, [new_command("join", node=node, address=address)])
-            self.take((yield Ask("look", {other.own: {"after": self.log.done}})))
+            yield from self.take((yield Ask("look", {other.own: {"after": self.log.done}})))
 
     def propose(self, other: Node, commands: list[Message]) -> Any:
         leader = node_hex(other.own.node)
@@ -207,9 +207,8 @@ class RejoiningNode(Node):
             self.world.attempts |= {fields["id"]: attempt for fields in commands}
             if not commands:
                 self.world.finished.append((attempt, merge.set_aside))
-                kept.set_meta("rejoining", "")
-                self.log.replace_with(kept)
-                self.unsure = 0
+                self.log.replace_with(kept, rejoining="", lost="yes", confirmed="")
+                self.start_new_log()
                 return
             while commands:
                 count = self.pick.choice((1, 3, 100))

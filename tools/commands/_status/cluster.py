@@ -1,0 +1,118 @@
+"""Describe the nodes and blocks of a cluster, for `zs3 status`.
+
+Each function whose name ends in `_lines` yields the lines next to one label of the screen.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from .._shared.formatting import (
+    format_bytes,
+    format_duration,
+    format_table,
+    format_time,
+    object_name,
+)
+from .._verify.cluster import doubts
+
+MAX_LOST_ROWS = 5
+UNKNOWN = "-"
+
+Report = dict[str, Any]  # the JSON of GET /_zs3/status, or one of its sections
+
+
+def is_member(node: Report) -> bool:
+    """Return whether a node is a member. Release 1.7 does not say that."""
+    return bool(node.get("member", True))
+
+
+def node_lines(report: Report) -> Iterator[str]:
+    cluster = report["cluster"]
+    if not cluster:
+        return
+    nodes = cluster["nodes"]
+    if not is_member(nodes[0]):
+        yield "this node is not a member of a cluster, so it cannot tell the state of other nodes"
+        return
+    online = sum(node["state"] == "online" for node in nodes)
+    yield f"{online} of {len(nodes)} online"
+    header = ["ADDRESS", "ID", "STATE", "VERSION", "FREE", "BLOCKS", "REPAIR", "LAST SCRUB"]
+    yield from format_table([header, *(node_row(node, cluster["ready"]) for node in nodes)])
+
+
+def node_row(node: Report, is_ready: bool) -> list[str]:
+    address = f"{node['address']}{' (this)' if node['self'] else ''}"
+    if node.get("replaced"):  # the node at its address has lost its metadata, and has a new ID
+        return [address, node["id"][:8], "EMPTY, NOT JOINED YET", *[UNKNOWN] * 5]
+    if node["state"] != "online":  # its last numbers may no longer be true
+        silence = node["last_contact_seconds"]
+        state = node["state"].upper() + (f" {format_duration(silence)}" if silence else "")
+        return [address, node["id"][:8], state, *[UNKNOWN] * 5]
+    flags = ["FULL"] if node["full"] else []
+    if node["metadata"] in ("corrupted", "diverged"):
+        flags.append(f"METADATA {node['metadata'].upper()}")
+    if node.get("saved"):
+        flags.append("SAVED FILES")
+    return [
+        address,
+        node["id"][:8],
+        ", ".join(["online", *flags]),
+        node["version"] or UNKNOWN,
+        UNKNOWN if node["free_bytes"] is None else format_bytes(node["free_bytes"]),
+        UNKNOWN if node["blocks"] is None else f"{node['blocks']:,}",
+        describe_repair(node["repair"]) if is_ready else "paused",
+        describe_scrub(node["scrub"]),
+    ]
+
+
+def describe_repair(repair: Report | None) -> str:
+    """Return the progress of a node's repair."""
+    if not repair:
+        return UNKNOWN
+    # The queue is not shown, because it includes blocks that cannot be copied, such as lost blocks.
+    return f"running, {repair['progress']:.0%}" if repair["running"] else "idle"
+
+
+def describe_scrub(scrub: Report | None) -> str:
+    """Return the progress of a node's scrub, or the day on which the last scrub finished."""
+    if not scrub:
+        return UNKNOWN
+    if scrub["running"]:
+        state = f"running, {scrub['progress']:.0%}"
+    else:
+        state = format_time(scrub["last_finished"])[:10] if scrub["last_finished"] else "not yet"
+    corrupted = scrub["corrupted_blocks"]
+    return f"{state}, {corrupted:,} corrupted" if corrupted else state
+
+
+def block_lines(report: Report) -> Iterator[str]:
+    cluster = report["cluster"]
+    if not cluster or not is_member(cluster["nodes"][0]):
+        return
+    yield (
+        f"{cluster['under_replicated_blocks']:,} with too few copies,"
+        f" {cluster['unavailable_blocks']:,} only on offline nodes, {cluster['lost_blocks']:,} lost"
+    )
+    online = [node for node in cluster["nodes"] if node["state"] == "online"]
+    if not report["ready"] or any(
+        not node["repair"] or node["repair"]["running"] for node in online
+    ):
+        yield "the true numbers may be higher, because not every node has finished counting"
+
+
+def lost_object_lines(report: Report) -> Iterator[str]:
+    listing = report.get("lost")
+    if not listing or not listing["objects"]:
+        return
+    objects = listing["objects"]
+    for lost in objects[:MAX_LOST_ROWS]:
+        version = "" if lost["version_id"] == "null" else lost["version_id"]
+        yield object_name(lost["bucket"], lost["key"], version)
+    if len(objects) > MAX_LOST_ROWS:
+        yield "and more; `zs3 verify` lists them"
+    elif doubts(report["cluster"], listing):
+        yield "this list may be incomplete; `zs3 verify` says why"
+    else:
+        yield "these are all known losses; the cluster cannot repair them"

@@ -1,0 +1,83 @@
+"""Simulated histories with failing disks: self-repair never makes things worse."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+import zs3_dist
+from support import repairs
+
+SLOW = [pytest.param(start, marks=pytest.mark.slow) for start in (10, 30)]
+
+
+@pytest.mark.parametrize("start", [0, *SLOW])
+def test_the_invariants_hold_while_disks_fail(start):
+    seeds = range(start, start + (20 if start else 10))
+    found = {seed: repairs.check(seed) for seed in seeds}
+    assert not any(found.values()), found
+
+
+def adopt_shorter_logs(patch):
+    """A corrupted node copies a node that is behind."""
+
+    def replace(recovery, other, *_, **__):
+        zs3_dist.adopt(recovery.cluster, other, lost="yes")
+        return True
+
+    patch.setattr(zs3_dist.Recovery, "_extend", lambda *_: True)
+    patch.setattr(zs3_dist.Recovery, "_replace", replace)
+
+
+def pass_on_unverified_entries(patch):
+    def entries(log, place):
+        query = "SELECT entry FROM log WHERE position > ? AND entry IS NOT NULL"
+        return iter([entry for [entry] in log.rows(query, place.position)])
+
+    def unverified_entries(_member, _node, state):
+        yield from ()
+        return state.get("entries", [])
+
+    patch.setattr(zs3_dist.Log, "entries", entries)
+    patch.setattr(zs3_dist.Member, "verified_entries", unverified_entries)
+
+
+def keep_blocks_on_a_full_disk(patch):
+    patch.setattr(zs3_dist.Reclaim, "_give_up", lambda *_: None)
+
+
+def stay_ready_on_a_full_disk(patch):
+    patch.setattr(zs3_dist.Overview, "disk_problem", lambda _: "")
+
+
+def trust_the_stored_term(patch):
+    read_setting = zs3_dist.read_setting
+
+    def unverified(db, name):
+        if name != "term":
+            return read_setting(db, name)
+        rows = db.execute("SELECT CAST(value AS BLOB) FROM meta WHERE name = 'term'").fetchall()
+        return rows[0][0].decode("latin-1") if rows else "", True
+
+    patch.setattr(zs3_dist, "read_setting", unverified)
+
+
+PLANTED = {  # each bug, the violation that reveals it, and the first seed that shows it
+    adopt_shorter_logs: ("lost or undone an acknowledged change", 0),
+    pass_on_unverified_entries: ("no leader created", 0),
+    keep_blocks_on_a_full_disk: ("does not recover from its full disk", 0),
+    stay_ready_on_a_full_disk: ("says that it is ready", 0),
+    trust_the_stored_term: ("uses a corrupted term", 0),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("plant", PLANTED)
+def test_the_simulation_finds_a_planted_bug(plant, monkeypatch):
+    """A change to the nodes can shift the histories, so the search continues with later seeds."""
+    pattern, first = PLANTED[plant]
+    for size in range(1, 6):
+        repairs.founded(size)
+    plant(monkeypatch)
+    assert any(re.search(pattern, repairs.check(seed)) for seed in range(first, first + 300))

@@ -1,0 +1,638 @@
+"""Seeded histories of one to five whole nodes whose disks fail.
+
+    PYTHONPATH=.:tools/dev:tools/tests python -m support.repairs FIRST COUNT [--verbose]
+
+A history mixes clients' changes with the FAULTS below. These invariants hold after every step:
+
+1. A read never misses an acknowledged change, as long as a disk still has that change intact.
+2. Damage does not spread: nodes apply only entries that a leader has created, use only valid terms,
+   and have intact metadata unless their own disks were harmed.
+3. No node deletes the last good copy of a block that an acknowledged object needs.
+4. A node that keeps saying `ready` serves, and `complete` means that no node is in trouble.
+
+At the end, all nodes run. The cluster must become complete by itself if every row is intact
+somewhere. Otherwise, an operator follows its advice literally, and it must become complete then.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import functools
+import hashlib
+import json
+import logging
+import os
+import random
+import re
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+
+import zs3
+import zs3_dist
+from support.disks import FaultyMachines, flip_in_file
+from zs3 import S3Error
+from zs3_dist import Place, block_hash
+
+NAMES = "abcdef"
+KEYS = tuple(f"key{number}" for number in range(6))
+TABLES = ("log", "log", "versions", "versions", "versions", "buckets", "refs", "results", "meta")
+SETTINGS = ("term", "term", "node", "members", "summary", "pending", "peers", "copy of term")
+STEPS = 10
+COUNTS = Counter[str]()
+
+
+@dataclass
+class Change:
+    """A client's upload, or its deletion if `text` is None."""
+
+    text: str | None
+    place: Place | None  # the end of the log when it was acknowledged, if it was
+    holders: set[str] = field(default_factory=set)  # the nodes whose disks have it
+
+    @property
+    def is_safe(self) -> bool:
+        return bool(self.holders)
+
+
+class History(FaultyMachines):
+    """A cluster, its clients and its operator."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+        super().__init__(monkeypatch, seed)
+        self.patch = monkeypatch
+        self.machines: list[str] = []  # the names of the nodes that the operator wants to run
+        self.changes: dict[str, list[Change]] = {key: [] for key in KEYS}
+        self.harmed: set[str] = set()  # nodes whose metadata was corrupted
+        self.blind: dict[str, Any] = {}  # see `flip_column`
+        self.flipped_rows: set[tuple[Any, ...]] = set()  # as they were before
+        self.lost_blocks: set[str] = set()  # whose last good copy a fault has destroyed
+        self.has_lost_database = False
+        self.created: set[str] = set()  # the entries that leaders have created
+        self.flushed: dict[str, tuple[dict[str, bytes], list[Change]]] = {}
+
+    def watch_entries(self) -> None:
+        """From now on, check that nodes apply only entries that a leader has created."""
+        add_entry = zs3_dist.Member.add_entry
+        commit = zs3_dist.Log.commit
+
+        def watched_add_entry(member: zs3_dist.Member, commands: Any) -> None:
+            add_entry(member, commands)
+            self.created.add(member.log.pending[1])
+
+        def watched_commit(log: zs3_dist.Log, entry: str) -> None:
+            is_first = log.done == zs3_dist.START and '"found"' in entry
+            assert entry in self.created or is_first, (
+                "a node applies an entry that no leader created"
+            )
+            commit(log, entry)
+
+        for name in self.machines:
+            log = self.log_of(name)
+            self.created.update(log.entries(zs3_dist.START), log.pending or ())
+        self.patch.setattr(zs3_dist.Member, "add_entry", watched_add_entry)
+        self.patch.setattr(zs3_dist.Log, "commit", watched_commit)
+
+    def say(self, text: str) -> None:
+        zs3.LOG.info("--- %.0f s: %s", self.now, text)
+
+    def run_node(self, name: str, forget: str = "") -> None:
+        """Start a node with its usual command. The first node has no --bootstrap."""
+        if name in self.stores:
+            self.stop(name)
+        others = [other for other in self.machines if other != name] if name != "a" else []
+        self.start(name, *others, forget=forget)
+
+    def log_of(self, name: str) -> zs3_dist.Log:
+        return self.stores[name].cluster.log
+
+    def running(self) -> str:
+        """Choose a running node. If there is none, choose any node."""
+        return self.pick.choice(sorted(self.stores) or self.machines)
+
+    def victims(self) -> list[str]:
+        count = self.pick.choice((1, 1, 1, 2, 2, len(self.machines)))
+        return self.pick.sample(self.machines, min(count, len(self.machines)))
+
+    def halt(self, name: str) -> None:
+        if name in self.stores:
+            self.stop(name)
+
+    # --- Clients ---
+
+    def change(self, name: str, key: str, text: str | None) -> None:
+        if name not in self.stores or self.is_blind(name):
+            return
+        try:
+            if text is None:
+                self.delete(name, key)
+            else:
+                self.upload(name, key, text)
+        except S3Error as error:
+            assert error.status >= 500, f"{name} has lost the bucket: {error}"
+            self.changes[key].append(Change(text, None))
+            self.say(f"change of {key} at {name} fails: {error}")
+        else:
+            self.changes[key].append(Change(text, self.log_of(name).done, {name}))
+            self.counts["acknowledged"] += 1
+            self.say(f"{key} = {text and text[:8]} at {name}")
+
+    def write(self) -> None:
+        name = self.running()
+        for _ in range(self.pick.randint(1, 3)):
+            text = f"{self.pick.random():.6f} " * self.pick.choice((1, 500))
+            self.change(name, self.pick.choice(KEYS), self.pick.choice((text, text, text, None)))
+
+    def possible(self, key: str) -> list[str | None]:
+        """Return the values that a read may show: the last safe change, or any later change."""
+        values: list[str | None] = [None]
+        for change in self.changes[key]:
+            values = [change.text] if change.is_safe else [*values, change.text]
+        return values
+
+    def check_read(self, name: str) -> bool:
+        """Read all keys through a node. Return whether it responded."""
+        try:
+            with self.stores[name].cluster.current() as log:
+                listed = {key for key, _, _ in log.scan("bucket")}
+                rows = {key: log.find("bucket", key) for key in KEYS}
+                assert log.bucket("bucket"), f"{name} has lost the bucket"
+        except S3Error:
+            return False
+        strange = {key for key in listed if key not in KEYS and ".conflict-" not in key}
+        assert not strange, f"{name} lists {strange}"
+        for key, row in rows.items():
+            etags = [text and md5(text) for text in self.possible(key)]
+            etag = row and row[2]["info"]["etag"]
+            assert etag in etags, f"{name} has lost or undone an acknowledged change of {key}"
+            assert (key in listed) == bool(row), f"the listing of {name} is wrong about {key}"
+        self.counts["reads"] += 1
+        return True
+
+    def is_serving(self, name: str) -> bool:
+        if not self.check_read(name):
+            return False
+        with contextlib.suppress(S3Error):
+            self.delete(name, "no such key")
+            return True
+        return False
+
+    def is_blind(self, name: str) -> bool:
+        return self.blind.get(name) == (self.stores[name], self.log_of(name).deletions)
+
+    # --- Faults ---
+
+    @contextlib.contextmanager
+    def harming(self, name: str) -> Any:
+        """Note which rows a fault within this context destroys."""
+        disk = self.disk_at(name)
+        before = disk.rows()
+        yield disk
+        self.harmed.add(name)
+        self.flipped_rows |= before - disk.rows()
+
+    def flip_column(self) -> None:
+        """Flip a bit in one table of some nodes, running or not, and perhaps in the same row.
+
+        A version whose key has changed is invisible, so no checksum can reveal it. A running node
+        notices that at its next check, and clients leave the node alone until then."""
+        table = self.pick.choice(TABLES)
+        same_row = self.pick.random() if self.pick.random() < 0.3 else None
+        for name in self.victims():
+            if self.pick.random() < 0.5:
+                self.halt(name)
+            if self.disk_at(name).records.exists():
+                pick = self.pick if same_row is None else random.Random(same_row)
+                with self.harming(name) as disk:
+                    column = disk.flip_in_column(pick, table)
+                self.say(f"flip {table}.{column} at {name}")
+                is_key = table in ("versions", "buckets") and column in ("bucket", "key", "name")
+                if is_key and name in self.stores:
+                    self.blind[name] = self.stores[name], self.log_of(name).deletions
+
+    def flip_setting(self) -> None:
+        setting = self.pick.choice(SETTINGS)
+        for name in self.victims():
+            self.halt(name)
+            if self.disk_at(name).records.exists():
+                self.say(f"flip {setting} at {name}")
+                self.disks[name].flip_in_setting(self.pick, setting)
+
+    def flip_file(self) -> None:
+        """Flip any bit of the database or of another file of stopped nodes."""
+        for name in self.victims():
+            self.halt(name)
+            file = self.pick.choice((*[".index/records.db"] * 6, ".node_id", ".index/addresses"))
+            if (path := self.disk_at(name).data / file).exists():
+                self.say(f"flip a bit in {file} at {name}")
+                with self.harming(name):
+                    flip_in_file(self.pick, path)
+
+    def flip_block(self) -> None:
+        seed = self.pick.random()
+        for name in self.victims():
+            if paths := self.disk_at(name).blocks():
+                path = random.Random(seed).choice(paths)
+                self.say(f"harm block {path.name[:8]} at {name}")
+                if self.pick.random() < 0.7:
+                    flip_in_file(self.pick, path)
+                else:
+                    os.truncate(path, self.pick.choice((0, 100)))
+        self.note_lost_blocks()
+
+    def flush(self) -> None:
+        """Remember the state to which a later power failure takes each node back."""
+        for name in self.stores.keys() - self.harmed:
+            held = [c for changes in self.changes.values() for c in changes if name in c.holders]
+            self.flushed[name] = self.files(name), held
+
+    def lose_power(self) -> None:
+        """Leave a database stale, short or empty."""
+        for name in self.victims():
+            self.halt(name)
+            disk = self.disk_at(name)
+            disk.boots += 1
+            kind = self.pick.choice(("stale", "stale", "stale", "short", "empty"))
+            self.say(f"power failure at {name}: {kind}")
+            if kind == "stale" and name in self.flushed:
+                files, held = self.flushed[name]
+                self.restore(name, files)
+                self.forget_holder(name, held)
+            elif kind != "stale" and disk.records.exists():
+                size = self.pick.randrange(disk.records.stat().st_size + 1) * (kind == "short")
+                with self.harming(name):
+                    self.restore(name, {"records.db": disk.records.read_bytes()[:size]})
+
+    def forget_holder(self, name: str, still_held: list[Change]) -> None:
+        for changes in self.changes.values():
+            for change in changes:
+                if not any(change is held for held in still_held):
+                    change.holders.discard(name)
+
+    def fill_disk(self) -> None:
+        name = self.running()
+        disk = self.disk_at(name)
+        self.say(f"full disk at {name}")
+        disk.capacity = disk.block_bytes()
+        disk.writes_left = self.pick.choice((0, 0, self.pick.randrange(40)))
+
+    def make_read_only(self) -> None:
+        name = self.running()
+        self.say(f"read-only disk at {name}")
+        self.disk_at(name).is_read_only = True
+        self.disks[name].writes_left = self.pick.choice((0, self.pick.randrange(40)))
+
+    def heal_disks(self) -> None:
+        self.say("heal disks")
+        for disk in self.disks.values():
+            disk.heal()
+
+    def crash(self) -> None:
+        if (name := self.running()) in self.stores:
+            self.say(f"crash {name}")
+            self.kill(name)
+
+    def start_some(self) -> None:
+        for name in self.machines:
+            if name not in self.stores and self.pick.random() < 0.8:
+                self.say(f"start {name}")
+                self.run_node(name)
+
+    def join(self) -> None:
+        """Add a node, which knows only one other node."""
+        unused = [name for name in NAMES if name not in self.disks]
+        if len(self.machines) < 5 and unused and self.stores:
+            through = self.running()
+            self.say(f"{unused[0]} joins through {through}")
+            self.machines.append(unused[0])
+            self.start(unused[0], through)
+
+    def forget(self) -> None:
+        """Lose a machine permanently, and restart another node with --forget."""
+        if len(self.machines) < 3 or len(self.stores) < 2:
+            return
+        gone, other = self.pick.sample(sorted(self.stores), 2)
+        if self.stores[other].cluster.own.node not in self.log_of(other).voters:
+            return
+        self.say(f"{gone} is lost, and {other} forgets it")
+        identity = self.stores[gone].cluster.own.as_json()[0]
+        with self.harming(gone):
+            self.destroy(gone)
+            self.disk_at(gone)  # its name is not used again
+        self.machines.remove(gone)
+        self.has_lost_database = True
+        self.forget_holder(gone, [])
+        self.note_lost_blocks()
+        self.run_node(other, forget=identity)
+
+    def upgrade(self) -> None:
+        """Start a node from the database of the previous release, which may have a flipped bit."""
+        name = self.running()
+        if name in self.harmed or name not in self.stores or self.disks[name].capacity is not None:
+            return
+        if self.log_of(name).one("SELECT 1 FROM log WHERE entry IS NULL"):
+            return  # that release has no gaps
+        self.stop(name)
+        self.disks[name].downgrade()
+        self.say(f"upgrade {name}")
+        if len(self.machines) > 2 and self.pick.random() < 0.3:
+            with self.harming(name) as disk:
+                disk.flip_in_column(self.pick, *self.pick.choice(LEGACY_FLIPS))
+        self.run_node(name)
+
+    # --- Invariants ---
+
+    def needed_blocks(self) -> set[str]:
+        texts = (values[0] for values in map(self.possible, KEYS) if len(values) == 1)
+        return {block_hash(text.encode()) for text in texts if text and len(text) > 4096}
+
+    def good_copies(self, block: str) -> int:
+        paths = (disk.data / ".cas" / block[:2] / f"{block}.blob" for disk in self.disks.values())
+        return sum(path.exists() and block_hash(path.read_bytes()) == block for path in paths)
+
+    def note_lost_blocks(self) -> None:
+        texts = (change.text for changes in self.changes.values() for change in changes)
+        blocks = {block_hash(text.encode()) for text in texts if text and len(text) > 4096}
+        self.lost_blocks |= {block for block in blocks if not self.good_copies(block)}
+
+    def note_holders(self) -> None:
+        for name in self.machines:
+            if name in self.stores and not self.log_of(name).members:
+                self.has_lost_database |= name in self.harmed
+                self.forget_holder(name, [])
+        for name in self.stores:
+            log = self.log_of(name)
+            for changes in self.changes.values():
+                for change in changes:
+                    if change.is_safe and change.place in log.fingerprints:
+                        change.holders.add(name)
+
+    def check(self) -> None:
+        self.note_holders()
+        for name in self.stores:
+            log = self.log_of(name)
+            assert name in self.harmed or not log.damage, f"damage has spread to {name}"
+            assert re.fullmatch("([0-9a-f]{56})?", log.term), f"{name} uses a corrupted term"
+        for block in self.needed_blocks() - self.lost_blocks:
+            assert self.good_copies(block), f"the last copy of block {block[:8]} was deleted"
+        name = self.running()
+        if name in self.stores and not self.is_blind(name):
+            self.check_claims(name)
+
+    def check_claims(self, name: str) -> None:
+        """Check reads, `ready` and `complete` at a node. It may take a moment to notice a fault."""
+        store = self.stores[name]
+        for _ in range(5):
+            if store.unready_reason():
+                self.check_read(name)
+                return
+            if self.is_serving(name):
+                break
+            self.rounds(2, 3.0)
+            self.note_holders()
+        else:
+            raise AssertionError(f"{name} says that it is ready, but does not serve")
+        if store.overview.is_complete() and store.status()["complete"]:
+            for contact in store.cluster.log.members:
+                other = contact.address.partition(":")[0]
+                assert other in self.stores, f"complete, although {other} is offline"
+                log = self.log_of(other)
+                assert not (log.damage or log.failure), f"complete, although {other} is in trouble"
+
+    # --- The end ---
+
+    def is_whole(self) -> bool:
+        stores = [self.stores.get(name) for name in self.machines]
+        if not all(store and store.overview.is_complete() for store in stores):
+            return False
+        pings = (store.status() for store in stores)
+        return all(ping["complete"] and ping["members"] == len(stores) for ping in pings)
+
+    def wait_until_whole(self, rounds: int) -> bool:
+        for number in range(rounds):
+            if self.is_whole():
+                return True
+            self.rounds(1, 4.0 + number)
+            self.note_holders()
+        return False
+
+    def rows_lost_everywhere(self) -> set[tuple[Any, ...]]:
+        return self.flipped_rows.difference(*(self.disks[name].rows() for name in self.machines))
+
+    def follow_advice(self) -> bool:
+        """Do one thing that the nodes ask for. Return False if they ask for a backup."""
+        pings = {name: self.ping(name) for name in sorted(self.stores)}
+        said = json.dumps([[ping["problems"] for ping in pings.values()], self.refusals])
+        self.say(f"the nodes say {said}")
+        is_full = any(disk.capacity is not None for disk in self.disks.values())
+        if is_full and re.search("[Ff]ree (some )?space|MiB free", said):
+            self.counts["advice: free space"] += 1
+            self.heal_disks()
+            for name in list(self.refusals):
+                self.run_node(name)
+        elif refused := [name for name in self.refusals if len(self.machines) > 1]:
+            assert "--bootstrap" in self.refusals[refused[0]], said
+            self.start(refused[0], *(name for name in self.machines if name != refused[0]))
+        elif found := re.search(r"create the file (\S+) in the data directory of (\w+):", said):
+            self.accept_loss(found[2], found[1])
+        elif found := re.search(r"--forget=([0-9a-f,]{40,})", said):
+            assert self.has_lost_database, f"no database was lost, but the nodes say {said}"
+            self.counts["advice: --forget"] += 1
+            survivor = next(name for name, ping in pings.items() if found[0] in str(ping))
+            self.run_node(survivor)  # --forget applies to one start only
+            self.run_node(survivor, forget=found[1])
+        elif lost := [name for name, ping in pings.items() if ping["lost_blocks"]]:
+            self.delete_lost_objects(lost[0])
+        elif re.search("from (a )?backup", said) and not any(p["joined"] for p in pings.values()):
+            assert self.has_lost_database or self.refusals, f"nothing was lost: {said}"
+            return False
+        else:
+            self.rounds(1, zs3_dist.FORGET_ADVICE_SECONDS)  # some advice comes only after a while
+        return True
+
+    def accept_loss(self, name: str, file: str) -> None:
+        lost = self.rows_lost_everywhere()
+        assert lost or self.has_lost_database, f"all rows are intact somewhere, but {name} gives up"
+        self.counts["advice: accept a loss"] += 1
+        (self.disks[name].data / file).touch()
+        for key in KEYS:
+            if any(key.encode() in row for row in lost):
+                self.changes[key].append(Change(None, None))
+
+    def delete_lost_objects(self, name: str) -> None:
+        self.counts["advice: lost objects"] += 1
+        for lost in self.stores[name].lost_objects()["objects"]:
+            with contextlib.suppress(S3Error):  # the operator tries again later
+                self.delete(name, lost["key"])
+                self.changes.get(lost["key"], []).append(Change(None, None))
+
+    def finish(self) -> None:
+        self.say("all nodes run")
+        for disk in self.disks.values():
+            if disk.is_read_only:
+                disk.heal()
+        for name in self.machines:
+            if name not in self.stores or self.is_blind(name):
+                self.run_node(name)
+        for number in range(12):
+            if self.wait_until_whole(5 + number) and self.survives_a_full_check():
+                return
+            self.check_progress()
+            if not self.follow_advice():
+                self.counts["advice: restore a backup"] += 1
+                return
+        raise AssertionError(f"the cluster does not recover:\n{self.describe()}")
+
+    def check_progress(self) -> None:
+        """A node whose disk is full must serve, if other nodes can take its blocks."""
+        full = [name for name in self.stores if self.disks[name].capacity is not None]
+        is_only_fault = not (self.harmed or self.refusals or self.has_lost_database)
+        if len(full) == 1 and len(self.stores) > 2 and is_only_fault and not self.lost_blocks:
+            [name] = full
+            if self.disks[name].capacity >= 4000 and not self.log_of(name).is_cut(zs3_dist.START):
+                self.rounds(4, 5.0)
+                assert self.is_serving(name), f"{name} does not recover from its full disk"
+
+    def survives_a_full_check(self) -> bool:
+        """Let the nodes check everything. If they are still complete, they must be right."""
+        self.heal_disks()
+        self.rounds(1, 200.0)
+        self.rounds(1, 5.0)
+        if not self.wait_until_whole(3):
+            return False
+        self.check()
+        self.change(self.running(), KEYS[0], "last")
+        assert self.changes[KEYS[0]][-1].is_safe, "a complete cluster rejects a write"
+        for name in self.machines:
+            assert self.check_read(name), f"{name} is complete, but does not serve"
+            assert not self.log_of(name).find_corruption(), f"{name} is complete, but corrupted"
+            replaced = self.log_of(name).deletions and name in self.harmed
+            self.counts["self-repairs"] += bool(replaced and self.stores[name].cluster.audit.saved)
+        rows = [self.disks[name].rows() for name in self.machines]
+        assert all(each == rows[0] for each in rows), "complete, but the metadata differs"
+        for key, text in self.objects(self.running()).items():
+            assert key not in KEYS or text in self.possible(key), f"{key} has the wrong content"
+        for block in self.needed_blocks():
+            copies = self.good_copies(block)
+            assert copies >= min(3, len(self.machines)), f"complete with {copies} copies of a block"
+        return True
+
+
+def md5(text: str) -> str:
+    return hashlib.md5(text.encode(), usedforsecurity=False).hexdigest()
+
+
+LEGACY_FLIPS = (("versions", "head"), ("versions", "tail"), ("log", "entry"), ("refs", "hash"))
+FAULTS: dict[Callable[[History], None], int] = {  # and their frequencies
+    History.write: 8,
+    History.start_some: 6,
+    History.crash: 2,
+    History.flip_column: 4,
+    History.flip_setting: 1,
+    History.flip_file: 2,
+    History.flip_block: 1,
+    History.flush: 1,
+    History.lose_power: 1,
+    History.fill_disk: 1,
+    History.make_read_only: 1,
+    History.heal_disks: 1,
+    History.join: 1,
+    History.forget: 1,
+    History.upgrade: 1,
+}
+
+
+@functools.cache
+def founded(size: int) -> tuple[dict[str, bytes], dict[str, str]]:
+    """Return the files of a new cluster, and its objects. All histories of a size share them."""
+    with pytest.MonkeyPatch.context() as patch, contextlib.closing(History(patch, size)) as new:
+        for name in NAMES[:size]:
+            new.machines.append(name)
+            new.run_node(name)
+            assert new.wait_until_whole(30)
+        new.stores["a"].create_bucket("bucket")
+        texts = {key: f"{key} " * (1, 900)[number % 2] for number, key in enumerate(KEYS)}
+        for key, text in texts.items():
+            new.upload("a", key, text)
+        new.rounds(3)
+        for name in new.machines:
+            assert new.objects(name) == texts
+        for name in new.machines:
+            new.stop(name)
+        files = [path for path in new.folder.rglob("*") if path.is_file()]
+        return {str(path.relative_to(new.folder)): path.read_bytes() for path in files}, texts
+
+
+def play(history: History, files: dict[str, bytes], texts: dict[str, str]) -> None:
+    for file, data in files.items():
+        (history.folder / file).parent.mkdir(parents=True, exist_ok=True)
+        (history.folder / file).write_bytes(data)
+    history.now = 100.0
+    history.machines = sorted({file.partition("/")[0] for file in files})
+    for key, text in texts.items():
+        history.changes[key].append(Change(text, zs3_dist.START, set(history.machines)))
+    for name in history.machines:
+        history.run_node(name)
+    history.watch_entries()
+    history.flush()
+    history.rounds(1)
+    pick = history.pick
+    # Leaving out kinds of faults lets the others go deeper (Groce et al., "Swarm Testing", 2012).
+    faults = {fault: n for fault, n in FAULTS.items() if n > 4 or pick.random() < 0.55}
+    for fault in pick.choices(list(faults), list(faults.values()), k=STEPS):
+        fault(history)
+        history.rounds(pick.choice((0, 0, 1, 2)), pick.choice((1.0, 5.0)))
+        history.check()
+    history.finish()
+
+
+def check(seed: int) -> str:
+    """Return the violation in the history with this seed, or ""."""
+    pick = random.Random(seed)
+    cluster = founded(pick.choice((1, 1, 2, 2, 3, 3, 3, 3, 3, 4, 5)))
+    with pytest.MonkeyPatch.context() as patch, contextlib.closing(History(patch, seed)) as history:
+        if seed % 3 == 0:  # logs are compacted, so a replay cannot restore a row
+            patch.setattr(zs3_dist, "KEPT_BYTES", 1000)
+            patch.setattr(zs3_dist, "BATCH", 4)
+        try:
+            play(history, *cluster)
+        except AssertionError as violation:
+            return str(violation) or "an assertion failed"
+        finally:
+            COUNTS.update(history.counts)
+    return ""
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("first", type=int)
+    parser.add_argument("count", type=int)
+    parser.add_argument("--verbose", action="store_true", help="show each step and the nodes' logs")
+    options = parser.parse_args()
+    logging.basicConfig(format="%(message)s", level=logging.INFO, stream=sys.stdout)
+    zs3.LOG.disabled = not options.verbose
+    began = time.process_time()
+    violations = 0
+    for seed in range(options.first, options.first + options.count):
+        try:
+            violation = check(seed)
+        except Exception as error:
+            violation = repr(error)
+            if options.verbose:
+                raise
+        if violation:
+            violations += 1
+            print(f"seed {seed}: {violation}", flush=True)
+    seconds = time.process_time() - began
+    print(f"{options.count} histories, {violations} violations, {seconds:.0f} s, {dict(COUNTS)}")
+    return int(violations > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
