@@ -28,12 +28,13 @@ ALLOWED = {  # a name -> the reason why it may be unused, or used above its sect
     "sign_request": "the client's side of a signature, for the commands and extensions",
     "WireBody": "the unread body of a request, which the section about bodies reads",
     "TRANSFER_ENCODINGS": "a table to which sections about bodies add rows",
+    "PAGE": "see WEB_PAGE",
     "WEB_PAGE": "the console's HTML and JavaScript come after all Python code",
     **dict.fromkeys(("start", ".reset", ".advance"), "for other projects' tests"),
     **dict.fromkeys(
         (
-            *("shared_value", "Outbox", ".adding", ".keep_sending", ".wrap", "steps_of", "step"),
-            *("EXTENSIONS", "HEALTH_PATHS", "read_lines", "session_allows", "validate_policy"),
+            *("shared_value", "Outbox", ".adding", ".keep_sending", ".unsaved", ".wrap", "step"),
+            *("read_lines", "session_allows", "validate_policy"),
         ),
         "for extensions",
     ),

@@ -46,28 +46,33 @@ def add_server_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--https", action="store_true", help="connect with HTTPS")
 
 
-def server_option(name: str, given: str | None) -> Any:
-    """Parse a server option from its flag, its variable or its default. Raises ValueError."""
-    (option,) = (each for each in zs3.SERVER_OPTIONS if each.name == name)
-    if given is not None:
-        return zs3.parse_value(option.kind, given, f"argument --{name}")
-    variable = f"ZS3_{name.replace('-', '_').upper()}"
-    text = zs3.environment(variable)
-    if text is None or text.startswith("tcp://"):  # Kubernetes sets ZS3_PORT for a service `zs3`
-        text = option.default
-    return zs3.parse_value(option.kind, text, variable)
+server_option = zs3.read_option
+
+
+def readable_credentials() -> zs3.Credentials:
+    """Return the valid entries of ZS3_ACL_FILE. A running server ignores an edit with a typo."""
+    credentials: zs3.Credentials = {}
+    with contextlib.suppress(OSError, ValueError):  # the caller reports why the file is unusable
+        for line in zs3.read_lines(zs3.variable_file("ZS3_ACL")):
+            with contextlib.suppress(ValueError):  # this is the line with the typo
+                credentials |= zs3.parse_acl(zs3.credentials_text({1: line}))
+    return credentials
 
 
 def find_admin(acl: str | None) -> zs3.Credential:
     """Return the first admin of a server with this --acl and environment. Raises ValueError."""
-    options = argparse.Namespace(acl=server_option("acl", acl), bucket=[], public_read=[])
-    zs3.read_minio_variables(options)
-    credentials: zs3.Credentials = options.credentials
-    for credential in credentials.values():
-        if credential.role == "admin":
-            if not credential.access.isprintable():
+    try:
+        credentials = zs3.read_option("acl", acl) or zs3.minio_credentials()
+    except ValueError:
+        credentials = readable_credentials() if acl is None else {}
+        if not any(credential.is_root() for credential in credentials.values()):
+            raise
+    admin: zs3.Credential
+    for admin in credentials.values():
+        if admin.is_root():
+            if not admin.access.isprintable():
                 raise ValueError("the admin's access key contains a control character")
-            return credential
+            return admin
     raise ValueError("--acl has no admin who may use all buckets")
 
 
@@ -76,9 +81,9 @@ class AdminClient:
 
     def __init__(self, options: argparse.Namespace) -> None:
         """Take the options of add_server_options(). Raises ValueError."""
-        host = server_option("host", options.host).strip("[]")
+        host = zs3.read_option("host", options.host)
         self.host: str = LOCAL_ADDRESSES.get(host, host)
-        self.port: int = server_option("port", options.port)
+        self.port: int = zs3.read_option("port", options.port)
         if "/" in host or host.count(":") == 1 or not host.isprintable() or " " in host:
             raise ValueError("--host must be a host name or an IP address; use --port for the port")
         self.address = f"[{self.host}]:{self.port}" if ":" in host else f"{self.host}:{self.port}"

@@ -319,7 +319,7 @@ def versions():
 def is_locked(version):
     return ask("DELETE", "versionId=" + version).error == "AccessDenied"
 
-DAY, now = 86400, time.time
+DAY, now, now_ns = 86400, time.time, time.time_ns
 put()
 [first] = versions()
 """
@@ -347,9 +347,9 @@ store.change("photos", "", "lifecycle", {RULES!r})
 store.delete_object("photos", "k", zs3.NO_CONDITION)
 uptime = time.clock_gettime
 for day, left in ((9, 2), (31, 0)):
-    time.time = lambda: now() + day * DAY
+    time.time_ns = lambda: now_ns() + day * DAY * 10**9
     time.clock_gettime = lambda clock: uptime(clock) + day * DAY
-    zs3.sweep_bucket(service, store.stat_bucket("photos"), time.time())
+    zs3.sweep_bucket(service, store.stat_bucket("photos"), zs3.unix_time())
     assert len([*store.versions.scan("photos", "", "", "", "")]) == left
 """,
         folder,
@@ -364,12 +364,12 @@ def test_a_clock_that_is_set_forward_unlocks_nothing(folder: Path) -> None:
 zs3.note_time(store, now(), zs3.uptime())
 for _ in range(2):
     for days in (3650, 3650, 0, 0):
-        time.time = lambda: now() + days * DAY
+        time.time_ns = lambda: now_ns() + days * DAY * 10**9
         assert is_locked(first)
         assert ask("PUT", "lifecycle", {RULES!r}.encode(), "/photos").status == 200
         assert is_locked(first)
-        zs3.note_time(store, time.time(), zs3.uptime())
-time.time = lambda: now() + 3650 * DAY
+        zs3.note_time(store, zs3.unix_time(), zs3.uptime())
+time.time_ns = lambda: now_ns() + 3650 * DAY * 10**9
 vars(zs3.CLOCK).clear()  # as in a new process
 assert is_locked(first)
 """,

@@ -41,8 +41,8 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     (folder / "ahead").touch()
     os.utime(folder / "ahead", (0, 0))
     clock = CHANGED.format(f"""import time
-now, path = time.time, {str(folder / "ahead")!r}
-time.time = lambda: now() + zs3.os.stat(path).st_mtime""")
+now, path = time.time_ns, {str(folder / "ahead")!r}
+time.time_ns = lambda: now() + zs3.os.stat(path).st_mtime_ns""")
     with Server(
         ACL,
         "--extension=temporary-keys,watch",

@@ -63,6 +63,12 @@ def next_change(response: Any) -> tuple[str, str]:
     return records[0]["eventName"], records[0]["s3"]["object"]["key"]
 
 
+def test_a_listener_with_a_chunked_body_is_InvalidRequest(s3: Client) -> None:
+    headers = s3.signed_head("GET", "/photos", ALL, {"transfer-encoding": "chunked"})
+    request = head_bytes("GET", f"/photos?{ALL}", headers) + b"0\r\n\r\n"
+    assert s3.exchange("GET", request).error == "InvalidRequest"
+
+
 def test_a_listener_gets_the_changes_of_all_processes(server: Server, s3: Client) -> None:
     with listening(s3) as response:
         for number in range(12):  # each connection can reach another process
@@ -166,8 +172,8 @@ def test_the_lease_of_a_killed_listener_ends(tmp_path: Path) -> None:
 def test_a_slow_listener_keeps_its_lease(tmp_path: Path) -> None:
     """Each line takes a third of a lease, by the clock of the server."""
     slow = CHANGED.format("""import time
-now, lines, encode = time.time, [], zs3.encode_chunk
-time.time = lambda: now() + 30 * len(lines)
+now, lines, encode = time.time_ns, [], zs3.encode_chunk
+time.time_ns = lambda: now() + 30 * 10**9 * len(lines)
 def encode_slowly(data):
     if b"eventName" in data:
         lines.append(data)

@@ -62,7 +62,7 @@ def test_a_decision_of_an_extension_does_not_replace_that_of_the_role(
     """Nor does its operation need a name."""
     more = """
 step(DECIDED)(lambda *_: True)
-add_routes(Route("GET", BUCKET, ("session",), functools.partial(head_bucket), "ListBucket"))
+API.add_routes(Route("GET", BUCKET, ("session",), functools.partial(head_bucket), "ListBucket"))
 """
     with serving(CORE + more, tmp_path, monkeypatch) as s3:
         assert s3.unsigned("PUT", "/photos/k", {}, b"x").error == "AccessDenied"
@@ -89,7 +89,7 @@ def chapter_name(banner: str) -> str:
 
 
 def test_the_map_lists_the_sections_in_their_order() -> None:
-    lines = re.findall(r"(?m)^( {4}| {8})([A-Z].*?)(?:: (.+))?$", zs3.__doc__ or "")
+    lines = re.findall(r"(?m)^( {4}| {8})([A-Z].*?|macOS)(?:: (.+))?$", zs3.__doc__ or "")
     chapter, found = "", []
     for indent, name, text in lines:
         if len(indent) == 8:
@@ -281,7 +281,7 @@ def test_the_command_of_docs_reading_serves_part_1(tmp_path: Path) -> None:
 def test_only_assembly_changes_the_tables_and_classes_of_other_sections() -> None:
     """Error catalogs may grow anywhere, and the section for other platforms may rebind names."""
     for title, section in PARTS.sections.items():
-        if title in (trim.ASSEMBLY, "Windows and macOS"):
+        if title in (trim.ASSEMBLY, trim.ALIASES, "macOS", "Windows"):
             continue
         body = ast.parse(section.text).body
         own = {name for node in body for name in trim.defined_names(node)}
@@ -290,7 +290,9 @@ def test_only_assembly_changes_the_tables_and_classes_of_other_sections() -> Non
             defines_name = isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Name)
             changes = isinstance(node, ast.Assign | ast.AugAssign | ast.Delete | ast.Expr)
             if changes and not defines_name:
-                assert re.match(r"(?:del )?(\w+)", ast.unparse(node))[1] in own, ast.unparse(node)
+                statement = ast.unparse(node)
+                defines_table = re.match(r"API\.(acl_checks|health_paths|options) = ", statement)
+                assert defines_table or re.match(r"(?:del )?(\w+)", statement)[1] in own, statement
 
 
 def test_assembly_lists_every_route_and_step() -> None:

@@ -144,3 +144,20 @@ def test_object_lock_rejects_unknown_elements_and_event_holds(s3):
             assert s3.request("PUT", path, name, text.encode()).error == "MalformedXML", text
         s3.request("PUT", path, name, valid.encode()).ok()
     assert s3.put("k", x_amz_object_lock_event_hold="ON").error == "NotImplemented"
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        (b"<?xml", b"\n<?xml", "declaration not at start of entity: line 2"),
+        (b"<ID>a", b"<ID>R&D", "written as &amp;: line 3"),
+        (b"<ID>a", "<ID>\xfc".encode("latin-1"), "save the file as UTF-8: line 3"),
+        (b"</ID>", b"</Id>", "mismatched tag: line 3"),
+        (b"</ID>", b"</ID>\n<Name/>", "Rule: Name (line 4)"),
+        (b"</ID>", b"</ID>\n\n<ID/>", "is repeated. (line 5)"),
+    ],
+)
+def test_an_error_in_a_document_names_its_cause_and_its_line(s3, old, new, message):
+    valid = '<?xml version="1.0"?>\n' + DOCUMENTS["lifecycle"].replace("<Rule>", "\n<Rule>")
+    response = s3.on_bucket("PUT", "lifecycle", valid.encode().replace(old, new))
+    assert response.error == "MalformedXML" and message in response.text("Message")

@@ -134,6 +134,29 @@ def test_a_policy_for_a_fixed_user_id_is_not_public(users, user, is_public):
     assert users["admin"].on_bucket("GET", "policyStatus").text("IsPublic") == is_public
 
 
+def test_only_an_unrestricted_admin_is_exempt_from_a_deny_on_the_policy():
+    limited = ("admin@home", "lim", "secret-of-lim")
+    acl = [":".join(each) for each in (ADMIN, WRITER, limited)]
+    with zs3.start(acl=acl, bucket="home", extension="temporary-keys") as server:
+        admin = server.client()
+        keys = {"aws_access_key_id": ADMIN[1], "aws_secret_access_key": ADMIN[2]}
+        sts = boto3.client("sts", endpoint_url=server.url, region_name="us-east-1", **keys)
+        session = sts.get_session_token()["Credentials"]
+        sts.close()
+        others = [(session["AccessKeyId"], session["SecretAccessKey"], session["SessionToken"])]
+        others += [(access, secret, None) for _, access, secret in (WRITER, limited)]
+        deny = {"Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": ARN}
+        admin.put_bucket_policy(Bucket="home", Policy=json.dumps({"Statement": [deny]}))
+        for access, secret, token in others:
+            client = server.client(
+                aws_access_key_id=access, aws_secret_access_key=secret, aws_session_token=token
+            )
+            for call in (client.get_bucket_policy, client.delete_bucket_policy):
+                with pytest.raises(ClientError, match="AccessDenied"):
+                    call(Bucket="home")
+        admin.delete_bucket_policy(Bucket="home")
+
+
 def test_home_folders(users):
     top = {"s3:prefix": ["", "home/", "home/${aws:username}"], "s3:delimiter": ["/"]}
     put_policy(

@@ -819,13 +819,11 @@ def test_a_root_user_of_minio_without_access_is_in_the_banner(folder: Path) -> N
             assert bool(re.search(line, "\n".join(server.lines))) == is_missing
 
 
-@pytest.mark.parametrize(
-    "name", ["ZS3_DATA_DIR", "ZS3_HOST", "MINIO_ROOT_USER", "MINIO_ROOT_PASSWORD"]
-)
+@pytest.mark.parametrize("name", ["ZS3_CLUSTER_SECRET", "MINIO_ROOT_USER", "MINIO_ROOT_PASSWORD"])
 def test_variables_with_the_quotes_or_line_end_of_their_file_are_refused(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise, the data go to another folder, and clients have another secret."""
+    """Otherwise, clients and other nodes would have another secret."""
     for text in ("name\r", '"name"', "'name'"):
         monkeypatch.setenv(name, text)
         with pytest.raises(

@@ -1,10 +1,12 @@
-"""SIGHUP reloads the credentials in all workers, without failing a request."""
+"""Changed credential files take effect in all workers, without failing a request."""
 
 import contextlib
+import json
 import os
 import signal
 import sys
 import threading
+import time
 
 import boto3
 import pytest
@@ -12,10 +14,13 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 
 from support.client import head_bytes
-from support.servers import Server, wait_until
+from support.servers import CHANGED, Server, run_zs3, wait_until
 from support.signatures import ADMIN
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGHUP")
+
+ONLY_ON_SIGHUP = CHANGED.format("zs3.SETTLE_SECONDS = 3600")
+QUICKLY = CHANGED.format("zs3.WATCH_SECONDS, zs3.SETTLE_SECONDS = 0.02, 0.1")
 
 
 def user(number):
@@ -27,12 +32,11 @@ def write_credentials(path, *users):
     path.with_suffix(".new").replace(path)
 
 
-def serve(tmp_path, *flags):
+def serve(tmp_path, *flags, prelude=ONLY_ON_SIGHUP):
     write_credentials(tmp_path / "users", ADMIN, user(0))
     variables = {"ZS3_ACL_FILE": str(tmp_path / "users")}
-    return Server(
-        "--bucket=photos", "--quiet", *flags, data=tmp_path / "data", environment=variables
-    )
+    flags = "--bucket=photos", "--quiet", *flags
+    return Server(*flags, data=tmp_path / "data", environment=variables, prelude=prelude)
 
 
 def hang_up(server, workers=1):
@@ -145,3 +149,98 @@ def test_revoking_credentials_ends_their_sessions_and_listeners(tmp_path):
                 assert answer.status == 200 and b"after" not in answer.body
         with pytest.raises(ClientError, match="InvalidToken"):
             client("s3", *session[1:], keys["SessionToken"]).list_buckets()
+
+
+def problems(server):
+    with contextlib.closing(server.client()) as s3:
+        return json.loads(s3.request("GET", "/_zs3/status").ok().body)["problems"]
+
+
+def reloads(server):
+    return sum("reloaded the credentials" in line for line in server.lines)
+
+
+def test_a_secret_that_kubernetes_replaces_takes_effect_without_a_signal(tmp_path):
+    """Kubernetes changes the symbolic link of a directory."""
+    for number in (0, 1):
+        (tmp_path / str(number)).mkdir()
+        write_credentials(tmp_path / f"{number}/users", ADMIN, user(number))
+    (tmp_path / "current").symlink_to("0")
+    variables = {"ZS3_ACL_FILE": str(tmp_path / "current/users")}
+    flags = "--bucket=photos", "--workers=2"
+    with Server(*flags, data=tmp_path / "data", environment=variables, prelude=QUICKLY) as server:
+        (tmp_path / "next").symlink_to("1")
+        (tmp_path / "next").replace(tmp_path / "current")
+        wait_until(lambda: reloads(server) == 2)
+        assert {status(server, user(1)) for _ in range(6)} == {200}
+        assert {status(server, user(0)) for _ in range(6)} == {403}
+
+
+def test_a_file_that_is_cut_off_inside_any_line_locks_nobody_out(tmp_path):
+    with serve(tmp_path, "--workers=1", prelude=QUICKLY) as server:
+        whole = (tmp_path / "users").read_text()
+        first_line = whole.index("\n")
+        for length in (0, 3, first_line - 2, first_line + 4, len(whole) - 3):
+            before = len(server.lines)
+            (tmp_path / "users").write_text(whole[:length])
+            wait_until(lambda before=before: len(server.lines) > before)
+            assert "keeping the previous credentials" in server.lines[before]
+            assert (status(server, ADMIN), status(server, user(0))) == (200, 200)
+        wait_until(lambda: problems(server))
+        (tmp_path / "users").write_text(whole)
+        wait_until(lambda: not problems(server))
+        (tmp_path / "users").write_text(whole[:first_line])  # this removes the last user
+        wait_until(lambda: status(server, user(0)) == 403)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows that a file is open")
+def test_a_file_is_not_loaded_while_a_program_is_writing_it(tmp_path):
+    with serve(tmp_path, "--workers=1", prelude=QUICKLY) as server:
+        with open(tmp_path / "users", "w") as file:
+            print(":".join(ADMIN), file=file, flush=True)
+            time.sleep(1)  # ten times as long as a closed file needs
+            assert status(server, user(0)) == 200
+            print(":".join(user(1)), file=file)
+        wait_until(lambda: status(server, user(1)) == 200)
+
+
+def test_only_sighup_can_remove_the_last_admin(tmp_path):
+    with serve(tmp_path, "--workers=1", prelude=QUICKLY) as server:
+        write_credentials(tmp_path / "users", user(0))
+        wait_until(lambda: "no admin" in str(problems(server)))
+        server.process.send_signal(signal.SIGHUP)
+        wait_until(lambda: status(server, ADMIN) == 403)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it finds the workers in /proc")
+def test_a_worker_that_restarts_during_a_typo_revives_nobody_and_reports_the_typo(tmp_path):
+    with serve(tmp_path, "--workers=2", prelude=QUICKLY) as server:
+        write_credentials(tmp_path / "users", ADMIN, user(1))
+        pid = server.process.pid
+        server.process.send_signal(signal.SIGHUP)
+        wait_until(lambda: reloads(server) >= 2)
+        write_credentials(tmp_path / "users", ADMIN, ("writter", "a", "b"))
+        with open(f"/proc/{pid}/task/{pid}/children") as children:
+            for worker in children.read().split():
+                os.kill(int(worker), signal.SIGKILL)
+        server.wait_for_line("workers exited")
+        assert (status(server, user(0)), status(server, user(1))) == (403, 200)
+        wait_until(lambda: "line 2" in str(problems(server)))
+
+
+def test_a_typo_fails_the_status_but_not_the_health_check(tmp_path):
+    with serve(tmp_path, "--workers=1") as server:
+        variables = {"ZS3_ACL_FILE": str(tmp_path / "users")}
+        port = f"--port={server.port}"
+        write_credentials(tmp_path / "users", ("writter", "a", "hunter2"), ADMIN)
+        hang_up(server)
+        wait_until(lambda: problems(server))
+        broken = {"ZS3_EXTENSION": "https", "ZS3_CERTIFICATE": "missing", "ZS3_BUCKET_FILE": "gone"}
+        assert run_zs3("--check", port, **variables, **broken).returncode == 0
+        assert run_zs3("--check", "--prot=1", port, **variables).returncode == 2
+        shown = run_zs3("status", port, **variables)
+        assert shown.returncode == 1 and "previous credentials" in shown.stdout
+        assert "hunter2" not in shown.stdout + shown.stderr
+        write_credentials(tmp_path / "users", ADMIN)
+        hang_up(server)
+        wait_until(lambda: not problems(server))

@@ -1,0 +1,95 @@
+"""Extensions and commands are found by name, and an extension is an ordinary module."""
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+import zs3
+from support.servers import ACL, HERE, Server, wait_until
+
+ORDINARY_PYTHON = """
+import dataclasses, pickle, typing
+from pathlib import Path
+from zs3 import API
+
+@dataclasses.dataclass
+class Job:
+    seen: typing.ClassVar[dict] = {}
+    path: Path
+
+def check(service):
+    assert typing.get_type_hints(Job)["path"] is Path
+    assert pickle.loads(pickle.dumps(Job(Path("a")))) == Job(Path("a"))
+    return Job.__module__
+
+API.methods["check"] = check
+"""
+
+
+def test_each_server_has_its_own_module_until_it_stops(tmp_path):
+    (tmp_path / "jobs.py").write_text(ORDINARY_PYTHON)
+    options = {"extension": tmp_path / "jobs.py"}
+    with zs3.start(**options) as first, zs3.start(**options) as second:
+        names = {first.check(), second.check()}
+        assert len(names) == 2 and names <= sys.modules.keys()
+    assert names.isdisjoint(sys.modules)
+
+
+@pytest.mark.parametrize("name", ["metrics", "object-lock", "object_lock"])
+def test_a_file_in_the_working_directory_does_not_replace_an_extension(name, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / name).touch()
+    assert zs3.find_extension(name).startswith(str(HERE / "tools/extensions"))
+    assert zs3.find_extension(f"./{name}") == str(tmp_path / name)
+
+
+@pytest.mark.parametrize("name", ["prometheus", "s3-client", "zs3_dist", "_shared/prometheus"])
+def test_a_library_is_not_an_extension(name):
+    with pytest.raises(ValueError, match="no such file or extension"):
+        zs3.find_extension(name)
+
+
+def test_stray_files_do_not_break_the_help_or_a_command(tmp_path):
+    shutil.copy(HERE / "zs3.py", tmp_path)
+    commands = tmp_path / "tools/commands"
+    commands.mkdir(parents=True)
+    (commands / "say_hello.py").write_text("'Greet.'\nmain = lambda arguments: len(arguments)\n")
+    for name in ("._say_hello.py", "junk.py"):
+        (commands / name).write_bytes(b"\0\5\x16\7\xb0")
+    command = [sys.executable, tmp_path / "zs3.py"]
+    shown = subprocess.check_output([*command, "--help"], text=True)
+    assert "say-hello" in shown and "Greet." in shown and "junk" not in shown
+    assert subprocess.call([*command, "say-hello", "a", "b", "c"]) == 3
+
+
+def test_an_extension_can_refuse_a_header_and_start_a_partial(tmp_path):
+    (tmp_path / "strict.py").write_text("""
+import functools, pathlib
+from zs3 import API, STARTED
+API.refused_headers["x-amz-request-payer"] = ("NotImplemented",)
+def touch(name, service):
+    pathlib.Path(name).touch()
+API.add_steps(STARTED, functools.partial(touch, "first"), functools.partial(touch, "second"))
+""")
+    flags = ACL, "--bucket=photos", f"--extension={tmp_path}/strict.py"
+    with Server(*flags, data=tmp_path / "data") as server:
+        s3 = server.client("photos")
+        assert s3.put("k", x_amz_request_payer="requester").error == "NotImplemented"
+        s3.close()
+        wait_until((tmp_path / "second").exists)
+
+
+def test_every_public_name_exists():
+    names = (HERE / "docs/internals/public-names.txt").read_text().split()
+    assert [name for name in names if not hasattr(zs3, name)] == []
+
+
+def test_the_constants_of_earlier_releases_exist(tmp_path):
+    assert zs3.MIME_TYPES.guess_type("a.webp")[0] == "image/webp"
+    assert zs3.PAGE_SOURCES in zs3.WEB_PAGE.headers["Content-Security-Policy"]
+    assert not hasattr(zs3, "NO_SUCH_NAME")
+    names = "MIME_TYPES, LEAPS, FULL_SECONDS, DISCONNECTED, PERMISSIONS, STACK_BYTES, ROUTES"
+    (tmp_path / "old.py").write_text(f"{names}\nload_extension.cache_clear()\n")
+    zs3.start(extension=tmp_path / "old.py").stop()
