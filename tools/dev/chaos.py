@@ -8,7 +8,7 @@
     python tools/dev/chaos.py gc-race                            garbage collection against PUT
     python tools/dev/chaos.py planted                            find bugs that were put into a copy
     python tools/dev/chaos.py selftest                           test the checker of histories
-    python tools/dev/chaos.py shared --servers=URL,URL           test servers that share a folder
+    python tools/dev/chaos.py shared --servers=URL,URL           test servers that share a directory
 
 A cluster has 3 to 7 processes on loopback. A run consists of rounds. During a round, faults begin
 and end under load. Those that destroy data strike one node only, since the cluster is to survive
@@ -86,7 +86,7 @@ SETTLE_SECONDS = 60.0  # after the last fault, the cluster must be complete with
 FAULTS_AT_ONCE = 2
 FAULT_SECONDS = (0.5, 5.0)  # range of durations
 PAUSE_SECONDS = (0.2, 1.5)  # between the starts of two faults
-GRACE_SECONDS = 8.0  # a node that was away for longer is removed, and joins again
+GRACE_SECONDS = 8.0  # a node that is offline for longer is removed, and joins again
 DAY_SECONDS = 86_400
 PAGE_BYTES = 4096  # of SQLite
 MIN_PART = "--min-part-size=1"
@@ -106,7 +106,7 @@ PAGE_STARTS = (  # parameters and elements of ListObjectsV2, ListObjectVersions
     {"key-marker": "KeyMarker", "version-id-marker": "VersionIdMarker"},
 )
 
-# ==== Records ====
+# ==== Recording ====
 
 
 class Content(NamedTuple):
@@ -130,7 +130,7 @@ class Recorder:
     def __init__(self, seed: int, is_contended: bool = False) -> None:
         self.history, self.is_contended = History(), is_contended
         self.keys = [KEYS[:1] if is_contended else KEYS]  # each element gets the same load
-        self.violations: list[str] = []  # answers that are wrong in any history
+        self.violations: list[str] = []  # responses that are wrong in any history
         self.errors: list[str] = []  # requests that failed, with their times and reasons
         self.counts: Counter[str] = Counter()
         self.contents: dict[str, Content] = {}  # by ETag
@@ -192,7 +192,7 @@ class Recorder:
 
     def add_write(self, operation: Operation, answer: Answer) -> None:
         """Record a write: it took effect, perhaps did, or its condition was false."""
-        # A long copy or CompleteMultipartUpload is answered before its version id is known.
+        # A long copy or CompleteMultipartUpload gets its 200 before its version ID is known.
         is_nameless = operation.key.endswith(VERSION) and operation.name.startswith("CO")
         if answer.status in UNKNOWN or (answer.status == 200 and is_nameless):
             self.history.operations.append(operation._replace(returned=math.inf))
@@ -232,7 +232,7 @@ class Recorder:
         return operation
 
     def add_error(self, operation: Operation, answer: Answer) -> None:
-        """Record an answer that is a violation, unless it says that nothing was done."""
+        """Record a response that is a violation, unless it says that nothing was done."""
         reason = "".join(answer.texts("Message")) if answer.status else "no response"
         self.errors.append(f"{operation}: {reason}")
         # A clock that has just been set can be wrong for the signature, and parts too small for a
@@ -486,7 +486,7 @@ def kill(injector: Injector, node: Node) -> End:
 
 
 def restart(injector: Injector, node: Node) -> End:
-    """kill -9, an immediate restart, and then time to answer requests without another fault."""
+    """kill -9, an immediate restart, and then time to serve requests without another fault."""
     node.kill()
     node.start()
     node.wait_ready()
@@ -510,7 +510,7 @@ def partition(injector: Injector, node: Node) -> End:
 
 
 def one_way(injector: Injector, node: Node) -> End:
-    """Some nodes do not receive the requests of this one, or it does not receive their answers."""
+    """Some nodes do not receive the requests of this one, or it does not get their responses."""
     others, rng = injector.others(node), injector.rng
     some = rng.sample(others, rng.randint(1, len(others)))
     return injector.hold(
@@ -650,7 +650,7 @@ def found(injector: Injector, node: Node) -> End:
 
 
 def power(injector: Injector, node: Node) -> End:
-    """The machine restarts after a loss of power, without --fsync: what the node writes from now on
+    """The machine restarts after a power failure, without --fsync: what the node writes from now on
     is lost."""
     node.wait_ready()
     records, flushed = node.data / ".index" / "records.db", node.disk / "flushed.db"
@@ -701,7 +701,7 @@ def wipe_during_join(injector: Injector, node: Node) -> End:
 
 
 def replace(injector: Injector, node: Node) -> End:
-    """The node is lost for good. A new one joins with --forget and its id."""
+    """The node is lost permanently. A new one joins with --forget and its id."""
     lost = node.id()
     injector.cluster.remove(node)
     injector.cluster.add(f"--forget={lost}")
@@ -709,7 +709,7 @@ def replace(injector: Injector, node: Node) -> End:
 
 
 def replace_late(injector: Injector, node: Node) -> End:
-    """The node is lost for good. A new one joins while another one is dead, loses its disk, and
+    """The node is lost permanently. A new one joins while another one is dead, loses its disk, and
     only then gets --forget."""
     lost = node.id()
     injector.cluster.remove(node)
@@ -727,7 +727,7 @@ def replace_late(injector: Injector, node: Node) -> End:
 
 
 def forget(injector: Injector, node: Node) -> End:
-    """--forget removes a node that is only away for a while."""
+    """--forget removes a node that is only offline for a while."""
     other = injector.rng.choice([other for other in injector.cluster.nodes if other is not node])
     lost = node.id()
     node.kill()
@@ -855,8 +855,8 @@ def unsettled_records(cluster: Cluster) -> list[str]:
 
 
 def wrong_blocks(cluster: Cluster, wanted: dict[str, int], collects_garbage: bool) -> list[str]:
-    """Missing replicas of the `wanted` blocks, damaged blocks and garbage. Parts of up to
-    INLINE_BYTES can be in records and need no block."""
+    """Missing replicas of the `wanted` blocks, corrupted blocks and garbage. Parts of up to
+    INLINE_BYTES can be inline and need no block."""
     copies: Counter[str] = Counter()
     wrong = []
     has_repaired = any(cluster.folder.glob("*/disk/data/.index/set-aside"))
@@ -997,7 +997,7 @@ def delete_buckets(client: Client) -> None:
 
 
 def shared(urls: Sequence[str], seed: int, seconds: float) -> Report:
-    """Test running servers that share a folder, without faults."""
+    """Test running servers that share a directory, without faults."""
     report, recorder, cluster = Report(f"{len(urls)} servers"), Recorder(seed), Cluster(0)
     shutil.rmtree(cluster.folder)
     cluster.nodes = [OtherServer(index, url) for index, url in enumerate(urls)]
@@ -1049,7 +1049,7 @@ def gc_race(times: int, modules: Path = ROOT) -> Report:
                     time.sleep(seconds)
                     answer = rng.choice(clients).call("GET", path)
                     report.counts[f"GET:{answer.status}"] += 1
-                    # A busy node can answer 503 for other reasons than a missing block.
+                    # A busy node can return 503 for other reasons than a missing block.
                     if answer.body != body and (
                         answer.status not in UNKNOWN or b"A block" in answer.body
                     ):
@@ -1066,7 +1066,7 @@ def gc_race(times: int, modules: Path = ROOT) -> Report:
 
 class Planted(NamedTuple):
     """A bug: the texts of a module to replace, and the run that must find it. Its arguments are the
-    number of the attempt, from 1, and the folder of the changed modules."""
+    number of the attempt, from 1, and the directory of the changed modules."""
 
     name: str
     edits: dict[str, str]
@@ -1182,7 +1182,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, default=60, help="of faults, for each seed")
     parser.add_argument("--nodes", type=int, default=0, help="1, or 3 to 7; 0: depends on the seed")
     parser.add_argument("--faults", default="", metavar="NAME,...", help=", ".join(FAULTS))
-    parser.add_argument("--servers", default="", metavar="URL,...", help="that share a folder")
+    parser.add_argument("--servers", default="", metavar="URL,...", help="that share a directory")
     parser.add_argument("--times", type=int, default=0, help="repetitions, or attempts")
     return parser.parse_args()
 

@@ -168,7 +168,7 @@ def start_thread(function: Callable[..., None], *arguments: object) -> None:
 
 
 class Answer(NamedTuple):
-    """`status` is 0 if there is no complete answer, and -1 for a refused connection."""
+    """`status` is 0 if there is no complete response, and -1 for a refused connection."""
 
     status: int
     headers: dict[str, str]  # names in lower case
@@ -246,7 +246,7 @@ class Client:
 
 
 class ClusterError(Exception):
-    """The servers cannot be tested: one does not start, or does not answer without faults."""
+    """The servers cannot be tested: a server does not start, or fails without any fault."""
 
 
 def wait_until(condition: Callable[[], object], seconds: float, pause: float = 0.1) -> bool:
@@ -285,7 +285,7 @@ def can_mount() -> bool:
 
 
 class Node:
-    """A server process, its folder and its address for other nodes."""
+    """A server process, its directory and its address for other nodes."""
 
     credential = CREDENTIAL
 
@@ -308,7 +308,7 @@ class Node:
         self.data.mkdir()
 
     def start(self, *flags: str, is_first: bool = False) -> None:
-        """Start the process, without waiting. `is_first`: with the command that founds a cluster,
+        """Start the process, without waiting. `is_first`: with the command that creates a cluster,
         which has no --bootstrap."""
         cluster = self.cluster
         command = [sys.executable, str(cluster.modules / "zs3.py"), "--quiet", *cluster.flags]

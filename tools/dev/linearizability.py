@@ -1,9 +1,9 @@
-"""Check the recorded history of an object store: can each answer be right?
+"""Check the recorded history of an object store: can each response be right?
 
-Clients record when they sent each request, when the answer came, and what it said. A history is
+Clients record when they sent each request, when the response came, and what it said. A history is
 linearizable if each operation can have taken effect at one instant between these times, so that
 every answer is right in the order of the instants (Herlihy and Wing, 1990). An operation without an
-answer took effect at any time after its request, or never.
+response took effect at any time after its request, or never.
 
 Each key is a register, and so is each version of an object, with the key "bucket/key?versionId=ID".
 """
@@ -35,7 +35,7 @@ class Operation(NamedTuple):
     key: str
     name: str
     invoked: float  # seconds, by one monotonic clock for all clients
-    returned: float  # math.inf without an answer
+    returned: float  # math.inf without a response
     needs: Value = ANY
     excludes: tuple[Value, ...] = ()
     writes: Value = KEEP
@@ -54,7 +54,7 @@ class Operation(NamedTuple):
 
 
 class Listing(NamedTuple):
-    """The answers to a ListObjects or ListObjectVersions of one or more pages."""
+    """The responses to a ListObjects or ListObjectVersions of one or more pages."""
 
     name: str
     invoked: float
@@ -65,14 +65,14 @@ class Listing(NamedTuple):
 
 @dataclass
 class History:
-    """The records of all clients. Threads only append to the lists.
+    """What all clients have recorded. Threads only append to the lists.
 
-    The key of a PUT or DELETE that created a version without an answer ends with VERSION."""
+    The key of a PUT or DELETE that created a version without a response ends with VERSION."""
 
     operations: list[Operation] = field(default_factory=list)
     listings: list[Listing] = field(default_factory=list)
     # GET and HEAD without a version id in a bucket with versions. The key names the version in the
-    # answer; without a version or delete marker, it ends with VERSION.
+    # response; without a version or delete marker, it ends with VERSION.
     current: list[Operation] = field(default_factory=list)
 
 
@@ -285,7 +285,7 @@ def wrong_errors(
 
 
 def violations(history: History) -> list[str]:
-    """Describe each answer or group of answers that cannot be right."""
+    """Describe each response or group of responses that cannot be right."""
     operations = with_version_ids(history)
     newer = newer_versions(operations, history.listings)
     found = sorted(misordered(operations, newer))
@@ -412,7 +412,7 @@ class SimulatedKey:
         """GET without and with a version id, and ListObjectVersions."""
         version, value = [*self.versions[self.latest :], ("", None)][0]
         if value == MARKER and self.rng.random() < 0.5:
-            version, value = "", None  # the answer does not name the delete marker
+            version, value = "", None  # the response does not name the delete marker
         self.history.current.append(self.record("GET", version, needs=value))
         version, _ = self.rng.choice(self.versions + self.deleted)
         value = dict(self.versions).get(version)
@@ -442,7 +442,7 @@ def simulate(seed: int, defect: Callable[[SimulatedKey], object] | None = None) 
             defect = None
         acts = [key.write, key.write, key.delete_version, key.read]
         key.rng.choice(acts if len(key.versions) > 2 else acts[:1])()
-    key.time += 10  # after all answers
+    key.time += 10  # after all responses
     key.read()
     return key.history
 

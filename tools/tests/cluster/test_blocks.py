@@ -19,7 +19,7 @@ from support.machines import Machines
 from support.stores import flushes
 
 
-def test_a_block_that_is_repaired_while_a_read_finds_it_damaged_is_kept(
+def test_a_block_that_is_repaired_while_a_read_finds_it_corrupted_is_kept(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     blocks, good, read_bytes = zs3_dist.Blocks(tmp_path), b"x" * 1000, Path.read_bytes
@@ -37,7 +37,7 @@ def test_a_block_that_is_repaired_while_a_read_finds_it_damaged_is_kept(
     assert blocks.get(name) == good and list(blocks.walk()) == [(name, 1000)]
 
 
-def test_with_fsync_a_block_is_flushed_before_its_folders(
+def test_with_fsync_a_block_is_flushed_before_its_directories(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     block, flushed = zs3_dist.block_hash(b"x"), flushes(monkeypatch)
@@ -51,7 +51,7 @@ def test_with_fsync_a_block_is_flushed_before_its_folders(
 
 
 @pytest.mark.parametrize(("flags", "level"), [([], 1), (["--fsync"], 2)])  # NORMAL and FULL
-def test_with_fsync_sqlite_flushes_each_change_of_the_records(
+def test_with_fsync_sqlite_flushes_each_metadata_change(
     flags: list[str], level: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     connect, connections, levels = sqlite3.connect, [], []
@@ -117,7 +117,7 @@ def test_with_fsync_an_existing_block_is_flushed_again(
     assert flushed == [str(path), str(path.parent), str(tmp_path)]
 
 
-def test_a_damaged_block_is_missing_until_it_is_stored_again(tmp_path: Path) -> None:
+def test_a_corrupted_block_is_missing_until_it_is_stored_again(tmp_path: Path) -> None:
     blocks = zs3_dist.Blocks(tmp_path)
     data = b"x" * 5000
     block = zs3_dist.block_hash(data)
@@ -174,7 +174,7 @@ def test_slices_cover_exactly_the_range() -> None:
         assert zs3_dist.slices(segments, start, length) == expected
 
 
-def test_after_a_loss_of_power_of_all_nodes_each_object_has_its_blocks(
+def test_after_a_power_failure_of_all_nodes_each_object_has_its_blocks(
     cluster: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The disks have only what was flushed: objects of the last second are missing, and those that
@@ -220,8 +220,8 @@ def test_after_a_loss_of_power_of_all_nodes_each_object_has_its_blocks(
     assert all(objects[key] in found for key, found in texts.items())
 
 
-def test_the_journal_of_the_records_shrinks_after_a_large_change(tmp_path: Path) -> None:
-    """As when a node gets the records of a large cluster."""
+def test_the_write_ahead_log_shrinks_after_a_large_change(tmp_path: Path) -> None:
+    """As when a node gets the metadata of a large cluster."""
     records = zs3_dist.Records(str(tmp_path / "records.db"))
     journal, text = tmp_path / "records.db-wal", "x" * (80 << 20)
     records.rows("CREATE TABLE large AS SELECT ?", text)

@@ -20,14 +20,14 @@ def test_responses_are_consistent_during_a_short_fault_injection(
     for kind, fault in chaos.FAULTS.items():
         monkeypatch.setitem(chaos.FAULTS, kind, fault._replace(seconds=(0.2, 1.0)))
     kinds = ("kill", "restart", "pause", "partition", "one-way", "half-way", "slow")
-    # Garbage can stay for 30 s after a request without an answer, so it is not checked.
+    # Garbage can stay for 30 s after a request without a response, so it is not checked.
     report = chaos.chaos(1, 4.0, nodes, kinds, collects_garbage=False)
     assert report.violations == []
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("folders", ["aa", "ab"])
-def test_servers_are_found_to_share_a_folder_or_not(tmp_path: Path, folders: str) -> None:
+def test_chaos_detects_whether_two_servers_share_a_directory(tmp_path: Path, folders: str) -> None:
     with Server(data=tmp_path / folders[0]) as one, Server(data=tmp_path / folders[1]) as other:
         urls = [f"http://minioadmin:minioadmin@127.0.0.1:{server.port}" for server in (one, other)]
         report = chaos.shared(urls, 1, 2.0)

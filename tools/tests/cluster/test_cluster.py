@@ -69,7 +69,7 @@ def test_ping_and_peers_name_each_node_by_its_id_host_and_port(tmp_path: Path) -
     ]
 
 
-def test_a_hung_and_a_dead_node_cost_one_pause_each(tmp_path: Path) -> None:
+def test_a_hung_node_and_a_dead_node_each_delay_requests_only_once(tmp_path: Path) -> None:
     nodes = start_cluster(tmp_path, 3)
     nodes[0].ask("PUT", "/bucket")
     for spoil in (lambda: nodes[2].process.send_signal(signal.SIGSTOP), nodes[2].kill):
@@ -83,7 +83,7 @@ def test_a_hung_and_a_dead_node_cost_one_pause_each(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_of_two_nodes_either_reads_alone_and_a_write_says_what_to_do(tmp_path: Path) -> None:
+def test_with_one_of_two_nodes_offline_reads_work_and_writes_say_what_to_do(tmp_path: Path) -> None:
     first, second = start_cluster(tmp_path, 2)
     first.ask("PUT", "/bucket")
     for node in (first, second):
@@ -109,7 +109,9 @@ def test_of_two_nodes_either_reads_alone_and_a_write_says_what_to_do(tmp_path: P
     assert first.ask("GET", "/bucket/more") == (200, b"x")
 
 
-def test_nodes_started_in_one_directory_have_a_folder_each(tmp_path: Path) -> None:
+def test_nodes_started_in_one_working_directory_get_separate_data_directories(
+    tmp_path: Path,
+) -> None:
     first = Process(tmp_path / "log", cwd=tmp_path)
     first.members(1)
     second = Process(tmp_path / "log", bootstrap=first, cwd=tmp_path)
@@ -124,7 +126,7 @@ def test_nodes_started_in_one_directory_have_a_folder_each(tmp_path: Path) -> No
     ["--bootstrap=here", "--bootstrap=a:1,b:0", "--advertise=here", "--advertise=a:65536",
      "--advertise=a b:1", "--forget=abc", f"--forget={'g' * 40}"],
 )  # fmt: skip
-def test_an_address_or_node_id_that_is_none_is_said_plainly(tmp_path: Path, flag: str) -> None:
+def test_an_invalid_address_or_node_id_gets_a_clear_error(tmp_path: Path, flag: str) -> None:
     node = Process(tmp_path / "data", flag)
     assert node.process.wait(30) == 1
     last = Path(f"{node.data}.log").read_text().splitlines()[-1]
@@ -132,7 +134,7 @@ def test_an_address_or_node_id_that_is_none_is_said_plainly(tmp_path: Path, flag
 
 
 @pytest.mark.parametrize("junk", [b"", b"zz\n", b"\xff"])
-def test_a_damaged_node_id_is_restored_from_the_records(tmp_path: Path, junk: bytes) -> None:
+def test_a_corrupted_node_id_is_restored_from_the_database(tmp_path: Path, junk: bytes) -> None:
     (tmp_path / ".index").mkdir()
     log = zs3_dist.Log(str(tmp_path / ".index/records.db"))
     log.set_meta("node", f"{7:040x}")
@@ -147,13 +149,13 @@ def test_a_damaged_node_id_is_restored_from_the_records(tmp_path: Path, junk: by
     [("127.0.0.1", "127.0.0.1"), ("localhost", "127.0.0.1"), ("192.0.2.7", "0.0.0.0"),
      ("a..b", "0.0.0.0")],
 )  # fmt: skip
-def test_the_kernel_chooses_the_interface_of_an_address_that_is_elsewhere(
+def test_the_kernel_chooses_the_interface_if_the_address_is_not_local(
     host: str, interface: str
 ) -> None:
     assert zs3_dist.interface_of(host) == interface
 
 
-def test_without_a_network_it_is_said_that_others_need_another_address(
+def test_without_a_network_the_log_suggests_advertise(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(zs3_dist, "DISCOVERY_GROUP", ("256.0.0.1", 9083))
@@ -162,7 +164,7 @@ def test_without_a_network_it_is_said_that_others_need_another_address(
     assert "set --advertise" in caplog.text
 
 
-def test_nodes_that_were_all_given_the_same_list_found_one_cluster(tmp_path: Path) -> None:
+def test_nodes_with_the_same_bootstrap_list_create_one_cluster(tmp_path: Path) -> None:
     nodes = [Process(tmp_path / str(number)) for number in range(3)]
     for node in nodes:
         node.kill()
@@ -185,7 +187,7 @@ def test_the_state_of_a_node_that_waits_for_its_cluster_is_shown_at_once(tmp_pat
     assert time.monotonic() - began < 2 * zs3_dist.JOIN_WAIT_SECONDS
 
 
-def test_a_node_that_was_started_alone_first_joins_by_a_bootstrap_later(tmp_path: Path) -> None:
+def test_a_node_that_started_alone_joins_when_it_gets_bootstrap(tmp_path: Path) -> None:
     """Of two without a bucket, the one that gives itself up may not know the other's address."""
     nodes = [Process(tmp_path / str(number)) for number in range(2)]
     for node in nodes:
@@ -223,7 +225,7 @@ def test_a_cluster_that_joins_another_brings_its_versions(tmp_path: Path) -> Non
         assert node.ask("GET", f"/bucket/k?versionId={version}") == (200, b"x" * 5000)
 
 
-def test_two_nodes_that_swapped_addresses_find_together(tmp_path: Path) -> None:
+def test_two_nodes_that_swapped_addresses_find_each_other(tmp_path: Path) -> None:
     nodes = start_cluster(tmp_path, 2)
     for node in nodes:
         node.kill()
@@ -235,7 +237,7 @@ def test_two_nodes_that_swapped_addresses_find_together(tmp_path: Path) -> None:
         node.members(2)
 
 
-def test_the_folder_of_a_running_node_is_refused_to_another(tmp_path: Path) -> None:
+def test_a_second_node_cannot_use_the_directory_of_a_running_node(tmp_path: Path) -> None:
     first = Process(tmp_path / "data")
     first.members(1)
     second = Process(tmp_path / "data")
@@ -246,7 +248,7 @@ def test_the_folder_of_a_running_node_is_refused_to_another(tmp_path: Path) -> N
     assert first.ask("PUT", "/bucket")[0] == 200
 
 
-def test_a_restarted_node_waits_for_the_end_of_the_one_before(tmp_path: Path) -> None:
+def test_a_restarted_node_waits_for_the_previous_process_to_exit(tmp_path: Path) -> None:
     first = Process(tmp_path / "data")
     first.members(1)
     node = first.ping()["node"]
@@ -257,8 +259,8 @@ def test_a_restarted_node_waits_for_the_end_of_the_one_before(tmp_path: Path) ->
     assert second.ping()["node"] == node
 
 
-def test_the_founder_that_lost_its_disk_undoes_nothing_that_it_answered(tmp_path: Path) -> None:
-    """Started by the command that founded the cluster, it waits until the others have found it."""
+def test_a_first_node_that_lost_its_disk_undoes_no_acknowledged_change(tmp_path: Path) -> None:
+    """Started by the command that created the cluster, it waits until the others have found it."""
     nodes = start_cluster(tmp_path, 3, "--gossip-interval-ms=30000")
     assert nodes[1].ask("PUT", "/bucket")[0] == 200
     for key in "abc":
@@ -280,7 +282,9 @@ def test_the_founder_that_lost_its_disk_undoes_nothing_that_it_answered(tmp_path
 
 
 @pytest.mark.slow
-def test_a_new_node_that_is_emptied_while_another_is_dead_locks_nothing(tmp_path: Path) -> None:
+def test_emptying_a_new_node_while_another_is_dead_does_not_block_the_cluster(
+    tmp_path: Path,
+) -> None:
     """Then --forget names the wrong node, and the right one."""
     nodes = start_cluster(tmp_path, 3, "--tombstone-grace=1h")
     assert nodes[0].ask("PUT", "/bucket")[0] == 200
@@ -297,7 +301,7 @@ def test_a_new_node_that_is_emptied_while_another_is_dead_locks_nothing(tmp_path
     for number, node in enumerate(live):
         assert node.ask("PUT", f"/bucket{number}")[0] == 200
         assert node.ask("GET", "/bucket/key") == (200, BIG)
-    for number in (0, 2):  # the node 0 answers
+    for number in (0, 2):  # node 0 responds
         live[1].kill()
         live[1].start(f"--forget={names[number]}")
         live[1].logs(f"{names[number]} {'was removed' if number else 'is responding; stop it'}")
@@ -307,7 +311,7 @@ def test_a_new_node_that_is_emptied_while_another_is_dead_locks_nothing(tmp_path
 
 
 def test_a_cluster_is_complete_when_a_node_has_the_blocks_that_it_missed(tmp_path: Path) -> None:
-    """After an early answer, an operator may empty a disk with the last copy."""
+    """If it said so too early, an operator may empty a disk with the last copy."""
     nodes = start_cluster(tmp_path, 3, "--tombstone-grace=1h")
     assert nodes[0].ask("PUT", "/bucket")[0] == 200
     for node in nodes:
@@ -321,7 +325,7 @@ def test_a_cluster_is_complete_when_a_node_has_the_blocks_that_it_missed(tmp_pat
 
 
 @pytest.mark.slow
-def test_the_copy_of_a_disk_does_not_become_a_second_node_of_one_identity(tmp_path: Path) -> None:
+def test_a_cloned_disk_does_not_become_a_second_node_with_the_same_id(tmp_path: Path) -> None:
     nodes = start_cluster(tmp_path, 3)
     nodes[2].kill()
     shutil.copytree(nodes[2].data, tmp_path / "copy")
@@ -339,7 +343,9 @@ def test_the_copy_of_a_disk_does_not_become_a_second_node_of_one_identity(tmp_pa
     copy.members(4)
 
 
-def test_a_member_silent_for_the_grace_is_forgotten_and_comes_back(tmp_path: Path) -> None:
+def test_a_member_that_is_offline_for_the_grace_period_is_dropped_and_rejoins(
+    tmp_path: Path,
+) -> None:
     nodes = start_cluster(tmp_path, 3)
     nodes[0].ask("PUT", "/bucket")
     for number in range(5):
@@ -357,7 +363,9 @@ def test_a_member_silent_for_the_grace_is_forgotten_and_comes_back(tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_damaged_and_missing_blocks_are_healed_and_deleting_gives_all_back(tmp_path: Path) -> None:
+def test_corrupted_and_missing_blocks_are_repaired_and_deleting_frees_all_blocks(
+    tmp_path: Path,
+) -> None:
     nodes = start_cluster(tmp_path, 3)
     nodes[0].ask("PUT", "/bucket")
     for key in "abcde":
@@ -385,7 +393,7 @@ def test_nodes_find_each_other_by_multicast(tmp_path: Path) -> None:
         node.members(3)
 
 
-def test_ten_clients_that_put_one_key_at_once_are_all_answered_200(tmp_path: Path) -> None:
+def test_ten_concurrent_puts_of_one_key_all_succeed(tmp_path: Path) -> None:
     nodes = start_cluster(tmp_path, 3)
     assert nodes[0].ask("PUT", "/bucket")[0] == 200
     with ThreadPoolExecutor(10) as clients:
@@ -403,7 +411,7 @@ def test_ten_clients_that_put_one_key_at_once_are_all_answered_200(tmp_path: Pat
 def test_writes_to_a_first_node_that_lost_its_disk_reach_the_cluster(
     tmp_path: Path,
 ) -> None:
-    """It founds another cluster while it reaches no node. Two objects under one key both stay."""
+    """It creates another cluster while it reaches no node. Two objects under one key both stay."""
     nodes = start_cluster(tmp_path, 3)
     assert nodes[1].ask("PUT", "/bucket")[0] == 200
     assert nodes[1].ask("PUT", "/bucket/both", b"old")[0] == 200
@@ -425,7 +433,7 @@ def test_writes_to_a_first_node_that_lost_its_disk_reach_the_cluster(
 
 
 def flushed(node: Process) -> Path:
-    """A copy of the records that this node has flushed."""
+    """A copy of the metadata that this node has flushed."""
     copy = Path(f"{node.data}-flushed")
     node.process.send_signal(signal.SIGSTOP)
     shutil.copytree(node.data / ".index", copy)
@@ -447,7 +455,7 @@ def lose_power(node: Process, flushed: Path) -> None:
 
 
 def test_a_node_that_lost_power_has_no_vote_until_it_has_caught_up(tmp_path: Path) -> None:
-    # With the grace of these tests, a node that is away would be forgotten, and what only it has.
+    # With the grace of these tests, an offline node would be dropped with its data.
     one, away, victim = nodes = start_cluster(tmp_path, 3, "--tombstone-grace=1h")
     assert one.ask("PUT", "/bucket")[0] == 200
     before = flushed(victim)
@@ -481,7 +489,7 @@ def test_nodes_that_all_lost_power_serve_again_by_themselves(tmp_path: Path) -> 
     assert nodes[1].ask("PUT", "/bucket/key", b"new")[0] == 200
 
 
-def test_the_first_bucket_can_be_made_while_the_node_starts(
+def test_the_first_bucket_can_be_created_while_the_node_starts(
     tmp_path: Path,
 ) -> None:
     node = Process(tmp_path / "data")
@@ -507,7 +515,7 @@ def test_what_changed_while_a_node_hung_reaches_it_within_ten_seconds(tmp_path: 
 SHORT_LOG = f"{QUICK_KEY}; zs3_dist.KEPT_BYTES, zs3_dist.BATCH = 2000, 10"
 
 
-def test_a_node_that_was_away_for_long_gets_a_copy_of_the_records(
+def test_a_node_that_was_offline_for_long_gets_a_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The others have cut their logs after the last entry that it has."""
@@ -556,7 +564,7 @@ class PeerConnection:
             return self.link.socket.recv(1) == b""
 
 
-def test_the_connection_of_a_peer_takes_frames_and_other_requests(tmp_path: Path) -> None:
+def test_a_peer_connection_accepts_frames_and_other_requests(tmp_path: Path) -> None:
     """A proxy can send both over one connection. A stop does not wait for the peer."""
     [node] = start_cluster(tmp_path, 1, "--cluster-secret=secret", "--gc-grace=600")
     peer = PeerConnection(node)
@@ -571,7 +579,7 @@ def test_the_connection_of_a_peer_takes_frames_and_other_requests(tmp_path: Path
     assert peer.ends() and node.process.wait(10) == 0
 
 
-def test_each_frame_of_a_peer_needs_a_seal_and_has_a_limit(tmp_path: Path) -> None:
+def test_each_frame_needs_a_signature_and_has_a_size_limit(tmp_path: Path) -> None:
     [node] = start_cluster(tmp_path, 1, "--cluster-secret=secret", "--gc-grace=600")
     peer = PeerConnection(node)
     assert peer.ask(peer.store(b"x").replace(b":7 ", b":8 ")).status == 403 and peer.ends()

@@ -14,7 +14,7 @@ import pytest
 import zs3_dist
 from support.disks import Disk
 from support.machines import Cluster, start
-from support.stores import raises
+from support.stores import raises, stored
 
 
 def of_key(key):
@@ -145,6 +145,28 @@ def test_a_running_node_returns_SlowDown_instead_of_a_corrupted_row(cluster, how
         cluster.objects("b")
     assert not cluster.ping("b")["ready"] and not cluster.ping("a")["complete"]
     cluster.settle()
+
+
+@pytest.mark.parametrize("flipped", [b"key0", b"key7", b"cey3", b"kuy3"])
+def test_a_flipped_bit_in_an_index_is_not_taken_for_a_missing_object(lonely, flipped):
+    lonely.store.create_bucket("bucket")
+    keys = [f"key{number}" for number in range(1, 7)]
+    for key in keys:
+        stored(lonely.store, b"x", key)
+    log = lonely.cluster.log
+    page = log.one("SELECT rootpage FROM sqlite_master WHERE name = 'sqlite_autoindex_versions_1'")
+    log.rows("PRAGMA wal_checkpoint(TRUNCATE)")
+    with open(log.path, "r+b") as file:
+        start = (page - 1) * 4096
+        file.seek(file.read().index(b"key3", start, start + 4096))
+        file.write(flipped)
+    log.rows("PRAGMA shrink_memory")  # so that SQLite reads the page again
+    for key in keys:
+        with contextlib.suppress(zs3_dist.Corrupted):
+            assert log.find("bucket", key)
+    with contextlib.suppress(zs3_dist.Corrupted):
+        assert [row[0] for row in log.scan("bucket", "key")] == keys
+    assert log.damage
 
 
 def test_the_periodic_check_finds_a_row_that_has_disappeared(cluster):

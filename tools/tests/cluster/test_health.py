@@ -1,4 +1,4 @@
-"""A cluster finds its own damage, repairs what it can, and tells the truth about the rest."""
+"""A cluster finds its own corruption, repairs what it can, and tells the truth about the rest."""
 
 from __future__ import annotations
 

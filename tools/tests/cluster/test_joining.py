@@ -1,4 +1,4 @@
-"""Nodes that join a cluster with records of their own, or need a copy of its records."""
+"""Nodes that join a cluster with metadata of their own, or need a snapshot."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def forget_long_log(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, name: str
 
 
 def miss_a_deletion(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node is away, until the others have cut their logs."""
+    """A node is offline until the others have compacted their logs."""
     cluster.stop("c")
     cluster.delete("a", "a0")
     del cluster.written["a0"]
@@ -61,7 +61,7 @@ def test_a_node_that_left_and_comes_back_brings_no_deleted_object_back(
     miss_a_deletion(cluster, monkeypatch)
 
 
-def test_a_copy_of_the_records_is_made_again_after_its_blocks_were_deleted(
+def test_a_snapshot_is_made_again_after_its_blocks_were_collected(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(zs3_dist, "COPY_KEPT_SECONDS", 10)
@@ -75,7 +75,7 @@ def test_a_copy_of_the_records_is_made_again_after_its_blocks_were_deleted(
         cluster.run(120)
 
 
-def test_a_full_disk_gets_no_copy_of_the_records(
+def test_a_node_with_a_full_disk_makes_no_snapshot(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """It has to stay usable: a new node waits until another one has room."""
@@ -92,10 +92,10 @@ def test_a_full_disk_gets_no_copy_of_the_records(
 
 
 @pytest.mark.parametrize("is_long", [False, True])
-def test_objects_that_are_deleted_while_a_node_brings_them_stay_deleted(
+def test_objects_that_are_deleted_during_an_import_stay_deleted(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_long: bool
 ) -> None:
-    """The cluster does not answer for a moment, or for a long time, so the node begins again."""
+    """The cluster is unresponsive for a moment, or for a long time, so the node starts over."""
     alone(cluster)
     monkeypatch.setattr(zs3_dist, "PAGE_BYTES", 1)
     cluster.stop("d")
@@ -141,7 +141,7 @@ def test_a_write_that_ends_while_the_node_joins_is_kept(
         cluster.settle()
 
 
-def test_two_versions_null_of_a_key_get_different_ids(cluster: Cluster) -> None:
+def test_two_null_versions_of_a_key_get_different_ids(cluster: Cluster) -> None:
     """Both clusters had the object before there were versions."""
     alone(cluster)
     for name in "ad":
@@ -156,7 +156,7 @@ def test_two_versions_null_of_a_key_get_different_ids(cluster: Cluster) -> None:
     assert len(ids) == 2 and ids[1] == "null" != ids[0]
 
 
-def test_a_copy_of_the_records_of_a_log_that_was_left_is_not_given_out(
+def test_a_snapshot_of_an_abandoned_log_is_not_sent(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two halves of a cluster went on apart. One of them joins the other."""
@@ -223,10 +223,10 @@ def gets_another_disk(cluster: Cluster, name: str) -> None:
 @pytest.mark.parametrize("events", [
     (runs_without_disk, is_forgotten_for_a_time), (gets_another_disk, gets_another_disk),
 ])  # fmt: skip
-def test_a_restored_cluster_goes_on_though_a_node_with_later_records_starts(
+def test_a_restored_cluster_continues_when_a_node_with_newer_metadata_starts(
     cluster: Cluster, events: tuple[Callable[[Cluster, str], None], ...]
 ) -> None:
-    """If it does not join with them, it does with an empty folder."""
+    """If it does not join with them, it does with an empty directory."""
     copies = cluster.copies()
     written = dict(cluster.written)
     for name, event in zip("bc", events, strict=True):
@@ -255,10 +255,10 @@ def test_a_restored_cluster_goes_on_though_a_node_with_later_records_starts(
     cluster.settle()
 
 
-def test_a_copy_of_the_records_is_only_on_its_node(
+def test_the_blocks_of_a_snapshot_are_not_replicated(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is in blocks, which no object has. The others need the room for their own records."""
+    """No object refers to them, and the other nodes need the space for their own metadata."""
     forget_long_log(cluster, monkeypatch)
     node = cluster.stores["a"].cluster
     node.snapshot.make()
@@ -269,7 +269,7 @@ def test_a_copy_of_the_records_is_only_on_its_node(
         ]
 
 
-def test_a_node_with_too_small_a_disk_says_so_before_it_gets_the_records(
+def test_a_node_without_space_for_a_snapshot_says_so_before_it_fetches_it(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     forget_long_log(cluster, monkeypatch)
@@ -291,7 +291,7 @@ def test_a_node_with_too_small_a_disk_says_so_before_it_gets_the_records(
 @pytest.mark.parametrize("writer", ["a", "c"])
 @pytest.mark.parametrize("is_forgotten", [False, True])
 @pytest.mark.parametrize("starts", [False, True])
-def test_two_parts_of_a_cluster_that_went_on_apart_keep_all_objects(
+def test_both_sides_of_a_split_cluster_keep_their_objects(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, writer: str, is_forgotten: bool, starts: bool
 ) -> None:
     """One node was cut off and got an order to forget the others, which may have forgotten it, too.

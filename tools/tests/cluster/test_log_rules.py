@@ -29,7 +29,7 @@ from zs3_dist import (
 
 
 def do(node: Node, steps: Any, *reached: Node, answers: bool = True) -> Any:
-    """Carry out steps of a node, whose messages reach some nodes. Without `answers`, theirs are
+    """Run steps of a node, whose messages reach some nodes. Without `answers`, the responses are
     lost. Returns the result or the error."""
     got, world, end = None, node.world, node.world.now + 15
     while world.now < end:
@@ -56,7 +56,7 @@ def do(node: Node, steps: Any, *reached: Node, answers: bool = True) -> Any:
 
 
 def deliver(node: Node, other: Node, step: Ask, reached: tuple[Node, ...]) -> Any:
-    """The greeting and answer of another node."""
+    """The greeting and response of another node."""
     text = pack([node.greeting(other.own.node), step.messages[other.own]])
     greeting, fields = parse_message(step.name, text)
     other.greet(node.own, greeting)
@@ -92,7 +92,7 @@ def write(value: str) -> Message:
 
 
 def put(node: Node, value: str, *reached: Node, answers: bool = True, **fields: int) -> bool:
-    """Whether a node, as the leader, answers that a value was written."""
+    """Whether a node, as the leader, acknowledges a write."""
     command = {**write(value), **fields}
     results = do(node, node.settle([command]), *reached, answers=answers)
     return isinstance(results, list) and "name" in results[0]
@@ -137,24 +137,24 @@ def new_voters(leader: Node, *reached: Node) -> list[Node]:
 
 
 def fetch(leader: Node, *nodes: Node) -> None:
-    """Nodes get the entries that another one has carried out."""
+    """Nodes get the entries that another node has applied."""
     for node in nodes:
         while node.log.done.position < leader.log.done.position:
             do(node, node.take({leader.own.node: leader.log.state(node.log.done)}))
 
 
-def a_promise_is_on_the_disk(a: Node, b: Node, c: Node) -> None:
+def a_term_survives_a_power_failure(a: Node, b: Node, c: Node) -> None:
     assert elect(a, b, c) and elect(b, c)
     c = next_process(c)
     assert c.log.term == b.log.term
 
 
-def entries_follow_the_same_ones(a: Node, b: Node, c: Node) -> None:
+def an_entry_is_accepted_only_after_the_same_entries(a: Node, b: Node, c: Node) -> None:
     assert elect(a, b) and put(a, "1", b)
     assert not put(a, "2", c)
 
 
-def a_new_leader_goes_on_with_the_entry_of_another_one(
+def a_new_leader_continues_with_the_pending_entry(
     a: Node, b: Node, c: Node, d: Node, e: Node
 ) -> None:
     assert elect(a, b, c, d, e) and put(a, "1", b, c)
@@ -166,7 +166,7 @@ def a_new_leader_has_all_entries(a: Node, b: Node, c: Node, d: Node, e: Node) ->
     assert all(put(a, value, b, d) for value in "12345")
     fetch(a, b), do(e, e.look(), a), do(e, e.look(), a)  # `e` lacks the last one
     c.world.now += 10
-    do(c, c.campaign(), b, e)  # `c` lacks it, too, since one answer has BATCH entries
+    do(c, c.campaign(), b, e)  # `c` lacks it, too, since one response has BATCH entries
     assert put(c, "6", d, e)
 
 
@@ -208,7 +208,7 @@ def a_member_that_lost_power_has_no_vote(a: Node, b: Node, c: Node) -> None:
     assert get(c, b) == "503"
 
 
-def an_old_copy_has_forgotten_its_promises(a: Node, b: Node, c: Node) -> None:
+def a_restored_voter_does_not_count_for_an_old_leader(a: Node, b: Node, c: Node) -> None:
     assert elect(a, b, c) and put(a, "1", b, c) and get(c, a) == "1"
     image = c.log._db.serialize()
     assert elect(b, c) and put(b, "2", c)
@@ -216,7 +216,7 @@ def an_old_copy_has_forgotten_its_promises(a: Node, b: Node, c: Node) -> None:
     assert not put(a, "3", c)
 
 
-def a_snapshot_is_an_old_copy(a: Node, b: Node, c: Node) -> None:
+def a_reverted_disk_is_detected_by_a_greeting(a: Node, b: Node, c: Node) -> None:
     assert elect(a, b, c)
     image = b.log._db.serialize()
     assert put(a, "1", b, c) and get(c, b) == "1" and put(a, "2", b)
@@ -224,7 +224,7 @@ def a_snapshot_is_an_old_copy(a: Node, b: Node, c: Node) -> None:
     assert get(b, c) == "503"
 
 
-def all_voters_together_go_on(a: Node, b: Node, c: Node) -> None:
+def all_voters_together_are_a_quorum(a: Node, b: Node, c: Node) -> None:
     images = [node.log._db.serialize() for node in (a, b, c)]
     assert elect(a, b, c) and put(a, "1", b, c) and get(c, a) == "1"
     a.world.has_forgotten = True
@@ -238,19 +238,19 @@ def one_of_two_voters_reads_alone(a: Node, b: Node) -> None:
     assert (get(a), get(b)) == ("1", "1")
 
 
-def an_operator_can_give_a_member_up(a: Node, b: Node) -> None:
+def an_operator_can_declare_a_voter_lost(a: Node, b: Node) -> None:
     assert elect(a, b) and put(a, "1", b)
     a.log.given_up = {b.own.node}
     assert change(a, "leave", nodes=[node_hex(b.own.node)]) == {} and put(a, "2")
 
 
-def only_a_leader_answers_with_an_entry(a: Node, b: Node, c: Node) -> None:
+def only_a_leader_responds_with_an_entry(a: Node, b: Node, c: Node) -> None:
     assert elect(a, b, c) and elect(b, a, c)
     fields = {"cluster": "c", "leader": node_hex(a.own.node), "after": a.log.done}
     assert "append" not in do(a, a.serve(c.own, {**fields, "commands": [write("1")]}))
 
 
-def an_old_command_is_refused(a: Node, b: Node, c: Node) -> None:
+def a_command_older_than_the_log_is_rejected(a: Node, b: Node, c: Node) -> None:
     assert elect(a, b, c)
     for value in "123456789":
         assert put(a, value * 200, b)
@@ -263,15 +263,15 @@ def a_read_asks_a_majority(a: Node, b: Node, c: Node) -> None:
     assert get(c, b) == "1"
 
 
-def a_member_that_was_away_gets_a_copy(a: Node, b: Node, c: Node) -> None:
+def a_member_that_was_offline_gets_a_snapshot(a: Node, b: Node, c: Node) -> None:
     assert elect(a, b, c)
     for value in "123456789":
         assert put(a, value * 200, b)
     assert get(c, b) == "9" * 200
 
 
-def a_voter_follows_the_others(a: Node, b: Node, c: Node) -> None:
-    """An old copy of the folder of `b` was not seen, since `a` was away."""
+def a_voter_with_another_log_follows_the_quorum(a: Node, b: Node, c: Node) -> None:
+    """Nobody noticed that `b` was restored from a backup, since `a` was offline."""
     assert elect(a, b, c)
     image = b.log._db.serialize()
     assert put(a, "1", b)
@@ -286,7 +286,7 @@ def a_voter_follows_the_others(a: Node, b: Node, c: Node) -> None:
     assert get(a, b, c) == "2"
 
 
-def a_copy_replaces_no_other_entries(a: Node, b: Node, c: Node) -> None:
+def a_snapshot_replaces_no_different_entries(a: Node, b: Node, c: Node) -> None:
     """As before, but the others have cut their logs after the entry that contradicts `a`."""
     assert elect(a, b, c)
     image = b.log._db.serialize()
@@ -297,7 +297,7 @@ def a_copy_replaces_no_other_entries(a: Node, b: Node, c: Node) -> None:
     assert get(a, b, c) == "503" and a.log.find("a", "key")[2] == {"etag": "a"} and a.successors
 
 
-def an_old_copy_counts_if_the_longer_log_is_another_one(a: Node, b: Node, c: Node) -> None:
+def a_restored_voter_counts_if_the_longer_log_differs(a: Node, b: Node, c: Node) -> None:
     """`b` learns too late that it has an old copy. Without it, neither log has a quorum."""
     assert elect(a, b, c)
     image = b.log._db.serialize()
@@ -309,9 +309,9 @@ def an_old_copy_counts_if_the_longer_log_is_another_one(a: Node, b: Node, c: Nod
     assert get(b, a, c) == "4"
 
 
-def a_log_that_was_cut_can_contradict_a_short_one(a: Node, b: Node, c: Node) -> None:
+def a_compacted_log_can_contradict_a_short_log(a: Node, b: Node, c: Node) -> None:
     """As before, but `b` and `c` have cut their logs, and `b` loses power."""
-    a_copy_replaces_no_other_entries(a, b, c)
+    a_snapshot_replaces_no_different_entries(a, b, c)
     b = next_process(a.world.nodes[b.own.node], a.world.nodes[b.own.node].log._db.serialize())
     assert get(b, a, c) == "9" * 200
 
@@ -328,10 +328,13 @@ def without(owner: Any, name: str, *parts: str) -> tuple[Any, str, Any]:
 
 
 RULES = [  # a history, and what replaces the rule: class, name, function
-    (a_promise_is_on_the_disk, without(Log, "enter", "self.flush(term=term)", "pass")),
-    (entries_follow_the_same_ones, (Log, "follows", lambda self, before, entry: True)),
+    (a_term_survives_a_power_failure, without(Log, "enter", "self.flush(term=term)", "pass")),
     (
-        a_new_leader_goes_on_with_the_entry_of_another_one,
+        an_entry_is_accepted_only_after_the_same_entries,
+        (Log, "follows", lambda self, before, entry: True),
+    ),
+    (
+        a_new_leader_continues_with_the_pending_entry,
         without(Member, "campaign", "if left:", "log.pending = None\n            if False:"),
     ),
     (a_new_leader_has_all_entries, without(Member, "campaign", "votes and has_all", "votes")),
@@ -356,34 +359,49 @@ RULES = [  # a history, and what replaces the rule: class, name, function
         ),
     ),
     (a_member_that_lost_power_has_no_vote, without(Log, "is_quorum", ".difference(lost)", "")),
-    (an_old_copy_has_forgotten_its_promises, without(Log, "is_quorum", ".difference(lost)", "")),
-    (a_snapshot_is_an_old_copy, (Member, "greet", lambda self, sender, greeting: None)),
     (
-        all_voters_together_go_on,
+        a_restored_voter_does_not_count_for_an_old_leader,
+        without(Log, "is_quorum", ".difference(lost)", ""),
+    ),
+    (
+        a_reverted_disk_is_detected_by_a_greeting,
+        (Member, "greet", lambda self, sender, greeting: None),
+    ),
+    (
+        all_voters_together_are_a_quorum,
         without(Log, "is_quorum", "voters - self.given_up <= set(nodes)", "False"),
     ),
     (one_of_two_voters_reads_alone, (Member, "catch_up_alone", lambda self: False)),
-    (an_operator_can_give_a_member_up, without(Log, "is_quorum", "- self.given_up", "")),
-    (only_a_leader_answers_with_an_entry, without(Member, "serve", "self.leads()", "True")),
-    (an_old_command_is_refused, without(Log, "_apply_once", "if is_old", "if False")),
-    (a_read_asks_a_majority, (Member, "catch_up", lambda self: (None for _ in ()))),
-    (a_member_that_was_away_gets_a_copy, (Node, "get_copy", lambda self, node: None)),
-    (a_voter_follows_the_others, without(Member, "choose_log", "self.successors = differ", "pass")),
-    (a_copy_replaces_no_other_entries, (Log, "mark", lambda self, position: [position, None])),
+    (an_operator_can_declare_a_voter_lost, without(Log, "is_quorum", "- self.given_up", "")),
+    (only_a_leader_responds_with_an_entry, without(Member, "serve", "self.leads()", "True")),
     (
-        an_old_copy_counts_if_the_longer_log_is_another_one,
+        a_command_older_than_the_log_is_rejected,
+        without(Log, "_apply_once", "if is_old", "if False"),
+    ),
+    (a_read_asks_a_majority, (Member, "catch_up", lambda self: (None for _ in ()))),
+    (a_member_that_was_offline_gets_a_snapshot, (Node, "get_copy", lambda self, node: None)),
+    (
+        a_voter_with_another_log_follows_the_quorum,
+        without(Member, "choose_log", "self.successors = differ", "pass"),
+    ),
+    (
+        a_snapshot_replaces_no_different_entries,
+        (Log, "mark", lambda self, position: [position, None]),
+    ),
+    (
+        a_restored_voter_counts_if_the_longer_log_differs,
         without(Member, "choose_log", "log.set_lost(False)", "pass"),
     ),
     (
-        a_log_that_was_cut_can_contradict_a_short_one,
+        a_compacted_log_can_contradict_a_short_log,
         without(Log, "state", "> self.done.position + 1", "< 0"),
     ),
 ]
 SHORT_LOGS = (
-    an_old_command_is_refused,
-    a_member_that_was_away_gets_a_copy,
-    a_copy_replaces_no_other_entries,
-    a_log_that_was_cut_can_contradict_a_short_one,
+    a_command_older_than_the_log_is_rejected,
+    a_member_that_was_offline_gets_a_snapshot,
+    a_snapshot_replaces_no_different_entries,
+    a_compacted_log_can_contradict_a_short_log,
 )
 FEW_ENTRIES = (*SHORT_LOGS, a_new_leader_has_all_entries)
 
@@ -426,7 +444,7 @@ class Contended:
 
 
 @pytest.mark.parametrize("is_full", [False, True])
-def test_a_voter_that_reads_alone_while_a_write_begins_shows_it_but_does_not_answer_it(
+def test_a_voter_that_reads_alone_shows_a_new_write_without_acknowledging_it(
     is_full: bool, tmp_path: Any, monkeypatch: Any
 ) -> None:
     """The other one can lack the entry, also if the disk is full after this one has it."""
@@ -452,9 +470,7 @@ def test_a_voter_that_reads_alone_while_a_write_begins_shows_it_but_does_not_ans
     assert get(b, a) == "2" and put(a, "2", b)
 
 
-def test_a_member_without_a_vote_that_lost_power_has_all_entries_again(
-    tmp_path: Any, monkeypatch: Any
-) -> None:
+def test_a_non_voter_catches_up_after_a_power_failure(tmp_path: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr(zs3_dist, "MAX_VOTERS", 3)
     world = World(1, 4, str(tmp_path))
     a, b, c, d = (silence(world.nodes[node]) for node in sorted(world.nodes))

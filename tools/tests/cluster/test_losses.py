@@ -1,6 +1,6 @@
-"""Operators who recover from a loss: nothing that was answered is lost, and all nodes serve again.
+"""Operators who recover from a loss: no acknowledged change is lost, and all nodes serve again.
 
-The stories consist of commands and folders, in every order in which the nodes can start.
+The stories consist of commands and directories, in every order in which the nodes can start.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ def test_nothing_is_lost_in_whatever_order_the_nodes_start(
     cluster.settle()
 
 
-def test_a_last_copy_goes_on_without_its_id_while_empty_nodes_wait_for_it(cluster: Cluster) -> None:
+def test_the_last_node_with_data_continues_after_its_id_file_is_removed(cluster: Cluster) -> None:
     """They have its view of the cluster, in which they are no members."""
     for name in "abc":
         cluster.stop(name)
@@ -92,8 +92,8 @@ def test_a_last_copy_goes_on_without_its_id_while_empty_nodes_wait_for_it(cluste
 
 
 @pytest.mark.parametrize("with_disks", [False, True])
-def test_one_order_goes_on_without_two_of_three_nodes(cluster: Cluster, with_disks: bool) -> None:
-    """Later, they come back: empty, or with records that the other one may lack."""
+def test_one_forget_option_removes_two_of_three_nodes(cluster: Cluster, with_disks: bool) -> None:
+    """Later, they come back: empty, or with metadata that the other node may lack."""
     lost = [cluster.identity(name) for name in "ab"]
     for name in "ab":
         cluster.stop(name)
@@ -140,7 +140,7 @@ def test_a_first_node_that_was_forgotten_and_comes_back_empty_hides_no_object(
 def test_a_first_node_that_was_cut_off_with_an_empty_disk_brings_its_new_objects(
     cluster: Cluster,
 ) -> None:
-    """It founds a cluster, since no other node reaches it. Meanwhile it is forgotten."""
+    """It creates a cluster, since no other node reaches it. Meanwhile it is forgotten."""
     gone = cluster.identity("a")
     cluster.stop("a")
     cluster.replace("a")
@@ -154,7 +154,7 @@ def test_a_first_node_that_was_cut_off_with_an_empty_disk_brings_its_new_objects
     cluster.settle()
 
 
-def test_a_copy_of_the_folder_of_a_running_node_becomes_a_new_node(cluster: Cluster) -> None:
+def test_a_copy_of_a_running_nodes_directory_becomes_a_new_node(cluster: Cluster) -> None:
     cluster.stop("c")
     cluster.replace("d", cluster.copy("c"))
     cluster.start("c")
@@ -166,10 +166,10 @@ def test_a_copy_of_the_folder_of_a_running_node_becomes_a_new_node(cluster: Clus
     assert cluster.identity("d") != cluster.identity("c")
 
 
-def test_of_two_nodes_with_one_folder_only_the_one_that_went_on_is_a_member(
+def test_of_a_node_and_its_clone_only_the_newer_is_a_member(
     cluster: Cluster,
 ) -> None:
-    """A copy of the folder runs at another address when the former node is started again."""
+    """A copy of the directory runs at another address when the former node is started again."""
     cluster.stop("c")
     cluster.replace("d", cluster.copy("c"))
     Machines.start(cluster, "d", QUICK, "--bootstrap=a:9000")
@@ -183,7 +183,7 @@ def test_of_two_nodes_with_one_folder_only_the_one_that_went_on_is_a_member(
     cluster.settle()
 
 
-def test_a_node_that_is_named_to_itself_leaves_without_a_pause(cluster: Cluster) -> None:
+def test_a_node_that_forgets_itself_leaves_without_downtime(cluster: Cluster) -> None:
     cluster.restart("c", f"--forget={cluster.identity('c')}")
     for _ in range(60):
         cluster.run(1)
@@ -216,8 +216,8 @@ def test_a_node_says_how_many_objects_it_has_copied_into_another_cluster(
     assert "Copying objects: 1 of 2" in seen
 
 
-def test_a_node_that_lost_only_its_records_keeps_its_blocks(cluster: Cluster) -> None:
-    """A new cluster would delete them. The records may be in another place."""
+def test_a_node_that_lost_only_its_metadata_keeps_its_blocks(cluster: Cluster) -> None:
+    """A new cluster would delete them. The metadata may be elsewhere."""
     for name in "abc":
         cluster.stop(name)
     copies = {path: path.read_bytes() for path in cluster.folder.glob("*/.index/records.db*")}
@@ -240,7 +240,7 @@ def test_a_node_that_lost_only_its_records_keeps_its_blocks(cluster: Cluster) ->
 
 
 def snapshot(cluster: Cluster, name: str, is_stopped: bool) -> Path:
-    """A copy of the records of a node, which it can stop for."""
+    """A copy of a node's metadata, for which the node may be stopped."""
     if is_stopped:
         cluster.stop(name)
     copy = cluster.folder / f"{name}-index"
@@ -262,7 +262,7 @@ def revert(cluster: Cluster, copies: dict[str, Path]) -> None:
     cluster.run(15)
 
 
-def test_reverted_nodes_that_take_no_write_get_the_deletions_of_the_last_one(
+def test_reverted_nodes_get_the_deletions_of_the_newest_node(
     cluster: Cluster,
 ) -> None:
     for name in "abc":
@@ -278,7 +278,7 @@ def test_reverted_nodes_that_take_no_write_get_the_deletions_of_the_last_one(
 
 
 @pytest.mark.parametrize("is_stopped", [False, True])
-def test_changes_that_only_the_last_of_reverted_nodes_has_are_kept(
+def test_changes_that_only_the_last_reverted_node_has_are_kept(
     cluster: Cluster, is_stopped: bool
 ) -> None:
     """With --fsync, a reverted disk looks like one that lost power, which loses nothing. If the

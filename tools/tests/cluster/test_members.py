@@ -54,7 +54,7 @@ def test_all_nodes_take_writes_while_one_joins(cluster: Cluster) -> None:
     cluster.settle()
 
 
-def test_a_new_node_that_dies_is_removed_though_another_one_is_dead(cluster: Cluster) -> None:
+def test_a_new_node_that_dies_is_removed_while_another_node_is_dead(cluster: Cluster) -> None:
     cluster.stop("c")
     start(cluster, "d", "--bootstrap=a:9000")
     assert cluster.run(30, lambda: cluster.ping("a")["members"] == 4)
@@ -65,7 +65,7 @@ def test_a_new_node_that_dies_is_removed_though_another_one_is_dead(cluster: Clu
 
 
 @pytest.mark.parametrize("other", ["d", "de"])
-def test_two_clusters_that_meet_go_on_as_they_are(
+def test_two_clusters_that_meet_stay_separate(
     cluster: Cluster, other: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A node of the first has the address of the second in --bootstrap."""
@@ -82,7 +82,7 @@ def test_two_clusters_that_meet_go_on_as_they_are(
     assert "another cluster has the same secret" in caplog.text
 
 
-def test_a_node_that_answers_again_within_ten_seconds_is_not_forgotten(
+def test_a_node_that_responds_within_ten_seconds_is_not_forgotten(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     name, cluster.apart = cluster.identity("c"), {"c"}
@@ -94,7 +94,7 @@ def test_a_node_that_answers_again_within_ten_seconds_is_not_forgotten(
     cluster.settle()
 
 
-def test_an_order_to_forget_a_node_is_for_one_start(cluster: Cluster) -> None:
+def test_forget_applies_to_one_start_only(cluster: Cluster) -> None:
     """It can stay in the command. After a start without it, it is a new order."""
     order = f"--forget={cluster.identity('c')}"
     for flags, count in (([order], 2), ([order], 3), ([], 3), ([order], 2)):
@@ -106,7 +106,7 @@ def test_an_order_to_forget_a_node_is_for_one_start(cluster: Cluster) -> None:
         cluster.settle()
 
 
-def test_a_node_that_only_one_other_does_not_reach_stays_a_member(
+def test_a_node_stays_a_member_if_only_one_peer_cannot_reach_it(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     restart_all(cluster, "--tombstone-grace=60s")
@@ -118,7 +118,7 @@ def test_a_node_that_only_one_other_does_not_reach_stays_a_member(
     assert len(cluster.written) == 6 + 20 * 2 and cluster.ping("b")["members"] == 3
 
 
-def test_of_two_missing_nodes_the_one_that_can_help_is_named(cluster: Cluster) -> None:
+def test_the_error_names_the_missing_node_that_still_has_its_disk(cluster: Cluster) -> None:
     """The other one has lost its disk, and runs."""
     order = "--forget=" + ",".join(sorted(map(cluster.identity, "ab")))
     for name in "ab":
@@ -143,7 +143,7 @@ def test_disks_replaced_one_after_another_lose_nothing(cluster: Cluster) -> None
     cluster.settle()
 
 
-def test_a_node_that_ran_without_its_disk_is_the_former_one_with_it(cluster: Cluster) -> None:
+def test_a_node_gets_its_old_id_back_when_its_disk_is_mounted_again(cluster: Cluster) -> None:
     identity, own, unmounted = cluster.identity("c"), cluster.folder / "c", cluster.folder / "disk"
     cluster.stop("c")
     own.rename(unmounted)
@@ -228,7 +228,7 @@ def test_after_the_loss_of_a_node_each_block_has_three_copies_again(cluster: Clu
     assert cluster.run(600, lambda: copies(cluster) == [3] * 15)
 
 
-def test_unused_blocks_are_deleted_only_while_all_nodes_answer(cluster: Cluster) -> None:
+def test_unused_blocks_are_deleted_only_while_all_nodes_respond(cluster: Cluster) -> None:
     restart_all(cluster, "--gc-grace=1s")
     cluster.stop("c")
     cluster.run(30)
@@ -269,8 +269,8 @@ def test_an_idle_cluster_is_quiet_however_many_nodes_and_blocks_it_has(
         assert len(sent) / 9 / 5 <= 12  # messages of each node in a minute
 
 
-def test_a_key_has_many_versions_also_at_a_node_that_was_away(cluster: Cluster) -> None:
-    """Their content is in records, since it has less than 4 KiB."""
+def test_a_node_that_was_offline_gets_all_versions_of_a_key(cluster: Cluster) -> None:
+    """Their content is inline, since it has less than 4 KiB."""
     cluster.stop("c")
     cluster.run(30)
     cluster.stores["a"].versions.set_state("bucket", zs3.ENABLED)
@@ -304,9 +304,7 @@ def test_a_node_with_a_wrong_clock_says_so_and_deletes_no_upload() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
-def test_no_answer_is_wrong_whatever_happens_to_one_node_after_another(
-    cluster: Cluster, seed: int
-) -> None:
+def test_no_response_is_wrong_while_nodes_fail_one_at_a_time(cluster: Cluster, seed: int) -> None:
     """A 503 may take effect until the next change of its key. The text "" is that of no object."""
     pick, possible = random.Random(seed), {key: {text} for key, text in cluster.written.items()}
 
@@ -342,7 +340,7 @@ def test_no_answer_is_wrong_whatever_happens_to_one_node_after_another(
     read(pick.choice("abc"))
 
 
-def test_a_cluster_whose_first_node_loses_its_disk_before_the_second_one_votes_begins_again(
+def test_an_empty_cluster_starts_over_if_its_only_voter_loses_its_disk(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """There is no bucket yet, so nothing is lost."""
@@ -363,7 +361,7 @@ def test_a_cluster_whose_first_node_loses_its_disk_before_the_second_one_votes_b
 
 @pytest.mark.parametrize("names", ["ab", "abc"])
 @pytest.mark.parametrize("writes", [False, True])
-def test_a_node_with_a_copy_from_when_it_was_alone_brings_no_old_value_back(
+def test_a_backup_from_a_single_node_cluster_brings_no_old_value_back(
     monkeypatch: pytest.MonkeyPatch, names: str, writes: bool
 ) -> None:
     """It does not know the others. Its previous object is under another key."""
@@ -387,7 +385,7 @@ def test_a_node_with_a_copy_from_when_it_was_alone_brings_no_old_value_back(
         cluster.settle()
 
 
-def test_a_new_node_brings_the_order_to_forget_one_of_two(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_node_can_forget_one_of_two_members(monkeypatch: pytest.MonkeyPatch) -> None:
     with contextlib.closing(Cluster(monkeypatch, count=2)) as cluster:
         gone = cluster.identity("b")
         cluster.stop("b")

@@ -1,4 +1,4 @@
-"""What a node answers its peers, and how it asks them."""
+"""How a node responds to its peers, and how it asks them."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_a_block_that_cannot_be_read_is_set_aside_and_can_be_stored_again(
     assert blocks.get(name) == data
 
 
-def test_without_a_grace_an_unused_block_is_removed_at_the_second_look(
+def test_without_a_grace_period_an_unused_block_is_deleted_in_the_second_run(
     lonely: Lonely, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """At the first, a PUT may just have taken it up, after its node was asked."""
@@ -171,7 +171,7 @@ def test_an_extra_copy_stays_until_all_regular_holders_have_the_block(
 
 
 @pytest.mark.parametrize("is_near", [True, False])
-def test_a_block_that_was_fetched_stays_here_if_it_should_be_here(
+def test_a_fetched_block_is_stored_if_it_belongs_on_this_node(
     is_near: bool, lonely: Lonely, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     block, others = zs3_dist.block_hash(b"x"), [Contact(node, f"sim:{node}") for node in (1, 2, 3)]
@@ -232,7 +232,7 @@ def test_an_object_of_too_many_blocks_is_EntityTooLarge(
 
 
 @pytest.mark.parametrize("met", [True, False])
-def test_an_extra_copy_that_a_put_met_while_the_others_were_asked_stays(
+def test_an_extra_copy_stays_if_a_put_touches_it_during_the_check(
     met: bool, lonely: Lonely, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They may have removed theirs since they said that they have them."""
@@ -305,7 +305,7 @@ def test_a_repeated_complete_changes_nothing_that_came_after(
     assert list(store.scan(zs3.UPLOADS, "", "", "")) == []
 
 
-def test_a_refused_peer_is_logged_once(lonely: Lonely, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_rejected_peer_is_logged_once(lonely: Lonely, caplog: pytest.LogCaptureFixture) -> None:
     other = zs3_dist.Seal(lonely.peer.own, "another secret")
     for client in ("10.0.0.1", "10.0.0.2", "10.0.0.1"):
         request = signed(other, lonely.own, "hello", pack(GOOD["hello"]))
@@ -320,7 +320,7 @@ def test_a_refused_peer_is_logged_once(lonely: Lonely, caplog: pytest.LogCapture
     [({7: Reply(503)}, "InsufficientStorage"), ({7: Reply(0)}, "SlowDown"), ({}, "SlowDown"),
      ({7: Reply(403)}, "SlowDown")],
 )  # fmt: skip
-def test_a_block_without_room_on_any_node_is_another_error_than_silence(
+def test_full_peers_cause_InsufficientStorage_and_offline_peers_SlowDown(
     lonely: Lonely, replies: dict[int, Reply], code: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other = lonely.peer.own
@@ -332,7 +332,7 @@ def test_a_block_without_room_on_any_node_is_another_error_than_silence(
     assert (other.address in refused.value.message) == (code == "SlowDown")
 
 
-def test_a_file_among_the_blocks_that_is_none_is_left_alone(lonely: Lonely) -> None:
+def test_a_foreign_file_among_the_blocks_is_ignored(lonely: Lonely) -> None:
     block = zs3_dist.block_hash(b"x")
     lonely.cluster.blocks.put(block, b"x")
     for name in ("x.blob", f"{block}.blob.bak", f"{'0' * 63}.blob"):
@@ -340,7 +340,7 @@ def test_a_file_among_the_blocks_that_is_none_is_left_alone(lonely: Lonely) -> N
     assert [name for name, _ in lonely.cluster.blocks.walk()] == [block]
 
 
-def test_only_so_many_connections_to_one_peer_are_kept() -> None:
+def test_the_number_of_idle_connections_to_a_peer_is_limited() -> None:
     with fake_peers(1) as (fakes, peers):
         address, count = fakes[0].contact.address, zs3_dist.IDLE_LINKS + 1
         links = [zs3_dist.Link(address, math.inf) for _ in range(count)]
@@ -350,7 +350,7 @@ def test_only_so_many_connections_to_one_peer_are_kept() -> None:
         assert closed == [False] * zs3_dist.IDLE_LINKS + [True]
 
 
-def test_an_answer_longer_than_any_message_is_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_oversized_response_counts_as_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     with fake_peers(1) as (fakes, peers):
         monkeypatch.setattr(zs3_dist, "MESSAGE_BYTES", -65536)  # with the head, nothing is left
         answers = peers.ask(questions(fakes), lambda raw: len(raw) == 1, 1, 10.0)
@@ -363,7 +363,7 @@ def test_a_node_says_that_its_blocks_are_gone(lonely: Lonely) -> None:
 
 
 @pytest.mark.parametrize("in_a_cluster", [False, True])
-def test_what_is_left_of_uploads_in_a_deleted_bucket_is_removed(
+def test_incomplete_uploads_of_a_deleted_bucket_are_removed(
     in_a_cluster: bool, lonely: Lonely, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A part that was on its way while the bucket was deleted."""
@@ -382,7 +382,7 @@ def test_what_is_left_of_uploads_in_a_deleted_bucket_is_removed(
 
 
 @pytest.mark.parametrize("in_a_cluster", [False, True])
-def test_deleting_a_bucket_leaves_the_uploads_of_one_made_again_meanwhile(
+def test_deleting_a_bucket_keeps_the_uploads_of_its_recreated_successor(
     in_a_cluster: bool, lonely: Lonely, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store: Any = lonely.store if in_a_cluster else zs3.FileStore(str(tmp_path / "data"))
@@ -403,7 +403,7 @@ def test_deleting_a_bucket_leaves_the_uploads_of_one_made_again_meanwhile(
 
 
 @pytest.mark.parametrize("in_a_cluster", [False, True])
-def test_an_upload_begun_in_a_dying_bucket_is_not_in_the_next(
+def test_an_upload_created_during_a_bucket_deletion_is_not_in_the_new_bucket(
     in_a_cluster: bool, lonely: Lonely, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store: Any = lonely.store if in_a_cluster else zs3.FileStore(str(tmp_path / "data"))
@@ -437,7 +437,7 @@ def test_an_upload_begun_in_a_dying_bucket_is_not_in_the_next(
 def test_a_late_complete_does_not_undo_what_came_after(
     deleted: bool, lonely: Lonely, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Another request may have completed or aborted the upload, and been answered."""
+    """Another request may have completed or aborted the upload successfully."""
     store: Any = lonely.store
     part, info = part_of_an_upload(store)
     join = store._join
@@ -480,7 +480,7 @@ def test_unsigned_and_foreign_requests_change_nothing(lonely: Lonely) -> None:
             signed(lonely.peer, other, path, body),  # meant for another node
             *(signed(lonely.peer, lonely.own, path, body) for _ in range(9)),
         ]
-        requests[3].path = "/_zs3/store/" + "1" * 64  # sealed for another path
+        requests[3].path = "/_zs3/store/" + "1" * 64  # signed for another path
         del requests[4].headers["x-zs3-seal"]
         requests[5].headers["x-zs3-seal"] = "\xe9" * 64
         for request, word in zip(requests[6:], range(6), strict=True):
@@ -493,7 +493,7 @@ def test_unsigned_and_foreign_requests_change_nothing(lonely: Lonely) -> None:
     assert lonely.state() == before
 
 
-def test_200_malformed_signed_messages_are_refused_and_change_nothing(lonely: Lonely) -> None:
+def test_200_malformed_signed_messages_are_rejected_and_change_nothing(lonely: Lonely) -> None:
     pick = random.Random(5)
     wrong: list[Any] = [
         None,
@@ -535,19 +535,19 @@ def test_200_malformed_signed_messages_are_refused_and_change_nothing(lonely: Lo
     assert lonely.state() == before
 
 
-def test_a_block_that_does_not_match_its_name_is_refused(lonely: Lonely) -> None:
+def test_a_block_that_does_not_match_its_name_is_rejected(lonely: Lonely) -> None:
     answer = lonely.store.internal(signed(lonely.peer, lonely.own, "store/" + "0" * 64, b"x"))
     assert answer.status == 400
     assert lonely.cluster.blocks.touched("0" * 64) is None
 
 
-def test_a_message_with_another_body_than_was_sealed_changes_nothing(lonely: Lonely) -> None:
+def test_a_message_whose_body_differs_from_the_signed_body_changes_nothing(lonely: Lonely) -> None:
     sealed = signed(lonely.peer, lonely.own, "find", pack([GREETING, GOOD["find"]]))
     other = pack([GREETING, {"hash": "1" * 64}])
     assert lonely.store.internal(peer_request(sealed.path, sealed.headers, other)).status == 400
 
 
-def test_a_command_whose_sender_has_given_up_is_not_carried_out(lonely: Lonely) -> None:
+def test_a_command_whose_sender_has_given_up_is_not_applied(lonely: Lonely) -> None:
     """It waited in a connection while this node was stopped. Meanwhile, others had a new leader."""
     command = {"do": "create", "id": "1", "bucket": "late", "record": {"settings": {}}}
     own = zs3_dist.node_hex(lonely.own.node)
@@ -564,7 +564,7 @@ def test_a_command_whose_sender_has_given_up_is_not_carried_out(lonely: Lonely) 
 
 
 def test_a_command_of_a_later_release_stops_the_log(lonely: Lonely) -> None:
-    """The records of this node would differ from those of the others."""
+    """This node's metadata would differ from the other nodes' metadata."""
     log = lonely.cluster.log
     before = log.done
     with log.lock, raises("SlowDown"):
@@ -580,7 +580,7 @@ def test_a_command_of_a_later_release_stops_the_log(lonely: Lonely) -> None:
 
 
 class FakePeer(socketserver.ThreadingTCPServer):
-    """Answers {} to every question, or never."""
+    """Responds with {} to every request, or never responds."""
 
     daemon_threads = True
 
@@ -613,7 +613,7 @@ class FakeAnswers(http.server.BaseHTTPRequestHandler):
 
 @contextlib.contextmanager
 def fake_peers(count: int, silent: int = -1) -> Iterator[tuple[list[FakePeer], zs3_dist.Peers]]:
-    """So many, of which one may be silent, and what asks them."""
+    """Some fake peers, one of which may be unresponsive, and a `Peers` to ask them."""
     peers = zs3_dist.Peers(zs3_dist.Seal(Contact(99, "127.0.0.1:9"), "secret"))
     fakes = [FakePeer(number, number == silent) for number in range(count)]
     try:
@@ -633,10 +633,10 @@ def good(answers: Mapping[int, Reply]) -> int:
     return sum(reply.status == 200 for reply in answers.values())
 
 
-def test_what_holds_this_node_up_is_not_held_against_its_peers(
+def test_a_local_delay_does_not_mark_peers_as_unresponsive(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As a name service that takes longer than the answers may."""
+    """As a name service that takes longer than the timeout."""
     with fake_peers(3) as (fakes, peers):
         three, real = questions(fakes), socket.getaddrinfo
         unknown = three[1].to._replace(address="unknown.test:1")
@@ -654,7 +654,7 @@ def test_what_holds_this_node_up_is_not_held_against_its_peers(
         assert not peers.skipped(fakes[0].contact.node) and not peers.skipped(fakes[2].contact.node)
 
 
-def test_the_key_of_a_cluster_is_that_of_release_1_5() -> None:
+def test_the_cluster_key_is_derived_as_in_release_1_5() -> None:
     """In another process, since these tests have fewer KEY_ROUNDS."""
     text = "from zs3_dist import *; print(Seal(Contact(7, 'a:1'), 'secret').sign(b'x').hex())"
     assert subprocess.check_output(program(text), text=True).strip() == (
@@ -662,7 +662,7 @@ def test_the_key_of_a_cluster_is_that_of_release_1_5() -> None:
     )
 
 
-def test_a_sealed_request_is_of_no_bucket_whatever_the_peers_are_called() -> None:
+def test_a_peer_request_is_never_taken_for_a_virtual_hosted_bucket() -> None:
     seal = zs3_dist.Seal(Contact(1, "n1.s3.test:1"), "secret")
     head, _ = seal.request(zs3_dist.Question(Contact(2, "n2.s3.test:2"), "hello", b"{}"))
     method, path, query, _, headers = zs3.parse_head(head)
@@ -672,14 +672,14 @@ def test_a_sealed_request_is_of_no_bucket_whatever_the_peers_are_called() -> Non
 
 
 @pytest.mark.parametrize("host", ["a..b", "a" * 64, "a_b"])
-def test_a_peer_whose_address_no_resolver_takes_does_not_answer(host: str) -> None:
+def test_a_peer_with_an_invalid_host_name_counts_as_unresponsive(host: str) -> None:
     with fake_peers(1) as (fakes, peers):
         nowhere = zs3_dist.Question(Contact(9, zs3_dist.parse_address(f"{host}:1")), "hello", b"")
         answers = peers.ask([nowhere, *questions(fakes)], lambda raw: len(raw) == 2, 2, 2.0)
         assert answers[9].status == 0 and good(answers) == 1
 
 
-def test_while_a_slow_copy_is_waited_for_another_takes_its_place() -> None:
+def test_another_peer_gets_the_block_while_a_peer_is_slow() -> None:
     with fake_peers(6, silent=2) as (fakes, peers):
         began = time.monotonic()
         answers = peers.ask(questions(fakes), lambda raw: good(raw) >= 2, 3, 10.0, 5.0)
@@ -687,7 +687,7 @@ def test_while_a_slow_copy_is_waited_for_another_takes_its_place() -> None:
         assert time.monotonic() - began < 3
 
 
-def test_the_answers_of_others_do_not_wait_for_the_name_of_a_dead_peer(
+def test_a_slow_name_lookup_does_not_delay_the_responses_of_other_peers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     resolve = socket.getaddrinfo
@@ -736,7 +736,7 @@ def test_a_kept_connection_that_broke_is_replaced_or_the_next_peer_asked() -> No
 def test_a_connection_that_its_peer_may_close_is_not_used(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Otherwise the peer would count as silent."""
+    """Otherwise the peer would count as unresponsive."""
     with fake_peers(1) as (fakes, peers):
         address, clock = fakes[0].contact.address, time.monotonic
         other, used = (zs3_dist.Link(address, math.inf) for _ in range(2))
@@ -750,7 +750,7 @@ def test_a_connection_that_its_peer_may_close_is_not_used(
         assert used.socket.fileno() == other.socket.fileno() == -1
 
 
-def test_a_peer_that_answers_too_late_is_slow_though_it_is_heard_from() -> None:
+def test_a_peer_that_responds_too_late_counts_as_slow() -> None:
     with fake_peers(3, silent=2) as (fakes, peers):
         peers.ask(questions(fakes), lambda raw: good(raw) >= 2, 3, 10.0, 0.2)
         node = fakes[2].contact.node
@@ -759,7 +759,7 @@ def test_a_peer_that_answers_too_late_is_slow_though_it_is_heard_from() -> None:
         assert not peers.slow(fakes[0].contact.node)
 
 
-def test_an_answer_without_the_cluster_key_is_no_answer() -> None:
+def test_an_unsigned_response_counts_as_a_failure() -> None:
     with fake_peers(1) as (fakes, peers):
         fakes[0].seal = zs3_dist.Seal(fakes[0].contact, "another secret")
         peers.failed(fakes[0].contact)
@@ -767,7 +767,7 @@ def test_an_answer_without_the_cluster_key_is_no_answer() -> None:
         assert answers[0].status == 0 and peers.skipped(0)
 
 
-def test_that_a_peer_is_silent_and_that_it_is_back_is_logged_once(
+def test_a_peer_going_offline_and_returning_is_logged_once_each(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level("INFO")
@@ -781,7 +781,7 @@ def test_that_a_peer_is_silent_and_that_it_is_back_is_logged_once(
     assert told == ["b:1 is not responding", "b:1 is responding again"] * 2
 
 
-def test_a_node_that_cannot_be_announced_hears_the_others(
+def test_a_node_that_cannot_send_multicast_still_receives_it(
     lonely: Lonely, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Mute(socket.socket):
@@ -806,7 +806,7 @@ def test_a_node_that_cannot_be_announced_hears_the_others(
     assert lonely.cluster.requests.foreign == {"127.0.0.1:10"}
 
 
-def test_a_job_may_rest_for_longer_than_the_machine_can_wait(lonely: Lonely) -> None:
+def test_a_job_interval_may_exceed_the_longest_timeout(lonely: Lonely) -> None:
     done = threading.Event()
     lonely.store.jobs = [(done.set, 1e12)]
     lonely.store.start()
@@ -826,7 +826,7 @@ def test_deleting_a_missing_key_succeeds_unless_it_must_match(lonely: Lonely) ->
         lonely.store.delete_object("bucket", "k", zs3.Condition(if_match="*"))
 
 
-def test_the_version_null_is_read_whole_while_it_is_replaced(
+def test_the_null_version_is_read_whole_while_it_is_replaced(
     lonely: Lonely, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, describe = lonely.store, zs3_dist.info_of
@@ -843,7 +843,7 @@ def test_the_version_null_is_read_whole_while_it_is_replaced(
     assert (info.size, *content.chunks(0, 9)) == (5, b"first")
 
 
-def test_a_list_reads_few_rows_for_each_key_or_folder(lonely: Lonely) -> None:
+def test_a_listing_reads_few_rows_for_each_key_or_common_prefix(lonely: Lonely) -> None:
     log, value = lonely.cluster.log, {"info": {"size": 0, "etag": "", "modified": 0}, "inline": ""}
     for number in range(2000):
         log.add("versions", f"{number // 2}", zs3.new_name(number + 1, f"{number:08x}"), value)
@@ -856,7 +856,7 @@ def test_a_list_reads_few_rows_for_each_key_or_folder(lonely: Lonely) -> None:
         assert len(read) < 1000 + 5 * count
 
 
-def test_reads_at_once_fail_together_if_too_few_nodes_answer(
+def test_concurrent_reads_fail_together_without_a_quorum(
     lonely: Lonely, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tries = []
@@ -872,7 +872,7 @@ def test_reads_at_once_fail_together_if_too_few_nodes_answer(
     assert all(isinstance(read.exception(), S3Error) for read in reads) and len(tries) < 4
 
 
-def test_a_restored_folder_is_another_one_though_it_has_the_same_inode(tmp_path: Path) -> None:
+def test_a_restored_directory_is_detected_even_with_the_same_inode(tmp_path: Path) -> None:
     own = tmp_path / ".node_id"
     own.write_text("0")
     inode, memory = own.stat().st_ino, zs3_dist.memory_of(tmp_path)

@@ -43,7 +43,7 @@ def versions(pattern: str, text: str) -> list[list[int]]:
     return [[*map(int, found.split("."))] for found in re.findall(f"(?m){pattern}", text)]
 
 
-def test_the_version_is_higher_than_that_of_the_newest_release() -> None:
+def test_the_version_is_higher_than_the_newest_release() -> None:
     """Otherwise, `pip install --upgrade` keeps the old modules."""
     listed = versions(r"^## \[([0-9.]+)\]", (HERE / "CHANGELOG.md").read_text())
     assert listed == sorted(listed, reverse=True)
@@ -51,7 +51,7 @@ def test_the_version_is_higher_than_that_of_the_newest_release() -> None:
     assert listed[:1] > versions('^VERSION = "(.*)"', released("zs3.py", NEWEST).decode())
 
 
-def test_a_new_folder_is_as_strict_as_s3_and_an_old_one_as_before(folder: Path) -> None:
+def test_a_new_directory_validates_like_s3_and_an_old_directory_stays_lenient(folder: Path) -> None:
     """Otherwise, a test passes and production fails. But a server with data takes what it took."""
     order, missing = "InvalidPartOrder", "InvalidRequest"
     for is_old in (False, True):
@@ -110,7 +110,7 @@ PASSING = (
     "connection",
     "keep-alive",
     "vary",
-)  # 1.6.0 sends it with more answers of a bucket with CORS
+)  # 1.6.0 sends it with more responses of a bucket with CORS
 
 
 def client_of(ports: list[int], bucket: str = "") -> Client:
@@ -244,7 +244,7 @@ def content(port: int) -> dict[str, Any]:
 
 
 def old_program(folder: Path, commit: str = RELEASE) -> list[str]:
-    """Write the modules of a release to a folder. Returns a `Process.program`."""
+    """Write the modules of a release to a directory. Returns a `Process.program`."""
     for name in ("zs3.py", "zs3_dist.py"):
         (folder / name).write_bytes(released(name, commit))
     return program(CHANGED.format(QUICK_KEY), folder)
@@ -255,12 +255,12 @@ def old_program(folder: Path, commit: str = RELEASE) -> list[str]:
 
 class Traffic:
     """Clients that go on during an upgrade: one for each node, which writes numbers to a key, and
-    reads those of all. An answer with a number that is too low is an error."""
+    reads those of all. A response with a number that is too low is an error."""
 
     def __init__(self, nodes: list[Process]) -> None:
         self.nodes, self.ended = nodes, threading.Event()
-        self.written = [0] * len(nodes)  # the last number that was answered, or read
-        self.last, self.pause = time.monotonic(), 0.0  # longest time without an answered write
+        self.written = [0] * len(nodes)  # the last number that was acknowledged, or read
+        self.last, self.pause = time.monotonic(), 0.0  # longest time without a successful write
         self.pool = ThreadPoolExecutor(len(nodes))
         self.clients = [self.pool.submit(self.run, number) for number in range(len(nodes))]
 
@@ -336,7 +336,7 @@ def is_served(node: Process) -> bool:
 
 
 def forget_last_changes(node: Process, key: str) -> None:
-    """What a loss of power does to a folder: the machine has another boot id, and a key is gone."""
+    """What a power failure does: the machine has another boot ID, and a key is gone."""
     with contextlib.closing(sqlite3.connect(node.data / ".index/registers.db")) as db, db:
         db.execute("UPDATE meta SET value = 'boot ' || value WHERE name = 'memory'")
         assert db.execute("DELETE FROM registers WHERE key = ?", (key.encode(),)).rowcount
@@ -344,7 +344,7 @@ def forget_last_changes(node: Process, key: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
-def test_an_upgrade_of_all_nodes_keeps_everything_and_the_way_back(tmp_path: Path) -> None:
+def test_an_upgrade_of_all_nodes_keeps_everything_and_can_be_rolled_back(tmp_path: Path) -> None:
     cluster = Upgrade(tmp_path)
     cluster.stop()
     cluster.start()
@@ -365,7 +365,7 @@ def test_an_upgrade_of_all_nodes_keeps_everything_and_the_way_back(tmp_path: Pat
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
-def test_an_upgrade_of_one_node_after_the_other_while_clients_go_on(tmp_path: Path) -> None:
+def test_a_rolling_upgrade_keeps_serving_clients(tmp_path: Path) -> None:
     """Two of three nodes go on without the last one, which can also be forgotten."""
     cluster = Upgrade(tmp_path)
     first, second, third = cluster.nodes
@@ -376,8 +376,8 @@ def test_an_upgrade_of_one_node_after_the_other_while_clients_go_on(tmp_path: Pa
     addresses = f"127.0.0.1:{second.port}", f"127.0.0.1:{third.port}"
     first.wait(lambda ping: all(address in ping["waiting"] for address in addresses))
     first.kill()
-    first.start(f"--forget={cluster.ids[1]},{cluster.ids[2]}")  # refused: they serve clients
-    first.logs("is responding; stop it first")  # for good, also if they stop
+    first.start(f"--forget={cluster.ids[1]},{cluster.ids[2]}")  # rejected: they serve clients
+    first.logs("is responding; stop it first")  # permanently, even if they stop
     first.wait(lambda ping: all(address in ping["waiting"] for address in addresses))
     assert second.ask("PUT", "/plain/second", b"x")[0] == 200
     second.kill()
@@ -405,7 +405,7 @@ def test_an_upgrade_of_one_node_after_the_other_while_clients_go_on(tmp_path: Pa
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
-def test_an_upgrade_after_a_loss_of_power_waits_for_the_last_values(tmp_path: Path) -> None:
+def test_an_upgrade_after_a_power_failure_waits_for_the_last_values(tmp_path: Path) -> None:
     """The missing node comes back at another address, and without .node_id."""
     cluster = Upgrade(tmp_path)
     first, second, third = cluster.nodes
@@ -435,7 +435,9 @@ def test_an_upgrade_after_a_loss_of_power_waits_for_the_last_values(tmp_path: Pa
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize(("count", "commit"), [(1, RELEASE), (2, "8b04eaf")])
-def test_an_upgrade_of_a_small_cluster(count: int, commit: str, tmp_path: Path) -> None:
+def test_a_small_cluster_keeps_its_objects_in_an_upgrade(
+    count: int, commit: str, tmp_path: Path
+) -> None:
     cluster = Upgrade(tmp_path, count, commit)
     cluster.stop()
     cluster.nodes[0].port = reserve_port()
@@ -451,8 +453,8 @@ def test_an_upgrade_of_a_small_cluster(count: int, commit: str, tmp_path: Path) 
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
-def test_upgraded_nodes_do_not_leave_their_records_for_an_empty_cluster(tmp_path: Path) -> None:
-    """Their first node founded it, since it has lost its disk, and was started before them."""
+def test_upgraded_nodes_do_not_give_up_their_metadata_for_an_empty_cluster(tmp_path: Path) -> None:
+    """Their first node created it, since it has lost its disk, and was started before them."""
     cluster = Upgrade(tmp_path)
     first = cluster.nodes[0]
     cluster.stop()
@@ -468,10 +470,10 @@ def test_upgraded_nodes_do_not_leave_their_records_for_an_empty_cluster(tmp_path
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("is_copy", [False, True])
-def test_a_node_that_lost_its_log_does_not_go_on_with_the_old_records(
+def test_a_node_that_lost_its_log_does_not_use_the_metadata_of_release_1_4(
     is_copy: bool, tmp_path: Path
 ) -> None:
-    """They are those of the day of the upgrade, or of a copy of the folder from before."""
+    """That metadata dates from the upgrade, or from an earlier backup."""
     cluster = Upgrade(tmp_path)
     first, second, third = cluster.nodes
     cluster.stop()
@@ -480,7 +482,7 @@ def test_a_node_that_lost_its_log_does_not_go_on_with_the_old_records(
     cluster.start()
     cluster.compare()
     assert first.ask("PUT", "/plain/last", b"x")[0] == 200
-    # A background job marks the old records as out of date, shortly after clients are served.
+    # A background job marks the old metadata as out of date, shortly after clients are served.
     wait_until(lambda: not any(zs3_dist.read_view(node.data) for node in cluster.nodes))
     cluster.stop()
     for node in (first, second):

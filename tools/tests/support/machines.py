@@ -1,6 +1,6 @@
-"""Simulated machines of a cluster: folders and stores are real, the network and the clock are not.
+"""Simulated machines of a cluster: files and stores are real, the network and the clock are not.
 
-A test sees what an operator and a client see: commands, folders, answers.
+A test sees what an operator and a client see: commands, directories and responses.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class Waits(threading.Condition):
 
 
 class Machines:
-    """Nodes by name: each has a folder and, while it runs, a store."""
+    """Nodes by name: each has a directory and, while it runs, a store."""
 
     job_errors: tuple[type[Exception], ...] = (S3Error,)  # after which a job just runs again
     shortest_wait = STEP_SECONDS / 2
@@ -134,11 +134,11 @@ class Machines:
         return None if is_cut else self.stores.get(name)
 
     def work(self) -> None:
-        """Carry out the steps that nodes have begun in other threads."""
+        """Run the steps that nodes have begun in other threads."""
         while self.begun:
             cluster, steps = self.begun.pop(0)
             if not cluster.is_busy and not cluster.peers.closed:
-                with contextlib.suppress(S3Error):  # too few nodes answer
+                with contextlib.suppress(S3Error):  # there is no quorum
                     cluster.run(steps)
 
     # --- Operators ---
@@ -161,12 +161,12 @@ class Machines:
         self.stores.pop(name).close()
 
     def copy(self, name: str) -> Path:
-        """A snapshot of the folder of a node that is stopped."""
+        """A backup of a stopped node's directory."""
         target = Path(tempfile.mkdtemp(dir=self.folder))
         return shutil.copytree(self.folder / name, target, dirs_exist_ok=True)
 
     def replace(self, name: str, copy: Path | None = None) -> None:
-        """Replace the folder of a node that does not run by a copy, or empty it."""
+        """Replace a stopped node's directory with a backup, or empty it."""
         shutil.rmtree(self.folder / name, ignore_errors=True)
         if copy:
             shutil.copytree(copy, self.folder / name)
@@ -272,13 +272,13 @@ class Cluster(Machines):
                     self.written[key] = key * size
 
     def settle(self) -> None:
-        """All nodes become one cluster, and have everything that was answered."""
+        """All nodes become one cluster, and have every acknowledged change."""
         assert self.run(300, self.whole), self.describe()
         for name in self.stores:
             assert self.objects(name) == self.written
 
     def copies(self) -> dict[str, Path]:
-        """Snapshots of the folders of all nodes, each of which was stopped for it."""
+        """Backups of all nodes, each made while the node was stopped."""
         found = {}
         for name in "abc":
             self.stop(name)

@@ -26,7 +26,7 @@ DEFAULT_ADMIN = ("admin", "minioadmin", "minioadmin")
 
 
 class Process:
-    """`python zs3.py --distributed` on a port of its own; with `cwd`, in the folder it chooses."""
+    """`python zs3.py --distributed` on its own port. With `cwd`, it chooses its directory."""
 
     program = program(CHANGED.format(QUICK_KEY))
 

@@ -19,7 +19,7 @@ def options(**changes: Any) -> argparse.Namespace:
 
 
 class Lonely:
-    """A node of a cluster of one, with a disk, and a peer's seal."""
+    """A node of a cluster of one, with a disk, and a peer that signs requests."""
 
     def __init__(self, folder: Path) -> None:
         given = options(data_dir=str(folder), advertise="127.0.0.1:9", cluster_secret="secret")

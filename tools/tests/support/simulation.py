@@ -4,9 +4,9 @@
 seeds.
 
 Disks lose power, and go back to snapshots, at any moment. In each history, all members have the
-same records in the end, but for `World.is_split`, and no copy replaces entries that it lacks. The
-answers are linearizable, and no position has two entries, unless a quorum had forgotten an entry:
-see `World.count`."""
+same metadata in the end, except for `World.is_split`, and no snapshot replaces entries that it
+lacks. The responses are linearizable, and no position has two entries, unless a quorum had
+forgotten an entry: see `World.count`."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ TICK_SECONDS = 0.3
 
 
 class Disk(Log):
-    """A log in memory. `flushed` is the image of it that a loss of power leaves."""
+    """A log in memory. `flushed` is the image of it that a power failure leaves."""
 
     def __init__(self, image: bytes, world: World, memory: str) -> None:
         self.image, self.world, self.flushed, self.is_full = image, world, image, False
@@ -119,7 +119,7 @@ class Disk(Log):
         return is_quorum
 
     def holds(self, position: int, entry: str) -> bool:
-        """Whether an entry was carried out here, or is the pending one."""
+        """Whether an entry was applied here, or is pending."""
         is_pending = self.last == position and self.pending and self.pending[1] == entry
         return self.done.position >= position or bool(is_pending)
 
@@ -239,7 +239,7 @@ class Node(Member):
 
 
 class Process:
-    """A thread of a node that carries out steps. At the end, it calls a function with the result or
+    """A thread of a node that runs steps. At the end, it calls a function with the result or
     S3Error."""
 
     def __init__(
@@ -297,7 +297,7 @@ class Process:
             )
 
     def receive(self, number: int, sender: Contact, answer: Any) -> None:
-        """An answer; None if there is none."""
+        """Handle a response, which is None if the request has failed."""
         if number != self.number:
             return
         self.open -= 1
@@ -355,10 +355,10 @@ class World:
         self.apart: set[int] = set()  # nodes that do not reach the others
         self.broken: set[int] = set()  # two nodes that do not reach each other
         self.leaving: list[Contact] = []
-        self.saved: dict[int, list[tuple[bytes, str]]] = {}  # old copies of folders
+        self.saved: dict[int, list[tuple[bytes, str]]] = {}  # backups of the nodes
         self.highest: dict[int, tuple[int, str]] = {}  # position and term in all former processes
         self.reverted: dict[int, tuple[int, str]] = {}  # the same, for nodes that may be unaware
-        self.unaware: dict[int, float] = {}  # until when answers of such a node can be under way
+        self.unaware: dict[int, float] = {}  # until when such a node's responses may arrive
         self.has_forgotten = self.had_two_voters = False
         self.loss, self.copies, self.reverts = 0.0, 0, 0
         self.history: list[Operation] = []
@@ -448,7 +448,7 @@ class World:
         message: bytes,
         receive: Callable[[Any], object],
     ) -> None:
-        """Deliver a message, and its answer. None after the time limit, or at once if the process
+        """Deliver a message, and its response. None after the timeout, or at once if the process
         has ended."""
         state = {"open": True}
 
@@ -555,7 +555,7 @@ class World:
     # --- Faults ---
 
     def restart(self, node: Node, image: bytes = b"", memory: str = "") -> None:
-        """A process ends, and starts again later, perhaps from an old copy of its folder."""
+        """A process ends, and starts again later, perhaps from a backup."""
         if not node.is_dead:
             node.is_dead = True
             last, term = self.highest.get(node.own.node, (0, ""))
@@ -701,7 +701,7 @@ def check(seed: int, folder: str = "/tmp", kinds: tuple[str, ...] = KINDS, size:
     pick = random.Random(seed)
     size = size or pick.choice((1, 2, 2, 3, 3, 3, 4, 5, 5, 7, 9))
     with pytest.MonkeyPatch.context() as patch:
-        if seed % 4 == 0:  # logs are short, so members that were away get copies of the records
+        if seed % 4 == 0:  # logs are short, so members that were offline get snapshots
             patch.setattr(zs3_dist, "KEPT_BYTES", 1000)
             patch.setattr(zs3_dist, "BATCH", 2)
         if seed % 3 == 0:
@@ -749,7 +749,7 @@ def history(world: World) -> str:
         COUNTS.update(split=1)
         return ""
     # A node that joined after the snapshots of the others can have the longest log, but is no
-    # member of theirs: it needs an empty folder.
+    # member of theirs: it needs an empty directory.
     logs = (world.has_forgotten and world.kept_logs()) or [world.newest().log]
     newest = max(logs, key=lambda log: log.done).members
     members = [node for node in world.nodes.values() if node.own in newest]
@@ -773,7 +773,7 @@ def history(world: World) -> str:
             )
     for _, key in PLACES if not world.has_forgotten else ():
         operations = [operation for operation in world.history if operation.key == key]
-        if world.had_two_voters:  # one alone may show a change without an answer
+        if world.had_two_voters:  # a single voter may show an unacknowledged change
             stuck = [
                 read
                 for read in operations
