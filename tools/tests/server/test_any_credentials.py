@@ -36,6 +36,12 @@ def test_made_up_keys_and_tokens_are_accepted(own_process):
             client_of(server, *keys).create_bucket(Bucket="photos")
 
 
+def test_a_made_up_access_key_in_a_form_can_have_any_characters(server):
+    form = client_of(server, "€", "b").generate_presigned_post(**CAT)
+    fields = {name: text.encode().decode("latin-1") for name, text in form["fields"].items()}
+    assert post_presigned(form | {"fields": fields})[0] == 204
+
+
 def test_without_the_option_made_up_keys_are_rejected():
     with zs3.start() as strict:
         assert error_of(client_of(strict, "a", "b").list_buckets) == "InvalidAccessKeyId"
