@@ -40,6 +40,19 @@ def test_an_unclosed_policy_variable_is_rejected_quickly(text):
         zs3.validate_policy(policy_with(text), None, settings)
 
 
+def test_the_values_of_policy_variables_are_limited():
+    def is_allowed(user_agent):
+        headers = {"user-agent": user_agent}
+        request = zs3.Request("GET", "/", "", headers, zs3.Settings({}), bucket="photos", key="k")
+        return zs3.session_allows(
+            None, request, "GetObject", [policy_with("${aws:useragent}" * 64)]
+        )
+
+    assert not is_allowed("a" * 1024)
+    with quickly(), pytest.raises(zs3.S3Error, match="variables are too long"):
+        is_allowed("a" * 1025)
+
+
 def test_a_repeated_header_among_thousands_is_joined_quickly():
     lines = "".join(f"{number:x}:\r\n" for number in range(4000))
     head = f"GET / HTTP/1.1\r\nhost: a\r\nx: 1\r\n{lines}x: 2\r\n\r\n".encode()
