@@ -1,0 +1,41 @@
+"""Random scenarios for the mirror, `zs3 verify` and `zs3 restore`. See support/backups.py.
+
+BACKUP_SECONDS=3600 makes the long test last that long, and BACKUP_SEED sets its first seed."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import shutil
+import time
+from pathlib import Path
+
+import pytest
+
+from support.backups import Backups
+
+STEPS = 60
+
+
+def run_scenario(directory: Path, seed: int) -> None:
+    (directory / str(seed)).mkdir()
+    with Backups(directory / str(seed), seed) as scenario:
+        scenario.run(STEPS)
+    shutil.rmtree(directory / str(seed))
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_invariants_hold_in_a_random_scenario(tmp_path: Path, seed: int) -> None:
+    run_scenario(tmp_path, seed)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(0)
+def test_the_invariants_hold_in_many_random_scenarios(tmp_path: Path) -> None:
+    first = int(os.environ.get("BACKUP_SEED", "100"))
+    end = time.monotonic() + float(os.environ.get("BACKUP_SECONDS", "15"))
+    for seed in itertools.count(first):
+        run_scenario(tmp_path, seed)
+        if time.monotonic() > end:
+            break
+    print(f"\n{seed - first + 1} scenarios of {STEPS} steps, seeds {first} to {seed}")
