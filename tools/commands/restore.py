@@ -18,7 +18,7 @@ from datetime import datetime, timezone
 
 import zs3
 
-from ..extensions._shared.remote_server import FAILURES, RemoteError, RemoteServer, describe_error
+from ..extensions._shared.remote_server import FAILURES, MIRROR, RemoteError, describe_error
 from ._restore.buckets import Restore, StoppedError
 from ._restore.destination import Destination
 from ._restore.options import Options
@@ -102,8 +102,8 @@ def parse_arguments(parser: argparse.ArgumentParser, arguments: list[str]) -> ar
         raise ValueError(f"unknown option {name}" if is_option else "too many arguments")
     if options.url and options.mirror:
         raise ValueError("give the URL only once")
-    options.url = options.url or options.mirror or zs3.environment("ZS3_MIRROR")
-    if not options.url:
+    options.client = zs3.read_option(MIRROR, options.url or options.mirror or None)
+    if not options.client:
         raise ValueError("give the S3 server's URL, or set ZS3_MIRROR_FILE")
     if not 1 <= options.jobs <= MAX_JOBS:
         raise ValueError(f"--jobs must be between 1 and {MAX_JOBS}")
@@ -111,7 +111,7 @@ def parse_arguments(parser: argparse.ArgumentParser, arguments: list[str]) -> ar
         raise ValueError("--check cannot be used with --dry-run or --keep-mismatched")
     options.overwrite |= options.overwrite_newer
     options.current_only |= options.as_of is not None
-    options.data_dir = options.data_dir or zs3.environment("ZS3_DATA_DIR") or "data"
+    options.data_dir = zs3.read_option("data-dir", options.data_dir or None) or "data"
     options.bucket = [name for names in options.bucket for name in names.split(",") if name]
     if not all(map(zs3.is_bucket_name, options.bucket)):
         raise ValueError("--bucket has an invalid bucket name")
@@ -123,9 +123,9 @@ def main(arguments: list[str]) -> int:
     parser = make_parser()
     try:
         parsed = parse_arguments(parser, arguments)
-        client = RemoteServer(parsed.url)
     except ValueError as error:
         parser.error(str(error))
+    client = parsed.client
     options = Options(*(getattr(parsed, name) for name in Options._fields))
     if hasattr(sys.stdout, "reconfigure"):
         sys.stdout.reconfigure(errors="backslashreplace")  # keys can have any characters

@@ -20,14 +20,13 @@ from collections.abc import Iterator
 import zs3
 
 from ..extensions._shared.connections import parse_rate
-from ..extensions._shared.remote_server import RemoteServer
+from ..extensions._shared.remote_server import MIRROR
 from ..extensions._shared.replaced_files import ReplacedFiles
 from ._shared.admin_client import (
     AdminClient,
     ServerError,
     add_server_options,
     parse_options,
-    server_option,
 )
 from ._shared.formatting import printable
 from ._verify.cluster import check_node_id, verify_cluster
@@ -120,13 +119,10 @@ def open_repairer(
     root: str, url: str | None, tally: Tally, stack: contextlib.ExitStack
 ) -> Repairer:
     """Return a Repairer that `stack` will close. Raises ValueError or OSError."""
-    url = url or zs3.environment("ZS3_MIRROR")
-    if not url:
+    target = zs3.read_option(MIRROR, url or None)
+    if not target:
         raise ValueError("--repair needs the mirror's URL in --mirror or ZS3_MIRROR")
-    try:
-        target = stack.enter_context(contextlib.closing(RemoteServer(url)))
-    except ValueError as error:
-        raise ValueError(f"--mirror: {error}") from None
+    stack.callback(target.close)
     require_owner(root)
     store = stack.enter_context(contextlib.closing(open_for_repair(root)))
     return Repairer(store, target, ReplacedFiles(root), tally.add_bytes)
@@ -183,7 +179,7 @@ def verify(options: argparse.Namespace) -> int:
     """Verify the data directory or the cluster that the options name."""
     if options.data_dir is None and (options.port or options.host):
         return verify_server(None, options)
-    root = os.path.abspath(server_option("data-dir", options.data_dir) or "data")
+    root = os.path.abspath(zs3.read_option("data-dir", options.data_dir) or "data")
     if os.path.exists(f"{root}/.node_id"):
         return verify_server(root, options)
     return verify_directory(root, options)

@@ -7,6 +7,7 @@ temporary reason, and follows a bucket to its region. Its methods raise one of F
 
 from __future__ import annotations
 
+import argparse
 import base64
 import contextlib
 import http.client
@@ -27,6 +28,7 @@ from xml.etree.ElementTree import Element
 from zs3 import (
     Credential,
     ObjectInfo,
+    Option,
     S3Error,
     Version,
     new_digest,
@@ -737,3 +739,17 @@ def next_versions_page(page: Element) -> dict[str, str] | None:
     if version := page.findtext("NextVersionIdMarker"):
         query["version-id-marker"] = version
     return query
+
+
+def parse_target(url: str) -> RemoteServer | None:
+    """Parse the value of --mirror."""
+    try:
+        return RemoteServer(url) if url else None
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+
+
+# The commands that read from the target take the same option as the server.
+MIRROR = Option(
+    "mirror", "replicate changes to this S3 server", "https://KEY:SECRET@HOST:PORT", parse_target
+)
