@@ -1,30 +1,29 @@
 #!/usr/bin/env python3
-"""Lint the JavaScript of the web console with ESLint: python3 tools/dev/lint_console.py
+"""Check tools/console with Prettier and ESLint: python3 tools/dev/lint_console.py [--format]
 
-The script is part of the string PAGE in zs3.py, so findings are reported with the line numbers of
-zs3.py. It needs Node.js and npm. The first run installs the versions that
+It needs Node.js and npm. The first run installs the versions that
 tools/dev/eslint/package-lock.json pins, in build/eslint."""
 
 from __future__ import annotations
 
 import argparse
-import ast
 import json
-import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+from embed_console import CONSOLE, ROOT, script_names
+
 SETTINGS = ROOT / "tools/dev/eslint"
 INSTALLATION = ROOT / "build/eslint"
 ESLINT = INSTALLATION / "node_modules/eslint/bin/eslint.js"
+PRETTIER = INSTALLATION / "node_modules/prettier/bin/prettier.cjs"
 
 
 def install() -> None:
-    """Install ESLint, unless the pinned versions are already installed."""
+    """Install ESLint and Prettier, unless the pinned versions are already installed."""
     lock = (SETTINGS / "package-lock.json").read_bytes()
     installed_lock = INSTALLATION / "node_modules/installed-lock.json"
     shutil.copytree(SETTINGS, INSTALLATION, dirs_exist_ok=True)
@@ -34,70 +33,67 @@ def install() -> None:
         sys.exit("npm is not installed.")
     options = ["--ignore-scripts", "--no-audit", "--no-fund", "--loglevel=error"]
     if subprocess.call([npm, "ci", *options], cwd=INSTALLATION):
-        sys.exit("npm could not install ESLint.")
+        sys.exit("npm could not install ESLint and Prettier.")
     installed_lock.write_bytes(lock)
 
 
-def literals(node: ast.expr, constants: Mapping[str, ast.expr]) -> Iterator[tuple[str, int]]:
-    """Yield each string literal of a sum of strings, with the line on which it starts."""
-    match node:
-        case ast.Constant(value=str(text)):
-            yield text, node.lineno
-        case ast.Name(id=name):
-            yield from literals(constants[name], constants)
-        case ast.BinOp(op=ast.Add()):
-            yield from literals(node.left, constants)
-            yield from literals(node.right, constants)
-        case _:
-            sys.exit(f"Line {node.lineno}: PAGE must be a sum of string literals and constants.")
-
-
-def scripts(source: str) -> Iterator[tuple[str, list[int]]]:
-    """Yield each script of PAGE, with the line in `source` of each of its lines."""
-    constants = {
-        ast.unparse(statement.targets[0]): statement.value
-        for statement in ast.parse(source).body
-        if isinstance(statement, ast.Assign)
-    }
-    page = ""
-    source_lines: list[int] = []  # one for each line of the page
-    for text, first_line in literals(constants["PAGE"], constants):
-        page += text
-        # The last line of the previous literal continues in this literal.
-        source_lines[-1:] = range(first_line, first_line + text.count("\n") + 1)
-    for script in re.finditer(r"<script>(.*?)</script>", page, re.DOTALL):
-        yield script[1], source_lines[page.count("\n", 0, script.start(1)) :]
-
-
-def lint(script: str, source_lines: list[int]) -> Iterator[tuple[int, str]]:
-    """Yield the source line and the message of each finding in a script."""
-    command = ["node", str(ESLINT), "--format=json", "--stdin", "--stdin-filename=console.js"]
+def run_tool(script: Path, arguments: list[str], directory: Path, text: str = "") -> str:
+    """Run ESLint or Prettier with a text as its input, and return its output."""
+    command = ["node", str(script), *arguments]
     done = subprocess.run(
-        command, input=script.encode(), stdout=subprocess.PIPE, cwd=INSTALLATION, check=False
+        command, input=text, stdout=subprocess.PIPE, encoding="utf-8", cwd=directory, check=False
     )
     if done.returncode not in (0, 1):  # 1 means that there are findings
-        sys.exit("ESLint failed.")
-    for finding in json.loads(done.stdout)[0]["messages"]:
+        sys.exit(f"{script.stem} failed.")
+    return done.stdout
+
+
+def run_prettier(console: Path, option: str) -> list[str]:
+    """Run Prettier on all files of the console, and return the lines of its output."""
+    arguments = [f"--config={SETTINGS / 'prettier.json'}", option, "**/*.{html,css,js}"]
+    return run_tool(PRETTIER, arguments, console).splitlines()
+
+
+def format_findings(console: Path) -> Iterator[str]:
+    """Yield a finding for each file that Prettier would change."""
+    for name in run_prettier(console, "--list-different"):
+        yield f"{console / name}: not formatted; run tools/dev/lint_console.py --format"
+
+
+def lint_findings(console: Path) -> Iterator[str]:
+    """Yield ESLint's findings. The scripts share their names, so they are checked as one script."""
+    lines = []
+    places = []  # the file and the line number of each line
+    for name in script_names(console):
+        text = (console / name).read_text(encoding="utf-8")
+        for number, line in enumerate(text.splitlines(), 1):
+            lines.append(line)
+            places.append(f"{console / name}:{number}")
+    arguments = ["--format=json", "--stdin", "--stdin-filename=console.js"]
+    [result] = json.loads(run_tool(ESLINT, arguments, INSTALLATION, "\n".join(lines)))
+    for finding in result["messages"]:
         rule = finding["ruleId"] or "syntax"
-        yield source_lines[finding["line"] - 1], f"{finding['message']} ({rule})"
+        yield f"{places[finding['line'] - 1]}: {finding['message']} ({rule})"
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("file", nargs="?", type=Path, default=ROOT / "zs3.py")
-    parser.add_argument("--install", action="store_true", help="only install ESLint")
+    parser.add_argument("directory", nargs="?", type=Path, default=CONSOLE)
+    parser.add_argument("--install", action="store_true", help="only install the tools")
+    parser.add_argument("--format", action="store_true", help="format the files first")
     options = parser.parse_args()
     install()
     if options.install:
         return 0
-    found = list(scripts(options.file.read_text(encoding="utf-8")))
-    if not found:
-        sys.exit(f"{options.file}: PAGE has no script.")
-    findings = [finding for script, lines in found for finding in lint(script, lines)]
-    for line, message in findings:
-        print(f"{options.file}:{line}: {message}")
-    checked = sum(script.count("\n") for script, _ in found)
-    print(f"ESLint checked {checked} lines of JavaScript. Findings: {len(findings)}")
+    if options.format:
+        run_prettier(options.directory, "--write")
+    try:
+        findings = [*format_findings(options.directory), *lint_findings(options.directory)]
+    except (OSError, ValueError) as error:
+        sys.exit(str(error))
+    for finding in findings:
+        print(finding)
+    print(f"Prettier and ESLint checked the console. Findings: {len(findings)}")
     return 1 if findings else 0
 
 

@@ -1,8 +1,7 @@
-"""tools/dev/lint_console.py checks the script that the browser gets, and names lines of zs3.py."""
+"""tools/dev/lint_console.py reports findings with the file and line in tools/console."""
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -10,28 +9,34 @@ from pathlib import Path
 import pytest
 
 import lint_console
-import zs3
-from support.servers import HERE
 
-SOURCE = (HERE / "zs3.py").read_text(encoding="utf-8")
-
-
-def test_the_extracted_script_is_the_one_that_is_served() -> None:
-    source_lines = SOURCE.split("\n")
-    [(script, numbers)] = lint_console.scripts(SOURCE)
-    assert [script] == re.findall(r"<script>(.*?)</script>", zs3.PAGE, re.DOTALL)
-    for line, number in zip(script.split("\n"), numbers, strict=False):
-        assert line in source_lines[number - 1]
+pytestmark = pytest.mark.skipif(
+    not lint_console.PRETTIER.exists(), reason="ESLint and Prettier are not installed"
+)
 
 
-@pytest.mark.skipif(not lint_console.ESLINT.exists(), reason="ESLint is not installed")
-def test_an_undefined_name_is_reported_with_its_line(tmp_path: Path) -> None:
-    path = tmp_path / "page.py"
-    path.write_text(
-        'LIBRARY = """\nconst answer = 42;\n"""\n'
-        'PAGE = "<script>" + LIBRARY + """\nalert(answer);\nalert(anwser);\n</script>"""\n'
+def lint(console: Path, second_script: str, *options: str) -> tuple[int, str]:
+    """Check a console with two scripts, and return the exit status and the output."""
+    (console / "index.html").write_text(
+        '<script src="a.js"></script>\n<script src="b.js"></script>\n'
     )
-    command = [sys.executable, lint_console.__file__, str(path)]
+    (console / "a.js").write_text("const answer = 42;\n")
+    (console / "b.js").write_text(second_script)
+    command = [sys.executable, lint_console.__file__, str(console), *options]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 1
-    assert f"{path}:6: 'anwser' is not defined. (no-undef)\n" in done.stdout
+    return done.returncode, done.stdout
+
+
+def test_findings_are_reported_with_their_file_and_line(tmp_path: Path) -> None:
+    status, output = lint(tmp_path, "alert(answer ? 1 : answer ? 2 : 3);\nalert( anwser );\n")
+    assert status == 1
+    assert output.splitlines()[:-1] == [
+        f"{tmp_path / 'b.js'}: not formatted; run tools/dev/lint_console.py --format",
+        f"{tmp_path / 'b.js'}:1: Do not nest ternary expressions. (no-nested-ternary)",
+        f"{tmp_path / 'b.js'}:2: 'anwser' is not defined. (no-undef)",
+    ]
+
+
+def test_the_option_format_formats_the_files(tmp_path: Path) -> None:
+    assert lint(tmp_path, "alert( answer )", "--format")[0] == 0
+    assert (tmp_path / "b.js").read_text() == "alert(answer);\n"

@@ -1,4 +1,4 @@
-"""--page-port: the web page on a port of its own, and documents in buckets without a sandbox."""
+"""--page-port: the web console on a separate port, and stored documents without a sandbox."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ BROWSER = {"accept": "text/html,*/*"}
 
 
 def browse(port: int, path: str = "/", host: str = "localhost") -> Answer:
-    """The answer that a browser gets."""
+    """Return the response that a browser gets."""
     client = Client([port])
     answer = client.unsigned("GET", path, BROWSER | {"host": f"{host}:{port}"})
     client.close()
@@ -27,7 +27,7 @@ def browse(port: int, path: str = "/", host: str = "localhost") -> Answer:
 @pytest.mark.parametrize(
     "option", ["--page-port=0", "--console-address=:0", "--console-address=127.0.0.1:0"]
 )
-def test_the_page_is_on_its_port_only_and_documents_elsewhere_run_all_scripts(
+def test_only_the_console_port_serves_the_console_and_sandboxes_documents(
     folder: Path, option: str
 ) -> None:
     options = ACL, option, "--bucket=site", "--public-read=site"
@@ -48,14 +48,14 @@ def test_the_page_is_on_its_port_only_and_documents_elsewhere_run_all_scripts(
         s3.close()
 
 
-def test_without_the_page_its_port_is_not_opened() -> None:
+def test_no_page_also_turns_off_the_console_port() -> None:
     with zs3.start(no_page=True, page_port=0) as server:
         asked = urllib.request.Request(server.url, headers=BROWSER)
         with pytest.raises(urllib.error.HTTPError, match="403"):
             urllib.request.urlopen(asked)
 
 
-def test_servers_in_tests_show_documents_as_s3_does_and_have_a_page() -> None:
+def test_a_test_server_has_a_console_and_does_not_sandbox_documents() -> None:
     """A report that a test suite uploads can be opened."""
     with zs3.start(bucket="site", public_read="site") as server:
         server.client().put_object(
@@ -68,12 +68,12 @@ def test_servers_in_tests_show_documents_as_s3_does_and_have_a_page() -> None:
 
 
 @pytest.mark.parametrize("text", ["9001/tcp", "localhost", "65536", "localhost:"])
-def test_another_text_than_a_port_is_refused(text: str) -> None:
+def test_an_invalid_port_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="is not a port such as 9001"):
         zs3.read_arguments([f"--page-port={text}"])
 
 
-def test_the_last_port_is_accepted_and_that_of_kubernetes_ignored(monkeypatch) -> None:
+def test_port_65535_is_accepted_and_a_kubernetes_service_variable_is_ignored(monkeypatch) -> None:
     assert zs3.read_arguments(["--page-port=65535"]).page_port == "65535"
     monkeypatch.setenv("ZS3_PAGE_PORT", "tcp://10.0.0.1:9001")  # of a service zs3-page
     assert zs3.read_arguments([]).page_port == ""
@@ -87,10 +87,10 @@ def test_the_last_port_is_accepted_and_that_of_kubernetes_ignored(monkeypatch) -
         (["--host=0.0.0.0"], "127.0.0.1", "127.0.0.1"),
     ],
 )
-def test_the_default_keys_stay_on_this_machine(
+def test_with_default_credentials_the_console_port_listens_on_loopback(
     options: list[str], asked: str, address: str
 ) -> None:
-    """The port of the page answers all requests of S3, too."""
+    """The console's port also serves the whole S3 API."""
     args = zs3.read_arguments([*options, "--port=0", f"--console-address={asked}:0"])
     for listener in zs3.open_listeners(args):
         listener.close()

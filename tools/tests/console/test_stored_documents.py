@@ -1,5 +1,4 @@
-"""Objects that are web pages. They cannot read the secret key that a user enters in the web page of
-zs3."""
+"""Stored HTML documents cannot read the secret key that a user enters in the web console."""
 
 from __future__ import annotations
 
@@ -7,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.browser import Browser, Tab, running_chromium
+from support.browser import Browser, Tab
 from support.client import Client
 from support.servers import ACL, Server
 from support.signatures import presign
@@ -26,7 +25,7 @@ READ_SECRET = """new Promise(resolve => {
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    """A server with the web page on the port of the objects, as without options."""
+    """A server whose console shares the port of the S3 API, which is the default."""
     data = tmp_path_factory.mktemp("pages") / "data"
     with Server(ACL, "--bucket=photos,public", "--public-read=public", data=data) as running:
         for bucket in ("photos", "public"):
@@ -36,13 +35,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
         yield running
 
 
-@pytest.fixture(scope="module")
-def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
-    with running_chromium(tmp_path_factory.mktemp("profile")) as chromium:
-        yield chromium
-
-
-def test_a_presigned_page_cannot_read_the_form_of_the_web_page(
+def test_a_document_at_a_presigned_url_cannot_read_the_sign_in_form(
     server: Server, browser: Browser
 ) -> None:
     host = f"zs3.test:{server.port}"
@@ -52,7 +45,7 @@ def test_a_presigned_page_cannot_read_the_form_of_the_web_page(
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "zs3.test"])
-def test_a_public_site_has_another_origin_than_the_web_page(
+def test_a_public_site_has_a_different_origin_than_the_console(
     server: Server, browser: Browser, host: str
 ) -> None:
     """Browsers fill saved passwords into all forms of an origin."""

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from ports import reserve_port
-from support.browser import Browser, Tab, running_chromium
+from support.browser import Browser, Tab
 from support.corruption import flip_bit
 from support.servers import ACL, NODE, Server, distributed, run_zs3, wait_for_peers
 from support.signatures import ADMIN, READER
@@ -22,15 +21,6 @@ SCREENS = {
     "desktop": {"width": 1280, "height": 800, "mobile": False},
     "phone": {"width": 360, "height": 740, "mobile": True},
 }
-
-
-@pytest.fixture(scope="module")
-def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
-    with running_chromium(tmp_path_factory.mktemp("profile")) as chromium:
-        yield chromium
-    assert [
-        event for event in chromium.events if event["method"] == "Runtime.exceptionThrown"
-    ] == []
 
 
 def signed_in(
@@ -77,12 +67,12 @@ def test_an_admin_sees_sizes_facts_and_problems(
         flip_bit(next((server.data / "photos").iterdir()))
         run_zs3("verify", f"--data-dir={server.data}")
         tab = signed_in(browser, server, screen=screen)
-        tab.see("1.5 kB")
+        tab.see("1.5 KiB")
         assert fits(tab, screen)
         tab.click("Status")
         refresh_until(tab, "The mirror is not sending")
         text = tab.text()
-        for fact in ("Needs attention", "1.5 kB, 1 object", "free of", "Failing", "Event notif"):
+        for fact in ("Needs attention", "1.5 KiB, 1 object", "free of", "Failing", "Event notif"):
             assert fact in text
         assert f"photos/{MARKUP}" in text and "hunter2" not in text
         assert fits(tab, screen)

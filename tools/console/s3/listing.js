@@ -1,0 +1,114 @@
+// Lists buckets, objects and versions, page by page.
+//
+// An entry of a listing is {name, size, date, version, isLatest, versionIds}. Buckets, folders and
+// delete markers have no size. `versionIds` names the versions that deleting the entry removes.
+
+/**
+ * Return a listing of which no page has been read yet. `folder` is "" for the list of buckets.
+ *
+ *   kind       entries
+ *   "folder"   the files and folders directly in the folder
+ *   "tree"     all objects below the folder
+ *   "history"  all versions and delete markers below the folder
+ *   "versions" the versions of one file, whose name is `folder`
+ */
+function newListing(folder, kind) {
+  return { folder, kind, entries: new Map(), nextPage: {}, isAbandoned: false };
+}
+
+function entriesOf(listing) {
+  return [...listing.entries.values()];
+}
+
+function hasSize(entry) {
+  return entry.size !== undefined;
+}
+
+function isFolder(entry) {
+  return !hasSize(entry);
+}
+
+function totalSize(files) {
+  return files.reduce((sum, file) => sum + file.size, 0);
+}
+
+function listingQuery({ folder, kind, nextPage }) {
+  const query = { prefix: objectKeyOf(folder), ...nextPage };
+  if (!folder) {
+    return query;
+  }
+  query["encoding-type"] = "url";
+  if (kind === "history" || kind === "versions") {
+    return { ...query, versions: "" };
+  }
+  return { ...query, "list-type": 2, delimiter: kind === "folder" ? "/" : "" };
+}
+
+function parseEntry(node, bucket) {
+  const key = uriDecode(textOf(node, "Name, Prefix, Key"));
+  const size = textOf(node, "Size");
+  const version = textOf(node, "VersionId");
+  return {
+    name: bucket ? `${bucket}/${key}` : `${key}/`,
+    size: size === undefined ? undefined : Number(size),
+    date: textOf(node, "LastModified, CreationDate") ?? "",
+    version,
+    isLatest: textOf(node, "IsLatest") === "true",
+    versionIds: version && [version],
+  };
+}
+
+/** Return the query parameters that ask for the page after this page, or null at the end. */
+function parseNextPage(xml, listing) {
+  const token = textOf(xml, "NextContinuationToken");
+  if (token) {
+    return { "continuation-token": token };
+  }
+  const key = uriDecode(textOf(xml, "NextKeyMarker") ?? "");
+  const isPastFile = listing.kind === "versions" && key !== objectKeyOf(listing.folder);
+  if (!key || isPastFile) {
+    return null;
+  }
+  return { "key-marker": key, "version-id-marker": textOf(xml, "NextVersionIdMarker") };
+}
+
+/** Add the next page to a listing's entries. */
+async function readPage(listing) {
+  const bucket = bucketOf(listing.folder);
+  const { xml } = await send("GET", bucket, { query: listingQuery(listing) });
+  const nodes = xml.querySelectorAll("Bucket, CommonPrefixes, Contents, Version, DeleteMarker");
+  for (const node of nodes) {
+    const entry = parseEntry(node, bucket);
+    listing.entries.set(entry.name + (entry.version ?? ""), entry);
+  }
+  if (listing.kind === "folder") {
+    listing.entries.delete(listing.folder); // the empty object that represents the folder itself
+  }
+  listing.nextPage = parseNextPage(xml, listing);
+}
+
+/** Return the versions in a "versions" listing, which also has keys that merely begin alike. */
+function versionsIn(listing) {
+  return entriesOf(listing).filter((entry) => entry.name === listing.folder && hasSize(entry));
+}
+
+/** Return an entry for each deleted file in a "history" listing. */
+function deletedFilesIn(listing) {
+  const histories = Object.values(Object.groupBy(entriesOf(listing), (entry) => entry.name));
+  return histories
+    .filter(([newest]) => newest.isLatest && !hasSize(newest) && newest.name !== listing.folder)
+    .map(deletedFile);
+}
+
+/** Describe a deleted file by its last version, if it has any, and by the date of its deletion. */
+function deletedFile(history) {
+  const [deleteMarker] = history;
+  const lastVersion = history.find(hasSize);
+  return {
+    name: deleteMarker.name,
+    size: lastVersion?.size ?? 0,
+    date: deleteMarker.date,
+    version: lastVersion?.version,
+    versionIds: history.map((entry) => entry.version),
+  };
+}

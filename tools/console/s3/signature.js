@@ -1,0 +1,113 @@
+// Signature Version 4 on the client's side. Section 5 of zs3.py verifies these signatures.
+
+const REGION = "us-east-1";
+const ALGORITHM = "AWS4-HMAC-SHA256";
+const UNSIGNED_PAYLOAD = "UNSIGNED-PAYLOAD";
+
+// The S3 client knows nothing of the page. It reports "response" and "expired" events here.
+const s3Events = new EventTarget();
+
+// {accessKey, secretKey, signingKeys: {day: keys}}, or null. The secret key does not survive a
+// reload. Stored HTML documents cannot read any of this: see isolate_document() in zs3.py.
+let credentials = null;
+
+/** Return the current time as YYYYMMDDTHHMMSSZ. */
+function amzDate() {
+  return new Date().toISOString().replace(/[-:]|\.\d+/g, "");
+}
+
+function scopeOf(date) {
+  return [date.slice(0, 8), REGION, "s3", "aws4_request"];
+}
+
+function credentialText(date) {
+  return [credentials.accessKey, ...scopeOf(date)].join("/");
+}
+
+/** Return a key for each word of the scope: the HMAC of that word with the previous key. */
+function deriveSigningKeys(secretKey, scope) {
+  const keys = [];
+  let key = utf8("AWS4" + secretKey);
+  for (const word of scope) {
+    key = hmac(key, utf8(word));
+    keys.push(key);
+  }
+  return keys;
+}
+
+/** Return the day's signing keys. Throws if only an earlier day's keys survived a reload. */
+function signingKeysFor(scope) {
+  const [day] = scope;
+  if (!credentials.signingKeys[day] && !credentials.secretKey) {
+    s3Events.dispatchEvent(new Event("expired"));
+    throw new Error("Your session expired at midnight (UTC). Enter your secret key again.");
+  }
+  credentials.signingKeys[day] ??= deriveSigningKeys(credentials.secretKey, scope);
+  return credentials.signingKeys[day];
+}
+
+/** Sign a request, and return the result of every step. */
+function sign({ method, path, query, headers, payloadHash }, date) {
+  const headerNames = Object.keys(headers).sort();
+  const signedHeaders = headerNames.join(";");
+  const canonicalRequest = [
+    method,
+    path,
+    queryString(query),
+    ...headerNames.map((name) => `${name}:${headers[name]}`),
+    "",
+    signedHeaders,
+    payloadHash,
+  ].join("\n");
+  const scope = scopeOf(date);
+  const requestHash = hex(sha256(utf8(canonicalRequest)));
+  const stringToSign = [ALGORITHM, date, scope.join("/"), requestHash].join("\n");
+  const signingKeys = signingKeysFor(scope);
+  const signature = hex(hmac(signingKeys.at(-1), utf8(stringToSign)));
+  return { signedHeaders, canonicalRequest, scope, stringToSign, signingKeys, signature };
+}
+
+/** Return the request with its Authorization header, and with the steps of its signature. */
+function withAuthorization(request) {
+  const date = amzDate();
+  const headers = {
+    ...request.headers,
+    host: location.host, // the browser sends this header by itself
+    "x-amz-content-sha256": request.payloadHash,
+    "x-amz-date": date,
+  };
+  const steps = sign({ ...request, headers }, date);
+  headers.authorization = [
+    `${ALGORITHM} Credential=${credentialText(date)}`,
+    `SignedHeaders=${steps.signedHeaders}`,
+    `Signature=${steps.signature}`,
+  ].join(", ");
+  return { ...request, ...steps, headers };
+}
+
+/** Return a URL with which anyone can read an object or a version until the URL expires. */
+function presignedUrl({ name, version }, seconds = 3600) {
+  const date = amzDate();
+  const query = {
+    "X-Amz-Algorithm": ALGORITHM,
+    "X-Amz-Credential": credentialText(date),
+    "X-Amz-Date": date,
+    "X-Amz-Expires": seconds,
+    "X-Amz-SignedHeaders": "host",
+    versionId: version,
+  };
+  const request = {
+    method: "GET",
+    path: pathOf(name),
+    query,
+    headers: { host: location.host },
+    payloadHash: UNSIGNED_PAYLOAD,
+  };
+  const { signature } = sign(request, date);
+  return `${location.origin}${requestTarget(request)}&X-Amz-Signature=${signature}`;
+}
+
+/** Return the URL of an object or a version without a signature. It works if that is public. */
+function publicUrl({ name, version }) {
+  return location.origin + requestTarget({ path: pathOf(name), query: { versionId: version } });
+}

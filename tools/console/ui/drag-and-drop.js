@@ -1,0 +1,87 @@
+// Drag and drop. The open folder, its subfolders and the folders in the path accept dropped rows,
+// which are moved, and files from outside the browser, which are uploaded.
+
+let draggedEntries = null; // null while files from outside are being dragged
+
+function startDrag(event) {
+  const entry = event.target.closest?.("tr")?.entry; // dragged text has no closest()
+  if (entry) {
+    draggedEntries = selection.has(entry) ? [...selection] : [entry];
+  }
+}
+
+function endDrag() {
+  draggedEntries = null;
+}
+
+/** Return the folder under the pointer, and the element that represents it. */
+function dropTarget(event) {
+  const row = event.target.closest("tr:has(.folder)");
+  if (row) {
+    return { node: row, folder: row.entry.name };
+  }
+  const link = event.target.closest("#path a:not(:first-child)");
+  if (link) {
+    return { node: link, folder: decodeURIComponent(link.hash.slice(2)) };
+  }
+  return { node: $("folder"), folder: view.folder };
+}
+
+function highlightDropTarget(node) {
+  document.querySelector(".drop")?.classList.remove("drop");
+  node?.classList.add("drop");
+}
+
+function handleDragOver(event) {
+  event.preventDefault(); // allows the drop
+  highlightDropTarget(dropTarget(event).node);
+}
+
+function handleDragLeave(event) {
+  const hasLeftWindow = event.relatedTarget === null;
+  if (hasLeftWindow) {
+    highlightDropTarget(null);
+  }
+}
+
+/** Yield the FileSystemEntry objects in a dropped directory, which come up to 100 at a time. */
+async function* childrenOf(directory) {
+  const reader = directory.createReader();
+  while (true) {
+    const children = await new Promise((resolve, reject) => reader.readEntries(resolve, reject));
+    if (children.length === 0) {
+      return;
+    }
+    yield* children;
+  }
+}
+
+/** Yield a [path, file] pair for each file in or below some FileSystemEntry objects. */
+async function* droppedFiles(items, parentPath = "") {
+  for await (const item of items) {
+    const path = parentPath + item.name;
+    if (item.isDirectory) {
+      yield* droppedFiles(childrenOf(item), `${path}/`);
+    } else {
+      yield [path, await new Promise((resolve, reject) => item.file(resolve, reject))];
+    }
+  }
+}
+
+async function handleDrop(event) {
+  event.preventDefault();
+  highlightDropTarget(null);
+  const { node, folder } = dropTarget(event);
+  if (!draggedEntries) {
+    const items = [...event.dataTransfer.items].map((item) => item.webkitGetAsEntry());
+    await upload(await Array.fromAsync(droppedFiles(items.filter(Boolean))), folder);
+  } else if (canWriteHere() && folder !== view.folder && !draggedEntries.includes(node.entry)) {
+    await moveEntries(draggedEntries, view.folder, folder);
+  }
+}
+
+addEventListener("dragstart", startDrag);
+addEventListener("dragend", endDrag);
+addEventListener("dragover", handleDragOver);
+addEventListener("dragleave", handleDragLeave);
+addEventListener("drop", handleDrop);

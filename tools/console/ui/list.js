@@ -1,0 +1,194 @@
+// Draws the view: the path, the summary and the list or grid of entries.
+
+// By publicAccess. There is no badge for "no": a file can be public in a bucket that is not.
+const PUBLIC_BADGES = {
+  yes: { text: "Public", title: "Files can be read without signing in." },
+  partly: {
+    text: "Partly public",
+    title: "The bucket policy allows some requests without signing in.",
+  },
+};
+
+// An element -> the function to call once the element is about to scroll into the window.
+const visibilityCallbacks = new WeakMap();
+const visibilityObserver = new IntersectionObserver(runVisibilityCallbacks, { rootMargin: "50%" });
+
+function whenVisible(node, callback) {
+  visibilityCallbacks.set(node, callback);
+  visibilityObserver.observe(node);
+}
+
+function runVisibilityCallbacks(changes) {
+  for (const { target, isIntersecting } of changes) {
+    if (isIntersecting) {
+      visibilityObserver.unobserve(target);
+      visibilityCallbacks.get(target)();
+    }
+  }
+}
+
+function renderPath() {
+  const folders = view.folder.split("/");
+  const fileName = folders.pop();
+  const links = [element("a", { href: "#/" }, "Buckets")];
+  let folder = "";
+  for (const name of folders) {
+    folder += `${name}/`;
+    links.push(element("a", { href: hashOf(folder) }, name));
+  }
+  if (view.mode !== "folder") {
+    const title = view.mode === "versions" ? `Versions of ${fileName}` : "Deleted files";
+    links.push(element("a", { href: view.hash }, title));
+  }
+  $("path").replaceChildren(...links);
+}
+
+function renderView() {
+  view.shown = entriesToShow();
+  deselectHiddenEntries();
+  $("folder").ariaBusy = false;
+  $("tools").hidden = view.mode === "versions";
+  $("badge").replaceChildren(publicBadge(view.access.publicAccess));
+  $("count").textContent = view.listing.nextPage ? "" : countText(view.shown);
+  $("note").hidden = Boolean(view.shown.length > 0 || view.listing.nextPage || view.search);
+  $("note").textContent = emptyListText();
+  renderHeadings();
+  renderRows();
+  renderSelection();
+}
+
+function publicBadge(publicAccess) {
+  const badge = PUBLIC_BADGES[publicAccess];
+  return badge ? element("span", { className: "badge", title: badge.title }, badge.text) : "";
+}
+
+/** Return a text such as "2 folders, 14 files (3.1 MiB)". */
+function countText(entries) {
+  if (entries.length === 0) {
+    return "";
+  }
+  if (!view.folder) {
+    return plural(entries.length, "bucket");
+  }
+  const folders = entries.filter(isFolder);
+  const files = entries.filter(hasSize);
+  const noun = { folder: "file", deleted: "deleted file", versions: "version" }[view.mode];
+  const counts = [];
+  if (folders.length > 0) {
+    counts.push(plural(folders.length, "folder"));
+  }
+  if (files.length > 0) {
+    counts.push(`${plural(files.length, noun)} (${formatBytes(totalSize(files))})`);
+  }
+  return counts.join(", ");
+}
+
+function emptyListText() {
+  if (searchText()) {
+    return "No matches.";
+  }
+  if (!view.folder) {
+    return "No buckets yet.";
+  }
+  if (view.mode !== "folder") {
+    return view.mode === "versions" ? "No versions left." : "No deleted files.";
+  }
+  return may("write") ? "Nothing here yet. Drop files to upload them." : "Nothing here yet.";
+}
+
+function renderHeadings() {
+  const hasSizes = view.folder || view.shown.some((entry) => entry.bucketSize !== undefined);
+  const dateHeadings = { folder: "Modified", deleted: "Deleted", versions: "" };
+  $("name-heading").textContent = view.mode === "versions" ? "Version" : "Name";
+  $("size-heading").textContent = hasSizes ? "Size" : "";
+  $("date-heading").textContent = view.folder ? dateHeadings[view.mode] : "Created";
+}
+
+function renderRows() {
+  const entries = view.shown.slice(0, view.maxRows);
+  $("entries").className = $("grid").checked ? "card grid" : "card";
+  $("entries").hidden = entries.length === 0;
+  $("list").replaceChildren(...entries.map(rowOf));
+  $("more").hidden = entries.length === view.shown.length;
+  whenVisible($("more"), showMoreRows);
+}
+
+function showMoreRows() {
+  view.maxRows += ROWS_PER_STEP;
+  renderView();
+}
+
+/** Return an entry's row. It is built only once, so that its thumbnail is loaded only once. */
+function rowOf(entry) {
+  entry.row ??= newRow(entry);
+  return entry.row;
+}
+
+function newRow(entry) {
+  const checkbox = element("input", { type: "checkbox", ariaLabel: `Select ${entry.label}` });
+  const size = isFolder(entry) ? "" : formatBytes(entry.size);
+  const date = view.mode === "versions" ? "" : formatTime(entry.date);
+  const restoreButton = canRestore([entry]) ? entryButton("Restore", () => [entry]) : "";
+  return element(
+    "tr",
+    { entry, draggable: true },
+    element("td", { className: "select" }, checkbox),
+    element("td", {}, nameAndBadge(entry)),
+    element("td", { className: "size" }, size),
+    element("td", { className: "date" }, date),
+    element("td", { className: "action" }, restoreButton),
+  );
+}
+
+function nameAndBadge(entry) {
+  const content = [iconOf(entry), element("bdi", {}, entry.label)];
+  const link = isFolder(entry)
+    ? element("a", { className: "name", href: hashOf(entry.name) }, ...content)
+    : element("button", { className: "name" }, ...content);
+  const container = element("div", { className: "label" }, link);
+  if (!view.folder) {
+    whenVisible(container, () => addBucketBadge(container, bucketOf(entry.name)));
+  }
+  return container;
+}
+
+function iconOf(entry) {
+  if (isImage(entry)) {
+    const image = element("img", { alt: "" });
+    whenVisible(image, () => loadThumbnail(image, entry));
+    return image;
+  }
+  if (isFolder(entry)) {
+    return element("i", { className: view.folder ? "folder" : "folder bucket" });
+  }
+  return element("i", { className: "object" });
+}
+
+async function addBucketBadge(container, bucket) {
+  const access = await getAccess(bucket, { isLogged: false }).catch(() => NO_ACCESS);
+  container.append(publicBadge(access.publicAccess));
+}
+
+/** Add sizes to the list of buckets, if the user is an admin and the usage extension is loaded. */
+async function showBucketSizes(buckets) {
+  const report = session.isServerAdmin ? await getStatus().catch(() => null) : null;
+  if (!report?.usage || buckets !== view) {
+    return;
+  }
+  for (const [bucket, { bytes }] of Object.entries(report.usage.buckets)) {
+    const entry = view.listing.entries.get(`${bucket}/`);
+    if (entry && bytes !== null) {
+      entry.bucketSize = bytes;
+      rowOf(entry).querySelector(".size").textContent = formatBytes(bytes);
+    }
+  }
+  renderHeadings();
+}
+
+$("filter").oninput = () => {
+  searchSubfolders();
+  renderView();
+};
+$("order").onchange = renderView;
+$("grid").onchange = renderView;
+$("more").onclick = showMoreRows;

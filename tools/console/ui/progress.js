@@ -1,0 +1,111 @@
+// Long operations, and their progress in the dock at the bottom of the window.
+
+const PARALLEL_REQUESTS = 4;
+const MAX_SHOWN_FAILURES = 10;
+
+/** Add a line to the dock. `actions` maps button names to functions, which also end the line. */
+function addToDock(content, actions) {
+  const line = element("div", { className: "card row", role: "status" }, content);
+  for (const [name, action] of Object.entries(actions)) {
+    // The function is async so that its errors reach showError().
+    const onclick = async () => {
+      action();
+      line.remove();
+    };
+    line.append(element("button", { onclick }, name));
+  }
+  $("dock").prepend(line);
+  return line;
+}
+
+/** Run work(signal, report) with a progress bar. It calls report(text, fraction) as it goes. */
+async function withProgress(title, work) {
+  const controller = new AbortController();
+  const label = element("span", {}, title);
+  const bar = element("progress", {});
+  const line = addToDock(element("div", {}, label, bar), { Cancel: () => controller.abort() });
+  function report(text, fraction) {
+    label.textContent = `${title}: ${text}`;
+    if (fraction !== undefined) {
+      bar.value = fraction;
+    }
+  }
+  try {
+    return await work(controller.signal, report);
+  } finally {
+    line.remove();
+  }
+}
+
+/** Read the remaining pages of a listing, and return all of its entries. */
+function readAllPages(listing) {
+  return withProgress("Listing files", async (signal, report) => {
+    while (listing.nextPage && !listing.isAbandoned) {
+      signal.throwIfAborted();
+      report(listing.entries.size.toLocaleString());
+      await readPage(listing);
+    }
+    return entriesOf(listing);
+  });
+}
+
+/** Return the objects of some entries, with each folder replaced by everything below it. */
+async function objectsIn(entries) {
+  const groups = [];
+  for (const entry of entries) {
+    groups.push(isFolder(entry) ? await readAllPages(newListing(entry.name, "tree")) : [entry]);
+  }
+  return groups.flat();
+}
+
+/** Call the async function work(item) for all items, a few at a time. */
+async function inParallel(items, work) {
+  const remaining = items.values(); // all workers take their items from this iterator
+  async function worker() {
+    for (const item of remaining) {
+      await work(item);
+    }
+  }
+  await Promise.all(Array.from({ length: PARALLEL_REQUESTS }, worker));
+}
+
+/** Return the text and the fraction for a progress bar. Both count bytes if these are known. */
+function describeProgress({ done, total, sentBytes, totalBytes }) {
+  if (!totalBytes) {
+    return [`${done.toLocaleString()} of ${total.toLocaleString()}`, done / total];
+  }
+  const bytes = `${formatBytes(sentBytes)} of ${formatBytes(totalBytes)}`;
+  return [`${bytes}, ${plural(total - done, "file")} left`, sentBytes / totalBytes];
+}
+
+/**
+ * Call work(item, {signal, onSent}) for all items, with a progress bar. A failure does not stop the
+ * other items: the failures are thrown together at the end, each with its item's name.
+ */
+function processAll(title, items, work, totalBytes = 0) {
+  return withProgress(title, async (signal, report) => {
+    const progress = { done: 0, total: items.length, sentBytes: 0, totalBytes };
+    const failures = [];
+    function onSent(bytes) {
+      progress.sentBytes += bytes;
+      report(...describeProgress(progress));
+    }
+    await inParallel(items, async (item) => {
+      try {
+        await work(item, { signal, onSent });
+      } catch (error) {
+        failures.push(`${item.name}: ${error.message}`);
+      }
+      signal.throwIfAborted();
+      progress.done++;
+      report(...describeProgress(progress));
+    });
+    if (failures.length > 0) {
+      const heading = `${title}: ${failures.length} of ${items.length} failed.`;
+      throw new Error([heading, ...failures.slice(0, MAX_SHOWN_FAILURES)].join("\n"));
+    }
+  });
+}
+
+// The browser asks before it leaves the page during an operation.
+onbeforeunload = () => (document.querySelector("progress") ? true : undefined);

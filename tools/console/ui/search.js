@@ -1,0 +1,83 @@
+// Decides which entries the list shows, under which labels and in which order.
+
+const collator = new Intl.Collator([], { numeric: true }); // sorts 2 before 10
+
+/** Remove case and accents, which a search ignores. */
+function simplify(text) {
+  return text.normalize("NFKD").replace(/\p{M}/gu, "").toLowerCase();
+}
+
+function searchText() {
+  return view.mode === "versions" ? "" : simplify($("filter").value);
+}
+
+/** Return a name without the folder of the view. */
+function relativeName(name) {
+  return name.slice(view.folder.length);
+}
+
+function labelOf(entry) {
+  if (view.mode === "versions") {
+    return formatTime(entry.date, "medium") + (entry.isLatest ? " (current)" : "");
+  }
+  return relativeName(entry.name).replace(/(.)\/$/, "$1");
+}
+
+/** Return the view's entries. A search adds the files in subfolders that don't match themselves. */
+function candidateEntries(text) {
+  if (view.mode !== "folder") {
+    const findEntries = view.mode === "versions" ? versionsIn : deletedFilesIn;
+    view.history ??= findEntries(view.listing);
+    return view.history;
+  }
+  const entries = entriesOf(view.listing);
+  if (!text || !view.filesBelow) {
+    return entries;
+  }
+  const subfolderOf = (file) => relativeName(file.name).split("/")[0];
+  const files = view.filesBelow.filter((file) => !simplify(subfolderOf(file)).includes(text));
+  return [...entries, ...files];
+}
+
+/** Sort folders first, then by the field "date" or "size" in descending order, then by label. */
+function compareEntries(a, b, field) {
+  if (isFolder(a) !== isFolder(b)) {
+    return isFolder(a) ? -1 : 1;
+  }
+  if (field && a[field] !== b[field]) {
+    return a[field] > b[field] ? -1 : 1;
+  }
+  return collator.compare(a.label, b.label);
+}
+
+function entriesToShow() {
+  const text = searchText();
+  const candidates = candidateEntries(text);
+  for (const entry of candidates) {
+    entry.label ??= labelOf(entry);
+  }
+  const matches = candidates.filter((entry) => !text || simplify(entry.label).includes(text));
+  if (view.mode === "versions") {
+    return matches; // S3 lists the newest version first
+  }
+  const field = $("order").value;
+  return matches.sort((a, b) => compareEntries(a, b, field));
+}
+
+/** If the user is searching, list the subfolders too. That happens only once for each view. */
+async function searchSubfolders() {
+  const searched = view;
+  const canSearch = view.folder && view.mode === "folder" && !view.search && !view.filesBelow;
+  if (!$("filter").value || !canSearch || !entriesOf(view.listing).some(isFolder)) {
+    return;
+  }
+  searched.search = newListing(searched.folder, "tree");
+  try {
+    const objects = await readAllPages(searched.search);
+    const isFileInSubfolder = ({ name }) => /\/.*[^/]$/s.test(name.slice(searched.folder.length));
+    searched.filesBelow = objects.filter(isFileInSubfolder);
+  } finally {
+    searched.search = null;
+  }
+  renderIfCurrent(searched);
+}

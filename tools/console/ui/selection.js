@@ -1,0 +1,89 @@
+// Selects entries with the mouse and the keyboard, as in a file manager.
+
+const SHORTCUTS = { Escape: "Clear", Delete: "Delete", F2: "Rename" }; // key -> button
+
+const selection = new Set();
+let lastClickedEntry = null; // where a range begins
+
+function selectAll() {
+  for (const entry of view.shown) {
+    selection.add(entry);
+  }
+  renderSelection();
+}
+
+function clearSelection() {
+  selection.clear();
+  renderSelection();
+}
+
+/** Deselect the entries that a search hides, so that no action changes them unseen. */
+function deselectHiddenEntries() {
+  const shown = new Set(view.shown);
+  for (const entry of selection) {
+    if (!shown.has(entry)) {
+      selection.delete(entry);
+    }
+  }
+}
+
+/** Show the selection. Its buttons are in the dock, so that selecting a row moves no other row. */
+function renderSelection() {
+  for (const row of $("list").rows) {
+    row.querySelector("input").checked = selection.has(row.entry);
+  }
+  $("selection").hidden = selection.size === 0;
+  $("selection-count").textContent = `${selection.size.toLocaleString()} selected`;
+  renderButtons();
+}
+
+/** Select or deselect an entry, or the whole range from the entry that was clicked before. */
+function toggleSelection(entry, isRange) {
+  const position = view.shown.indexOf(entry);
+  const anchor = isRange ? Math.max(0, view.shown.indexOf(lastClickedEntry)) : position;
+  const range = view.shown.slice(Math.min(anchor, position), Math.max(anchor, position) + 1);
+  const wasSelected = selection.has(entry);
+  for (const each of range) {
+    if (wasSelected) {
+      selection.delete(each);
+    } else {
+      selection.add(each);
+    }
+  }
+  lastClickedEntry = entry;
+  renderSelection();
+}
+
+function handleListClick(event) {
+  const entry = event.target.closest("tr")?.entry;
+  if (!view.shown.includes(entry)) {
+    return;
+  }
+  const isOnName = event.target.closest(".name");
+  if (event.target.closest(".select")) {
+    toggleSelection(entry, event.shiftKey);
+  } else if (isOnName && (event.shiftKey || event.ctrlKey || event.metaKey)) {
+    event.preventDefault(); // or a folder would open in a new tab
+    toggleSelection(entry, event.shiftKey);
+  } else if (isOnName && !isFolder(entry)) {
+    openViewer(entry);
+  }
+}
+
+function handleShortcut(event) {
+  const isTyping = event.target.closest("dialog, input:not([type=checkbox])");
+  if (isTyping || !$("list").checkVisibility()) {
+    return;
+  }
+  if (event.key === "a" && (event.ctrlKey || event.metaKey)) {
+    event.preventDefault();
+    selectAll();
+  } else if (SHORTCUTS[event.key]) {
+    $("selection").querySelector(`[value=${SHORTCUTS[event.key]}]:not([hidden])`)?.click();
+  }
+}
+
+$("list").onclick = handleListClick;
+$("select-all").onclick = selectAll;
+$("clear").onclick = clearSelection;
+addEventListener("keydown", handleShortcut);

@@ -1,0 +1,96 @@
+// The Share dialog: presigned URLs for any file, and permanent links for public files.
+
+const LINK_LIFETIMES = { "After 1 hour": 3600, "After 1 day": 86400, "After 7 days": 604800 };
+const PERMANENT = "permanent";
+const PERMANENT_NOTES = {
+  yes: "The link has no signature. It works for as long as the file is public.",
+  partly: "The link has no signature. It works only where the bucket policy's conditions are met.",
+};
+const LOOPBACK_HOST = /^127\.|^\[::1\]$|(^|\.)localhost$/;
+const LOCAL_HOST = /^(10|192\.168|172\.(1[6-9]|2\d|3[01]))\.|^[^.]+$|\.local$/;
+
+/** Return "yes" if all files are public, "partly" if some have conditions, or else null. */
+function commonPublicAccess(files) {
+  return withProgress("Checking access", async (signal) => {
+    let common = "yes";
+    await inParallel(files, async (file) => {
+      if (common === null) {
+        return;
+      }
+      // A file whose headers cannot be read is not known to be public.
+      const headers = await headObject(file, { signal, isLogged: false }).catch(() => null);
+      signal.throwIfAborted();
+      const publicAccess = headers?.get("x-zs3-public");
+      if (!PERMANENT_NOTES[publicAccess]) {
+        common = null;
+      } else if (common === "yes") {
+        common = publicAccess;
+      }
+    });
+    return common;
+  });
+}
+
+/** Say who can reach the address in the links. */
+function audienceNote() {
+  if (LOOPBACK_HOST.test(location.hostname)) {
+    return `Only this machine can open ${location.host}.`;
+  }
+  if (LOCAL_HOST.test(location.hostname)) {
+    return `Only this machine or network can open ${location.host}.`;
+  }
+  return "Anyone with the link can open it.";
+}
+
+function lifetimeMenu(publicAccess) {
+  const options = Object.entries(LINK_LIFETIMES).map(([text, value]) => new Option(text, value));
+  const menu = element("select", {}, ...options);
+  if (publicAccess) {
+    menu.prepend(new Option("Never (public link)", PERMANENT));
+  }
+  menu.value = publicAccess === "yes" ? PERMANENT : options[0].value;
+  return menu;
+}
+
+function copyButton(textarea) {
+  const button = element("button", { type: "button" }, "Copy");
+  button.onclick = () => {
+    textarea.select();
+    // Unlike navigator.clipboard, execCommand also works over HTTP.
+    button.textContent = document.execCommand("copy") ? "Copied" : "Copy";
+  };
+  return button;
+}
+
+async function share(entries) {
+  const files = (await objectsIn(entries)).filter((object) => !isFolderObject(object, entries));
+  if (files.length === 0) {
+    throw new Error("There are no files to share.");
+  }
+  const publicAccess = await commonPublicAccess(files);
+  const menu = lifetimeMenu(publicAccess);
+  const links = element("textarea", { readOnly: true, rows: 4 });
+  const note = element("p", {});
+  const copy = copyButton(links);
+  function showLinks() {
+    const isPermanent = menu.value === PERMANENT;
+    const urlOf = isPermanent ? publicUrl : (file) => presignedUrl(file, Number(menu.value));
+    links.value = files.map(urlOf).join("\n");
+    note.textContent = `${isPermanent ? PERMANENT_NOTES[publicAccess] : ""} ${audienceNote()}`;
+    copy.textContent = "Copy";
+  }
+  menu.onchange = showLinks;
+  showLinks();
+  const isOneFile = files.length === 1;
+  const title = `Share ${isOneFile ? baseName(files[0].name) : plural(files.length, "file")}`;
+  const fields = [
+    element("label", {}, "Expires", menu),
+    element("label", {}, isOneFile ? "Link" : "Links", links),
+  ];
+  await openDialog(title, [...fields, note], [copy, answerButton("Close")]).answer;
+}
+
+/** Return whether an object only represents a folder, and was not itself chosen by the user. */
+function isFolderObject(object, entries) {
+  return object.name.endsWith("/") && !entries.includes(object);
+}

@@ -1,0 +1,43 @@
+// Thumbnails. Cameras embed a small JPEG in a photo's Exif segment, so its first bytes are enough.
+
+const PREVIEW_BYTES = 64 * 2 ** 10; // how much of a file is read for a thumbnail or a text preview
+const MAX_IMAGE_BYTES = 32 * 2 ** 20; // for each view, of images that must be loaded in full
+const JPEG_START = "\xff\xd8\xff";
+
+function isImage({ name, size }) {
+  return size > 0 && /\.(avif|gif|ico|jpe?g|png|svg|webp)$/i.test(name);
+}
+
+function isMostlyImages(entries) {
+  return entries.filter(isImage).length > entries.length / 2;
+}
+
+/** Return the JPEG that is embedded in the first bytes of a photo, or null. */
+function embeddedJpeg(bytes) {
+  const start = new TextDecoder("latin1").decode(bytes).indexOf(JPEG_START, 2);
+  if (start < 0) {
+    return null;
+  }
+  // Keep the photo's segments up to the end of the Exif segment, which also has the orientation.
+  let end = 2;
+  while (end < start) {
+    const segmentBytes = 256 * bytes[end + 2] + bytes[end + 3];
+    end += 2 + segmentBytes;
+  }
+  return new Blob([bytes.subarray(0, end), bytes.subarray(start + 2)], { type: "image/jpeg" });
+}
+
+async function loadThumbnail(image, file) {
+  const jpeg = embeddedJpeg(await readFirstBytes(file, PREVIEW_BYTES));
+  if (jpeg) {
+    image.onload = () => URL.revokeObjectURL(image.src);
+    image.src = URL.createObjectURL(jpeg);
+    return;
+  }
+  view.imageBytes += file.size;
+  if (view.imageBytes < MAX_IMAGE_BYTES) {
+    image.src = presignedUrl(file);
+  } else {
+    image.replaceWith(element("i", { className: "object" }));
+  }
+}

@@ -1,0 +1,119 @@
+// The viewer shows one file with its details. Arrow keys, swipes and two buttons change the file.
+
+const MEDIA_TAGS = new Map([
+  ["image", "img"],
+  ["video", "video"],
+  ["audio", "audio"],
+]);
+const ARROW_STEPS = { ArrowLeft: -1, ArrowRight: 1 };
+const MIN_SWIPE_PIXELS = 80;
+const WIDE_SCREEN = "(width > 48rem)"; // as in style.css: the details fit beside the preview
+
+/** Return the element that can show a file, or undefined. HTML has none, and is shown as text. */
+function mediaTag(file, type) {
+  if (type === "application/pdf") {
+    return "iframe";
+  }
+  return isImage(file) ? "img" : MEDIA_TAGS.get(type.split("/")[0]);
+}
+
+function noPreview() {
+  return element("p", {}, "No preview.");
+}
+
+async function textPreview(file) {
+  const text = new TextDecoder().decode(await readFirstBytes(file, PREVIEW_BYTES));
+  const isBinary = /\0|\ufffd./s.test(text); // the last character may just have been cut off
+  return isBinary ? noPreview() : element("pre", { tabIndex: 0 }, text);
+}
+
+async function previewOf(file, headers) {
+  const tag = mediaTag(file, headers.get("content-type") ?? "");
+  if (tag) {
+    const media = element(tag, { src: presignedUrl(file), controls: true, alt: "" });
+    media.onerror = () => media.replaceWith(noPreview()); // a format such as HEIC
+    return media;
+  }
+  const canBeText = file.size > 0 && !headers.has("content-encoding");
+  return canBeText ? textPreview(file) : noPreview();
+}
+
+/** Replace the placeholder with the file's preview, and add the details beside it. */
+async function loadViewer(file, placeholder) {
+  const headers = await headObject(file);
+  const [preview, facts] = await Promise.all([
+    previewOf(file, headers),
+    fileDetails(file, headers),
+  ]);
+  const link = { href: presignedUrl(file), target: "_blank", rel: "noopener" };
+  const summary = `${formatBytes(file.size)}, ${formatTime(file.date)}`;
+  const details = element(
+    "details",
+    { open: matchMedia(WIDE_SCREEN).matches },
+    element("summary", {}, "Details ", element("span", { className: "soft" }, summary)),
+    facts,
+    element("a", link, "Open in a new tab"),
+  );
+  placeholder.parentNode.after(details);
+  placeholder.replaceWith(preview);
+}
+
+function turnButton(ariaLabel, onclick) {
+  const className = `turn ${ariaLabel.toLowerCase()}`;
+  return element("button", { type: "button", className, ariaLabel, onclick });
+}
+
+/** Call turn(-1) or turn(1) on an arrow key or a swipe. */
+function listenForTurns(dialog, turn) {
+  let startX = 0;
+  dialog.onkeydown = (event) => {
+    const isSeeking = event.target.controls; // in a video or an audio file
+    if (ARROW_STEPS[event.key] && !isSeeking) {
+      turn(ARROW_STEPS[event.key]);
+    }
+  };
+  dialog.ontouchstart = (event) => {
+    startX = event.touches[0].screenX;
+  };
+  dialog.ontouchend = (event) => {
+    const distance = startX - event.changedTouches[0].screenX;
+    const isZoomed = visualViewport.scale !== 1;
+    if (Math.abs(distance) > MIN_SWIPE_PIXELS && !isZoomed) {
+      turn(Math.sign(distance));
+    }
+  };
+}
+
+/** Show one of `files`, and return the name of the action that the user clicks, or "". */
+function showFile(file, files) {
+  const placeholder = element("p", {}, "Loading...");
+  const stage = element("div", { className: "stage" }, placeholder);
+  const buttons = [...possibleActions([file]), "Close"].map(answerButton);
+  const { dialog, answer } = openDialog(file.label, [stage], buttons);
+  dialog.className = "viewer";
+  function turn(step) {
+    openViewer(files.at((files.indexOf(file) + step) % files.length));
+    dialog.remove(); // without an answer, because the next file's dialog takes over
+  }
+  if (files.length > 1) {
+    stage.append(turnButton("Previous", () => turn(-1)));
+    stage.append(turnButton("Next", () => turn(1)));
+    listenForTurns(dialog, turn);
+  }
+  loadViewer(file, placeholder);
+  return answer;
+}
+
+/** Show a file, and run the action that the user clicks. After a deletion, show the next file. */
+async function openViewer(file) {
+  const { hash } = view;
+  const files = view.shown.filter(hasSize);
+  const action = await showFile(file, files);
+  file.row?.querySelector(".name").focus();
+  await ENTRY_ACTIONS[action]?.run([file]);
+  const remaining = view.shown.filter(hasSize);
+  const wasDeleted = action === "Delete" && view.hash === hash && remaining.length < files.length;
+  if (wasDeleted && remaining.length > 0) {
+    openViewer(remaining[files.indexOf(file)] ?? remaining.at(-1));
+  }
+}

@@ -1,0 +1,172 @@
+"""What the server tells the console: the user's role, what is public, and who the users are."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from support.client import Client
+from support.servers import ACL, Server
+from support.signatures import ADMIN, READER
+
+ASKING = {"x-zs3-permissions": ""}
+LIMITED = ("admin@photos", "LIMITED", "limited-secret")
+OBJECT_KEYS = ("open/a", "closed/a")
+FROM_OFFICE = {"IpAddress": {"aws:SourceIp": "192.0.2.0/24"}}
+FROM_BLOG = {"StringEquals": {"aws:Referer": "blog"}}
+FOR_ONE_USER = {"StringEquals": {"aws:username": READER[1]}}
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    options = f"{ACL},{':'.join(LIMITED)}", "--bucket=site", "--public-read=site", "--workers=1"
+    with Server(*options, data=tmp_path_factory.mktemp("access") / "data") as running:
+        yield running
+
+
+@pytest.fixture
+def photos(server: Server) -> Iterator[Client]:
+    """An admin's client for a new bucket that has the objects OBJECT_KEYS."""
+    client = server.client("photos")
+    client.request("PUT", "/photos").ok()
+    for key in OBJECT_KEYS:
+        client.put(key, b"x").ok()
+    yield client
+    client.request("DELETE", "/photos", {"policy": ""}).ok()
+    for key in OBJECT_KEYS:
+        client.request("DELETE", f"/photos/{key}").ok()
+    client.request("DELETE", "/photos").ok()
+    client.close()
+
+
+def statement(
+    effect: str = "Allow", keys: str = "/*", action: str = "GetObject", **more: Any
+) -> dict[str, Any]:
+    resource = f"arn:aws:s3:::photos{keys}"
+    return {
+        "Effect": effect,
+        "Principal": "*",
+        "Action": f"s3:{action}",
+        "Resource": resource,
+    } | more
+
+
+def put_policy(client: Client, *statements: dict[str, Any]) -> None:
+    policy = json.dumps({"Version": "2012-10-17", "Statement": statements})
+    client.request("PUT", "/photos", {"policy": ""}, body=policy.encode()).ok()
+
+
+def block(client: Client, setting: str) -> None:
+    root = "PublicAccessBlockConfiguration"
+    body = f"<{root}><{setting}>true</{setting}></{root}>"
+    client.request("PUT", "/photos", {"publicAccessBlock": ""}, body=body.encode()).ok()
+
+
+def reported(client: Client, bucket: str = "photos") -> list[str]:
+    """Return x-zs3-public for the bucket, and then for each of OBJECT_KEYS."""
+    responses = [client.request("GET", f"/{bucket}", {"versioning": ""}, headers=ASKING)]
+    for key in OBJECT_KEYS:
+        responses.append(client.request("GET", f"/{bucket}/{key}", {"acl": ""}, headers=ASKING))
+    return [response.ok().headers["x-zs3-public"] for response in responses]
+
+
+@pytest.mark.parametrize(
+    ("statements", "expected"),
+    [
+        ([statement()], "yes yes yes"),
+        ([statement(keys="/open/*")], "partly yes no"),
+        ([statement(), statement("Deny", "/closed/*")], "partly yes no"),
+        ([statement(), statement("Deny")], "no no no"),
+        ([statement(), statement("Deny", action="PutObject")], "yes yes yes"),
+        ([statement(), statement("Deny", "", "ListBucket")], "yes yes yes"),
+        ([statement(Condition=FROM_OFFICE)], "partly partly partly"),
+        ([statement(), statement(Condition=FROM_OFFICE)], "yes yes yes"),
+        ([statement(), statement("Deny", Condition=FROM_OFFICE)], "partly partly partly"),
+        ([statement("Deny", Condition=FROM_OFFICE)], "no no no"),
+        ([statement(Condition=FOR_ONE_USER)], "no no no"),
+        ([statement(keys="/${aws:username}/*")], "no no no"),
+        ([statement(Principal={"AWS": READER[1]})], "no no no"),
+        ([statement(keys="", action="ListBucket")], "partly no no"),
+        ([statement(action="PutObject")], "partly no no"),
+    ],
+)
+def test_a_bucket_policy_decides_what_is_reported_as_public(
+    photos: Client, statements: list[dict[str, Any]], expected: str
+) -> None:
+    put_policy(photos, *statements)
+    assert reported(photos) == expected.split()
+
+
+def test_RestrictPublicBuckets_makes_a_public_policy_private(photos: Client) -> None:
+    put_policy(photos, statement())
+    block(photos, "RestrictPublicBuckets")
+    assert reported(photos) == ["no", "no", "no"]
+
+
+def test_acls_are_public_unless_IgnorePublicAcls_is_set(photos: Client) -> None:
+    assert reported(photos) == ["no", "no", "no"]
+    photos.request("PUT", "/photos/open/a", {"acl": ""}, headers={"x-amz-acl": "public-read"}).ok()
+    assert reported(photos) == ["no", "yes", "no"]
+    photos.request("PUT", "/photos", {"acl": ""}, headers={"x-amz-acl": "public-read"}).ok()
+    assert reported(photos) == ["yes", "yes", "yes"]
+    photos.request("PUT", "/photos/closed/a", {"acl": ""}, headers={"x-amz-acl": "private"}).ok()
+    assert reported(photos) == ["yes", "yes", "no"]
+    block(photos, "IgnorePublicAcls")
+    assert reported(photos) == ["no", "no", "no"]
+
+
+def test_the_option_public_read_is_reported(photos: Client) -> None:
+    for key in OBJECT_KEYS:
+        photos.request("PUT", f"/site/{key}", body=b"x").ok()
+    assert reported(photos, "site") == ["yes", "yes", "yes"]
+
+
+def test_yes_and_no_hold_for_every_anonymous_request_under_random_policies(photos: Client) -> None:
+    choose = random.Random(1).choice
+    conditions = [{}, {}, {"Condition": FROM_BLOG}, {"Condition": FOR_ONE_USER}]
+    expected_statuses = {"yes": {200}, "no": {403}}
+    seen = set()
+    for _ in range(60):
+        statements = [
+            statement(
+                choose(["Allow", "Allow", "Deny"]),
+                choose(["/*", "/open/*", "/closed/a"]),
+                **choose(conditions),
+            )
+            for _ in range(choose([1, 2, 3]))
+        ]
+        put_policy(photos, *statements)
+        of_bucket, *of_objects = reported(photos)
+        for key, of_object in zip(OBJECT_KEYS, of_objects, strict=True):
+            statuses = {
+                photos.unsigned("GET", f"/photos/{key}", headers).status
+                for headers in ({}, {"referer": "blog"})
+            }
+            for claim in (of_bucket, of_object):
+                assert statuses == expected_statuses.get(claim, statuses), statements
+                seen.add(claim)
+    assert seen == {"yes", "no", "partly"}
+
+
+def test_only_a_successful_signed_request_learns_its_role(server: Server, photos: Client) -> None:
+    limited = server.client("photos", LIMITED)
+    assert limited.request("GET", "/", headers=ASKING).headers["x-zs3-role"] == "admin@photos"
+    for response in (
+        limited.request("GET", "/other", {"versioning": ""}, headers=ASKING),
+        photos.unsigned("GET", "/site", ASKING).ok(),
+        photos.request("GET", "/photos").ok(),
+    ):
+        assert not {"x-zs3-role", "x-zs3-public"} & response.headers.keys()
+    limited.close()
+
+
+def test_the_status_report_lists_users_without_their_secret_keys(photos: Client) -> None:
+    body = photos.request("GET", "/_zs3/status").ok().body.decode()
+    users = json.loads(body)["users"]
+    for role, access_key, secret_key in (ADMIN, READER, LIMITED):
+        assert {"access_key": access_key, "role": role} in users
+        assert secret_key not in body

@@ -1,0 +1,131 @@
+"""Creating, configuring and deleting buckets in the web console."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from typing import Any
+
+import pytest
+
+import zs3
+from support.browser import Browser, Tab
+from support.console import reloading, send_unsigned
+
+
+def test_a_bucket_can_be_created_and_deleted(tab: Tab, s3: Any) -> None:
+    tab.click("New bucket")
+    for name in ("a/b", "Fotos", "my photos", "-a"):
+        tab.answer(name, "New bucket")
+        assert tab.run("document.querySelector('dialog input:invalid').value") == name
+    tab.press("document.querySelectorAll('dialog [type=checkbox]')[1]")
+    tab.answer("new", "New bucket")
+    tab.see("Nothing here yet")
+    assert s3.get_bucket_versioning(Bucket="new")["Status"] == "Enabled"
+    assert len(s3.get_bucket_acl(Bucket="new")["Grants"]) == 2
+    for _ in range(2):
+        s3.put_object(Bucket="new", Key="k")
+    tab.click("Buckets")
+    tab.wait("$('list').rows.length === 2")
+    tab.press("$('list').querySelector('input')")
+    for button in ("Cancel", "Delete"):
+        tab.click("Delete")
+        tab.see("new\n2 in total\nThis cannot be undone.\nTo confirm, type new")
+        tab.answer("photos", "Delete")
+        assert tab.run("document.querySelector('dialog input:invalid') !== null")
+        tab.answer("new", button)
+    tab.wait("$('list').rows.length === 1")
+    assert [bucket["Name"] for bucket in s3.list_buckets()["Buckets"]] == ["photos"]
+
+
+def test_settings_turn_versioning_and_public_access_on_and_off(
+    tab: Tab, s3: Any, server: zs3.RunningServer
+) -> None:
+    s3.put_object(Bucket="photos", Key="a", Body=b"x")
+    tab.click("photos")
+    for status, state in ((200, "Enabled"), (403, "Suspended")):
+        tab.click("Settings")
+        tab.see("Save")
+        for box in range(2):
+            tab.press(f"document.querySelectorAll('dialog [type=checkbox]')[{box}]")
+        with reloading(tab):
+            tab.click("Save")
+        assert s3.get_bucket_versioning(Bucket="photos")["Status"] == state
+        assert send_unsigned(server, "GET", "/photos/a", {})[0].status == status
+
+
+@pytest.mark.slow
+def test_a_new_bucket_expires_noncurrent_versions_after_30_days(tab: Tab, s3: Any) -> None:
+    """The user can change the number of days. Lifecycle rules of other clients are kept."""
+
+    def days() -> list[int]:
+        with contextlib.suppress(s3.exceptions.ClientError):  # there are no rules
+            rules = s3.get_bucket_lifecycle_configuration(Bucket="new")["Rules"]
+            return [rule["NoncurrentVersionExpiration"]["NoncurrentDays"] for rule in rules]
+        return []
+
+    tab.click("New bucket")
+    tab.answer("new", "New bucket")
+    tab.see("Nothing here yet")
+    assert days() == [30]
+    for text, left in (("7", [7]), ("", [])):
+        tab.click("Settings")
+        tab.see("Save")
+        tab.press("document.querySelector('dialog [type=checkbox]')")  # old versions are left
+        tab.write("document.querySelector('dialog [type=number]')", text)
+        with reloading(tab):
+            tab.click("Save")
+        assert days() == left
+    rule = {
+        "ID": "a",
+        "Status": "Enabled",
+        "Filter": {"Prefix": "a"},
+        "NoncurrentVersionExpiration": {"NoncurrentDays": 5},
+    }
+    s3.put_bucket_lifecycle_configuration(Bucket="new", LifecycleConfiguration={"Rules": [rule]})
+    tab.click("Settings")
+    tab.see("Save")
+    assert tab.run("document.querySelector('dialog [type=number]').offsetParent") is None
+    tab.click("Save")
+    tab.wait("!document.querySelector('dialog')")
+    assert days() == [5]
+
+
+def test_a_bucket_made_private_keeps_the_rest_of_its_policy(tab: Tab, s3: Any) -> None:
+    deny, allow = (
+        {
+            "Effect": effect,
+            "Principal": "*",
+            "Action": f"s3:{action}Object",
+            "Resource": "arn:aws:s3:::constructor/*",
+        }
+        for effect, action in (("Deny", "Delete"), ("Allow", "Get"))
+    )
+    s3.create_bucket(Bucket="constructor")
+    tab.run("location.hash = '#/constructor/'")
+    for statements, is_public in (([allow, deny], True), ([deny], False)):
+        policy = json.dumps({"Statement": statements})
+        s3.put_bucket_policy(Bucket="constructor", Policy=policy)
+        tab.click("Settings")
+        tab.see("Save")
+        share = "document.querySelectorAll('dialog [type=checkbox]')[1]"
+        assert tab.run(f"{share}.checked") == is_public
+        tab.run(f"{share}.checked = false")
+        with reloading(tab):
+            tab.click("Save")
+        left = json.loads(s3.get_bucket_policy(Bucket="constructor")["Policy"])
+        assert left == {"Statement": [deny]}
+
+
+def test_settings_report_that_the_option_public_read_keeps_a_bucket_public(
+    browser: Browser,
+) -> None:
+    with zs3.start(bucket="photos", public_read="photos") as server:
+        tab = Tab(browser, server.url)
+        tab.sign_in()
+        for name in ("photos", "Settings"):
+            tab.click(name)
+        tab.see("Save")
+        tab.press("document.querySelectorAll('dialog [type=checkbox]')[1]")
+        tab.click("Save")
+        tab.see("This bucket is still public")

@@ -1,0 +1,178 @@
+"""Signing in to the web console, and what each user sees."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+import zs3
+from support.browser import Browser, Tab
+from support.console import buttons
+
+
+@pytest.mark.slow
+def test_each_role_sees_only_buttons_that_work(
+    browser: Browser, versioned: zs3.RunningServer
+) -> None:
+    s3 = versioned.client()
+    for key in ("a", "a", "deleted"):
+        s3.put_object(Bucket="photos", Key=key, Body=b"x")
+    s3.delete_object(Bucket="photos", Key="deleted")
+    new = ["Upload", "Upload folder", "New folder", "Deleted files"]
+    for access, secret, at_root, in_folder, of_file, of_version, of_deleted in (
+        (
+            "ANN",
+            "first",
+            ["New bucket"],
+            [*new, "Settings"],
+            ["Move", "Rename", "Versions", "Delete"],
+            ["Restore", "Delete"],
+            ["Versions", "Restore", "Delete"],
+        ),
+        (
+            "WIM",
+            "second",
+            [],
+            new,
+            ["Move", "Rename", "Versions", "Delete"],
+            ["Restore"],
+            ["Versions", "Restore"],
+        ),
+        ("BOB", "third", [], ["Deleted files"], ["Versions"], [], ["Versions"]),
+    ):
+        tab = Tab(browser, versioned.url)
+        tab.sign_in(access, secret)
+        tab.see("photos")
+        assert buttons(tab) == ["Sign out", *at_root]
+        tab.click("photos")
+        tab.see("Deleted files")
+        assert buttons(tab) == ["Sign out", *in_folder]
+        tab.click("a")
+        tab.see("Close")
+        assert buttons(tab) == ["Download", "Share", *of_file, "Close"]
+        tab.click("Versions")
+        tab.wait("$('list').rows.length === 2")
+        tab.press("$('list').rows[1].querySelector('.name')")
+        assert buttons(tab) == ["Download", "Share", *of_version, "Close"]
+        tab.click("Close")
+        tab.click("photos")
+        tab.click("Deleted files")
+        tab.click("deleted")
+        assert buttons(tab) == ["Download", "Share", *of_deleted, "Close"]
+
+
+def test_the_secret_key_is_neither_sent_nor_stored(browser: Browser) -> None:
+    with zs3.start(acl="admin:ANN:the+secret") as server:
+        tab = Tab(browser, server.url)
+        tab.sign_in("ANN", "the+secret")
+        tab.see("No buckets yet.")
+        tab.reload()
+        tab.see("No buckets yet.")
+        kept = tab.run(
+            "JSON.stringify([sessionStorage, localStorage, document.cookie, credentials])"
+        )
+        assert "ANN" in kept and "secret" not in kept
+        tab.reload("Sign out")
+        tab.see("Secret")
+        assert tab.run("credentials") is None and tab.run("sessionStorage.length") == 0
+    requests = [event for event in browser.events if "Network.requestWill" in event["method"]]
+    assert "Credential=ANN/" in str(requests) and "the+secret" not in str(requests)
+
+
+@pytest.mark.slow
+def test_a_reloaded_console_asks_for_the_secret_key_on_the_next_day(tab: Tab) -> None:
+    """It does so whether or not the console was open at midnight."""
+    tab.click("photos")
+    tab.see("Drop files")
+    for script in (
+        "credentials = {accessKey: 'minioadmin', signingKeys: {}}; void reloadView()",
+        "sessionStorage.credentials = JSON.stringify({accessKey: 'minioadmin', signingKeys: {}})",
+    ):
+        tab.run(script)
+        if "sessionStorage" in script:
+            tab.reload()
+        tab.see("Enter your secret key again.")
+        tab.click("Close")
+        assert tab.run("$('access').value") == "minioadmin"
+        tab.sign_in(secret="wrong")
+        tab.see("The secret key is wrong")
+        tab.click("Close")
+        tab.sign_in()
+        tab.see("Drop files")
+
+
+@pytest.mark.slow
+def test_wrong_credentials_denied_requests_and_a_stopped_server_are_explained(
+    browser: Browser,
+) -> None:
+    with zs3.start(acl="admin:ANN:first,reader:BOB:second", bucket="photos") as server:
+        tab = Tab(browser, server.url)
+        for access, secret, text in (
+            ("EVE", "first", "The AWS Access Key Id you provided does not exist"),
+            ("BOB", "first", "The secret key is wrong"),
+        ):
+            tab.sign_in(access, secret)
+            tab.see(text)
+            tab.click("Close")
+        tab.sign_in("BOB", "second")
+        tab.click("photos")
+        tab.see("Nothing here yet.")
+        tab.run("void upload([['a', new File([new Uint8Array(2e7)], 'a')]])")
+        tab.see("photos/a: Access Denied")
+        tab.click("Close")
+    tab.click("Buckets")
+    tab.see("The server is not responding")
+
+
+@pytest.mark.slow
+def test_a_stored_document_cannot_read_the_secret_key(browser: Browser, tab: Tab, s3: Any) -> None:
+    """The document opens the console, and waits until a user signs in."""
+    s3.put_object(Bucket="photos", Key="a.html", Body=b"<p>page", ContentType="text/html")
+    link = s3.generate_presigned_url("get_object", Params={"Bucket": "photos", "Key": "a.html"})
+    stored = Tab(browser, link)
+    stored.run("void (page = open('/'))")
+    found = stored.wait("""(() => {
+        try {
+            return page.closed ? "closed" : page.document.getElementById("secret") && "secret";
+        } catch (error) {
+            return error.name;
+        }
+    })()""")
+    assert found in ("closed", "SecurityError")
+
+
+USERS = "admin:ANN:secret-1,writer@photos+docs:<b>WIM:secret-2,admin@photos:LEE:secret-3"
+
+
+def test_an_admin_sees_users_and_roles_but_receives_no_secret_key(browser: Browser) -> None:
+    with zs3.start(acl=USERS) as server:
+        tab = Tab(browser, server.url)
+        tab.sign_in("ANN", "secret-1")
+        tab.click("Users")
+        tab.see("3 users")
+        assert tab.run("[...$('user-list').rows].map(row => row.innerText)") == [
+            "<b>WIM\twriter\tphotos, docs",
+            "ANN (you)\tadmin\tAll buckets",
+            "LEE\tadmin\tphotos",
+        ]
+        assert "secret-" not in tab.run("getStatus().then(JSON.stringify)")
+        tab.click("Back")
+        tab.see("No buckets yet.")
+
+
+@pytest.mark.parametrize(
+    ("access", "secret", "role"),
+    [("<b>WIM", "secret-2", "writer of photos, docs"), ("LEE", "secret-3", "admin of photos")],
+)
+def test_other_users_see_who_they_are_but_not_the_other_users(
+    browser: Browser, access: str, secret: str, role: str
+) -> None:
+    with zs3.start(acl=USERS) as server:
+        tab = Tab(browser, server.url)
+        tab.sign_in(access, secret)
+        tab.see(f"{access} {role}")
+        assert "Users" not in tab.text()
+        tab.run("location.hash = '#users'")
+        tab.see("The users cannot be listed.")
+        assert "ANN" not in tab.text()

@@ -1,0 +1,156 @@
+"""Previews and details of files in the web console."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from support.browser import Tab
+from support.console import SCRIPT, object_keys
+
+PIXEL = (  # a GIF
+    b"GIF89a\1\0\1\0\x80\0\0\0\0\0\xff\xff\xff!\xf9\4\1\0\0\0\0,\0\0\0\0\1\0\1\0\0\2\2D\1\0;"
+)
+
+
+def test_previews_never_run_scripts(tab: Tab, s3: Any) -> None:
+    svg = f"<svg xmlns='http://www.w3.org/2000/svg' onload=\"document.title='run'\">{SCRIPT}</svg>"
+    for key, kind, body, shown in (
+        ("a.html", "text/html", SCRIPT, "pre"),
+        ("a.svg", "image/svg+xml", svg, "img"),
+        ("a.gif", "image/gif", PIXEL, "img"),
+        ("b.gif", "", PIXEL, "img"),
+        ("binary", "text/plain", b"\0\1", ""),
+        ("é.md", "", "é" * 40_000, "pre"),
+        ("empty", "image/png", b"", ""),
+    ):
+        s3.put_object(
+            Bucket="photos", Key=key, Body=body, ContentType=kind, Metadata={"note": SCRIPT}
+        )
+        tab.run("location.hash = ''")
+        tab.click("photos")
+        tab.click(key)
+        tab.wait("document.querySelector('dialog details') !== null")
+        details = tab.run("document.querySelector('dialog details').textContent")
+        assert f"note: {SCRIPT}" in details
+        if shown == "pre":
+            assert tab.run("document.querySelector('dialog pre').textContent")[:99] == body[:99]
+        elif shown:
+            tab.wait("document.querySelector('dialog img').complete")
+            assert tab.run("document.querySelector('dialog img').naturalWidth") > 0
+        else:
+            tab.see("No preview.")
+        tab.key("Escape")
+        tab.wait("!document.querySelector('dialog')")
+    assert tab.run("document.title") == "zs3"
+
+
+@pytest.mark.slow
+def test_arrow_keys_show_the_next_or_previous_file(tab: Tab, s3: Any) -> None:
+    for name in ("IMG 10.txt", "img 9.txt", "Été.txt", "f/a"):
+        s3.put_object(Bucket="photos", Key=name, Body=name.encode())
+    tab.click("photos")
+    tab.click("img 9.txt")
+    for key, name in (
+        ("ArrowRight", "IMG 10.txt"),
+        ("ArrowRight", "Été.txt"),
+        ("ArrowLeft", "IMG 10.txt"),
+    ):
+        tab.key(key)
+        tab.wait(f"document.querySelector('dialog h2')?.textContent === '{name}'")
+        tab.wait(f"document.querySelector('dialog pre')?.textContent === '{name}'")
+    tab.key("Escape")
+    tab.wait("document.activeElement.textContent === 'IMG 10.txt'")
+    s3.put_object(Bucket="photos", Key="a.pdf", Body=b"%PDF-1.4", ContentType="application/pdf")
+    s3.put_object(Bucket="photos", Key="b", Body=b"x" * 99_999, ContentEncoding="gzip")
+    tab.run("reloadView()")
+    tab.click("a.pdf")
+    tab.wait("document.querySelector('dialog iframe') !== null")
+    tab.key("ArrowRight")
+    tab.see("No preview.")
+
+
+def test_a_swipe_shows_the_next_file(phone: Tab, s3: Any) -> None:
+    for name in ("a", "b"):
+        s3.put_object(Bucket="photos", Key=name, Body=name.encode())
+    phone.click("photos")
+    phone.click("a")
+    phone.wait("document.querySelector('dialog pre') !== null")
+    for kind, places in (("touchStart", [300]), ("touchMove", [150]), ("touchEnd", [])):
+        points = [{"x": x, "y": 150} for x in places]
+        phone.call("Input.dispatchTouchEvent", type=kind, touchPoints=points)
+    phone.wait("document.querySelector('dialog h2')?.textContent === 'b'")
+
+
+@pytest.mark.slow
+def test_the_viewer_shows_the_next_file_after_a_deletion(tab: Tab, s3: Any) -> None:
+    """After the last file, it shows the file before. After Cancel, it stays closed."""
+    for name in "abc":
+        s3.put_object(Bucket="photos", Key=name, Body=name.encode())
+    tab.click("photos")
+    tab.click("b")
+    for following in ("c", "a"):
+        tab.click("Delete")
+        tab.see("Delete?")
+        tab.click("Delete")
+        tab.wait(f"document.querySelector('.viewer pre')?.textContent === '{following}'")
+    tab.click("Delete")
+    tab.see("Delete?")
+    tab.click("Cancel")
+    tab.wait("!document.querySelector('dialog')")
+    assert object_keys(s3) == ["a"]
+
+
+def test_back_closes_a_file_then_leaves_its_folder(tab: Tab, s3: Any) -> None:
+    s3.put_object(Bucket="photos", Key="a", Body=b"text")
+    tab.click("photos")
+    tab.click("a")
+    tab.see("text")
+    for place in ("Bucketsphotos", "Buckets"):
+        tab.run("history.back()")
+        tab.wait(f"$('path').textContent === '{place}' && !document.querySelector('dialog')")
+
+
+def details(tab: Tab, name: str) -> dict[str, list[str]]:
+    """Open a file, and return the lines of each of its details."""
+    tab.click(name)
+    tab.wait("document.querySelector('dialog details') !== null")
+    facts = tab.run("""document.querySelector("details").open = true;
+        [...document.querySelectorAll("dialog dt")]
+            .map(label => [label.innerText, label.nextSibling.innerText])""")
+    tab.click("Close")
+    return {label: text.splitlines() for label, text in facts}
+
+
+def test_details_show_tags_and_metadata_in_plain_words(tab: Tab, s3: Any) -> None:
+    stored = s3.put_object(
+        Bucket="photos",
+        Key="a",
+        Body=bytes(2048),
+        ContentType="text/csv",
+        CacheControl="max-age=60",
+        Tagging="place=Troms%C3%B8&draft=",
+        Metadata={"author": "=?UTF-8?Q?Zo=C3=AB_100%?=", "city": "=?UTF-8?B?5p2x5Lqs?="},
+    )
+    tab.click("photos")
+    shown = details(tab, "a")
+    assert shown.pop("Modified")
+    assert sorted(shown.pop("Tags")) == ["draft", "place: Tromsø"]
+    assert shown == {
+        "Size": ["2.0 KiB"],
+        "Type": ["text/csv"],
+        "Access": ["Private. It needs credentials or a shared link."],
+        "Metadata": ["author: Zoë 100%", "city: 東京"],
+        "Caching": ["max-age=60"],
+        "ETag": [stored["ETag"].strip('"')],
+    }
+
+
+def test_details_show_a_change_although_the_file_may_be_cached(tab: Tab, s3: Any) -> None:
+    s3.put_object(Bucket="photos", Key="a", ACL="public-read", CacheControl="max-age=3600")
+    tab.click("photos")
+    assert tab.run("fetch('/photos/a').then(response => response.text())") == ""
+    assert details(tab, "a")["Access"][0].startswith("Public.")
+    s3.put_object_acl(Bucket="photos", Key="a", ACL="private")
+    assert details(tab, "a")["Access"][0].startswith("Private.")
