@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from support.browser import Browser, Tab
+from support.browser import Browser, Tab, named
 from support.console import object_keys
 from tools.commands._shared.formatting import format_bytes
 
@@ -220,3 +220,17 @@ def test_on_a_phone_the_list_begins_in_the_top_third(phone: Tab, s3: Any) -> Non
     phone.see("1 file")
     assert phone.run("$('entries').getBoundingClientRect().top / innerHeight") < 1 / 3
     assert phone.run("document.documentElement.scrollWidth") == 375
+
+
+@pytest.mark.parametrize("count", [1, 30], ids=["short list", "long list"])
+def test_progress_bars_do_not_move_the_buttons_of_the_selection(
+    tab: Tab, s3: Any, count: int
+) -> None:
+    """Otherwise, a click could miss its button."""
+    for number in range(count):
+        s3.put_object(Bucket="photos", Key=str(number))
+    tab.click("photos")
+    tab.select("0")
+    before = tab.place(named("Delete"))
+    tab.run("for (const title of 'abc') void withProgress(title, () => new Promise(() => {}))")
+    assert tab.place(named("Delete")) == before

@@ -89,12 +89,12 @@ def test_other_users_get_no_status(
 ) -> None:
     with Server(f"{ACL},{':'.join(LIMITED)}", "--bucket=photos", data=tmp_path / "data") as server:
         tab = signed_in(browser, server, credential)
-        tab.see("photos")
+        tab.see("1 bucket")
         tab.run("location.hash = '#status'")
         tab.see("The status is unknown")
         assert str(server.data) not in tab.text()
         tab.click("Back")
-        tab.see("photos")
+        tab.see("1 bucket")
         assert "Status" not in tab.text()
 
 
