@@ -1,0 +1,97 @@
+"""`zs3 server`, and a link named minio."""
+
+from __future__ import annotations
+
+import json
+import ssl
+import sys
+import urllib.request
+
+import pytest
+import trustme
+
+from support.boto import client, error_of
+from support.commands import ZS3, started
+from support.servers import HERE, reachable, run_zs3
+from support.visits import visit
+
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="uses links and signals")
+OLD = {"MINIO_ACCESS_KEY": "old", "MINIO_SECRET_KEY": "old-secret"}
+NEW = {"MINIO_ROOT_USER": "new", "MINIO_ROOT_PASSWORD": "new-secret"}
+
+
+def error_for(server, access, secret):
+    return error_of(client(server, ("admin", access, secret)).list_buckets)
+
+
+def test_a_link_named_minio_takes_options_before_and_after_the_command(tmp_path):
+    (link := tmp_path / "minio").symlink_to(HERE / "zs3.py")
+    arguments = ["--compat", "--json", "server", str(tmp_path / "data"), "--address", "localhost:0"]
+    with started(sys.executable, str(link), *arguments, "--console-address=:0", **OLD) as server:
+        client(server, ("admin", "old", "old-secret")).create_bucket(Bucket="photos")
+        assert error_for(server, "minioadmin", "minioadmin") == "InvalidAccessKeyId"
+        assert visit(server, "/_zs3/test/reset", "POST").status == 404
+        assert not reachable("127.0.0.2", server.port)
+    assert server.returncode == 0 and (tmp_path / "data/photos").is_dir()
+    assert "web console at" in server.log and "WARNING" not in server.log
+    assert server.log.count("API:") == 1
+    logged = [json.loads(line) for line in server.log.splitlines() if line.startswith("{")]
+    assert 200 in [entry["status"] for entry in logged]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs the address 127.0.0.2")
+@pytest.mark.parametrize(("variables", "is_open"), [({}, False), (OLD | NEW, True)])
+def test_only_own_credentials_open_the_port_to_other_machines(tmp_path, variables, is_open):
+    with started(*ZS3, "server", "--quiet", "--address=:0", str(tmp_path), **variables) as server:
+        assert reachable("127.0.0.2", server.port) == is_open
+        assert (error_for(server, "new", "new-secret") == "") == is_open
+        assert error_for(server, "old", "old-secret") == "InvalidAccessKeyId"
+        rebound = visit(server, "/photos/cat", headers={"Host": "rebound.example.com"})
+        assert (b"default credentials" in rebound.body) != is_open
+    assert "GET" not in server.log
+
+
+def test_variables_and_their_files_are_read_as_the_server_reads_them(tmp_path):
+    (tmp_path / "secret").write_text("from-a-file\r\n", "utf-16")
+    variables = {"MINIO_ACCESS_KEY": "old", "MINIO_SECRET_KEY_FILE": str(tmp_path / "secret")}
+    variables |= {"MINIO_VOLUMES": str(tmp_path / "data"), "MINIO_ADDRESS": "127.0.0.1:0"}
+    with started(*ZS3, "server", **variables) as server:
+        assert error_for(server, "old", "from-a-file") == ""
+    done = run_zs3("server", str(tmp_path / "data"), MINIO_SECRET_KEY='"quoted-secret"')
+    assert "MINIO_SECRET_KEY is enclosed in quotes" in done.stderr
+    assert "quoted-secret" not in done.stderr
+
+
+def test_certs_dir_enables_https(tmp_path):
+    authority = trustme.CA()
+    certificate = authority.issue_cert("127.0.0.1")
+    certificate.cert_chain_pems[0].write_to_path(tmp_path / "public.crt")
+    arguments = ["server", "-S", str(tmp_path), "--address=:0", str(tmp_path / "data")]
+    assert "private.key" in run_zs3(*arguments).stderr
+    certificate.private_key_pem.write_to_path(tmp_path / "private.key")
+    context = ssl.create_default_context()
+    authority.configure_trust(context)
+    with started(*ZS3, *arguments) as server:
+        url = f"https://127.0.0.1:{server.port}/minio/health/live"
+        with urllib.request.urlopen(url, context=context) as response:
+            assert response.status == 200
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ([], "the data directory is missing"),
+        (["one", "two"], "several drives are not supported: one two"),
+        (["disk{1...4}"], "several drives are not supported"),
+        (["http://node/disk"], "several drives are not supported"),
+        (["--ftp", "password=hidden", "data"], "the option --ftp is not supported"),
+        (["data", "--config=hidden"], "the option --config is not supported"),
+        (["--address", "9000", "data"], "--address must be HOST:PORT"),
+        (["--address", ":65536", "data"], "is not an integer from 0 to 65535"),
+    ],
+)
+def test_what_cannot_be_honored_is_rejected_by_name(arguments, message, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    done = run_zs3("server", *arguments)
+    assert done.returncode == 2 and message in done.stderr and "hidden" not in done.stderr
+    assert not list(tmp_path.iterdir())
