@@ -12,6 +12,7 @@ import re
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from typing import Any
 
 from zs3 import (
@@ -27,6 +28,7 @@ from zs3 import (
     S3Error,
     Service,
     find_route,
+    host_bucket,
     render_head,
     step,
 )
@@ -75,9 +77,7 @@ def operation_of(request: Request) -> str:
 
 def matches(pattern: str, text: str) -> bool:
     """Return whether a text matches a pattern, in which only * is special."""
-    if pattern == "*":
-        return True
-    return re.fullmatch(".*".join(map(re.escape, pattern.split("*"))), text, re.DOTALL) is not None
+    return fnmatchcase(text, re.sub(r"[?\[]", r"[\g<0>]", pattern))
 
 
 def check_selection(service: Service, operation: str, bucket: str, key: str) -> None:
@@ -230,6 +230,13 @@ def describe(request: Request) -> dict[str, Any]:
     }
 
 
+def is_for_s3(request: Request) -> bool:
+    """Return whether a request is for S3, unlike a health check or the API of `zs3 run`."""
+    is_moto_reset = request.method == "POST" and request.path == "/moto-api/reset"
+    is_own = is_moto_reset or request.path.startswith(("/_zs3/", "/_localstack/"))
+    return not is_own or host_bucket(request) != ""
+
+
 BaseConnection: Any = API.connection_class or FairConnection  # another extension may have set it
 
 
@@ -243,8 +250,9 @@ class RecordingConnection(BaseConnection):  # type: ignore[misc]
         outcome = {"status": None, "error": "", "injected": ""}
         sent = {"method": request.method, "headers": without_secrets(request.headers)}
         self.record = record = UNANSWERED[request.id] = Record(unknown | outcome | sent)
-        with LOCK:
-            RECORDS.append(record)
+        if is_for_s3(request):
+            with LOCK:
+                RECORDS.append(record)
         try:
             response: Response = super().respond(request)
         finally:

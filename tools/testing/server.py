@@ -192,6 +192,7 @@ def start(
     aws: bool = True,
     any_credentials: bool = True,
     own_process: bool = False,
+    listen_on: str = "127.0.0.1",
     **options: Unpack[zs3.StartOptions],
 ) -> S3Server:
     """Like zs3.start(), but by default with any credentials, and with the AWS_EXTENSIONS.
@@ -204,4 +205,7 @@ def start(
     names = [*AWS_EXTENSIONS, *chosen] if aws else chosen
     # An extension is loaded only once. EXTENSION comes last, because it wraps the others.
     options["extension"] = [*(AWS_EXTENSIONS.get(name, name) for name in names), EXTENSION]
-    return S3Server(zs3.start(own_process=own_process, any_credentials=any_credentials, **options))
+    running = zs3.start(
+        own_process=own_process, any_credentials=any_credentials, listen_on=listen_on, **options
+    )
+    return S3Server(running)

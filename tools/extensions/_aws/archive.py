@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import html
 import re
-import time
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple
@@ -69,7 +68,7 @@ class Restore(NamedTuple):
 
 def server_time(request: Request) -> float:
     """Return the current Unix time, including what tests have added with advance()."""
-    return time.time() + request.settings.skipped()
+    return request.settings.now()
 
 
 def restore_of(headers: Mapping[str, str], now: float) -> Restore | None:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 import unittest
+from unittest import mock
 
 import boto3
 import pytest
@@ -128,3 +130,18 @@ def test_a_missing_boto3_is_explained(monkeypatch):
     monkeypatch.setitem(sys.modules, "boto3", None)
     with pytest.raises(ModuleNotFoundError, match="pip install boto3"):
         use_zs3(lambda: current_server().client())()
+
+
+def test_the_server_does_not_call_a_patched_time_function():
+    @use_zs3(bucket="photos")
+    def upload():
+        s3 = current_server().client()
+        callers = []
+        with mock.patch("time.time", lambda: callers.append(threading.current_thread()) or 0.0):
+            s3.put_object(Bucket="photos", Key="cat", StorageClass="GLACIER")
+            s3.restore_object(Bucket="photos", Key="cat", RestoreRequest={"Days": 1})
+            current_server().advance(hours=5)
+            s3.get_object(Bucket="photos", Key="cat")
+        assert set(callers) <= {threading.current_thread()}
+
+    upload()

@@ -1,0 +1,109 @@
+"""`zs3 run`: its command, its signals, and what it leaves behind."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from support.commands import ZS3, clean_environment, started
+from support.servers import reachable
+from support.visits import visit
+
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="uses signals and a Unix shell")
+
+
+def run(*arguments, **variables):
+    environment = clean_environment(**variables)
+    command = [*ZS3, "run", *arguments]
+    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+
+
+def python(program):
+    return "--", sys.executable, "-c", program
+
+
+def test_the_command_gets_the_variables_and_only_a_temporary_directory_is_served(tmp_path):
+    (tmp_path / "data/real").mkdir(parents=True)
+    (tmp_path / "temporary").mkdir()
+    program = """
+import boto3, json, os, urllib.request
+urllib.request.urlopen(os.environ["AWS_ENDPOINT_URL_S3"] + "/_zs3/test/reset", b"")
+print(json.dumps([[each["Name"] for each in boto3.client("s3").list_buckets()["Buckets"]], {**os.environ}]))
+"""  # noqa: E501
+    variables = {"ZS3_DATA_DIR": str(tmp_path / "data"), "ZS3_EXTENSION": "mirror"}
+    variables |= {"AWS_PROFILE": "production", "AWS_SESSION_TOKEN": "real"}
+    variables["TMPDIR"] = str(tmp_path / "temporary")
+    done = run("--bucket=photos", "--bucket", "logs", *python(program), **variables)
+    assert (done.returncode, done.stderr) == (0, "")
+    buckets, seen = json.loads(done.stdout)
+    assert buckets == ["logs", "photos"]
+    assert seen["ZS3_EXTENSION"] == "mirror"
+    assert not seen.keys() & {"AWS_PROFILE", "AWS_SESSION_TOKEN"}
+    assert sorted(path.name for path in tmp_path.rglob("*")) == ["data", "real", "temporary"]
+
+
+def test_a_failure_keeps_its_status_and_prints_the_last_requests_even_before_a_reset():
+    program = """
+import http.client, os
+connection = http.client.HTTPConnection(os.environ["AWS_ENDPOINT_URL_S3"][7:])
+for method, path in [*[("GET", f"/photos/{n}%1B") for n in range(60)], ("POST", "/moto-api/reset")]:
+    connection.request(method, path)
+    connection.getresponse().read()
+raise SystemExit(7)
+"""
+    done = run(*python(program))
+    assert done.returncode == 7
+    lines = done.stderr.splitlines()
+    assert len(lines) == 51
+    assert lines[-2:] == [r"  GetObject '/photos/59\x1b' -> 404 NoSuchBucket", "  (reset)"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "status", "message"),
+    [
+        (["--", "no-such-command"], 127, "cannot run no-such-command"),
+        (["--", os.devnull], 126, "cannot run"),
+        (["sh", "-c", "kill -PIPE $$"], 128 + 13, "sent no S3 request"),
+        (["--"], 2, "a command must follow --"),
+        (["--data-dir", "data", "--", "true"], 2, "--data-dir is not supported"),
+        (["--host=", "--", "true"], 2, "--host needs an address"),
+        (["--bucket=Not_Valid", "--", "true"], 2, "is not a valid bucket name"),
+    ],
+)
+def test_exit_statuses(arguments, status, message):
+    done = run(*arguments)
+    assert done.returncode == status and message in done.stderr
+
+
+WAITING = """
+import os, signal, sys
+numbers = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1}
+assert not signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+print(os.environ["AWS_ENDPOINT_URL_S3"], file=sys.stderr, flush=True)
+while (number := signal.sigwait(numbers)) != signal.SIGTERM:
+    print(signal.Signals(number).name, file=sys.stderr, flush=True)
+sys.exit(3)
+"""
+
+
+def test_signals_reach_the_command_while_the_server_keeps_running(tmp_path):
+    with started(*ZS3, "run", *python(WAITING), TMPDIR=str(tmp_path)) as process:
+        for number in (signal.SIGINT, signal.SIGHUP, signal.SIGUSR1):
+            process.send_signal(number)
+            assert process.stderr.readline() == f"{number.name}\n"
+            assert visit(process, "/_zs3/health").status == 200
+    assert process.returncode == 3 and not os.listdir(tmp_path)
+
+
+def test_without_a_command_it_listens_on_loopback_until_it_is_stopped(tmp_path):
+    with started(*ZS3, "run", TMPDIR=str(tmp_path), ZS3_HOST="0.0.0.0") as process:
+        assert visit(process, "/_zs3/test/reset", "POST").status == 200
+        assert not reachable("127.0.0.2", process.port)
+        taken = run(f"--port={process.port}", "true", TMPDIR=str(tmp_path))
+        assert taken.returncode == 1 and "cannot listen" in taken.stderr
+    assert process.returncode == 0 and not os.listdir(tmp_path)
