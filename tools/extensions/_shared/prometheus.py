@@ -23,6 +23,7 @@ from zs3 import (
     check_host,
     error_response,
     key_allows,
+    shallow,
 )
 
 LABEL_ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
@@ -84,7 +85,7 @@ def token_credential(request: Request, token: str) -> Credential | None:
         expected = hmac.digest(credential.secret.encode(), signed, "sha512")
         if not hmac.compare_digest(expected, signature):
             continue
-        claims = json.loads(decode_segment(payload))
+        claims = json.loads(shallow(decode_segment(payload).decode()))
         if not isinstance(claims, dict) or not isinstance(claims.get("exp"), int | float):
             raise ValueError("the token has no expiration time")
         if claims.get("sub") == credential.access and claims["exp"] > time.time():
@@ -105,7 +106,7 @@ def find_role(request: Request) -> str:
     """Return the role of the request's credentials, or "" if they are missing or wrong."""
     scheme, _, value = request.header("authorization").partition(" ")
     check = {"basic": basic_credential, "bearer": token_credential}.get(scheme.lower())
-    with contextlib.suppress(ValueError, RecursionError):  # malformed credentials are wrong
+    with contextlib.suppress(ValueError):  # malformed credentials are wrong
         if check and (credential := check(request, value)):
             return credential.role
     return ""
