@@ -1,10 +1,71 @@
-"""Copy the buckets in a MinIO or RustFS volume into a data directory."""
+"""Copy the buckets in a MinIO or RustFS volume into a data directory.
+
+    zs3 import-minio /old/volume data
+    zs3 import-minio /drive1 /drive2 /drive3 /drive4 data    all drives of one server
+
+MinIO need not run. The command copies objects with their metadata, tags, dates and ETags,
+noncurrent versions and delete markers, and each bucket's policy, tags, versioning state and
+lifecycle rules. Each copy is checked against its ETag. Whatever is not copied is printed with the
+reason. The last line suggests an --acl option that gives no user more than MinIO did.
+
+The volume is only read. After an interruption, run the same command again: it copies the versions
+that the data directory lacks. It also picks up changes made in the volume since an earlier run, but
+deletions only with --delete.
+
+Exit status: 0 if everything was copied, 1 if not, 2 for an unusable directory."""
 
 from __future__ import annotations
 
-from .. import from_minio
+import argparse
+import os
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import zs3
+
+from ._import_minio.transfer import NOT_COPIED, Transfer
+from ._import_minio.users import suggest_acl
+from ._import_minio.volume import Volume
 
 
-def main(arguments: list[str]) -> int:
-    """Run tools/from_minio.py, which also works as a script of its own."""
-    return from_minio.main(arguments, program="zs3 import-minio")
+def main(argv: Sequence[str] | None = None, program: str | None = "zs3 import-minio") -> int:
+    """Run the import, and return its exit status. `program` is the command's name in messages."""
+    parser = argparse.ArgumentParser(
+        prog=program, description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("volume", nargs="+", help="data directory of MinIO or RustFS")
+    parser.add_argument("data", help="data directory of zs3, which is created if it is missing")
+    parser.add_argument(
+        "--delete",
+        action="store_true",
+        help="delete earlier copies of what the "
+        "volume no longer has, if all drives are named and can be read",
+    )
+    args = parser.parse_args(argv)
+    getattr(sys.stdout, "reconfigure", dict)(errors="replace")  # names can have any characters
+    try:
+        volume = Volume(args.volume)
+        if any(Path(drive).resolve() in Path(args.data).resolve().parents for drive in args.volume):
+            raise ValueError("the data directory is in the volume, which must not change")
+        os.makedirs(args.data, exist_ok=True)
+        zs3.check_owner(args.data, distributed=False)
+        transfer = Transfer(volume, args.data, args.delete)
+    except (ValueError, OSError) as error:
+        parser.error(str(error))
+    if volume.missing:
+        print(f"{volume.missing} more drives belong to this server")
+    try:
+        transfer.copy()
+    except (KeyboardInterrupt, OSError) as error:
+        print(f"stopped: {str(error) or 'interrupted'}. The same command continues.")
+        return 1
+    for failed in volume.errors:
+        if not isinstance(failed, FileNotFoundError):  # a drive can lack a bucket
+            transfer.leave(str(failed.filename), failed.strerror)
+    getattr(os, "sync", int)()  # Windows has none
+    for text, count in transfer.counts.items():
+        print(f"{text}: {count}")
+    for line in suggest_acl(volume):
+        print(line)
+    return 1 if transfer.counts[NOT_COPIED] else 0

@@ -258,7 +258,8 @@ class Round:
         elif choice == 86:
             self.check(Message(mutate_bytes(rng, client_hello()), is_framed=False))
         elif choice < 94 and self.seal:
-            self.check(messages.peer_message(rng, self.seal))
+            if self.check(messages.peer_message(rng, self.seal)).status != 200:
+                self.sender.close()  # between nodes, no header announces the end of a connection
         else:
             self.check(messages.own_path_message(rng, scene))
 

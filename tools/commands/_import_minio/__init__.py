@@ -1,0 +1,24 @@
+"""The code of `zs3 import-minio`.
+
+Reading a volume:
+
+    errors.py        the reason why something is not copied
+    msgpack.py       the encoding of MinIO's metadata
+    metadata.py      the versions of an object on one drive, from xl.meta, xl.json or fs.json
+    erasure.py       rebuilds the shards of missing drives
+    compression.py   decompresses objects
+    volume.py        the buckets, objects and content of all drives together
+
+Translating what it contains:
+
+    policies.py      what the statements of MinIO's policies apply to
+    settings.py      a bucket's policy, lifecycle rules and versioning
+    roles.py         the role that a user's policies cover
+    users.py         users, groups and service accounts, and the --acl option for them
+
+Writing the data directory:
+
+    transfer.py      copies buckets and versions
+
+tools/from_minio.py is generated from these files. Run tools/dev/bundle_importer.py after a change.
+"""

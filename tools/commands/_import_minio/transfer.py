@@ -1,0 +1,318 @@
+"""Copy the buckets and versions of a volume into a data directory."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import errno
+import functools
+import io
+import itertools
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, cast
+
+import zs3
+
+from .compression import decompress
+from .errors import NotCopied
+from .metadata import NULL, Stored, nanoseconds
+from .msgpack import unpack
+from .settings import NO_SETTING, SETTINGS, put_setting, translate
+from .volume import Version, Volume, read_part, systems_in
+
+FOLDER_SUFFIX = "__XLDIR__"  # in place of the "/" at the end of a key
+PROGRESS_SECONDS = 10.0
+OBJECTS = "objects copied, with old versions"
+SKIPPED = "skipped, since the data folder has the same or newer ones"
+NOT_COPIED = "not copied, see above"
+
+COMPRESSION = "x-minio-internal-compression"
+UNREADABLE = {  # the beginning of a name in the metadata -> the reason
+    "x-minio-internal-server-side-encryption": "it is encrypted",
+    "x-minio-encryption-iv": "it is encrypted",  # by RustFS
+    "x-minio-internal-transition-status": "its content is on another server",
+}
+
+# A stored header of each copy: fingerprints of its place in the volume and of its tags, and between
+# them the date. The next run finds by it what has changed in the volume since. A bucket has a
+# setting with this name for the volume, and one with "-policy" and so on for each copied setting.
+COPIED = "zs3-copied"
+
+
+def fingerprint(*values: object) -> str:
+    """A short text to compare values by."""
+    return zs3.sha256_hex(repr(values).encode())[:16]
+
+
+def shown_name(bucket: str, key: str, date: float, is_null: bool) -> str:
+    """The name of a version in messages."""
+    return f"{bucket}/{key}" + f" of {zs3.iso_date(date)}" * (not is_null)
+
+
+class ImportedFiles(zs3.VersionedFiles):
+    """Files that write each version with the date and the versioning state of its original.
+
+    The bucket's state on the disk does not change, because a server may be using the bucket."""
+
+    date = 0  # of the version that is being copied, in nanoseconds since the epoch
+    state = ""  # SUSPENDED for the null version, and otherwise ENABLED
+
+    def now(self) -> int:
+        return self.date
+
+    def versioning_for_write(self, bucket: str) -> str:
+        return super().versioning_for_write(bucket) and self.state
+
+
+class Transfer:
+    """Copies a volume to a data directory. Prints and counts what it does."""
+
+    def __init__(self, volume: Volume, folder: str, deletes: bool) -> None:
+        api = zs3.API.copy()
+        api.files_class = ImportedFiles
+        self.volume = volume
+        self.deletes = deletes
+        self.store = zs3.FileStore(folder, api=api)
+        self.files = cast(ImportedFiles, self.store.files)
+        self.versions: Any = self.store.versions
+        self.counts: Counter[str] = Counter(buckets=0)
+        self.shown = time.monotonic()  # the last time that the progress was printed
+
+    def leave(self, name: str, reason: object) -> None:
+        """Note that something is not copied."""
+        self.counts[NOT_COPIED] += 1
+        print(f"not copied: {name}: {reason}", flush=True)
+
+    @contextlib.contextmanager
+    def attempt(self, name: str) -> Iterator[None]:
+        """Note an error as the reason why something is not copied. OSError if the disk is full."""
+        try:
+            yield
+        except (NotCopied, zs3.S3Error, OSError) as error:
+            if getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            self.leave(name, error)
+        except Exception as error:  # damaged metadata can cause any
+            self.leave(name, repr(error))
+
+    def copy(self) -> None:
+        """Copy all buckets. OSError if the disk is full."""
+        buckets = self.volume.buckets()
+        for bucket in buckets:
+            with self.attempt(bucket):
+                self.copy_bucket(bucket)
+        for name, _, settings in self.store.list_buckets():
+            if settings.get(COPIED) == self.volume.id and name not in buckets:
+                self.leave(name, "it is no longer found in the volume")
+
+    def copy_bucket(self, bucket: str) -> None:
+        """Copy a bucket. OSError if the disk is full."""
+        if any(systems_in(f"{drive}/{bucket}") for drive in self.volume.drives):
+            return self.leave(bucket, "it is another volume, which needs a call of its own")
+        if not zs3.is_bucket_name(bucket):
+            if any(self.volume.objects(bucket)):
+                self.leave(bucket, f"a bucket must have {zs3.BUCKET_RULE}")
+            return None
+        self.counts["buckets"] += 1
+        self.copy_settings(bucket)
+        copies = {
+            found.key
+            for found in self.versions.scan(bucket, "", "", "", "")
+            if COPIED in found.info.headers
+        }
+        for path in self.volume.objects(bucket):
+            key = path.partition("/")[2]
+            if key.endswith(FOLDER_SUFFIX) and not self.volume.is_plain:
+                key = key.removesuffix(FOLDER_SUFFIX) + "/"
+            copies.discard(key)
+            with self.attempt(path):
+                self.copy_object(bucket, key, self.volume.versions(path))
+        for key in sorted(copies):  # the volume has no such objects now
+            with self.attempt(f"{bucket}/{key}"):
+                self.copy_object(bucket, key, ())
+        return None
+
+    def copy_settings(self, bucket: str) -> None:
+        """Create a bucket with its date and settings."""
+        folder, row, settings = f"buckets/{bucket}", {}, {}
+        with self.attempt(f"settings of the bucket {bucket}"):
+            if data := self.volume.read(f"{folder}/.metadata.bin"):
+                fields = unpack(io.BytesIO(data[4:]))  # after two version numbers
+                row = {name.lower(): value for name, value in fields.items()}
+            settings = SETTINGS
+        self.files.date = nanoseconds(row.get("created") or time.time_ns())
+        self.store.create_bucket(bucket, {COPIED: self.volume.id})
+        for field, (file, subresource, setting) in settings.items():
+            with self.attempt(f"{subresource} of the bucket {bucket}"):
+                text = row.get(field.lower()) or (file and self.volume.read(f"{folder}/{file}"))
+                self.copy_setting(bucket, subresource, setting, bytes(text or b""))
+
+    def copy_setting(self, bucket: str, subresource: str, setting: str, original: bytes) -> None:
+        """Copy or remove a setting, unless a client of zs3 has made its own. Raises S3Error."""
+        own = self.store.stat_bucket(bucket).settings
+        name = f"{COPIED}-{subresource}"
+        if setting in own and name not in own:
+            return
+        original = NO_SETTING.sub(b"", original)
+        text, losses, changes = translate(bucket, subresource, original)
+        for loss in losses:
+            self.leave(f"{subresource} of the bucket {bucket}", loss)
+        for change in changes:
+            print(f"changed: {subresource} of the bucket {bucket}: {change}", flush=True)
+        mark = fingerprint(original) if original else ""
+        if mark != own.get(name, "") and (original or self.volume.is_whole()):
+            put_setting(self.store, bucket, subresource, text)
+            self.store.change(bucket, "", name, mark)
+
+    def origin(self, bucket: str, key: str, stored: Stored) -> str:
+        """The header COPIED for a version."""
+        tags = fingerprint(stored.metadata.get(zs3.TAGS, ""))
+        return f"{fingerprint(self.volume.id, bucket, key)} {stored.date} {tags}"
+
+    def own_versions(self, bucket: str, key: str) -> dict[float, tuple[zs3.Version, str]]:
+        """The versions of an object in the data folder, by date in seconds since the epoch. With a
+        copy is the fingerprint of its tags, with a version from a client an empty text."""
+        place, versions = fingerprint(self.volume.id, bucket, key), {}
+        for found in self.versions._versions_of(bucket, key, ""):
+            origin, date, tags = found.info.headers.get(COPIED, "  ").split(" ")
+            if origin == place and not found.info.etag.endswith(zs3.NO_RECORD):
+                versions[int(date) / 1e9] = found, tags
+            else:  # also a file that another program has changed, or copied to another key
+                versions[found.info.modified] = found, ""
+        return versions
+
+    def copy_object(self, bucket: str, key: str, versions: Sequence[Version]) -> None:
+        """Copy the versions of an object that the data folder lacks, the newest first. Then delete
+        the copies of versions that the volume lacks."""
+        own, errors = self.own_versions(bucket, key), self.counts[NOT_COPIED]
+        nulls = [date for date, (found, _) in own.items() if found.id == "null"]
+        for version, newer in zip(versions, (None, *versions), strict=False):
+            date, is_null = version[0].date / 1e9, version[0].id == NULL
+            with self.attempt(shown_name(bucket, key, date, is_null)):
+                if date in own:
+                    self.copy_tags(bucket, version[0], *own[date])
+                elif is_null and nulls and date < nulls[0]:
+                    self.counts[SKIPPED] += 1
+                else:
+                    is_latest = not newer and date > max(own, default=-1)
+                    self.copy_version(version, bucket, key, newer, is_latest)
+        if not own or errors != self.counts[NOT_COPIED]:
+            return  # an old copy is better than none
+        dates = {version[0].date / 1e9 for version in versions}
+        for date, (found, tags) in reversed(self.own_versions(bucket, key).items()):
+            if tags and date not in dates:
+                with self.attempt(shown_name(bucket, key, date, found.id == "null")):
+                    if not (self.deletes and self.volume.is_whole()):
+                        raise NotCopied("it is no longer found in the volume: see --delete")
+                    store = self.versions.select(bucket, key, found.id)
+                    store.delete_object(bucket, key, zs3.NO_CONDITION)
+                    self.counts["old copies deleted"] += 1
+
+    def copy_version(
+        self, version: Version, bucket: str, key: str, newer: Version | None, is_latest: bool
+    ) -> None:
+        """Copy an object or a delete marker. `newer` is the version after it. NotCopied, S3Error,
+        OSError."""
+        first = version[0]
+        for start, reason in UNREADABLE.items():
+            if any(name.startswith(start) for name in first.metadata):
+                raise NotCopied(reason)
+        self.files.date = first.date
+        self.files.state = zs3.SUSPENDED if first.id == NULL else zs3.ENABLED
+        place, headers = (bucket, key), {COPIED: self.origin(bucket, key, first)}
+        if not (is_latest and first.sizes):
+            place, name = self.saved_place(bucket, key, first, is_latest)
+            headers |= zs3.name_header(name, key)
+            if newer:
+                headers[zs3.SINCE] = str(newer[0].date // 10**9)
+        errors = []
+        # If the data of one drive is damaged, the others can be sufficient.
+        others = itertools.combinations(version, len(version) - 1)
+        for copies in (version, *(others if len(version) > first.data else ())):
+            write = functools.partial(self.write, copies, place[1], headers)
+            try:
+                self.counts["bytes"] += self.store.write(*place, zs3.NO_CONDITION, write).size
+                break
+            except (NotCopied, OSError) as error:
+                errors.append(error)
+        else:
+            raise errors[0]
+        self.counts[OBJECTS if first.sizes else "delete markers copied"] += 1
+        if first.id == NULL and not is_latest:  # it replaces an older one
+            self.files.forget(bucket, key, self.files.named(bucket, key, "null")[1:])
+        if time.monotonic() > self.shown + PROGRESS_SECONDS:
+            self.shown = time.monotonic()
+            print(
+                f"{self.counts[OBJECTS]} objects, {self.counts['bytes']} bytes: {bucket}/{key}",
+                flush=True,
+            )
+
+    def saved_place(
+        self, bucket: str, key: str, stored: Stored, is_latest: bool
+    ) -> tuple[zs3.Place, str]:
+        """The place and the name of an old version or a delete marker."""
+        self.files.make_place(bucket)
+        name = zs3.new_name(stored.date, "null" * (stored.id == NULL))
+        if is_latest:  # this saves the object, and adds a delete marker, which is then replaced
+            self.store.delete_object(bucket, key, zs3.NO_CONDITION)
+            name = self.versions.find(bucket, key, "").mark[:-1]
+        return self.files.saved_place(bucket, key, name + "m" * (not stored.sizes)), name
+
+    def copy_tags(self, bucket: str, stored: Stored, found: zs3.Version, tags: str) -> None:
+        """Change the tags of a copy if they have changed in the volume."""
+        self.counts[SKIPPED] += 1
+        origin = self.origin(bucket, found.key, stored)
+        if tags and not origin.endswith(tags):
+            store = self.versions.select(bucket, found.key, found.id)
+            store.change(bucket, found.key, zs3.TAGS, stored.metadata.get(zs3.TAGS, ""))
+            store.change(bucket, found.key, COPIED, origin)
+
+    def write(
+        self, version: Version, key: str, headers: Mapping[str, str], file: int
+    ) -> zs3.ObjectInfo:
+        """Write an object to a file. Returns its metadata. NotCopied if its MD5 is not its ETag."""
+        metadata, sizes = version[0].metadata, [0] * len(version[0].sizes)
+        etag, compression = metadata.get("etag", ""), metadata.get(COMPRESSION, "")
+        if compression and "/" not in compression:  # the names of MinIO's two forms have one
+            raise NotCopied(f"RustFS has compressed it by {compression}")
+        digests = [zs3.new_digest("MD5")]
+        crc = zs3.new_digest("CRC32")
+        for at in range(len(sizes)):
+            if at and "-" in etag:
+                digests.append(zs3.new_digest("MD5"))
+            source = read_part(version, at)
+            for data in decompress(source) if compression else source:
+                digests[-1].update(data)
+                crc.update(data)
+                zs3.write_all(file, memoryview(data))
+                sizes[at] += len(data)
+        found = [digest.digest().hex() for digest in digests]
+        right = zs3.multipart_etag(found) if "-" in etag else found[0]
+        if etag not in ("", right) and not compression:  # decompress() has checked it
+            if version[0].is_random:
+                self.counts["copied without a comparison, since their ETags are random"] += 1
+            elif self.volume.is_plain:
+                print(f"has a new ETag, since its file was changed: {version[0].path}", flush=True)
+                etag = right
+            else:
+                raise NotCopied(f"it is damaged: its ETag is {etag}, that of its content {right}")
+        stored = {
+            name: text
+            for name, text in metadata.items()
+            if name.startswith("x-amz-meta-") or (text and name in (*zs3.STORED_HEADERS, zs3.TAGS))
+        }
+        checksums = {}
+        if etag not in ("", right):  # `zs3 verify` needs something that the content matches
+            checksums["CRC32"] = base64.b64encode(crc.digest()).decode()
+        return zs3.ObjectInfo(
+            key,
+            sum(sizes),
+            etag or right,
+            0.0,
+            {**stored, **headers},
+            checksums,
+            "FULL_OBJECT" if checksums else "",
+            parts=tuple(map(zs3.PartInfo, sizes)) if "-" in etag else (),
+        )

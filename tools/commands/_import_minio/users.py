@@ -1,0 +1,189 @@
+"""Read MinIO's users, groups and service accounts, and suggest an --acl option for them.
+
+These objects are below .minio.sys/config/iam:
+
+    users/NAME/identity.json              a user's status
+    service-accounts/NAME/identity.json   the same, with its parent user and perhaps its own policy
+    groups/NAME/members.json              a group's status and members
+    policydb/users/NAME.json              the names of a user's policies
+    policydb/groups/NAME.json             the names of a group's policies
+    policies/NAME/policy.json             a policy, unless it is one of MinIO's built-in policies
+
+The identities also contain the secret keys, which are never printed."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+import re
+import shlex
+from collections.abc import Iterator
+from typing import Any
+
+import zs3
+
+from .errors import NotCopied
+from .policies import Statement, as_list, resources_of
+from .roles import NO_ROLE, Permissions
+from .volume import SYSTEMS, Volume
+
+IAM = "config/iam"
+BUILT_IN_POLICIES = {  # name -> the actions that it allows on all resources
+    "consoleAdmin": ["admin:*", "kms:*", "s3:*"],
+    "diagnostics": ["admin:ServerInfo", "admin:Prometheus"],
+    "readonly": ["s3:GetBucketLocation", "s3:GetObject"],
+    "readwrite": ["s3:*"],
+    "writeonly": ["s3:PutObject"],
+}
+ENABLED_STATES = ("on", "enabled", "")
+ACL_NAME = re.compile(r"[^\s,:]+")  # an access key that fits into an entry of --acl
+
+
+def folded(fields: dict[str, Any]) -> dict[str, Any]:
+    """Spell the names of a JSON object in one way. MinIO has parentUser, and RustFS parent_user."""
+    return {name.lower().replace("_", ""): value for name, value in fields.items()}
+
+
+def decode_json(text: str) -> Any:
+    """Parse JSON in either form of Base64, with or without padding. Raises ValueError."""
+    return json.loads(base64.urlsafe_b64decode(f"{text}=="))
+
+
+def statements_of(policy: dict[str, Any]) -> list[Statement]:
+    """Return the statements of a policy."""
+    return as_list(folded(policy).get("statement"))
+
+
+class Accounts:
+    """The users of a volume. Methods raise NotCopied if they cannot establish what a user had."""
+
+    def __init__(self, volume: Volume) -> None:
+        self.volume = volume
+        self.buckets = [*filter(zs3.is_bucket_name, volume.buckets())]
+        self.paths = sorted(
+            {
+                path.removeprefix(f"{system}/{IAM}/")
+                for system in SYSTEMS
+                for path in volume.objects(f"{system}/{IAM}")
+            }
+        )
+
+    def names(self, directory: str, file: str) -> list[str]:
+        """Return each NAME for which there is an object directory/NAME/file."""
+        found = (re.fullmatch(f"{directory}/(.+)/{file}", path, re.DOTALL) for path in self.paths)
+        return [each[1] for each in found if each]
+
+    def read(self, path: str) -> dict[str, Any]:
+        """Return a JSON object with folded names, which is empty if the object does not exist."""
+        if path not in self.paths:
+            return {}
+        try:
+            return folded(json.loads(self.volume.read(f"{IAM}/{path}")))
+        except (NotCopied, OSError, ValueError):
+            raise NotCopied(f"{IAM}/{path} is encrypted or corrupted") from None
+
+    def identity(self, directory: str, name: str) -> dict[str, Any]:
+        """Return the fields of a user or a service account that is enabled and does not expire."""
+        stored = self.read(f"{directory}/{name}/identity.json")
+        identity = folded(stored.get("credentials", stored))  # until 2019, it was not nested
+        if identity.get("status", "") not in ENABLED_STATES:
+            raise NotCopied(f"{name} is disabled")
+        expiration = str(identity.get("expiration") or "")
+        if expiration and not expiration.startswith(("0001", "1970")):  # both mean never
+            raise NotCopied(f"it expires on {expiration[:10]}, and the entries of --acl never do")
+        return identity
+
+    def policy_names(self, user: str) -> Iterator[str]:
+        """Yield the names of the policies of a user and of the user's enabled groups."""
+        paths = [f"policydb/users/{user}.json"]
+        for name in self.names("groups", "members.json"):
+            group = self.read(f"groups/{name}/members.json")
+            if user in as_list(group.get("members")) and group.get("status", "") in ENABLED_STATES:
+                paths.append(f"policydb/groups/{name}.json")
+        for mapping in map(self.read, paths):
+            names = mapping.get("policy") or mapping.get("policies") or ""
+            yield from filter(None, map(str.strip, names.split(",")))
+
+    def policy(self, name: str) -> list[Statement]:
+        """Return the statements of the policy with this name."""
+        if stored := self.read(f"policies/{name}/policy.json"):
+            return statements_of(stored.get("policy", stored))  # until 2021, it was not nested
+        if name not in BUILT_IN_POLICIES:
+            raise NotCopied(f"its policy {name} is not in the volume")
+        return [{"Effect": "Allow", "Action": BUILT_IN_POLICIES[name], "Resource": "*"}]
+
+    def user_policies(self, user: str) -> list[list[Statement]]:
+        """Return a user's policies, which MinIO combines into one policy."""
+        self.identity("users", user)
+        return [[each for name in self.policy_names(user) for each in self.policy(name)]]
+
+    def service_account_policies(self, name: str) -> list[list[Statement]]:
+        """Return the policy of a service account's parent, and the account's own policy, if any."""
+        identity = self.identity("service-accounts", name)
+        parent = identity.get("parentuser", "")
+        claims = decode_json(identity["sessiontoken"].split(".")[1])  # a JSON Web Token
+        own = []
+        if claims.get("sessionPolicy") or claims["sa-policy"] != "inherited-policy":
+            own.append(statements_of(decode_json(claims["sessionPolicy"])))
+        if parent in self.names("users", "identity.json"):
+            return [*self.user_policies(parent), *own]
+        role = self.permissions([self.policy("consoleAdmin"), *own]).role()
+        raise NotCopied(
+            f"it belongs to {parent}, who is not a user in the volume. If {parent} is the root"
+            f" user, add {role}:{name}:SECRET"
+        )
+
+    def permissions(self, policies: list[list[Statement]]) -> Permissions:
+        """Return what policies allow. They can name buckets that the user has yet to create."""
+        patterns = [each for policy in policies for rule in policy for each in resources_of(rule)]
+        named = filter(zs3.is_bucket_name, (pattern.partition("/")[0] for pattern in patterns))
+        return Permissions(policies, sorted({*self.buckets, *named}))
+
+    def translate(self, directory: str, name: str) -> tuple[str, list[str]]:
+        """Return the entry of --acl for an account, and notes on what the entry lacks."""
+        if not (ACL_NAME.fullmatch(name) and name.isprintable()):
+            raise NotCopied("an access key in --acl cannot contain a colon, a comma or whitespace")
+        if self.volume.may_hide_objects():
+            raise NotCopied("a policy that restricts it may be on a drive that cannot be read")
+        read = self.user_policies if directory == "users" else self.service_account_policies
+        permissions = self.permissions(read(name))
+        role = permissions.role()
+        notes = []
+        if lost := permissions.untranslated(role):
+            fate = "no role fits" if role == NO_ROLE else f"the role {role} does not cover"
+            notes.append(f"{fate} {', '.join(lost)}")
+        if lost and (found := permissions.alternative(role)):
+            other, added = found
+            shown = ", ".join(added[:3]) + (f" and {len(added) - 3} more" if added[3:] else "")
+            notes.append(f"{other}:{name}:SECRET comes closer, but also allows {shown}")
+        return f"{role}:{name}:SECRET", notes
+
+
+@contextlib.contextmanager
+def unknown_formats() -> Iterator[None]:
+    """Raise NotCopied if JSON lacks a field or has an unexpected type. Its text stays secret."""
+    try:
+        yield
+    except (AttributeError, LookupError, TypeError, ValueError):
+        raise NotCopied("its identity or one of its policies has an unknown format") from None
+
+
+def suggest_acl(volume: Volume) -> list[str]:
+    """Return the lines that tell an operator how to add the volume's users to zs3."""
+    accounts = Accounts(volume)
+    entries = []
+    lines = []
+    for directory in ("users", "service-accounts"):
+        for name in accounts.names(directory, "identity.json"):
+            try:
+                with unknown_formats():
+                    entry, notes = accounts.translate(directory, name)
+                entries.append(entry)
+            except NotCopied as reason:
+                notes = [f"left out, because {reason}"]
+            lines += [f"access key {name}: {note}" for note in notes]
+    if entries:
+        option = shlex.quote(",".join(["--acl=admin:ROOT:SECRET", *entries]))
+        lines.append(f"Access keys are not copied. To add them: {option}")
+    return [line if line.isprintable() else ascii(line)[1:-1] for line in lines]

@@ -1,0 +1,360 @@
+"""The --acl option that zs3 import-minio suggests gives no user more than MinIO did."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import http.client
+import json
+import os
+import random
+import re
+import shlex
+import shutil
+import subprocess
+import zipfile
+
+import pytest
+
+import zs3
+from commands import import_minio
+from ports import reserve_port
+from support.client import Client, tagging
+from support.minio_volumes import Old
+from support.servers import Server, reachable, wait_until
+
+SECRET = "hunter2-hunter2"
+BUCKETS = ("logs", "photos", "photos-old")
+READ = ["s3:Get*", "s3:List*"]
+PHOTOS = ["photos", "photos/*"]
+CONDITION = {"IpAddress": {"aws:SourceIp": ["192.0.2.0/24"]}}
+
+
+def allow(actions, resources, **more):
+    arns = [f"arn:aws:s3:::{name}" for name in resources]
+    return {"Effect": "Allow", "Action": actions, "Resource": arns, **more}
+
+
+def deny(actions, resources, **more):
+    return allow(actions, resources, **more) | {"Effect": "Deny"}
+
+
+def policy_of(statements):
+    return {"Version": "2012-10-17", "Statement": statements}
+
+
+def suggested_roles(output):
+    """Return the role of each access key in the suggested option, as the server reads it."""
+    assert SECRET not in output
+    found = re.search("To add them: (.*)", output)
+    [option] = shlex.split(found[1]) if found else [""]
+    credentials = zs3.parse_acl(option.removeprefix("--acl="))
+    return {name: each.role for name, each in credentials.items() if name != "ROOT"}
+
+
+class Accounts:
+    """A volume with users in MinIO's format."""
+
+    def __init__(self, tmp_path, capsys, form="1.3"):
+        self.old = Old(tmp_path, form)
+        self.data = tmp_path / "data"
+        self.capsys = capsys
+        self.output = ""
+        for bucket in BUCKETS:
+            self.old.put(f"{bucket}/k", b"data")
+
+    def put(self, path, value):
+        data = value if isinstance(value, bytes) else json.dumps(value).encode()
+        self.old.put(f".minio.sys/config/iam/{path}", data)
+
+    def policy(self, name, *statements):
+        self.put(f"policies/{name}/policy.json", {"Version": 1, "Policy": policy_of(statements)})
+
+    def user(self, name, policies="", status="on"):
+        fields = {"secretKey": SECRET, "expiration": "0001-01-01T00:00:00Z", "status": status}
+        self.put(f"users/{name}/identity.json", {"version": 1, "credentials": fields})
+        if policies:
+            self.put(f"policydb/users/{name}.json", {"policy": policies})
+
+    def group(self, name, policies, *members, status="enabled"):
+        self.put(f"groups/{name}/members.json", {"status": status, "members": members})
+        self.put(f"policydb/groups/{name}.json", {"policy": policies})
+
+    def service_account(self, name, parent, *statements, **changes):
+        claims = {"sa-policy": "embedded-policy" if statements else "inherited-policy"}
+        if statements:
+            text = json.dumps(policy_of(statements))
+            claims["sessionPolicy"] = base64.b64encode(text.encode()).decode()
+        token = base64.urlsafe_b64encode(json.dumps(claims).encode()).decode().rstrip("=")
+        fields = {
+            "secretKey": SECRET, "sessionToken": f"e30.{token}.proof", "parentUser": parent,
+            "expiration": "1970-01-01T00:00:00Z", "status": "on",
+        }  # fmt: skip
+        self.put(f"service-accounts/{name}/identity.json", {"credentials": fields | changes})
+
+    def roles(self):
+        assert self.old.copy(self.data) == 0
+        self.output = self.capsys.readouterr().out
+        return suggested_roles(self.output)
+
+
+@pytest.fixture
+def accounts(tmp_path, capsys):
+    return Accounts(tmp_path, capsys)
+
+
+@pytest.mark.parametrize("form", ["fs", "1.3"])
+def test_built_in_policies(tmp_path, capsys, form):
+    accounts = Accounts(tmp_path, capsys, form)
+    for name in ("consoleAdmin", "readwrite", "readonly", "writeonly", "diagnostics"):
+        accounts.user(name, name)
+    accounts.user("nobody")
+    assert accounts.roles() == {
+        "consoleAdmin": "admin",
+        "readwrite": "writer",
+        **dict.fromkeys(["readonly", "writeonly", "diagnostics", "nobody"], "anyone"),
+    }
+    assert "readwrite: the role writer does not cover `Allow s3:* on *`" in accounts.output
+    assert "reader:readonly:SECRET comes closer, but also allows ListBucket" in accounts.output
+    assert "writeonly: no role fits `Allow s3:PutObject on *`\n" in accounts.output
+    assert "access key consoleAdmin" not in accounts.output
+
+
+@pytest.mark.parametrize(
+    ("statements", "role", "is_complete"),
+    [
+        ([allow(READ, ["*"])], "reader", True),
+        ([allow(READ, PHOTOS)], "reader@photos", True),
+        ([allow(READ, ["photos*"])], "reader@photos+photos-old", False),
+        ([allow(["s3:*"], ["photos/*", "future/*"])], "admin@future+photos", True),
+        ([allow(["s3:*"], ["photos"])], "anyone", False),
+        ([allow(["s3:*"], ["photos", "photos/a/*"])], "anyone", False),
+        ([allow(["s3:*"], ["photos/${aws:username}*"])], "anyone", False),
+        ([allow(["s3:*"], PHOTOS, Condition=CONDITION)], "anyone", False),
+        ([allow(None, PHOTOS, NotAction=["s3:Delete*"])], "reader@photos", False),
+        ([allow(READ, ["*"]), allow(["s3:*"], PHOTOS)], "reader", False),
+        ([allow(["s3:*"], PHOTOS), deny(["s3:DeleteBucket"], PHOTOS)], "writer@photos", False),
+        ([allow(["s3:*"], ["*"]), deny(["s3:DeleteObject"], ["logs/a/*"])], "reader", False),
+        (
+            [allow(READ, ["*"]), deny(READ, ["photos*/a"], Condition=CONDITION)],
+            "reader@logs",
+            False,
+        ),
+        ([allow(READ, PHOTOS), deny(["s3:GetObjectVersion"], PHOTOS)], "anyone", False),
+    ],
+)
+def test_a_policy_becomes_the_role_that_it_covers(accounts, statements, role, is_complete):
+    accounts.policy("mine", *statements)
+    accounts.user("app", "mine")
+    assert accounts.roles() == {"app": role}
+    assert ("access key app: " not in accounts.output) == is_complete
+
+
+def test_a_role_that_would_allow_a_little_more_is_only_offered(accounts):
+    actions = ["s3:GetObject", "s3:ListBucket", "s3:PutObject", "s3:DeleteObject"]
+    accounts.policy("mine", allow(actions, PHOTOS))
+    accounts.user("app", "mine")
+    assert accounts.roles() == {"app": "anyone"}
+    assert "writer@photos:app:SECRET comes closer, but also allows PutObjectAcl" in accounts.output
+
+
+def test_a_stored_policy_replaces_the_built_in_policy_of_that_name(accounts):
+    accounts.policy("readwrite", allow(READ, PHOTOS))
+    accounts.user("app", "readwrite")
+    assert accounts.roles() == {"app": "reader@photos"}
+
+
+def test_the_policies_of_enabled_groups_count(accounts):
+    accounts.policy("photos", allow(READ, PHOTOS))
+    accounts.policy("logs", allow(READ, ["logs/*"]))
+    accounts.policy("keep", deny(["s3:DeleteObject"], ["*"]))
+    accounts.user("ann", "photos")
+    accounts.user("bob", "readwrite")
+    accounts.group("team", "logs,keep", "ann", "bob")
+    accounts.group("former", "consoleAdmin", "ann", status="disabled")
+    assert accounts.roles() == {"ann": "reader@logs+photos", "bob": "reader"}
+
+
+def test_a_service_account_gets_what_both_its_parent_and_its_own_policy_allow(accounts):
+    accounts.policy("photos", allow(["s3:*"], PHOTOS))
+    accounts.user("app", "photos")
+    accounts.service_account("same", "app")
+    accounts.service_account("less", "app", allow(READ, ["*"]))
+    assert accounts.roles() == {
+        "app": "admin@photos",
+        "same": "admin@photos",
+        "less": "reader@photos",
+    }
+
+
+def test_an_account_is_left_out_with_the_reason_if_its_permissions_are_not_certain(accounts):
+    accounts.user("app", "readwrite")
+    accounts.user("former", "readwrite", status="off")
+    accounts.user("unknown", "readwrite,deleted")
+    accounts.user("a,admin:b", "readwrite")
+    accounts.put("users/encrypted/identity.json", b"\x80" + SECRET.encode())
+    accounts.put("users/odd/identity.json", {"credentials": [SECRET]})
+    accounts.service_account("orphan", "former")
+    accounts.service_account("off", "app", status="off")
+    accounts.service_account("brief", "app", expiration="2133-01-01T00:00:00Z")
+    accounts.service_account("foreign", "root", allow(READ, PHOTOS))
+    assert accounts.roles() == {"app": "writer"}
+    reasons = dict(re.findall("access key (.*): left out, because (.*)", accounts.output))
+    for name, reason in {
+        "former": "former is disabled",
+        "unknown": "its policy deleted is not in the volume",
+        "a,admin:b": "cannot contain a colon",
+        "encrypted": "encrypted or corrupted",
+        "odd": "unknown format",
+        "orphan": "former is disabled",
+        "off": "off is disabled",
+        "brief": "expires on 2133-01-01",
+        "foreign": "If root is the root user, add reader@photos:foreign:SECRET",
+    }.items():
+        assert reason in reasons[name]
+
+
+def test_an_unreadable_group_could_hold_a_deny_for_anybody(accounts):
+    accounts.user("app", "readwrite")
+    accounts.put("groups/team/members.json", b"\x80")
+    assert accounts.roles() == {}
+
+
+def test_the_option_is_quoted_for_the_shell(accounts):
+    accounts.user("$(reboot)'", "readwrite")
+    assert accounts.roles() == {"$(reboot)'": "writer"}
+
+
+# --- Generated policies, with a real MinIO as the judge ---
+
+ACTIONS = [
+    ["s3:*"], ["s3:*"], READ, READ, ["s3:GetObject"], ["s3:ListBucket", "s3:PutObject"],
+    ["s3:Delete*"], ["s3:DeleteObject"], ["s3:PutBucketTagging"], ["s3:GetObjectTagging"],
+]  # fmt: skip
+RESOURCES = [["*"], ["*"], PHOTOS, ["photos/*"], ["photos*"], ["photos"], ["logs/a*"], ["l?gs/*"]]
+# A method, a path in a bucket, a query and a body. None of them changes what the others find.
+PROBES = [
+    ("GET", "", "list-type=2", b""),
+    ("GET", "", "versions=", b""),
+    ("GET", "", "policy=", b""),
+    ("PUT", "", "tagging=", tagging([("a", "b")])),
+    ("DELETE", "", "", b""),
+    *(
+        probe
+        for key in ("/a", "/k")
+        for probe in [
+            ("GET", key, "", b""),
+            ("GET", key, "tagging=", b""),
+            ("PUT", key, "", b"data"),
+            ("DELETE", f"{key}-missing", "", b""),
+        ]
+    ),
+]
+
+
+def random_statements(rng):
+    statements = [allow(rng.choice(ACTIONS[:5]), rng.choice(RESOURCES))]
+    for _ in range(rng.randrange(3)):
+        more = {"Condition": CONDITION} if rng.random() < 0.2 else {}
+        kind = rng.choice([allow, deny])
+        statements.append(kind(rng.choice(ACTIONS), rng.choice(RESOURCES), **more))
+    return statements
+
+
+def write_iam_archive(path, rng):
+    """Write users, groups and service accounts for `mc admin cluster iam import`."""
+    policies = {f"policy{number}": policy_of(random_statements(rng)) for number in range(40)}
+    names = [*policies, "readonly", "readwrite", "writeonly", "consoleAdmin"]
+    users = {f"user-{name}": {"policy": name} for name in names}
+    groups = {f"group{number}": rng.sample([*users], 4) for number in range(6)}
+
+    def status(enabled="enabled", disabled="disabled"):
+        return enabled if rng.random() < 0.85 else disabled
+
+    files = {
+        "policies": policies,
+        "users": {name: {"secretKey": SECRET, "status": status()} for name in users},
+        "user_mappings": users,
+        "groups": {name: {"status": status(), "members": each} for name, each in groups.items()},
+        "group_mappings": {name: {"policy": rng.choice(names)} for name in groups},
+        "svcaccts": {
+            f"account{number}": {
+                "accessKey": f"account{number}",
+                "secretKey": SECRET,
+                "parent": rng.choice([*users]),
+                "status": status("on", "off"),
+                "sessionPolicy": rng.choice([None, policy_of(random_statements(rng))]),
+            }
+            for number in range(20)
+        },
+    }
+    with zipfile.ZipFile(path, "w") as archive:
+        for name, content in files.items():
+            archive.writestr(f"iam-assets/{name}.json", json.dumps(content))
+    return [*users, *files["svcaccts"]]
+
+
+@contextlib.contextmanager
+def running_minio(directory, port):
+    """Run MinIO on directory/volume, and yield the environment in which mc knows it as `old`."""
+    environment = {
+        "PATH": os.environ["PATH"], "HOME": str(directory),
+        "MINIO_UPDATE": "off", "MINIO_BROWSER": "off",
+        "MINIO_ROOT_USER": "root", "MINIO_ROOT_PASSWORD": SECRET,
+        "MC_HOST_old": f"http://root:{SECRET}@127.0.0.1:{port}",
+    }  # fmt: skip
+    command = ["minio", "server", "--quiet", f"--address=127.0.0.1:{port}", directory / "volume"]
+    with subprocess.Popen(command, env=environment) as process:
+        try:
+            wait_until(lambda: reachable("127.0.0.1", port))
+            subprocess.run(["mc", "ready", "old"], env=environment, check=True)
+            yield environment
+        finally:
+            process.terminate()
+
+
+def send(port, user, method, path, query="", body=b""):
+    """Return the status of a request. MinIO's repeated headers need a lenient client."""
+    client = Client([port], credential=("", user, SECRET))
+    headers = client.signed_head(method, path, query)
+    with contextlib.closing(http.client.HTTPConnection(client.host)) as connection:
+        connection.request(method, f"{path}?{query}", body, headers)
+        return connection.getresponse().status
+
+
+def permitted(port, users):
+    return {
+        (user, method, bucket + path, query)
+        for user in users
+        for bucket in BUCKETS
+        for method, path, query, body in PROBES
+        if send(port, user, method, f"/{bucket}{path}", query, body) != 403
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not (shutil.which("minio") and shutil.which("mc")), reason="needs minio and mc")
+def test_zs3_permits_no_request_that_minio_denied(tmp_path, folder, capsys):
+    users = write_iam_archive(tmp_path / "iam.zip", random.Random(0))
+    port = reserve_port()
+    with running_minio(tmp_path, port) as environment:
+        command = ["mc", "admin", "cluster", "iam", "import", "old", tmp_path / "iam.zip"]
+        subprocess.run(command, env=environment, check=True, capture_output=True)
+        for bucket in BUCKETS:
+            for path in ("", "/a", "/k"):
+                assert send(port, "root", "PUT", f"/{bucket}{path}") == 200
+        by_name = allow(["s3:PutObject"], ["logs/*"], Principal={"AWS": ["user-readonly"]})
+        policy = json.dumps(policy_of([by_name])).encode()
+        assert send(port, "root", "PUT", "/logs", "policy=", policy) == 204
+        before = permitted(port, users)
+
+    assert import_minio.main([str(tmp_path / "volume"), str(folder)]) == 0
+    roles = suggested_roles(capsys.readouterr().out)
+    acl = ",".join(f"{role}:{name}:{SECRET}" for name, role in roles.items())
+    with Server(f"--acl={acl}", "--workers=1", data=folder) as server:
+        after = permitted(server.port, users)
+
+    assert after - before == set()
+    assert len(after) > len(before) / 2
+    assert {"admin", "writer", "reader", "anyone"} < {*roles.values()}  # and some with buckets
+    assert ("user-readonly", "PUT", "logs/k", "") not in before  # MinIO ignored the bucket policy
