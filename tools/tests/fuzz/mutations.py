@@ -92,7 +92,7 @@ RAW = "a placeholder for text that json.dumps cannot write"
 
 def nested_json(rng: Random) -> str:
     """Return deeply nested JSON, perhaps after a string that misleads a count of brackets."""
-    depth = rng.choice([90, 900, 1500, 7000, 11_000])
+    depth = rng.choice([90, 900, 1500, 7300, 9000, 11_000])
     opening, closing = rng.choice([("[", "]"), ("[", ""), ('{"":', "}")])
     decoy = json.dumps(rng.choice(["", '"', "\\"]) + "]" * rng.choice([0, depth]))
     return f"[{decoy},{opening * depth}0{closing * depth}]"

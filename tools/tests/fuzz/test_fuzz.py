@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import sys
 
 import pytest
@@ -50,19 +51,21 @@ def test_every_message_between_nodes_has_an_example():
         check(examples.PEER_MESSAGES[name])
 
 
-# Python source that plants a bug -> a part of the finding that it must cause.
+# Python source that plants a bug -> a pattern for the finding that it must cause.
 BUGS = {
     "brackets in strings count as nesting": (
         """
-import itertools, re
+import itertools, re, threading
 def shallow(text):
     steps = [1 if bracket in "[{" else -1 for bracket in re.findall(r"[][{}]", text)]
     if max(itertools.accumulate(steps), default=0) > 100:
         raise ValueError("nested too deeply")
     return text
 zs3.shallow = shallow
+threading.stack_size(zs3.MiB)
+threading.stack_size = int  # keep the small stacks that go with this bug
 """,
-        "RecursionError",
+        "RecursionError|exited with -11",
     ),
     "the process ends": ("zs3.parse_range = lambda *_: os._exit(11)", "exited with 11"),
 }
@@ -77,4 +80,4 @@ def test_the_fuzzer_finds_a_planted_bug(bug, tmp_path):
         result = run_round("standalone", seed, 1500, tmp_path / str(seed), change)
         if result.findings:
             break
-    assert expected in "\n".join(result.findings)
+    assert re.search(expected, "\n".join(result.findings))
