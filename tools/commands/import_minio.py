@@ -34,8 +34,12 @@ def main(argv: Sequence[str] | None = None, program: str | None = "zs3 import-mi
     parser = argparse.ArgumentParser(
         prog=program, description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("volume", nargs="+", help="data directory of MinIO or RustFS")
-    parser.add_argument("data", help="data directory of zs3, which is created if it is missing")
+    parser.add_argument(
+        "volume", nargs="+", type=zs3.parse_path, help="data directory of MinIO or RustFS"
+    )
+    parser.add_argument(
+        "data", type=zs3.parse_path, help="data directory of zs3, which is created if it is missing"
+    )
     parser.add_argument(
         "--delete",
         action="store_true",
@@ -58,8 +62,11 @@ def main(argv: Sequence[str] | None = None, program: str | None = "zs3 import-mi
     try:
         transfer.copy()
     except (KeyboardInterrupt, OSError) as error:
-        print(f"stopped: {str(error) or 'interrupted'}. The same command continues.")
+        transfer.progress.say(
+            f"stopped: {str(error) or 'interrupted'}. The same command continues."
+        )
         return 1
+    transfer.progress.clear()
     for failed in volume.errors:
         if not isinstance(failed, FileNotFoundError):  # a drive can lack a bucket
             transfer.leave(str(failed.filename), failed.strerror)
@@ -67,5 +74,5 @@ def main(argv: Sequence[str] | None = None, program: str | None = "zs3 import-mi
     for text, count in transfer.counts.items():
         print(f"{text}: {count}")
     for line in suggest_acl(volume):
-        print(line)
+        transfer.progress.say(line)
     return 1 if transfer.counts[NOT_COPIED] else 0

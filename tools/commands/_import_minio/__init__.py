@@ -20,5 +20,6 @@ Writing the data directory:
 
     transfer.py      copies buckets and versions
 
-tools/from_minio.py is generated from these files. Run tools/dev/bundle_importer.py after a change.
+tools/from_minio.py is generated from these files and the shared files that they import. After a
+change, run tools/dev/bundle_importer.py.
 """

@@ -15,6 +15,8 @@ from typing import Any, cast
 
 import zs3
 
+from .._shared.formatting import format_bytes, plural
+from .._shared.progress import ProgressLine
 from .compression import decompress
 from .errors import NotCopied
 from .metadata import NULL, Stored, nanoseconds
@@ -78,12 +80,17 @@ class Transfer:
         self.files = cast(ImportedFiles, self.store.files)
         self.versions: Any = self.store.versions
         self.counts: Counter[str] = Counter(buckets=0)
-        self.shown = time.monotonic()  # the last time that the progress was printed
+        self.progress = ProgressLine(self.describe_progress, PROGRESS_SECONDS)
+
+    def describe_progress(self, _seconds: float) -> str:
+        """Return the text of the progress line."""
+        objects = plural(self.counts[OBJECTS], "object")
+        return f"{objects} copied, {format_bytes(self.counts['bytes'])}"
 
     def leave(self, name: str, reason: object) -> None:
         """Note that something is not copied."""
         self.counts[NOT_COPIED] += 1
-        print(f"not copied: {name}: {reason}", flush=True)
+        self.progress.say(f"not copied: {name}: {reason}")
 
     @contextlib.contextmanager
     def attempt(self, name: str) -> Iterator[None]:
@@ -160,7 +167,7 @@ class Transfer:
         for loss in losses:
             self.leave(f"{subresource} of the bucket {bucket}", loss)
         for change in changes:
-            print(f"changed: {subresource} of the bucket {bucket}: {change}", flush=True)
+            self.progress.say(f"changed: {subresource} of the bucket {bucket}: {change}")
         mark = fingerprint(original) if original else ""
         if mark != own.get(name, "") and (original or self.volume.is_whole()):
             put_setting(self.store, bucket, subresource, text)
@@ -242,12 +249,7 @@ class Transfer:
         self.counts[OBJECTS if first.sizes else "delete markers copied"] += 1
         if first.id == NULL and not is_latest:  # it replaces an older one
             self.files.forget(bucket, key, self.files.named(bucket, key, "null")[1:])
-        if time.monotonic() > self.shown + PROGRESS_SECONDS:
-            self.shown = time.monotonic()
-            print(
-                f"{self.counts[OBJECTS]} objects, {self.counts['bytes']} bytes: {bucket}/{key}",
-                flush=True,
-            )
+        self.progress.update()
 
     def saved_place(
         self, bucket: str, key: str, stored: Stored, is_latest: bool
@@ -294,7 +296,7 @@ class Transfer:
             if version[0].is_random:
                 self.counts["copied without a comparison, since their ETags are random"] += 1
             elif self.volume.is_plain:
-                print(f"has a new ETag, since its file was changed: {version[0].path}", flush=True)
+                self.progress.say(f"has a new ETag, since its file was changed: {version[0].path}")
                 etag = right
             else:
                 raise NotCopied(f"it is damaged: its ETag is {etag}, that of its content {right}")

@@ -186,4 +186,4 @@ def suggest_acl(volume: Volume) -> list[str]:
     if entries:
         option = shlex.quote(",".join(["--acl=admin:ROOT:SECRET", *entries]))
         lines.append(f"Access keys are not copied. To add them: {option}")
-    return [line if line.isprintable() else ascii(line)[1:-1] for line in lines]
+    return lines

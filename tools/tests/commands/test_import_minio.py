@@ -712,3 +712,11 @@ def test_wrong_folders_are_refused(
         with pytest.raises(SystemExit, match="2"):
             import_minio.main(arguments)
         assert text in capsys.readouterr().err
+
+
+def test_a_tilde_in_a_path_is_the_home_directory(tmp_path: Path, monkeypatch) -> None:
+    Old(tmp_path).put("photos/cat", b"meow")
+    for name in ("HOME", "USERPROFILE"):
+        monkeypatch.setenv(name, str(tmp_path))
+    assert import_minio.main(["~/drive0", "~/data"]) == 0
+    assert (tmp_path / "data/photos/cat").read_bytes() == b"meow"

@@ -132,3 +132,12 @@ def test_the_status_shows_an_ignored_certificate_until_the_file_is_corrected(tmp
         assert "indented" in run_zs3("status", ACL, f"--port={server.port}").stdout
         path.write_text(KEY + OWN + MIDDLE)
         assert "indented" not in run_zs3("status", ACL, f"--port={server.port}").stdout
+
+
+def test_a_tilde_in_a_path_is_the_home_directory(tmp_path, monkeypatch):
+    (tmp_path / "chain.pem").write_text(OWN + MIDDLE)
+    (tmp_path / "key.pem").write_text(KEY)
+    for name in ("HOME", "USERPROFILE"):
+        monkeypatch.setenv(name, str(tmp_path))
+    args = zs3.read_arguments(["--extension=https", "--certificate=~/chain.pem, ~/key.pem\n"])
+    assert args.certificate.paths == [str(tmp_path / "chain.pem"), str(tmp_path / "key.pem")]
