@@ -378,7 +378,7 @@ def test_a_name_that_is_not_utf_8(
     old.put("photos/cat", b"meow")
     (old.drives[0] / "photos" / os.fsdecode(b"caf\xe9")).write_bytes(b"")
     assert old.copy(folder) == 1
-    assert "not copied: photos/caf?: " in capsys.readouterr().out
+    assert "not copied: photos/caf\\udce9: " in capsys.readouterr().out
     assert (folder / "photos/cat").read_bytes() == b"meow"
 
 
