@@ -153,6 +153,7 @@ class Backups(contextlib.ExitStack):
         self.copies_before: set[bytes] = set()  # all content that existed before this step
         self.wanted_before: set[bytes] = set()  # the source's, less what this step has given up
         self.corrupted: set[bytes] = set()
+        self.edit_dates: set[int] = set()  # of files that have no valid checksum
         self.writes: dict[str, Write] = {}  # that the mirror has to send
         self.deletions: dict[str, int] = {}  # the step at which a key was deleted
         self.violations: list[str] = []  # that the target's threads have noticed
@@ -361,6 +362,7 @@ class Backups(contextlib.ExitStack):
         """Yield the file of an intact upload, or a scratch file if the source has none."""
         files = stored(self.source_dir) if is_corruption else files_in(self.source_dir, BUCKET)
         intact = [path for path in files if files[path] in self.acknowledged() - {b""}]
+        intact = [path for path in intact if path.stat().st_mtime_ns not in self.edit_dates]
         if not intact:
             path = self.source_dir.with_name("scratch")
             path.write_bytes(self.new_content())
@@ -375,6 +377,7 @@ class Backups(contextlib.ExitStack):
         else:
             yield path
             os.utime(path, ns=(time.time_ns(),) * 2)
+            self.edit_dates.add(path.stat().st_mtime_ns)
         self.accept_losses()
         self.let_mirror_run()
 
