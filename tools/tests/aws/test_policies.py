@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 
 import pytest
 
@@ -97,3 +98,23 @@ def test_block_public_access_sees_the_other_statements(s3):
 
 def test_a_policy_cannot_pose_as_another(s3):
     put(s3, policy(statement(), Id="zs3-original:{}"))
+
+
+def test_no_generated_policy_that_allows_only_others_lets_in_anonymous_clients(server, s3):
+    choose = random.Random(1).choice
+    operators = ["StringEquals", "StringNotLike", "StringLikeIfExists", "ForAllValues:StringEquals"]
+    keys = ["aws:SourceArn", "aws:PrincipalAccount", "aws:PrincipalType", "aws:SourceVpce"]
+
+    def generated():
+        effect = choose(["Allow", "Allow", "Deny"])
+        if choose([True, False]):
+            return statement(effect, choose([SERVICE, {"AWS": ROLE}, {**SERVICE, "AWS": ROLE}]))
+        test = {choose(keys): choose(["*", "anonymous", "Anonymous", "vpce-1"])}
+        return statement(
+            effect, choose(["*", {**SERVICE, "AWS": "*"}]), **{choose(operators): test}
+        )
+
+    for _ in range(40):
+        text = policy(*[generated() for _ in range(choose([1, 2, 3]))])
+        put(s3, text)
+        assert visit(server, "/photos/cat").status == 403, text

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
+import random
 import socket
 import ssl
 import types
@@ -138,3 +140,28 @@ def test_a_patch_that_outlives_the_guard_stays_and_restores_no_block():
             patch.setattr(socket, "getaddrinfo", lambda *_: "patched")
         assert socket.getaddrinfo(HOST, 443) == "patched"
     assert socket.getaddrinfo(HOST, 443)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_requests_are_blocked_exactly_while_a_block_is_open(seed):
+    """Blocks begin and end in any order, between patches that do not replace the guard."""
+    choose = random.Random(seed).choice
+    blocks, patches = [], []
+    for _ in range(100):
+        action = choose(("begin", "end", "end", "patch", "undo"))
+        if action == "begin":
+            blocks.append(contextlib.ExitStack())
+            blocks[-1].enter_context(GUARD.blocking())
+        elif action == "end" and blocks:
+            blocks.pop(choose(range(len(blocks)))).close()
+        elif action == "patch":
+            patches.append(pytest.MonkeyPatch())
+            patches[-1].setattr(socket, "getaddrinfo", functools.partial(socket.getaddrinfo))
+        elif action == "undo" and patches and not blocks:
+            patches.pop().undo()
+        with pytest.raises(WrongEndpointError) if blocks else contextlib.nullcontext():
+            socket.getaddrinfo(HOST, 443)
+    for block in blocks:
+        block.close()
+    for patch in reversed(patches):
+        patch.undo()
