@@ -92,9 +92,9 @@ RAW = "a placeholder for text that json.dumps cannot write"
 
 def nested_json(rng: Random) -> str:
     """Return deeply nested JSON, perhaps after a string that misleads a count of brackets."""
-    depth = rng.choice([90, 900, 1500, 7300, 9000, 11_000])
-    opening, closing = rng.choice([("[", "]"), ("[", ""), ('{"":', "}")])
-    decoy = json.dumps(rng.choice(["", '"', "\\"]) + "]" * rng.choice([0, depth]))
+    depth = rng.choice([90, 900, 1500, 5000, 7300, 9000, 9500, 11_000])
+    opening, closing = rng.choice([("[", "]"), ("[", ""), ("[", ""), ('{"":', "}")])
+    decoy = json.dumps(rng.choice(["", '"', "\\"]) + "]" * rng.choice([0, depth, depth]))
     return f"[{decoy},{opening * depth}0{closing * depth}]"
 
 
@@ -107,6 +107,8 @@ def places(container: Any) -> Iterator[tuple[Any, Any]]:
 
 
 def mutate_json(rng: Random, text: str) -> str:
+    if rng.random() < 0.1:
+        return nested_json(rng)  # alone, because a document has a limit on its size
     top = [json.loads(text)]
     everywhere = list(places(top))
     container, index = rng.choice(everywhere)
