@@ -74,13 +74,34 @@ def describe_space(free_bytes: int, total_bytes: int) -> str:
 
 def server_lines(report: Report) -> Iterator[str]:
     state = "ready" if report["ready"] else "NOT READY (clients get 503 errors)"
+    if report.get("read_only"):
+        state += ", read-only"
     yield f"zs3 {report['version']} at {report['url']}, {state}"
 
 
+def describe_disk(disk: Report) -> str:
+    """Return the space, the inodes and the state of one entry of `disks`."""
+    if not disk["mounted"]:
+        return "NOT MOUNTED"
+    facts = []
+    if disk["total_bytes"]:
+        facts.append(describe_space(disk["free_bytes"], disk["total_bytes"]))
+    if disk["total_inodes"]:
+        facts.append(f"{1 - disk['free_inodes'] / disk['total_inodes']:.0%} of inodes used")
+    if not disk["readable"]:
+        facts.append("READS FAIL")
+    if not disk["writable"]:
+        facts.append("not writable")
+    return ", ".join(facts) or "size unknown"
+
+
 def disk_lines(report: Report) -> Iterator[str]:
-    disk = report["disk"]
-    space = describe_space(disk["free_bytes"], disk["total_bytes"]) if disk else "not available"
-    yield f"{report['data_dir']}: {space}"
+    for disk in report.get("disks") or ():
+        yield f"{disk['path']}: {describe_disk(disk)}"
+    if not report.get("disks"):  # the data directory is missing, or the server has version 1.7.0
+        disk = report["disk"]
+        space = describe_space(disk["free_bytes"], disk["total_bytes"]) if disk else "not available"
+        yield f"{report['data_dir']}: {space}"
 
 
 def extension_lines(report: Report) -> Iterator[str]:

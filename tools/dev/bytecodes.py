@@ -31,11 +31,11 @@ REQUESTS = {  # with a number: equal requests would have equal signatures, which
 # Version of Python -> the counts of this checkout. A test holds them within 2 %: if a change needs
 # more bytecodes, or saves some, it changes these numbers.
 COUNTS = {
-    (3, 10): {"PUT": 3466, "GET": 2438, "LIST": 17311},
-    (3, 11): {"PUT": 3773, "GET": 2659, "LIST": 18443},
-    (3, 12): {"PUT": 3405, "GET": 2403, "LIST": 17251},
-    (3, 13): {"PUT": 3433, "GET": 2410, "LIST": 16965},
-    (3, 14): {"PUT": 3601, "GET": 2528, "LIST": 17866},
+    (3, 10): {"PUT": 3422, "GET": 2411, "LIST": 16966},
+    (3, 11): {"PUT": 3725, "GET": 2631, "LIST": 18123},
+    (3, 12): {"PUT": 3348, "GET": 2367, "LIST": 16891},
+    (3, 13): {"PUT": 3385, "GET": 2374, "LIST": 16719},
+    (3, 14): {"PUT": 3546, "GET": 2483, "LIST": 17633},
 }
 
 

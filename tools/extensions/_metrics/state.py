@@ -25,6 +25,15 @@ DISK_METRICS: Table = (
     ("minio_node_drive_total_bytes", "total_bytes", "Size of this server's disk"),
     ("minio_node_drive_free_bytes", "free_bytes", "Free space on this server's disk"),
 )
+EACH_DISK_METRICS: Table = (
+    ("zs3_disk_mounted", "mounted", "Whether the disk is there"),
+    ("zs3_disk_readable", "readable", "Whether reads from the disk succeed"),
+    ("zs3_disk_writable", "writable", "Whether writes to the disk succeed"),
+    ("zs3_disk_total_bytes", "total_bytes", "Size of the disk"),
+    ("zs3_disk_free_bytes", "free_bytes", "Free space on the disk"),
+    ("zs3_disk_total_inodes", "total_inodes", "Inodes of the disk, if their number is fixed"),
+    ("zs3_disk_free_inodes", "free_inodes", "Free inodes of the disk"),
+)
 CLUSTER_METRICS: Table = (
     ("zs3_cluster_missing_nodes", "missing_nodes", "Nodes that the cluster lacks for --replicas"),
     ("zs3_cluster_under_replicated_blocks", "under_replicated_blocks", "Blocks that lack copies"),
@@ -164,6 +173,9 @@ def state_families(report: Report, with_errors: bool) -> Iterator[Family]:
     yield problem_family(report)
     yield from health_families(report)
     yield from from_section(DISK_METRICS, report["disk"])
+    if with_errors:  # a disk's path can name a bucket
+        disks = [({"path": disk["path"]}, disk) for disk in report.get("disks", ())]
+        yield from from_rows(EACH_DISK_METRICS, disks)
     if report["cluster"]:
         yield from cluster_families(report["cluster"])
     yield from from_section(VERIFICATION_METRICS, report.get("verification"))

@@ -18,9 +18,8 @@ from zs3 import (
     LOG,
     Outbox,
     QueueEntry,
-    S3Error,
     Settings,
-    check_data_directory,
+    check_writable,
     discard,
     fcntl,
     flocked,
@@ -97,7 +96,7 @@ class SharedState:
         """Merge the result of change(state) into the state, atomically."""
         with self._lock:
             try:
-                check_data_directory(self.settings)
+                check_writable(self.settings)
                 os.makedirs(os.path.dirname(self.path), exist_ok=True)
                 with flocked(self.path) as file:
                     stored = self._parse(file.fileno())
@@ -108,7 +107,7 @@ class SharedState:
                         line = bytes(encode(state)).ljust(STATE_BYTES)
                         write_all(file.fileno(), memoryview(line))
                 self._unsaved = None
-            except (OSError, S3Error):
+            except OSError:
                 state = self.read()
                 self._unsaved = state | change(state)
 

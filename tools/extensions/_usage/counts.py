@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import json
+import mmap
 import os
+import struct
 import threading
 import time
 import zlib
@@ -22,6 +24,7 @@ from zs3 import (
     Service,
     Store,
     check_ready,
+    check_writable,
     fcntl,
     flocked,
     shared_value,
@@ -36,6 +39,8 @@ MIN_COUNT_SECONDS = 0.001  # what a count is assumed to take at least
 SMALL_OBJECTS = 1000  # a slow count of so few objects was probably slowed by a busy machine
 MAX_WAIT_SECONDS = 0.5  # a report stops waiting for those buckets after this time
 COUNT_LOCKS = 64  # buckets share this many lock files
+CONFIRMATION = struct.Struct("Idd")  # a hash of the bucket, Count.at, and when that was confirmed
+CONFIRMATION_SLOTS = 4096
 
 
 class Count(NamedTuple):
@@ -107,7 +112,9 @@ def without(claims: Mapping[str, int], ended: set[str]) -> dict[str, int]:
 
 def abandoned_claims(service: Service, claims: Iterable[str]) -> set[str]:
     """Return the claims of processes that have crashed, and delete their lock files."""
-    abandoned = set()
+    abandoned: set[str] = set()
+    if service.settings.read_only:
+        return abandoned
     for name in claims:
         path = f"{usage_directory(service)}/.{name}"
         # An upload in progress holds the lock. After any other error, a later count tries again.
@@ -154,7 +161,9 @@ def counting_turn(service: Service, bucket: str) -> Iterator[bool]:
     is_free = True
     with contextlib.ExitStack() as stack:
         try:
-            os.makedirs(usage_directory(service), exist_ok=True)
+            check_writable(service.settings)
+            if not os.path.isdir(usage_directory(service)):
+                os.makedirs(usage_directory(service), exist_ok=True)
             stack.enter_context(flocked(path, fcntl.LOCK_EX | fcntl.LOCK_NB))
         except BlockingIOError:
             is_free = False
@@ -175,12 +184,46 @@ def quickest_buckets(counts: Mapping[str, Count]) -> list[str]:
     return sorted(chosen, key=lambda name: not counts[name].at)
 
 
+class Confirmations:
+    """When each stored count was last found to be unchanged.
+
+    This is kept in memory that all workers share, so that an idle server writes nothing.
+    """
+
+    def __init__(self) -> None:
+        self._memory = mmap.mmap(-1, CONFIRMATION_SLOTS * CONFIRMATION.size)
+
+    def add(self, bucket: str, stored: Count) -> None:
+        """Note that a bucket's stored count is still right."""
+        tag = zlib.crc32(bucket.encode())
+        offset = tag % CONFIRMATION_SLOTS * CONFIRMATION.size
+        CONFIRMATION.pack_into(self._memory, offset, tag, stored.at, time.time())
+
+    def apply(self, bucket: str, stored: Count) -> Count:
+        """Return a stored count with the time of its latest confirmation."""
+        tag = zlib.crc32(bucket.encode())
+        offset = tag % CONFIRMATION_SLOTS * CONFIRMATION.size
+        *subject, confirmed = CONFIRMATION.unpack_from(self._memory, offset)
+        return stored._replace(at=confirmed) if subject == [tag, stored.at] else stored
+
+
+def is_same_count(stored: Count, new: Count) -> bool:
+    """Return whether a new count differs only in its time, and took about as long."""
+    is_as_quick = (stored.seconds > QUICK_SECONDS) <= (new.seconds > QUICK_SECONDS)
+    return (
+        bool(stored.at)
+        and is_as_quick
+        and new._replace(at=stored.at, seconds=stored.seconds) == stored
+    )
+
+
 class BucketCounter:
     """Keeps the counts of one server's buckets up to date. Each worker process has a copy."""
 
     def __init__(self) -> None:
         self._buckets: list[str] | None = None  # from the latest listing; None if it failed
         self._unsaved: dict[str, Count] = {}  # the counts that the disk could not store
+        self._confirmations = Confirmations()
         self._refresh_deadline = 0.0
         self._refreshed: threading.Event | None = None  # set when a recount has finished
         self._lock = threading.Lock()  # guards the two previous attributes
@@ -249,7 +292,7 @@ class BucketCounter:
         return names or []
 
     def _latest(self, service: Service, bucket: str) -> Count:
-        stored = read_count(service, bucket)
+        stored = self._confirmations.apply(bucket, read_count(service, bucket))
         unsaved = self._unsaved.get(bucket)
         return unsaved if unsaved and unsaved.at > stored.at else stored
 
@@ -267,6 +310,10 @@ class BucketCounter:
                     warn_once("usage: cannot count the bucket %s: %s", bucket, str(error))
                 return
             if not is_ready(service):
+                return
+            stored = read_count(service, bucket)
+            if is_same_count(stored, change(stored)):
+                self._confirmations.add(bucket, stored)
                 return
             try:
                 update_count(service, bucket, change)

@@ -1,0 +1,153 @@
+"""Build zs3.pyz: one file with the server, the commands and the extensions.
+
+    zs3 bundle                                   writes zs3.pyz with all extensions
+    zs3 bundle --extension=https,mirror          only these, and what they need
+    python3 zs3.pyz --extension=https ...        runs like zs3.py
+
+The file runs on every supported Python. It also has bytecode for the version of Python that built
+it, which then starts without compiling. The same sources and the same Python give the same bytes.
+
+Exit status: 0 if the file was written, 1 if not, 2 for invalid arguments."""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import importlib.util
+import io
+import marshal
+import os
+import re
+import sys
+import zipapp
+import zipfile
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+import zs3
+
+from ._shared.admin_client import parse_options
+
+TOOLS = Path(__file__).parent.parent
+PACKAGE = "zs3_tools"  # the name of TOOLS in the archive, as in the wheel
+ENTRY_DATE = (1980, 1, 1, 0, 0, 0)  # the earliest date that a ZIP file can have
+UNCHECKED_HASH = (1).to_bytes(4, "little")  # the flags of a .pyc file that has no date (PEP 552)
+
+# File names are object keys, so Python must run in UTF-8 mode unless the locale is UTF-8 already.
+MAIN = """\
+import locale, os, sys
+
+encodings = sys.getfilesystemencoding(), locale.getpreferredencoding(False).lower()
+if encodings != ("utf-8", "utf-8") and sys.version_info >= (3, 10) and os.name == "posix":
+    os.execv(sys.executable, [sys.executable, "-X", "utf8", *sys.orig_argv[1:]])
+
+import zs3
+
+zs3.exit_with(zs3.main())
+"""
+
+Sources = dict[str, bytes]  # the content of each file, by its name in the archive
+
+
+def python_files(directory: Path) -> Iterator[Path]:
+    """Yield the modules below a directory, without stray files such as ._status.py."""
+    for path in sorted(directory.rglob("*.py")):
+        if all(part.isidentifier() for part in path.relative_to(directory).with_suffix("").parts):
+            yield path
+
+
+def needed_files(path: Path) -> Iterator[Path]:
+    """Yield the files that a module imports relatively, or names as an extension to load."""
+    source = path.read_bytes()
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.ImportFrom) and node.level:
+            target = path.parents[node.level - 1].joinpath(*(node.module or "").split("."))
+            for module in (target, *(target / alias.name for alias in node.names)):
+                yield module.with_suffix(".py")
+                yield module.parent / "__init__.py"
+    if b"load_extension(" in source:
+        for name in re.findall(r'__file__\), "(\w+\.py)"', source.decode()):
+            yield path.parent / name
+
+
+def collect(extensions: Collection[str]) -> Sources:
+    """Return the server, the commands, these extensions, and every file that those need."""
+    program = Path(zs3.__file__)
+    sources = {"__main__.py": MAIN.encode(), "zs3.py": program.read_bytes()}
+    if program.with_name("zs3_dist.py").exists():
+        sources["zs3_dist.py"] = program.with_name("zs3_dist.py").read_bytes()
+    commands = [path for path in python_files(TOOLS / "commands") if path != Path(__file__)]
+    wanted = [*commands, *python_files(TOOLS / "testing")]
+    wanted += [TOOLS / f"extensions/{name.replace('-', '_')}.py" for name in extensions]
+    while wanted:
+        path = wanted.pop()
+        name = f"{PACKAGE}/{path.relative_to(TOOLS).as_posix()}"
+        if name not in sources:
+            sources[name] = path.read_bytes()
+            wanted += [each for each in needed_files(path) if each.is_file()]
+    index = [path.name for path in commands if path.parent.name == "commands"]
+    sources[f"{PACKAGE}/commands/index.txt"] = "\n".join(index).encode()
+    return sources
+
+
+def bytecode(name: str, source: bytes) -> bytes:
+    """Return a .pyc file. Another version of Python ignores it, and compiles the source."""
+    code = compile(source, f"zs3.pyz/{name}", "exec", dont_inherit=True, optimize=0)
+    header = importlib.util.MAGIC_NUMBER + UNCHECKED_HASH + importlib.util.source_hash(source)
+    return header + marshal.dumps(code)
+
+
+def archive_of(sources: Sources) -> io.BytesIO:
+    """Return a ZIP file that depends on nothing but the sources: no dates, owners or order."""
+    files = dict(sources)
+    for name, source in sources.items():
+        if name.endswith(".py"):
+            files[f"{name}c"] = bytecode(name, source)
+        for parent in Path(name).parents[:-1]:  # without an entry, it is no namespace package
+            files[f"{parent.as_posix()}/"] = b""
+    result = io.BytesIO()
+    with zipfile.ZipFile(result, "w") as archive:
+        for name in sorted(files):
+            entry = zipfile.ZipInfo(name, ENTRY_DATE)
+            entry.create_system = 3  # Unix, even on Windows
+            entry.external_attr = (0o755 if name.endswith("/") else 0o644) << 16
+            archive.writestr(entry, files[name], zipfile.ZIP_DEFLATED)
+    result.seek(0)
+    return result
+
+
+def write_bundle(sources: Sources, output: str) -> None:
+    """Replace the output file in one step, since a server may be using it. Raises OSError."""
+    temporary = f"{output}.{os.getpid()}.new"
+    try:
+        zipapp.create_archive(archive_of(sources), temporary, "/usr/bin/env python3")
+        os.chmod(temporary, 0o755)
+        os.replace(temporary, output)
+    finally:
+        zs3.discard(temporary)
+
+
+def main(arguments: list[str]) -> int:
+    """Run the command, and return its exit status."""
+    parser = argparse.ArgumentParser(
+        "zs3 bundle", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--output", metavar="PATH", default="zs3.pyz", help="the file to write (zs3.pyz)"
+    )
+    parser.add_argument("--extension", metavar="NAME,...", help="the extensions to include (all)")
+    options = parse_options(parser, arguments)
+    extensions = list(zs3.BUNDLED_EXTENSIONS)
+    if options.extension is not None:
+        extensions = [name.replace("_", "-") for name in zs3.parse_words(options.extension)]
+    for name in extensions:
+        if name not in zs3.BUNDLED_EXTENSIONS:
+            parser.error(f"there is no extension {name!r}: use {', '.join(zs3.BUNDLED_EXTENSIONS)}")
+    output = zs3.parse_path(options.output)
+    try:
+        write_bundle(collect(extensions), output)
+    except OSError as error:
+        print(f"zs3 bundle: cannot build {output}: {error}", file=sys.stderr)
+        return 1
+    print(f"Wrote {output} ({os.path.getsize(output) // zs3.KiB} KiB).")
+    return 0

@@ -1,0 +1,257 @@
+"""What clients, health checks and `zs3 status` see for each layout of disks, in each state.
+
+The invariants: a missing disk never looks like an empty bucket, nothing is written below its mount
+point, other disks keep working, and the status is healthy exactly if uploads and reads work."""
+
+import contextlib
+import json
+import os
+import random
+import shutil
+import time
+
+import pytest
+
+from support.mounts import private_mounts
+from support.servers import ACL, Server, run_zs3, wait_until
+
+LAYOUTS = ("data directory", "mounted bucket", "linked bucket", "linked subdirectory")
+
+
+class Machine:
+    """A server whose bucket `usb` is on a small disk. `home` is beside it, on the main disk."""
+
+    def __init__(self, layout, top, mounts, *flags):
+        self.layout = layout
+        self.mounts = mounts
+        self.flags = flags
+        self.data = top / "data"
+        self.disk = top / "shelf"  # the disk stays mounted here, so that it can come back
+        self.point = {"data directory": self.data, "mounted bucket": self.data / "usb"}.get(
+            layout, top / "disk"
+        )
+        self.server = None
+        for path in (self.disk, self.point, self.data):
+            path.mkdir(parents=True, exist_ok=True)
+        mounts.run("mount", "-t", "tmpfs", "-o", "size=4m,nr_inodes=400", "tmpfs", self.disk)
+        (top / "fstab").write_text(f"LABEL=usb {self.point} ext4 nofail 0 2\n")
+        if os.path.exists("/etc/fstab"):
+            mounts.run("mount", "--bind", top / "fstab", "/etc/fstab")
+        self.mount()
+        if layout == "linked bucket":
+            (self.data / "usb").symlink_to(self.point)
+        if layout == "linked subdirectory":
+            mounts.inside(self.point / "s3").mkdir()
+            (self.data / "usb").symlink_to(self.point / "s3")
+        self.start("--bucket=usb,home")
+        self.usb.put("monday", b"1").ok()
+
+    def start(self, *flags):
+        self.stop()
+        flags = ACL, "--workers=2", "--extension=metrics", *self.flags, *flags
+        variables = {"MINIO_PROMETHEUS_AUTH_TYPE": "public"}
+        prelude = self.mounts.prelude()
+        self.server = Server(*flags, data=self.data, prelude=prelude, environment=variables)
+        self.usb = self.server.client("usb")
+        self.home = self.server.client("home")
+
+    def stop(self):
+        if self.server:
+            self.usb.close()
+            self.home.close()
+            with self.server:
+                self.server = None
+
+    def mount(self):
+        self.mounts.run("mount", "--bind", self.disk, self.point)
+
+    def remount(self, mode):
+        self.mounts.run("mount", "-o", f"remount,{mode}", "tmpfs", self.disk)
+
+    def unmount(self):
+        self.mounts.run("umount", "--lazy", self.point)
+
+    def fill(self, with_inodes):
+        directory = self.mounts.inside(self.disk / ".filler")
+        directory.mkdir()
+        with pytest.raises(OSError, match="No space"):
+            for number in range(10_000):
+                (directory / str(number)).write_bytes(b"" if with_inodes else bytes(2**20))
+
+    def empty(self):
+        shutil.rmtree(self.mounts.inside(self.disk / ".filler"))
+
+    def report(self):
+        return json.loads(self.home.request("GET", "/_zs3/status").ok().body)
+
+    def health(self):
+        return self.home.unsigned("GET", "/_zs3/ready").status
+
+    def metrics(self):
+        return self.home.unsigned("GET", "/_zs3/metrics").ok().body.decode()
+
+    def assert_needs_attention(self, text):
+        shown = run_zs3("status", ACL, f"--port={self.server.port}")
+        assert shown.returncode == 1 and text in " ".join(shown.stdout.split()), shown.stdout
+        lines = [line for line in self.metrics().splitlines() if line.startswith("zs3_problems{")]
+        assert any(not line.endswith(" 0") for line in lines)
+
+    def assert_missing(self):
+        usb = self.usb
+        responses = [
+            usb.on_bucket("GET"),
+            usb.get("monday"),
+            usb.head("none"),
+            usb.delete("monday"),
+        ]
+        responses += [usb.put(key, b"2") for key in ("tuesday", "a/b", "a//b")]
+        responses += [usb.on_bucket("HEAD"), usb.on_bucket("DELETE"), usb.copy("monday", "copy")]
+        assert {response.status for response in responses} == {503}
+        assert os.listdir(self.point) == []
+        if self.layout == "data directory":
+            assert self.health() == 503
+        else:
+            assert self.health() == 200
+            self.home.put("k").ok()
+            assert self.home.service().texts("Buckets/Bucket/Name") == ["home", "usb"]
+
+    def assert_healthy(self):
+        wait_until(lambda: self.usb.get("monday").status == 200)
+        self.usb.put("tuesday", b"2").ok()
+        report = self.report()
+        assert report["problems"] == [] and self.health() == 200
+        assert report["disks"][-1]["total_inodes"] == 400 and report["disks"][-1]["writable"]
+
+
+@pytest.fixture
+def new_machine(tmp_path):
+    with private_mounts() as mounts, contextlib.ExitStack() as stack:
+
+        def create(layout, *flags):
+            machine = Machine(layout, tmp_path, mounts, *flags)
+            stack.callback(machine.stop)
+            return machine
+
+        yield create
+
+
+@pytest.fixture(params=LAYOUTS)
+def machine(request, new_machine):
+    return new_machine(request.param)
+
+
+def test_unmounted_while_running_and_back_again(machine):
+    machine.unmount()
+    machine.assert_missing()
+    machine.assert_needs_attention("Mount")
+    machine.mount()
+    machine.assert_healthy()
+
+
+def test_missing_at_startup_and_back_again(machine):
+    if machine.layout == "data directory" and not os.path.exists("/etc/fstab"):
+        pytest.skip("only /etc/fstab can say that the data directory has a disk")
+    machine.stop()
+    machine.unmount()
+    if machine.layout == "data directory":
+        with pytest.raises(AssertionError, match="which is not mounted"):
+            machine.start()
+        assert os.listdir(machine.point) == []
+        machine.mount()
+        machine.start()
+    else:
+        machine.start("--bucket=usb")
+        machine.assert_missing()
+        machine.assert_needs_attention("The disk of the bucket usb is missing")
+        machine.mount()
+    machine.assert_healthy()
+
+
+@pytest.mark.parametrize(("with_inodes", "text"), [(False, "is full"), (True, "inodes left")])
+def test_full_and_back_again(machine, with_inodes, text):
+    machine.fill(with_inodes)
+    assert machine.usb.put("tuesday", b"2").error == "InsufficientStorage"
+    assert machine.usb.get("monday").ok().body == b"1" and machine.health() == 200
+    machine.assert_needs_attention(text)
+    assert not machine.report()["disks"][-1]["writable"]
+    machine.empty()
+    assert machine.report()["problems"] == []  # even before the next upload
+    machine.assert_healthy()
+
+
+def test_read_only_and_back_again(machine):
+    machine.stop()
+    machine.remount("ro")
+    machine.start()
+    assert "read-only" in machine.usb.put("tuesday", b"2").text("Message")
+    assert machine.usb.get("monday").ok().body == b"1" and machine.health() == 200
+    machine.assert_needs_attention("is read-only")
+    machine.remount("rw")
+    machine.assert_healthy()
+    machine.stop()
+    machine.remount("ro")
+    machine.start("--read-only")
+    assert run_zs3("status", ACL, f"--port={machine.server.port}").returncode == 0
+
+
+@pytest.mark.parametrize("layout", ["mounted bucket", "linked bucket"])
+def test_another_disk_is_not_the_bucket_until_the_operator_says_so(new_machine, layout):
+    machine = new_machine(layout)
+    machine.unmount()
+    machine.mounts.run("mount", "-t", "tmpfs", "tmpfs", machine.point)
+    machine.mounts.inside(machine.point / "other").touch()
+    machine.assert_missing()
+    machine.assert_needs_attention(".disks/usb")
+    (machine.data / ".disks/usb").unlink()
+    wait_until(lambda: machine.usb.on_bucket("GET").status == 200)
+    assert machine.usb.keys() == ["other"]
+
+
+def test_an_upload_that_does_not_fit_is_a_problem_until_an_upload_succeeds(new_machine):
+    machine = new_machine("mounted bucket")
+    assert machine.usb.put("large", bytes(5 * 2**20)).error == "InsufficientStorage"
+    machine.assert_needs_attention("Uploads to the bucket usb fail: No space")
+    machine.assert_healthy()
+
+
+def test_an_upload_into_a_nested_disk_names_the_cause(new_machine):
+    machine = new_machine("mounted bucket")
+    (machine.data / "home/nested").mkdir()
+    machine.mounts.run("mount", "-t", "tmpfs", "tmpfs", machine.data / "home/nested")
+    assert "Another disk is mounted" in machine.home.put("nested/k").text("Message")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", LAYOUTS[1:])
+def test_random_mounts_restarts_and_requests_agree_with_a_model(new_machine, layout):
+    machine = new_machine(layout)
+    chance = random.Random(layout)
+    objects = {"monday": b"1"}
+    is_mounted = True
+    for number in range(60):
+        step = chance.choice(["toggle", "toggle", "restart", "put", "put", "delete", "clean"])
+        key = chance.choice(["a", "b/c", "d//e"])
+        expected = {200, 204} if is_mounted else {503}
+        if step == "toggle":
+            machine.unmount() if is_mounted else machine.mount()
+            is_mounted = not is_mounted
+        elif step == "restart":
+            machine.start()
+        elif step == "clean":  # as `rsync --delete` into the bucket does
+            for path in machine.mounts.inside(machine.disk).rglob(".zs3-tmp"):
+                shutil.rmtree(path)
+            time.sleep(1.1)  # the server looks for its temporary directory once a second
+        elif step == "put":
+            assert machine.usb.put(key, b"%d" % number).status in expected
+            objects |= {key: b"%d" % number} if is_mounted else {}
+        else:
+            assert machine.usb.delete(key).status in expected
+            objects = {
+                name: data for name, data in objects.items() if name != key or not is_mounted
+            }
+        if is_mounted:
+            assert {name: machine.usb.get(name).body for name in machine.usb.keys()} == objects  # noqa: SIM118
+        else:
+            assert machine.usb.on_bucket("GET").status == 503
+        assert os.listdir(machine.point) == []
+        assert (machine.report()["problems"] == []) == is_mounted
