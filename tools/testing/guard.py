@@ -63,11 +63,21 @@ def host_of_tls(connection: Any, *_: object, **__: object) -> object:
     return connection.server_hostname
 
 
+def leads_to_zs3(connection: Any) -> bool:
+    """Return whether a socket is connected to a test server, which can have any host name."""
+    servers = list(getattr(sys.modules.get("zs3"), "RUNNING", ()))
+    try:
+        host, port = connection.getpeername()[:2]
+    except (OSError, ValueError):  # it is not connected, or not an Internet socket
+        return False
+    return any(server.url == f"http://{host}:{port}" for server in servers)
+
+
 def host_in_data(connection: object, data: Any = b"", *_: object, **__: object) -> object:
     if not isinstance(data, (bytes, bytearray, memoryview)):
         return None
     found = HTTP_REQUEST.match(data, 0, MAX_HEAD_BYTES)
-    return found and (found[1] or found[2])
+    return found and not leads_to_zs3(connection) and (found[1] or found[2])
 
 
 def host_in_buffers(connection: object, buffers: Any = (), *_: object) -> object:

@@ -18,6 +18,8 @@ import pytest
 import trustme
 from botocore.httpsession import URLLib3Session
 
+import zs3
+from support.visits import visit
 from tools.testing.guard import GUARD, WrongEndpointError
 
 HOST = "photos.s3.amazonaws.com"
@@ -92,6 +94,13 @@ def test_an_iterator_of_buffers_is_checked_and_not_used_up(listener):
             client.sendmsg(iter([PUT, b"body"]))  # as asyncio sends since Python 3.12
         client.sendmsg(iter([b"a", b"b"]))
         assert peer.recv(2) == b"ab"
+
+
+def test_a_test_server_can_have_amazons_host_name(monkeypatch):
+    monkeypatch.undo()  # the request goes to an address
+    options = {"domain": "s3.amazonaws.com", "bucket": "photos", "public_read": "photos"}
+    with zs3.start(**options) as server, GUARD.blocking():
+        assert visit(server, "/?list-type=2", headers={"Host": HOST}).status == 200
 
 
 def test_an_open_tls_connection_sends_nothing():
