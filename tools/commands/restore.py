@@ -31,6 +31,7 @@ FLAGS = {
     "--check": "download and verify everything, and write nothing",
     "--current-only": "leave out noncurrent versions and delete markers",
     "--configuration": "also copy policies, CORS rules, lifecycle rules and Object Lock settings",
+    "--saved-configuration": "like --configuration, but use what --mirror-configuration has saved",
     "--overwrite": "replace objects in the data directory that differ, unless they are newer",
     "--overwrite-newer": "like --overwrite, but also replace newer objects",
     "--no-tags": "don't read tags, for credentials that may not",
@@ -109,6 +110,9 @@ def parse_arguments(parser: argparse.ArgumentParser, arguments: list[str]) -> ar
         raise ValueError(f"--jobs must be between 1 and {MAX_JOBS}")
     if options.check and (options.dry_run or options.keep_mismatched):
         raise ValueError("--check cannot be used with --dry-run or --keep-mismatched")
+    if options.configuration and options.saved_configuration:
+        raise ValueError("give either --configuration or --saved-configuration")
+    options.configuration |= options.saved_configuration
     options.overwrite |= options.overwrite_newer
     options.current_only |= options.as_of is not None
     options.data_dir = zs3.read_option("data-dir", options.data_dir or None) or "data"

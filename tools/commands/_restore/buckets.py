@@ -69,7 +69,9 @@ class Restore:
         source = SourceBucket(self.client, bucket, self.options, self.report)
         keys = source.keys()
         first = list(itertools.islice(keys, 1))  # fails before anything is created
-        configuration = Configuration(source, self.report) if self.options.configuration else None
+        configuration = None
+        if self.options.configuration:
+            configuration = Configuration(source, self.report, self.options.saved_configuration)
         versioning = self._wanted_versioning(source, configuration)
         is_new = self.destination.settings(bucket) is None
         if self.options.writes:

@@ -1,7 +1,7 @@
 """Copy bucket configuration and Object Lock settings, for `zs3 restore --configuration`.
 
-If the mirror has saved the source's configuration in a bucket, that is used. The bucket's own
-configuration and locks then belong to the backup, and are ignored."""
+With --saved-configuration, they come from the objects that the mirror has saved. That is never
+guessed, because on any other server, a client could have written such objects."""
 
 from __future__ import annotations
 
@@ -38,6 +38,7 @@ from .source import SourceBucket
 
 Lock = dict[str, str]  # the stored headers RETENTION and LEGAL_HOLD, if a version has them
 STORED_RETENTION = re.compile(r"(GOVERNANCE|COMPLIANCE) \d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z")
+UNFINISHED = "unfinished"  # in place of a digest, while a setting is being stored
 MAX_SAVED_BYTES = 64 * 2**20
 
 
@@ -51,6 +52,11 @@ def server_settings() -> zs3.Settings:
 
 def put_configuration(store: zs3.Store, bucket: str, name: str, body: bytes) -> None:
     """Validate and store a document, as PUT /bucket?NAME does. Raises S3Error."""
+    if name == zs3.POLICY:  # PUT would reject a policy that is older than BlockPublicPolicy
+        text = body.decode().strip()
+        zs3.validate_policy(text, bucket, server_settings())
+        store.change(bucket, "", name, text)
+        return
     request = zs3.Request("PUT", f"/{bucket}", name, {}, server_settings())
     request.bucket = bucket
     request.query = {name: ""}
@@ -79,12 +85,12 @@ def is_stronger(name: str, new: str, old: str) -> bool:
 class Configuration:
     """The configuration of one bucket on the server. Methods raise one of FAILURES."""
 
-    def __init__(self, source: SourceBucket, report: Report) -> None:
+    def __init__(self, source: SourceBucket, report: Report, is_saved: bool) -> None:
         self._source = source
         self._report = report
         self.documents: dict[str, bytes] = {}  # by subresource; empty if it is not configured
-        first = next(source.client.scan(source.name, CONFIGURATION_PREFIX, page_items=1), None)
-        self._is_saved = first is not None
+        self._is_saved = is_saved
+        self._settled: set[str] = set()  # the documents that the local bucket agrees with
         for name in SAVED_NAMES if self._is_saved else CONFIGURATION_NAMES:
             try:
                 self.documents[name] = self._read_document(name)
@@ -180,45 +186,57 @@ class Configuration:
         except (KeyError, TypeError):
             raise ValueError("the locks that the mirror has saved are invalid") from None
         if objects[-1].id not in locks:
-            self._report.note(
-                f"The mirror had saved no lock for the newest version of some keys in"
-                f" {self._source.name}, so those versions are not locked."
-            )
+            name = f"{self._source.name}/{objects[0].key}"
+            self._report.fail(name, "the mirror has not saved the lock of its latest version")
         return locks
 
     # --- Applying ---
 
     def apply(self, destination: Destination, name: str, writes: bool) -> None:
         """Store one document, unless the bucket has a setting that no restore has made."""
-        bucket = self._source.name
         body = self.documents.get(name)
+        if body is None:
+            return
+        if name == zs3.POLICY and zs3.BLOCK not in self._settled and self._is_public(body):
+            raise ValueError("it is public, and Block Public Access could not be restored")
+        bucket = self._source.name
         settings = destination.settings(bucket)
         journal = destination.journal(bucket)
-        stored = (settings or {}).get(name, "")
-        if body is None or not (body or stored):
-            return
+        stored = (settings or {}).get(name, "").encode()
         # The digests show whether the server's document, or the local setting, has changed since.
-        digests = journal.digests if journal else {}
-        old_document, _, old_setting = digests.get(name, "").partition(" ")
-        is_ours = not stored or old_setting == digest(stored.encode())
-        if stored.encode() == body.strip() or (stored and is_ours and old_document == digest(body)):
-            return
-        if settings is not None and not (journal and is_ours):
-            if body:
-                reason = "the bucket exists with another setting, which a restore never changes"
-                self._report.fail(f"{bucket}?{name}", reason)
-            return
+        entry = (journal.digests if journal else {}).get(name, f"{digest(b'')} {digest(b'')}")
+        old_document, _, old_setting = entry.partition(" ")
+        is_ours = settings is None or bool(journal and old_setting in (digest(stored), UNFINISHED))
+        is_current = stored == body.strip() or (is_ours and old_document == digest(body))
+        if not is_current and is_ours:
+            self._store(destination, name, body, writes)
+        elif not is_current and body:
+            raise ValueError("the bucket has another setting, which a restore never changes")
+        self._settled.add(name)
+
+    def _is_public(self, policy: bytes) -> bool:
+        if not policy:
+            return False
+        statements = zs3.validate_policy(policy.decode(), self._source.name, server_settings())
+        return any(map(zs3.is_public, statements))
+
+    def _store(self, destination: Destination, name: str, body: bytes, writes: bool) -> None:
+        bucket = self._source.name
         if not writes:
             self._report.say(f"would configure: '{bucket}?{name}'")
-        elif body:
-            put_configuration(destination.store, bucket, name, body)
-            stored = destination.store.stat_bucket(bucket).settings.get(name, "")
-            entry = f"{digest(body)} {digest(stored.encode())}"
-            destination.update_journal(bucket, digests={**digests, name: entry})
-            self._report.say(f"configured: '{bucket}?{name}'")
-        elif name != LOCK_NAME:
-            destination.store.change(bucket, "", name, "")
-            self._report.say(f"removed, because the server no longer has it: '{bucket}?{name}'")
+        elif body or name != LOCK_NAME:  # Object Lock cannot be turned off
+            destination.note_digests(bucket, name, f" {UNFINISHED}")
+            applied = ""
+            try:
+                if body:
+                    put_configuration(destination.store, bucket, name, body)
+                else:
+                    destination.store.change(bucket, "", name, "")
+                applied = digest(body)
+            finally:
+                stored = destination.store.stat_bucket(bucket).settings.get(name, "")
+                destination.note_digests(bucket, name, f"{applied} {digest(stored.encode())}")
+            self._report.say(f"{'configured' if body else 'removed'}: '{bucket}?{name}'")
 
 
 def digest(body: bytes) -> str:

@@ -90,6 +90,11 @@ class Destination:
         if journal := self.journal(bucket):
             self.store.change(bucket, "", JOURNAL, journal._replace(**fields).text())
 
+    def note_digests(self, bucket: str, name: str, text: str) -> None:
+        """Record in an existing journal what a restore has done to one setting."""
+        if journal := self.journal(bucket):
+            self.update_journal(bucket, digests={**journal.digests, name: text})
+
     def scan(self, bucket: str) -> Iterator[zs3.Version]:
         """Yield all versions in a bucket, sorted by key and then newest first."""
         if self.versions.state(bucket):

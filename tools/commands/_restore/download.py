@@ -12,6 +12,7 @@ from typing import NamedTuple
 import zs3
 
 from ...extensions._shared.remote_server import (
+    EMPTY_MD5,
     RemoteError,
     RemoteServer,
     is_encrypted,
@@ -20,7 +21,6 @@ from ...extensions._shared.remote_server import (
     version_query,
 )
 
-EMPTY_MD5 = md5_of([]).hex()
 MD5_ETAG = re.compile(r"[0-9a-f]{32}")
 MULTIPART_ETAG = re.compile(r"[0-9a-f]{32}-([1-9]\d{0,4})")
 CHECKSUM_ALGORITHMS = ("SHA256", "SHA1", "CRC32", "CRC32C", "CRC64NVME")
@@ -205,5 +205,7 @@ class Downloader:
             return Download(etag, [], self._check_checksum())
         guessed = self._guess_part_sizes()
         is_verified = bool(guessed) or self._check_checksum()
-        checksums = {} if self._file is None else {"CRC32": self._checksum("CRC32")}
+        # A checksum of content that nothing has verified would vouch for it.
+        is_stored = is_verified and self._file is not None
+        checksums = {"CRC32": self._checksum("CRC32")} if is_stored else {}
         return Download(remote.etag, guessed, is_verified, checksums)

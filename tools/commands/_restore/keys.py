@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 import zs3
 
 from ...extensions._mirror.reserved_keys import LEGAL_HOLD, RETENTION
+from ...extensions._mirror.sync import comparable_date
 from ...extensions._shared.remote_server import FAILURES, md5_of
 from ...extensions._shared.uploader import has_same_metadata, tags_of
 from .._verify.files import State, check_file
@@ -257,9 +258,9 @@ class KeyJob:
         if not self.local or stored_origin(self.local[-1]) or self.is_plain_copy:
             return True
         latest = plan.newer[-1]
-        modified = self.local[-1].info.modified
+        modified = comparable_date(self.local[-1].info)
         if is_same(self.local[-1], latest) and not latest.is_marker:
-            modified = int(modified)  # it may be the original, and the server's date is rounded
+            modified = int(self.local[-1].info.modified)  # it may be the server's original
         is_newer = modified > latest.info.modified - self.source.client.clock_offset
         if self.options.overwrite_newer or not (is_newer or plan.is_conflict):
             return True

@@ -13,6 +13,7 @@ class Options(NamedTuple):
     as_of: float | None
     current_only: bool
     configuration: bool
+    saved_configuration: bool
     overwrite: bool
     overwrite_newer: bool
     no_tags: bool

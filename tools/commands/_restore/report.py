@@ -44,7 +44,7 @@ SUMMARY_LINES = {
 }
 NO_CONFIGURATION = (
     "Bucket policies, CORS rules, lifecycle rules and Object Lock settings were not restored."
-    " --configuration copies them."
+    " See --configuration and --saved-configuration."
 )
 
 

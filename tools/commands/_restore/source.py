@@ -11,13 +11,16 @@ from urllib.parse import quote, urlencode
 import zs3
 
 from ...extensions._mirror.reserved_keys import PROBE_KEY, is_reserved
-from ...extensions._shared.remote_server import GENERATION, RemoteError, RemoteServer
-from .download import EMPTY_MD5
+from ...extensions._shared.remote_server import EMPTY_MD5, GENERATION, RemoteError, RemoteServer
 from .history import with_distinct_dates
 from .options import Options
 from .report import Report
 
 HISTORY_PAGE_ITEMS = 50
+HAS_SAVED_CONFIGURATION = (
+    "The configuration and locks that a mirror has saved under .zs3-mirror/ were left out."
+    " --saved-configuration applies them."
+)
 CANNOT_LIST_VERSIONS = (
     "the server did not allow listing its versions, so only current objects were copied. Grant"
     " s3:ListBucketVersions and s3:GetObjectVersion, or use --current-only"
@@ -90,6 +93,8 @@ class SourceBucket:
         as_of = math.inf if self._options.as_of is None else self._options.as_of
         for key, group in itertools.groupby(listing, lambda version: version.key):
             if is_reserved(key):
+                if not self._options.saved_configuration:
+                    self._report.note(HAS_SAVED_CONFIGURATION)
                 continue
             versions = in_order(list(group))
             if PROBE_KEY.fullmatch(key) and not any(each.info.size for each in versions):
@@ -114,8 +119,9 @@ class SourceBucket:
         if found.headers.get(zs3.VERSION_ID, "null") != "null":
             self.has_shown_version_id = True
         if found.size == 0 and version.info.etag == EMPTY_MD5:
-            return replace(found, etag=EMPTY_MD5)  # MinIO encrypts the ETag of a folder marker
-        if version.info.etag and found.etag != version.info.etag:
+            return replace(found, etag=EMPTY_MD5)  # it needs no download, whatever its ETag
+        is_empty = found.etag == EMPTY_MD5 and not version.info.size
+        if version.info.etag and found.etag != version.info.etag and not is_empty:
             raise ValueError(
                 "the server returned another object than it listed; it may have changed"
             )

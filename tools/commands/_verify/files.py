@@ -19,7 +19,7 @@ from typing import NamedTuple
 import zs3
 from zs3 import os  # on Windows, this variant lets the server replace a file that is open here
 
-from ...extensions._shared.records import Record, find_record
+from .records import Record, find_record
 
 Blocks = Iterable[bytes | memoryview]
 DIGEST_ETAG = re.compile(r"[0-9a-f]{32}(-[1-9]\d*)?")  # an MD5, or the MD5 of the parts' MD5s

@@ -1,7 +1,7 @@
 """Save the source's bucket configuration and locks on the target, for --mirror-configuration.
 
-They become ordinary objects (see reserved_keys.py), which `zs3 restore --configuration` applies.
-Applying them to the target itself could lock the mirror out, or expire the backup."""
+They become ordinary objects (see reserved_keys.py), which `zs3 restore --saved-configuration`
+applies. Applying them to the target itself could lock the mirror out, or expire the backup."""
 
 from __future__ import annotations
 

@@ -9,8 +9,9 @@ Deletion 2 waits for write 1. But b is gone by now, so write 1 is held together 
 which waits for write 3. In this way, deletion 2 waits until c has arrived.
 
 A write that the target keeps rejecting must not hold deletions back forever. If the target can
-never store its object, it holds back only the deletion of the key from which it was copied. After
-MAX_HOLD_SECONDS, it holds back nothing.
+never store its object, it holds back only the deletion of its original: the key from which it was
+copied or, for a multipart upload, an object of the same size. An original waits even if it is in
+another bucket. After MAX_HOLD_SECONDS, a rejected write holds back nothing.
 
 This file is bookkeeping only. It uses no disk, network or lock, and it orders changes by their
 position in the queue, not by the clock."""
@@ -20,11 +21,12 @@ from __future__ import annotations
 import itertools
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from .reserved_keys import is_reserved
-from .sync import DELETION, TAGGING, Change
+from .sync import DELETION, RESYNC, TAGGING, Change
 
 MAX_HOLD_SECONDS = 7 * 86_400.0
 CONVINCING_REJECTIONS = 5  # in a row; fewer could be an accident
@@ -62,6 +64,8 @@ class DeletionOrder:
         self._positions: dict[str, int] = {}  # by name, of all known entries
         self._unread: set[str] = set()  # any of them may be a write
         self._writes: dict[str, Write] = {}
+        self._deletions: dict[str, Place] = {}
+        self._deleted_keys: Counter[Place] = Counter()  # how often each is among _deletions
         self.holds: dict[Place, Hold] = {}
         self.held_names: set[str] = set()
 
@@ -82,12 +86,20 @@ class DeletionOrder:
         for hold in open_holds:
             hold.until = next(self._numbers)
 
+    def note_found(self, name: str) -> None:
+        """Learn of an entry for a write that a resync has found. It may precede any deletion."""
+        self._positions[name] = 0
+        self._unread.add(name)
+
     def note_change(self, name: str, change: Change) -> None:
         """Learn what an entry says. An entry that no listing showed comes before all others."""
         self._positions.setdefault(name, 0)
         self._unread.discard(name)
         if change.key and change.kind not in (DELETION, TAGGING) and not is_reserved(change.key):
             self._writes.setdefault(name, Write(change))
+        elif change.kind == DELETION and name not in self._deletions:
+            self._deletions[name] = change.bucket, change.key
+            self._deleted_keys[change.bucket, change.key] += 1
 
     def note_rejection(self, name: str, is_permanent: bool) -> None:
         """Learn that the target has rejected an entry, perhaps for a reason that cannot pass."""
@@ -105,6 +117,29 @@ class DeletionOrder:
         self._positions.pop(name, None)
         self._unread.discard(name)
         self._writes.pop(name, None)
+        if place := self._deletions.pop(name, None):
+            self._deleted_keys[place] -= 1
+            if not self._deleted_keys[place]:
+                del self._deleted_keys[place]
+
+    def has_deletion(self, place: Place) -> bool:
+        """Return whether a deletion of a key is queued."""
+        return place in self._deleted_keys
+
+    def is_renamed(self, place: Place) -> bool:
+        """Return whether the target's object for a deleted key still stands in for an unsent copy.
+
+        A new object under that key must then wait too, as after the rotation of a log. It waits
+        only for copies before its key's first write, so two keys cannot wait for each other."""
+        first_write = math.inf
+        first_copy = math.inf
+        for name, write in self._awaited_writes():
+            change = write.change
+            if (change.bucket, change.key) == place and change.kind != RESYNC:
+                first_write = min(first_write, self._positions[name])
+            elif change.copied_from == "/".join(place) and not write.is_unstorable:
+                first_copy = min(first_copy, self._positions[name])
+        return first_copy < first_write
 
     def hold(self, place: Place, changes: Mapping[str, Change]) -> None:
         """Hold the changes of a key that has no object."""
@@ -118,30 +153,45 @@ class DeletionOrder:
         """End the hold on a key."""
         self.held_names.difference_update(self.holds.pop(place).changes)
 
+    def _awaited_writes(self) -> Iterator[tuple[str, Write]]:
+        """Yield the writes of existing objects for which deletions still wait."""
+        changes = [write.change for write in self._writes.values()]
+        queued = {(change.bucket, change.key) for change in changes if change.kind != RESYNC}
+        for name, write in self._writes.items():
+            change = write.change
+            # If a resync finds a write that is also queued, the queue knows its real position.
+            is_repeated = change.kind == RESYNC and (change.bucket, change.key) in queued
+            if not (is_repeated or name in self.held_names or write.is_overdue()):
+                yield name, write
+
     def find_ready(self, is_compared: Callable[[Change], bool]) -> list[Place]:
         """Return the held keys that may be deleted now, oldest first.
 
         is_compared(change) says whether a resync has sent the earlier writes that no queue has."""
         first_unread = min((self._positions[name] for name in self._unread), default=math.inf)
         limits: dict[str, float] = {}  # by bucket: the position of the first unsent write
-        originals: set[str] = set()  # the keys from which unsent objects were copied
+        originals: dict[str | int, float] = {}  # the same, by the original's name or size
 
         def wait_for(name: str, blocks_bucket: bool) -> None:
             change = self._writes[name].change
-            originals.add(change.copied_from)
+            position = self._positions[name]
+            for original in (change.copied_from, change.size):
+                if original:
+                    originals[original] = min(originals.get(original, math.inf), position)
             if blocks_bucket:
-                limit = limits.get(change.bucket, math.inf)
-                limits[change.bucket] = min(limit, self._positions[name])
+                limits[change.bucket] = min(limits.get(change.bucket, math.inf), position)
 
-        for name, write in self._writes.items():
-            if name not in self.held_names and not write.is_overdue():
-                wait_for(name, blocks_bucket=not write.is_unstorable)
+        for name, write in self._awaited_writes():
+            wait_for(name, blocks_bucket=not write.is_unstorable)
         ready = []
         # The latest come first, because the writes in a hold that stays can block earlier holds.
         for place, hold in sorted(self.holds.items(), key=lambda item: -item[1].until):
             is_early = hold.until >= min(first_unread, limits.get(place[0], math.inf))
             is_early = is_early or not all(map(is_compared, hold.changes.values()))
-            if is_early or "/".join(place) in originals:
+            marks: list[str | int] = [change.size for change in hold.changes.values()]
+            marks.append("/".join(place))
+            is_original = any(hold.until > originals.get(mark, math.inf) for mark in marks)
+            if is_early or is_original:
                 for name in hold.changes.keys() & self._writes.keys():
                     wait_for(name, blocks_bucket=is_early)
             else:

@@ -10,14 +10,15 @@ from __future__ import annotations
 
 import re
 
-from zs3 import sha256_hex
+from zs3 import BLOCK, POLICY, sha256_hex
 
 CONFIGURATION_PREFIX = ".zs3-mirror/configuration/"
 LOCKS_PREFIX = ".zs3-mirror/locks/"
+LOCKS_KEY = re.compile(re.escape(LOCKS_PREFIX) + "[0-9a-f]{64}")
 VERSIONING_NAME = "versioning"  # its object has only the state, such as Enabled
 LOCK_NAME = "object-lock"
 # The subresources of a bucket that are saved and restored, in the order in which they are applied.
-CONFIGURATION_NAMES = (LOCK_NAME, "cors", "lifecycle", "website", "policy", "publicAccessBlock")
+CONFIGURATION_NAMES = (LOCK_NAME, "cors", "lifecycle", "website", BLOCK, POLICY)
 SAVED_NAMES = (*CONFIGURATION_NAMES, VERSIONING_NAME)
 # The stored headers of the object-lock extension. The retention is a mode, a space and a date.
 RETENTION = "x-amz-object-lock-mode"
@@ -26,9 +27,14 @@ PROBE_PREFIX = "zs3-probe-"
 PROBE_KEY = re.compile(rf"[/ ]?{PROBE_PREFIX}[0-9a-f]{{16}}(//?x|\\x|/| |e\u0301|\u00e9)?")
 
 
+def is_configuration_key(key: str) -> bool:
+    """Return whether a key is one under which the mirror saves a bucket's configuration."""
+    return key.startswith(CONFIGURATION_PREFIX) and key[len(CONFIGURATION_PREFIX) :] in SAVED_NAMES
+
+
 def is_reserved(key: str) -> bool:
     """Return whether a key is one under which the mirror saves configuration or locks."""
-    return key.startswith((CONFIGURATION_PREFIX, LOCKS_PREFIX))
+    return is_configuration_key(key) or bool(LOCKS_KEY.fullmatch(key))
 
 
 def locks_key(key: str) -> str:

@@ -10,8 +10,7 @@ The target may hold the only copy of an object, so there are two levels of trust
   source's object was written after this data directory began to mirror to this target (see
   Pairing), and after the target's object. Any other difference is reported and left alone.
 
-A file that another application has edited is no client's change. If the file was only truncated, it
-is reported as a difference. Otherwise, a client's upload that it replaces is kept in .replaced.
+A file that another application has edited is no client's change: see edits.py.
 
 Versions and buckets are never deleted on the target."""
 
@@ -30,14 +29,10 @@ from typing import Any, NamedTuple
 from urllib.parse import quote, urlencode
 
 from zs3 import (
-    FOUND,
-    LOG,
     NO_RECORD,
     TAGS,
     Content,
-    FileContent,
     ObjectInfo,
-    PortableFiles,
     S3Error,
     Settings,
     Store,
@@ -48,18 +43,21 @@ from zs3 import (
     versions_in,
 )
 
-from .._shared.records import find_record
 from .._shared.remote_server import RemoteError
-from .._shared.replaced_files import ReplacedFiles
 from .._shared.uploader import has_same_metadata, tags_of
 from .configuration import configuration_document, locks_document, save_document
-from .reserved_keys import CONFIGURATION_PREFIX, locks_key
+from .edits import Edit, is_truncated
+from .reserved_keys import is_configuration_key, locks_key
 from .target import Target, UnsafeKeyError
 
 HISTORY_SECONDS = 10.0  # how far before a change its key's versions are compared; dates are coarse
 COMPLETE_LISTERS = ("AmazonS3", "zs3")  # the Server headers of targets that list every key
 CONTEXT_VERSIONS = 10  # older versions that are matched too, to tell equal versions apart
 MAX_TAGS = 10  # S3 "Object tagging"
+
+# The target dates an object when it arrives, which can be after a client has replaced it on the
+# source. The replacement then gets this stored header: a time after that arrival.
+NEWER_THAN = "zs3-newer-than"
 
 # The kinds of changes. A creation is a write to a key that had no object.
 WRITE = "write"
@@ -80,6 +78,7 @@ class Change(NamedTuple):
     version: str = ""  # the ID of the version that was written or tagged
     expired: str = ""  # the fingerprint of an object that a lifecycle rule deleted
     copied_from: str = ""  # the BUCKET/KEY that CopyObject read
+    size: int = 0  # of a deleted object, or of a multipart upload, whose parts may be copies
     # These two come from the queue entry, and are not part of the message.
     queued: float = math.inf
     is_confirmed: bool = True
@@ -87,9 +86,8 @@ class Change(NamedTuple):
     def message(self) -> dict[str, Any]:
         """Return the change as a message for the queue."""
         message = {name: getattr(self, name) for name in STORED_FIELDS}
-        if self.copied_from:
-            message["copied_from"] = self.copied_from
-        return message
+        optional = {"copied_from": self.copied_from, "size": self.size}
+        return message | {name: value for name, value in optional.items() if value}
 
 
 class Outcome(enum.Enum):
@@ -100,6 +98,11 @@ class Outcome(enum.Enum):
     DIFFERENT = enum.auto()  # the target's object differs, and must not be replaced
     HELD = enum.auto()  # the key has no object, and its deletion must wait: see deletions.py
     REJECTED = enum.auto()  # the key's changes were set aside, to be retried
+
+
+def comparable_date(local: ObjectInfo) -> float:
+    """Return the date that shows whether a local object is newer than an object on the target."""
+    return max(local.modified, float(local.headers.get(NEWER_THAN, 0)))
 
 
 def fingerprint(info: ObjectInfo) -> str:
@@ -184,7 +187,7 @@ class Replicator:
         bucket = changes[0].bucket
         key = changes[0].key
         is_by_client = any(change.kind != RESYNC for change in changes)
-        if key.startswith(CONFIGURATION_PREFIX) and not self._has_object(bucket, key):
+        if is_configuration_key(key) and not self._has_object(bucket, key):
             return self._save(configuration_document, bucket, key, key, changes)
         if key and is_by_client and not may_delete and not self._has_object(bucket, key):
             return Outcome.HELD
@@ -250,7 +253,7 @@ class Replicator:
 
     def may_replace(self, local: ObjectInfo, remote: ObjectInfo) -> bool:
         """Return whether an object may replace the target's object without a client's change."""
-        return self.is_ours(local) and int(local.modified) > remote.modified
+        return self.is_ours(local) and int(comparable_date(local)) > remote.modified
 
 
 class KeyJob:
@@ -263,6 +266,8 @@ class KeyJob:
         self.key = changes[0].key
         self.changes = changes
         self.may_delete = may_delete
+        root = replicator.settings.options["data_dir"]
+        self.edit = Edit(self.target, root, self.bucket, self.key)
         # Listings can hide a key, or be out of date, so every decision rests on this response.
         self.current = self.target.current(self.bucket, self.key)
         self.remote = self.current.info if self.current and not self.current.is_marker else None
@@ -315,6 +320,8 @@ class KeyJob:
             return self._send_absence()
         local, content = found
         with contextlib.closing(content):
+            if self.is_exact and not local.etag.endswith(NO_RECORD):
+                self.edit.forget()
             remote = self.remote
             if remote is None:
                 if self.current and not (self.is_exact or self.replicator.is_ours(local)):
@@ -334,53 +341,38 @@ class KeyJob:
                     return self._send_tags(local, remote)
                 local = self._with_remote_tags(local)
             if remote and local.etag.endswith(NO_RECORD):
-                if self._is_truncated(local, content, remote):
-                    return Outcome.DIFFERENT
-                self._keep_upload(content, remote)
-            self.target.upload(self.bucket, local, content)
-        self._check_for_race(local)
+                return self._send_edit(local, content, remote)
+            self._upload(local, content)
         return Outcome.SENT
 
     def _is_truncated(self, local: ObjectInfo, content: Content, remote: ObjectInfo) -> bool:
-        """Return whether a file is just the beginning of the target's object, or is empty."""
-        if self.replicator.overwrites or local.size >= remote.size:
+        if self.replicator.overwrites or not local.etag.endswith(NO_RECORD):
             return False
-        start = 0
-        with contextlib.closing(self.target.download(self.bucket, remote)) as blocks:
-            for block in blocks:
-                own = b"".join(content.chunks(start, len(block)))
-                if not block.startswith(own):
-                    return False
-                if len(own) < len(block):
-                    break
-                start += len(block)
-        return True
+        return is_truncated(self.target, self.bucket, local.size, content, remote)
 
-    def _keep_upload(self, content: Content, remote: ObjectInfo) -> None:
-        """If a file was edited after a client uploaded it, download the upload's last copy."""
-        files = self.replicator.store.local_files
-        if not (isinstance(files, PortableFiles) and isinstance(content, FileContent)):
-            return
+    def _send_edit(self, local: ObjectInfo, content: Content, remote: ObjectInfo) -> Outcome:
+        """Replace the target's object with a file that another application has written."""
+        if self._is_truncated(local, content, remote):
+            return Outcome.DIFFERENT
+        self.edit.save_copy(remote, is_after_upload=self.is_exact)
+        self._upload(local, content)
+        self.edit.note_sent()
+        return Outcome.SENT
+
+    def _upload(self, local: ObjectInfo, content: Content) -> None:
         try:
-            record = find_record(files, (self.bucket, self.key), content)
-        except ValueError:
-            is_upload = True  # the record is corrupted, so perhaps the file is corrupted too
-        else:
-            is_upload = record is not None and self._may_be_upload(record.info, remote)
-        if is_upload:
-            blocks = self.target.download(self.bucket, remote)
-            path = ReplacedFiles(files.root).keep_content(blocks, self.bucket, self.key)
-            text = "mirror: another application has changed %r; its previous content is now in %r"
-            LOG.warning(text, f"{self.bucket}/{self.key}", path)
+            self.target.upload(self.bucket, local, content)
+        finally:  # the object may have arrived although the response has not
+            self._mark_if_overtaken(local)
+        self._check_for_race(local)
 
-    def _may_be_upload(self, recorded: ObjectInfo, remote: ObjectInfo) -> bool:
-        """Return whether the target's object may be the upload that a file's record describes."""
-        if recorded.etag.endswith(NO_RECORD):
-            # A change of tags has overwritten the record, or a lifecycle rule has added it.
-            return FOUND not in recorded.headers
-        if self.target.can_compare_etags(self.bucket, recorded, remote):
-            return recorded.etag == remote.etag
-        return recorded.size == remote.size
+    def _mark_if_overtaken(self, sent: ObjectInfo) -> None:
+        """If the key has a later object than the one just sent, record that. See NEWER_THAN."""
+        store = self.replicator.store
+        now = existing(store.stat_object, self.bucket, self.key) if store.local_files else None
+        if now and now.modified > sent.modified and not now.etag.endswith(NO_RECORD):
+            with contextlib.suppress(OSError, S3Error):  # a read-only disk must not stop the mirror
+                store.change(self.bucket, self.key, NEWER_THAN, str(int(time.time()) + 1))
 
     def _send_absence(self) -> Outcome:
         """Delete the target's object, if the key was deleted. A lost file deletes nothing."""
@@ -454,6 +446,12 @@ class KeyJob:
         """Send the versions that the target lacks, oldest first."""
         if self._must_wait(latest):
             return Outcome.HELD
+        is_edited = not latest.is_marker and latest.info.etag.endswith(NO_RECORD)
+        if is_edited and self.remote and not self.is_exact:
+            info, content = self.replicator.store.open_object(self.bucket, self.key)
+            with contextlib.closing(content):
+                if self._is_truncated(info, content, self.remote):
+                    return Outcome.DIFFERENT
         if self._is_only_new_version(versions, latest):
             self._send_version(versions, latest)
             return Outcome.SENT
@@ -588,5 +586,4 @@ class KeyJob:
         if found := existing(store.open_object, self.bucket, self.key):
             info, content = found
             with contextlib.closing(content):
-                self.target.upload(self.bucket, info, content)
-            self._check_for_race(info)
+                self._upload(info, content)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 import math
+import mmap
 import queue
 import threading
 import time
@@ -37,6 +38,7 @@ MAX_LOADED = 2000  # queued changes in memory
 MAX_RESYNC_KEYS = 256  # keys that a resync has found and that wait in memory
 MAX_DIFFERENT_KEYS = 1000  # whose names are remembered
 SHOWN_KEYS = 10
+RESYNC_SUFFIX_CHARS = 24  # longer than the suffix of other file names
 POLL_SECONDS = 0.1
 MAX_OUTAGE_PAUSE_SECONDS = 10.0
 FIRST_RETRY_SECONDS = 1.0  # of a rejected change or a failed resync; it doubles each time
@@ -47,10 +49,34 @@ CLOCKS_DIFFER = "the clocks of this machine and the target differ too much"
 ENTRIES_PER_SECOND = 10_000  # a pass over this many entries is followed by a second's rest
 
 
+class RoutineResyncs:
+    """The state of the hourly resyncs. It is not on disk, so that an idle disk can sleep.
+
+    Create it before the server starts its worker processes, which then share it."""
+
+    def __init__(self) -> None:
+        self._numbers = memoryview(mmap.mmap(-1, 16)).cast("d")
+
+    @property
+    def is_running(self) -> bool:
+        return bool(self._numbers[0])
+
+    @property
+    def last_finished(self) -> float:
+        return self._numbers[1]
+
+    def set_running(self, is_running: bool) -> None:
+        self._numbers[0] = float(is_running)
+
+    def note_finished(self) -> None:
+        self._numbers[1] = time.time()
+
+
 class Queues:
     """The mirror's files in a data directory. The names are those of earlier releases."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, routine: RoutineResyncs) -> None:
+        self.routine = routine
         self.directory = f"{settings.options['data_dir']}/.mirror"
         self.waiting = DurableQueue(settings, "mirror/notes")
         self.rejected = DurableQueue(settings, "mirror/refused")
@@ -82,7 +108,12 @@ def shown(place: Place) -> str:
 
 def resync_suffix(place: Place) -> str:
     """Return the end of the file name for a rejected key that a resync has found."""
-    return hashlib.sha256("/".join(place).encode()).hexdigest()[:24]
+    return hashlib.sha256("/".join(place).encode()).hexdigest()[:RESYNC_SUFFIX_CHARS]
+
+
+def is_found_by_resync(name: str) -> bool:
+    """Return whether a file name ends with a resync_suffix()."""
+    return len(name.partition("-")[2]) == RESYNC_SUFFIX_CHARS
 
 
 def describe_outage(error: BaseException) -> str:
@@ -225,10 +256,11 @@ class Worker:
     def _publish(self) -> None:
         """Make the state readable for all workers."""
         with self._lock:
+            self.queues.routine.set_running(self._is_resyncing)
             examples = sorted(self._different)[:SHOWN_KEYS]
             fields = {
                 "online": self._online,
-                "resyncing": self._is_resyncing or not self._is_resync_complete,
+                "resyncing": not self._is_resync_complete,
                 "differences": len(self._different) + self._more_different,
                 "different_keys": [shown(place)[:200] for place in examples],
                 "held_deletions": len(self._held),
@@ -334,6 +366,8 @@ class Worker:
             found = [name for name in self.queues.waiting.settled_names() if name not in known]
             rejected = [] if self._has_read_queue else self.queues.rejected.names()
             with self._lock:
+                for name in filter(is_found_by_resync, rejected):
+                    self._order.note_found(name)
                 self._order.note_listing(sorted(found + rejected), open_holds)
             self._unread = iter(found)
             names += itertools.islice(self._unread, room - len(names))
@@ -413,6 +447,13 @@ class Worker:
             for resync in (self._resync, self._good_resync)
         )
 
+    def _is_renamed(self, place: Place) -> bool:
+        """Return whether a key has a new object that must wait for the copy of its old object."""
+        if not (self._order.has_deletion(place) and existing(self.store.stat_object, *place)):
+            return False
+        with self._lock:
+            return self._order.is_renamed(place)
+
     # --- Sending ---
 
     def _keep_sending(self, ready: queue.SimpleQueue[Place]) -> None:
@@ -437,7 +478,9 @@ class Worker:
             self._lanes[place] = []
         outcome = None
         try:
-            if self._online:
+            if self._is_renamed(place):
+                outcome = Outcome.UNCHANGED  # its changes stay queued, and are loaded again
+            elif self._online:
                 outcome = self._attempt(place, tasks)
         except Exception as error:  # the changes stay queued
             self._record_fault(error)
@@ -647,15 +690,19 @@ class Worker:
         if resync.errors:
             return
         self._checks_tags = self._more_different > 0
-        state.update(
-            lambda old: {"unqueued": None} if old.get("unqueued") == resync.unqueued else {}
-        )
-        state.set(resync_error="")
+        stored = state.read()
+        if stored.get("unqueued") or stored.get("resync_error"):
+            state.update(
+                lambda old: {"unqueued": None} if old.get("unqueued") == resync.unqueued else {}
+            )
+            state.set(resync_error="")
         if resync.rejected:
             self._waits_for_rejected = True
             LOG.warning("mirror: resync incomplete: %d keys could not be sent", resync.rejected)
             return
-        state.set(last_resync=time.time())
+        if resync.sent or not self.queues.routine.last_finished:
+            state.set(last_resync=time.time())
+        self.queues.routine.note_finished()
         LOG.info(
             "mirror: resync finished: compared %d keys, sent %d, %d differ, %d only on the target",
             resync.compared,

@@ -50,6 +50,7 @@ MAX_RESPONSE_BYTES = 32 * 2**20  # of an XML response
 DOWNLOAD_BLOCK_BYTES = 256 * 2**10
 MAX_MESSAGE_CHARS = 300
 PAGE_ITEMS = 1000
+EMPTY_MD5 = "d41d8cd98f00b204e9800998ecf8427e"
 GENERATION = "generation "  # begins the version IDs of Google Cloud Storage, which are numbers
 ACCEPT_GZIP = {"accept-encoding": "gzip"}
 
@@ -302,7 +303,10 @@ def object_info(key: str, headers: dict[str, str]) -> ObjectInfo:
     if modified is None:
         raise ValueError("the server's response has no valid Last-Modified header")
     etag = parse_etag(headers.get("etag", ""))
-    return ObjectInfo(key, int(headers.get("content-length", 0)), etag, modified, headers)
+    size = int(headers.get("content-length", 0))
+    if key.endswith("/") and not size and len(etag) > len(EMPTY_MD5):
+        etag = EMPTY_MD5  # MinIO leaves the ETag of a folder marker encrypted, except in listings
+    return ObjectInfo(key, size, etag, modified, headers)
 
 
 def parse_date(text: str) -> float:

@@ -21,8 +21,10 @@ from urllib.request import Request, urlopen
 
 import pytest
 
+from support.backups import files_in
 from support.checksums import md5_hex
 from support.client import Client
+from support.corruption import flip_bit, keeping_times
 from support.mirrors import (
     ENABLED,
     EXPIRED,
@@ -58,7 +60,7 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
 # --- What is sent ---------------------------------------------------------------------------------
 
 
-def test_each_kind_of_change_reaches_the_mirror(pair: Pair) -> None:
+def test_each_kind_of_change_reaches_the_target(pair: Pair) -> None:
     pair.start_first("--workers=2")
     s3, other = pair.here, {"x-amz-metadata-directive": "REPLACE", "x-amz-meta-by": "copy"}
     for key in ["a", *AWKWARD_KEYS, "gone", "tagged", "untagged"]:
@@ -89,7 +91,9 @@ def test_an_object_too_large_for_a_PUT_is_sent_in_parts(pair: Pair, size: int, p
     assert answer.body == data and answer.etag[33:] == (parts or '"')
 
 
-def test_metadata_of_a_form_can_end_with_a_space_or_be_too_long_to_encode(pair: Pair) -> None:
+def test_metadata_of_a_presigned_POST_can_end_with_a_space_or_be_too_long_to_encode(
+    pair: Pair,
+) -> None:
     pair.start_first()
     pair.here.on_bucket(
         "PUT",
@@ -116,23 +120,23 @@ def test_metadata_of_a_form_can_end_with_a_space_or_be_too_long_to_encode(pair: 
     assert objects(pair.there) == objects(pair.here)
 
 
-def test_parts_that_S3_refuses_are_joined(pair: Pair) -> None:
+def test_parts_below_the_minimum_size_of_S3_are_joined(pair: Pair) -> None:
     pair.start_first("--min-part-size=1")
     pair.here.multipart("k", [b"1", b"2"]).ok()
     pair.settle()
     assert pair.there.get("k").body == b"12"
 
 
-@pytest.mark.parametrize("is_away", [False, True])
-def test_versions_arrive_in_order_with_their_tags(pair: Pair, is_away: bool) -> None:
-    pair.line.port *= not is_away
+@pytest.mark.parametrize("is_offline", [False, True])
+def test_versions_arrive_in_order_with_their_tags(pair: Pair, is_offline: bool) -> None:
+    pair.line.port *= not is_offline
     pair.start_first()
     s3, bodies = pair.here, [b"0", b"1", b"1", None, b"2", b"1", None, b"3"]
     for number, body in enumerate(bodies):
         (s3.put("k", body) if body else s3.delete("k")).ok()
         if number == 0:
             s3.on_bucket("PUT", "versioning", ENABLED).ok()
-        if not is_away:
+        if not is_offline:
             pair.settle()
     tag(s3, "k", "old", versionId="null").ok()
     pair.line.port = pair.second.port
@@ -142,7 +146,7 @@ def test_versions_arrive_in_order_with_their_tags(pair: Pair, is_away: bool) -> 
     assert shown(pair.there, "k", {"versionId": oldest})[3] == ["old"]
 
 
-def test_tags_of_many_versions_need_no_list_for_each(pair: Pair) -> None:
+def test_tagging_many_versions_does_not_list_them_for_each_change(pair: Pair) -> None:
     """Otherwise, the time to catch up grows with the square of their number."""
     pair.start_first()
     s3 = pair.here
@@ -160,7 +164,7 @@ def test_tags_of_many_versions_need_no_list_for_each(pair: Pair) -> None:
     assert [shown(pair.there, "k", {"versionId": copy})[3][0] for copy in copies] == [*"0123456789"]
 
 
-def test_versions_are_enabled_again_there(pair: Pair) -> None:
+def test_versioning_is_enabled_again_if_the_target_suspends_it(pair: Pair) -> None:
     """A server with --bucket has the bucket after the loss of its disk, but no versions."""
     pair.start_first(BUCKET_CHECK_SECONDS=0.0)
     pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
@@ -175,7 +179,7 @@ def test_versions_are_enabled_again_there(pair: Pair) -> None:
     )
 
 
-def test_a_marker_that_the_mirror_has_left_out_is_not_sent_later(pair: Pair) -> None:
+def test_a_delete_marker_that_the_target_has_left_out_is_not_sent_later(pair: Pair) -> None:
     """MinIO adds no delete marker after another one."""
     pair.start_first()
     pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
@@ -189,7 +193,7 @@ def test_a_marker_that_the_mirror_has_left_out_is_not_sent_later(pair: Pair) -> 
     assert history(pair.there, "k") == [b"", None, b""]
 
 
-def test_a_version_that_is_deleted_for_good_stays_there(pair: Pair) -> None:
+def test_a_permanently_deleted_version_stays_on_the_target(pair: Pair) -> None:
     pair.start_first()
     s3 = pair.here
     s3.on_bucket("PUT", "versioning", ENABLED).ok()
@@ -226,7 +230,7 @@ def test_changes_wait_during_an_outage_and_a_restart(pair: Pair) -> None:
 
 
 @pytest.mark.slow
-def test_buckets_that_existed_before_are_completed(pair: Pair) -> None:
+def test_a_resync_sends_the_changes_made_while_the_extension_was_off(pair: Pair) -> None:
     pair.start_first()
     for key in ("same", "changed", "metadata", "tags"):
         pair.here.put(key, b"1").ok()
@@ -255,7 +259,7 @@ def test_buckets_that_existed_before_are_completed(pair: Pair) -> None:
 
 
 @pytest.mark.slow
-def test_lists_of_several_pages_are_compared(pair: Pair) -> None:
+def test_listings_of_several_pages_are_compared(pair: Pair) -> None:
     pair.second.stop()
     pair.second, pair.there = pair.serve("second", prelude=CHANGED.format("zs3.MAX_PAGE_ITEMS = 2"))
     pair.line.port = pair.second.port
@@ -274,7 +278,7 @@ def test_lists_of_several_pages_are_compared(pair: Pair) -> None:
         assert not [line for line in pair.second.lines[before:] if " /photos/" in line]
 
 
-def test_a_mirror_that_has_lost_its_disk_is_filled_again(pair: Pair) -> None:
+def test_a_target_that_has_lost_its_disk_is_filled_again(pair: Pair) -> None:
     pair.start_first()
     pair.here.put("old", b"1").ok()
     pair.settle()
@@ -302,7 +306,9 @@ def test_writes_beyond_a_full_queue_are_left_to_a_resync(pair: Pair) -> None:
 
 @pytest.mark.parametrize("seconds", [-600, 600])
 @pytest.mark.slow
-def test_the_clock_of_the_mirror_can_differ(pair: Pair, seconds: int) -> None:
+def test_versions_are_sent_once_if_the_clock_of_the_target_differs(
+    pair: Pair, seconds: int
+) -> None:
     pair.second.stop()
     pair.second, pair.there = pair.serve(
         "second",
@@ -323,7 +329,7 @@ time.time_ns, time.time = lambda: now() + {seconds} * 10**9, lambda: now() / 1e9
     assert history(pair.there, "k") == [b"1", b"2", b"3"]
 
 
-def test_a_file_of_another_program_is_found_and_sent_once(pair: Pair) -> None:
+def test_a_file_of_another_application_is_found_and_sent_once(pair: Pair) -> None:
     pair.start_first(RESYNC_SECONDS=0.0)
     (pair.folder / "first/photos/copied.txt").write_bytes(b"x")
     wait_until(lambda: pair.there.head("copied.txt").status == 200)
@@ -336,7 +342,7 @@ def test_a_file_of_another_program_is_found_and_sent_once(pair: Pair) -> None:
 # --- What is never destroyed ----------------------------------------------------------------------
 
 
-def test_an_empty_disk_deletes_nothing_there(pair: Pair) -> None:
+def test_an_empty_disk_deletes_nothing_on_the_target(pair: Pair) -> None:
     pair.start_first()
     for key in "abc":
         pair.here.put(key, b"only copy").ok()
@@ -351,7 +357,7 @@ def test_an_empty_disk_deletes_nothing_there(pair: Pair) -> None:
     assert pair.there.keys() == ["a", "b", "c"]
 
 
-def test_a_lost_file_is_not_deleted_there(pair: Pair) -> None:
+def test_a_lost_file_is_not_deleted_on_the_target(pair: Pair) -> None:
     pair.start_first()
     pair.here.put("k", b"1").ok()
     pair.settle()
@@ -363,7 +369,7 @@ def test_a_lost_file_is_not_deleted_there(pair: Pair) -> None:
     assert pair.there.get("k").body == b"1"
 
 
-def test_an_old_backup_replaces_nothing_newer_there(pair: Pair) -> None:
+def test_an_old_backup_replaces_nothing_newer_on_the_target(pair: Pair) -> None:
     pair.start_first()
     pair.here.put("k", b"1").ok()
     pair.settle()
@@ -379,7 +385,9 @@ def test_an_old_backup_replaces_nothing_newer_there(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("has_versions", [False, True])
-def test_a_rule_deletes_nothing_newer_there(pair: Pair, has_versions: bool) -> None:
+def test_a_lifecycle_rule_deletes_nothing_newer_on_the_target(
+    pair: Pair, has_versions: bool
+) -> None:
     pair.start_first(code=OFTEN)
     if has_versions:
         pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
@@ -413,7 +421,7 @@ def test_expirations_that_version_1_6_0_has_queued_are_sent(pair: Pair) -> None:
     assert pair.there.keys() == ["newer"]
 
 
-def test_a_rule_keeps_a_newer_object_in_parts_of_the_same_size(pair: Pair) -> None:
+def test_a_lifecycle_rule_keeps_a_newer_multipart_object_of_the_same_size(pair: Pair) -> None:
     pair.start_first(code=OFTEN)
     pair.here.put("k", b"1").ok()
     pair.settle()
@@ -424,7 +432,7 @@ def test_a_rule_keeps_a_newer_object_in_parts_of_the_same_size(pair: Pair) -> No
     assert pair.there.get("k").body == b"2"
 
 
-def test_a_resync_hides_nothing_newer_there_by_a_delete_marker(pair: Pair) -> None:
+def test_a_resync_hides_nothing_newer_on_the_target_with_a_delete_marker(pair: Pair) -> None:
     pair.there.on_bucket("PUT").ok()
     pair.there.put("k", b"22").ok()  # as if the first disk were an old backup
     os.utime(pair.folder / "second/photos/k", (0, time.time() - 60))
@@ -438,7 +446,7 @@ def test_a_resync_hides_nothing_newer_there_by_a_delete_marker(pair: Pair) -> No
     assert pair.there.get("k").body == b"22"
 
 
-def test_a_damaged_file_does_not_replace_its_copy(pair: Pair) -> None:
+def test_a_corrupted_file_does_not_replace_its_copy(pair: Pair) -> None:
     pair.start_first()
     pair.here.put("k", b"1").ok()
     pair.settle()
@@ -452,7 +460,70 @@ def test_a_damaged_file_does_not_replace_its_copy(pair: Pair) -> None:
     assert pair.there.get("k").body == b"1"
 
 
-def test_a_server_that_is_its_own_mirror_comes_to_rest(pair: Pair) -> None:
+@pytest.mark.parametrize("first_part", [1, 5 * MIB])
+def test_a_corrupted_multipart_object_is_not_sent(pair: Pair, first_part: int) -> None:
+    pair.line.port = 0
+    pair.start_first("--min-part-size=1")
+    pair.here.multipart("k", [b"1" * first_part, b"2"]).ok()
+    flip_bit(pair.folder / "first/photos/k")
+    pair.line.port = pair.second.port
+    pair.first.wait_for_line("cannot replicate 'photos/k'.*corrupted")
+    assert not pair.there.keys()
+
+
+def test_a_write_replaces_a_copy_that_the_target_reports_as_corrupted(pair: Pair) -> None:
+    pair.start_first()
+    pair.here.put("k", b"same").ok()
+    pair.settle()
+    with keeping_times(path := pair.folder / "second/photos/k"):
+        os.truncate(path, 1)
+    pair.here.put("k", b"same").ok()
+    pair.settle()
+    assert pair.there.get("k").body == b"same"
+
+
+@pytest.mark.parametrize("has_versions", [False, True])
+@pytest.mark.slow
+def test_an_edit_is_sent_and_the_upload_is_kept_but_a_truncated_file_is_not_sent(
+    pair: Pair, has_versions: bool
+) -> None:
+    pair.start_first(RESYNC_SECONDS=0.0)
+    if has_versions:
+        pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    edits = {"edited": b"new", "emptied": b"", "truncated": b"up"}
+    for key in edits:
+        pair.here.put(key, b"upload").ok()
+    pair.settle()
+
+    def edit(key: str, content: bytes) -> None:
+        (new := pair.folder / "new").write_bytes(content)
+        next_second()
+        os.utime(new, (0, time.time()))
+        new.replace(pair.folder / "first/photos" / key)
+
+    edit("edited", b"first edit")
+    wait_until(lambda: pair.there.get("edited").body == b"first edit")
+    for key, content in edits.items():
+        edit(key, content)
+    wait_until(lambda: pair.report()["different_keys"] == ["photos/emptied", "photos/truncated"])
+    wait_until(lambda: [pair.there.get(key).body for key in edits] == [b"new", *[b"upload"] * 2])
+    kept = files_in(pair.folder / "first", ".replaced")
+    assert [*kept.values()] == ([] if has_versions else [b"upload"])
+    for path in kept:
+        pair.first.wait_for_line(str(path))
+
+
+def test_all_uploads_share_the_bandwidth_limit(pair: Pair) -> None:
+    pair.start_first("--mirror-max-rate=200K")
+    began = time.monotonic()
+    for key in "abcd":
+        pair.here.put(key, bytes(100 * 1024)).ok()
+    pair.settle()
+    assert len(pair.there.keys()) == 4 and time.monotonic() - began > 1.8
+    assert "not a rate" in run_zs3("--extension=mirror", "--mirror-max-rate=0").stderr
+
+
+def test_a_server_that_is_its_own_target_does_not_replicate_endlessly(pair: Pair) -> None:
     pair.line.port = 0
     pair.start_first()
     pair.line.port = pair.first.port
@@ -539,7 +610,7 @@ def test_HTTPS_is_verified_and_the_URL_can_be_in_a_file(pair: Pair) -> None:
     assert pair.there.get("k").body == b"1" * MIB
 
 
-def test_a_server_for_tests_sends_a_change_before_it_answers() -> None:
+def test_a_server_for_tests_sends_a_change_before_it_responds() -> None:
     subprocess.run(
         program("""if True:
         import zs3
@@ -611,7 +682,7 @@ def change_at_random(s3: Client, dice: random.Random, written: list[tuple[str, b
 
 @pytest.mark.slow
 @pytest.mark.timeout(1500)
-def test_after_kills_stops_and_a_cut_line_both_have_the_same(pair: Pair) -> None:
+def test_after_kills_stops_and_a_cut_line_the_target_equals_the_source(pair: Pair) -> None:
     seconds, options = (
         float(os.environ.get("MIRROR_SECONDS", "6")),
         ("--workers=2", "--min-part-size=1", "--bucket=photos,versions", "--quiet"),

@@ -5,11 +5,15 @@ Tests that need `minio`, `mc` or `garage` are skipped if the program is not on P
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import hashlib
+import io
+import json
 import os
 import queue
 import random
+import re
 import shutil
 import socket
 import subprocess
@@ -27,7 +31,7 @@ from botocore.exceptions import ClientError
 
 from ports import reserve_port
 from support.mirrors import MIB, Line, report_of, restore, setup_code
-from support.servers import CHANGED, Server, reachable, wait_until
+from support.servers import CHANGED, HERE, Server, reachable, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -77,7 +81,7 @@ def running(command: list[str], port: int, **variables: str) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def minio(folder: Path) -> Iterator[Remote]:
+def minio(folder: Path, **variables: str) -> Iterator[Remote]:
     remote = Remote(reserve_port())
     command = [
         "minio",
@@ -86,7 +90,11 @@ def minio(folder: Path) -> Iterator[Remote]:
         f"--address=127.0.0.1:{remote.port}",
     ]
     with running(
-        [*command, f"{folder}/minio"], remote.port, MINIO_UPDATE="off", MINIO_BROWSER="off"
+        [*command, f"{folder}/minio"],
+        remote.port,
+        MINIO_UPDATE="off",
+        MINIO_BROWSER="off",
+        **variables,
     ):
         remote.client().list_buckets()  # boto3 retries until the server has initialized
         yield remote
@@ -128,8 +136,8 @@ def other_zs3(folder: Path) -> Iterator[Remote]:
         yield Remote(server.port)
 
 
-def start_source(data: Path, url: str) -> Server:
-    options = ("--extension=mirror", f"--mirror={url}", "--quiet", "--workers=1")
+def start_source(data: Path, url: str, *others: str) -> Server:
+    options = ("--extension=mirror", f"--mirror={url}", "--quiet", "--workers=1", *others)
     return Server(*options, data=data, prelude=CHANGED.format(setup_code()))
 
 
@@ -285,6 +293,85 @@ def test_a_lost_source_is_restored_and_the_target_does_not_change(
                 assert snapshot(Remote(source.port).client(), keys, is_complete) == original
                 assert report_of(source)["caught_up"], source.lines
             assert line.writes == []
+
+
+def documented_actions() -> list[str]:
+    """Return the permissions that the manual lists, except the two that MinIO lacks."""
+    text = (HERE / "docs/guides/replication.md").read_text(encoding="utf-8")
+    table = text.partition("### Permissions")[2].partition("\n## ")[0]
+    names = re.findall(r"`([A-Z]\w+)`", table)
+    return [f"s3:{name}" for name in names if not re.search("Website|PublicAccessBlock", name)]
+
+
+def deny_uploads(bucket: str) -> str:
+    statement = {"Effect": "Deny", "Principal": "*", "Action": "s3:PutObject"}
+    statement["Resource"] = f"arn:aws:s3:::{bucket}/closed/*"
+    return json.dumps({"Version": "2012-10-17", "Statement": [statement]})
+
+
+def assert_protected(s3: Any, bucket: str, until: Any) -> None:
+    """The bucket enforces deny_uploads(), and the retention of the key `locked`."""
+    found = s3.head_object(Bucket=bucket, Key="locked")
+    assert found["ObjectLockMode"] == "COMPLIANCE"
+    assert 0 <= (found["ObjectLockRetainUntilDate"] - until).total_seconds() <= 1
+    with pytest.raises(ClientError, match="object lock"):
+        s3.delete_object(Bucket=bucket, Key="locked", VersionId=found["VersionId"])
+    with pytest.raises(ClientError, match="AccessDenied"):
+        s3.put_object(Bucket=bucket, Key="closed/k")
+
+
+def test_locks_and_policies_come_back_from_a_locked_and_encrypted_MinIO(tmp_path: Path) -> None:
+    if not shutil.which("mc"):
+        pytest.skip("mc is not installed")
+    kms_key = "key:" + base64.b64encode(bytes(32)).decode()
+    options = ("--extension=object-lock", "--mirror-configuration")
+    keys = {"vault": ["locked", "dir/", "e\u0301", "parts"]}
+    with minio(tmp_path, MINIO_KMS_SECRET_KEY=kms_key) as root:
+        allowed = {"Effect": "Allow", "Action": documented_actions(), "Resource": "arn:aws:s3:::*"}
+        policy = tmp_path / "policy.json"
+        policy.write_text(json.dumps({"Version": "2012-10-17", "Statement": [allowed]}))
+        for command in (
+            "mb --with-lock m/vault",
+            "encrypt set sse-s3 m/vault",
+            "retention set --default compliance 1d m/vault",
+            "admin user add m alice correct-horse",
+            f"admin policy create m listed {policy}",
+            "admin policy attach m listed --user alice",
+        ):
+            arguments = ["mc", "-q", f"--config-dir={tmp_path}/mc", *command.split()]
+            subprocess.run(arguments, env=os.environ | {"MC_HOST_m": root.url}, check=True)
+        url = root._replace(access="alice", secret="correct-horse").url
+
+        with start_source(tmp_path / "lost", url, *options) as source:
+            s3 = Remote(source.port).client()
+            s3.create_bucket(Bucket="vault", ObjectLockEnabledForBucket=True)
+            s3.put_bucket_policy(Bucket="vault", Policy=deny_uploads("vault"))
+            lock = {"ObjectLockMode": "COMPLIANCE", "ObjectLockRetainUntilDate": "2099-01-01"}
+            for key in keys["vault"][:3]:
+                s3.put_object(Bucket="vault", Key=key, Body=b"1" * (key != "dir/"), **lock)
+            s3.upload_fileobj(io.BytesIO(random.randbytes(9 * MIB)), "vault", "parts")
+            until = s3.head_object(Bucket="vault", Key="locked")["ObjectLockRetainUntilDate"]
+            original = snapshot(s3, keys, is_complete=True)
+            wait_until(lambda: report_of(source)["caught_up"], 120)
+
+        for option in ("--check", "--saved-configuration"):
+            done = restore(url, tmp_path / "restored", option)
+            assert done.returncode == 0, done.stdout
+        with start_source(tmp_path / "restored", url, *options) as source:
+            s3 = Remote(source.port).client()
+            source.wait_for_line("resync finished.* sent 0, 0 differ, 0 only", 60)
+            assert snapshot(s3, keys, is_complete=True) == original
+            assert len(s3.list_objects_v2(Bucket="vault")["Contents"]) == len(keys["vault"])
+            assert_protected(s3, "vault", until)
+
+        # A migration copies MinIO's own policy and default retention.
+        s3 = root.client()
+        s3.put_bucket_policy(Bucket="vault", Policy=deny_uploads("vault"))
+        until = s3.head_object(Bucket="vault", Key="locked")["ObjectLockRetainUntilDate"]
+        done = restore(url, tmp_path / "migrated", "--configuration")
+        assert done.returncode == 0, done.stdout
+        with Server(options[0], data=tmp_path / "migrated") as server:
+            assert_protected(Remote(server.port).client(), "vault", until)
 
 
 class SlowLine(Line):

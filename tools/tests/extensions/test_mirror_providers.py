@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import re
 import threading
 import time
@@ -19,6 +20,7 @@ from support.mirrors import (
     Provider,
     error,
     history,
+    restore,
     shown,
     tag,
 )
@@ -68,7 +70,7 @@ def test_keys_that_the_target_rewrites_never_touch_another_key(
     )
 
 
-def test_the_test_of_a_key_leaves_no_version_behind(pair: Pair) -> None:
+def test_the_probe_for_an_unusual_key_leaves_no_version_behind(pair: Pair) -> None:
     pair.start_first()
     pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
     pair.here.put("/a").ok()
@@ -110,7 +112,7 @@ def test_without_tags_objects_still_arrive_and_the_log_says_so_once(
 
 
 @pytest.mark.slow
-def test_tags_that_we_may_not_write_are_a_rejected_change(pair: Pair, provider: Provider) -> None:
+def test_tags_without_permission_are_reported_as_rejected(pair: Pair, provider: Provider) -> None:
     def answer(asked: Asked) -> Answered:
         if asked.method == "PUT" and ("x-amz-tagging" in asked.headers or "?tag" in asked.target):
             return error(403, "AccessDenied", "No PutObjectTagging")
@@ -146,7 +148,9 @@ def test_each_request_of_a_multipart_upload_is_retried(pair: Pair, provider: Pro
 
 
 @pytest.mark.slow
-def test_unequal_parts_are_tried_once(pair: Pair, provider: Provider) -> None:
+def test_after_one_rejection_unequal_parts_are_always_joined(
+    pair: Pair, provider: Provider
+) -> None:
     def answer(asked: Asked) -> Answered:
         if asked.method == "POST" and "uploadId" in asked.target:
             return error(400, "InvalidPart", "All non-trailing parts must have the same length.")
@@ -308,3 +312,105 @@ def test_small_objects_are_sent_in_parallel(pair: Pair, provider: Provider) -> N
         pair.here.put(key, b"x").ok()
     pair.settle()
     assert len(pair.there.keys()) == 8 and not together.broken
+
+
+@pytest.mark.slow
+def test_a_locked_bucket_gets_unusual_keys_and_one_probe_for_each_kind(
+    pair: Pair, provider: Provider
+) -> None:
+    def answer(asked: Asked) -> Answered:
+        is_upload = asked.method == "PUT" and asked.target.startswith("/photos/")
+        if asked.method == "DELETE" or (is_upload and "content-md5" not in asked.headers):
+            return error(400, "InvalidRequest")
+        return provider.forward(asked)
+
+    provider.answer = answer
+    keys = ["a//b", "b/", "c//d", "d/"]
+    for some in (keys[:2], keys[2:]):
+        pair.start_first(url=provider.url)
+        for key in some:
+            pair.here.put(key).ok()
+        wait_until(lambda: pair.report()["caught_up"])
+        pair.first.stop()
+    assert sum(write.startswith("PUT /photos/zs3-probe-") for write in provider.writes()) == 2
+    assert restore(provider.url, pair.folder / "new").returncode == 0
+    assert pair.serve("new")[1].keys() == keys
+
+
+def test_a_restore_gets_the_stored_bytes_from_a_provider_that_decompresses(
+    pair: Pair, provider: Provider
+) -> None:
+    body = gzip.compress(b"text" * 100)
+
+    def answer(asked: Asked) -> Answered:
+        answered = provider.forward(asked)
+        accepts_gzip = asked.headers["accept-encoding"] == "gzip"
+        assert not accepts_gzip or asked.target.endswith("/packed")
+        if "content-encoding" in answered.headers and not accepts_gzip:
+            headers = answered.headers | {"etag": "W/" + answered.headers["etag"]}
+            del headers["content-encoding"], headers["content-length"]
+            return Answered(200, headers, gzip.decompress(body))
+        return answered
+
+    provider.answer = answer
+    pair.there.on_bucket("PUT").ok()
+    pair.there.put("packed", body, content_encoding="gzip").ok()
+    pair.there.put("plain", b"text").ok()
+    assert restore(provider.url, pair.folder / "first").returncode == 0
+    pair.start_alone()
+    assert shown(pair.here, "packed") == shown(pair.there, "packed")
+
+
+def test_a_restore_reads_the_version_listing_of_Google(pair: Pair, provider: Provider) -> None:
+    s3 = pair.there
+    s3.on_bucket("PUT").ok()
+    s3.on_bucket("PUT", "versioning", ENABLED).ok()
+    pages = []
+    for number, (key, is_latest) in enumerate([("deleted", False), ("k", False), ("k", True)]):
+        stored = s3.put(key, b"%d" % number).ok()
+        pages.append(
+            f"<Version><Key>{key}</Key><Generation>{stored.headers['x-amz-version-id']}</Generation>"
+            f"<IsLatest>{str(is_latest).lower()}</IsLatest><Size>1</Size><ETag>{stored.etag}</ETag>"
+            f"<LastModified>2020-01-0{number + 1}T00:00:00.000Z</LastModified></Version>"
+            f"<IsTruncated>{str(not is_latest).lower()}</IsTruncated><NextMarker>{key}</NextMarker>"
+            f"<NextGenerationMarker>{number + 1}</NextGenerationMarker>"
+        )
+
+    def answer(asked: Asked) -> Answered:
+        assert "versionId" not in asked.target
+        if "?versions" not in asked.target:
+            target = asked.target.replace("generation=", "versionId=")
+            return provider.forward(asked._replace(target=target))
+        number = re.search(r"generation-marker=(\d)", asked.target)
+        page = pages[int(number[1]) if number else 0]
+        return Answered(200, {}, f"<ListBucketResult>{page}</ListBucketResult>".encode())
+
+    provider.answer = answer
+    assert restore(provider.url, pair.folder / "first").returncode == 0
+    pair.start_alone()
+    assert [history(pair.here, key) for key in ("deleted", "k")] == [[b"0", None], [b"1", b"2"]]
+
+
+def test_a_redirect_to_another_host_is_followed(pair: Pair, provider: Provider) -> None:
+    other = f"http://127.0.0.1:{pair.second.port}"
+    provider.answer = lambda asked: error(307, "TemporaryRedirect", location=other + asked.target)
+    pair.start_first(url=provider.url)
+    pair.here.put("a b+c", b"1").ok()
+    pair.settle()
+    assert pair.there.get("a b+c").body == b"1"
+
+
+@pytest.mark.parametrize(
+    ("answered", "advice"),
+    [
+        (error(403, "RequestTimeTooSkewed"), "Set the clock"),
+        (error(400, "LocationConstraintConflict"), "?region="),
+    ],
+)
+def test_the_status_gives_the_advice_that_fits_the_error(
+    pair: Pair, provider: Provider, answered: Answered, advice: str
+) -> None:
+    provider.answer = lambda asked: error(404, "NotFound") if asked.method == "HEAD" else answered
+    pair.start_first(url=provider.url)
+    wait_until(lambda: advice in str(pair.report()["problems"]))
+    assert "secret" not in str(pair.report()["problems"])

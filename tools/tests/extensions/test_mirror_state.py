@@ -145,7 +145,7 @@ def test_a_client_that_copies_an_object_back_removes_no_tags(pair: Pair) -> None
 
 
 @pytest.mark.slow
-def test_the_record_is_for_one_target(pair: Pair) -> None:
+def test_a_pairing_is_valid_for_only_one_target(pair: Pair) -> None:
     pair.there.on_bucket("PUT", bucket="other-photos").ok()
     pair.there.request("PUT", "/other-photos/k", body=b"only copy").ok()
     pair.start_first()
@@ -322,3 +322,17 @@ def test_queued_changes_are_sent_once_from_a_read_only_disk(pair: Pair) -> None:
     )
     wait_until(lambda: report_of(first)["caught_up"])
     assert provider.writes() == ["PUT /photos", "PUT /photos/k"]
+
+
+def test_resyncs_that_find_nothing_write_nothing(pair: Pair) -> None:
+    pair.start_first("--workers=2", RESYNC_SECONDS=0.0)
+    pair.here.put("k").ok()
+    pair.settle()
+
+    def wait_for_resyncs() -> list[int]:
+        for _ in range(3):
+            began = time.time()
+            wait_until(lambda began=began: pair.report()["last_resync"] > began)
+        return [path.stat().st_mtime_ns for path in sorted(pair.folder.glob("first/.mirror/*"))]
+
+    assert wait_for_resyncs() == wait_for_resyncs()

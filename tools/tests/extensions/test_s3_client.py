@@ -256,3 +256,7 @@ API.methods["push"] = push
         first.client().put_object(Bucket="photos", Key="k", Body=b"1", Tagging="a=b")
         found = first.call("push", second.url.replace("//", "//minioadmin:minioadmin@"))
     assert found == [True, True, {}, "a", 409, "BucketNotEmpty"]
+
+
+def test_the_region_of_Hetzner_is_taken_from_the_host() -> None:
+    assert parse_url("https://key:secret@fsn1.your-objectstorage.com").region == "fsn1"

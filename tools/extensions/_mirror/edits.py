@@ -1,0 +1,80 @@
+"""Protect the target's copy of an object from a file that another application has changed.
+
+Such a file has no valid checksum, so nothing shows whether the change was meant. A file that was
+only truncated is not sent. Before any other edit replaces the last copy of what may have been a
+client's upload, that copy is downloaded to .replaced.
+
+A file in .mirror/edits remembers the copy that needs no saving, so a file that is edited again and
+again is saved only once."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+
+from zs3 import LOG, VERSION_ID, Content, ObjectInfo, discard, sha256_hex
+
+from .._shared.replaced_files import ReplacedFiles
+from .target import Target
+
+
+def is_truncated(
+    target: Target, bucket: str, size: int, content: Content, remote: ObjectInfo
+) -> bool:
+    """Return whether a file is just the beginning of the target's object, or is empty."""
+    if size >= remote.size:
+        return False
+    start = 0
+    with contextlib.closing(target.download(bucket, remote)) as blocks:
+        for block in blocks:
+            own = b"".join(content.chunks(start, len(block)))
+            if not block.startswith(own):
+                return False
+            if len(own) < len(block):
+                break
+            start += len(block)
+    return True
+
+
+class Edit:
+    """The edits of one key. Methods raise one of FAILURES."""
+
+    def __init__(self, target: Target, root: str, bucket: str, key: str) -> None:
+        self._target = target
+        self._root = root
+        self._bucket = bucket
+        self._key = key
+        self._path = f"{root}/.mirror/edits/{sha256_hex(f'{bucket}/{key}'.encode())}"
+
+    def _remembered(self) -> str:
+        with contextlib.suppress(FileNotFoundError), open(self._path, encoding="utf-8") as file:
+            return file.read()
+        return ""
+
+    def _remember(self, text: str) -> None:
+        os.makedirs(os.path.dirname(self._path), exist_ok=True)
+        with open(self._path, "w", encoding="utf-8") as file:
+            file.write(text)
+
+    def save_copy(self, remote: ObjectInfo, is_after_upload: bool) -> None:
+        """Download the target's object, unless it is an earlier edit or the target keeps it."""
+        harmless = [f"saved {remote.etag}"]
+        if not is_after_upload:  # a client may have uploaded the same content
+            harmless.append(f"sent {remote.etag}")
+        if remote.headers.get(VERSION_ID, "null") != "null" or self._remembered() in harmless:
+            return
+        blocks = self._target.download(self._bucket, remote)
+        path = ReplacedFiles(self._root).keep_content(blocks, self._bucket, self._key)
+        text = "mirror: another application has changed %r; its previous content is now in %r"
+        LOG.warning(text, f"{self._bucket}/{self._key}", path)
+        self._remember(f"saved {remote.etag}")
+
+    def note_sent(self) -> None:
+        """Remember that the target's object is now an edit."""
+        if sent := self._target.current(self._bucket, self._key):
+            self._remember(f"sent {sent.info.etag}")
+
+    def forget(self) -> None:
+        """Forget the earlier edits, because a client has written or deleted the key."""
+        if os.access(self._path, os.F_OK):
+            discard(self._path)

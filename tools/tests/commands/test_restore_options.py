@@ -1,0 +1,291 @@
+"""`zs3 restore`: rehearsals, selections, existing buckets, configuration and locks."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from support.backups import files_in
+from support.checksums import md5_base64
+from support.client import Client
+from support.corruption import flip_bit
+from support.mirrors import (
+    ENABLED,
+    Answered,
+    Asked,
+    Pair,
+    error,
+    history,
+    next_second,
+    objects,
+    restore,
+    tag,
+)
+from support.servers import wait_until
+
+LOCKING = "--extension=object-lock"
+UNTIL = "2099-01-01T00:00:00.000Z"
+LOCKED = {"x_amz_object_lock_mode": "COMPLIANCE", "x_amz_object_lock_retain_until_date": UNTIL}
+DENY = {"Effect": "Deny", "Principal": "*", "Action": "s3:PutObject"}
+DOCUMENTS = {
+    "policy": json.dumps({"Statement": [DENY | {"Resource": "arn:aws:s3:::photos/secret"}]}),
+    "cors": "<CORSConfiguration><CORSRule><AllowedOrigin>*</AllowedOrigin>"
+    "<AllowedMethod>GET</AllowedMethod></CORSRule></CORSConfiguration>",
+    "lifecycle": "<LifecycleConfiguration><Rule><ID>r</ID><Status>Enabled</Status><Prefix>tmp/"
+    "</Prefix><Expiration><Days>3</Days></Expiration></Rule></LifecycleConfiguration>",
+}
+
+
+@pytest.fixture
+def pair(tmp_path: Path) -> Iterator[Pair]:
+    with Pair(tmp_path) as pair:
+        pair.there.on_bucket("PUT").ok()
+        yield pair
+
+
+def restored(pair: Pair, *options: str, url: str = "", status: int = 0, into: str = "first") -> str:
+    done = restore(url or pair.line.url, pair.folder / into, *options)
+    assert done.returncode == status and "Traceback" not in done.stderr, done
+    return done.stdout + done.stderr
+
+
+def set_aside(pair: Pair, output: str) -> list[bytes]:
+    """Return the content of the files in .replaced, each of which the output must name."""
+    files = files_in(pair.folder / "first", ".replaced")
+    assert all(str(path) in output for path in files)
+    return sorted(files.values())
+
+
+def test_a_dry_run_and_a_check_change_nothing(pair: Pair) -> None:
+    pair.start_alone()
+    pair.here.put("differs", b"local").ok()
+    pair.first.stop()
+    next_second()
+    for key in ("differs", "new"):
+        pair.there.put(key, b"remote").ok()
+    before = files_in(pair.folder, "first")
+    output = restored(pair, "--dry-run", "--overwrite")
+    assert "would replace: 'photos/differs'" in output and "would copy: 'photos/new'" in output
+    assert "--overwrite replaces it" in restored(pair, "--dry-run", status=1)
+    assert "Checked 2 objects" in restored(pair, "--check")
+    assert files_in(pair.folder, "first") == before
+    flip_bit(pair.folder / "second/photos/new")
+    assert "not restorable: 'photos/new'" in restored(pair, "--check", status=1, into="none")
+    restored(pair, "--dry-run", into="none")
+    assert not (pair.folder / "none").exists()
+
+
+@pytest.mark.slow
+def test_current_only_and_as_of_select_one_version_of_each_key(pair: Pair) -> None:
+    s3 = pair.there
+    assert "needs a bucket with versioning" in restored(pair, "--as-of=2030-01-01", status=1)
+    assert "such as" in restored(pair, "--as-of=yesterday", status=2)
+    s3.on_bucket("PUT", "versioning", ENABLED).ok()
+    for key in ("changed", "deleted later", "deleted before"):
+        s3.put(key, b"1").ok()
+    s3.delete("deleted before").ok()
+    moment = time.strftime("%Y-%m-%dT%H:%M:%S.999+01:00", time.gmtime(time.time() + 3600))
+    next_second()
+    s3.put("changed", b"2").ok()
+    s3.put("created", b"2").ok()
+    s3.delete("deleted later").ok()
+    restored(pair, f"--as-of={moment}")
+    pair.start_alone()
+    assert {key: found[0] for key, found in objects(pair.here).items()} == {
+        "changed": b"1",
+        "deleted later": b"1",
+    }
+    assert "Noncurrent versions and delete markers were left out" in restored(
+        pair, "--current-only"
+    )
+    assert objects(pair.here) == objects(s3)
+    assert pair.here.on_bucket("GET", "versioning").text("Status") is None
+
+
+@pytest.mark.parametrize("state", [None, "Suspended"])
+@pytest.mark.slow
+def test_an_existing_bucket_keeps_its_versioning_state(pair: Pair, state: str | None) -> None:
+    pair.start_alone()
+    if state:
+        pair.here.on_bucket("PUT", "versioning", ENABLED.replace(b"Enabled", b"Suspended")).ok()
+    pair.here.put("k", b"local").ok()
+    next_second()
+    pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
+    for body in (b"1", b"2"):
+        pair.there.put("k", body).ok()
+    output = restored(pair, "--overwrite")
+    assert set_aside(pair, output) == [b"local"]
+    assert ("1 noncurrent version was not restored" in output) == (not state)
+    assert "Restored 0 objects" in restored(pair, "--overwrite")
+    assert history(pair.here, "k") == ([b"1", b"2"] if state else [b"2"])
+    assert pair.here.on_bucket("GET", "versioning").text("Status") == state
+
+
+@pytest.mark.slow
+def test_a_second_run_removes_copies_only_from_an_unused_bucket(pair: Pair) -> None:
+    for key in ("deleted", "deleted later", "rotten", "tagged"):
+        pair.there.put(key, key.encode()).ok()
+    restored(pair)
+    pair.there.delete("deleted").ok()
+    tag(pair.there, "tagged", "new").ok()
+    flip_bit(pair.folder / "first/photos/rotten")
+    assert set_aside(pair, restored(pair)) == [b"deleted", b"sotten"]
+    pair.start_alone()
+    assert objects(pair.here) == objects(pair.there)
+    pair.here.put("by a client").ok()
+    pair.there.delete("deleted later").ok()
+    assert "2 objects were found only in the data directory" in restored(pair)
+    pair.here.head("deleted later").ok()
+
+
+def test_without_permission_to_list_versions_the_current_objects_come_back(pair: Pair) -> None:
+    provider = pair.provider()
+    provider.answer = lambda asked: (
+        error(403, "AccessDenied") if "?version" in asked.target else provider.forward(asked)
+    )
+    pair.there.put("k", b"1").ok()
+    assert "did not allow listing the versions" in restored(pair, url=provider.url)
+    pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
+    pair.there.put("k", b"2").ok()
+    for _ in range(2):
+        assert "s3:ListBucketVersions" in restored(pair, url=provider.url, status=1)
+    assert (pair.folder / "first/photos/k").read_bytes() == b"2"
+    restored(pair, "--current-only", url=provider.url)
+
+
+@pytest.mark.skipif(not hasattr(os, "geteuid") or os.geteuid() != 0, reason="it needs root")
+def test_root_does_not_restore_into_the_directory_of_another_user(pair: Pair) -> None:
+    (pair.folder / "first").mkdir()
+    os.chown(pair.folder / "first", 4321, 4321)
+    assert "sudo -u '#4321'" in restored(pair, status=2)
+    assert not os.listdir(pair.folder / "first")
+
+
+# --- Configuration and locks ---
+
+
+def configure(s3: Client) -> None:
+    """Give a bucket every kind of configuration, and versions with different locks."""
+    s3.on_bucket("PUT", headers={"x-amz-bucket-object-lock-enabled": "true"}).ok()
+    for name, text in DOCUMENTS.items():
+        s3.on_bucket("PUT", name, text.encode(), {"content-md5": md5_base64(text.encode())}).ok()
+    s3.put("k", b"same", **LOCKED).ok()
+    s3.put("k", b"same").ok()
+    s3.put("k", b"held").ok()
+    s3.on_key("PUT", "k", "legal-hold", b"<LegalHold><Status>ON</Status></LegalHold>").ok()
+
+
+def assert_configured(s3: Client) -> None:
+    assert s3.put("secret").error == "AccessDenied"
+    assert s3.on_bucket("GET", "cors").text("CORSRule/AllowedOrigin") == "*"
+    assert s3.on_bucket("GET", "lifecycle").text("Rule/Expiration/Days") == "3"
+    held, free, retained = s3.on_bucket("GET", {"versions": "", "prefix": "k"}).texts(
+        "Version/VersionId"
+    )
+    assert (
+        s3.on_key("GET", "k", {"retention": "", "versionId": retained}).text("RetainUntilDate")
+        == UNTIL
+    )
+    deletions = [s3.on_key("DELETE", "k", {"versionId": each}) for each in (held, free, retained)]
+    assert [answer.status for answer in deletions] == [403, 204, 403]
+
+
+@pytest.mark.slow
+def test_a_migration_copies_configuration_and_locks_only_if_asked(pair: Pair) -> None:
+    pair.second.stop()
+    pair.start_second(LOCKING)
+    configure(pair.there)
+    output = restored(pair)
+    assert "2 objects were restored WITHOUT Object Lock" in output and "--configuration" in output
+    assert restored(pair, "--configuration").count("configured: ") == 4
+    assert "configured: " not in restored(pair, "--configuration")
+    assert_configured(pair.serve("first", LOCKING)[1])
+
+
+def test_configuration_never_changes_an_existing_bucket(pair: Pair) -> None:
+    pair.there.on_bucket("PUT", "policy", DOCUMENTS["policy"].encode()).ok()
+    pair.start_alone()
+    assert "not restored: 'photos?policy'" in restored(pair, "--configuration", status=1)
+    assert pair.here.on_bucket("GET", "policy").error == "NoSuchBucketPolicy"
+
+
+@pytest.mark.slow
+def test_a_public_policy_needs_its_block_and_stays_away_once_it_is_deleted(pair: Pair) -> None:
+    public = DOCUMENTS["policy"].replace("Deny", "Allow").encode()
+    root = "PublicAccessBlockConfiguration"
+    block = f"<{root}><BlockPublicPolicy>true</BlockPublicPolicy></{root}>".encode()
+    pair.there.on_bucket("PUT", "policy", public).ok()
+    pair.there.on_bucket("PUT", "publicAccessBlock", block).ok()
+    provider = pair.provider()
+    provider.answer = lambda asked: (
+        error(403, "AccessDenied") if "publicAccess" in asked.target else provider.forward(asked)
+    )
+    assert "it is public" in restored(pair, "--configuration", url=provider.url, status=1)
+    pair.start_alone()
+    assert pair.here.on_bucket("GET", "policy").status == 404
+    restored(pair, "--configuration")
+    assert pair.here.on_bucket("GET", "policy").body == public
+    pair.here.on_bucket("DELETE", "policy").ok()
+    assert "another setting" in restored(pair, "--configuration", status=1)
+    assert pair.here.on_bucket("GET", "policy").status == 404
+
+
+@pytest.mark.slow
+def test_failing_back_keeps_an_object_written_while_its_predecessor_was_sent(pair: Pair) -> None:
+    provider = pair.provider()
+
+    def answer(asked: Asked) -> Answered:
+        if asked.body == b"monday":
+            pair.here.put("k", b"tuesday").ok()
+            next_second()
+        return error(507, "Full") if asked.body == b"tuesday" else provider.forward(asked)
+
+    provider.answer = answer
+    pair.start_first(url=provider.url)
+    pair.here.put("k", b"monday").ok()
+    pair.first.wait_for_line("cannot replicate 'photos/k'")
+    pair.first.stop()
+    shutil.rmtree(pair.folder / "first/.mirror")
+    assert "different and newer object" in restored(pair, "--overwrite", status=1)
+    pair.start_first("--mirror-overwrite")
+    wait_until(lambda: pair.there.get("k").body == b"tuesday")
+
+
+def test_a_policy_loses_the_prefix_of_its_bucket(pair: Pair) -> None:
+    pair.there.on_bucket("PUT", bucket="acme-photos").ok()
+    policy = DOCUMENTS["policy"].replace("photos", "acme-photos")
+    pair.there.on_bucket("PUT", "policy", policy.encode(), bucket="acme-photos").ok()
+    restored(pair, "--configuration", url=f"{pair.line.url}/acme-")
+    pair.start_alone()
+    assert pair.here.on_bucket("GET", "policy").body.decode() == DOCUMENTS["policy"]
+
+
+@pytest.mark.slow
+def test_the_mirror_saves_configuration_and_locks_as_data(pair: Pair) -> None:
+    pair.start_first(LOCKING, "--mirror-configuration")
+    configure(pair.here)
+    wait_until(lambda: pair.report()["caught_up"])
+    assert pair.there.on_bucket("GET", "policy").error == "NoSuchBucketPolicy"
+    assert "x-amz-object-lock-legal-hold" not in pair.there.head("k").ok().headers
+    pair.first.stop()
+
+    # A source that has lost its disk keeps the saved configuration, and a client can't replace it.
+    (pair.folder / "first").rename(pair.folder / "lost")
+    time.sleep(1)
+    pair.start_first(LOCKING, "--mirror-configuration")
+    pair.here.put(".zs3-mirror/configuration/policy", b"{}").ok()
+    pair.first.wait_for_line("the mirror reserves this key")
+    wait_until(lambda: "photos/.zs3-mirror/configuration/cors" in pair.report()["different_keys"])
+
+    output = restored(pair, "--configuration", into="plain")
+    assert "configured: " not in output and "--saved-configuration applies them" in output
+    restored(pair, "--saved-configuration", into="new")
+    s3 = pair.serve("new", LOCKING)[1]
+    assert s3.keys() == ["k"]
+    assert_configured(s3)

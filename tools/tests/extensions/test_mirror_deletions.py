@@ -1,0 +1,181 @@
+"""The mirror sends a deletion only after the earlier writes of its bucket."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from support.mirrors import ENABLED, Answered, Pair, Provider, error
+from support.servers import wait_until
+
+QUICK = {"FIRST_RETRY_SECONDS": 0.05, "MAX_RETRY_SECONDS": 0.05}
+FULL = error(400, "XMinioAdminBucketQuotaExceeded")
+TOO_LONG = error(400, "KeyTooLongError")
+
+
+@pytest.fixture
+def pair(tmp_path: Path) -> Iterator[Pair]:
+    with Pair(tmp_path) as pair:
+        yield pair
+
+
+def start(pair: Pair, rejected: dict[str, Answered], **constants: float) -> Provider:
+    """Mirror the keys `old` and `other` to a target that rejects the uploads of some keys."""
+    provider = pair.provider()
+    provider.answer = lambda asked: (
+        (asked.method == "PUT" and rejected.get(asked.target.removeprefix("/photos/")))
+        or provider.forward(asked)
+    )
+    pair.start_first(url=provider.url, **QUICK | constants)
+    for key in ("old", "other"):
+        pair.here.put(key, key.encode()).ok()
+    pair.settle()
+    return provider
+
+
+def rename(pair: Pair, old: str, new: str) -> None:
+    pair.here.copy(old, new).ok()
+    pair.here.delete(old).ok()
+
+
+def wait_for_rejections(provider: Provider, key: str) -> None:
+    """Wait until the mirror has had every chance to give up on a key."""
+    before = provider.writes().count(f"PUT /photos/{key}")
+    wait_until(lambda: provider.writes().count(f"PUT /photos/{key}") > before + 6)
+
+
+@pytest.mark.parametrize("has_versions", [False, True])
+@pytest.mark.slow
+def test_a_chain_of_renames_waits_for_a_full_target_also_after_a_restart(
+    pair: Pair, has_versions: bool
+) -> None:
+    rejected = {"middle": FULL, "new": FULL}
+    provider = start(pair, rejected)
+    if has_versions:
+        pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    pair.here.put("middle", b"old").ok()
+    pair.here.delete("old").ok()
+    pair.here.put("new", b"old").ok()
+    pair.here.delete("middle").ok()
+    pair.first.kill()
+    pair.start_first(url=provider.url, **QUICK)
+    wait_for_rejections(provider, "new")
+    assert pair.there.keys() == ["old", "other"]
+    assert "2 deletions wait" in pair.report()["problems"][0]
+    rejected.clear()
+    wait_until(lambda: pair.there.keys() == ["new", "other"])
+
+
+def test_a_deletion_does_not_wait_for_a_later_write_or_for_another_bucket(pair: Pair) -> None:
+    provider = start(pair, {"later": FULL})
+    pair.here.on_bucket("PUT", bucket="second").ok()
+    pair.here.request("PUT", "/second/k").ok()
+    wait_until(lambda: pair.there.request("HEAD", "/second/k").status == 200)
+    pair.first.stop()
+    provider.port = 0
+    pair.start_first(url=provider.url, **QUICK)
+    pair.here.delete("old").ok()
+    pair.here.put("later").ok()
+    pair.here.request("DELETE", "/second/k").ok()
+    provider.port = pair.second.port
+    wait_until(lambda: pair.there.keys() == ["other"])
+    wait_until(lambda: pair.there.request("HEAD", "/second/k").status == 404)
+
+
+@pytest.mark.slow
+def test_an_object_that_can_never_be_stored_holds_back_only_its_original(pair: Pair) -> None:
+    provider = start(pair, {"new": TOO_LONG})
+    rename(pair, "old", "new")
+    pair.here.delete("other").ok()
+    wait_until(lambda: pair.there.keys() == ["old"])
+    wait_for_rejections(provider, "new")
+    assert pair.there.keys() == ["old"]
+    pair.here.delete("new").ok()
+    wait_until(lambda: not pair.there.keys())
+
+
+@pytest.mark.parametrize("is_multipart", [False, True])
+def test_a_move_to_another_bucket_waits_for_its_copy(pair: Pair, is_multipart: bool) -> None:
+    rejected = {"/second/new": FULL, "/second/new?uploads=": FULL}
+    provider = start(pair, rejected)
+    provider.answer = lambda asked: (
+        (asked.method != "HEAD" and rejected.get(asked.target)) or provider.forward(asked)
+    )
+    pair.here.bucket = "second"
+    pair.here.on_bucket("PUT").ok()
+    if is_multipart:
+        pair.here.multipart("new", [b"old"]).ok()
+    else:
+        pair.here.put("new", x_amz_copy_source="photos/old").ok()
+    pair.here.bucket = "photos"
+    for key in ("old", "other"):
+        pair.here.delete(key).ok()
+    wait_until(lambda: pair.there.keys() == ["old"])
+    rejected.clear()
+    wait_until(lambda: not pair.there.keys())
+
+
+def test_a_new_object_waits_until_the_renamed_object_has_arrived(pair: Pair) -> None:
+    rejected = {"new": FULL}
+    provider = start(pair, rejected)
+    rename(pair, "old", "new")
+    pair.here.put("old", b"next").ok()
+    wait_for_rejections(provider, "new")
+    assert pair.there.get("old").body == b"old"
+    rejected.clear()
+    wait_until(lambda: [pair.there.get(key).body for key in ("old", "new")] == [b"next", b"old"])
+
+
+def test_two_keys_that_swap_their_objects_do_not_wait_for_each_other(pair: Pair) -> None:
+    provider = start(pair, {})
+    provider.port = 0
+    for old, new in [("old", "temporary"), ("other", "old"), ("temporary", "other")] * 3:
+        rename(pair, old, new)
+    provider.port = pair.second.port
+    pair.settle()
+    assert [pair.there.get(key).body for key in ("old", "other")] == [b"other", b"old"]
+
+
+def test_no_rejected_write_holds_a_deletion_back_forever(pair: Pair) -> None:
+    start(pair, {"new": FULL}, MAX_HOLD_SECONDS=0.5)
+    rename(pair, "old", "new")
+    wait_until(lambda: pair.there.keys() == ["other"])
+
+
+@pytest.mark.parametrize("cause", ["the extension was off", "the queue was full"])
+@pytest.mark.slow
+def test_a_deletion_waits_for_a_write_that_only_a_resync_finds(pair: Pair, cause: str) -> None:
+    rejected = {"new": FULL}
+    provider = start(pair, rejected)
+    pair.first.stop()
+    if cause == "the extension was off":
+        pair.start_alone()
+        pair.here.put("new", b"old").ok()
+        pair.first.stop()
+        pair.start_first(url=provider.url, **QUICK)
+    else:
+        full = "import sys; sys.modules[f'{package}._shared.durable_queue'].DurableQueue.is_full = "
+        full += "lambda queue, _: queue.directory.endswith('notes')"
+        pair.start_first(url=provider.url, code=full, **QUICK)
+        pair.settle()
+        pair.here.put("new", b"old").ok()
+    pair.here.delete("old").ok()
+    wait_for_rejections(provider, "new")
+    pair.first.kill()
+    pair.start_first(url=provider.url, **QUICK)
+    wait_for_rejections(provider, "new")
+    assert pair.there.keys() == ["old", "other"]
+    rejected.clear()
+    wait_until(lambda: pair.there.keys() == ["new", "other"])
+
+
+def test_many_held_deletions_do_not_hold_up_later_writes(pair: Pair) -> None:
+    start(pair, {"new": FULL}, MAX_LOADED=4)
+    pair.here.put("new").ok()
+    for key in "abcdefgh":
+        pair.here.put(key).ok()
+        pair.here.delete(key).ok()
+    pair.here.put("last").ok()
+    wait_until(lambda: "last" in pair.there.keys())  # noqa: SIM118 - not a dictionary
