@@ -187,9 +187,9 @@ class Replicator:
         bucket = changes[0].bucket
         key = changes[0].key
         is_by_client = any(change.kind != RESYNC for change in changes)
-        if is_configuration_key(key) and not self._has_object(bucket, key):
+        if is_configuration_key(key) and not self.has_object(bucket, key):
             return self._save(configuration_document, bucket, key, key, changes)
-        if key and is_by_client and not may_delete and not self._has_object(bucket, key):
+        if key and is_by_client and not may_delete and not self.has_object(bucket, key):
             return Outcome.HELD
         versions = self.prepare(bucket)
         if not key:
@@ -198,7 +198,7 @@ class Replicator:
         try:
             self.target.check_key(bucket, key)
         except UnsafeKeyError:
-            if latest or self._has_object(bucket, key):
+            if latest or self.has_object(bucket, key):
                 raise
             return Outcome.UNCHANGED  # it was never sent, so there is nothing to delete
         job = KeyJob(self, changes, may_delete)
@@ -214,7 +214,8 @@ class Replicator:
                 return saved
         return outcome
 
-    def _has_object(self, bucket: str, key: str) -> bool:
+    def has_object(self, bucket: str, key: str) -> bool:
+        """Return whether the source has a current object for a key."""
         return existing(self.store.stat_object, bucket, key) is not None
 
     def _save(
@@ -238,7 +239,7 @@ class Replicator:
     def _check_nesting(self, bucket: str, key: str) -> None:
         """If the source has both `a` and `a/b`, check that the target lists the latter."""
         for end in (at for at, char in enumerate(key) if char == "/" and at):
-            if self._has_object(bucket, key[:end]):
+            if self.has_object(bucket, key[:end]):
                 self.target.check_listed(bucket, key, parent=key[:end])
         if below := existing(lambda: next(self.store.scan(bucket, f"{key}/", "", ""), None)):
             self.target.check_listed(bucket, below.key, parent=key)

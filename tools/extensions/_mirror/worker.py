@@ -449,7 +449,7 @@ class Worker:
 
     def _is_renamed(self, place: Place) -> bool:
         """Return whether a key has a new object that must wait for the copy of its old object."""
-        if not (self._order.has_deletion(place) and existing(self.store.stat_object, *place)):
+        if not self._order.has_deletion(place) or not self.replicator.has_object(*place):
             return False
         with self._lock:
             return self._order.is_renamed(place)

@@ -7,12 +7,15 @@ from __future__ import annotations
 import itertools
 import os
 import shutil
+import sys
 import time
 from pathlib import Path
 
 import pytest
 
-from support.backups import Backups
+import zs3
+from support.backups import Backups, ViolationError
+from tools.commands._restore import keys
 
 STEPS = 60
 
@@ -39,3 +42,37 @@ def test_the_invariants_hold_in_many_random_scenarios(tmp_path: Path) -> None:
         if time.monotonic() > end:
             break
     print(f"\n{seed - first + 1} scenarios of {STEPS} steps, seeds {first} to {seed}")
+
+
+def plant(fault: str, patch: pytest.MonkeyPatch) -> None:
+    if fault == "a restore ignores dates":
+        patch.setattr(keys, "comparable_date", lambda _: 0.0)
+    elif fault == "a copy does not verify its source":
+        patch.setattr(zs3, "verify_source", lambda *_: None)
+    elif fault == "a truncated file counts as edited":
+        patch.setattr(zs3, "may_hide_edit", lambda _: True)
+    else:
+        zs3.start(extension="mirror").stop()  # imports the extension's libraries
+        for name, module in list(sys.modules.items()):
+            if name.endswith("._mirror.deletions"):
+                patch.setattr(module.DeletionOrder, "find_ready", lambda order, _: [*order.holds])
+
+
+@pytest.mark.parametrize(
+    ("fault", "invariant", "first_seed"),
+    [
+        ("a restore ignores dates", 1, 6),
+        ("a copy does not verify its source", 2, 0),
+        ("a truncated file counts as edited", 2, 0),
+        ("deletions do not wait", 3, 14),
+    ],
+)
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_the_scenarios_find_a_planted_fault(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, invariant: int, first_seed: int
+) -> None:
+    plant(fault, monkeypatch)
+    with pytest.raises(ViolationError, match=f"^invariant {invariant}"):
+        for seed in range(first_seed, 100):  # the first is known to find it
+            run_scenario(tmp_path, seed)

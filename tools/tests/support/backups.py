@@ -395,6 +395,8 @@ class Backups(contextlib.ExitStack):
 
     def edit(self) -> None:
         with self.changing_file(is_corruption=False) as path:
+            if self.dice.random() < 0.3:  # as most editors do
+                path.unlink()
             path.write_bytes(self.new_content().upper())
 
     def truncate_with_new_date(self) -> None:
