@@ -117,7 +117,12 @@ class History(FaultyMachines):
         return self.pick.choice(sorted(self.stores) or self.machines)
 
     def victims(self) -> list[str]:
-        count = self.pick.choice((1, 1, 1, 2, 2, len(self.machines)))
+        """Choose the machines that a fault strikes. Often, these are all that are up to date."""
+        if self.stores and self.pick.random() < (
+            0.6 if len(self.stores) < len(self.machines) else 0.15
+        ):
+            return sorted(self.stores)
+        count = self.pick.choice((1, 1, 2))
         return self.pick.sample(self.machines, min(count, len(self.machines)))
 
     def halt(self, name: str) -> None:
@@ -297,6 +302,8 @@ class History(FaultyMachines):
         if (name := self.running()) in self.stores:
             self.say(f"crash {name}")
             self.kill(name)
+            if self.pick.random() < 0.7:  # so that the node is behind
+                self.write()
 
     def start_some(self) -> None:
         for name in self.machines:
@@ -309,6 +316,9 @@ class History(FaultyMachines):
         unused = [name for name in NAMES if name not in self.disks]
         if len(self.machines) < 5 and unused and self.stores:
             through = self.running()
+            if self.pick.random() < 0.4:  # the node has had no time to notice this
+                with self.harming(through) as disk:
+                    disk.flip_in_column(self.pick, "log", "entry")
             self.say(f"{unused[0]} joins through {through}")
             self.machines.append(unused[0])
             self.start(unused[0], through)
@@ -532,7 +542,7 @@ LEGACY_FLIPS = (("versions", "head"), ("versions", "tail"), ("log", "entry"), ("
 FAULTS: dict[Callable[[History], None], int] = {  # and their frequencies
     History.write: 8,
     History.start_some: 6,
-    History.crash: 2,
+    History.crash: 3,
     History.flip_column: 4,
     History.flip_setting: 1,
     History.flip_file: 2,
@@ -584,7 +594,7 @@ def play(history: History, files: dict[str, bytes], texts: dict[str, str]) -> No
     history.rounds(1)
     pick = history.pick
     # Leaving out kinds of faults lets the others go deeper (Groce et al., "Swarm Testing", 2012).
-    faults = {fault: n for fault, n in FAULTS.items() if n > 4 or pick.random() < 0.55}
+    faults = {fault: n for fault, n in FAULTS.items() if n > 2 or pick.random() < 0.5}
     for fault in pick.choices(list(faults), list(faults.values()), k=STEPS):
         fault(history)
         history.rounds(pick.choice((0, 0, 1, 2)), pick.choice((1.0, 5.0)))
@@ -629,6 +639,8 @@ def main() -> int:
         if violation:
             violations += 1
             print(f"seed {seed}: {violation}", flush=True)
+        if seed % 500 == 499:
+            print(f"up to seed {seed}: {violations} violations", flush=True)
     seconds = time.process_time() - began
     print(f"{options.count} histories, {violations} violations, {seconds:.0f} s, {dict(COUNTS)}")
     return int(violations > 0)
