@@ -12,7 +12,6 @@ import http.client
 import itertools
 import json
 import os
-import random
 import re
 import resource
 import shutil
@@ -257,15 +256,6 @@ def wait_until(condition: Callable[[], object], seconds: float, pause: float = 0
             return False
         time.sleep(pause)
     return True
-
-
-def free_port() -> int:
-    """A port below those of outgoing connections, so that it is free when a node restarts."""
-    while True:
-        port = random.SystemRandom().randrange(20_000, 32_000)
-        with socket.socket() as probe, suppress(OSError):  # in use: try another one
-            probe.bind(("127.0.0.1", port))
-            return port
 
 
 def mount(*arguments: str | Path) -> None:

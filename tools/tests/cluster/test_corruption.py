@@ -11,6 +11,7 @@ import sqlite3
 
 import pytest
 
+import zs3
 import zs3_dist
 from support.disks import Disk
 from support.machines import Cluster, start
@@ -36,6 +37,7 @@ DAMAGE = {
     "results": "UPDATE results SET position = position + 1",
 }
 PAGES = ("versions", "log", "results", "refs", "sqlite_autoindex_versions_1")
+FIRST_PAGES = ("header", "definition", "meta", "sqlite_autoindex_meta_1")
 
 
 @pytest.fixture
@@ -54,6 +56,10 @@ def damage(cluster, name, how):
         if how in DAMAGE or " " in how:
             assert db.execute(DAMAGE.get(how, how)).rowcount
             return
+    data = disk.records.read_bytes()
+    if how == "definition":
+        disk.records.write_bytes(data.replace(b"ballot TEXT", b"ballot tEXT", 1))
+        return
     with open(disk.records, "r+b") as file:
         file.seek(0 if how == "header" else (pages[0][0] - 1) * 4096)
         file.write(bytes(4096))
@@ -83,7 +89,7 @@ def blocks(cluster):
     return sorted(cluster.folder.glob("*/.cas/??/*.blob"))
 
 
-@pytest.mark.parametrize("how", [*DAMAGE, *PAGES])
+@pytest.mark.parametrize("how", [*DAMAGE, *PAGES, *FIRST_PAGES])
 @pytest.mark.parametrize("count", [1, 2])
 def test_a_node_repairs_corrupted_metadata_and_keeps_its_id(nodes, count, how):
     cluster = nodes(count)
@@ -164,6 +170,8 @@ def test_a_flipped_bit_in_an_index_is_not_taken_for_a_missing_object(lonely, fli
     for key in keys:
         with contextlib.suppress(zs3_dist.Corrupted):
             assert log.find("bucket", key)
+        with contextlib.suppress(zs3_dist.Corrupted):
+            assert log.latest_name("bucket", key)
     with contextlib.suppress(zs3_dist.Corrupted):
         assert [row[0] for row in log.scan("bucket", "key")] == keys
     assert log.damage
@@ -202,6 +210,84 @@ def test_two_corrupted_nodes_keep_the_changes_that_the_third_node_has_missed(
     cluster.start("c")
     cluster.run(10)
     cluster.apart = set()
+    cluster.settle()
+
+
+@pytest.mark.parametrize("how", FIRST_PAGES)
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_two_nodes_with_corrupted_first_pages_keep_the_changes_that_only_they_have(
+    cluster, how, is_upgraded
+):
+    for name in "ab" * is_upgraded:  # the tables then begin on other pages
+        downgrade(cluster, name)
+        cluster.start(name)
+    cluster.stop("c")
+    cluster.write("a", "b")
+    restart_with(cluster, a=how, b=how)
+    cluster.start("c")
+    cluster.settle()
+
+
+def test_no_block_is_collected_while_an_unreadable_database_may_refer_to_it(cluster):
+    order = f"--forget={cluster.identity('a')},{cluster.identity('b')}"
+    cluster.stop("c")
+    assert cluster.put("a", "new", "x" * 5000)
+    before = blocks(cluster)
+    for name in "ab":
+        cluster.stop(name)
+        (cluster.folder / name / ".index/records.db").write_bytes(b"rot" * 5000)
+        cluster.start(name, "--gc-grace=1s")
+    cluster.start("c", order)
+    cluster.settle()
+    cluster.run(30)
+    assert {*blocks(cluster)} >= {*before} and "may have been the only copy" in problems(cluster)
+    for path in cluster.folder.glob("*/.index/set-aside"):
+        shutil.rmtree(path)
+    assert cluster.run(30, lambda: len(blocks(cluster)) == 9)
+
+
+@pytest.mark.parametrize(
+    "offset", [3, 17, 32 + 3, 32 + 9, 32 + 20, 32 + 4000, 32 + 3 * 4120 + 4100]
+)
+def test_a_flipped_bit_in_the_write_ahead_log_hides_no_later_change(nodes, offset):
+    cluster = nodes(1)
+    cluster.run(5)
+    cluster.write("a", "a")
+    index = cluster.folder / "a/.index"
+    files = {name: (index / name).read_bytes() for name in ("records.db", "records.db-wal")}
+    cluster.stop("a")
+    files["records.db-wal"] = data = bytearray(files["records.db-wal"])
+    data[offset] ^= 4
+    for name, content in files.items():
+        (index / name).write_bytes(content)
+    cluster.start("a")
+    cluster.settle()
+    assert "It has mended its write-ahead log" in problems(cluster)
+
+
+def test_an_idle_node_empties_its_write_ahead_log(nodes):
+    cluster = nodes(1)
+    cluster.write("a")
+    cluster.run(5)
+    assert not (cluster.folder / "a/.index/records.db-wal").stat().st_size
+
+
+def test_a_header_that_makes_the_database_read_only_is_repaired(nodes):
+    cluster = nodes(1)
+    cluster.stop("a")
+    with open(cluster.folder / "a/.index/records.db", "r+b") as file:
+        file.seek(18)
+        file.write(b"\3")
+    cluster.start("a")
+    cluster.settle()
+
+
+def test_a_node_whose_database_is_removed_while_it_runs_saves_it_once_and_stops(cluster):
+    zs3_dist.remove_database(str(cluster.folder / "b/.index/records.db"))
+    cluster.run(20)
+    assert "removed or replaced. Stop the node" in cluster.stores["b"].unready_reason()
+    assert len([*cluster.folder.glob("b/.index/set-aside/*/records.db")]) == 1
+    cluster.restart("b")
     cluster.settle()
 
 
@@ -301,7 +387,7 @@ def test_without_an_intact_copy_the_cluster_stops_until_the_loss_is_accepted(
     assert not any(cluster.ping(name)["ready"] for name in names) and {*blocks(cluster)} >= {
         *before
     }
-    pattern = r"affected: 1\), create the file (\S+) in the data directory of (\w):"
+    pattern = r"objects: 1; .*?: 0\), create the file (\S+) in the data directory of (\w):"
     file, name = re.findall(pattern, problems(cluster))[0]
     assert "'a1'" in caplog.text and "a1" not in re.sub("[0-9a-f]{4,}", "", problems(cluster))
     (cluster.folder / name / file).touch()
@@ -310,13 +396,16 @@ def test_without_an_intact_copy_the_cluster_stops_until_the_loss_is_accepted(
     assert not (cluster.folder / name / file).exists()
 
 
-def test_objects_stay_readable_when_the_loss_of_their_bucket_is_accepted(nodes, monkeypatch):
+def test_a_bucket_whose_configuration_is_lost_keeps_its_objects_and_is_private(nodes, monkeypatch):
     cluster = nodes(1)
     compact(cluster, monkeypatch)
     restart_with(cluster, a="bucket")
+    cluster.run(5)
+    assert "objects: 0; bucket configurations, with policy and locks: 1" in problems(cluster)
     (cluster.folder / "a/.index/accept-loss").touch()
     cluster.settle()
-    assert cluster.stores["a"].stat_bucket("bucket").settings == {}
+    settings = cluster.stores["a"].stat_bucket("bucket").settings
+    assert all(zs3.is_blocked(settings, block) for block in zs3.BLOCKS)
 
 
 def test_a_corrupted_node_waits_for_the_offline_node_that_has_the_missing_row(nodes, monkeypatch):
@@ -330,16 +419,14 @@ def test_a_corrupted_node_waits_for_the_offline_node_that_has_the_missing_row(no
     cluster.settle()
 
 
-@pytest.mark.parametrize("how", ["header", "empty"])
-def test_a_first_node_whose_database_cannot_be_opened_joins_again(cluster, how):
+@pytest.mark.parametrize("content", [b"", b"rot" * 5000])
+def test_a_first_node_whose_database_cannot_be_opened_joins_again(cluster, content):
     cluster.stop("a")
-    if how == "empty":
-        (cluster.folder / "a/.index/records.db").write_bytes(b"")
-    else:
-        damage(cluster, "a", how)
+    (cluster.folder / "a/.index/records.db").write_bytes(content)
     cluster.start("a")
     cluster.settle()
-    assert "Node a:9000: Its metadata was unreadable" in problems(cluster, "b")
+    reason = "Node a:9000: Its metadata was unreadable, so it has joined"
+    assert cluster.run(5, lambda: reason in problems(cluster, "b"))
 
 
 @pytest.mark.parametrize("content", [b"", b"rot" * 5000])
@@ -416,6 +503,17 @@ def test_an_upgrade_does_not_hide_corruption_behind_new_checksums(cluster, how):
     cluster.start("c")
     cluster.settle()
     assert "Node c:9000: It has re" in problems(cluster) and cluster.put("c", "next", "x")
+
+
+def test_an_upgrade_corrects_a_flipped_digit_in_the_last_digest(nodes):
+    cluster = nodes(2)
+    downgrade(cluster, "b")
+    last = "position = (SELECT MAX(position) FROM log)"
+    damage(cluster, "b", f"UPDATE log SET digest = 'x' || SUBSTR(digest, 2) WHERE {last}")
+    cluster.start("b")
+    cluster.write("a")
+    cluster.settle()
+    assert cluster.put("b", "next", "x")
 
 
 def test_an_upgrade_without_enough_space_changes_nothing(cluster, monkeypatch):

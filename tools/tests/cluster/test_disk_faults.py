@@ -64,8 +64,8 @@ def trust_the_stored_term(patch):
 
 
 PLANTED = {  # each bug, the violation that reveals it, and the first seed that shows it
-    adopt_shorter_logs: ("lost or undone an acknowledged change", 0),
-    pass_on_unverified_entries: ("no leader created", 0),
+    adopt_shorter_logs: ("lost or undone an acknowledged change", 7),
+    pass_on_unverified_entries: ("no leader created", 23),
     keep_blocks_on_a_full_disk: ("does not recover from its full disk", 0),
     stay_ready_on_a_full_disk: ("says that it is ready", 0),
     trust_the_stored_term: ("uses a corrupted term", 0),

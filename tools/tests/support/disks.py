@@ -175,6 +175,7 @@ class Disk:
 
     def downgrade(self) -> None:
         """Rewrite an intact database in the format of release 1.7."""
+        self.records.with_name("anchor").unlink(missing_ok=True)
         with self.database() as db:
             db.executescript(DOWNGRADE)
             [[summary]] = db.execute("SELECT value FROM meta WHERE name = 'summary'")

@@ -45,6 +45,7 @@ KEYS = tuple(f"key{number}" for number in range(6))
 TABLES = ("log", "log", "versions", "versions", "versions", "buckets", "refs", "results", "meta")
 SETTINGS = ("term", "term", "node", "members", "summary", "pending", "peers", "copy of term")
 STEPS = 10
+FRAME_BYTES = 24 + 4096  # in SQLite's write-ahead log
 COUNTS = Counter[str]()
 
 
@@ -233,11 +234,29 @@ class History(FaultyMachines):
         """Flip any bit of the database or of another file of stopped nodes."""
         for name in self.victims():
             self.halt(name)
-            file = self.pick.choice((*[".index/records.db"] * 6, ".node_id", ".index/addresses"))
+            file = self.pick.choice((*[".index/records.db"] * 6, ".node_id", ".index/anchor"))
             if (path := self.disk_at(name).data / file).exists():
                 self.say(f"flip a bit in {file} at {name}")
                 with self.harming(name):
                     flip_in_file(self.pick, path)
+
+    def flip_recent_change(self) -> None:
+        """Crash a node, and flip a bit in its write-ahead log.
+
+        The last frame is spared, because nothing tells its corruption from an interrupted write."""
+        if (name := self.running()) not in self.stores:
+            return
+        self.kill(name)
+        files = self.files(name)
+        path = self.disks[name].records.with_name("records.db-wal")
+        data = files.get(path.name, b"")
+        if len(data) > 2 * FRAME_BYTES and self.disks[name].records.with_name("anchor").exists():
+            self.say(f"flip a bit in the write-ahead log of {name}")
+            with self.harming(name):  # which reads the database, and so removes the file
+                self.restore(name, files | {path.name: data[:-FRAME_BYTES]})
+                flip_in_file(self.pick, path)
+                path.write_bytes(path.read_bytes() + data[-FRAME_BYTES:])
+                self.run_node(name)
 
     def flip_block(self) -> None:
         seed = self.pick.random()
@@ -546,6 +565,7 @@ FAULTS: dict[Callable[[History], None], int] = {  # and their frequencies
     History.flip_column: 4,
     History.flip_setting: 1,
     History.flip_file: 2,
+    History.flip_recent_change: 1,
     History.flip_block: 1,
     History.flush: 1,
     History.lose_power: 1,
