@@ -353,5 +353,7 @@ def peer_message(rng: Random, seal) -> Message:
     whichever_node = zs3_dist.Contact(0, "")
     head, _ = seal.request(zs3_dist.Question(whichever_node, path, body))
     if rng.random() < 0.2:
-        return Message(mutate_bytes(rng, head[:-4]) + b"\r\n\r\n" + body, is_framed=False)
+        # The length stays, because a node does not respond to a peer that stops in mid-message.
+        start, name, length = head.partition(b"\r\ncontent-length")
+        return Message(mutate_bytes(rng, start) + name + length + body, is_framed=False)
     return Message(head + body)
