@@ -32,7 +32,7 @@ RESERVED_BYTES = 8000  # so that giving up two blocks is enough
 PLENTY_BYTES = 1 << 30
 WRITES = ("INSERT", "UPDATE", "DELETE", "CREATE", "ALTER", "DROP")
 OPTIONS = zs3.parse_arguments(
-    ["--distributed", "--gossip-interval-ms=4000", "--gc-grace=4", "--scrub-interval=30s"]
+    ["--distributed", "--gossip-interval-ms=20000", "--gc-grace=4", "--scrub-interval=30s"]
 )
 # The tables of release 1.7, which had no checksums.
 DOWNGRADE = """

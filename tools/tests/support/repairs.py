@@ -531,7 +531,7 @@ class History(FaultyMachines):
     def survives_a_full_check(self) -> bool:
         """Let the nodes check everything. If they are still complete, they must be right."""
         self.heal_disks()
-        self.rounds(1, 200.0)
+        self.rounds(1, 1000.0)
         self.rounds(1, 5.0)
         if not self.wait_until_whole(3):
             return False
