@@ -46,9 +46,6 @@ def add_server_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--https", action="store_true", help="connect with HTTPS")
 
 
-server_option = zs3.read_option
-
-
 def readable_credentials() -> zs3.Credentials:
     """Return the valid entries of ZS3_ACL_FILE. A running server ignores an edit with a typo."""
     credentials: zs3.Credentials = {}
