@@ -408,6 +408,21 @@ def test_a_bucket_whose_configuration_is_lost_keeps_its_objects_and_is_private(n
     assert all(zs3.is_blocked(settings, block) for block in zs3.BLOCKS)
 
 
+def test_an_accepted_loss_keeps_the_objects_of_a_node_that_is_behind(cluster):
+    cluster.stop("c")
+    assert cluster.put("a", "only on a and b", "x")
+    for name in "ab":
+        cluster.stop(name)
+        for table in "versions", "log":
+            damage(cluster, name, table)
+    for name in "abc":
+        cluster.start(name)
+    cluster.run(10)
+    assert "older metadata replaces them" in problems(cluster, "c")
+    (cluster.folder / "a/.index/accept-loss").touch()
+    cluster.settle()
+
+
 def test_a_corrupted_node_waits_for_the_offline_node_that_has_the_missing_row(nodes, monkeypatch):
     cluster = nodes(2)
     compact(cluster, monkeypatch)

@@ -74,7 +74,9 @@ class History(FaultyMachines):
         self.blind: dict[str, Any] = {}  # see `flip_column`
         self.flipped_rows: set[tuple[Any, ...]] = set()  # as they were before
         self.lost_blocks: set[str] = set()  # whose last good copy a fault has destroyed
+        self.harmed_files: set[str] = set()  # nodes where a fault has struck below SQL
         self.has_lost_database = False
+        self.may_lack_bucket = False
         self.created: set[str] = set()  # the entries that leaders have created
         self.flushed: dict[str, tuple[dict[str, bytes], list[Change]]] = {}
 
@@ -237,6 +239,7 @@ class History(FaultyMachines):
             file = self.pick.choice((*[".index/records.db"] * 6, ".node_id", ".index/anchor"))
             if (path := self.disk_at(name).data / file).exists():
                 self.say(f"flip a bit in {file} at {name}")
+                self.harmed_files.add(name)
                 with self.harming(name):
                     flip_in_file(self.pick, path)
 
@@ -252,6 +255,7 @@ class History(FaultyMachines):
         data = files.get(path.name, b"")
         if len(data) > 2 * FRAME_BYTES and self.disks[name].records.with_name("anchor").exists():
             self.say(f"flip a bit in the write-ahead log of {name}")
+            self.harmed_files.add(name)
             with self.harming(name):  # which reads the database, and so removes the file
                 self.restore(name, files | {path.name: data[:-FRAME_BYTES]})
                 flip_in_file(self.pick, path)
@@ -290,6 +294,7 @@ class History(FaultyMachines):
                 self.forget_holder(name, held)
             elif kind != "stale" and disk.records.exists():
                 size = self.pick.randrange(disk.records.stat().st_size + 1) * (kind == "short")
+                self.harmed_files.add(name)
                 with self.harming(name):
                     self.restore(name, {"records.db": disk.records.read_bytes()[:size]})
 
@@ -493,6 +498,10 @@ class History(FaultyMachines):
         for key in KEYS:
             if any(key.encode() in row for row in lost):
                 self.changes[key].append(Change(None, None))
+        self.may_lack_bucket |= any(len(row) == 2 for row in lost)
+        for other in self.harmed_files & self.stores.keys():  # whole pages may be gone
+            if self.log_of(other).damage:
+                self.forget_holder(other, [])
 
     def delete_lost_objects(self, name: str) -> None:
         self.counts["advice: lost objects"] += 1
@@ -535,6 +544,8 @@ class History(FaultyMachines):
         self.rounds(1, 5.0)
         if not self.wait_until_whole(3):
             return False
+        if self.may_lack_bucket:
+            self.stores[self.running()].create_bucket("bucket")
         self.check()
         self.change(self.running(), KEYS[0], "last")
         assert self.changes[KEYS[0]][-1].is_safe, "a complete cluster rejects a write"
