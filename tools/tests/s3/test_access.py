@@ -165,7 +165,7 @@ ACCESS: list[tuple[str, str, str, str, str]] = [
 @pytest.mark.parametrize(
     ("settings", "anyone", "other", "reader", "writer"), ACCESS, ids=[row[0] for row in ACCESS]
 )
-def test_who_may_do_what(
+def test_access_follows_the_role_acl_policy_and_public_access_block(
     s3: Client, settings: str, anyone: str, other: str, reader: str, writer: str
 ) -> None:
     parts = list(filter(None, settings.split("; ")))
@@ -179,7 +179,7 @@ def test_who_may_do_what(
     assert [allowed(s3, client) for client in clients] == [anyone, other, reader, writer]
 
 
-def test_a_policy_for_listings_of_folders(s3: Client) -> None:
+def test_a_policy_can_limit_listings_by_prefix_and_delimiter(s3: Client) -> None:
     """With the conditions of the AWS blog "Writing IAM policies: Grant access to user-specific
     folders"."""
     by_folder = {"StringEquals": {"s3:prefix": ["", "img/"], "s3:delimiter": ["/"]}}
@@ -189,7 +189,7 @@ def test_a_policy_for_listings_of_folders(s3: Client) -> None:
         assert s3.unsigned("GET", f"/{s3.bucket}?{query}".rstrip("?")).status == status
 
 
-def test_an_admin_can_repair_a_policy(s3: Client) -> None:
+def test_an_admin_can_delete_a_policy_that_denies_everything(s3: Client) -> None:
     put_policy(s3, statement("Deny * * .,/*")).ok()
     answer = s3.get("cat")
     assert answer.error == "AccessDenied"
@@ -232,7 +232,7 @@ DELETIONS: dict[str, tuple[str | None, ...]] = {
 
 
 @pytest.mark.parametrize("policy", DELETIONS)
-def test_each_key_of_DeleteObjects_is_decided(s3: Client, policy: str) -> None:
+def test_delete_objects_authorizes_each_key_separately(s3: Client, policy: str) -> None:
     put_policy(s3, statement(policy)).ok()
     keys = ["cat", "own", "img/dog"]
     body = "".join(f"<Object><Key>{key}</Key></Object>" for key in keys)
@@ -265,7 +265,7 @@ ANONYMOUS = {  # the actions on the bucket and its objects that `mc anonymous se
 
 
 @pytest.mark.parametrize("name", ANONYMOUS)
-def test_the_policies_of_mc_anonymous(s3: Client, name: str) -> None:
+def test_the_policies_of_mc_anonymous_grant_the_intended_access(s3: Client, name: str) -> None:
     *actions, expected = ANONYMOUS[name]
     policy = [
         {"Effect": "Allow", "Principal": {"AWS": ["*"]}, "Action": names, "Resource": [resource]}
@@ -278,7 +278,7 @@ def test_the_policies_of_mc_anonymous(s3: Client, name: str) -> None:
     assert s3.on_bucket("GET", "policyStatus").text("IsPublic") == "true"
 
 
-def test_an_unsigned_upload(server: Server, s3: Client) -> None:
+def test_an_anonymous_upload_gets_only_what_the_policy_allows(server: Server, s3: Client) -> None:
     """It cannot be made public, have tags, or copy what its client may not read."""
     put_policy(s3, statement("Allow * PutObject /in/*")).ok()
     path = f"/{s3.bucket}/in/k"
@@ -300,7 +300,7 @@ def test_an_unsigned_upload(server: Server, s3: Client) -> None:
         assert post_form(s3, fields).error == "AccessDenied"
 
 
-def test_conditions_are_about_the_request_and_not_the_fields_of_a_form(s3: Client) -> None:
+def test_policy_conditions_see_request_headers_and_not_post_fields(s3: Client) -> None:
     """Any page can have a hidden field named referer."""
     put_policy(
         s3,
@@ -349,7 +349,7 @@ CONDITIONS: dict[str, list[tuple[str, str, dict[str, str], bytes, bool]]] = {
 
 
 @pytest.mark.parametrize("text", CONDITIONS)
-def test_conditions_on_tags_copies_and_acls(s3: Client, text: str) -> None:
+def test_policy_conditions_on_tags_copies_and_acls_allow_and_deny(s3: Client, text: str) -> None:
     """In each case, the opposite by a Deny, too."""
     for effect in ("Allow", "Deny"):
         stated = text.replace("Allow", effect).replace(" B/", f" {s3.bucket}/")
@@ -372,7 +372,7 @@ def test_a_public_acl_in_a_document_is_denied_like_one_in_a_header(s3: Client) -
     s3.on_key("PUT", "own", "acl", headers={"x-amz-acl": "private"}).ok()
 
 
-def test_the_parts_of_an_upload_have_its_tags(s3: Client) -> None:
+def test_request_tag_conditions_on_parts_use_the_tags_of_the_multipart_upload(s3: Client) -> None:
     put_policy(
         s3, statement("Allow AKIAOTHER PutObject* /* StringEquals s3:RequestObjectTag/Team cats")
     ).ok()
@@ -382,7 +382,7 @@ def test_the_parts_of_an_upload_have_its_tags(s3: Client) -> None:
     other.close()
 
 
-def test_the_tags_of_an_opened_object_decide(s3: Client) -> None:
+def test_tag_conditions_apply_to_the_object_that_is_actually_served(s3: Client) -> None:
     """Also if it has just replaced the one that a client may read."""
     put_policy(s3, statement("Allow * GetObject /* StringEquals s3:ExistingObjectTag/a b")).ok()
     until, found = time.monotonic() + 2, Counter[bytes]()
@@ -403,7 +403,7 @@ def test_the_tags_of_an_opened_object_decide(s3: Client) -> None:
     assert found.keys() == {b"public", b""}
 
 
-def test_a_policy_with_conditions_on_cloud_headers(tmp_path: Path) -> None:
+def test_a_policy_that_requires_encryption_headers_needs_cloud_headers(tmp_path: Path) -> None:
     """Without --cloud-headers, it would refuse each upload."""
     deny = statement("Deny * PutObject /* StringNotEquals s3:x-amz-server-side-encryption AES256")
     encrypted = {"x-amz-server-side-encryption": "AES256"}
@@ -423,7 +423,7 @@ def test_a_policy_with_conditions_on_cloud_headers(tmp_path: Path) -> None:
             s3.close()
 
 
-def test_a_deny_holds_for_each_way_to_do_the_same(s3: Client) -> None:
+def test_a_deny_also_covers_equivalent_requests(s3: Client) -> None:
     put_policy(
         s3,
         statement("Deny * PutObjectAcl,PutObjectTagging,DeleteObjectVersion /*"),
@@ -449,7 +449,7 @@ def test_a_copy_needs_permission_for_the_tags_of_its_source(s3: Client) -> None:
     s3.copy("own", "copy").ok()
 
 
-def test_a_link_of_signature_version_2_is_for_one_setting(s3: Client) -> None:
+def test_a_presigned_v2_url_with_an_added_subresource_is_AccessDenied(s3: Client) -> None:
     link = presign_v2("PUT", f"/{s3.bucket}")
     s3.unsigned("PUT", link).ok()
     assert s3.unsigned("PUT", f"{link}&publicAccessBlock").error == "AccessDenied"
@@ -509,7 +509,9 @@ REFUSED: list[tuple[Any, str, str]] = [
 
 
 @pytest.mark.parametrize(("refused", "code", "word"), REFUSED)
-def test_another_policy_is_refused(s3: Client, refused: Any, code: str, word: str) -> None:
+def test_an_invalid_or_unsupported_statement_is_rejected_and_the_old_policy_stays(
+    s3: Client, refused: Any, code: str, word: str
+) -> None:
     put_policy(s3, LIST).ok()
     before = s3.on_bucket("GET", "policy").ok().body
     answer = put_policy(s3, GET, refused)
@@ -522,12 +524,12 @@ def test_another_policy_is_refused(s3: Client, refused: Any, code: str, word: st
     "policy", [b"", b"{", b"[]", b"null", b'{"Statement": []}', b"[" * 9999, b"\xff{}",
                b'{"Statement": [{}]}', b'{"Statement": [], "x": 1}', b'{"Version": "2"}'],
 )  # fmt: skip
-def test_a_malformed_policy(s3: Client, policy: bytes) -> None:
+def test_a_malformed_policy_is_rejected(s3: Client, policy: bytes) -> None:
     assert s3.on_bucket("PUT", "policy", policy).error in ("MalformedPolicy", "NotImplemented")
     assert s3.on_bucket("GET", "policy").error == "NoSuchBucketPolicy"
 
 
-def test_the_blocks_refuse_new_settings(s3: Client) -> None:
+def test_block_public_access_rejects_new_public_acls_and_policies(s3: Client) -> None:
     public = {"x-amz-acl": "public-read"}
     block(s3, "BlockPublicAcls")
     assert s3.on_bucket("PUT", "acl", headers=public).error == "AccessDenied"
@@ -541,7 +543,7 @@ def test_the_blocks_refuse_new_settings(s3: Client) -> None:
     assert allowed(s3) == "list img cat open"
 
 
-def test_a_bucket_without_acls(s3: Client) -> None:
+def test_BucketOwnerEnforced_disables_acls(s3: Client) -> None:
     public = {"x-amz-acl": "public-read"}
     s3.on_bucket("PUT", "acl", headers=public).ok()
     assert own(s3, "BucketOwnerEnforced").error == "InvalidBucketAclWithObjectOwnership"
@@ -561,7 +563,7 @@ def test_a_bucket_without_acls(s3: Client) -> None:
         assert own(s3, wrong).error == "MalformedXML"
 
 
-def test_an_acl_that_is_changed(s3: Client) -> None:
+def test_a_changed_object_acl_overrides_the_bucket_acl(s3: Client) -> None:
     s3.on_bucket("PUT", "acl", headers={"x-amz-acl": "public-read"}).ok()
     s3.on_key("PUT", "cat", "acl", headers={"x-amz-acl": "private"}).ok()
     s3.on_key("PUT", "own", "acl", headers={"x-amz-acl": "public-read"}).ok()
@@ -570,7 +572,7 @@ def test_an_acl_that_is_changed(s3: Client) -> None:
     assert "x-amz-acl" not in s3.get("cat").ok().headers
 
 
-def test_permissions_for_settings(s3: Client) -> None:
+def test_a_writer_cannot_change_the_access_configuration_of_a_bucket(s3: Client) -> None:
     writer = s3.using(WRITER)
     assert put_policy(writer, GET).error == "AccessDenied"
     for name in ("policy", "publicAccessBlock", "ownershipControls"):
@@ -578,7 +580,7 @@ def test_permissions_for_settings(s3: Client) -> None:
     writer.close()
 
 
-def test_the_way_of_terraform(server: Server) -> None:
+def test_terraforms_requests_for_a_public_bucket_succeed(server: Server) -> None:
     """The requests of its AWS provider for the example of aws_s3_bucket_acl, "With public-read
     ACL", in their order; then the opposite."""
     bucket = f"terraform-{next(BUCKET_NUMBERS)}"
@@ -617,7 +619,7 @@ def test_the_way_of_terraform(server: Server) -> None:
         s3.put_bucket_acl(Bucket=name, ACL="public-read")
 
 
-def test_data_of_earlier_releases(tmp_path: Path) -> None:
+def test_a_file_without_an_acl_is_public_in_a_public_read_bucket(tmp_path: Path) -> None:
     """An object without an ACL is readable in a bucket that earlier releases made public."""
     with Server(ACL, data=tmp_path / "data") as server:
         s3 = server.client("photos")
@@ -672,7 +674,7 @@ def test_each_action_of_s3_can_be_denied() -> None:
         zs3.parse_statement(deny | {"Action": "s3:PutObjct", "Resource": "arn:aws:s3:::a/*"}, "a")
 
 
-def test_a_policy_for_backups(s3: Client) -> None:
+def test_a_policy_can_deny_the_deletion_of_versions(s3: Client) -> None:
     """It is also accepted without Object Lock."""
     deny = statement("Deny * DeleteObjectVersion,BypassGovernanceRetention /*")
     put_policy(s3, deny).ok()
@@ -692,7 +694,9 @@ STORED: list[tuple[dict[str, Any], tuple[int, int, int]]] = [
 ]
 
 
-def test_a_stored_policy_never_closes_a_bucket(tmp_path: Path) -> None:
+def test_an_unsupported_stored_statement_affects_only_its_own_actions(
+    tmp_path: Path,
+) -> None:
     """An earlier release allowed variables in some places, a later one may allow more."""
     with Server(ACL, data=tmp_path) as server:
         s3 = server.client("site")
@@ -714,7 +718,9 @@ def test_a_stored_policy_never_closes_a_bucket(tmp_path: Path) -> None:
     ("[::1]:9000", "", 200), ("localhost", "http", 403), ("localhost", "https", 200),
     ("192.168.1.9:9000", "", 403), ("s3.lan", "https", 200), ("localhost.example.com", "", 403),
 ])  # fmt: skip
-def test_what_is_plain_http(s3: Client, host: str, scheme: str, status: int) -> None:
+def test_SecureTransport_depends_on_the_host_and_the_forwarded_protocol(
+    s3: Client, host: str, scheme: str, status: int
+) -> None:
     deny = statement("Deny * GetObject /* Bool aws:SecureTransport false")
     put_policy(s3, statement("Allow * GetObject /*"), deny).ok()
     headers = {"host": host.replace("photos", s3.bucket)}
@@ -723,7 +729,7 @@ def test_what_is_plain_http(s3: Client, host: str, scheme: str, status: int) -> 
     assert s3.unsigned("GET", path, headers).status == status
 
 
-def test_tags_and_attributes_of_a_version(s3: Client) -> None:
+def test_tagging_and_attributes_requests_for_a_version_are_authorized(s3: Client) -> None:
     """These operations ask again whether the client may do this."""
     enabled = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
     s3.on_bucket("PUT", "versioning", enabled).ok()
@@ -735,7 +741,7 @@ def test_tags_and_attributes_of_a_version(s3: Client) -> None:
     assert answer.text("ObjectSize") == "1"
 
 
-def test_a_writer_keeps_the_versions_in_a_bucket_that_another_server_has_just_created(
+def test_a_writer_cannot_delete_versions_in_a_bucket_that_another_server_just_created(
     folder: Path,
 ) -> None:
     with Server(ACL, data=folder) as one, Server(ACL, data=folder) as other:

@@ -50,7 +50,7 @@ def test_a_request_without_credentials_is_AccessDenied(s3: Client, method: str) 
     assert unchanged(s3, "k", b"old")
 
 
-def test_a_browser_without_credentials_gets_the_web_page(s3: Client) -> None:
+def test_a_browser_without_credentials_gets_the_web_console(s3: Client) -> None:
     for _ in s3.ports:
         answer = s3.unsigned("GET", "/", {"accept": "text/html,*/*;q=0.8"}).ok()
         assert answer.headers["content-type"] == "text/html; charset=utf-8"
@@ -178,7 +178,7 @@ def test_an_empty_authorization_header_is_ignored(s3: Client) -> None:
 
 
 @core
-def test_a_request_without_a_date_or_a_payload_hash_is_refused(s3: Client) -> None:
+def test_a_request_without_a_date_or_a_payload_hash_is_rejected(s3: Client) -> None:
     path = f"/{s3.bucket}"
     for missing, code in (
         ("x-amz-date", "AccessDenied"),
@@ -292,7 +292,7 @@ def test_a_plus_in_a_query_is_a_space(s3: Client) -> None:
 
 
 @core
-def test_a_signature_covers_header_values_with_single_blanks(s3: Client) -> None:
+def test_a_signature_covers_header_values_with_collapsed_spaces(s3: Client) -> None:
     s3.put("k", b"x", x_amz_meta_a="  one   two  ").ok()
     assert s3.head("k").headers["x-amz-meta-a"].split() == ["one", "two"]
 
@@ -303,7 +303,7 @@ def test_the_host_may_be_signed_without_its_port(s3: Client) -> None:
 
 
 @core
-def test_the_authorization_header_may_have_blanks_after_its_commas(s3: Client) -> None:
+def test_the_authorization_header_may_have_spaces_after_its_commas(s3: Client) -> None:
     headers = s3.signed_head("GET", f"/{s3.bucket}")
     headers["authorization"] = headers["authorization"].replace(",", ",  ")
     s3.exchange("GET", head_bytes("GET", f"/{s3.bucket}", headers)).ok()
@@ -387,7 +387,7 @@ def test_an_empty_header_in_a_presigned_query_is_not_a_subresource(s3: Client, n
     ],
 )
 @one_store
-def test_an_unsupported_header_in_the_query_of_a_presigned_url_is_refused(
+def test_an_unsupported_header_in_the_query_of_a_presigned_url_is_rejected(
     s3: Client, name: str, value: str, code: str
 ) -> None:
     target = presign("PUT", s3.host, f"/{s3.bucket}/k", {name: value})
@@ -498,7 +498,7 @@ def test_x_amz_content_sha256_need_not_be_a_signed_header(s3: Client) -> None:
     assert unchanged(s3, "k", b"body")
 
 
-def test_a_presigned_put_without_one_of_its_signed_headers_is_refused(s3: Client) -> None:
+def test_a_presigned_put_without_one_of_its_signed_headers_is_rejected(s3: Client) -> None:
     target = presign("PUT", s3.host, f"/{s3.bucket}/k", headers={"content-type": "text/x"})
     assert s3.unsigned("PUT", target, body=b"x").error in ("SignatureDoesNotMatch", "AccessDenied")
     wrong = s3.unsigned("PUT", target, {"content-type": "text/y"}, b"x")
@@ -515,7 +515,7 @@ def test_a_presigned_url_can_be_valid_for_1_second_to_7_days(s3: Client, expires
 
 
 @pytest.mark.parametrize("expires", [0, -1, 7 * DAY + 1, "soon", "", "1.5", 10**30, "٣"])
-def test_any_other_validity_is_AuthorizationQueryParametersError(
+def test_an_invalid_x_amz_expires_is_AuthorizationQueryParametersError(
     s3: Client, expires: object
 ) -> None:
     target = presign("GET", s3.host, f"/{s3.bucket}", expires=expires)
@@ -539,7 +539,9 @@ def test_an_expired_presigned_url_is_AccessDenied(s3: Client) -> None:
     "X-Amz-Signature",
 ])  # fmt: skip
 @core
-def test_a_presigned_url_without_one_of_its_parameters_is_refused(s3: Client, missing: str) -> None:
+def test_a_presigned_url_without_one_of_its_parameters_is_rejected(
+    s3: Client, missing: str
+) -> None:
     target = presign("GET", s3.host, f"/{s3.bucket}")
     without = re.sub(f"{missing}=[^&]*&?", "", target).rstrip("&")
     assert missing not in without
@@ -567,7 +569,7 @@ PRESIGNED_CHANGES = {
 
 
 @pytest.mark.parametrize("old", PRESIGNED_CHANGES)
-def test_a_presigned_url_that_was_changed_is_refused(s3: Client, old: str) -> None:
+def test_a_presigned_url_that_was_changed_is_rejected(s3: Client, old: str) -> None:
     new, code = PRESIGNED_CHANGES[old]
     target = presign("GET", s3.host, f"/{s3.bucket}/k")
     changed = target.replace(old, new)
@@ -605,7 +607,7 @@ def test_presigned_urls_of_signature_version_2_are_valid(s3: Client) -> None:
 
 
 @one_store
-def test_an_invalid_presigned_url_of_signature_version_2_is_refused(s3: Client) -> None:
+def test_an_invalid_presigned_url_of_signature_version_2_is_rejected(s3: Client) -> None:
     s3.put("k", b"old").ok()
     path = f"/{s3.bucket}/k"
     get = presign_v2("GET", path)
@@ -649,7 +651,7 @@ def test_signature_version_2_covers_a_header_before_the_parameter_of_that_name(s
 
 
 @core
-def test_another_authorization_than_that_of_aws_is_InvalidRequest(s3: Client) -> None:
+def test_an_unknown_authorization_scheme_is_InvalidRequest(s3: Client) -> None:
     headers = {"authorization": "Basic dXNlcjpwYXNzd29yZA=="}
     answer = s3.unsigned("GET", f"/{s3.bucket}/k", headers=headers)
     assert answer.error == "InvalidRequest"
@@ -717,7 +719,7 @@ def test_signature_version_2_in_a_header(s3: Client) -> None:
 
 @one_store
 @pytest.mark.parametrize("encoding", ["utf-8", "latin-1"])
-def test_signature_version_2_covers_metadata_beyond_ascii(s3: Client, encoding: str) -> None:
+def test_signature_version_2_covers_non_ascii_metadata(s3: Client, encoding: str) -> None:
     path, date = f"/{s3.bucket}/k", http_date(time.time())
     text = f"PUT\n\n\n{date}\nx-amz-meta-a:café\n{path}"
     proof = base64.b64encode(hmac.digest(ADMIN[2].encode(), text.encode(), "sha1")).decode()
@@ -730,7 +732,7 @@ def test_signature_version_2_covers_metadata_beyond_ascii(s3: Client, encoding: 
 
 
 @one_store
-def test_signature_version_2_in_the_forms_of_mc_rclone_and_cyberduck(s3: Client) -> None:
+def test_signature_version_2_is_accepted_as_mc_rclone_and_cyberduck_send_it(s3: Client) -> None:
     """Without the "=" of an empty parameter, with a payload hash, and with an ISO date."""
     s3.put("k", b"old").ok()
     bucket, date = f"/{s3.bucket}", http_date(time.time())
@@ -783,7 +785,7 @@ def test_a_session_token_is_InvalidToken(s3: Client) -> None:
     assert s3.unsigned("GET", target).error == "InvalidToken"
 
 
-def test_a_request_with_two_signatures_is_refused(s3: Client) -> None:
+def test_a_request_with_two_signatures_is_rejected(s3: Client) -> None:
     target = presign("GET", s3.host, f"/{s3.bucket}")
     path, _, query = target.partition("?")
     headers = s3.signed_head("GET", path, query)

@@ -71,7 +71,9 @@ def test_boto3_lists_all_pages(s3: Client, boto: Any) -> None:
     ]
 
 
-def test_boto3_transfers_a_file_in_parts(s3: Client, boto: Any, tmp_path: Path) -> None:
+def test_boto3_transfers_a_large_file_with_a_multipart_upload(
+    s3: Client, boto: Any, tmp_path: Path
+) -> None:
     body = random.Random(1).randbytes(11 << 20)
     (tmp_path / "up").write_bytes(body)
     config = TransferConfig(
@@ -111,7 +113,7 @@ def test_presigned_urls_of_boto3_for_a_bucket_are_valid(s3: Client, version: str
 
 
 @pytest.mark.parametrize("domain", ["localhost", "s3.test"])
-def test_boto3_works_with_the_bucket_in_the_host(s3: Client, domain: str) -> None:
+def test_boto3_works_with_virtual_hosted_style_addressing(s3: Client, domain: str) -> None:
     """The server is configured as proxy, so boto3 does not resolve the host."""
     config = Config(
         retries={"total_max_attempts": 1}, s3={"addressing_style": "virtual"},

@@ -82,7 +82,7 @@ def send(s3: Client, method: str, target: str, headers: dict[str, str]) -> Answe
 
 
 @pytest.mark.parametrize("credential", KEYS, ids=lambda credential: credential[0])
-def test_a_key_has_the_permissions_of_its_role_in_its_buckets_only(
+def test_a_user_has_the_permissions_of_the_role_only_in_the_listed_buckets(
     use: Callable[[Credential], Client], credential: Credential
 ) -> None:
     s3 = use(credential)
@@ -118,7 +118,7 @@ MORE = {
 
 
 @pytest.mark.parametrize("operation", [*OPERATIONS, *MORE])
-def test_a_key_cannot_tell_a_private_bucket_from_a_missing_one(
+def test_a_restricted_user_cannot_tell_a_private_bucket_from_a_missing_bucket(
     server: Server, use: Callable[[Credential], Client], operation: str
 ) -> None:
     """Unsigned requests cannot, either. The names `absent` and `secret` have the same length."""
@@ -134,7 +134,7 @@ def test_a_key_cannot_tell_a_private_bucket_from_a_missing_one(
     assert use(ADMIN).service().texts("Buckets/Bucket/Name") == list(BUCKETS)
 
 
-def test_copies_links_and_forms_cannot_tell_them_apart_either(
+def test_copies_and_presigned_requests_do_not_reveal_whether_a_bucket_exists(
     use: Callable[[Credential], Client],
 ) -> None:
     s3 = use(WRITER)
@@ -160,7 +160,7 @@ def test_copies_links_and_forms_cannot_tell_them_apart_either(
     assert use(ADMIN).request("GET", "/secret/cat").body == b"meow"
 
 
-def test_links_forms_and_copies_work_in_the_buckets_of_a_key(
+def test_copies_and_presigned_requests_work_in_the_users_own_buckets(
     use: Callable[[Credential], Client],
 ) -> None:
     s3 = use(WRITER)
@@ -174,7 +174,7 @@ def test_links_forms_and_copies_work_in_the_buckets_of_a_key(
     s3.on_key("POST", "large", {"uploadId": upload}, document).ok()
 
 
-def test_an_admin_creates_and_deletes_the_buckets_of_its_key(
+def test_a_restricted_admin_can_create_and_delete_the_listed_buckets(
     use: Callable[[Credential], Client],
 ) -> None:
     s3 = use(OWN_ADMIN)
@@ -184,7 +184,7 @@ def test_an_admin_creates_and_deletes_the_buckets_of_its_key(
     s3.on_bucket("DELETE", bucket="fresh").ok()
 
 
-def test_every_key_can_read_a_public_bucket(use: Callable[[Credential], Client]) -> None:
+def test_a_restricted_user_can_read_any_public_bucket(use: Callable[[Credential], Client]) -> None:
     s3 = use(WRITER)
     assert s3.request("GET", "/open/cat").ok().body == b"meow"
     s3.put("from-open", **{"x-amz-copy-source": "open/cat"}).ok()
@@ -209,7 +209,9 @@ def test_acl_accepts_valid_roles_only(role: str) -> None:
             zs3.parse_acl(f"{role}:ACCESS:secret")
 
 
-def test_keys_are_read_from_ZS3_ACL_FILE(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_credentials_are_read_from_ZS3_ACL_FILE(
+    tmp_path: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = tmp_path / "keys"
     path.write_text('# keys\nadmin:A:one\n"writer@photos+videos:B:two"\n')
     monkeypatch.setenv("ZS3_ACL_FILE", str(path))

@@ -39,7 +39,7 @@ def test_every_body_mode_works_with_every_checksum(
 
 
 @pytest.mark.parametrize("mode", BODY_MODES)
-def test_a_body_of_many_chunks(s3: Client, mode: str) -> None:
+def test_a_body_of_many_chunks_is_stored_unchanged(s3: Client, mode: str) -> None:
     data = random.Random(8).randbytes(500_000)
     for framing, chunk in (("length", 65536), ("http chunked", 8192), ("length", 500_000)):
         upload(s3, "k", data, mode, algorithm="CRC32", framing=framing, chunk=chunk).ok()
@@ -198,7 +198,7 @@ def test_an_unknown_x_amz_sdk_checksum_algorithm_is_InvalidRequest(s3: Client) -
     ("x-amz-trailer", "x-amz-meta-a"), ("x-amz-trailer", "x-amz-checksum-"),
 ])  # fmt: skip
 @core
-def test_an_invalid_declaration_of_the_body_is_refused(s3: Client, name: str, value: str) -> None:
+def test_an_invalid_declaration_of_the_body_is_rejected(s3: Client, name: str, value: str) -> None:
     mode = TRAILER_UNSIGNED if name in ("x-amz-trailer", "x-amz-decoded-content-length") else "hash"
     path = f"/{s3.bucket}/k"
     given = {"x-amz-decoded-content-length": "1", "x-amz-trailer": "x-amz-checksum-crc32"}
@@ -245,7 +245,7 @@ def test_a_trailer_has_at_most_4_KB(s3: Client, size: int) -> None:
 
 
 @core
-def test_an_unknown_x_amz_content_sha256_is_refused(s3: Client) -> None:
+def test_an_unknown_x_amz_content_sha256_is_rejected(s3: Client) -> None:
     for mode in (
         "STREAMING-AWS4-ECDSA-P256-SHA256-PAYLOAD",
         "STREAMING-NONSENSE",

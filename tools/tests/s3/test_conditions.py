@@ -155,7 +155,9 @@ def test_a_write_whose_condition_is_false_is_PreconditionFailed(
 
 @pytest.mark.parametrize("how", ["put", "delete", "copy", "complete"])
 @one_store
-def test_a_write_with_a_date_condition_is_refused_and_changes_nothing(s3: Client, how: str) -> None:
+def test_a_write_with_a_date_condition_is_rejected_and_changes_nothing(
+    s3: Client, how: str
+) -> None:
     """The condition must not be ignored. (RFC 9110, 13.1.4)"""
     s3.put("k", b"old").ok()
     number = s3.create_upload("k")
@@ -225,7 +227,7 @@ def test_a_deletion_whose_condition_is_false_is_PreconditionFailed(s3: Client) -
 
 
 @core
-def test_a_write_whose_condition_is_false_is_refused_before_or_after_its_body(s3: Client) -> None:
+def test_a_write_whose_condition_is_false_is_rejected_before_or_after_its_body(s3: Client) -> None:
     """With `Expect: 100-continue`, the server sends either the error, or 100 and reads the body."""
     s3.put("k", b"old").ok()
     given = {"if-none-match": "*", "expect": "100-continue", "content-length": "3"}

@@ -76,7 +76,7 @@ UNSET_SETTINGS = [
 
 @one_store
 @pytest.mark.parametrize("name", UNSET_SETTINGS)
-def test_deleting_a_setting_that_is_not_set_succeeds_and_changes_nothing(
+def test_deleting_a_missing_configuration_succeeds_and_changes_nothing(
     s3: Client, name: str
 ) -> None:
     s3.put("k", b"old").ok()

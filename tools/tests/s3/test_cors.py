@@ -67,7 +67,7 @@ DOCUMENTS: list[tuple[bytes, str, str]] = [
 
 
 @pytest.mark.parametrize(("document", "code", "message"), DOCUMENTS, ids=range(len(DOCUMENTS)))
-def test_a_cors_configuration_within_the_limits_is_stored_and_any_other_refused(
+def test_a_cors_configuration_within_the_limits_is_stored_and_any_other_rejected(
     disk: Client, document: bytes, code: str, message: str
 ) -> None:
     answer = put(disk, document)
@@ -115,7 +115,7 @@ def test_responses_vary_by_origin_even_if_no_rule_matches(disk: Client) -> None:
             assert allowed == (origin if is_allowed else None)
 
 
-def test_a_refused_preflight_is_AccessForbidden_with_the_method_and_the_resource_type(
+def test_a_rejected_preflight_is_AccessForbidden_with_the_method_and_the_resource_type(
     disk: Client,
 ) -> None:
     """As recorded from S3."""

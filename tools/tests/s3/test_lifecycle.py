@@ -170,7 +170,7 @@ REFUSED = [
 ]  # fmt: skip
 
 
-def test_the_configurations_that_are_accepted_are_returned(s3: Expiring) -> None:
+def test_a_valid_configuration_is_returned_as_sent(s3: Expiring) -> None:
     assert s3.on_bucket("GET", "lifecycle").error == "NoSuchLifecycleConfiguration"
     for rules in ACCEPTED:
         s3.rules(*rules)
@@ -188,7 +188,7 @@ def test_the_configurations_that_are_accepted_are_returned(s3: Expiring) -> None
     assert s3.on_bucket("GET", "lifecycle").error == "NoSuchLifecycleConfiguration"
 
 
-def test_a_refused_configuration_changes_nothing(s3: Expiring) -> None:
+def test_a_rejected_configuration_changes_nothing(s3: Expiring) -> None:
     s3.rules(rule(name="old"))
     for rules, code in REFUSED:
         answer = s3.on_bucket("PUT", "lifecycle", configuration(*rules))
@@ -215,7 +215,7 @@ def test_the_minimum_size_for_transitions_is_returned(s3: Expiring) -> None:
     assert answer.error == "InvalidArgument"
 
 
-def test_rules_without_an_id_get_one(s3: Expiring) -> None:
+def test_a_rule_without_an_id_gets_a_generated_id(s3: Expiring) -> None:
     s3.rules(*(rule().replace("<ID>r</ID>", "") for _ in range(3)))
     names = s3.on_bucket("GET", "lifecycle").ok().texts("Rule/ID")
     assert len(set(names)) == 3 and all(names)
@@ -239,7 +239,7 @@ def moment(text: str) -> float:
         ("2024-02-28 12:00:00", 1, "2024-03-01 00:00:00"),
     ],
 )
-def test_an_object_expires_at_the_midnight_after_its_age(
+def test_expiration_is_rounded_up_to_the_next_midnight(
     written: str, age: int, expires: str
 ) -> None:
     assert zs3.midnight_after(moment(written), age) == moment(expires)
@@ -266,7 +266,7 @@ OBJECTS = [
 ]
 
 
-def test_each_rule_is_for_a_prefix_tags_and_sizes(s3: Expiring) -> None:
+def test_rules_select_objects_by_prefix_tags_and_size(s3: Expiring) -> None:
     s3.rules(*RULES)
     today = time.time() // DAY * DAY
     for key, body, tags, name, age in OBJECTS:
@@ -320,7 +320,7 @@ def test_all_workers_know_new_rules_at_once(tmp_path: Path) -> None:
             s3.close()
 
 
-def test_an_upload_shows_when_it_is_aborted_and_its_object_expires(s3: Expiring) -> None:
+def test_a_multipart_upload_reports_its_abort_date_and_its_objects_expiration(s3: Expiring) -> None:
     s3.rules(rule(), rule("<Prefix>a</Prefix>", aborts(2), name="ä"))
     headers = s3.on_key("POST", "a", "uploads").ok().headers
     assert headers["x-amz-abort-rule-id"] == "%C3%A4"
@@ -332,7 +332,7 @@ def test_an_upload_shows_when_it_is_aborted_and_its_object_expires(s3: Expiring)
     assert 'rule-id="r"' in s3.multipart("a", [b"x"]).ok().headers["x-amz-expiration"]
 
 
-def test_unfinished_uploads_are_deleted(s3: Expiring) -> None:
+def test_incomplete_multipart_uploads_are_aborted_when_they_are_due(s3: Expiring) -> None:
     s3.rules(rule("<Prefix>a</Prefix>", aborts(2)))
     uploads = {key: s3.create_upload(key) for key in ("a/1", "b/1")}
     for key, upload in uploads.items():
@@ -366,7 +366,7 @@ CHANGES: dict[str, Callable[[Expiring, pytest.MonkeyPatch], object]] = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_an_object_is_kept_if_during_the_sweep(
+def test_an_object_is_kept_if_it_or_its_rule_changes_during_the_sweep(
     s3: Expiring, change: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     s3.rules(rule(within(tag("a", "1")), days(1)))
@@ -415,7 +415,7 @@ CLOCKS: dict[str, tuple[list[tuple[float, float]], list[bool]]] = {
 
 
 @pytest.mark.parametrize("name", CLOCKS)
-def test_the_clock_must_have_run_evenly_for_an_hour(
+def test_the_clock_is_trusted_only_after_running_steadily_for_an_hour(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(zs3, "CLOCK", zs3.Clock())
@@ -426,7 +426,9 @@ def test_the_clock_must_have_run_evenly_for_an_hour(
         assert moment is None or moment <= 1e9 + since * HOUR  # never ahead of the right time
 
 
-def test_no_object_is_older_than_its_bucket(s3: Expiring, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_object_dated_before_its_bucket_ages_from_the_buckets_creation(
+    s3: Expiring, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Written while the clock was wrong, as on a board without a battery."""
     s3.rules(rule(action=days(3)))
     with monkeypatch.context() as patched:
@@ -445,7 +447,7 @@ def run_for_a_day(s3: Expiring, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("s3", ["file"], indirect=True)
-def test_an_object_written_with_a_clock_of_the_past_has_the_last_known_date(
+def test_an_object_written_while_the_clock_is_behind_gets_the_last_known_date(
     s3: Expiring, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     s3.rules(rule(action=days(3)))
@@ -487,7 +489,7 @@ LEAPS: dict[str, tuple[Notes, float]] = {
 
 @pytest.mark.parametrize("s3", ["file"], indirect=True)
 @pytest.mark.parametrize("name", LEAPS)
-def test_a_leap_of_the_clock_does_not_count_for_the_age(
+def test_a_clock_jump_does_not_age_objects(
     s3: Expiring, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It can be a mistake, or the correction of a clock that was behind."""
@@ -507,7 +509,7 @@ def test_a_leap_of_the_clock_does_not_count_for_the_age(
 
 
 @pytest.mark.parametrize("s3", ["file"], indirect=True)
-def test_a_leap_of_the_clock_does_not_reach_the_date_of_a_rule(
+def test_a_clock_jump_does_not_trigger_a_rule_with_a_date(
     s3: Expiring, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run_for_a_day(s3, monkeypatch)
@@ -520,7 +522,7 @@ def test_a_leap_of_the_clock_does_not_reach_the_date_of_a_rule(
 
 
 @pytest.mark.parametrize("s3", ["file"], indirect=True)
-def test_a_leap_of_the_clock_does_not_count_for_an_upload(
+def test_a_clock_jump_does_not_age_multipart_uploads(
     s3: Expiring, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = s3.service.store
@@ -568,7 +570,7 @@ def test_no_object_ages_faster_than_time_passes(seed: int, monkeypatch: pytest.M
         wait(dice.choice([600, 600, 5 * HOUR, DAY]))
 
 
-def test_a_damaged_note_of_the_time_is_written_again(
+def test_a_corrupted_time_file_is_rewritten(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(zs3, "CLOCK", zs3.Clock())
@@ -578,7 +580,9 @@ def test_a_damaged_note_of_the_time_is_written_again(
     assert float((tmp_path / ".locks/time").read_text()) == pytest.approx(now, abs=1)
 
 
-def test_old_leaps_are_added_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_clock_jumps_are_merged_and_keep_their_total(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(zs3, "CLOCK", zs3.Clock())
     store, most, now = zs3.FileStore(str(tmp_path)), zs3.MAX_LEAPS, time.time()
     for day in range(most + 2):
@@ -587,7 +591,7 @@ def test_old_leaps_are_added_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     assert zs3.CLOCK.delay(now) == (most + 1) * DAY
 
 
-def test_a_sweep_that_was_killed_is_continued(
+def test_an_interrupted_sweep_is_resumed_an_hour_later(
     s3: Expiring, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """By the next server, an hour later."""
@@ -636,7 +640,7 @@ def test_the_age_of_a_copied_file_counts_from_the_sweep_that_found_it(
     assert s3.sweep(9 * 366 + 10) == []
 
 
-def test_the_server_sweeps(folder: Path) -> None:
+def test_a_running_server_deletes_expired_objects_by_itself(folder: Path) -> None:
     """With two processes, and a clock that need not run evenly."""
     often = CHANGED.format("zs3.RULES_SECONDS, zs3.STEADY_SECONDS = 0.05, 0.0")
     flags = (ACL, "--host=127.0.0.1", "--bucket=photos", "--workers=2")

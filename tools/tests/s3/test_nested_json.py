@@ -21,7 +21,7 @@ def test_the_limit_on_nesting_ignores_the_text_of_strings(string):
         zs3.shallow(nested(101))
 
 
-def test_an_unsigned_form_with_a_nested_policy_leaves_the_server_running(tmp_path):
+def test_an_unsigned_post_with_a_nested_policy_leaves_the_server_running(tmp_path):
     policy = base64.b64encode(b'["' + b"]" * 7300 + b'",' + b"[" * 7300).decode()
     body = "".join(
         f'--b\r\nContent-Disposition: form-data; name="{name}"\r\n\r\n{value}\r\n'

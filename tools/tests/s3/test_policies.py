@@ -94,7 +94,7 @@ def temporary(server, parent, policy):
         ("2001:db8:1234:5679::1", 403),
     ],
 )
-def test_restricting_access_to_ip_addresses(users, forwarded, status):
+def test_a_policy_can_restrict_access_to_ip_ranges(users, forwarded, status):
     ranges = {"aws:SourceIp": ["192.0.2.0/24", "2001:DB8:1234:5678::/64"]}
     put_policy(users, statement("Deny", "s3:*", NotIpAddress=ranges))
     assert users["wes"].get("k", x_forwarded_for=forwarded).status == status
@@ -157,7 +157,7 @@ def test_only_an_unrestricted_admin_is_exempt_from_a_deny_on_the_policy():
         admin.delete_bucket_policy(Bucket="home")
 
 
-def test_home_folders(users):
+def test_the_username_variable_confines_each_user_to_a_home_prefix(users):
     top = {"s3:prefix": ["", "home/", "home/${aws:username}"], "s3:delimiter": ["/"]}
     put_policy(
         users,
@@ -194,7 +194,7 @@ def test_special_characters_and_defaults_in_variables(users):
     assert ann.unsigned("PUT", "/home/guest/k").status == 200
 
 
-def test_enforcing_conditional_writes(users):
+def test_a_policy_can_require_conditional_writes(users):
     ann = {"AWS": "arn:aws:iam::111122223333:user/ann"}
     objects = f"{ARN}/*"
     put_policy(
@@ -292,7 +292,7 @@ def test_the_deny_of_a_session_policy_takes_effect_or_is_rejected(
         statement("Allow", "s3:*", DateGreaterThan={"aws:CurrentTime": "20990101"}),
     ],
 )
-def test_a_statement_that_would_not_do_what_it_says_is_rejected(users, useless):
+def test_a_statement_that_cannot_work_as_written_is_MalformedPolicy(users, useless):
     answer = users["admin"].on_bucket("PUT", "policy", document(useless).encode())
     assert answer.error == "MalformedPolicy"
 
@@ -300,7 +300,7 @@ def test_a_statement_that_would_not_do_what_it_says_is_rejected(users, useless):
 @pytest.mark.parametrize(
     ("date", "status"), [("2099", 403), ("2099-01", 403), ("2020-01-01", 200), (1577836800, 200)]
 )
-def test_the_formats_of_dates(users, date, status):
+def test_date_conditions_accept_each_date_format(users, date, status):
     put_policy(users, statement("Allow", "s3:*", DateGreaterThan={"aws:CurrentTime": date}))
     assert users["ann"].get("k").status == status
 

@@ -107,7 +107,7 @@ CONDITIONS: list[tuple[str, dict[str, str], list[Any] | None, str]] = [
 
 
 @pytest.mark.parametrize(("sentence", "fields", "conditions", "code"), CONDITIONS)
-def test_a_form_is_stored_only_if_all_conditions_of_its_policy_hold(
+def test_a_post_is_stored_only_if_all_conditions_of_its_policy_hold(
     s3: Client, sentence: str, fields: dict[str, str], conditions: list[Any] | None, code: str
 ) -> None:
     form = signed_form(s3.bucket, {"key": "user/a", **fields}, conditions)
@@ -245,7 +245,7 @@ FIELDS: list[tuple[str, dict[str, str], str | dict[str, str]]] = [
 
 
 @pytest.mark.parametrize(("sentence", "fields", "expected"), FIELDS)
-def test_the_fields_of_a_form_are_the_headers_of_the_object(
+def test_post_fields_become_the_headers_of_the_object(
     s3: Client, sentence: str, fields: dict[str, str], expected: str | dict[str, str]
 ) -> None:
     answer = post_form(s3, signed_form(s3.bucket, {"key": "user/a", **fields}))
@@ -297,7 +297,7 @@ ACTIONS: list[tuple[dict[str, str], int]] = [
 
 
 @pytest.mark.parametrize(("fields", "status"), ACTIONS)
-def test_the_response_to_a_form_is_that_of_its_success_action(
+def test_the_response_to_a_post_follows_its_success_action(
     s3: Client, fields: dict[str, str], status: int
 ) -> None:
     answer = post_form(s3, signed_form(s3.bucket, {"key": "user/a", **fields}))
@@ -317,7 +317,7 @@ def test_the_response_to_a_form_is_that_of_its_success_action(
         assert answer.headers["location"] == location and not answer.body
 
 
-def test_a_refused_form_is_an_error_and_no_redirect(s3: Client) -> None:
+def test_a_rejected_post_returns_an_error_instead_of_a_redirect(s3: Client) -> None:
     form = signed_form(s3.bucket, {"key": "k", "success_action_redirect": REDIRECT}, [])
     assert post_form(s3, form).error == "AccessDenied"
 
@@ -326,21 +326,21 @@ def test_a_refused_form_is_an_error_and_no_redirect(s3: Client) -> None:
 
 
 @pytest.mark.parametrize("server", [["--distributed"]], indirect=True)
-def test_a_form_is_stored_in_a_cluster(s3: Client) -> None:
+def test_a_post_is_stored_in_a_cluster(s3: Client) -> None:
     form = signed_form(s3.bucket, {"key": "user/a"}, [STARTS, ["content-length-range", 4, 5]])
     assert post_form(s3, form, file_part(b"old")).error == "EntityTooSmall"
     assert outcome(s3, post_form(s3, form)) == ""
 
 
 @pytest.mark.parametrize("v4", [False, True])
-def test_a_form_can_contain_any_bytes(s3: Client, v4: bool) -> None:
+def test_a_posted_file_can_contain_any_bytes(s3: Client, v4: bool) -> None:
     data = random.Random(1).randbytes(300_000) + f"\r\n--{BOUNDARY[:-1]}\r\n".encode()
     for content in (data, b"", b"\r\n", b"\r\n--"):
         answer = post_form(s3, signed_form(s3.bucket, {"key": "k"}, v4=v4), file_part(content))
         assert answer.status == 204 and s3.get("k").ok().body == content
 
 
-def test_a_form_without_a_valid_signature_is_refused(s3: Client) -> None:
+def test_a_post_without_a_valid_signature_is_rejected(s3: Client) -> None:
     fields = {"key": "k"}
     good, v4 = signed_form(s3.bucket, fields), signed_form(s3.bucket, fields, v4=True)
     soon = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() - 2))
@@ -404,7 +404,7 @@ BODIES = [  # client, boundary, Content-Type, template of a field
 
 
 @pytest.mark.parametrize(("client", "boundary", "kind", "template"), BODIES)
-def test_a_form_in_the_encoding_of_each_client_is_stored(
+def test_a_post_in_each_clients_encoding_is_stored(
     s3: Client, client: str, boundary: str, kind: str, template: str
 ) -> None:
     body = written(signed_form(s3.bucket, {"key": "user/a"}), boundary, template)
@@ -413,7 +413,7 @@ def test_a_form_in_the_encoding_of_each_client_is_stored(
     assert outcome(s3, post(s3, body, kind)) == "", client
 
 
-def test_a_malformed_form_is_an_error(s3: Client) -> None:
+def test_a_malformed_post_is_rejected(s3: Client) -> None:
     form = signed_form(s3.bucket, {"key": "k"})
     fields = b"".join(part(name, value) for name, value in form.items())
     end = f"--{BOUNDARY}--\r\n".encode()
@@ -457,7 +457,7 @@ def test_fields_of_more_than_20_KB_are_MaxPostPreDataLengthExceeded(s3: Client) 
     assert outcome(s3, post_form(s3, {**form, "x-ignore-a": "a" * room})) == ""
 
 
-def test_a_presigned_form_of_boto3_is_stored(s3: Client) -> None:
+def test_a_presigned_post_from_boto3_is_stored(s3: Client) -> None:
     for version in ("s3", "s3v4"):
         client = boto3.client(
             "s3", endpoint_url=f"http://{s3.host}", region_name="us-east-1",

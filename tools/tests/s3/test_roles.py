@@ -104,7 +104,7 @@ def test_the_acl_of_a_public_bucket_has_a_grant_for_all_users(s3: Client) -> Non
 
 
 @pytest.mark.parametrize("name", ["annotation", "abac", "metadataConfiguration", "session"])
-def test_an_unsigned_request_for_an_unknown_subresource_is_refused(s3: Client, name: str) -> None:
+def test_an_unsigned_request_for_an_unknown_subresource_is_rejected(s3: Client, name: str) -> None:
     public = Client(s3.ports, "public-bucket")
     public.put("k", b"for all").ok()
     for target in (f"/public-bucket/k?{name}", f"/public-bucket?{name}"):
@@ -138,7 +138,7 @@ def test_the_expected_owner_of_a_bucket_is_ignored(s3: Client) -> None:
     assert s3.get("k", x_amz_expected_bucket_owner="444455556666").ok().body == b"x"
 
 
-def test_a_cors_preflight_is_answered_before_authentication(s3: Client) -> None:
+def test_a_cors_preflight_needs_no_authentication(s3: Client) -> None:
     for method in ("GET", "HEAD", "PUT", "POST", "DELETE"):
         answer = preflight(s3, ORIGIN, method).ok()
         assert answer.headers["access-control-allow-origin"] in (ORIGIN, "*")
@@ -150,7 +150,7 @@ def test_a_cors_preflight_is_answered_before_authentication(s3: Client) -> None:
         assert answer.body == b""
 
 
-def test_a_cors_preflight_from_another_origin_is_refused(s3: Client) -> None:
+def test_a_cors_preflight_from_another_origin_is_rejected(s3: Client) -> None:
     for origin in (
         "https://evil.example",
         "https://app.example.evil.example",
@@ -197,7 +197,7 @@ def test_a_response_to_a_named_origin_allows_credentials(s3: Client) -> None:
     assert "access-control-allow-credentials" not in answer.headers
 
 
-def test_the_bucket_can_be_in_the_host_with_the_option_domain(s3: Client) -> None:
+def test_the_domain_option_enables_virtual_hosted_style_addressing(s3: Client) -> None:
     """`--domain=s3.test`: bucket.s3.test/key is s3.test/bucket/key."""
     port = s3.host.partition(":")[2]
     virtual = Client(s3.ports)
@@ -232,7 +232,7 @@ HOSTS_OF_A_BUCKET = [
 
 @one_store
 @pytest.mark.parametrize("host", HOSTS_OF_A_BUCKET)
-def test_with_the_bucket_in_the_host_the_whole_path_is_the_key(s3: Client, host: str) -> None:
+def test_in_a_virtual_hosted_request_the_whole_path_is_the_key(s3: Client, host: str) -> None:
     """Below localhost, this needs no option."""
     other = Client(s3.ports, f"{s3.bucket}-other")
     other.on_bucket("PUT").ok()
@@ -288,7 +288,7 @@ def test_with_any_other_host_the_bucket_is_in_the_path(s3: Client, host: str) ->
     "host", ["{b}.example.com", "{b}.s3.example.com:9000", "{B}.Example.com", "{b}.minio"]
 )
 @one_store
-def test_a_host_that_begins_with_a_bucket_is_refused_with_a_hint_to_domain(
+def test_a_host_that_begins_with_a_bucket_is_rejected_with_a_hint_to_domain(
     s3: Client, host: str
 ) -> None:
     """Without --domain, the server cannot know whether the host or the path has the bucket."""
@@ -312,7 +312,7 @@ def test_a_host_that_begins_with_a_bucket_is_refused_with_a_hint_to_domain(
     other.close()
 
 
-def test_a_host_is_refused_as_soon_as_it_begins_with_an_existing_bucket(s3: Client) -> None:
+def test_a_host_is_rejected_as_soon_as_it_begins_with_an_existing_bucket(s3: Client) -> None:
     later = f"{s3.bucket}-later"
     virtual = Client(s3.ports)
     virtual.host = f"{later}.example.com"

@@ -143,7 +143,7 @@ def test_presigned_urls_of_boto3_work_at_another_host(s3: Client, version: str, 
 
 @pytest.mark.parametrize("style", ["path", "virtual"])
 @pytest.mark.parametrize("version", ["s3v4", "s3"])
-def test_presigned_forms_of_boto3_work_at_another_host(
+def test_presigned_posts_of_boto3_work_at_another_host(
     s3: Client, version: str, style: str
 ) -> None:
     """The policy has no host."""
@@ -160,7 +160,7 @@ def test_presigned_forms_of_boto3_work_at_another_host(
     assert s3.get("form").ok().body == version.encode()
 
 
-def test_the_documented_compose_file_names_the_host_of_its_program() -> None:
+def test_the_documented_compose_file_names_the_host_that_its_application_uses() -> None:
     (command,) = re.findall(r"command: python /zs3.py (.*--signed-host.*)", DOCKER_GUIDE)
     (app,) = re.findall(r"AWS_ENDPOINT_URL: http://(.*)", DOCKER_GUIDE)
     assert zs3.read_arguments(command.split()).signed_host == [app]

@@ -18,7 +18,7 @@ def tags_of(answer: Answer) -> list[tuple[str, str]]:
     ]
 
 
-def test_the_tags_of_an_object(s3: Client) -> None:
+def test_object_tags_can_be_set_replaced_and_deleted(s3: Client) -> None:
     s3.put("k", b"x", x_amz_tagging="a=1&b=z%C3%BC%20x").ok()
     assert tags_of(s3.get("k", {"tagging": ""})) == [("a", "1"), ("b", "zü x")]
     old = s3.head("k").ok().headers
@@ -34,7 +34,7 @@ def test_the_tags_of_an_object(s3: Client) -> None:
     assert s3.on_key("PUT", "none", {"tagging": ""}, tagging([])).error == "NoSuchKey"
 
 
-def test_the_tags_of_a_copy(s3: Client) -> None:
+def test_a_copy_keeps_the_source_tags_unless_the_directive_is_REPLACE(s3: Client) -> None:
     s3.put("k", b"x", x_amz_tagging="a=1").ok()
     source = f"/{s3.bucket}/k"
     s3.put("same", x_amz_copy_source=source).ok()
@@ -60,7 +60,7 @@ NO_QUERY = [[("a", "1"), ("a", "2")], [("a!", "x")], [("a", "*")]]  # as the val
 
 
 @pytest.mark.parametrize("code", WRONG_TAGS)
-def test_tags_beyond_the_limits_are_refused(s3: Client, code: str) -> None:
+def test_tags_beyond_the_limits_are_rejected(s3: Client, code: str) -> None:
     most = [(f"{n:03}" + "k" * 125, "v" * 256) for n in range(10)]
     s3.put("k", b"x").ok()
     s3.on_key("PUT", "k", {"tagging": ""}, tagging(most)).ok()
@@ -74,7 +74,7 @@ def test_tags_beyond_the_limits_are_refused(s3: Client, code: str) -> None:
     assert tags_of(s3.get("k", {"tagging": ""})) == most and s3.get("k").ok().body == b"x"
 
 
-def test_the_tags_of_a_bucket(s3: Client) -> None:
+def test_a_bucket_can_have_up_to_50_tags(s3: Client) -> None:
     assert s3.on_bucket("GET", {"tagging": ""}).error == "NoSuchTagSet"
     many = [(f"k{n}", "v") for n in range(51)]
     for agent, status in (("MinIO (linux; x64) minio-js/8.0.6", 200), ("aws-cli/2", 204)):
@@ -136,7 +136,7 @@ def test_an_unsigned_request_for_a_missing_bucket_is_NoSuchBucket(s3: Client) ->
     assert s3.unsigned("PUT", "/no-such-bucket", body=b"").error == "AccessDenied"
 
 
-def test_an_acl_document_other_than_a_canned_acl_is_refused(s3: Client) -> None:
+def test_an_acl_document_other_than_a_canned_acl_is_rejected(s3: Client) -> None:
     s3.put("k", b"x").ok()
     owners = s3.get("k", "acl").ok().body
     public = {"x-amz-acl": "public-read"}
@@ -165,7 +165,7 @@ FROM_SHOPS = (
 )
 
 
-def test_the_cors_configuration_of_a_bucket(s3: Client) -> None:
+def test_a_cors_configuration_decides_preflights_until_it_is_deleted(s3: Client) -> None:
     path, shop = f"/{s3.bucket}/k", "https://a.shop.example"
 
     def preflight(origin: str, method: str, names: str = "") -> Answer:
@@ -196,7 +196,7 @@ FROM_ANYWHERE = "<AllowedOrigin>*</AllowedOrigin><AllowedMethod>GET</AllowedMeth
 
 
 @one_store
-def test_every_response_to_a_web_page_has_the_headers_of_its_cors_rule(s3: Client) -> None:
+def test_every_cross_origin_response_has_the_headers_of_its_cors_rule(s3: Client) -> None:
     """As recorded from S3: * for a rule of *, and no header for what the rule does not set."""
     shop = {"origin": "https://a.shop.example"}
     s3.on_bucket("PUT", "cors", cors_rules(FROM_SHOPS, FROM_ANYWHERE)).ok()
@@ -237,6 +237,6 @@ def test_the_error_of_a_preflight_names_the_missing_header(s3: Client) -> None:
     (FROM_SHOPS.replace("https:", "*:"), "InvalidRequest"),
     (FROM_SHOPS.replace("30", "soon"), "MalformedXML"),
 ])  # fmt: skip
-def test_an_invalid_cors_configuration_is_refused(s3: Client, rule: str, code: str) -> None:
+def test_an_invalid_cors_configuration_is_rejected(s3: Client, rule: str, code: str) -> None:
     assert s3.on_bucket("PUT", "cors", cors_rules(rule)).error == code
     assert s3.on_bucket("GET", "cors").error == "NoSuchCORSConfiguration"

@@ -69,14 +69,16 @@ def test_an_unknown_response_parameter_is_InvalidArgument(disk: Client) -> None:
 
 
 @pytest.mark.parametrize("setting", ["cors", "lifecycle", "tagging", "versioning", "website"])
-def test_a_setting_without_a_body_is_MissingRequestBodyError(disk: Client, setting: str) -> None:
+def test_a_configuration_without_a_body_is_MissingRequestBodyError(
+    disk: Client, setting: str
+) -> None:
     answer = disk.on_bucket("PUT", setting)
     assert answer.error == "MissingRequestBodyError"
     assert answer.text("Message") == "Request Body is empty"
     assert disk.on_bucket("PUT", setting, b"x").error == "MalformedXML"
 
 
-def test_a_link_of_signature_version_2_sets_no_headers_that_it_does_not_sign(disk: Client) -> None:
+def test_a_presigned_v2_url_ignores_unsigned_headers_in_its_query(disk: Client) -> None:
     """aws-sdk 2 for JavaScript writes all parameters into the link, and S3 ignores these."""
     path = f"/{disk.bucket}/k"
     disk.unsigned(

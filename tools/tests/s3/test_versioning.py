@@ -83,7 +83,7 @@ def test_a_write_adds_a_version(vs3: Client, way: str) -> None:
     assert vs3.get("k").headers["x-amz-version-id"] == (ids[1] or "null")
 
 
-def test_a_bucket_without_versions_has_no_version_ids(s3: Client) -> None:
+def test_an_unversioned_bucket_has_no_version_ids(s3: Client) -> None:
     for answer in (
         s3.put("k", b"x"),
         s3.get("k"),
@@ -115,7 +115,7 @@ def test_a_deletion_leaves_a_delete_marker(vs3: Client) -> None:
     assert vs3.keys() == []
 
 
-def test_an_upload_has_no_versions(vs3: Client) -> None:
+def test_aborting_an_upload_with_a_version_id_is_InvalidArgument(vs3: Client) -> None:
     version = vs3.put("k").ok().headers.get("x-amz-version-id", "null")
     query = {"uploadId": vs3.create_upload("k"), "versionId": version}
     assert vs3.on_key("DELETE", "k", query).error == "InvalidArgument"
@@ -214,7 +214,7 @@ def test_delete_objects_deletes_versions_and_adds_delete_markers(vs3: Client) ->
     ]
 
 
-def test_the_conditions_of_a_write_are_those_of_the_current_version(vs3: Client) -> None:
+def test_write_conditions_are_checked_against_the_current_version(vs3: Client) -> None:
     """A delete marker counts as no object."""
     etag = vs3.head("k").etag
     assert vs3.put("k", b"x", if_none_match="*").error == "PreconditionFailed"
@@ -286,7 +286,7 @@ def test_concurrent_writes_add_a_version_each(s3: Client) -> None:
     assert [row.is_latest for row in versions(s3)] == [True] + [False] * 11
 
 
-def test_a_bucket_with_versions_is_not_empty(vs3: Client) -> None:
+def test_a_bucket_with_noncurrent_versions_is_BucketNotEmpty(vs3: Client) -> None:
     vs3.delete("k").ok()
     answer = vs3.on_bucket("DELETE")
     assert vs3.keys() == [] and answer.error == "BucketNotEmpty"
@@ -299,7 +299,9 @@ def test_a_bucket_with_versions_is_not_empty(vs3: Client) -> None:
     assert state_of(vs3) == ""
 
 
-def test_the_versioning_of_a_bucket(s3: Client) -> None:
+def test_versioning_can_be_enabled_and_suspended_and_invalid_changes_are_rejected(
+    s3: Client,
+) -> None:
     assert list(s3.on_bucket("GET", "versioning").ok().xml) == []
     for state in (zs3.SUSPENDED, zs3.ENABLED, zs3.SUSPENDED):
         set_versioning(s3, state)
@@ -508,7 +510,7 @@ def test_boto3_empties_a_bucket(s3: Client) -> None:
     bucket.delete()
 
 
-def test_the_state_bucket_of_terraform(s3: Client) -> None:
+def test_terraforms_requests_for_a_versioned_state_bucket_succeed(s3: Client) -> None:
     """It enables versioning, waits until GetBucketVersioning returns it, and sets the rule of its
     documentation. Its lock is an object that it writes with If-None-Match."""
     bucket = resource(s3)

@@ -75,7 +75,7 @@ SDKS = {
 
 
 @pytest.mark.parametrize("sdk", SDKS)
-def test_an_sdk_without_keys_gets_no_documents(s3: Client, sdk: str) -> None:
+def test_an_anonymous_sdk_gets_no_website_documents(s3: Client, sdk: str) -> None:
     for target, code in (
         ("/site/docs/", "AccessDenied"),
         ("/site/docs", "AccessDenied"),
@@ -103,7 +103,7 @@ def test_redirects_and_error_documents_are_for_clients_that_read_html(s3: Client
         assert s3.unsigned("GET", "/site/docs/", headers).ok().body == b"docs/index.html"
 
 
-def test_without_an_index_document_the_object_of_the_folder_is_the_page(s3: Client) -> None:
+def test_without_an_index_document_the_key_that_ends_in_a_slash_is_served(s3: Client) -> None:
     """s3pypi stores the list of a package as `package/`. Consoles create empty objects."""
     s3.put("package/", b"<a>", **{"content-type": "text/html"}).ok()
     s3.put("empty/", b"").ok()
@@ -115,7 +115,7 @@ def test_without_an_index_document_the_object_of_the_folder_is_the_page(s3: Clie
         s3.delete(key).ok()
 
 
-def test_a_redirect_to_a_folder_never_leads_to_another_host(s3: Client) -> None:
+def test_a_redirect_that_adds_a_slash_never_leads_to_another_host(s3: Client) -> None:
     """Browsers take //host/ and /\\host/ for https://host/."""
     for name in ("/evil.example", "\\evil.example"):
         s3.put(f"{name}/index.html", b"x").ok()
@@ -124,7 +124,7 @@ def test_a_redirect_to_a_folder_never_leads_to_another_host(s3: Client) -> None:
         s3.delete(f"{name}/index.html").ok()
 
 
-def test_behind_a_proxy_for_tls_the_policy_of_the_error_document_sees_tls(s3: Client) -> None:
+def test_behind_a_tls_proxy_the_error_document_satisfies_SecureTransport(s3: Client) -> None:
     allow, deny = (json.loads(STATEMENT % (effect, "*")) for effect in ("Allow", "Deny"))
     deny["Condition"] = {"Bool": {"aws:SecureTransport": "false"}}
     s3.on_bucket("PUT", "policy", json.dumps({"Statement": [allow, deny]}).encode()).ok()
