@@ -64,7 +64,7 @@ def test_objects_expire_by_their_own_age(server):
     assert keys(s3) == ["young"]
 
 
-def test_the_effect_of_a_rule_is_the_cause_for_the_next_one(server):
+def test_one_advance_applies_lifecycle_actions_that_follow_from_each_other(server):
     """The object becomes an old version after 11 days at most, which lasts for 6 more."""
     s3 = server.client()
     s3.put_bucket_versioning(**PHOTOS, VersioningConfiguration={"Status": "Enabled"})
@@ -78,7 +78,7 @@ def test_the_effect_of_a_rule_is_the_cause_for_the_next_one(server):
 
 
 @pytest.mark.parametrize(("options", "left"), [({}, 1), ({"upload_expiry": "7d"}, 0)])
-def test_uploads_end_by_rules_and_by_the_option(options, left):
+def test_uploads_are_aborted_by_lifecycle_rules_and_by_upload_expiry(options, left):
     with zs3.start(bucket="photos", **options) as server:
         s3 = server.client()
         set_rule(s3, AbortIncompleteMultipartUpload={"DaysAfterInitiation": 10})
@@ -90,7 +90,7 @@ def test_uploads_end_by_rules_and_by_the_option(options, left):
 
 
 @pytest.mark.parametrize("version", [None, "s3v4"])
-def test_links_end_and_new_ones_work(server, version):
+def test_presigned_urls_expire_and_new_urls_work(server, version):
     s3 = server.client(config=Config(signature_version=version))
     s3.put_object(**PHOTOS, Key="k")
     hour, day = link(s3, 3600), link(s3, 86400)
@@ -101,7 +101,7 @@ def test_links_end_and_new_ones_work(server, version):
     assert [*map(status, (day, new))] == [200, 403]
 
 
-def test_forms_end_and_new_ones_work():
+def test_presigned_posts_expire_and_new_posts_work():
     with zs3.start(bucket="photos") as server:
         s3 = server.client()
         form = s3.generate_presigned_post("photos", "k")
@@ -125,7 +125,7 @@ def test_each_server_has_its_own_time_until_reset(server):
     assert s3.head_object(**PHOTOS, Key="k")["LastModified"].timestamp() <= time.time()
 
 
-def test_a_condition_with_the_time_of_the_server_counts(server):
+def test_date_conditions_use_the_advanced_time(server):
     s3 = server.client()
     s3.put_object(**PHOTOS, Key="k")
     now = server.advance(days=2)
@@ -135,20 +135,20 @@ def test_a_condition_with_the_time_of_the_server_counts(server):
         s3.copy_object(**PHOTOS, Key="copy", CopySource="photos/k", CopySourceIfModifiedSince=now)
 
 
-def test_the_times_of_several_threads_add_up(server):
+def test_advances_from_several_threads_add_up(server):
     with ThreadPoolExecutor(3) as threads:
         last = max(threads.map(server.advance, [10, 10, 10]))
     assert abs(last - datetime.now(timezone.utc) - timedelta(days=30)) < timedelta(minutes=1)
 
 
-def test_a_server_that_has_stopped_keeps_its_time(server):
+def test_advancing_a_stopped_server_is_a_ValueError(server):
     server.stop()
     with pytest.raises(ValueError, match="needs a running"):
         server.advance(days=1)
     assert not Path(server.data_dir).exists()
 
 
-def test_a_test_with_a_stopped_clock_does_not_delay_the_locks_of_the_next_one():
+def test_a_test_with_a_frozen_clock_does_not_extend_retention_in_the_next_test():
     """In a process of its own, since the extension changes zs3."""
     pytest.importorskip("freezegun")
     subprocess.run(
@@ -178,13 +178,13 @@ def test_a_test_with_a_stopped_clock_does_not_delay_the_locks_of_the_next_one():
     )
 
 
-def test_time_does_not_go_back(server):
+def test_advancing_by_a_negative_time_is_a_ValueError(server):
     with pytest.raises(ValueError, match="backward"):
         server.advance(seconds=-1)
     assert server.advance().timestamp() <= time.time()
 
 
-def test_a_node_of_a_cluster_keeps_its_time():
+def test_advancing_a_cluster_node_is_a_ValueError():
     pytest.importorskip("zs3_dist")
     with zs3.start(distributed=True) as node, pytest.raises(ValueError, match="standalone"):
         node.advance(days=1)

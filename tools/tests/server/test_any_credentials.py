@@ -29,20 +29,20 @@ def server():
 
 
 @pytest.mark.parametrize("own_process", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_made_up_keys_and_tokens_are_accepted(own_process):
+def test_made_up_credentials_and_tokens_are_accepted(own_process):
     with zs3.start(any_credentials=True, own_process=own_process) as server:
         own = server.environment["AWS_ACCESS_KEY_ID"], server.environment["AWS_SECRET_ACCESS_KEY"]
         for keys in ("a", "b"), ("minioadmin", "other"), ("a", "b", "token"), (*own, "token"):
             client_of(server, *keys).create_bucket(Bucket="photos")
 
 
-def test_a_made_up_access_key_in_a_form_can_have_any_characters(server):
+def test_a_made_up_access_key_in_a_presigned_post_can_have_any_characters(server):
     form = client_of(server, "€", "b").generate_presigned_post(**CAT)
     fields = {name: text.encode().decode("latin-1") for name, text in form["fields"].items()}
     assert post_presigned(form | {"fields": fields})[0] == 204
 
 
-def test_without_the_option_made_up_keys_are_rejected():
+def test_without_the_option_made_up_credentials_are_rejected():
     with zs3.start() as strict:
         assert error_of(client_of(strict, "a", "b").list_buckets) == "InvalidAccessKeyId"
 
@@ -63,7 +63,7 @@ def test_signed_chunks_are_accepted(server):
     s3.close()
 
 
-def test_configured_keys_keep_their_role_and_secret(server):
+def test_configured_users_keep_their_role_and_secret(server):
     viewer = client_of(server, "viewer", "viewer-secret")
     assert error_of(viewer.put_object, **CAT) == "AccessDenied"
     assert error_of(client_of(server, "app", "wrong").list_buckets) == "SignatureDoesNotMatch"

@@ -26,7 +26,7 @@ from support.servers import ACL, CHANGED, HERE, Server, program, reachable, run_
 from support.signatures import ADMIN, percent, presign
 
 
-def test_parts_have_5_mib_unless_the_command_line_says_otherwise(
+def test_the_default_minimum_part_size_is_5_mib(
     folder: Path,
 ) -> None:
     with Server(ACL, "--bucket=bucket", data=folder) as server:
@@ -42,7 +42,7 @@ def test_parts_have_5_mib_unless_the_command_line_says_otherwise(
 @pytest.mark.parametrize(
     "flags", [[], ["--cors-origin=*"], ["--cors-origin=https://a.example,https://b.example"]]
 )
-def test_cors_origins_of_the_command_line(folder: Path, flags: list[str]) -> None:
+def test_cors_origin_allows_only_the_listed_origins(folder: Path, flags: list[str]) -> None:
     with Server(ACL, "--bucket=bucket", *flags, data=folder) as server:
         s3 = server.client("bucket")
         for origin in ("https://a.example", "https://b.example", "https://c.example"):
@@ -68,7 +68,7 @@ def test_help_names_every_flag_and_its_environment_variable() -> None:
     assert "ZS3_" in answer.stdout and "MINIO_ROOT_USER" in answer.stdout
 
 
-def test_version() -> None:
+def test_the_version_flag_prints_a_version() -> None:
     answer = run_zs3("--version")
     assert answer.returncode == 0 and re.search(r"\d+\.\d+", answer.stdout)
 
@@ -85,7 +85,7 @@ BAD_COMMANDS = [
 
 
 @pytest.mark.parametrize("arguments", BAD_COMMANDS, ids=" ".join)
-def test_a_flag_that_is_unknown_or_has_a_bad_value_is_refused(
+def test_a_flag_that_is_unknown_or_has_a_bad_value_is_rejected(
     arguments: list[str], folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as ended:
@@ -100,7 +100,7 @@ def test_a_flag_that_is_unknown_or_has_a_bad_value_is_refused(
      (["--distributed", "--port=9001"], "data-9001"),
      (["--distributed", "--port=9001", "--data-dir=here"], "here")],
 )  # fmt: skip
-def test_the_folder_when_none_is_given(
+def test_each_mode_has_its_default_data_directory(
     arguments: list[str], folder: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("ZS3_DATA_DIR", raising=False)
@@ -137,7 +137,7 @@ def test_an_error_names_the_variable_with_the_wrong_value(
     assert stop.value.code == 0
 
 
-def test_what_kubernetes_says_of_a_service_called_zs3_is_no_port(
+def test_a_ZS3_PORT_set_by_a_kubernetes_service_is_ignored(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("ZS3_PORT", "tcp://10.96.0.12:9000")
@@ -149,7 +149,7 @@ def test_what_kubernetes_says_of_a_service_called_zs3_is_no_port(
 @pytest.mark.parametrize(
     ("replicas", "taken"), [(1, True), (3, True), (19, True), (2, False), (21, False), (0, False)]
 )
-def test_replicas_are_an_odd_number(replicas: int, taken: bool) -> None:
+def test_the_number_of_replicas_must_be_odd(replicas: int, taken: bool) -> None:
     """A majority of an even number bears no more losses, and half of it could read alone."""
     with contextlib.nullcontext() if taken else pytest.raises(SystemExit):
         args = zs3.parse_arguments(["--distributed", f"--replicas={replicas}"])
@@ -157,7 +157,7 @@ def test_replicas_are_an_odd_number(replicas: int, taken: bool) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere there is one process")
-def test_there_is_a_process_for_each_core_up_to_4_but_a_node_is_one(
+def test_workers_default_to_one_per_core_up_to_4_and_a_node_has_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert zs3.parse_arguments([]).workers == min(4, len(os.sched_getaffinity(0)))
@@ -173,7 +173,7 @@ def test_there_is_a_process_for_each_core_up_to_4_but_a_node_is_one(
     ["--bootstrap=a:1", "--discover", "--advertise=a:1", "--cluster-secret=s", "--replicas=5",
      "--gossip-interval-ms=100", "--gc-grace=1s", "--tombstone-grace=1s", f"--forget={'0' * 40}"],
 )  # fmt: skip
-def test_what_only_a_cluster_can_do_is_refused_without_one(
+def test_a_cluster_option_without_distributed_is_rejected(
     given: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit):
@@ -182,7 +182,7 @@ def test_what_only_a_cluster_can_do_is_refused_without_one(
     zs3.parse_arguments(["--distributed", given])
 
 
-def test_an_environment_for_nodes_may_be_that_of_others_too(
+def test_check_accepts_cluster_variables_without_distributed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """As that of a container in which --check is run."""
@@ -221,7 +221,7 @@ def test_origins_are_matched_as_browsers_send_them(folder: Path, wildcard: bool)
         s3.close()
 
 
-def test_an_origin_that_no_page_has_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_invalid_cors_origin_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     for wrong in (
         "example.com",
         "http://a/b",
@@ -236,7 +236,7 @@ def test_an_origin_that_no_page_has_is_refused(capsys: pytest.CaptureFixture[str
 
 
 @pytest.mark.parametrize("wrong", ["a:80", "a/", ".a", "a.", "a..b", "a b"])
-def test_a_domain_is_a_name(wrong: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_invalid_domain_is_rejected(wrong: str, capsys: pytest.CaptureFixture[str]) -> None:
     for taken in ("S3.Example.com", "localhost", ""):
         assert zs3.parse_arguments([f"--domain={taken}"]).domain == taken.lower()
     with pytest.raises(SystemExit):
@@ -244,7 +244,7 @@ def test_a_domain_is_a_name(wrong: str, capsys: pytest.CaptureFixture[str]) -> N
     assert f"{wrong!r} is not a domain" in capsys.readouterr().err
 
 
-def test_an_acl_without_an_entry_is_refused(
+def test_an_acl_without_an_entry_is_rejected(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As one from a variable that is not set: the default keys are known to anyone."""
@@ -265,7 +265,9 @@ def test_an_acl_without_an_entry_is_refused(
      ("b.mine.example", True), ("evil.example", False), ("evilmine.example", False),
      ("127.0.0.1.evil.example", False), ("localhost.evil.example", False)],
 )  # fmt: skip
-def test_the_default_keys_are_for_local_names(folder: Path, host: str, served: bool) -> None:
+def test_default_credentials_work_only_with_local_host_names(
+    folder: Path, host: str, served: bool
+) -> None:
     """A page could have any other, by DNS rebinding: then it is of the same origin."""
     service = zs3.Service(
         zs3.FileStore(str(folder)),
@@ -277,7 +279,7 @@ def test_the_default_keys_are_for_local_names(folder: Path, host: str, served: b
     assert b"only with local host names" not in service.respond(request).body
 
 
-def test_the_default_keys_are_not_for_the_posts_of_pages(folder: Path) -> None:
+def test_with_default_credentials_cross_origin_posts_are_blocked(folder: Path) -> None:
     """A browser sends them without asking the server: a presigned one could fill its disk."""
     service = zs3.Service(zs3.FileStore(str(folder)), zs3.Settings({}, only_local=True))
     allowed = zs3.Settings({}, only_local=True, cors_origins=(ORIGIN,))
@@ -294,7 +296,9 @@ def test_the_default_keys_are_not_for_the_posts_of_pages(folder: Path) -> None:
         assert answer.status in (403, 404)  # it has no signature
 
 
-def test_a_folder_is_that_of_one_mode(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_data_directory_of_the_other_mode_is_rejected(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """What one of them wrote would seem to be lost in the other."""
     standalone = ["--port=0", f"--data-dir={folder}"]
     (folder / "bucket").mkdir(parents=True)
@@ -313,7 +317,7 @@ def test_a_folder_is_that_of_one_mode(folder: Path, capsys: pytest.CaptureFixtur
 
 
 @pytest.mark.parametrize("part", ["", "/.tmp"])
-def test_a_folder_that_cannot_be_written_is_said_at_the_start(
+def test_an_unwritable_data_directory_stops_the_start(
     folder: Path, part: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(os, "access", lambda path, mode, **_: path != f"{folder}{part}")
@@ -330,7 +334,7 @@ def test_a_folder_that_cannot_be_written_is_said_at_the_start(
         zs3.prepare_folder(zs3.parse_arguments([f"--data-dir={folder}", "--distributed"]))
 
 
-def test_a_folder_of_another_user_is_refused_with_both_users() -> None:
+def test_the_error_for_another_users_directory_names_both_users() -> None:
     """Also if it is missing, and cannot be created."""
     if os.geteuid():
         pytest.skip("only root can become another user")
@@ -356,7 +360,7 @@ def test_after_an_incomplete_chown_the_error_names_what_the_old_user_still_owns(
     assert f"{folder}/.tmp belongs to user 0, and the server runs as user 4321" in run.stderr
 
 
-def test_distributed_mode_without_its_module_says_which(tmp_path: Path) -> None:
+def test_distributed_mode_without_zs3_dist_names_the_missing_file(tmp_path: Path) -> None:
     shutil.copy(HERE / "zs3.py", tmp_path / "zs3.py")
     # -S: no packages, of which this may be one.
     command = [sys.executable, "-S", str(tmp_path / "zs3.py"), "--distributed", "--port=0"]
@@ -408,7 +412,7 @@ def test_own_credentials_bind_every_address(folder: Path) -> None:
         assert not reachable("127.0.0.2", server.port)
 
 
-def test_the_banner(folder: Path) -> None:
+def test_the_banner_shows_the_url_directory_and_access_key_but_no_secret(folder: Path) -> None:
     with Server(ACL, data=folder) as server:
         server.client().unsigned("GET", "/_zs3/health").ok()
         banner = "\n".join(server.lines[:8])
@@ -425,7 +429,7 @@ def test_the_banner_has_an_address_that_can_be_opened(folder: Path) -> None:
         assert server.wait_for_line("Only this machine or container can connect")
 
 
-def test_an_access_key_beyond_ascii(folder: Path) -> None:
+def test_a_non_ascii_access_key_works(folder: Path) -> None:
     with Server("--acl=admin:ключ:secret", data=folder) as server:
         sent = "ключ".encode().decode("latin-1")  # the client encodes headers as Latin-1
         s3 = server.client("bucket", ("admin", sent, "secret"))
@@ -442,7 +446,7 @@ def test_a_health_check_may_have_parameters(path: str, folder: Path) -> None:
         assert (service.respond(request).status == 200) == healthy
 
 
-def test_the_banner_says_names_as_they_are(tmp_path: Path) -> None:
+def test_the_banner_shows_non_ascii_paths_unchanged(tmp_path: Path) -> None:
     with Server(data=tmp_path / "données-数据") as server:
         server.wait_for_line(f"data in {tmp_path}/données-数据")
 
@@ -453,7 +457,7 @@ def test_the_banner_says_names_as_they_are(tmp_path: Path) -> None:
      ("MINIO_ROOT_USER", "from-a-file", {"MINIO_ROOT_PASSWORD": "of-a-file"}),
      ("MINIO_ROOT_PASSWORD", "of-a-file", {"MINIO_ROOT_USER": "from-a-file"})],
 )  # fmt: skip
-def test_a_variable_may_come_in_a_file(
+def test_a_variable_can_be_read_from_a_file(
     name: str, text: str, beside: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As containers are given secrets."""
@@ -527,7 +531,7 @@ def keys_of(
 
 
 @pytest.mark.parametrize("form", KEY_FILES)
-def test_a_file_with_keys_in_any_form_that_editors_write(
+def test_a_credentials_file_is_accepted_in_any_format_that_editors_write(
     form: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert keys_of("ZS3_ACL", tmp_path / "keys", KEY_FILES[form], monkeypatch) == CREDENTIALS
@@ -575,7 +579,7 @@ BAD_KEY_FILES: dict[str, tuple[str | bytes, str]] = {  # and what the message sa
 
 
 @pytest.mark.parametrize("form", BAD_KEY_FILES)
-def test_a_file_with_keys_that_is_refused_says_why_and_shows_no_secret(
+def test_the_error_for_an_invalid_credentials_file_gives_the_reason_but_no_secret(
     form: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     data, why = BAD_KEY_FILES[form]
@@ -595,12 +599,14 @@ PASSWORD_FILES: dict[str, str | bytes] = {
 
 
 @pytest.mark.parametrize("form", PASSWORD_FILES)
-def test_a_file_with_a_password(form: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_password_file_is_accepted_in_any_format_that_editors_write(
+    form: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     found = keys_of("MINIO_ROOT_PASSWORD", tmp_path / "file", PASSWORD_FILES[form], monkeypatch)
     assert found == {"minioadmin": ("admin", "pass word:1,2;#")}
 
 
-def test_a_file_with_a_password_has_one_line(
+def test_a_password_file_must_have_exactly_one_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit):
@@ -612,7 +618,7 @@ def test_a_file_with_a_password_has_one_line(
     assert begins["minioadmin"] == ("admin", "#1 of all")
 
 
-def test_a_relative_path_of_a_file_with_keys_is_from_the_working_directory(
+def test_a_relative_credentials_path_starts_at_the_working_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "etc").mkdir()
@@ -623,7 +629,7 @@ def test_a_relative_path_of_a_file_with_keys_is_from_the_working_directory(
         assert zs3.parse_arguments([]).credentials.keys() == CREDENTIALS.keys()
 
 
-def test_what_the_system_says_of_its_disk_is_logged_with_the_request(folder: Path) -> None:
+def test_a_disk_error_is_logged_with_the_request_id(folder: Path) -> None:
     run = CHANGED.format("""
 import os
 def full(*given, **more):
@@ -640,12 +646,12 @@ os.rename = os.replace = full
         s3.close()
 
 
-def test_the_banner_says_whose_secret_is_the_default_one(folder: Path) -> None:
+def test_the_banner_names_the_user_who_has_the_default_secret(folder: Path) -> None:
     with Server(data=folder, environment={"MINIO_ROOT_USER": "app"}) as server:
         assert server.wait_for_line(r"default credentials \(app / minioadmin\)")
 
 
-def test_check_asks_a_running_server(folder: Path) -> None:
+def test_check_exits_with_0_only_for_a_healthy_server(folder: Path) -> None:
     with Server(ACL, f"--port={reserve_port()}", data=folder) as server:
         assert run_zs3("--check", f"--port={server.port}").returncode == 0
         assert run_zs3("--check", ZS3_PORT=str(server.port)).returncode == 0
@@ -673,7 +679,7 @@ def test_check_asks_a_running_server(folder: Path) -> None:
         thread.join(10)
 
 
-def test_the_health_check_of_the_compose_file(folder: Path) -> None:
+def test_the_compose_health_check_passes_only_while_the_server_runs(folder: Path) -> None:
     """Rare once the server is up, and without a compilation each time."""
     compose = (HERE / "README.md").read_text()
     assert re.search(r"interval: (\d+)s", compose)[1] == "60"
@@ -700,7 +706,7 @@ HAS_IPV6 = socket.has_dualstack_ipv6()
 
 @pytest.mark.skipif(not HAS_IPV6, reason="no IPv6 here")
 @pytest.mark.parametrize("flags", [[], [ACL], [ACL, "--host=localhost"]])
-def test_localhost_answers_over_ipv4_and_ipv6(folder: Path, flags: list[str]) -> None:
+def test_localhost_is_served_over_ipv4_and_ipv6(folder: Path, flags: list[str]) -> None:
     """Some clients try one address of the name only: BusyBox's wget, Node 17 to 19."""
     with Server(*flags, data=folder) as server:
         for address, host in (("127.0.0.1", "127.0.0.1"), ("::1", "[::1]"), ("::1", "localhost")):
@@ -711,7 +717,7 @@ def test_localhost_answers_over_ipv4_and_ipv6(folder: Path, flags: list[str]) ->
 
 
 @pytest.mark.skipif(not HAS_IPV6, reason="no IPv6 here")
-def test_a_port_of_ipv6_that_another_program_has_is_said_and_ipv4_served(folder: Path) -> None:
+def test_if_the_ipv6_port_is_in_use_the_server_warns_and_serves_ipv4(folder: Path) -> None:
     port = reserve_port()
     other = socket.create_server(("::1", port), family=socket.AF_INET6)
     with other, Server(f"--port={port}", data=folder) as server:
@@ -731,7 +737,9 @@ def test_python_3_9_gets_a_message() -> None:
     assert old.stderr.count("\n") == 1
 
 
-def test_the_default_buckets_of_minio(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_MINIO_DEFAULT_BUCKETS_sets_buckets_and_public_access(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """As in Bitnami's images: with commas, semicolons or blanks, and a policy."""
     monkeypatch.setenv("MINIO_DEFAULT_BUCKETS", "photos:download,uploads; logs:none web:public")
     args = zs3.parse_arguments([])
@@ -749,7 +757,7 @@ def test_the_default_buckets_of_minio(monkeypatch: pytest.MonkeyPatch) -> None:
      ("garage-marker", "Garage"), ("filerldb2/CURRENT", "SeaweedFS")],
 )  # fmt: skip
 @pytest.mark.parametrize("mode", [[], ["--distributed"]])
-def test_the_folder_of_another_server_is_refused(
+def test_the_directory_of_another_server_is_rejected(
     name: str, server: str, mode: list[str], folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Its objects would be missing, and new ones would be written between its files."""
@@ -766,7 +774,7 @@ def test_the_folder_of_another_server_is_refused(
     assert list(folder.iterdir()) == before
 
 
-def test_a_folder_of_minio_in_which_zs3_has_objects_is_served(folder: Path) -> None:
+def test_a_minio_directory_that_already_has_zs3_objects_is_served(folder: Path) -> None:
     """Release 1 started there. To refuse the folder now would take its objects away."""
     (folder / ".minio.sys").mkdir(parents=True)
     (folder / ".tmp").mkdir()
@@ -774,7 +782,7 @@ def test_a_folder_of_minio_in_which_zs3_has_objects_is_served(folder: Path) -> N
         server.wait_for_line("WARNING: the data directory also has MinIO data")
 
 
-def test_a_folder_of_minio_with_plain_files_is_served(folder: Path) -> None:
+def test_a_minio_directory_with_plain_files_is_served(folder: Path) -> None:
     """Releases before October 2022 kept an object as a file of its name."""
     (folder / ".minio.sys").mkdir(parents=True)
     (folder / ".minio.sys/format.json").write_text('{"version":"1","format":"fs","id":"x"}')
@@ -809,7 +817,7 @@ def test_variables_of_other_servers_get_a_hint(folder: Path) -> None:
         assert "old-password" not in "\n".join(server.lines)
 
 
-def test_a_root_user_of_minio_without_access_is_in_the_banner(folder: Path) -> None:
+def test_the_banner_warns_if_MINIO_ROOT_USER_has_no_access(folder: Path) -> None:
     """--acl has all keys. So does ZS3_ACL, and it may name the same user."""
     root = {"MINIO_ROOT_USER": "app", "MINIO_ROOT_PASSWORD": "password"}
     for keys, is_missing in (("writer:web:secret", True), ("admin:app:password", False)):
@@ -820,7 +828,7 @@ def test_a_root_user_of_minio_without_access_is_in_the_banner(folder: Path) -> N
 
 
 @pytest.mark.parametrize("name", ["ZS3_CLUSTER_SECRET", "MINIO_ROOT_USER", "MINIO_ROOT_PASSWORD"])
-def test_variables_with_the_quotes_or_line_end_of_their_file_are_refused(
+def test_a_variable_in_quotes_or_with_a_carriage_return_is_rejected(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise, clients and other nodes would have another secret."""
@@ -836,7 +844,7 @@ def test_variables_with_the_quotes_or_line_end_of_their_file_are_refused(
 
 
 @pytest.mark.parametrize("between", [";", " ", "; ", "|"])
-def test_entries_of_keys_without_a_comma_between_them_are_refused(
+def test_acl_entries_without_a_comma_between_them_are_rejected(
     between: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise, the second entry is part of the secret of the first."""
@@ -871,7 +879,7 @@ def test_d_is_short_for_distributed() -> None:
     assert zs3.parse_arguments(["-d", "--replicas=1"]).distributed
 
 
-def test_a_port_in_use_is_said_plainly(folder: Path) -> None:
+def test_a_port_in_use_gets_a_one_line_error(folder: Path) -> None:
     with Server(ACL, data=folder) as server:
         answer = run_zs3(ACL, f"--port={server.port}", f"--data-dir={folder}")
         where = f"0.0.0.0:{server.port}"
@@ -901,7 +909,7 @@ def test_the_log_never_gets_into_another_file_or_connection(
         assert process.wait(20) == 0
 
 
-def test_a_bucket_of_the_command_line_is_there_when_the_server_is_healthy(folder: Path) -> None:
+def test_buckets_of_the_bucket_option_exist_once_the_server_is_healthy(folder: Path) -> None:
     names = [f"bucket-{number}" for number in range(50)]
     with Server(ACL, f"--bucket={','.join(names)}", data=folder, ready=False) as server:
         s3 = server.client(names[-1])
@@ -911,7 +919,7 @@ def test_a_bucket_of_the_command_line_is_there_when_the_server_is_healthy(folder
         s3.close()
 
 
-def test_a_bucket_that_cannot_be_made_is_tried_until_it_can(folder: Path) -> None:
+def test_creating_a_bucket_at_startup_is_retried_until_it_succeeds(folder: Path) -> None:
     folder.mkdir()
     (folder / "one-bucket").write_bytes(b"a file in its place")
     with Server(ACL, "--bucket=one-bucket,two-bucket", data=folder, ready=False) as server:
@@ -929,7 +937,7 @@ TEXT_LINE = re.compile(  # the combined log format
 )
 
 
-def test_the_access_log_in_text(folder: Path) -> None:
+def test_the_text_access_log_has_a_line_for_each_request_except_health_checks(folder: Path) -> None:
     with Server(ACL, "--bucket=bucket", data=folder) as server:
         s3 = server.client("bucket")
         s3.put("a b", b"hello").ok()
@@ -958,7 +966,7 @@ def test_the_access_log_in_text(folder: Path) -> None:
         assert not [line for line in server.lines if re.search('GET .*health .*" 200 ', line)]
 
 
-def test_the_access_log_in_json(folder: Path) -> None:
+def test_the_json_access_log_has_the_method_target_status_and_error(folder: Path) -> None:
     with Server(ACL, "--bucket=bucket", "--log-format=json", data=folder) as server:
         s3 = server.client("bucket")
         s3.put("k", b"hello").ok()
@@ -1002,7 +1010,7 @@ def test_the_log_has_no_secrets_and_no_forged_lines(folder: Path, log_format: st
         assert "\x1b" not in log and not [line for line in server.lines if line.startswith("feed")]
 
 
-def test_zs3_alone_in_a_folder_is_the_whole_server(tmp_path: Path) -> None:
+def test_zs3_py_runs_without_any_other_file(tmp_path: Path) -> None:
     shutil.copy(HERE / "zs3.py", tmp_path / "zs3.py")
     with Server(
         ACL, "--bucket=bucket", data=tmp_path / "data", script=tmp_path / "zs3.py", flags=["-I"]
@@ -1022,7 +1030,7 @@ STARTS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", STARTS)
-def test_the_server_starts_under_any_name_as_a_link_and_with_dash_m(
+def test_the_server_starts_under_any_name_through_a_symlink_and_with_dash_m(
     tmp_path: Path, how: str
 ) -> None:
     name, flags, place, link = STARTS[how]

@@ -54,7 +54,7 @@ def test_a_replaced_data_directory_is_unavailable_until_it_is_back(s3, tmp_path,
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows cannot delete files in use")
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows cannot rename a directory in use")
-def test_noting_the_time_creates_nothing_if_the_disk_goes_just_after_the_check(
+def test_recording_the_time_creates_nothing_if_the_disk_vanishes_just_after_the_check(
     tmp_path, monkeypatch
 ):
     data = tmp_path / "data"

@@ -45,7 +45,7 @@ from support.servers import ACL, CHANGED, HERE, Server, program, reachable
 from support.signatures import ADMIN, READER, http_date
 
 
-def test_delete_objects_does_not_go_on_for_longer_than_its_client_waits(folder: Path) -> None:
+def test_delete_objects_returns_SlowDown_for_the_keys_left_at_its_deadline(folder: Path) -> None:
     with Server(
         ACL, "--bucket=bucket", data=folder, prelude=CHANGED.format("zs3.DELETE_SECONDS = 1.0")
     ) as server:
@@ -62,7 +62,7 @@ def test_delete_objects_does_not_go_on_for_longer_than_its_client_waits(folder: 
         s3.close()
 
 
-def test_keep_alive(disk: Client) -> None:
+def test_a_connection_stays_open_until_the_client_asks_to_close_it(disk: Client) -> None:
     disk.put("k", b"x").ok()
     with disk.connect() as connection:
         for _ in range(5):
@@ -86,7 +86,7 @@ def test_keep_alive(disk: Client) -> None:
         assert connection.closed()
 
 
-def test_pipelining(disk: Client) -> None:
+def test_pipelined_requests_get_their_responses_in_order(disk: Client) -> None:
     with disk.connect() as connection:
         wire = b"".join(signed_put(disk, f"k{n}", 2) + b"%02d" % n for n in range(10))
         wire += b"".join(signed_get(disk, f"k{n}") for n in range(10))
@@ -98,7 +98,7 @@ def test_pipelining(disk: Client) -> None:
         ]
 
 
-def test_a_request_that_arrives_byte_by_byte(disk: Client) -> None:
+def test_a_request_that_arrives_byte_by_byte_is_served(disk: Client) -> None:
     with disk.connect() as connection:
         for byte in signed_put(disk, "k", 5) + b"hello" + signed_get(disk, "k"):
             connection.send(bytes([byte]))
@@ -106,7 +106,7 @@ def test_a_request_that_arrives_byte_by_byte(disk: Client) -> None:
         assert connection.answer().ok().body == b"hello"
 
 
-def test_empty_lines_before_a_request_are_passed_over(disk: Client) -> None:
+def test_empty_lines_before_a_request_are_ignored(disk: Client) -> None:
     """(RFC 9112, 2.2.)"""
     disk.put("k", b"x").ok()
     with disk.connect() as connection:
@@ -114,7 +114,7 @@ def test_empty_lines_before_a_request_are_passed_over(disk: Client) -> None:
         assert connection.answer().ok().body == b"x"
 
 
-def test_every_answer_has_its_ids_date_and_server(disk: Client) -> None:
+def test_every_response_has_its_ids_date_and_server(disk: Client) -> None:
     disk.put("k", b"x").ok()
     answers = [
         disk.get("k"), disk.head("k"), disk.get(MISSING_KEY), disk.head(MISSING_KEY),
@@ -143,14 +143,14 @@ def test_100_continue_comes_once_the_request_is_accepted(disk: Client, expect: s
     assert disk.get("k").body == b"hello"
 
 
-def test_100_continue_of_an_empty_body(disk: Client) -> None:
+def test_an_empty_body_with_expect_100_continue_is_stored(disk: Client) -> None:
     with disk.connect() as connection:
         connection.send(signed_put(disk, "k", 0, expect="100-continue"))
         connection.answer().ok()
     assert disk.get("k").ok().body == b""
 
 
-def test_a_refused_request_gets_no_100_continue(disk: Client) -> None:
+def test_a_rejected_request_gets_no_100_continue(disk: Client) -> None:
     wrong = Client(disk.ports, disk.bucket, (*ADMIN[:2], "wrong"))
     nowhere = Client(disk.ports, "no-such-bucket")
     reader = disk.using(READER)
@@ -173,7 +173,7 @@ def test_a_refused_request_gets_no_100_continue(disk: Client) -> None:
     assert unchanged(disk, "k", b"old")
 
 
-def test_a_refused_put_with_expect_leaves_the_connection_in_step(disk: Client) -> None:
+def test_a_rejected_put_with_expect_leaves_the_connection_usable_or_closed(disk: Client) -> None:
     """The body was never sent: what follows is a request, or the server has closed."""
     disk.put("k", b"x").ok()
     nowhere = Client(disk.ports, "no-such-bucket")
@@ -189,7 +189,7 @@ def test_a_refused_put_with_expect_leaves_the_connection_in_step(disk: Client) -
 
 
 @pytest.mark.parametrize("expect", ["", "200-ok"])
-def test_another_expectation_is_ignored(disk: Client, expect: str) -> None:
+def test_an_unknown_expect_header_is_ignored(disk: Client, expect: str) -> None:
     disk.put("k", b"hello", expect=expect).ok()
     assert disk.get("k").body == b"hello"
 
@@ -200,7 +200,7 @@ def test_another_expectation_is_ignored(disk: Client, expect: str) -> None:
     b"005\r\nhello\r\n000\r\n\r\n", b"5\r\nhello\r\n0\r\nx-trailer: a\r\n\r\n",
     b"5;a=\"b\"\r\nhello\r\n0\r\n\r\n",
 ], ids=repr)  # fmt: skip
-def test_http_chunked_bodies(disk: Client, body: bytes) -> None:
+def test_an_http_chunked_body_is_decoded(disk: Client, body: bytes) -> None:
     path = f"/{disk.bucket}/k"
     with disk.connect() as connection:
         headers = disk.signed_head("PUT", path) | {"transfer-encoding": "Chunked"}
@@ -223,7 +223,9 @@ BAD_CHUNKS = [
 
 
 @pytest.mark.parametrize("body", BAD_CHUNKS, ids=lambda body: repr(body[:30]))
-def test_a_bad_http_chunk_stores_nothing_and_ends_the_connection(disk: Client, body: bytes) -> None:
+def test_a_bad_http_chunk_stores_nothing_and_closes_the_connection(
+    disk: Client, body: bytes
+) -> None:
     disk.put("k", b"old").ok()
     path = f"/{disk.bucket}/k"
     headers = disk.signed_head("PUT", path) | {"transfer-encoding": "chunked"}
@@ -298,7 +300,7 @@ BAD_REQUESTS = {
 
 
 @pytest.mark.parametrize("what", BAD_REQUESTS)
-def test_what_is_no_request_is_refused_and_the_connection_closed(disk: Client, what: str) -> None:
+def test_a_malformed_request_is_rejected_and_the_connection_closed(disk: Client, what: str) -> None:
     with disk.connect() as connection:
         connection.send(BAD_REQUESTS[what] + signed_get(disk, "k"))
         connection.socket.shutdown(socket.SHUT_WR)
@@ -349,7 +351,7 @@ def patterns(module: types.ModuleType) -> Iterator[re.Pattern[Any]]:
 
 
 @pytest.mark.slow
-def test_no_pattern_takes_long_over_what_anyone_may_send() -> None:
+def test_no_regular_expression_is_slow_on_hostile_input() -> None:
     """One that tries every division of a run among its pieces would stop the whole process."""
     for module in (zs3, zs3_dist):
         for pattern in patterns(module):
@@ -365,7 +367,7 @@ def test_no_pattern_takes_long_over_what_anyone_may_send() -> None:
                 assert time.thread_time() - start < 1, (text, begin, one, between, two)
 
 
-def test_http_1_0(disk: Client) -> None:
+def test_an_http_1_0_request_is_served_and_the_connection_closed(disk: Client) -> None:
     disk.put("k", b"x").ok()
     path = f"/{disk.bucket}/k"
     with disk.connect() as connection:
@@ -398,7 +400,9 @@ def test_chunks_in_http_1_0_are_InvalidRequest_and_the_connection_is_closed(disk
      ("http://s3.test/public-bucket/k?x=/y", 200), ("http://s3.test?x=/public-bucket/k", 403),
      ("/http://public-bucket.s3.test/k", 400), ("/k", 400)],  # no names of buckets
 )  # fmt: skip
-def test_an_absolute_target_says_the_host(disk: Client, target: str, status: int) -> None:
+def test_an_absolute_target_overrides_the_host_header(
+    disk: Client, target: str, status: int
+) -> None:
     """Whatever the Host header says. (RFC 9112, 3.2.2)"""
     Client(disk.ports, "public-bucket").put("k", b"x").ok()
     with disk.connect() as connection:
@@ -414,13 +418,13 @@ def test_an_absolute_target_says_the_host(disk: Client, target: str, status: int
     ["http://", "http:///k", "https://b/k", "ftp://b/k", "k", "http://a\x01b/k", "http://a\rb/k",
      "http://a/k\x7f", "http://a?\xff"],
 )  # fmt: skip
-def test_other_absolute_targets_are_refused(disk: Client, target: str) -> None:
+def test_an_invalid_absolute_target_is_rejected(disk: Client, target: str) -> None:
     with disk.connect() as connection:
         connection.send(f"GET {target} HTTP/1.1\r\nhost: a\r\n\r\n".encode("latin-1"))
         assert connection.answer().error in ("InvalidURI", "InvalidRequest")
 
 
-def test_a_refused_upload_lets_the_client_read_the_answer(disk: Client) -> None:
+def test_a_rejected_upload_lets_the_client_read_the_response(disk: Client) -> None:
     """The server goes on reading for a while, so that no reset overtakes its answer."""
     wrong = Client(disk.ports, disk.bucket, (*ADMIN[:2], "wrong"))
     body = bytes(1 << 20)
@@ -447,7 +451,7 @@ def test_half_sent_requests_do_not_delay_others(disk: Client) -> None:
     assert unchanged(disk, "k", b"x")
 
 
-def test_a_client_that_goes_away_is_no_traceback(disk: Client) -> None:
+def test_a_client_that_disconnects_causes_no_traceback(disk: Client) -> None:
     disk.put("k", bytes(8 << 20)).ok()
     for _ in range(3):
         with disk.connect() as connection:
@@ -479,7 +483,7 @@ def test_a_client_that_stops_sending_is_RequestTimeout(folder: Path) -> None:
         s3.close()
 
 
-def test_a_client_that_does_not_read_its_answer_is_left(folder: Path) -> None:
+def test_a_client_that_does_not_read_its_response_is_disconnected(folder: Path) -> None:
     run = CHANGED.format("zs3.SOCKET_SECONDS = 0.5")
     with Server(ACL, "--bucket=bucket", data=folder, prelude=run) as server:
         s3 = server.client("bucket")
@@ -493,7 +497,7 @@ def test_a_client_that_does_not_read_its_answer_is_left(folder: Path) -> None:
         s3.close()
 
 
-def test_a_connection_beyond_the_last_is_SlowDown(folder: Path) -> None:
+def test_a_connection_over_the_limit_is_SlowDown(folder: Path) -> None:
     run = CHANGED.format("zs3.MAX_CONNECTIONS = 2")
     with Server(ACL, "--bucket=bucket", "--workers=1", data=folder, prelude=run) as server:
         s3 = server.client("bucket")
@@ -509,7 +513,7 @@ def test_a_connection_beyond_the_last_is_SlowDown(folder: Path) -> None:
         s3.close()
 
 
-def test_systems_of_32_bits_with_times_of_64(folder: Path) -> None:
+def test_socket_timeouts_work_on_32_bit_systems_with_64_bit_time(folder: Path) -> None:
     """Their time-outs of sockets are options 66 and 67, which take two numbers of 64 bits, where
     the C language's long has 32."""
     run = CHANGED.format("""
@@ -560,7 +564,7 @@ def test_slow_requests_and_slow_clients_do_not_delay_others(folder: Path) -> Non
         s3.close()
 
 
-def test_requests_that_wait_for_a_disk_wait_together(folder: Path) -> None:
+def test_requests_wait_for_a_slow_disk_concurrently(folder: Path) -> None:
     slow = SLOW.replace("2.0 if", "0.03 if")
     with (
         Server(ACL, "--bucket=bucket", data=folder, prelude=CHANGED.format(slow)) as server,
@@ -577,7 +581,7 @@ def test_requests_that_wait_for_a_disk_wait_together(folder: Path) -> None:
         s3.close()
 
 
-def test_a_client_that_does_not_wait_for_answers_does_not_delay_others(folder: Path) -> None:
+def test_a_pipelining_client_does_not_delay_others(folder: Path) -> None:
     with Server(ACL, "--bucket=bucket", data=folder) as server:
         s3 = server.client("bucket")
         with s3.connect() as greedy, s3.connect() as other:
@@ -603,7 +607,7 @@ def test_a_client_that_does_not_wait_for_answers_does_not_delay_others(folder: P
         s3.close()
 
 
-def test_clients_that_do_not_read_their_answers_do_not_delay_others(folder: Path) -> None:
+def test_clients_that_do_not_read_their_responses_do_not_delay_others(folder: Path) -> None:
     with Server(ACL, "--bucket=bucket", data=folder) as server:
         s3 = server.client("bucket")
         (folder / "bucket/large").write_bytes(bytes(32 << 20))
@@ -623,7 +627,7 @@ def test_clients_that_do_not_read_their_answers_do_not_delay_others(folder: Path
         s3.close()
 
 
-def test_an_object_that_ends_early_cuts_the_answer_short_and_adds_nothing(disk: Client) -> None:
+def test_an_object_truncated_during_a_download_cuts_the_response_short(disk: Client) -> None:
     size = 64 << 20
     (disk.folder / "k").touch()
     os.truncate(disk.folder / "k", size)
@@ -649,9 +653,7 @@ os.open = lambda path, *flags, **more: (
 
 
 @pytest.mark.parametrize("kind", ["a pipe", "a socket", "a terminal", "a pipe on macOS"])
-def test_a_log_that_no_program_reads_stops_neither_requests_nor_sigterm(
-    folder: Path, kind: str
-) -> None:
+def test_an_unread_log_blocks_neither_requests_nor_sigterm(folder: Path, kind: str) -> None:
     """As that of a test fixture with stderr=PIPE. What was dropped is counted."""
     port = reserve_port()
     if kind == "a socket":
@@ -698,7 +700,7 @@ def test_each_concurrent_request_is_logged_once_without_a_further_request(folder
     assert sum(line.count('"GET /bucket/') for line in server.lines) == len(clients)
 
 
-def test_a_log_whose_reader_has_ended_stops_no_request(folder: Path) -> None:
+def test_a_log_whose_reader_has_exited_stops_no_request(folder: Path) -> None:
     """As that of `zs3 2>&1 | head`."""
     port = reserve_port()
     arguments = (ACL, "--bucket=bucket", f"--port={port}", f"--data-dir={folder}")
@@ -746,7 +748,7 @@ def slow_write(s3: Client, how: str, version: str = "HTTP/1.1", **headers: str) 
 
 
 @pytest.mark.parametrize("how", ["complete", "copy"])
-def test_the_client_of_a_slow_write_gets_200_and_blanks_until_the_document(
+def test_a_slow_write_returns_200_and_whitespace_until_the_result_is_ready(
     folder: Path, how: str
 ) -> None:
     """Which may be an error. (S3 API reference, CompleteMultipartUpload and CopyObject)"""
@@ -772,7 +774,7 @@ def test_the_client_of_a_slow_write_gets_200_and_blanks_until_the_document(
 
 
 @pytest.mark.parametrize("how", ["complete", "copy"])
-def test_a_slow_write_over_http_1_0_is_answered_once_it_is_done(folder: Path, how: str) -> None:
+def test_a_slow_write_over_http_1_0_responds_only_when_it_is_done(folder: Path, how: str) -> None:
     """It has no chunks."""
     with Server(ACL, "--bucket=bucket", data=folder, prelude=SLOW_WRITES) as server:
         s3 = server.client("bucket")
@@ -800,7 +802,7 @@ def test_a_slow_write_is_done_although_its_client_disconnects(folder: Path, how:
         s3.close()
 
 
-def test_a_file_with_a_date_to_come_has_the_same_date_at_each_request(disk: Client) -> None:
+def test_a_file_dated_in_the_future_reports_the_same_date_each_time(disk: Client) -> None:
     """As from a camera whose clock is ahead. Programs that compare dates would see changes."""
     disk.put("k", b"x").ok()
     later = int(time.time()) + 86400
@@ -848,7 +850,9 @@ threading.Thread.start = start_or_fail
         server.lines.clear()  # each refusal may be logged with a traceback
 
 
-def test_a_closing_connection_sends_its_whole_answer_despite_unread_requests(disk: Client) -> None:
+def test_a_closing_connection_sends_its_whole_response_despite_unread_requests(
+    disk: Client,
+) -> None:
     """Closing a connection that has unread bytes resets it, and drops what is not sent yet."""
     body = bytes(8 << 20)
     disk.put("k", body).ok()
@@ -859,7 +863,7 @@ def test_a_closing_connection_sends_its_whole_answer_despite_unread_requests(dis
         assert connection.closed()
 
 
-def test_tls_is_refused_at_once(disk: Client) -> None:
+def test_tls_is_rejected_at_once(disk: Client) -> None:
     """Its first bytes hold no line end, for which a request's head is waited for."""
     with disk.connect() as connection:
         connection.send(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")
@@ -867,7 +871,7 @@ def test_tls_is_refused_at_once(disk: Client) -> None:
         assert answer.status == 400 and b"does not support TLS" in answer.body
 
 
-def test_a_panic_of_a_library_ends_one_connection(folder: Path) -> None:
+def test_a_library_panic_closes_only_its_own_connection(folder: Path) -> None:
     """It is no Exception."""
     change = """
 class Panic(BaseException):
@@ -891,7 +895,7 @@ zs3.FileStore.delete_bucket = delete_bucket
         server.lines.clear()
 
 
-def test_what_was_sent_before_sigterm_is_answered(folder: Path) -> None:
+def test_requests_sent_before_sigterm_get_a_response(folder: Path) -> None:
     with Server(ACL, "--bucket=bucket", "--public-read=bucket", data=folder) as server:
         (folder / "bucket/k").write_bytes(b"x")
         port = server.port
@@ -916,7 +920,7 @@ def test_what_was_sent_before_sigterm_is_answered(folder: Path) -> None:
         assert len(lost) == 30 and not any(lost)
 
 
-def test_a_client_that_ends_its_download_is_no_error(folder: Path) -> None:
+def test_a_cancelled_download_is_not_logged_as_an_error(folder: Path) -> None:
     """On macOS, sendfile() then raises no ConnectionError. Server looks for tracebacks."""
     change = """
 import errno
@@ -953,7 +957,7 @@ socket.socket.accept = accept_without_address
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_connection_that_was_made_before_sigterm_is_answered(folder: Path, workers: int) -> None:
+def test_a_connection_made_before_sigterm_gets_a_response(folder: Path, workers: int) -> None:
     with Server(ACL, f"--workers={workers}", data=folder) as server, contextlib.ExitStack() as held:
         clients = []
         for _ in range(200):
@@ -988,7 +992,7 @@ def test_many_idle_connections_do_not_delay_new_ones(folder: Path, workers: int)
 
 
 @pytest.mark.parametrize("drop", [b"G", b"\r\n"])
-def test_a_head_has_to_come_in_time_however_many_drops_it_has(folder: Path, drop: bytes) -> None:
+def test_a_request_head_that_trickles_in_times_out(folder: Path, drop: bytes) -> None:
     run = CHANGED.format("zs3.SOCKET_SECONDS = 1.0")
     with Server(ACL, data=folder, prelude=run) as server:
         began = time.monotonic()
@@ -1009,7 +1013,7 @@ FEW_FILES = "import resource\nresource.setrlimit(resource.RLIMIT_NOFILE, (64, 64
 SILENT_SECONDS = 1.5  # a connection that was silent for so long may be closed for another
 
 
-def test_silent_connections_leave_files_for_requests(folder: Path) -> None:
+def test_idle_connections_leave_file_descriptors_for_requests(folder: Path) -> None:
     run = FEW_FILES + CHANGED.format("")
     with (
         Server(ACL, "--bucket=bucket", data=folder, prelude=run) as server,
@@ -1026,7 +1030,7 @@ def test_silent_connections_leave_files_for_requests(folder: Path) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere no process can limit another")
-def test_at_the_limit_of_open_files_a_silent_connection_has_to_go(folder: Path) -> None:
+def test_at_the_open_file_limit_an_idle_connection_is_closed(folder: Path) -> None:
     """As when others have the files: half of them are for connections. Nor does a connection that
     cannot be accepted keep the server from stopping."""
     run = CHANGED.format("zs3.SHUTDOWN_SECONDS = 1.0")
@@ -1047,7 +1051,7 @@ def test_at_the_limit_of_open_files_a_silent_connection_has_to_go(folder: Path) 
         assert time.monotonic() - began < 5
 
 
-def test_at_the_limit_of_connections_a_silent_one_has_to_go(folder: Path) -> None:
+def test_at_the_connection_limit_an_idle_connection_is_closed(folder: Path) -> None:
     run = CHANGED.format("zs3.MAX_CONNECTIONS = 3")
     with Server(ACL, "--bucket=bucket", "--workers=1", data=folder, prelude=run) as server:
         s3 = server.client("bucket")
@@ -1065,7 +1069,7 @@ def test_at_the_limit_of_connections_a_silent_one_has_to_go(folder: Path) -> Non
         s3.close()
 
 
-def test_at_the_limit_of_connections_refused_uploads_have_to_go(folder: Path) -> None:
+def test_at_the_connection_limit_rejected_uploads_are_closed(folder: Path) -> None:
     """The server reads what they still send, but closes them to accept another connection."""
     run = CHANGED.format("zs3.MAX_CONNECTIONS, zs3.LINGER_SECONDS = 3, 60.0")
     with Server(ACL, "--bucket=bucket", "--workers=1", data=folder, prelude=run) as server:
@@ -1135,7 +1139,9 @@ DISK_ERRORS = {
 
 
 @pytest.mark.parametrize("name", DISK_ERRORS)
-def test_what_the_disk_says_when_an_object_is_put_in_place(folder: Path, name: str) -> None:
+def test_a_disk_error_during_the_rename_becomes_an_s3_error_and_stores_nothing(
+    folder: Path, name: str
+) -> None:
     change = f"""
 import errno, os
 real = os.rename
@@ -1159,12 +1165,12 @@ os.rename = os.replace = rename
 @pytest.mark.parametrize(
     "path", ["/_zs3/", "/_zs3/nothing", "/_zs3", "/minio/health/", "/minio/health/x"]
 )
-def test_other_paths_below_that_of_the_health_check_are_refused(disk: Client, path: str) -> None:
+def test_unknown_paths_near_the_health_check_are_rejected(disk: Client, path: str) -> None:
     assert disk.unsigned("GET", path).status in (400, 403, 404)
     assert disk.unsigned("PUT", path).status in (400, 403, 404, 405)
 
 
-def test_two_servers_on_one_data_folder(folder: Path) -> None:
+def test_two_servers_can_share_a_data_directory(folder: Path) -> None:
     with Server(ACL, "--bucket=bucket", data=folder) as one, Server(ACL, data=folder) as two:
         both = Client([one.port, two.port], "bucket")
         check_sharing(both)
@@ -1242,7 +1248,7 @@ os.fork = fork
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere no process is told of that")
-def test_workers_end_with_their_parent(folder: Path) -> None:
+def test_workers_exit_with_their_parent(folder: Path) -> None:
     with Server(ACL, "--workers=3", data=folder) as server:
         parent = server.process.pid
         workers = Path(f"/proc/{parent}/task/{parent}/children").read_text().split()
@@ -1295,7 +1301,9 @@ def test_a_signal_finishes_the_requests_under_way_and_exits_0(folder: Path, numb
 
 
 @pytest.mark.parametrize("more", [b"\r\n", b"GET / HT"])
-def test_a_part_of_a_head_does_not_keep_a_server_from_stopping(folder: Path, more: bytes) -> None:
+def test_a_partial_request_head_does_not_keep_a_server_from_stopping(
+    folder: Path, more: bytes
+) -> None:
     """A client may send a line end behind a request (RFC 9112, 2.2), or be stuck."""
     with Server(ACL, "--bucket=bucket", data=folder) as server:
         s3 = server.client("bucket")
@@ -1308,7 +1316,7 @@ def test_a_part_of_a_head_does_not_keep_a_server_from_stopping(folder: Path, mor
             assert time.monotonic() - began < 4
 
 
-def test_a_client_that_was_silent_for_long_may_send_a_head_in_pieces(folder: Path) -> None:
+def test_a_client_that_was_idle_for_long_may_send_a_head_in_pieces(folder: Path) -> None:
     run = CHANGED.format("zs3.SOCKET_SECONDS = 2.0")
     with Server(ACL, "--bucket=bucket", data=folder, prelude=run) as server:
         s3 = server.client("bucket")
@@ -1344,7 +1352,7 @@ def test_a_client_that_has_stalled_does_not_keep_a_server_from_stopping(
     assert not (folder / "bucket/slow").exists()
 
 
-def test_a_worker_that_starts_later_creates_no_deleted_bucket(folder: Path) -> None:
+def test_a_restarted_worker_does_not_recreate_a_deleted_bucket(folder: Path) -> None:
     with Server(ACL, "--bucket=bucket", "--workers=2", data=folder) as server:
         s3 = server.client("bucket")
         s3.on_bucket("DELETE").ok()
@@ -1358,7 +1366,7 @@ def test_a_worker_that_starts_later_creates_no_deleted_bucket(folder: Path) -> N
         s3.close()
 
 
-def test_a_request_that_never_ends_does_not_keep_a_server_from_stopping(folder: Path) -> None:
+def test_an_endless_request_does_not_keep_a_server_from_stopping(folder: Path) -> None:
     """Not even if it makes progress."""
     hurry = "import zs3\nzs3.SHUTDOWN_SECONDS = 1.0\nsys.exit(zs3.main())"
     with Server(ACL, "--bucket=bucket", data=folder, prelude=hurry) as server:

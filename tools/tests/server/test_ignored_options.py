@@ -72,7 +72,7 @@ def test_a_variable_without_its_extension_stops_the_start(name, tmp_path):
     assert not (tmp_path / "data").exists()
 
 
-def test_extensions_add_up(monkeypatch):
+def test_extensions_from_flags_and_the_environment_are_combined(monkeypatch):
     monkeypatch.setenv("ZS3_EXTENSION", "watch")
     args = zs3.read_arguments(["--extension=object-lock", "--extension", "temporary-keys"])
     assert args.api.extensions == {"watch", "object-lock", "temporary-keys"}

@@ -9,7 +9,7 @@ from support.servers import ACL, CHANGED, Server
 DARWIN = "import _ctypes, ctypes, sys\nsys.platform = 'darwin'\n"  # begins a program
 
 
-def test_a_file_of_finder_is_no_object_and_keeps_no_bucket(folder: Path) -> None:
+def test_a_DS_Store_file_is_not_an_object_and_does_not_block_bucket_deletion(folder: Path) -> None:
     """A client can still upload one, for example from a folder that Finder has shown."""
     start = DARWIN + CHANGED.format("")
     with Server(ACL, "--bucket=photos", data=folder, prelude=start) as server:

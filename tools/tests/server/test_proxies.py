@@ -148,7 +148,7 @@ def test_through_a_proxy_keys_are_unchanged(url: str) -> None:
 
 
 @pytest.mark.parametrize("is_proxy", [False, True])
-def test_a_refused_upload_is_answered_after_its_body_only_if_a_proxy_sends_it(
+def test_an_upload_is_rejected_only_after_its_body_if_it_comes_through_a_proxy(
     disk: Client, is_proxy: bool
 ) -> None:
     header = {"x_forwarded_for": "192.0.2.1"} if is_proxy else {}

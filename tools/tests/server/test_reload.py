@@ -120,7 +120,7 @@ def test_credentials_on_the_command_line_stay(tmp_path):
         assert (status(server, user(0)), status(server, user(7))) == (403, 200)
 
 
-def test_revoking_credentials_ends_their_sessions_and_listeners(tmp_path):
+def test_revoking_credentials_invalidates_their_sessions_and_stops_their_listeners(tmp_path):
     def client(service, access, secret, token=None):
         keys = {"aws_access_key_id": access, "aws_secret_access_key": secret}
         where = {"endpoint_url": f"http://127.0.0.1:{server.port}", "region_name": "us-east-1"}

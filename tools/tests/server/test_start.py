@@ -56,7 +56,7 @@ def test_servers_that_run_at_once_have_their_own_objects():
         assert len(second.client().list_buckets()["Buckets"]) == 2
 
 
-def test_reset_leaves_the_buckets_of_the_option_empty():
+def test_reset_leaves_only_the_configured_buckets_and_empties_them():
     with zs3.start(bucket="photos") as server:
         s3 = server.client()
         s3.create_bucket(Bucket="music")
@@ -68,7 +68,7 @@ def test_reset_leaves_the_buckets_of_the_option_empty():
         assert "Uploads" not in s3.list_multipart_uploads(Bucket="photos")
 
 
-def test_reset_during_uploads():
+def test_reset_succeeds_during_uploads():
     with zs3.start(bucket="photos") as server, ThreadPoolExecutor() as pool:
         s3, stopped = server.client(), threading.Event()
         missing = s3.exceptions.NoSuchBucket
@@ -89,7 +89,7 @@ def test_reset_during_uploads():
         assert len(s3.list_buckets()["Buckets"]) == 1
 
 
-def test_stop_keeps_the_folder_of_the_option_data_dir(tmp_path):
+def test_stop_keeps_a_directory_given_as_data_dir(tmp_path):
     with zs3.start(bucket="photos", data_dir=tmp_path) as server:
         server.client().put_object(Bucket="photos", Key="cat.txt", Body=b"meow")
     assert (tmp_path / "photos" / "cat.txt").read_bytes() == b"meow"
@@ -97,7 +97,7 @@ def test_stop_keeps_the_folder_of_the_option_data_dir(tmp_path):
         assert server.client().head_object(Bucket="photos", Key="cat.txt")["ContentLength"] == 4
 
 
-def test_a_list_of_an_option_can_have_paths(tmp_path):
+def test_a_list_option_accepts_path_objects(tmp_path):
     (tmp_path / "empty.py").touch()
     with zs3.start(extension=[tmp_path / "empty.py"], own_process=True) as server:
         assert server.client().list_buckets()["Buckets"] == []
@@ -114,14 +114,14 @@ def test_stop_closes_a_download_that_the_client_does_not_read():
     answer["Body"].close()
 
 
-def test_the_client_has_the_keys_of_an_admin():
+def test_the_client_has_an_admins_credentials():
     keys = "reader:reader-key:reader-secret,admin:admin-key:admin-secret"
     with zs3.start(acl=keys) as server:
         server.client().create_bucket(Bucket="photos")
         assert server.environment["AWS_ACCESS_KEY_ID"] == "admin-key"
 
 
-def test_the_environment_is_for_S3_alone_and_wins(monkeypatch):
+def test_the_environment_overrides_existing_variables_for_s3_only(monkeypatch):
     """Against that of a shell with temporary keys, and with other endpoints."""
     with zs3.start() as other, zs3.start(bucket="photos") as server:
         before = {
@@ -182,7 +182,7 @@ def test_other_services_get_an_error_that_their_clients_show(service, operation)
             getattr(client, operation)()
 
 
-def test_a_conditional_upload_loses_a_race(tmp_path):
+def test_a_conditional_complete_fails_if_another_write_came_in_between(tmp_path):
     """Against a write of the same content, which the ETag does not show."""
     with zs3.start(bucket="photos") as server:
         s3, place = server.client(), {"Bucket": "photos", "Key": "cat.jpg"}
@@ -207,7 +207,7 @@ def test_a_conditional_upload_loses_a_race(tmp_path):
         assert s3.get_object(**place)["Body"].read() == b"new"
 
 
-def test_the_largest_object_that_can_be_copied_at_once(monkeypatch):
+def test_copying_an_object_over_the_size_limit_is_InvalidRequest(monkeypatch):
     monkeypatch.setattr(zs3, "MAX_PUT_BYTES", 5)
     with zs3.start(bucket="photos") as server:
         s3 = server.client()
@@ -218,7 +218,7 @@ def test_the_largest_object_that_can_be_copied_at_once(monkeypatch):
             s3.copy_object(Bucket="photos", Key="copy", CopySource="photos/5")
 
 
-def test_settings_of_a_bucket_on_aws_are_kept_without_effect():
+def test_encryption_and_transition_configurations_are_stored_without_effect():
     """Those of the things that cloud_headers accepts for objects."""
     encryption = {
         "Rules": [
@@ -264,7 +264,7 @@ def test_settings_of_a_bucket_on_aws_are_kept_without_effect():
             s3.put_bucket_lifecycle_configuration(**place, LifecycleConfiguration=rules)
 
 
-def test_settings_can_be_set_to_what_they_are():
+def test_unsupported_bucket_configurations_accept_only_their_default_value():
     """Programs do so to remove notifications and logs."""
     with zs3.start(bucket="photos") as server:
         s3, place = server.client(), {"Bucket": "photos"}
@@ -303,7 +303,7 @@ def test_each_sub_resource_of_the_sdk_is_known():
         assert asked <= zs3.SUBRESOURCES | {"versionId"}, name
 
 
-def test_clients_need_no_proxy(monkeypatch):
+def test_clients_bypass_a_configured_http_proxy(monkeypatch):
     monkeypatch.setenv("HTTP_PROXY", "http://127.0.0.1:1")
     monkeypatch.setenv("no_proxy", "intranet")
     with zs3.start(bucket="photos") as server:
@@ -314,7 +314,7 @@ def test_clients_need_no_proxy(monkeypatch):
         assert os.environ["NO_PROXY"] == "intranet,127.0.0.1"
 
 
-def test_a_library_that_keeps_the_interpreter_lock_while_it_waits(tmp_path):
+def test_own_process_serves_a_library_that_holds_the_gil_while_it_waits(tmp_path):
     """PyDLL keeps the lock during a call, and a long interval between two calls, too."""
     text = """if True:
         import ctypes, socket, sys, zs3
@@ -348,7 +348,7 @@ def test_a_server_in_its_own_process_has_the_same_interface(tmp_path):
         zs3.start(bucket="No", own_process=True)
 
 
-def test_a_server_in_its_own_process_ends_with_a_process_that_was_killed(tmp_path):
+def test_a_server_in_its_own_process_exits_when_its_parent_is_killed(tmp_path):
     text = """if True:
         import os, signal, time, zs3
         print(zs3.start(bucket="photos", own_process=True).url, flush=True)
@@ -411,7 +411,7 @@ def transfer(server):
     assert s3.get_object(Bucket="photos", Key="large")["Body"].read() == body
 
 
-def test_a_process_whose_clocks_stand_still(monkeypatch):
+def test_the_server_works_while_the_clocks_are_frozen(monkeypatch):
     """As with freezegun, which also replaces the clock that socketserver has imported."""
     monkeypatch.setattr(time, "monotonic", lambda: 1704067200.0)
     monkeypatch.setattr(socketserver, "time", time.monotonic)
@@ -422,7 +422,7 @@ def test_a_process_whose_clocks_stand_still(monkeypatch):
     download["Body"].close()
 
 
-def test_a_process_with_a_default_timeout_and_another_working_directory(tmp_path, monkeypatch):
+def test_a_default_socket_timeout_and_a_chdir_do_not_affect_the_server(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     before = socket.getdefaulttimeout()
     socket.setdefaulttimeout(0.1)
@@ -450,7 +450,7 @@ def run_program(text, folder, *flags):
     return done.stdout
 
 
-def test_a_server_without_stop_ends_silently_with_the_process(tmp_path):
+def test_a_server_that_is_never_stopped_exits_quietly_with_the_process(tmp_path):
     text = """if True:
         import atexit, http.client
         atexit.register(lambda: client.close())  # after the server has ended
@@ -463,7 +463,7 @@ def test_a_server_without_stop_ends_silently_with_the_process(tmp_path):
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="the system has no fork()")
-def test_a_forked_process_does_not_keep_the_folder_of_a_node(tmp_path):
+def test_a_forked_process_does_not_keep_a_nodes_directory_locked(tmp_path):
     pytest.importorskip("blake3")
     options = {"distributed": True, "data_dir": tmp_path / "node", "bucket": "photos"}
     server = zs3.start(**options)
@@ -480,7 +480,7 @@ def test_a_forked_process_does_not_keep_the_folder_of_a_node(tmp_path):
         os.waitpid(child, 0)
 
 
-def test_what_a_program_uploads_when_it_ends_is_stored(tmp_path):
+def test_uploads_from_atexit_handlers_are_stored(tmp_path):
     """Python starts no thread for it any more: 3.12 none at all, others none in a pool."""
     text = """if True:
         import atexit, zs3
@@ -508,7 +508,7 @@ def test_what_a_program_uploads_when_it_ends_is_stored(tmp_path):
     "module, change",
     [("gevent.monkey", "patch_all()"), ("freezegun", "freeze_time('2024-01-01').start()")],
 )
-def test_a_process_that_another_module_changes(module, change, tmp_path):
+def test_the_server_works_in_a_process_that_another_module_has_patched(module, change, tmp_path):
     pytest.importorskip(module)
     text = f"""if True:
         import {module}
@@ -527,7 +527,7 @@ def test_a_process_that_another_module_changes(module, change, tmp_path):
     assert run_program(text, tmp_path) == "10000000\n10000000\n"
 
 
-def test_forked_processes_neither_end_the_server_nor_keep_its_port(tmp_path):
+def test_forked_processes_neither_stop_the_server_nor_keep_its_port(tmp_path):
     text = f"""if True:
         import os, signal, socket, sys, zs3
         with zs3.start(bucket="photos", port={reserve_port()}) as server:
@@ -546,7 +546,7 @@ def test_forked_processes_neither_end_the_server_nor_keep_its_port(tmp_path):
     assert run_program(text, tmp_path, *silent) == "photos\nrefused\n"
 
 
-def test_the_types_have_the_options_of_the_command_line():
+def test_StartOptions_has_the_options_of_the_command_line():
     names = {option.name.replace("-", "_") for option in zs3.OPTIONS} - {"check", "forget"}
     assert zs3.StartOptions.__annotations__.keys() == names
 

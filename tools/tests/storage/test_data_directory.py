@@ -85,7 +85,7 @@ def test_an_upload_that_began_in_release_1_can_be_completed(release_1: tuple[Pat
         s3.close()
 
 
-def test_objects_of_release_1_are_replaced_and_deleted_with_their_side_files(
+def test_objects_of_release_1_are_replaced_and_deleted_with_their_sidecar_files(
     release_1: tuple[Path, Any],
 ) -> None:
     folder, found = release_1
@@ -172,7 +172,7 @@ def test_metadata_larger_than_an_extended_attribute_is_kept(disk: Client) -> Non
 # --- Buckets ---
 
 
-def test_a_new_bucket_does_not_have_the_settings_of_a_deleted_one(folder: Path) -> None:
+def test_a_new_bucket_does_not_inherit_the_configuration_of_a_deleted_bucket(folder: Path) -> None:
     store = zs3.FileStore(str(folder), fsync=True)
     settings = {"location": "eu-west-1", "tags": '{"a": "\u00e9"}'}
     store.create_bucket("bucket", settings)
@@ -199,7 +199,7 @@ def other_disk(folder: Path) -> Iterator[Path]:
         pytest.skip("no second file system here")
 
 
-def test_a_bucket_can_be_a_link_to_another_disk(folder: Path, other_disk: Path) -> None:
+def test_a_bucket_can_be_a_symlink_to_another_disk(folder: Path, other_disk: Path) -> None:
     with Server(ACL, f"--min-part-size={MIN_PART}", data=folder) as server:
         (folder / "photos").symlink_to(other_disk)
         s3 = server.client("photos")
@@ -210,7 +210,7 @@ def test_a_bucket_can_be_a_link_to_another_disk(folder: Path, other_disk: Path) 
         s3.close()
 
 
-def test_a_refused_deletion_of_a_bucket_on_another_disk_changes_nothing(
+def test_a_rejected_deletion_of_a_bucket_on_another_disk_changes_nothing(
     folder: Path, other_disk: Path
 ) -> None:
     store = zs3.FileStore(str(folder))
@@ -226,7 +226,7 @@ def test_a_refused_deletion_of_a_bucket_on_another_disk_changes_nothing(
     assert store.list_buckets() == [] and list(other_disk.iterdir()) == []
 
 
-def test_a_folder_that_is_a_link_to_another_disk_is_read_only(
+def test_uploads_below_a_symlink_to_another_disk_are_NotImplemented(
     disk: Client, other_disk: Path
 ) -> None:
     (disk.folder / "year").symlink_to(other_disk)
@@ -271,7 +271,7 @@ def test_a_bucket_can_be_a_mount_of_the_same_disk(folder: Path, tmp_path: Path) 
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root may use any group")
-def test_an_object_gets_the_group_of_a_folder_with_the_set_group_id_bit(disk: Client) -> None:
+def test_an_object_inherits_the_group_of_a_setgid_directory(disk: Client) -> None:
     shared, below = disk.folder / "shared", disk.folder / "shared/below"
     for folder, group in ((shared, 12345), (below, 23456)):
         folder.mkdir()
@@ -296,7 +296,7 @@ def half_written(folder: Path) -> int:
     return sum(path.stat().st_size > 0 for path in files)
 
 
-def test_a_start_removes_the_temporary_files_of_killed_servers_only(folder: Path) -> None:
+def test_startup_removes_only_the_temporary_files_of_crashed_servers(folder: Path) -> None:
     with Server(ACL, "--bucket=bucket", data=folder) as alive:
         s3 = alive.client("bucket")
         with s3.connect() as slow:
@@ -525,7 +525,7 @@ def test_an_upload_id_marker_needs_a_key_marker_and_may_be_of_an_aborted_upload(
     assert again.ok().texts("Upload") == []
 
 
-def test_all_elements_of_list_parts(disk: Client) -> None:
+def test_list_parts_returns_all_documented_elements(disk: Client) -> None:
     number = disk.create_upload("k", x_amz_checksum_algorithm="SHA256")
     for part in (1, 2, 7):
         disk.put_part("k", number, part, b"%d" % part).ok()

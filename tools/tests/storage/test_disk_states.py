@@ -140,7 +140,7 @@ def machine(request, new_machine):
     return new_machine(request.param)
 
 
-def test_unmounted_while_running_and_back_again(machine):
+def test_a_disk_unmounted_while_running_is_reported_until_it_is_mounted(machine):
     machine.unmount()
     machine.assert_missing()
     machine.assert_needs_attention("Mount")
@@ -148,7 +148,7 @@ def test_unmounted_while_running_and_back_again(machine):
     machine.assert_healthy()
 
 
-def test_missing_at_startup_and_back_again(machine):
+def test_a_disk_missing_at_startup_is_reported_until_it_is_mounted(machine):
     if machine.layout == "data directory" and not os.path.exists("/etc/fstab"):
         pytest.skip("only /etc/fstab can say that the data directory has a disk")
     machine.stop()
@@ -168,7 +168,7 @@ def test_missing_at_startup_and_back_again(machine):
 
 
 @pytest.mark.parametrize(("with_inodes", "text"), [(False, "is full"), (True, "inodes left")])
-def test_full_and_back_again(machine, with_inodes, text):
+def test_a_full_disk_serves_reads_and_is_reported_until_space_is_freed(machine, with_inodes, text):
     machine.fill(with_inodes)
     assert machine.usb.put("tuesday", b"2").error == "InsufficientStorage"
     assert machine.usb.get("monday").ok().body == b"1" and machine.health() == 200
@@ -179,7 +179,7 @@ def test_full_and_back_again(machine, with_inodes, text):
     machine.assert_healthy()
 
 
-def test_read_only_and_back_again(machine):
+def test_a_read_only_disk_serves_reads_and_is_reported_until_it_is_writable(machine):
     machine.stop()
     machine.remount("ro")
     machine.start()
@@ -195,7 +195,7 @@ def test_read_only_and_back_again(machine):
 
 
 @pytest.mark.parametrize("layout", ["mounted bucket", "linked bucket"])
-def test_another_disk_is_not_the_bucket_until_the_operator_says_so(new_machine, layout):
+def test_a_different_disk_is_not_served_until_the_operator_accepts_it(new_machine, layout):
     machine = new_machine(layout)
     machine.unmount()
     machine.mounts.run("mount", "-t", "tmpfs", "tmpfs", machine.point)

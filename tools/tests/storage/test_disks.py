@@ -100,7 +100,7 @@ def test_objects_can_be_deleted_from_a_disk_without_free_inodes(folder: Path) ->
         s3.close()
 
 
-def test_a_large_record_moves_to_a_disk_with_small_attributes(folder: Path) -> None:
+def test_large_metadata_survives_a_move_to_a_disk_with_small_attributes(folder: Path) -> None:
     """On tmpfs, an attribute has up to 64 KB, on ext4 4 KB. Saved versions are on that of .meta."""
     if not os.access("/dev/shm", os.W_OK):
         pytest.skip("no second file system here")
@@ -170,7 +170,9 @@ for name in ("mkdir", "rename", "replace", "rmdir", "unlink"):
 
 
 @pytest.mark.parametrize("change", CHANGED_CALLS)
-def test_a_file_system_whose_calls_fail_stores_objects(folder: Path, change: str) -> None:
+def test_objects_are_stored_on_a_file_system_with_unreliable_system_calls(
+    folder: Path, change: str
+) -> None:
     run = f"{CHANGED_CALLS[change]}\nimport zs3\nsys.exit(zs3.main())"
     flags = (ACL, "--bucket=bucket", f"--min-part-size={MIN_PART}")
     with Server(*flags, data=folder, prelude=run) as server:
@@ -201,7 +203,7 @@ os.stat, os.listdir, os.open = map(failing, (os.stat, os.listdir, os.open))
 """
 
 
-def test_a_lost_mount_is_no_empty_folder(folder: Path) -> None:
+def test_a_lost_mount_is_503_instead_of_an_empty_directory(folder: Path) -> None:
     """A load balancer then asks the server on another machine."""
     run = f"{LOST_MOUNT}\nimport zs3\nsys.exit(zs3.main())"
     with Server(ACL, "--bucket=bucket", data=folder, prelude=run) as server:
@@ -257,7 +259,7 @@ kill_at_each_call(prepare, work, clean)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("disk", ["", "/dev/shm"])
-def test_after_a_kill_at_any_system_call_a_bucket_can_be_deleted(folder: Path, disk: str) -> None:
+def test_after_a_crash_at_any_system_call_a_bucket_can_be_deleted(folder: Path, disk: str) -> None:
     """With `disk`, the bucket is a link to another file system."""
     if disk and not os.access(disk, os.W_OK):
         pytest.skip("no second file system here")

@@ -90,7 +90,9 @@ def s3(folder: Path, request: pytest.FixtureRequest) -> Iterator[Client]:
 
 
 @pytest.mark.parametrize("has_versions", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_each_key_is_an_object_of_its_own(s3: Client, has_versions: bool) -> None:
+def test_keys_that_a_disk_could_confuse_are_separate_objects(
+    s3: Client, has_versions: bool
+) -> None:
     """Also for a server on another system that gets the folder."""
     if has_versions:
         s3.on_bucket("PUT", "versioning", VERSIONED).ok()
@@ -169,7 +171,7 @@ def test_versions_stay_in_order_after_an_object_with_a_later_date(s3: Client) ->
         assert s3.on_bucket("GET", "versions").ok().texts("Version/VersionId")[:2] == ids
 
 
-def test_the_names_of_earlier_releases_stay(s3: Client) -> None:
+def test_file_names_of_earlier_releases_stay_in_use(s3: Client) -> None:
     """They had capital letters, so `Dir/` and `dir/` would be one file on some disks."""
     s3.on_bucket("PUT", "versioning", VERSIONED).ok()
     keys, versions = (s3.folder.parent / name / "photos" for name in (".keys", ".versions"))
@@ -191,7 +193,7 @@ def test_the_names_of_earlier_releases_stay(s3: Client) -> None:
     assert len([*(versions / "Dir+2F/!!").iterdir()]) == 2
 
 
-def test_where_dates_have_32_bits_a_later_one_hides_only_its_file(folder: Path) -> None:
+def test_with_32_bit_time_a_date_after_2038_affects_only_its_own_file(folder: Path) -> None:
     """Rules can also have such dates."""
     change = """
 import errno, time

@@ -59,7 +59,7 @@ def test_missing_options_of_a_mount_are_named(kind, options, files, missing, tmp
 
 
 @linux
-def test_the_mount_of_a_folder_is_found(tmp_path):
+def test_find_mount_returns_the_mount_of_a_directory(tmp_path):
     assert zs3.find_mount("/proc/self")[:2] == ("proc", "/proc")
     assert zs3.find_mount(str(tmp_path / "missing")) == ("", "", "")
 
@@ -73,7 +73,7 @@ def test_the_mount_of_a_folder_is_found(tmp_path):
         ("", ""),
     ],
 )
-def test_the_server_says_at_its_start_why_it_must_be_the_only_one(folder, change, warning):
+def test_the_server_warns_at_startup_if_its_directory_cannot_be_shared(folder, change, warning):
     with Server(ACL, data=folder, prelude=CHANGED.format(change)) as server:
         server.stop()
     assert [line for line in server.lines if "WARNING" in line] == [
@@ -110,7 +110,7 @@ def test_on_a_network_file_system_leftovers_are_deleted_by_their_age(folder, mon
 
 
 @linux
-def test_servers_notice_that_their_locks_do_not_reach_each_other(folder):
+def test_servers_warn_if_they_cannot_see_each_others_file_locks(folder):
     """Those of the first two do, and the lock of a server that was killed is no sign of it."""
     right = CHANGED.format(f"{ON_NFS}\nzs3.MEET_SECONDS = 0.05")
     with Server(ACL, data=folder, prelude=right) as first:
@@ -182,14 +182,16 @@ def test_waiting_for_locks_reads_the_mount_table_until_one_read_succeeds(
     assert len(reads) == 2
 
 
-def test_the_root_of_glusterfs_is_no_data_folder(folder: Path):
+def test_the_root_of_glusterfs_is_rejected_as_a_data_directory(folder: Path):
     (folder / ".meta/graphs/active").mkdir(parents=True)
     with pytest.raises(OSError, match="use a subdirectory"):
         zs3.start(data_dir=folder)
 
 
 @pytest.mark.parametrize(("kind", "is_linked"), [("ext4", True), ("fuse.ceph-fuse", False)])
-def test_old_versions_are_copies_where_hard_links_get_lost(folder, monkeypatch, kind, is_linked):
+def test_noncurrent_versions_are_copied_where_hard_links_are_unreliable(
+    folder, monkeypatch, kind, is_linked
+):
     monkeypatch.setattr(zs3, "find_mount", lambda folder: (kind, "/mnt", ""))
     store = zs3.FileStore(str(folder))
     store.create_bucket("bucket")
@@ -202,7 +204,7 @@ def test_old_versions_are_copies_where_hard_links_get_lost(folder, monkeypatch, 
     assert saved.read_bytes() == b"old"
 
 
-def test_versions_that_a_backup_brings_back_count_after_a_second(folder, monkeypatch):
+def test_versions_restored_from_a_backup_are_noticed_after_a_second(folder, monkeypatch):
     store, later = zs3.FileStore(str(folder)), time.monotonic() + 2
     store.create_bucket("bucket")
     assert store.versions.state("bucket") == ""
@@ -211,7 +213,7 @@ def test_versions_that_a_backup_brings_back_count_after_a_second(folder, monkeyp
     assert store.versions.state("bucket") == zs3.ENABLED
 
 
-def test_a_folder_that_another_machine_removes_during_a_listing_is_empty(tmp_path, monkeypatch):
+def test_a_directory_that_another_machine_removes_during_a_listing_is_empty(tmp_path, monkeypatch):
     def stale(path):
         raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
 
@@ -234,7 +236,7 @@ def test_a_clock_that_is_ahead_hides_no_object_from_a_listing(folder, monkeypatc
         assert [info.key for info in store.scan("bucket", "", "", "")] == keys
 
 
-def test_the_names_of_a_folder_are_read_until_its_state_has_lasted(folder, monkeypatch):
+def test_a_directory_is_cached_only_after_it_has_been_unchanged_for_a_while(folder, monkeypatch):
     store, began, read, reads = zs3.FileStore(str(folder)), time.monotonic(), zs3.read_names, []
     store.create_bucket("bucket")
     monkeypatch.setattr(zs3, "read_names", lambda path: reads.append(path) or read(path))

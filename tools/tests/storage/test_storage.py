@@ -38,7 +38,7 @@ from support.signatures import ADMIN
 from support.stores import body_of, flushes, part_of_an_upload, raises, stored
 
 
-def test_a_removed_data_folder_is_created_again_by_create_bucket(folder: Path) -> None:
+def test_a_removed_data_directory_is_created_again_by_create_bucket(folder: Path) -> None:
     with Server(ACL, "--bucket=bucket", data=folder) as server:
         s3 = server.client("bucket")
         s3.put("k", b"x").ok()
@@ -143,7 +143,7 @@ def test_a_file_that_another_program_creates_is_an_object_at_once(disk: Client) 
     assert not (disk.folder / "new/sub/file.txt").exists()
 
 
-def test_files_of_old_programs_are_objects(disk: Client) -> None:
+def test_files_whose_names_are_not_utf_8_are_objects(disk: Client) -> None:
     """Their names are not UTF-8. In keys, such a byte is \u201bXX, as rclone writes it."""
     folder, names = (
         os.fsencode(disk.folder),
@@ -195,7 +195,7 @@ def test_the_log_names_files_that_cannot_be_objects(folder: Path) -> None:
         assert "loose" in server.wait_for_line("a bucket is a directory")
 
 
-def test_the_content_type_of_a_file_without_metadata_is_that_of_its_extension(disk: Client) -> None:
+def test_a_file_without_metadata_gets_its_content_type_from_its_extension(disk: Client) -> None:
     (disk.folder / "site").mkdir()
     (disk.folder / "data:a").mkdir()
     unknown = "binary/octet-stream"
@@ -229,7 +229,9 @@ def test_the_etag_of_a_copy_of_a_file_without_metadata_is_the_md5(disk: Client) 
     assert disk.head("file").etag == f'"{md5_hex(b"")}"'
 
 
-def test_temporary_files_are_removed_also_after_the_data_folder_was_removed(folder: Path) -> None:
+def test_temporary_files_are_removed_also_after_the_data_directory_was_removed(
+    folder: Path,
+) -> None:
     run = CHANGED.format("zs3.SWEEP_SECONDS, zs3.TEMP_SECONDS = 0.05, -1.0")
     with Server(ACL, data=folder, prelude=run):
         folder.rename(folder.parent / "removed")
@@ -285,7 +287,7 @@ def test_a_file_below_keys_whose_name_encodes_no_key_is_not_listed(disk: Client)
     assert disk.get("a//b").ok().body == b"x"
 
 
-def test_an_upload_without_its_record_is_not_listed_and_can_be_aborted(disk: Client) -> None:
+def test_an_upload_without_its_metadata_is_not_listed_and_can_be_aborted(disk: Client) -> None:
     """A copy of the data folder may lack the extended attributes."""
     upload_id = disk.create_upload("k")
     record = disk.folder.parent / ".uploads" / disk.bucket / upload_id / "00000"
@@ -297,7 +299,7 @@ def test_an_upload_without_its_record_is_not_listed_and_can_be_aborted(disk: Cli
 
 
 @pytest.mark.parametrize("left", [["00000"], ["00000", "00001"]])
-def test_completing_again_removes_the_files_that_a_kill_9_left_of_the_upload(
+def test_completing_again_removes_the_upload_files_that_a_crash_left(
     disk: Client, tmp_path: Path, left: list[str]
 ) -> None:
     number = disk.create_upload("k")
@@ -326,7 +328,7 @@ def test_concatenating_a_part_that_was_replaced_or_deleted_is_InvalidPart(folder
     assert list(store.scan("bucket", "", "", "")) == []
 
 
-def test_a_key_that_was_a_folder_is_a_file_at_its_path_after_a_deletion(disk: Client) -> None:
+def test_a_key_that_was_a_directory_is_a_file_at_its_path_after_a_deletion(disk: Client) -> None:
     disk.put("a/b", b"x").ok()
     disk.put("a", b"1").ok()
     disk.delete("a/b").ok()
@@ -601,7 +603,7 @@ def test_a_removed_or_renamed_file_is_NoSuchKey_at_once(disk: Client) -> None:
     disk.on_bucket("DELETE").ok()
 
 
-def test_a_folder_with_a_valid_name_is_a_bucket(disk: Client) -> None:
+def test_a_directory_with_a_valid_name_is_a_bucket(disk: Client) -> None:
     by_hand = disk.folder.parent / f"{disk.bucket}-by-hand"
     by_hand.mkdir()
     (by_hand / "k").write_bytes(b"x")
@@ -618,7 +620,7 @@ def test_a_folder_with_a_valid_name_is_a_bucket(disk: Client) -> None:
     assert not by_hand.exists()
 
 
-def test_pipes_sockets_and_links_to_nothing_are_no_objects(disk: Client) -> None:
+def test_pipes_sockets_and_dangling_symlinks_are_not_objects(disk: Client) -> None:
     os.mkfifo(disk.folder / "pipe")
     (disk.folder / "loop").symlink_to("loop")
     (disk.folder / "dangling").symlink_to("nowhere")
@@ -635,7 +637,7 @@ def test_pipes_sockets_and_links_to_nothing_are_no_objects(disk: Client) -> None
         assert disk.get(key).error == "NoSuchKey"
 
 
-def test_a_loop_of_links_is_followed_up_to_the_longest_key(disk: Client) -> None:
+def test_a_symlink_loop_is_followed_only_up_to_the_longest_key(disk: Client) -> None:
     for name in ("x" * 99, "y" * 99):
         (disk.folder / name).symlink_to(".")
     began = time.monotonic()
@@ -644,7 +646,7 @@ def test_a_loop_of_links_is_followed_up_to_the_longest_key(disk: Client) -> None
     assert time.monotonic() - began < 10
 
 
-def test_a_deletion_removes_the_folders_that_are_empty_after_it(disk: Client) -> None:
+def test_a_deletion_removes_the_directories_that_are_empty_after_it(disk: Client) -> None:
     for key in ("a/b/c/d", "a/b/e"):
         disk.put(key, b"x").ok()
     disk.delete("a/b/c/d").ok()
@@ -683,7 +685,9 @@ def test_no_request_reaches_outside_a_bucket(disk: Client, path: str) -> None:
     assert sorted(entry.name for entry in disk.folder.parent.iterdir()) == before
 
 
-def test_a_link_to_a_folder_is_not_replaced_by_an_object(disk: Client, tmp_path: Path) -> None:
+def test_a_symlink_to_a_directory_is_not_replaced_by_an_object(
+    disk: Client, tmp_path: Path
+) -> None:
     (tmp_path / "album").mkdir()
     (tmp_path / "album/one").write_bytes(b"1")
     (disk.folder / "photos").symlink_to(tmp_path / "album")
@@ -691,7 +695,7 @@ def test_a_link_to_a_folder_is_not_replaced_by_an_object(disk: Client, tmp_path:
     assert disk.get("photos/one").body == b"1" and disk.get("photos").body == b"beside"
 
 
-def test_a_key_at_or_below_the_path_of_a_link_to_nothing_can_be_stored(disk: Client) -> None:
+def test_a_key_at_or_below_a_dangling_symlink_can_be_stored(disk: Client) -> None:
     (disk.folder / "dang").symlink_to(disk.folder / "nothing")
     (disk.folder / "loop").symlink_to(disk.folder / "loop")
     for key in ("dang/x", "loop/x", "loop"):
@@ -700,7 +704,7 @@ def test_a_key_at_or_below_the_path_of_a_link_to_nothing_can_be_stored(disk: Cli
     assert disk.keys() == ["dang/x", "loop", "loop/x"]
 
 
-def test_a_listing_follows_a_link_whose_target_appears_later(
+def test_a_listing_follows_a_symlink_whose_target_appears_later(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """For example on a disk that is mounted later. The folder of the link keeps its date."""
@@ -745,7 +749,7 @@ def test_a_new_bucket_does_not_have_the_uploads_of_a_deleted_one(folder: Path) -
     assert list(store.scan(zs3.UPLOADS, "", "", "")) == []
 
 
-def test_a_bucket_with_empty_folders_only_can_be_deleted(disk: Client) -> None:
+def test_a_bucket_with_only_empty_directories_can_be_deleted(disk: Client) -> None:
     (disk.folder / "left/over").mkdir(parents=True)
     assert disk.keys() == [] and disk.list(delimiter="/").texts("CommonPrefixes/Prefix") == []
     disk.on_bucket("DELETE").ok()
@@ -773,7 +777,7 @@ def test_deleting_a_bucket_without_permission_to_read_it_is_BucketNotEmpty(
     assert not (folder / "bucket").exists()
 
 
-def test_concurrent_puts_and_deletions_in_one_folder_succeed(disk: Client) -> None:
+def test_concurrent_puts_and_deletions_in_one_directory_succeed(disk: Client) -> None:
     clients = [disk.using(ADMIN) for _ in range(8)]
 
     def act(number: int) -> Answer:
@@ -994,7 +998,7 @@ def age(path: Path, seconds: float) -> None:
         os.utime(item, (then, then), follow_symlinks=False)
 
 
-def test_stale_uploads_and_temporary_files_are_removed_at_start(folder: Path) -> None:
+def test_expired_uploads_and_temporary_files_are_removed_at_startup(folder: Path) -> None:
     with Server(ACL, "--bucket=bucket", data=folder) as server:
         s3 = server.client("bucket")
         s3.put_part("stale", s3.create_upload("stale"), 1, b"x").ok()
@@ -1102,7 +1106,7 @@ def test_a_process_that_is_forked_during_a_write_does_not_keep_the_lock(folder: 
             os.waitpid(pid, 0)
 
 
-def test_a_put_that_the_disk_refuses_leaves_the_previous_object(folder: Path) -> None:
+def test_a_put_that_the_disk_rejects_leaves_the_previous_object(folder: Path) -> None:
     limit = "import resource\nresource.setrlimit(resource.RLIMIT_FSIZE, (100_000, 100_000))"
     with Server(ACL, "--bucket=bucket", data=folder, prelude=BEFORE.format(limit)) as server:
         s3 = server.client("bucket")
@@ -1132,7 +1136,7 @@ os.fsync = log_and_fsync
         assert bool(flags) == (f"flush {folder}/bucket/dir" in server.lines)
 
 
-def test_with_fsync_a_new_or_deleted_bucket_flushes_the_data_folder(
+def test_with_fsync_a_new_or_deleted_bucket_flushes_the_data_directory(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, paths = zs3.FileStore(str(folder), fsync=True), flushes(monkeypatch)
@@ -1143,7 +1147,7 @@ def test_with_fsync_a_new_or_deleted_bucket_flushes_the_data_folder(
     assert paths == [str(folder)]
 
 
-def test_with_fsync_a_put_flushes_the_file_before_its_rename_and_the_folders_after_it(
+def test_with_fsync_a_put_flushes_the_file_before_its_rename_and_the_directories_after_it(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, bucket = zs3.FileStore(str(folder), fsync=True), folder / "bucket"
@@ -1179,7 +1183,7 @@ def test_the_acl_of_a_file_of_another_user_changes_only_if_it_has_no_attribute(
     assert store.stat_object("bucket", "copied").headers == {"x-amz-acl": "public-read"}
 
 
-def test_with_fsync_a_put_flushes_the_side_file_before_the_object(
+def test_with_fsync_a_put_flushes_the_sidecar_file_before_the_object(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object) -> None:

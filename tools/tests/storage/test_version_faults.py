@@ -82,7 +82,7 @@ def bucket(tmp_path: Path) -> Bucket:
     return Bucket(tmp_path / "data")
 
 
-def test_metadata_that_fits_in_the_attribute_only_without_the_version_id(bucket: Bucket) -> None:
+def test_metadata_near_the_attribute_size_limit_keeps_its_version_id(bucket: Bucket) -> None:
     for size in range(3600, 4200, 20):
         version = bucket.put("k", b"x", x_amz_meta_a="a" * size)
         assert bucket.get("k", version) == b"x"
@@ -141,7 +141,9 @@ def test_a_version_is_listed_and_read_while_it_moves(bucket: Bucket) -> None:
         mover.join()
 
 
-def test_a_bucket_that_another_program_deleted_has_no_versions_afterwards(bucket: Bucket) -> None:
+def test_a_bucket_recreated_after_an_external_deletion_has_no_leftover_versions(
+    bucket: Bucket,
+) -> None:
     bucket.put("k", b"secret")
     bucket.delete("k")
     shutil.rmtree(bucket.root / "photos")
@@ -151,7 +153,7 @@ def test_a_bucket_that_another_program_deleted_has_no_versions_afterwards(bucket
     assert bucket.all() == []
 
 
-def test_a_file_system_without_locks_keeps_no_versions(
+def test_versioning_cannot_be_enabled_on_a_file_system_without_locks(
     bucket: Bucket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two servers would lose those that they replace at the same time."""
@@ -435,7 +437,7 @@ class World:
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_whatever_happens_no_version_is_lost_or_deleted_early(tmp_path: Path, seed: int) -> None:
+def test_under_random_faults_no_version_is_lost_or_deleted_early(tmp_path: Path, seed: int) -> None:
     """In a process of its own, since it changes the clock and forks."""
     program = (
         "import sys, pathlib, test_version_faults as faults\n"

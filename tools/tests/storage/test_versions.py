@@ -30,7 +30,9 @@ ENABLED, SUSPENDED = "Enabled", "Suspended"
 
 
 @pytest.mark.parametrize("state", [ENABLED, SUSPENDED])
-def test_only_an_admin_deletes_a_version_if_the_settings_are_lost(disk: Client, state: str) -> None:
+def test_only_an_admin_deletes_a_version_if_the_bucket_configuration_is_lost(
+    disk: Client, state: str
+) -> None:
     disk.put("k", b"old").ok()
     set_versioning(disk, state)
     disk.put("k", b"new").ok()
@@ -41,7 +43,7 @@ def test_only_an_admin_deletes_a_version_if_the_settings_are_lost(disk: Client, 
     writer.close()
 
 
-def test_a_key_for_another_bucket_copies_public_versions_only(folder: Path) -> None:
+def test_a_user_of_another_bucket_can_copy_only_public_versions(folder: Path) -> None:
     flags = "--acl=admin:AKIAADMIN:admin/secret+with=signs,writer@mine:AKIAWRITER:writer-secret"
     with Server(flags, "--bucket=mine,photos", data=folder) as server:
         s3, writer = server.client("photos"), server.client("mine", WRITER)
@@ -59,7 +61,7 @@ def test_a_key_for_another_bucket_copies_public_versions_only(folder: Path) -> N
 # --- Lists ----------------------------------------------------------------------------------------
 
 
-def test_a_version_that_becomes_current_during_a_list_is_in_it(tmp_path: Path) -> None:
+def test_a_version_that_becomes_current_during_a_listing_is_listed(tmp_path: Path) -> None:
     store: Any = zs3.FileStore(str(tmp_path))
     store.create_bucket("bucket")
     store.change("bucket", "", zs3.VERSIONING, ENABLED)
@@ -81,7 +83,7 @@ def saved_files(folder: Path) -> list[Path]:
     )
 
 
-def test_only_a_bucket_with_versions_has_a_folder_for_them(disk: Client) -> None:
+def test_only_a_versioned_bucket_has_a_versions_directory(disk: Client) -> None:
     folder = disk.folder.parent / ".versions" / disk.bucket
     disk.put("k", b"x").ok()
     assert not folder.exists()
@@ -121,7 +123,7 @@ def test_the_current_version_is_a_plain_file(disk: Client) -> None:
     assert disk.get("moved", {"versionId": third}).ok().body == b"3"
 
 
-def test_a_file_that_has_another_name_is_copied(disk: Client) -> None:
+def test_a_linked_file_is_copied_when_it_becomes_a_noncurrent_version(disk: Client) -> None:
     """Otherwise, a program could change an old version by that name."""
     set_versioning(disk, ENABLED)
     version = id_of(disk.put("k", b"old"))
@@ -145,7 +147,9 @@ LIMITED = {
 
 
 @pytest.mark.parametrize("limit", LIMITED)
-def test_other_file_systems(folder: Path, limit: str, request: pytest.FixtureRequest) -> None:
+def test_versioning_works_on_limited_file_systems(
+    folder: Path, limit: str, request: pytest.FixtureRequest
+) -> None:
     prelude = f"{LIMITED[limit]}\nimport zs3\nsys.exit(zs3.main())"
     if limit == "another disk":
         if not os.access("/dev/shm", os.W_OK):
@@ -185,7 +189,9 @@ def test_other_file_systems(folder: Path, limit: str, request: pytest.FixtureReq
     assert left == []
 
 
-def test_the_release_before_loses_no_version(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_server_without_versioning_keeps_the_noncurrent_versions(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Without this section, as in earlier releases, the current versions are all objects."""
     with Server(ACL, "--bucket=photos", data=folder) as server:
         s3 = server.client("photos")
@@ -207,7 +213,7 @@ def test_the_release_before_loses_no_version(folder: Path, monkeypatch: pytest.M
         s3.close()
 
 
-def test_stale_uploads_are_deleted_but_no_versions(folder: Path) -> None:
+def test_upload_expiry_deletes_incomplete_uploads_but_no_versions(folder: Path) -> None:
     with Server(ACL, "--bucket=photos", "--upload-expiry=1s", data=folder) as server:
         s3 = server.client("photos")
         set_versioning(s3, ENABLED)
@@ -222,7 +228,7 @@ def test_stale_uploads_are_deleted_but_no_versions(folder: Path) -> None:
         s3.close()
 
 
-def test_the_server_of_start_is_reset() -> None:
+def test_reset_deletes_versions_and_turns_versioning_off() -> None:
     with zs3.start(bucket="photos") as server:
         client = server.client()
         client.put_bucket_versioning(Bucket="photos", VersioningConfiguration={"Status": "Enabled"})
@@ -339,7 +345,7 @@ kill_at_each_call(lambda: open(folder + ".log", "w").close(), work, check)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key", ["k", "a//b"])
-def test_after_a_kill_at_any_step_each_version_is_there(folder: Path, key: str) -> None:
+def test_a_crash_at_any_step_loses_no_version(folder: Path, key: str) -> None:
     """And none that was deleted for good."""
     command = [sys.executable, "-c", KILLS, str(folder), key]
     done = subprocess.run(command, check=False, cwd=HERE, capture_output=True, text=True)
