@@ -182,7 +182,7 @@ def test_each_change_is_posted_in_order(tmp_path: Path, receiver: Receiver) -> N
         assert set(receiver.paths) == {"/hook?token=1"}
 
 
-def test_a_record_is_that_of_S3(embedded: Any) -> None:
+def test_an_event_record_has_the_fields_of_S3(embedded: Any) -> None:
     s3 = embedded.client()
     s3.put_object(Bucket="photos", Key="a b.txt", Body=b"meow")
     [record] = embedded.events()
@@ -342,7 +342,7 @@ def test_an_index_that_follows_the_events_equals_the_bucket(embedded: Any) -> No
 # --- Delivery -------------------------------------------------------------------------------------
 
 
-def test_events_wait_for_the_receiver_also_during_a_restart(
+def test_events_queued_for_an_offline_receiver_survive_a_restart(
     tmp_path: Path, away: str, receiver: Receiver
 ) -> None:
     with serve(tmp_path, away) as server:
@@ -374,7 +374,7 @@ zs3.Files.rename = lambda *given: (time.sleep(1), rename(*given))[1]""")
         assert receiver.seen(1) == [("ObjectCreated:Put", "k")]
 
 
-def test_a_slow_upload_comes_after_the_changes_that_end_before_it(
+def test_the_event_of_a_slow_upload_follows_the_changes_that_finish_first(
     tmp_path: Path, away: str, receiver: Receiver
 ) -> None:
     with serve(tmp_path, away) as server, server.client().connect() as slow:
@@ -387,7 +387,9 @@ def test_a_slow_upload_comes_after_the_changes_that_end_before_it(
         assert receiver.seen(2) == [("ObjectRemoved:Delete", "k"), ("ObjectCreated:Put", "k")]
 
 
-def test_an_upload_that_is_cut_or_killed_has_no_event(tmp_path: Path, receiver: Receiver) -> None:
+def test_an_upload_interrupted_by_a_disconnect_or_crash_has_no_event(
+    tmp_path: Path, receiver: Receiver
+) -> None:
     with serve(tmp_path, receiver.url) as server:
         client(server).put_object(Bucket="photos", Key="cut", Body=b"x")
         receiver.seen(1)
@@ -406,7 +408,7 @@ def test_an_upload_that_is_cut_or_killed_has_no_event(tmp_path: Path, receiver: 
 
 @pytest.mark.parametrize("has_happened", [False, True])
 @pytest.mark.parametrize("method", ["PUT", "DELETE"])
-def test_after_a_kill_an_event_is_sent_if_its_change_has_happened(
+def test_after_a_crash_an_event_is_sent_only_if_its_change_happened(
     tmp_path: Path, receiver: Receiver, method: str, has_happened: bool
 ) -> None:
     (tmp_path / "data/photos").mkdir(parents=True)
@@ -432,7 +434,7 @@ def die(request, change, *given): {has_happened} and change(*given), os._exit(9)
     assert items == [1 if method == "PUT" else None] * has_happened
 
 
-def test_files_that_a_loss_of_power_has_damaged_stop_no_events(
+def test_queue_files_corrupted_by_a_power_failure_block_no_events(
     tmp_path: Path, receiver: Receiver
 ) -> None:
     (folder := tmp_path / "data/.events/%2A").mkdir(parents=True)
@@ -445,7 +447,9 @@ def test_files_that_a_loss_of_power_has_damaged_stop_no_events(
         assert not [*folder.iterdir()]
 
 
-def test_events_of_a_renamed_URL_wait_for_it(tmp_path: Path, away: str, receiver: Receiver) -> None:
+def test_events_for_a_renamed_destination_wait_until_it_is_configured_again(
+    tmp_path: Path, away: str, receiver: Receiver
+) -> None:
     for key, name in (("before", "thumbnails"), ("meanwhile", "renamed")):
         with serve(tmp_path, f"{name}={away}") as server:
             if name == "thumbnails":
@@ -459,7 +463,7 @@ def test_events_of_a_renamed_URL_wait_for_it(tmp_path: Path, away: str, receiver
 
 
 @pytest.mark.slow
-def test_a_kill_loses_no_event(tmp_path: Path, receiver: Receiver) -> None:
+def test_a_crash_loses_no_event(tmp_path: Path, receiver: Receiver) -> None:
     stored: list[str] = []
 
     def put(s3: Any) -> None:
@@ -553,7 +557,9 @@ def test_concurrent_changes_of_a_key_are_in_order(tmp_path: Path, receiver: Rece
         assert items[-1]["eTag"] == etag.strip('"')
 
 
-def test_a_locked_version_has_no_event_of_its_deletion(tmp_path: Path, receiver: Receiver) -> None:
+def test_a_denied_deletion_of_a_locked_version_has_no_event(
+    tmp_path: Path, receiver: Receiver
+) -> None:
     lock = "--extension=object-lock,events"
     with serve(tmp_path, receiver.url, lock) as server:
         s3, place = client(server), {"Bucket": "locked", "Key": "k"}
@@ -564,7 +570,7 @@ def test_a_locked_version_has_no_event_of_its_deletion(tmp_path: Path, receiver:
         assert receiver.seen(1) == [("ObjectCreated:Put", "k")]
 
 
-def test_events_are_in_order_while_the_clock_stands_still(embedded: Any) -> None:
+def test_events_are_in_order_while_the_clock_is_frozen(embedded: Any) -> None:
     with pytest.importorskip("freezegun").freeze_time():
         for key in "gfedcba":
             embedded.client().put_object(Bucket="photos", Key=key)
@@ -660,7 +666,7 @@ def test_a_configuration_is_returned_as_sent(embedded: Any) -> None:
     ("InvalidArgument", "destination configurations", [queue(arn=QUEUE + "2")]),
     ("InvalidArgument", "could not be parsed", [queue(arn="http://thumbnails/")]),
 ])  # fmt: skip
-def test_a_wrong_configuration_is_refused(
+def test_an_invalid_configuration_is_rejected(
     tmp_path: Path, away: str, code: str, message: str, given: list[dict[str, Any]]
 ) -> None:
     with serve(tmp_path, f"thumbnails={away}") as server:
@@ -682,7 +688,9 @@ def test_outside_of_tests_overlapping_rules_each_get_their_event(
     assert {each["s3"]["configurationId"] for each in receiver.records} == {"all", "one"}
 
 
-def test_EventBridge_and_writers_are_refused(tmp_path: Path, receiver: Receiver) -> None:
+def test_EventBridge_is_NotImplemented_and_a_writer_cannot_configure_events(
+    tmp_path: Path, receiver: Receiver
+) -> None:
     with serve(tmp_path, receiver.url) as server:
         with pytest.raises(ClientError, match="NotImplemented"):
             configure(client(server), EventBridgeConfiguration={})
@@ -690,7 +698,7 @@ def test_EventBridge_and_writers_are_refused(tmp_path: Path, receiver: Receiver)
             configure(client(server, WRITER), queue())
 
 
-def test_a_name_is_no_ARN(embedded: Any) -> None:
+def test_a_plain_name_instead_of_an_ARN_is_rejected(embedded: Any) -> None:
     with pytest.raises(ClientError, match="could not be parsed"):
         configure(embedded.client(), queue(arn="thumbnails"))
 
@@ -698,7 +706,7 @@ def test_a_name_is_no_ARN(embedded: Any) -> None:
 @pytest.mark.parametrize(
     "urls", ["ftp://127.0.0.1/", "127.0.0.1:80", "a=b", "http://a/,http://b/", "q=http://a/ b"]
 )
-def test_wrong_URLs_stop_the_start(urls: str) -> None:
+def test_invalid_URLs_stop_the_start(urls: str) -> None:
     done = run_zs3("--extension=events", ZS3_EVENTS=urls)
     assert done.returncode == 2
     assert "ZS3_EVENTS" in done.stderr and "://" not in done.stderr  # a URL can have a secret

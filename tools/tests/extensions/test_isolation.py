@@ -104,7 +104,7 @@ def test_a_presigned_post_takes_the_same_path_as_other_requests(extension, text)
         assert s3.list_objects_v2(Bucket="photos")["KeyCount"] == 0
 
 
-def test_a_step_that_fails_after_the_operation_still_gets_an_answer(extension):
+def test_a_step_that_fails_after_the_operation_is_InternalError(extension):
     with zs3.start(extension=extension("step(ANSWERED)(lambda *_: 1 / 0)")) as server:
         s3 = server.client(config=Config(retries={"total_max_attempts": 1}))
         with pytest.raises(ClientError, match="InternalError"):

@@ -64,7 +64,7 @@ def test_stray_files_do_not_break_the_help_or_a_command(tmp_path):
     assert subprocess.call([*command, "say-hello", "a", "b", "c"]) == 3
 
 
-def test_an_extension_can_refuse_a_header_and_start_a_partial(tmp_path):
+def test_an_extension_can_reject_a_header_and_start_a_partial(tmp_path):
     (tmp_path / "strict.py").write_text("""
 import functools, pathlib
 from zs3 import API, STARTED

@@ -111,7 +111,9 @@ def test_requests_are_counted_in_all_processes(tmp_path: Path) -> None:
         assert times["+Inf"] == 9 and sorted(times.values()) == list(times.values())
 
 
-def test_parts_forms_and_refused_requests_have_their_operation(tmp_path: Path) -> None:
+def test_parts_posts_and_rejected_requests_are_counted_under_their_operation(
+    tmp_path: Path,
+) -> None:
     with serve(tmp_path) as server:
         s3 = server.client("photos")
         s3.multipart("k", [b"1"]).ok()
@@ -136,7 +138,9 @@ def test_parts_forms_and_refused_requests_have_their_operation(tmp_path: Path) -
 
 
 @pytest.mark.skipif(not os.path.exists("/proc/thread-self/children"), reason="no such list")
-def test_a_new_worker_keeps_the_numbers_but_not_the_requests_in_progress(tmp_path: Path) -> None:
+def test_a_restarted_worker_keeps_the_counters_but_not_the_requests_in_progress(
+    tmp_path: Path,
+) -> None:
     with serve(tmp_path) as server, server.client().connect() as slow:
         slow.send(signed_put(server.client("photos"), "k", 0))
         slow.answer().ok()
@@ -153,7 +157,7 @@ def test_a_new_worker_keeps_the_numbers_but_not_the_requests_in_progress(tmp_pat
         assert numbers(server, "minio_s3_requests_total")["putobject"] == 1
 
 
-def test_an_upload_is_in_progress_until_it_ends(server: Server) -> None:
+def test_an_upload_counts_as_in_progress_until_it_finishes_or_disconnects(server: Server) -> None:
     s3 = server.client("photos")
 
     def uploads() -> int:
@@ -170,7 +174,7 @@ def test_an_upload_is_in_progress_until_it_ends(server: Server) -> None:
     s3.close()
 
 
-def test_buckets_have_the_numbers_of_the_extension_usage(server: Server) -> None:
+def test_bucket_sizes_and_quotas_are_exported(server: Server) -> None:
     s3 = server.client("photos")
     s3.put("k", b"1" * 100).ok()
     size = sum(path.stat().st_size for path in (server.data / "photos").iterdir())
@@ -180,7 +184,7 @@ def test_buckets_have_the_numbers_of_the_extension_usage(server: Server) -> None
     s3.close()
 
 
-def test_a_dashboard_of_minio_finds_its_names(server: Server) -> None:
+def test_the_metrics_of_minios_dashboard_exist(server: Server) -> None:
     text = page(server, CLUSTER).ok().body.decode()
     assert set(SHOWN.split()) <= set(re.findall(r"(?m)^(\w+){", text))
     assert "minio_bucket_" not in text  # otherwise, its sums would have them twice
@@ -189,7 +193,7 @@ def test_a_dashboard_of_minio_finds_its_names(server: Server) -> None:
 
 
 @pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is not installed")
-def test_promtool_has_no_objection(server: Server) -> None:
+def test_promtool_accepts_the_metrics(server: Server) -> None:
     for path in ("/_zs3/metrics", "/_zs3/usage"):
         check_with_promtool(page(server, path).ok().body)
 
@@ -231,7 +235,7 @@ def test_public_metrics_require_no_credentials(tmp_path: Path) -> None:
         assert page(server, "/_zs3/usage", "").status == 401
 
 
-def test_a_signed_request_is_for_an_object(server: Server) -> None:
+def test_a_signed_request_for_a_metrics_path_addresses_an_object(server: Server) -> None:
     s3 = server.client("minio")
     s3.on_bucket("PUT").ok()
     s3.put("v2/metrics/cluster", b"mine").ok()
@@ -259,7 +263,7 @@ def test_each_node_of_a_cluster_counts_its_requests(tmp_path: Path) -> None:
         wait_until(lambda: numbers(server, sizes, "bucket") == {"photos": 100})
 
 
-def test_a_label_cannot_break_the_page(server: Server) -> None:
+def test_label_values_are_escaped(server: Server) -> None:
     with server.client().connect() as connection:
         head = f'GET {CLUSTER} HTTP/1.1\r\nhost: a"b\\é\r\nauthorization: {basic(ADMIN)}\r\n\r\n'
         connection.send(head.encode("latin-1"))

@@ -101,7 +101,7 @@ def test_only_an_admin_can_bypass_GOVERNANCE(bucket: Bucket) -> None:
     assert bucket.versions() == [compliance]
 
 
-def test_a_policy_can_deny_changes_of_some_locks(bucket: Bucket) -> None:
+def test_a_policy_can_deny_bypasses_and_legal_holds_for_a_prefix(bucket: Bucket) -> None:
     """Also to an admin, for a key of DeleteObjects, and for a version."""
     locked = [bucket.put(key, **LOCKS[0]) for key in ("kept/k", "k")]
     statement = {
@@ -125,7 +125,7 @@ def test_a_policy_can_deny_changes_of_some_locks(bucket: Bucket) -> None:
     )
 
 
-def test_a_bypass_in_a_bucket_without_a_lock_is_InvalidArgument(server: Server) -> None:
+def test_a_bypass_in_a_bucket_without_object_lock_is_InvalidArgument(server: Server) -> None:
     s3 = client(server)
     s3.create_bucket(Bucket="plain")
     given = {"Bucket": "plain", "Key": "k", "BypassGovernanceRetention": True}
@@ -136,7 +136,7 @@ def test_a_bypass_in_a_bucket_without_a_lock_is_InvalidArgument(server: Server) 
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_a_retention_can_only_grow(bucket: Bucket, mode: str) -> None:
+def test_a_retention_period_can_only_be_extended(bucket: Bucket, mode: str) -> None:
     bucket.put()
     (other,) = {*MODES} - {mode}
 
@@ -186,7 +186,7 @@ def test_new_versions_have_the_default_retention(bucket: Bucket) -> None:
     assert bucket.head_object(Key="put")["ObjectLockMode"] == "COMPLIANCE"
 
 
-def test_a_copy_has_the_lock_of_its_request(bucket: Bucket) -> None:
+def test_a_copy_gets_the_retention_of_its_request_and_not_of_its_source(bucket: Bucket) -> None:
     locked, source = bucket.put(**LOCKS[1]), f"{bucket.name}/k"
     bucket.copy_object(Key="copy", CopySource=source)
     assert "ObjectLockMode" not in bucket.head_object(Key="copy")
@@ -207,7 +207,7 @@ def test_a_copy_has_the_lock_of_its_request(bucket: Bucket) -> None:
         ({"ObjectLockLegalHoldStatus": "abc"}, "InvalidArgument"),
     ],
 )
-def test_a_write_with_a_wrong_lock_is_refused(
+def test_a_write_with_invalid_object_lock_headers_is_rejected(
     bucket: Bucket, given: dict[str, Any], code: str
 ) -> None:
     assert refused(bucket.put_object, Key="k", **given) == code
@@ -215,7 +215,7 @@ def test_a_write_with_a_wrong_lock_is_refused(
     assert bucket.versions() == []
 
 
-def test_a_form_with_a_wrong_lock_is_refused(bucket: Bucket) -> None:
+def test_a_presigned_post_with_invalid_object_lock_fields_is_rejected(bucket: Bucket) -> None:
     """Its fields are the headers of a PutObject."""
     lock = {"x-amz-object-lock-mode": "COMPLIANCE"}
     form = bucket.s3.generate_presigned_post(bucket.name, "form", lock, [lock])
@@ -225,13 +225,13 @@ def test_a_form_with_a_wrong_lock_is_refused(bucket: Bucket) -> None:
 # --- Buckets --------------------------------------------------------------------------------------
 
 
-def test_versions_of_a_bucket_with_a_lock_cannot_be_suspended(bucket: Bucket) -> None:
+def test_versioning_cannot_be_suspended_with_object_lock(bucket: Bucket) -> None:
     assert bucket.get_bucket_versioning()["Status"] == "Enabled"
     suspended = {"VersioningConfiguration": {"Status": "Suspended"}}
     assert refused(bucket.put_bucket_versioning, **suspended) == "InvalidBucketState"
 
 
-def test_a_bucket_with_versions_can_get_a_lock(server: Server) -> None:
+def test_object_lock_can_be_enabled_on_an_existing_versioned_bucket(server: Server) -> None:
     client(server).create_bucket(Bucket="older")
     bucket = Bucket(server, "older")
     assert refused(bucket.get_object_retention, Key="k") == "InvalidRequest"
@@ -257,7 +257,7 @@ def test_a_bucket_with_versions_can_get_a_lock(server: Server) -> None:
         ({"Mode": "COMPLIANCE", "Years": 101}, "InvalidArgument"),
     ],
 )
-def test_a_wrong_default_retention_is_refused(
+def test_an_invalid_default_retention_is_rejected(
     bucket: Bucket, rule: dict[str, Any], code: str
 ) -> None:
     assert refused(bucket.default, **rule) == code
@@ -274,8 +274,8 @@ def test_the_nodes_of_a_cluster_keep_locked_versions(folder: Path) -> None:
         bucket = Bucket(node, "photos")
         for lock in LOCKS:
             test_a_locked_version_cannot_be_deleted(bucket, lock)
-        test_a_retention_can_only_grow(bucket, "COMPLIANCE")
-        test_versions_of_a_bucket_with_a_lock_cannot_be_suspended(bucket)
+        test_a_retention_period_can_only_be_extended(bucket, "COMPLIANCE")
+        test_versioning_cannot_be_suspended_with_object_lock(bucket)
         bucket.default(Mode="COMPLIANCE", Days=1)
         assert refused(bucket.delete_object, Key="k", VersionId=bucket.put()) == "AccessDenied"
     with Server(ACL, *distributed([]), data=folder, prelude=NODE) as node:
@@ -339,7 +339,7 @@ def run(program: str, folder: Path) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_a_rule_deletes_a_version_after_its_retention(folder: Path) -> None:
+def test_a_lifecycle_rule_deletes_a_version_only_after_its_retention(folder: Path) -> None:
     """Until then, it also keeps the delete marker, without which the version would be current."""
     run(
         f"""
@@ -377,7 +377,7 @@ assert is_locked(first)
     )
 
 
-def test_a_lock_and_a_suspension_exclude_each_other(folder: Path) -> None:
+def test_enabling_object_lock_and_suspending_versioning_cannot_both_succeed(folder: Path) -> None:
     """Also if both arrive at the same time: each is decided when the settings are changed."""
     run(
         """
@@ -402,7 +402,7 @@ assert outcomes <= {("Enabled", True), ("Suspended", False)}, outcomes
     )
 
 
-def test_locks_end_when_a_test_lets_time_pass_also_with_clocks_that_stand_still() -> None:
+def test_advance_expires_retention_even_with_frozen_clocks() -> None:
     pytest.importorskip("freezegun")
     subprocess.run(
         program("""if True:

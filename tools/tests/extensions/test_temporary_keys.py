@@ -103,7 +103,7 @@ def refused(call: Any, **given: Any) -> str:
     return str(caught.value.response["Error"]["Code"])
 
 
-def test_a_temporary_key_may_do_what_the_first_one_may(server: Server) -> None:
+def test_temporary_credentials_have_the_permissions_of_their_user(server: Server) -> None:
     for keys in (assume(server), client(server, "sts").get_session_token()["Credentials"]):
         s3 = client(server, "s3", keys)
         s3.create_bucket(Bucket="new")
@@ -116,7 +116,7 @@ def test_a_temporary_key_may_do_what_the_first_one_may(server: Server) -> None:
     assert refused(s3.put_object, Bucket="photos", Key="t1/a") == "AccessDenied"
 
 
-def test_a_policy_narrows_what_the_key_may_do(server: Server) -> None:
+def test_a_session_policy_narrows_the_permissions(server: Server) -> None:
     s3 = client(server, "s3", assume(server, *TABLE))
     s3.put_object(Bucket="photos", Key="t1/c", Body=b"c")
     assert s3.get_object(Bucket="photos", Key="t1/c")["Body"].read() == b"c"
@@ -137,7 +137,7 @@ def test_a_policy_narrows_what_the_key_may_do(server: Server) -> None:
     assert refused(s3.delete_objects, Bucket="photos", Delete=both) == "AccessDenied"
 
 
-def test_a_deny_of_the_policy_wins(server: Server) -> None:
+def test_a_deny_in_a_session_policy_overrides_an_allow(server: Server) -> None:
     everything = {"Effect": "Allow", "Action": "s3:*", "Resource": "*"}
     s3 = client(
         server,
@@ -153,7 +153,7 @@ def test_a_deny_of_the_policy_wins(server: Server) -> None:
     assert refused(s3.get_object, Bucket="photos", Key="t2/b") == "AccessDenied"
 
 
-def test_browsers_use_links_and_forms_of_a_temporary_key(server: Server) -> None:
+def test_presigned_urls_and_posts_obey_the_session_policy(server: Server) -> None:
     s3 = client(server, "s3", assume(server, *TABLE))
     link = s3.generate_presigned_url("get_object", {"Bucket": "photos", "Key": "t1/a"})
     assert ask(link) == (200, "x")
@@ -173,13 +173,13 @@ def test_a_role_can_assume_another_one(server: Server) -> None:
         assert refused(sts.get_session_token) == "AccessDenied"
 
 
-def test_a_temporary_key_cannot_renew_itself(server: Server) -> None:
+def test_temporary_credentials_cannot_extend_their_own_expiration(server: Server) -> None:
     keys = assume(server, *TABLE, DurationSeconds=900)
     renewed = client(server, "sts", keys).assume_role(**ROLE)["Credentials"]
     assert renewed["Expiration"] == keys["Expiration"]
 
 
-def test_the_key_of_a_chain_has_all_of_its_policies(server: Server) -> None:
+def test_chained_credentials_obey_all_session_policies_of_the_chain(server: Server) -> None:
     """So a job cannot widen its own key."""
     everything = {"Effect": "Allow", "Action": "s3:*", "Resource": "*"}
     reads = {"Effect": "Allow", "Action": "s3:GetObject", "Resource": "*"}
@@ -212,14 +212,14 @@ def test_responses_are_in_the_namespace_of_STS(server: Server) -> None:
     assert roots == [f"{namespace}AssumeRoleResponse", f"{namespace}ErrorResponse"]
 
 
-def test_a_missing_operation_is_named(server: Server) -> None:
+def test_an_unsupported_sts_operation_is_NotImplemented(server: Server) -> None:
     """It is not signed, so the server cannot see in the scope that it is for STS."""
     sts = client(server, "sts")
     code = refused(sts.assume_role_with_web_identity, **ROLE, WebIdentityToken="x" * 20)
     assert code == "NotImplemented"
 
 
-def test_a_listener_ends_with_its_key(server: Server) -> None:
+def test_a_listener_stops_when_its_credentials_expire(server: Server) -> None:
     keys, ahead = assume(server, DurationSeconds=900), server.data.parent / "ahead"
     s3 = client(server, "s3", keys)
     s3.meta.events.register("before-sign", lambda request, **_: request.params.update(events="*"))
@@ -229,7 +229,7 @@ def test_a_listener_ends_with_its_key(server: Server) -> None:
     os.utime(ahead, (0, 0))
 
 
-def test_a_temporary_key_ends(server: Server) -> None:
+def test_temporary_credentials_are_ExpiredToken_after_their_duration(server: Server) -> None:
     keys, ahead = assume(server, DurationSeconds=900), server.data.parent / "ahead"
     s3 = client(server, "s3", keys)
     for seconds in (0, 890, 901):
@@ -241,7 +241,7 @@ def test_a_temporary_key_ends(server: Server) -> None:
 
 
 @pytest.mark.parametrize("wrong", ["SessionToken", "SecretAccessKey", "AccessKeyId"])
-def test_a_part_of_another_key_is_refused(server: Server, wrong: str) -> None:
+def test_mixed_credentials_and_altered_tokens_are_rejected(server: Server, wrong: str) -> None:
     """So a client cannot remove the policy from a token."""
     keys, other = assume(server, *TABLE), assume(server)
     s3 = client(server, "s3", keys | {wrong: other[wrong]})
@@ -267,7 +267,9 @@ def test_a_part_of_another_key_is_refused(server: Server, wrong: str) -> None:
     ("MalformedPolicyDocument", {"Policy": json.dumps({"Statement": {
         "Effect": "Allow", "NotAction": "s3:Get*", "Action": "s3:*", "Resource": "*"}})}),
 ])  # fmt: skip
-def test_a_wrong_request_is_refused(server: Server, code: str, given: dict[str, Any]) -> None:
+def test_assume_role_with_invalid_parameters_is_rejected(
+    server: Server, code: str, given: dict[str, Any]
+) -> None:
     assert refused(client(server, "sts").assume_role, **ROLE, **given) == code
 
 
@@ -278,7 +280,7 @@ def test_the_limits_of_durations_and_policies_are_accepted(server: Server) -> No
     client(server, "sts").assume_role(**ROLE, Policy=text.ljust(2048))
 
 
-def test_only_a_key_gets_temporary_keys(server: Server) -> None:
+def test_get_session_token_requires_valid_permanent_credentials(server: Server) -> None:
     wrong = {"AccessKeyId": ADMIN[1], "SecretAccessKey": "wrong"}
     assert refused(client(server, "sts", wrong).get_session_token) == "SignatureDoesNotMatch"
     unknown = {"AccessKeyId": "unknown", "SecretAccessKey": "wrong"}
@@ -289,7 +291,7 @@ def test_only_a_key_gets_temporary_keys(server: Server) -> None:
     )
 
 
-def test_a_request_for_a_key_must_be_recent(server: Server) -> None:
+def test_an_sts_request_older_than_15_minutes_is_RequestTimeTooSkewed(server: Server) -> None:
     ahead = server.data.parent / "ahead"
     os.utime(ahead, (880, 880))
     client(server, "sts").get_session_token()
@@ -298,7 +300,7 @@ def test_a_request_for_a_key_must_be_recent(server: Server) -> None:
     os.utime(ahead, (0, 0))
 
 
-def test_a_key_can_ask_for_its_name(server: Server) -> None:
+def test_get_caller_identity_returns_the_user_or_the_assumed_role(server: Server) -> None:
     role = client(server, "sts", assume(server)).get_caller_identity()
     assert role["Arn"] == "arn:aws:sts::000000000000:assumed-role/any/test"
     assert role["UserId"].startswith("AROA") and role["UserId"].endswith(":test")
@@ -307,7 +309,7 @@ def test_a_key_can_ask_for_its_name(server: Server) -> None:
         assert found["Arn"] == f"arn:aws:iam::{found['Account']}:user/{ADMIN[1]}"
 
 
-def test_a_key_ends_when_a_test_lets_time_pass() -> None:
+def test_advance_expires_temporary_credentials() -> None:
     subprocess.run(
         program("""if True:
         import boto3, os, pytest, zs3

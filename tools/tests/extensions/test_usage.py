@@ -77,7 +77,7 @@ def test_a_browser_gets_a_table(server: Server) -> None:
     assert re.search(r"(?m)^small +\d+ +0\.0 +0\.0$", text)
 
 
-def test_the_table_has_room_for_the_longest_name(server: Server) -> None:
+def test_the_table_stays_aligned_with_the_longest_bucket_name(server: Server) -> None:
     s3 = server.client("b" * 63)
     s3.on_bucket("PUT").ok()
     lines = usage(server, accept="text/html").ok().body.decode().splitlines()
@@ -169,7 +169,9 @@ def test_an_interrupted_upload_releases_its_space(tmp_path: Path) -> None:
         s3.put("b", b"1" * 1024).ok()
 
 
-def test_of_parallel_uploads_only_those_with_room_are_stored(server: Server, small: Client) -> None:
+def test_only_the_parallel_uploads_that_fit_the_quota_are_stored(
+    server: Server, small: Client
+) -> None:
     def put(number: int) -> Answer:
         with contextlib.closing(server.client("small")) as s3:
             return s3.put(str(number), b"1" * 400)
@@ -177,7 +179,9 @@ def test_of_parallel_uploads_only_those_with_room_are_stored(server: Server, sma
     assert sorted(answer.status for answer in race(12, put)) == [200] * 2 + [403] * 10
 
 
-def test_an_upload_without_a_length_claims_room_as_it_comes(server: Server, small: Client) -> None:
+def test_an_upload_without_a_length_reserves_space_as_it_arrives(
+    server: Server, small: Client
+) -> None:
     def head(key: str) -> bytes:
         headers = small.signed_head("PUT", f"/small/{key}", "", {"transfer-encoding": "chunked"})
         return head_bytes("PUT", f"/small/{key}", headers)
@@ -207,7 +211,7 @@ def test_an_object_near_the_quota_can_be_replaced(small: Client) -> None:
     assert is_full(small.put("c", b"1"))
 
 
-def test_room_that_an_upload_would_free_is_not_used_twice(server: Server, small: Client) -> None:
+def test_space_that_an_upload_would_free_is_not_used_twice(server: Server, small: Client) -> None:
     small.put("a", b"1" * 1000).ok()
     with small.connect() as slow:
         slow.send(signed_put(small, "a", 1001) + b"1" * 500)

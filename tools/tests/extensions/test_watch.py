@@ -109,7 +109,7 @@ def test_repeated_events_can_be_signed_in_the_order_of_minio_go(s3: Client) -> N
         assert connection.file.readline() == b"HTTP/1.1 200 OK\r\n"
 
 
-def test_a_key_gets_the_changes_of_buckets_that_it_may_list(s3: Client) -> None:
+def test_a_user_gets_only_the_changes_of_buckets_that_the_user_may_list(s3: Client) -> None:
     with listening(s3.using(LIMITED)) as refused, listening(s3, "/missing") as missing:
         assert (refused.status, missing.status) == (403, 404)
     with listening(s3.using(LIMITED), "/") as response:
@@ -120,7 +120,7 @@ def test_a_key_gets_the_changes_of_buckets_that_it_may_list(s3: Client) -> None:
     assert s3.unsigned("GET", "/other/shown?events=1").status == 200
 
 
-def test_the_deletion_of_a_version_is_none_while_the_key_has_an_object(s3: Client) -> None:
+def test_deleting_a_version_is_reported_as_a_put_while_the_key_has_an_object(s3: Client) -> None:
     s3.bucket = "versions"
     s3.on_bucket("PUT").ok()
     s3.on_bucket("PUT", "versioning", ENABLED).ok()
@@ -139,7 +139,7 @@ def test_the_deletion_of_a_version_is_none_while_the_key_has_an_object(s3: Clien
 @pytest.mark.parametrize(
     "options", [["--workers=1"], [*distributed([]), "--gossip-interval-ms=100"]]
 )
-def test_listeners_hold_up_neither_other_clients_nor_the_end(
+def test_listeners_delay_neither_other_clients_nor_shutdown(
     tmp_path: Path, options: list[str]
 ) -> None:
     with serve(tmp_path, *options) as server, contextlib.ExitStack() as running:
@@ -151,7 +151,7 @@ def test_listeners_hold_up_neither_other_clients_nor_the_end(
         assert server.process.wait(5) == 0
 
 
-def test_the_lease_of_a_killed_listener_ends(tmp_path: Path) -> None:
+def test_a_listeners_lease_expires_after_a_crash(tmp_path: Path) -> None:
     path = str(HERE / "tools/extensions/watch.py")
     short = CHANGED.format(f"zs3.load_extension({path!r}).update(LEASE_SECONDS=0.5, PING_LOOKS=1)")
     with (
@@ -203,7 +203,7 @@ def is_mc(path: str | None) -> bool:
 
 
 @pytest.mark.skipif(not is_mc(shutil.which("mc")), reason="MinIO's mc is not installed")
-def test_mc_keeps_a_folder_up_to_date(server: Server, s3: Client, tmp_path: Path) -> None:
+def test_mc_keeps_a_directory_up_to_date(server: Server, s3: Client, tmp_path: Path) -> None:
     s3.bucket, folder = "watched", tmp_path / "copy"
     s3.on_bucket("PUT").ok()
     s3.put("before", b"0").ok()

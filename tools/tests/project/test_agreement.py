@@ -26,7 +26,7 @@ def table_rows(*titles: str) -> list[list[str]]:
     return found
 
 
-def test_the_documented_operations_are_those_of_the_code() -> None:
+def test_the_documented_operations_match_the_code() -> None:
     documented = []
     for operation, method, resource, narrowed, action, *_ in table_rows("Operation", "Method"):
         subresources = re.search(r"`\?([^`]*)`", narrowed)
@@ -65,7 +65,7 @@ def test_reading_a_missing_configuration_has_the_documented_response(disk: Clien
             assert [answer.error] == words
 
 
-def test_the_documented_limits_are_those_of_the_code() -> None:
+def test_the_documented_limits_match_the_code() -> None:
     modules = {"zs3": zs3, "zs3_dist": zs3_dist}
     names = set()
     for _, value, name in table_rows("Limit", "Value", "Constant"):

@@ -14,7 +14,7 @@ import bytecodes
 import zs3
 
 
-def test_requests_take_as_many_bytecodes_as_the_repository_says(tmp_path: Path) -> None:
+def test_bytecode_counts_per_request_match_the_recorded_counts(tmp_path: Path) -> None:
     """If this fails, and the change is worth it, update the numbers in tools/dev/bytecodes.py."""
     if not (written := bytecodes.COUNTS.get(sys.version_info[:2])) or sys.platform != "linux":
         pytest.skip("there are no numbers for this Python")

@@ -43,7 +43,7 @@ def use(s3: Client) -> None:
     assert s3.keys() == ["large"]
 
 
-def test_part_1_refuses_what_only_part_2_has(
+def test_part_1_rejects_the_features_of_part_2(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with serving(CORE, tmp_path, monkeypatch) as s3:
@@ -56,7 +56,7 @@ def test_part_1_refuses_what_only_part_2_has(
         assert s3.get("k").body == b"x"
 
 
-def test_a_decision_of_an_extension_does_not_replace_that_of_the_role(
+def test_an_extension_cannot_allow_what_the_role_denies(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nor does its operation need a name."""
@@ -69,7 +69,7 @@ API.add_routes(Route("GET", BUCKET, ("session",), functools.partial(head_bucket)
         s3.on_bucket("GET", "session").ok()
 
 
-def test_part_1_lists_a_bucket_while_a_folder_becomes_an_object(
+def test_part_1_lists_a_bucket_while_a_directory_becomes_an_object(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     core = load(CORE, monkeypatch)
@@ -102,7 +102,7 @@ def test_the_map_lists_the_sections_in_their_order() -> None:
 
 
 @pytest.mark.parametrize("title", PARTS.sections)
-def test_the_head_of_a_section_is_true(title: str) -> None:
+def test_each_section_header_names_the_sections_that_it_uses(title: str) -> None:
     """It says which sections this one uses, and who can skip it."""
     section = PARTS.sections[title]
     head = " ".join(re.findall(r"# (.*)", section.text.partition("\n\n")[0]))
@@ -130,7 +130,7 @@ def test_a_section_can_be_deleted(
         use(s3)
 
 
-def test_a_smaller_file_without_the_page_forms_versions_and_expiry(tmp_path: Path) -> None:
+def test_trim_removes_the_console_posts_versioning_and_lifecycle_rules(tmp_path: Path) -> None:
     """It has the whole command line, and all other features."""
     titles = "Web page,Forms,Versions,Expiry"
     command = [sys.executable, HERE / "tools/trim.py", "--without", titles]
@@ -172,7 +172,7 @@ def test_a_smaller_file_without_the_page_forms_versions_and_expiry(tmp_path: Pat
         ("--without", "Hosts,Options", {"CORS", "Copies"}),
     ],
 )
-def test_the_sections_of_a_smaller_file(flag: str, titles: str, kept: set[str]) -> None:
+def test_trim_keeps_the_expected_sections(flag: str, titles: str, kept: set[str]) -> None:
     command = [sys.executable, HERE / "tools/trim.py", flag, titles]
     text = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     found = set(trim.read_source(text).sections) if titles else set()
@@ -181,7 +181,7 @@ def test_the_sections_of_a_smaller_file(flag: str, titles: str, kept: set[str]) 
     compile(text, "zs3.py", "exec")
 
 
-def test_an_unknown_section_is_refused() -> None:
+def test_an_unknown_section_is_rejected() -> None:
     command = [sys.executable, HERE / "tools/trim.py", "--without", "Web page,Forums"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 2 and "Forums" in done.stderr and not done.stdout
@@ -200,7 +200,7 @@ def test_the_example_of_the_docs_is_an_extension(tmp_path: Path) -> None:
         s3.close()
 
 
-def test_an_extension_takes_part_in_changes(tmp_path: Path) -> None:
+def test_the_documented_CHANGING_example_logs_deletions(tmp_path: Path) -> None:
     """As the second example of docs/internals/writing-extensions.md does."""
     pages = (HERE / "docs/internals/writing-extensions.md").read_text()
     (example,) = re.findall(r"```python\n(from collections.*?)```", pages, re.S)
@@ -214,7 +214,7 @@ def test_an_extension_takes_part_in_changes(tmp_path: Path) -> None:
         s3.close()
 
 
-def test_temporary_keys_can_be_an_extension(tmp_path: Path) -> None:
+def test_an_extension_can_supply_temporary_credentials(tmp_path: Path) -> None:
     extension = tmp_path / "keys.py"
     extension.write_text("""
 @step(KEY_WANTED)

@@ -21,7 +21,9 @@ def without(title):
         ("Static websites", "website"),
     ],
 )
-def test_a_bucket_whose_configuration_would_be_ignored(title, setting, tmp_path, monkeypatch):
+def test_a_bucket_whose_configuration_would_be_ignored_is_rejected(
+    title, setting, tmp_path, monkeypatch
+):
     with serving(without(title), tmp_path, monkeypatch) as s3:
         s3.put("k").ok()
         (created,) = tmp_path.rglob(".meta/photos/created")
@@ -32,7 +34,7 @@ def test_a_bucket_whose_configuration_would_be_ignored(title, setting, tmp_path,
         load(without(title), monkeypatch).FileStore(str(created.parents[2]))
 
 
-def test_keys_that_are_not_paths_need_portable_files(tmp_path, monkeypatch):
+def test_encoded_keys_are_rejected_without_the_portable_files_section(tmp_path, monkeypatch):
     for name in ("photos", ".keys/photos"):
         (tmp_path / name).mkdir(parents=True)
     small = load(without("Portable files"), monkeypatch)
@@ -55,7 +57,7 @@ def test_keys_that_are_not_paths_need_portable_files(tmp_path, monkeypatch):
         ("Web console", "--page-port=9001"),
     ],
 )
-def test_an_option_that_would_be_ignored(title, option, monkeypatch):
+def test_an_option_that_would_be_ignored_is_rejected(title, option, monkeypatch):
     zs3.read_arguments([option])
     small = load(without(title), monkeypatch)
     small.read_arguments([])
