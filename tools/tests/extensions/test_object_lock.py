@@ -1,4 +1,4 @@
-"""tools/extensions/object_lock.py: what is locked, who can unlock it, and ways around a lock."""
+"""tools/extensions/object_lock.py: what is locked, who can unlock it, and attempts to evade it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 
 class Bucket:
-    """A bucket with Object Lock. Its methods are those of boto3, with its name."""
+    """A bucket with Object Lock. It has boto3's methods, with the bucket name filled in."""
 
     def __init__(self, server: Server, name: str, credential: tuple[str, str, str] = ADMIN) -> None:
         self.server, self.name, self.s3 = server, name, client(server, credential)
@@ -102,7 +102,7 @@ def test_only_an_admin_can_bypass_GOVERNANCE(bucket: Bucket) -> None:
 
 
 def test_a_policy_can_deny_bypasses_and_legal_holds_for_a_prefix(bucket: Bucket) -> None:
-    """Also to an admin, for a key of DeleteObjects, and for a version."""
+    """The Deny also applies to an admin, to each key of DeleteObjects, and to a version."""
     locked = [bucket.put(key, **LOCKS[0]) for key in ("kept/k", "k")]
     statement = {
         "Effect": "Deny",
@@ -166,7 +166,7 @@ def test_a_retention_period_can_only_be_extended(bucket: Bucket, mode: str) -> N
 
 
 def test_new_versions_have_the_default_retention(bucket: Bucket) -> None:
-    """However they are written: also a part of an upload that began before."""
+    """This holds for every kind of write, even a multipart upload that began earlier."""
     upload = bucket.create_multipart_upload(Key="upload")["UploadId"]
     bucket.default(Mode="COMPLIANCE", Days=30)
     part = bucket.upload_part(Key="upload", UploadId=upload, PartNumber=1, Body=b"x")
@@ -267,7 +267,7 @@ def test_an_invalid_default_retention_is_rejected(
 
 
 def test_the_nodes_of_a_cluster_keep_locked_versions(folder: Path) -> None:
-    """One without the extension does not serve the bucket."""
+    """A node without the extension does not serve the bucket."""
     pytest.importorskip("blake3")
     with Server(ACL, EXTENSION, *distributed([]), data=folder, prelude=NODE) as node:
         client(node).create_bucket(Bucket="photos", ObjectLockEnabledForBucket=True)
@@ -357,8 +357,8 @@ for day, left in ((9, 2), (31, 0)):
 
 
 def test_a_clock_that_is_set_forward_unlocks_nothing(folder: Path) -> None:
-    """Also not when the server has noted the new time, a rule is set, the server is restarted, or
-    the clock is set back and forward again."""
+    """This holds even if the server has recorded the new time, a lifecycle rule is set, the server
+    is restarted, or the clock is set back and forward again."""
     run(
         f"""
 zs3.note_time(store, now(), zs3.uptime())
@@ -378,7 +378,7 @@ assert is_locked(first)
 
 
 def test_enabling_object_lock_and_suspending_versioning_cannot_both_succeed(folder: Path) -> None:
-    """Also if both arrive at the same time: each is decided when the settings are changed."""
+    """They may arrive at the same time, so each is checked while the configuration is changed."""
     run(
         """
 import threading

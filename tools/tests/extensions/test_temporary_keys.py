@@ -1,4 +1,4 @@
-"""tools/extensions/temporary_keys.py: what a temporary key may do, how long, and wrong requests."""
+"""tools/extensions/temporary_keys.py: permissions, expiration, and invalid requests."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from support.signatures import ADMIN, READER
 
 ROLE = {"RoleArn": "arn:aws:iam::000000000000:role/any", "RoleSessionName": "test"}
 BUCKET = "arn:aws:s3:::photos"
-TABLE = [  # as catalogs of tables ask for it
+TABLE = [  # the kind of policy that table catalogs request
     {"Effect": "Allow", "Action": ["s3:GetObject", "s3:PutObject"], "Resource": f"{BUCKET}/t1/*"},
     {
         "Effect": "Allow",
@@ -36,7 +36,7 @@ TABLE = [  # as catalogs of tables ask for it
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    """Its clock is ahead by the date of a file, which changes at once, so that keys can end."""
+    """A server whose clock is ahead by a file's mtime, so that tests can expire credentials."""
     folder = tmp_path_factory.mktemp("keys")
     (folder / "ahead").touch()
     os.utime(folder / "ahead", (0, 0))
@@ -80,7 +80,7 @@ def assume(server: Server, *statements: dict[str, Any], **given: Any) -> dict[st
 
 
 def ask(url: str, fields: dict[str, str] | None = None) -> tuple[int, str]:
-    """Status and text of the response to a GET or, with fields, to a form with a file."""
+    """The status and text of the response to a GET or, with fields, to a presigned POST."""
     parts = [*(fields or {}).items(), ("file", "y")]
     form = (
         "".join(
@@ -180,7 +180,7 @@ def test_temporary_credentials_cannot_extend_their_own_expiration(server: Server
 
 
 def test_chained_credentials_obey_all_session_policies_of_the_chain(server: Server) -> None:
-    """So a job cannot widen its own key."""
+    """So a job cannot widen its own permissions."""
     everything = {"Effect": "Allow", "Action": "s3:*", "Resource": "*"}
     reads = {"Effect": "Allow", "Action": "s3:GetObject", "Resource": "*"}
     keys = assume(server, *TABLE)
@@ -199,7 +199,7 @@ def test_chained_credentials_obey_all_session_policies_of_the_chain(server: Serv
 
 
 def test_responses_are_in_the_namespace_of_STS(server: Server) -> None:
-    """Programs in Go, such as restic, get no key otherwise."""
+    """Otherwise, Go clients such as restic get no credentials."""
     seen: list[bytes] = []
     sts = client(server, "sts")
     sts.meta.events.register(

@@ -62,7 +62,7 @@ def test_the_numbers_include_everything_that_takes_space(server: Server) -> None
     wait_until(lambda: numbers(server, "photos") == (1, 10), EXACT_SECONDS)
     state = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
     s3.on_bucket("PUT", "versioning", state).ok()
-    s3.put("a", b"1" * 20).ok()  # the old version stays
+    s3.put("a", b"1" * 20).ok()  # the noncurrent version stays
     upload = s3.on_key("POST", "large", "uploads").ok().text("UploadId")
     s3.on_key("PUT", "large", {"partNumber": 1, "uploadId": upload}, b"1" * 100).ok()
     (server.data / "photos/copied.txt").write_bytes(b"1" * 1000)  # by another program

@@ -98,7 +98,7 @@ def test_documented_options_and_variables_exist() -> None:
     scripts = "".join((HERE / "tools" / name).read_text() for name in ("trim.py", "from_minio.py"))
     flags -= set(re.findall('"--([a-z-]+)"', scripts))
     flags -= options_in("tools/commands") | options_in("tools/testing")
-    flags -= {"endpoint", "prefix", "root-ca-pem-path", "storage"}  # of Kopia and Prometheus
+    flags -= {"endpoint", "prefix", "root-ca-pem-path", "storage"}  # from Kopia and Prometheus
     options = options_in("tools/extensions") | {option.name for option in zs3.OPTIONS}
     aliases = {name.lstrip("-") for names in zs3.ALIASES.values() for name in names}
     assert flags - options - aliases - {"help", "version"} == set()

@@ -38,7 +38,7 @@ def build(kind: str, source: Path, folder: Path) -> Path:
 
 
 def install(package: Path, folder: Path) -> Path:
-    """Install a package in a new virtual environment. Returns the folder of its commands."""
+    """Install a package in a new virtual environment. Returns the directory of its commands."""
     run(sys.executable, "-m", "venv", "--without-pip", folder, folder=folder.parent)
     pip = [sys.executable, "-m", "pip", "--python", str(folder / "bin" / "python"), "install"]
     run(*pip, "--no-index", "--no-deps", "--no-compile", package, folder=folder.parent)

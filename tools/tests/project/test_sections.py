@@ -1,5 +1,5 @@
-"""Part 1 of zs3.py is a server by itself. Part 2 consists of sections: their map, order and heads
-are those of the code, each can be deleted, and others can be files of their own."""
+"""Part 1 of zs3.py is a server by itself. Part 2 consists of sections: their map, order and headers
+match the code, each can be deleted, and extensions can add features in separate files."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_part_1_rejects_the_features_of_part_2(
 def test_an_extension_cannot_allow_what_the_role_denies(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nor does its operation need a name."""
+    """Also, an extension's operation does not need a name."""
     more = """
 step(DECIDED)(lambda *_: True)
 API.add_routes(Route("GET", BUCKET, ("session",), functools.partial(head_bucket), "ListBucket"))
@@ -103,7 +103,7 @@ def test_the_map_lists_the_sections_in_their_order() -> None:
 
 @pytest.mark.parametrize("title", PARTS.sections)
 def test_each_section_header_names_the_sections_that_it_uses(title: str) -> None:
-    """It says which sections this one uses, and who can skip it."""
+    """The header also says who can skip the section."""
     section = PARTS.sections[title]
     head = " ".join(re.findall(r"# (.*)", section.text.partition("\n\n")[0]))
     before, _, uses = head.partition(" Uses: ")
@@ -123,7 +123,7 @@ def test_sections_use_no_private_names_of_part_1() -> None:
 def test_a_section_can_be_deleted(
     title: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With those that use it."""
+    """The sections that use it are deleted too."""
     source = trim.write_source(PARTS, trim.with_users(PARTS, {title}))
     assert f"# ===== {title} =====" not in source
     with serving(source, tmp_path, monkeypatch) as s3:
@@ -131,7 +131,7 @@ def test_a_section_can_be_deleted(
 
 
 def test_trim_removes_the_console_posts_versioning_and_lifecycle_rules(tmp_path: Path) -> None:
-    """It has the whole command line, and all other features."""
+    """The result has the whole command line, and all other features."""
     titles = "Web page,Forms,Versions,Expiry"
     command = [sys.executable, HERE / "tools/trim.py", "--without", titles]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
@@ -259,7 +259,7 @@ def test_an_extension_that_fails_is_named(tmp_path: Path, text: str | None) -> N
 
 
 def test_the_command_of_docs_reading_serves_part_1(tmp_path: Path) -> None:
-    """As docs/reading.md describes it, in a folder with nothing but the first part."""
+    """As docs/reading.md describes it, in a directory with nothing but the first part."""
     (tmp_path / "zs3.py").write_text(CORE)
     port = reserve_port()
     program = f'import zs3; zs3.serve_folder("data", {port}, "{ADMIN[1]}", "{ADMIN[2]}")'

@@ -1,4 +1,4 @@
-"""A trimmed server refuses the data and the options that it cannot enforce."""
+"""A trimmed server rejects the data and the options that it cannot enforce."""
 
 import pytest
 
@@ -28,7 +28,7 @@ def test_a_bucket_whose_configuration_would_be_ignored_is_rejected(
         s3.put("k").ok()
         (created,) = tmp_path.rglob(".meta/photos/created")
         created.write_text(zs3.json_text({setting: "x"}))  # as by another server of the directory
-        s3.on_bucket("PUT", "tagging")  # any write to a bucket ends the cache of its settings
+        s3.on_bucket("PUT", "tagging")  # any write to a bucket invalidates its cached configuration
         assert s3.delete("k").error == "NotImplemented"
     with pytest.raises(OSError, match=r"requires a zs3\.py that enforces"):
         load(without(title), monkeypatch).FileStore(str(created.parents[2]))

@@ -1,6 +1,6 @@
-"""Who may do what: by keys, bucket policies, ACLs and the settings that block them, as S3 documents
-it in "How Amazon S3 authorizes a request", "Bucket policy examples", "Access control list (ACL)
-overview" and "Blocking public access"."""
+"""Authorization by roles, bucket policies, ACLs and Block Public Access, as S3 documents it in "How
+Amazon S3 authorizes a request", "Bucket policy examples", "Access control list (ACL) overview" and
+"Blocking public access"."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from support.signatures import ADMIN, READER, WRITER, presign_v2
 from support.stores import raises
 
 BLOCKS = ("BlockPublicAcls", "IgnorePublicAcls", "BlockPublicPolicy", "RestrictPublicBuckets")
-OTHER = ("writer@other", "AKIAOTHER", "other-secret")  # a key for another bucket
+OTHER = ("writer@other", "AKIAOTHER", "other-secret")  # a user of another bucket
 
 
 @pytest.fixture(scope="module", params=["folder", "cluster"])
@@ -53,7 +53,7 @@ def s3(server: Server) -> Iterator[Client]:
 
 
 REQUESTS = {
-    "list": ("GET", ""), "img": ("GET", "?prefix=img/"),  # of the bucket, and of a folder in it
+    "list": ("GET", ""), "img": ("GET", "?prefix=img/"),  # the whole bucket, and one prefix
     "cat": ("GET", "/cat"), "open": ("HEAD", "/open"), "own": ("GET", "/own"),
     "dog": ("GET", "/img/dog"), "none": ("GET", "/none"),  # there is no such key
     "put": ("PUT", "/new"), "delete": ("DELETE", "/new"),
@@ -111,8 +111,8 @@ READ = "list img cat open own dog none"
 ALL = f"{READ} put delete"
 PUBLIC = "list img cat open dog none"  # by the ACL of the bucket: `own` is private
 GETS = "cat open own dog"  # without ListBucket, a missing key is AccessDenied
-# The ACL of the bucket, statements of its policy, and blocks that are set afterwards -> what anyone
-# may do, a key for another bucket, a reader and a writer
+# The bucket's ACL, its policy's statements, and the Block Public Access flags that are set
+# afterwards -> what an anonymous client, a user of another bucket, a reader and a writer may do
 ACCESS: list[tuple[str, str, str, str, str]] = [
     ("", "open", "open", READ, ALL),
     ("IgnorePublicAcls", "", "", READ, ALL),
@@ -220,8 +220,8 @@ def test_an_unknown_path_of_the_server_is_AccessDenied_without_a_signature(disk:
     assert disk.unsigned("GET", "/_zs3/none").error == "AccessDenied"
 
 
-# A statement -> which of cat, own and img/dog a writer, a reader, a key for another bucket
-# and anyone can delete with DeleteObjects; None if the whole request is AccessDenied
+# A statement -> which of cat, own and img/dog a writer, a reader, a user of another bucket and an
+# anonymous client can delete with DeleteObjects; None if the whole request is AccessDenied
 DELETIONS: dict[str, tuple[str | None, ...]] = {
     "Allow * GetObject /*": ("cat own img/dog", "", None, None),
     "Deny * DeleteObject /own,/img/*": ("cat", "", None, None),
@@ -256,7 +256,7 @@ def test_delete_objects_authorizes_each_key_separately(s3: Client, policy: str) 
 READ_BUCKET = ["s3:GetBucketLocation", "s3:ListBucket"]
 UPLOADS = ["s3:AbortMultipartUpload", "s3:DeleteObject", "s3:ListMultipartUploadParts",
            "s3:PutObject"]  # fmt: skip
-ANONYMOUS = {  # the actions on the bucket and its objects that `mc anonymous set` lets anyone do
+ANONYMOUS = {  # the bucket and object actions that `mc anonymous set` makes public
     "download": (READ_BUCKET, ["s3:GetObject"], READ),
     "upload": (["s3:GetBucketLocation", "s3:ListBucketMultipartUploads"], UPLOADS,
                "open put delete"),
@@ -301,7 +301,7 @@ def test_an_anonymous_upload_gets_only_what_the_policy_allows(server: Server, s3
 
 
 def test_policy_conditions_see_request_headers_and_not_post_fields(s3: Client) -> None:
-    """Any page can have a hidden field named referer."""
+    """Any web page can have a hidden field named referer."""
     put_policy(
         s3,
         statement("Allow * PutObject /* StringLike aws:Referer http://site/*"),
@@ -319,7 +319,7 @@ def test_policy_conditions_see_request_headers_and_not_post_fields(s3: Client) -
 
 TAGGED = b"<Tagging><TagSet><Tag><Key>Team</Key><Value>%b</Value></Tag></TagSet></Tagging>"
 CATS, ACLS = {"x-amz-tagging": "Team=cats"}, {"x-amz-acl": "public-read"}
-# Statement for the key of another bucket -> method, sub-resource, headers and body of requests for
+# Statement for a user of another bucket -> method, sub-resource, headers and body of requests for
 # the object `cat`, which has the tag Team=cats, and whether they are allowed
 CONDITIONS: dict[str, list[tuple[str, str, dict[str, str], bytes, bool]]] = {
     "Allow AKIAOTHER Get* /* StringEquals s3:ExistingObjectTag/Team cats": [
@@ -350,7 +350,7 @@ CONDITIONS: dict[str, list[tuple[str, str, dict[str, str], bytes, bool]]] = {
 
 @pytest.mark.parametrize("text", CONDITIONS)
 def test_policy_conditions_on_tags_copies_and_acls_allow_and_deny(s3: Client, text: str) -> None:
-    """In each case, the opposite by a Deny, too."""
+    """Each condition is also tried in a Deny, where it has the opposite effect."""
     for effect in ("Allow", "Deny"):
         stated = text.replace("Allow", effect).replace(" B/", f" {s3.bucket}/")
         rest = "GetObject /own,/img/*" if effect == "Allow" else "* /*"
@@ -383,7 +383,7 @@ def test_request_tag_conditions_on_parts_use_the_tags_of_the_multipart_upload(s3
 
 
 def test_tag_conditions_apply_to_the_object_that_is_actually_served(s3: Client) -> None:
-    """Also if it has just replaced the one that a client may read."""
+    """This holds even if that object has just replaced an object that the client may read."""
     put_policy(s3, statement("Allow * GetObject /* StringEquals s3:ExistingObjectTag/a b")).ok()
     until, found = time.monotonic() + 2, Counter[bytes]()
     with ThreadPoolExecutor(1) as thread:
@@ -404,7 +404,7 @@ def test_tag_conditions_apply_to_the_object_that_is_actually_served(s3: Client) 
 
 
 def test_a_policy_that_requires_encryption_headers_needs_cloud_headers(tmp_path: Path) -> None:
-    """Without --cloud-headers, it would refuse each upload."""
+    """Without --cloud-headers, the policy would deny every upload."""
     deny = statement("Deny * PutObject /* StringNotEquals s3:x-amz-server-side-encryption AES256")
     encrypted = {"x-amz-server-side-encryption": "AES256"}
     for flags, status in (([], 501), (["--cloud-headers"], 204)):
@@ -463,7 +463,7 @@ def test_an_ignored_acl_is_not_shown(s3: Client) -> None:
 
 GET = statement("Allow * GetObject /*")
 LIST = statement("Allow * ListBucket .")
-# A statement that cannot be had -> the error, and a word of its message.
+# An invalid or unsupported statement -> the error, and a word of its message.
 REFUSED: list[tuple[Any, str, str]] = [
     ({**GET, "Effect": "Maybe"}, "MalformedPolicy", "Effect"),
     ({**GET, "Principal": {"AWS": "arn:aws:iam::1:root"}}, "NotImplemented", "arn:aws:iam::1:root"),
@@ -553,7 +553,7 @@ def test_BucketOwnerEnforced_disables_acls(s3: Client) -> None:
     assert s3.on_bucket("PUT", "acl", headers=public).error == "AccessControlListNotSupported"
     assert s3.put("cat", b"new", **public).error == "AccessControlListNotSupported"
     assert "AllUsers" not in s3.on_key("GET", "open", "acl").ok().body.decode()
-    s3.on_bucket("PUT").ok()  # keeps it
+    s3.on_bucket("PUT").ok()  # keeps the ownership controls
     assert s3.on_bucket("GET", "ownershipControls").text("Rule/ObjectOwnership") == (
         "BucketOwnerEnforced"
     )
@@ -581,8 +581,8 @@ def test_a_writer_cannot_change_the_access_configuration_of_a_bucket(s3: Client)
 
 
 def test_terraforms_requests_for_a_public_bucket_succeed(server: Server) -> None:
-    """The requests of its AWS provider for the example of aws_s3_bucket_acl, "With public-read
-    ACL", in their order; then the opposite."""
+    """The requests of Terraform's AWS provider for the aws_s3_bucket_acl example "With public-read
+    ACL", in their order, and then the requests that undo them."""
     bucket = f"terraform-{next(BUCKET_NUMBERS)}"
     s3 = boto3.client(
         "s3", endpoint_url=f"http://127.0.0.1:{server.port}", region_name="us-east-1",
@@ -663,7 +663,7 @@ OBJECT_ACTIONS = """
 
 
 def test_each_action_of_s3_can_be_denied() -> None:
-    """Also if there is no such operation here. It must be about a bucket or about objects."""
+    """This includes operations that zs3 lacks. The resource must be of the action's kind."""
     for actions, kind, other in ((BUCKET_ACTIONS, "", "/*"), (OBJECT_ACTIONS, "/*", "")):
         for action in actions.split():
             deny = {"Effect": "Deny", "Principal": "*", "Action": f"s3:{action}"}
@@ -681,7 +681,7 @@ def test_a_policy_can_deny_the_deletion_of_versions(s3: Client) -> None:
     assert s3.on_key("DELETE", "cat", {"versionId": "null"}).error == "AccessDenied"
 
 
-# A stored statement -> whether anyone and an admin may read an object, and an admin may write one.
+# A stored statement -> the statuses of an anonymous read, an admin's read and an admin's write.
 STORED: list[tuple[dict[str, Any], tuple[int, int, int]]] = [
     (GET | {"Sid": "For ${team}"}, (200, 200, 200)),
     (LIST | {"Condition": {"StringLike": {"s3:prefix": "${a}"}}}, (403, 200, 200)),
@@ -697,7 +697,7 @@ STORED: list[tuple[dict[str, Any], tuple[int, int, int]]] = [
 def test_an_unsupported_stored_statement_affects_only_its_own_actions(
     tmp_path: Path,
 ) -> None:
-    """An earlier release allowed variables in some places, a later one may allow more."""
+    """An earlier release allowed variables in some places, and a later release may allow more."""
     with Server(ACL, data=tmp_path) as server:
         s3 = server.client("site")
         s3.on_bucket("PUT").ok()
@@ -707,7 +707,7 @@ def test_an_unsupported_stored_statement_affects_only_its_own_actions(
         for stored, expected in STORED:
             policy = json.dumps({"Statement": stored}).replace(":::B", ":::site")
             settings.write_text(json.dumps({"policy": policy}))
-            time.sleep(1.1)  # each process reads the settings once in a second
+            time.sleep(1.1)  # each process reads the configuration once a second
             found = s3.unsigned("GET", "/site/k").status, s3.get("k").status, s3.put("k").status
             assert found == expected, stored
         s3.close()
@@ -730,7 +730,7 @@ def test_SecureTransport_depends_on_the_host_and_the_forwarded_protocol(
 
 
 def test_tagging_and_attributes_requests_for_a_version_are_authorized(s3: Client) -> None:
-    """These operations ask again whether the client may do this."""
+    """These operations authorize the request a second time."""
     enabled = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
     s3.on_bucket("PUT", "versioning", enabled).ok()
     version = {"versionId": s3.put("cat", b"x").ok().headers["x-amz-version-id"]}

@@ -112,7 +112,7 @@ def test_a_request_that_was_changed_after_signing_is_SignatureDoesNotMatch(
     date = amz_date(time.time() + 600)
     signed |= {name: value.format(date=date) for name, value in headers.items()}
     answer = s3.exchange(method, head_bytes(method, target.format(bucket=s3.bucket), signed))
-    # After midnight, the changed date differs from that of the credential scope.
+    # After midnight, the changed date differs from the date in the credential scope.
     midnight = "AuthorizationHeaderMalformed" if change == "the date" else ""
     assert answer.error in ("SignatureDoesNotMatch", midnight)
     assert unchanged(s3, "k", b"old")
@@ -658,7 +658,7 @@ def test_an_unknown_authorization_scheme_is_InvalidRequest(s3: Client) -> None:
     assert "AWS4-HMAC-SHA256" in (answer.text("Message") or "")
 
 
-# Of the S3 developer guide, "Signing and authenticating REST requests"
+# From the S3 developer guide, "Signing and authenticating REST requests"
 V2_EXAMPLES = [
     ("GET", "/photos/puppy.jpg", "", {"date": "Tue, 27 Mar 2007 19:36:42 +0000"},
      "qgk2+6Sv9/oM7G3qLEjTH1a1l1g="),
@@ -705,7 +705,7 @@ def send_v2(
 
 
 def test_signature_version_2_in_a_header(s3: Client) -> None:
-    """Older backup programs and network disks send it."""
+    """Older backup tools and NAS devices send it."""
     path, now = f"/{s3.bucket}/k", time.time()
     send_v2(s3, "PUT", path, http_date(now), b"new", meta_a="1").ok()
     assert send_v2(s3, "GET", path, http_date(now + 14 * 60)).ok().body == b"new"
@@ -767,7 +767,7 @@ def test_signature_version_2_without_a_valid_date_is_AccessDenied(s3: Client, da
 
 @core
 def test_the_error_names_signed_headers_that_did_not_arrive(s3: Client) -> None:
-    """Some proxies drop x-amz-meta-my_name without a word."""
+    """Some proxies silently drop x-amz-meta-my_name."""
     path = f"/{s3.bucket}/k"
     headers = s3.signed_head("GET", path, headers={"x-amz-meta-my_name": "1"})
     answer = s3.exchange("GET", head_bytes("GET", path, headers))

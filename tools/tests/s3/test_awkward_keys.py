@@ -26,7 +26,7 @@ def test_every_operation_works_with_an_awkward_key(s3: Client, key: str) -> None
     assert s3.head(key).ok().headers["x-amz-meta-a"] == "1"
     assert sorted(s3.keys()) == sorted(["a", key])
     assert s3.keys(prefix=key) == [key]
-    # Copy, copy back, upload in parts, and delete by DeleteObject and DeleteObjects.
+    # Copy, copy back, use a multipart upload, and delete with DeleteObject and DeleteObjects.
     assert s3.copy(key, "copied").ok().text("ETag") == put.etag
     s3.copy("a", key).ok()
     assert s3.get(key).ok().body == b"beside"
@@ -79,7 +79,7 @@ def test_all_awkward_keys_in_one_bucket(s3: Client) -> None:
 
 @one_store
 def test_keys_that_differ_in_case_are_different_objects(s3: Client) -> None:
-    """Also in a folder that another key has created, and when one of them is deleted."""
+    """Also in a directory that another key has created, and when one of the objects is deleted."""
     keys = ["CAT", "Cat", "Dir/a", "cat", "dir/A", "dir/a", "dir/b"]
     for key in reversed(keys):
         s3.put(key, key.encode()).ok()

@@ -98,7 +98,7 @@ def test_presigned_urls_of_boto3_are_valid(s3: Client, boto: Any) -> None:
 
 @pytest.mark.parametrize("version", ["s3", "s3v4"])
 def test_presigned_urls_of_boto3_for_a_bucket_are_valid(s3: Client, version: str) -> None:
-    """With Signature Version 2, boto3 signs another path than that of the URL."""
+    """With Signature Version 2, boto3 signs a path that differs from the URL's path."""
     client = boto3.client(
         "s3", endpoint_url=f"http://{s3.host}", aws_access_key_id=ADMIN[1],
         aws_secret_access_key=ADMIN[2], region_name="us-east-1",

@@ -1,4 +1,4 @@
-"""Access keys for some buckets: their permissions, and that they cannot detect other buckets."""
+"""Roles that are limited to some buckets: what they permit, and that other buckets stay hidden."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ READ_CONDITIONS = [  # (RFC 9110, 13.2.2): headers -> status
     ({"if-unmodified-since": "{modified}"}, 200),
     ({"if-unmodified-since": FUTURE}, 200),
     ({"if-unmodified-since": "not a date"}, 200),
-    # If-Match goes before If-Unmodified-Since, If-None-Match before If-Modified-Since.
+    # If-Match overrides If-Unmodified-Since, and If-None-Match overrides If-Modified-Since.
     ({"if-match": SAME, "if-unmodified-since": PAST}, 200),
     ({"if-match": OTHER, "if-unmodified-since": FUTURE}, 412),
     ({"if-none-match": OTHER, "if-modified-since": "{modified}"}, 200),
@@ -84,7 +84,7 @@ def test_an_etag_condition_may_lack_its_quotes(s3: Client) -> None:
 
 @core
 def test_a_304_to_head_has_no_content_length(s3: Client) -> None:
-    """It would have to be that of the object. (RFC 9110, 8.6)"""
+    """The header would have to give the object's length. (RFC 9110, 8.6)"""
     etag = s3.put("k", b"hello").ok().etag
     for method in ("HEAD", "GET"):
         answer = s3.on_key(method, "k", headers={"if-none-match": etag})

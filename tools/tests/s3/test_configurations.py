@@ -67,7 +67,7 @@ def test_reading_a_missing_configuration_of_an_object_never_returns_its_body(
         assert answer.text("Message") == "Bucket is missing Object Lock Configuration"
 
 
-# Settings that DELETE removes. (S3 API reference, DeleteBucketCors and others)
+# Configurations that DELETE removes. (S3 API reference, DeleteBucketCors and others)
 UNSET_SETTINGS = [
     "cors", "encryption", "lifecycle", "policy", "publicAccessBlock",
     "replication", "tagging", "website",
@@ -265,7 +265,7 @@ def test_an_unsigned_head_bucket_has_the_region(s3: Client) -> None:
 
 
 def test_an_unknown_canned_acl_is_InvalidArgument(s3: Client) -> None:
-    """A known one that is not supported has another code."""
+    """A known ACL that is not supported has a different error code."""
     answer = s3.put("k", b"x", x_amz_acl="privatee")
     assert answer.error == "InvalidArgument" and answer.text("ArgumentValue") == "privatee"
     answer = s3.put("k", b"x", x_amz_acl="authenticated-read")
@@ -321,7 +321,7 @@ def test_errors_have_the_messages_of_s3(s3: Client) -> None:
 
 
 def test_errors_with_the_same_code_have_their_own_messages(s3: Client) -> None:
-    """As recorded from S3, with two blanks in InvalidPart. Programs search for these messages."""
+    """As recorded from S3, with two spaces in InvalidPart. Clients search for these messages."""
     s3.put("k", b"x").ok()
     number = s3.create_upload("k")
     target = presign("GET", s3.host, f"/{s3.bucket}/k").replace("X-Amz-Expires", "x")
@@ -416,6 +416,6 @@ def test_health_needs_no_credentials(s3: Client, path: str) -> None:
 
 
 def test_the_health_endpoint_of_localstack_lists_s3(s3: Client) -> None:
-    """Programs for LocalStack wait for it."""
+    """Tools written for LocalStack wait for this endpoint."""
     health = json.loads(s3.unsigned("GET", "/_localstack/health").ok().body)
     assert health["services"]["s3"] in ("available", "running")

@@ -1,6 +1,6 @@
-"""PutBucketLifecycleConfiguration: which rules are accepted, and what they delete at which time.
+"""Lifecycle rules: which rules are accepted, and what they delete at which time.
 
-The clock is an argument."""
+The tests pass the time to the sweep as an argument."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class Expiring(Client):
         self.on_bucket("PUT", "lifecycle", configuration(*rules)).ok()
 
     def sweep(self, later: float) -> list[str]:
-        """Sweep as in `later` days. Returns the keys that are left."""
+        """Sweep as if `later` days had passed. Returns the keys that are left."""
         zs3.sweep_buckets(self.service, time.time() + later * DAY)
         return self.keys()
 
@@ -111,7 +111,7 @@ SIZE = "<ObjectSizeGreaterThan>{}</ObjectSizeGreaterThan>"
 ACCEPTED = [
     [rule()],
     [rule("<Prefix/>")],
-    [rule("<Prefix>logs/</Prefix>")],  # the old form
+    [rule("<Prefix>logs/</Prefix>")],  # the legacy format
     [rule(within("<Prefix>a</Prefix>"))],
     [rule(within(tag("a", "1")))],
     [rule(within(SIZE.format(5)))],
@@ -393,7 +393,7 @@ def test_a_changed_rule_applies_on_the_same_day(s3: Expiring) -> None:
 
 
 def test_each_bucket_is_swept_once_a_day(s3: Expiring) -> None:
-    """By the first of all processes and nodes."""
+    """The first process or node that gets to the bucket sweeps it."""
     s3.rules(rule(action=days(3)))
     assert s3.sweep(9) == []
     s3.put("k")
@@ -440,7 +440,7 @@ def test_an_object_dated_before_its_bucket_ages_from_the_buckets_creation(
 
 
 def run_for_a_day(s3: Expiring, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let a server note the time, until now."""
+    """Let a server record the time, up to now."""
     monkeypatch.setattr(zs3, "CLOCK", zs3.Clock())
     for up in (0, DAY):
         zs3.note_time(s3.service.store, time.time() - DAY + up, up)
@@ -462,9 +462,9 @@ def test_an_object_written_while_the_clock_is_behind_gets_the_last_known_date(
     assert s3.sweep(4) == []
 
 
-# The clock of a server, in days after the upload: when it was noted, what it said, the days since
-# the last note of this process (None for the first), whether the machine has a hardware clock. Then
-# the days that a rule for three days must wait from the upload on.
+# A server's clock readings: the time that it showed in days after the upload, the days since this
+# process last recorded the time (None at first), and whether the machine has a hardware clock. Then
+# the days that a three-day lifecycle rule must wait after the upload.
 Notes = list[tuple[float, float | None, bool]]
 LEAPS: dict[str, tuple[Notes, float]] = {
     "right": ([(0, None, True), (1, 1, True), (2, 1, True)], 3),
@@ -492,7 +492,7 @@ LEAPS: dict[str, tuple[Notes, float]] = {
 def test_a_clock_jump_does_not_age_objects(
     s3: Expiring, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It can be a mistake, or the correction of a clock that was behind."""
+    """A jump can be a mistake, or the correction of a clock that was behind."""
     notes, wait = LEAPS[name]
     run_for_a_day(s3, monkeypatch)
     s3.rules(rule(action=days(3)))
@@ -594,7 +594,7 @@ def test_old_clock_jumps_are_merged_and_keep_their_total(
 def test_an_interrupted_sweep_is_resumed_an_hour_later(
     s3: Expiring, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By the next server, an hour later."""
+    """The next server resumes it."""
     s3.rules(rule(action=days(1)))
     s3.put("k")
     with monkeypatch.context() as patched, pytest.raises(KeyboardInterrupt):
@@ -641,7 +641,7 @@ def test_the_age_of_a_copied_file_counts_from_the_sweep_that_found_it(
 
 
 def test_a_running_server_deletes_expired_objects_by_itself(folder: Path) -> None:
-    """With two processes, and a clock that need not run evenly."""
+    """The server has two workers, and does not wait for a steady clock."""
     often = CHANGED.format("zs3.RULES_SECONDS, zs3.STEADY_SECONDS = 0.05, 0.0")
     flags = (ACL, "--host=127.0.0.1", "--bucket=photos", "--workers=2")
     with Server(*flags, data=folder, prelude=often) as server:
@@ -690,7 +690,7 @@ def test_an_expired_object_leaves_a_delete_marker(versioned: Expiring) -> None:
     (noncurrent(9), {4: 5}), (days(50), {4: 5}),
 ])  # fmt: skip
 def test_noncurrent_versions_expire(versioned: Expiring, action: str, left: dict[int, int]) -> None:
-    """Those of `a`: 4 bytes is the current one. That of `b` is a delete marker."""
+    """The current version of `a` has 4 bytes. The current version of `b` is a delete marker."""
     for size in range(1, 5):
         versioned.put("a", b"x" * size).ok()
     versioned.delete("b").ok()
@@ -721,7 +721,7 @@ def test_noncurrent_versions_expire_by_prefix_tag_and_size(versioned: Expiring) 
 
 
 def test_delete_markers_without_versions_expire(versioned: Expiring) -> None:
-    """By ExpiredObjectDeleteMarker, or when they are as old as the objects that expire."""
+    """They expire with ExpiredObjectDeleteMarker, or at the age at which objects expire."""
     versioned.put("a").ok()
     versioned.delete("a").ok()
     versioned.delete("b").ok()
@@ -757,7 +757,7 @@ def test_tags_do_not_change_the_age_of_noncurrent_versions(versioned: Expiring) 
 def test_a_noncurrent_version_that_changes_during_the_sweep_is_kept(
     versioned: Expiring, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An extension can have locked it."""
+    """An extension may have locked it."""
     for _ in range(2):
         versioned.put("k", b"x", x_amz_tagging="a=1").ok()
     versioned.rules(rule(within(tag("a", "1")), noncurrent(1)))

@@ -1,7 +1,7 @@
-"""Uploads by HTML forms, as documented in "POST Policy", "HTML form fields" and "POST Object".
+"""Presigned POSTs, as documented in "POST Policy", "HTML form fields" and "POST Object".
 
-Each row of the tables has a sentence of these pages, or the subject of a response that was recorded
-from S3, then a form and its outcome."""
+Each row of the tables has a sentence from these pages, or the subject of a response that was
+recorded from S3, followed by form fields and their outcome."""
 
 from __future__ import annotations
 

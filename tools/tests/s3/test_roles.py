@@ -74,7 +74,7 @@ def test_an_unsigned_request_can_only_read_a_public_bucket(s3: Client) -> None:
         ("GET", "/public-bucket?uploads"),
     ):  # fmt: skip
         assert s3.unsigned(method, target).error == "AccessDenied", target
-    # S3 refuses response-* without a signature.
+    # S3 rejects response-* without a signature.
     answer = s3.unsigned("GET", "/public-bucket/dir/k?response-content-type=text/html")
     assert answer.error in ("InvalidRequest", "AccessDenied")
     # Invalid credentials are an error, although none are necessary.
@@ -119,7 +119,7 @@ def test_an_unsigned_request_for_an_unknown_subresource_is_rejected(s3: Client, 
 def test_an_unsigned_request_for_a_public_object_may_have_unknown_parameters(
     s3: Client, query: str
 ) -> None:
-    """Web pages add parameters to links, to avoid caches or to count visits."""
+    """Web pages add parameters to URLs, to avoid caches or to count visits."""
     public = Client(s3.ports, "public-bucket")
     public.put("k", b"for all").ok()
     assert s3.unsigned("GET", f"/public-bucket/k?{query}").ok().body == b"for all"

@@ -1,5 +1,6 @@
 """--signed-host: presigned URLs that were signed for another name of the server. In a Compose
-network, a program signs http://minio:9000/..., and a browser opens http://localhost:9000/..."""
+network, an application signs http://minio:9000/..., and a browser opens
+http://localhost:9000/..."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tags and canned ACLs."""
+"""Tags, canned ACLs and CORS rules."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def test_an_unsigned_request_can_read_and_list_a_public_read_bucket(s3: Client) 
 
 @one_store
 def test_an_unsigned_request_for_a_missing_bucket_is_NoSuchBucket(s3: Client) -> None:
-    """Programs check by HEAD whether a name is available."""
+    """Applications use HEAD to check whether a name is available."""
     for path in ("/no-such-bucket", "/no-such-bucket/k"):
         assert s3.unsigned("GET", path).error == "NoSuchBucket"
         assert s3.unsigned("HEAD", path).status == 404
@@ -148,7 +148,7 @@ def test_an_acl_document_other_than_a_canned_acl_is_rejected(s3: Client) -> None
     other = re.sub(rb"(<Grantee.*<ID>)[0-9a-f]+", rb"\g<1>" + b"f" * 64, owners)
     assert s3.on_key("PUT", "k", "acl", other).error == "AccessControlListNotSupported"
     assert s3.unsigned("GET", f"/{s3.bucket}/k").ok().body == b"x"
-    s3.on_key("PUT", "k", "acl", owners).ok()  # a program that restores a backup sends it
+    s3.on_key("PUT", "k", "acl", owners).ok()  # backup tools send this on restore
     assert s3.get("k", "acl").ok().body == owners
 
 

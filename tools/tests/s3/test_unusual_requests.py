@@ -79,7 +79,7 @@ def test_a_configuration_without_a_body_is_MissingRequestBodyError(
 
 
 def test_a_presigned_v2_url_ignores_unsigned_headers_in_its_query(disk: Client) -> None:
-    """aws-sdk 2 for JavaScript writes all parameters into the link, and S3 ignores these."""
+    """aws-sdk 2 for JavaScript writes all parameters into the URL, and S3 ignores these."""
     path = f"/{disk.bucket}/k"
     disk.unsigned(
         "PUT",

@@ -272,7 +272,7 @@ def test_every_operation_accepts_a_version_id(vs3: Client) -> None:
     vs3.complete("p", upload, [(1, answer.text("ETag") or "")]).ok()
     assert vs3.get("p").ok().body == b"a" * 64 + b"bc"
     other = vs3.using(ADMIN)
-    other.bucket = "public-bucket"  # without versions
+    other.bucket = "public-bucket"  # unversioned
     other.on_key("PUT", "copy", headers={"x-amz-copy-source": source}).ok()
     assert "x-amz-version-id" not in other.get("copy").ok().headers
     other.delete("copy").ok()
@@ -511,8 +511,8 @@ def test_boto3_empties_a_bucket(s3: Client) -> None:
 
 
 def test_terraforms_requests_for_a_versioned_state_bucket_succeed(s3: Client) -> None:
-    """It enables versioning, waits until GetBucketVersioning returns it, and sets the rule of its
-    documentation. Its lock is an object that it writes with If-None-Match."""
+    """Terraform enables versioning, waits until GetBucketVersioning confirms it, and sets the
+    lifecycle rule from its documentation. Its lock is an object written with If-None-Match."""
     bucket = resource(s3)
     bucket.Versioning().enable()
     assert bucket.Versioning().status == zs3.ENABLED

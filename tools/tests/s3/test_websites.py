@@ -67,7 +67,7 @@ def test_a_browser_gets_index_and_error_documents(s3: Client, target: str) -> No
             assert answer.body == (expected.encode() if method == "GET" else b"")
 
 
-# Headers of clients without keys
+# Headers of anonymous clients
 SDKS = {
     "boto3": {"amz-sdk-request": "attempt=1", "x-amz-checksum-mode": "ENABLED"},
     "JavaScript": {"x-amz-user-agent": "aws-sdk-js/3", "accept": "*/*"},
@@ -88,10 +88,10 @@ def test_an_anonymous_sdk_gets_no_website_documents(s3: Client, sdk: str) -> Non
 
 
 def test_redirects_and_error_documents_are_for_clients_that_read_html(s3: Client) -> None:
-    """To obstore, which sends no header of its own, a redirect would be an object `docs`. Index
-    documents are for all: programs that watch a site read its first page."""
+    """obstore sends no header of its own, and would take a redirect for an object `docs`. Every
+    client gets index documents, because monitoring tools read a site's home page."""
     html = {"accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
-    cache = {"x-amz-cf-id": "a"}  # of CloudFront, which leaves Accept out
+    cache = {"x-amz-cf-id": "a"}  # sent by CloudFront, which omits Accept
     for headers, missing, folder in (
         (html, b"oops.html", 302),
         (cache, b"oops.html", 302),

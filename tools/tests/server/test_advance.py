@@ -1,4 +1,4 @@
-"""RunningServer.advance(): time that passes for rules, locks and links."""
+"""RunningServer.advance(): time passes for lifecycle rules, retention and presigned URLs."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_objects_expire_by_their_own_age(server):
 
 
 def test_one_advance_applies_lifecycle_actions_that_follow_from_each_other(server):
-    """The object becomes an old version after 11 days at most, which lasts for 6 more."""
+    """The object becomes noncurrent after at most 11 days, and is deleted at most 6 days later."""
     s3 = server.client()
     s3.put_bucket_versioning(**PHOTOS, VersioningConfiguration={"Status": "Enabled"})
     set_rule(s3, Expiration={"Days": 10}, NoncurrentVersionExpiration={"NoncurrentDays": 5})

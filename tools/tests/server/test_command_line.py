@@ -150,7 +150,7 @@ def test_a_ZS3_PORT_set_by_a_kubernetes_service_is_ignored(
     ("replicas", "taken"), [(1, True), (3, True), (19, True), (2, False), (21, False), (0, False)]
 )
 def test_the_number_of_replicas_must_be_odd(replicas: int, taken: bool) -> None:
-    """A majority of an even number bears no more losses, and half of it could read alone."""
+    """An even number tolerates no more failures, and half of the replicas could read alone."""
     with contextlib.nullcontext() if taken else pytest.raises(SystemExit):
         args = zs3.parse_arguments(["--distributed", f"--replicas={replicas}"])
         assert args.replicas == replicas
@@ -185,12 +185,12 @@ def test_a_cluster_option_without_distributed_is_rejected(
 def test_check_accepts_cluster_variables_without_distributed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As that of a container in which --check is run."""
+    """--check runs in a node's container, with the node's environment."""
     monkeypatch.setenv("ZS3_CLUSTER_SECRET", "secret")
     assert zs3.parse_arguments(["--check"]).check
 
 
-ORIGINS = {  # of a page -> the entry of --cors-origin that names it, as people write it
+ORIGINS = {  # a web page's origin -> its --cors-origin entry, as people write it
     "https://app.example": "https://App.Example", "https://port.example": "https://port.example:443",
     "http://port.example": "http://port.example:80/", "http://a.example:8080": "HTTP://A.example:8080",
     "https://x.wild.example": "https://*.wild.example", "http://localhost:5173": "http://localhost:*",
@@ -215,7 +215,7 @@ def test_origins_are_matched_as_browsers_send_them(folder: Path, wildcard: bool)
             for answer in (asked, s3.get("k", origin=origin)):
                 allowed = answer.headers.get("access-control-allow-origin")
                 assert allowed == (origin if entry else "*" if wildcard else None), origin
-                # Cookies are for the pages that are named: a * alone is anyone's.
+                # Cookies are allowed only for named origins, because a bare * matches any origin.
                 credentials = answer.headers.get("access-control-allow-credentials")
                 assert credentials == ("true" if entry else None), origin
         s3.close()
@@ -247,7 +247,7 @@ def test_an_invalid_domain_is_rejected(wrong: str, capsys: pytest.CaptureFixture
 def test_an_acl_without_an_entry_is_rejected(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As one from a variable that is not set: the default keys are known to anyone."""
+    """An unset variable can cause this, and everybody knows the default credentials."""
     for argument in ([], ["--acl="]):
         if not argument:
             monkeypatch.setenv("ZS3_ACL", "")
@@ -268,7 +268,7 @@ def test_an_acl_without_an_entry_is_rejected(
 def test_default_credentials_work_only_with_local_host_names(
     folder: Path, host: str, served: bool
 ) -> None:
-    """A page could have any other, by DNS rebinding: then it is of the same origin."""
+    """With DNS rebinding, a web page could use any other name and have the same origin."""
     service = zs3.Service(
         zs3.FileStore(str(folder)),
         zs3.Settings({}, domain="mine.example", only_local=True),
@@ -280,7 +280,7 @@ def test_default_credentials_work_only_with_local_host_names(
 
 
 def test_with_default_credentials_cross_origin_posts_are_blocked(folder: Path) -> None:
-    """A browser sends them without asking the server: a presigned one could fill its disk."""
+    """A browser sends them without a preflight, so a presigned POST could fill the disk."""
     service = zs3.Service(zs3.FileStore(str(folder)), zs3.Settings({}, only_local=True))
     allowed = zs3.Settings({}, only_local=True, cors_origins=(ORIGIN,))
     for settings, method, origin, served in (
@@ -299,7 +299,7 @@ def test_with_default_credentials_cross_origin_posts_are_blocked(folder: Path) -
 def test_a_data_directory_of_the_other_mode_is_rejected(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """What one of them wrote would seem to be lost in the other."""
+    """Objects written in one mode would seem to be lost in the other."""
     standalone = ["--port=0", f"--data-dir={folder}"]
     (folder / "bucket").mkdir(parents=True)
     (folder / "a-loop").symlink_to("a-loop")
@@ -328,7 +328,7 @@ def test_an_unwritable_data_directory_stops_the_start(
     users = f"belongs to user {user}, and the server runs as user {user}\n"
     assert f"{folder}{part} {users}" in message
     read_only = types.SimpleNamespace(f_flag=os.ST_RDONLY)
-    monkeypatch.setattr(os, "statvfs", lambda path: read_only)  # then reading is what is wanted
+    monkeypatch.setattr(os, "statvfs", lambda path: read_only)  # reading is enough
     zs3.prepare_folder(zs3.parse_arguments([f"--data-dir={folder}"]))
     with pytest.raises(PermissionError):  # but a node writes even then
         zs3.prepare_folder(zs3.parse_arguments([f"--data-dir={folder}", "--distributed"]))
@@ -362,7 +362,7 @@ def test_after_an_incomplete_chown_the_error_names_what_the_old_user_still_owns(
 
 def test_distributed_mode_without_zs3_dist_names_the_missing_file(tmp_path: Path) -> None:
     shutil.copy(HERE / "zs3.py", tmp_path / "zs3.py")
-    # -S: no packages, of which this may be one.
+    # -S hides the installed packages, which may include zs3_dist.
     command = [sys.executable, "-S", str(tmp_path / "zs3.py"), "--distributed", "--port=0"]
     run = subprocess.run(
         command, cwd=tmp_path, capture_output=True, text=True, timeout=30, check=False
@@ -439,7 +439,7 @@ def test_a_non_ascii_access_key_works(folder: Path) -> None:
 
 @pytest.mark.parametrize("path", ["/_zs3/health", "/minio/health/cluster", "/_localstack/health"])
 def test_a_health_check_may_have_parameters(path: str, folder: Path) -> None:
-    """But a link to an object of this name is no health check."""
+    """But a presigned URL for an object of this name is not a health check."""
     service = zs3.Service(zs3.FileStore(str(folder)), zs3.Settings({}), ready=True)
     for query, healthy in (("verbose=true", True), ("_=1", True), ("X-Amz-Signature=0", False)):
         request = zs3.Request("GET", path, query, {"host": "localhost"}, service.settings)
@@ -460,7 +460,7 @@ def test_the_banner_shows_non_ascii_paths_unchanged(tmp_path: Path) -> None:
 def test_a_variable_can_be_read_from_a_file(
     name: str, text: str, beside: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As containers are given secrets."""
+    """Containers get their secrets this way."""
     (tmp_path / "secret").write_text(f"{text}\n")
     for other, value in beside.items():
         monkeypatch.setenv(other, value)
@@ -477,17 +477,17 @@ def test_a_variable_can_be_read_from_a_file(
     secret = beside.get("MINIO_ROOT_PASSWORD", "minioadmin")
     without = {access: zs3.Credential("admin", access, secret)}
     assert zs3.parse_arguments([]).credentials == without
-    monkeypatch.setenv(f"{name}_FILE", "a-secret")  # that of Docker is looked for in its folder
+    monkeypatch.setenv(f"{name}_FILE", "a-secret")  # a bare name refers to a Docker secret
     with pytest.raises(ValueError, match="its name in /run/secrets"):
         zs3.read_arguments([])
-    monkeypatch.setenv(name, "admin:a:b")  # what is given itself counts
+    monkeypatch.setenv(name, "admin:a:b")  # the variable itself takes precedence
     assert zs3.parse_arguments([]).credentials
 
 
 KEYS = "admin:ANN:first+secret/=\nreader:BOB:second:secret\n"
 ANN, BOB = KEYS.splitlines()
 CREDENTIALS = {"ANN": ("admin", "first+secret/="), "BOB": ("reader", "second:secret")}
-KEY_FILES: dict[str, str | bytes] = {  # as people and programs save KEYS
+KEY_FILES: dict[str, str | bytes] = {  # as people and tools save KEYS
     "as it is": KEYS,
     "in one line": f"{ANN},{BOB}",
     "UTF-8 with a mark": KEYS.encode("utf-8-sig"),
@@ -662,9 +662,7 @@ def test_check_exits_with_0_only_for_a_healthy_server(folder: Path) -> None:
         answer = run_zs3("--check", f"--port={server.port}")
         assert answer.returncode == 1 and "returned 503" in answer.stderr
         server.wait_for_line("GET /_zs3/health .* 503 ")
-    with socket.create_server(
-        ("127.0.0.1", 0)
-    ) as listener:  # something else is there, and says nothing of use
+    with socket.create_server(("127.0.0.1", 0)) as listener:  # another kind of server is listening
 
         def speak() -> None:
             with contextlib.suppress(OSError):
@@ -680,7 +678,7 @@ def test_check_exits_with_0_only_for_a_healthy_server(folder: Path) -> None:
 
 
 def test_the_compose_health_check_passes_only_while_the_server_runs(folder: Path) -> None:
-    """Rare once the server is up, and without a compilation each time."""
+    """It runs rarely once the server is up, and does not compile zs3.py each time."""
     compose = (HERE / "README.md").read_text()
     assert re.search(r"interval: (\d+)s", compose)[1] == "60"
     words = re.search(r"test: \[CMD, python, (.*)\]", compose)[1].split(", ")
@@ -696,7 +694,7 @@ def test_the_compose_health_check_passes_only_while_the_server_runs(folder: Path
 
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="no IPv6 here")
 def test_check_finds_a_server_on_all_ipv6_addresses(folder: Path) -> None:
-    with Server(ACL, "--host=::", data=folder) as server:  # which is asked at 127.0.0.1
+    with Server(ACL, "--host=::", data=folder) as server:  # --check connects to 127.0.0.1
         assert reachable("::1", server.port)
         assert run_zs3("--check", "--host=::", f"--port={server.port}").returncode == 0
 
@@ -727,7 +725,7 @@ def test_if_the_ipv6_port_is_in_use_the_server_warns_and_serves_ipv4(folder: Pat
 
 
 def test_python_3_9_gets_a_message() -> None:
-    """Before anything that it lacks, and in a file that it can parse."""
+    """Python 3.9 must be able to parse the file, and reach the check before any newer feature."""
     source = (HERE / "zs3.py").read_text()
     ast.parse(source, feature_version=(3, 9))
     change = "sys.version_info = (3, 9, 18, 'final', 0)"
@@ -740,7 +738,7 @@ def test_python_3_9_gets_a_message() -> None:
 def test_MINIO_DEFAULT_BUCKETS_sets_buckets_and_public_access(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As in Bitnami's images: with commas, semicolons or blanks, and a policy."""
+    """As in Bitnami's images: separated by commas, semicolons or spaces, and with a policy."""
     monkeypatch.setenv("MINIO_DEFAULT_BUCKETS", "photos:download,uploads; logs:none web:public")
     args = zs3.parse_arguments([])
     assert args.bucket == ["photos", "uploads", "logs", "web"]
@@ -775,7 +773,7 @@ def test_the_directory_of_another_server_is_rejected(
 
 
 def test_a_minio_directory_that_already_has_zs3_objects_is_served(folder: Path) -> None:
-    """Release 1 started there. To refuse the folder now would take its objects away."""
+    """Release 1 could start there. Rejecting the directory now would hide its objects."""
     (folder / ".minio.sys").mkdir(parents=True)
     (folder / ".tmp").mkdir()
     with Server(ACL, data=folder) as server:
@@ -818,7 +816,7 @@ def test_variables_of_other_servers_get_a_hint(folder: Path) -> None:
 
 
 def test_the_banner_warns_if_MINIO_ROOT_USER_has_no_access(folder: Path) -> None:
-    """--acl has all keys. So does ZS3_ACL, and it may name the same user."""
+    """--acl lists all users. So does ZS3_ACL, and it may name the same user."""
     root = {"MINIO_ROOT_USER": "app", "MINIO_ROOT_PASSWORD": "password"}
     for keys, is_missing in (("writer:web:secret", True), ("admin:app:password", False)):
         with Server(f"--acl={keys}", data=folder, environment=root) as server:
@@ -859,7 +857,7 @@ def test_acl_entries_without_a_comma_between_them_are_rejected(
 def test_the_message_about_a_bad_bucket_name_has_the_allowed_characters(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Also of folders, which would otherwise be missing without a word."""
+    """The server also names such directories, which would otherwise be silently missing."""
     rule = "3 to 63 lowercase letters, digits, hyphens or periods"
     for flag in ("--bucket=My_Photos", "--public-read=My_Photos"):
         with pytest.raises(SystemExit):
@@ -1020,7 +1018,7 @@ def test_zs3_py_runs_without_any_other_file(tmp_path: Path) -> None:
         s3.close()
 
 
-# How the server is started: what of, with which flags, where zs3.py is, and a link to it.
+# How the server is started: the script or module, the flags, where zs3.py is, and a symlink to it.
 STARTS = {
     "no ending": ("zs3", [], "zs3", ""),
     "a link": ("bin/s3d", [], "lib/zs3.py", "bin/s3d"),
@@ -1045,7 +1043,7 @@ def test_the_server_starts_under_any_name_through_a_symlink_and_with_dash_m(
         s3 = server.client("bucket")
         s3.put("k", b"x").ok()
         s3.close()
-    # zs3_dist comes from the folder of the file, and the module that it imports is this one.
+    # zs3_dist is loaded from beside the file, and its `import zs3` gets the running module.
     beside = (tmp_path / place).parent / "zs3_dist.py"
     beside.write_text("import zs3\nraise ImportError(zs3.__file__)")
     command = [sys.executable, *flags, str(script), "--distributed", "--port=0"]
@@ -1078,8 +1076,8 @@ def test_modules_in_the_working_directory_are_not_imported(tmp_path: Path) -> No
 
 
 def test_zs3_imports_nothing_outside_the_standard_library() -> None:
-    """But for what it can do without: imports inside `try` or for type checkers, and zs3_dist where
-    the store is opened."""
+    """Optional imports are exempt: those inside `try` or for type checkers, and zs3_dist where the
+    store is opened."""
     tree = ast.parse((HERE / "zs3.py").read_text())
     optional = {
         id(inner) for node in ast.walk(tree)

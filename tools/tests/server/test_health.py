@@ -95,5 +95,5 @@ def test_standard_headers_have_their_usual_case(s3):
 
 
 def test_a_standalone_server_cannot_be_stopped_without_an_interruption(s3):
-    """MinIO answers the same for a single server."""
+    """MinIO returns the same for a single server."""
     assert s3.unsigned("GET", "/minio/health/cluster?maintenance=true").status == 412

@@ -1,4 +1,4 @@
-"""HTTP: framing, limits, time-outs, many connections, workers, stopping."""
+"""HTTP: framing, limits, timeouts, many connections, workers, stopping."""
 
 from __future__ import annotations
 
@@ -352,7 +352,7 @@ def patterns(module: types.ModuleType) -> Iterator[re.Pattern[Any]]:
 
 @pytest.mark.slow
 def test_no_regular_expression_is_slow_on_hostile_input() -> None:
-    """One that tries every division of a run among its pieces would stop the whole process."""
+    """A pattern with catastrophic backtracking would stall the whole process."""
     for module in (zs3, zs3_dist):
         for pattern in patterns(module):
             text = pattern.pattern if isinstance(pattern.pattern, str) else pattern.pattern.decode()
@@ -408,7 +408,7 @@ def test_an_absolute_target_overrides_the_host_header(
     with disk.connect() as connection:
         connection.send(f"GET {target} HTTP/1.1\r\nhost: a\r\n\r\n".encode())
         assert connection.answer().status == status
-        if target.startswith("http://"):  # HTTP/1.1 wants the header all the same
+        if target.startswith("http://"):  # HTTP/1.1 still requires the header
             connection.send(f"GET {target} HTTP/1.1\r\n\r\n".encode())
             assert connection.answer().error == "InvalidRequest"
 
@@ -425,7 +425,7 @@ def test_an_invalid_absolute_target_is_rejected(disk: Client, target: str) -> No
 
 
 def test_a_rejected_upload_lets_the_client_read_the_response(disk: Client) -> None:
-    """The server goes on reading for a while, so that no reset overtakes its answer."""
+    """The server keeps reading for a while, so that a TCP reset cannot overtake its response."""
     wrong = Client(disk.ports, disk.bucket, (*ADMIN[:2], "wrong"))
     body = bytes(1 << 20)
     for _ in range(3):
@@ -514,8 +514,8 @@ def test_a_connection_over_the_limit_is_SlowDown(folder: Path) -> None:
 
 
 def test_socket_timeouts_work_on_32_bit_systems_with_64_bit_time(folder: Path) -> None:
-    """Their time-outs of sockets are options 66 and 67, which take two numbers of 64 bits, where
-    the C language's long has 32."""
+    """There, socket timeouts are options 66 and 67, which take two 64-bit numbers although a C long
+    has 32 bits."""
     run = CHANGED.format("""
 import socket, struct
 pack = struct.pack
@@ -654,7 +654,7 @@ os.open = lambda path, *flags, **more: (
 
 @pytest.mark.parametrize("kind", ["a pipe", "a socket", "a terminal", "a pipe on macOS"])
 def test_an_unread_log_blocks_neither_requests_nor_sigterm(folder: Path, kind: str) -> None:
-    """As that of a test fixture with stderr=PIPE. What was dropped is counted."""
+    """This happens with a test fixture that uses stderr=PIPE. Dropped lines are counted."""
     port = reserve_port()
     if kind == "a socket":
         reader, writer = (end.detach() for end in socket.socketpair())
@@ -701,7 +701,7 @@ def test_each_concurrent_request_is_logged_once_without_a_further_request(folder
 
 
 def test_a_log_whose_reader_has_exited_stops_no_request(folder: Path) -> None:
-    """As that of `zs3 2>&1 | head`."""
+    """This happens with `zs3 2>&1 | head`."""
     port = reserve_port()
     arguments = (ACL, "--bucket=bucket", f"--port={port}", f"--data-dir={folder}")
     command = [sys.executable, str(HERE / "zs3.py"), *arguments]
@@ -751,7 +751,7 @@ def slow_write(s3: Client, how: str, version: str = "HTTP/1.1", **headers: str) 
 def test_a_slow_write_returns_200_and_whitespace_until_the_result_is_ready(
     folder: Path, how: str
 ) -> None:
-    """Which may be an error. (S3 API reference, CompleteMultipartUpload and CopyObject)"""
+    """The result may be an error. (S3 API reference, CompleteMultipartUpload and CopyObject)"""
     etag = multipart_etag([b"new"]) if how == "complete" else f'"{md5_hex(b"new")}"'
     with Server(ACL, "--bucket=bucket", data=folder, prelude=SLOW_WRITES) as server:
         s3 = server.client("bucket")
@@ -768,14 +768,14 @@ def test_a_slow_write_returns_200_and_whitespace_until_the_result_is_ready(
                 assert re.match(rb"<\?xml [^>]+>\n {2,9}<", answer.body)
                 assert answer.text("Code") == code
                 assert answer.text("ETag") == (None if code else etag)
-            connection.send(signed_get(s3, "k"))  # the connection is in step
+            connection.send(signed_get(s3, "k"))  # the connection is still usable
             assert connection.answer().ok().body == b"new"
         s3.close()
 
 
 @pytest.mark.parametrize("how", ["complete", "copy"])
 def test_a_slow_write_over_http_1_0_responds_only_when_it_is_done(folder: Path, how: str) -> None:
-    """It has no chunks."""
+    """HTTP/1.0 has no chunked encoding."""
     with Server(ACL, "--bucket=bucket", data=folder, prelude=SLOW_WRITES) as server:
         s3 = server.client("bucket")
         for condition, status in (({}, 200), ({"if-none-match": "*"}, 412)):
@@ -803,7 +803,7 @@ def test_a_slow_write_is_done_although_its_client_disconnects(folder: Path, how:
 
 
 def test_a_file_dated_in_the_future_reports_the_same_date_each_time(disk: Client) -> None:
-    """As from a camera whose clock is ahead. Programs that compare dates would see changes."""
+    """A camera's clock may be ahead. Clients that compare dates would otherwise see changes."""
     disk.put("k", b"x").ok()
     later = int(time.time()) + 86400
     os.utime(disk.folder / "k", (later, later))
@@ -821,7 +821,7 @@ def test_a_file_dated_in_the_future_reports_the_same_date_each_time(disk: Client
 
 
 def test_the_server_goes_on_after_a_thread_could_not_start(folder: Path) -> None:
-    """New connections may fail meanwhile. Open ones and later ones are answered."""
+    """New connections may fail meanwhile. Open connections and later connections are served."""
     change = """
 import os, threading
 start = threading.Thread.start
@@ -847,7 +847,7 @@ threading.Thread.start = start_or_fail
         s3.put("k", b"x").ok()
         s3.close()
         server.stop()
-        server.lines.clear()  # each refusal may be logged with a traceback
+        server.lines.clear()  # each failure may be logged with a traceback
 
 
 def test_a_closing_connection_sends_its_whole_response_despite_unread_requests(
@@ -864,7 +864,7 @@ def test_a_closing_connection_sends_its_whole_response_despite_unread_requests(
 
 
 def test_tls_is_rejected_at_once(disk: Client) -> None:
-    """Its first bytes hold no line end, for which a request's head is waited for."""
+    """A TLS handshake has no line ending, which the server would otherwise wait for."""
     with disk.connect() as connection:
         connection.send(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")
         answer = connection.answer()
@@ -872,7 +872,7 @@ def test_tls_is_rejected_at_once(disk: Client) -> None:
 
 
 def test_a_library_panic_closes_only_its_own_connection(folder: Path) -> None:
-    """It is no Exception."""
+    """A panic is not a subclass of Exception."""
     change = """
 class Panic(BaseException):
     pass
@@ -1010,7 +1010,7 @@ def test_a_request_head_that_trickles_in_times_out(folder: Path, drop: bytes) ->
 FEW_FILES = "import resource\nresource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))\n"
 
 
-SILENT_SECONDS = 1.5  # a connection that was silent for so long may be closed for another
+SILENT_SECONDS = 1.5  # a connection that was idle for this long may be closed for another
 
 
 def test_idle_connections_leave_file_descriptors_for_requests(folder: Path) -> None:
@@ -1031,8 +1031,8 @@ def test_idle_connections_leave_file_descriptors_for_requests(folder: Path) -> N
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere no process can limit another")
 def test_at_the_open_file_limit_an_idle_connection_is_closed(folder: Path) -> None:
-    """As when others have the files: half of them are for connections. Nor does a connection that
-    cannot be accepted keep the server from stopping."""
+    """Connections may use half of the descriptors, but something else may have taken them. A
+    connection that cannot be accepted must not keep the server from stopping either."""
     run = CHANGED.format("zs3.SHUTDOWN_SECONDS = 1.0")
     with Server(ACL, data=folder, prelude=run) as server, contextlib.ExitStack() as held:
 
@@ -1174,7 +1174,7 @@ def test_two_servers_can_share_a_data_directory(folder: Path) -> None:
     with Server(ACL, "--bucket=bucket", data=folder) as one, Server(ACL, data=folder) as two:
         both = Client([one.port, two.port], "bucket")
         check_sharing(both)
-        # What is being written is not swept away by a server that starts.
+        # A server that starts does not delete another server's upload in progress.
         connection = Connection(one.port)
         both.host = f"127.0.0.1:{one.port}"
         connection.send(signed_put(both, "slow", 10) + b"01234")
@@ -1199,7 +1199,7 @@ def test_workers_share_one_socket(folder: Path) -> None:
 
 
 def signal_while_uploading(server: Server, s3: Client, number: int) -> None:
-    """Nothing is accepted any more, what is under way is finished, and then the server ends."""
+    """The server accepts no new connection, finishes the requests in progress, and then exits."""
     with s3.connect() as connection:
         connection.send(signed_put(s3, "slow", 10, expect="100-continue"))
         assert connection.file.readline() == b"HTTP/1.1 100 Continue\r\n"
@@ -1265,8 +1265,7 @@ def test_workers_exit_with_their_parent(folder: Path) -> None:
 
 
 def check_sharing(s3: Client) -> None:
-    """Several processes over one folder: each sees what the others did, and decisions are made
-    once."""
+    """Processes share a directory: each sees the others' changes, and decisions are made once."""
     for number in range(20):
         s3.put(str(number), b"%d" % number).ok()
         assert s3.get(str(number)).ok().body == b"%d" % number
@@ -1304,7 +1303,7 @@ def test_a_signal_finishes_the_requests_under_way_and_exits_0(folder: Path, numb
 def test_a_partial_request_head_does_not_keep_a_server_from_stopping(
     folder: Path, more: bytes
 ) -> None:
-    """A client may send a line end behind a request (RFC 9112, 2.2), or be stuck."""
+    """A client may send a line ending after a request (RFC 9112, 2.2), or be stuck."""
     with Server(ACL, "--bucket=bucket", data=folder) as server:
         s3 = server.client("bucket")
         with s3.connect() as connection:

@@ -1,4 +1,4 @@
-"""What is different on macOS, on Linux: functions of `os` that behave as they do there."""
+"""Behavior on macOS, tested on Linux with `os` functions that imitate it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_a_DS_Store_file_is_not_an_object_and_does_not_block_bucket_deletion(fol
 
 
 def test_with_fsync_the_cache_of_the_disk_is_flushed(folder: Path, tmp_path: Path) -> None:
-    """Unless it is that of a network file system, which does not know this call."""
+    """A network file system may not support this call, which must not be an error."""
     log = tmp_path / "flushed"
     change = f"""
 def flush(file, command):
@@ -43,6 +43,6 @@ fcntl.fcntl = flush
         s3 = server.client("photos")
         log.unlink()
         s3.put("cat", b"meow").ok()
-        flushed = log.read_text()  # also of files that note the time
+        flushed = log.read_text()  # includes the files that record the time
         assert f"{folder}/.tmp/" in flushed and f"{folder}/photos\n" in flushed
         s3.close()

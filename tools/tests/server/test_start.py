@@ -28,7 +28,8 @@ boto3 = pytest.importorskip("boto3", reason="boto3, which start() returns a clie
 
 
 def resources(folder: Path) -> tuple[set[threading.Thread], list[str], list[str], list[object]]:
-    """Threads, open files and sockets, files in a folder, and signal handlers of this process."""
+    """Threads, open files and sockets, files in a directory, and signal handlers of this
+    process."""
     gc.collect()
     names = os.listdir("/proc/self/fd")
     paths = [path for name in names if os.path.exists(path := f"/proc/self/fd/{name}")]
@@ -122,7 +123,7 @@ def test_the_client_has_an_admins_credentials():
 
 
 def test_the_environment_overrides_existing_variables_for_s3_only(monkeypatch):
-    """Against that of a shell with temporary keys, and with other endpoints."""
+    """The existing variables come from a shell with temporary credentials and other endpoints."""
     with zs3.start() as other, zs3.start(bucket="photos") as server:
         before = {
             "AWS_ENDPOINT_URL": other.url,
@@ -183,7 +184,7 @@ def test_other_services_get_an_error_that_their_clients_show(service, operation)
 
 
 def test_a_conditional_complete_fails_if_another_write_came_in_between(tmp_path):
-    """Against a write of the same content, which the ETag does not show."""
+    """The other write may have the same content, so the ETag does not reveal it."""
     with zs3.start(bucket="photos") as server:
         s3, place = server.client(), {"Bucket": "photos", "Key": "cat.jpg"}
 
@@ -219,7 +220,7 @@ def test_copying_an_object_over_the_size_limit_is_InvalidRequest(monkeypatch):
 
 
 def test_encryption_and_transition_configurations_are_stored_without_effect():
-    """Those of the things that cloud_headers accepts for objects."""
+    """They correspond to the headers that cloud_headers accepts for objects."""
     encryption = {
         "Rules": [
             {
@@ -265,7 +266,7 @@ def test_encryption_and_transition_configurations_are_stored_without_effect():
 
 
 def test_unsupported_bucket_configurations_accept_only_their_default_value():
-    """Programs do so to remove notifications and logs."""
+    """Applications send the default to turn off notifications and logging."""
     with zs3.start(bucket="photos") as server:
         s3, place = server.client(), {"Bucket": "photos"}
         s3.put_bucket_notification_configuration(**place, NotificationConfiguration={})
@@ -284,7 +285,7 @@ def test_unsupported_bucket_configurations_accept_only_their_default_value():
 
 
 def test_boto3_copies_a_large_object_with_its_annotations():
-    """It lists them after the copy. There are none."""
+    """boto3 lists the annotations after the copy. There are none."""
     with zs3.start(bucket="photos") as server:
         s3 = server.client()
         s3.put_object(Bucket="photos", Key="a", Body=bytes(9_000_000))
@@ -295,7 +296,7 @@ def test_boto3_copies_a_large_object_with_its_annotations():
 
 
 def test_each_sub_resource_of_the_sdk_is_known():
-    """Otherwise, a request for an operation that is missing here would be the plain one."""
+    """Otherwise, a request for an unsupported operation would run the plain operation."""
     model = boto3.client("s3", region_name="us-east-1").meta.service_model
     for name in model.operation_names:
         query = model.operation_model(name).http["requestUri"].partition("?")[2]
@@ -315,7 +316,7 @@ def test_clients_bypass_a_configured_http_proxy(monkeypatch):
 
 
 def test_own_process_serves_a_library_that_holds_the_gil_while_it_waits(tmp_path):
-    """PyDLL keeps the lock during a call, and a long interval between two calls, too."""
+    """PyDLL holds the GIL during a call, and a long switch interval holds it between calls."""
     text = """if True:
         import ctypes, socket, sys, zs3
         with zs3.start(bucket="photos", public_read="photos", own_process=True) as server:
@@ -371,7 +372,7 @@ def test_a_server_in_its_own_process_exits_when_its_parent_is_killed(tmp_path):
 
 
 def test_a_process_that_is_forked_during_start_does_not_keep_the_server(tmp_path):
-    """It has the other end of the standard input of the server."""
+    """The forked process inherits the other end of the server's standard input."""
     began, forks = threading.Event(), []
 
     def fork():
@@ -481,7 +482,7 @@ def test_a_forked_process_does_not_keep_a_nodes_directory_locked(tmp_path):
 
 
 def test_uploads_from_atexit_handlers_are_stored(tmp_path):
-    """Python starts no thread for it any more: 3.12 none at all, others none in a pool."""
+    """At exit, Python 3.12 starts no threads at all, and other versions start none in a pool."""
     text = """if True:
         import atexit, zs3
         server = zs3.start(bucket="logs", min_part_size=1)

@@ -48,7 +48,7 @@ def copy_part(s3, source, **headers):
 def test_a_file_with_the_wrong_size_is_an_error_until_it_is_touched(s3, size, headers):
     etag = s3.put("k", b"12345", **headers).ok().etag
     resize(s3.folder / "k", size)
-    s3.on_key("PUT", "k", "tagging", TAGS).ok()  # must not replace the record
+    s3.on_key("PUT", "k", "tagging", TAGS).ok()  # must not replace the metadata
     response = s3.get("k")
     assert (response.status, response.error) == (500, "ObjectCorrupted")
     assert f"{size} bytes instead of 5" in response.text("Message")

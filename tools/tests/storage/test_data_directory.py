@@ -1,5 +1,5 @@
-"""The data folder: objects of release 1, buckets on other disks, groups, killed servers. Uploads:
-complete, abort and list."""
+"""The data directory: objects of release 1, buckets on other disks, groups and crashed servers.
+Also completing, aborting and listing multipart uploads."""
 
 from __future__ import annotations
 
@@ -27,8 +27,9 @@ from support.stores import stored
 
 # --- Release 1 ---
 
-# Data folders that release 1 wrote, with and without extended attributes: {"files": {path: [text,
-# mtime in ns, attribute]}, "created": dates of the buckets, "objects": {key: ObjectInfo.record()}}.
+# Data directories that release 1 wrote, with and without extended attributes: {"files": {path:
+# [text, mtime in ns, attribute]}, "created": dates of the buckets, "objects": {key:
+# ObjectInfo.record()}}.
 
 RELEASE_1 = json.loads((Path(__file__).parent / "release_1.json").read_text(encoding="utf-8"))
 UNFINISHED = "18f2633d703315ec8fa03e237f96d93e"
@@ -43,7 +44,7 @@ def no_attributes(*_: object) -> None:
 def release_1(
     request: pytest.FixtureRequest, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[tuple[Path, Any]]:
-    """A data folder of release 1, and its entry in RELEASE_1."""
+    """A data directory of release 1, and its entry in RELEASE_1."""
     found = RELEASE_1[request.param]
     for name, (text, mtime, attribute) in found["files"].items():
         path = folder / name
@@ -75,7 +76,7 @@ def test_objects_of_release_1_are_unchanged(release_1: tuple[Path, Any]) -> None
 
 
 def test_an_upload_that_began_in_release_1_can_be_completed(release_1: tuple[Path, Any]) -> None:
-    """It is old by the clock, but the folder has no note of the time that would confirm it."""
+    """The clock says that it is old, but the directory has no recorded time to confirm that."""
     with Server(ACL, data=release_1[0]) as server:
         s3 = server.client("bucket")
         listed = s3.on_key("GET", "unfinished", {"uploadId": UNFINISHED}).ok()
@@ -103,13 +104,13 @@ def test_objects_of_release_1_are_replaced_and_deleted_with_their_sidecar_files(
     assert all("empty" in path.parts or ".uploads" in path.parts for path in left)
 
 
-# --- Records in side files ---
+# --- Metadata in sidecar files ---
 
 
 def test_a_put_that_fails_at_the_rename_leaves_the_previous_object(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without extended attributes, the side file is renamed before the object."""
+    """Without extended attributes, the sidecar file is renamed before the object."""
     monkeypatch.setattr(os, "setxattr", no_attributes)
     store, rename = zs3.FileStore(str(folder)), os.rename
     store.create_bucket("bucket")
@@ -189,7 +190,7 @@ def test_a_new_bucket_does_not_inherit_the_configuration_of_a_deleted_bucket(fol
 
 @pytest.fixture
 def other_disk(folder: Path) -> Iterator[Path]:
-    """A folder on another file system than the data folder."""
+    """A directory on another file system than the data directory."""
     with contextlib.ExitStack() as stack:
         if os.access("/dev/shm", os.W_OK):
             found = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm")))
@@ -287,7 +288,7 @@ def test_an_object_inherits_the_group_of_a_setgid_directory(disk: Client) -> Non
     assert (disk.folder / "plain").stat().st_gid == disk.folder.stat().st_gid
 
 
-# --- Killed servers ---
+# --- Crashed servers ---
 
 
 def half_written(folder: Path) -> int:
@@ -396,7 +397,7 @@ def test_on_a_read_only_file_system_reads_succeed_and_writes_are_AccessDenied(fo
 
 
 def test_aborting_an_upload_again_or_after_complete_succeeds(disk: Client) -> None:
-    """S3 responds with 204 for a day. Programs abort in a `finally` block."""
+    """S3 responds with 204 for a day. Applications abort in a `finally` block."""
     for ended_by in ("complete", "abort"):
         number = disk.create_upload("k")
         part = disk.put_part("k", number, 1, b"x").ok()

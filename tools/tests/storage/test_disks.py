@@ -1,5 +1,5 @@
-"""Full disks, data folders that are removed, servers killed at any system call, and file systems
-whose calls fail."""
+"""Full disks, data directories that are removed, servers killed at any system call, and file
+systems whose calls fail."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from support.versions import id_of, set_versioning
 
 
 def small_disk(data: Path, kind: str, options: str, change: str = "") -> Server:
-    """A server whose data folder is a tmpfs with these mount options, or another file system with
-    this size in bytes."""
+    """A server whose data directory is a tmpfs with these mount options, or another file system
+    with this size in bytes."""
     data.mkdir(parents=True)
     mount = ["-t", "tmpfs", "-o", options, "tmpfs"]
     if kind != "tmpfs":
@@ -36,7 +36,7 @@ def small_disk(data: Path, kind: str, options: str, change: str = "") -> Server:
     return Server(ACL, "--bucket=bucket", f"--min-part-size={MIN_PART}", data=data, prelude=prelude)
 
 
-# Both ways to copy take so long that the server sends the status and blanks before the end.
+# Both ways to copy take so long that the server sends the status and keep-alive bytes first.
 SLOW = """
 import time
 zs3.BLANK_SECONDS = 0.1
@@ -55,7 +55,7 @@ zs3.append, zs3.FileContent.chunks = slow_append, slow_chunks
 def test_a_slow_copy_to_a_full_disk_has_the_status_507(
     folder: Path, kind: str, size: object
 ) -> None:
-    """It is not an error after a status 200. ext3 has no fallocate()."""
+    """The error must not follow a status 200. ext3 has no fallocate()."""
     with small_disk(folder, kind, str(size), SLOW) as server:
         s3 = server.client("bucket")
         s3.multipart("parts", [bytes(4 << 20)] * 2).ok()
@@ -101,7 +101,7 @@ def test_objects_can_be_deleted_from_a_disk_without_free_inodes(folder: Path) ->
 
 
 def test_large_metadata_survives_a_move_to_a_disk_with_small_attributes(folder: Path) -> None:
-    """On tmpfs, an attribute has up to 64 KB, on ext4 4 KB. Saved versions are on that of .meta."""
+    """An attribute holds 64 KB on tmpfs, 4 KB on ext4. Noncurrent versions are on .meta's disk."""
     if not os.access("/dev/shm", os.W_OK):
         pytest.skip("no second file system here")
     with tempfile.TemporaryDirectory(dir="/dev/shm") as other:
@@ -122,7 +122,7 @@ def test_large_metadata_survives_a_move_to_a_disk_with_small_attributes(folder: 
 def test_a_bucket_restored_from_a_backup_works_without_a_restart(
     folder: Path, removed: str
 ) -> None:
-    """The backup has the folder of the bucket only."""
+    """The backup has the directory of the bucket only."""
     with Server(ACL, "--bucket=bucket", f"--min-part-size={MIN_PART}", data=folder) as server:
         s3 = server.client("bucket")
         s3.put("k", b"x").ok()
@@ -260,7 +260,7 @@ kill_at_each_call(prepare, work, clean)
 @pytest.mark.slow
 @pytest.mark.parametrize("disk", ["", "/dev/shm"])
 def test_after_a_crash_at_any_system_call_a_bucket_can_be_deleted(folder: Path, disk: str) -> None:
-    """With `disk`, the bucket is a link to another file system."""
+    """With `disk`, the bucket is a symlink to another file system."""
     if disk and not os.access(disk, os.W_OK):
         pytest.skip("no second file system here")
     with tempfile.TemporaryDirectory(dir=disk or folder.parent) as other:

@@ -1,4 +1,4 @@
-"""Keys and dates on disks that change, mix up or refuse some."""
+"""Keys and dates on disks that alter, confuse or reject some names and dates."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from support.client import Client, race
 from support.samples import is_possible
 from support.servers import ACL, CHANGED, HERE, Server
 
-# "this" is the real disk: that of the folder for temporary files, or of --basetemp.
+# "this" is the real disk, which holds the temporary directory or --basetemp.
 DISKS = ["this", *(["APFS", "HFS", "FAT", "SHARED"] if sys.platform == "linux" else [])]
 SIMULATED = "import sys; sys.path.append({!r}); import disks; disks.simulate(disks.{})"
 KEYS = [
@@ -93,7 +93,7 @@ def s3(folder: Path, request: pytest.FixtureRequest) -> Iterator[Client]:
 def test_keys_that_a_disk_could_confuse_are_separate_objects(
     s3: Client, has_versions: bool
 ) -> None:
-    """Also for a server on another system that gets the folder."""
+    """Also for a server on another system that gets the directory."""
     if has_versions:
         s3.on_bucket("PUT", "versioning", VERSIONED).ok()
     for key in KEYS:
@@ -148,7 +148,7 @@ def test_a_file_whose_name_is_not_UTF_8_can_be_replaced(s3: Client) -> None:
 
 
 def test_versions_with_the_same_content_and_date_can_be_deleted(s3: Client) -> None:
-    """The one before the latest gets another date with the name of the object."""
+    """The second-newest version gets a different date when it takes the object's file name."""
     s3.on_bucket("PUT", "versioning", VERSIONED).ok()
     ids = [s3.put("cat", b"meow").ok().headers["x-amz-version-id"] for _ in range(5)]
     for at in (-2, -1, -1, -1):
@@ -157,7 +157,7 @@ def test_versions_with_the_same_content_and_date_can_be_deleted(s3: Client) -> N
 
 
 def test_versions_stay_in_order_after_an_object_with_a_later_date(s3: Client) -> None:
-    """On FAT, a second one of the same size gets one, and the disk rounds all dates."""
+    """On FAT, a second object of the same size gets a later date, and the disk rounds all dates."""
     suspended = VERSIONED.replace(b"Enabled", b"Suspended")
     for _ in range(2):
         s3.put("cat", b"meow").ok()
@@ -194,7 +194,7 @@ def test_file_names_of_earlier_releases_stay_in_use(s3: Client) -> None:
 
 
 def test_with_32_bit_time_a_date_after_2038_affects_only_its_own_file(folder: Path) -> None:
-    """Rules can also have such dates."""
+    """Lifecycle rules can also have such dates."""
     change = """
 import errno, time
 

@@ -1,4 +1,4 @@
-"""Servers that share a folder of a network file system: what they find out, and leave alone."""
+"""Servers that share a directory on a network file system: what they detect and leave alone."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ UNCACHED = "acregmin=0,acregmax=0,acdirmin=0,acdirmax=0,"
 GLUSTER = "fd = 9\nentry_timeout = {0}.000000\nattribute_timeout = {0}.000000\ninit_recvd = 1\n"
 JUICE = '"AttrTimeout": 0,\n "DirEntryTimeout": {},\n "NegEntryTimeout": 0,\n "EntryTimeout": 0,'
 ON_NFS = f"zs3.find_mount = lambda folder: ('nfs4', '/mnt', {NFS.format(4.2, UNCACHED, 'none')!r})"
-# A machine whose locks hold on itself, but do not reach the others.
+# A machine whose file locks work locally, but are invisible to other machines.
 OWN_LOCKS = """
 import fcntl
 flock = fcntl.flock
@@ -111,7 +111,8 @@ def test_on_a_network_file_system_leftovers_are_deleted_by_their_age(folder, mon
 
 @linux
 def test_servers_warn_if_they_cannot_see_each_others_file_locks(folder):
-    """Those of the first two do, and the lock of a server that was killed is no sign of it."""
+    """The first two servers see each other's locks, and a crashed server's lock causes no
+    warning."""
     right = CHANGED.format(f"{ON_NFS}\nzs3.MEET_SECONDS = 0.05")
     with Server(ACL, data=folder, prelude=right) as first:
         with Server(ACL, data=folder, prelude=right) as second:
@@ -225,7 +226,7 @@ def test_a_directory_that_another_machine_removes_during_a_listing_is_empty(tmp_
 
 
 def test_a_clock_that_is_ahead_hides_no_object_from_a_listing(folder, monkeypatch):
-    """JuiceFS does not change the date of a folder twice within 100 ms."""
+    """JuiceFS does not change the date of a directory twice within 100 ms."""
     store, now, stat = zs3.FileStore(str(folder)), time.time(), os.stat
     store.create_bucket("bucket")
     bucket, status = f"{folder}/bucket/", os.stat(folder / "bucket")

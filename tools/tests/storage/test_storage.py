@@ -42,7 +42,7 @@ def test_a_removed_data_directory_is_created_again_by_create_bucket(folder: Path
     with Server(ACL, "--bucket=bucket", data=folder) as server:
         s3 = server.client("bucket")
         s3.put("k", b"x").ok()
-        folder.rename(folder.parent / "removed")  # the server would create folders during rmtree()
+        folder.rename(folder.parent / "removed")  # the server could write during rmtree()
         shutil.rmtree(folder.parent / "removed")
         assert s3.put("k", b"x").error == s3.get("k").error == "NoSuchBucket"
         assert s3.service().ok().texts("Buckets/Bucket/Name") == []
@@ -144,7 +144,7 @@ def test_a_file_that_another_program_creates_is_an_object_at_once(disk: Client) 
 
 
 def test_files_whose_names_are_not_utf_8_are_objects(disk: Client) -> None:
-    """Their names are not UTF-8. In keys, such a byte is \u201bXX, as rclone writes it."""
+    """In keys, an invalid byte is \u201bXX, as rclone writes it."""
     folder, names = (
         os.fsencode(disk.folder),
         {
@@ -166,7 +166,7 @@ def test_files_whose_names_are_not_utf_8_are_objects(disk: Client) -> None:
         disk.put(key, b"new").ok()
         with open(folder + b"/" + name, "rb") as file:
             assert file.read() == b"new"
-    disk.put("f\u201bFCr Oma/new", b"x").ok()  # in the same folder
+    disk.put("f\u201bFCr Oma/new", b"x").ok()  # in the same directory
     disk.put("new\u201bFC", b"x").ok()  # literal, as from rclone
     assert os.path.isfile(folder + b"/f\xfcr Oma/new") and (disk.folder / "new\u201bFC").is_file()
     for key in list(disk.keys()):
@@ -175,7 +175,7 @@ def test_files_whose_names_are_not_utf_8_are_objects(disk: Client) -> None:
 
 
 def test_the_log_names_files_that_cannot_be_objects(folder: Path) -> None:
-    """Otherwise, a backup through S3 would lose them without a word."""
+    """Otherwise, a backup through S3 would silently lose them."""
     with Server(ACL, "--bucket=photos", data=folder) as server:
         s3 = server.client("photos")
         (folder / "loose").write_bytes(b"x")
@@ -288,7 +288,7 @@ def test_a_file_below_keys_whose_name_encodes_no_key_is_not_listed(disk: Client)
 
 
 def test_an_upload_without_its_metadata_is_not_listed_and_can_be_aborted(disk: Client) -> None:
-    """A copy of the data folder may lack the extended attributes."""
+    """A copy of the data directory may lack the extended attributes."""
     upload_id = disk.create_upload("k")
     record = disk.folder.parent / ".uploads" / disk.bucket / upload_id / "00000"
     os.removexattr(record, "user.zs3")
@@ -361,11 +361,11 @@ def test_a_file_at_the_path_of_a_key_hides_the_file_below_keys(disk: Client) -> 
 def test_a_listing_has_an_encoded_key_that_is_overwritten_meanwhile(folder: Path) -> None:
     store = zs3.FileStore(str(folder))
     store.create_bucket("bucket")
-    long = "x" * 201  # its folder below .keys is read after the first keys were returned
+    long = "x" * 201  # its directory below .keys is read after the first keys were returned
     for key in ("a//b", "c", f"{long}/beside", long):
         stored(store, b"x", key)
     listing = store.scan("bucket", "", "", "")
-    assert next(listing).key == "a//b"  # the names in the folder of "c" have been read
+    assert next(listing).key == "a//b"  # the names in the directory of "c" have been read
     store.delete_object("bucket", f"{long}/beside", zs3.NO_CONDITION)
     stored(store, b"y", long)
     assert [info.key for info in listing] == ["c", long]
@@ -513,7 +513,7 @@ def test_a_file_whose_name_is_no_part_number_is_no_part(disk: Client) -> None:
 def test_a_copy_whose_source_is_edited_meanwhile_is_SlowDown(
     edited: bytes | None, size: int, by_kernel: bool, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise the ETag would not be that of the copied bytes."""
+    """Otherwise the ETag would not match the copied bytes."""
     if not by_kernel:
         monkeypatch.delattr(os, "copy_file_range", raising=False)
     store = zs3.FileStore(str(folder))
@@ -658,7 +658,7 @@ def test_a_deletion_removes_the_directories_that_are_empty_after_it(disk: Client
 
 
 def test_a_listing_shows_the_changes_of_other_programs_at_once(folder: Path) -> None:
-    """With this constant, the server caches the names of a folder that was changed just now."""
+    """With this constant, the server caches the names of a directory that was changed just now."""
     run = CHANGED.format("zs3.RACY_SECONDS = -1.0")
     with Server(ACL, "--bucket=bucket", data=folder, prelude=run) as server:
         s3, bucket = server.client("bucket"), folder / "bucket"
@@ -707,8 +707,8 @@ def test_a_key_at_or_below_a_dangling_symlink_can_be_stored(disk: Client) -> Non
 def test_a_listing_follows_a_symlink_whose_target_appears_later(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """For example on a disk that is mounted later. The folder of the link keeps its date."""
-    monkeypatch.setattr(zs3, "RACY_SECONDS", -1.0)  # cache the names of all folders
+    """For example, on a disk that is mounted later. The symlink's directory keeps its date."""
+    monkeypatch.setattr(zs3, "RACY_SECONDS", -1.0)  # cache the names of all directories
     store, disk = zs3.FileStore(str(folder)), folder.parent / "disk"
     store.create_bucket("bucket")
     for link in ("bucket/file", "bucket/folder", "other-bucket"):
@@ -741,7 +741,7 @@ def test_listing_a_bucket_without_permission_to_read_it_is_an_error(
 
 
 def test_a_new_bucket_does_not_have_the_uploads_of_a_deleted_one(folder: Path) -> None:
-    """A server that is killed during DeleteBucket leaves them."""
+    """A server that crashes during DeleteBucket leaves them behind."""
     store = zs3.FileStore(str(folder))
     part_of_an_upload(store)
     (folder / "bucket").rmdir()
@@ -850,7 +850,7 @@ def test_the_format_of_the_extended_attribute(disk: Client) -> None:
 
 
 def test_an_extended_attribute_of_an_older_version_is_read(disk: Client) -> None:
-    """They wrote JSON for all objects."""
+    """Earlier releases wrote JSON for all objects."""
     (disk.folder / "k").write_bytes(DATA)
     etag, crc = md5_hex(DATA), checksum("CRC32", DATA)
     record = {
@@ -992,7 +992,7 @@ def test_kill_9_at_any_moment_leaves_the_previous_or_the_new_object(folder: Path
 
 
 def age(path: Path, seconds: float) -> None:
-    """Set the date of a folder, and of all files and folders in it, to an earlier one."""
+    """Backdate a directory and everything in it."""
     for item in [*path.rglob("*"), path]:
         then = item.lstat().st_mtime - seconds
         os.utime(item, (then, then), follow_symlinks=False)
@@ -1021,7 +1021,7 @@ def test_expired_uploads_and_temporary_files_are_removed_at_startup(folder: Path
 def test_without_xattrs_an_object_that_is_moved_away_and_back_keeps_its_metadata(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """tar and rsync restore the side file below .meta before the object."""
+    """tar and rsync restore the sidecar file below .meta before the object."""
 
     def refuse(*_: object) -> None:
         raise OSError(errno.ENOTSUP, "not supported")
@@ -1161,7 +1161,8 @@ def test_with_fsync_a_put_flushes_the_file_before_its_rename_and_the_directories
 def test_the_acl_of_a_file_of_another_user_changes_only_if_it_has_no_attribute(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its extended attribute can be read but not written, and a side file would have no effect."""
+    """Its extended attribute can be read but not written, and a sidecar file would have no
+    effect."""
     store = zs3.FileStore(str(folder))
     store.create_bucket("bucket")
     stored(store, b"x", "k")

@@ -1,4 +1,4 @@
-"""What other programs, kills, backups, clocks and concurrent requests can do to versions."""
+"""What other applications, crashes, backups, clocks and concurrent requests can do to versions."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ RULE = (
 
 
 class Bucket:
-    """A bucket with versions in a data folder, without HTTP."""
+    """A versioned bucket in a data directory, without HTTP."""
 
     def __init__(self, root: Path, state: str = "Enabled") -> None:
         self.root, self.store = root, zs3.FileStore(str(root))
@@ -156,7 +156,7 @@ def test_a_bucket_recreated_after_an_external_deletion_has_no_leftover_versions(
 def test_versioning_cannot_be_enabled_on_a_file_system_without_locks(
     bucket: Bucket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two servers would lose those that they replace at the same time."""
+    """Two servers would lose the versions that they replace at the same time."""
 
     def no_locks(*_: object) -> None:
         raise OSError(errno.ENOLCK, "No locks available")
@@ -188,8 +188,8 @@ Row = tuple[str, bytes | None]  # version id, content; None for a delete marker
 
 
 def killed_at(last: int, act: Callable[[], object]) -> bool:
-    """Call `act` in a new process that ends in place of the system call with this number. Returns
-    whether it was killed."""
+    """Call `act` in a new process that crashes instead of making the system call with this number.
+    Returns whether it crashed."""
     if child := os.fork():
         code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
         assert code in (0, 9)
@@ -303,7 +303,7 @@ class World:
         self.put_back.discard(key)
 
     def forget(self, key: str) -> None:
-        """Delete a version for good."""
+        """Delete a version permanently."""
         rows = self.rows[key]
         if rows:
             version = self.dice.choice(rows)[0]
@@ -323,7 +323,7 @@ class World:
         self.state = self.dice.choice(["Enabled", "Enabled", "Suspended"])
         self.bucket.store.change("photos", "", zs3.VERSIONING, self.state)
 
-    # --- Rules and clocks ---
+    # --- Lifecycle rules and clocks ---
 
     def note_time(self) -> None:
         """As the server does each minute."""
@@ -337,8 +337,8 @@ class World:
         self.error = self.dice.choice([0, 0, 0, -40 * DAY, -DAY, DAY, 400 * DAY])
 
     def sweep(self, key: str) -> None:
-        """A rule deletes noncurrent versions after a day, except the newest one."""
-        if not self.error:  # otherwise, the server waits until the clock has run evenly
+        """A lifecycle rule deletes noncurrent versions after a day, except the newest."""
+        if not self.error:  # otherwise, the server waits until the clock has run steadily
             self.bucket.store.change("photos", "", "lifecycle", RULE)
             bucket = self.bucket.store.stat_bucket("photos")
             service = zs3.Service(self.bucket.store, zs3.Settings({}))
@@ -357,7 +357,7 @@ class World:
             for version, _ in deleted:
                 assert (self.since[key, version] // DAY + 2) * DAY <= self.time
 
-    # --- Kills, other programs and backups ---
+    # --- Crashes, other applications and backups ---
 
     def kill(self, key: str) -> None:
         """Kill the server in a request or a sweep. The request took effect whole or not at all."""
@@ -418,7 +418,7 @@ class World:
         self.check_old(key)
 
     def restore(self, key: str) -> None:
-        """Restore a backup without extended attributes, without the settings, or neither."""
+        """Restore a backup, possibly without its extended attributes or bucket configuration."""
         lost = self.dice.choice(["attributes", "settings", "both"])
         if lost != "attributes":
             shutil.rmtree(self.root / ".meta/photos", ignore_errors=True)

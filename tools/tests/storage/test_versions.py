@@ -1,4 +1,4 @@
-"""The files of versions of objects, and kills at each step. See also s3/test_versioning.py."""
+"""The files of object versions, and crashes at each step. See also s3/test_versioning.py."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def test_only_a_versioned_bucket_has_a_versions_directory(disk: Client) -> None:
 
 
 def test_the_current_version_is_a_plain_file(disk: Client) -> None:
-    """What other programs write, move or delete there."""
+    """Other applications can write, move or delete that file."""
     path = disk.folder / "k"
     set_versioning(disk, ENABLED)
     first = id_of(disk.put("k", b"1"))
@@ -124,7 +124,7 @@ def test_the_current_version_is_a_plain_file(disk: Client) -> None:
 
 
 def test_a_linked_file_is_copied_when_it_becomes_a_noncurrent_version(disk: Client) -> None:
-    """Otherwise, a program could change an old version by that name."""
+    """Otherwise, an application could change a noncurrent version through the other link."""
     set_versioning(disk, ENABLED)
     version = id_of(disk.put("k", b"old"))
     other = disk.folder / "other"
@@ -346,7 +346,7 @@ kill_at_each_call(lambda: open(folder + ".log", "w").close(), work, check)
 @pytest.mark.slow
 @pytest.mark.parametrize("key", ["k", "a//b"])
 def test_a_crash_at_any_step_loses_no_version(folder: Path, key: str) -> None:
-    """And none that was deleted for good."""
+    """Nor does a permanently deleted version come back."""
     command = [sys.executable, "-c", KILLS, str(folder), key]
     done = subprocess.run(command, check=False, cwd=HERE, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
