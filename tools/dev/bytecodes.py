@@ -74,13 +74,13 @@ class Wire:
         return len(data)
 
 
-def measure(zs3: Any, folder: str) -> dict[str, int]:
-    """The counts of a module zs3 with an empty data folder."""
+def measure(zs3: Any, directory: str) -> dict[str, int]:
+    """The counts of a module zs3 with an empty data directory."""
     client = runpy.run_path(str(OWN_PROGRAM))  # the measured file may be too old to sign requests
     credential = client["Credential"]("admin", *KEY)
-    zs3.RACY_SECONDS = -1.0  # as for a folder that has not changed for a while
+    zs3.RACY_SECONDS = -1.0  # as for a directory that has not changed for a while
     zs3.LOG_FILE._send = len
-    args = zs3.parse_arguments([f"--data-dir={folder}", "--acl=admin:{}:{}".format(*KEY)])
+    args = zs3.parse_arguments([f"--data-dir={directory}", "--acl=admin:{}:{}".format(*KEY)])
     zs3.prepare_folder(args)
     service, wire = zs3.Service(zs3.open_store(args), zs3.make_settings(args)), Wire()
     service.store.create_bucket("bucket")
@@ -113,8 +113,8 @@ def main() -> None:
     sys.path.insert(0, str(program.resolve().parent))
     for name in [name for name in os.environ if name.startswith(("ZS3_", "MINIO_"))]:
         del os.environ[name]
-    with tempfile.TemporaryDirectory() as folder:
-        print(json.dumps(measure(importlib.import_module("zs3"), folder)))
+    with tempfile.TemporaryDirectory() as directory:
+        print(json.dumps(measure(importlib.import_module("zs3"), directory)))
 
 
 if __name__ == "__main__":

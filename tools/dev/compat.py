@@ -5,7 +5,7 @@
     COMPAT_ENDPOINT=http://127.0.0.1:9000 python -m pytest tools/dev/compat.py
 
 Each test is a check with a client, in a new bucket. The server is a new zs3.py process with a
-temporary data folder, or the running server that COMPAT_ENDPOINT names, with the keys in
+temporary data directory, or the running server that COMPAT_ENDPOINT names, with credentials in
 AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (minioadmin). An object that a client uploads is
 downloaded by that client and by a plain signed request, and the bytes are compared. A test is
 skipped if the client is not installed or does not have the operation (-rs prints the reasons). The
@@ -23,8 +23,8 @@ Packages to install, besides pytest:
                                              @aws-sdk/s3-presigned-post
                                              @aws-sdk/s3-request-presigner
 
-Programs are searched in the folder of the Python that runs pytest, then on PATH. Both versions of
-`aws` may be installed, in different folders. JavaScript packages are searched in NODE_PATH.
+Programs are searched next to the Python that runs pytest, then on PATH. Both versions of
+`aws` may be installed, in different directories. JavaScript packages are searched in NODE_PATH.
 
 1 Server and plain requests   2 Client interface   3 Python clients   4 Command-line clients
 5 JavaScript   6 Fixtures   7 Checks
@@ -74,8 +74,8 @@ STREAMED = Random(11).randbytes(11 << 20)
 METADATA = {"color": "blue", "motto": "two words"}
 TAGS = {"project": "zs3", "cost center": "a+b/c@d"}
 UNICODE_TEXT = "Gr\u00fc\u00dfe, \u4e16\u754c"
-LISTED_FOLDERS = [f"many/{number:04}/" for number in range(1100)]  # more than one page, 1,000 keys
-LISTED_KEYS = [f"{folder}key" for folder in LISTED_FOLDERS]
+LISTED_PREFIXES = [f"many/{number:04}/" for number in range(1100)]  # more than one page, 1,000 keys
+LISTED_KEYS = [f"{prefix}key" for prefix in LISTED_PREFIXES]
 SPECIAL_KEYS = (
     "two words.txt",
     "a+b=c.txt",
@@ -202,7 +202,7 @@ class Client:
     a method that a subclass replaces. A test that needs another operation is skipped.
 
     `program` and a row are a command line. Its words are formatted with the fields `url`, `host`,
-    `bucket`, `folder`, `file` (a local path), those of run() and of the operation. `json` has the
+    `bucket`, `directory`, `file` (a local path), those of run() and the operation. `json` has the
     keys, the metadata or the tags, and a word with `item` is repeated for each of them.
     """
 
@@ -212,10 +212,10 @@ class Client:
     version = ""  # in a subclass, the start of the version to be found
     commands: Mapping[str, str] = {}
 
-    def __init__(self, bucket: Bucket, folder: Path) -> None:
-        """`folder` is an empty folder for this client. Skips the test if it is not installed."""
-        self.bucket, self.server, self.folder = bucket, bucket.server, folder
-        self.file = folder / "file"
+    def __init__(self, bucket: Bucket, directory: Path) -> None:
+        """`directory` is empty, and only for this client. A missing client skips the test."""
+        self.bucket, self.server, self.directory = bucket, bucket.server, directory
+        self.file = directory / "file"
         self.open()
 
     def open(self) -> None:
@@ -236,7 +236,7 @@ class Client:
 
     def run(self, command: str, items: Any = (), stdin: bytes = b"", **fields: Any) -> bytes:
         """Run a command and return its standard output. The exit status must be 0."""
-        fields |= {"bucket": self.bucket.name, "folder": self.folder, "file": self.file}
+        fields |= {"bucket": self.bucket.name, "directory": self.directory, "file": self.file}
         texts = {
             "json": json.dumps(items),
             "fields": json.dumps(fields | {"items": items}, default=str),
@@ -253,7 +253,7 @@ class Client:
         ]
         environment = {
             "PATH": SEARCH_PATH,
-            "HOME": str(self.folder),
+            "HOME": str(self.directory),
             "LC_ALL": "C.UTF-8",
             "NODE_PATH": NODE_PATH,
             "RESTIC_PASSWORD": "correct horse battery staple",
@@ -269,7 +269,7 @@ class Client:
             input=stdin,
             capture_output=True,
             env=environment,
-            cwd=self.folder,
+            cwd=self.directory,
             timeout=COMMAND_SECONDS,
             check=False,
         )
@@ -309,10 +309,10 @@ class Client:
         """All keys with this prefix, which ends with "/"."""
         return self.names(self.operate("list_keys", prefix=prefix), prefix)
 
-    def list_folder(self, prefix: str) -> list[str]:
+    def list_delimited(self, prefix: str) -> list[str]:
         """Keys and common prefixes for the delimiter "/". `prefix` and the common prefixes end
         with it."""
-        return self.names(self.operate("list_folder", prefix=prefix), prefix)
+        return self.names(self.operate("list_delimited", prefix=prefix), prefix)
 
     def names(self, output: bytes, prefix: str) -> list[str]:
         """The keys and common prefixes in the output of a command."""
@@ -451,7 +451,7 @@ class Boto3(PythonClient):
             "list_keys": lambda prefix: list(
                 pages("list_objects_v2").paginate(**where, Prefix=prefix).search("Contents[].Key")
             ),
-            "list_folder": lambda prefix: list(
+            "list_delimited": lambda prefix: list(
                 pages("list_objects")
                 .paginate(**where, Prefix=prefix, Delimiter="/", PaginationConfig={"PageSize": 300})
                 .search("[Contents[].Key, CommonPrefixes[].Prefix][]")
@@ -534,7 +534,7 @@ class Minio(PythonClient):
                 entry.object_name
                 for entry in s3.list_objects(**where, prefix=prefix, recursive=True)
             ],
-            "list_folder": lambda prefix: [
+            "list_delimited": lambda prefix: [
                 entry.object_name for entry in s3.list_objects(**where, prefix=prefix)
             ],
             "copy": lambda source, target: s3.copy_object(
@@ -607,7 +607,7 @@ class S3fs(PythonClient):
             "get": lambda key: fs.cat_file(at(key)),
             "get_range": lambda key, start, stop: fs.cat_file(at(key), start=start, end=stop),
             "list_keys": lambda prefix: [name.removeprefix(at("")) for name in fs.find(at(prefix))],
-            "list_folder": lambda prefix: [
+            "list_delimited": lambda prefix: [
                 entry["name"].removeprefix(at("")) + "/" * (entry["type"] == "directory")
                 for entry in fs.ls(at(prefix), detail=True)
             ],
@@ -680,10 +680,10 @@ class Obstore(PythonClient):
             ),
         }
 
-    def list_folder(self, prefix: str) -> list[str]:
+    def list_delimited(self, prefix: str) -> list[str]:
         found = self.module.list_with_delimiter(self.store, prefix)
         keys = [entry["path"] for entry in found["objects"]]
-        return sorted(keys + [f"{folder}/" for folder in found["common_prefixes"]])
+        return sorted(keys + [f"{name}/" for name in found["common_prefixes"]])
 
     def typical_use(self) -> None:
         """As table formats write logs: If-None-Match to create, If-Match to update, rename."""
@@ -726,7 +726,7 @@ class PyArrow(PythonClient):
             "list_keys": lambda prefix: [
                 name for name in self.listed(prefix, recursive=True) if not name.endswith("/")
             ],
-            "list_folder": lambda prefix: self.listed(prefix, recursive=False),
+            "list_delimited": lambda prefix: self.listed(prefix, recursive=False),
             "copy": lambda source, target: fs.copy_file(at(source), at(target)),
             "delete": lambda keys: fs.delete_dir_contents(at(os.path.commonpath(keys))),
         }
@@ -776,7 +776,7 @@ class Aws(Client):
                      " {file}",
         "list_keys": "s3api list-objects-v2 --bucket {bucket} --prefix {prefix} --page-size 400"
                      " --query Contents[].Key",
-        "list_folder": "s3api list-objects --bucket {bucket} --prefix {prefix} --delimiter /"
+        "list_delimited": "s3api list-objects --bucket {bucket} --prefix {prefix} --delimiter /"
                        " --query [Contents[].Key,CommonPrefixes[].Prefix][]",
         "copy": "s3 cp s3://{bucket}/{source} s3://{bucket}/{key}",
         "metadata": "s3api head-object --bucket {bucket} --key {key} --query Metadata",
@@ -838,7 +838,7 @@ class Rclone(Client):
         "get": "copyto :s3:{bucket}/{key} {file}",
         "get_range": "cat --offset={start} --count={length} :s3:{bucket}/{key}",
         "list_keys": "lsf --recursive --files-only :s3:{bucket}/{prefix}",
-        "list_folder": "lsf :s3:{bucket}/{prefix}",
+        "list_delimited": "lsf :s3:{bucket}/{prefix}",
         "copy": "copyto :s3:{bucket}/{source} :s3:{bucket}/{key}",
         "metadata": "lsjson --metadata --stat :s3:{bucket}/{key}",
         "delete": "delete --files-from-raw=- :s3:{bucket}",
@@ -884,7 +884,7 @@ class S3cmd(Client):
         "get": "get --force s3://{bucket}/{key} {file}",
         "continue": "get --continue s3://{bucket}/{key} {file}",
         "list_keys": "ls --recursive s3://{bucket}/{prefix}",
-        "list_folder": "ls s3://{bucket}/{prefix}",
+        "list_delimited": "ls s3://{bucket}/{prefix}",
         "copy": "cp s3://{bucket}/{source} s3://{bucket}/{key}",
         "metadata": "info s3://{bucket}/{key}",
         "delete": "del s3://{bucket}/{item}",
@@ -938,7 +938,7 @@ class S5cmd(Client):
         "put_stream": "pipe --raw --part-size=5 s3://{bucket}/{key}",
         "get": "cp --raw --part-size=5 s3://{bucket}/{key} {file}",
         "list_keys": "ls --show-fullpath s3://{bucket}/{prefix}*",
-        "list_folder": "ls --show-fullpath s3://{bucket}/{prefix}",
+        "list_delimited": "ls --show-fullpath s3://{bucket}/{prefix}",
         "copy": "cp --raw s3://{bucket}/{source} s3://{bucket}/{key}",
         "metadata": "head s3://{bucket}/{key}",
         "delete": "rm --raw s3://{bucket}/{item}",
@@ -953,10 +953,10 @@ class S5cmd(Client):
     def typical_use(self) -> None:
         """Wildcards for local files and for keys, sizes, and a move."""
         for name in ("a.txt", "b.txt", "c.bin"):
-            (self.folder / name).write_text(name)
-        self.run("cp {folder}/*.txt s3://{bucket}/wild/")
-        self.run("cp s3://{bucket}/wild/*.txt {folder}/target/")
-        assert sorted(os.listdir(self.folder / "target")) == ["a.txt", "b.txt"]
+            (self.directory / name).write_text(name)
+        self.run("cp {directory}/*.txt s3://{bucket}/wild/")
+        self.run("cp s3://{bucket}/wild/*.txt {directory}/target/")
+        assert sorted(os.listdir(self.directory / "target")) == ["a.txt", "b.txt"]
         self.run("ls")
         self.run("du s3://{bucket}/wild/*")
         self.run("mv s3://{bucket}/wild/* s3://{bucket}/moved/")
@@ -973,14 +973,14 @@ class Restic(Client):
 
     def typical_use(self) -> None:
         """Make two backups, verify all data, restore the second, and remove the first."""
-        source, target = self.folder / "source", self.folder / "target"
+        source, target = self.directory / "source", self.directory / "target"
         make_tree(source)
         self.run("init")
-        self.run("backup {folder}/source")
+        self.run("backup {directory}/source")
         (source / "later.bin").write_bytes(STREAMED)
-        self.run("backup {folder}/source")
+        self.run("backup {directory}/source")
         self.run("check --read-data")
-        self.run("restore latest --target={folder}/target")
+        self.run("restore latest --target={directory}/target")
         assert_same_files(target / source.relative_to("/"), source)
         self.run("forget --keep-last=1 --prune")
         self.run("check")
@@ -1046,7 +1046,7 @@ const operations = {
   get_range: async () =>
     save(await send("GetObject", { Key, Range: `bytes=${rest.start}-${rest.last}` })),
   list_keys: () => list(),
-  list_folder: () => list("/"),
+  list_delimited: () => list("/"),
   copy: () => send("CopyObject", { Key, CopySource: source }),
   metadata: async () => (await send("HeadObject", { Key })).Metadata,
   delete: async () => {
@@ -1102,7 +1102,7 @@ const operations = {
   get_file: () => client.fGetObject(Bucket, Key, file),
   get_range: async () => save(await client.getPartialObject(Bucket, Key, rest.start, rest.length)),
   list_keys: () => list(true),
-  list_folder: () => list(false),
+  list_delimited: () => list(false),
   copy: () => client.copyObject(Bucket, Key, `/${source}`),
   metadata: async () => (await client.statObject(Bucket, Key)).metaData,
   delete: async () => (await client.removeObjects(Bucket, items)).filter((entry) => entry?.Error),
@@ -1204,8 +1204,8 @@ def server() -> Iterator[Server]:
         yield Server(url, access, os.environ.get("AWS_SECRET_ACCESS_KEY", "minioadmin"))
         return
     with (
-        tempfile.TemporaryDirectory(prefix="zs3-compat-") as folder,
-        servers.Server(data=Path(folder, "data")) as process,
+        tempfile.TemporaryDirectory(prefix="zs3-compat-") as directory,
+        servers.Server(data=Path(directory, "data")) as process,
     ):
         yield Server(f"http://127.0.0.1:{process.port}", "minioadmin", "minioadmin", (process,))
 
@@ -1238,8 +1238,8 @@ def full_bucket(server: Server) -> Iterator[Bucket]:
 
 @pytest.fixture(params=CLIENTS, ids=[kind.name for kind in CLIENTS])
 def client(request: pytest.FixtureRequest, bucket: Bucket) -> Iterator[Client]:
-    with tempfile.TemporaryDirectory(prefix="zs3-compat-") as folder:
-        client: Client = request.param(bucket, Path(folder))
+    with tempfile.TemporaryDirectory(prefix="zs3-compat-") as directory:
+        client: Client = request.param(bucket, Path(directory))
         print(client.name, client.version)
         yield client
 
@@ -1255,21 +1255,21 @@ def assert_bytes(found: bytes, expected: bytes) -> None:
         pytest.fail(f"{len(found)} bytes instead of {len(expected)}; the first {same} are equal")
 
 
-def make_tree(folder: Path) -> None:
-    """Create files in nested folders: an empty one, one larger than a part, and one with a space in
+def make_tree(directory: Path) -> None:
+    """Create nested files: an empty one, one larger than a part, and one with a space in
     its name."""
-    (folder / "deep" / "er").mkdir(parents=True)
-    (folder / "a.txt").write_bytes(SMALL)
-    (folder / "deep" / "two words.txt").write_bytes(SMALL * 2)
-    (folder / "deep" / "er" / "empty").touch()
-    (folder / "deep" / "large.bin").write_bytes(STREAMED)
+    (directory / "deep" / "er").mkdir(parents=True)
+    (directory / "a.txt").write_bytes(SMALL)
+    (directory / "deep" / "two words.txt").write_bytes(SMALL * 2)
+    (directory / "deep" / "er" / "empty").touch()
+    (directory / "deep" / "large.bin").write_bytes(STREAMED)
 
 
 def assert_same_files(found: Path, expected: Path) -> None:
-    """Compare the files in two folders, with their relative paths."""
+    """Compare the files in two directories, with their relative paths."""
     names, expected_names = (
-        sorted(str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file())
-        for folder in (found, expected)
+        sorted(str(path.relative_to(directory)) for path in directory.rglob("*") if path.is_file())
+        for directory in (found, expected)
     )
     assert names == expected_names
     for name in names:
@@ -1320,11 +1320,11 @@ def test_get_range(client: Client) -> None:
 
 
 def test_list_pages(client: Client, full_bucket: Bucket) -> None:
-    assert type(client)(full_bucket, client.folder).list_keys("many/") == LISTED_KEYS
+    assert type(client)(full_bucket, client.directory).list_keys("many/") == LISTED_KEYS
 
 
 def test_list_pages_with_delimiter(client: Client, full_bucket: Bucket) -> None:
-    assert type(client)(full_bucket, client.folder).list_folder("many/") == LISTED_FOLDERS
+    assert type(client)(full_bucket, client.directory).list_delimited("many/") == LISTED_PREFIXES
 
 
 @pytest.mark.parametrize("data", [SMALL, LARGE], ids=["small", "large"])
@@ -1418,13 +1418,13 @@ def test_delete_several_keys(client: Client) -> None:
         client.bucket.put(key, SMALL)
     client.delete(keys)
     remaining = client.bucket.keys("batch")
-    assert [key for key in remaining if key != "batch/"] == ["batched"]  # pyarrow keeps the folder
+    assert [key for key in remaining if key != "batch/"] == ["batched"]  # pyarrow keeps a marker
 
 
 def test_sync(client: Client) -> None:
-    """Upload a folder twice, with a new file the second time, and download it twice: the second
+    """Upload a directory twice, with a new file the second time, and download it twice: the second
     download transfers nothing."""
-    source, target = client.folder / "local", client.folder / "downloaded"
+    source, target = client.directory / "local", client.directory / "downloaded"
     make_tree(source)
     target.mkdir()
     client.sync_up(source, "synced")

@@ -24,15 +24,15 @@ class Stubs(BuildHookInterface[Any]):
         """Add the stubs to `build_data`. An editable wheel also has copies, so its stubs do not
         follow later changes of the modules."""
         # Temporary copies, since hatchling puts each file of the project into the wheel only once.
-        self.folder = tempfile.TemporaryDirectory()  # removed with this object
+        self.temporary = tempfile.TemporaryDirectory()  # removed with this object
         for module in ("zs3", "zs3_dist"):
-            copy = shutil.copy(Path(self.root, f"{module}.py"), self.folder.name)
+            copy = shutil.copy(Path(self.root, f"{module}.py"), self.temporary.name)
             build_data["force_include"][copy] = f"{module}-stubs/__init__.pyi"
         if version == "editable":
-            package = Path(self.folder.name, "zs3_tools.py")
+            package = Path(self.temporary.name, "zs3_tools.py")
             package.write_text(f"__path__ = [{str(Path(self.root, 'tools'))!a}]\n")
             build_data["force_include"][str(package)] = "zs3_tools/__init__.py"
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         """Remove the temporary copies after the build."""
-        self.folder.cleanup()
+        self.temporary.cleanup()

@@ -19,7 +19,7 @@ import sys
 from pathlib import Path
 
 VERSION = "{}.{}".format(*sys.version_info)
-FOLDER = Path(__file__).resolve().parents[2] / "build/windows" / VERSION
+PYTHON_ROOT = Path(__file__).resolve().parents[2] / "build/windows" / VERSION
 INSTALL = f"""
 import asyncio, rattler
 
@@ -70,12 +70,12 @@ def change_file(file, kind, details, size):
 
 CHANGES = {21: delete, 22: rename}  # FileDispositionInfoEx, FileRenameInfoEx
 
-def make_folder(path, mode=0o777, make=os.mkdir):
-    if ":" in os.path.basename(path):  # Wine makes such folders, but cannot delete them
+def make_directory(path, mode=0o777, make=os.mkdir):
+    if ":" in os.path.basename(path):  # Wine makes such directories, but cannot delete them
         raise OSError(22, "Invalid argument", path)
     make(path, mode)
 
-os.mkdir = make_folder
+os.mkdir = make_directory
 
 class WinDLL(ctypes.WinDLL):
     def __init__(self, *arguments, **options):
@@ -88,8 +88,8 @@ if "FAT" not in os.environ:
 
 
 def set_up() -> None:
-    """Create the folder of Python for Windows."""
-    new = FOLDER.with_suffix(".new")
+    """Create the directory of Python for Windows."""
+    new = PYTHON_ROOT.with_suffix(".new")
     shutil.rmtree(new, ignore_errors=True)
     library = new / "python/Lib/site-packages"
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
@@ -114,27 +114,27 @@ def set_up() -> None:
     (library / "sitecustomize.py").write_text(SITE)
     (new / "python/DLLs/_wmi.pyd").unlink(missing_ok=True)  # Wine has no WMI
     shutil.rmtree(new / "rattler")
-    new.rename(FOLDER)
+    new.rename(PYTHON_ROOT)
 
 
 def main() -> None:
     """Replace this process by Python for Windows."""
     if len(sys.argv) == 1 or not shutil.which("wine"):
         sys.exit(__doc__)
-    if not FOLDER.exists():
+    if not PYTHON_ROOT.exists():
         set_up()
     for output in (1, 2):
-        if stat.S_ISREG(os.fstat(output).st_mode):  # Python under Wine refuses files
+        if stat.S_ISREG(os.fstat(output).st_mode):  # Python under Wine rejects files
             reader, writer = os.pipe()
             subprocess.Popen(["cat"], stdin=reader, stdout=output)
             os.dup2(writer, output)
     settings = {
-        "WINEPREFIX": f"{FOLDER}/wine",
+        "WINEPREFIX": f"{PYTHON_ROOT}/wine",
         "WINEDEBUG": "-all",
         "WINEDLLOVERRIDES": "mscoree,mshtml=",
     }
     os.execvpe(
-        "wine", ["wine", f"{FOLDER}/python/python.exe", *sys.argv[1:]], os.environ | settings
+        "wine", ["wine", f"{PYTHON_ROOT}/python/python.exe", *sys.argv[1:]], os.environ | settings
     )
 
 

@@ -115,12 +115,12 @@ sys.exit(command())
 """
 
 
-def environment(folder: Path) -> dict[str, str]:
+def environment(directory: Path) -> dict[str, str]:
     """Return the variables for a server, without any that would change its default settings."""
     prefixes = ("ZS3_", "MINIO_", "GARAGE_", "RCLONE_", "PYTHONDONTWRITEBYTECODE")
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(prefixes)}
     return inherited | {
-        "PYTHONPYCACHEPREFIX": str(folder / "bytecode"),  # also works for a read-only checkout
+        "PYTHONPYCACHEPREFIX": str(directory / "bytecode"),  # also works for a read-only checkout
         "MINIO_ROOT_USER": ACCESS,
         "MINIO_ROOT_PASSWORD": SECRET,
         "MINIO_BROWSER": "off",
@@ -150,10 +150,10 @@ class Server:
     workers. Raises ValueError for any other argument.
     """
 
-    def __init__(self, argument: str, folder: Path) -> None:
+    def __init__(self, argument: str, directory: Path) -> None:
         self.argument = argument
-        self.folder = folder
-        self.files = folder / "files"
+        self.directory = directory
+        self.files = directory / "files"
         self.name, _, place = argument.partition("=")
         self.credential = (ACCESS, SECRET)
         self.addresses: list[Address] = []
@@ -195,7 +195,7 @@ class Server:
         """Run a command with the server's environment, and return its output."""
         done = subprocess.run(
             command,
-            env=environment(self.folder),
+            env=environment(self.directory),
             capture_output=True,
             text=True,
             timeout=TIMEOUT_SECONDS,
@@ -207,7 +207,7 @@ class Server:
 
     def prepare(self, as_installed: bool) -> list[list[str]]:
         """Choose ports, write configuration files, and return the command of each node."""
-        self.data = Path(tempfile.mkdtemp(prefix=f"{self.name}-", dir=self.folder))
+        self.data = Path(tempfile.mkdtemp(prefix=f"{self.name}-", dir=self.directory))
         nodes = CLUSTER_NODES if self.is_cluster else 1
         ports = [reserve_port() for _ in range(2 * nodes)]
         self.addresses = [("127.0.0.1", port) for port in ports[:nodes]]
@@ -242,7 +242,7 @@ class Server:
         return commands
 
     def start(self, as_installed: bool = False) -> float:
-        """Start the server, and return the seconds until every node has answered a request.
+        """Start the server, and return the seconds until every node has responded to a request.
 
         With `as_installed`, zs3 starts the way the installed command does. The time does not
         include the commands that set up Garage.
@@ -256,14 +256,14 @@ class Server:
                 process = subprocess.Popen(
                     command,
                     cwd=self.data,
-                    env=environment(self.folder),
+                    env=environment(self.directory),
                     stdout=log,
                     stderr=log,
                     start_new_session=True,
                 )
                 self.processes.append(process)
         for address in self.addresses:
-            while not self.answers(address):
+            while not self.responds(address):
                 has_exited = any(process.poll() is not None for process in self.processes)
                 if has_exited or time.perf_counter() - began > TIMEOUT_SECONDS:
                     raise RuntimeError(f"{self.name} did not start: {self.end_of_log()}")
@@ -294,7 +294,7 @@ class Server:
             return ""
         return (self.data / "log").read_text(errors="replace")[-500:]
 
-    def answers(self, address: Address) -> bool:
+    def responds(self, address: Address) -> bool:
         try:
             return self.ask("GET", "/", address)[0] < 500
         except OSError:  # the server is not listening yet
@@ -343,7 +343,7 @@ class Server:
     def wait_for(
         self, method: str, target: str, address: Address, statuses: tuple[int, ...]
     ) -> None:
-        """Repeat a request until it succeeds: servers can answer before their storage is ready."""
+        """Repeat a request until it succeeds: servers can respond before their storage is ready."""
         deadline = time.perf_counter() + TIMEOUT_SECONDS
         while True:
             status, body = self.ask(method, target, address)
@@ -353,27 +353,27 @@ class Server:
                 raise RuntimeError(f"{method} {target} failed: {status} {body[:200]!r}")
             time.sleep(0.1)
 
-    def process_folders(self) -> dict[Path, list[str]]:
-        """Return each process's folder in /proc, and the fields after the name in its stat file."""
+    def process_directories(self) -> dict[Path, list[str]]:
+        """Return each process's /proc directory, and the fields after the name in its stat file."""
         sessions = {str(process.pid) for process in self.processes}
-        folders = {}
-        for folder in Path("/proc").glob("[0-9]*"):
+        directories = {}
+        for directory in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):  # the process has exited
-                fields = (folder / "stat").read_text().rpartition(")")[2].split()
+                fields = (directory / "stat").read_text().rpartition(")")[2].split()
                 if fields[3] in sessions:  # the state, parent and group come first: see proc(5)
-                    folders[folder] = fields
-        return folders
+                    directories[directory] = fields
+        return directories
 
     def usage(self, reset_peak: bool = False) -> Usage:
         """Return the CPU time and memory of the server, which are zero for an external server."""
         usage = Usage()
-        for folder, fields in self.process_folders().items():
+        for directory, fields in self.process_directories().items():
             ticks = int(fields[11]) + int(fields[12])  # in user mode and in the kernel
             usage.cpu_seconds += ticks / os.sysconf("SC_CLK_TCK")
             with suppress(OSError):  # the process has exited
-                usage.peak_mb += sizes_mb(folder / "status").get("VmHWM", 0)
+                usage.peak_mb += sizes_mb(directory / "status").get("VmHWM", 0)
                 if reset_peak:
-                    (folder / "clear_refs").write_text("5")
+                    (directory / "clear_refs").write_text("5")
         return usage
 
     def resident_mb(self) -> float:
@@ -384,10 +384,10 @@ class Server:
         """
         anonymous = 0.0
         mapped_files = 0.0
-        for folder in self.process_folders():
-            shares = sizes_mb(folder / "smaps_rollup")
+        for directory in self.process_directories():
+            shares = sizes_mb(directory / "smaps_rollup")
             anonymous += shares["Pss_Anon"] + shares["Pss_Shmem"]
-            mapped_files = max(mapped_files, sizes_mb(folder / "status")["RssFile"])
+            mapped_files = max(mapped_files, sizes_mb(directory / "status")["RssFile"])
         return anonymous + mapped_files
 
     def wait_until_idle(self) -> None:

@@ -20,7 +20,7 @@ from .load import GENERATORS, KB, MB, TIMEOUT_SECONDS, Request, send_with_python
 from .servers import EXTERNAL, REPOSITORY, Server
 
 SIZES = {"1KB": KB, "64KB": 64 * KB, "1MB": MB, "64MB": 64 * MB}
-LISTED_BUCKETS = {  # (folders, keys in each); with one folder, the keys are at the top level
+LISTED_BUCKETS = {  # (prefixes, keys in each); with one prefix, the keys are at the top level
     "100": (1, 100),
     "2K": (1, 2000),
     "100K": (1, 100_000),
@@ -129,10 +129,10 @@ def signed_request(
 
 def listed_keys(name: str) -> list[str]:
     """Return the keys of a bucket in LISTED_BUCKETS, in order."""
-    folders, each = LISTED_BUCKETS[name]
-    if folders == 1:
+    prefixes, each = LISTED_BUCKETS[name]
+    if prefixes == 1:
         return [f"k{number:07}" for number in range(each)]
-    return [f"d{folder:04}/k{number:04}" for folder in range(folders) for number in range(each)]
+    return [f"d{prefix:04}/k{number:04}" for prefix in range(prefixes) for number in range(each)]
 
 
 def listed_bucket(server: Server, name: str) -> str:
@@ -159,8 +159,8 @@ def create_files(plan: Plan, servers: list[Server]) -> None:
                 continue
             bucket.mkdir()
             paths = [] if name == "100" else [bucket / key for key in listed_keys(name)]
-            for folder in {path.parent for path in paths}:
-                folder.mkdir(exist_ok=True)
+            for directory in {path.parent for path in paths}:
+                directory.mkdir(exist_ok=True)
             for path in paths:
                 os.mknod(path)
 
@@ -250,8 +250,8 @@ class Runner:
         """
         if self.server.kind is EXTERNAL or (as_installed and not self.server.program):
             return
-        instance = Server(self.server.argument, self.server.folder)
-        instance.files = Path(tempfile.mkdtemp(dir=instance.folder))
+        instance = Server(self.server.argument, self.server.directory)
+        instance.files = Path(tempfile.mkdtemp(dir=instance.directory))
         try:
             seconds = instance.start(as_installed)
             time.sleep(IDLE_SECONDS)

@@ -1,4 +1,4 @@
-"""Disks of macOS and others that change, mix up or refuse names, simulated by functions of `os`."""
+"""Disks of macOS and others that change, mix up or reject names, simulated by functions of `os`."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def known(name: str) -> str:
 
 
 def for_windows(name: str) -> str:
-    """The name without dots and spaces at its end. Each folder has the device CON."""
+    """The name without dots and spaces at its end. Each directory has the device CON."""
     if name.upper() == "CON" or {*name} & {*'"*:<>?\\|', *map(chr, range(32))}:
         raise OSError(errno.EINVAL, os.strerror(errno.EINVAL), name)
     return name.rstrip(". ") or name
@@ -53,7 +53,7 @@ def for_windows(name: str) -> str:
 APFS = Disk(without_case, known)
 HFS = Disk(without_case, decomposed)
 FAT = Disk(lambda name: name.rstrip(". ").upper(), for_windows, date_seconds=2)
-SHARED = Disk(str.casefold, has_attributes=True)  # a folder of a Mac in a Linux container
+SHARED = Disk(str.casefold, has_attributes=True)  # a directory of a Mac in a Linux container
 
 
 def simulate(disk: Disk) -> None:
@@ -61,25 +61,25 @@ def simulate(disk: Disk) -> None:
     lstat, listdir, rename, utime, access = os.lstat, os.listdir, os.rename, os.utime, os.access
 
     def on_disk(path: Any) -> Any:
-        """The path with the names that its files and folders have on the disk."""
+        """The path with the names that its files and directories have on the disk."""
         if isinstance(path, os.PathLike):
             path = os.fspath(path)
         if not isinstance(path, str) or path in ("", "/"):
             return path
         if len(os.fsencode(path)) >= disk.path_bytes:
             raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG), path)
-        folder, name = os.path.split(path.rstrip("/"))
+        directory, name = os.path.split(path.rstrip("/"))
         disk.written(name)
         try:
             lstat(path)
             return path
         except OSError:
-            folder, slash = on_disk(folder), path[len(path.rstrip("/")) :]
+            directory, slash = on_disk(directory), path[len(path.rstrip("/")) :]
         try:
-            found = [each for each in listdir(folder) if disk.folded(each) == disk.folded(name)]
+            found = [each for each in listdir(directory) if disk.folded(each) == disk.folded(name)]
         except OSError:
             found = []
-        return os.path.join(folder, *found[:1] or [disk.written(name)]) + slash
+        return os.path.join(directory, *found[:1] or [disk.written(name)]) + slash
 
     def changed(call: Callable[..., Any], paths: int) -> Callable[..., Any]:
         def change(*given: Any, **more: Any) -> Any:

@@ -1,5 +1,5 @@
 """The standard library and the disk of macOS on Linux, as far as zs3 can notice, for maintainers
-without a Mac. Each Python that is started with this folder on its path imports this file:
+without a Mac. Each Python that is started with this directory on its path imports this file:
 
     PYTHONPATH=tools/dev/macos python -m pytest test_zs3.py
 
@@ -99,4 +99,4 @@ proxies._get_proxy_settings = proxies._get_proxies = dict
 
 disks.simulate(disks.APFS._replace(path_bytes=1024))
 sys.platform = "darwin"
-os.environ["PYTHONPATH"] = str(HERE)  # also for programs that start in another folder
+os.environ["PYTHONPATH"] = str(HERE)  # also for programs that start in another directory

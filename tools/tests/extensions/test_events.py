@@ -251,7 +251,7 @@ def test_expired_objects_have_events(tmp_path: Path, receiver: Receiver) -> None
 
 def test_a_webhook_gets_the_fields_of_MinIO(tmp_path: Path, receiver: Receiver) -> None:
     with serve(tmp_path, f"webhook={receiver.url}") as server:
-        s3, events = (client(server), ("s3:ObjectCreated:*", "s3:ObjectAccessed:*"))  # like mc
+        s3, events = client(server), ("s3:ObjectCreated:*", "s3:ObjectAccessed:*")  # like mc
         configure(s3, queue(*events, arn="arn:minio:sqs::primary:webhook"))
         s3.put_object(Bucket="photos", Key="2026/my cat+.txt", Body=b"x")
         receiver.seen(1)
