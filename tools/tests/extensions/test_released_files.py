@@ -119,7 +119,7 @@ def test_watch_streams_changes_to_a_listener(version: str, tmp_path: Path) -> No
 
 
 @releases_with("temporary_keys")
-def test_a_temporary_key_may_do_only_what_its_policy_allows(version: str, tmp_path: Path) -> None:
+def test_temporary_credentials_obey_their_session_policy(version: str, tmp_path: Path) -> None:
     statement = {"Effect": "Allow", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::photos/*"}
     with serving(version, "temporary_keys", tmp_path) as s3:
         s3.put("cat", b"meow").ok()

@@ -237,7 +237,7 @@ def test_an_object_that_stays_as_a_version_frees_nothing(server: Server) -> None
     s3.close()
 
 
-def test_the_numbers_of_an_earlier_release_are_counted_again(tmp_path: Path) -> None:
+def test_usage_stored_by_an_earlier_release_is_recounted(tmp_path: Path) -> None:
     (tmp_path / "data/.usage").mkdir(parents=True)
     (tmp_path / "data/.usage/small").write_text("[1,1000,1000,0,1,1798011357.6,0.001]")
     with serve(tmp_path, "--quota=small=1K") as server:

@@ -704,7 +704,7 @@ def send_v2(
     return s3.unsigned(method, path, named | ({"date": sent} if sent else {}), body=body)
 
 
-def test_signature_version_2_in_a_header(s3: Client) -> None:
+def test_signature_version_2_is_verified_in_the_authorization_header(s3: Client) -> None:
     """Older backup tools and NAS devices send it."""
     path, now = f"/{s3.bucket}/k", time.time()
     send_v2(s3, "PUT", path, http_date(now), b"new", meta_a="1").ok()

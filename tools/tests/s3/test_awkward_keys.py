@@ -56,7 +56,7 @@ def xml_can_carry(key: str) -> bool:
     return not re.search("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]", key)
 
 
-def test_all_awkward_keys_in_one_bucket(s3: Client) -> None:
+def test_all_awkward_keys_can_coexist_in_one_bucket(s3: Client) -> None:
     keys = ["a", *AWKWARD_KEYS]
     for key in keys:
         s3.put(key, key.encode()).ok()

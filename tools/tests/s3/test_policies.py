@@ -186,7 +186,7 @@ def test_a_variable_needs_the_current_policy_version(users):
     assert answer.error == "MalformedPolicy" and "2012-10-17" in answer.text("Message")
 
 
-def test_special_characters_and_defaults_in_variables(users):
+def test_policy_variables_support_escapes_and_default_values(users):
     resources = [ARN + "/a${*}${?}${$}", ARN + "/${aws:username, 'guest'}/*"]
     put_policy(users, statement("Allow", "s3:PutObject", resources))
     ann = users["ann"]
@@ -214,7 +214,7 @@ def test_a_policy_can_require_conditional_writes(users):
     assert s3.complete("large", upload, parts, if_none_match="*").status == 200
 
 
-def test_the_age_of_a_presigned_url(server, users):
+def test_a_policy_can_limit_the_age_of_a_presigned_url(server, users):
     put_policy(users, statement("Deny", "s3:*", NumericGreaterThan={"s3:signatureAge": 600_000}))
     s3 = server.client(config=Config(signature_version="s3v4"))
     url = s3.generate_presigned_url("get_object", {"Bucket": "home", "Key": "k"})
@@ -305,7 +305,7 @@ def test_date_conditions_accept_each_date_format(users, date, status):
     assert users["ann"].get("k").status == status
 
 
-def test_only_a_copy_counts_as_a_copy(users):
+def test_a_stray_copy_source_header_does_not_bypass_a_tag_condition(users):
     deny = statement("Deny", "s3:PutObject", StringEquals={"s3:RequestObjectTag/public": "yes"})
     put_policy(users, statement("Allow", "s3:*"), deny)
     tagged = {"x-amz-tagging": "public=yes", "x-amz-copy-source": "home/k"}

@@ -213,7 +213,7 @@ def test_only_sighup_can_remove_the_last_admin(tmp_path):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it finds the workers in /proc")
-def test_a_worker_that_restarts_during_a_typo_revives_nobody_and_reports_the_typo(tmp_path):
+def test_a_worker_restarted_with_an_invalid_file_restores_no_revoked_user(tmp_path):
     with serve(tmp_path, "--workers=2", prelude=QUICKLY) as server:
         write_credentials(tmp_path / "users", ADMIN, user(1))
         pid = server.process.pid

@@ -471,7 +471,7 @@ def elements(answer: Any) -> dict[str, str]:
     return {child.tag: child.text or "" for child in answer.ok().xml if not len(child)}
 
 
-def test_all_elements_of_list_multipart_uploads(disk: Client) -> None:
+def test_list_multipart_uploads_returns_all_documented_elements(disk: Client) -> None:
     empty = elements(disk.on_bucket("GET", "uploads"))
     assert empty == {
         "Bucket": disk.bucket,

@@ -808,7 +808,7 @@ def test_a_key_and_its_own_prefix_are_stored_in_either_order(disk: Client) -> No
     disk.on_bucket("DELETE").ok()
 
 
-def test_the_format_of_the_extended_attribute(disk: Client) -> None:
+def test_the_extended_attribute_keeps_its_released_format(disk: Client) -> None:
     """Later releases read it. Fields may be added, but not changed."""
     disk.put(
         "k",
@@ -877,7 +877,9 @@ def test_an_attribute_of_another_program_is_ignored(disk: Client, text: bytes) -
 
 
 @pytest.mark.parametrize("prelude", PRELUDES)
-def test_objects_have_metadata_without_functions_of_the_system(folder: Path, prelude: str) -> None:
+def test_objects_keep_their_metadata_where_system_calls_are_missing(
+    folder: Path, prelude: str
+) -> None:
     run = BEFORE.format(PRELUDES[prelude])
     with Server(
         ACL, "--bucket=bucket", f"--min-part-size={MIN_PART}", data=folder, prelude=run
