@@ -43,7 +43,9 @@ class SkippedDirectories(logging.Handler):
         self._tally = tally
 
     def emit(self, record: logging.LogRecord) -> None:
-        if record.msg != zs3.TOO_LONG and isinstance(record.args, tuple):  # too long for a key
+        # A path that is too long is no object, and a missing disk also raises an error.
+        is_skipped = record.levelno == logging.WARNING and record.msg != zs3.TOO_LONG
+        if is_skipped and isinstance(record.args, tuple):
             self._tally.add_unreadable_directory(str(record.args[0]), str(record.args[-1]))
 
 
@@ -76,6 +78,8 @@ class Verification:
         path = f"{self._directory.root}/{bucket}"
         try:
             yield from files
+        except zs3.MissingDisk as error:
+            self._tally.add_unreadable_directory(path, error.advice)
         except OSError as error:
             is_deleted = not os.path.lexists(path) and os.path.isdir(f"{self._directory.root}/.tmp")
             if not is_deleted:

@@ -130,6 +130,8 @@ def matches(info: zs3.ObjectInfo, read: Callable[[], Blocks]) -> bool:
 class DataDirectory(zs3.VersionedFiles):
     """A read-only view of a standalone server's files."""
 
+    read_only = True
+
     def __init__(self, root: str) -> None:
         super().__init__(root, lambda *paths: None)
 
@@ -143,23 +145,21 @@ class DataDirectory(zs3.VersionedFiles):
                 stack.callback(zs3.fcntl.flock, file, zs3.fcntl.LOCK_UN)
             yield
 
-    def bucket_status(self, bucket: str) -> os.stat_result:
-        """Stat a bucket's directory, without creating zs3's own directories."""
-        return zs3.Files.bucket_status(self, bucket)
-
     def bucket_names(self) -> list[str]:
-        """Return the buckets, including those whose symbolic link leads nowhere. Raises OSError."""
-        names = filter(zs3.is_bucket_name, sorted(os.listdir(self.root)))
+        """Return the buckets, including those whose disk is missing. Raises OSError."""
+        names = filter(zs3.is_bucket_name, sorted({*os.listdir(self.root), *self.disks.names()}))
         return [name for name in names if not os.path.isfile(f"{self.root}/{name}")]
 
     def current_files(self, bucket: str) -> Iterator[StoredFile]:
-        """Yield the files of a bucket's current objects. Raises OSError."""
+        """Yield the files of a bucket's current objects. Raises OSError or MissingDisk."""
+        self.disks.check(bucket)
         os.stat(f"{self.root}/{bucket}/")
         for directory in (".keys", ".meta"):  # the server treats them as empty if it is denied
             with contextlib.suppress(FileNotFoundError):
                 os.stat(f"{self.root}/{directory}/{bucket}/.")
         for key, path in self.keys(bucket, "", "")(""):
             yield StoredFile(bucket, key, "", path, (bucket, key))
+        self.disks.check(bucket)  # if it has gone meanwhile, its files have looked deleted
 
     def noncurrent_files(self, bucket: str) -> Iterator[StoredFile]:
         """Yield the files of a bucket's noncurrent versions, without delete markers."""
@@ -218,6 +218,8 @@ def compare(snapshot: Snapshot, on_read: Callable[[int], None]) -> Result:
     """Compare an open file with its metadata."""
     content, record, is_malformed = snapshot
     status = content.status
+    if record and zs3.LOST_RECORD in record.info.headers:  # the server has rewritten the record
+        is_malformed = record.mtime_ns == status.st_mtime_ns
     if is_malformed:
         return Result(State.CORRUPTED, "its metadata is malformed", status)
     if record is None or not (has_digest_etag(record.info) or full_checksum(record.info)):

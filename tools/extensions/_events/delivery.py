@@ -141,5 +141,7 @@ class Receiver:
             for secret in sorted(self._secrets, key=len, reverse=True):  # error pages quote the URL
                 text = text.replace(secret, "[hidden]")
             text = printable(text).removesuffix(":")
-            raise ReceiverError(response.status, text, retry_after_seconds(response))
+            headers = {name.lower(): value for name, value in response.getheaders()}
+            seconds = retry_after_seconds(response.status, headers)
+            raise ReceiverError(response.status, text, seconds)
         return True

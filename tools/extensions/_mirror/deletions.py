@@ -95,9 +95,10 @@ class DeletionOrder:
         """Learn what an entry says. An entry that no listing showed comes before all others."""
         self._positions.setdefault(name, 0)
         self._unread.discard(name)
-        if change.key and change.kind not in (DELETION, TAGGING) and not is_reserved(change.key):
+        # Until it is held, a deletion may be a write too: deleting a version uncovers another.
+        if change.key and change.kind != TAGGING and not is_reserved(change.key):
             self._writes.setdefault(name, Write(change))
-        elif change.kind == DELETION and name not in self._deletions:
+        if change.kind == DELETION and name not in self._deletions:
             self._deletions[name] = change.bucket, change.key
             self._deleted_keys[change.bucket, change.key] += 1
 
@@ -145,7 +146,8 @@ class DeletionOrder:
         """Hold the changes of a key that has no object."""
         last = max(changes, key=lambda name: self._positions.get(name, 0))
         # If the last change is a write, the key's deletion is further back in the queue.
-        until = math.inf if last in self._writes else self._positions.get(last, 0)
+        is_write = changes[last].kind not in (DELETION, TAGGING)
+        until = math.inf if is_write else self._positions.get(last, 0)
         self.holds[place] = Hold(changes, until)
         self.held_names.update(changes)
 
@@ -176,7 +178,7 @@ class DeletionOrder:
             change = self._writes[name].change
             position = self._positions[name]
             for original in (change.copied_from, change.size):
-                if original:
+                if original and change.kind != DELETION:
                     originals[original] = min(originals.get(original, math.inf), position)
             if blocks_bucket:
                 limits[change.bucket] = min(limits.get(change.bucket, math.inf), position)

@@ -657,7 +657,8 @@ class Worker:
             except FAILURES as error:
                 if self._is_outage(bucket):
                     return
-                if existing(self.store.stat_bucket, bucket):  # a client may have deleted it
+                # A client may have deleted it. If its disk is missing, it is still listed.
+                if any(info.name == bucket for info in self.store.list_buckets()):
                     text = f"cannot resync the bucket {bucket}: {describe_error(error)}"
                     resync.errors[bucket] = text
                     self.target.forget_buckets()

@@ -24,6 +24,7 @@ from urllib.parse import unquote, urlsplit
 
 TIMEOUT_SECONDS = 60.0
 CHECKS_PER_TIMEOUT = 6
+MAX_HEAD_BYTES = 256 * 2**10
 TLS_RECORD_BYTES = 16 * 2**10
 RATE_UNITS = {"": 1, "K": 2**10, "M": 2**20, "G": 2**30}
 MAX_BURST_SECONDS = 0.1  # after a slow stretch, a limited transfer may catch up by this much
@@ -99,6 +100,46 @@ class PatientSocket:
         self._socket.close()
 
 
+class Response(http.client.HTTPResponse):
+    """A response that splits its header lines itself.
+
+    The base class uses the email package, which takes a quarter of a small transfer's time."""
+
+    fields: dict[str, str]  # the headers, with names in lower case
+
+    def begin(self) -> None:
+        self.status = 100
+        while self.status < 200:  # skip any informational responses
+            version, self.status, reason = self._read_status()  # type: ignore[attr-defined]
+            self.fields = self._read_fields()
+        self.reason = reason.strip()
+        self.chunked = self.fields.get("transfer-encoding", "").lower() == "chunked"
+        self.chunk_left = None
+        length = self.fields.get("content-length", "")
+        self.length = int(length) if length.isdecimal() and not self.chunked else None
+        if self._method == "HEAD" or self.status in (204, 304):  # type: ignore[attr-defined]
+            self.chunked = False
+            self.length = 0
+        is_closing = version != "HTTP/1.1" or "close" in self.fields.get("connection", "").lower()
+        self.will_close = is_closing or (self.length is None and not self.chunked)
+
+    def _read_fields(self) -> dict[str, str]:
+        fields: dict[str, str] = {}
+        name = ""
+        room = MAX_HEAD_BYTES
+        while (line := self.fp.readline(room).decode("latin-1")) not in ("\r\n", "\n"):
+            room -= len(line)
+            if not line.endswith("\n"):
+                raise http.client.HTTPException("the response's headers are cut off or too long")
+            if line[0] in " \t" and name:  # a folded line
+                fields[name] += " " + line.strip(" \t\r\n")
+                continue
+            name, _, value = line.partition(":")
+            name = name.lower()
+            fields[name] = value.strip(" \t\r\n")
+        return fields
+
+
 @functools.lru_cache(maxsize=4)
 def tls_context(_trusted_file: str | None) -> ssl.SSLContext:
     """Return the TLS context for a value of SSL_CERT_FILE. Loading the certificates is slow."""
@@ -135,6 +176,7 @@ def connect(connection: http.client.HTTPConnection) -> None:
     """Open a connection, and make it wait for as long as data is moving. Raises OSError."""
     connection.connect()
     connection.sock = PatientSocket(connection.sock)
+    connection.response_class = Response
 
 
 def parse_rate(text: str) -> int:

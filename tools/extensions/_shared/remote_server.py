@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import NamedTuple
+from typing import NamedTuple, cast
 from urllib.parse import quote, unquote, unquote_plus, urlsplit
 from xml.etree.ElementTree import Element
 
@@ -37,7 +37,7 @@ from zs3 import (
     sign_request,
 )
 
-from .connections import connect, new_connection
+from .connections import Response, connect, new_connection
 
 Blocks = Callable[[], Iterable[bytes | memoryview]]  # yields a request body, once for each attempt
 
@@ -265,20 +265,15 @@ class Reply(NamedTuple):
         raise ValueError(f"the server's response is not a valid {roots[0]} document")
 
 
-def response_headers(response: http.client.HTTPResponse) -> dict[str, str]:
-    """Return the headers of a response, with names in lower case."""
-    return {name.lower(): value for name, value in response.getheaders()}
-
-
-def retry_after_seconds(response: http.client.HTTPResponse) -> float:
+def retry_after_seconds(status: int, headers: Mapping[str, str]) -> float:
     """Return how long a temporary error asks us to wait, up to a limit."""
-    if response.status not in TEMPORARY_STATUSES:
+    if status not in TEMPORARY_STATUSES:
         return 0.0
-    text = response.getheader("retry-after", "").strip()
+    text = headers.get("retry-after", "").strip()
     if text.isdecimal():
         seconds = float(text)
     else:
-        server_time = parse_http_date(response.getheader("date", "")) or time.time()
+        server_time = parse_http_date(headers.get("date", "")) or time.time()
         seconds = (parse_http_date(text) or 0) - server_time
     return max(min(seconds, MAX_RETRY_AFTER_SECONDS), 0.0)
 
@@ -434,7 +429,7 @@ class RemoteServer:
         return signed | unsigned
 
     @contextlib.contextmanager
-    def _exchange(self, call: Call) -> Iterator[http.client.HTTPResponse]:
+    def _exchange(self, call: Call) -> Iterator[Response]:
         """Send a request once, and yield its response, which is unread unless it is an error."""
         host, path = self._locate(call)
         query = "&".join(f"{name}={quote(value, '')}" for name, value in call.query.items())
@@ -456,7 +451,7 @@ class RemoteServer:
                     target = f"{path}?{query}" if query else path
                     connection.request(call.method, target, body or None, headers)
                     is_sent = True
-                response = connection.getresponse()
+                response = cast(Response, connection.getresponse())
             except (ConnectionError, ssl.SSLEOFError) as error:
                 if not reused:
                     raise
@@ -477,17 +472,17 @@ class RemoteServer:
             else:
                 connection.close()
 
-    def _observe(self, response: http.client.HTTPResponse) -> None:
+    def _observe(self, response: Response) -> None:
         """Learn the server's name and clock from a response, and how long it wants us to wait."""
-        self.server_name = response.getheader("server", "")
-        server_time = parse_http_date(response.getheader("date", "")) or time.time()
+        self.server_name = response.fields.get("server", "")
+        server_time = parse_http_date(response.fields.get("date", "")) or time.time()
         offset = server_time - time.time()
         self.clock_offset = offset if abs(offset) > CLOCK_NOISE_SECONDS else 0.0
-        if seconds := retry_after_seconds(response):
+        if seconds := retry_after_seconds(response.status, response.fields):
             self._not_before = max(self._not_before, time.monotonic() + seconds)
 
     def _error(
-        self, call: Call, signed_region: str, response: http.client.HTTPResponse, body: bytes
+        self, call: Call, signed_region: str, response: Response, body: bytes
     ) -> http.client.HTTPException:
         """Return the exception for an error response."""
         fields = error_fields(body)
@@ -496,13 +491,13 @@ class RemoteServer:
             message = message.replace(secret, "[hidden]")
         code = printable(fields.get("Code") or response.reason)
         error = RemoteError(response.status, code, printable(message))
-        region = response.getheader("x-amz-bucket-region") or fields.get("Region", "")
+        region = response.fields.get("x-amz-bucket-region") or fields.get("Region", "")
         is_misdirected = response.status in (301, 307) or code == "AuthorizationHeaderMalformed"
         if is_misdirected and region != signed_region and re.fullmatch(r"[\w-]+", region, re.ASCII):
             self._regions[call.bucket] = region
             return RetryNowError(str(error))
         if response.status in (307, 308):
-            location = urlsplit(response.getheader("location", ""))
+            location = urlsplit(response.fields.get("location", ""))
             host = location.netloc or self._locate(call)[0]
             is_same_scheme = location.scheme in ("", self.endpoint.scheme)  # never leave HTTPS
             if is_same_scheme and REDIRECT_HOST.fullmatch(host) and location.geturl():
@@ -511,7 +506,7 @@ class RemoteServer:
         if has_spaces and "Invalid signature" in message:
             self._signs_spaces = True
             return RetryNowError(str(error))
-        if response.status == 404 and response.getheader("x-amz-delete-marker") == "true":
+        if response.status == 404 and response.fields.get("x-amz-delete-marker") == "true":
             return RemoteError(404, "DeleteMarker", error.message)
         return error
 
@@ -527,7 +522,7 @@ class RemoteServer:
             # CompleteMultipartUpload can fail after the server has sent the status 200.
             if call.method == "POST" and error_fields(body):
                 raise self._error(call, self.region(call.bucket), response, body)
-            return Reply(response_headers(response), body)
+            return Reply(response.fields, body)
 
     # --- Retries ---
 
@@ -594,12 +589,12 @@ class RemoteServer:
             call = call._replace(headers=headers | ACCEPT_GZIP if accepts_gzip else headers)
             try:
                 with self._exchange(call) as response:
-                    if not accepts_gzip and may_be_decompressed(response_headers(response)):
+                    if not accepts_gzip and may_be_decompressed(response.fields):
                         accepts_gzip = True
                         continue
-                    if parse_etag(response.getheader("etag", "")) != etag:
+                    if parse_etag(response.fields.get("etag", "")) != etag:
                         raise ValueError("the object changed on the server while it was being read")
-                    content_range = response.getheader("content-range", "")
+                    content_range = response.fields.get("content-range", "")
                     if received and not content_range.startswith(f"bytes {received}-"):
                         raise ValueError("the download broke off, and the server cannot resume it")
                     while block := response.read(DOWNLOAD_BLOCK_BYTES):

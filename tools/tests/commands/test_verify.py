@@ -190,6 +190,25 @@ def test_malformed_metadata_is_corruption(data: Path, verify: Verify, record: by
 
 
 @needs_attributes
+def test_malformed_metadata_stays_reported_after_a_change_of_tags(
+    data: Path, verify: Verify
+) -> None:
+    with serving(data) as (_, photos):
+        photos.put("k", b"1").ok()
+        os.setxattr(data / "photos/k", zs3.XATTR, b"{broken")
+        photos.on_key("DELETE", "k", "tagging").ok()
+    assert verify().status == 1
+
+
+def test_a_link_to_a_parent_directory_is_not_followed(data: Path, verify: Verify) -> None:
+    with serving(data) as (_, photos):
+        photos.put("dir/k", b"1").ok()
+    (data / "photos/dir/loop").symlink_to("..")
+    run = verify()
+    assert (run.status, run.count("intact")) == (0, 1)
+
+
+@needs_attributes
 @pytest.mark.parametrize("etag", ["0" * 32, "0" * 32 + "-3"])
 def test_the_checksum_decides_if_the_etag_is_no_digest(
     data: Path, verify: Verify, etag: str

@@ -138,6 +138,19 @@ def test_two_keys_that_swap_their_objects_do_not_wait_for_each_other(pair: Pair)
     assert [pair.there.get(key).body for key in ("old", "other")] == [b"other", b"old"]
 
 
+def test_a_deletion_waits_for_an_earlier_rollback(pair: Pair) -> None:
+    rejected: dict[str, Answered] = {}
+    provider = start(pair, rejected)
+    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    version = pair.here.put("old", b"mistake").ok().headers["x-amz-version-id"]
+    pair.settle()
+    rejected["old"] = FULL
+    pair.here.on_key("DELETE", "old", {"versionId": version}).ok()
+    pair.here.delete("other").ok()
+    wait_for_rejections(provider, "old")
+    assert pair.there.keys() == ["old", "other"]
+
+
 def test_no_rejected_write_holds_a_deletion_back_forever(pair: Pair) -> None:
     start(pair, {"new": FULL}, MAX_HOLD_SECONDS=0.5)
     rename(pair, "old", "new")

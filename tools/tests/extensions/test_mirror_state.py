@@ -336,3 +336,15 @@ def test_resyncs_that_find_nothing_write_nothing(pair: Pair) -> None:
         return [path.stat().st_mtime_ns for path in sorted(pair.folder.glob("first/.mirror/*"))]
 
     assert wait_for_resyncs() == wait_for_resyncs()
+
+
+def test_a_bucket_whose_disk_is_missing_stops_no_other_bucket(pair: Pair) -> None:
+    pair.start_alone()
+    pair.here.put("k").ok()
+    pair.first.stop()
+    (pair.folder / "first/absent").symlink_to(pair.folder / "not mounted")
+    pair.start_first()
+    pair.first.wait_for_line("cannot resync the bucket absent")
+    wait_until(lambda: pair.there.head("k").status == 200)
+    pair.here.delete("k").ok()
+    wait_until(lambda: pair.there.head("k").status == 404)

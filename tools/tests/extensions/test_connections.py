@@ -1,15 +1,19 @@
-"""A request to another server times out only if no data moves."""
+"""Connections to another server: when they time out, and how they read responses."""
 
 from __future__ import annotations
 
 import contextlib
+import http.client
+import io
 import socket
 import ssl
 import sys
 import threading
 import time
+import types
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -76,3 +80,33 @@ def test_a_slow_upload_succeeds_and_a_stalled_upload_times_out(
     assert time.monotonic() - began > 3 * TIMEOUT_SECONDS
     with pytest.raises(TimeoutError):
         upload(1)
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\nA:  x \r\nContent-Length: 2\r\n\r\nok!",
+        b"HTTP/1.1 200 OK\r\nTransfer-Encoding: Chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n",
+        b"HTTP/1.1 200 OK\r\nContent-Length: x\r\n\r\nuntil the end",
+        b"HTTP/1.0 200 OK\nContent-Length: 2\n\nok",
+        b"HTTP/1.1 204 No Content\r\nConnection: Close\r\nx-amz-meta-a: \xe9\xa0\r\n\r\n",
+    ],
+)
+def test_a_response_is_read_as_the_standard_library_reads_it(data: bytes) -> None:
+    ours = begin(connections.Response, data)
+    theirs = begin(http.client.HTTPResponse, data)
+    assert ours.fields == {name.lower(): text.strip(" ") for name, text in theirs.getheaders()}
+    results = [(each.status, each.reason, each.will_close, each.read()) for each in (ours, theirs)]
+    assert results[0] == results[1]
+
+
+@pytest.mark.parametrize("end", [b"", b"etag: x", b"a: b\r\n" * 50_000 + b"\r\n"], ids=len)
+def test_headers_that_are_cut_off_or_endless_are_an_error(end: bytes) -> None:
+    with pytest.raises(http.client.HTTPException, match="cut off or too long"):
+        begin(connections.Response, b"HTTP/1.1 200 OK\r\n" + end)
+
+
+def begin(kind: Any, data: bytes) -> Any:
+    response = kind(types.SimpleNamespace(makefile=lambda _: io.BytesIO(data)))
+    response.begin()
+    return response
