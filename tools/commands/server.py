@@ -83,6 +83,18 @@ def rename_old_credentials() -> None:
             raise ValueError(str(error).replace(new, old)) from None
 
 
+def check_credentials() -> None:
+    """Raise ValueError if the user has set credentials, but the default password would apply."""
+    if os.environ.get("MINIO_CONFIG_ENV_FILE"):
+        raise ValueError("MINIO_CONFIG_ENV_FILE is not supported: set its variables directly")
+    names = (*OLD_CREDENTIALS, *OLD_CREDENTIALS.values())
+    given = [name for name in names if zs3.environment(name)]
+    has_new = any(name in given for name in OLD_CREDENTIALS.values())
+    password = "MINIO_ROOT_PASSWORD" if has_new else "MINIO_SECRET_KEY"
+    if given and password not in given:
+        raise ValueError(f"{password} must be set too, not only {' and '.join(given)}")
+
+
 def data_directory(words: list[str]) -> str:
     """Return the only drive on the command line or in MINIO_VOLUMES. Raises ValueError."""
     if is_named_minio():
@@ -145,6 +157,7 @@ def server_flags(parser: argparse.ArgumentParser, arguments: list[str]) -> list[
     if unknown:
         name = unknown[0].partition("=")[0]  # its value may be a secret
         raise ValueError(f"the option {name} is not supported")
+    check_credentials()
     rename_old_credentials()
     return [
         f"--data-dir={data_directory(options.words)}",

@@ -6,7 +6,7 @@ import contextlib
 import functools
 import inspect
 import unittest
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeVar, overload
 
 from .server import S3Server
@@ -26,13 +26,57 @@ def server_for(options: Mapping[str, Any]) -> contextlib.AbstractContextManager[
     return SHARED.using(options)
 
 
+# --- Cleanups ---
+# unittest keeps its cleanups in private lists of (function, arguments, keywords), and runs the last
+# first. It has no public way to see them, or to run anything after them.
+
+
+def clean_up_with_zs3(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> None:
+    with SHARED.tearing_down():
+        function(*arguments, **keywords)
+
+
+@contextlib.contextmanager
+def later_cleanups_with_zs3(case: type) -> Iterator[None]:
+    """Make the class and module cleanups that a `with` block adds run with zs3."""
+    lists = [getattr(case, "_class_cleanups", []), getattr(unittest.case, "_module_cleanups", [])]
+    lengths = [len(cleanups) for cleanups in lists]
+    try:
+        yield
+    finally:
+        for cleanups, length in zip(lists, lengths, strict=True):
+            cleanups[length:] = [
+                (clean_up_with_zs3, (function, *arguments), keywords)
+                for function, arguments, keywords in cleanups[length:]
+            ]
+
+
+@contextlib.contextmanager
+def server_for_call(options: Mapping[str, Any], test: Any = None, *_: object) -> Iterator[None]:
+    """Like server_for. If `test` is a running TestCase, its tearDown and cleanups use zs3 too."""
+    has_started = False
+    try:
+        with server_for(options), later_cleanups_with_zs3(type(test)):
+            has_started = True
+            yield
+    finally:
+        is_running = isinstance(test, unittest.TestCase) and getattr(test, "_outcome", None)
+        if has_started and is_running and not SHARED.users:
+            rest = contextlib.ExitStack()
+            rest.enter_context(SHARED.tearing_down())
+            test._cleanups.insert(0, (rest.close, (), {}))
+
+
+# --- Decorators ---
+
+
 def decorate_class(case: Any, options: Mapping[str, Any]) -> None:
     """Make each test of a class run with a server, including setUp, tearDown and cleanups."""
     run = getattr(case.run, "without_zs3", case.run)  # a subclass replaces its parent's options
 
     @functools.wraps(run)
     def run_with_server(test: Any, *arguments: Any, **keywords: Any) -> Any:
-        with server_for(options) as test.zs3_server:
+        with server_for(options) as test.zs3_server, later_cleanups_with_zs3(type(test)):
             return run(test, *arguments, **keywords)
 
     vars(run_with_server)["without_zs3"] = run
@@ -47,7 +91,8 @@ def decorate_class_fixture(case: Any, name: str, options: Mapping[str, Any]) -> 
 
     def with_server(subclass: type) -> Any:
         is_pointed = SHARED.users > 0  # by a subclass, for example
-        with contextlib.nullcontext() if is_pointed else SHARED.using(options, reset=False):
+        server = contextlib.nullcontext() if is_pointed else SHARED.using(options, reset=False)
+        with server, later_cleanups_with_zs3(subclass):
             return method.__get__(None, subclass)()
 
     setattr(case, name, classmethod(with_server))
@@ -58,12 +103,12 @@ def decorate_function(function: Callable[..., Any], options: Mapping[str, Any]) 
 
     @functools.wraps(function)
     def with_server(*arguments: Any, **keywords: Any) -> Any:
-        with server_for(options):
+        with server_for_call(options, *arguments):
             return function(*arguments, **keywords)
 
     @functools.wraps(function)
     async def with_server_async(*arguments: Any, **keywords: Any) -> Any:
-        with server_for(options):
+        with server_for_call(options, *arguments):
             return await function(*arguments, **keywords)
 
     return with_server_async if inspect.iscoroutinefunction(function) else with_server

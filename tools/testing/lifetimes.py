@@ -42,6 +42,7 @@ class Lifetimes:
 
     def __init__(self) -> None:
         self.test: pytest.Item | None = None  # the test that is running, or that ran last
+        self.earlier_uses = 0  # SHARED.uses before that test
         # A fixture -> what to close after its teardown.
         self._living: dict[pytest.FixtureDef[Any], contextlib.ExitStack] = {}
         self._pointed: set[pytest.FixtureDef[Any]] = set()  # those being torn down with zs3
@@ -77,7 +78,7 @@ class Lifetimes:
             if self._living.get(fixture) is stack and fixture not in self._pointed:
                 self._pointed.add(fixture)
                 stack.callback(self._pointed.discard, fixture)
-                stack.enter_context(SHARED.using_as_it_is())
+                stack.enter_context(SHARED.tearing_down())
 
         fixture.addfinalizer(point_clients)
 

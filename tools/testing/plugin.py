@@ -109,6 +109,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     """Set up the server before all fixtures, because any of them may create a client."""
     IN_USE.pop(item, None)  # in case the test is being run again
     LIFETIMES.test = item
+    LIFETIMES.earlier_uses = SHARED.uses
     has_fixture = SERVER_FIXTURES.intersection(getattr(item, "fixturenames", ()))
     if has_fixture or item.get_closest_marker("zs3") or item.config in AUTOSTARTED:
         use_server(item)
@@ -116,12 +117,13 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_teardown(item: pytest.Item) -> Iterator[None]:
-    """Restore the environment after all fixtures have been torn down."""
-    if item in IN_USE:
-        LIFETIMES.note_use(getattr(item, "fixturenames", ()))
-    yield
-    if item in IN_USE:
-        IN_USE[item].close()
+    """If a test has used zs3, even only with use_zs3, tear down its fixtures with zs3."""
+    with contextlib.ExitStack() as stack:
+        if SHARED.uses > LIFETIMES.earlier_uses:
+            # Unlike the item, its request also lists the fixtures from getfixturevalue().
+            LIFETIMES.note_use(getattr(getattr(item, "_request", item), "fixturenames", ()))
+            stack.enter_context(IN_USE[item] if item in IN_USE else SHARED.tearing_down())
+        yield
 
 
 @pytest.hookimpl(hookwrapper=True)

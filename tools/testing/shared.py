@@ -18,14 +18,20 @@ from .server import S3Server, start
 
 
 @contextlib.contextmanager
-def environment_with(variables: Mapping[str, str]) -> Iterator[None]:
-    """Set environment variables within a `with` block. Other variables are left alone."""
+def environment_with(variables: Mapping[str, str], keep_changes: bool = False) -> Iterator[None]:
+    """Set environment variables within a `with` block. Other variables are left alone.
+
+    With `keep_changes`, a variable that the block has changed is not restored. A teardown needs
+    that, because it may undo a change that its setup made before the block.
+    """
     before = {name: os.environ.get(name) for name in variables}
     os.environ.update(variables)
     try:
         yield
     finally:
         for name, value in before.items():
+            if keep_changes and os.environ.get(name) != variables[name]:
+                continue
             if value is None:
                 os.environ.pop(name, None)
             else:
@@ -54,12 +60,12 @@ def forget_file_systems() -> None:
 
 
 @contextlib.contextmanager
-def clients_pointed_at(server: S3Server) -> Iterator[None]:
+def clients_pointed_at(server: S3Server, keep_changes: bool) -> Iterator[None]:
     """Send new clients to a server, and block the other clients, within a `with` block."""
     credentials = swap_default_credentials(None)
     forget_file_systems()
     try:
-        with environment_with(server.environment), GUARD.blocking():
+        with environment_with(server.environment, keep_changes), GUARD.blocking():
             yield
     finally:
         swap_default_credentials(credentials)
@@ -72,6 +78,7 @@ class SharedServer:
     def __init__(self) -> None:
         self.server: S3Server | None = None
         self.users = 0  # how many `using` blocks are open
+        self.uses = 0  # how many have been opened so far
         self.keepers = 0  # how many `keeping_data` blocks are open
         self._options: Mapping[str, Any] = {}
 
@@ -104,20 +111,24 @@ class SharedServer:
         if reset and not self.keepers:
             server.reset()
         server.clear_requests()
+        self.uses += 1
         try:
-            with self.using_as_it_is():
+            with self._pointing(keep_changes=False):
                 yield server
         finally:
             if not server.is_stopped:
                 server.clear_faults()
 
+    def tearing_down(self) -> contextlib.AbstractContextManager[None]:
+        """Point S3 clients at the server that a test has used, as it is, even if it has stopped."""
+        return self._pointing(keep_changes=True)
+
     @contextlib.contextmanager
-    def using_as_it_is(self) -> Iterator[None]:
-        """Point S3 clients at the server that a test has used before, even if it has stopped."""
+    def _pointing(self, keep_changes: bool) -> Iterator[None]:
         assert self.server
         self.users += 1
         try:
-            with clients_pointed_at(self.server):
+            with clients_pointed_at(self.server, keep_changes):
                 yield
         finally:
             self.users -= 1

@@ -3,7 +3,9 @@
 The server evaluates only what concerns its own clients. A policy that names anything else is
 translated into a policy that the server can enforce:
 
-- No client is a service, a role or another account, so these principals match nobody.
+- No client is a service, a role or another account, so these principals match nobody. As on other
+  servers, the ARN of a user names an access key, whatever its account.
+- A Deny for an account in --aws-account applies to all signed requests.
 - An Allow with a condition in FOREIGN_KEY allows nothing.
 - A Deny with such a condition is decided now, once for signed and once for anonymous requests.
 
@@ -46,6 +48,7 @@ FOREIGN_PRINCIPAL = re.compile(
     r"[0-9]{12}|arn:[\w-]+:(iam|sts)::[0-9*?]*:(root|(assumed-)?role/.+|federated-user/.+)"
     r"|arn:[\w-]+:iam::cloudfront:user/.+"
 )
+WHOLE_ACCOUNT = re.compile(r"(?:arn:[\w-]+:iam::)?([0-9]{12})(?::root|:\*|:user/\*)?")
 SERVICE = re.compile(r"[a-z0-9.-]+\.(amazonaws\.com(\.cn)?|amazon\.com|aws\.internal)")
 # The condition keys that describe AWS's accounts, services and networks, in lower case.
 FOREIGN_KEY = re.compile(
@@ -83,6 +86,13 @@ def own_principals(principal: Any) -> Any:
     return {"AWS": own} if own else None
 
 
+def names_own_account(request: Request, principal: Any) -> bool:
+    """Return whether a Principal includes the whole account that the clients belong to."""
+    names = as_list(principal.get("AWS", [])) if isinstance(principal, dict) else []
+    accounts = {found[1] for found in map(WHOLE_ACCOUNT.fullmatch, names) if found}
+    return not accounts.isdisjoint(request.settings.options["aws_account"])
+
+
 # --- Conditions ---
 
 
@@ -118,7 +128,7 @@ def holds(operator: str, found: str | None, wanted: Any) -> bool:
     return any(compare(operator, found, pattern) for pattern in patterns) != is_negated
 
 
-def split_conditions(conditions: Json) -> tuple[Json, list[tuple[str, str, Any]]]:
+def split_conditions(request: Request, conditions: Json) -> tuple[Json, list[tuple[str, str, Any]]]:
     """Return the conditions that the server can test, and the others as (operator, key, value)."""
     own: Json = {operator: {} for operator, tests in conditions.items() if not tests}
     foreign = []
@@ -129,17 +139,21 @@ def split_conditions(conditions: Json) -> tuple[Json, list[tuple[str, str, Any]]
                 as_patterns(value)  # raises MalformedPolicy
                 foreign.append((operator, key.lower(), value))
             elif key.lower() == "aws:principalarn":
-                own.setdefault(operator, {})[key] = without_roles(value)
+                own.setdefault(operator, {})[key] = without_others(request, value)
             else:
                 own.setdefault(operator, {})[key] = value
     return own, foreign
 
 
-def without_roles(value: Any) -> Any:
+def without_others(request: Request, value: Any) -> Any:
     """Replace the ARNs that no client can have in a value of aws:PrincipalArn."""
     if isinstance(value, list):
-        return [without_roles(name) for name in value]
-    return NOBODY if isinstance(value, str) and FOREIGN_PRINCIPAL.fullmatch(value) else value
+        return [without_others(request, name) for name in value]
+    if not isinstance(value, str):
+        return value
+    account = WHOLE_ACCOUNT.fullmatch(value)
+    is_other_account = account and account[1] not in request.settings.options["aws_account"]
+    return NOBODY if is_other_account or FOREIGN_PRINCIPAL.fullmatch(value) else value
 
 
 # --- Statements ---
@@ -150,23 +164,23 @@ def translate(request: Request, statement: Json) -> tuple[Json, list[Json]]:
     if not statement.get("Principal"):
         return statement, [statement]  # the server rejects it
     principal = own_principals(statement["Principal"])
-    conditions, foreign = split_conditions(statement.get("Condition") or {})
+    conditions, foreign = split_conditions(request, statement.get("Condition") or {})
     own = statement | {"Principal": principal or "*"}
     if statement.get("Condition"):
         own["Condition"] = conditions
-    if principal is None or (foreign and statement.get("Effect") != "Deny"):
-        return own, [own | {"Principal": {"AWS": NOBODY}}]
-    if not foreign:
+    is_deny = statement.get("Effect") == "Deny"
+    denies_account = is_deny and names_own_account(request, statement["Principal"])
+    if principal and not (foreign or denies_account):
         return own, [own]
     enforced = []
-    for is_signed in (True, False):
+    for is_signed in (True, False) if is_deny else ():
+        who = "*" if is_signed and denies_account else principal
         values = foreign_values(request, is_signed)
-        applies = all(holds(operator, values.get(key), wanted) for operator, key, wanted in foreign)
-        # The unusual case keeps this key apart from the statement's own aws:username.
-        null = conditions.get("Null", {}) | {"AWS:userNAME": not is_signed}
-        changes = {"Condition": conditions | {"Null": null}}
-        enforced.append(own | (changes if applies else {"Principal": {"AWS": NOBODY}}))
-    return own, enforced
+        if who and all(holds(operator, values.get(key), value) for operator, key, value in foreign):
+            # The unusual case keeps this key apart from the statement's own aws:username.
+            null = conditions.get("Null", {}) | {"AWS:userNAME": not is_signed}
+            enforced.append(own | {"Principal": who, "Condition": conditions | {"Null": null}})
+    return own, enforced or [own | {"Principal": {"AWS": NOBODY}}]  # a policy needs a statement
 
 
 def translated_policy(request: Request, text: str) -> str | None:

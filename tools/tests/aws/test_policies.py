@@ -56,6 +56,13 @@ def test_an_allow_for_others_is_returned_and_opens_nothing(server, s3, allow):
     ("deny", "denies_signed", "denies_anonymous"),
     [
         (statement("Deny", SERVICE), False, False),
+        (statement("Deny", {"AWS": "111122223333"}), False, False),
+        (statement("Deny", {"AWS": "arn:aws:iam::123456789012:root"}), True, False),
+        (
+            statement("Deny", ArnLike={"aws:PrincipalArn": "arn:aws:iam::111122223333:*"}),
+            False,
+            False,
+        ),
         (statement("Deny", StringEquals={"aws:SourceVpce": "vpce-1"}), False, False),
         (statement("Deny", NumericLessThan={"s3:TlsVersion": 1.2}), False, False),
         (statement("Deny", StringNotEquals={"aws:SourceVpce": "vpce-1"}), True, True),

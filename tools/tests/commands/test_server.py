@@ -62,6 +62,21 @@ def test_variables_and_their_files_are_read_as_the_server_reads_them(tmp_path):
     assert "quoted-secret" not in done.stderr
 
 
+@pytest.mark.parametrize(
+    ("variables", "message"),
+    [
+        ({"MINIO_CONFIG_ENV_FILE": "config.env"}, "MINIO_CONFIG_ENV_FILE is not supported"),
+        ({"MINIO_ROOT_USER": "a", "MINIO_SECRET_KEY": "b"}, "MINIO_ROOT_PASSWORD must be set"),
+        ({"MINIO_ACCESS_KEY": "a"}, "MINIO_SECRET_KEY must be set"),
+    ],
+)
+def test_credentials_that_would_leave_the_default_password_are_rejected(
+    tmp_path, variables, message
+):
+    done = run_zs3("server", "--address=:0", str(tmp_path), **variables)
+    assert done.returncode == 2 and message in done.stderr
+
+
 def test_certs_dir_enables_https(tmp_path):
     authority = trustme.CA()
     certificate = authority.issue_cert("127.0.0.1")

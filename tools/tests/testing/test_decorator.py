@@ -116,6 +116,34 @@ def test_class_fixtures_use_the_server_too():
     assert seen == [SHARED.server.url]
 
 
+@pytest.mark.parametrize("base", [unittest.TestCase, unittest.IsolatedAsyncioTestCase])
+def test_everything_that_cleans_up_after_a_decorated_method_uses_zs3(base):
+    seen = []
+
+    def note(name):
+        seen.append((name, current_server().url == os.environ["AWS_ENDPOINT_URL_S3"]))
+
+    class Case(base):
+        def setUp(self):
+            patch = mock.patch.dict(os.environ, AWS_ACCESS_KEY_ID="testing")
+            patch.start()
+            self.addCleanup(patch.stop)
+            self.addCleanup(note, "from setUp")
+
+        @use_zs3
+        def test_cleanups(self):
+            self.addCleanup(note, "test")
+            self.addClassCleanup(note, "class")
+            unittest.addModuleCleanup(note, name="module")
+
+        def tearDown(self):
+            note("tearDown")
+
+    assert run(Case) == 1
+    assert seen == [(name, True) for name in ("tearDown", "test", "from setUp", "class", "module")]
+    assert not SHARED.users
+
+
 def test_the_default_session_gets_its_own_credentials_back():
     boto3.setup_default_session()
 

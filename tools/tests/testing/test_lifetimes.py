@@ -73,6 +73,39 @@ def test_with_zs3(zs3_server, make_bucket):
 def test_after():
     assert_untouched()
 """
+SET_UP_BEFORE = """
+import pytest
+from conftest import s3
+from zs3_tools.testing import use_zs3
+
+@pytest.fixture(scope="module")
+def buckets():
+    names = []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("AWS_ACCESS_KEY_ID", "testing")
+        yield names
+        for name in names:
+            s3().delete_bucket(Bucket=name)
+
+@pytest.fixture
+def cleanup():
+    yield
+    s3().delete_bucket(Bucket="decorated")
+
+def test_before(buckets):
+    pass
+
+@use_zs3
+def test_decorated(cleanup):
+    s3().create_bucket(Bucket="decorated")
+
+def test_requested_later(zs3_server, request):
+    s3().create_bucket(Bucket="later")
+    request.getfixturevalue("buckets").append("later")
+
+def test_after():
+    pass
+"""
 LASTING = """
 import pytest
 from conftest import buckets, s3
@@ -112,8 +145,8 @@ def run(directory, *modules):
 
 
 def test_fixtures_are_torn_down_with_zs3_and_leave_nothing_behind(tmp_path):
-    output = run(tmp_path, SET_UP_WITH_ZS3, FACTORY, AFTERWARDS)
-    assert re.search(r"(?m)^7 passed in", output), output
+    output = run(tmp_path, SET_UP_WITH_ZS3, FACTORY, SET_UP_BEFORE, AFTERWARDS)
+    assert re.search(r"(?m)^11 passed in", output), output
 
 
 def test_the_data_of_module_and_session_fixtures_lasts_for_their_scope(tmp_path):
