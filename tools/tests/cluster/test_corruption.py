@@ -144,7 +144,7 @@ def test_the_status_shows_corrupted_blocks_until_they_are_deleted(cluster):
     assert not problems(cluster, "b")
 
 
-@pytest.mark.parametrize("how", ["content", "bucket", "type"])
+@pytest.mark.parametrize("how", ["content", "json", "type"])
 def test_a_running_node_returns_SlowDown_instead_of_a_corrupted_row(cluster, how):
     damage(cluster, "b", how)
     with raises("SlowDown"):
@@ -170,8 +170,9 @@ def test_a_flipped_bit_in_an_index_is_not_taken_for_a_missing_object(lonely, fli
     for key in keys:
         with contextlib.suppress(zs3_dist.Corrupted):
             assert log.find("bucket", key)
-        with contextlib.suppress(zs3_dist.Corrupted):
-            assert log.latest_name("bucket", key)
+        with contextlib.suppress(zs3_dist.Corrupted), log.trial():
+            zs3_dist.do_write(log, "bucket", key, None, 1, "")
+            assert log.summary.objects == len(keys) - 1
     with contextlib.suppress(zs3_dist.Corrupted):
         assert [row[0] for row in log.scan("bucket", "key")] == keys
     assert log.damage
