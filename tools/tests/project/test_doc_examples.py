@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
+import subprocess
 import urllib.request
 from pathlib import Path
 
@@ -17,6 +19,14 @@ from support.servers import HERE
 pytest.importorskip("boto3", reason="the examples use boto3")
 
 TESTING_GUIDE = "docs/guides/testing.md"
+
+
+def curl_prints_headers() -> bool:
+    """Whether there is a shell, and a curl that knows --write-out %header{NAME}."""
+    if not (shutil.which("sh") and shutil.which("curl")):
+        return False
+    version = subprocess.check_output(["curl", "--version"], text=True).split()[1]
+    return [int(number) for number in version.split(".")[:2]] >= [7, 84]
 
 
 def test_the_first_screen_of_the_readme_runs_the_server_and_the_tests() -> None:
@@ -36,8 +46,8 @@ def test_the_boto3_example_runs_twice(page: str, monkeypatch: pytest.MonkeyPatch
         assert Path(server.data_dir, "photos/2026/cat.txt").read_bytes() in (b"meow\n", b"purr\n")
 
 
-def test_the_fixture_of_the_readme_points_new_boto3_clients_at_zs3(tmp_path: Path) -> None:
-    (example,) = code_blocks("README.md", "python", "@pytest.fixture")
+def test_the_fixture_of_the_testing_guide_points_new_boto3_clients_at_zs3(tmp_path: Path) -> None:
+    (example,) = code_blocks(TESTING_GUIDE, "python", "monkeypatch")
     check = """
 def test_endpoint(s3):
     assert boto3.client("s3").meta.endpoint_url == s3.meta.endpoint_url
@@ -102,7 +112,28 @@ def test_the_migration_script_copies_policies_and_tags() -> None:
 
 
 def test_the_server_accepts_the_arguments_of_the_kubernetes_manifest() -> None:
-    (manifest,) = code_blocks("docs/guides/kubernetes.md", "yaml")
+    (manifest,) = code_blocks("docs/guides/docker.md", "yaml", "StatefulSet")
     (arguments,) = re.findall(r"args: \[(.*)\]", manifest)
     (mount,) = re.findall(r"name: data, mountPath: (.*)\}", manifest)
     assert zs3.read_arguments(arguments.split(", ")).data_dir.startswith(f"{mount}/")
+
+
+@pytest.mark.skipif(not curl_prints_headers(), reason="the tour needs sh and curl 7.84")
+def test_the_requests_of_the_code_tour_get_the_responses_that_it_describes(tmp_path: Path) -> None:
+    script = "".join(code_blocks("docs/reading.md", "sh", "localhost:9000"))
+    with zs3.start(acl="admin:access:secret", bucket="notes") as server:
+        script = script.replace("localhost:9000", server.url.removeprefix("http://"))
+        script = f"export no_proxy=127.0.0.1\n{script}"
+        output = subprocess.check_output(["sh", "-ec", script], cwd=tmp_path, text=True)
+        assert Path(server.data_dir, "photos/big.bin").read_bytes() == bytes(5 << 20) + b"meow\n"
+    errors = re.findall("<Code>(.*?)</Code>", output)
+    assert errors == ["SignatureDoesNotMatch", "NoSuchKey", "NoSuchKey"]
+    pages = re.findall("<ListBucketResult.*?</ListBucketResult>", output)
+    assert [re.findall("<(?:Key|CommonPrefixes><Prefix)>(.*?)<", page) for page in pages] == [
+        ["2026/cat.txt", "2026/dog.txt", "2026/may/owl.txt", "index.txt"],
+        ["index.txt", "2026/"],
+        ["2026/cat.txt", "2026/dog.txt", "2026/may/"],
+        ["2026/cat.txt", "2026/dog.txt"],
+        ["2026/may/owl.txt", "index.txt"],
+    ]
+    assert output.rstrip().endswith("onetwo")
