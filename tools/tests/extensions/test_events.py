@@ -75,6 +75,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
         message = json.loads(self.rfile.read(int(self.headers["content-length"])))
         assert self.headers["content-type"] == "application/json"
         status = self.server.status if len(self.server.records) < self.server.most else 500
+        if self.path.startswith("/moved"):
+            status = 308
         if self.server.fails_every_other and len(self.server.messages) % 2:
             status = 500
         self.server.messages.append(message)
@@ -84,6 +86,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
             self.server.paths.append(self.path)
         self.send_response(status)
         self.send_header("location", "/elsewhere")
+        if status == 429:
+            self.send_header("retry-after", "2")
         body = b"" if status == 200 else f"Cannot POST {self.path}\nat all".encode()
         self.send_header("content-length", str(len(body)))
         self.end_headers()
@@ -497,6 +501,26 @@ def test_an_event_is_sent_until_the_response_is_2xx(
         server.wait_for_line(f"cannot send events.*{status}")
         receiver.status = 200
         assert receiver.seen(1) == [("ObjectCreated:Put", "k")]
+
+
+@pytest.mark.parametrize(("end", "path"), [("?token=x", "/?token=x"), ("/moved", "/elsewhere")])
+def test_a_URL_can_have_only_a_query_or_redirect(
+    tmp_path: Path, receiver: Receiver, end: str, path: str
+) -> None:
+    with serve(tmp_path, receiver.url + end) as server:
+        client(server).put_object(Bucket="photos", Key="k", Body=b"x")
+        receiver.seen(1)
+    assert receiver.paths == [path]
+
+
+def test_retry_after_is_honored(tmp_path: Path, receiver: Receiver) -> None:
+    receiver.status = 429
+    with serve(tmp_path, receiver.url) as server:
+        s3 = client(server)
+        began = time.monotonic()
+        s3.put_object(Bucket="photos", Key="k", Body=b"x")
+        wait_until(lambda: len(receiver.messages) > 1)
+        assert time.monotonic() - began >= 2
 
 
 def test_an_event_is_sent_once_if_a_later_one_fails(tmp_path: Path, receiver: Receiver) -> None:
