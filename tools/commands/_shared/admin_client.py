@@ -18,7 +18,8 @@ LOCAL_ADDRESSES = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}  # for 
 CREDENTIAL_CODES = ("InvalidAccessKeyId", "SignatureDoesNotMatch")
 CREDENTIAL_ADVICE = (
     "Pass an admin's credentials as you do for the server: with --acl, ZS3_ACL, or MINIO_ROOT_USER"
-    " and MINIO_ROOT_PASSWORD."
+    " and MINIO_ROOT_PASSWORD. If you have just changed the credentials, the server may still use"
+    " the previous ones: its log says why."
 )
 
 

@@ -124,3 +124,23 @@ def test_the_server_logs_doubts_but_not_the_variables_that_it_uses(tmp_path):
         s3.unsigned("GET", "/_zs3/metrics").ok()
         s3.close()
     assert not any("ignored" in line or "hunter2" in line for line in server.lines)
+
+
+@pytest.mark.parametrize("name", ["bucket", "public-read", "extension", "cors-origin"])
+def test_a_comment_in_a_list_file_ends_with_its_line(name, tmp_path, monkeypatch):
+    (tmp_path / "list").write_text("usage # the first\nwatch  # the second\nmetrics\n")
+    monkeypatch.setenv(f"{zs3.variable_of(name)}_FILE", "list")
+    assert zs3.environment(zs3.variable_of(name)) == "usage,watch,metrics"
+
+
+def test_a_secret_of_several_lines_keeps_what_looks_like_a_comment(tmp_path, monkeypatch):
+    (tmp_path / "secret").write_text("first #1\nsecond\n")
+    monkeypatch.setenv("ZS3_CLUSTER_SECRET_FILE", "secret")
+    assert zs3.read_option("cluster-secret") == "first #1,second"
+
+
+def test_an_invalid_root_user_that_acl_overrides_causes_a_warning(monkeypatch, capsys):
+    monkeypatch.setenv("MINIO_ROOT_USER", '"root"')
+    args = zs3.parse_arguments(["--acl=admin:alice:correct-horse", "--data-dir=."])
+    zs3.print_banner(args)
+    assert "MINIO_ROOT_USER is enclosed in quotes" in capsys.readouterr().err

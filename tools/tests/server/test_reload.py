@@ -13,6 +13,7 @@ import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
+import zs3
 from support.client import head_bytes
 from support.servers import CHANGED, Server, run_zs3, wait_until
 from support.signatures import ADMIN
@@ -244,3 +245,18 @@ def test_a_typo_fails_the_status_but_not_the_health_check(tmp_path):
         write_credentials(tmp_path / "users", ADMIN)
         hang_up(server)
         wait_until(lambda: not problems(server))
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_cut_off"),
+    [
+        (b"# the root password\nsecret\n", b"# the root password\n", True),
+        (b"# the root password\nsecret\n", b"# rotated in May", True),
+        (b"#begins-with-a-hash\n", b"#so-does-this\n", False),
+        (b"admin:a:first\nreader:b:secret\n", b"admin:a:second\nreader:b:sec", True),
+        (b"admin:a:first\nreader:b:secret", b"admin:a:second\nreader:b:secret", False),
+        (b"first-password\n", b"second-password", False),
+    ],
+)
+def test_a_file_that_is_renamed_into_place_can_be_cut_off_too(before, after, is_cut_off):
+    assert zs3.seems_cut_off(zs3.FileCopy(before, 1), zs3.FileCopy(after, 2)) == is_cut_off
