@@ -139,8 +139,8 @@ def test_a_secret_of_several_lines_keeps_what_looks_like_a_comment(tmp_path, mon
     assert zs3.read_option("cluster-secret") == "first #1,second"
 
 
-def test_an_invalid_root_user_that_acl_overrides_causes_a_warning(monkeypatch, capsys):
+def test_an_invalid_root_user_that_acl_overrides_causes_a_warning(monkeypatch, capfd):
     monkeypatch.setenv("MINIO_ROOT_USER", '"root"')
     args = zs3.parse_arguments(["--acl=admin:alice:correct-horse", "--data-dir=."])
     zs3.print_banner(args)
-    assert "MINIO_ROOT_USER is enclosed in quotes" in capsys.readouterr().err
+    assert "MINIO_ROOT_USER is enclosed in quotes" in capfd.readouterr().err
