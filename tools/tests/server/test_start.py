@@ -69,6 +69,21 @@ def test_reset_leaves_only_the_configured_buckets_and_empties_them():
         assert "Uploads" not in s3.list_multipart_uploads(Bucket="photos")
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="creating a link needs a privilege")
+@pytest.mark.parametrize("link", ["linked", "photos/samples", "photos/deep/samples"])
+def test_reset_removes_a_link_but_not_the_files_behind_it(tmp_path, link):
+    (tmp_path / "samples").mkdir()
+    (tmp_path / "samples/cat.txt").write_text("meow")
+    with zs3.start(bucket="photos", data_dir=tmp_path / "data") as server:
+        (tmp_path / "data" / link).parent.mkdir(exist_ok=True)
+        (tmp_path / "data" / link).symlink_to(tmp_path / "samples")
+        server.reset()
+        s3 = server.client()
+        assert [bucket["Name"] for bucket in s3.list_buckets()["Buckets"]] == ["photos"]
+        assert s3.list_objects_v2(Bucket="photos")["KeyCount"] == 0
+    assert (tmp_path / "samples/cat.txt").read_text() == "meow"
+
+
 def test_reset_succeeds_during_uploads():
     with zs3.start(bucket="photos") as server, ThreadPoolExecutor() as pool:
         s3, stopped = server.client(), threading.Event()

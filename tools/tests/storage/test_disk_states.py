@@ -9,9 +9,11 @@ import os
 import random
 import shutil
 import time
+import types
 
 import pytest
 
+import zs3
 from support.mounts import private_mounts
 from support.servers import ACL, Server, run_zs3, wait_until
 
@@ -205,6 +207,61 @@ def test_a_different_disk_is_not_served_until_the_operator_accepts_it(new_machin
     (machine.data / ".disks/usb").unlink()
     wait_until(lambda: machine.usb.on_bucket("GET").status == 200)
     assert machine.usb.keys() == ["other"]
+
+
+def test_a_disk_that_is_mounted_later_is_guarded_before_any_request(new_machine):
+    machine = new_machine("mounted bucket")
+    later = machine.data / "later"
+    later.mkdir()
+    machine.mounts.run("mount", "-t", "tmpfs", "tmpfs", later)
+    wait_until((machine.data / ".disks/later").exists)
+    machine.mounts.run("umount", "--lazy", later)
+    client = machine.server.client("later")
+    wait_until(lambda: client.on_bucket("GET").status == 503)
+    client.close()
+
+
+@pytest.mark.skipif(not os.path.exists("/etc/fstab"), reason="the test replaces this file")
+@pytest.mark.parametrize("flags", [(), ("--read-only",)])
+def test_a_disk_in_fstab_is_expected_although_it_was_never_recorded(new_machine, flags):
+    machine = new_machine("mounted bucket")
+    machine.stop()
+    shutil.rmtree(machine.data / ".disks")
+    machine.unmount()
+    machine.start(*flags)
+    assert machine.usb.on_bucket("GET").status == 503
+    assert os.listdir(machine.point) == []
+    machine.assert_needs_attention("/etc/fstab")
+
+
+def test_a_marker_below_the_mount_point_does_not_replace_the_disk(new_machine):
+    machine = new_machine("mounted bucket")
+    machine.stop()
+    machine.unmount()
+    shutil.copytree(machine.mounts.inside(machine.disk / ".zs3-tmp"), machine.point / ".zs3-tmp")
+    machine.start()
+    assert machine.usb.on_bucket("GET").status == 503
+    machine.mount()
+    machine.assert_healthy()
+
+
+def test_a_file_system_id_that_is_only_the_device_number_identifies_nothing(tmp_path, monkeypatch):
+    device = tmp_path.stat().st_dev
+    monkeypatch.setattr(os, "statvfs", lambda _: types.SimpleNamespace(f_fsid=device))
+    assert zs3.disk_identity(str(tmp_path)) == ""
+
+
+@pytest.mark.parametrize("name", zs3.OWN_DIRECTORIES)
+def test_an_internal_directory_that_the_server_cannot_write_is_a_problem(
+    tmp_path, monkeypatch, name
+):
+    with contextlib.closing(zs3.FileStore(str(tmp_path))) as store:
+        (tmp_path / name).mkdir(exist_ok=True)
+        access = os.access  # root may write everywhere, so a chmod would not do
+        denied = str(tmp_path / name), os.W_OK
+        monkeypatch.setattr(os, "access", lambda *given: given != denied and access(*given))
+        (report,) = zs3.disk_reports(str(tmp_path), store.files)
+    assert not report["writable"] and name in report["problems"][-1]
 
 
 def test_an_upload_that_does_not_fit_is_a_problem_until_an_upload_succeeds(new_machine):

@@ -1,5 +1,6 @@
 """Existing directories behave as their owners expect: permissions, links and --read-only."""
 
+import errno
 import os
 import stat
 import struct
@@ -94,6 +95,42 @@ def test_a_listing_does_not_enter_a_directory_that_it_is_in(tmp_path, target, de
             found += [each["Prefix"] + "a" for each in page.get("CommonPrefixes", ())]
             assert found == keys
     assert run_zs3("verify", f"--data-dir={tmp_path}/data").returncode == 0
+
+
+def others_can_read(top, content):
+    """Return whether a user without any group can reach and read a file with this content."""
+    for path in top.rglob("*"):
+        if path.is_file() and path.read_bytes() == content and path.stat().st_mode & 0o004:
+            above = [top / parent for parent in path.relative_to(top).parents[:-1]]
+            if all(directory.stat().st_mode & 0o001 for directory in above):
+                return True
+    return False
+
+
+def test_the_versions_of_a_file_in_a_private_directory_are_private(disk):
+    set_versioning(disk, "Enabled")
+    (disk.folder / "private").mkdir(0o700)
+    for key in ("public/file", "private/deep/file"):
+        disk.put(key, key.encode()).ok()
+        disk.put(key, b"newer").ok()
+    assert others_can_read(disk.folder.parent, b"public/file")
+    assert not others_can_read(disk.folder.parent, b"private/deep/file")
+
+
+def test_an_encoded_key_in_a_private_bucket_is_private(disk):
+    disk.folder.chmod(0o700)
+    disk.put("a//b", b"in a private bucket").ok()
+    assert not others_can_read(disk.folder.parent, b"in a private bucket")
+
+
+def test_a_group_that_cannot_be_set_gets_no_permissions(tmp_path, monkeypatch):
+    def chown(*_):
+        raise OSError(errno.EINVAL, "the group is not mapped in this user namespace")
+
+    (tmp_path / "file").touch()
+    monkeypatch.setattr(os, "chown", chown)
+    zs3.set_permissions(str(tmp_path / "file"), 1234, b"", 0o640)
+    assert stat.filemode((tmp_path / "file").stat().st_mode) == "-rw-------"
 
 
 def state_of(top):
