@@ -4,6 +4,7 @@
     python benchmark.py                          zs3 and the other servers that are installed
     python benchmark.py zs3 zs3-w1 zs3-cluster   default options, one worker, and three nodes
     python benchmark.py zs3 old=../old/zs3.py    another checkout; also old-w1= and old-cluster=
+    python benchmark.py zs3-fsync minio --workloads "mc 1GB"       both flush their writes
     python benchmark.py zs3 other=http://127.0.0.1:9000,ACCESS_KEY,SECRET_KEY
 
 This command produces the table and the chart of docs/performance.md:
@@ -19,6 +20,8 @@ In each round, the servers take turns at each workload. cN means N concurrent co
     start              time to the first response with an empty directory, and idle memory
     start installed    the same for the installed zs3 command, which imports cached bytecode
     bytecodes          the bytecodes that zs3 runs for a PUT, a GET and a LIST
+    mc SIZE            with MinIO's client: upload, copy and download one file of that size, upload
+                       2,000 small files per GB, and delete everything
 
 Garage's startup time does not include the commands that then set up its layout and access key.
 With "close", each request opens a connection. With "cold", the server has just been restarted.
@@ -122,7 +125,7 @@ def check_options(options: argparse.Namespace) -> None:
 
 def default_servers() -> list[str]:
     installed = [name for name, kind in KINDS.items() if shutil.which(kind.command.split()[0])]
-    return ["zs3", *(name for name in installed if not name.endswith("-cluster"))]
+    return ["zs3", *(name for name in installed if "-" not in name)]
 
 
 def start_servers(servers: list[Server]) -> dict[Server, str]:

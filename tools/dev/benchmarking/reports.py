@@ -22,6 +22,7 @@ TITLES = {
     "startup": "Startup time, ms",
     "idle": "Idle memory, MB",
     "bytecodes": "Bytecodes",
+    "seconds": "Time with mc, s",
 }
 CHECKS = [  # a row and its value, another row and its value, and the limit of their ratio
     ("LIST 100K c1", "median", "LIST 2K c1", "median", 1.3),

@@ -79,6 +79,9 @@ NO_FLUSH = "does not flush a write to disk before it responds"
 GARAGE_DURABILITY = f"{NO_FLUSH} (LMDB, metadata_fsync and data_fsync off, as by default)"
 KINDS = {
     "zs3": Kind(f"{ZS3} --data-dir=$files $workers", f"{NO_FLUSH} (no --fsync, as by default)"),
+    "zs3-fsync": Kind(
+        f"{ZS3} --data-dir=$files --fsync", "flushes each write to disk before it responds"
+    ),
     "zs3-cluster": Kind(
         f"{ZS3} --data-dir=$data/$node --distributed $bootstrap",
         f"three nodes; {NO_FLUSH} (no --fsync, as by default)",
@@ -146,8 +149,8 @@ class Usage:
 class Server:
     """A server to measure, given as a name in KINDS, NAME=PATH or NAME=URL,ACCESS,SECRET.
 
-    PATH is a zs3.py. The name of a zs3 server can end with -cluster, or with -w and the number of
-    workers. Raises ValueError for any other argument.
+    PATH is a zs3.py. The name of a zs3 server can end with -cluster, with -fsync, or with -w and
+    the number of workers. Raises ValueError for any other argument.
     """
 
     def __init__(self, argument: str, directory: Path) -> None:
@@ -167,7 +170,8 @@ class Server:
         elif "://" in place:
             raise ValueError(f"give a running server as {self.name}=http://HOST:PORT,ACCESS,SECRET")
         elif place or self.name.startswith("zs3"):
-            self.kind = KINDS["zs3-cluster" if self.is_cluster else "zs3"]
+            variant = re.search("-(cluster|fsync)$", self.name)
+            self.kind = KINDS[f"zs3{variant[0]}" if variant else "zs3"]
             self.program = Path(place or REPOSITORY / "zs3.py").resolve()
             if not self.program.is_file():
                 raise ValueError(f"{self.program} is not a file; give the path of a zs3.py")

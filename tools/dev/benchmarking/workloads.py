@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from .load import GENERATORS, KB, MB, TIMEOUT_SECONDS, Request, send_with_python
+from .real_client import run_session
 from .servers import EXTERNAL, REPOSITORY, Server
 
 SIZES = {"1KB": KB, "64KB": 64 * KB, "1MB": MB, "64MB": 64 * MB}
@@ -42,6 +43,8 @@ WORKLOADS = [
     "folders 1000x10 c1",
     "folders 1000x100 c1",
     "bytecodes",
+    "mc 1GB",
+    "mc 64MB",
 ]
 DEFAULT_WORKLOADS = "start,objects 1KB c1,objects 1KB c50,objects *MB c1,list 2K c1,bytecodes"
 PAGE_KEYS = 1000
@@ -200,6 +203,9 @@ class Runner:
             yield from self.run_start(as_installed=bool(details))
         elif operation == "bytecodes":
             yield from self.run_bytecodes()
+        elif operation == "mc":
+            for row, seconds in run_session(self.server, details):
+                yield row, {"seconds": seconds}
         elif operation == "objects":
             yield from self.run_objects(details)
         else:

@@ -274,7 +274,7 @@ def prepare():
 def work(last):
     store = zs3.JoiningStore(sys.argv[1])
     kill_at(last)
-    for number in (2, 3, 2, 3, 2, 3, 2):
+    for number in (2, 3) * 5:
         put(store, number, CONTENT[number])
     complete(store)
 

@@ -1,0 +1,66 @@
+"""Deleting large files, and many files, without making the client wait longer than necessary."""
+
+import contextlib
+import os
+import shutil
+import sys
+import threading
+
+import pytest
+
+import zs3
+from support.client import Client
+from support.servers import ACL, wait_until
+from support.stores import flushes, stored
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+
+LARGE = 1000
+
+
+@pytest.mark.parametrize(
+    ("size", "free", "is_deferred"),
+    [
+        (LARGE, zs3.AMPLE_SPACE_BYTES, True),
+        (LARGE - 1, zs3.AMPLE_SPACE_BYTES, False),
+        (LARGE, zs3.AMPLE_SPACE_BYTES - 1, False),
+    ],
+)
+def test_only_a_large_file_on_a_disk_with_room_is_freed_later(
+    tmp_path, monkeypatch, size, free, is_deferred
+):
+    if zs3.find_mount(str(tmp_path))[0] not in zs3.SLOT_TYPES:
+        pytest.skip("this file system frees all files at once")
+    usage = shutil.disk_usage(tmp_path)._replace(free=free)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    monkeypatch.setattr(zs3, "LARGE_FILE_BYTES", LARGE)
+    with contextlib.closing(zs3.FileStore(str(tmp_path))) as store:
+        store.create_bucket("bucket")
+        stored(store, bytes(size))
+        closers = []
+        close = os.close
+
+        def recording_close(file):
+            if os.readlink(f"/proc/self/fd/{file}") == f"{tmp_path}/bucket/k (deleted)":
+                closers.append(threading.current_thread())
+            close(file)
+
+        monkeypatch.setattr(os, "close", recording_close)
+        store.delete_object("bucket", "k", zs3.NO_CONDITION)
+    assert os.listdir(tmp_path / "bucket") == []
+    wait_until(lambda: len(closers) == is_deferred)
+    assert threading.current_thread() not in closers
+
+
+def test_DeleteObjects_flushes_each_directory_once_before_it_responds(tmp_path, monkeypatch):
+    options = {"data_dir": tmp_path, "acl": ACL.removeprefix("--acl="), "fsync": True}
+    with zs3.start(bucket="bucket", **options) as server:
+        s3 = Client([int(server.url.rpartition(":")[2])], "bucket")
+        keys = [f"{directory}/{number}" for directory in "ab" for number in range(5)]
+        for key in [*keys, "a/kept"]:
+            s3.put(key).ok()
+        flushed = flushes(monkeypatch)
+        assert len(s3.delete_objects(keys).ok().texts("Deleted/Key")) == len(keys)
+        assert sorted(flushed) == [f"{tmp_path}/bucket", f"{tmp_path}/bucket/a"]  # b/ is gone
+        assert s3.keys() == ["a/kept"]
+        s3.close()
