@@ -10,6 +10,7 @@ import http.client
 import http.server
 import json
 import queue
+import re
 import ssl
 import threading
 import time
@@ -26,6 +27,11 @@ from support.client import Client
 from support.releases import EXTENSIONS, copy_extensions
 from support.servers import ACL, Server, wait_until
 from support.signatures import ADMIN, basic_authorization
+
+# Until 1.7.0, the libraries of the extensions were in the same directory.
+LIBRARY = re.compile(
+    "(aws|event|metrics|mirror|usage)_.+|durable_queue|prometheus|remote_server|s3_client"
+)
 
 
 def releases_with(name: str) -> pytest.MarkDecorator:
@@ -65,8 +71,9 @@ def webhook() -> Iterator[tuple[str, queue.Queue[dict]]]:
 
 @pytest.mark.parametrize("version", EXTENSIONS)
 def test_the_table_lists_all_files_of_a_release(version: str, tmp_path: Path) -> None:
-    copied = {path.stem for path in copy_extensions(version, tmp_path).iterdir()}
-    assert copied - {"s3_client"} == set(EXTENSIONS[version].names)  # s3_client is part of mirror
+    copied = {path.stem for path in copy_extensions(version, tmp_path).glob("*.py")}
+    extensions = {name for name in copied if not LIBRARY.fullmatch(name)}
+    assert extensions == set(EXTENSIONS[version].names)
 
 
 @releases_with("object_lock")

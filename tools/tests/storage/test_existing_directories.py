@@ -1,10 +1,12 @@
 """Existing directories behave as their owners expect: permissions, links and --read-only."""
 
+import contextlib
 import errno
 import os
 import stat
 import struct
 import sys
+import types
 
 import pytest
 
@@ -176,6 +178,16 @@ def test_read_only_rejects_what_would_need_a_write(tmp_path, flag, monkeypatch):
 
 
 @pytest.mark.slow
+def test_the_first_read_of_a_bucket_writes_nothing(tmp_path):
+    (tmp_path / "photos").mkdir()
+    (tmp_path / "photos/cat").touch()
+    with contextlib.closing(zs3.FileStore(str(tmp_path))) as store:
+        zs3.probe_disks(types.SimpleNamespace(store=store))
+        before = state_of(tmp_path)
+        assert store.stat_object("photos", "cat").size == 0
+        assert state_of(tmp_path) == before
+
+
 def test_an_idle_server_writes_nothing(tmp_path):
     """Every pause of the server is a hundred times shorter, so this covers about 10 minutes."""
     fast = CHANGED.format("import time; time.sleep = lambda s, sleep=time.sleep: sleep(s / 100)")

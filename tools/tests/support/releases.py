@@ -30,6 +30,7 @@ EXTENSIONS = {
     "1.5.0": Extensions("31eeaca", SINCE_1_4),
     "1.6.0": Extensions("ffdd06f", SINCE_1_6),
     "1.6.1": Extensions("c21fbaf", SINCE_1_6),
+    "1.7.0": Extensions("9775a87", (*SINCE_1_6, "aws")),
 }
 
 
