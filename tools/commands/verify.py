@@ -32,7 +32,7 @@ from ._shared.formatting import printable
 from ._verify.cluster import check_node_id, verify_cluster
 from ._verify.files import DataDirectory, Result, State, StoredFile, check_file, identity
 from ._verify.repair import Repairer, RepairError, open_for_repair, require_owner
-from ._verify.report import Tally, store_result
+from ._verify.report import Tally, known_corruption, store_result
 
 
 class SkippedDirectories(logging.Handler):
@@ -135,7 +135,7 @@ def open_repairer(
 def verify_directory(root: str, options: argparse.Namespace) -> int:
     """Verify a standalone server's files, and return the exit status. Raises ValueError."""
     directory = DataDirectory(root)
-    tally = Tally(options.max_rate)
+    tally = Tally(options.max_rate, [] if options.bucket else known_corruption(root))
     buckets = find_buckets(directory, options.bucket)
     disk = os.stat(root)
     with contextlib.ExitStack() as stack:

@@ -21,10 +21,17 @@ MAX_STORED_NAMES = 100  # of corrupted objects, in .verify/last.json
 MAX_PRINTED_EDITS = 20
 
 
+def fields_of(file: StoredFile) -> dict[str, str]:
+    """Return how .verify/last.json names a file."""
+    return {"bucket": file.bucket, "key": file.key, "version_id": file.version}
+
+
 class Tally:
     """The running totals of one verification."""
 
-    def __init__(self, max_bytes_per_second: int) -> None:
+    def __init__(self, max_bytes_per_second: int, known: list[dict[str, str]]) -> None:
+        """`known` has the objects that the last verification found corrupted."""
+        self._not_rechecked = known
         self.counts: Counter[State] = Counter()
         self._bytes_read = 0
         self._corrupted: list[dict[str, str]] = []
@@ -42,10 +49,10 @@ class Tally:
     def add_file(self, file: StoredFile, state: State, reason: str) -> None:
         """Count a file, and print its name if there is something to say about it."""
         self.counts[state] += 1
+        if self._not_rechecked and state is not State.UNREADABLE:
+            self._not_rechecked = [each for each in self._not_rechecked if each != fields_of(file)]
         if state is State.CORRUPTED and len(self._corrupted) < MAX_STORED_NAMES:
-            self._corrupted.append(
-                {"bucket": file.bucket, "key": file.key, "version_id": file.version}
-            )
+            self._corrupted.append(fields_of(file))
         if reason and (state is not State.EDITED or self.counts[state] <= MAX_PRINTED_EDITS):
             name = object_name(file.bucket, file.key, file.version)
             self.progress.say(f"{state.value}: {name}: {reason}")
@@ -62,6 +69,10 @@ class Tally:
             f" {format_bytes(self._bytes_read / seconds)}/s,"
             f" {self.counts[State.CORRUPTED]:,} corrupted"
         )
+
+    def _still_corrupted(self) -> list[dict[str, str]]:
+        """Return the known corrupted objects that an incomplete verification has not reached."""
+        return self._not_rechecked if self.counts[State.UNREADABLE] else []
 
     def summary_lines(self) -> list[str]:
         """Return the totals."""
@@ -95,6 +106,13 @@ class Tally:
                 f" mirror, run `{command} --repair --mirror=URL`. Otherwise, restore or delete what"
                 " is corrupted, and verify again."
             )
+        if still_corrupted := self._still_corrupted():
+            first = still_corrupted[0]
+            name = object_name(first["bucket"], first["key"], first["version_id"])
+            problems.append(
+                f"An earlier verification found {plural(len(still_corrupted), 'corrupted object')}"
+                f" that could not be checked again, such as {name}."
+            )
         if unreadable := self.counts[State.UNREADABLE]:
             problems.append(
                 f"Verification could not read {plural(unreadable, 'path')}. Check the disks and the"
@@ -109,9 +127,20 @@ class Tally:
             "finished": time.time(),
             "bytes": self._bytes_read,
             **{state.value: self.counts[state] for state in State},
-            "corrupted_objects": self._corrupted,
+            "corrupted": self.counts[State.CORRUPTED] + len(self._still_corrupted()),
+            "corrupted_objects": [*self._corrupted, *self._still_corrupted()][:MAX_STORED_NAMES],
             "problems": self.problems(root),
         }
+
+
+def known_corruption(root: str) -> list[dict[str, str]]:
+    """Return the corrupted objects in .verify/last.json."""
+    try:
+        with open(f"{root}/.verify/last.json", encoding="utf-8") as file:
+            listed = json.load(file)["corrupted_objects"]
+        return [{name: each[name] for name in ("bucket", "key", "version_id")} for each in listed]
+    except (OSError, ValueError, KeyError, TypeError):  # there is no usable result
+        return []
 
 
 def store_result(root: str, result: dict[str, Any]) -> None:

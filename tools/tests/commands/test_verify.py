@@ -200,6 +200,20 @@ def test_malformed_metadata_stays_reported_after_a_change_of_tags(
     assert verify().status == 1
 
 
+def test_known_corruption_stays_reported_while_its_disk_is_missing(
+    data: Path, verify: Verify
+) -> None:
+    with serving(data) as (_, photos):
+        photos.put("k", b"1").ok()
+    flip_bit(data / "photos/k")
+    assert verify().status == 1
+    (data / "photos").rename(data.parent / "unmounted")
+    (data / "photos").symlink_to(data.parent / "disk")
+    for _ in range(2):
+        run = verify()
+        assert run.status == 2 and "could not be checked again, such as photos/k" in run.text
+
+
 def test_a_link_to_a_parent_directory_is_not_followed(data: Path, verify: Verify) -> None:
     with serving(data) as (_, photos):
         photos.put("dir/k", b"1").ok()
