@@ -8,7 +8,15 @@ from typing import NamedTuple
 
 import zs3
 
-from .policies import EVERY_BUCKET, Statement, describe, has_action, is_granted, resources_of
+from .policies import (
+    EVERY_BUCKET,
+    Statement,
+    describe,
+    has_action,
+    is_granted,
+    may_deny,
+    resources_of,
+)
 
 ROLE_NAMES = ("admin", "writer", "reader")  # the most powerful role first
 # An admin of all buckets also sees the server's status and users. This stands for `admin:*`.
@@ -41,7 +49,7 @@ NO_ROLE = Role("anyone")
 @functools.cache
 def actions_of(name: str) -> list[str]:
     """Return the actions that a role allows, with or without extensions."""
-    known = zs3.actions_matching("*", zs3.API.actions)
+    known = {*zs3.actions_matching("*", zs3.API.actions), "ListenBucketNotification"}
     return sorted(action for action in known if zs3.role_allows(name, action))
 
 
@@ -55,7 +63,9 @@ class Permissions(NamedTuple):
     def has(self, action: str, bucket: str) -> bool:
         """Return whether the user had an action of zs3, such as GetObject, in all of a bucket."""
         if action == "ListAllMyBuckets" and bucket != EVERY_BUCKET:
-            return True  # both servers show a user at least the user's own buckets
+            # Both servers show users their own buckets, without an Allow.
+            statements = [statement for policy in self.policies for statement in policy]
+            return not any(may_deny(each, f"s3:{action}", bucket) for each in statements)
         names = [action if ":" in action else f"s3:{action}"]
         if action.startswith("Put") and action.endswith("Acl"):
             names.append("s3:PutBucketPolicy")  # the only way to make objects public in MinIO

@@ -95,12 +95,15 @@ class Accounts:
         return identity
 
     def policy_names(self, user: str) -> Iterator[str]:
-        """Yield the names of the policies of a user and of the user's enabled groups."""
+        """Yield the names of the policies of a user and of the user's groups."""
         paths = [f"policydb/users/{user}.json"]
         for name in self.names("groups", "members.json"):
             group = self.read(f"groups/{name}/members.json")
-            if user in as_list(group.get("members")) and group.get("status", "") in ENABLED_STATES:
-                paths.append(f"policydb/groups/{name}.json")
+            if user not in as_list(group.get("members")):
+                continue
+            if group.get("status", "") not in ENABLED_STATES:  # MinIO can then deny everything
+                raise NotCopied(f"{user} is a member of the disabled group {name}")
+            paths.append(f"policydb/groups/{name}.json")
         for mapping in map(self.read, paths):
             names = mapping.get("policy") or mapping.get("policies") or ""
             yield from filter(None, map(str.strip, names.split(",")))

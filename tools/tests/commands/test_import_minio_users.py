@@ -141,6 +141,8 @@ def test_built_in_policies(tmp_path, capsys, form):
             False,
         ),
         ([allow(READ, PHOTOS), deny(["s3:GetObjectVersion"], PHOTOS)], "anyone", False),
+        ([allow(READ, PHOTOS), deny(["s3:ListenBucketNotification"], PHOTOS)], "anyone", False),
+        ([allow(READ, PHOTOS), deny(["s3:ListAllMyBuckets"], ["*"])], "anyone", False),
     ],
 )
 def test_a_policy_becomes_the_role_that_it_covers(accounts, statements, role, is_complete):
@@ -164,14 +166,13 @@ def test_a_stored_policy_replaces_the_built_in_policy_of_that_name(accounts):
     assert accounts.roles() == {"app": "reader@photos"}
 
 
-def test_the_policies_of_enabled_groups_count(accounts):
+def test_the_policies_of_groups_count(accounts):
     accounts.policy("photos", allow(READ, PHOTOS))
     accounts.policy("logs", allow(READ, ["logs/*"]))
     accounts.policy("keep", deny(["s3:DeleteObject"], ["*"]))
     accounts.user("ann", "photos")
     accounts.user("bob", "readwrite")
     accounts.group("team", "logs,keep", "ann", "bob")
-    accounts.group("former", "consoleAdmin", "ann", status="disabled")
     assert accounts.roles() == {"ann": "reader@logs+photos", "bob": "reader"}
 
 
@@ -190,6 +191,9 @@ def test_a_service_account_gets_what_both_its_parent_and_its_own_policy_allow(ac
 def test_an_account_is_left_out_with_the_reason_if_its_permissions_are_not_certain(accounts):
     accounts.user("app", "readwrite")
     accounts.user("former", "readwrite", status="off")
+    accounts.user("member", "readwrite")
+    accounts.group("closed", "readonly", "member", status="disabled")
+    accounts.service_account("of-member", "member")
     accounts.user("unknown", "readwrite,deleted")
     accounts.user("a,admin:b", "readwrite")
     accounts.put("users/encrypted/identity.json", b"\x80" + SECRET.encode())
@@ -202,6 +206,8 @@ def test_an_account_is_left_out_with_the_reason_if_its_permissions_are_not_certa
     reasons = dict(re.findall("access key (.*): left out, because (.*)", accounts.output))
     for name, reason in {
         "former": "former is disabled",
+        "member": "member of the disabled group closed",
+        "of-member": "member of the disabled group closed",
         "unknown": "its policy deleted is not in the volume",
         "a,admin:b": "cannot contain a colon",
         "encrypted": "encrypted or corrupted",
@@ -268,6 +274,9 @@ def write_iam_archive(path, rng):
     users = {f"user-{name}": {"policy": name} for name in names}
     groups = {f"group{number}": rng.sample([*users], 4) for number in range(6)}
 
+    groups["closed"] = ["user-second-admin"]
+    users["user-second-admin"] = {"policy": "consoleAdmin"}
+
     def status(enabled="enabled", disabled="disabled"):
         return enabled if rng.random() < 0.85 else disabled
 
@@ -275,7 +284,7 @@ def write_iam_archive(path, rng):
         "policies": policies,
         "users": {name: {"secretKey": SECRET, "status": status()} for name in users},
         "user_mappings": users,
-        "groups": {name: {"status": status(), "members": each} for name, each in groups.items()},
+        "groups": {name: {"status": "enabled", "members": each} for name, each in groups.items()},
         "group_mappings": {name: {"policy": rng.choice(names)} for name in groups},
         "svcaccts": {
             f"account{number}": {
@@ -288,6 +297,7 @@ def write_iam_archive(path, rng):
             for number in range(20)
         },
     }
+    files["users"]["user-second-admin"]["status"] = "enabled"
     with zipfile.ZipFile(path, "w") as archive:
         for name, content in files.items():
             archive.writestr(f"iam-assets/{name}.json", json.dumps(content))
@@ -340,6 +350,8 @@ def test_zs3_permits_no_request_that_minio_denied(tmp_path, folder, capsys):
     with running_minio(tmp_path, port) as environment:
         command = ["mc", "admin", "cluster", "iam", "import", "old", tmp_path / "iam.zip"]
         subprocess.run(command, env=environment, check=True, capture_output=True)
+        command = ["mc", "admin", "group", "disable", "old", "closed"]
+        subprocess.run(command, env=environment, check=True, capture_output=True)
         for bucket in BUCKETS:
             for path in ("", "/a", "/k"):
                 assert send(port, "root", "PUT", f"/{bucket}{path}") == 200
@@ -357,4 +369,5 @@ def test_zs3_permits_no_request_that_minio_denied(tmp_path, folder, capsys):
     assert after - before == set()
     assert len(after) > len(before) / 2
     assert {"admin", "writer", "reader", "anyone"} < {*roles.values()}  # and some with buckets
+    assert "user-second-admin" not in {user for user, *_ in before}  # its group is disabled
     assert ("user-readonly", "PUT", "logs/k", "") not in before  # MinIO ignored the bucket policy
