@@ -183,6 +183,32 @@ def test_too_few_nodes_with_space_are_reported_and_repaired_when_space_returns(
     assert copies(cluster) == {3: 23}
 
 
+def test_nodes_without_space_for_metadata_give_up_blocks_but_leave_two_copies(cluster, free):
+    write_blocks(cluster)
+    free.update(b=0, c=0)
+    cluster.run(10)
+    assert copies(cluster) == {2: 23} and not cluster.ping("a")["complete"]
+    free.clear()
+    cluster.settle()
+    assert copies(cluster) == {3: 23} and "gave up copies" in str(cluster.ping("a")["problems"])
+
+
+def test_a_full_node_keeps_a_block_whose_other_copies_are_corrupted(cluster, free):
+    *others, own = files(cluster, cluster.written["a1"])
+    for path in others:
+        path.write_bytes(b"rot")
+    free.update(a=RESERVED_BYTES, b=RESERVED_BYTES, c=0)
+    cluster.run(10)
+    assert own.read_text() == cluster.written["a1"]
+
+
+def test_a_node_that_has_left_is_not_shown_as_full(cluster):
+    cluster.restart("c", f"--forget={cluster.identity('c')}")
+    assert cluster.run(60, lambda: "has left its cluster" in cluster.ping("c")["waiting"])
+    own = row(cluster, "c", at="c")
+    assert not (own["full"] or own["member"]) and "is full" not in str(cluster.ping("c"))
+
+
 @pytest.fixture
 def mount():
     """A function that mounts a tmpfs of some MiB at a new directory."""

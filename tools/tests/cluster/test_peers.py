@@ -465,6 +465,23 @@ def test_every_message_has_a_good_example_and_a_handler(lonely: Lonely) -> None:
         assert answer.status == 200, (name, answer)
 
 
+@pytest.mark.parametrize(("extra", "status"), [(0, 200), (1, 400), (100_000, 400)])
+@pytest.mark.parametrize("is_in_entry", [False, True])
+def test_a_message_that_is_nested_too_deeply_is_rejected(lonely, extra, status, is_in_entry):
+    depth = zs3.MAX_JSON_DEPTH + extra - (0 if is_in_entry else 2)
+    nested = "[" * depth + "]" * depth
+    fields = {**GOOD["append"], "entry": nested if is_in_entry else "[]", "unknown": "@"}
+    body = pack([GREETING, fields]).replace(b'"@"', b"0" if is_in_entry else nested.encode())
+    assert lonely.store.internal(signed(lonely.peer, lonely.own, "append", body)).status == status
+
+
+@pytest.mark.parametrize("name", ["append", "vote"])
+def test_a_malformed_term_is_rejected(lonely, name):
+    body = pack([GREETING, {**GOOD[name], "term": "00000p" + "0" * 50}])
+    assert lonely.store.internal(signed(lonely.peer, lonely.own, name, body)).status == 400
+    assert not lonely.cluster.log.term
+
+
 def test_unsigned_and_foreign_requests_change_nothing(lonely: Lonely) -> None:
     data = b"some block"
     paths = {**{name: pack(m) for name, m in GOOD.items()}}

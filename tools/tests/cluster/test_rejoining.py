@@ -95,6 +95,17 @@ def test_deleted_objects_and_settings_stay_deleted_whichever_log_is_compacted(
     assert settings(cluster) == {}
 
 
+def test_a_node_whose_log_no_quorum_has_checked_contributes_nothing(cluster):
+    split_off(cluster)
+    cluster.delete("c", "a0")
+    assert cluster.put("c", "new", "c") and cluster.put("a", "a1", cluster.written["a1"])
+    cluster.stores["c"].cluster.log.is_confirmed = False
+    cluster.apart = set()
+    cluster.settle()
+    found = [(line["key"], line.get("content")) for line in set_aside(cluster)]
+    assert found == [("a0", None), ("new", "c")]
+
+
 def test_a_lock_is_made_stricter_but_never_weaker(cluster):
     a = cluster.stores["a"]
     a.versions.set_state("bucket", zs3.ENABLED)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from ports import reserve_port
 from support.servers import ACL, CHANGED, QUICK_KEY, Server, distributed, run_zs3, wait_until
 from support.signatures import ADMIN, basic_authorization
 
@@ -42,19 +43,19 @@ def metric(node: Server, name: str) -> float:
     return float(re.findall(rf"(?m)^{name}{{.*}} (\S+)$", page.decode())[0])
 
 
+def start_node(data: Path, port: int, known: list[Server]) -> Server:
+    flags = (ACL, "--extension=metrics", "--bucket=photos", "--gossip-interval-ms=300")
+    prelude = CHANGED.format(QUICK_KEY)
+    return Server(*flags, *distributed(known), f"--port={port}", data=data, prelude=prelude)
+
+
 @pytest.fixture
 def nodes(tmp_path: Path) -> Iterator[list[Server]]:
     """A healthy cluster with the object photos/cat.jpg."""
-    flags = (ACL, "--extension=metrics", "--bucket=photos", "--gossip-interval-ms=300")
     with contextlib.ExitStack() as stack:
         started: list[Server] = []
         for name in "abc":
-            node = Server(
-                *flags,
-                *distributed(started[:1]),
-                data=tmp_path / name,
-                prelude=CHANGED.format(QUICK_KEY),
-            )
+            node = start_node(tmp_path / name, reserve_port(), started[:1])
             started.append(stack.enter_context(node))
         status_with(started[0], r"(?s)3 of 3 online.*Nothing needs attention")
         with contextlib.closing(started[0].client("photos")) as s3:
@@ -94,3 +95,16 @@ def test_a_lost_block_names_its_object(nodes: list[Server], tmp_path: Path) -> N
     assert lost.returncode == 1 and "lost: photos/cat.jpg" in lost.stdout
     assert status_with(first, r"Lost objects +photos/cat.jpg").returncode == 1
     assert metric(first, "zs3_cluster_lost_blocks") == 1
+
+
+def test_a_node_that_returns_empty_without_a_quorum_is_not_called_offline(
+    nodes: list[Server],
+) -> None:
+    first, second, third = nodes
+    second.kill()
+    third.kill()
+    with start_node(first.data.with_name("empty"), third.port, [first]) as empty:
+        done = status_with(first, rf"127.0.0.1:{third.port} +\w+ +EMPTY")
+        assert f"127.0.0.1:{third.port} is offline" not in done.stdout
+        done = status_with(empty, r"Leave\s+this\s+node\s+running")
+        assert "is not a member" in done.stdout and "1 of 1 online" not in done.stdout

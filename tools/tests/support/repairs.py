@@ -670,7 +670,7 @@ def main() -> int:
         if violation:
             violations += 1
             print(f"seed {seed}: {violation}", flush=True)
-        if seed % 500 == 499:
+        if seed % 100 == 99:
             print(f"up to seed {seed}: {violations} violations", flush=True)
     seconds = time.process_time() - began
     print(f"{options.count} histories, {violations} violations, {seconds:.0f} s, {dict(COUNTS)}")
