@@ -266,6 +266,24 @@ def test_a_flipped_bit_in_the_write_ahead_log_hides_no_later_change(nodes, offse
     assert "It has mended its write-ahead log" in problems(cluster)
 
 
+@pytest.mark.parametrize("table", ["meta", "log", "versions", "refs", "results"])
+def test_a_page_that_keeps_its_previous_content_undoes_no_change(nodes, table):
+    cluster = nodes(1)
+    cluster.stop("a")
+    disk = Disk(cluster.folder / "a")
+    before = disk.records.read_bytes()
+    with disk.database() as db:
+        [[page]] = db.execute("SELECT rootpage FROM sqlite_master WHERE name = ?", [table])
+    cluster.start("a")
+    cluster.write("a")
+    cluster.stop("a")
+    with open(disk.records, "r+b") as file:
+        offset = file.seek((page - 1) * 4096)
+        file.write(before[offset : offset + 4096])
+    cluster.start("a")
+    cluster.settle()
+
+
 def test_an_idle_node_empties_its_write_ahead_log(nodes):
     cluster = nodes(1)
     cluster.write("a")
