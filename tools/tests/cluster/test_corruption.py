@@ -284,6 +284,36 @@ def test_a_page_that_keeps_its_previous_content_undoes_no_change(nodes, table):
     cluster.settle()
 
 
+def test_a_node_whose_settings_have_disappeared_counts_as_lost(tmp_path):
+    path = tmp_path / "records.db"
+    log = zs3_dist.Log(str(path))
+    log.enter("1" * 56)
+    log.close()
+    data = bytearray(path.read_bytes())
+    data[4096 + 4] -= 2  # the number of rows in the table `meta`
+    path.write_bytes(data)
+    with contextlib.closing(zs3_dist.Log(str(path))) as log:
+        assert not log.term and log.is_lost
+
+
+def test_a_block_that_a_power_failure_has_left_short_is_reported(nodes):
+    cluster = nodes(1)
+    cluster.stop("a")
+    blocks(cluster)[0].write_bytes(b"a1")
+    damage(cluster, "a", "UPDATE meta SET value = 'another boot' WHERE name = 'memory'")
+    cluster.start("a")
+    assert not cluster.run(5, cluster.whole) and cluster.ping("a")["lost_blocks"] == 1
+
+
+def test_an_intact_block_that_was_set_aside_for_a_read_error_comes_back(nodes):
+    cluster = nodes(1)
+    cluster.stop("a")
+    [path] = blocks(cluster)
+    path.rename(cluster.folder / "a/.cas/bad" / path.stem)
+    cluster.start("a")
+    cluster.settle()
+
+
 def test_an_idle_node_empties_its_write_ahead_log(nodes):
     cluster = nodes(1)
     cluster.write("a")
