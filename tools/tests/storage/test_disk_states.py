@@ -271,6 +271,16 @@ def test_an_upload_that_does_not_fit_is_a_problem_until_an_upload_succeeds(new_m
     machine.assert_healthy()
 
 
+def test_a_part_that_does_not_fit_in_the_data_directory_is_a_problem(new_machine):
+    machine = new_machine("data directory")
+    roomy = machine.data / "roomy"
+    machine.mounts.inside(roomy).mkdir()
+    machine.mounts.run("mount", "-t", "tmpfs", "tmpfs", roomy)
+    with contextlib.closing(machine.server.client("roomy")) as s3:
+        assert s3.put_part("k", s3.create_upload("k"), 1, bytes(5 * 2**20)).status == 507
+    machine.assert_needs_attention("Uploads to the bucket roomy fail")
+
+
 def test_an_upload_into_a_nested_disk_names_the_cause(new_machine):
     machine = new_machine("mounted bucket")
     (machine.data / "home/nested").mkdir()

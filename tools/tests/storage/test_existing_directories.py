@@ -119,10 +119,20 @@ def test_the_versions_of_a_file_in_a_private_directory_are_private(disk):
     assert not others_can_read(disk.folder.parent, b"private/deep/file")
 
 
-def test_an_encoded_key_in_a_private_bucket_is_private(disk):
-    disk.folder.chmod(0o700)
-    disk.put("a//b", b"in a private bucket").ok()
-    assert not others_can_read(disk.folder.parent, b"in a private bucket")
+@pytest.mark.parametrize("private", [".", "a"])
+def test_an_encoded_key_in_a_private_directory_is_private(disk, private):
+    (disk.folder / "a").mkdir()
+    (disk.folder / private).chmod(0o700)
+    disk.put("a//b", b"in a private directory").ok()
+    assert not others_can_read(disk.folder.parent, b"in a private directory")
+
+
+def test_a_private_directory_above_a_linked_bucket_counts_too(tmp_path):
+    (tmp_path / "home").mkdir(0o700)
+    (tmp_path / "home/photos").mkdir()
+    with contextlib.closing(zs3.FileStore(str(tmp_path / "data"))) as store:
+        (tmp_path / "data/photos").symlink_to(tmp_path / "home/photos")
+        assert zs3.excluded_from_key(store.files, "photos", "a/b") == 0o077
 
 
 def test_a_group_that_cannot_be_set_gets_no_permissions(tmp_path, monkeypatch):

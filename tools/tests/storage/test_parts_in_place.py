@@ -148,6 +148,20 @@ def test_a_failed_part_gives_its_space_back(upload):
     upload.assert_completes(in_place=True)
 
 
+def test_a_replaced_part_gives_its_space_back(upload):
+    upload.put(1, 2, size=2**20)
+    upload.put(2, size=1)
+    assert (upload.directory / "joined").stat().st_blocks * 512 < 1.5 * 2**20
+    upload.assert_completes(in_place=True)
+
+
+@pytest.mark.parametrize("others", [(1, 2, 3), (3, 2, 1)])
+def test_a_shorter_last_part_can_arrive_first(upload, others):
+    upload.put(4, size=SIZE - 1)
+    upload.put(*others)
+    upload.assert_completes(in_place=True)
+
+
 def test_a_part_that_is_still_arriving_cannot_change_the_object(upload):
     upload.put(1)
     connection, rest = upload.begin(2)
@@ -223,7 +237,7 @@ def test_an_upload_from_a_server_without_slots_can_be_completed(tmp_path):
         upload.s3.close()
     with serve(tmp_path / "data") as server:
         upload.s3 = server.client("bucket")
-        upload.put(3)
+        upload.put(4, 3)
         upload.assert_completes(in_place=True)
 
 
