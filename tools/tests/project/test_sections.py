@@ -136,8 +136,8 @@ def test_trim_removes_the_console_posts_versioning_and_lifecycle_rules(tmp_path:
     command = [sys.executable, HERE / "tools/trim.py", "--without", titles]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     assert done.stderr == (
-        f"{done.stdout.count(chr(10))} lines, without: Amazon S3 in tests, Lifecycle rules,"
-        " Presigned POST, Versioning, Web console, Web console page\n"
+        f"{done.stdout.count(chr(10))} lines, without: Amazon S3 in tests, Large deletions,"
+        " Lifecycle rules, Presigned POST, Versioning, Web console, Web console page\n"
     )
     (tmp_path / "zs3.py").write_text(done.stdout)
     flags = (f"--acl={':'.join(ADMIN)}", "--bucket=photos")

@@ -104,7 +104,7 @@ def test_on_a_network_file_system_leftovers_are_deleted_by_their_age(folder, mon
         path.touch()
     now = time.time()
     for later, is_kept in ((zs3.TEMP_SECONDS - 60, True), (zs3.TEMP_SECONDS + 60, False)):
-        monkeypatch.setattr(time, "time", lambda later=later: now + later)
+        monkeypatch.setattr(time, "time_ns", lambda later=later: int((now + later) * 1e9))
         zs3.delete_leftovers(str(folder))
         assert [path.exists() for path in paths] == [is_kept] * 2
 
@@ -230,7 +230,7 @@ def test_a_clock_that_is_ahead_hides_no_object_from_a_listing(folder, monkeypatc
     store, now, stat = zs3.FileStore(str(folder)), time.time(), os.stat
     store.create_bucket("bucket")
     bucket, status = f"{folder}/bucket/", os.stat(folder / "bucket")
-    monkeypatch.setattr(time, "time", lambda: now + zs3.MAX_SKEW_SECONDS)
+    monkeypatch.setattr(time, "time_ns", lambda: int((now + zs3.MAX_SKEW_SECONDS) * 1e9))
     monkeypatch.setattr(os, "stat", lambda path, **more: status if path == bucket else stat(path))
     for keys in (["a"], ["a", "b"]):
         (folder / "bucket" / keys[-1]).touch()

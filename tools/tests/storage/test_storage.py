@@ -241,7 +241,7 @@ def test_temporary_files_are_removed_also_after_the_data_directory_was_removed(
         wait_until(lambda: not (folder / ".tmp/left-behind").exists())
 
 
-@pytest.mark.parametrize("tick", ["", "\nimport time\ntime.time_ns = lambda: 17 * 10**17"])
+@pytest.mark.parametrize("tick", ["", "\nzs3.Files.now = lambda _: 17 * 10**17"])
 def test_without_xattrs_body_and_metadata_agree_after_concurrent_writes(
     folder: Path, tick: str
 ) -> None:
@@ -530,7 +530,7 @@ def test_a_copy_whose_source_is_edited_meanwhile_is_SlowDown(
 
 
 def test_without_xattrs_two_writes_at_the_same_time_leave_the_second(folder: Path) -> None:
-    tick = "\nimport time\ntime.time_ns = lambda: 1_700_000_000_000_000_000"
+    tick = "\nzs3.Files.now = lambda _: 1_700_000_000_000_000_000"
     prelude = BEFORE.format(PRELUDES["a file system without xattrs"] + tick)
     with Server(ACL, "--bucket=bucket", data=folder, prelude=prelude) as server:
         s3 = server.client("bucket")
@@ -718,7 +718,7 @@ def test_a_listing_follows_a_symlink_whose_target_appears_later(
         keys, groups = ([info.key for info in store.scan("bucket", "", "", d)] for d in ("", "/"))
         return keys, groups, [bucket.name for bucket in store.list_buckets()]
 
-    assert found() == ([], [], ["bucket"])
+    assert found() == ([], [], ["bucket", "other-bucket"])  # a bucket without its disk exists
     (disk / "bucket-folder").mkdir(parents=True)
     (disk / "other-bucket").mkdir()
     for path in ("bucket-file", "bucket-folder/x"):
@@ -726,7 +726,7 @@ def test_a_listing_follows_a_symlink_whose_target_appears_later(
     keys = ["file", "folder/x"]
     assert found() == (keys, keys, ["bucket", "other-bucket"])
     shutil.rmtree(disk)
-    assert found() == ([], [], ["bucket"])
+    assert found() == ([], [], ["bucket", "other-bucket"])
 
 
 def test_listing_a_bucket_without_permission_to_read_it_is_an_error(
