@@ -50,9 +50,12 @@ def server_settings() -> zs3.Settings:
     return zs3.make_settings(arguments)
 
 
-def put_configuration(store: zs3.Store, bucket: str, name: str, body: bytes) -> None:
+def put_configuration(
+    store: zs3.Store, bucket: str, name: str, body: bytes, has_own_block: bool
+) -> None:
     """Validate and store a document, as PUT /bucket?NAME does. Raises S3Error."""
-    if name == zs3.POLICY:  # PUT would reject a policy that is older than BlockPublicPolicy
+    # If the policy comes with its own Block Public Access, it may be older than BlockPublicPolicy.
+    if name == zs3.POLICY and has_own_block:
         text = body.decode().strip()
         zs3.validate_policy(text, bucket, server_settings())
         store.change(bucket, "", name, text)
@@ -229,7 +232,8 @@ class Configuration:
             applied = ""
             try:
                 if body:
-                    put_configuration(destination.store, bucket, name, body)
+                    has_own_block = bool(self.documents.get(zs3.BLOCK))
+                    put_configuration(destination.store, bucket, name, body, has_own_block)
                 else:
                     destination.store.change(bucket, "", name, "")
                 applied = digest(body)

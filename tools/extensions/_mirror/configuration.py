@@ -17,11 +17,11 @@ from .target import Target
 DIGEST = "x-amz-meta-md5"  # with SSE-KMS, the ETag would not show whether a document is current
 
 
-def configuration_document(store: Store, bucket: str, key: str) -> bytes | None:
-    """Return what to save under a key with CONFIGURATION_PREFIX, or None without the bucket."""
+def configuration_document(store: Store, bucket: str, key: str) -> bytes:
+    """Return what to save under a key with CONFIGURATION_PREFIX."""
     info = existing(store.stat_bucket, bucket)
-    if info is None:
-        return None
+    if info is None:  # a later bucket with this name must not inherit its policy
+        return b""
     name = key.removeprefix(CONFIGURATION_PREFIX)
     return info.settings.get(VERSIONING if name == VERSIONING_NAME else name, "").encode()
 

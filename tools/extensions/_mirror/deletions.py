@@ -132,15 +132,21 @@ class DeletionOrder:
 
         A new object under that key must then wait too, as after the rotation of a log. It waits
         only for copies before its key's first write, so two keys cannot wait for each other."""
-        first_write = math.inf
-        first_copy = math.inf
-        for name, write in self._awaited_writes():
+        writes = dict(self._awaited_writes())
+        own = {
+            name: write.change
+            for name, write in writes.items()
+            if (write.change.bucket, write.change.key) == place and write.change.kind != RESYNC
+        }
+        sizes = {change.size for change in own.values() if change.kind == DELETION} - {0}
+        copies = set(self._unread)  # any of them may be a copy
+        for name, write in writes.items():
             change = write.change
-            if (change.bucket, change.key) == place and change.kind != RESYNC:
-                first_write = min(first_write, self._positions[name])
-            elif change.copied_from == "/".join(place) and not write.is_unstorable:
-                first_copy = min(first_copy, self._positions[name])
-        return first_copy < first_write
+            is_copy = change.copied_from == "/".join(place) or change.size in sizes
+            if is_copy and change.kind != DELETION and not write.is_unstorable:
+                copies.add(name)
+        first_own = min((self._positions[name] for name in own), default=0)
+        return any(self._positions[name] < first_own for name in copies)
 
     def hold(self, place: Place, changes: Mapping[str, Change]) -> None:
         """Hold the changes of a key that has no object."""

@@ -40,6 +40,7 @@ from zs3 import (
     Versions,
     check_data_directory,
     existing,
+    verify_source,
     versions_in,
 )
 
@@ -79,6 +80,7 @@ class Change(NamedTuple):
     expired: str = ""  # the fingerprint of an object that a lifecycle rule deleted
     copied_from: str = ""  # the BUCKET/KEY that CopyObject read
     size: int = 0  # of a deleted object, or of a multipart upload, whose parts may be copies
+    is_edited: bool = False  # another application had written the deleted file
     # These two come from the queue entry, and are not part of the message.
     queued: float = math.inf
     is_confirmed: bool = True
@@ -86,7 +88,7 @@ class Change(NamedTuple):
     def message(self) -> dict[str, Any]:
         """Return the change as a message for the queue."""
         message = {name: getattr(self, name) for name in STORED_FIELDS}
-        optional = {"copied_from": self.copied_from, "size": self.size}
+        optional = {"copied_from": self.copied_from, "size": self.size, "is_edited": self.is_edited}
         return message | {name: value for name, value in optional.items() if value}
 
 
@@ -106,8 +108,8 @@ def comparable_date(local: ObjectInfo) -> float:
 
 
 def fingerprint(info: ObjectInfo) -> str:
-    """Return an object's ETag if its copy is sure to have the same ETag, and otherwise its size."""
-    return str(info.size) if "-" in info.etag else f'"{info.etag}"'
+    """Return an object's ETag, preceded by its size if its copy may have another ETag."""
+    return f'{info.size} "{info.etag}"' if "-" in info.etag else f'"{info.etag}"'
 
 
 class Pairing(NamedTuple):
@@ -129,10 +131,12 @@ class Pairing(NamedTuple):
                 status = os.fstat(file.fileno())
             stored = cls(fields["target"], fields["since"], fields["is_backup"])
             is_original = fields["file"] == [status.st_ino, int(status.st_mtime)]
+            if "directory" in fields:  # a snapshot with hard links has the same file
+                is_original &= fields["directory"] == os.stat(os.path.dirname(path)).st_ino
         except (OSError, ValueError, KeyError, TypeError):
             return cls(target, time.time()), False
         if is_original and stored.target == target:
-            return stored, True
+            return stored, "directory" in fields  # a record of version 1.7 is saved again
         return cls(target, time.time(), is_backup=not is_original), False
 
     def save(self, path: str) -> None:
@@ -141,7 +145,11 @@ class Pairing(NamedTuple):
         temporary = f"{path}.new"
         mtime = int(self.since) // 2 * 2 - 2  # FAT keeps even seconds; no copy is made at this time
         with open(temporary, "w", encoding="utf-8") as file:
-            json.dump(self._asdict() | {"file": [os.fstat(file.fileno()).st_ino, mtime]}, file)
+            identity = {
+                "file": [os.fstat(file.fileno()).st_ino, mtime],
+                "directory": os.stat(os.path.dirname(path)).st_ino,
+            }
+            json.dump(self._asdict() | identity, file)
         os.utime(temporary, (mtime, mtime))
         os.replace(temporary, path)
 
@@ -238,8 +246,10 @@ class Replicator:
 
     def _check_nesting(self, bucket: str, key: str) -> None:
         """If the source has both `a` and `a/b`, check that the target lists the latter."""
+        versions = existing(versions_in, self.store, bucket) if "/" in key else None
         for end in (at for at, char in enumerate(key) if char == "/" and at):
-            if self.has_object(bucket, key[:end]):
+            has_versions = versions and versions.find(bucket, key[:end], "")  # even a deleted `a`
+            if has_versions or self.has_object(bucket, key[:end]):
                 self.target.check_listed(bucket, key, parent=key[:end])
         if below := existing(lambda: next(self.store.scan(bucket, f"{key}/", "", ""), None)):
             self.target.check_listed(bucket, below.key, parent=key)
@@ -290,12 +300,22 @@ class KeyJob:
         if self.replicator.is_from_backup(change) and self.remote.modified >= int(change.queued):
             return False
         if change.expired:  # a lifecycle rule may be running on an old backup
-            marks = (f'"{self.remote.etag}"', str(self.remote.size))
-            return self.remote.modified < int(change.began) or change.expired in marks
+            is_older = self.remote.modified < int(change.began)
+            return is_older or self._has_fingerprint(self.remote, change.expired)
         if not change.is_confirmed:  # the server crashed, perhaps before it made the change
             local = existing(self.replicator.store.stat_object, self.bucket, self.key)
             return local is None or self.replicator.is_ours(local)
         return not (change.kind == CREATION and self._is_copied_back(self.remote))
+
+    def _has_fingerprint(self, remote: ObjectInfo, expired: str) -> bool:
+        """Return whether the target's object is the copy of an object with this fingerprint()."""
+        size, _, etag = expired.rpartition(" ")
+        if etag in (f'"{remote.etag}"', str(remote.size)):  # up to version 1.7, just the size
+            return True
+        local = replace(remote, etag=etag.strip('"'))
+        if size != str(remote.size) or self.target.can_compare_etags(self.bucket, local, remote):
+            return False
+        return self._is_our_upload(remote)
 
     def _is_copied_back(self, remote: ObjectInfo) -> bool:
         """Return whether a client has restored the target's object, perhaps without its tags."""
@@ -364,14 +384,21 @@ class KeyJob:
         try:
             self.target.upload(self.bucket, local, content)
         finally:  # the object may have arrived although the response has not
-            self._mark_if_overtaken(local)
+            self._mark_if_overtaken(local.modified)
         self._check_for_race(local)
 
-    def _mark_if_overtaken(self, sent: ObjectInfo) -> None:
-        """If the key has a later object than the one just sent, record that. See NEWER_THAN."""
+    def _delete(self) -> None:
+        try:
+            self.target.delete(self.bucket, self.key)
+        finally:
+            self._mark_if_overtaken(0.0)
+        self._check_for_race(None)
+
+    def _mark_if_overtaken(self, sent_date: float) -> None:
+        """If the key has a later object than the change just sent, record that. See NEWER_THAN."""
         store = self.replicator.store
         now = existing(store.stat_object, self.bucket, self.key) if store.local_files else None
-        if now and now.modified > sent.modified and not now.etag.endswith(NO_RECORD):
+        if now and now.modified > sent_date and not now.etag.endswith(NO_RECORD):
             with contextlib.suppress(OSError, S3Error):  # a read-only disk must not stop the mirror
                 store.change(self.bucket, self.key, NEWER_THAN, str(int(time.time()) + 1))
 
@@ -383,8 +410,9 @@ class KeyJob:
         if not (self.remote and self.is_exact and is_deleted):
             return Outcome.UNCHANGED
         check_data_directory(self.replicator.settings)  # on an unmounted disk, every key is absent
-        self.target.delete(self.bucket, self.key)
-        self._check_for_race(None)
+        if any(change.is_edited and change.size != self.remote.size for change in self.changes):
+            self.edit.save_copy(self.remote, is_after_upload=False)  # the edit was never sent
+        self._delete()
         return Outcome.SENT
 
     def _compare(
@@ -562,6 +590,12 @@ class KeyJob:
 
     def _send_missing(self, versions: Versions, missing: list[Version], latest: Version) -> None:
         """Send versions in order, with the latest on top. A rejected version stops no other."""
+        if self.remote and not latest.is_marker and all(each is not latest for each in missing):
+            # The target's copy is about to become noncurrent, so it must be possible to resend it.
+            view = versions.select(self.bucket, self.key, latest.id)
+            info, content = view.open_object(self.bucket, self.key)
+            with contextlib.closing(content):
+                verify_source(info, content)
         rejection: Exception | None = None
         has_sent = False
         for version in missing:
@@ -580,8 +614,7 @@ class KeyJob:
 
     def _send_version(self, versions: Versions, version: Version) -> None:
         if version.is_marker:
-            self.target.delete(self.bucket, self.key)
-            self._check_for_race(None)
+            self._delete()
             return
         store = versions.select(self.bucket, self.key, version.id)
         if found := existing(store.open_object, self.bucket, self.key):

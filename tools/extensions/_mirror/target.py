@@ -119,7 +119,7 @@ class Target(Uploader):
         """Warn if the object `parent` hides a key below it from listings, as it does in MinIO."""
         if (bucket, parent) in self._checked_parents or len(self._checked_parents) >= MAX_PARENTS:
             return
-        if not (self.client.head(bucket, key) and self.client.head(bucket, parent)):
+        if not (self.client.head(bucket, key) and self.current(bucket, parent)):
             return  # one of them is still on its way, and will be checked then
         self._checked_parents.add((bucket, parent))
         if not self._is_listed(bucket, key):

@@ -513,6 +513,33 @@ def test_an_edit_is_sent_and_the_upload_is_kept_but_a_truncated_file_is_not_sent
         pair.first.wait_for_line(str(path))
 
 
+def test_a_snapshot_with_hard_links_does_not_replay_its_queue(pair: Pair) -> None:
+    pair.start_first()
+    pair.here.put("k", b"1").ok()
+    pair.settle()
+    pair.line.port = 0
+    pair.here.delete("k").ok()
+    pair.first.stop()
+    (pair.folder / "first").rename(pair.folder / "original")
+    shutil.copytree(pair.folder / "original", pair.folder / "first", copy_function=os.link)
+    pair.there.put("k", b"newer").ok()
+    pair.line.port = pair.second.port
+    pair.start_first()
+    pair.settle()
+    assert pair.there.get("k").body == b"newer"
+
+
+def test_a_lifecycle_rule_keeps_another_multipart_object_of_the_same_size(pair: Pair) -> None:
+    pair.start_first(code=OFTEN)
+    pair.here.multipart("k", [b"1"]).ok()
+    pair.settle()
+    pair.there.multipart("k", [b"2"]).ok()
+    pair.here.on_bucket("PUT", "lifecycle", EXPIRED).ok()
+    wait_until(lambda: not pair.here.keys())
+    pair.settle()
+    assert pair.there.get("k").body == b"2"
+
+
 def test_all_uploads_share_the_bandwidth_limit(pair: Pair) -> None:
     pair.start_first("--mirror-max-rate=200K")
     began = time.monotonic()

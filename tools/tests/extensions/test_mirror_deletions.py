@@ -21,12 +21,15 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
         yield pair
 
 
+def key_of(target: str) -> str:
+    return target.removeprefix("/photos/").partition("?")[0]
+
+
 def start(pair: Pair, rejected: dict[str, Answered], **constants: float) -> Provider:
     """Mirror the keys `old` and `other` to a target that rejects the uploads of some keys."""
     provider = pair.provider()
     provider.answer = lambda asked: (
-        (asked.method == "PUT" and rejected.get(asked.target.removeprefix("/photos/")))
-        or provider.forward(asked)
+        (asked.method == "PUT" and rejected.get(key_of(asked.target))) or provider.forward(asked)
     )
     pair.start_first(url=provider.url, **QUICK | constants)
     for key in ("old", "other"):
@@ -42,8 +45,14 @@ def rename(pair: Pair, old: str, new: str) -> None:
 
 def wait_for_rejections(provider: Provider, key: str) -> None:
     """Wait until the mirror has had every chance to give up on a key."""
-    before = provider.writes().count(f"PUT /photos/{key}")
-    wait_until(lambda: provider.writes().count(f"PUT /photos/{key}") > before + 6)
+
+    def count() -> int:
+        return sum(
+            each.method == "PUT" and key_of(each.target) == key for each in provider.requests
+        )
+
+    before = count()
+    wait_until(lambda: count() > before + 6)
 
 
 @pytest.mark.parametrize("has_versions", [False, True])
@@ -117,11 +126,17 @@ def test_a_move_to_another_bucket_waits_for_its_copy(pair: Pair, is_multipart: b
     wait_until(lambda: not pair.there.keys())
 
 
-def test_a_new_object_waits_until_the_renamed_object_has_arrived(pair: Pair) -> None:
+@pytest.mark.parametrize("is_multipart", [False, True])
+def test_a_new_object_waits_until_the_renamed_object_has_arrived(
+    pair: Pair, is_multipart: bool
+) -> None:
     rejected = {"new": FULL}
     provider = start(pair, rejected)
-    rename(pair, "old", "new")
+    (pair.here.multipart("new", [b"old"]) if is_multipart else pair.here.copy("old", "new")).ok()
+    pair.here.delete("old").ok()
     pair.here.put("old", b"next").ok()
+    pair.first.kill()
+    pair.start_first(url=provider.url, **QUICK)
     wait_for_rejections(provider, "new")
     assert pair.there.get("old").body == b"old"
     rejected.clear()
