@@ -443,7 +443,7 @@ def run_for_a_day(s3: Expiring, monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a server record the time, up to now."""
     monkeypatch.setattr(zs3, "CLOCK", zs3.Clock())
     for up in (0, DAY):
-        zs3.note_time(s3.service.store, time.time() - DAY + up, up)
+        zs3.note_time(s3.service.store, time.time() - DAY + up, up, must_record=True)
 
 
 @pytest.mark.parametrize("s3", ["file"], indirect=True)
@@ -577,7 +577,7 @@ def test_a_corrupted_time_file_is_rewritten(
     store, now = zs3.FileStore(str(tmp_path)), time.time()
     (tmp_path / ".locks/time").write_bytes(bytes(18))
     zs3.note_time(store, now, 0.0)
-    assert float((tmp_path / ".locks/time").read_text()) == pytest.approx(now, abs=1)
+    assert float((tmp_path / ".locks/time").read_text().split()[0]) == pytest.approx(now, abs=1)
 
 
 def test_old_clock_jumps_are_merged_and_keep_their_total(

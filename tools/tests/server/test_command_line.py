@@ -325,7 +325,7 @@ def test_an_unwritable_data_directory_stops_the_start(
     message = capsys.readouterr().err
     assert f"no permission to read and write in {folder}{part}; " in message
     user = os.geteuid()
-    users = f"belongs to user {user}, and the server runs as user {user}\n"
+    users = f"belongs to user {user}, and the server runs as user {user}. To serve"
     assert f"{folder}{part} {users}" in message
     read_only = types.SimpleNamespace(f_flag=os.ST_RDONLY)
     monkeypatch.setattr(os, "statvfs", lambda path: read_only)  # reading is enough
@@ -343,7 +343,7 @@ def test_the_error_for_another_users_directory_names_both_users() -> None:
             command = program(CHANGED.format("os.setuid(4321)"))
             command += ["--port=0", f"--data-dir={path}"]
             run = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
-            users = f"{folder} belongs to user 0, and the server runs as user 4321\n"
+            users = f"{folder} belongs to user 0, and the server runs as user 4321"
             assert run.returncode == 1 and users in run.stderr
 
 
