@@ -47,7 +47,7 @@ def keep_blocks_on_a_full_disk(patch):
     patch.setattr(zs3_dist.Reclaim, "_give_up", lambda *_: None)
 
 
-def stay_ready_on_a_full_disk(patch):
+def stay_ready_on_a_failing_disk(patch):
     patch.setattr(zs3_dist.Overview, "disk_problem", lambda _: "")
 
 
@@ -63,21 +63,19 @@ def trust_the_stored_term(patch):
     patch.setattr(zs3_dist, "read_setting", unverified)
 
 
-PLANTED = {  # each bug, the violation that reveals it, and the first seed that shows it
-    adopt_shorter_logs: ("lost or undone an acknowledged change", 7),
-    pass_on_unverified_entries: ("no leader created", 23),
-    keep_blocks_on_a_full_disk: ("does not recover from its full disk", 0),
-    stay_ready_on_a_full_disk: ("says that it is ready", 0),
-    trust_the_stored_term: ("uses a corrupted term", 0),
+PLANTED = {  # each bug, the violation that reveals it, and the faults that lead there quickly
+    adopt_shorter_logs: ("lost or undone an acknowledged change", "flip_ahead write"),
+    pass_on_unverified_entries: ("no leader created", "join"),
+    keep_blocks_on_a_full_disk: ("does not recover from its full disk", "write fill_disk"),
+    stay_ready_on_a_failing_disk: ("says that it is ready", "write make_read_only"),
+    trust_the_stored_term: ("uses a corrupted term", "flip_setting start_some"),
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("plant", PLANTED)
 def test_the_simulation_finds_a_planted_bug(plant, monkeypatch):
-    """A change to the nodes can shift the histories, so the search continues with later seeds."""
-    pattern, first = PLANTED[plant]
-    for size in range(1, 6):
-        repairs.founded(size)
+    pattern, faults = PLANTED[plant]
+    repairs.founded(3)
     plant(monkeypatch)
-    assert any(re.search(pattern, repairs.check(seed)) for seed in range(first, first + 300))
+    assert any(re.search(pattern, repairs.check(seed, 3, faults.split())) for seed in range(100))

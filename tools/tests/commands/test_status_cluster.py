@@ -43,10 +43,12 @@ def metric(node: Server, name: str) -> float:
     return float(re.findall(rf"(?m)^{name}{{.*}} (\S+)$", page.decode())[0])
 
 
-def start_node(data: Path, port: int, known: list[Server]) -> Server:
+def start_node(data: Path, port: int, known: list[Server], ready: bool = True) -> Server:
     flags = (ACL, "--extension=metrics", "--bucket=photos", "--gossip-interval-ms=300")
     prelude = CHANGED.format(QUICK_KEY)
-    return Server(*flags, *distributed(known), f"--port={port}", data=data, prelude=prelude)
+    return Server(
+        *flags, *distributed(known), f"--port={port}", data=data, prelude=prelude, ready=ready
+    )
 
 
 @pytest.fixture
@@ -103,7 +105,7 @@ def test_a_node_that_returns_empty_without_a_quorum_is_not_called_offline(
     first, second, third = nodes
     second.kill()
     third.kill()
-    with start_node(first.data.with_name("empty"), third.port, [first]) as empty:
+    with start_node(first.data.with_name("empty"), third.port, [first], ready=False) as empty:
         done = status_with(first, rf"127.0.0.1:{third.port} +\w+ +EMPTY")
         assert f"127.0.0.1:{third.port} is offline" not in done.stdout
         done = status_with(empty, r"Leave\s+this\s+node\s+running")

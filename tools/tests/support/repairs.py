@@ -28,7 +28,7 @@ import re
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -223,6 +223,18 @@ class History(FaultyMachines):
                 is_key = table in ("versions", "buckets") and column in ("bucket", "key", "name")
                 if is_key and name in self.stores:
                     self.blind[name] = self.stores[name], self.log_of(name).deletions
+
+    def flip_ahead(self) -> None:
+        """Let one node fall behind, and then corrupt an object on each node that is ahead."""
+        self.halt(self.running())
+        self.write()
+        for name in sorted(self.stores):
+            self.stop(name)
+            self.say(f"flip versions.head at {name}, which is ahead")
+            with self.harming(name) as disk:
+                disk.flip_in_column(self.pick, "versions", "head")
+        for name in self.machines:
+            self.run_node(name)
 
     def flip_setting(self) -> None:
         setting = self.pick.choice(SETTINGS)
@@ -574,6 +586,7 @@ FAULTS: dict[Callable[[History], None], int] = {  # and their frequencies
     History.start_some: 6,
     History.crash: 3,
     History.flip_column: 4,
+    History.flip_ahead: 1,
     History.flip_setting: 1,
     History.flip_file: 2,
     History.flip_recent_change: 1,
@@ -610,7 +623,8 @@ def founded(size: int) -> tuple[dict[str, bytes], dict[str, str]]:
         return {str(path.relative_to(new.folder)): path.read_bytes() for path in files}, texts
 
 
-def play(history: History, files: dict[str, bytes], texts: dict[str, str]) -> None:
+def play(history: History, size: int, only: Collection[str]) -> None:
+    files, texts = founded(size)
     for file, data in files.items():
         (history.folder / file).parent.mkdir(parents=True, exist_ok=True)
         (history.folder / file).write_bytes(data)
@@ -626,6 +640,8 @@ def play(history: History, files: dict[str, bytes], texts: dict[str, str]) -> No
     pick = history.pick
     # Leaving out kinds of faults lets the others go deeper (Groce et al., "Swarm Testing", 2012).
     faults = {fault: n for fault, n in FAULTS.items() if n > 2 or pick.random() < 0.5}
+    if only:
+        faults = {fault: n for fault, n in FAULTS.items() if fault.__name__ in only}
     for fault in pick.choices(list(faults), list(faults.values()), k=STEPS):
         fault(history)
         history.rounds(pick.choice((0, 0, 1, 2)), pick.choice((1.0, 5.0)))
@@ -633,16 +649,16 @@ def play(history: History, files: dict[str, bytes], texts: dict[str, str]) -> No
     history.finish()
 
 
-def check(seed: int) -> str:
-    """Return the violation in the history with this seed, or ""."""
-    pick = random.Random(seed)
-    cluster = founded(pick.choice((1, 1, 2, 2, 3, 3, 3, 3, 3, 4, 5)))
+def check(seed: int, size: int = 0, only: Collection[str] = ()) -> str:
+    """Return the violation in the history with this seed, or "". `only` names the FAULTS to use."""
+    size = size or random.Random(seed).choice((1, 1, 2, 2, 3, 3, 3, 3, 3, 4, 5))
+    founded(size)  # before this history patches the module
     with pytest.MonkeyPatch.context() as patch, contextlib.closing(History(patch, seed)) as history:
         if seed % 3 == 0:  # logs are compacted, so a replay cannot restore a row
             patch.setattr(zs3_dist, "KEPT_BYTES", 1000)
             patch.setattr(zs3_dist, "BATCH", 4)
         try:
-            play(history, *cluster)
+            play(history, size, only)
         except AssertionError as violation:
             return str(violation) or "an assertion failed"
         finally:
