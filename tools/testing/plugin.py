@@ -139,6 +139,17 @@ def pytest_fixture_post_finalizer(fixturedef: pytest.FixtureDef[Any]) -> None:
     LIFETIMES.end(fixturedef)
 
 
+@pytest.hookimpl(hookwrapper=True)
+def pytest_sessionfinish(exitstatus: int) -> Iterator[None]:
+    """After Ctrl+C, pytest tears down the interrupted test's fixtures here. Do that with zs3."""
+    test = LIFETIMES.test
+    has_used_zs3 = SHARED.server is not None and SHARED.uses > LIFETIMES.earlier_uses
+    with contextlib.ExitStack() as stack:
+        if exitstatus == pytest.ExitCode.INTERRUPTED and has_used_zs3 and test not in IN_USE:
+            stack.enter_context(SHARED.tearing_down())
+        yield
+
+
 def pytest_unconfigure(config: pytest.Config) -> None:
     """Restore the environment if Ctrl+C has interrupted a test, which skips its teardown."""
     for item, stack in list(IN_USE.items()):

@@ -144,3 +144,20 @@ def test_an_invalid_root_user_that_acl_overrides_causes_a_warning(monkeypatch, c
     args = zs3.parse_arguments(["--acl=admin:alice:correct-horse", "--data-dir=."])
     zs3.print_banner(args)
     assert "MINIO_ROOT_USER is enclosed in quotes" in capfd.readouterr().err
+
+
+def test_an_empty_root_password_does_not_override_its_file(tmp_path, monkeypatch):
+    """Compose turns a variable that is not set into an empty variable."""
+    (tmp_path / "password").write_text("correct-horse\n")
+    monkeypatch.setenv("MINIO_ROOT_PASSWORD", "")
+    monkeypatch.setenv("MINIO_ROOT_PASSWORD_FILE", "password")
+    assert zs3.minio_credentials()["minioadmin"].secret == "correct-horse"
+
+
+def test_a_test_server_does_not_inherit_a_mirror_from_the_environment(monkeypatch):
+    with zs3.start() as target:
+        monkeypatch.setenv("ZS3_EXTENSION", "mirror")
+        monkeypatch.setenv("ZS3_MIRROR", target.url.replace("//", "//minioadmin:minioadmin@"))
+        with pytest.raises(ValueError, match="to your backup"):
+            zs3.start()
+        zs3.start(extension="mirror").stop()

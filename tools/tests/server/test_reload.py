@@ -15,7 +15,7 @@ from botocore.exceptions import ClientError
 
 import zs3
 from support.client import head_bytes
-from support.servers import CHANGED, Server, run_zs3, wait_until
+from support.servers import CHANGED, Server, run_zs3, wait_until, with_mounts
 from support.signatures import ADMIN
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGHUP")
@@ -260,3 +260,15 @@ def test_a_typo_fails_the_status_but_not_the_health_check(tmp_path):
 )
 def test_a_file_that_is_renamed_into_place_can_be_cut_off_too(before, after, is_cut_off):
     assert zs3.seems_cut_off(zs3.FileCopy(before, 1), zs3.FileCopy(after, 2)) == is_cut_off
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it needs a bind mount")
+def test_replacing_a_file_that_is_mounted_by_itself_is_a_problem(tmp_path):
+    original = tmp_path / "on-the-host"
+    original.write_text(":".join(ADMIN) + "\n")
+    mount = ["--bind", str(original), str(tmp_path / "users")]
+    with serve(tmp_path, "--workers=1", prelude=with_mounts(mount)) as server:
+        assert not problems(server)
+        (tmp_path / "new").write_text("admin:alice:correct-horse\n")
+        (tmp_path / "new").replace(original)
+        wait_until(lambda: "has been replaced" in " ".join(problems(server)))

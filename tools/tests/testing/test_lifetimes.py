@@ -154,3 +154,27 @@ def test_the_data_of_module_and_session_fixtures_lasts_for_their_scope(tmp_path)
     output = run(tmp_path, module, AFTERWARDS, session)
     assert re.search(r"(?m)^8 passed, 2 errors in", output), output
     assert output.count("E   ValueError: other options would restart the server") == 2
+
+
+INTERRUPTED = """
+import pytest
+from conftest import s3
+from zs3_tools.testing import use_zs3
+
+@pytest.fixture
+def cleanup():
+    yield
+    s3().delete_bucket(Bucket="decorated")
+    print("deleted in zs3")
+
+@use_zs3
+def test_decorated(cleanup):
+    s3().create_bucket(Bucket="decorated")
+    raise KeyboardInterrupt
+"""
+
+
+def test_the_fixtures_of_an_interrupted_test_are_torn_down_with_zs3(tmp_path):
+    (tmp_path / "conftest.py").write_text(CONFTEST)
+    (tmp_path / "test_interrupted.py").write_text(INTERRUPTED)
+    assert "deleted in zs3" in run_pytest(tmp_path, "-s", "--tb=no").splitlines()
