@@ -194,7 +194,9 @@ def test_two_nodes_that_lost_power_wait_for_the_third_unless_with_fsync(
         shutil.copytree(folder, f"{folder}-copy")
     for name in "abc":
         cluster.stop(name)
-    monkeypatch.setattr(Path, "read_text", lambda at: "2" if at.name == "boot_id" else read(at))
+    monkeypatch.setattr(
+        Path, "read_text", lambda at, **more: "2" if at.name == "boot_id" else read(at, **more)
+    )
     for name, folder in zip("ab", folders, strict=True):
         shutil.rmtree(folder)
         Path(f"{folder}-copy").rename(folder)

@@ -241,7 +241,7 @@ def test_temporary_files_are_removed_also_after_the_data_directory_was_removed(
         wait_until(lambda: not (folder / ".tmp/left-behind").exists())
 
 
-@pytest.mark.parametrize("tick", ["", "\nzs3.Files.now = lambda _: 17 * 10**17"])
+@pytest.mark.parametrize("tick", ["", "\nimport zs3\nzs3.Files.now = lambda _: 17 * 10**17"])
 def test_without_xattrs_body_and_metadata_agree_after_concurrent_writes(
     folder: Path, tick: str
 ) -> None:
@@ -530,7 +530,7 @@ def test_a_copy_whose_source_is_edited_meanwhile_is_SlowDown(
 
 
 def test_without_xattrs_two_writes_at_the_same_time_leave_the_second(folder: Path) -> None:
-    tick = "\nzs3.Files.now = lambda _: 1_700_000_000_000_000_000"
+    tick = "\nimport zs3\nzs3.Files.now = lambda _: 1_700_000_000_000_000_000"
     prelude = BEFORE.format(PRELUDES["a file system without xattrs"] + tick)
     with Server(ACL, "--bucket=bucket", data=folder, prelude=prelude) as server:
         s3 = server.client("bucket")
