@@ -148,7 +148,8 @@ def test_a_wrong_mirror_secret_needs_attention(server: Server, tmp_path: Path) -
 
 
 def test_a_replaced_data_directory_needs_attention(tmp_path: Path) -> None:
-    with Server(ACL, "--extension=usage", "--bucket=photos", data=tmp_path / "data") as server:
+    flags = ACL, "--extension=usage", "--bucket=photos", "--workers=1"  # a second may still start
+    with Server(*flags, data=tmp_path / "data") as server:
         server.data.rename(tmp_path / "moved")
         server.data.mkdir()
         wait_until(lambda: "NOT READY" in status(server).stdout)

@@ -189,10 +189,10 @@ def test_versioning_works_on_limited_file_systems(
     assert left == []
 
 
-def test_a_server_without_versioning_keeps_the_noncurrent_versions(
+def test_a_server_without_versioning_refuses_a_versioned_bucket(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without this section, as in earlier releases, the current versions are all objects."""
+    """It would destroy the current version with each write."""
     with Server(ACL, "--bucket=photos", data=folder) as server:
         s3 = server.client("photos")
         set_versioning(s3, ENABLED)
@@ -200,16 +200,14 @@ def test_a_server_without_versioning_keeps_the_noncurrent_versions(
         s3.put("gone", b"1").ok()
         s3.delete("gone").ok()
         s3.close()
-    source = trim.write_source(PARTS, ["Versioning"])
-    with serving(source, folder, monkeypatch) as s3:
-        assert s3.keys() == ["k"] and s3.get("k").ok().body == b"22"
-        assert list(s3.on_bucket("GET", "versioning").ok().xml) == []
-        s3.put("k", b"333").ok()  # replaces the version "22", as it does there
+    source = trim.write_source(PARTS, trim.with_users(PARTS, ["Versioning"]))
+    with pytest.raises(OSError, match="versioning"), serving(source, folder, monkeypatch):
+        pass
     with Server(ACL, data=folder) as server:
         s3 = server.client("photos")
         assert state_of(s3) == ENABLED
         assert s3.get("k", {"versionId": old[0]}).ok().body == b"1"
-        assert [row.size for row in versions(s3)] == [None, 1, 3, 1]
+        assert [row.size for row in versions(s3)] == [None, 1, 2, 1]
         s3.close()
 
 
