@@ -83,11 +83,12 @@ class Restore:
         self._restore_keys(job, itertools.chain(first, keys), has_local_keys=not is_new)
         if self._stop_reason:
             return
-        if source.may_hide_versions and source.has_shown_version_id:
+        lacks_versions = source.may_hide_versions and source.has_shown_version_id
+        if lacks_versions:  # the journal stays unfinished, so a later run can enable versioning
             self.report.fail(bucket, CANNOT_LIST_VERSIONS)
         self._configure(configuration, bucket, list(CONFIGURATION_NAMES[1:]))
         journal = self.destination.journal(bucket)
-        if self.options.writes and journal and not journal.is_finished:
+        if self.options.writes and journal and not (journal.is_finished or lacks_versions):
             if versioning == zs3.SUSPENDED:
                 self.destination.versions.set_state(bucket, versioning)
             self.destination.update_journal(bucket, is_finished=True)

@@ -159,6 +159,23 @@ def test_without_permission_to_list_versions_the_current_objects_come_back(pair:
     restored(pair, "--current-only", url=provider.url)
 
 
+def test_a_run_with_permission_to_list_versions_completes_the_restore(pair: Pair) -> None:
+    provider = pair.provider()
+    provider.answer = lambda asked: (
+        error(403, "AccessDenied") if "?versions" in asked.target else provider.forward(asked)
+    )
+    pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
+    for key, body in (("k", b"1"), ("k", b"2"), ("gone", b"3")):
+        pair.there.put(key, body).ok()
+    pair.there.delete("gone").ok()
+    assert "s3:ListBucketVersions" in restored(pair, url=provider.url, status=1)
+    provider.answer = provider.forward
+    restored(pair, url=provider.url)
+    pair.start_alone()
+    assert history(pair.here, "k") == [b"1", b"2"]
+    assert history(pair.here, "gone") == [b"3", None]
+
+
 @pytest.mark.skipif(not hasattr(os, "geteuid") or os.geteuid() != 0, reason="it needs root")
 def test_root_does_not_restore_into_the_directory_of_another_user(pair: Pair) -> None:
     (pair.folder / "first").mkdir()
