@@ -69,6 +69,8 @@ class Destination:
         # The store takes its dates from now(), so each thread sets the date of what it writes.
         self._clock = threading.local()
         self._files.now = lambda: getattr(self._clock, "nanoseconds", 0) or time.time_ns()
+        self._add_name = self._files.add_name
+        self._files.add_name = self._save_displaced
 
     def close(self) -> None:
         self.store.close()
@@ -145,6 +147,19 @@ class Destination:
             yield self._clock.nanoseconds
         finally:
             self._clock.nanoseconds = 0
+
+    def _save_displaced(
+        self, source: zs3.Place, target: zs3.Place, headers: dict[str, str]
+    ) -> None:
+        """Stand in for the store's add_name, which saves a version that becomes noncurrent.
+
+        Lifecycle rules count from SINCE. It is in the past only where the server's history is
+        replayed: a client's version, or a version that is rolled back, becomes noncurrent now."""
+        if zs3.SINCE in headers and (info := self._files.find(*source, self._files.stat)):
+            is_copy = stored_origin(zs3.Version(info.key, info))
+            if not is_copy or int(info.modified) > int(headers[zs3.SINCE]):
+                headers = headers | {zs3.SINCE: str(int(time.time()))}
+        self._add_name(source, target, headers)
 
     def add_current(
         self,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import time
 from collections.abc import Iterator
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+import zs3
 from support.backups import files_in
 from support.checksums import md5_base64
 from support.client import Client
@@ -174,6 +176,36 @@ def test_a_run_with_permission_to_list_versions_completes_the_restore(pair: Pair
     pair.start_alone()
     assert history(pair.here, "k") == [b"1", b"2"]
     assert history(pair.here, "gone") == [b"3", None]
+
+
+def test_a_displaced_version_of_a_client_is_noncurrent_only_from_now_on(pair: Pair) -> None:
+    provider = pair.provider()
+
+    def answer(asked: Asked) -> Answered:
+        answered = provider.forward(asked)
+        return answered._replace(body=re.sub(rb"(?<=<LastModified>)\d{4}", b"2020", answered.body))
+
+    provider.answer = answer
+    pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
+    pair.there.put("k", b"old").ok()
+    rule = {
+        "Status": "Enabled",
+        "Filter": {},
+        "NoncurrentVersionExpiration": {"NoncurrentDays": 30},
+    }
+    with zs3.start(data_dir=str(pair.folder / "first")) as server:
+        s3 = server.client()
+        s3.create_bucket(Bucket="photos")
+        s3.put_bucket_versioning(Bucket="photos", VersioningConfiguration={"Status": "Enabled"})
+        s3.put_bucket_lifecycle_configuration(
+            Bucket="photos", LifecycleConfiguration={"Rules": [rule]}
+        )
+        s3.put_object(Bucket="photos", Key="k", Body=b"unsent")
+        restored(pair, "--as-of=2021-01-01", "--overwrite-newer", url=provider.url)
+        for days, bodies in ((28, [b"old", b"unsent"]), (4, [b"old"])):
+            server.advance(days=days)
+            versions = s3.list_object_versions(Bucket="photos")["Versions"]
+            assert [each["Size"] for each in versions] == [*map(len, bodies)]
 
 
 @pytest.mark.skipif(not hasattr(os, "geteuid") or os.geteuid() != 0, reason="it needs root")
