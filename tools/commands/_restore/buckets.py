@@ -71,7 +71,7 @@ class Restore:
         first = list(itertools.islice(keys, 1))  # fails before anything is created
         configuration = None
         if self.options.configuration:
-            configuration = Configuration(source, self.report, self.options.saved_configuration)
+            configuration = Configuration(source, self.report, self.options)
         versioning = self._wanted_versioning(source, configuration)
         is_new = self.destination.settings(bucket) is None
         if self.options.writes:

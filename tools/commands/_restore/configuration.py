@@ -33,6 +33,7 @@ from ...extensions._shared.remote_server import (
 )
 from .destination import Destination
 from .download import Downloader
+from .options import Options
 from .report import Report
 from .source import SourceBucket
 
@@ -88,11 +89,12 @@ def is_stronger(name: str, new: str, old: str) -> bool:
 class Configuration:
     """The configuration of one bucket on the server. Methods raise one of FAILURES."""
 
-    def __init__(self, source: SourceBucket, report: Report, is_saved: bool) -> None:
+    def __init__(self, source: SourceBucket, report: Report, options: Options) -> None:
         self._source = source
         self._report = report
         self.documents: dict[str, bytes] = {}  # by subresource; empty if it is not configured
-        self._is_saved = is_saved
+        self._is_saved = options.saved_configuration
+        self._is_past = options.as_of is not None  # the objects are older than the documents
         self._settled: set[str] = set()  # the documents that the local bucket agrees with
         for name in SAVED_NAMES if self._is_saved else CONFIGURATION_NAMES:
             try:
@@ -211,6 +213,13 @@ class Configuration:
         old_document, _, old_setting = entry.partition(" ")
         is_ours = settings is None or bool(journal and old_setting in (digest(stored), UNFINISHED))
         is_current = stored == body.strip() or (is_ours and old_document == digest(body))
+        # Changing an existing Block Public Access could let an earlier public policy take effect.
+        may_publish = name == zs3.POLICY or (name == zs3.BLOCK and stored and not is_current)
+        if self._is_past and may_publish and self._is_public(self.documents.get(zs3.POLICY, b"")):
+            raise ValueError(
+                "today's policy is public, and could expose objects that were private at the time"
+                " of --as-of. Check the objects, and then configure the bucket yourself"
+            )
         if not is_current and is_ours:
             self._store(destination, name, body, writes)
         elif not is_current and body:

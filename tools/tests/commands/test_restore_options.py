@@ -306,6 +306,21 @@ def test_failing_back_keeps_an_object_written_while_its_predecessor_was_sent(pai
     wait_until(lambda: pair.there.get("k").body == b"tuesday")
 
 
+def test_as_of_does_not_apply_a_public_policy_to_past_objects(pair: Pair) -> None:
+    pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
+    pair.there.put("secret", b"1").ok()
+    pair.there.on_bucket(
+        "PUT", "policy", DOCUMENTS["policy"].replace("Deny", "Allow").encode()
+    ).ok()
+    options = "--configuration", "--as-of=2099-01-01"
+    assert "today's policy is public" in restored(pair, *options, status=1)
+    pair.start_alone()
+    assert pair.here.get("secret").body == b"1"
+    assert pair.here.on_bucket("GET", "policy").error == "NoSuchBucketPolicy"
+    pair.there.on_bucket("PUT", "policy", DOCUMENTS["policy"].encode()).ok()
+    assert "configured: 'photos?policy'" in restored(pair, *options)
+
+
 def test_a_policy_loses_the_prefix_of_its_bucket(pair: Pair) -> None:
     pair.there.on_bucket("PUT", bucket="acme-photos").ok()
     policy = DOCUMENTS["policy"].replace("photos", "acme-photos")
