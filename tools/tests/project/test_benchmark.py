@@ -145,7 +145,7 @@ def test_benchmark_prints_the_ratios_of_two_versions(generator):
     ratios = output.partition("zs3 / old")[2]
     for row in ("PUT 1KB c8", "GET 1KB c8", "DELETE 1KB c8", "GET 1KB c8 close", "LIST 2K c1"):
         assert ratios.count(f"\n{row}  ") == 1
-    assert re.search(r"\nLIST +- .* 1 ±0%\n", ratios)
+    assert re.search(r"\nLIST +- .* 1 ±0% +-\n", ratios)
 
 
 @pytest.mark.slow
@@ -181,3 +181,12 @@ def test_the_comparison_has_the_same_rows_in_its_table_and_its_chart(tmp_path):
 )
 def test_another_server_is_set_up_and_measured(name):
     assert re.search(r"\nLIST 100 c8 +\d", output_of(name, "--workloads=list 100 c8"))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("mc"), reason="MinIO's client is not installed")
+def test_benchmark_times_a_session_with_a_real_client():
+    output = output_of("zs3-fsync", "--workloads=mc 64MB")
+    for row in ("UPLOAD 64MB", "COPY 64MB", "DOWNLOAD 64MB", "UPLOAD 125 x", "DELETE 127 objects"):
+        assert re.search(rf"\n{row}.* [\d.]+ ±0%\n", output)
+    assert "flushes each write" in output
