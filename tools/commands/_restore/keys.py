@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 
 import zs3
 
-from ...extensions._mirror.reserved_keys import LEGAL_HOLD, RETENTION
+from ...extensions._mirror.reserved_keys import LEGAL_HOLD, OUT_OF_ORDER, RETENTION
 from ...extensions._mirror.sync import comparable_date
 from ...extensions._shared.remote_server import FAILURES, md5_of
 from ...extensions._shared.uploader import has_same_metadata, tags_of
@@ -343,7 +343,13 @@ class KeyJob:
     def _download(self, version: zs3.Version, is_current: bool, file: int | None) -> zs3.ObjectInfo:
         """Download and verify a version, into a file if there is one. Return its metadata."""
         remote = self.source.head(version)
+        if OUT_OF_ORDER in remote.headers and version == self.remote[-1]:
+            raise ValueError(
+                "this is an old version, which the mirror sent late and could not follow with the"
+                " latest version. Check which of the key's earlier versions should be current"
+            )
         headers = self._stored_headers(version, remote)
+        headers.pop(OUT_OF_ORDER, None)
 
         def write(block: memoryview) -> None:
             if file is not None:

@@ -48,7 +48,7 @@ from .._shared.remote_server import RemoteError
 from .._shared.uploader import has_same_metadata, tags_of
 from .configuration import configuration_document, locks_document, save_document
 from .edits import Edit, is_truncated
-from .reserved_keys import is_configuration_key, locks_key
+from .reserved_keys import OUT_OF_ORDER, is_configuration_key, locks_key
 from .target import Target, UnsafeKeyError
 
 HISTORY_SECONDS = 10.0  # how far before a change its key's versions are compared; dates are coarse
@@ -513,7 +513,8 @@ class KeyJob:
             self.is_exact = True
         if not missing:
             return self._send_latest(versions, local[-1])
-        self._send_missing(versions, missing, local[-1])
+        overtaken = local[: local.index(copies[-1][0])] if copies else []
+        self._send_missing(versions, missing, local[-1], {each.id for each in overtaken})
         return Outcome.SENT
 
     def _must_wait(self, latest: Version) -> bool:
@@ -588,20 +589,29 @@ class KeyJob:
         self._send_version(versions, latest)
         return Outcome.SENT
 
-    def _send_missing(self, versions: Versions, missing: list[Version], latest: Version) -> None:
-        """Send versions in order, with the latest on top. A rejected version stops no other."""
-        if self.remote and not latest.is_marker and all(each is not latest for each in missing):
-            # The target's copy is about to become noncurrent, so it must be possible to resend it.
+    def _send_missing(
+        self, versions: Versions, missing: list[Version], latest: Version, overtaken: set[str]
+    ) -> None:
+        """Send versions in order, with the latest on top. A rejected version stops no other.
+
+        `overtaken` has the IDs of the versions that are older than a version on the target."""
+        if not latest.is_marker and (missing[-1] is not latest or missing[0].id in overtaken):
+            # An old version is about to become current, so it must be possible to send the latest.
             view = versions.select(self.bucket, self.key, latest.id)
             info, content = view.open_object(self.bucket, self.key)
-            with contextlib.closing(content):
-                verify_source(info, content)
+            try:
+                with contextlib.closing(content):
+                    verify_source(info, content)
+            except S3Error:
+                if self.remote and missing[-1] is not latest:
+                    raise
+                missing = [each for each in missing if each.id not in overtaken] or [latest]
         rejection: Exception | None = None
         has_sent = False
         for version in missing:
             if version is not latest:
                 try:
-                    self._send_version(versions, version)
+                    self._send_version(versions, version, version.id in overtaken)
                     has_sent = True
                 except (RemoteError, S3Error, ValueError) as error:
                     if isinstance(error, RemoteError) and error.is_temporary:
@@ -612,12 +622,14 @@ class KeyJob:
         if rejection:
             raise rejection
 
-    def _send_version(self, versions: Versions, version: Version) -> None:
+    def _send_version(self, versions: Versions, version: Version, is_late: bool = False) -> None:
         if version.is_marker:
             self._delete()
             return
         store = versions.select(self.bucket, self.key, version.id)
         if found := existing(store.open_object, self.bucket, self.key):
             info, content = found
+            if is_late:
+                info = replace(info, headers=info.headers | {OUT_OF_ORDER: "true"})
             with contextlib.closing(content):
                 self._upload(info, content)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from support.corruption import flip_bit
 from support.mirrors import (
     ENABLED,
     MIB,
@@ -269,6 +270,50 @@ def test_a_rejected_version_does_not_keep_back_the_latest(pair: Pair, provider: 
     provider.answer = provider.forward
     wait_until(lambda: pair.report()["caught_up"])
     assert history(pair.there, "k") == [b"good", b"bad", b"good"]
+
+
+def lose_an_old_copy(pair: Pair, url: str = "") -> None:
+    """Replicate two versions, stop the source, and delete the older version on the target."""
+    pair.start_first(url=url)
+    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    for body in (b"monday", b"tuesday"):
+        pair.here.put("k", body).ok()
+    pair.settle()
+    pair.first.stop()
+    oldest = pair.there.on_bucket("GET", "versions").texts("Version/VersionId")[-1]
+    pair.there.on_key("DELETE", "k", {"versionId": oldest}).ok()
+
+
+@pytest.mark.slow
+def test_a_restore_does_not_take_a_resent_old_version_for_the_latest(
+    pair: Pair, provider: Provider
+) -> None:
+    lose_an_old_copy(pair, provider.url)
+    provider.answer = lambda asked: (
+        error(400, "BadDigest") if asked.body == b"tuesday" else provider.forward(asked)
+    )
+    pair.start_first(url=provider.url, MAX_RETRY_SECONDS=0.1)
+    pair.first.wait_for_line("cannot replicate 'photos/k'")
+    done = restore(pair.line.url, pair.folder / "new")
+    assert done.returncode == 1 and "this is an old version" in done.stdout
+    assert (pair.folder / "new/photos/k").read_bytes() == b"tuesday"
+    provider.answer = provider.forward
+    wait_until(lambda: pair.there.get("k").body == b"tuesday")
+    assert restore(pair.line.url, pair.folder / "new").returncode == 0
+    assert history(pair.serve("new")[1], "k") == [b"tuesday", b"monday", b"tuesday"]
+
+
+@pytest.mark.slow
+def test_an_old_version_is_not_resent_while_the_latest_is_corrupted(pair: Pair) -> None:
+    lose_an_old_copy(pair)
+    pair.start_alone()
+    for body in (b"wednesday", b"thursday"):
+        pair.here.put("k", body).ok()
+    pair.first.stop()
+    flip_bit(pair.folder / "first/photos/k")
+    pair.start_first()
+    pair.first.wait_for_line("cannot replicate 'photos/k'")
+    assert history(pair.there, "k") == [b"tuesday", b"wednesday"]
 
 
 def test_large_uploads_block_no_other_key_and_their_own_key_stays_in_order(
