@@ -267,7 +267,7 @@ class KeyJob:
         if self.options.overwrite:
             if not is_newer:
                 return True
-        elif any(remote == latest for _, remote in plan.copies):
+        elif self.options.as_of is None and any(remote == latest for _, remote in plan.copies):
             self.report.say(f"kept: {self.name!r}: the data directory has a later version too")
             return False
         if is_newer:

@@ -58,6 +58,11 @@ class SourceBucket:
             self.versioning = self._find_versioning()
         if options.as_of is not None and not self.versioning:
             raise ValueError("--as-of needs a bucket with versioning, and permission to list that")
+        if options.as_of is not None and self.versioning == zs3.SUSPENDED:
+            report.note(
+                f"Versioning is suspended in {name}, so objects that were overwritten or deleted"
+                " after the time of --as-of may be missing or outdated."
+            )
 
     def _find_versioning(self) -> str:
         """Return the versioning state, as far as the credentials can find out and use it."""

@@ -208,6 +208,19 @@ def test_a_displaced_version_of_a_client_is_noncurrent_only_from_now_on(pair: Pa
             assert [each["Size"] for each in versions] == [*map(len, bodies)]
 
 
+@pytest.mark.slow
+def test_as_of_says_what_it_could_not_roll_back(pair: Pair) -> None:
+    pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
+    pair.there.put("k", b"old").ok()
+    restored(pair)
+    pair.start_alone()
+    pair.here.put("k", b"new").ok()
+    assert "--overwrite" in restored(pair, "--as-of=2099-01-01", status=1)
+    assert history(pair.here, "k") == [b"old", b"new"]
+    pair.there.on_bucket("PUT", "versioning", ENABLED.replace(b"Enabled", b"Suspended")).ok()
+    assert "Versioning is suspended" in restored(pair, "--as-of=2099-01-01", into="new")
+
+
 @pytest.mark.skipif(not hasattr(os, "geteuid") or os.geteuid() != 0, reason="it needs root")
 def test_root_does_not_restore_into_the_directory_of_another_user(pair: Pair) -> None:
     (pair.folder / "first").mkdir()
