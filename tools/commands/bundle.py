@@ -18,6 +18,7 @@ import io
 import marshal
 import os
 import re
+import subprocess
 import sys
 import zipapp
 import zipfile
@@ -44,6 +45,15 @@ if encodings != ("utf-8", "utf-8") and sys.version_info >= (3, 10) and os.name =
 import zs3
 
 zs3.exit_with(zs3.main())
+"""
+
+COMPILER = """\
+import marshal, sys
+
+codes = []
+for name, source in marshal.loads(sys.stdin.buffer.read()):
+    codes.append(marshal.dumps(compile(source, name.decode(), "exec", optimize=0)))
+sys.stdout.buffer.write(marshal.dumps(codes))
 """
 
 Sources = dict[str, bytes]  # the content of each file, by its name in the archive
@@ -90,19 +100,32 @@ def collect(extensions: Collection[str]) -> Sources:
     return sources
 
 
-def bytecode(name: str, source: bytes) -> bytes:
-    """Return a .pyc file. Another version of Python ignores it, and compiles the source."""
-    code = compile(source, f"zs3.pyz/{name}", "exec", dont_inherit=True, optimize=0)
-    header = importlib.util.MAGIC_NUMBER + UNCHECKED_HASH + importlib.util.source_hash(source)
-    return header + marshal.dumps(code)
+def bytecode(sources: Sources) -> Sources:
+    """Return a .pyc file for each module. Another version of Python compiles the source instead.
+
+    The output of marshal depends on the hash seed, and on the strings that the process already has.
+    So a new process, which has imported nothing, does the work.
+    """
+    names = sorted(name for name in sources if name.endswith(".py"))
+    modules = [(f"zs3.pyz/{name}".encode(), sources[name]) for name in names]
+    done = subprocess.run(
+        [sys.executable, "-S", "-X", "utf8", "-c", COMPILER],
+        input=marshal.dumps(modules),
+        stdout=subprocess.PIPE,
+        env=os.environ | {"PYTHONHASHSEED": "0"},
+        check=True,
+    )
+    header = importlib.util.MAGIC_NUMBER + UNCHECKED_HASH
+    return {
+        f"{name}c": header + importlib.util.source_hash(sources[name]) + code
+        for name, code in zip(names, marshal.loads(done.stdout), strict=True)
+    }
 
 
 def archive_of(sources: Sources) -> io.BytesIO:
     """Return a ZIP file that depends on nothing but the sources: no dates, owners or order."""
-    files = dict(sources)
-    for name, source in sources.items():
-        if name.endswith(".py"):
-            files[f"{name}c"] = bytecode(name, source)
+    files = sources | bytecode(sources)
+    for name in sources:
         for parent in Path(name).parents[:-1]:  # without an entry, it is no namespace package
             files[f"{parent.as_posix()}/"] = b""
     result = io.BytesIO()
@@ -146,7 +169,7 @@ def main(arguments: list[str]) -> int:
     output = zs3.parse_path(options.output)
     try:
         write_bundle(collect(extensions), output)
-    except OSError as error:
+    except (OSError, subprocess.CalledProcessError) as error:
         print(f"zs3 bundle: cannot build {output}: {error}", file=sys.stderr)
         return 1
     print(f"Wrote {output} ({os.path.getsize(output) // zs3.KiB} KiB).")

@@ -33,7 +33,10 @@ def status_with(node: Server, pattern: str) -> subprocess.CompletedProcess[str]:
         runs.append(run("status", node))
         return bool(re.search(pattern, runs[-1].stdout))
 
-    wait_until(matches, 60)
+    try:
+        wait_until(matches, 60)
+    except AssertionError:
+        pytest.fail(f"{pattern!r} is not in:\n{runs[-1].stdout}")
     return runs[-1]
 
 
