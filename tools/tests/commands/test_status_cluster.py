@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import random
 import re
 import subprocess
@@ -12,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from ports import reserve_port
+from support.client import Client
 from support.servers import ACL, CHANGED, QUICK_KEY, Server, distributed, run_zs3, wait_until
 from support.signatures import ADMIN, basic_authorization
 
@@ -46,6 +48,11 @@ def metric(node: Server, name: str) -> float:
     return float(re.findall(rf"(?m)^{name}{{.*}} (\S+)$", page.decode())[0])
 
 
+def voter_count(s3: Client) -> int:
+    report = json.loads(s3.request("GET", "/_zs3/status").ok().body)
+    return sum(node["voter"] for node in report["cluster"]["nodes"])
+
+
 def start_node(data: Path, port: int, known: list[Server], ready: bool = True) -> Server:
     flags = (ACL, "--extension=metrics", "--bucket=photos", "--gossip-interval-ms=300")
     prelude = CHANGED.format(QUICK_KEY)
@@ -64,6 +71,7 @@ def nodes(tmp_path: Path) -> Iterator[list[Server]]:
             started.append(stack.enter_context(node))
         status_with(started[0], r"(?s)3 of 3 online.*Nothing needs attention")
         with contextlib.closing(started[0].client("photos")) as s3:
+            wait_until(lambda: voter_count(s3) == 3)  # until then, one node can be a quorum
             s3.put("cat.jpg", random.Random(1).randbytes(100_000)).ok()
         wait_until(lambda: len(list(tmp_path.glob("*/.cas/*/*.blob"))) == 3)
         yield started
