@@ -34,6 +34,11 @@ CONVINCING_REJECTIONS = 5  # in a row; fewer could be an accident
 Place = tuple[str, str]  # a bucket and a key
 
 
+def may_be_copy(change: Change) -> bool:
+    """Return whether a change is a copy, or a multipart upload, whose parts may be copies."""
+    return change.kind != DELETION and bool(change.copied_from or change.size)
+
+
 @dataclass(slots=True)
 class Write:
     """A queued write that the target does not have yet."""
@@ -127,6 +132,25 @@ class DeletionOrder:
         """Return whether a deletion of a key is queued."""
         return place in self._deleted_keys
 
+    def originals(self, changes: Iterable[Change]) -> set[Place]:
+        """Return the keys from which some writes were copied, also by way of other queued keys."""
+        found: set[Place] = set()
+        copies = [change for change in changes if may_be_copy(change)]
+        queued = [write.change for write in self._writes.values()]
+        while copies:
+            copy = copies.pop()
+            bucket, _, key = copy.copied_from.partition("/")
+            places = {(bucket, key)}
+            if not copy.copied_from:
+                deletions = (each for each in queued if each.kind == DELETION)
+                places = {(each.bucket, each.key) for each in deletions if each.size == copy.size}
+            places -= found
+            found |= places
+            copies += [
+                each for each in queued if (each.bucket, each.key) in places and may_be_copy(each)
+            ]
+        return found
+
     def is_renamed(self, place: Place) -> bool:
         """Return whether the target's object for a deleted key still stands in for an unsent copy.
 
@@ -142,8 +166,8 @@ class DeletionOrder:
         copies = set(self._unread)  # any of them may be a copy
         for name, write in writes.items():
             change = write.change
-            is_copy = change.copied_from == "/".join(place) or change.size in sizes
-            if is_copy and change.kind != DELETION and not write.is_unstorable:
+            is_from_key = change.copied_from == "/".join(place) or change.size in sizes
+            if is_from_key and may_be_copy(change) and not write.is_unstorable:
                 copies.add(name)
         first_own = min((self._positions[name] for name in own), default=0)
         return any(self._positions[name] < first_own for name in copies)

@@ -2,7 +2,8 @@
 
 Such a file has no valid checksum, so nothing shows whether the change was meant. A file that was
 only truncated is not sent. Before any other edit replaces the last copy of what may have been a
-client's upload, that copy is downloaded to .replaced.
+client's upload, that copy is downloaded to .replaced. So is the target's object for the old key of
+a renamed file, if that file is edited or corrupted before it has been sent.
 
 A file in .mirror/edits remembers the copy that needs no saving, so a file that is edited again and
 again is saved only once."""
@@ -65,7 +66,7 @@ class Edit:
             return
         blocks = self._target.download(self._bucket, remote)
         path = ReplacedFiles(self._root).keep_content(blocks, self._bucket, self._key)
-        text = "mirror: another application has changed %r; its previous content is now in %r"
+        text = "mirror: a file has changed on the disk, so the target's copy of %r is saved in %r"
         LOG.warning(text, f"{self._bucket}/{self._key}", path)
         self._remember(f"saved {remote.etag}")
 

@@ -80,7 +80,7 @@ class Change(NamedTuple):
     expired: str = ""  # the fingerprint of an object that a lifecycle rule deleted
     copied_from: str = ""  # the BUCKET/KEY that CopyObject read
     size: int = 0  # of a deleted object, or of a multipart upload, whose parts may be copies
-    is_edited: bool = False  # another application had written the deleted file
+    edit: Sequence[float] = ()  # the previous file's size and date, if another application wrote it
     # These two come from the queue entry, and are not part of the message.
     queued: float = math.inf
     is_confirmed: bool = True
@@ -88,7 +88,7 @@ class Change(NamedTuple):
     def message(self) -> dict[str, Any]:
         """Return the change as a message for the queue."""
         message = {name: getattr(self, name) for name in STORED_FIELDS}
-        optional = {"copied_from": self.copied_from, "size": self.size, "is_edited": self.is_edited}
+        optional = {"copied_from": self.copied_from, "size": self.size, "edit": self.edit}
         return message | {name: value for name, value in optional.items() if value}
 
 
@@ -226,6 +226,32 @@ class Replicator:
         """Return whether the source has a current object for a key."""
         return existing(self.store.stat_object, bucket, key) is not None
 
+    def is_intact(self, changes: Sequence[Change], reads_content: bool) -> bool:
+        """Return whether a key that a client has written still has what the client wrote."""
+        if any(change.edit for change in changes):
+            return False
+        try:
+            found = existing(self.store.open_object, changes[0].bucket, changes[0].key)
+            if found:
+                with contextlib.closing(found[1]):
+                    if reads_content:
+                        verify_source(*found)
+        except S3Error as error:
+            if error.code != "ObjectCorrupted":
+                raise
+            return False
+        return not (found and found[0].etag.endswith(NO_RECORD))
+
+    def save_original(self, bucket: str, key: str) -> None:
+        """Save the target's object for a key, unless the source has that object too."""
+        with contextlib.suppress(UnsafeKeyError):  # it was never sent
+            local = existing(self.store.stat_object, bucket, key)
+            self.target.check_key(bucket, key)
+            remote = self.target.current(bucket, key)
+            if remote and not remote.is_marker and not (local and local.etag == remote.info.etag):
+                edit = Edit(self.target, self.settings.options["data_dir"], bucket, key)
+                edit.save_copy(remote.info, is_after_upload=False)
+
     def _save(
         self,
         describe: Callable[[Store, str, str], bytes | None],
@@ -341,30 +367,42 @@ class KeyJob:
             return self._send_absence()
         local, content = found
         with contextlib.closing(content):
-            if self.is_exact and not local.etag.endswith(NO_RECORD):
-                self.edit.forget()
-            remote = self.remote
-            if remote is None:
-                if self.current and not (self.is_exact or self.replicator.is_ours(local)):
-                    return Outcome.DIFFERENT  # it was deleted after the source was backed up
-            elif self.is_exact:
-                if local.etag == remote.etag and has_same_metadata(local, remote):
-                    return self._send_tags(local, remote)
-            elif not self.replicator.may_replace(local, remote):
-                return self._compare(local, remote)
-            elif self.target.has_content(self.bucket, local, content, remote):
-                is_plain_file = local.etag.endswith(
-                    NO_RECORD
-                )  # it has lost its metadata, or had none
-                if is_plain_file or not self._is_our_upload(remote):
-                    return self._compare(local, remote, has_same_content=True)
-                if has_same_metadata(local, remote):
-                    return self._send_tags(local, remote)
-                local = self._with_remote_tags(local)
-            if remote and local.etag.endswith(NO_RECORD):
-                return self._send_edit(local, content, remote)
-            self._upload(local, content)
+            outcome = self._send_object(local, content)
+        if self.is_exact and not local.etag.endswith(NO_RECORD):
+            self.edit.forget()
+        return outcome
+
+    def _send_object(self, local: ObjectInfo, content: Content) -> Outcome:
+        remote = self.remote
+        is_plain_file = local.etag.endswith(NO_RECORD)  # it has lost its metadata, or had none
+        if remote is None:
+            if self.current and not (self.is_exact or self.replicator.is_ours(local)):
+                return Outcome.DIFFERENT  # it was deleted after the source was backed up
+        elif self.is_exact:
+            if local.etag == remote.etag and has_same_metadata(local, remote):
+                return self._send_tags(local, remote)
+        elif not self.replicator.may_replace(local, remote):
+            return self._compare(local, remote)
+        elif self.target.has_content(self.bucket, local, content, remote):
+            if is_plain_file or not self._is_our_upload(remote):
+                return self._compare(local, remote, has_same_content=True)
+            if has_same_metadata(local, remote):
+                return self._send_tags(local, remote)
+            local = self._with_remote_tags(local)
+        if remote and is_plain_file:
+            return self._send_edit(local, content, remote)
+        if remote:
+            self._save_if_edit_is_unsent(remote)
+        self._upload(local, content)
         return Outcome.SENT
+
+    def _save_if_edit_is_unsent(self, remote: ObjectInfo) -> None:
+        """Save the target's object if a client's change follows an edit that the target lacks.
+
+        The client may only have renamed the edited file, or changed its metadata."""
+        edits = [change.edit for change in self.changes if change.edit]
+        if any(size != remote.size or int(date) > remote.modified for size, date in edits):
+            self.edit.save_copy(remote, is_after_upload=False)
 
     def _is_truncated(self, local: ObjectInfo, content: Content, remote: ObjectInfo) -> bool:
         if self.replicator.overwrites or not local.etag.endswith(NO_RECORD):
@@ -410,8 +448,7 @@ class KeyJob:
         if not (self.remote and self.is_exact and is_deleted):
             return Outcome.UNCHANGED
         check_data_directory(self.replicator.settings)  # on an unmounted disk, every key is absent
-        if any(change.is_edited and change.size != self.remote.size for change in self.changes):
-            self.edit.save_copy(self.remote, is_after_upload=False)  # the edit was never sent
+        self._save_if_edit_is_unsent(self.remote)
         self._delete()
         return Outcome.SENT
 

@@ -24,7 +24,7 @@ from zs3 import LOG, Settings, Store, check_data_directory, existing
 
 from .._shared.durable_queue import DurableQueue, Entry, new_name, queued_at
 from .._shared.remote_server import FAILURES, RemoteError, RemoteServer, describe_error
-from .deletions import DeletionOrder, Place
+from .deletions import DeletionOrder, Place, may_be_copy
 from .reserved_keys import PROBE_PREFIX
 from .resync import Resync
 from .sync import RESYNC, WRITE, Change, Outcome, Pairing, Replicator
@@ -240,9 +240,7 @@ class Worker:
             try:
                 self.replicator.pairing.save(self._pairing_path)
                 self._is_pairing_saved = True
-            except (
-                OSError
-            ) as error:  # until it is saved, a restart only makes a resync more careful
+            except OSError as error:  # until it is saved, a restart makes a resync more careful
                 self._record_fault(error)
 
     def _record_fault(self, error: Exception) -> None:
@@ -454,6 +452,14 @@ class Worker:
         with self._lock:
             return self._order.is_renamed(place)
 
+    def _save_originals(self, place: Place, changes: list[Change], reads_content: bool) -> None:
+        """If a copy is no longer intact, save what it was copied from before that is deleted."""
+        if any(map(may_be_copy, changes)) and not self.replicator.is_intact(changes, reads_content):
+            with self._lock:
+                originals = self._order.originals(changes)
+            for original in sorted(originals - {place}):
+                self.replicator.save_original(*original)
+
     # --- Sending ---
 
     def _keep_sending(self, ready: queue.SimpleQueue[Place]) -> None:
@@ -503,6 +509,9 @@ class Worker:
         changes = [task.change for task in tasks]
         may_delete = all(task.may_delete for task in tasks)
         try:
+            # A corrupted file is rejected, and deletions don't wait for it forever.
+            if self._held and any(task.source is self.queues.rejected for task in tasks):
+                self._save_originals(place, changes, reads_content=True)
             try:
                 outcome = self.replicator.replicate(changes, may_delete)
             except RemoteError as error:
@@ -510,6 +519,7 @@ class Worker:
                     raise
                 self.target.forget_buckets()
                 outcome = self.replicator.replicate(changes, may_delete)
+            self._save_originals(place, changes, reads_content=False)  # an edit may have been sent
         except Exception as error:
             if isinstance(error, UnsafeKeyError) or not self._is_outage(place[0]):
                 self._reject(place, tasks, error, time.monotonic() - began)

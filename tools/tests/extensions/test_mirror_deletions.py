@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
+import os
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from support.mirrors import ENABLED, Answered, Pair, Provider, error
+from support.backups import files_in
+from support.corruption import flip_bit
+from support.mirrors import ENABLED, Answered, Pair, Provider, error, history
 from support.servers import wait_until
 
 QUICK = {"FIRST_RETRY_SECONDS": 0.05, "MAX_RETRY_SECONDS": 0.05}
@@ -170,6 +176,78 @@ def test_no_rejected_write_holds_a_deletion_back_forever(pair: Pair) -> None:
     start(pair, {"new": FULL}, MAX_HOLD_SECONDS=0.5)
     rename(pair, "old", "new")
     wait_until(lambda: pair.there.keys() == ["other"])
+
+
+@pytest.mark.parametrize("fault", ["emptied", "emptied and renamed", "flipped", "flipped in parts"])
+def test_the_original_is_saved_if_a_renamed_file_is_damaged_before_it_is_sent(
+    pair: Pair, fault: str
+) -> None:
+    provider = start(pair, {})
+    pair.first.stop()
+    pair.start_first()
+    pair.line.port = 0
+    if fault == "flipped in parts":
+        pair.here.multipart("new", [b"old"]).ok()
+        pair.here.delete("old").ok()
+    else:
+        rename(pair, "old", "between")
+        rename(pair, "between", "new")
+    path = pair.folder / "first/photos/new"
+    if "flipped" in fault:
+        flip_bit(path)
+    else:
+        path.write_bytes(b"")
+        os.utime(path, (0, time.time() + 5))
+    if fault == "emptied and renamed":
+        rename(pair, "new", "newest")
+    pair.first.stop()
+    pair.start_first(url=provider.url, MAX_HOLD_SECONDS=0.0, **QUICK)
+    wait_until(lambda: pair.there.head("old").status == 404)
+    assert [*files_in(pair.folder / "first", ".replaced").values()] == [b"old"]
+
+
+@pytest.mark.parametrize("change", ["metadata", "rename", "rename and back"])
+def test_the_copy_of_an_emptied_file_is_saved_before_a_client_change_replaces_it(
+    pair: Pair, change: str
+) -> None:
+    rejected = {}
+    provider = start(pair, rejected)
+    path = pair.folder / "first/photos/old"
+    path.write_bytes(b"")
+    os.utime(path, (0, time.time() + 5))
+    if change == "metadata":
+        rejected["old"] = FULL
+        pair.here.copy("old", "old", x_amz_metadata_directive="REPLACE").ok()
+        wait_for_rejections(provider, "old")  # the copy is saved only once
+    else:
+        rejected["new"] = FULL
+        rename(pair, "old", "new")
+    if change == "rename and back":
+        rename(pair, "new", "old")
+    rejected.clear()
+    wait_until(lambda: pair.there.get("old").body != b"old")
+    assert [*files_in(pair.folder / "first", ".replaced").values()] == [b"old"]
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_deleting_a_noncurrent_version_does_not_replace_a_newer_object(
+    pair: Pair, is_batch: bool
+) -> None:
+    pair.start_first()
+    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    version = pair.here.put("k", b"sunday").ok().headers["x-amz-version-id"]
+    pair.here.put("k", b"monday").ok()
+    pair.settle()
+    pair.there.put("k", b"friday").ok()
+    if is_batch:
+        body = f"<Delete><Object><Key>k</Key><VersionId>{version}</VersionId></Object></Delete>"
+        digest = base64.b64encode(hashlib.md5(body.encode()).digest()).decode()
+        pair.here.on_bucket("POST", "delete", body.encode(), content_md5=digest).ok()
+    else:
+        pair.here.on_key("DELETE", "k", {"versionId": version}).ok()
+    pair.settle()
+    assert history(pair.here, "k") == [b"monday"]
+    assert pair.there.get("k").body == b"friday"
 
 
 @pytest.mark.parametrize("cause", ["the extension was off", "the queue was full"])
