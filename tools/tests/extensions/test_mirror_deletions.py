@@ -242,7 +242,7 @@ def test_deleting_a_noncurrent_version_does_not_replace_a_newer_object(
     if is_batch:
         body = f"<Delete><Object><Key>k</Key><VersionId>{version}</VersionId></Object></Delete>"
         digest = base64.b64encode(hashlib.md5(body.encode()).digest()).decode()
-        pair.here.on_bucket("POST", "delete", body.encode(), content_md5=digest).ok()
+        pair.here.on_bucket("POST", "delete", body.encode(), {"content-md5": digest}).ok()
     else:
         pair.here.on_key("DELETE", "k", {"versionId": version}).ok()
     pair.settle()
