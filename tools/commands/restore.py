@@ -168,8 +168,8 @@ def run(restore: Restore, buckets: list[str]) -> int:
     report = restore.report
     if restore.client.server_name.startswith("MinIO"):
         report.note(
-            "MinIO does not list a key such as a/b while it has an object a, so any such keys"
-            " were not found."
+            "MinIO does not list a key such as a/b while it has an object a, so such keys were"
+            " found only if the mirror has recorded them."
         )
     for line in report.summary_lines():
         report.say(line)

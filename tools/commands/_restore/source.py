@@ -10,8 +10,20 @@ from urllib.parse import quote, urlencode
 
 import zs3
 
-from ...extensions._mirror.reserved_keys import PROBE_KEY, is_reserved
-from ...extensions._shared.remote_server import EMPTY_MD5, GENERATION, RemoteError, RemoteServer
+from ...extensions._mirror.reserved_keys import (
+    PROBE_KEY,
+    UNLISTED_PREFIX,
+    is_reserved,
+    unlisted_key,
+)
+from ...extensions._mirror.resync import join
+from ...extensions._shared.remote_server import (
+    EMPTY_MD5,
+    GENERATION,
+    RemoteError,
+    RemoteServer,
+    object_info,
+)
 from .history import with_distinct_dates
 from .options import Options
 from .report import Report
@@ -24,6 +36,15 @@ HAS_SAVED_CONFIGURATION = (
 CANNOT_LIST_VERSIONS = (
     "the server did not allow listing its versions, so only current objects were copied. Grant"
     " s3:ListBucketVersions and s3:GetObjectVersion, or use --current-only"
+)
+CANNOT_LIST_KEY = (
+    "the server does not list this key, so any noncurrent versions of it were left out;"
+    " --current-only accepts that"
+)
+CORRUPTED_RECORD = "it should name a key that the server does not list, but it is corrupted"
+CHANGED_WITHOUT_VERSIONING = (
+    "it was changed after the time of --as-of while versioning was not enabled, so the object of"
+    " that time may be lost"
 )
 
 
@@ -58,11 +79,6 @@ class SourceBucket:
             self.versioning = self._find_versioning()
         if options.as_of is not None and not self.versioning:
             raise ValueError("--as-of needs a bucket with versioning, and permission to list that")
-        if options.as_of is not None and self.versioning == zs3.SUSPENDED:
-            report.note(
-                f"Versioning is suspended in {name}, so objects that were overwritten or deleted"
-                " after the time of --as-of may be missing or outdated."
-            )
 
     def _find_versioning(self) -> str:
         """Return the versioning state, as far as the credentials can find out and use it."""
@@ -91,28 +107,66 @@ class SourceBucket:
         )
         return ""
 
-    def keys(self, prefix: str = "") -> Iterator[list[zs3.Version]]:
+    def keys(self) -> Iterator[list[zs3.Version]]:
         """Yield the versions of each key, oldest first. With --as-of, later ones are left out."""
-        page_items = HISTORY_PAGE_ITEMS if prefix else 1000
-        listing = self.client.scan(self.name, prefix, bool(self.versioning), page_items)
-        as_of = math.inf if self._options.as_of is None else self._options.as_of
-        for key, group in itertools.groupby(listing, lambda version: version.key):
+        listing = self.client.scan(self.name, "", bool(self.versioning))
+        unlisted = (zs3.Version(key, zs3.ObjectInfo(key, 0, "", 0.0)) for key in self._unlisted())
+        for key, listed, _ in join(listing, unlisted):
             if is_reserved(key):
-                if not self._options.saved_configuration:
+                if not (self._options.saved_configuration or key.startswith(UNLISTED_PREFIX)):
                     self._report.note(HAS_SAVED_CONFIGURATION)
                 continue
-            versions = in_order(list(group))
+            versions = in_order(listed) if listed else self._find_unlisted(key)
             if PROBE_KEY.fullmatch(key) and not any(each.info.size for each in versions):
                 continue
-            if versions := [each for each in versions if each.info.modified <= as_of]:
-                yield with_distinct_dates(versions)
+            past = self._until_as_of(versions)
+            is_folder = key.endswith("/")  # MinIO gives no folder marker a version ID
+            if any(each.id == "null" for each in versions[len(past) :]) and not is_folder:
+                self._report.fail(f"{self.name}/{key}", CHANGED_WITHOUT_VERSIONING)
+            if past:
+                yield past
+
+    def _until_as_of(self, versions: list[zs3.Version]) -> list[zs3.Version]:
+        as_of = math.inf if self._options.as_of is None else self._options.as_of
+        return with_distinct_dates([each for each in versions if each.info.modified <= as_of])
+
+    def _unlisted(self) -> list[str]:
+        """Return the keys that the mirror has recorded because listings left them out, sorted."""
+        keys = []
+        for record in self.client.scan(self.name, UNLISTED_PREFIX):
+            if is_reserved(record.key):
+                body = self.client.request("GET", self.name, record.key).body
+                key = body.decode(errors="replace")  # which the next line would notice
+                if unlisted_key(key) == record.key:
+                    keys.append(key)
+                else:
+                    self._report.fail(f"{self.name}/{record.key}", CORRUPTED_RECORD)
+        return sorted(keys)
+
+    def _find_unlisted(self, key: str) -> list[zs3.Version]:
+        """Return the current object of an unlisted key, and report what else it may have."""
+        versions = []
+        try:
+            info = object_info(key, self.client.request_head(self.name, key, {}))
+            version_id = info.headers.get(zs3.VERSION_ID, "null") if self.versioning else ""
+            versions.append(zs3.Version(key, info, id=version_id))
+        except RemoteError as error:
+            if error.status != 404:  # the other keys are still worth having
+                self._report.fail(f"{self.name}/{key}", str(error))
+            if error.code != "DeleteMarker":
+                return []
+        # Without --as-of, `versioning` is set only if all versions are wanted.
+        is_enough = self._options.as_of is not None and self._until_as_of(versions)
+        if self.versioning and not is_enough:
+            self._report.fail(f"{self.name}/{key}", CANNOT_LIST_KEY)
+        return versions
 
     def versions_of(self, key: str) -> list[zs3.Version]:
         """List one key again. Raises ValueError if the server has it, but does not list it."""
-        versions = next(self.keys(key), [])
-        if versions and versions[0].key == key:
-            return versions
-        if self._options.as_of is None and self.client.head(self.name, key):
+        listing = self.client.scan(self.name, key, bool(self.versioning), HISTORY_PAGE_ITEMS)
+        if listed := list(itertools.takewhile(lambda version: version.key == key, listing)):
+            return self._until_as_of(in_order(listed))
+        if self.client.head(self.name, key):
             raise ValueError("the server has this key, but leaves it out of its listings")
         return []
 

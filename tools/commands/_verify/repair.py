@@ -104,6 +104,8 @@ class Repairer:
             if not (error.is_unsupported or error.code == "AccessDenied"):
                 raise
             versions = self._versions(file, include_noncurrent=False)
+        if not versions and (unlisted := self._target.head(file.bucket, file.key)):
+            versions = [zs3.Version(file.key, unlisted)]  # MinIO does not list a/b next to a
         fitting = [each for each in versions if each.info.size == expected.size]
         return sorted(fitting, key=lambda each: each.info.etag != expected.etag)[:MAX_CANDIDATES]
 

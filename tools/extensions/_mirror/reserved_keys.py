@@ -4,6 +4,10 @@ With --mirror-configuration, each bucket on the target has these objects:
 
     .zs3-mirror/configuration/NAME   the body of PUT ?NAME, or nothing if that is not configured
     .zs3-mirror/locks/SHA256_OF_KEY  the versions of a key with their locks, newest first, as JSON
+
+A target that leaves keys out of its listings gets an object for each such key:
+
+    .zs3-mirror/unlisted/SHA256_OF_KEY  the key
 """
 
 from __future__ import annotations
@@ -14,7 +18,8 @@ from zs3 import BLOCK, POLICY, sha256_hex
 
 CONFIGURATION_PREFIX = ".zs3-mirror/configuration/"
 LOCKS_PREFIX = ".zs3-mirror/locks/"
-LOCKS_KEY = re.compile(re.escape(LOCKS_PREFIX) + "[0-9a-f]{64}")
+UNLISTED_PREFIX = ".zs3-mirror/unlisted/"
+HASHED_KEY = re.compile(f"({re.escape(LOCKS_PREFIX)}|{re.escape(UNLISTED_PREFIX)})[0-9a-f]{{64}}")
 VERSIONING_NAME = "versioning"  # its object has only the state, such as Enabled
 LOCK_NAME = "object-lock"
 # The subresources of a bucket that are saved and restored, in the order in which they are applied.
@@ -36,10 +41,15 @@ def is_configuration_key(key: str) -> bool:
 
 
 def is_reserved(key: str) -> bool:
-    """Return whether a key is one under which the mirror saves configuration or locks."""
-    return is_configuration_key(key) or bool(LOCKS_KEY.fullmatch(key))
+    """Return whether a key is one under which the mirror saves its own data."""
+    return is_configuration_key(key) or bool(HASHED_KEY.fullmatch(key))
 
 
 def locks_key(key: str) -> str:
     """Return the key under which the locks of a key's versions are saved."""
     return LOCKS_PREFIX + sha256_hex(key.encode())
+
+
+def unlisted_key(key: str) -> str:
+    """Return the key of the object that records an unlisted key."""
+    return UNLISTED_PREFIX + sha256_hex(key.encode())

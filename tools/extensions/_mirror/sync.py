@@ -50,9 +50,9 @@ from .configuration import configuration_document, locks_document, save_document
 from .edits import Edit, is_truncated
 from .reserved_keys import OUT_OF_ORDER, is_configuration_key, locks_key
 from .target import Target, UnsafeKeyError
+from .unlisted import UnlistedKeys
 
 HISTORY_SECONDS = 10.0  # how far before a change its key's versions are compared; dates are coarse
-COMPLETE_LISTERS = ("AmazonS3", "zs3")  # the Server headers of targets that list every key
 CONTEXT_VERSIONS = 10  # older versions that are matched too, to tell equal versions apart
 MAX_TAGS = 10  # S3 "Object tagging"
 
@@ -184,6 +184,7 @@ class Replicator:
         self.overwrites: bool = settings.options["mirror_overwrite"]
         self.saves_configuration: bool = settings.options["mirror_configuration"]
         self.requeue = requeue  # in a cluster: see _check_for_race
+        self._unlisted = UnlistedKeys(store, target)
 
     def prepare(self, bucket: str) -> Versions | None:
         """Create a bucket on the target. Return its local versions if both sides keep versions."""
@@ -214,8 +215,7 @@ class Replicator:
             outcome = job.send_versions(versions, latest)
         else:
             outcome = job.send_current(self.store)
-        if not self.target.client.server_name.startswith(COMPLETE_LISTERS):
-            self._check_nesting(bucket, key)
+        self._unlisted.check(bucket, key, versions, is_new=job.current is None)
         if outcome in (Outcome.SENT, Outcome.UNCHANGED):
             saved = self._save(locks_document, bucket, key, locks_key(key), changes)
             if saved is Outcome.DIFFERENT:
@@ -269,16 +269,6 @@ class Replicator:
         since = 0.0 if is_trusted or self.overwrites else self.pairing.since
         is_saved = save_document(self.target, bucket, saved_key, body, since)
         return Outcome.UNCHANGED if is_saved else Outcome.DIFFERENT
-
-    def _check_nesting(self, bucket: str, key: str) -> None:
-        """If the source has both `a` and `a/b`, check that the target lists the latter."""
-        versions = existing(versions_in, self.store, bucket) if "/" in key else None
-        for end in (at for at, char in enumerate(key) if char == "/" and at):
-            has_versions = versions and versions.find(bucket, key[:end], "")  # even a deleted `a`
-            if has_versions or self.has_object(bucket, key[:end]):
-                self.target.check_listed(bucket, key, parent=key[:end])
-        if below := existing(lambda: next(self.store.scan(bucket, f"{key}/", "", ""), None)):
-            self.target.check_listed(bucket, below.key, parent=key)
 
     def is_from_backup(self, change: Change) -> bool:
         """Return whether a change was queued in the data directory of which ours is a copy."""

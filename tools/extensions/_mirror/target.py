@@ -28,7 +28,6 @@ from .._shared.uploader import Uploader
 from .reserved_keys import is_reserved
 
 BUCKET_CHECK_SECONDS = 60.0  # a bucket is checked again after this time: it may have been replaced
-MAX_PARENTS = 20  # objects that are checked for hiding other keys; more would flood the log
 HISTORY_PAGE_ITEMS = 50  # the newest versions of a key are usually enough
 
 
@@ -74,7 +73,6 @@ class Target(Uploader):
         self.on_lost_bucket = on_lost_bucket
         self._probe_name = probe_name
         self._known_buckets: set[str] = set()  # that the target has had while we ran
-        self._checked_parents: set[tuple[str, str]] = set()  # see check_listed
         self._quirks: dict[tuple[str, str], str] = {}  # by bucket and probe: the problem, or ""
         self._prepared: dict[tuple[str, bool], tuple[float, bool]] = {}  # see prepare
         # By bucket. It keeps all threads from creating or probing the same bucket at once.
@@ -114,20 +112,6 @@ class Target(Uploader):
                         self._quirks[bucket, quirk.probe] = problem
                 if problem := self._quirks[bucket, quirk.probe]:
                     raise UnsafeKeyError(problem)
-
-    def check_listed(self, bucket: str, key: str, parent: str) -> None:
-        """Warn if the object `parent` hides a key below it from listings, as it does in MinIO."""
-        if (bucket, parent) in self._checked_parents or len(self._checked_parents) >= MAX_PARENTS:
-            return
-        if not (self.client.head(bucket, key) and self.current(bucket, parent)):
-            return  # one of them is still on its way, and will be checked then
-        self._checked_parents.add((bucket, parent))
-        if not self._is_listed(bucket, key):
-            self._note_limitation(
-                f"{bucket}/{parent}",
-                f"the target does not list the keys below the object {f'{bucket}/{parent}'!r},"
-                f" such as {key!r}, so `zs3 restore` will not find them",
-            )
 
     def _is_stored_apart(self, bucket: str, key: str) -> bool:
         """Return whether the target already has this very key, which saves a probe."""
@@ -186,7 +170,7 @@ class Target(Uploader):
                 if error.is_temporary:
                     raise
         text = f"the target does not allow deleting the empty test object {f'{bucket}/{key}'!r}"
-        self._note_limitation("probes", f"{text}; `zs3 restore` ignores it")
+        self.note_limitation("probes", f"{text}; `zs3 restore` ignores it")
 
     # --- Reading ---
 

@@ -110,7 +110,7 @@ class Uploader:
         self._opaque_buckets: set[str] = set()  # their ETags are not MD5s
         self._takes_tag_header: dict[str, bool] = {}  # by bucket, once it is known
 
-    def _note_limitation(self, subject: str, text: str) -> None:
+    def note_limitation(self, subject: str, text: str) -> None:
         """Log, once, that the target lacks something."""
         with self._limitations_lock:
             if subject in self.limitations:
@@ -151,7 +151,7 @@ class Uploader:
             if not error.is_unsupported:
                 raise
             text = f"the target does not keep versions, so it gets only current objects ({error})"
-            self._note_limitation("versions", text)
+            self.note_limitation("versions", text)
             return False
         return True
 
@@ -161,7 +161,7 @@ class Uploader:
         """Return the tags of an object, or None if the target does not support tags."""
         tags = self.client.get_tags(bucket, key, version)
         if tags is None:
-            self._note_limitation("tags", "the target does not store tags, so it gets none")
+            self.note_limitation("tags", "the target does not store tags, so it gets none")
         return tags
 
     def put_tags(self, bucket: str, key: str, tags: Mapping[str, str], version: str = "") -> bool:
@@ -179,7 +179,7 @@ class Uploader:
             if not (error.is_unsupported or is_invalid):
                 raise
             text = f"the target rejects some tags, first those of {f'{bucket}/{key}'!r} ({error})"
-            self._note_limitation("tags", f"{text}; such objects are sent without their tags")
+            self.note_limitation("tags", f"{text}; such objects are sent without their tags")
             return False
         return True
 
@@ -243,7 +243,7 @@ class Uploader:
                 if has_equal_parts(sizes) or not is_about_parts:
                     raise
                 text = "the target rejects parts of unequal size, so such objects get a new ETag"
-                self._note_limitation("parts", f"{text} ({error})")
+                self.note_limitation("parts", f"{text} ({error})")
         if info.size <= MAX_PUT_BYTES:
             if "-" in info.etag:
                 digest = md5_of(content.chunks(0, info.size))

@@ -217,8 +217,23 @@ def test_as_of_says_what_it_could_not_roll_back(pair: Pair) -> None:
     pair.here.put("k", b"new").ok()
     assert "--overwrite" in restored(pair, "--as-of=2099-01-01", status=1)
     assert history(pair.here, "k") == [b"old", b"new"]
-    pair.there.on_bucket("PUT", "versioning", ENABLED.replace(b"Enabled", b"Suspended")).ok()
-    assert "Versioning is suspended" in restored(pair, "--as-of=2099-01-01", into="new")
+
+
+@pytest.mark.parametrize("state", [b"Enabled", b"Suspended"])
+def test_as_of_reports_the_keys_that_were_changed_without_versioning(
+    pair: Pair, state: bytes
+) -> None:
+    for key in ("overwritten", "untouched"):
+        pair.there.put(key, b"old").ok()
+    next_second()
+    as_of = time.strftime("--as-of=%Y-%m-%dT%H:%M:%S.500Z", time.gmtime())
+    next_second()
+    pair.there.put("overwritten", b"new").ok()
+    pair.there.on_bucket("PUT", "versioning", ENABLED.replace(b"Enabled", state)).ok()
+    output = restored(pair, as_of, status=1)
+    assert "'photos/overwritten': it was changed after" in output and "1 was NOT" in output
+    assert os.listdir(pair.folder / "first/photos") == ["untouched"]
+    restored(pair, "--as-of=2099-01-01", into="new")
 
 
 @pytest.mark.skipif(not hasattr(os, "geteuid") or os.geteuid() != 0, reason="it needs root")
@@ -317,6 +332,61 @@ def test_failing_back_keeps_an_object_written_while_its_predecessor_was_sent(pai
     assert "different and newer object" in restored(pair, "--overwrite", status=1)
     pair.start_first("--mirror-overwrite")
     wait_until(lambda: pair.there.get("k").body == b"tuesday")
+
+
+def test_failing_back_keeps_an_object_written_before_a_late_delete_marker(pair: Pair) -> None:
+    pair.start_first()
+    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    pair.here.put("k", b"sunday").ok()
+    pair.settle()
+    pair.line.port = 0
+    pair.here.put("k", b"monday").ok()
+    pair.here.delete("k").ok()
+    pair.here.put("k", b"tuesday").ok()
+    pair.first.stop()
+    next_second()
+    provider = pair.provider()
+    provider.answer = lambda asked: (
+        error(507, "Full") if asked.body == b"tuesday" else provider.forward(asked)
+    )
+    pair.start_first(url=provider.url)
+    pair.first.wait_for_line("cannot replicate 'photos/k'")
+    pair.first.stop()
+    assert history(pair.there, "k") == [b"sunday", b"monday", None]
+    shutil.rmtree(pair.folder / "first/.mirror")
+    assert "newer object" in restored(pair, "--overwrite", url=provider.url, status=1)
+    assert (pair.folder / "first/photos/k").read_bytes() == b"tuesday"
+
+
+def test_a_later_restore_respects_the_local_BlockPublicPolicy(pair: Pair) -> None:
+    restored(pair, "--configuration")
+    pair.start_alone()
+    root = "PublicAccessBlockConfiguration"
+    block = f"<{root}><BlockPublicPolicy>true</BlockPublicPolicy></{root}>".encode()
+    pair.here.on_bucket("PUT", "publicAccessBlock", block).ok()
+    pair.there.on_bucket(
+        "PUT", "policy", DOCUMENTS["policy"].replace("Deny", "Allow").encode()
+    ).ok()
+    assert "'photos?policy'" in restored(pair, "--configuration", status=1)
+    assert pair.here.on_bucket("GET", "policy").status == 404
+
+
+def test_a_bucket_that_is_created_again_does_not_inherit_a_saved_policy(pair: Pair) -> None:
+    saved = ".zs3-mirror/configuration/policy"
+    pair.start_first("--mirror-configuration")
+    pair.here.on_bucket("PUT", "policy", DOCUMENTS["policy"].replace("Deny", "Allow").encode()).ok()
+    pair.settle()
+    assert b"Allow" in pair.there.get(saved).body
+    pair.first.stop()
+    shutil.rmtree(pair.folder / "first/.mirror")  # as after a move to another disk
+    next_second()
+    pair.start_first("--mirror-configuration")
+    pair.here.on_bucket("DELETE").ok()
+    pair.settle()
+    pair.here.on_bucket("PUT").ok()
+    pair.settle()
+    restored(pair, "--saved-configuration", into="new")
+    assert pair.serve("new")[1].on_bucket("GET", "policy").status == 404
 
 
 def test_as_of_does_not_apply_a_public_policy_to_past_objects(pair: Pair) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from support.backups import files_in
 from support.corruption import flip_bit
 from support.mirrors import (
     ENABLED,
@@ -21,11 +22,13 @@ from support.mirrors import (
     Provider,
     error,
     history,
+    objects,
     restore,
     shown,
     tag,
 )
 from support.servers import wait_until
+from tools.commands import verify
 
 
 @pytest.fixture
@@ -220,19 +223,69 @@ def test_a_key_that_listings_hide_is_neither_replaced_nor_sent_again(
     wait_until(lambda: pair.report()["different_keys"] == ["photos/newer"])
 
 
-@pytest.mark.parametrize("keys", [("a", "a/b"), ("a/b", "a")])
-@pytest.mark.slow
-def test_a_key_that_no_restore_could_find_is_reported(
-    pair: Pair, provider: Provider, keys: tuple[str, str]
+def hide_below_a(provider: Provider) -> None:
+    """Leave the keys below `a` out of listings, as MinIO does while it has any version of `a`."""
+
+    def answer(asked: Asked) -> Answered:
+        answered = provider.forward(asked)
+        entry = rb"<(Contents|Version|DeleteMarker)><Key>a(/|%2F).*?</\1>"
+        return answered._replace(body=re.sub(entry, b"", answered.body))
+
+    provider.answer = answer
+
+
+@pytest.mark.parametrize("keys", [("a", "a/b", "a/c/d"), ("a/b", "a/c/d", "a")])
+def test_keys_that_listings_hide_are_restored_and_repaired(
+    pair: Pair, provider: Provider, keys: tuple[str, ...]
 ) -> None:
-    provider.answer = lambda asked: provider.forward(
-        asked._replace(target=asked.target.replace("prefix=a%2F", "prefix=nothing"))
-    )
+    hide_below_a(provider)
     pair.start_first(url=provider.url)
-    for key in keys:
+    for key in (*keys, "a/deleted", "b/c"):
+        pair.here.put(key, f"content of {key}".encode()).ok()
+        pair.settle()
+    pair.here.delete("a/deleted").ok()
+    pair.settle()
+    pair.first.wait_for_line("does not list the keys below an object, such as 'photos/a/b'")
+    for _ in range(2):
+        done = restore(provider.url, pair.folder / "new")
+        assert done.returncode == 0 and ".zs3-mirror" not in done.stdout, done
+    assert objects(pair.serve("new")[1]) == objects(pair.here)
+
+    files = files_in(pair.folder / "first", ".")
+    [path] = [path for path in files if files[path] == b"content of a/c/d"]
+    flip_bit(path)
+    data = f"--data-dir={pair.folder / 'first'}"
+    assert verify.main([data, "--repair", f"--mirror={provider.url}"]) == 0
+
+    pair.there.put(pair.there.keys()[0], b"a/other").ok()
+    done = restore(provider.url, pair.folder / "new")
+    assert done.returncode == 1 and "it is corrupted" in done.stdout
+
+
+def test_a_restore_reports_the_versions_that_a_deleted_object_hides(
+    pair: Pair, provider: Provider
+) -> None:
+    hide_below_a(provider)
+    pair.there.on_bucket("PUT").ok()
+    pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
+    pair.there.put("a").ok()
+    pair.there.delete("a").ok()
+    pair.start_first(url=provider.url)
+    pair.here.put("a/b", b"1").ok()
+    pair.settle()
+    done = restore(provider.url, pair.folder / "all")
+    assert done.returncode == 1 and "'photos/a/b': the server does not list" in done.stdout
+    assert restore(provider.url, pair.folder / "current", "--current-only").returncode == 0
+    for name in ("all", "current"):
+        assert pair.serve(name)[1].get("a/b").body == b"1"
+
+
+def test_a_target_that_lists_every_key_gets_no_records(pair: Pair, provider: Provider) -> None:
+    pair.start_first(url=provider.url)
+    for key in ("a/", "a", "a/b"):
         pair.here.put(key).ok()
         pair.settle()
-    pair.first.wait_for_line("does not list the keys below the object 'photos/a', such as 'a/b'")
+    assert pair.there.keys() == ["a", "a/", "a/b"]
 
 
 @pytest.mark.slow
