@@ -26,7 +26,13 @@ from ._shared.formatting import (
     plural,
     printable,
 )
-from ._status.cluster import block_lines, lost_object_lines, node_lines
+from ._status.cluster import (
+    block_lines,
+    encryption_lines,
+    lost_object_lines,
+    node_lines,
+    zone_lines,
+)
 
 MAX_BUCKET_ROWS = 8
 MAX_LINE_CHARS = 100
@@ -203,6 +209,8 @@ SECTIONS = {
     "Certificate": certificate_lines,
     "Verification": verification_lines,
     "Nodes": node_lines,
+    "Zones": zone_lines,
+    "Encryption": encryption_lines,
     "Blocks": block_lines,
     "Lost objects": lost_object_lines,
 }

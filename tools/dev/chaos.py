@@ -2,6 +2,7 @@
 """Inject faults into a real cluster under load, and check that it keeps its promises to clients.
 
     python tools/dev/chaos.py chaos --seeds 1-20 --seconds 60    all faults, chosen by a seed
+    python tools/dev/chaos.py chaos --nodes 6 --zones 3 --tls    with zones and encryption
     python tools/dev/chaos.py chaos --nodes 1                    a server without --distributed
     python tools/dev/chaos.py founding --times 10                a new cluster loses a disk
     python tools/dev/chaos.py contention                         all clients change one key
@@ -24,7 +25,6 @@ from __future__ import annotations
 import argparse
 import hashlib
 import itertools
-import json
 import math
 import os
 import random
@@ -36,7 +36,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
@@ -704,7 +704,7 @@ def replace(injector: Injector, node: Node) -> End:
     """The node is lost permanently. A new one joins with --forget and its id."""
     lost = node.id()
     injector.cluster.remove(node)
-    injector.cluster.add(f"--forget={lost}")
+    injector.cluster.add(f"--forget={lost}", zone=node.zone)
     return nothing
 
 
@@ -713,7 +713,8 @@ def replace_late(injector: Injector, node: Node) -> End:
     only then gets --forget."""
     lost = node.id()
     injector.cluster.remove(node)
-    new, dead = injector.cluster.add(), injector.rng.choice(injector.cluster.nodes[:-1])
+    new = injector.cluster.add(zone=node.zone)
+    dead = injector.rng.choice(injector.cluster.nodes[:-1])
     new.is_faulty = dead.is_faulty = True
     dead.kill()
 
@@ -734,6 +735,53 @@ def forget(injector: Injector, node: Node) -> End:
     other.kill()
     other.start(f"--forget={lost}")
     return node.start
+
+
+def leave(injector: Injector, node: Node) -> End:
+    """The node leaves, and its disk is thrown away as soon as it stops. A new node joins."""
+    cluster = injector.cluster
+    node.wait_ready()
+    own = node.id()
+    node.kill()
+    node.start(f"--forget={own}")
+    cluster.add(zone=node.zone)
+
+    def end() -> None:
+        process = node.process
+        assert process is not None
+        if not wait_until(lambda: process.poll() == 0, SETTLE_SECONDS):
+            raise ClusterError(f"node {node.index} has not left: {node.log_end()}")
+        node.process = None
+        cluster.remove(node)
+
+    return end
+
+
+def zone_outage(injector: Injector, node: Node) -> End:
+    """kill -9 for all nodes of a zone, and a restart."""
+    zone = [other for other in injector.cluster.nodes if other.zone == node.zone]
+    for other in zone:
+        other.kill()
+
+    def end() -> None:
+        for other in zone:
+            other.start()
+
+    return end
+
+
+def renew(injector: Injector, node: Node) -> End:
+    """The node gets a new certificate while it runs."""
+    injector.cluster.authority.issue(node.certificate)
+    return nothing
+
+
+def expire(injector: Injector, node: Node) -> End:
+    """The node restarts with an expired certificate, which is renewed later."""
+    node.kill()
+    injector.cluster.authority.issue(node.certificate, days=-1)
+    node.start()
+    return partial(injector.cluster.authority.issue, node.certificate)
 
 
 LONG = (GRACE_SECONDS, GRACE_SECONDS + 5)
@@ -760,7 +808,13 @@ FAULTS = {
     "wipe-join": Fault(wipe_during_join, True, True, is_exclusive=True, seconds=LONG),
     "replace-late": Fault(replace_late, True, True, is_exclusive=True),
     "forget": Fault(forget, True, True, is_exclusive=True),
+    "leave": Fault(leave, True, True, is_exclusive=True),
+    "zone-outage": Fault(zone_outage, is_exclusive=True),
+    "renew": Fault(renew),
+    "expire": Fault(expire),
 }
+ZONE_FAULTS = ("zone-outage",)
+TLS_FAULTS = ("renew", "expire")
 STANDALONE_FAULTS = ("restart", "pause", "full-disk")
 
 # ==== Completeness ====
@@ -833,10 +887,7 @@ def compare(cluster: Cluster, recorder: Recorder) -> tuple[set[Value], list[str]
 
 def incomplete_nodes(cluster: Cluster) -> list[str]:
     """Return what the nodes say, unless they say that the cluster is complete."""
-    answers = [Client(node).call("GET", "/_zs3/ping") for node in cluster.nodes]
-    pings: list[Any] = [
-        json.loads(answer.body) if answer.status == 200 else {} for answer in answers
-    ]
+    pings = [node.ping() for node in cluster.nodes]
     return [f"not complete: {ping.get('problems')}" for ping in pings if not ping.get("complete")]
 
 
@@ -858,6 +909,7 @@ def wrong_blocks(cluster: Cluster, wanted: dict[str, int], collects_garbage: boo
     """Missing replicas of the `wanted` blocks, corrupted blocks and garbage. Parts of up to
     INLINE_BYTES can be inline and need no block."""
     copies: Counter[str] = Counter()
+    zones = defaultdict[str, set[str]](set)
     wrong = []
     has_repaired = any(cluster.folder.glob("*/disk/data/.index/set-aside"))
     for node in cluster.nodes:
@@ -869,9 +921,12 @@ def wrong_blocks(cluster: Cluster, wanted: dict[str, int], collects_garbage: boo
                     wrong.append(f"node {node.index} has a corrupted block {path.stem[:8]}")
                 elif not (is_snapshot and has_repaired):  # a snapshot is kept for ten minutes
                     copies[path.stem] += 1
+                    zones[path.stem].add(node.zone)
     for name in sorted(wanted):
         if copies[name] < min(REPLICAS, len(cluster.nodes)) and wanted[name] > INLINE_BYTES:
             wrong.append(f"block {name[:8]} has {copies[name]} replicas")
+        elif cluster.zones and len(zones[name]) == 1 and wanted[name] > INLINE_BYTES:
+            wrong.append(f"block {name[:8]} is in only one zone")
     for name in sorted(copies.keys() - wanted) if collects_garbage else ():
         query = "SELECT bucket, key FROM refs WHERE hash = ?"
         references = {
@@ -943,6 +998,8 @@ def chaos(
     modules: Path = ROOT,
     collects_garbage: bool = True,
     is_contended: bool = False,
+    zones: int = 0,
+    has_tls: bool = False,
 ) -> Report:
     """Run rounds of faults under load, wait after each until the cluster is complete, and restart
     all nodes at the end. `is_contended`: all clients use one key, mostly with conditions."""
@@ -954,8 +1011,12 @@ def chaos(
         if (nodes > 1 or kind in STANDALONE_FAULTS)
         and (sys.platform == "linux" or not FAULTS[kind].needs_linux)
         and (kind != "fill" or can_mount())
+        and (zones or kind not in ZONE_FAULTS)
+        and (has_tls or kind not in TLS_FAULTS)
+        and not (has_tls and kind == "half-way")  # the network cannot recognize entries
     ]
-    cluster = Cluster(nodes, modules, FLAGS if nodes > 1 else [MIN_PART], "fill" in kinds)
+    flags = FLAGS if nodes > 1 else [MIN_PART]
+    cluster = Cluster(nodes, modules, flags, "fill" in kinds, zones, "required" if has_tls else "")
     check = partial(wait_complete, cluster, recorder, collects_garbage)
     with running(Report(f"seed {seed}, {nodes} nodes"), cluster) as report:
         recorder.create_buckets(Client(cluster.nodes[0]))
@@ -1163,7 +1224,9 @@ def planted(attempts: int) -> Report:
 # ==== Command line ====
 
 RUNS: dict[str, Callable[[argparse.Namespace, int, list[str]], Report]] = {
-    "chaos": lambda args, seed, kinds: chaos(seed, args.seconds, args.nodes, kinds),
+    "chaos": lambda args, seed, kinds: chaos(
+        seed, args.seconds, args.nodes, kinds, zones=args.zones, has_tls=args.tls
+    ),
     "contention": lambda args, seed, kinds: chaos(
         seed, args.seconds, args.nodes, kinds, is_contended=True
     ),
@@ -1181,6 +1244,8 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--seeds", default="1-3", metavar="A-B")
     parser.add_argument("--seconds", type=float, default=60, help="of faults, for each seed")
     parser.add_argument("--nodes", type=int, default=0, help="1, or 3 to 7; 0: depends on the seed")
+    parser.add_argument("--zones", type=int, default=0, help="3 or more; 0: no zones")
+    parser.add_argument("--tls", action="store_true", help="encrypt the traffic between nodes")
     parser.add_argument("--faults", default="", metavar="NAME,...", help=", ".join(FAULTS))
     parser.add_argument("--servers", default="", metavar="URL,...", help="that share a directory")
     parser.add_argument("--times", type=int, default=0, help="repetitions, or attempts")

@@ -32,6 +32,7 @@ from typing import IO, Any, NamedTuple
 from urllib.parse import quote, unquote, urlencode, urlsplit
 from xml.etree import ElementTree
 
+from certificates import Authority
 from ports import reserve_port
 from signing import sign_headers
 
@@ -92,6 +93,13 @@ class Link:
         return direction in self.held or ("entries" in self.held and has_entry)
 
 
+class Stream(NamedTuple):
+    """What one node has sent to another over one connection."""
+
+    sender: int
+    data: bytearray
+
+
 class Network:
     """The proxies and links of a cluster. A pair is (index of the caller, index of the callee)."""
 
@@ -100,6 +108,8 @@ class Network:
         self.changed = threading.Condition()  # guards the links
         self.is_closed = False
         self.listeners: list[socket.socket] = []
+        # While this is a list, it gets the bytes of each direction of each new connection.
+        self.capture: list[Stream] | None = None
 
     def proxy(self, callee: int, port: int) -> int:
         """Start a proxy for a node that listens on `port`. Returns the port of the proxy."""
@@ -116,16 +126,22 @@ class Network:
                     far = socket.create_connection(("127.0.0.1", port))
                     for end in (near, far):
                         end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                    link = self.links[int(address.rpartition(".")[2]) - 2, callee]
-                    start_thread(self.forward, near, far, link, "requests")
-                    start_thread(self.forward, far, near, link, "responses")
+                    caller = int(address.rpartition(".")[2]) - 2
+                    link = self.links[caller, callee]
+                    start_thread(self.forward, near, far, link, "requests", caller)
+                    start_thread(self.forward, far, near, link, "responses", callee)
 
     def forward(
-        self, source: socket.socket, target: socket.socket, link: Link, direction: str
+        self, source: socket.socket, target: socket.socket, link: Link, direction: str, sender: int
     ) -> None:
         """Copy one direction of a connection until it ends."""
+        stream = Stream(sender, bytearray())
+        if (capture := self.capture) is not None:
+            capture.append(stream)
         with closing_after_errors(source, target):
             while data := source.recv(65536):
+                if capture is not None:
+                    stream.data.extend(data)
                 time.sleep(link.delay)
                 with self.changed:
                     while link.holds(direction, data) and not self.is_closed:
@@ -291,22 +307,34 @@ class Node:
         self.process: subprocess.Popen[bytes] | None = None
         self.skew = 0  # error of its clock in seconds
         self.flags: Sequence[str] = ()  # of its command, in addition to those of the cluster
+        self.modules = cluster.modules  # the directory of its release
+        self.zone = f"zone{index % cluster.zones}" if cluster.zones else ""
+        self.encryption = cluster.encryption  # "required", "optional" or ""
+        self.certificate = self.folder / "node.pem"  # with the key
         self.is_faulty = False  # has a fault now, so it gets no other one
         self.disk.mkdir(parents=True)
         if cluster.has_own_disks:
             mount("-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", self.disk)
         self.data.mkdir()
+        if cluster.encryption:
+            cluster.authority.issue(self.certificate)
 
     def start(self, *flags: str, is_first: bool = False) -> None:
         """Start the process, without waiting. `is_first`: with the command that creates a cluster,
         which has no --bootstrap."""
         cluster = self.cluster
-        command = [sys.executable, str(cluster.modules / "zs3.py"), "--quiet", *cluster.flags]
+        command = [sys.executable, str(self.modules / "zs3.py"), "--quiet", *cluster.flags]
         command += [f"--port={self.port}", f"--data-dir={self.data}", *self.flags, *flags]
         peers = [node.address for node in cluster.nodes if node is not self and not is_first]
         if not cluster.is_standalone:
             command += ["--distributed", f"--advertise={self.address}"]
             command += [f"--bootstrap={','.join(peers)}"] * bool(peers)
+        if self.zone:
+            command.append(f"--zone={self.zone}")
+        if self.encryption:
+            command += ["--extension=cluster-tls", f"--cluster-encryption={self.encryption}"]
+            command.append(f"--cluster-certificate={self.certificate}")
+            command.append(f"--cluster-ca={cluster.authority.path}")
         environment = {
             "PYTHONPATH": str(cluster.folder),
             "CHAOS_SKEW": str(self.skew),
@@ -375,6 +403,11 @@ class Node:
         if not wait_until(lambda: client.call("GET", "/_zs3/health").status == 200, START_SECONDS):
             raise ClusterError(f"node {self.index} is not ready: {self.log_end()}")
 
+    def ping(self) -> dict[str, Any]:
+        """Return the node's view of the cluster, or {} if it does not respond."""
+        answer = Client(self).call("GET", "/_zs3/ping")
+        return dict(json.loads(answer.body)) if answer.status == 200 else {}
+
     def log_end(self) -> str:
         return self.log.read_text(errors="replace")[-2000:]
 
@@ -411,7 +444,11 @@ class Cluster:
         modules: Path = ROOT,
         flags: Sequence[str] = (),
         has_own_disks: bool = False,
+        zones: int = 0,
+        encryption: str = "",
     ) -> None:
+        self.zones = zones  # the nodes are put into this many zones in turn
+        self.encryption = encryption
         self.has_own_disks = has_own_disks  # whether each node gets a tmpfs
         self.folder = Path(tempfile.mkdtemp(prefix="zs3-chaos-"))
         self.count, self.modules, self.flags = count, modules, flags
@@ -420,6 +457,10 @@ class Cluster:
         self.nodes: list[Node] = []  # replaced and never changed, since other threads read it
         self.violations: list[str] = []  # seen in processes and logs
         self.indexes = itertools.count()
+
+    @functools.cached_property
+    def authority(self) -> Authority:
+        return Authority(self.folder / "ca.pem")
 
     def __enter__(self) -> Cluster:
         (self.folder / "sitecustomize.py").write_text(SITECUSTOMIZE)
@@ -447,8 +488,7 @@ class Cluster:
         settled = {"members": len(self.nodes), "joining": False}
         states = []
         for node in [] if self.is_standalone else self.nodes:
-            answer = Client(node).call("GET", "/_zs3/ping")
-            status = json.loads(answer.body) if answer.status == 200 else {}
+            status = node.ping()
             states.append({name: status.get(name) for name in (*settled, "joined", "waiting")})
         is_settled = all(settled.items() <= state.items() for state in states)
         return "" if is_settled else f"the nodes {[node.index for node in self.nodes]} say {states}"
@@ -458,9 +498,10 @@ class Cluster:
         wait_until(lambda: not self.unsettled(), seconds)
         return self.unsettled()
 
-    def add(self, *flags: str) -> Node:
+    def add(self, *flags: str, zone: str = "") -> Node:
         """Start a new node, without waiting."""
         node = Node(next(self.indexes), self)
+        node.zone = zone or node.zone
         self.nodes, node.flags = [*self.nodes, node], flags
         node.start()
         return node

@@ -42,6 +42,47 @@ def node_lines(report: Report) -> Iterator[str]:
     yield from format_table([header, *(node_row(node, cluster["ready"]) for node in nodes)])
 
 
+def zone_lines(report: Report) -> Iterator[str]:
+    zones = (report["cluster"] or {}).get("zones")
+    if not zones:
+        return
+    if zones["survives_loss"]:
+        yield "the cluster would survive the loss of any one zone"
+    else:
+        yield "the cluster may NOT survive the loss of a zone:"
+        yield from zones["reasons"]
+    nodes = [node for node in report["cluster"]["nodes"] if is_member(node)]
+    for name in zones["names"]:
+        yield f"{name}: {', '.join(node['address'] for node in nodes if node['zone'] == name)}"
+
+
+def encryption_lines(report: Report) -> Iterator[str]:
+    if not report["cluster"]:
+        return
+    nodes = report["cluster"]["nodes"]
+    if not any(node.get("encryption") for node in nodes):
+        if len(nodes) > 1:
+            yield "off: the nodes exchange objects in clear text"
+        return
+    header = ["ADDRESS", "TLS", "CERTIFICATE UNTIL", "ENCRYPTED LINKS", "CLEAR TEXT TO"]
+    yield from format_table([header, *(encryption_row(node, len(nodes) - 1) for node in nodes)])
+
+
+def encryption_row(node: Report, peers: int) -> list[str]:
+    """Describe the connections that a node opens."""
+    if node["state"] != "online":
+        return [node["address"], *[UNKNOWN] * 4]
+    if not (encryption := node["encryption"]):
+        return [node["address"], "off", UNKNOWN, f"0 of {peers}", "all nodes"]
+    return [
+        node["address"],
+        "required" if encryption["required"] else "optional",
+        format_time(min(encryption["expires"], encryption["ca_expires"]))[:10],
+        f"{len(encryption['encrypted'])} of {peers}",
+        ", ".join(encryption["clear_text"]) or "none",
+    ]
+
+
 def node_row(node: Report, is_ready: bool) -> list[str]:
     address = f"{node['address']}{' (this)' if node['self'] else ''}"
     if node.get("replaced"):  # the node at its address has lost its metadata, and has a new ID
@@ -53,6 +94,8 @@ def node_row(node: Report, is_ready: bool) -> list[str]:
     flags = ["FULL"] if node["full"] else []
     if node["metadata"] in ("corrupted", "diverged"):
         flags.append(f"METADATA {node['metadata'].upper()}")
+    if node.get("leaving"):
+        flags.append("LEAVING")
     if node.get("saved"):
         flags.append("SAVED FILES")
     return [

@@ -18,7 +18,7 @@ import zs3
 import zs3_dist
 from cluster import Client, wait_until
 from cluster import Cluster as Processes
-from support.machines import QUICK, Cluster, Machines, start
+from support.machines import Cluster, Machines, start
 from support.stores import raises, stored
 from zs3 import S3Error
 
@@ -434,29 +434,6 @@ def test_forget_with_a_short_id_says_where_to_find_the_full_id(cluster):
         cluster.restart("a", f"--forget={short}")
 
 
-def test_a_node_that_leaves_takes_no_more_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With one replica, only this node would have them."""
-    with contextlib.closing(Machines(monkeypatch, 1)) as machines:
-        for name in "abc":
-            flags = [QUICK, "--replicas=1", *["--bootstrap=a:9000"] * (name > "a")]
-            machines.start(name, *flags)
-            assert machines.run(30, lambda name=name: machines.ping(name)["joined"])
-        written = {f"{number}": f"{number}" * 5000 for number in range(40)}
-        copy_blocks = zs3_dist.Rejoin.copy_blocks
-
-        def write_then(self: zs3_dist.Rejoin, *given: Any) -> None:
-            copy_blocks(self, *given)
-            assert all(machines.put("a", key, written[key]) for key in written)
-
-        monkeypatch.setattr(zs3_dist.Rejoin, "copy_blocks", write_then)
-        gone = machines.ping("c")["id"]
-        machines.stop("c")
-        machines.start("c", *flags, f"--forget={gone}")
-        assert machines.run(300, lambda: machines.ping("a")["members"] == 2)
-        machines.stop("c")
-        assert machines.objects("a") == written
-
-
 def test_the_only_node_does_not_leave(monkeypatch: pytest.MonkeyPatch) -> None:
     with contextlib.closing(Cluster(monkeypatch, count=1)) as cluster:
         cluster.restart("a", f"--forget={cluster.identity('a')}")
@@ -478,7 +455,7 @@ def test_a_node_that_leaves_while_it_looks_for_others_does_not_join_again(
 
     def reach(sender: str, address: str) -> Any:
         if (sender, address) == ("c:9000", "0.off:9000") and cluster.ping("a")["members"] == 3:
-            jobs["forget"]()
+            jobs["depart"]()
             cluster.objects("a")  # so that this node knows it, too
         return reached(sender, address)
 

@@ -98,6 +98,7 @@ class Machines:
         self.now, self.pick, self.looked = 0.0, random.Random(seed), 0.0
         self.apart: set[str] = set()  # nodes that do not reach the others
         self.stores: dict[str, Any] = {}
+        self.arguments: dict[str, zs3.Arguments] = {}
         self.jobs: dict[str, list[tuple[float, Callable[[], None], float]]] = {}  # next time first
         self.begun: list[tuple[zs3_dist.Cluster, Any]] = []  # steps for other threads of nodes
         self.open_socket, self._other_end = socket.socketpair()  # of each request
@@ -147,7 +148,8 @@ class Machines:
         """Run `zs3 --distributed`, with this name as the host name."""
         data = self.folder / name
         own = [f"--data-dir={data}", f"--advertise={name}:9000", "--port=9000"]
-        self.add(name, zs3_dist.open_store(zs3.parse_arguments(["--distributed", *own, *flags])))
+        self.arguments[name] = zs3.parse_arguments(["--distributed", *own, *flags])
+        self.add(name, zs3_dist.open_store(self.arguments[name]))
 
     def add(self, name: str, store: zs3_dist.DistributedStore) -> None:
         """Let a node that has just been opened take part."""

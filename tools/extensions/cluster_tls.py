@@ -1,0 +1,375 @@
+"""Encryption between the nodes of a cluster, with TLS and certificates on both sides.
+
+    python3 zs3.py --distributed --extension=cluster-tls \\
+        --cluster-certificate=node.pem,node.key --cluster-ca=ca.pem
+
+Each node needs a certificate from that CA for the name node.zs3.invalid. No public CA issues that
+name, and it tells connections of nodes from connections of HTTPS clients, which use the same port.
+
+While you turn encryption on, --cluster-encryption=optional lets a node fall back to clear text.
+Otherwise, a node sends and accepts no message without TLS. You can replace the files while the node
+runs. Connections are replaced after a minute, so both sides keep checking the certificates.
+"""
+
+from __future__ import annotations
+
+import argparse
+import functools
+import os
+import socket
+import ssl
+import time
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from zs3 import (
+    API,
+    DAY_SECONDS,
+    LOG,
+    SMALL_BYTES,
+    STARTED,
+    ClientDisconnected,
+    Option,
+    Request,
+    Service,
+    checked,
+    iso_date,
+    load_extension,
+    parse_path,
+    step,
+)
+
+if TYPE_CHECKING:
+    from .https import Certificate, HttpsConnection, read_states
+else:
+    HTTPS = load_extension(os.path.join(os.path.dirname(__file__), "https.py"))
+    Certificate = HTTPS["Certificate"]
+    HttpsConnection = HTTPS["HttpsConnection"]
+    read_states = HTTPS["read_states"]
+
+NODE_NAME = "node.zs3.invalid"  # no host can have this name (RFC 6761, 6.4)
+LINK_SECONDS = 60.0  # how long a node uses a connection; its peer closes it after twice that time
+WARNING_DAYS = 30  # the status warns this long before a certificate expires
+RECORD_HEAD_BYTES = 5  # a type, a version and a length (RFC 8446, 5.1)
+# In TLS 1.3, a client's handshake ends before the server has checked the client's certificate. So
+# the server confirms that with this byte.
+ACCEPTED = b"+"
+
+API.options += [
+    Option(
+        "cluster-certificate",
+        "PEM files with this node's certificate and private key",
+        "PATH,PATH",
+        lambda text: Certificate(text) if text else None,
+    ),
+    Option("cluster-ca", "PEM file with the CA of all nodes' certificates", "PATH", parse_path),
+    Option(
+        "cluster-encryption",
+        "whether this node rejects clear text, or tolerates it while you turn encryption on",
+        "required|optional",
+        checked(("required", "optional").__contains__, "is not required or optional"),
+        "required",
+    ),
+]
+
+
+@functools.lru_cache(1000)
+def warn_once_a_minute(text: str, _minute: int) -> None:
+    LOG.warning("%s", text)
+
+
+def warn(text: str) -> None:
+    """Log a warning. Nodes retry every second, so the same text is logged only once a minute."""
+    warn_once_a_minute(text, int(time.monotonic() // 60))
+
+
+# --- Certificates ---
+
+# A part of OpenSSL's error -> why a node rejects its peer's certificate.
+REJECTIONS = {
+    "expired": "it has expired",
+    "not yet valid": "it is not valid yet, or a clock is wrong",
+    "mismatch": f"it was not issued for the name {NODE_NAME}",
+    "purpose": "it must allow both serverAuth and clientAuth",
+}
+FOREIGN = "it is not from the CA in --cluster-ca"
+# An alert from the peer (RFC 8446, 6.2) -> why the peer rejects this node's certificate.
+ALERTS = {
+    "ALERT_CERTIFICATE_EXPIRED": REJECTIONS["expired"],
+    "ALERT_UNKNOWN_CA": FOREIGN,
+    "ALERT_DECRYPT_ERROR": FOREIGN,  # the two CAs have the same name
+    "ALERT_UNSUPPORTED_CERTIFICATE": REJECTIONS["purpose"],
+    "ALERT_BAD_CERTIFICATE": f"it is not valid yet, or was not issued for the name {NODE_NAME}",
+}
+
+
+def rejection(error: ssl.SSLCertVerificationError) -> str:
+    """Return why a certificate was not accepted."""
+    causes = (cause for text, cause in REJECTIONS.items() if text in error.verify_message)
+    return next(causes, FOREIGN)
+
+
+def failure_cause(error: ssl.SSLError) -> str:
+    """Explain a failed handshake, on either side."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"this node rejects the other node's certificate: {rejection(error)}"
+    reason = str(getattr(error, "reason", ""))
+    for alert, cause in ALERTS.items():
+        if reason.endswith(alert):
+            return f"the other node rejects this node's certificate: {cause}"
+    if reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):  # it has responded with HTTP
+        return "the other node runs without --extension=cluster-tls"
+    if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
+        return "the other side has no certificate"
+    return reason.replace("_", " ").lower() or "the connection was closed"
+
+
+class Identity:
+    """This node's certificate and the cluster's CA, as they were at one time."""
+
+    def __init__(self, certificate: Certificate, authority: str) -> None:
+        """Load the files. Raises ArgumentTypeError, with the cause."""
+        certificate.read()  # it explains the usual mistakes
+        self.server = self._load(ssl.PROTOCOL_TLS_SERVER, certificate.paths, authority)
+        self.client = self._load(ssl.PROTOCOL_TLS_CLIENT, certificate.paths, authority)
+        self.server.num_tickets = 0  # a resumed session would skip the certificates
+        self.expires = certificate.expires
+        # While you replace the CA, the file has both the old and the new CA.
+        ends = [ssl.cert_time_to_seconds(str(ca["notAfter"])) for ca in self.client.get_ca_certs()]
+        self.authority_expires = max(ends, default=self.expires)
+        self.flaw = self._handshake_with_itself()
+
+    @staticmethod
+    def _load(side: Any, paths: Sequence[str], authority: str) -> ssl.SSLContext:
+        context = ssl.SSLContext(side)
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.verify_mode = ssl.CERT_REQUIRED
+        try:
+            context.load_cert_chain(paths[0], paths[-1], password="")
+        except OSError:
+            raise argparse.ArgumentTypeError(f"{paths[0]} is being replaced") from None
+        try:
+            context.load_verify_locations(authority)
+        except OSError as error:
+            is_malformed = isinstance(error, ssl.SSLError)
+            cause = "it has no certificate in PEM format" if is_malformed else error.strerror
+            raise argparse.ArgumentTypeError(f"cannot use --cluster-ca: {cause}") from None
+        return context
+
+    def _handshake_with_itself(self) -> str:
+        """Return why a node with the same CA would reject the certificate, or ""."""
+        requests = ssl.MemoryBIO()
+        responses = ssl.MemoryBIO()
+        client = self.client.wrap_bio(responses, requests, server_hostname=NODE_NAME)
+        server = self.server.wrap_bio(requests, responses, server_side=True)
+        for side in client, server, client, server:
+            try:
+                side.do_handshake()
+            except ssl.SSLWantReadError:
+                pass  # it is the other side's turn
+            except ssl.SSLCertVerificationError as error:
+                return rejection(error)
+        return ""
+
+
+class Files:
+    """The files of --cluster-certificate and --cluster-ca, which may be replaced at any time."""
+
+    def __init__(self, certificate: Certificate, authority: str) -> None:
+        self.certificate = certificate
+        self.authority = os.path.abspath(authority)
+        self.problem = ""  # why the files cannot replace `identity`
+        self._states = self._read_states()
+        self._loaded = time.monotonic()
+        self.identity = Identity(certificate, self.authority)
+        if self.identity.flaw:
+            LOG.error("other nodes will reject this node's certificate: %s", self.identity.flaw)
+
+    def _read_states(self) -> object:
+        return read_states([*self.certificate.paths, self.authority])
+
+    def current(self) -> Identity:
+        """Return the identity for a new connection, after loading the files if they have changed.
+
+        Files that don't fit together never replace an identity that works."""
+        states = self._read_states()
+        # A certificate that was not valid yet may be valid now.
+        is_due = (self.problem or self.identity.flaw) and time.monotonic() > self._loaded + 60
+        if states != self._states or is_due:
+            self._states = states
+            self._loaded = time.monotonic()
+            try:
+                self._reload()
+                self.problem = ""
+            except argparse.ArgumentTypeError as error:
+                self.problem = str(error)
+                LOG.warning("keeping the previous cluster certificate and CA: %s", error)
+        return self.identity
+
+    def _reload(self) -> None:
+        identity = Identity(self.certificate, self.authority)
+        if identity.flaw and not self.identity.flaw:
+            raise argparse.ArgumentTypeError(f"the new certificate is unusable: {identity.flaw}")
+        self.identity = identity
+        LOG.info("loaded the cluster certificate, which expires on %s", iso_date(identity.expires))
+
+
+# --- Connections to other nodes ---
+
+
+class TlsTransport:
+    """Replaces `zs3_dist.Transport`, whose docstrings describe these methods."""
+
+    link_seconds = LINK_SECONDS
+
+    def __init__(self, args: argparse.Namespace) -> None:
+        self.is_required = args.cluster_encryption == "required"
+        if not args.cluster_certificate or not args.cluster_ca:
+            raise SystemExit(
+                "zs3: --extension=cluster-tls needs --cluster-certificate and --cluster-ca"
+            )
+        if args.discover and self.is_required:
+            raise SystemExit("zs3: --discover sends clear text: use --bootstrap with encryption")
+        try:
+            self.files = Files(args.cluster_certificate, args.cluster_ca)
+        except argparse.ArgumentTypeError as error:
+            raise SystemExit(f"zs3: {error}") from None
+        self.failures: dict[str, str] = {}  # why the last handshake failed, or "", by address
+        NodeConnection.files = self.files  # each server has its own copy of this module
+
+    def connect(self, address: str, open_socket: Callable[[], socket.socket]) -> socket.socket:
+        try:
+            secured = self._handshake(open_socket())
+        except ssl.SSLError as error:
+            self.failures[address] = failure_cause(error)
+            warn(f"cannot encrypt the connection to {address}: {self.failures[address]}")
+            if self.is_required:
+                raise
+            return open_socket()
+        except OSError:  # the node is offline, so nothing is known about it
+            self.failures.pop(address, None)
+            raise
+        self.failures[address] = ""
+        return secured
+
+    def _handshake(self, plain: socket.socket) -> ssl.SSLSocket:
+        """Return a connection once both sides have accepted the certificates. Raises OSError."""
+        secured = self.files.current().client.wrap_socket(plain, server_hostname=NODE_NAME)
+        try:
+            if secured.recv(1) != ACCEPTED:
+                raise ssl.SSLEOFError
+        except OSError:
+            secured.close()
+            raise
+        return secured
+
+    def accepts(self, request: Request) -> bool:
+        connection = request.wire.source
+        is_verified = isinstance(connection, NodeConnection) and connection.is_verified
+        return is_verified or not self.is_required
+
+    def report(self, addresses: Sequence[str]) -> dict[str, Any]:
+        identity = self.files.current()
+        known = self.failures.copy()
+        failed = {address: known[address] for address in addresses if known.get(address)}
+        return {
+            "required": self.is_required,
+            "expires": identity.expires,
+            "ca_expires": identity.authority_expires,
+            "encrypted": [address for address in addresses if known.get(address) == ""],
+            "clear_text": [] if self.is_required else list(failed),
+            "problems": self._problems(identity, failed if addresses else known),
+        }
+
+    def _problems(self, identity: Identity, failures: dict[str, str]) -> list[str]:
+        """Return sentences without their subject, which is this node. They are public."""
+        problems = [
+            f"cannot encrypt its connection to {address}: {cause}."
+            for address, cause in failures.items()
+            if cause
+        ]
+        if identity.flaw:
+            problems.append(f"has an unusable cluster certificate: {identity.flaw}. Replace it.")
+        for name, end in ("certificate", identity.expires), ("CA", identity.authority_expires):
+            if (left := end - time.time()) < WARNING_DAYS * DAY_SECONDS:
+                verb = "expires" if left > 0 else "expired"
+                problems.append(
+                    f"has a cluster {name} that {verb} on {iso_date(end)[:10]}. Renew it."
+                )
+        if self.files.problem:
+            problems.append("still uses its previous cluster certificate and CA. See its log.")
+        if not self.is_required:
+            problems.append(
+                "still accepts clear text. Once all links are encrypted, restart it without"
+                " --cluster-encryption=optional."
+            )
+        return problems
+
+
+# --- Connections from other nodes ---
+
+
+class NodeConnection(HttpsConnection):
+    """A connection that verifies the client's certificate if the client asks for NODE_NAME."""
+
+    files: Files | None = None  # unless the server is not a node
+    is_verified = False  # whether the client is a node with a valid certificate
+    _expires = 0.0  # monotonic time
+
+    def receive(self) -> bool:
+        if self.is_verified and time.monotonic() > self._expires:
+            raise ClientDisconnected  # the client must show its certificate again
+        return super().receive()
+
+    def begin_handshake(self) -> bool:
+        if not (self.files and NODE_NAME.encode() in self._first_record()):
+            return super().begin_handshake()
+        self.start_tls(self.files.current().server)
+        try:
+            self._verify()
+        except ssl.SSLError as error:
+            warn(f"cannot encrypt the connection from {self.client}: {failure_cause(error)}")
+            self.linger()  # or a reset could overtake the alert that says why
+            raise ClientDisconnected from None
+        self.is_verified = True
+        self._expires = time.monotonic() + 2 * LINK_SECONDS
+        self.write(ACCEPTED)
+        return True
+
+    def _first_record(self) -> bytes:
+        """Return the client's first message, which has the server's name in clear text."""
+        while len(self.buffer) < RECORD_HEAD_BYTES + int.from_bytes(self.buffer[3:5], "big"):
+            if not (data := self._recv(self.socket.recv, SMALL_BYTES)):
+                raise ClientDisconnected
+            self.buffer += data
+        return self.buffer
+
+    def _verify(self) -> None:
+        """Finish the handshake, and check the client's name. Raises SSLError."""
+        assert self.tls is not None
+        while True:
+            try:
+                self.tls.do_handshake()
+                break
+            except ssl.SSLWantReadError:
+                pass
+            finally:
+                self.flush()
+            if not self.receive_encrypted():
+                raise ClientDisconnected
+        names = (self.tls.getpeercert() or {}).get("subjectAltName", ())
+        if ("DNS", NODE_NAME) not in names:
+            error = ssl.SSLCertVerificationError()
+            error.verify_message = "name mismatch"
+            raise error
+
+
+@step(STARTED)
+def warn_without_cluster(_: Service) -> None:
+    """Warn that the extension has no effect on a standalone server."""
+    if not NodeConnection.files:
+        LOG.warning("WARNING: --extension=cluster-tls has no effect without --distributed")
+
+
+API.connection_class = NodeConnection
+API.transport_class = TlsTransport

@@ -1,0 +1,238 @@
+"""The extension cluster-tls, with real processes."""
+
+import concurrent.futures
+import contextlib
+import itertools
+import re
+import socket
+import ssl
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+
+from certificates import NODE_NAME, Authority
+from cluster import ROOT, Client, Cluster, wait_until
+
+pytestmark = pytest.mark.slow
+
+FLAGS = ("--gossip-interval-ms=500",)
+SECONDS = 90
+
+
+def is_complete(cluster):
+    return wait_until(lambda: all(node.ping().get("complete") for node in cluster.nodes), SECONDS)
+
+
+def logs(node, text):
+    return wait_until(lambda: text in node.log.read_text(), SECONDS)
+
+
+def reports(node, text):
+    return wait_until(lambda: text in str(node.ping().get("problems")), SECONDS)
+
+
+def restart(node):
+    node.kill()
+    node.start()
+
+
+def status(node):
+    command = [sys.executable, ROOT / "zs3.py", "status", f"--port={node.port}"]
+    return subprocess.run(command, capture_output=True, text=True, check=False)
+
+
+@contextlib.contextmanager
+def load(nodes):
+    """Upload through these nodes. Provides the acknowledged objects and the failed requests."""
+    written = {}
+    failures = []
+    stop = threading.Event()
+
+    def upload(node):
+        client = Client(node, SECONDS)
+        for number in itertools.takewhile(lambda _: not stop.wait(0.05), itertools.count()):
+            path = f"/bucket/secret-key-{node.index}-{id(stop)}-{number}"
+            body = f"secret-content {path}".encode() * (1, 500)[number % 2]
+            if (answer := client.call("PUT", path, body)).status == 200:
+                written[path] = body
+            else:
+                failures.append(answer)
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        uploads = [pool.submit(upload, node) for node in nodes]
+        try:
+            assert wait_until(lambda: len(written) > 5, SECONDS)
+            yield written, failures
+        finally:
+            stop.set()
+    for each in uploads:
+        each.result()
+
+
+def assert_has(node, written):
+    client = Client(node, SECONDS)
+    assert {path: client.call("GET", path).body for path in written} == written
+
+
+@pytest.fixture(scope="module")
+def shared():
+    with Cluster(3, flags=FLAGS, encryption="required") as cluster:
+        Client(cluster.nodes[0]).retry("PUT", "/bucket")
+        yield cluster
+    assert not cluster.violations
+
+
+@pytest.fixture
+def cluster(shared):
+    """Three encrypted nodes. A test may change the last node."""
+    assert is_complete(shared)
+    for node in shared.nodes:
+        node.log.write_text("")
+    yield shared
+    node = shared.nodes[2]
+    node.encryption = "required"
+    shared.authority.issue(node.certificate)
+    restart(node)
+
+
+@pytest.mark.parametrize(("encryption", "is_readable"), [("required", False), ("", True)])
+def test_a_capture_under_load_and_during_a_repair(encryption, is_readable):
+    cluster = Cluster(3, flags=FLAGS, encryption=encryption)
+    cluster.network.capture = []
+    with cluster:
+        Client(cluster.nodes[0]).retry("PUT", "/bucket")
+        with load(cluster.nodes[:2]) as (written, _):
+            cluster.nodes[2].replace_disk()
+            cluster.nodes[2].start()
+            assert wait_until(lambda: len(cluster.nodes[2].blocks()) > 10, SECONDS)
+        assert is_complete(cluster)
+        assert_has(cluster.nodes[2], written)
+    streams = [stream.data for stream in cluster.network.capture]
+    for text in b"secret-key", b"secret-content", b"/_zs3/":
+        assert any(text in data for data in streams) == is_readable
+
+
+def test_status_shows_the_links_and_the_certificates(cluster):
+    assert wait_until(lambda: status(cluster.nodes[0]).returncode == 0, SECONDS)
+    rows = re.findall(r"required +\d{4}-\d\d-\d\d +2 of 2 +none", status(cluster.nodes[0]).stdout)
+    assert len(rows) == 3
+
+
+@pytest.mark.parametrize("flaw", ["foreign", "expired", "misnamed"])
+def test_a_node_with_a_bad_certificate_is_rejected_and_both_sides_say_why(cluster, tmp_path, flaw):
+    good, _, bad = cluster.nodes
+    bad.kill()
+    if flaw == "foreign":
+        Authority(tmp_path / "ca.pem").issue(bad.certificate)
+        cause = "it is not from the CA in --cluster-ca"
+    elif flaw == "expired":
+        cluster.authority.issue(bad.certificate, days=-1)
+        cause = "it has expired"
+    else:
+        cluster.authority.issue(bad.certificate, name="example.com")
+        cause = f"it was not issued for the name {NODE_NAME}"
+    bad.start()
+    assert reports(good, f"this node rejects the other node's certificate: {cause}")
+    assert logs(good, f"to {bad.address}: this node rejects the other node's certificate: {cause}")
+    assert reports(bad, f"unusable cluster certificate: {cause}")
+    assert logs(bad, "the other node rejects this node's certificate")
+    assert Client(bad, SECONDS).call("PUT", "/bucket/key").status == 503
+    assert Client(good, SECONDS).call("PUT", "/bucket/key").status == 200
+    cluster.authority.issue(bad.certificate)  # without a restart
+    assert is_complete(cluster)
+
+
+def test_a_node_without_encryption_is_rejected_and_gets_no_clear_text(cluster):
+    good, _, plain = cluster.nodes
+    plain.kill()
+    plain.encryption = ""
+    cluster.network.capture = streams = []
+    plain.start()
+    assert logs(plain, "requires encryption: start this node with --extension=cluster-tls")
+    assert reports(good, "the other node runs without --extension=cluster-tls")
+    assert Client(good, SECONDS).call("PUT", "/bucket/secret", b"secret" * 1000).status == 200
+    assert Client(plain, SECONDS).call("GET", "/bucket/secret").status == 503
+    cluster.network.capture = None
+    sent = [data for sender, data in streams if sender != plain.index]
+    assert sent
+    assert not any(b"secret" in data or b"x-zs3-" in data for data in sent)
+
+
+def test_a_client_without_a_certificate_cannot_send_messages(cluster):
+    context = ssl.create_default_context(cafile=cluster.authority.path)
+    with (
+        socket.create_connection(("127.0.0.1", cluster.nodes[0].port), SECONDS) as plain,
+        context.wrap_socket(plain, server_hostname=NODE_NAME) as secured,
+        pytest.raises(ssl.SSLError, match="CERTIFICATE_REQUIRED"),
+    ):
+        secured.recv(1)
+
+
+def test_a_new_certificate_is_used_without_a_restart_unless_it_is_unusable(cluster, tmp_path):
+    node = cluster.nodes[2]
+    cluster.authority.issue(node.certificate, days=29)
+    assert reports(cluster.nodes[0], "has a cluster certificate that expires on")
+    Authority(tmp_path / "ca.pem").issue(node.certificate)
+    assert reports(node, "still uses its previous cluster certificate")
+    restart(cluster.nodes[1])  # so that it needs new connections
+    assert is_complete(cluster)
+    cluster.authority.issue(node.certificate, days=31)
+    assert wait_until(lambda: not cluster.nodes[0].ping()["problems"], SECONDS)
+
+
+def test_a_cluster_turns_encryption_on_one_node_at_a_time_under_load():
+    with Cluster(3, flags=FLAGS) as cluster:
+        Client(cluster.nodes[0]).retry("PUT", "/bucket")
+        everything = {}
+        for encryption, node in itertools.product(("optional", "required"), cluster.nodes):
+            cluster.authority.issue(node.certificate)
+            node.encryption = encryption
+            with load([other for other in cluster.nodes if other is not node]) as (
+                written,
+                failures,
+            ):
+                restart(node)
+                assert is_complete(cluster)
+            assert not failures
+            everything |= written
+            if (encryption, node.index) == ("optional", 0):
+                clear_text = node.ping()["nodes"][0]["encryption"]["clear_text"]
+                assert sorted(clear_text) == sorted(other.address for other in cluster.nodes[1:])
+        assert_has(cluster.nodes[0], everything)
+        assert wait_until(lambda: not cluster.nodes[0].ping()["problems"], SECONDS)
+
+
+def test_the_commands_of_the_guide_make_usable_certificates(tmp_path):
+    guide = (ROOT / "docs/guides/cluster-sites.md").read_text()
+    [commands] = re.findall(r"```sh\n(openssl req.*?)```", guide, re.DOTALL)
+    subprocess.run(["sh", "-ec", commands], cwd=tmp_path, check=True, capture_output=True)
+    files = [f"--cluster-certificate={tmp_path}/node.pem,{tmp_path}/node.key"]
+    flags = [*FLAGS, "--extension=cluster-tls", *files, f"--cluster-ca={tmp_path}/ca.pem"]
+    with Cluster(2, flags=flags) as cluster:
+        assert is_complete(cluster)
+        assert cluster.nodes[0].ping()["nodes"][0]["encryption"]["encrypted"]
+
+
+@pytest.mark.parametrize(
+    ("flag", "message"),
+    [
+        ("--cluster-ca=", "needs --cluster-certificate and --cluster-ca"),
+        ("--cluster-ca=missing.pem", "cannot use --cluster-ca: No such file"),
+        (f"--cluster-ca={Path(__file__)}", "it has no certificate in PEM format"),
+        ("--cluster-encryption=off", "is not required or optional"),
+        ("--discover", "--discover sends clear text"),
+    ],
+    ids=["no CA", "missing CA", "malformed CA", "unknown mode", "discovery"],
+)
+def test_a_node_does_not_start_with_a_wrong_option(tmp_path, flag, message):
+    Authority(tmp_path / "ca.pem").issue(tmp_path / "node.pem")
+    command = [sys.executable, ROOT / "zs3.py", "--distributed", "--port=0"]
+    command += ["--extension=cluster-tls", "--cluster-certificate=node.pem", "--cluster-ca=ca.pem"]
+    done = subprocess.run(
+        [*command, flag], cwd=tmp_path, capture_output=True, text=True, check=False, timeout=SECONDS
+    )
+    assert done.returncode
+    assert message in done.stderr

@@ -1,0 +1,155 @@
+"""A healthy node leaves its cluster, with its own ID in --forget."""
+
+import contextlib
+import shutil
+
+import pytest
+
+import zs3_dist
+from cluster import Client, wait_until
+from cluster import Cluster as Processes
+from support.zones import Sites
+
+
+@pytest.fixture
+def sites(monkeypatch):
+    with contextlib.ExitStack() as stack:
+        yield lambda *given: stack.enter_context(contextlib.closing(Sites(monkeypatch, *given)))
+
+
+def begin_leaving(cluster, name):
+    cluster.launch(name, f"--forget={cluster.ping(name)['id']}")
+
+
+def finish_leaving(cluster, name):
+    """Throw the node's disk away as soon as it stops."""
+    assert cluster.run(300, lambda: name in cluster.stopped), cluster.describe()
+    cluster.stop(name)
+    shutil.rmtree(cluster.folder / name)
+
+
+@pytest.mark.parametrize("layout", ["----", "aabbcc"])
+def test_no_block_ever_has_fewer_copies(sites, monkeypatch, layout):
+    cluster = sites(layout)
+    remove = zs3_dist.Blocks.remove
+
+    def checked_remove(*given):
+        is_removed = remove(*given)
+        assert min(map(len, cluster.holders().values())) >= 3
+        return is_removed
+
+    monkeypatch.setattr(zs3_dist.Blocks, "remove", checked_remove)
+    begin_leaving(cluster, "n1")
+    finish_leaving(cluster, "n1")
+    assert set(map(len, cluster.holders().values())) == {3}
+    cluster.settle()
+    assert cluster.whole()
+
+
+@pytest.mark.parametrize(("layout", "replicas"), [("--", 3), ("---", 3), ("---", 1)])
+def test_the_other_nodes_serve_everything_once_it_has_stopped(sites, caplog, layout, replicas):
+    cluster = sites(layout, f"--replicas={replicas}")
+    begin_leaving(cluster, "n1")
+    cluster.write("n0", 10)
+    finish_leaving(cluster, "n1")
+    cluster.write("n0", 1)
+    assert cluster.objects("n0") == cluster.written
+    assert "lost object" not in caplog.text
+
+
+def test_it_waits_for_a_node_that_is_offline_and_shows_its_progress(sites):
+    cluster = sites("----")
+    cluster.stop("n3")
+    begin_leaving(cluster, "n1")
+    cluster.run(120)
+    ping = cluster.ping("n0")
+    assert (ping["members"], ping["complete"], cluster.stopped) == (4, False, [])
+    assert any("n1:9000 is leaving, and has up to" in problem for problem in ping["problems"])
+    cluster.launch("n3")
+    finish_leaving(cluster, "n1")
+    assert set(map(len, cluster.holders().values())) == {3}
+
+
+def test_it_keeps_a_block_whose_other_copies_are_corrupted_until_they_are_replaced(sites):
+    cluster = sites("----")
+    path = next(cluster.folder.glob("n1/.cas/??/*.blob"))
+    for other in cluster.folder.glob(f"n[023]/.cas/??/{path.name}"):
+        other.write_bytes(b"rot")
+    data = path.read_bytes()
+    begin_leaving(cluster, "n1")
+    finish_leaving(cluster, "n1")
+    assert [other.read_bytes() for other in cluster.folder.glob(f"*/.cas/??/{path.name}")] == [
+        data
+    ] * 3
+
+
+def test_it_waits_for_an_upload_that_has_stored_a_block_on_it(sites):
+    cluster = sites("---", "--replicas=1")
+    data = b"uploading" * 1000
+    block = zs3_dist.block_hash(data)
+    cluster.stores["n1"].cluster.blocks.put(block, data)
+    with zs3_dist.Pins(cluster.stores["n0"].cluster.storage, [block]):
+        begin_leaving(cluster, "n1")
+        assert not cluster.run(60, lambda: cluster.stopped)
+    finish_leaving(cluster, "n1")
+
+
+def test_it_continues_after_a_restart_and_stays_after_a_restart_without_the_option(sites):
+    cluster = sites("----")
+    before = cluster.holders()
+    cluster.stop("n3")
+    begin_leaving(cluster, "n1")
+    cluster.run(20)
+    cluster.launch("n1")
+    cluster.launch("n3")
+    cluster.settle()
+    assert cluster.holders() == before
+    begin_leaving(cluster, "n1")
+    cluster.run(1)
+    begin_leaving(cluster, "n1")
+    finish_leaving(cluster, "n1")
+
+
+def test_two_nodes_do_not_rely_on_each_other_while_both_leave(sites):
+    cluster = sites("-----")
+    begin_leaving(cluster, "n1")
+    begin_leaving(cluster, "n2")
+    finish_leaving(cluster, "n1")
+    finish_leaving(cluster, "n2")
+    assert all(holders == {"n0", "n3", "n4"} for holders in cluster.holders().values())
+
+
+def test_nothing_is_deleted_if_all_nodes_leave(sites):
+    cluster = sites("--")
+    begin_leaving(cluster, "n0")
+    begin_leaving(cluster, "n1")
+    assert not cluster.run(60, lambda: cluster.stopped)
+    assert cluster.objects("n0") == cluster.written
+
+
+def test_a_new_node_cannot_make_a_running_node_leave(sites):
+    cluster = sites("---")
+    cluster.zones["new"] = ""
+    cluster.launch("new", f"--forget={cluster.ping('n1')['id']}")
+    cluster.settle()
+    assert cluster.ping("n1")["members"] == 4
+
+
+@pytest.mark.slow
+def test_a_process_sends_only_what_is_missing_and_exits():
+    with Processes(4, flags=["--gossip-interval-ms=500"]) as cluster:
+        client = Client(cluster.nodes[0])
+        client.retry("PUT", "/bucket")
+        for number in range(60):
+            client.retry("PUT", f"/bucket/{number}", b"%8d" % number * 25_000)
+        assert wait_until(lambda: all(node.ping()["complete"] for node in cluster.nodes), 60)
+        node = cluster.nodes[1]
+        held = sum(path.stat().st_size for path in node.blocks())
+        node.kill()
+        cluster.network.capture = []
+        node.start(f"--forget={node.id()}")
+        assert node.process.wait(120) == 0
+        node.process = None
+        sent = sum(len(data) for sender, data in cluster.network.capture if sender == node.index)
+        assert sent <= 1.2 * held
+        assert [len(other.blocks()) for other in cluster.nodes] == [60, 0, 60, 60]

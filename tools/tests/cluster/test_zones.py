@@ -1,0 +1,202 @@
+"""Placement, and clusters whose nodes have a --zone."""
+
+import contextlib
+import random
+
+import pytest
+
+import zs3
+import zs3_dist
+from support.zones import Sites
+from zs3_dist import Contact, block_hash, block_target, nearest, placement
+
+
+@pytest.fixture
+def sites(monkeypatch):
+    with contextlib.ExitStack() as stack:
+        yield lambda *given: stack.enter_context(contextlib.closing(Sites(monkeypatch, *given)))
+
+
+def layouts():
+    """Yield a block, node IDs and their zones."""
+    pick = random.Random(1)
+    for _ in range(500):
+        nodes = [pick.getrandbits(160) for _ in range(pick.randint(1, 12))]
+        names = "abcde"[: pick.randint(1, 5)]
+        yield block_hash(pick.randbytes(8)), nodes, {node: pick.choice(names) for node in nodes}
+
+
+def test_without_zones_a_block_belongs_on_the_nearest_nodes():
+    for block, nodes, _ in layouts():
+        contacts = nearest([Contact(node, "") for node in nodes], block_target(block), 99)
+        assert placement(block, nodes, {}) == [contact.node for contact in contacts]
+
+
+def test_the_nearest_node_of_each_zone_comes_first():
+    for block, nodes, zones in layouts():
+        by_distance = placement(block, nodes, {})
+        nearest_of = {zones[node]: node for node in reversed(by_distance)}
+        firsts = [node for node in by_distance if node in nearest_of.values()]
+        assert placement(block, nodes, zones)[: len(firsts)] == firsts
+
+
+def test_removing_a_node_moves_only_the_copies_that_it_held():
+    for block, nodes, zones in layouts():
+        before = set(placement(block, nodes, zones)[:3])
+        assert before - {nodes[0]} <= set(placement(block, nodes[1:], zones)[:3])
+
+
+def test_a_node_with_an_obstacle_leaves_its_turn_to_another_node_of_its_zone():
+    for block, nodes, zones in layouts():
+        order = placement(block, nodes, zones, obstacle=nodes[0].__eq__)
+        assert order == [*placement(block, nodes[1:], zones), nodes[0]]
+
+
+def test_a_cluster_without_zones_reports_none(sites):
+    ping = sites("----").ping("n0")
+    assert (ping["complete"], ping["zones"], ping["problems"]) == (True, None, [])
+
+
+def assert_is_spread(cluster):
+    for holders in cluster.holders().values():
+        assert sorted(cluster.zones[name] for name in holders) == ["a", "b", "c"]
+
+
+def test_six_nodes_lose_each_of_three_zones_in_turn(sites):
+    cluster = sites("aabbcc")
+    for zone in "abc":
+        assert_is_spread(cluster)
+        expected = {"names": ["a", "b", "c"], "survives_loss": True, "reasons": []}
+        assert cluster.ping("n0")["zones"] == expected
+        assert cluster.whole()
+        lost = [name for name in cluster.zones if cluster.zones[name] == zone]
+        for name in lost:
+            cluster.stop(name)
+        for name in cluster.stores:
+            cluster.write(name, 3)
+            assert cluster.objects(name) == cluster.written
+            ping = cluster.ping(name)
+            assert not ping["complete"]
+            assert "only 2 of 6 voting nodes" in ping["zones"]["reasons"][0]
+        cluster.run(30)
+        for name in lost:
+            cluster.launch(name)
+        cluster.settle()
+
+
+@pytest.mark.parametrize(
+    ("layout", "voters"),
+    [
+        ("aabc", "abc"),
+        ("aaabc", "abc"),
+        ("aaabbc", "aabbc"),
+        pytest.param("aaaaaaabbcc", "aaabbcc", marks=pytest.mark.slow),
+    ],
+)
+def test_the_voters_keep_a_majority_without_the_largest_zone(sites, layout, voters):
+    cluster = sites(layout)
+    assert cluster.voters() == voters
+    assert cluster.whole()
+    cluster.apart = {name for name, zone in cluster.zones.items() if zone == "a"}
+    survivor = max(cluster.zones, key=cluster.zones.get)
+    cluster.write(survivor, 3)
+    assert cluster.objects(survivor) == cluster.written
+
+
+def test_a_node_that_does_not_vote_is_not_removed_for_a_short_silence(sites):
+    cluster = sites("abca")
+    cluster.stop("n3")
+    cluster.run(120)
+    assert cluster.ping("n0")["members"] == 4
+
+
+def test_zones_are_added_and_removed_one_node_at_a_time(sites):
+    cluster = sites("------")
+    without_zones = cluster.holders()
+    for name, zone in zip(cluster.zones, "aabbcc", strict=True):
+        cluster.zones[name] = zone
+        cluster.launch(name)
+        assert not cluster.ping(name)["complete"]
+        cluster.settle()
+    assert cluster.whole()
+    assert_is_spread(cluster)
+    for name in cluster.zones:
+        cluster.zones[name] = ""
+        cluster.launch(name)
+    cluster.settle()
+    assert cluster.whole()
+    assert cluster.holders() == without_zones
+
+
+def test_complete_waits_until_the_blocks_have_moved_to_their_zones(sites):
+    cluster = sites("------")
+    cluster.zones = dict(zip(cluster.zones, "aaaabc", strict=True))
+    for name in cluster.zones:
+        cluster.launch(name)
+    for _ in range(3000):
+        cluster.run(0.1)
+        if any(cluster.ping(name)["complete"] for name in cluster.stores):
+            break
+    assert all({"n4", "n5"} <= holders for holders in cluster.holders().values())
+
+
+@pytest.mark.parametrize(
+    ("layout", "flags", "reason"),
+    [
+        ("aabb", (), "fewer than three zones"),
+        ("abc-", (), "These nodes have no zone: n3:9000."),
+        ("abc", ("--replicas=1",), "--replicas=1"),
+    ],
+)
+def test_a_cluster_that_needs_every_zone_is_not_complete_and_says_why(sites, layout, flags, reason):
+    ping = sites(layout, *flags).ping("n0")
+    assert (ping["replicated"], ping["complete"]) == (True, False)
+    [said] = ping["zones"]["reasons"]
+    assert reason in said
+    assert ping["problems"] == [said]
+
+
+def test_blocks_that_fit_into_only_one_zone_have_too_few_copies(sites, monkeypatch):
+    cluster = sites("aaabc")
+    for name in "n3", "n4":
+        monkeypatch.setattr(
+            cluster.stores[name].cluster.blocks, "space", lambda: (1 << 24, 1 << 40)
+        )
+    cluster.write("n0", 5)
+    cluster.run(30)
+    ping = cluster.ping("n0")
+    assert (ping["complete"], ping["under_replicated_blocks"]) == (False, 5)
+    assert "in two zones" in ping["problems"][0]
+
+
+def test_a_write_is_in_two_zones_even_if_the_other_zones_have_been_slow(sites, monkeypatch):
+    cluster = sites("aaabc")
+    slow = {cluster.stores[name].cluster.own.node for name in ("n3", "n4")}
+    monkeypatch.setattr(cluster.stores["n0"].cluster.peers, "slow", slow.__contains__)
+    cluster.write("n0", 5)
+    assert all(holders & {"n3", "n4"} for holders in cluster.holders().values())
+
+
+def test_no_zone_enters_the_log_while_a_member_runs_an_earlier_release(sites, monkeypatch):
+    cluster = sites("---")
+    on_hello = zs3_dist.HANDLERS["hello"]
+
+    def without_zone(node, *given):
+        answer = on_hello(node, *given)
+        if node.own.address == "n2:9000":
+            del answer["report"]["zone"]
+        return answer
+
+    monkeypatch.setitem(zs3_dist.HANDLERS, "hello", without_zone)
+    cluster.zones["n0"] = "a"
+    cluster.launch("n0")
+    cluster.run(30)
+    assert "zones" not in cluster.stores["n0"].cluster.log.record
+    assert "Upgrade them" in cluster.ping("n0")["problems"][0]
+
+
+@pytest.mark.parametrize("name", ["a b", "a,b", "x" * 64, "\xe9"])
+def test_a_malformed_zone_is_rejected(name):
+    with pytest.raises(ValueError, match="is not a name"):
+        zs3.read_arguments(["--distributed", f"--zone={name}"])
+    assert zs3.read_arguments(["--distributed", f"--zone={'x' * 63}"]).zone == "x" * 63
