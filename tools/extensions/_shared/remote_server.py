@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import base64
 import contextlib
+import functools
 import http.client
 import itertools
 import os
@@ -250,6 +251,9 @@ def parse_url(url: str) -> Endpoint:
 
 # --- Responses ---
 
+# All responses within a second have the same Date header.
+parse_date_header = functools.lru_cache(maxsize=4)(parse_http_date)
+
 
 class Reply(NamedTuple):
     """A successful response. Header names are in lower case."""
@@ -475,7 +479,7 @@ class RemoteServer:
     def _observe(self, response: Response) -> None:
         """Learn the server's name and clock from a response, and how long it wants us to wait."""
         self.server_name = response.fields.get("server", "")
-        server_time = parse_http_date(response.fields.get("date", "")) or time.time()
+        server_time = parse_date_header(response.fields.get("date", "")) or time.time()
         offset = server_time - time.time()
         self.clock_offset = offset if abs(offset) > CLOCK_NOISE_SECONDS else 0.0
         if seconds := retry_after_seconds(response.status, response.fields):
