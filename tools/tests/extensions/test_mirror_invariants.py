@@ -54,17 +54,21 @@ def plant(fault: str, patch: pytest.MonkeyPatch) -> None:
     else:
         zs3.start(extension="mirror").stop()  # imports the extension's libraries
         for name, module in list(sys.modules.items()):
-            if name.endswith("._mirror.deletions"):
+            if name.endswith("._mirror.deletions") and fault == "deletions do not wait":
                 patch.setattr(module.DeletionOrder, "find_ready", lambda order, _: [*order.holds])
+            elif name.endswith("._mirror.sync") and fault == "a renamed edit goes unnoticed":
+                patch.setattr(module.KeyJob, "_save_if_edit_is_unsent", lambda *_: None)
+                patch.setattr(module.Replicator, "save_original", lambda *_: None)
 
 
 @pytest.mark.parametrize(
     ("fault", "invariant", "first_seed"),
     [
-        ("a restore ignores dates", 1, 6),
+        ("a restore ignores dates", 1, 7),
         ("a copy does not verify its source", 2, 0),
         ("a truncated file counts as edited", 2, 0),
-        ("deletions do not wait", 3, 14),
+        ("deletions do not wait", 3, 8),
+        ("a renamed edit goes unnoticed", 1, 0),
     ],
 )
 @pytest.mark.slow

@@ -43,7 +43,8 @@ GATE = Path(__file__).with_name("target_gate.py")
 # The steps, and how often each is chosen.
 STEPS = {
     "write": 14, "copy": 4, "rename": 10, "change_metadata": 3, "tag": 3, "delete": 6,
-    "delete_latest_version": 3, "enable_versioning": 0.5, "read": 3,
+    "delete_latest_version": 3, "delete_oldest_version": 3, "read": 3,
+    "enable_versioning": 0.5, "suspend_versioning": 0.3,
     "flip_bit": 3, "truncate": 2, "edit_keeping_date": 1, "edit": 2, "truncate_with_new_date": 1,
     "go_offline": 4, "fill_up": 3, "reject_one_request": 3, "recover": 7,
     "wait_an_hour": 3, "restart": 2, "check_status": 3,
@@ -159,6 +160,7 @@ class Backups(contextlib.ExitStack):
         self.violations: list[str] = []  # that the target's threads have noticed
 
         self.is_full = False
+        self.lacks_versioning = False
         self.requests_until_offline = float("inf")
         self.requests_until_rejection = float("inf")
         self.other_options = self.dice.choice(([], [], ["--current-only"]))
@@ -172,9 +174,11 @@ class Backups(contextlib.ExitStack):
         self.there = self.enter_context(contextlib.closing(self.client_of(self.target)))
         if self.dice.random() < 0.25:
             self.there.on_bucket("PUT", "versioning", ENABLED).ok()
+        else:
+            self.lacks_versioning = self.dice.random() < 0.3
         self.running = self.enter_context(contextlib.ExitStack())
         self.start_source()
-        if self.dice.random() < 0.25:
+        if self.dice.random() < (0.7 if self.lacks_versioning else 0.25):
             self.enable_versioning()
 
     def client_of(self, server: zs3.RunningServer) -> Client:
@@ -223,6 +227,14 @@ class Backups(contextlib.ExitStack):
                 self.writes[other] = Write(max(write.earlier_keys.values()), {})
         self.writes[key] = Write(self.number, {})
 
+    @contextlib.contextmanager
+    def moving(self, old: str, new: str) -> Iterator[None]:
+        """A client that renames an object, or copies it onto itself, still wants its content."""
+        wanted = self.written[old] - self.given_up
+        yield
+        self.given_up -= wanted
+        self.written[new] |= wanted
+
     def accept_losses(self) -> None:
         """Take stock, so that the invariants cover only what happens from now on."""
         self.copies_before = self.all_copies()
@@ -240,6 +252,8 @@ class Backups(contextlib.ExitStack):
             raise zs3.S3Error("ServiceUnavailable")
         if self.requests_until_rejection == 0:
             raise zs3.S3Error(("AccessDenied", "InvalidRequest", "InternalError")[self.number % 3])
+        if self.lacks_versioning and request.method == "PUT" and "versioning" in request.query:
+            raise zs3.S3Error("NotImplemented")
         if self.is_full and request.method == "PUT" and request.key:
             raise zs3.S3Error("InsufficientStorage")
         if (
@@ -316,11 +330,14 @@ class Backups(contextlib.ExitStack):
         if old != new and self.copy_to(old, new):
             if write := self.writes.get(old):
                 self.writes[new] = Write(write.number, write.earlier_keys | {old: self.number})
-            self.delete_key(old)
+            with self.moving(old, new):
+                self.delete_key(old)
 
     def change_metadata(self) -> None:
         key = self.choose_key()
-        self.copy_to(key, key, x_amz_metadata_directive="REPLACE", x_amz_meta_n=str(self.number))
+        headers = {"x_amz_metadata_directive": "REPLACE", "x_amz_meta_n": str(self.number)}
+        with self.moving(key, key):
+            self.copy_to(key, key, **headers)
 
     def tag(self) -> None:
         tag(self.here, self.choose_key(), str(self.number))
@@ -333,13 +350,25 @@ class Backups(contextlib.ExitStack):
     def delete(self) -> None:
         self.delete_key(self.choose_key())
 
+    def version_ids(self, key: str) -> list[str]:
+        """Return the IDs of a key's versions, newest first."""
+        page = self.here.on_bucket("GET", {"versions": "", "prefix": key}).ok()
+        return [node.findtext("VersionId") for node in page.xml if node.findtext("Key")]
+
+    def delete_oldest_version(self) -> None:
+        """Delete a noncurrent version, which says nothing about the key's current object."""
+        key = self.choose_key()
+        for version in self.version_ids(key)[1:][-1:]:
+            before = stored(self.source_dir).values()
+            self.here.on_key("DELETE", key, {"versionId": version}).ok()
+            deleted = set(before).difference(stored(self.source_dir).values())
+            self.given_up |= deleted
+            self.wanted_before -= deleted
+
     def delete_latest_version(self) -> None:
         """Undelete an object, or roll it back."""
         key = self.choose_key(False)
-        page = self.here.on_bucket("GET", {"versions": "", "prefix": key}).ok()
-        for version in [node.findtext("VersionId") for node in page.xml if node.findtext("Key")][
-            :1
-        ]:
+        for version in self.version_ids(key)[:1]:
             self.note_change(key, None)
             self.here.on_key("DELETE", key, {"versionId": version}).ok()
             if (content := self.content_of(key)) is not None:
@@ -347,6 +376,9 @@ class Backups(contextlib.ExitStack):
 
     def enable_versioning(self) -> None:
         self.here.on_bucket("PUT", "versioning", ENABLED).ok()
+
+    def suspend_versioning(self) -> None:
+        self.here.on_bucket("PUT", "versioning", ENABLED.replace(b"Enabled", b"Suspended")).ok()
 
     def read(self) -> None:
         key = self.choose_key()
