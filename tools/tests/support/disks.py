@@ -128,6 +128,10 @@ class Disk:
             return 0
         return errno.EROFS if self.is_read_only else 0 if self.free_bytes() else errno.ENOSPC
 
+    @property
+    def is_healthy(self) -> bool:
+        return self.capacity is None and not self.is_read_only
+
     def heal(self) -> None:
         self.capacity = None
         self.is_read_only = False
@@ -217,6 +221,8 @@ class FaultyMachines(Machines):
         super().__init__(monkeypatch, seed)
         self.disks: dict[str, Disk] = {}
         self.refusals: dict[str, str] = {}  # why a node has not started
+        self.zones: dict[str, str] = {}  # the --zone of each node that has one
+        self.departed: set[str] = set()  # nodes that have left, and asked their server to stop
         self.counts = Counter[str]()
         names = random.Random(f"names {seed}")
         secrets = types.SimpleNamespace(
@@ -304,6 +310,8 @@ class FaultyMachines(Machines):
             "advertise": f"{name}:9000",
             "bootstrap": [f"{other}:9000" for other in bootstrap],
             "forget": forget,
+            "zone": self.zones.get(name, ""),
+            "stop_server": lambda: self.departed.add(name),
         }
         self.refusals.pop(name, None)
         try:

@@ -9,6 +9,9 @@ A history mixes clients' changes with the FAULTS below. These invariants hold af
    and have intact metadata unless their own disks were harmed.
 3. No node deletes the last good copy of a block that an acknowledged object needs.
 4. A node that keeps saying `ready` serves, and `complete` means that no node is in trouble.
+5. With zones, `complete` means that each block, and a majority of the voters, is outside any zone.
+
+A third of the histories also have the SITE_FAULTS. The disk of a node that has left is thrown away.
 
 At the end, all nodes run. The cluster must become complete by itself if every row is intact
 somewhere. Otherwise, an operator follows its advice literally, and it must become complete then.
@@ -44,6 +47,7 @@ NAMES = "abcdef"
 KEYS = tuple(f"key{number}" for number in range(6))
 TABLES = ("log", "log", "versions", "versions", "versions", "buckets", "refs", "results", "meta")
 SETTINGS = ("term", "term", "node", "members", "summary", "pending", "peers", "copy of term")
+LAYOUTS = ("xyzxyz", "xyzxxx", "xxyzyz", "xyxyxy")  # the zones of NAMES
 STEPS = 10
 FRAME_BYTES = 24 + 4096  # in SQLite's write-ahead log
 COUNTS = Counter[str]()
@@ -75,7 +79,9 @@ class History(FaultyMachines):
         self.flipped_rows: set[tuple[Any, ...]] = set()  # as they were before
         self.lost_blocks: set[str] = set()  # whose last good copy a fault has destroyed
         self.harmed_files: set[str] = set()  # nodes where a fault has struck below SQL
+        self.leaving: dict[str, str] = {}  # the ID of each node that the operator wants to leave
         self.has_lost_database = False
+        self.has_harmed_blocks = False
         self.may_lack_bucket = False
         self.created: set[str] = set()  # the entries that leaders have created
         self.flushed: dict[str, tuple[dict[str, bytes], list[Change]]] = {}
@@ -110,7 +116,14 @@ class History(FaultyMachines):
         if name in self.stores:
             self.stop(name)
         others = [other for other in self.machines if other != name] if name != "a" else []
-        self.start(name, *others, forget=forget)
+        self.start(name, *others, forget=",".join(filter(None, [forget, self.leaving.get(name)])))
+
+    def rounds(self, count: int, seconds: float = 1.0) -> None:
+        """Let time pass, and throw away the nodes that have left."""
+        for _ in range(count):
+            super().rounds(1, seconds)
+            while self.departed:
+                self.dispose_of(self.departed.pop())
 
     def log_of(self, name: str) -> zs3_dist.Log:
         return self.stores[name].cluster.log
@@ -276,6 +289,7 @@ class History(FaultyMachines):
 
     def flip_block(self) -> None:
         seed = self.pick.random()
+        self.has_harmed_blocks = True
         for name in self.victims():
             if paths := self.disk_at(name).blocks():
                 path = random.Random(seed).choice(paths)
@@ -372,6 +386,7 @@ class History(FaultyMachines):
             self.destroy(gone)
             self.disk_at(gone)  # its name is not used again
         self.machines.remove(gone)
+        self.leaving.pop(gone, None)
         self.has_lost_database = True
         self.forget_holder(gone, [])
         self.note_lost_blocks()
@@ -391,6 +406,49 @@ class History(FaultyMachines):
             with self.harming(name) as disk:
                 disk.flip_in_column(self.pick, *self.pick.choice(LEGACY_FLIPS))
         self.run_node(name)
+
+    def leave(self) -> None:
+        """Restart a node with its own ID in --forget."""
+        name = self.running()
+        if name in self.stores and len(self.machines) - len(self.leaving) > 1:
+            if self.stores[name].cluster.is_member():
+                self.say(f"{name} begins to leave")
+                self.leaving[name] = self.stores[name].cluster.own.as_json()[0]
+                self.run_node(name)
+
+    def dispose_of(self, name: str) -> None:
+        self.say(f"{name} has left")
+        self.counts["departures"] += 1
+        self.note_holders()
+        self.destroy(name)
+        self.disk_at(name)  # its name is not used again
+        self.machines.remove(name)
+        del self.leaving[name]
+        self.forget_holder(name, [])
+
+    def lose_zone(self) -> None:
+        """Crash all nodes of a zone. A cluster that was complete must keep serving."""
+        name = self.running()
+        if name not in self.stores or not self.zones:
+            return
+        is_intact = not (self.harmed or self.harmed_files or self.lost_blocks)
+        is_safe = is_intact and self.wait_until_whole(6) and name in self.stores
+        is_safe = is_safe and self.stores[name].status()["complete"]
+        self.say(f"zone {self.zones[name]} fails")
+        for other in [other for other in self.stores if self.zones[other] == self.zones[name]]:
+            self.kill(other)
+        if is_safe and all(disk.is_healthy for disk in self.disks.values()):
+            self.counts["zones survived"] += 1
+            assert self.is_serving(self.running()), "complete, but the loss of a zone stops it"
+
+    def expire_certificate(self) -> None:
+        """Let the other nodes reject a node for a while."""
+        name = self.running()
+        self.say(f"the certificate of {name} expires, and is renewed")
+        self.apart = {name}
+        self.write()
+        self.rounds(1, 5.0)
+        self.apart = set()
 
     # --- Invariants ---
 
@@ -442,14 +500,28 @@ class History(FaultyMachines):
                 break
             self.rounds(2, 3.0)
             self.note_holders()
+            if name not in self.stores:  # it has left
+                return
         else:
             raise AssertionError(f"{name} says that it is ready, but does not serve")
-        if store.overview.is_complete() and store.status()["complete"]:
+        if store.overview.is_complete() and (status := store.status())["replicated"]:
+            if self.zones and status["complete"]:
+                self.check_zones(status)
             for contact in store.cluster.log.members:
                 other = contact.address.partition(":")[0]
                 assert other in self.stores, f"complete, although {other} is offline"
                 log = self.log_of(other)
                 assert not (log.damage or log.failure), f"complete, although {other} is in trouble"
+
+    def check_zones(self, status: dict[str, Any]) -> None:
+        voters = [node["address"].partition(":")[0] for node in status["nodes"] if node["voter"]]
+        for zone in set(self.zones.values()):
+            outside = [name for name in voters if self.zones[name] != zone]
+            assert 2 * len(outside) > len(voters), f"complete, but the quorum needs zone {zone}"
+        for block in self.needed_blocks():
+            holders = [n for n in self.machines if any(block in p.name for p in self.disks[n].blocks())]
+            is_spread = len({self.zones[name] for name in holders}) > 1
+            assert is_spread or self.has_harmed_blocks, "complete, but a block is in one zone"
 
     # --- The end ---
 
@@ -458,7 +530,7 @@ class History(FaultyMachines):
         if not all(store and store.overview.is_complete() for store in stores):
             return False
         pings = (store.status() for store in stores)
-        return all(ping["complete"] and ping["members"] == len(stores) for ping in pings)
+        return all(ping["replicated"] and ping["members"] == len(stores) for ping in pings)
 
     def wait_until_whole(self, rounds: int) -> bool:
         for number in range(rounds):
@@ -491,8 +563,15 @@ class History(FaultyMachines):
             assert self.has_lost_database, f"no database was lost, but the nodes say {said}"
             self.counts["advice: --forget"] += 1
             survivor = next(name for name, ping in pings.items() if found[0] in str(ping))
+            named = [name for name, ping in pings.items() if ping["id"] in found[1]]
+            stopped = named if "stop them" in said else []
+            for name in stopped:
+                self.stop(name)
             self.run_node(survivor)  # --forget applies to one start only
             self.run_node(survivor, forget=found[1])
+            for name in stopped:
+                self.rounds(5, 5.0)
+                self.run_node(name)
         elif lost := [name for name, ping in pings.items() if ping["lost_blocks"]]:
             self.delete_lost_objects(lost[0])
         elif re.search("from (a )?backup", said) and not any(p["joined"] for p in pings.values()):
@@ -601,6 +680,8 @@ FAULTS: dict[Callable[[History], None], int] = {  # and their frequencies
     History.upgrade: 1,
 }
 
+SITE_FAULTS = {History.leave: 3, History.lose_zone: 2, History.expire_certificate: 2}
+
 
 @functools.cache
 def founded(size: int) -> tuple[dict[str, bytes], dict[str, str]]:
@@ -623,12 +704,14 @@ def founded(size: int) -> tuple[dict[str, bytes], dict[str, str]]:
         return {str(path.relative_to(new.folder)): path.read_bytes() for path in files}, texts
 
 
-def play(history: History, size: int, only: Collection[str]) -> None:
+def play(history: History, size: int, only: Collection[str], has_sites: bool) -> None:
     files, texts = founded(size)
     for file, data in files.items():
         (history.folder / file).parent.mkdir(parents=True, exist_ok=True)
         (history.folder / file).write_bytes(data)
     history.now = 100.0
+    if has_sites and history.pick.random() < 0.7:
+        history.zones = dict(zip(NAMES, history.pick.choice(LAYOUTS), strict=True))
     history.machines = sorted({file.partition("/")[0] for file in files})
     for key, text in texts.items():
         history.changes[key].append(Change(text, zs3_dist.START, set(history.machines)))
@@ -640,8 +723,10 @@ def play(history: History, size: int, only: Collection[str]) -> None:
     pick = history.pick
     # Leaving out kinds of faults lets the others go deeper (Groce et al., "Swarm Testing", 2012).
     faults = {fault: n for fault, n in FAULTS.items() if n > 2 or pick.random() < 0.5}
+    if has_sites:
+        faults |= SITE_FAULTS
     if only:
-        faults = {fault: n for fault, n in FAULTS.items() if fault.__name__ in only}
+        faults = {fault: n for fault, n in (FAULTS | SITE_FAULTS).items() if fault.__name__ in only}
     for fault in pick.choices(list(faults), list(faults.values()), k=STEPS):
         fault(history)
         history.rounds(pick.choice((0, 0, 1, 2)), pick.choice((1.0, 5.0)))
@@ -651,14 +736,16 @@ def play(history: History, size: int, only: Collection[str]) -> None:
 
 def check(seed: int, size: int = 0, only: Collection[str] = ()) -> str:
     """Return the violation in the history with this seed, or "". `only` names the FAULTS to use."""
-    size = size or random.Random(seed).choice((1, 1, 2, 2, 3, 3, 3, 3, 3, 4, 5))
+    has_sites = random.Random(f"sites {seed}").random() < 1 / 3
+    sizes = (2, 3, 3, 4, 4, 5) if has_sites else (1, 1, 2, 2, 3, 3, 3, 3, 3, 4, 5)
+    size = size or random.Random(seed).choice(sizes)
     founded(size)  # before this history patches the module
     with pytest.MonkeyPatch.context() as patch, contextlib.closing(History(patch, seed)) as history:
         if seed % 3 == 0:  # logs are compacted, so a replay cannot restore a row
             patch.setattr(zs3_dist, "KEPT_BYTES", 1000)
             patch.setattr(zs3_dist, "BATCH", 4)
         try:
-            play(history, size, only)
+            play(history, size, only, has_sites)
         except AssertionError as violation:
             return str(violation) or "an assertion failed"
         finally:
