@@ -63,11 +63,23 @@ def trust_the_stored_term(patch):
     patch.setattr(zs3_dist, "read_setting", unverified)
 
 
+def leave_without_handing_over(patch):
+    patch.setattr(zs3_dist.Departure, "_has_needed_blocks", lambda _: False)
+    patch.setattr(zs3_dist.Housekeeping, "_copy", lambda *_: True)
+
+
+def let_every_member_vote(patch):
+    patch.setattr(zs3_dist.Log, "wanted_voters", lambda log, *_: zs3_dist.ids(log.members))
+    patch.setattr(zs3_dist.Overview, "_zone_problems", lambda _: ())
+
+
 PLANTED = {  # each bug, the violation that reveals it, and the faults that lead there quickly
     adopt_shorter_logs: ("lost or undone an acknowledged change", "flip_ahead write"),
     pass_on_unverified_entries: ("no leader created", "join"),
     keep_blocks_on_a_full_disk: ("does not recover from its full disk", "write fill_disk"),
     stay_ready_on_a_failing_disk: ("says that it is ready", "write make_read_only"),
+    leave_without_handing_over: ("left with too few copies", "write join leave"),
+    let_every_member_vote: ("the quorum needs zone|loss of a zone stops", "write join lose_zone"),
     trust_the_stored_term: ("uses a corrupted term", "flip_setting start_some"),
 }
 

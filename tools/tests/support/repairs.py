@@ -28,6 +28,7 @@ import logging
 import os
 import random
 import re
+import shutil
 import sys
 import time
 from collections import Counter
@@ -410,16 +411,21 @@ class History(FaultyMachines):
     def leave(self) -> None:
         """Restart a node with its own ID in --forget."""
         name = self.running()
-        if name in self.stores and len(self.machines) - len(self.leaving) > 1:
-            if self.stores[name].cluster.is_member():
-                self.say(f"{name} begins to leave")
-                self.leaving[name] = self.stores[name].cluster.own.as_json()[0]
-                self.run_node(name)
+        is_member = name in self.stores and self.stores[name].cluster.is_member()
+        if is_member and len(self.machines) - len(self.leaving) > 1:
+            self.say(f"{name} begins to leave")
+            self.leaving[name] = self.stores[name].cluster.own.as_json()[0]
+            self.run_node(name)
 
     def dispose_of(self, name: str) -> None:
         self.say(f"{name} has left")
         self.counts["departures"] += 1
         self.note_holders()
+        is_undisturbed = not (self.harmed or self.has_harmed_blocks or self.leaving.keys() - {name})
+        for path in self.disks[name].blocks() if is_undisturbed else ():
+            if path.stem in self.needed_blocks():
+                copies = self.good_copies(path.stem) - 1
+                assert copies >= min(3, len(self.machines) - 1), f"{name} left with too few copies"
         self.destroy(name)
         self.disk_at(name)  # its name is not used again
         self.machines.remove(name)
@@ -519,7 +525,9 @@ class History(FaultyMachines):
             outside = [name for name in voters if self.zones[name] != zone]
             assert 2 * len(outside) > len(voters), f"complete, but the quorum needs zone {zone}"
         for block in self.needed_blocks():
-            holders = [n for n in self.machines if any(block in p.name for p in self.disks[n].blocks())]
+            holders = [
+                n for n in self.machines if any(block in p.name for p in self.disks[n].blocks())
+            ]
             is_spread = len({self.zones[name] for name in holders}) > 1
             assert is_spread or self.has_harmed_blocks, "complete, but a block is in one zone"
 
@@ -560,7 +568,8 @@ class History(FaultyMachines):
         elif found := re.search(r"create the file (\S+) in the data directory of (\w+):", said):
             self.accept_loss(found[2], found[1])
         elif found := re.search(r"--forget=([0-9a-f,]{40,})", said):
-            assert self.has_lost_database, f"no database was lost, but the nodes say {said}"
+            has_lost_log = self.has_lost_database or self.counts["advice: accept a loss"]
+            assert has_lost_log, f"no database was lost, but the nodes say {said}"
             self.counts["advice: --forget"] += 1
             survivor = next(name for name, ping in pings.items() if found[0] in str(ping))
             named = [name for name, ping in pings.items() if ping["id"] in found[1]]
@@ -572,6 +581,9 @@ class History(FaultyMachines):
             for name in stopped:
                 self.rounds(5, 5.0)
                 self.run_node(name)
+        elif found := re.search(r"may wait until you delete (\S+)\.", said):
+            for disk in self.disks.values():
+                shutil.rmtree(disk.data / found[1], ignore_errors=True)
         elif lost := [name for name, ping in pings.items() if ping["lost_blocks"]]:
             self.delete_lost_objects(lost[0])
         elif re.search("from (a )?backup", said) and not any(p["joined"] for p in pings.values()):
@@ -581,9 +593,17 @@ class History(FaultyMachines):
             self.rounds(1, zs3_dist.FORGET_ADVICE_SECONDS)  # some advice comes only after a while
         return True
 
+    def may_have_lost_deletion(self, name: str) -> bool:
+        """Return whether a node has lost pages, and another node has an object that was deleted."""
+        others = (self.disks[other].rows() for other in self.machines if other != name)
+        keys = {row[1] for rows in others for row in rows}
+        deleted = (key for key in KEYS if any(change.text is None for change in self.changes[key]))
+        return name in self.harmed_files and any(key.encode() in keys for key in deleted)
+
     def accept_loss(self, name: str, file: str) -> None:
         lost = self.rows_lost_everywhere()
-        assert lost or self.has_lost_database, f"all rows are intact somewhere, but {name} gives up"
+        is_excused = lost or self.has_lost_database or self.may_have_lost_deletion(name)
+        assert is_excused, f"all rows are intact somewhere, but {name} gives up"
         self.counts["advice: accept a loss"] += 1
         (self.disks[name].data / file).touch()
         for key in KEYS:
@@ -686,7 +706,7 @@ SITE_FAULTS = {History.leave: 3, History.lose_zone: 2, History.expire_certificat
 @functools.cache
 def founded(size: int) -> tuple[dict[str, bytes], dict[str, str]]:
     """Return the files of a new cluster, and its objects. All histories of a size share them."""
-    with pytest.MonkeyPatch.context() as patch, contextlib.closing(History(patch, size)) as new:
+    with pytest.MonkeyPatch.context() as patch, contextlib.closing(History(patch, -size)) as new:
         for name in NAMES[:size]:
             new.machines.append(name)
             new.run_node(name)
