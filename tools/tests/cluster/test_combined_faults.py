@@ -1,0 +1,281 @@
+"""Self-repair when corruption meets another condition: a short log, an upgrade or a full disk."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import shutil
+from pathlib import Path
+
+import pytest
+
+import zs3
+import zs3_dist
+from support.disks import Disk
+from support.machines import Cluster
+from support.stores import raises
+
+PAGE_BYTES = 4096
+
+
+@pytest.fixture
+def nodes(monkeypatch):
+    """A function that returns a cluster of some nodes."""
+    with contextlib.ExitStack() as stack:
+        yield lambda count: stack.enter_context(contextlib.closing(Cluster(monkeypatch, count)))
+
+
+def disk(cluster, name="a"):
+    return Disk(cluster.folder / name)
+
+
+def change(cluster, name, statement, *values):
+    """Change the database of a stopped node."""
+    with disk(cluster, name).database() as db:
+        assert db.execute(statement, values).rowcount
+
+
+def compact(cluster, name="a"):
+    """Make the log of a stopped node too short for a replay."""
+    change(cluster, name, "DELETE FROM log WHERE position < 3")
+
+
+def pages(cluster, *tables):
+    """Return the root pages of these tables of node a, and of their indexes, by offset."""
+    query = "SELECT rootpage FROM sqlite_master WHERE tbl_name = ?"
+    with disk(cluster).database() as db:
+        roots = [root for table in tables for [root] in db.execute(query, [table])]
+    data = disk(cluster).records.read_bytes()
+    offsets = [(root - 1) * PAGE_BYTES for root in roots]
+    return {offset: data[offset : offset + PAGE_BYTES] for offset in offsets}
+
+
+def write_pages(cluster, contents):
+    with open(disk(cluster).records, "r+b") as file:
+        for offset, content in contents.items():
+            file.seek(offset)
+            file.write(content)
+
+
+def problems(cluster, name="a"):
+    return " ".join(cluster.ping(name)["problems"])
+
+
+def accept_loss(cluster):
+    (cluster.folder / "a/.index/accept-loss").touch()
+    assert cluster.run(30, cluster.whole), cluster.describe()
+
+
+# --- Stale pages ---
+
+
+def test_stale_rows_do_not_pass_for_current_when_the_settings_are_stale_too(nodes):
+    cluster = nodes(1)
+    cluster.stop("a")
+    compact(cluster)
+    stale = pages(cluster, "meta", "versions", "refs")
+    cluster.start("a")
+    cluster.write("a")
+    cluster.stop("a")
+    blocks = disk(cluster).blocks()
+    write_pages(cluster, stale)
+    cluster.start("a", "--gc-grace=1s")
+    cluster.run(15)
+    assert not cluster.ping("a")["ready"] and "accept-loss" in problems(cluster)
+    assert disk(cluster).blocks() == blocks
+
+
+def test_a_loss_of_unknown_extent_blocks_public_access(nodes):
+    cluster = nodes(1)
+    cluster.stop("a")
+    compact(cluster)
+    stale = pages(cluster, "buckets")
+    cluster.start("a")
+    cluster.stores["a"].create_bucket("another", {})
+    cluster.stop("a")
+    write_pages(cluster, stale)
+    cluster.start("a")
+    cluster.run(5)
+    advice = problems(cluster)
+    accept_loss(cluster)
+    settings = cluster.stores["a"].stat_bucket("bucket").settings
+    assert all(zs3.is_blocked(settings, block) for block in zs3.BLOCKS)
+    assert "bucket configurations: unknown" in advice
+
+
+def test_a_node_takes_a_vanished_row_from_a_node_that_its_log_cannot_bring_up_to_date(cluster):
+    cluster.stop("c")
+    cluster.write("a")
+    for name in "ab":
+        cluster.stop(name)
+        change(cluster, name, "DELETE FROM versions WHERE key = CAST('a0' AS BLOB)")
+        change(cluster, name, """UPDATE log SET entry = '[]' WHERE entry LIKE '%"a6"%'""")
+    for name in "abc":
+        cluster.start(name)
+    assert cluster.run(60, cluster.whole), cluster.describe()
+    cluster.settle()
+
+
+# --- Upgrades ---
+
+
+def upgrade_with_invalid_text(cluster, name, table, column, text):
+    """Restart a node from a database of release 1.7, in which `text` has a flipped high bit."""
+    cluster.stop(name)
+    disk(cluster, name).downgrade()
+    flipped = bytes([text.encode()[0] | 0x80]) + text.encode()[1:]
+    replaced = f"REPLACE({column}, ?, CAST(? AS TEXT))"
+    statement = f"UPDATE {table} SET {column} = {replaced} WHERE INSTR({column}, ?)"
+    change(cluster, name, statement, text, flipped, text)
+    cluster.start(name)
+
+
+@pytest.mark.parametrize(
+    "place", [("log", "entry", "a1"), ("versions", "head", "size")], ids=["log", "row"]
+)
+def test_a_single_node_upgrades_a_database_with_invalid_text(nodes, place):
+    cluster = nodes(1)
+    upgrade_with_invalid_text(cluster, "a", *place)
+    cluster.settle()
+
+
+def test_two_nodes_that_upgrade_with_invalid_text_keep_the_changes_that_only_they_have(cluster):
+    identities = [cluster.identity(name) for name in "ab"]
+    cluster.stop("c")
+    cluster.write("a", "b")
+    for name in "ab":
+        upgrade_with_invalid_text(cluster, name, "versions", "head", "size")
+    assert [cluster.identity(name) for name in "ab"] == identities
+    cluster.start("c")
+    cluster.settle()
+
+
+# --- Settings ---
+
+
+def test_a_flipped_digit_in_a_setting_is_corrected_from_a_copy_with_a_flipped_name(nodes):
+    cluster = nodes(1)
+    term = cluster.stores["a"].cluster.log.term
+    cluster.stop("a")
+    change(cluster, "a", "UPDATE meta SET value = ? WHERE name = 'term'", f"p{term[1:]}")
+    change(cluster, "a", "UPDATE meta SET name = 'copy of tern' WHERE name = 'copy of term'")
+    cluster.start("a")
+    assert cluster.stores["a"].cluster.log.term == term
+    cluster.settle()
+
+
+def test_a_node_whose_id_and_members_have_vanished_finds_its_id_in_the_anchor(cluster):
+    identity = cluster.identity("c")
+    cluster.stop("c")
+    change(cluster, "c", "DELETE FROM meta WHERE name GLOB '*node' OR name GLOB '*members'")
+    cluster.start("c")
+    assert cluster.identity("c") == identity
+    cluster.settle()
+
+
+def test_a_leader_that_has_forgotten_its_term_learns_it_from_the_node_that_it_forwards_to(nodes):
+    cluster = nodes(2)
+    logs = {name: cluster.stores[name].cluster.log for name in "ab"}
+    earlier = zs3_dist.next_term(logs["a"].term, int(cluster.identity("b"), 16))
+    logs["a"].enter(earlier)  # so a takes b for the leader, and b takes a
+    logs["b"].enter(zs3_dist.next_term(earlier, int(cluster.identity("a"), 16)))
+    assert cluster.put("a", "next", "x")
+
+
+def test_the_cluster_is_not_complete_and_says_why_until_a_new_member_votes(nodes, monkeypatch):
+    cluster = nodes(2)
+    with monkeypatch.context() as patch:
+        patch.setattr(zs3_dist.Log, "may_become_voter", lambda *_: False)
+        cluster.start("c")
+        cluster.run(30)
+        assert cluster.ping("a")["members"] == 3 and not cluster.ping("a")["complete"]
+        assert "admitting a voter. Stop no node" in problems(cluster)
+    cluster.settle()
+    assert not problems(cluster)
+
+
+# --- Blocks ---
+
+
+def test_a_corrupted_block_is_set_aside_after_the_operator_has_deleted_the_directory(nodes):
+    cluster = nodes(1)
+    [path] = disk(cluster).blocks()
+    (cluster.folder / "a/.cas/bad").rmdir()
+    path.write_bytes(b"rot")
+    with raises("SlowDown"):
+        cluster.objects("a")
+    cluster.run(5)
+    assert cluster.ping("a")["lost_blocks"] == 1
+    assert (cluster.folder / "a/.cas/bad" / path.stem).exists()
+
+
+def test_a_block_does_not_count_as_a_copy_while_it_cannot_be_read(nodes, monkeypatch):
+    cluster = nodes(1)
+    read_bytes = Path.read_bytes
+
+    def failing_read(path):
+        if path.suffix == ".blob":
+            raise OSError(errno.EBADMSG, "Bad message")
+        return read_bytes(path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "read_bytes", failing_read)
+        with raises("SlowDown"):
+            cluster.objects("a")
+        cluster.run(5)
+        assert not cluster.ping("a")["complete"]
+    cluster.settle()
+
+
+# --- Full disks ---
+
+
+def test_an_intact_block_that_was_set_aside_comes_back_on_a_full_disk(nodes, monkeypatch):
+    cluster = nodes(1)
+    cluster.stop("a")
+    [path] = disk(cluster).blocks()
+    path.rename(cluster.folder / "a/.cas/bad" / path.stem)
+    monkeypatch.setattr(zs3_dist.Blocks, "space", lambda _: (zs3_dist.RESERVED_BYTES, 1 << 30))
+    cluster.start("a")
+    cluster.run(5)
+    assert cluster.objects("a") == cluster.written
+
+
+def test_a_full_node_that_starts_corrupted_gives_up_blocks_to_repair_itself(cluster, monkeypatch):
+    for key in "wxyz":
+        cluster.written[key] = key * (1 << 20)
+        assert cluster.put("a", key, cluster.written[key])
+    cluster.settle()
+    cluster.stop("c")
+    change(cluster, "c", "UPDATE versions SET tail = '{' WHERE key = CAST('a1' AS BLOB)")
+    full = disk(cluster, "c")
+    full.capacity = full.block_bytes() + zs3_dist.RESERVED_BYTES
+    space = zs3_dist.Blocks.space
+
+    def limited_space(blocks):
+        return (full.free_bytes(), 1 << 30) if blocks.root.parent == full.data else space(blocks)
+
+    monkeypatch.setattr(zs3_dist.Blocks, "space", limited_space)
+    cluster.start("c")
+    assert cluster.run(30, lambda: cluster.ping("c")["ready"]), cluster.describe()
+    assert cluster.objects("c") == cluster.written
+
+
+def test_mending_a_database_needs_room_for_one_copy_and_says_so(nodes, monkeypatch):
+    cluster = nodes(1)
+    cluster.stop("a")
+    write_pages(cluster, {0: bytes(PAGE_BYTES)})
+    path = disk(cluster).records
+    before = path.read_bytes()
+    inode = path.stat().st_ino
+    needed = len(before) + 4 * zs3_dist.SPARE_BYTES
+    usage = shutil.disk_usage(path)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=needed - 1))
+    with pytest.raises(SystemExit, match=r"needs \d+ MiB of free space\. Free some space"):
+        cluster.start("a")
+    assert path.read_bytes() == before and not (path.parent / "set-aside").exists()
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=needed))
+    cluster.start("a")
+    [saved] = path.parent.glob("set-aside/*/records.db")
+    assert saved.stat().st_ino == inode  # so the original needs no further space
+    cluster.settle()
