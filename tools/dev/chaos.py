@@ -1154,8 +1154,8 @@ PLANTED = (
     Planted(
         "garbage collection does not look again",
         {
-            "sorted(set(blocks) - left)": (
-                "sorted(b for b in blocks if b not in left or (b, 0.0) in self._suspects)"
+            "for block in unneeded:": (
+                "for block in [b for b in blocks if b not in left or (b, 0.0) in self._suspects]:"
             ),
             "self._suspects.get((block, touched), now)": "self._suspects.get((block, 0.0), now)",
             "suspects[block, touched] = since": "suspects[block, 0.0] = since",

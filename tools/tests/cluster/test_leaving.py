@@ -83,6 +83,20 @@ def test_it_keeps_a_block_whose_other_copies_are_corrupted_until_they_are_replac
     ] * 3
 
 
+def test_it_does_not_leave_while_its_only_copies_are_out_of_sight(sites):
+    cluster = sites("---", "--replicas=1")
+    own = cluster.ping("n1")["id"]
+    cluster.stop("n1")
+    blocks = cluster.folder / "n1/.cas"
+    blocks.rename(cluster.folder / "unmounted")
+    cluster.launch("n1", f"--forget={own}")
+    assert not cluster.run(60, lambda: cluster.stopped)
+    shutil.copytree(cluster.folder / "unmounted", blocks, dirs_exist_ok=True)
+    begin_leaving(cluster, "n1")
+    finish_leaving(cluster, "n1")
+    assert cluster.objects("n0") == cluster.written
+
+
 def test_it_waits_for_an_upload_that_has_stored_a_block_on_it(sites):
     cluster = sites("---", "--replicas=1")
     data = b"uploading" * 1000

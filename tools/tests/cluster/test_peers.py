@@ -165,6 +165,8 @@ def test_an_extra_copy_stays_until_all_regular_holders_have_the_block(
     others = [Contact(number, f"sim:{number}") for number in (1, 2, 3)]
     monkeypatch.setattr(lonely.cluster.storage, "have", lambda *_, touch: {block: have_it})
     monkeypatch.setattr(lonely.cluster.storage, "holders", lambda block: [*others, lonely.own])
+    monkeypatch.setattr(lonely.cluster.storage, "staying", lambda: {1, 2, 3})
+    monkeypatch.setattr(lonely.cluster.storage, "targets", lambda *_: others)
     monkeypatch.setattr(lonely.cluster.storage, "vouchers", lambda *_: {block: {1, 2, 3}})
     Housekeeping(lonely.store, options())._replicate([block])
     assert (blocks.touched(block) is not None) == (len(have_it) < 3)
@@ -248,6 +250,8 @@ def test_an_extra_copy_stays_if_a_put_touches_it_during_the_check(
 
     monkeypatch.setattr(lonely.cluster.storage, "have", have)
     monkeypatch.setattr(lonely.cluster.storage, "holders", lambda block: [*others, lonely.own])
+    monkeypatch.setattr(lonely.cluster.storage, "staying", lambda: {1, 2, 3})
+    monkeypatch.setattr(lonely.cluster.storage, "targets", lambda *_: others)
     monkeypatch.setattr(lonely.cluster.storage, "vouchers", lambda *_: {block: {1, 2, 3}})
     Housekeeping(lonely.store, options())._replicate([block])
     assert (blocks.touched(block) is not None) == met

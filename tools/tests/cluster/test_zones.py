@@ -110,6 +110,16 @@ def test_a_node_that_does_not_vote_is_not_removed_for_a_short_silence(sites):
     assert cluster.ping("n0")["members"] == 4
 
 
+def test_forget_works_on_a_node_that_does_not_vote(sites):
+    cluster = sites("abca")
+    lost = [cluster.ping(name)["id"] for name in ("n1", "n2")]
+    cluster.stop("n1")
+    cluster.stop("n2")
+    cluster.launch("n3", f"--forget={','.join(lost)}")
+    cluster.settle()
+    assert cluster.objects("n3") == cluster.written
+
+
 def test_zones_are_added_and_removed_one_node_at_a_time(sites):
     cluster = sites("------")
     without_zones = cluster.holders()

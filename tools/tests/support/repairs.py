@@ -584,6 +584,8 @@ class History(FaultyMachines):
         elif found := re.search(r"may wait until you delete (\S+)\.", said):
             for disk in self.disks.values():
                 shutil.rmtree(disk.data / found[1], ignore_errors=True)
+        elif left := [name for name in self.leaving if "has left" in str(pings.get(name))]:
+            self.dispose_of(left[0])  # it was restarted at the last moment
         elif lost := [name for name, ping in pings.items() if ping["lost_blocks"]]:
             self.delete_lost_objects(lost[0])
         elif re.search("from (a )?backup", said) and not any(p["joined"] for p in pings.values()):
@@ -641,7 +643,7 @@ class History(FaultyMachines):
     def check_progress(self) -> None:
         """A node whose disk is full must serve, if other nodes can take its blocks."""
         full = [name for name in self.stores if self.disks[name].capacity is not None]
-        is_only_fault = not (self.harmed or self.refusals or self.has_lost_database)
+        is_only_fault = not (self.harmed or self.refusals or self.has_lost_database or self.leaving)
         if len(full) == 1 and len(self.stores) > 2 and is_only_fault and not self.lost_blocks:
             [name] = full
             if self.disks[name].capacity >= 4000 and not self.log_of(name).is_cut(zs3_dist.START):
