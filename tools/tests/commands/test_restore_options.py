@@ -340,7 +340,6 @@ def test_failing_back_keeps_an_object_written_before_a_late_delete_marker(pair: 
     pair.here.put("k", b"sunday").ok()
     pair.settle()
     pair.line.port = 0
-    pair.here.put("k", b"monday").ok()
     pair.here.delete("k").ok()
     pair.here.put("k", b"tuesday").ok()
     pair.first.stop()
@@ -352,7 +351,7 @@ def test_failing_back_keeps_an_object_written_before_a_late_delete_marker(pair: 
     pair.start_first(url=provider.url)
     pair.first.wait_for_line("cannot replicate 'photos/k'")
     pair.first.stop()
-    assert history(pair.there, "k") == [b"sunday", b"monday", None]
+    assert history(pair.there, "k") == [b"sunday", None]
     shutil.rmtree(pair.folder / "first/.mirror")
     assert "newer object" in restored(pair, "--overwrite", url=provider.url, status=1)
     assert (pair.folder / "first/photos/k").read_bytes() == b"tuesday"

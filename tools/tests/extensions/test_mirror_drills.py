@@ -271,7 +271,13 @@ def test_a_lost_source_is_restored_and_the_target_does_not_change(
             report = report_of(source)
             assert report["rejected"] == len(unstorable) * len(BUCKETS), source.lines
             hidden = {"report/2026.pdf"} if start_target is minio else set()
-            assert bool(hidden) == ("'report/2026.pdf'" in str(report["limitations"]))
+            assert bool(hidden) == ("/report/2026.pdf'" in str(report["limitations"]))
+            s3 = Remote(source.port).client()
+            hidden_contents = {
+                (bucket, key): s3.get_object(Bucket=bucket, Key=key)["Body"].read()
+                for bucket in BUCKETS
+                for key in hidden
+            }
             keys = {
                 bucket: [key for key in keys[bucket] if key not in unstorable | hidden]
                 for bucket in keys
@@ -287,10 +293,16 @@ def test_a_lost_source_is_restored_and_the_target_does_not_change(
             print(
                 f"\n{done.stdout.strip()} ({time.monotonic() - began:.1f} s)", report["limitations"]
             )
-            assert done.returncode == 0 and "only be checked" not in done.stdout, done
+            # Only the noncurrent versions of a hidden key cannot be found.
+            missing = re.findall("not restored: '(.*?)'", done.stdout)
+            assert missing == [f"{BUCKETS[1]}/{key}" for key in hidden], done
+            assert done.returncode == bool(hidden) and "only be checked" not in done.stdout, done
             with start_source(data, url) as source:
                 print(source.wait_for_line("mirror: resync (finished|incomplete)", 300))
                 assert snapshot(Remote(source.port).client(), keys, is_complete) == original
+                s3 = Remote(source.port).client()
+                for (bucket, key), content in hidden_contents.items():
+                    assert s3.get_object(Bucket=bucket, Key=key)["Body"].read() == content
                 assert report_of(source)["caught_up"], source.lines
             assert line.writes == []
 
