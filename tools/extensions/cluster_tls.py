@@ -134,9 +134,9 @@ class Identity:
         self.client = self._load(ssl.PROTOCOL_TLS_CLIENT, certificate.paths, authority)
         self.server.num_tickets = 0  # a resumed session would skip the certificates
         self.expires = certificate.expires
-        # While you replace the CA, the file has both the old and the new CA.
+        # While you replace the CA, some certificates may still depend on the old CA.
         ends = [ssl.cert_time_to_seconds(str(ca["notAfter"])) for ca in self.client.get_ca_certs()]
-        self.authority_expires = max(ends, default=self.expires)
+        self.authority_expires = min(ends, default=self.expires)
         self.flaw = self._handshake_with_itself()
 
     @staticmethod
@@ -316,10 +316,10 @@ class NodeConnection(HttpsConnection):
     is_verified = False  # whether the client is a node with a valid certificate
     _expires = 0.0  # monotonic time
 
-    def receive(self) -> bool:
+    def _recv(self, call: Callable[..., Any], *arguments: Any) -> Any:
         if self.is_verified and time.monotonic() > self._expires:
             raise ClientDisconnected  # the client must show its certificate again
-        return super().receive()
+        return super()._recv(call, *arguments)
 
     def begin_handshake(self) -> bool:
         if not (self.files and NODE_NAME.encode() in self._first_record()):

@@ -183,6 +183,34 @@ def test_a_new_certificate_is_used_without_a_restart_unless_it_is_unusable(clust
     assert wait_until(lambda: not cluster.nodes[0].ping()["problems"], SECONDS)
 
 
+def test_a_connection_ends_in_time_even_if_it_always_has_another_request(tmp_path):
+    """Or a node whose CA was removed could stay connected."""
+    Authority(tmp_path / "ca.pem").issue(tmp_path / "node.pem")
+    for name in "https.py", "cluster_tls.py":
+        source = (ROOT / "tools/extensions" / name).read_text()
+        (tmp_path / name).write_text(source.replace("LINK_SECONDS = 60.0", "LINK_SECONDS = 1.0"))
+    files = [f"--cluster-certificate={tmp_path}/node.pem", f"--cluster-ca={tmp_path}/ca.pem"]
+    context = ssl.create_default_context(cafile=tmp_path / "ca.pem")
+    context.load_cert_chain(tmp_path / "node.pem")
+    request = b"GET /_zs3/health HTTP/1.1\r\nhost: zs3\r\n\r\n"
+    with (
+        Cluster(2, flags=[*FLAGS, f"--extension={tmp_path}/cluster_tls.py", *files]) as cluster,
+        socket.create_connection(("127.0.0.1", cluster.nodes[0].port), SECONDS) as plain,
+        context.wrap_socket(plain, server_hostname=NODE_NAME) as secured,
+    ):
+
+        def is_closed():
+            with contextlib.suppress(OSError):
+                secured.sendall(request[5:] + request[:5])
+                return not secured.recv(4096)
+            return True
+
+        secured.sendall(request[:5])
+        assert not is_closed()
+        assert wait_until(is_closed, SECONDS)
+        assert is_complete(cluster)  # nodes replace their connections before that
+
+
 def test_a_cluster_turns_encryption_on_one_node_at_a_time_under_load():
     with Cluster(3, flags=FLAGS) as cluster:
         Client(cluster.nodes[0]).retry("PUT", "/bucket")

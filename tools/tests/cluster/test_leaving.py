@@ -2,6 +2,7 @@
 
 import contextlib
 import shutil
+import signal
 
 import pytest
 
@@ -160,6 +161,12 @@ def test_a_process_sends_only_what_is_missing_and_exits():
         node = cluster.nodes[1]
         held = sum(path.stat().st_size for path in node.blocks())
         node.kill()
+        cluster.nodes[3].signal(signal.SIGSTOP)
+        node.start(f"--forget={node.id()}")
+        assert wait_until(node.ping, 60)
+        node.signal(signal.SIGTERM)
+        assert node.process.wait(120) == 1  # it has not left yet
+        cluster.nodes[3].signal(signal.SIGCONT)
         cluster.network.capture = []
         node.start(f"--forget={node.id()}")
         assert node.process.wait(120) == 0

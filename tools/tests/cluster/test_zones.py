@@ -205,6 +205,19 @@ def test_no_zone_enters_the_log_while_a_member_runs_an_earlier_release(sites, mo
     assert "Upgrade them" in cluster.ping("n0")["problems"][0]
 
 
+def test_a_node_of_an_earlier_release_cannot_join_a_cluster_with_zones(sites, monkeypatch, caplog):
+    cluster = sites("abc")
+    check = zs3_dist.MESSAGES["propose"]
+    monkeypatch.setitem(
+        zs3_dist.MESSAGES, "propose", lambda raw: check(raw) | {"knows_zones": False}
+    )
+    cluster.zones["old"] = ""
+    cluster.launch("old")
+    cluster.run(5)
+    assert cluster.ping("n0")["members"] == 3
+    assert "upgrade that node" in caplog.text
+
+
 @pytest.mark.parametrize("name", ["a b", "a,b", "x" * 64, "\xe9"])
 def test_a_malformed_zone_is_rejected(name):
     with pytest.raises(ValueError, match="is not a name"):
