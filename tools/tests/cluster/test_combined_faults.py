@@ -85,6 +85,69 @@ def test_stale_rows_do_not_pass_for_current_when_the_settings_are_stale_too(node
     assert disk(cluster).blocks() == blocks
 
 
+@pytest.mark.parametrize("has_anchored_summary", [True, False])
+def test_stale_rows_do_not_pass_for_current_when_the_settings_are_unreadable(
+    nodes, has_anchored_summary
+):
+    cluster = nodes(1)
+    cluster.stop("a")
+    compact(cluster)
+    stale = pages(cluster, "versions") | dict.fromkeys(pages(cluster, "meta"), bytes(PAGE_BYTES))
+    anchor = cluster.folder / "a/.index/anchor"
+    earlier_anchor = anchor.read_bytes()
+    cluster.start("a")
+    cluster.write("a")
+    cluster.stop("a")
+    write_pages(cluster, stale)
+    if not has_anchored_summary:
+        anchor.write_bytes(earlier_anchor)
+    cluster.start("a")
+    cluster.run(5)
+    assert not cluster.ping("a")["ready"] and "accept-loss" in problems(cluster)
+
+
+def test_a_single_node_with_a_short_log_repairs_stale_settings_by_itself(nodes):
+    cluster = nodes(1)
+    cluster.stop("a")
+    compact(cluster)
+    stale = pages(cluster, "meta")
+    cluster.start("a")
+    cluster.write("a")
+    cluster.stop("a")
+    write_pages(cluster, stale)
+    cluster.start("a")
+    cluster.settle()
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_replay_of_a_stale_log_does_not_replace_newer_rows(nodes, count):
+    cluster = nodes(count)
+    cluster.stop("a")
+    stale = pages(cluster, "meta")
+    with disk(cluster).database() as db:
+        [[end]] = db.execute("SELECT MAX(position) FROM log")
+    cluster.start("a")
+    cluster.write("a")
+    cluster.stop("a")
+    change(cluster, "a", "DELETE FROM log WHERE position > ?", end)
+    write_pages(cluster, stale)
+    cluster.start("a")
+    cluster.run(5)
+    if count == 1:
+        assert not cluster.ping("a")["ready"]
+        accept_loss(cluster)
+    cluster.settle()
+
+
+def test_a_flipped_bit_in_a_rowid_is_not_taken_for_a_newer_row(nodes):
+    cluster = nodes(1)
+    cluster.stop("a")
+    change(cluster, "a", "UPDATE versions SET rowid = rowid | 1 << 40")
+    change(cluster, "a", "UPDATE versions SET tail = '{' WHERE key = CAST('a1' AS BLOB)")
+    cluster.start("a")
+    cluster.settle()
+
+
 def test_a_loss_of_unknown_extent_blocks_public_access(nodes):
     cluster = nodes(1)
     cluster.stop("a")
@@ -101,6 +164,18 @@ def test_a_loss_of_unknown_extent_blocks_public_access(nodes):
     settings = cluster.stores["a"].stat_bucket("bucket").settings
     assert all(zs3.is_blocked(settings, block) for block in zs3.BLOCKS)
     assert "bucket configurations: unknown" in advice
+
+
+def test_the_loss_of_a_known_object_blocks_public_access_too(nodes):
+    cluster = nodes(1)
+    cluster.stop("a")
+    compact(cluster)
+    change(cluster, "a", "UPDATE versions SET tail = '{' WHERE key = CAST('a1' AS BLOB)")
+    cluster.start("a")
+    cluster.run(5)
+    accept_loss(cluster)
+    settings = cluster.stores["a"].stat_bucket("bucket").settings
+    assert all(zs3.is_blocked(settings, block) for block in zs3.BLOCKS)
 
 
 def test_a_node_takes_a_vanished_row_from_a_node_that_its_log_cannot_bring_up_to_date(cluster):
@@ -131,7 +206,16 @@ def upgrade_with_invalid_text(cluster, name, table, column, text):
 
 
 @pytest.mark.parametrize(
-    "place", [("log", "entry", "a1"), ("versions", "head", "size")], ids=["log", "row"]
+    "place",
+    [
+        ("log", "entry", "a1"),
+        ("versions", "head", "size"),
+        ("versions", "tail", "["),
+        ("buckets", "record", "{"),
+        ("meta", "value", "voters"),
+        ("meta", "value", "2 "),
+    ],
+    ids=["log", "row", "blocks", "bucket", "members", "summary"],
 )
 def test_a_single_node_upgrades_a_database_with_invalid_text(nodes, place):
     cluster = nodes(1)
@@ -139,15 +223,33 @@ def test_a_single_node_upgrades_a_database_with_invalid_text(nodes, place):
     cluster.settle()
 
 
-def test_two_nodes_that_upgrade_with_invalid_text_keep_the_changes_that_only_they_have(cluster):
+@pytest.mark.parametrize(
+    "place", [("versions", "head", "size"), ("meta", "value", "voters")], ids=["row", "members"]
+)
+def test_two_nodes_that_upgrade_with_invalid_text_keep_the_changes_that_only_they_have(
+    cluster, place
+):
     identities = [cluster.identity(name) for name in "ab"]
     cluster.stop("c")
     cluster.write("a", "b")
     for name in "ab":
-        upgrade_with_invalid_text(cluster, name, "versions", "head", "size")
+        upgrade_with_invalid_text(cluster, name, *place)
     assert [cluster.identity(name) for name in "ab"] == identities
     cluster.start("c")
     cluster.settle()
+
+
+@pytest.mark.parametrize("table", ["versions", "results", "buckets"])
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_node_that_upgrades_with_an_unreadable_page_keeps_its_id(nodes, count, table):
+    cluster = nodes(count)
+    identity = cluster.identity("a")
+    cluster.stop("a")
+    disk(cluster).downgrade()
+    write_pages(cluster, dict.fromkeys(pages(cluster, table), bytes(PAGE_BYTES)))
+    cluster.start("a")
+    cluster.settle()
+    assert cluster.identity("a") == identity and cluster.put("a", "next", "x")
 
 
 # --- Settings ---
@@ -223,8 +325,16 @@ def test_a_block_does_not_count_as_a_copy_while_it_cannot_be_read(nodes, monkeyp
         with raises("SlowDown"):
             cluster.objects("a")
         cluster.run(5)
-        assert not cluster.ping("a")["complete"]
+        assert not cluster.ping("a")["complete"] and "file permissions" in problems(cluster)
     cluster.settle()
+
+
+def test_a_read_only_disk_is_not_called_full(nodes, monkeypatch):
+    cluster = nodes(1)
+    monkeypatch.setattr(zs3_dist.os, "access", lambda *_: False)
+    monkeypatch.setattr(zs3_dist.Blocks, "room", lambda _: zs3_dist.Room.NONE)
+    cluster.run(3)
+    assert "read-only" in problems(cluster) and "is full" not in problems(cluster)
 
 
 # --- Full disks ---
