@@ -895,29 +895,98 @@ zs3.FileStore.delete_bucket = delete_bucket
         server.lines.clear()
 
 
-def test_requests_sent_before_sigterm_get_a_response(folder: Path) -> None:
-    with Server(ACL, "--bucket=bucket", "--public-read=bucket", data=folder) as server:
-        (folder / "bucket/k").write_bytes(b"x")
-        port = server.port
-        lost = []
+def resume_while_stopping(server: Server, pause: Path) -> None:
+    """Send SIGTERM, and delete the file `pause` once the server is closing idle connections.
 
-        def ask() -> None:
-            with socket.create_connection(("127.0.0.1", port), timeout=20) as client:
-                data = b"HTTP/1.1 200"
-                while data and b"onnection: close" not in data:
-                    client.sendall(b"GET /bucket/k HTTP/1.1\r\nhost: a\r\n\r\n")
-                    data = client.recv(4096)
-                lost.append(not data)
+    The delays give a faulty server time to fail. A correct server needs neither delay.
+    """
+    server.process.terminate()
+    deadline = time.monotonic() + 10
+    while reachable("127.0.0.1", server.port):
+        assert time.monotonic() < deadline, "still accepting"
+        time.sleep(0.01)
+    time.sleep(0.2)  # to mistake a paused connection for an idle connection
+    pause.unlink()
+    time.sleep(0.1)  # to find that the connection has been shut down, before the body arrives
 
-        threads = [threading.Thread(target=ask) for _ in range(30)]
-        for thread in threads:
-            thread.start()
-        time.sleep(0.5)
-        server.process.terminate()
-        for thread in threads:
-            thread.join()
+
+@pytest.mark.parametrize("step", ["read_head", "respond"])
+def test_requests_sent_before_sigterm_get_a_response(
+    folder: Path, tmp_path: Path, step: str
+) -> None:
+    """The requests wait before `step` until the server is stopping.
+
+    All heads are sent before the signal. A later request may find its idle connection closed, as
+    with any HTTP server (RFC 9112, 9.5).
+    """
+    pause = tmp_path / "pause"
+    change = f"""
+import time
+step = zs3.FairConnection.{step}
+def paused(*arguments):
+    while os.path.exists({str(pause)!r}):
+        time.sleep(0.01)
+    return step(*arguments)
+zs3.FairConnection.{step} = paused
+"""
+    run = CHANGED.format(change)
+    with (
+        Server(ACL, "--bucket=bucket", "--workers=1", data=folder, prelude=run) as server,
+        contextlib.ExitStack() as held,
+    ):
+        s3 = server.client("bucket")
+        idle, *busy = [held.enter_context(s3.connect()) for _ in range(31)]
+        pause.touch()
+        for number, connection in enumerate(busy):
+            connection.send(signed_put(s3, str(number), 1))
+        resume_while_stopping(server, pause)
+        for connection in busy:
+            connection.send(b"x")
+        for connection in busy:
+            assert connection.answer().ok().headers["connection"] == "close"
+        assert idle.closed()
         assert server.process.wait(20) == 0
-        assert len(lost) == 30 and not any(lost)
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no MSG_DONTWAIT")
+@pytest.mark.parametrize("before", ["nothing", "a request", "an empty line"])
+def test_an_upload_whose_head_was_just_received_at_sigterm_is_finished(
+    folder: Path, tmp_path: Path, before: str
+) -> None:
+    """The head is no longer in the socket, and not yet in the connection's buffer.
+
+    What the client has sent before decides where the server waits for the head.
+    """
+    pause = tmp_path / "pause"
+    change = f"""
+import time
+recv = zs3.Connection._recv
+def paused(*arguments):
+    data = recv(*arguments)
+    if isinstance(data, bytes) and data.startswith(b"PUT"):
+        zs3.LOG.warning("received the head")
+        while os.path.exists({str(pause)!r}):
+            time.sleep(0.01)
+    return data
+zs3.Connection._recv = paused
+"""
+    pause.touch()
+    run = CHANGED.format(change)
+    with Server(ACL, "--bucket=bucket", "--workers=1", data=folder, prelude=run) as server:
+        s3 = server.client("bucket")
+        with s3.connect() as connection:
+            if before == "a request":
+                connection.send(signed_get(s3, "k"))
+                assert connection.answer().error == "NoSuchKey"
+            elif before == "an empty line":
+                connection.send(b"\r\n")
+            time.sleep(0.1)  # time for the server to begin waiting
+            connection.send(signed_put(s3, "k", 1))
+            server.wait_for_line("received the head")
+            resume_while_stopping(server, pause)
+            connection.send(b"x")
+            connection.answer().ok()
+        assert server.process.wait(20) == 0
 
 
 def test_a_cancelled_download_is_not_logged_as_an_error(folder: Path) -> None:
