@@ -29,7 +29,7 @@ LARGE = 1000
 def test_only_a_large_file_on_a_disk_with_room_is_freed_later(
     tmp_path, monkeypatch, size, free, is_deferred
 ):
-    if zs3.find_mount(str(tmp_path))[0] not in zs3.SLOT_TYPES:
+    if not zs3.is_on_local_disk(str(tmp_path)):
         pytest.skip("this file system frees all files at once")
     usage = shutil.disk_usage(tmp_path)._replace(free=free)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)

@@ -30,7 +30,7 @@ SMALL_SLOTS = "zs3.MIN_PART_BYTES = 1000\nzs3.MAX_EMPTY_SLOTS = 10"
 
 def serve(data, *flags, change=""):
     data.parent.mkdir(exist_ok=True)
-    if zs3.find_mount(str(data.parent))[0] not in zs3.SLOT_TYPES:
+    if not zs3.is_on_local_disk(str(data.parent)):
         pytest.skip("zs3 copies the parts on this file system")
     prelude = CHANGED.format(f"{SMALL_SLOTS}\n{change}")
     return Server(ACL, "--bucket=bucket", "--min-part-size=1", *flags, data=data, prelude=prelude)
