@@ -565,10 +565,14 @@ class History(FaultyMachines):
         elif refused := [name for name in self.refusals if len(self.machines) > 1]:
             assert "--bootstrap" in self.refusals[refused[0]], said
             self.start(refused[0], *(name for name in self.machines if name != refused[0]))
+        elif left := [name for name in self.leaving if "has left" in str(pings.get(name))]:
+            self.dispose_of(left[0])  # it was restarted at the last moment
         elif found := re.search(r"create the file (\S+) in the data directory of (\w+):", said):
             self.accept_loss(found[2], found[1])
         elif found := re.search(r"--forget=([0-9a-f,]{40,})", said):
-            has_lost_log = self.has_lost_database or self.counts["advice: accept a loss"]
+            # A stale database may also list a node that has left since.
+            excuses = self.counts["advice: accept a loss"], self.counts["departures"]
+            has_lost_log = self.has_lost_database or any(excuses)
             assert has_lost_log, f"no database was lost, but the nodes say {said}"
             self.counts["advice: --forget"] += 1
             survivor = next(name for name, ping in pings.items() if found[0] in str(ping))
@@ -584,8 +588,6 @@ class History(FaultyMachines):
         elif found := re.search(r"may wait until you delete (\S+)\.", said):
             for disk in self.disks.values():
                 shutil.rmtree(disk.data / found[1], ignore_errors=True)
-        elif left := [name for name in self.leaving if "has left" in str(pings.get(name))]:
-            self.dispose_of(left[0])  # it was restarted at the last moment
         elif lost := [name for name, ping in pings.items() if ping["lost_blocks"]]:
             self.delete_lost_objects(lost[0])
         elif re.search("from (a )?backup", said) and not any(p["joined"] for p in pings.values()):
