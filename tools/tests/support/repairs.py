@@ -315,6 +315,8 @@ class History(FaultyMachines):
             disk.boots += 1
             kind = self.pick.choice(("stale", "stale", "stale", "short", "empty"))
             self.say(f"power failure at {name}: {kind}")
+            if kind == "empty":
+                self.forget_holder(name, [])
             if kind == "stale" and name in self.flushed:
                 files, held = self.flushed[name]
                 self.restore(name, files)
@@ -569,7 +571,7 @@ class History(FaultyMachines):
             self.dispose_of(left[0])  # it was restarted at the last moment
         elif found := re.search(r"create the file (\S+) in the data directory of (\w+):", said):
             self.accept_loss(found[2], found[1])
-        elif found := re.search(r"--forget=([0-9a-f,]{40,})", said):
+        elif found := max(re.finditer("--forget=([0-9a-f,]{40,})", said), key=length, default=None):
             # A stale database may also list a node that has left since.
             excuses = self.counts["advice: accept a loss"], self.counts["departures"]
             has_lost_log = self.has_lost_database or any(excuses)
@@ -677,6 +679,10 @@ class History(FaultyMachines):
             copies = self.good_copies(block)
             assert copies >= min(3, len(self.machines)), f"complete with {copies} copies of a block"
         return True
+
+
+def length(found: re.Match[str]) -> int:
+    return len(found[0])
 
 
 def md5(text: str) -> str:
