@@ -132,6 +132,10 @@ class DeletionOrder:
         """Return whether a deletion of a key is queued."""
         return place in self._deleted_keys
 
+    def has_deletions(self) -> bool:
+        """Return whether any deletion is queued."""
+        return bool(self._deletions)
+
     def originals(self, changes: Iterable[Change]) -> set[Place]:
         """Return the keys from which some writes were copied, also by way of other queued keys."""
         found: set[Place] = set()
@@ -164,12 +168,18 @@ class DeletionOrder:
         }
         sizes = {change.size for change in own.values() if change.kind == DELETION} - {0}
         copies = set(self._unread)  # any of them may be a copy
+        old_names = {"/".join(place)}  # and those of copies that have been renamed in turn
+        for name in sorted(self.held_names & self._writes.keys(), key=self._positions.__getitem__):
+            change = self._writes[name].change
+            if may_be_copy(change) and (change.copied_from in old_names or change.size in sizes):
+                old_names.add(f"{change.bucket}/{change.key}")
         for name, write in writes.items():
             change = write.change
-            is_from_key = change.copied_from == "/".join(place) or change.size in sizes
+            is_from_key = change.copied_from in old_names or change.size in sizes
             if is_from_key and may_be_copy(change) and not write.is_unstorable:
                 copies.add(name)
-        first_own = min((self._positions[name] for name in own), default=0)
+        uploads = [name for name, change in own.items() if change.kind != DELETION]
+        first_own = min((self._positions[name] for name in uploads or own), default=0)
         return any(self._positions[name] < first_own for name in copies)
 
     def hold(self, place: Place, changes: Mapping[str, Change]) -> None:

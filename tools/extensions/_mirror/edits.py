@@ -3,7 +3,7 @@
 Such a file has no valid checksum, so nothing shows whether the change was meant. A file that was
 only truncated is not sent. Before any other edit replaces the last copy of what may have been a
 client's upload, that copy is downloaded to .replaced. So is the target's object for the old key of
-a renamed file, if that file is edited or corrupted before it has been sent.
+a renamed file, if that file is edited, corrupted or lost before it has been sent.
 
 A file in .mirror/edits remembers the copy that needs no saving, so a file that is edited again and
 again is saved only once."""

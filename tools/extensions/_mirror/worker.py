@@ -25,9 +25,10 @@ from zs3 import LOG, Settings, Store, check_data_directory, existing
 from .._shared.durable_queue import DurableQueue, Entry, new_name, queued_at
 from .._shared.remote_server import FAILURES, RemoteError, RemoteServer, describe_error
 from .deletions import DeletionOrder, Place, may_be_copy
+from .lookahead import Lookahead
 from .reserved_keys import PROBE_PREFIX
 from .resync import Resync
-from .sync import RESYNC, WRITE, Change, Outcome, Pairing, Replicator
+from .sync import DELETION, RESYNC, WRITE, Change, Outcome, Pairing, Replicator
 from .target import Target, UnsafeKeyError
 
 SMALL_THREADS = 16
@@ -153,6 +154,7 @@ class Worker:
         self._lanes: dict[Place, list[Task]] = {}  # of waiting or active keys
         self._loaded: set[str] = set()  # the file names of the lanes' tasks
         self._order = DeletionOrder()
+        self._lookahead = Lookahead(queues.waiting, queues.rejected)
         self._held: dict[Place, list[Task]] = {}  # the tasks of the order's holds
         self._retries: dict[str, tuple[float, float]] = {}  # by file name: time and last pause
         self._different: set[Place] = set()
@@ -452,9 +454,20 @@ class Worker:
         with self._lock:
             return self._order.is_renamed(place)
 
+    def _is_lost(self, place: Place, changes: list[Change]) -> bool:
+        """Return whether the file of a copy is gone, although no client has deleted it."""
+        copied = max(change.queued for change in changes if may_be_copy(change))
+        if any(change.kind == DELETION and change.queued >= copied for change in changes):
+            return False
+        if not self.store.local_files or self.replicator.has_object(*place):
+            return False
+        return not self._lookahead.is_deleted(place, copied)
+
     def _save_originals(self, place: Place, changes: list[Change], reads_content: bool) -> None:
         """If a copy is no longer intact, save what it was copied from before that is deleted."""
-        if any(map(may_be_copy, changes)) and not self.replicator.is_intact(changes, reads_content):
+        if not any(map(may_be_copy, changes)):
+            return
+        if self._is_lost(place, changes) or not self.replicator.is_intact(changes, reads_content):
             with self._lock:
                 originals = self._order.originals(changes)
             for original in sorted(originals - {place}):
@@ -510,7 +523,8 @@ class Worker:
         may_delete = all(task.may_delete for task in tasks)
         try:
             # A corrupted file is rejected, and deletions don't wait for it forever.
-            if self._held and any(task.source is self.queues.rejected for task in tasks):
+            is_retry = any(task.source is self.queues.rejected for task in tasks)
+            if is_retry and self._order.has_deletions():
                 self._save_originals(place, changes, reads_content=True)
             try:
                 outcome = self.replicator.replicate(changes, may_delete)
@@ -519,7 +533,8 @@ class Worker:
                     raise
                 self.target.forget_buckets()
                 outcome = self.replicator.replicate(changes, may_delete)
-            self._save_originals(place, changes, reads_content=False)  # an edit may have been sent
+            if not may_delete:  # otherwise, this was done before the changes were held
+                self._save_originals(place, changes, reads_content=False)
         except Exception as error:
             if isinstance(error, UnsafeKeyError) or not self._is_outage(place[0]):
                 self._reject(place, tasks, error, time.monotonic() - began)

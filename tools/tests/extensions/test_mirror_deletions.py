@@ -206,6 +206,56 @@ def test_the_original_is_saved_if_a_renamed_file_is_damaged_before_it_is_sent(
     assert [*files_in(pair.folder / "first", ".replaced").values()] == [b"old"]
 
 
+@pytest.mark.parametrize("is_rotated", [False, True])
+@pytest.mark.parametrize("is_chain", [False, True])
+def test_the_original_is_saved_if_a_renamed_file_is_lost_before_it_is_sent(
+    pair: Pair, is_chain: bool, is_rotated: bool
+) -> None:
+    rejected = {"between": FULL, "new": FULL}
+    provider = start(pair, rejected)
+    rename(pair, "old", "between" if is_chain else "new")
+    if is_chain:
+        rename(pair, "between", "new")
+    if is_rotated:
+        pair.here.put("old", b"next").ok()
+    wait_for_rejections(provider, "new")
+    assert pair.there.get("old").body == b"old"
+    (pair.folder / "first/photos/new").unlink()
+    wait_until(lambda: pair.there.get("old").body != b"old")
+    assert [*files_in(pair.folder / "first", ".replaced").values()] == [b"old"]
+
+
+def test_the_original_of_a_corrupted_file_is_saved_before_a_rotation_replaces_it(
+    pair: Pair,
+) -> None:
+    provider = start(pair, {"new": FULL})
+    rename(pair, "old", "new")
+    flip_bit(pair.folder / "first/photos/new")
+    pair.first.stop()
+    pair.start_alone()
+    pair.here.put("old", b"next").ok()  # so the deletion is never held
+    pair.first.stop()
+    pair.start_first(url=provider.url, MAX_HOLD_SECONDS=0.0, **QUICK)
+    wait_until(lambda: pair.there.get("old").body == b"next")
+    assert [*files_in(pair.folder / "first", ".replaced").values()] == [b"old"]
+
+
+def test_nothing_is_saved_if_the_deletion_of_a_renamed_file_is_far_back_in_the_queue(
+    pair: Pair,
+) -> None:
+    pair.start_first(**QUICK)
+    pair.here.put("old", b"old").ok()
+    pair.settle()
+    pair.line.port = 0
+    pair.first.stop()
+    pair.start_first(MAX_LOADED=1, **QUICK)
+    rename(pair, "old", "between")
+    rename(pair, "between", "new")
+    pair.line.port = pair.second.port
+    wait_until(lambda: pair.there.keys() == ["new"])
+    assert not (pair.folder / "first/.replaced").exists()
+
+
 @pytest.mark.parametrize("change", ["metadata", "rename", "rename and back"])
 def test_the_copy_of_an_emptied_file_is_saved_before_a_client_change_replaces_it(
     pair: Pair, change: str
