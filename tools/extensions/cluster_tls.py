@@ -14,6 +14,7 @@ runs. Connections are replaced after a minute, so both sides keep checking the c
 from __future__ import annotations
 
 import argparse
+import contextlib
 import functools
 import os
 import socket
@@ -89,7 +90,7 @@ def warn(text: str) -> None:
 REJECTIONS = {
     "expired": "it has expired",
     "not yet valid": "it is not valid yet, or a clock is wrong",
-    "mismatch": f"it was not issued for the name {NODE_NAME}",
+    "mismatch": f"it lacks the subjectAltName {NODE_NAME}",
     "purpose": "it must allow both serverAuth and clientAuth",
 }
 FOREIGN = "it is not from the CA in --cluster-ca"
@@ -99,7 +100,7 @@ ALERTS = {
     "ALERT_UNKNOWN_CA": FOREIGN,
     "ALERT_DECRYPT_ERROR": FOREIGN,  # the two CAs have the same name
     "ALERT_UNSUPPORTED_CERTIFICATE": REJECTIONS["purpose"],
-    "ALERT_BAD_CERTIFICATE": f"it is not valid yet, or was not issued for the name {NODE_NAME}",
+    "ALERT_BAD_CERTIFICATE": f"it is not valid yet, or lacks the subjectAltName {NODE_NAME}",
 }
 
 
@@ -122,6 +123,14 @@ def failure_cause(error: ssl.SSLError) -> str:
     if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
         return "the other side has no certificate"
     return reason.replace("_", " ").lower() or "the connection was closed"
+
+
+def check_client_name(server: ssl.SSLObject) -> None:
+    """Raise SSLError unless the client's certificate is for NODE_NAME, which TLS doesn't check."""
+    if ("DNS", NODE_NAME) not in (server.getpeercert() or {}).get("subjectAltName", ()):
+        error = ssl.SSLCertVerificationError()
+        error.verify_message = "name mismatch"
+        raise error
 
 
 class Identity:
@@ -162,13 +171,15 @@ class Identity:
         responses = ssl.MemoryBIO()
         client = self.client.wrap_bio(responses, requests, server_hostname=NODE_NAME)
         server = self.server.wrap_bio(requests, responses, server_side=True)
-        for side in client, server, client, server:
-            try:
-                side.do_handshake()
-            except ssl.SSLWantReadError:
-                pass  # it is the other side's turn
-            except ssl.SSLCertVerificationError as error:
-                return rejection(error)
+        try:
+            for side in client, server, client, server:
+                with contextlib.suppress(ssl.SSLWantReadError):  # it is the other side's turn
+                    side.do_handshake()
+            check_client_name(server)
+        except ssl.SSLCertVerificationError as error:
+            return rejection(error)
+        except ssl.SSLError as error:
+            return f"TLS 1.3 fails with it ({failure_cause(error)})"
         return ""
 
 
@@ -357,11 +368,7 @@ class NodeConnection(HttpsConnection):
                 self.flush()
             if not self.receive_encrypted():
                 raise ClientDisconnected
-        names = (self.tls.getpeercert() or {}).get("subjectAltName", ())
-        if ("DNS", NODE_NAME) not in names:
-            error = ssl.SSLCertVerificationError()
-            error.verify_message = "name mismatch"
-            raise error
+        check_client_name(self.tls)
 
 
 @step(STARTED)

@@ -133,7 +133,7 @@ def test_a_node_with_a_bad_certificate_is_rejected_and_both_sides_say_why(cluste
         cause = "it has expired"
     else:
         cluster.authority.issue(bad.certificate, name="example.com")
-        cause = f"it was not issued for the name {NODE_NAME}"
+        cause = f"it lacks the subjectAltName {NODE_NAME}"
     bad.start()
     assert reports(good, f"this node rejects the other node's certificate: {cause}")
     assert logs(good, f"to {bad.address}: this node rejects the other node's certificate: {cause}")
@@ -169,6 +169,12 @@ def test_a_client_without_a_certificate_cannot_send_messages(cluster):
         pytest.raises(ssl.SSLError, match="CERTIFICATE_REQUIRED"),
     ):
         secured.recv(1)
+
+
+def test_a_certificate_that_only_one_side_would_accept_is_not_loaded(cluster):
+    cluster.authority.issue(cluster.nodes[2].certificate, name="*.zs3.invalid")
+    assert reports(cluster.nodes[2], "still uses its previous cluster certificate")
+    assert logs(cluster.nodes[2], "it lacks the subjectAltName")
 
 
 def test_a_new_certificate_is_used_without_a_restart_unless_it_is_unusable(cluster, tmp_path):

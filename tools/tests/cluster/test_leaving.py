@@ -98,6 +98,32 @@ def test_it_does_not_leave_while_its_only_copies_are_out_of_sight(sites):
     assert cluster.objects("n0") == cluster.written
 
 
+def test_it_stays_until_the_other_node_has_repaired_its_metadata(sites):
+    cluster = sites("--")
+    log = cluster.stores["n0"].cluster.log
+    log.rows("DELETE FROM log WHERE position < ?", log.done.position)  # so that it cannot replay
+    log.read()
+    log.rows("UPDATE versions SET head = head || ' ' WHERE key = CAST('key1' AS BLOB)")
+    begin_leaving(cluster, "n1")
+    finish_leaving(cluster, "n1")
+    cluster.launch("n0")
+    cluster.settle()
+    assert cluster.objects("n0") == cluster.written
+
+
+def test_the_only_node_leaves_with_the_same_command_once_another_node_has_joined(sites):
+    cluster = sites("-")
+    begin_leaving(cluster, "n0")
+    cluster.run(5)
+    assert cluster.arguments["n0"].unfinished
+    cluster.zones["new"] = ""
+    cluster.launch("new")
+    cluster.settle()
+    begin_leaving(cluster, "n0")
+    finish_leaving(cluster, "n0")
+    assert cluster.objects("new") == cluster.written
+
+
 def test_it_waits_for_an_upload_that_has_stored_a_block_on_it(sites):
     cluster = sites("---", "--replicas=1")
     data = b"uploading" * 1000

@@ -179,6 +179,23 @@ def test_blocks_that_fit_into_only_one_zone_have_too_few_copies(sites, monkeypat
     assert "in two zones" in ping["problems"][0]
 
 
+def test_a_full_node_first_gives_up_the_blocks_that_are_in_two_other_zones(sites, monkeypatch):
+    cluster = sites("aabc")
+    blocks = {name: store.cluster.blocks for name, store in cluster.stores.items()}
+    monkeypatch.setattr(blocks["n3"], "space", lambda: (1 << 24, 1 << 40))
+    cluster.write("n0", 30)
+    cluster.settle()
+    short = (8 << 20) - 1, 1 << 40
+    monkeypatch.setattr(blocks["n2"], "space", lambda: short)
+    [reclaim] = [job for _, job, _ in cluster.jobs["n2"] if job.__name__ == "reclaim"]
+    reclaim()
+    assert {key for key, nodes in cluster.holders().items() if "n2" in nodes} == {
+        f"key{number}" for number in range(30, 60)
+    }
+    reclaim()  # that was not enough
+    assert not blocks["n2"].count
+
+
 def test_a_write_is_in_two_zones_even_if_the_other_zones_have_been_slow(sites, monkeypatch):
     cluster = sites("aaabc")
     slow = {cluster.stores[name].cluster.own.node for name in ("n3", "n4")}

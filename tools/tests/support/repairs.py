@@ -433,6 +433,8 @@ class History(FaultyMachines):
         self.machines.remove(name)
         del self.leaving[name]
         self.forget_holder(name, [])
+        for new in [other for other in self.stores if not self.log_of(other).members]:
+            self.run_node(new)  # it may know only the node that has left
 
     def lose_zone(self) -> None:
         """Crash all nodes of a zone. A cluster that was complete must keep serving."""
