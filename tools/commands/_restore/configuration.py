@@ -18,6 +18,7 @@ from ...extensions._mirror.reserved_keys import (
     CONFIGURATION_PREFIX,
     LEGAL_HOLD,
     LOCK_NAME,
+    OUT_OF_ORDER,
     RETENTION,
     SAVED_NAMES,
     VERSIONING_NAME,
@@ -41,6 +42,13 @@ Lock = dict[str, str]  # the stored headers RETENTION and LEGAL_HOLD, if a versi
 STORED_RETENTION = re.compile(r"(GOVERNANCE|COMPLIANCE) \d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z")
 UNFINISHED = "unfinished"  # in place of a digest, while a setting is being stored
 MAX_SAVED_BYTES = 64 * 2**20
+PUBLIC_AFTER_AS_OF = (
+    "today's policy is public, and could expose objects that were private at the time of --as-of"
+)
+PUBLIC_TOO_EARLY = (
+    "the policy is public, and the mirror had not sent all earlier changes, so it could expose"
+    " objects that clients had deleted or replaced"
+)
 
 
 @functools.cache
@@ -94,7 +102,8 @@ class Configuration:
         self._report = report
         self.documents: dict[str, bytes] = {}  # by subresource; empty if it is not configured
         self._is_saved = options.saved_configuration
-        self._is_past = options.as_of is not None  # the objects are older than the documents
+        # If the objects are older than the documents, this says why a public policy is unsafe.
+        self._danger = "" if options.as_of is None else PUBLIC_AFTER_AS_OF
         self._settled: set[str] = set()  # the documents that the local bucket agrees with
         for name in SAVED_NAMES if self._is_saved else CONFIGURATION_NAMES:
             try:
@@ -120,6 +129,8 @@ class Configuration:
             return None
         if info.size > MAX_SAVED_BYTES:
             raise ValueError(f"{key} is too large")
+        if OUT_OF_ORDER in info.headers:
+            self._danger = self._danger or PUBLIC_TOO_EARLY
         body = bytearray()
         Downloader(client, self._source.name, info, "").read(body.extend, None, False)
         return bytes(body)
@@ -215,10 +226,9 @@ class Configuration:
         is_current = stored == body.strip() or (is_ours and old_document == digest(body))
         # Changing an existing Block Public Access could let an earlier public policy take effect.
         may_publish = name == zs3.POLICY or (name == zs3.BLOCK and stored and not is_current)
-        if self._is_past and may_publish and self._is_public(self.documents.get(zs3.POLICY, b"")):
+        if self._danger and may_publish and self._is_public(self.documents.get(zs3.POLICY, b"")):
             raise ValueError(
-                "today's policy is public, and could expose objects that were private at the time"
-                " of --as-of. Check the objects, and then configure the bucket yourself"
+                f"{self._danger}. Check the objects, and then configure the bucket yourself"
             )
         if not is_current and is_ours:
             self._store(destination, name, body, writes)

@@ -1,20 +1,40 @@
 """Save the source's bucket configuration and locks on the target, for --mirror-configuration.
 
 They become ordinary objects (see reserved_keys.py), which `zs3 restore --saved-configuration`
-applies. Applying them to the target itself could lock the mirror out, or expire the backup."""
+applies. Applying them to the target itself could lock the mirror out, or expire the backup.
+
+A client may delete private objects, and then make their bucket public. The new policy cannot just
+wait for these deletions, because it may also protect later uploads. So it is saved at once with the
+label OUT_OF_ORDER, and again without the label when the earlier changes have arrived."""
 
 from __future__ import annotations
 
+import enum
 import itertools
 import json
 
-from zs3 import VERSIONING, Store, existing, versions_in
+from zs3 import BLOCK, POLICY, VERSIONING, ObjectInfo, Store, existing, versions_in
 
 from .._shared.remote_server import md5_of
-from .reserved_keys import CONFIGURATION_PREFIX, LEGAL_HOLD, LOCK_NAME, RETENTION, VERSIONING_NAME
+from .reserved_keys import (
+    CONFIGURATION_PREFIX,
+    LEGAL_HOLD,
+    LOCK_NAME,
+    OUT_OF_ORDER,
+    RETENTION,
+    VERSIONING_NAME,
+)
 from .target import Target
 
 DIGEST = "x-amz-meta-md5"  # with SSE-KMS, the ETag would not show whether a document is current
+
+
+class Saved(enum.Enum):
+    """The result of save_document()."""
+
+    DONE = enum.auto()
+    EARLY = enum.auto()  # it has the label OUT_OF_ORDER, and must be saved again
+    KEPT_OTHER = enum.auto()
 
 
 def configuration_document(store: Store, bucket: str, key: str) -> bytes:
@@ -53,15 +73,30 @@ def locks_document(store: Store, bucket: str, key: str) -> bytes | None:
     return json.dumps({"key": key, "versions": rows}).encode() if rows else None
 
 
-def save_document(target: Target, bucket: str, key: str, body: bytes, since: float) -> bool:
-    """Store a document. Return False, and keep the target's, if it differs and predates `since`.
+def may_publish(key: str, body: bytes, stored: ObjectInfo | None) -> bool:
+    """Return whether a document could make objects public, if it replaced the stored document."""
+    if key == CONFIGURATION_PREFIX + BLOCK:
+        return stored is not None and (stored.size > 0 or OUT_OF_ORDER in stored.headers)
+    return key == CONFIGURATION_PREFIX + POLICY and bool(body)
 
-    The target may have the only copy of the configuration, if the source has lost its disk."""
+
+def save_document(
+    target: Target, bucket: str, key: str, body: bytes, since: float, is_in_order: bool
+) -> Saved:
+    """Store a document, unless the target's differs and predates `since`.
+
+    The target may have the only copy of the configuration, if the source has lost its disk.
+    `is_in_order` says that the target has all earlier changes of the bucket."""
     digest = md5_of([body]).hex()
-    if stored := target.current(bucket, key):
-        if stored.info.headers.get(DIGEST) == digest:
-            return True
-        if not stored.is_marker and stored.info.modified < int(since):
-            return False
-    target.client.request("PUT", bucket, key, headers={DIGEST: digest}, body=body)
-    return True
+    found = target.current(bucket, key)
+    stored = found.info if found and not found.is_marker else None
+    is_same = stored is not None and stored.headers.get(DIGEST) == digest
+    if stored and is_same and OUT_OF_ORDER not in stored.headers:
+        return Saved.DONE
+    if stored and not is_same and stored.modified < int(since):
+        return Saved.KEPT_OTHER
+    is_early = not is_in_order and may_publish(key, body, stored)
+    if not (is_same and is_early):
+        headers = {DIGEST: digest} | ({OUT_OF_ORDER: "true"} if is_early else {})
+        target.client.request("PUT", bucket, key, headers=headers, body=body)
+    return Saved.EARLY if is_early else Saved.DONE

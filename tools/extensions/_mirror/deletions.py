@@ -13,6 +13,8 @@ never store its object, it holds back only the deletion of its original: the key
 copied or, for a multipart upload, an object of the same size. An original waits even if it is in
 another bucket. After MAX_HOLD_SECONDS, a rejected write holds back nothing.
 
+A saved policy is held too (see configuration.py). It also waits for the earlier deletions.
+
 This file is bookkeeping only. It uses no disk, network or lock, and it orders changes by their
 position in the queue, not by the clock."""
 
@@ -206,6 +208,12 @@ class DeletionOrder:
             if not (is_repeated or name in self.held_names or write.is_overdue()):
                 yield name, write
 
+    def _has_deletion_before(self, bucket: str, position: float) -> bool:
+        return any(
+            place[0] == bucket and not is_reserved(place[1]) and self._positions[name] < position
+            for name, place in self._deletions.items()
+        )
+
     def find_ready(self, is_compared: Callable[[Change], bool]) -> list[Place]:
         """Return the held keys that may be deleted now, oldest first.
 
@@ -230,6 +238,8 @@ class DeletionOrder:
         for place, hold in sorted(self.holds.items(), key=lambda item: -item[1].until):
             is_early = hold.until >= min(first_unread, limits.get(place[0], math.inf))
             is_early = is_early or not all(map(is_compared, hold.changes.values()))
+            if is_reserved(place[1]):
+                is_early = is_early or self._has_deletion_before(place[0], hold.until)
             marks: list[str | int] = [change.size for change in hold.changes.values()]
             marks.append("/".join(place))
             is_original = any(hold.until > originals.get(mark, math.inf) for mark in marks)

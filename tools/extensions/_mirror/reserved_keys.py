@@ -29,7 +29,8 @@ SAVED_NAMES = (*CONFIGURATION_NAMES, VERSIONING_NAME)
 RETENTION = "x-amz-object-lock-mode"
 LEGAL_HOLD = "x-amz-object-lock-legal-hold"
 # Metadata of a version that was sent after a newer version. The target treats it as current until
-# the latest version has been sent again, and `zs3 restore` must not.
+# the latest version has been sent again, and `zs3 restore` must not. A saved document has it if it
+# was sent before earlier changes of its bucket.
 OUT_OF_ORDER = "x-amz-meta-zs3-out-of-order"
 PROBE_PREFIX = "zs3-probe-"
 PROBE_KEY = re.compile(rf"[/ ]?{PROBE_PREFIX}[0-9a-f]{{16}}(//?x|\\x|/| |e\u0301|\u00e9)?")

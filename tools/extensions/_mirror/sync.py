@@ -46,7 +46,7 @@ from zs3 import (
 
 from .._shared.remote_server import RemoteError
 from .._shared.uploader import has_same_metadata, tags_of
-from .configuration import configuration_document, locks_document, save_document
+from .configuration import Saved, configuration_document, locks_document, save_document
 from .edits import Edit, is_truncated
 from .reserved_keys import OUT_OF_ORDER, is_configuration_key, locks_key
 from .target import Target, UnsafeKeyError
@@ -98,7 +98,7 @@ class Outcome(enum.Enum):
     UNCHANGED = enum.auto()
     SENT = enum.auto()
     DIFFERENT = enum.auto()  # the target's object differs, and must not be replaced
-    HELD = enum.auto()  # the key has no object, and its deletion must wait: see deletions.py
+    HELD = enum.auto()  # a deletion or a saved policy must wait: see deletions.py
     REJECTED = enum.auto()  # the key's changes were set aside, to be retried
 
 
@@ -197,7 +197,7 @@ class Replicator:
         key = changes[0].key
         is_by_client = any(change.kind != RESYNC for change in changes)
         if is_configuration_key(key) and not self.has_object(bucket, key):
-            return self._save(configuration_document, bucket, key, key, changes)
+            return self._save(configuration_document, bucket, key, key, changes, may_delete)
         if key and is_by_client and not may_delete and not self.has_object(bucket, key):
             return Outcome.HELD
         versions = self.prepare(bucket)
@@ -217,7 +217,7 @@ class Replicator:
             outcome = job.send_current(self.store)
         self._unlisted.check(bucket, key, versions, is_new=job.current is None)
         if outcome in (Outcome.SENT, Outcome.UNCHANGED):
-            saved = self._save(locks_document, bucket, key, locks_key(key), changes)
+            saved = self._save(locks_document, bucket, key, locks_key(key), changes, may_delete)
             if saved is Outcome.DIFFERENT:
                 return saved
         return outcome
@@ -259,6 +259,7 @@ class Replicator:
         key: str,
         saved_key: str,
         changes: Sequence[Change],
+        is_in_order: bool,
     ) -> Outcome:
         """With --mirror-configuration, save describe(store, bucket, key) as an object."""
         body = describe(self.store, bucket, key) if self.saves_configuration else None
@@ -267,8 +268,10 @@ class Replicator:
         self.prepare(bucket)
         is_trusted = any(change.began and not self.is_from_backup(change) for change in changes)
         since = 0.0 if is_trusted or self.overwrites else self.pairing.since
-        is_saved = save_document(self.target, bucket, saved_key, body, since)
-        return Outcome.UNCHANGED if is_saved else Outcome.DIFFERENT
+        saved = save_document(self.target, bucket, saved_key, body, since, is_in_order)
+        if saved is Saved.EARLY:
+            return Outcome.HELD
+        return Outcome.UNCHANGED if saved is Saved.DONE else Outcome.DIFFERENT
 
     def is_from_backup(self, change: Change) -> bool:
         """Return whether a change was queued in the data directory of which ours is a copy."""

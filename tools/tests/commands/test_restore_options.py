@@ -388,6 +388,46 @@ def test_a_bucket_that_is_created_again_does_not_inherit_a_saved_policy(pair: Pa
     assert pair.serve("new")[1].on_bucket("GET", "policy").status == 404
 
 
+@pytest.mark.parametrize(
+    ("refused", "opened_by"),
+    [("PUT /photos/other", "policy"), ("DELETE /photos/secret", "publicAccessBlock")],
+)
+def test_a_saved_public_policy_is_not_applied_until_earlier_deletions_have_arrived(
+    pair: Pair, refused: str, opened_by: str
+) -> None:
+    public = DOCUMENTS["policy"].replace("Deny", "Allow").encode()
+    block = (
+        b"<PublicAccessBlockConfiguration><RestrictPublicBuckets>true</RestrictPublicBuckets>"
+        b"</PublicAccessBlockConfiguration>"
+    )
+    provider = pair.provider()
+    pair.start_first("--mirror-configuration", url=provider.url, MAX_RETRY_SECONDS=0.05)
+    pair.here.put("secret", b"1").ok()
+    if opened_by == "publicAccessBlock":
+        pair.here.on_bucket("PUT", "publicAccessBlock", block).ok()
+        pair.here.on_bucket("PUT", "policy", public).ok()
+    pair.settle()
+    provider.answer = lambda asked: (
+        error(403, "AccessDenied")
+        if f"{asked.method} {asked.target}" == refused
+        else provider.forward(asked)
+    )
+    pair.here.put("other").ok()
+    pair.here.delete("secret").ok()
+    if opened_by == "policy":
+        pair.here.on_bucket("PUT", "policy", public).ok()
+    else:
+        pair.here.on_bucket("DELETE", "publicAccessBlock").ok()
+    wait_until(lambda: provider.writes().count(refused) > 2)
+    assert "had not sent all earlier" in restored(pair, "--saved-configuration", into="a", status=1)
+    assert pair.serve("a")[1].on_bucket("GET", "policy").status == 404
+
+    provider.answer = provider.forward
+    wait_until(lambda: pair.report()["caught_up"])
+    assert "configured: 'photos?policy'" in restored(pair, "--saved-configuration", into="b")
+    assert pair.serve("b")[1].keys() == ["other"]
+
+
 def test_as_of_does_not_apply_a_public_policy_to_past_objects(pair: Pair) -> None:
     pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
     pair.there.put("secret", b"1").ok()
