@@ -13,10 +13,15 @@ from __future__ import annotations
 import contextlib
 import os
 
-from zs3 import LOG, VERSION_ID, Content, ObjectInfo, discard, sha256_hex
+from zs3 import LOG, NO_RECORD, VERSION_ID, Content, ObjectInfo, discard, sha256_hex
 
 from .._shared.replaced_files import ReplacedFiles
 from .target import Target
+
+
+def may_be_later_edit(local: ObjectInfo, remote: ObjectInfo) -> bool:
+    """Return whether a file was edited in the second of an upload, so that dates cannot tell."""
+    return local.etag.endswith(NO_RECORD) and int(local.modified) == int(remote.modified)
 
 
 def is_truncated(

@@ -47,7 +47,7 @@ from zs3 import (
 from .._shared.remote_server import RemoteError
 from .._shared.uploader import has_same_metadata, tags_of
 from .configuration import Saved, configuration_document, locks_document, save_document
-from .edits import Edit, is_truncated
+from .edits import Edit, is_truncated, may_be_later_edit
 from .reserved_keys import OUT_OF_ORDER, is_configuration_key, locks_key
 from .target import Target, UnsafeKeyError
 from .unlisted import UnlistedKeys
@@ -374,7 +374,7 @@ class KeyJob:
         elif self.is_exact:
             if local.etag == remote.etag and has_same_metadata(local, remote):
                 return self._send_tags(local, remote)
-        elif not self.replicator.may_replace(local, remote):
+        elif not (self.replicator.may_replace(local, remote) or self._may_be_edit(local, remote)):
             return self._compare(local, remote)
         elif self.target.has_content(self.bucket, local, content, remote):
             if is_plain_file or not self._is_our_upload(remote):
@@ -388,6 +388,9 @@ class KeyJob:
             self._save_if_edit_is_unsent(remote)
         self._upload(local, content)
         return Outcome.SENT
+
+    def _may_be_edit(self, local: ObjectInfo, remote: ObjectInfo) -> bool:
+        return self.replicator.is_ours(local) and may_be_later_edit(local, remote)
 
     def _save_if_edit_is_unsent(self, remote: ObjectInfo) -> None:
         """Save the target's object if a client's change follows an edit that the target lacks.

@@ -13,7 +13,7 @@ import pytest
 
 from support.backups import files_in
 from support.corruption import flip_bit
-from support.mirrors import ENABLED, Answered, Pair, Provider, error, history
+from support.mirrors import ENABLED, Answered, Pair, Provider, error, history, next_second
 from support.servers import wait_until
 
 QUICK = {"FIRST_RETRY_SECONDS": 0.05, "MAX_RETRY_SECONDS": 0.05}
@@ -277,6 +277,26 @@ def test_the_copy_of_an_emptied_file_is_saved_before_a_client_change_replaces_it
     rejected.clear()
     wait_until(lambda: pair.there.get("old").body != b"old")
     assert [*files_in(pair.folder / "first", ".replaced").values()] == [b"old"]
+
+
+@pytest.mark.parametrize("has_versions", [False, True])
+def test_an_edit_in_the_second_of_the_upload_is_sent(pair: Pair, has_versions: bool) -> None:
+    pair.start_first()
+    if has_versions:
+        pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    pair.settle()
+    next_second()
+    pair.here.put("k", b"old").ok()
+    pair.settle()
+    pair.first.stop()
+    path = pair.folder / "first/photos/k"
+    path.write_bytes(b"new")
+    os.utime(path, (0, int((pair.folder / "second/photos/k").stat().st_mtime) + 0.999))
+    pair.start_first()
+    pair.settle()
+    assert pair.there.get("k").body == b"new"
+    saved = [*files_in(pair.folder / "first", ".replaced").values()]
+    assert history(pair.there, "k")[:-1] + saved == [b"old"]
 
 
 @pytest.mark.parametrize("is_batch", [False, True])
