@@ -124,6 +124,16 @@ def test_the_only_node_leaves_with_the_same_command_once_another_node_has_joined
     assert cluster.objects("new") == cluster.written
 
 
+def test_it_waits_until_the_operator_has_dealt_with_its_saved_files(sites):
+    cluster = sites("---")
+    saved = zs3_dist.new_aside_directory(cluster.folder / "n1/.index", "A merge has set it aside.")
+    begin_leaving(cluster, "n1")
+    assert not cluster.run(30, lambda: cluster.stopped)
+    assert "may wait until you delete" in str(cluster.ping("n0")["problems"])
+    shutil.rmtree(saved)
+    finish_leaving(cluster, "n1")
+
+
 def test_it_waits_for_an_upload_that_has_stored_a_block_on_it(sites):
     cluster = sites("---", "--replicas=1")
     data = b"uploading" * 1000
