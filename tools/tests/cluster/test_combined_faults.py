@@ -139,6 +139,81 @@ def test_a_replay_of_a_stale_log_does_not_replace_newer_rows(nodes, count):
     cluster.settle()
 
 
+@pytest.mark.parametrize("evidence", ["anchor", "results"])
+def test_a_replay_of_a_stale_log_does_not_undo_a_deletion(nodes, evidence):
+    cluster = nodes(1)
+    cluster.stop("a")
+    stale = pages(cluster, "meta", "log", *(["results"] if evidence == "anchor" else []))
+    anchor = cluster.folder / "a/.index/anchor"
+    earlier_anchor = anchor.read_bytes()
+    cluster.start("a")
+    cluster.settle()
+    cluster.delete("a", "a1")
+    del cluster.written["a1"]
+    cluster.stop("a")
+    write_pages(cluster, stale)
+    if evidence == "results":
+        anchor.write_bytes(earlier_anchor)
+    cluster.start("a")
+    cluster.run(5)
+    assert not cluster.ping("a")["ready"]
+    accept_loss(cluster)
+    assert cluster.objects("a") == cluster.written
+
+
+def test_a_single_node_with_a_stale_database_keeps_its_blocks_after_a_restart_too(nodes):
+    cluster = nodes(1)
+    cluster.stop("a")
+    stale = disk(cluster).records.read_bytes()
+    cluster.start("a")
+    cluster.write("a")
+    cluster.stop("a")
+    blocks = disk(cluster).blocks()
+    disk(cluster).records.write_bytes(stale)
+    for _ in range(2):
+        cluster.start("a", "--gc-grace=1s")
+        cluster.run(15)
+        assert not cluster.ping("a")["ready"] and "accept-loss" in problems(cluster)
+        cluster.stop("a")
+    assert disk(cluster).blocks() == blocks
+    cluster.start("a")
+    cluster.run(5)
+    accept_loss(cluster)
+
+
+def test_a_stale_database_does_not_form_a_quorum_with_a_node_that_is_behind(cluster):
+    cluster.stop("c")
+    cluster.stop("a")
+    stale = disk(cluster).records.read_bytes()
+    cluster.start("a")
+    cluster.run(5)
+    cluster.write("a")
+    cluster.stop("a")
+    cluster.stop("b")
+    disk(cluster).records.write_bytes(stale)
+    cluster.start("a")
+    cluster.start("c")
+    cluster.run(10)
+    assert not cluster.ping("a")["ready"] and not cluster.ping("c")["ready"]
+    cluster.start("b")
+    cluster.settle()
+
+
+def test_a_restored_database_does_not_get_the_frames_of_the_empty_database(nodes):
+    cluster = nodes(1)
+    cluster.stop("a")
+    path = disk(cluster).records
+    found = path.rename(cluster.folder / "found")
+    cluster.start("a")
+    cluster.run(5)
+    advice = problems(cluster)
+    found.replace(path)
+    cluster.stop("a")
+    cluster.start("a")
+    cluster.settle()
+    assert "stop this node, move its .index/records.db* away" in advice
+
+
 def test_a_flipped_bit_in_a_rowid_is_not_taken_for_a_newer_row(nodes):
     cluster = nodes(1)
     cluster.stop("a")
