@@ -134,6 +134,29 @@ def test_it_waits_until_the_operator_has_dealt_with_its_saved_files(sites):
     finish_leaving(cluster, "n1")
 
 
+def test_a_node_that_the_others_have_removed_joins_again_to_hand_its_blocks_over(sites):
+    cluster = sites("---", "--replicas=1")
+    own = cluster.ping("n1")["id"]
+    cluster.stop("n1")
+    cluster.launch("n0", f"--forget={own}")
+    assert cluster.run(60, lambda: cluster.ping("n0")["members"] == 2)
+    for _ in range(2):
+        cluster.launch("n1", f"--forget={own}")
+        cluster.run(0.5)
+    finish_leaving(cluster, "n1")
+    assert cluster.objects("n0") == cluster.written
+
+
+def test_it_does_not_leave_a_single_node_of_an_earlier_release_behind(sites, monkeypatch, caplog):
+    cluster = sites("--")
+    overview = cluster.stores["n0"].overview
+    report = {name: value for name, value in overview.report().items() if name != "zone"}
+    monkeypatch.setattr(overview, "report", lambda: report)
+    begin_leaving(cluster, "n1")
+    assert not cluster.run(30, lambda: cluster.stopped)
+    assert "until you have upgraded the other node" in caplog.text
+
+
 def test_it_waits_for_an_upload_that_has_stored_a_block_on_it(sites):
     cluster = sites("---", "--replicas=1")
     data = b"uploading" * 1000

@@ -179,6 +179,14 @@ def test_blocks_that_fit_into_only_one_zone_have_too_few_copies(sites, monkeypat
     assert "in two zones" in ping["problems"][0]
 
 
+def test_a_cluster_that_could_not_take_uploads_without_a_zone_is_not_complete(sites, monkeypatch):
+    cluster = sites("aabc")
+    monkeypatch.setattr(cluster.stores["n3"].cluster.blocks, "space", lambda: (1 << 24, 1 << 40))
+    cluster.settle()
+    [reason] = cluster.ping("n0")["zones"]["reasons"]
+    assert reason == "Without zone a, too few nodes would have free space for uploads."
+
+
 def test_a_full_node_first_gives_up_the_blocks_that_are_in_two_other_zones(sites, monkeypatch):
     cluster = sites("aabc")
     blocks = {name: store.cluster.blocks for name, store in cluster.stores.items()}

@@ -570,7 +570,7 @@ class History(FaultyMachines):
             assert "--bootstrap" in self.refusals[refused[0]], said
             self.start(refused[0], *(name for name in self.machines if name != refused[0]))
         elif left := [name for name in self.leaving if "has left" in str(pings.get(name))]:
-            self.dispose_of(left[0])  # it was restarted at the last moment
+            self.dispose_of(left[0])  # the others have lost their quorum since
         elif found := re.search(r"create the file (\S+) in the data directory of (\w+):", said):
             self.accept_loss(found[2], found[1])
         elif found := max(re.finditer("--forget=([0-9a-f,]{40,})", said), key=length, default=None):
