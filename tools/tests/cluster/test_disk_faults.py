@@ -27,6 +27,7 @@ def adopt_shorter_logs(patch):
         return True
 
     patch.setattr(zs3_dist.Recovery, "_extend", lambda *_: True)
+    patch.setattr(zs3_dist, "end_of_results", lambda _: 0)
     patch.setattr(zs3_dist.Recovery, "_replace", replace)
 
 
