@@ -10,6 +10,7 @@ import io
 import json
 import math
 import re
+from collections.abc import Sequence
 
 import zs3
 
@@ -42,13 +43,12 @@ Lock = dict[str, str]  # the stored headers RETENTION and LEGAL_HOLD, if a versi
 STORED_RETENTION = re.compile(r"(GOVERNANCE|COMPLIANCE) \d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z")
 UNFINISHED = "unfinished"  # in place of a digest, while a setting is being stored
 MAX_SAVED_BYTES = 64 * 2**20
-PUBLIC_AFTER_AS_OF = (
-    "today's policy is public, and could expose objects that were private at the time of --as-of"
+AFTER_AS_OF = "today's policy could expose objects that were private at the time of --as-of"
+TOO_EARLY = (
+    "the mirror had not sent all earlier changes when it saved the access settings, so they could"
+    " expose objects that clients had deleted or replaced"
 )
-PUBLIC_TOO_EARLY = (
-    "the policy is public, and the mirror had not sent all earlier changes, so it could expose"
-    " objects that clients had deleted or replaced"
-)
+CHECK_YOURSELF = "Check the objects, and then configure the bucket yourself"
 
 
 @functools.cache
@@ -102,8 +102,9 @@ class Configuration:
         self._report = report
         self.documents: dict[str, bytes] = {}  # by subresource; empty if it is not configured
         self._is_saved = options.saved_configuration
-        # If the objects are older than the documents, this says why a public policy is unsafe.
-        self._danger = "" if options.as_of is None else PUBLIC_AFTER_AS_OF
+        # If the objects are older than the documents, this says why granting access is unsafe.
+        self._danger = "" if options.as_of is None else AFTER_AS_OF
+        self._is_policy_early = False
         self._settled: set[str] = set()  # the documents that the local bucket agrees with
         for name in SAVED_NAMES if self._is_saved else CONFIGURATION_NAMES:
             try:
@@ -130,7 +131,8 @@ class Configuration:
         if info.size > MAX_SAVED_BYTES:
             raise ValueError(f"{key} is too large")
         if OUT_OF_ORDER in info.headers:
-            self._danger = self._danger or PUBLIC_TOO_EARLY
+            self._danger = self._danger or TOO_EARLY
+            self._is_policy_early |= key == CONFIGURATION_PREFIX + zs3.POLICY
         body = bytearray()
         Downloader(client, self._source.name, info, "").read(body.extend, None, False)
         return bytes(body)
@@ -213,7 +215,7 @@ class Configuration:
         body = self.documents.get(name)
         if body is None:
             return
-        if name == zs3.POLICY and zs3.BLOCK not in self._settled and self._is_public(body):
+        if name == zs3.POLICY and zs3.BLOCK not in self._settled and self._is_public():
             raise ValueError("it is public, and Block Public Access could not be restored")
         bucket = self._source.name
         settings = destination.settings(bucket)
@@ -226,21 +228,29 @@ class Configuration:
         is_current = stored == body.strip() or (is_ours and old_document == digest(body))
         # Changing an existing Block Public Access could let an earlier public policy take effect.
         may_publish = name == zs3.POLICY or (name == zs3.BLOCK and stored and not is_current)
-        if self._danger and may_publish and self._is_public(self.documents.get(zs3.POLICY, b"")):
-            raise ValueError(
-                f"{self._danger}. Check the objects, and then configure the bucket yourself"
-            )
+        if self._danger and may_publish and self._grants_access():
+            raise ValueError(f"{self._danger}. {CHECK_YOURSELF}")
+        # Such a policy may lack a Deny that the objects still need. It is better than no policy.
+        is_doubtful = name == zs3.POLICY and self._is_policy_early
+        if is_doubtful and stored and not is_current:
+            raise ValueError(f"{TOO_EARLY}. {CHECK_YOURSELF}")
         if not is_current and is_ours:
             self._store(destination, name, body, writes)
         elif not is_current and body:
             raise ValueError("the bucket has another setting, which a restore never changes")
+        if is_doubtful:
+            raise ValueError(f"{TOO_EARLY}. {CHECK_YOURSELF}")
         self._settled.add(name)
 
-    def _is_public(self, policy: bytes) -> bool:
-        if not policy:
-            return False
-        statements = zs3.validate_policy(policy.decode(), self._source.name, server_settings())
-        return any(map(zs3.is_public, statements))
+    def _statements(self) -> Sequence[zs3.Statement]:
+        policy = self.documents.get(zs3.POLICY, b"").decode()
+        return zs3.validate_policy(policy, self._source.name, server_settings()) if policy else ()
+
+    def _is_public(self) -> bool:
+        return any(map(zs3.is_public, self._statements()))
+
+    def _grants_access(self) -> bool:
+        return any(statement.effect == "Allow" for statement in self._statements())
 
     def _store(self, destination: Destination, name: str, body: bytes, writes: bool) -> None:
         bucket = self._source.name

@@ -3,9 +3,9 @@
 They become ordinary objects (see reserved_keys.py), which `zs3 restore --saved-configuration`
 applies. Applying them to the target itself could lock the mirror out, or expire the backup.
 
-A client may delete private objects, and then make their bucket public. The new policy cannot just
-wait for these deletions, because it may also protect later uploads. So it is saved at once with the
-label OUT_OF_ORDER, and again without the label when the earlier changes have arrived."""
+A client may delete private objects, and then add an Allow or remove a Deny. The new policy cannot
+just wait for these deletions, because it may also protect later uploads. So it is saved at once
+with the label OUT_OF_ORDER, and again without the label when the earlier changes have arrived."""
 
 from __future__ import annotations
 
@@ -73,11 +73,12 @@ def locks_document(store: Store, bucket: str, key: str) -> bytes | None:
     return json.dumps({"key": key, "versions": rows}).encode() if rows else None
 
 
-def may_publish(key: str, body: bytes, stored: ObjectInfo | None) -> bool:
-    """Return whether a document could make objects public, if it replaced the stored document."""
-    if key == CONFIGURATION_PREFIX + BLOCK:
-        return stored is not None and (stored.size > 0 or OUT_OF_ORDER in stored.headers)
-    return key == CONFIGURATION_PREFIX + POLICY and bool(body)
+def may_grant(key: str, body: bytes, stored: ObjectInfo | None) -> bool:
+    """Return whether a document could grant more access, if it replaced the stored document."""
+    may_lift_limit = stored is not None and (stored.size > 0 or OUT_OF_ORDER in stored.headers)
+    if key == CONFIGURATION_PREFIX + POLICY:
+        return bool(body) or may_lift_limit
+    return key == CONFIGURATION_PREFIX + BLOCK and may_lift_limit
 
 
 def save_document(
@@ -95,7 +96,7 @@ def save_document(
         return Saved.DONE
     if stored and not is_same and stored.modified < int(since):
         return Saved.KEPT_OTHER
-    is_early = not is_in_order and may_publish(key, body, stored)
+    is_early = not is_in_order and may_grant(key, body, stored)
     if not (is_same and is_early):
         headers = {DIGEST: digest} | ({OUT_OF_ORDER: "true"} if is_early else {})
         target.client.request("PUT", bucket, key, headers=headers, body=body)

@@ -428,6 +428,45 @@ def test_a_saved_public_policy_is_not_applied_until_earlier_deletions_have_arriv
     assert pair.serve("b")[1].keys() == ["other"]
 
 
+@pytest.mark.parametrize("change", ["allow a user", "narrow the deny", "delete the policy"])
+def test_any_policy_change_that_has_overtaken_a_deletion_is_reported(
+    pair: Pair, change: str
+) -> None:
+    def put_policy(effect: str, principal: object, keys: str) -> None:
+        statement = {
+            "Effect": effect,
+            "Principal": principal,
+            "Action": "s3:GetObject",
+            "Resource": f"arn:aws:s3:::photos/{keys}",
+        }
+        policy = {"Version": "2012-10-17", "Statement": [statement]}
+        pair.here.on_bucket("PUT", "policy", json.dumps(policy).encode()).ok()
+
+    provider = pair.provider()
+    pair.start_first("--mirror-configuration", url=provider.url, MAX_RETRY_SECONDS=0.05)
+    pair.here.put("secret", b"1").ok()
+    put_policy("Deny", "*", "*")
+    pair.settle()
+    provider.answer = lambda asked: (
+        error(403, "AccessDenied") if asked.method == "DELETE" else provider.forward(asked)
+    )
+    pair.here.delete("secret").ok()
+    if change == "allow a user":
+        put_policy("Allow", {"AWS": pair.here.credential[1]}, "*")
+    elif change == "narrow the deny":
+        put_policy("Deny", "*", "other")
+    else:
+        pair.here.on_bucket("DELETE", "policy").ok()
+    wait_until(lambda: provider.writes().count("DELETE /photos/secret") > 2)
+    output = restored(pair, "--saved-configuration", into="a", status=1)
+    assert "had not sent all earlier" in output
+    assert ("configured: 'photos?policy'" in output) == (change == "narrow the deny")
+
+    provider.answer = provider.forward
+    wait_until(lambda: pair.report()["caught_up"])
+    restored(pair, "--saved-configuration", into="b")
+
+
 def test_as_of_does_not_apply_a_public_policy_to_past_objects(pair: Pair) -> None:
     pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
     pair.there.put("secret", b"1").ok()
@@ -435,7 +474,7 @@ def test_as_of_does_not_apply_a_public_policy_to_past_objects(pair: Pair) -> Non
         "PUT", "policy", DOCUMENTS["policy"].replace("Deny", "Allow").encode()
     ).ok()
     options = "--configuration", "--as-of=2099-01-01"
-    assert "today's policy is public" in restored(pair, *options, status=1)
+    assert "today's policy could expose" in restored(pair, *options, status=1)
     pair.start_alone()
     assert pair.here.get("secret").body == b"1"
     assert pair.here.on_bucket("GET", "policy").error == "NoSuchBucketPolicy"
