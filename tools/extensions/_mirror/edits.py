@@ -6,22 +6,19 @@ client's upload, that copy is downloaded to .replaced. So is the target's object
 a renamed file, if that file is edited, corrupted or lost before it has been sent.
 
 A file in .mirror/edits remembers the copy that needs no saving, so a file that is edited again and
-again is saved only once."""
+again is saved only once. Another file there marks an edit that was made during an upload: the
+target dates an object when it arrives, so its copy looks newer than that edit."""
 
 from __future__ import annotations
 
 import contextlib
 import os
+from pathlib import Path
 
 from zs3 import LOG, NO_RECORD, VERSION_ID, Content, ObjectInfo, discard, sha256_hex
 
 from .._shared.replaced_files import ReplacedFiles
 from .target import Target
-
-
-def may_be_later_edit(local: ObjectInfo, remote: ObjectInfo) -> bool:
-    """Return whether a file was edited in the second of an upload, so that dates cannot tell."""
-    return local.etag.endswith(NO_RECORD) and int(local.modified) == int(remote.modified)
 
 
 def is_truncated(
@@ -51,6 +48,25 @@ class Edit:
         self._bucket = bucket
         self._key = key
         self._path = f"{root}/.mirror/edits/{sha256_hex(f'{bucket}/{key}'.encode())}"
+        self._overtaken_path = f"{self._path}.overtaken"
+
+    def may_be_later(self, local: ObjectInfo, remote: ObjectInfo) -> bool:
+        """Return whether a file was edited so close to an upload that dates cannot tell."""
+        if not local.etag.endswith(NO_RECORD):
+            return False
+        return int(local.modified) == int(remote.modified) or self.has_overtaken()
+
+    def has_overtaken(self) -> bool:
+        """Return whether the file was edited during its last upload."""
+        return os.access(self._overtaken_path, os.F_OK)
+
+    def set_overtaken(self, has_overtaken: bool) -> None:
+        """Record whether the file was edited during its last upload."""
+        if has_overtaken:
+            os.makedirs(os.path.dirname(self._path), exist_ok=True)
+            Path(self._overtaken_path).touch()
+        elif self.has_overtaken():
+            discard(self._overtaken_path)
 
     def _remembered(self) -> str:
         with contextlib.suppress(FileNotFoundError), open(self._path, encoding="utf-8") as file:

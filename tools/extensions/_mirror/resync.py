@@ -12,10 +12,9 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from zs3 import LOG, TAGS, Version, existing
+from zs3 import LOG, NO_RECORD, TAGS, Version, existing
 
 from .configuration import has_object_lock
-from .edits import may_be_later_edit
 from .reserved_keys import CONFIGURATION_PREFIX, PROBE_KEY, SAVED_NAMES, is_reserved
 from .sync import RESYNC, WRITE, Change, Outcome, Replicator
 
@@ -119,7 +118,9 @@ class Resync:
         if not local[0].is_marker:
             if int(local[0].info.modified) > remote[0].info.modified:  # it may have new metadata
                 return True
-            if may_be_later_edit(local[0].info, remote[0].info):
+            is_plain_file = local[0].info.etag.endswith(NO_RECORD)
+            edit = self.replicator.edit(bucket, local[0].key) if is_plain_file else None
+            if edit and edit.may_be_later(local[0].info, remote[0].info):
                 return True
             if self.checks_tags and TAGS in local[0].info.headers:
                 return True

@@ -44,10 +44,10 @@ from zs3 import (
     versions_in,
 )
 
-from .._shared.remote_server import RemoteError
+from .._shared.remote_server import RemoteError, md5_of
 from .._shared.uploader import has_same_metadata, tags_of
 from .configuration import Saved, configuration_document, locks_document, save_document
-from .edits import Edit, is_truncated, may_be_later_edit
+from .edits import Edit, is_truncated
 from .reserved_keys import OUT_OF_ORDER, is_configuration_key, locks_key
 from .target import Target, UnsafeKeyError
 from .unlisted import UnlistedKeys
@@ -67,6 +67,7 @@ DELETION = "deletion"
 TAGGING = "tagging"  # or another change that leaves the content alone
 RESYNC = "resync"
 STORED_FIELDS = ("bucket", "key", "kind", "began", "version", "expired")
+OPTIONAL_FIELDS = ("copied_from", "size", "edit", "plain_etag")
 
 
 class Change(NamedTuple):
@@ -81,6 +82,7 @@ class Change(NamedTuple):
     copied_from: str = ""  # the BUCKET/KEY that CopyObject read
     size: int = 0  # of a deleted object, or of a multipart upload, whose parts may be copies
     edit: Sequence[float] = ()  # the previous file's size and date, if another application wrote it
+    plain_etag: str = ""  # the ETag of a copy, if another application wrote the original's file
     # These two come from the queue entry, and are not part of the message.
     queued: float = math.inf
     is_confirmed: bool = True
@@ -88,7 +90,7 @@ class Change(NamedTuple):
     def message(self) -> dict[str, Any]:
         """Return the change as a message for the queue."""
         message = {name: getattr(self, name) for name in STORED_FIELDS}
-        optional = {"copied_from": self.copied_from, "size": self.size, "edit": self.edit}
+        optional = {name: getattr(self, name) for name in OPTIONAL_FIELDS}
         return message | {name: value for name, value in optional.items() if value}
 
 
@@ -242,15 +244,27 @@ class Replicator:
             return False
         return not (found and found[0].etag.endswith(NO_RECORD))
 
-    def save_original(self, bucket: str, key: str) -> None:
-        """Save the target's object for a key, unless the source has that object too."""
+    def edit(self, bucket: str, key: str) -> Edit:
+        """Return what is known about the edits of a key."""
+        return Edit(self.target, self.settings.options["data_dir"], bucket, key)
+
+    def save_original(self, bucket: str, key: str, copy_etag: str = "") -> None:
+        """Save the target's object for a key, unless the source has that object too.
+
+        `copy_etag` is the MD5 of a copy that the source has under another key."""
         with contextlib.suppress(UnsafeKeyError):  # it was never sent
             local = existing(self.store.stat_object, bucket, key)
             self.target.check_key(bucket, key)
             remote = self.target.current(bucket, key)
-            if remote and not remote.is_marker and not (local and local.etag == remote.info.etag):
-                edit = Edit(self.target, self.settings.options["data_dir"], bucket, key)
-                edit.save_copy(remote.info, is_after_upload=False)
+            if not remote or remote.is_marker or (local and local.etag == remote.info.etag):
+                return
+            if not (copy_etag and self._has_md5(bucket, remote.info, copy_etag)):
+                self.edit(bucket, key).save_copy(remote.info, is_after_upload=False)
+
+    def _has_md5(self, bucket: str, remote: ObjectInfo, md5: str) -> bool:
+        if self.target.can_compare_etags(bucket, replace(remote, etag=md5), remote):
+            return remote.etag == md5
+        return md5_of(self.target.download(bucket, remote)).hex() == md5
 
     def _save(
         self,
@@ -296,8 +310,7 @@ class KeyJob:
         self.key = changes[0].key
         self.changes = changes
         self.may_delete = may_delete
-        root = replicator.settings.options["data_dir"]
-        self.edit = Edit(self.target, root, self.bucket, self.key)
+        self.edit = replicator.edit(self.bucket, self.key)
         # Listings can hide a key, or be out of date, so every decision rests on this response.
         self.current = self.target.current(self.bucket, self.key)
         self.remote = self.current.info if self.current and not self.current.is_marker else None
@@ -390,7 +403,7 @@ class KeyJob:
         return Outcome.SENT
 
     def _may_be_edit(self, local: ObjectInfo, remote: ObjectInfo) -> bool:
-        return self.replicator.is_ours(local) and may_be_later_edit(local, remote)
+        return self.replicator.is_ours(local) and self.edit.may_be_later(local, remote)
 
     def _save_if_edit_is_unsent(self, remote: ObjectInfo) -> None:
         """Save the target's object if a client's change follows an edit that the target lacks.
@@ -417,23 +430,30 @@ class KeyJob:
     def _upload(self, local: ObjectInfo, content: Content) -> None:
         try:
             self.target.upload(self.bucket, local, content)
+            self.edit.set_overtaken(False)
         finally:  # the object may have arrived although the response has not
-            self._mark_if_overtaken(local.modified)
+            self._mark_if_overtaken(local)
         self._check_for_race(local)
 
     def _delete(self) -> None:
         try:
             self.target.delete(self.bucket, self.key)
+            self.edit.set_overtaken(False)
         finally:
-            self._mark_if_overtaken(0.0)
+            self._mark_if_overtaken(None)
         self._check_for_race(None)
 
-    def _mark_if_overtaken(self, sent_date: float) -> None:
+    def _mark_if_overtaken(self, sent: ObjectInfo | None) -> None:
         """If the key has a later object than the change just sent, record that. See NEWER_THAN."""
         store = self.replicator.store
         now = existing(store.stat_object, self.bucket, self.key) if store.local_files else None
-        if now and now.modified > sent_date and not now.etag.endswith(NO_RECORD):
-            with contextlib.suppress(OSError, S3Error):  # a read-only disk must not stop the mirror
+        if now is None:
+            return
+        with contextlib.suppress(OSError, S3Error):  # a read-only disk must not stop the mirror
+            if now.etag.endswith(NO_RECORD):
+                if sent and now.etag != sent.etag:
+                    self.edit.set_overtaken(True)
+            elif sent is None or now.modified > sent.modified:
                 store.change(self.bucket, self.key, NEWER_THAN, str(int(time.time()) + 1))
 
     def _send_absence(self) -> Outcome:

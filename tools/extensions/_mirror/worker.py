@@ -34,7 +34,7 @@ from .target import Target, UnsafeKeyError
 SMALL_THREADS = 16
 LARGE_THREADS = 4
 LARGE_BYTES = 8 * 2**20  # larger objects have their own threads, so that they block no small ones
-MAX_QUEUED = 100_000  # beyond this, writes are left to a resync, and only other changes are queued
+MAX_QUEUED = 100_000  # beyond this, writes are left to a resync, unless they may be copies
 MAX_LOADED = 2000  # queued changes in memory
 MAX_RESYNC_KEYS = 256  # keys that a resync has found and that wait in memory
 MAX_DIFFERENT_KEYS = 1000  # whose names are remembered
@@ -467,11 +467,22 @@ class Worker:
         """If a copy is no longer intact, save what it was copied from before that is deleted."""
         if not any(map(may_be_copy, changes)):
             return
-        if self._is_lost(place, changes) or not self.replicator.is_intact(changes, reads_content):
+        is_lost = self._is_lost(place, changes)
+        if is_lost or not self.replicator.is_intact(changes, reads_content):
             with self._lock:
                 originals = self._order.originals(changes)
-            for original in sorted(originals - {place}):
+            # A key is its own original if it was renamed, and then renamed back.
+            for original in sorted(originals if is_lost else originals - {place}):
                 self.replicator.save_original(*original)
+
+    def _save_edited_originals(self, changes: list[Change]) -> None:
+        """If an edited file was copied, save the target's original, unless it has the edit.
+
+        The size and the date of the file may not show that it differs from that object."""
+        for change in changes:
+            if change.plain_etag:
+                bucket, _, key = change.copied_from.partition("/")
+                self.replicator.save_original(bucket, key, change.plain_etag)
 
     # --- Sending ---
 
@@ -522,6 +533,7 @@ class Worker:
         changes = [task.change for task in tasks]
         may_delete = all(task.may_delete for task in tasks)
         try:
+            self._save_edited_originals(changes)
             # A corrupted file is rejected, and deletions don't wait for it forever.
             is_retry = any(task.source is self.queues.rejected for task in tasks)
             if is_retry and self._order.has_deletions():
@@ -586,7 +598,8 @@ class Worker:
 
     def _set_aside(self, task: Task, name: str) -> None:
         change = task.change
-        if change.kind in (WRITE, RESYNC) and self.queues.rejected.is_full(MAX_QUEUED):
+        can_be_dropped = change.kind in (WRITE, RESYNC) and not may_be_copy(change)
+        if can_be_dropped and self.queues.rejected.is_full(MAX_QUEUED):
             if change.kind == WRITE:
                 self.queues.leave_to_resync(change.began)
         else:

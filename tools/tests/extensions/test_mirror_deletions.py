@@ -299,6 +299,69 @@ def test_an_edit_in_the_second_of_the_upload_is_sent(pair: Pair, has_versions: b
     assert history(pair.there, "k")[:-1] + saved == [b"old"]
 
 
+@pytest.mark.parametrize("has_versions", [False, True])
+def test_an_edit_during_the_upload_is_sent(pair: Pair, has_versions: bool) -> None:
+    provider = start(pair, {})
+    if has_versions:
+        pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+
+    def edit_and_forward(asked):
+        if asked.method == "PUT" and key_of(asked.target) == "k":
+            provider.answer = provider.forward
+            time.sleep(0.05)  # for coarse timestamps
+            (pair.folder / "first/photos/k").write_bytes(b"new")
+            next_second()
+            next_second()  # the clocks may seem to differ by almost a second
+        return provider.forward(asked)
+
+    provider.answer = edit_and_forward
+    pair.here.put("k", b"old").ok()
+    pair.settle()
+    pair.first.stop()
+    pair.start_first(url=provider.url)
+    pair.settle()
+    assert pair.there.get("k").body == b"new"
+    saved = [*files_in(pair.folder / "first", ".replaced").values()]
+    assert history(pair.there, "k")[:-1] + saved == [b"old"]
+    assert not [*(pair.folder / "first/.mirror").glob("edits/*.overtaken")]
+
+
+@pytest.mark.parametrize("content", [b"OLD", b"old"])
+@pytest.mark.parametrize("new_key", ["new", "old"])
+def test_a_copy_of_a_backdated_edit_saves_the_original_if_it_differs(
+    pair: Pair, content: bytes, new_key: str
+) -> None:
+    start(pair, {})
+    path = pair.folder / "first/photos/old"
+    path.write_bytes(content)
+    os.utime(path, (0, 1e9))
+    pair.here.copy("old", new_key, x_amz_metadata_directive="REPLACE").ok()
+    if new_key != "old":
+        pair.here.delete("old").ok()
+    pair.settle()
+    assert pair.there.get(new_key).body == content
+    saved = [*files_in(pair.folder / "first", ".replaced").values()]
+    assert saved == ([] if content == b"old" else [b"old"])
+
+
+@pytest.mark.parametrize("case", ["renamed back", "full queue"])
+def test_the_original_of_a_lost_file_is_saved_after_an_outage(pair: Pair, case: str) -> None:
+    pair.start_first(**QUICK)
+    pair.here.put("old", b"old").ok()
+    pair.settle()
+    pair.line.port = 0
+    pair.first.stop()
+    pair.start_first(MAX_QUEUED=1, COUNT_SECONDS=1e-6, **QUICK)
+    pair.here.put("filler").ok()
+    rename(pair, "old", "new")
+    if case == "renamed back":
+        rename(pair, "new", "old")
+    (pair.folder / "first/photos" / ("old" if case == "renamed back" else "new")).unlink()
+    pair.line.port = pair.second.port
+    wait_until(lambda: pair.there.keys() == ["filler"])
+    assert [*files_in(pair.folder / "first", ".replaced").values()] == [b"old"]
+
+
 @pytest.mark.parametrize("is_batch", [False, True])
 def test_deleting_a_noncurrent_version_does_not_replace_a_newer_object(
     pair: Pair, is_batch: bool
