@@ -169,11 +169,13 @@ class DeletionOrder:
             if (write.change.bucket, write.change.key) == place and write.change.kind != RESYNC
         }
         sizes = {change.size for change in own.values() if change.kind == DELETION} - {0}
-        copies = set(self._unread)  # any of them may be a copy
+        copies: set[str] = set()
         old_names = {"/".join(place)}  # and those of copies that have been renamed in turn
         for name in sorted(self.held_names & self._writes.keys(), key=self._positions.__getitem__):
             change = self._writes[name].change
             if may_be_copy(change) and (change.copied_from in old_names or change.size in sizes):
+                if self.holds[change.bucket, change.key].until == math.inf:
+                    return True  # only the next listing shows where that copy has gone
                 old_names.add(f"{change.bucket}/{change.key}")
         for name, write in writes.items():
             change = write.change
@@ -181,6 +183,9 @@ class DeletionOrder:
             if is_from_key and may_be_copy(change) and not write.is_unstorable:
                 copies.add(name)
         uploads = [name for name, change in own.items() if change.kind != DELETION]
+        if copies and not uploads:  # the entry of the new object is not listed yet
+            return True
+        copies |= self._unread  # any of them may be a copy
         first_own = min((self._positions[name] for name in uploads or own), default=0)
         return any(self._positions[name] < first_own for name in copies)
 

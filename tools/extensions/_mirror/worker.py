@@ -449,7 +449,7 @@ class Worker:
 
     def _is_renamed(self, place: Place) -> bool:
         """Return whether a key has a new object that must wait for the copy of its old object."""
-        if not self._order.has_deletion(place) or not self.replicator.has_object(*place):
+        if not self._order.has_deletion(place):
             return False
         with self._lock:
             return self._order.is_renamed(place)
@@ -508,10 +508,12 @@ class Worker:
             self._lanes[place] = []
         outcome = None
         try:
-            if self._is_renamed(place):
+            # A client can write the key at any moment, so both decisions rest on one look.
+            is_gone = self._order.has_deletion(place) and not self.replicator.has_object(*place)
+            if not is_gone and self._is_renamed(place):
                 outcome = Outcome.UNCHANGED  # its changes stay queued, and are loaded again
             elif self._online:
-                outcome = self._attempt(place, tasks)
+                outcome = self._attempt(place, tasks, is_gone)
         except Exception as error:  # the changes stay queued
             self._record_fault(error)
         with self._lock:
@@ -527,7 +529,7 @@ class Worker:
                 del self._lanes[place]
             self._lock.notify_all()
 
-    def _attempt(self, place: Place, tasks: list[Task]) -> Outcome | None:
+    def _attempt(self, place: Place, tasks: list[Task], is_gone: bool) -> Outcome | None:
         """Replicate a key and settle its tasks. Return None during an outage."""
         began = time.monotonic()
         changes = [task.change for task in tasks]
@@ -538,13 +540,10 @@ class Worker:
             is_retry = any(task.source is self.queues.rejected for task in tasks)
             if is_retry and self._order.has_deletions():
                 self._save_originals(place, changes, reads_content=True)
-            try:
-                outcome = self.replicator.replicate(changes, may_delete)
-            except RemoteError as error:
-                if error.code != "NoSuchBucket":
-                    raise
-                self.target.forget_buckets()
-                outcome = self.replicator.replicate(changes, may_delete)
+            if is_gone and not may_delete and any(change.kind != RESYNC for change in changes):
+                outcome = Outcome.HELD
+            else:
+                outcome = self._replicate(changes, may_delete)
             if not may_delete:  # otherwise, this was done before the changes were held
                 self._save_originals(place, changes, reads_content=False)
         except Exception as error:
@@ -571,6 +570,16 @@ class Worker:
             else:
                 self._more_different += 1
         return outcome
+
+    def _replicate(self, changes: list[Change], may_delete: bool) -> Outcome:
+        """Replicate a key, and create its bucket again if the target has lost it."""
+        try:
+            return self.replicator.replicate(changes, may_delete)
+        except RemoteError as error:
+            if error.code != "NoSuchBucket":
+                raise
+            self.target.forget_buckets()
+            return self.replicator.replicate(changes, may_delete)
 
     def _reject(self, place: Place, tasks: list[Task], error: Exception, seconds: float) -> None:
         """Set a key's changes aside, so that other keys don't wait for them."""

@@ -15,6 +15,8 @@ from support.backups import files_in
 from support.corruption import flip_bit
 from support.mirrors import ENABLED, Answered, Pair, Provider, error, history, next_second
 from support.servers import wait_until
+from tools.extensions._mirror.deletions import DeletionOrder
+from tools.extensions._mirror.sync import DELETION, Change
 
 QUICK = {"FIRST_RETRY_SECONDS": 0.05, "MAX_RETRY_SECONDS": 0.05}
 FULL = error(400, "XMinioAdminBucketQuotaExceeded")
@@ -223,6 +225,24 @@ def test_the_original_is_saved_if_a_renamed_file_is_lost_before_it_is_sent(
     (pair.folder / "first/photos/new").unlink()
     wait_until(lambda: pair.there.get("old").body != b"old")
     assert [*files_in(pair.folder / "first", ".replaced").values()] == [b"old"]
+
+
+@pytest.mark.parametrize("listed", [2, 4])
+def test_a_rotation_waits_for_a_chain_of_renames_that_is_only_partly_listed(listed: int) -> None:
+    changes = {
+        "1": Change("photos", "between", copied_from="photos/old"),
+        "2": Change("photos", "old", DELETION),
+        "3": Change("photos", "new", copied_from="photos/between"),
+        "4": Change("photos", "between", DELETION),
+    }
+    names = [*changes][:listed]
+    order = DeletionOrder()
+    order.note_listing(names)
+    for name in names:
+        order.note_change(name, changes[name])
+    held = {name: changes[name] for name in names if changes[name].key == "between"}
+    order.hold(("photos", "between"), held)
+    assert order.is_renamed(("photos", "old"))
 
 
 def test_the_original_of_a_corrupted_file_is_saved_before_a_rotation_replaces_it(
