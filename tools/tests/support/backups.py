@@ -153,6 +153,8 @@ class Backups(contextlib.ExitStack):
         self.given_up: set[bytes] = set()  # content that a client has deleted or replaced
         self.copies_before: set[bytes] = set()  # all content that existed before this step
         self.wanted_before: set[bytes] = set()  # the source's, less what this step has given up
+        self.before_backup: set[bytes] = set()  # the content acknowledged before the last backup
+        self.forgotten: set[bytes] = set()  # later content, which the restored source has never had
         self.corrupted: set[bytes] = set()
         self.edit_dates: set[int] = set()  # of files that have no valid checksum
         self.writes: dict[str, Write] = {}  # that the mirror has to send
@@ -229,8 +231,10 @@ class Backups(contextlib.ExitStack):
 
     @contextlib.contextmanager
     def moving(self, old: str, new: str) -> Iterator[None]:
-        """A client that renames an object, or copies it onto itself, still wants its content."""
-        wanted = self.written[old] - self.given_up
+        """A client that renames an object, or copies it onto itself, still wants its content.
+
+        It deletes or replaces the key all the same, and so a newer object on the target."""
+        wanted = self.written[old] - self.given_up - self.forgotten
         yield
         self.given_up -= wanted
         self.written[new] |= wanted
@@ -239,6 +243,7 @@ class Backups(contextlib.ExitStack):
         """Take stock, so that the invariants cover only what happens from now on."""
         self.copies_before = self.all_copies()
         self.wanted_before = set(stored(self.source_dir).values())
+        self.forgotten -= self.wanted_before
 
     def forget_order(self) -> None:
         """After this, the mirror only has to report what differs."""
@@ -626,9 +631,11 @@ class Backups(contextlib.ExitStack):
     def back_up(self) -> None:
         shutil.rmtree(self.backup_dir, ignore_errors=True)
         shutil.copytree(self.source_dir, self.backup_dir)
+        self.before_backup = self.acknowledged()
 
     def restore_backup(self) -> None:
         if self.backup_dir.exists():
+            self.forgotten |= self.acknowledged() - self.before_backup
             self.replace_source(self.backup_dir)
             if self.dice.random() < 0.5:
                 self.require_contents(self.restore(self.source_dir, "--overwrite"))
