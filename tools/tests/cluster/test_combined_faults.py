@@ -253,6 +253,25 @@ def test_the_loss_of_a_known_object_blocks_public_access_too(nodes):
     assert all(zs3.is_blocked(settings, block) for block in zs3.BLOCKS)
 
 
+def test_a_deletion_stays_although_it_fails_when_it_is_replayed_on_a_corrupted_node(cluster):
+    cluster.stop("c")
+    cluster.delete("a", "a1")
+    del cluster.written["a1"]
+    cluster.stop("b")
+    cluster.stop("a")
+    with disk(cluster).database() as db:
+        query = "SELECT MAX(position) FROM log WHERE entry LIKE '%\"create\"%'"
+        [[created]] = db.execute(query)
+    for name in "ac":
+        change(cluster, name, "DELETE FROM log WHERE position <= ?", created)
+        change(cluster, name, "UPDATE buckets SET record = record || ' '")
+        cluster.start(name)
+    cluster.run(10)
+    (cluster.folder / "a/.index/accept-loss").touch()
+    assert cluster.run(30, lambda: cluster.ping("a")["ready"])
+    assert cluster.objects("a") == cluster.written
+
+
 def test_a_node_takes_a_vanished_row_from_a_node_that_its_log_cannot_bring_up_to_date(cluster):
     cluster.stop("c")
     cluster.write("a")

@@ -157,6 +157,20 @@ def test_it_does_not_leave_a_single_node_of_an_earlier_release_behind(sites, mon
     assert "until you have upgraded the other node" in caplog.text
 
 
+def test_it_stays_while_the_others_cannot_reach_each_other(sites, monkeypatch):
+    cluster = sites("---")
+    reached = cluster.reached
+    with monkeypatch.context() as patch:
+        spokes = {"n0:9000", "n2:9000"}
+        patch.setattr(
+            cluster, "reached", lambda *ends: None if {*ends} == spokes else reached(*ends)
+        )
+        cluster.run(10)
+        begin_leaving(cluster, "n1")
+        assert not cluster.run(30, lambda: cluster.stopped)
+    finish_leaving(cluster, "n1")
+
+
 def test_it_waits_for_an_upload_that_has_stored_a_block_on_it(sites):
     cluster = sites("---", "--replicas=1")
     data = b"uploading" * 1000

@@ -187,6 +187,21 @@ def test_a_cluster_that_could_not_take_uploads_without_a_zone_is_not_complete(si
     assert reason == "Without zone a, too few nodes would have free space for uploads."
 
 
+def test_zones_that_reach_only_a_hub_would_not_survive_its_loss(sites, monkeypatch):
+    cluster = sites("abc")
+    reached = cluster.reached
+    with monkeypatch.context() as patch:
+        spokes = {"n1:9000", "n2:9000"}
+        patch.setattr(
+            cluster, "reached", lambda *ends: None if {*ends} == spokes else reached(*ends)
+        )
+        cluster.run(20)
+        ping = cluster.ping("n0")
+        assert not (ping["complete"] or ping["zones"]["survives_loss"])
+        assert any("n1:9000 cannot reach n2:9000" in problem for problem in ping["problems"])
+    assert cluster.run(30, cluster.whole)
+
+
 def test_a_full_node_first_gives_up_the_blocks_that_are_in_two_other_zones(sites, monkeypatch):
     cluster = sites("aabc")
     blocks = {name: store.cluster.blocks for name, store in cluster.stores.items()}
