@@ -199,7 +199,20 @@ def test_zones_that_reach_only_a_hub_would_not_survive_its_loss(sites, monkeypat
         ping = cluster.ping("n0")
         assert not (ping["complete"] or ping["zones"]["survives_loss"])
         assert any("n1:9000 cannot reach n2:9000" in problem for problem in ping["problems"])
+        assert cluster.stores["n0"].maintenance_reason()
     assert cluster.run(30, cluster.whole)
+
+
+def test_a_node_that_nobody_can_connect_to_does_not_report_a_complete_cluster(sites, monkeypatch):
+    cluster = sites("aabc")
+    reached = cluster.reached
+    monkeypatch.setattr(
+        cluster, "reached", lambda by, at: None if at == "n3:9000" else reached(by, at)
+    )
+    cluster.run(60)
+    ping = cluster.ping("n3")
+    assert not (ping["complete"] or ping["zones"]["survives_loss"])
+    assert any("n2:9000 cannot reach n3:9000" in problem for problem in ping["problems"])
 
 
 def test_a_full_node_first_gives_up_the_blocks_that_are_in_two_other_zones(sites, monkeypatch):

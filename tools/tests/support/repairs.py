@@ -287,6 +287,7 @@ class History(FaultyMachines):
                 flip_in_file(self.pick, path)
                 path.write_bytes(path.read_bytes() + data[-FRAME_BYTES:])
                 self.run_node(name)
+            self.has_lost_database |= name not in self.stores  # `harming` has removed the file
 
     def flip_block(self) -> None:
         seed = self.pick.random()
