@@ -307,7 +307,6 @@ class Node:
         self.process: subprocess.Popen[bytes] | None = None
         self.skew = 0  # error of its clock in seconds
         self.flags: Sequence[str] = ()  # of its command, in addition to those of the cluster
-        self.modules = cluster.modules  # the directory of its release
         self.zone = f"zone{index % cluster.zones}" if cluster.zones else ""
         self.encryption = cluster.encryption  # "required", "optional" or ""
         self.certificate = self.folder / "node.pem"  # with the key
@@ -323,7 +322,7 @@ class Node:
         """Start the process, without waiting. `is_first`: with the command that creates a cluster,
         which has no --bootstrap."""
         cluster = self.cluster
-        command = [sys.executable, str(self.modules / "zs3.py"), "--quiet", *cluster.flags]
+        command = [sys.executable, str(cluster.modules / "zs3.py"), "--quiet", *cluster.flags]
         command += [f"--port={self.port}", f"--data-dir={self.data}", *self.flags, *flags]
         peers = [node.address for node in cluster.nodes if node is not self and not is_first]
         if not cluster.is_standalone:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ import pytest
 from support.machines import Cluster, Machines
 from support.nodes import NODES
 from support.peers import Lonely
+from support.zones import Sites
 
 
 @pytest.fixture
@@ -35,6 +37,13 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     found = Cluster(monkeypatch)
     yield found
     found.close()
+
+
+@pytest.fixture
+def sites(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Sites]]:
+    """A function that returns simulated machines in zones. It takes a layout and flags."""
+    with contextlib.ExitStack() as stack:
+        yield lambda *given: stack.enter_context(contextlib.closing(Sites(monkeypatch, *given)))
 
 
 @pytest.fixture

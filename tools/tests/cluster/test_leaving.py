@@ -1,6 +1,5 @@
 """A healthy node leaves its cluster, with its own ID in --forget."""
 
-import contextlib
 import shutil
 import signal
 
@@ -9,13 +8,6 @@ import pytest
 import zs3_dist
 from cluster import Client, wait_until
 from cluster import Cluster as Processes
-from support.zones import Sites
-
-
-@pytest.fixture
-def sites(monkeypatch):
-    with contextlib.ExitStack() as stack:
-        yield lambda *given: stack.enter_context(contextlib.closing(Sites(monkeypatch, *given)))
 
 
 def begin_leaving(cluster, name):
@@ -157,17 +149,13 @@ def test_it_does_not_leave_a_single_node_of_an_earlier_release_behind(sites, mon
     assert "until you have upgraded the other node" in caplog.text
 
 
-def test_it_stays_while_the_others_cannot_reach_each_other(sites, monkeypatch):
+def test_it_stays_while_the_others_cannot_reach_each_other(sites):
     cluster = sites("---")
-    reached = cluster.reached
-    with monkeypatch.context() as patch:
-        spokes = {"n0:9000", "n2:9000"}
-        patch.setattr(
-            cluster, "reached", lambda *ends: None if {*ends} == spokes else reached(*ends)
-        )
-        cluster.run(10)
-        begin_leaving(cluster, "n1")
-        assert not cluster.run(30, lambda: cluster.stopped)
+    cluster.broken = {("n0", "n2"), ("n2", "n0")}
+    cluster.run(10)
+    begin_leaving(cluster, "n1")
+    assert not cluster.run(30, lambda: cluster.stopped)
+    cluster.broken = set()
     finish_leaving(cluster, "n1")
 
 

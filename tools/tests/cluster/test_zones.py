@@ -1,20 +1,12 @@
 """Placement, and clusters whose nodes have a --zone."""
 
-import contextlib
 import random
 
 import pytest
 
 import zs3
 import zs3_dist
-from support.zones import Sites
 from zs3_dist import Contact, block_hash, block_target, nearest, placement
-
-
-@pytest.fixture
-def sites(monkeypatch):
-    with contextlib.ExitStack() as stack:
-        yield lambda *given: stack.enter_context(contextlib.closing(Sites(monkeypatch, *given)))
 
 
 def layouts():
@@ -187,28 +179,21 @@ def test_a_cluster_that_could_not_take_uploads_without_a_zone_is_not_complete(si
     assert reason == "Without zone a, too few nodes would have free space for uploads."
 
 
-def test_zones_that_reach_only_a_hub_would_not_survive_its_loss(sites, monkeypatch):
+def test_zones_that_reach_only_a_hub_would_not_survive_its_loss(sites):
     cluster = sites("abc")
-    reached = cluster.reached
-    with monkeypatch.context() as patch:
-        spokes = {"n1:9000", "n2:9000"}
-        patch.setattr(
-            cluster, "reached", lambda *ends: None if {*ends} == spokes else reached(*ends)
-        )
-        cluster.run(20)
-        ping = cluster.ping("n0")
-        assert not (ping["complete"] or ping["zones"]["survives_loss"])
-        assert any("n1:9000 cannot reach n2:9000" in problem for problem in ping["problems"])
-        assert cluster.stores["n0"].maintenance_reason()
+    cluster.broken = {("n1", "n2"), ("n2", "n1")}
+    cluster.run(20)
+    ping = cluster.ping("n0")
+    assert not (ping["complete"] or ping["zones"]["survives_loss"])
+    assert any("n1:9000 cannot reach n2:9000" in problem for problem in ping["problems"])
+    assert cluster.stores["n0"].maintenance_reason()
+    cluster.broken = set()
     assert cluster.run(30, cluster.whole)
 
 
-def test_a_node_that_nobody_can_connect_to_does_not_report_a_complete_cluster(sites, monkeypatch):
+def test_a_node_that_nobody_can_connect_to_does_not_report_a_complete_cluster(sites):
     cluster = sites("aabc")
-    reached = cluster.reached
-    monkeypatch.setattr(
-        cluster, "reached", lambda by, at: None if at == "n3:9000" else reached(by, at)
-    )
+    cluster.broken = {(name, "n3") for name in cluster.stores}
     cluster.run(60)
     ping = cluster.ping("n3")
     assert not (ping["complete"] or ping["zones"]["survives_loss"])

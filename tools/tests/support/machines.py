@@ -97,6 +97,7 @@ class Machines:
         self.folder = Path(tempfile.mkdtemp(dir=MEMORY or None, prefix="zs3-machines-"))
         self.now, self.pick, self.looked = 0.0, random.Random(seed), 0.0
         self.apart: set[str] = set()  # nodes that do not reach the others
+        self.broken: set[tuple[str, str]] = set()  # links from one node to another that fail
         self.stores: dict[str, Any] = {}
         self.arguments: dict[str, zs3.Arguments] = {}
         self.jobs: dict[str, list[tuple[float, Callable[[], None], float]]] = {}  # next time first
@@ -131,7 +132,8 @@ class Machines:
     def reached(self, sender: str, address: str) -> Any:
         """The store at an address, None if it does not run or cannot be reached."""
         name = address.partition(":")[0]
-        is_cut = (name in self.apart) != (sender.partition(":")[0] in self.apart)
+        caller = sender.partition(":")[0]
+        is_cut = (name in self.apart) != (caller in self.apart) or (caller, name) in self.broken
         return None if is_cut else self.stores.get(name)
 
     def work(self) -> None:
