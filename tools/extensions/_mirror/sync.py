@@ -94,6 +94,11 @@ class Change(NamedTuple):
         return message | {name: value for name, value in optional.items() if value}
 
 
+def upgraded(is_edited: bool = False, **fields: Any) -> dict[str, Any]:
+    """Return the fields of a queued message. An earlier release has `is_edited`, and no date."""
+    return fields | {"edit": (fields.get("size", 0), 0.0)} if is_edited else fields
+
+
 class Outcome(enum.Enum):
     """The result of replicating a key."""
 

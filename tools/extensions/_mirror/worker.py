@@ -28,7 +28,7 @@ from .deletions import DeletionOrder, Place, may_be_copy
 from .lookahead import Lookahead
 from .reserved_keys import PROBE_PREFIX
 from .resync import Resync
-from .sync import DELETION, RESYNC, WRITE, Change, Outcome, Pairing, Replicator
+from .sync import DELETION, RESYNC, WRITE, Change, Outcome, Pairing, Replicator, upgraded
 from .target import Target, UnsafeKeyError
 
 SMALL_THREADS = 16
@@ -344,9 +344,8 @@ class Worker:
                 self._order.skip(name)
             return
         try:
-            change = Change(
-                **entry.message, queued=queued_at(name), is_confirmed=entry.is_confirmed
-            )
+            fields = upgraded(**entry.message)
+            change = Change(**fields, queued=queued_at(name), is_confirmed=entry.is_confirmed)
         except TypeError:
             self.queues.waiting.count_loss(f"{source.directory}/{name} is corrupted")
             source.remove(name)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import os
+import re
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -296,6 +297,27 @@ def test_the_copy_of_an_emptied_file_is_saved_before_a_client_change_replaces_it
         rename(pair, "new", "old")
     rejected.clear()
     wait_until(lambda: pair.there.get("old").body != b"old")
+    assert [*files_in(pair.folder / "first", ".replaced").values()] == [b"old"]
+
+
+def test_a_deletion_that_an_earlier_release_has_queued_for_an_edited_file_is_sent(
+    pair: Pair,
+) -> None:
+    pair.start_first(**QUICK)
+    pair.here.put("old", b"old").ok()
+    pair.settle()
+    pair.line.port = 0
+    (pair.folder / "first/photos/old").write_bytes(b"edited")
+    pair.here.delete("old").ok()
+    pair.first.stop()
+    [path] = [*(pair.folder / "first/.mirror/notes").iterdir()]
+    text, count = re.subn(r'"edit": ?\[.*?\]', '"is_edited": true', path.read_text())
+    assert count
+    path.write_text(text)
+    pair.line.port = pair.second.port
+    pair.start_first(**QUICK)
+    pair.settle()
+    assert pair.there.keys() == []
     assert [*files_in(pair.folder / "first", ".replaced").values()] == [b"old"]
 
 
