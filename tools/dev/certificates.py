@@ -15,13 +15,13 @@ class Authority:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._issuer = trustme.CA()
-        self._issuer.cert_pem.write_to_path(path)
+        self.issuer = trustme.CA()
+        self.issuer.cert_pem.write_to_path(path)
 
     def issue(self, path: Path, days: float = 365, name: str = NODE_NAME) -> None:
         """Replace a file with a new key and its certificate, which expires after `days`."""
         end = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days)
-        issued = self._issuer.issue_cert(name, not_after=end)
+        issued = self.issuer.issue_cert(name, not_after=end)
         new = path.with_suffix(".new")
         issued.private_key_and_cert_chain_pem.write_to_path(new)
         new.replace(path)

@@ -17,6 +17,7 @@ import argparse
 import contextlib
 import functools
 import os
+import re
 import socket
 import ssl
 import time
@@ -41,16 +42,18 @@ from zs3 import (
 )
 
 if TYPE_CHECKING:
-    from .https import Certificate, HttpsConnection, read_states
+    from .https import Certificate, HttpsConnection, expiration_of, read_states
 else:
     HTTPS = load_extension(os.path.join(os.path.dirname(__file__), "https.py"))
     Certificate = HTTPS["Certificate"]
     HttpsConnection = HTTPS["HttpsConnection"]
+    expiration_of = HTTPS["expiration_of"]
     read_states = HTTPS["read_states"]
 
 NODE_NAME = "node.zs3.invalid"  # no host can have this name (RFC 6761, 6.4)
 LINK_SECONDS = 60.0  # how long a node uses a connection; its peer closes it after twice that time
 WARNING_DAYS = 30  # the status warns this long before a certificate expires
+PEM_CERTIFICATE = re.compile(rb"(?m)^-----BEGIN CERTIFICATE-----[^-]+-----END")
 RECORD_HEAD_BYTES = 5  # a type, a version and a length (RFC 8446, 5.1)
 # In TLS 1.3, a client's handshake ends before the server has checked the client's certificate. So
 # the server confirms that with this byte.
@@ -142,7 +145,9 @@ class Identity:
         self.server = self._load(ssl.PROTOCOL_TLS_SERVER, certificate.paths, authority)
         self.client = self._load(ssl.PROTOCOL_TLS_CLIENT, certificate.paths, authority)
         self.server.num_tickets = 0  # a resumed session would skip the certificates
-        self.expires = certificate.expires
+        # The file may continue with the certificates of intermediate CAs.
+        chain = PEM_CERTIFICATE.findall(certificate.read_contents()[0])
+        self.expires = min(map(expiration_of, chain), default=certificate.expires)
         # While you replace the CA, some certificates may still depend on the old CA.
         ends = [ssl.cert_time_to_seconds(str(ca["notAfter"])) for ca in self.client.get_ca_certs()]
         self.authority_expires = min(ends, default=self.expires)

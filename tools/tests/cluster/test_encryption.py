@@ -10,9 +10,11 @@ import ssl
 import subprocess
 import sys
 import threading
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 
 import pytest
+import trustme
 
 from certificates import NODE_NAME, Authority
 from cluster import ROOT, Client, Cluster, wait_until
@@ -176,6 +178,15 @@ def test_a_certificate_that_only_one_side_would_accept_is_not_loaded(cluster):
     cluster.authority.issue(cluster.nodes[2].certificate, name="*.zs3.invalid")
     assert reports(cluster.nodes[2], "still uses its previous cluster certificate")
     assert logs(cluster.nodes[2], "it lacks the subjectAltName")
+
+
+def test_the_status_warns_before_an_intermediate_certificate_expires(cluster, monkeypatch):
+    monkeypatch.setattr(trustme, "DEFAULT_EXPIRY", datetime.now(timezone.utc) + timedelta(29))
+    intermediate = cluster.authority.issuer.create_child_ca()
+    monkeypatch.undo()
+    chain = intermediate.issue_cert(NODE_NAME).private_key_and_cert_chain_pem
+    chain.write_to_path(cluster.nodes[2].certificate)
+    assert reports(cluster.nodes[0], "has a cluster certificate that expires on")
 
 
 def test_a_new_certificate_is_used_without_a_restart_unless_it_is_unusable(cluster, tmp_path):

@@ -5,6 +5,7 @@ import signal
 
 import pytest
 
+import zs3
 import zs3_dist
 from cluster import Client, wait_until
 from cluster import Cluster as Processes
@@ -167,6 +168,39 @@ def test_it_waits_for_an_upload_that_has_stored_a_block_on_it(sites):
     with zs3_dist.Pins(cluster.stores["n0"].cluster.storage, [block]):
         begin_leaving(cluster, "n1")
         assert not cluster.run(60, lambda: cluster.stopped)
+    finish_leaving(cluster, "n1")
+
+
+def queue_message(cluster, name, queue):
+    path = cluster.folder / name / queue / zs3.Outbox.new_name()
+    path.parent.mkdir(parents=True)
+    path.write_text("[]\n[]\n")
+    return path
+
+
+@pytest.mark.parametrize("queue", [".events/%2A", ".mirror/refused", ".of-an-extension"])
+def test_it_waits_until_it_has_sent_its_queues(sites, caplog, queue):
+    caplog.set_level("INFO", "zs3")
+    cluster = sites("--")
+    message = queue_message(cluster, "n1", queue)
+    queue_message(cluster, "n1", ".watch/listener")
+    begin_leaving(cluster, "n1")
+    assert not cluster.run(30, lambda: cluster.stopped)
+    assert "first sends its queued events" in str(cluster.ping("n0")["problems"])
+    assert f"waiting for the queues in {queue}\n" in caplog.text
+    message.unlink()
+    finish_leaving(cluster, "n1")
+
+
+def test_it_returns_if_a_client_queues_a_message_at_the_last_moment(sites):
+    cluster = sites("---")
+    begin_leaving(cluster, "n1")
+    assert cluster.run(60, lambda: cluster.stores["n1"].cluster.joining.has_handed_over)
+    message = queue_message(cluster, "n1", ".mirror/notes")
+    assert not cluster.run(30, lambda: cluster.stopped)
+    assert cluster.arguments["n1"].unfinished
+    assert cluster.objects("n1") == cluster.written
+    message.unlink()
     finish_leaving(cluster, "n1")
 
 

@@ -177,6 +177,10 @@ def test_a_cluster_that_could_not_take_uploads_without_a_zone_is_not_complete(si
     cluster.settle()
     [reason] = cluster.ping("n0")["zones"]["reasons"]
     assert reason == "Without zone a, too few nodes would have free space for uploads."
+    for store in cluster.stores.values():
+        monkeypatch.setattr(store.cluster.blocks, "space", lambda: (1 << 24, 1 << 40))
+    cluster.run(20)
+    assert cluster.ping("n0")["zones"]["reasons"] == ["No node has free space for uploads."]
 
 
 def test_zones_that_reach_only_a_hub_would_not_survive_its_loss(sites):
