@@ -9,9 +9,9 @@ import base64
 import contextlib
 import hashlib
 import io
+import itertools
 import json
 import os
-import queue
 import random
 import re
 import shutil
@@ -386,62 +386,48 @@ def test_locks_and_policies_come_back_from_a_locked_and_encrypted_MinIO(tmp_path
             assert_protected(Remote(server.port).client(), "vault", until)
 
 
-class SlowLine(Line):
-    """Delays the data by half of a round trip in each direction."""
+class CountingLine(Line):
+    """Counts requests, and holds the first uploads back until `at_once` of them are waiting."""
 
-    ROUND_TRIP_SECONDS = 0.025
+    def __init__(self, at_once: int) -> None:
+        self.methods: list[bytes] = []
+        self.uploads = itertools.count(1)
+        self.at_once = at_once
+        self.is_busy = threading.Event()
+        super().__init__()
 
     def pass_on(self, source: socket.socket, target: socket.socket) -> None:
-        on_the_way: queue.SimpleQueue[tuple[float, bytes]] = queue.SimpleQueue()
-
-        def deliver() -> None:
-            with contextlib.suppress(OSError):
-                for arrival, data in iter(on_the_way.get, None):
-                    time.sleep(max(arrival - time.monotonic(), 0))
-                    target.sendall(data)
-                target.shutdown(socket.SHUT_WR)
-
-        thread = threading.Thread(target=deliver, daemon=True)
-        thread.start()
         with contextlib.suppress(OSError):
             while data := source.recv(65536):
-                on_the_way.put((time.monotonic() + self.ROUND_TRIP_SECONDS / 2, data))
-        on_the_way.put(None)
-        thread.join()
+                self.methods += re.findall(rb"^([A-Z]+) /\S* HTTP/1.1\r\n", data)
+                if re.match(rb"PUT /photos/\d", data):
+                    if next(self.uploads) == self.at_once:
+                        self.is_busy.set()
+                    self.is_busy.wait(60)
+                target.sendall(data)
+            target.shutdown(socket.SHUT_WR)
 
 
-def test_a_first_sync_over_a_slow_line_is_as_fast_as_mc_mirror(tmp_path: Path) -> None:
-    if not shutil.which("mc"):
-        pytest.skip("mc is not installed")
-    count = int(os.environ.get("MIRROR_OBJECTS", "1000"))
+def test_a_first_sync_needs_two_round_trips_for_sixteen_objects(tmp_path: Path) -> None:
+    """Round trips decide how long it takes over a slow line, whatever else this machine does."""
+    count = 1000
     data = tmp_path / "source"
-    line = SlowLine()
+    with (
+        Server("--quiet", "--bucket=photos", data=data) as source,
+        contextlib.closing(source.client("photos", ("admin", DEFAULT, DEFAULT))) as s3,
+    ):
+        for number in range(count):
+            s3.put(f"{number % 10}/{number}", random.randbytes(1024)).ok()
+    line = CountingLine(at_once=16)
     with minio(tmp_path) as remote, line.listener:
         line.port = remote.port
-        url = remote._replace(port=line.listener.getsockname()[1]).url
-        with Server("--quiet", "--bucket=photos", data=data) as source:
-            with contextlib.closing(source.client("photos", ("admin", DEFAULT, DEFAULT))) as s3:
-                for number in range(count):
-                    s3.put(f"{number % 10}/{number}", random.randbytes(1024)).ok()
-            remote.client().create_bucket(Bucket="by-mc")
-            began = time.monotonic()
-            subprocess.run(
-                ["mc", "-q", f"--config-dir={tmp_path}/mc", "mirror", "from/photos", "to/by-mc"],
-                env=os.environ | {"MC_HOST_from": Remote(source.port).url, "MC_HOST_to": url},
-                check=True,
-                capture_output=True,
-            )
-            mc_seconds = time.monotonic() - began
-        began = time.monotonic()
-        with start_source(data, url) as source:
+        with start_source(data, remote._replace(port=line.listener.getsockname()[1]).url) as source:
+            assert line.is_busy.wait(50)
             source.wait_for_line(f"resync finished: compared {count} keys, sent {count},", 900)
-            seconds = time.monotonic() - began
             status = Path(f"/proc/{source.process.pid}/status")
             peak = status.read_text().split("VmHWM:")[1].split()[0] if status.exists() else "0"
-        for bucket in ("photos", "by-mc"):
-            pages = remote.client().get_paginator("list_objects_v2").paginate(Bucket=bucket)
-            assert sum(page["KeyCount"] for page in pages) == count
-    print(
-        f"\n{count} objects: zs3 {seconds:.1f} s in {int(peak) // 1024} MiB, mc {mc_seconds:.1f} s"
-    )
-    assert seconds <= mc_seconds and int(peak) < 100 * 1024
+        pages = remote.client().get_paginator("list_objects_v2").paginate(Bucket="photos")
+        assert sum(page["KeyCount"] for page in pages) == count
+    assert line.methods.count(b"PUT") == count + 1  # one creates the bucket
+    assert len(line.methods) <= 2 * count + 50  # each upload follows a HEAD request
+    assert int(peak) < 100 * 1024
