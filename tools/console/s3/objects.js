@@ -26,6 +26,7 @@ async function getTags({ name, version }) {
 async function readFirstBytes(object, count) {
   const response = await fetch(presignedUrl(object), {
     headers: { range: `bytes=0-${count - 1}` },
+    cache: cacheMode("GET"),
   });
   return new Uint8Array(await response.arrayBuffer());
 }

@@ -12,7 +12,7 @@ const GZIP_TRAILER_BYTES = 8;
 
 /** Download and compress a file. A gzip stream has all that ZIP needs (RFC 1952). */
 async function deflate(file, signal) {
-  const response = await fetch(presignedUrl(file), { signal });
+  const response = await fetch(presignedUrl(file), { signal, cache: cacheMode("GET") });
   if (!response.ok) {
     throw new Error(response.statusText);
   }

@@ -102,6 +102,19 @@ def test_the_viewer_shows_the_next_file_after_a_deletion(tab: Tab, s3: Any) -> N
     assert object_keys(s3) == ["a"]
 
 
+def test_a_file_that_was_replaced_within_a_second_shows_its_new_text(tab: Tab, s3: Any) -> None:
+    """Both previews then have the same presigned URL, which the browser must not have cached."""
+    tab.run("{ const date = amzDate(); amzDate = () => date; }")
+    s3.put_object(Bucket="photos", Key="a", Body=b"1")
+    tab.click("photos")
+    for text in "1", "the second text":
+        s3.put_object(Bucket="photos", Key="a", Body=text.encode())
+        tab.click("a")
+        assert tab.wait("document.querySelector('.viewer pre')?.textContent") == text
+        tab.click("Close")
+        tab.wait("!document.querySelector('dialog')")
+
+
 def test_back_closes_a_file_then_leaves_its_folder(tab: Tab, s3: Any) -> None:
     s3.put_object(Bucket="photos", Key="a", Body=b"text")
     tab.click("photos")
