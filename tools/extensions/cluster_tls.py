@@ -147,7 +147,7 @@ class Identity:
         self.server.num_tickets = 0  # a resumed session would skip the certificates
         # The file may continue with the certificates of intermediate CAs.
         chain = PEM_CERTIFICATE.findall(certificate.read_contents()[0])
-        self.expires = min(map(expiration_of, chain), default=certificate.expires)
+        self.expires = min([certificate.expires, *map(expiration_of, chain)])
         # While you replace the CA, some certificates may still depend on the old CA.
         ends = [ssl.cert_time_to_seconds(str(ca["notAfter"])) for ca in self.client.get_ca_certs()]
         self.authority_expires = min(ends, default=self.expires)

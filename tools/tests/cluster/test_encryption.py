@@ -1,5 +1,6 @@
 """The extension cluster-tls, with real processes."""
 
+import codecs
 import concurrent.futures
 import contextlib
 import itertools
@@ -186,6 +187,16 @@ def test_the_status_warns_before_an_intermediate_certificate_expires(cluster, mo
     monkeypatch.undo()
     chain = intermediate.issue_cert(NODE_NAME).private_key_and_cert_chain_pem
     chain.write_to_path(cluster.nodes[2].certificate)
+    assert reports(cluster.nodes[0], "has a cluster certificate that expires on")
+
+
+def test_the_status_warns_about_a_certificate_after_a_byte_order_mark(cluster):
+    issued = cluster.authority.issuer.issue_cert(
+        NODE_NAME, not_after=datetime.now(timezone.utc) + timedelta(29)
+    )
+    chain = issued.cert_chain_pems[0].bytes() + cluster.authority.issuer.cert_pem.bytes()
+    content = codecs.BOM_UTF8 + chain + issued.private_key_pem.bytes()
+    cluster.nodes[2].certificate.write_bytes(content)
     assert reports(cluster.nodes[0], "has a cluster certificate that expires on")
 
 
