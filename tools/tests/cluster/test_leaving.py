@@ -187,8 +187,8 @@ def test_it_waits_until_it_has_sent_its_queues(sites, caplog, queue):
     begin_leaving(cluster, "n1")
     assert not cluster.run(30, lambda: cluster.stopped)
     assert "first sends its queued events" in str(cluster.ping("n0")["problems"])
-    assert f"waiting for the queues in {queue}\n" in caplog.text
-    message.unlink()
+    assert f"waiting for the queues in {queue}. To discard their messages" in caplog.text
+    shutil.rmtree(message.parent)
     finish_leaving(cluster, "n1")
 
 
