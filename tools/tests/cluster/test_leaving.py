@@ -91,12 +91,16 @@ def test_it_does_not_leave_while_its_only_copies_are_out_of_sight(sites):
     assert cluster.objects("n0") == cluster.written
 
 
-def test_it_stays_until_the_other_node_has_repaired_its_metadata(sites):
-    cluster = sites("--")
-    log = cluster.stores["n0"].cluster.log
+def corrupt_metadata(cluster, name):
+    log = cluster.stores[name].cluster.log
     log.rows("DELETE FROM log WHERE position < ?", log.done.position)  # so that it cannot replay
     log.read()
     log.rows("UPDATE versions SET head = head || ' ' WHERE key = CAST('key1' AS BLOB)")
+
+
+def test_it_stays_until_the_other_node_has_repaired_its_metadata(sites):
+    cluster = sites("--")
+    corrupt_metadata(cluster, "n0")
     begin_leaving(cluster, "n1")
     finish_leaving(cluster, "n1")
     cluster.launch("n0")
@@ -202,6 +206,20 @@ def test_it_returns_if_a_client_queues_a_message_at_the_last_moment(sites):
     assert cluster.objects("n1") == cluster.written
     message.unlink()
     finish_leaving(cluster, "n1")
+
+
+def test_the_other_node_verifies_its_metadata_again_after_a_wait_for_the_queues(sites):
+    cluster = sites("--")
+    begin_leaving(cluster, "n1")
+    assert cluster.run(60, lambda: cluster.stores["n0"].cluster.requests.file_checks)
+    message = queue_message(cluster, "n1", ".mirror/notes")
+    assert not cluster.run(30, lambda: cluster.stopped)
+    corrupt_metadata(cluster, "n0")
+    message.unlink()
+    finish_leaving(cluster, "n1")
+    cluster.launch("n0")
+    cluster.settle()
+    assert cluster.objects("n0") == cluster.written
 
 
 def test_it_continues_after_a_restart_and_stays_after_a_restart_without_the_option(sites):
