@@ -208,14 +208,20 @@ def test_it_returns_if_a_client_queues_a_message_at_the_last_moment(sites):
     finish_leaving(cluster, "n1")
 
 
-def test_the_other_node_verifies_its_metadata_again_after_a_wait_for_the_queues(sites):
+@pytest.mark.parametrize("cause", ["queue", "saved files"])
+def test_the_other_node_verifies_its_metadata_again_after_any_wait(sites, cause):
     cluster = sites("--")
     begin_leaving(cluster, "n1")
     assert cluster.run(60, lambda: cluster.stores["n0"].cluster.requests.file_checks)
-    message = queue_message(cluster, "n1", ".mirror/notes")
+    data = cluster.folder / "n1"
+    if cause == "queue":
+        obstacle = queue_message(cluster, "n1", ".mirror/notes").parent
+    else:
+        obstacle = zs3_dist.new_aside_directory(data / ".index", "A merge has set it aside.")
+        cluster.stores["n1"].cluster.audit.saved = zs3_dist.saved_files(data)
     assert not cluster.run(30, lambda: cluster.stopped)
     corrupt_metadata(cluster, "n0")
-    message.unlink()
+    shutil.rmtree(obstacle)
     finish_leaving(cluster, "n1")
     cluster.launch("n0")
     cluster.settle()
