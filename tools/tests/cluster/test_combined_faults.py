@@ -57,6 +57,11 @@ def write_pages(cluster, contents):
             file.write(content)
 
 
+def leave_free(cluster, name, size):
+    """Let a running node see this much free space on a disk of 1 GiB."""
+    cluster.stores[name].cluster.blocks.space = lambda: (size, 1 << 30)
+
+
 def problems(cluster, name="a"):
     return " ".join(cluster.ping(name)["problems"])
 
@@ -421,6 +426,34 @@ def test_a_block_does_not_count_as_a_copy_while_it_cannot_be_read(nodes, monkeyp
         cluster.run(5)
         assert not cluster.ping("a")["complete"] and "file permissions" in problems(cluster)
     cluster.settle()
+
+
+@pytest.mark.parametrize("event", ["returns", "is replaced", "is full"])
+def test_the_cluster_is_not_complete_while_a_long_upload_lacks_copies(cluster, monkeypatch, event):
+    node = cluster.stores["a"].cluster
+    change = node.change
+
+    def change_much_later(do, **fields):
+        if do == "write":
+            if event == "is replaced":
+                cluster.stop("c")
+                cluster.replace("c")
+            if event != "is full":
+                cluster.start("c")
+            assert cluster.run(60, cluster.whole)
+        return change(do, **fields)
+
+    if event == "returns":
+        cluster.stop("c")
+    if event == "is full":
+        leave_free(cluster, "c", zs3_dist.RESERVED_BYTES)
+    monkeypatch.setattr(node, "change", change_much_later)
+    cluster.upload("a", "long", "long" * 5000)
+    assert len(disk(cluster, "c").blocks()) < len(disk(cluster).blocks())
+    assert not cluster.ping("a")["complete"] and not cluster.ping("b")["complete"]
+    cluster.run(3)
+    is_copied = len(disk(cluster, "c").blocks()) == len(disk(cluster).blocks())
+    assert is_copied or cluster.ping("a")["under_replicated_blocks"] == 1
 
 
 def test_a_read_only_disk_is_not_called_full(nodes, monkeypatch):
