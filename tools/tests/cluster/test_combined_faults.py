@@ -467,6 +467,26 @@ def test_a_read_only_disk_is_not_called_full(nodes, monkeypatch):
 # --- Full disks ---
 
 
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_requested_check_of_full_nodes_ends_only_when_a_lost_block_is_listed(nodes, count):
+    cluster = nodes(count)
+    for name in [*cluster.stores]:
+        cluster.restart(name, "--gossip-interval-ms=30000")
+        leave_free(cluster, name, 2 * zs3_dist.RESERVED_BYTES)
+    cluster.settle()
+    block = disk(cluster).blocks()[0].name
+    for path in cluster.folder.glob(f"*/.cas/*/{block}"):
+        path.unlink()
+    node = cluster.stores["a"].cluster
+    node.call_all("check_files", {}, node.log.members)  # as `zs3 verify` does
+
+    def has_ended():
+        return not any(row["repair"]["running"] for row in cluster.ping("a")["nodes"])
+
+    assert cluster.run(30, has_ended)
+    assert len(cluster.stores["a"].lost_objects()["objects"]) == 1
+
+
 def test_an_intact_block_that_was_set_aside_comes_back_on_a_full_disk(nodes, monkeypatch):
     cluster = nodes(1)
     cluster.stop("a")
