@@ -410,6 +410,23 @@ def test_a_corrupted_block_is_set_aside_after_the_operator_has_deleted_the_direc
     assert (cluster.folder / "a/.cas/bad" / path.stem).exists()
 
 
+@pytest.mark.parametrize("part", ["all", "one directory"])
+def test_the_cluster_is_not_complete_while_a_node_cannot_look_for_its_blocks(cluster, part):
+    cluster.job_errors += (OSError,)  # a running node logs them, and tries again
+    directory = disk(cluster, "c").blocks()[0].parent
+    shutil.rmtree(directory.parent if part == "all" else directory)
+    if part != "all":
+        directory.touch()
+    assert cluster.run(150, lambda: not cluster.ping("a")["complete"])
+    for name in "ac":
+        assert "The blocks of c:9000 cannot be read" in problems(cluster, name)
+        assert "is full" not in problems(cluster, name)
+    directory.unlink(missing_ok=True)
+    cluster.restart("c")
+    cluster.settle()
+    assert len(disk(cluster, "c").blocks()) == len(disk(cluster).blocks())
+
+
 def test_a_block_does_not_count_as_a_copy_while_it_cannot_be_read(nodes, monkeypatch):
     cluster = nodes(1)
     read_bytes = Path.read_bytes
