@@ -186,6 +186,33 @@ def test_a_single_node_with_a_stale_database_keeps_its_blocks_after_a_restart_to
     accept_loss(cluster)
 
 
+@pytest.mark.parametrize("then", ["nodes join", "a row is corrupted"])
+def test_no_replay_undoes_an_accepted_loss(nodes, then):
+    cluster = nodes(1)
+    cluster.stop("a")
+    stale = pages(cluster, "meta", "log", "results")
+    cluster.start("a")
+    cluster.settle()
+    cluster.write("a")
+    cluster.stop("a")
+    write_pages(cluster, stale)
+    cluster.start("a")
+    cluster.run(5)
+    accept_loss(cluster)
+    for _ in range(3):  # the log passes the stamps of the rows that have survived
+        cluster.write("a")
+    if then == "nodes join":
+        cluster.start("b")
+        cluster.start("c")
+    else:
+        cluster.stop("a")
+        change(cluster, "a", "UPDATE results SET result = '{ }' WHERE position = 2")
+        cluster.start("a")
+    cluster.settle()
+    for store in cluster.stores.values():
+        assert store.stat_bucket("bucket").settings["publicAccessBlock"] == zs3_dist.BLOCK_ALL
+
+
 def test_a_stale_database_does_not_form_a_quorum_with_a_node_that_is_behind(cluster):
     cluster.stop("c")
     cluster.stop("a")
