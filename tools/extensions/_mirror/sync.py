@@ -44,7 +44,7 @@ from zs3 import (
     versions_in,
 )
 
-from .._shared.remote_server import RemoteError, md5_of
+from .._shared.remote_server import RemoteError
 from .._shared.uploader import has_same_metadata, tags_of
 from .configuration import Saved, configuration_document, locks_document, save_document
 from .edits import Edit, is_truncated
@@ -67,7 +67,7 @@ DELETION = "deletion"
 TAGGING = "tagging"  # or another change that leaves the content alone
 RESYNC = "resync"
 STORED_FIELDS = ("bucket", "key", "kind", "began", "version", "expired")
-OPTIONAL_FIELDS = ("copied_from", "size", "edit", "plain_etag")
+OPTIONAL_FIELDS = ("copied_from", "size", "edit", "edit_md5", "plain_etag")
 
 
 class Change(NamedTuple):
@@ -82,6 +82,7 @@ class Change(NamedTuple):
     copied_from: str = ""  # the BUCKET/KEY that CopyObject read
     size: int = 0  # of a deleted object, or of a multipart upload, whose parts may be copies
     edit: Sequence[float] = ()  # the previous file's size and date, if another application wrote it
+    edit_md5: str = ""  # of that file, unless it is large
     plain_etag: str = ""  # the ETag of a copy, if another application wrote the original's file
     # These two come from the queue entry, and are not part of the message.
     queued: float = math.inf
@@ -192,20 +193,24 @@ class Replicator:
         self.saves_configuration: bool = settings.options["mirror_configuration"]
         self.requeue = requeue  # in a cluster: see _check_for_race
         self._unlisted = UnlistedKeys(store, target)
+        self._unsaved_edits: set[str] = set()  # see Edit
 
     def prepare(self, bucket: str) -> Versions | None:
         """Create a bucket on the target. Return its local versions if both sides keep versions."""
         versions = existing(versions_in, self.store, bucket)
         return versions if self.target.prepare(bucket, versions is not None) else None
 
-    def replicate(self, changes: Sequence[Change], may_delete: bool) -> Outcome:
-        """Send what some changes of one key require. Raises one of FAILURES."""
+    def replicate(self, changes: Sequence[Change], may_delete: bool, was_gone: bool) -> Outcome:
+        """Send what some changes of one key require. Raises one of FAILURES.
+
+        `was_gone` says that the caller has just found no object, whatever the key has by now."""
         bucket = changes[0].bucket
         key = changes[0].key
         is_by_client = any(change.kind != RESYNC for change in changes)
         if is_configuration_key(key) and not self.has_object(bucket, key):
             return self._save(configuration_document, bucket, key, key, changes, may_delete)
-        if key and is_by_client and not may_delete and not self.has_object(bucket, key):
+        needs_object = key and is_by_client and not may_delete
+        if needs_object and (was_gone or not self.has_object(bucket, key)):
             return Outcome.HELD
         versions = self.prepare(bucket)
         if not key:
@@ -251,7 +256,8 @@ class Replicator:
 
     def edit(self, bucket: str, key: str) -> Edit:
         """Return what is known about the edits of a key."""
-        return Edit(self.target, self.settings.options["data_dir"], bucket, key)
+        root = self.settings.options["data_dir"]
+        return Edit(self.target, root, bucket, key, self._unsaved_edits)
 
     def save_original(self, bucket: str, key: str, copy_etag: str = "") -> None:
         """Save the target's object for a key, unless the source has that object too.
@@ -263,13 +269,8 @@ class Replicator:
             remote = self.target.current(bucket, key)
             if not remote or remote.is_marker or (local and local.etag == remote.info.etag):
                 return
-            if not (copy_etag and self._has_md5(bucket, remote.info, copy_etag)):
+            if not (copy_etag and self.target.has_md5(bucket, remote.info, copy_etag)):
                 self.edit(bucket, key).save_copy(remote.info, is_after_upload=False)
-
-    def _has_md5(self, bucket: str, remote: ObjectInfo, md5: str) -> bool:
-        if self.target.can_compare_etags(bucket, replace(remote, etag=md5), remote):
-            return remote.etag == md5
-        return md5_of(self.target.download(bucket, remote)).hex() == md5
 
     def _save(
         self,
@@ -319,7 +320,8 @@ class KeyJob:
         # Listings can hide a key, or be out of date, so every decision rests on this response.
         self.current = self.target.current(self.bucket, self.key)
         self.remote = self.current.info if self.current and not self.current.is_marker else None
-        self.is_exact = any(map(self._is_trusted, changes))
+        self._is_by_client = any(map(self._is_trusted, changes))
+        self.is_exact = self._is_by_client  # send_versions() can find another reason
         self.tagged = {
             change.version
             for change in changes
@@ -392,9 +394,11 @@ class KeyJob:
         elif self.is_exact:
             if local.etag == remote.etag and has_same_metadata(local, remote):
                 return self._send_tags(local, remote)
-        elif not (self.replicator.may_replace(local, remote) or self._may_be_edit(local, remote)):
+        elif not self._may_be_newer(local, remote):
+            if self.edit.has_overtaken() and not self._has_content(local, content, remote):
+                return Outcome.DIFFERENT  # it was edited during its upload, and then backdated
             return self._compare(local, remote)
-        elif self.target.has_content(self.bucket, local, content, remote):
+        elif self._has_content(local, content, remote):
             if is_plain_file or not self._is_our_upload(remote):
                 return self._compare(local, remote, has_same_content=True)
             if has_same_metadata(local, remote):
@@ -407,16 +411,32 @@ class KeyJob:
         self._upload(local, content)
         return Outcome.SENT
 
-    def _may_be_edit(self, local: ObjectInfo, remote: ObjectInfo) -> bool:
+    def _has_content(self, local: ObjectInfo, content: Content, remote: ObjectInfo) -> bool:
+        """Return whether the target has this content, which ends any doubt about its upload."""
+        has_content = self.target.has_content(self.bucket, local, content, remote)
+        if has_content:
+            self.edit.set_overtaken(False)
+        return has_content
+
+    def _may_be_newer(self, local: ObjectInfo, remote: ObjectInfo) -> bool:
+        if self.replicator.may_replace(local, remote):
+            return True
         return self.replicator.is_ours(local) and self.edit.may_be_later(local, remote)
 
     def _save_if_edit_is_unsent(self, remote: ObjectInfo) -> None:
         """Save the target's object if a client's change follows an edit that the target lacks.
 
         The client may only have renamed the edited file, or changed its metadata."""
-        edits = [change.edit for change in self.changes if change.edit]
-        if any(size != remote.size or int(date) > remote.modified for size, date in edits):
+        if any(change.edit and self._may_lack_edit(remote, change) for change in self.changes):
             self.edit.save_copy(remote, is_after_upload=False)
+
+    def _may_lack_edit(self, remote: ObjectInfo, change: Change) -> bool:
+        size, date = change.edit
+        if size != remote.size:
+            return True
+        if change.edit_md5:
+            return not self.target.has_md5(self.bucket, remote, change.edit_md5)
+        return int(date) > remote.modified or self.edit.has_overtaken()
 
     def _is_truncated(self, local: ObjectInfo, content: Content, remote: ObjectInfo) -> bool:
         if self.replicator.overwrites or not local.etag.endswith(NO_RECORD):
@@ -433,11 +453,17 @@ class KeyJob:
         return Outcome.SENT
 
     def _upload(self, local: ObjectInfo, content: Content) -> None:
+        is_in_doubt = self.edit.has_overtaken()
+        # After a crash, a client's change is sent again whatever the dates say. Nothing else is.
+        if self.replicator.store.local_files and not self._is_by_client:
+            self.edit.set_overtaken(True)
         try:
             self.target.upload(self.bucket, local, content)
-            self.edit.set_overtaken(False)
+            is_in_doubt = False
         finally:  # the object may have arrived although the response has not
-            self._mark_if_overtaken(local)
+            now = self._mark_if_overtaken(local)
+            is_edited = now is not None and now.etag.endswith(NO_RECORD) and now.etag != local.etag
+            self.edit.set_overtaken(is_in_doubt or is_edited)
         self._check_for_race(local)
 
     def _delete(self) -> None:
@@ -448,18 +474,14 @@ class KeyJob:
             self._mark_if_overtaken(None)
         self._check_for_race(None)
 
-    def _mark_if_overtaken(self, sent: ObjectInfo | None) -> None:
-        """If the key has a later object than the change just sent, record that. See NEWER_THAN."""
+    def _mark_if_overtaken(self, sent: ObjectInfo | None) -> ObjectInfo | None:
+        """Return the key's file, and give it NEWER_THAN if a client has written it meanwhile."""
         store = self.replicator.store
         now = existing(store.stat_object, self.bucket, self.key) if store.local_files else None
-        if now is None:
-            return
-        with contextlib.suppress(OSError, S3Error):  # a read-only disk must not stop the mirror
-            if now.etag.endswith(NO_RECORD):
-                if sent and now.etag != sent.etag:
-                    self.edit.set_overtaken(True)
-            elif sent is None or now.modified > sent.modified:
+        if now and not now.etag.endswith(NO_RECORD) and (not sent or now.modified > sent.modified):
+            with contextlib.suppress(OSError, S3Error):  # a read-only disk must not stop the mirror
                 store.change(self.bucket, self.key, NEWER_THAN, str(int(time.time()) + 1))
+        return now
 
     def _send_absence(self) -> Outcome:
         """Delete the target's object, if the key was deleted. A lost file deletes nothing."""
@@ -628,7 +650,7 @@ class KeyJob:
         """Return whether a resync may add versions on top of the target's latest version.
 
         `is_known` says whether that version is a copy of a local version."""
-        if not latest.is_marker and self.replicator.may_replace(latest.info, top.info):
+        if not latest.is_marker and self._may_be_newer(latest.info, top.info):
             return True
         if not is_known or (top.is_marker and not has_missing):
             return False

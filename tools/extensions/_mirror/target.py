@@ -234,6 +234,12 @@ class Target(Uploader):
             return digest.hex() == remote.etag
         return digest == md5_of(self.download(bucket, remote))
 
+    def has_md5(self, bucket: str, remote: ObjectInfo, md5: str) -> bool:
+        """Return whether the target's object has content with this MD5. May download it."""
+        if self.can_compare_etags(bucket, replace(remote, etag=md5), remote):
+            return remote.etag == md5
+        return md5_of(self.download(bucket, remote)).hex() == md5
+
     def download(self, bucket: str, remote: ObjectInfo) -> Generator[bytes, None, None]:
         """Yield the content of an object that current() has returned."""
         yield from self.client.download(bucket, remote.key, remote.etag, "", is_gzip(remote))

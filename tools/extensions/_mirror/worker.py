@@ -34,7 +34,7 @@ from .target import Target, UnsafeKeyError
 SMALL_THREADS = 16
 LARGE_THREADS = 4
 LARGE_BYTES = 8 * 2**20  # larger objects have their own threads, so that they block no small ones
-MAX_QUEUED = 100_000  # beyond this, writes are left to a resync, unless they may be copies
+MAX_QUEUED = 100_000  # beyond this, writes are left to a resync, unless they protect an object
 MAX_LOADED = 2000  # queued changes in memory
 MAX_RESYNC_KEYS = 256  # keys that a resync has found and that wait in memory
 MAX_DIFFERENT_KEYS = 1000  # whose names are remembered
@@ -539,10 +539,7 @@ class Worker:
             is_retry = any(task.source is self.queues.rejected for task in tasks)
             if is_retry and self._order.has_deletions():
                 self._save_originals(place, changes, reads_content=True)
-            if is_gone and not may_delete and any(change.kind != RESYNC for change in changes):
-                outcome = Outcome.HELD
-            else:
-                outcome = self._replicate(changes, may_delete)
+            outcome = self._replicate(changes, may_delete, is_gone)
             if not may_delete:  # otherwise, this was done before the changes were held
                 self._save_originals(place, changes, reads_content=False)
         except Exception as error:
@@ -570,15 +567,15 @@ class Worker:
                 self._more_different += 1
         return outcome
 
-    def _replicate(self, changes: list[Change], may_delete: bool) -> Outcome:
+    def _replicate(self, changes: list[Change], may_delete: bool, is_gone: bool) -> Outcome:
         """Replicate a key, and create its bucket again if the target has lost it."""
         try:
-            return self.replicator.replicate(changes, may_delete)
+            return self.replicator.replicate(changes, may_delete, is_gone)
         except RemoteError as error:
             if error.code != "NoSuchBucket":
                 raise
             self.target.forget_buckets()
-            return self.replicator.replicate(changes, may_delete)
+            return self.replicator.replicate(changes, may_delete, is_gone)
 
     def _reject(self, place: Place, tasks: list[Task], error: Exception, seconds: float) -> None:
         """Set a key's changes aside, so that other keys don't wait for them."""
@@ -606,7 +603,7 @@ class Worker:
 
     def _set_aside(self, task: Task, name: str) -> None:
         change = task.change
-        can_be_dropped = change.kind in (WRITE, RESYNC) and not may_be_copy(change)
+        can_be_dropped = change.kind in (WRITE, RESYNC) and not (may_be_copy(change) or change.edit)
         if can_be_dropped and self.queues.rejected.is_full(MAX_QUEUED):
             if change.kind == WRITE:
                 self.queues.leave_to_resync(change.began)

@@ -99,6 +99,14 @@ def read_exactly(content: Content, start: int, size: int) -> Iterator[bytes | me
         raise ValueError("the local file is shorter than its object")
 
 
+def hashed_parts(content: Content, sizes: list[int]) -> Iterator[tuple[int, int, bytes]]:
+    """Yield the start, the size and the MD5 of each part of an object."""
+    start = 0
+    for size in sizes:
+        yield start, size, md5_of(content.chunks(start, size))
+        start += size
+
+
 class Uploader:
     """Changes buckets and objects on a target. Thread-safe. Methods raise one of FAILURES."""
 
@@ -297,16 +305,16 @@ class Uploader:
         try:
             parts = []
             digests = []
-            start = 0
-            for number, size in enumerate(sizes, 1):
-                digest = md5_of(content.chunks(start, size))
+            for number, (start, size, digest) in enumerate(hashed_parts(content, sizes), 1):
                 query = {"partNumber": str(number)} | upload
                 part_etag = self._put(bucket, key, query, {}, content, start, size, digest)
                 parts.append(xml(PartNumber=number, ETag=part_etag))
                 digests.append(digest.hex())
-                start += size
             if multipart_etag(digests) != info.etag:  # or these are not the original parts
                 verify_source(info, content)
+                # Another application's file has no checksum, and can change between two parts.
+                if [digest.hex() for _, _, digest in hashed_parts(content, sizes)] != digests:
+                    raise ValueError("the local file changed while it was sent")
             body = xml(CompleteMultipartUpload=xml(Part=parts)).encode()
             reply = self.client.request("POST", bucket, key, upload, body=body)
             result = reply.document("CompleteMultipartUploadResult")  # 200 alone proves nothing

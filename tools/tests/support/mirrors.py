@@ -53,7 +53,7 @@ CONSTANTS = """
 import importlib
 package = zs3.package_for(os.path.dirname(zs3.__file__) + "/tools/extensions/mirror.py")
 modules = [importlib.import_module(f"{{package}}.{{name}}") for name in (
-    "_mirror.deletions", "_mirror.target", "_mirror.worker", "_shared.connections",
+    "_mirror.deletions", "_mirror.edits", "_mirror.target", "_mirror.worker", "_shared.connections",
     "_shared.durable_queue", "_shared.remote_server", "_shared.uploader")]
 for name, value in {constants!r}.items():
     [module] = [module for module in modules if hasattr(module, name)]

@@ -1,0 +1,156 @@
+"""The mirror and files that other applications edit: unseen by their dates, or during uploads."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from support.backups import files_in
+from support.corruption import keeping_times
+from support.mirrors import ENABLED, Answered, Asked, Pair, next_second
+from support.servers import wait_until
+
+LONG_AGO = (0, 1e9)
+
+
+@pytest.fixture
+def pair(tmp_path: Path) -> Iterator[Pair]:
+    with Pair(tmp_path) as pair:
+        yield pair
+
+
+def saved(pair: Pair) -> list[bytes]:
+    return [*files_in(pair.folder / "first", ".replaced").values()]
+
+
+def edit_in_place(path: Path, content: bytes) -> None:
+    time.sleep(0.05)  # for coarse timestamps
+    with path.open("r+b") as file:
+        file.write(content)
+
+
+@pytest.mark.parametrize(
+    ("way", "constants"),
+    [
+        ("parts", {}),
+        ("download", {}),
+        ("download", {"MAX_HASHED_BYTES": 2}),
+        ("rotation", {"MAX_QUEUED": 1, "COUNT_SECONDS": 1e-6}),
+    ],
+)
+def test_the_original_is_saved_however_a_backdated_edit_is_renamed(
+    pair: Pair, way: str, constants: dict[str, float]
+) -> None:
+    pair.start_first(**constants)
+    pair.here.put("old", b"old").ok()
+    pair.settle()
+    pair.line.port = 0
+    edit_in_place(pair.folder / "first/photos/old", b"OLD")
+    os.utime(pair.folder / "first/photos/old", LONG_AGO)
+    if way == "download":
+        pair.here.put("new", pair.here.get("old").ok().body).ok()
+    else:
+        upload = {"uploadId": pair.here.on_key("POST", "new", {"uploads": ""}).text("UploadId")}
+        source = {"x-amz-copy-source": "photos/old"}
+        part = pair.here.on_key("PUT", "new", upload | {"partNumber": "1"}, b"", source).ok()
+        row = f"<Part><PartNumber>1</PartNumber><ETag>{part.text('ETag')}</ETag></Part>"
+        body = f"<CompleteMultipartUpload>{row}</CompleteMultipartUpload>"
+        pair.here.on_key("POST", "new", upload, body.encode()).ok()
+    (pair.here.put("old", b"next") if way == "rotation" else pair.here.delete("old")).ok()
+    pair.line.port = pair.second.port
+    wait_until(lambda: pair.there.get("old").body != b"old")
+    assert saved(pair) == [b"old"]
+
+
+@pytest.mark.parametrize("is_corrupted_on_target", [False, True])
+def test_deleting_a_file_that_was_never_edited_saves_nothing(
+    pair: Pair, is_corrupted_on_target: bool
+) -> None:
+    path = pair.folder / "first/photos/k"
+    path.parent.mkdir(parents=True)
+    path.write_bytes(b"old")
+    pair.start_first(MAX_HASHED_BYTES=3)
+    pair.settle()
+    os.utime(path, (0, time.time() + 5))
+    if is_corrupted_on_target:
+        with keeping_times(pair.folder / "second/photos/k"):
+            os.truncate(pair.folder / "second/photos/k", 1)
+    pair.here.delete("k").ok()
+    pair.settle()
+    assert pair.there.keys() == [] and saved(pair) == []
+
+
+@pytest.mark.parametrize("fault", ["crash", "crash with versions", "full disk", "backdated"])
+@pytest.mark.slow
+def test_a_half_edited_file_does_not_stay_on_the_target_unnoticed(pair: Pair, fault: str) -> None:
+    pair.start_first()
+    if fault == "crash with versions":
+        pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    pair.settle()
+    pair.first.stop()
+    path = pair.folder / "first/photos/k"
+    path.write_bytes(b"new old")
+    if fault == "full disk":
+        (pair.folder / "first/.mirror/edits").touch()  # so no file can be created in it
+    provider = pair.provider()
+    has_arrived = threading.Event()
+
+    def finish_edit(asked: Asked) -> Answered:
+        if (asked.method, asked.target) != ("PUT", "/photos/k"):
+            return provider.forward(asked)
+        provider.answer = provider.forward
+        edit_in_place(path, b"new new")
+        if fault == "backdated":
+            os.utime(path, LONG_AGO)
+        if "crash" in fault:
+            has_started.wait()
+            pair.first.kill()
+        next_second()
+        next_second()  # the clocks may seem to differ by almost a second
+        answered = provider.forward(asked)
+        has_arrived.set()
+        return answered
+
+    has_started = threading.Event()
+    provider.answer = finish_edit
+    pair.start_first(url=provider.url, RESYNC_SECONDS=0.2, FIRST_RETRY_SECONDS=0.05)
+    has_started.set()
+    wait_until(has_arrived.is_set)
+    if "crash" in fault:
+        pair.start_first(url=provider.url)
+    if fault == "full disk":
+        pair.first.wait_for_line("cannot replicate 'photos/k'")
+        (pair.folder / "first/.mirror/edits").unlink()
+    if fault == "backdated":
+        wait_until(lambda: pair.report()["different_keys"] == ["photos/k"])
+    else:
+        wait_until(lambda: pair.there.get("k").body == b"new new")
+        wait_until(lambda: not [*(pair.folder / "first/.mirror").glob("edits/*.overtaken")])
+
+
+def test_a_file_that_changes_between_two_parts_is_not_completed(pair: Pair) -> None:
+    path = pair.folder / "first/photos/k"
+    path.parent.mkdir(parents=True)
+    path.write_bytes(b"old old ")
+    pair.second.stop()
+    pair.start_second("--min-part-size=1")
+    provider = pair.provider()
+    seen = []
+
+    def edit_after_first_part(asked: Asked) -> Answered:
+        answered = provider.forward(asked)
+        if "partNumber=1" in asked.target:
+            edit_in_place(path, b"new new ")
+        elif asked.method == "POST" and "uploadId" in asked.target:
+            seen.append(pair.there.get("k").body)
+        return answered
+
+    provider.answer = edit_after_first_part
+    pair.start_first(url=provider.url, MAX_PUT_BYTES=4, PART_BYTES=4, FIRST_RETRY_SECONDS=0.05)
+    wait_until(lambda: seen)
+    assert seen[0] == b"new new "
