@@ -5,7 +5,7 @@ versions and delete markers. Each object is checked against its ETag or checksum
 only read, and a local file that is replaced moves to .replaced in the data directory. Run this
 command as the same user as the server. After an interruption, run it again.
 
-Exit status: 0 if everything was copied, 1 if not, 2 for invalid arguments."""
+Exit status: 0 if everything that the server lists was copied, 1 if not, 2 for invalid arguments."""
 
 from __future__ import annotations
 
@@ -168,8 +168,9 @@ def run(restore: Restore, buckets: list[str]) -> int:
     report = restore.report
     if restore.client.server_name.startswith("MinIO"):
         report.note(
-            "MinIO does not list a key such as a/b while it has an object a, so such keys were"
-            " found only if the mirror has recorded them."
+            "MinIO does not list a key such as a/b while it has an object a, and no request shows"
+            " whether it has such keys. Unless zs3's mirror wrote them, they may be missing here."
+            " `zs3 import-minio` reads MinIO's volume, and finds them."
         )
     for line in report.summary_lines():
         report.say(line)

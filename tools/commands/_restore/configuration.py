@@ -48,6 +48,10 @@ TOO_EARLY = (
     "the mirror had not sent all earlier changes when it saved the access settings, so they could"
     " expose objects that clients had deleted or replaced"
 )
+NOT_AS_OF = (
+    "The configuration and locks are today's, not those at the time of --as-of. Check the policies"
+    " and lifecycle rules before you start a server: they may expose or expire the older objects."
+)
 CHECK_YOURSELF = "Check the objects, and then configure the bucket yourself"
 
 
@@ -104,6 +108,8 @@ class Configuration:
         self._is_saved = options.saved_configuration
         # If the objects are older than the documents, this says why granting access is unsafe.
         self._danger = "" if options.as_of is None else AFTER_AS_OF
+        if options.as_of is not None:
+            report.note(NOT_AS_OF)
         self._is_policy_early = False
         self._settled: set[str] = set()  # the documents that the local bucket agrees with
         for name in SAVED_NAMES if self._is_saved else CONFIGURATION_NAMES:

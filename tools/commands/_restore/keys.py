@@ -76,6 +76,8 @@ class KeyJob:
         zs3.check_key(self.key)
         if self.job.exists:
             self._set_local(self.destination.versions_of(self.bucket, self.key))
+        if not self.remote and any(map(stored_origin, self.local)):
+            self.remote = self.source.find_hidden(self.key)
         if self.job.may_remove and self._find_stale():
             self.remote = self.source.versions_of(self.key)  # one listing is too little evidence
             self._remove(self._find_stale())

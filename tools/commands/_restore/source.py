@@ -17,6 +17,7 @@ from ...extensions._mirror.reserved_keys import (
     unlisted_key,
 )
 from ...extensions._mirror.resync import join
+from ...extensions._mirror.unlisted import COMPLETE_LISTERS
 from ...extensions._shared.remote_server import (
     EMPTY_MD5,
     GENERATION,
@@ -160,6 +161,13 @@ class SourceBucket:
         if self.versioning and not is_enough:
             self._report.fail(f"{self.name}/{key}", CANNOT_LIST_KEY)
         return versions
+
+    def find_hidden(self, key: str) -> list[zs3.Version]:
+        """Ask by name for a key that an earlier run has copied, if a listing could hide it."""
+        lists_all = self.client.server_name.startswith(COMPLETE_LISTERS)
+        if lists_all or "/" not in key.strip("/") or self._options.as_of is not None:
+            return []
+        return self._find_unlisted(key)
 
     def versions_of(self, key: str) -> list[zs3.Version]:
         """List one key again. Raises ValueError if the server has it, but does not list it."""

@@ -479,7 +479,9 @@ def test_as_of_does_not_apply_a_public_policy_to_past_objects(pair: Pair) -> Non
     assert pair.here.get("secret").body == b"1"
     assert pair.here.on_bucket("GET", "policy").error == "NoSuchBucketPolicy"
     pair.there.on_bucket("PUT", "policy", DOCUMENTS["policy"].encode()).ok()
-    assert "configured: 'photos?policy'" in restored(pair, *options)
+    output = restored(pair, *options)
+    assert "configured: 'photos?policy'" in output and "are today's, not those" in output
+    assert "today's" not in restored(pair, "--configuration", into="now")
 
 
 def test_a_policy_loses_the_prefix_of_its_bucket(pair: Pair) -> None:

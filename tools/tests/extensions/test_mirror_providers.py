@@ -280,6 +280,23 @@ def test_a_restore_reports_the_versions_that_a_deleted_object_hides(
         assert pair.serve(name)[1].get("a/b").body == b"1"
 
 
+def test_a_second_restore_follows_a_key_that_listings_have_begun_to_hide(
+    pair: Pair, provider: Provider
+) -> None:
+    pair.there.on_bucket("PUT").ok()
+    for key in ("a/b", "a/deleted"):
+        pair.there.put(key, b"1").ok()
+    assert restore(provider.url, pair.folder / "new").returncode == 0
+    s3 = pair.serve("new")[1]
+    s3.put("local").ok()  # so the next run removes nothing
+    hide_below_a(provider)
+    pair.there.put("a/b", b"2").ok()
+    pair.there.delete("a/deleted").ok()
+    done = restore(provider.url, pair.folder / "new")
+    assert done.returncode == 0 and "2 objects were found only" in done.stdout
+    assert s3.get("a/b").body == b"2"
+
+
 def test_a_target_that_lists_every_key_gets_no_records(pair: Pair, provider: Provider) -> None:
     pair.start_first(url=provider.url)
     for key in ("a/", "a", "a/b"):
