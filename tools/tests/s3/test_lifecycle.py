@@ -458,7 +458,8 @@ def test_an_object_written_while_the_clock_is_behind_gets_the_last_known_date(
         patched.setattr(time, "time", lambda: past)
         patched.setattr(time, "time_ns", lambda: int(past * 1e9))
         s3.service.store.put_object("photos", "k", body_of(b"x"), {}, zs3.NO_CONDITION)
-    assert s3.sweep(0) == s3.sweep(3) == ["k"]
+    # That date allows for a clock error, and so does the time that a server gives to its sweeps.
+    assert s3.sweep(0) == s3.sweep(3 - (zs3.CLOCK_SECONDS + 600) / DAY) == ["k"]
     assert s3.sweep(4) == []
 
 
