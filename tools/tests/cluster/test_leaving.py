@@ -208,6 +208,31 @@ def test_it_returns_if_a_client_queues_a_message_at_the_last_moment(sites):
     finish_leaving(cluster, "n1")
 
 
+def test_its_status_is_1_until_the_other_node_knows_that_it_has_left(sites, monkeypatch):
+    cluster = sites("--")
+    begin_leaving(cluster, "n1")
+    cluster.run(1)
+    leaver = cluster.stores["n1"].cluster
+    leaver.run(leaver.campaign())  # the leader applies an entry first
+    commit = leaver.log.commit
+
+    def commit_and_disconnect(entry):
+        commit(entry)
+        if '"leave"' in entry:
+            cluster.apart = {"n1"}
+
+    monkeypatch.setattr(leaver.log, "commit", commit_and_disconnect)
+    assert cluster.run(60, lambda: cluster.apart)
+    cluster.run(5)
+    assert not cluster.ping("n0")["ready"]
+    assert cluster.arguments["n1"].unfinished
+    cluster.apart = set()
+    begin_leaving(cluster, "n1")
+    finish_leaving(cluster, "n1")
+    assert not cluster.arguments["n1"].unfinished
+    assert cluster.objects("n0") == cluster.written
+
+
 @pytest.mark.parametrize("cause", ["queue", "saved files"])
 def test_the_other_node_verifies_its_metadata_again_after_any_wait(sites, cause):
     cluster = sites("--")
