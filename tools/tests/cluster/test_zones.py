@@ -112,6 +112,22 @@ def test_forget_works_on_a_node_that_does_not_vote(sites):
     assert cluster.objects("n3") == cluster.written
 
 
+def test_a_node_that_does_not_vote_is_not_ready_after_it_forgets_all_voters(sites):
+    cluster = sites("abca")
+    voters = {name: cluster.ping(name)["id"] for name in ("n0", "n1", "n2")}
+    for name in voters:
+        cluster.stop(name)
+    cluster.launch("n3", f"--forget={','.join(voters.values())}")
+    cluster.run(40)
+    ping = cluster.ping("n3")
+    assert not ping["ready"]
+    assert "--forget cannot remove all voters" in ping["waiting"]
+    for name in voters:
+        cluster.launch(name)
+    cluster.settle()
+    assert cluster.objects("n3") == cluster.written
+
+
 def test_zones_are_added_and_removed_one_node_at_a_time(sites):
     cluster = sites("------")
     without_zones = cluster.holders()
