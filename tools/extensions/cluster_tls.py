@@ -20,6 +20,7 @@ import os
 import re
 import socket
 import ssl
+import threading
 import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
@@ -195,6 +196,7 @@ class Files:
         self.certificate = certificate
         self.authority = os.path.abspath(authority)
         self.problem = ""  # why the files cannot replace `identity`
+        self._lock = threading.Lock()  # or a slow reload could replace the result of a later reload
         self._states = self._read_states()
         self._loaded = time.monotonic()
         self.identity = Identity(certificate, self.authority)
@@ -208,19 +210,20 @@ class Files:
         """Return the identity for a new connection, after loading the files if they have changed.
 
         Files that don't fit together never replace an identity that works."""
-        states = self._read_states()
-        # A certificate that was not valid yet may be valid now.
-        is_due = (self.problem or self.identity.flaw) and time.monotonic() > self._loaded + 60
-        if states != self._states or is_due:
-            self._states = states
-            self._loaded = time.monotonic()
-            try:
-                self._reload()
-                self.problem = ""
-            except argparse.ArgumentTypeError as error:
-                self.problem = str(error)
-                LOG.warning("keeping the previous cluster certificate and CA: %s", error)
-        return self.identity
+        with self._lock:
+            states = self._read_states()
+            # A certificate that was not valid yet may be valid now.
+            is_due = (self.problem or self.identity.flaw) and time.monotonic() > self._loaded + 60
+            if states != self._states or is_due:
+                self._states = states
+                self._loaded = time.monotonic()
+                try:
+                    self._reload()
+                    self.problem = ""
+                except argparse.ArgumentTypeError as error:
+                    self.problem = str(error)
+                    LOG.warning("keeping the previous cluster certificate and CA: %s", error)
+            return self.identity
 
     def _reload(self) -> None:
         identity = Identity(self.certificate, self.authority)

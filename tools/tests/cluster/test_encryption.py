@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 import trustme
 
+import zs3
 from certificates import NODE_NAME, Authority
 from cluster import ROOT, Client, Cluster, wait_until
 
@@ -210,6 +211,32 @@ def test_a_new_certificate_is_used_without_a_restart_unless_it_is_unusable(clust
     assert is_complete(cluster)
     cluster.authority.issue(node.certificate, days=31)
     assert wait_until(lambda: not cluster.nodes[0].ping()["problems"], SECONDS)
+
+
+def test_a_slow_reload_does_not_bring_back_a_ca_that_was_removed(tmp_path, monkeypatch):
+    api = zs3.parse_arguments(["--extension=cluster-tls"]).api
+    extension = api.modules[zs3.find_extension("cluster-tls")]
+    old = Authority(tmp_path / "old.pem")
+    new = Authority(tmp_path / "new.pem")
+    trusted = tmp_path / "ca.pem"
+    trusted.write_bytes(old.path.read_bytes() + new.path.read_bytes())
+    old.issue(tmp_path / "node.pem")
+    files = extension["Files"](extension["Certificate"](f"{tmp_path}/node.pem"), str(trusted))
+    other_connection = threading.Thread(target=files.current)
+
+    def remove_the_old_ca(_identity):
+        monkeypatch.undo()
+        shutil.copy(new.path, trusted)
+        other_connection.start()
+        other_connection.join(1)
+        return ""
+
+    # This is the last step of a reload, so the files have been read.
+    monkeypatch.setattr(extension["Identity"], "_handshake_with_itself", remove_the_old_ca)
+    new.issue(tmp_path / "node.pem")
+    files.current()
+    other_connection.join()
+    assert len(files.current().server.get_ca_certs()) == 1
 
 
 def test_a_connection_ends_in_time_even_if_it_always_has_another_request(tmp_path):
