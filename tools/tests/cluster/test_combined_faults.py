@@ -285,6 +285,26 @@ def test_the_loss_of_a_known_object_blocks_public_access_too(nodes):
     assert all(zs3.is_blocked(settings, block) for block in zs3.BLOCKS)
 
 
+def test_an_accepted_loss_does_not_bring_back_a_lifecycle_rule(nodes):
+    cluster = nodes(1)
+    rule = "<ID>all</ID><Filter/><Status>Enabled</Status><Expiration><Days>1</Days></Expiration>"
+    rules = f"<LifecycleConfiguration><Rule>{rule}</Rule></LifecycleConfiguration>"
+    cluster.stores["a"].change("bucket", "", "lifecycle", rules)
+    assert zs3.rules_of(cluster.stores["a"].stat_bucket("bucket"))
+    cluster.stop("a")
+    compact(cluster)
+    stale = pages(cluster, "buckets")
+    cluster.start("a")
+    cluster.stores["a"].change("bucket", "", "lifecycle", "")
+    cluster.stop("a")
+    write_pages(cluster, stale)
+    cluster.start("a")
+    cluster.run(5)
+    accept_loss(cluster)
+    bucket = cluster.stores["a"].stat_bucket("bucket")
+    assert not zs3.rules_of(bucket) and "<Days>1</Days>" in bucket.settings["lifecycle"]
+
+
 def test_a_deletion_stays_although_it_fails_when_it_is_replayed_on_a_corrupted_node(cluster):
     cluster.stop("c")
     cluster.delete("a", "a1")
