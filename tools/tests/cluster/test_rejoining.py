@@ -10,6 +10,7 @@ import pytest
 
 import zs3
 import zs3_dist
+from support.disks import Disk
 from support.machines import start
 from support.stores import body_of, raises, stored
 from zs3_dist import LEGAL_HOLD, RETENTION
@@ -258,3 +259,22 @@ def test_the_merge_of_release_1_6_is_rejected(cluster, caplog):
     fields = {"cluster": a.log.cluster, "leader": cluster.identity("a"), "after": zs3_dist.NOWHERE}
     c.call("propose", fields | {"commands": [command | {"is_own": True}]}, a.own)
     assert "a0" not in cluster.objects("a") and "needs release 1.7" in caplog.text
+
+
+def test_a_node_that_has_accepted_a_loss_does_not_delete_the_clusters_configuration(cluster):
+    cluster.stores["a"].change("bucket", "", "policy", "deny deletions")
+    split_off(cluster)
+    assert cluster.put("a", "other", "text") and cluster.put("c", "new", "text")
+    end = cluster.stores["c"].cluster.log.done.position
+    cluster.stop("c")
+    with Disk(cluster.folder / "c").database() as db:
+        db.execute("DELETE FROM log WHERE position < ?", [end])
+        db.execute("UPDATE buckets SET record = record || ' '")
+    cluster.start("c")
+    cluster.run(5)
+    (cluster.folder / "c/.index/accept-loss").touch()
+    assert cluster.run(30, lambda: cluster.ping("c")["ready"])
+    reunite(cluster)
+    expected = {"policy": "deny deletions", "publicAccessBlock": zs3_dist.BLOCK_ALL}
+    assert settings(cluster) == expected and cluster.objects("a")["new"] == "text"
+    assert "the setting policy" in str(set_aside(cluster))
