@@ -520,6 +520,27 @@ def test_the_cluster_is_not_complete_while_a_long_upload_lacks_copies(cluster, m
     assert is_copied or cluster.ping("a")["under_replicated_blocks"] == 1
 
 
+def test_a_long_upload_fails_if_the_disks_with_its_blocks_were_replaced(cluster, monkeypatch):
+    store = cluster.stores["a"]
+    store_body = store._store_body
+
+    def store_slowly(body, pins):
+        leave_free(cluster, "a", zs3_dist.RESERVED_BYTES)
+        stored = store_body(body, pins)
+        leave_free(cluster, "a", 1 << 30)
+        for name in "bc":
+            cluster.stop(name)
+            cluster.replace(name)
+            cluster.start(name)
+            assert cluster.run(60, cluster.whole)
+        return stored
+
+    monkeypatch.setattr(store, "_store_body", store_slowly)
+    with raises("SlowDown"):
+        cluster.upload("a", "long", "long" * 5000)
+    assert cluster.objects("a") == cluster.written
+
+
 def test_a_read_only_disk_is_not_called_full(nodes, monkeypatch):
     cluster = nodes(1)
     monkeypatch.setattr(zs3_dist.os, "access", lambda *_: False)
