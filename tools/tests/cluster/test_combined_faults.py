@@ -468,6 +468,8 @@ def test_the_cluster_is_not_complete_while_a_node_cannot_look_for_its_blocks(clu
     for name in "ac":
         assert "The blocks of c:9000 cannot be read" in problems(cluster, name)
         assert "is full" not in problems(cluster, name)
+        assert "Free space" not in problems(cluster, name)
+    assert cluster.ping("c")["ready"] == (part != "all")  # without .cas, every write fails
     directory.unlink(missing_ok=True)
     cluster.restart("c")
     cluster.settle()
