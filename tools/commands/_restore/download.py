@@ -186,7 +186,8 @@ class Downloader:
             return self._verify(sizes, md5s)
         except MismatchError as error:
             if not keeps_mismatch:
-                raise MismatchError(f"{error}; --keep-mismatched restores it anyway") from None
+                advice = "--keep-mismatched restores it anyway, unless it replaces a local object"
+                raise MismatchError(f"{error}; {advice}") from None
             # With the server's ETag, the copy stays recognizable as corrupted.
             return Download(self.remote.etag, sizes, False, error.checksums, str(error))
 

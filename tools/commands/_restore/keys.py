@@ -358,7 +358,12 @@ class KeyJob:
                 zs3.write_all(file, block)
             self.report.add_bytes(len(block))
 
-        keeps_mismatch = self.options.keep_mismatched and not (is_current and self._displaced())
+        # Corrupted content must neither destroy a local file nor hide its own intact copy.
+        has_copy = self.is_plain_copy or any(
+            own.info.etag == remote.etag for own in self.local[-1:]
+        )
+        is_protected = is_current and (has_copy or self._displaced())
+        keeps_mismatch = self.options.keep_mismatched and not is_protected
         downloader = Downloader(self.source.client, self.bucket, remote, version.id)
         download = downloader.read(write, file, keeps_mismatch)
         if download.mismatch:

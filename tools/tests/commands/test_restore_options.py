@@ -314,6 +314,20 @@ def test_a_public_policy_needs_its_block_and_stays_away_once_it_is_deleted(pair:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("local", ["file without metadata", "version with other tags"])
+def test_a_mismatched_object_never_replaces_its_intact_local_copy(pair: Pair, local: str) -> None:
+    pair.there.put("k", b"intact").ok()
+    flip_bit(pair.folder / "second/photos/k")
+    pair.start_alone()
+    if local == "file without metadata":
+        (pair.folder / "first/photos/k").write_bytes(b"intact")
+    else:
+        pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+        pair.here.put("k", b"intact", x_amz_tagging="a=b").ok()
+    output = restored(pair, "--overwrite-newer", "--keep-mismatched", status=1)
+    assert "not restored: 'photos/k'" in output and pair.here.get("k").body == b"intact"
+
+
 def test_failing_back_keeps_an_object_written_while_its_predecessor_was_sent(pair: Pair) -> None:
     provider = pair.provider()
 
