@@ -16,7 +16,7 @@ from zs3 import LOG, NO_RECORD, TAGS, Version, existing
 
 from .configuration import has_object_lock
 from .reserved_keys import CONFIGURATION_PREFIX, PROBE_KEY, SAVED_NAMES, is_reserved
-from .sync import RESYNC, WRITE, Change, Outcome, Replicator
+from .sync import RESYNC, WRITE, Change, Outcome, Replicator, may_have_overtaken
 
 PROGRESS_SECONDS = 30.0
 
@@ -118,19 +118,28 @@ class Resync:
         if not local[0].is_marker:
             if int(local[0].info.modified) > remote[0].info.modified:  # it may have new metadata
                 return True
+            if may_have_overtaken(local[0].info, remote[0].info):
+                return True
             is_plain_file = local[0].info.etag.endswith(NO_RECORD)
             edit = self.replicator.edit(bucket, local[0].key) if is_plain_file else None
             if edit and edit.may_be_later(local[0].info, remote[0].info):
                 return True
             if self.checks_tags and TAGS in local[0].info.headers:
                 return True
+        return self._lacks_version(bucket, local[1:], remote)
+
+    def _lacks_version(self, bucket: str, older: list[Version], remote: list[Version]) -> bool:
+        """Return whether the target lacks a noncurrent version. Both lists are newest first."""
         etags = {version.info.etag for version in remote}
-        return not all(
-            version.is_marker
-            or version.info.etag in etags
-            or any(self.target.is_copy(bucket, version, each) for each in remote)
-            for version in local[1:]
-        )
+        # Where ETags cannot tell, versions of one size look alike, so each needs a copy of its own.
+        unmatched = remote[1:]
+        for version in older:
+            if not (version.is_marker or version.info.etag in etags):
+                copies = (each for each in unmatched if self.target.is_copy(bucket, version, each))
+                if (copy := next(copies, None)) is None:
+                    return True
+                unmatched.remove(copy)
+        return False
 
     def _log_progress(self, bucket: str) -> None:
         if time.monotonic() >= self._next_progress:

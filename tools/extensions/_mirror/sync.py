@@ -115,6 +115,11 @@ def comparable_date(local: ObjectInfo) -> float:
     return max(local.modified, float(local.headers.get(NEWER_THAN, 0)))
 
 
+def may_have_overtaken(local: ObjectInfo, remote: ObjectInfo) -> bool:
+    """Return whether a client may have written an object while the target's object was sent."""
+    return local.etag != remote.etag and float(local.headers.get(NEWER_THAN, 0)) > remote.modified
+
+
 def fingerprint(info: ObjectInfo) -> str:
     """Return an object's ETag, preceded by its size if its copy may have another ETag."""
     return f'{info.size} "{info.etag}"' if "-" in info.etag else f'"{info.etag}"'
@@ -395,8 +400,8 @@ class KeyJob:
             if local.etag == remote.etag and has_same_metadata(local, remote):
                 return self._send_tags(local, remote)
         elif not self._may_be_newer(local, remote):
-            if self.edit.has_overtaken() and not self._has_content(local, content, remote):
-                return Outcome.DIFFERENT  # it was edited during its upload, and then backdated
+            if self._may_be_unsent(local, remote) and not self._has_content(local, content, remote):
+                return Outcome.DIFFERENT
             return self._compare(local, remote)
         elif self._has_content(local, content, remote):
             if is_plain_file or not self._is_our_upload(remote):
@@ -417,6 +422,11 @@ class KeyJob:
         if has_content:
             self.edit.set_overtaken(False)
         return has_content
+
+    def _may_be_unsent(self, local: ObjectInfo, remote: ObjectInfo) -> bool:
+        """Return whether the target's object may be an earlier object, although it looks later."""
+        is_queued = any(change.kind in (WRITE, CREATION) for change in self.changes)
+        return is_queued or may_have_overtaken(local, remote) or self.edit.has_overtaken()
 
     def _may_be_newer(self, local: ObjectInfo, remote: ObjectInfo) -> bool:
         if self.replicator.may_replace(local, remote):
