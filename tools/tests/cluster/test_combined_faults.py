@@ -255,6 +255,24 @@ def test_a_flipped_bit_in_a_rowid_is_not_taken_for_a_newer_row(nodes):
     cluster.settle()
 
 
+def test_an_entry_that_appears_twice_does_not_keep_a_node_from_starting(nodes):
+    cluster = nodes(3)
+    cluster.stop("a")
+    change(cluster, "a", "DELETE FROM log WHERE position < (SELECT MAX(position) FROM log) - 1")
+    with disk(cluster).database() as db:
+        db.execute("VACUUM")  # so that the log has only one page
+    [(offset, page)] = pages(cluster, "log").items()
+    page = bytearray(page)
+    assert page[0] == 13  # a leaf: its header has the number of cells, and their offsets follow
+    count = int.from_bytes(page[3:5], "big")
+    end = 8 + 2 * count
+    page[3:5] = (count + 1).to_bytes(2, "big")
+    page[end : end + 2] = page[end - 2 : end]
+    write_pages(cluster, {offset: page})
+    cluster.start("a")
+    cluster.settle()
+
+
 def test_a_loss_of_unknown_extent_blocks_public_access(nodes):
     cluster = nodes(1)
     cluster.stop("a")
