@@ -278,3 +278,31 @@ def test_a_node_that_has_accepted_a_loss_does_not_delete_the_clusters_configurat
     expected = {"policy": "deny deletions", "publicAccessBlock": zs3_dist.BLOCK_ALL}
     assert settings(cluster) == expected and cluster.objects("a")["new"] == "text"
     assert "the setting policy" in str(set_aside(cluster))
+
+
+@pytest.mark.parametrize("table", ["buckets", "versions"])
+def test_a_logged_change_does_not_vouch_for_a_stale_row(cluster, table):
+    key, name = ("", "policy") if table == "buckets" else ("a0", "x-amz-acl")
+    disk = Disk(cluster.folder / "c")
+    cluster.stores["c"].change("bucket", key, name, "public")
+    cluster.stop("c")
+    with disk.database() as db:
+        stale = db.execute(f"SELECT * FROM {table} ORDER BY rowid LIMIT 1").fetchone()
+    cluster.start("c")
+    cluster.settle()
+    cluster.stores["a"].change("bucket", key, name, "private")
+    split_off(cluster)
+    assert cluster.put("a", "other", "text")
+    cluster.stores["c"].change("bucket", key, name, "shared")
+    cluster.stop("c")
+    with disk.database() as db:
+        db.execute("DELETE FROM log WHERE position < 3")
+        db.execute(f"REPLACE INTO {table} VALUES ({', '.join('?' * len(stale))})", stale)
+    cluster.start("c")
+    cluster.run(5)
+    (cluster.folder / "c/.index/accept-loss").touch()
+    assert cluster.run(30, lambda: cluster.ping("c")["ready"])
+    reunite(cluster)
+    found = cluster.stores["a"].stat_object("bucket", key).headers if key else settings(cluster)
+    assert found[name] == "private"
+    assert name in str(set_aside(cluster))
