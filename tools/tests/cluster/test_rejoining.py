@@ -306,3 +306,21 @@ def test_a_logged_change_does_not_vouch_for_a_stale_row(cluster, table):
     found = cluster.stores["a"].stat_object("bucket", key).headers if key else settings(cluster)
     assert found[name] == "private"
     assert name in str(set_aside(cluster))
+
+
+def test_an_object_that_has_outlived_its_entry_is_set_aside(cluster):
+    split_off(cluster)
+    assert cluster.put("a", "other", "text") and cluster.put("c", "new", "new" * 5000)
+    cluster.stop("c")
+    with Disk(cluster.folder / "c").database() as db:
+        db.execute("DELETE FROM log WHERE position < 3")
+        # Like a row from beyond the end of a stale log, it gets another stamp.
+        db.execute("UPDATE versions SET rowid = 1 WHERE key = CAST('new' AS BLOB)")
+        db.execute("UPDATE buckets SET record = record || ' '")
+        db.execute('UPDATE log SET entry = NULL WHERE entry LIKE \'%"key":"new"%\'')
+    cluster.start("c")
+    cluster.run(5)
+    (cluster.folder / "c/.index/accept-loss").touch()
+    assert cluster.run(30, lambda: cluster.ping("c")["ready"])
+    reunite(cluster)
+    assert "new" * 5000 in [line.get("content") for line in set_aside(cluster)]
