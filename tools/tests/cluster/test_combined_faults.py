@@ -641,3 +641,41 @@ def test_mending_a_database_needs_room_for_one_copy_and_says_so(nodes, monkeypat
     [saved] = path.parent.glob("set-aside/*/records.db")
     assert saved.stat().st_ino == inode  # so the original needs no further space
     cluster.settle()
+
+
+# --- An intact node meets an accepted loss ---
+
+
+@pytest.mark.parametrize("path", ["snapshot", "merge", "outvoted"])
+def test_an_intact_node_saves_what_it_has_before_it_adopts_a_loss(cluster, path):
+    gone = {name: cluster.identity(name) for name in "bc"}
+    blocks = set(disk(cluster, "b").blocks())
+    cluster.stop("a")
+    if path == "merge":  # the logs differ, but the merge sets nothing aside
+        cluster.run(10)
+        assert cluster.put("b", "new", "text")
+    cluster.stop("b")
+    cluster.stop("c")
+    cluster.start("a", f"--forget={gone['b']},{gone['c']}")
+    assert cluster.run(60, cluster.whole)
+    end = cluster.stores["a"].cluster.log.done.position
+    cluster.stop("a")
+    change(cluster, "a", "DELETE FROM log WHERE position < ?", end if path == "snapshot" else 3)
+    change(cluster, "a", "UPDATE versions SET tail = '{' WHERE key = CAST('a1' AS BLOB)")
+    cluster.start("a")
+    cluster.run(5)
+    accept_loss(cluster)
+    cluster.replace("c")
+    cluster.start("c")
+    assert cluster.run(60, cluster.whole)
+    cluster.start("b", "--gc-grace=1s")
+    assert cluster.run(60, cluster.whole), cluster.describe()
+    cluster.run(15)
+    assert "a1" not in cluster.objects("b") and blocks <= set(disk(cluster, "b").blocks())
+    assert not (cluster.folder / "c/.index/set-aside").exists()
+    [marker] = (cluster.folder / "b/.index/set-aside").glob("*/before-loss-*")
+    with contextlib.closing(zs3_dist.Log(str(marker.with_name("records.db")))) as saved:
+        assert saved.find("bucket", "a1")
+    assert "may have what other nodes have lost" in problems(cluster)
+    shutil.rmtree(marker.parent)
+    assert cluster.run(60, lambda: not blocks <= set(disk(cluster, "b").blocks()))
