@@ -245,6 +245,17 @@ def test_a_write_is_in_two_zones_even_if_the_other_zones_have_been_slow(sites, m
     assert all(holders & {"n3", "n4"} for holders in cluster.holders().values())
 
 
+@pytest.mark.parametrize("layout", ["aabc", "aaabbcc"])
+def test_a_write_is_in_two_zones_right_after_the_other_zones_have_returned(sites, layout):
+    cluster = sites(layout)
+    cluster.apart = {name for name, zone in cluster.zones.items() if zone == "a"}
+    assert cluster.ping("n0")["peers"] == layout.count("a") - 1
+    cluster.apart = set()
+    cluster.write("n0", 5)
+    for holders in cluster.holders().values():
+        assert len({cluster.zones[name] for name in holders}) >= 2
+
+
 def test_no_zone_enters_the_log_while_a_member_runs_an_earlier_release(sites, monkeypatch):
     cluster = sites("---")
     on_hello = zs3_dist.HANDLERS["hello"]
