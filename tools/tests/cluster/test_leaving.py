@@ -144,6 +144,15 @@ def test_a_node_that_the_others_have_removed_joins_again_to_hand_its_blocks_over
     assert cluster.objects("n0") == cluster.written
 
 
+def test_it_does_not_serve_a_log_that_it_has_given_up(sites):
+    cluster = sites("-")
+    cluster.stores["n0"].cluster.log.flush(rejoining="elsewhere:9000")
+    begin_leaving(cluster, "n0")
+    cluster.run(5)
+    assert not cluster.ping("n0")["ready"]
+    assert not cluster.put("n0", "key", "text")
+
+
 def test_it_does_not_leave_a_single_node_of_an_earlier_release_behind(sites, monkeypatch, caplog):
     cluster = sites("--")
     overview = cluster.stores["n0"].overview
