@@ -84,6 +84,7 @@ class History(FaultyMachines):
         self.has_lost_database = False
         self.has_harmed_blocks = False
         self.may_lack_bucket = False
+        self.lossy = ""  # the node on which the operator last accepted a loss
         self.created: set[str] = set()  # the entries that leaders have created
         self.flushed: dict[str, tuple[dict[str, bytes], list[Change]]] = {}
 
@@ -590,6 +591,8 @@ class History(FaultyMachines):
             for name in stopped:
                 self.rounds(5, 5.0)
                 self.run_node(name)
+        elif "Stop the node that is wrong" in said and self.lossy in self.stores:
+            self.replace_diverged_node()
         elif found := re.search(r"may wait until you delete (\S+)\.", said):
             for disk in self.disks.values():
                 shutil.rmtree(disk.data / found[1], ignore_errors=True)
@@ -614,6 +617,7 @@ class History(FaultyMachines):
         is_excused = lost or self.has_lost_database or self.may_have_lost_deletion(name)
         assert is_excused, f"all rows are intact somewhere, but {name} gives up"
         self.counts["advice: accept a loss"] += 1
+        self.lossy = name
         (self.disks[name].data / file).touch()
         for key in KEYS:
             if any(key.encode() in row for row in lost):
@@ -622,6 +626,18 @@ class History(FaultyMachines):
         for other in self.harmed_files & self.stores.keys():  # whole pages may be gone
             if self.log_of(other).damage:
                 self.forget_holder(other, [])
+
+    def replace_diverged_node(self) -> None:
+        """An accepted loss does not reach a node whose log is as long. That node is kept."""
+        self.counts["advice: diverged"] += 1
+        name = self.lossy
+        self.lossy = ""
+        self.stop(name)
+        for path in self.disks[name].records.parent.glob("records.db*"):
+            path.unlink()
+        self.forget_holder(name, [])
+        self.leaving.pop(name, None)  # it gets a new ID
+        self.start(name, *(other for other in self.machines if other != name))
 
     def delete_lost_objects(self, name: str) -> None:
         self.counts["advice: lost objects"] += 1
