@@ -222,7 +222,11 @@ def compare(snapshot: Snapshot, on_read: Callable[[int], None]) -> Result:
         is_malformed = record.mtime_ns == status.st_mtime_ns
     if is_malformed:
         return Result(State.CORRUPTED, "its metadata is malformed", status)
-    if record is None or not (has_digest_etag(record.info) or full_checksum(record.info)):
+    if record is None:
+        return Result(State.UNCHECKED, status=status)
+    is_edited = status.st_mtime_ns != record.mtime_ns
+    has_checksum = has_digest_etag(record.info) or full_checksum(record.info)
+    if not has_checksum and (is_edited or status.st_size == record.info.size):
         return Result(State.UNCHECKED, status=status)
 
     def read() -> Blocks:
@@ -231,7 +235,6 @@ def compare(snapshot: Snapshot, on_read: Callable[[int], None]) -> Result:
             yield block
 
     expected = record.info
-    is_edited = status.st_mtime_ns != record.mtime_ns
     reason = f"it has {status.st_size:,} bytes instead of {expected.size:,}"
     if status.st_size == expected.size:
         try:

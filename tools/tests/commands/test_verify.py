@@ -156,6 +156,19 @@ def test_a_truncated_file_is_corrupted(photos: Client, data: Path, verify: Verif
     assert "corrupted: photos/k: it has 0 bytes instead of 5" in run.text
 
 
+@needs_attributes
+def test_a_truncated_file_without_a_checksum_is_corrupted(data: Path, verify: Verify) -> None:
+    with serving(data) as (_, photos):
+        photos.put("k", b"imported").ok()
+    path = data / "photos/k"
+    info = zs3.ObjectInfo("k", 8, f"{'0' * 32}-2", 0.0, {"content-type": "text/plain"})
+    os.setxattr(path, zs3.XATTR, zs3.record_text(info, path.stat().st_mtime_ns))
+    assert verify().status == 0
+    with keeping_times(path):
+        os.truncate(path, 0)
+    assert verify().named("corrupted") == ["photos/k"]
+
+
 def test_files_of_other_applications_are_counted_separately(
     photos: Client, data: Path, verify: Verify
 ) -> None:
