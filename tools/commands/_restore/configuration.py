@@ -48,6 +48,10 @@ TOO_EARLY = (
     "the mirror had not sent all earlier changes when it saved the access settings, so they could"
     " expose objects that clients had deleted or replaced"
 )
+NEEDS_TAGS = (
+    "the policy uses object tags to deny access, and objects may lack their tags because of"
+    " --no-tags, or because the server has not stored them"
+)
 NOT_AS_OF = (
     "The configuration and locks are today's, not those at the time of --as-of. Check the policies"
     " and lifecycle rules before you start a server: they may expose or expire the older objects."
@@ -96,6 +100,16 @@ def is_stronger(name: str, new: str, old: str) -> bool:
     new_mode, new_date = new.split(" ")
     old_mode, old_date = old.split(" ")
     return new != old and new_date >= old_date and new_mode in (old_mode, "COMPLIANCE")
+
+
+def needs_tags(statement: zs3.Statement) -> bool:
+    """Return whether a statement may let more clients in if an object loses its tags."""
+    is_allow = statement.effect == "Allow"
+    harmless = "String(Equals|EqualsIgnoreCase|Like)" if is_allow else r"StringNot\w+"
+    return any(
+        key.lower().startswith("s3:existingobjecttag/") and not re.fullmatch(harmless, operator)
+        for operator, key, _ in statement.conditions
+    )
 
 
 class Configuration:
@@ -234,19 +248,28 @@ class Configuration:
         is_current = stored == body.strip() or (is_ours and old_document == digest(body))
         # Changing an existing Block Public Access could let an earlier public policy take effect.
         may_publish = name == zs3.POLICY or (name == zs3.BLOCK and stored and not is_current)
-        if self._danger and may_publish and self._grants_access():
-            raise ValueError(f"{self._danger}. {CHECK_YOURSELF}")
-        # Such a policy may lack a Deny that the objects still need. It is better than no policy.
-        is_doubtful = name == zs3.POLICY and self._is_policy_early
+        doubt = self._doubt() if may_publish else ""
+        if may_publish and (self._danger or doubt) and self._grants_access():
+            raise ValueError(f"{self._danger or doubt}. {CHECK_YOURSELF}")
+        # Such a policy may not deny all that it should. It is better than no policy.
+        is_doubtful = name == zs3.POLICY and doubt
         if is_doubtful and stored and not is_current:
-            raise ValueError(f"{TOO_EARLY}. {CHECK_YOURSELF}")
+            raise ValueError(f"{doubt}. {CHECK_YOURSELF}")
         if not is_current and is_ours:
             self._store(destination, name, body, writes)
         elif not is_current and body:
             raise ValueError("the bucket has another setting, which a restore never changes")
         if is_doubtful:
-            raise ValueError(f"{TOO_EARLY}. {CHECK_YOURSELF}")
+            raise ValueError(f"{doubt}. {CHECK_YOURSELF}")
         self._settled.add(name)
+
+    def _doubt(self) -> str:
+        """Return why the policy may not protect the restored objects, or ""."""
+        if self._is_policy_early:
+            return TOO_EARLY
+        # The mirror sends an object without its tags if the target rejects or ignores them.
+        may_lack_tags = self._is_saved or not self._source.has_tags
+        return NEEDS_TAGS if may_lack_tags and any(map(needs_tags, self._statements())) else ""
 
     def _statements(self) -> Sequence[zs3.Statement]:
         policy = self.documents.get(zs3.POLICY, b"").decode()

@@ -14,10 +14,10 @@ from typing import Any, NamedTuple, cast
 
 import zs3
 
+from ...extensions._shared.origins import ORIGIN, origin_of, stored_origin
 from ...extensions._shared.replaced_files import ReplacedFiles
 from .._verify.files import DataDirectory, ReadOnlyStore, StoredFile
 from .._verify.repair import open_for_repair
-from .history import ORIGIN, origin_of, stored_origin
 from .options import Options
 
 JOURNAL = "zs3-restore"  # a bucket setting

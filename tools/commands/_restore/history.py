@@ -5,13 +5,13 @@ second run can tell its own copies from what clients have written since."""
 
 from __future__ import annotations
 
-import hashlib
 from dataclasses import replace
 from typing import NamedTuple
 
-from zs3 import NO_RECORD, Version
+from zs3 import Version
 
-ORIGIN = "zs3-restored"  # a stored header; clients never see those that begin with zs3-
+from ...extensions._shared.origins import origin_of, stored_origin
+
 TICK_SECONDS = 1e-5  # separates versions with the same date
 
 
@@ -22,22 +22,6 @@ class Plan(NamedTuple):
     older: list[Version]  # missing, and they belong below a version that is already there
     newer: list[Version]  # missing, and they belong on top
     is_conflict: bool  # `newer` would replace or hide a change that the server does not have
-
-
-def origin_of(remote: Version) -> str:
-    """Return the value of ORIGIN for the copy of a remote version."""
-    identity = f"{remote.key}\n{remote.id or 'null'}\n{remote.info.etag}"
-    return f"{int(remote.info.modified)} {hashlib.sha256(identity.encode()).hexdigest()[:16]}"
-
-
-def stored_origin(local: Version) -> str:
-    """Return a local version's ORIGIN, or "" if it has been copied or edited since the restore."""
-    origin = local.info.headers.get(ORIGIN, "")
-    if local.is_marker:
-        return origin
-    date = origin.partition(" ")[0]
-    is_untouched = date.isdecimal() and abs(int(date) - local.info.modified) <= 2  # FAT rounds
-    return origin if is_untouched and not local.info.etag.endswith(NO_RECORD) else ""
 
 
 def with_distinct_dates(versions: list[Version]) -> list[Version]:

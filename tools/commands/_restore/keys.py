@@ -19,6 +19,7 @@ import zs3
 
 from ...extensions._mirror.reserved_keys import LEGAL_HOLD, OUT_OF_ORDER, RETENTION
 from ...extensions._mirror.sync import comparable_date
+from ...extensions._shared.origins import ORIGIN, origin_of, stored_origin
 from ...extensions._shared.remote_server import FAILURES, md5_of
 from ...extensions._shared.uploader import has_same_metadata, tags_of
 from .._verify.files import State, check_file
@@ -26,7 +27,7 @@ from .._verify.repair import Repairer, RepairError
 from .configuration import Configuration, Lock, digest, is_stronger
 from .destination import Destination
 from .download import Downloader
-from .history import ORIGIN, Plan, find_copies, is_same, make_plan, origin_of, stored_origin
+from .history import Plan, find_copies, is_same, make_plan
 from .options import Options
 from .report import Count, Report
 from .source import SourceBucket

@@ -72,7 +72,7 @@ class SourceBucket:
         self.name = name
         self._options = options
         self._report = report
-        self._has_tags = not options.no_tags
+        self.has_tags = not options.no_tags
         self.versioning = ""  # ENABLED, SUSPENDED, or "" if only current objects are listed
         self.may_hide_versions = False  # the server did not allow listing versions
         self.has_shown_version_id = False
@@ -197,7 +197,7 @@ class SourceBucket:
     def tags(self, version: zs3.Version) -> str | None:
         """Return a version's tags as zs3 stores them, or None if tags are not restored."""
         # The header x-amz-tagging-count is no shortcut: S3 omits it if we may not read tags.
-        if not self._has_tags:
+        if not self.has_tags:
             return None
         try:
             tags = self.client.get_tags(self.name, version.key, version.id)
@@ -207,7 +207,7 @@ class SourceBucket:
             text = f"cannot read its tags ({error}); --no-tags restores objects without them"
             raise ValueError(text) from None
         if tags is None:
-            self._has_tags = False
+            self.has_tags = False
             self._report.note("The server does not support tags, so none were restored.")
             return None
         return urlencode(tags, quote_via=quote)

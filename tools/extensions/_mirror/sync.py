@@ -308,7 +308,8 @@ class Replicator:
 
     def may_replace(self, local: ObjectInfo, remote: ObjectInfo) -> bool:
         """Return whether an object may replace the target's object without a client's change."""
-        return self.is_ours(local) and int(comparable_date(local)) > remote.modified
+        date = int(comparable_date(local)) - self.target.seconds_ahead(local)
+        return self.is_ours(local) and date > remote.modified
 
 
 class KeyJob:

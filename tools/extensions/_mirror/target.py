@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from zs3 import Content, ObjectInfo, Version
 
+from .._shared.origins import stored_origin
 from .._shared.remote_server import (
     RemoteError,
     RemoteServer,
@@ -28,6 +29,7 @@ from .._shared.uploader import Uploader
 from .reserved_keys import is_reserved
 
 BUCKET_CHECK_SECONDS = 60.0  # a bucket is checked again after this time: it may have been replaced
+OFFSET_ERROR_SECONDS = 2.0  # the target's clock is read from Date headers, which have whole seconds
 HISTORY_PAGE_ITEMS = 50  # the newest versions of a key are usually enough
 
 
@@ -177,6 +179,12 @@ class Target(Uploader):
     def _with_our_clock(self, info: ObjectInfo) -> ObjectInfo:
         return replace(info, modified=info.modified - self.client.clock_offset)
 
+    def seconds_ahead(self, local: ObjectInfo) -> float:
+        """Return how far a local date may be ahead: a restored object has the target's date."""
+        offset = self.client.clock_offset
+        is_ahead = offset > 0 and stored_origin(Version(local.key, local))
+        return offset + OFFSET_ERROR_SECONDS if is_ahead else 0.0
+
     def current(self, bucket: str, key: str) -> Version | None:
         """Return the target's object or delete marker for a key. A marker's date is unknown."""
         try:
@@ -218,7 +226,7 @@ class Target(Uploader):
             return True
         if self.can_compare_etags(bucket, local.info, remote.info):
             return False
-        is_later = int(local.info.modified) <= remote.info.modified
+        is_later = int(local.info.modified) - self.seconds_ahead(local.info) <= remote.info.modified
         return local.info.size == remote.info.size and is_later
 
     def has_content(

@@ -29,7 +29,7 @@ from support.mirrors import (
     restore,
     tag,
 )
-from support.servers import wait_until
+from support.servers import CHANGED, wait_until
 
 LOCKING = "--extension=object-lock"
 UNTIL = "2099-01-01T00:00:00.000Z"
@@ -496,6 +496,67 @@ def test_as_of_does_not_apply_a_public_policy_to_past_objects(pair: Pair) -> Non
     output = restored(pair, *options)
     assert "configured: 'photos?policy'" in output and "are today's, not those" in output
     assert "today's" not in restored(pair, "--configuration", into="now")
+
+
+@pytest.mark.parametrize("option", ["--saved-configuration", "--no-tags"])
+@pytest.mark.parametrize(
+    ("effect", "operator", "status"),
+    [("Deny", "StringEquals", 1), ("Allow", "StringNotEquals", 1), ("Allow", "StringEquals", 0)],
+)
+@pytest.mark.slow
+def test_an_object_that_has_lost_its_tags_does_not_become_public(
+    pair: Pair, option: str, effect: str, operator: str, status: int
+) -> None:
+    read = {"Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::photos/*"}
+    statements = [read | {"Effect": "Allow"}] if effect == "Deny" else []
+    condition = {operator: {"s3:ExistingObjectTag/t": "1"}}
+    condition["StringLike"] = {"aws:userid": "anonymous"}
+    statements.append(read | {"Effect": effect, "Condition": condition})
+    policy = json.dumps({"Statement": statements}).encode()
+    if option == "--no-tags":
+        pair.there.on_bucket("PUT", "policy", policy).ok()
+        pair.there.put("k", b"secret", x_amz_tagging="t=1").ok()
+        restored(pair, "--configuration", into="with tags")
+        restored(pair, "--configuration", option, into="new", status=status)
+    else:
+        provider = pair.provider()
+        provider.answer = lambda asked: (
+            error(400, "InvalidTag")
+            if asked.method == "PUT" and "tagging" in f"{asked.target} {[*asked.headers]}"
+            else provider.forward(asked)
+        )
+        pair.start_first("--mirror-configuration", url=provider.url)
+        pair.settle()
+        pair.here.on_bucket("PUT", "policy", policy).ok()
+        pair.settle()
+        pair.here.put("k", b"secret", x_amz_tagging="t=1").ok()
+        pair.settle()
+        restored(pair, option, into="new", status=status)
+    _, s3 = pair.serve("new")
+    assert (s3.get("k").body, s3.unsigned("GET", "/photos/k").status) == (b"secret", 403)
+
+
+@pytest.mark.parametrize("is_versioned", [False, True])
+@pytest.mark.slow
+def test_a_restored_object_replaces_nothing_newer_if_the_clock_of_the_target_is_ahead(
+    pair: Pair, is_versioned: bool
+) -> None:
+    ahead = """
+import time
+now = time.time_ns
+time.time_ns, time.time = lambda: now() + 300 * 10**9, lambda: now() / 1e9 + 300"""
+    pair.second.stop()
+    pair.second, pair.there = pair.serve("second", "--workers=1", prelude=CHANGED.format(ahead))
+    pair.line.port = pair.second.port
+    if is_versioned:
+        pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
+    pair.there.put("k", b"old").ok()
+    restored(pair)
+    pair.there.put("k", b"new").ok()
+    pair.start_first("--mirror-overwrite")
+    pair.settle()
+    assert pair.there.get("k").body == b"new"
+    wait_until(lambda: pair.report()["different_keys"] == ["photos/k"])
 
 
 def test_a_policy_loses_the_prefix_of_its_bucket(pair: Pair) -> None:
