@@ -49,8 +49,8 @@ TOO_EARLY = (
     " expose objects that clients had deleted or replaced"
 )
 NEEDS_TAGS = (
-    "the policy uses object tags to deny access, and objects may lack their tags because of"
-    " --no-tags, or because the server has not stored them"
+    "the policy uses object tags that may be missing or outdated, because of --no-tags or because"
+    " the server has not stored them"
 )
 NOT_AS_OF = (
     "The configuration and locks are today's, not those at the time of --as-of. Check the policies"
@@ -103,13 +103,11 @@ def is_stronger(name: str, new: str, old: str) -> bool:
 
 
 def needs_tags(statement: zs3.Statement) -> bool:
-    """Return whether a statement may let more clients in if an object loses its tags."""
-    is_allow = statement.effect == "Allow"
-    harmless = "String(Equals|EqualsIgnoreCase|Like)" if is_allow else r"StringNot\w+"
-    return any(
-        key.lower().startswith("s3:existingobjecttag/") and not re.fullmatch(harmless, operator)
-        for operator, key, _ in statement.conditions
-    )
+    """Return whether a statement uses an object's tags, as condition keys or as variables."""
+    texts = list(statement.resources)
+    for _, key, values in statement.conditions:
+        texts += [key, *values]
+    return any("s3:existingobjecttag/" in text.lower() for text in texts)
 
 
 class Configuration:
@@ -267,7 +265,7 @@ class Configuration:
         """Return why the policy may not protect the restored objects, or ""."""
         if self._is_policy_early:
             return TOO_EARLY
-        # The mirror sends an object without its tags if the target rejects or ignores them.
+        # The target can reject or ignore tags, and a saved policy does not wait for tag changes.
         may_lack_tags = self._is_saved or not self._source.has_tags
         return NEEDS_TAGS if may_lack_tags and any(map(needs_tags, self._statements())) else ""
 

@@ -187,7 +187,7 @@ class KeyJob:
 
     def _update(self, local: zs3.Version, remote: zs3.Version) -> None:
         """Make sure that a copy is intact, and has the tags and the lock that it should have."""
-        self._repair(local)
+        self._repair(local, remote)
         if self.source.may_hide_versions:
             self.source.head(remote)  # shows whether the bucket has versioning
         changes = self._new_tags(local, remote) if stored_origin(local) else {}
@@ -202,7 +202,7 @@ class KeyJob:
                 )
         local.info.headers.update(changes)
 
-    def _repair(self, local: zs3.Version) -> None:
+    def _repair(self, local: zs3.Version, remote: zs3.Version) -> None:
         file = self.destination.file_of(self.bucket, local)
         result = check_file(self.destination.directory, file, lambda _size: None)
         if result is None or result.state is State.UNREADABLE:
@@ -224,12 +224,19 @@ class KeyJob:
         try:
             path = repairer.repair(file, result)
         except RepairError as error:
-            if not (self.options.keep_mismatched and stored_origin(local)):
+            may_keep = self.options.keep_mismatched and stored_origin(local)
+            if not (may_keep and self._has_content(file.path, remote)):
                 raise RepairError(f"its local copy is corrupted, and {error}") from None
             self.report.add(Count.MISMATCHED)
             return
         self.report.add(Count.SET_ASIDE)
         self.report.say(f"repair: {self.name!r}: the corrupted local file is now {path!r}")
+
+    def _has_content(self, path: str, remote: zs3.Version) -> bool:
+        """Return whether a file has the bytes that the server sends for a version."""
+        with open(path, "rb") as file:
+            md5 = md5_of(iter(functools.partial(file.read, 2**20), b""))
+        return md5 == md5_of(self.source.content(remote))
 
     def _new_tags(self, local: zs3.Version, remote: zs3.Version) -> dict[str, str]:
         """Return the stored headers that update a copy's tags, unless a client has changed them."""

@@ -106,7 +106,8 @@ class Resync:
                 continue
             self.compared += 1
             self._log_progress(bucket)
-            if self.unqueued and local[0].info.modified >= self.unqueued[0] - 1:
+            written = local[0].info.modified - self.target.seconds_ahead(local[0].info)
+            if self.unqueued and written >= self.unqueued[0] - 1:
                 yield Change(bucket, key, WRITE, self.unqueued[0])
             elif checks_locks or self._may_differ(bucket, local, remote):
                 yield Change(bucket, key, RESYNC)

@@ -345,7 +345,8 @@ class KeyJob:
         if self.replicator.is_from_backup(change) and self.remote.modified >= int(change.queued):
             return False
         if change.expired:  # a lifecycle rule may be running on an old backup
-            is_older = self.remote.modified < int(change.began)
+            # The expired object may have come from a restore.
+            is_older = self.remote.modified < int(change.began) - self.target.max_seconds_ahead()
             return is_older or self._has_fingerprint(self.remote, change.expired)
         if not change.is_confirmed:  # the server crashed, perhaps before it made the change
             local = existing(self.replicator.store.stat_object, self.bucket, self.key)
@@ -536,18 +537,19 @@ class KeyJob:
         is_exact = self.is_exact or is_tagged
         if not (tags or is_exact or remote.headers.get("x-amz-tagging-count", "0") != "0"):
             return Outcome.UNCHANGED
+        if is_exact:
+            if not self.target.set_tags(self.bucket, self.key, tags):
+                return Outcome.UNCHANGED
+            self._check_for_race(local)
+            return Outcome.SENT
         stored = self.target.get_tags(self.bucket, self.key)
         if stored is None or stored == tags:
             return Outcome.UNCHANGED
-        if is_exact:
-            self.target.put_tags(self.bucket, self.key, tags)
-            self._check_for_race(local)
-            return Outcome.SENT
         merged = stored | tags if self.replicator.overwrites else tags | stored
         if merged == stored or len(merged) > MAX_TAGS or not self._is_our_upload(remote):
             return Outcome.DIFFERENT
-        if not self.target.put_tags(self.bucket, self.key, merged):
-            return Outcome.UNCHANGED  # the target cannot store these tags
+        if not self.target.put_tags(self.bucket, self.key, merged):  # it cannot store these tags
+            return Outcome.UNCHANGED if stored.items() <= tags.items() else Outcome.DIFFERENT
         return Outcome.SENT if merged == tags else Outcome.DIFFERENT
 
     def _check_for_race(self, sent: ObjectInfo | None) -> None:

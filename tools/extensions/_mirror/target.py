@@ -179,11 +179,15 @@ class Target(Uploader):
     def _with_our_clock(self, info: ObjectInfo) -> ObjectInfo:
         return replace(info, modified=info.modified - self.client.clock_offset)
 
+    def max_seconds_ahead(self) -> float:
+        """Return how far the target's clock may be ahead of ours."""
+        offset = self.client.clock_offset
+        return offset + OFFSET_ERROR_SECONDS if offset > 0 else 0.0
+
     def seconds_ahead(self, local: ObjectInfo) -> float:
         """Return how far a local date may be ahead: a restored object has the target's date."""
-        offset = self.client.clock_offset
-        is_ahead = offset > 0 and stored_origin(Version(local.key, local))
-        return offset + OFFSET_ERROR_SECONDS if is_ahead else 0.0
+        seconds = self.max_seconds_ahead()
+        return seconds if seconds and stored_origin(Version(local.key, local)) else 0.0
 
     def current(self, bucket: str, key: str) -> Version | None:
         """Return the target's object or delete marker for a key. A marker's date is unknown."""

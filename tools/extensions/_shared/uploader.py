@@ -191,12 +191,19 @@ class Uploader:
             return False
         return True
 
-    def set_tags(self, bucket: str, key: str, tags: Mapping[str, str], version: str = "") -> None:
-        """Give an object exactly these tags, unless it has them or the target cannot store them."""
+    def set_tags(self, bucket: str, key: str, tags: Mapping[str, str], version: str = "") -> bool:
+        """Give an object exactly these tags, and return whether it had other tags.
+
+        If the target rejects them, the outdated tags still go: policies and rules act on them."""
         # Reading first also protects the object on a server that ignores `?tagging`.
         stored = self.get_tags(bucket, key, version)
-        if stored is not None and stored != tags:
-            self.put_tags(bucket, key, tags, version)
+        if stored is None or stored == tags:
+            return False
+        if not self.put_tags(bucket, key, tags, version):
+            valid = {name: value for name, value in stored.items() if tags.get(name) == value}
+            if valid != stored:
+                self.put_tags(bucket, key, valid, version)
+        return True
 
     # --- Writing ---
 

@@ -19,6 +19,8 @@ from support.client import Client
 from support.corruption import flip_bit
 from support.mirrors import (
     ENABLED,
+    EXPIRED,
+    OFTEN,
     Answered,
     Asked,
     Pair,
@@ -32,6 +34,7 @@ from support.mirrors import (
 from support.servers import CHANGED, wait_until
 
 LOCKING = "--extension=object-lock"
+TAG_VARIABLE = "${s3:ExistingObjectTag/t}"
 UNTIL = "2099-01-01T00:00:00.000Z"
 LOCKED = {"x_amz_object_lock_mode": "COMPLIANCE", "x_amz_object_lock_retain_until_date": UNTIL}
 DENY = {"Effect": "Deny", "Principal": "*", "Action": "s3:PutObject"}
@@ -500,12 +503,11 @@ def test_as_of_does_not_apply_a_public_policy_to_past_objects(pair: Pair) -> Non
 
 @pytest.mark.parametrize("option", ["--saved-configuration", "--no-tags"])
 @pytest.mark.parametrize(
-    ("effect", "operator", "status"),
-    [("Deny", "StringEquals", 1), ("Allow", "StringNotEquals", 1), ("Allow", "StringEquals", 0)],
+    ("effect", "operator"), [("Deny", "StringEquals"), ("Allow", "StringNotEquals")]
 )
 @pytest.mark.slow
 def test_an_object_that_has_lost_its_tags_does_not_become_public(
-    pair: Pair, option: str, effect: str, operator: str, status: int
+    pair: Pair, option: str, effect: str, operator: str
 ) -> None:
     read = {"Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::photos/*"}
     statements = [read | {"Effect": "Allow"}] if effect == "Deny" else []
@@ -517,7 +519,7 @@ def test_an_object_that_has_lost_its_tags_does_not_become_public(
         pair.there.on_bucket("PUT", "policy", policy).ok()
         pair.there.put("k", b"secret", x_amz_tagging="t=1").ok()
         restored(pair, "--configuration", into="with tags")
-        restored(pair, "--configuration", option, into="new", status=status)
+        restored(pair, "--configuration", option, into="new", status=1)
     else:
         provider = pair.provider()
         provider.answer = lambda asked: (
@@ -531,15 +533,44 @@ def test_an_object_that_has_lost_its_tags_does_not_become_public(
         pair.settle()
         pair.here.put("k", b"secret", x_amz_tagging="t=1").ok()
         pair.settle()
-        restored(pair, option, into="new", status=status)
+        restored(pair, option, into="new", status=1)
     _, s3 = pair.serve("new")
     assert (s3.get("k").body, s3.unsigned("GET", "/photos/k").status) == (b"secret", 403)
 
 
-@pytest.mark.parametrize("is_versioned", [False, True])
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"Condition": {"StringEquals": {"s3:ExistingObjectTag/t": "k"}}},
+        {"Condition": {"StringLike": {"aws:userid": TAG_VARIABLE}}},
+        {"Resource": f"arn:aws:s3:::photos/{TAG_VARIABLE}"},
+    ],
+    ids=["condition key", "condition value", "resource"],
+)
+@pytest.mark.slow
+def test_an_object_with_outdated_tags_does_not_become_public(pair: Pair, fields: dict) -> None:
+    provider = pair.provider()
+    pair.start_first("--mirror-configuration", url=provider.url)
+    pair.here.put("k", b"secret", x_amz_tagging="t=k").ok()
+    pair.settle()
+    provider.answer = lambda asked: (
+        error(403, "AccessDenied")
+        if asked.method == "PUT" and "tagging" in asked.target
+        else provider.forward(asked)
+    )
+    tag(pair.here, "k", "private").ok()
+    read = {"Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::photos/*"}
+    policy = {"Version": "2012-10-17", "Statement": [read | {"Effect": "Allow"} | fields]}
+    pair.here.on_bucket("PUT", "policy", json.dumps(policy).encode()).ok()
+    pair.settle()
+    assert "uses object tags" in restored(pair, "--saved-configuration", into="new", status=1)
+    assert pair.serve("new")[1].on_bucket("GET", "policy").status == 404
+
+
+@pytest.mark.parametrize("case", ["resync", "versioning", "lifecycle", "full queue"])
 @pytest.mark.slow
 def test_a_restored_object_replaces_nothing_newer_if_the_clock_of_the_target_is_ahead(
-    pair: Pair, is_versioned: bool
+    pair: Pair, case: str
 ) -> None:
     ahead = """
 import time
@@ -548,15 +579,40 @@ time.time_ns, time.time = lambda: now() + 300 * 10**9, lambda: now() / 1e9 + 300
     pair.second.stop()
     pair.second, pair.there = pair.serve("second", "--workers=1", prelude=CHANGED.format(ahead))
     pair.line.port = pair.second.port
-    if is_versioned:
+    if case == "versioning":
         pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
     pair.there.put("k", b"old").ok()
     restored(pair)
     pair.there.put("k", b"new").ok()
-    pair.start_first("--mirror-overwrite")
+    pair.start_first("--mirror-overwrite", code=OFTEN, MAX_QUEUED=0)
     pair.settle()
-    assert pair.there.get("k").body == b"new"
     wait_until(lambda: pair.report()["different_keys"] == ["photos/k"])
+    if case == "lifecycle":
+        pair.here.on_bucket("PUT", "lifecycle", EXPIRED).ok()
+        wait_until(lambda: pair.here.head("k").status == 404)
+        pair.settle()
+    elif case == "full queue":
+        pair.here.put("other", b"1").ok()
+        wait_until(lambda: pair.there.head("other").status == 200)
+        wait_until(lambda: not pair.report()["resyncing"])
+    assert pair.there.get("k").body == b"new"
+
+
+@pytest.mark.slow
+def test_keep_mismatched_does_not_excuse_a_repair_that_failed(pair: Pair) -> None:
+    pair.there.put("k", b"intact").ok()
+    provider = pair.provider()
+    restored(pair, url=provider.url)
+    flip_bit(pair.folder / "first/photos/k")
+    provider.answer = lambda asked: (
+        error(403, "AccessDenied")
+        if (asked.method, asked.target) == ("GET", "/photos/k")
+        else provider.forward(asked)
+    )
+    assert "AccessDenied" in restored(pair, "--keep-mismatched", url=provider.url, status=1)
+    provider.answer = provider.forward
+    flip_bit(pair.folder / "second/photos/k")  # now both sides have the same corrupted content
+    assert "despite a mismatch" in restored(pair, "--keep-mismatched", url=provider.url)
 
 
 def test_a_policy_loses_the_prefix_of_its_bucket(pair: Pair) -> None:

@@ -132,6 +132,39 @@ def test_tags_without_permission_are_reported_as_rejected(pair: Pair, provider: 
     assert shown(pair.there, "k") == shown(pair.here, "k")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("case", ["current", "noncurrent", "extension off"])
+def test_replaced_tags_do_not_stay_unnoticed_if_the_target_rejects_the_new_tags(
+    pair: Pair, provider: Provider, case: str
+) -> None:
+    provider.answer = lambda asked: (
+        error(400, "InvalidTag") if b"<Value>odd" in asked.body else provider.forward(asked)
+    )
+    pair.start_first(url=provider.url)
+    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    written = pair.here.put("k", b"1", x_amz_tagging="t=public&same=1").ok()
+    pair.settle()
+    own = {"versionId": written.headers["x-amz-version-id"]}
+    copy = {"versionId": pair.there.head("k").headers["x-amz-version-id"]}
+    if case == "noncurrent":
+        pair.here.put("k", b"2").ok()
+        pair.settle()
+    elif case == "extension off":
+        pair.first.stop()
+        pair.start_alone()
+    tags = {"t": "private", "same": "1", "new": "odd"}
+    rows = "".join(f"<Tag><Key>{name}</Key><Value>{tags[name]}</Value></Tag>" for name in tags)
+    document = f"<Tagging><TagSet>{rows}</TagSet></Tagging>".encode()
+    pair.here.on_key("PUT", "k", {"tagging": ""} | own, document).ok()
+    if case == "extension off":  # a resync never removes a tag
+        pair.first.stop()
+        pair.start_first(url=provider.url)
+        wait_until(lambda: pair.report()["different_keys"] == ["photos/k"])
+    else:
+        pair.settle()
+        assert shown(pair.there, "k", copy)[2:] == (["same"], ["1"])
+
+
 def test_each_request_of_a_multipart_upload_is_retried(pair: Pair, provider: Provider) -> None:
     failed = set()
 
