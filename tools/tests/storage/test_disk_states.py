@@ -108,7 +108,7 @@ class Machine:
         ]
         responses += [usb.put(key, b"2") for key in ("tuesday", "a/b", "a//b")]
         responses += [usb.on_bucket("HEAD"), usb.on_bucket("DELETE"), usb.copy("monday", "copy")]
-        assert {response.status for response in responses} == {503}
+        assert [response.status for response in responses] == [503] * len(responses)
         assert os.listdir(self.point) == []
         if self.layout == "data directory":
             assert self.health() == 503

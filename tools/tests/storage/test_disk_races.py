@@ -1,0 +1,137 @@
+"""A bucket's disk is unmounted, or the bucket is deleted, before each system call of an operation.
+
+The invariants: a missing disk never looks like an empty bucket, nothing is left or written below
+its mount point, and a deleted bucket causes no other error than NoSuchBucket."""
+
+import contextlib
+import itertools
+import os
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+import zs3
+
+pytestmark = pytest.mark.skipif(not os.path.isdir("/dev/shm"), reason="it needs a second disk")
+
+
+def upload(store):
+    store.write("usb", "key", zs3.NO_CONDITION, lambda _: zs3.ObjectInfo("key", 0, "0" * 32, 0.0))
+
+
+OPERATIONS = {
+    "stat": lambda store: store.stat_bucket("usb"),
+    "probe": lambda store: store.files.temp_folder("usb"),
+}
+
+
+@pytest.fixture(autouse=True)
+def stopped_clock(monkeypatch):
+    """Keep whatever recent() has cached, as for requests within one second."""
+    monkeypatch.setattr(zs3.time, "monotonic", lambda: 1.0)
+
+
+def interrupt(operation, store, number, event):
+    """Run an operation, with event() before its system call `number`. Return whether it ran."""
+    calls = itertools.count()
+
+    def profile(_frame, kind, function):
+        if kind == "c_call" and function.__module__ == "posix" and next(calls) == number:
+            event()
+
+    zs3.forget_buckets()
+    sys.setprofile(profile)
+    try:
+        operation(store)
+    finally:
+        sys.setprofile(None)
+    return next(calls) > number
+
+
+class Layout:
+    """The bucket `usb` is a link to a mount point. A second link stands in for mounting."""
+
+    def __init__(self, top, disk):
+        self.disk = disk
+        self.point = top / "mount point"
+        self.below = top / "below"
+        for path in (disk, self.below, top / "data"):
+            path.mkdir(parents=True)
+        self.point.symlink_to(disk)
+        (top / "data/usb").symlink_to(self.point)
+        self.store = zs3.FileStore(str(top / "data"))
+
+    def unmount(self):
+        self.point.unlink()
+        self.point.symlink_to(self.below)
+
+    def mount(self):
+        self.point.unlink()
+        self.point.symlink_to(self.disk)
+
+
+@pytest.fixture
+def new_layout(tmp_path):
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as other:
+        if os.stat(other).st_dev == tmp_path.stat().st_dev:
+            pytest.skip("it needs a second disk")
+        yield lambda number: Layout(tmp_path / str(number), Path(other, str(number)))
+
+
+def assert_missing(store):
+    for operation in (upload, *OPERATIONS.values()):
+        with pytest.raises(zs3.MissingDisk):
+            operation(store)
+
+
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_a_disk_can_be_unmounted_at_any_moment(new_layout, name):
+    for number in itertools.count():
+        layout = new_layout(number)
+        upload(layout.store)
+        with contextlib.suppress(zs3.MissingDisk):
+            if not interrupt(OPERATIONS[name], layout.store, number, layout.unmount):
+                break
+        assert_missing(layout.store)
+        assert os.listdir(layout.below) == []
+        layout.mount()
+        assert layout.store.stat_object("usb", "key").size == 0
+    assert number > 5
+
+
+def test_a_leftover_below_the_mount_point_does_not_receive_uploads(new_layout):
+    layout = new_layout(0)
+    (layout.below / zs3.TEMP_DIRECTORY).mkdir()
+    upload(layout.store)
+    layout.unmount()
+    assert_missing(layout.store)
+    assert os.listdir(layout.below) == [zs3.TEMP_DIRECTORY]
+
+
+def test_a_link_that_has_just_lost_its_target_is_a_missing_disk(tmp_path):
+    layout = Layout(tmp_path, tmp_path / "directory on the same disk")
+    layout.store.stat_bucket("usb")
+    shutil.rmtree(layout.disk)
+    assert_missing(layout.store)
+
+
+@pytest.mark.parametrize("operation", [*OPERATIONS.values(), upload])
+def test_a_bucket_can_be_deleted_at_any_moment(tmp_path, operation):
+    store = zs3.FileStore(str(tmp_path))
+
+    def delete():
+        with contextlib.suppress(OSError):  # the bucket is not empty
+            os.rmdir(tmp_path / "usb")
+
+    for number in itertools.count():
+        shutil.rmtree(tmp_path / "usb", ignore_errors=True)
+        store.create_bucket("usb")
+        try:
+            if not interrupt(operation, store, number, delete):
+                break
+        except zs3.S3Error as error:
+            assert error.code == "NoSuchBucket"
+    assert number > 5
