@@ -19,6 +19,19 @@ def test_the_invariants_hold_while_disks_fail(start):
     assert not any(found.values()), found
 
 
+@pytest.mark.parametrize(
+    "seed",
+    [235, 10179, 10471],
+    ids=[
+        "a leaving node waits for a database that was saved before a loss",
+        "a corrupted node that is behind has the only intact rows",
+        "the setting with the node's ID is unreadable",
+    ],
+)
+def test_the_invariants_hold_in_rare_histories(seed):
+    assert not repairs.check(seed)
+
+
 def adopt_shorter_logs(patch):
     """A corrupted node copies a node that is behind."""
 

@@ -581,8 +581,9 @@ class History(FaultyMachines):
             has_lost_log = self.has_lost_database or any(excuses)
             assert has_lost_log, f"no database was lost, but the nodes say {said}"
             self.counts["advice: --forget"] += 1
-            survivor = next(name for name, ping in pings.items() if found[0] in str(ping))
             named = [name for name, ping in pings.items() if ping["id"] in found[1]]
+            advisers = [name for name, ping in pings.items() if found[0] in str(ping)]
+            survivor = min(advisers, key=named.__contains__)  # nodes also quote each other
             stopped = named if "stop them" in said else []
             for name in stopped:
                 self.stop(name)
