@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from zs3 import LOG, NO_RECORD, TAGS, Version, existing
+from zs3 import LOG, NO_RECORD, TAGS, ObjectInfo, Version, existing
 
 from .configuration import has_object_lock
 from .reserved_keys import CONFIGURATION_PREFIX, PROBE_KEY, SAVED_NAMES, is_reserved
@@ -106,11 +106,18 @@ class Resync:
                 continue
             self.compared += 1
             self._log_progress(bucket)
-            written = local[0].info.modified - self.target.seconds_ahead(local[0].info)
-            if self.unqueued and written >= self.unqueued[0] - 1:
+            if self.unqueued and self._may_be_unqueued(local[0].info, self.unqueued[0]):
                 yield Change(bucket, key, WRITE, self.unqueued[0])
             elif checks_locks or self._may_differ(bucket, local, remote):
                 yield Change(bucket, key, RESYNC)
+
+    def _may_be_unqueued(self, local: ObjectInfo, first_dropped: float) -> bool:
+        """Return whether this data directory's full queue may have dropped an object's write."""
+        pairing = self.replicator.pairing
+        written = local.modified - self.target.seconds_ahead(local)
+        if pairing.is_backup and first_dropped < pairing.since:
+            return written >= pairing.since  # the target may be newer than the backup's objects
+        return written >= first_dropped - 1
 
     def _may_differ(self, bucket: str, local: list[Version], remote: list[Version]) -> bool:
         """Return whether a key needs a closer look. Its versions are listed newest first."""

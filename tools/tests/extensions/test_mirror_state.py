@@ -119,6 +119,27 @@ def test_a_restored_backup_changes_nothing_on_the_target(
     wait_until(lambda: "photos/changed" in pair.report()["different_keys"])
 
 
+@pytest.mark.parametrize("flag", ["-a", "-R"])
+@pytest.mark.slow
+def test_a_backup_with_a_full_queue_replaces_nothing_newer(pair: Pair, flag: str) -> None:
+    pair.line.port = 0
+    pair.start_first(MAX_QUEUED=0)
+    for key in ("changed", "unsent"):
+        pair.here.put(key, b"old").ok()
+    pair.first.stop()
+    pair.there.on_bucket("PUT").ok()
+    pair.there.put("changed", b"newer").ok()
+    (pair.folder / "first").rename(pair.folder / "backup")
+    subprocess.run(["cp", flag, pair.folder / "backup", pair.folder / "first"], check=True)
+    pair.line.port = pair.second.port
+    pair.start_first(MAX_QUEUED=0)
+    pair.settle()
+    assert (pair.there.get("changed").body, pair.there.get("unsent").body) == (b"newer", b"old")
+    wait_until(lambda: pair.report()["different_keys"] == ["photos/changed"])
+    pair.here.put("changed", b"newest").ok()
+    wait_until(lambda: pair.there.get("changed").body == b"newest")
+
+
 def test_an_object_deleted_after_the_backup_stays_deleted_on_a_versioned_target(pair: Pair) -> None:
     pair.there.on_bucket("PUT").ok()
     pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
