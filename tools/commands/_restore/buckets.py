@@ -18,7 +18,7 @@ import zs3
 from ...extensions._mirror.reserved_keys import CONFIGURATION_NAMES, LOCK_NAME
 from ...extensions._mirror.resync import join
 from ...extensions._shared.remote_server import FAILURES, RemoteServer, describe_error
-from .configuration import Configuration
+from .configuration import RISKY_NAMES, Configuration
 from .destination import JOURNAL, Destination, Journal
 from .keys import BucketJob, KeyJob
 from .options import Options
@@ -73,7 +73,13 @@ class Restore:
         if self.options.configuration:
             configuration = Configuration(source, self.report, self.options)
         versioning = self._wanted_versioning(source, configuration)
-        is_new = self.destination.settings(bucket) is None
+        settings = self.destination.settings(bucket)
+        is_new = settings is None
+        if settings and not configuration and any(map(settings.get, RISKY_NAMES)):
+            self.report.note(
+                f"The bucket {bucket} keeps its own policy or lifecycle rules. If they are from an"
+                " old backup, they may expose or expire the restored objects."
+            )
         if self.options.writes:
             self._prepare(bucket, versioning, began + self.client.clock_offset)
         self._configure(configuration, bucket, [LOCK_NAME])  # before any version gets a lock

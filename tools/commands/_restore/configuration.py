@@ -42,6 +42,7 @@ from .source import SourceBucket
 Lock = dict[str, str]  # the stored headers RETENTION and LEGAL_HOLD, if a version has them
 STORED_RETENTION = re.compile(r"(GOVERNANCE|COMPLIANCE) \d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z")
 UNFINISHED = "unfinished"  # in place of a digest, while a setting is being stored
+RISKY_NAMES = (zs3.POLICY, "lifecycle")  # these settings can expose or expire restored objects
 MAX_SAVED_BYTES = 64 * 2**20
 AFTER_AS_OF = "today's policy could expose objects that were private at the time of --as-of"
 TOO_EARLY = (
@@ -55,6 +56,10 @@ NEEDS_TAGS = (
 NOT_AS_OF = (
     "The configuration and locks are today's, not those at the time of --as-of. Check the policies"
     " and lifecycle rules before you start a server: they may expose or expire the older objects."
+)
+ONLY_LOCAL = (
+    "only the data directory has this setting, which a restore never removes. Check it before you"
+    " start a server: it may expose or expire the restored objects"
 )
 CHECK_YOURSELF = "Check the objects, and then configure the bucket yourself"
 
@@ -257,6 +262,8 @@ class Configuration:
             self._store(destination, name, body, writes)
         elif not is_current and body:
             raise ValueError("the bucket has another setting, which a restore never changes")
+        elif not is_current and name in RISKY_NAMES:
+            raise ValueError(ONLY_LOCAL)
         if is_doubtful:
             raise ValueError(f"{doubt}. {CHECK_YOURSELF}")
         self._settled.add(name)

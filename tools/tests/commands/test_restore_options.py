@@ -295,6 +295,24 @@ def test_configuration_never_changes_an_existing_bucket(pair: Pair) -> None:
     assert pair.here.on_bucket("GET", "policy").error == "NoSuchBucketPolicy"
 
 
+@pytest.mark.parametrize("name", ["policy", "lifecycle"])
+@pytest.mark.slow
+def test_a_setting_that_only_an_old_backup_has_is_reported(pair: Pair, name: str) -> None:
+    pair.start_first("--mirror-configuration")
+    pair.settle()
+    pair.first.stop()
+    assert "keeps its own" not in restored(pair)
+    pair.start_alone()
+    pair.here.on_bucket("PUT", name, DOCUMENTS[name].encode()).ok()
+    assert "photos keeps its own policy or lifecycle rules" in restored(pair)
+    for option in ("--configuration", "--saved-configuration"):
+        output = restored(pair, option, status=1)
+        assert f"'photos?{name}': only the data directory has this setting" in output
+    pair.here.on_bucket("GET", name).ok()
+    pair.here.on_bucket("DELETE", name).ok()
+    restored(pair, "--saved-configuration")
+
+
 @pytest.mark.slow
 def test_a_public_policy_needs_its_block_and_stays_away_once_it_is_deleted(pair: Pair) -> None:
     public = DOCUMENTS["policy"].replace("Deny", "Allow").encode()
