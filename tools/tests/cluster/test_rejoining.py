@@ -324,3 +324,32 @@ def test_an_object_that_has_outlived_its_entry_is_set_aside(cluster):
     assert cluster.run(30, lambda: cluster.ping("c")["ready"])
     reunite(cluster)
     assert "new" * 5000 in [line.get("content") for line in set_aside(cluster)]
+
+
+def public_policy(prefix):
+    statement = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject"}
+    return json.dumps({"Statement": statement | {"Resource": f"arn:aws:s3:::bucket/{prefix}*"}})
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs", "is_set_aside"),
+    [
+        ({"policy": ""}, {"policy": public_policy("")}, True),
+        ({"policy": public_policy("web/")}, {"policy": public_policy("")}, True),
+        ({"publicAccessBlock": zs3_dist.BLOCK_ALL}, {"policy": public_policy("")}, True),
+        ({}, {"x-amz-acl": "public-read"}, True),
+        ({"policy": public_policy("")}, {"policy": public_policy("")}, False),
+        ({"policy": public_policy("")}, {"policy": ""}, False),
+        ({}, {"policy": public_policy(""), "publicAccessBlock": zs3_dist.BLOCK_ALL}, False),
+    ],
+)
+def test_a_merge_does_not_make_a_private_object_public(cluster, ours, theirs, is_set_aside):
+    split_off(cluster)
+    for node, changes in ("c", ours), ("a", theirs):
+        for name, value in changes.items():
+            cluster.stores[node].change("bucket", "", name, value)
+    assert cluster.put("c", "new", "secret")
+    reunite(cluster)
+    assert ("new" not in cluster.objects("a")) == is_set_aside
+    if is_set_aside:
+        assert "secret" in [line.get("content") for line in set_aside(cluster)]
