@@ -353,3 +353,22 @@ def test_a_merge_does_not_make_a_private_object_public(cluster, ours, theirs, is
     assert ("new" not in cluster.objects("a")) == is_set_aside
     if is_set_aside:
         assert "secret" in [line.get("content") for line in set_aside(cluster)]
+
+
+@pytest.mark.parametrize("is_removal_merged", [True, False])
+def test_a_merge_does_not_put_an_object_under_a_lifecycle_rule_that_was_removed(
+    cluster, monkeypatch, is_removal_merged
+):
+    rule = "<Rule><Status>Enabled</Status><Expiration><Days>1</Days></Expiration></Rule>"
+    rules = f"<LifecycleConfiguration>{rule}</LifecycleConfiguration>"
+    cluster.stores["a"].change("bucket", "", "lifecycle", rules)
+    split_off(cluster)
+    cluster.stores["c"].change("bucket", "", "lifecycle", "")
+    assert cluster.put("c", "new", "keep") and cluster.put("a", "other", "text")
+    if not is_removal_merged:
+        compact(cluster, monkeypatch, "a")
+    reunite(cluster)
+    assert ("lifecycle" not in settings(cluster)) == is_removal_merged
+    assert ("new" in cluster.objects("a")) == is_removal_merged
+    if not is_removal_merged:
+        assert "keep" in [line.get("content") for line in set_aside(cluster)]
