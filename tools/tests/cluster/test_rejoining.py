@@ -372,3 +372,24 @@ def test_a_merge_does_not_put_an_object_under_a_lifecycle_rule_that_was_removed(
     assert ("new" in cluster.objects("a")) == is_removal_merged
     if not is_removal_merged:
         assert "keep" in [line.get("content") for line in set_aside(cluster)]
+
+
+def test_nodes_that_return_one_by_one_put_the_blocks_of_an_object_together(cluster):
+    gone = ",".join(map(cluster.identity, "ab"))
+    halves = {"a": "x" * zs3_dist.BLOCK_BYTES, "b": "y" * 5000}
+    cluster.stop("c")
+    assert cluster.put("a", "new", "".join(halves.values()))
+    cluster.run(5)
+    for name, half in halves.items():  # in a larger cluster, no node has all blocks
+        path = cluster.stores[name].cluster.blocks.path(zs3_dist.block_hash(half.encode()))
+        cluster.stop(name)
+        path.unlink()
+    cluster.start("c", f"--forget={gone}")
+    assert cluster.run(60, lambda: cluster.ping("c")["members"] == 1)
+    cluster.start("a", "--gc-grace=1s")
+    assert cluster.run(300, cluster.whole), cluster.describe()
+    assert [line["missing_blocks"] for line in set_aside(cluster, "a")] == [1]
+    cluster.run(60)
+    cluster.start("b")
+    assert cluster.run(300, cluster.whole), cluster.describe()
+    assert "new" in cluster.objects("c")
