@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
+import tarfile
 
 import pytest
 
@@ -57,3 +58,17 @@ def test_a_backup_includes_versions_metadata_and_buckets_that_are_symbolic_links
     assert len(expected) == 2 * len(KEYS) * 2
     with zs3.start(data_dir=tmp_path / copy) as server:
         assert contents(server.client()) == expected
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the guide uses GNU tar")
+def test_tar_does_not_take_files_with_the_same_inode_number_for_the_same_object(tmp_path):
+    # On a running server, an upload can get the number of a file that tar has already read.
+    bucket = tmp_path / "data/photos"
+    bucket.mkdir(parents=True)
+    (bucket / "a").write_bytes(b"content")
+    (bucket / "b").hardlink_to(bucket / "a")
+    [command] = code_blocks(GUIDE, "sh", "tar --create")
+    subprocess.run(["sh", "-ec", command], cwd=tmp_path, check=True)
+    with tarfile.open(tmp_path / "backup.tar") as archive:
+        files = {member.name for member in archive if member.isfile()}
+    assert files == {"./photos/a", "./photos/b"}
