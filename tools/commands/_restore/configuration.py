@@ -61,6 +61,7 @@ ONLY_LOCAL = (
     "only the data directory has this setting, which a restore never removes. Check it before you"
     " start a server: it may expose or expire the restored objects"
 )
+EXPOSES_LOCAL = "it could expose the objects that only the data directory has"
 CHECK_YOURSELF = "Check the objects, and then configure the bucket yourself"
 
 
@@ -127,6 +128,7 @@ class Configuration:
         self._danger = "" if options.as_of is None else AFTER_AS_OF
         if options.as_of is not None:
             report.note(NOT_AS_OF)
+        self.has_local_objects = False  # the local bucket keeps objects that the server lacks
         self._is_policy_early = False
         self._settled: set[str] = set()  # the documents that the local bucket agrees with
         for name in SAVED_NAMES if self._is_saved else CONFIGURATION_NAMES:
@@ -259,6 +261,8 @@ class Configuration:
         if is_doubtful and stored and not is_current:
             raise ValueError(f"{doubt}. {CHECK_YOURSELF}")
         if not is_current and is_ours:
+            if may_publish and self.has_local_objects and self._is_public():
+                raise ValueError(f"{EXPOSES_LOCAL}. {CHECK_YOURSELF}")
             self._store(destination, name, body, writes)
         elif not is_current and body:
             raise ValueError("the bucket has another setting, which a restore never changes")

@@ -85,6 +85,8 @@ class KeyJob:
         wanted = self._wanted()
         if not wanted:
             self.report.add(Count.ONLY_LOCAL, self.current is not None)
+            if self.current and self.job.configuration:
+                self.job.configuration.has_local_objects = True
             return
         if self.job.configuration and self.job.has_locks:
             self.locks = self.job.configuration.locks(self.remote)

@@ -665,3 +665,23 @@ def test_the_mirror_saves_configuration_and_locks_as_data(pair: Pair) -> None:
     s3 = pair.serve("new", LOCKING)[1]
     assert s3.keys() == ["k"]
     assert_configured(s3)
+
+
+@pytest.mark.slow
+def test_a_new_public_policy_does_not_expose_objects_that_the_server_has_deleted(
+    pair: Pair,
+) -> None:
+    public = DOCUMENTS["policy"].replace("Deny", "Allow").replace("PutObject", "GetObject").encode()
+    pair.there.put("secret").ok()
+    restored(pair, "--configuration")
+    pair.there.delete("secret").ok()
+    pair.there.on_bucket("PUT", "policy", public).ok()
+    output = restored(pair, "--configuration", status=1)
+    assert "'photos?policy': it could expose the objects that only the data directory has" in output
+    pair.start_alone()
+    assert pair.here.on_bucket("GET", "policy").status == 404
+    pair.here.delete("secret").ok()
+    restored(pair, "--configuration")
+    assert pair.here.on_bucket("GET", "policy").body == public
+    pair.here.put("uploaded under the policy").ok()
+    restored(pair, "--configuration")
