@@ -654,7 +654,8 @@ class Worker:
         began = time.monotonic()
         earlier_errors = dict(resync.errors)
         try:
-            self._compare_buckets(resync)
+            if not self._compare_buckets(resync):
+                self._request_resync()  # the outage may have begun before this resync
         except Exception as error:
             resync.errors[""] = f"cannot resync: {describe_error(error)}"
             self._record_fault(error)
@@ -676,8 +677,8 @@ class Worker:
         finally:
             self._is_resyncing = False
 
-    def _compare_buckets(self, resync: Resync) -> None:
-        """Put each key that may differ in its lane."""
+    def _compare_buckets(self, resync: Resync) -> bool:
+        """Put each key that may differ in its lane. Return False if an outage prevents that."""
         rejected = {name.partition("-")[2] for name in self.queues.rejected.names()}
         with self._lock:
             unseen = set(self._different)
@@ -690,7 +691,7 @@ class Worker:
             try:
                 for change in resync.compare(bucket):
                     if not self._online:
-                        return
+                        return False
                     unseen.discard((bucket, change.key))
                     if change.kind == RESYNC and resync_suffix((bucket, change.key)) in rejected:
                         resync.rejected += 1  # it has its own retries
@@ -699,7 +700,7 @@ class Worker:
                 resync.finished_buckets.add(bucket)
             except FAILURES as error:
                 if self._is_outage(bucket):
-                    return
+                    return False
                 # A client may have deleted it. If its disk is missing, it is still listed.
                 if any(info.name == bucket for info in self.store.list_buckets()):
                     text = f"cannot resync the bucket {bucket}: {describe_error(error)}"
@@ -710,6 +711,7 @@ class Worker:
         check_data_directory(self.settings)  # without the disk, there was nothing to compare
         for place in unseen:  # they differed, perhaps in a way that listings don't show
             self._submit(resync, Change(*place, RESYNC))
+        return True
 
     def _submit(self, resync: Resync, change: Change) -> None:
         with self._lock:

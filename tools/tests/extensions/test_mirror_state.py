@@ -235,6 +235,26 @@ def test_a_failed_resync_is_not_reported_as_done_and_is_retried(pair: Pair, fail
     assert pair.there.keys() == ["k"]
 
 
+def test_a_resync_that_begins_during_an_outage_is_repeated(pair: Pair) -> None:
+    (pair.folder / "first/photos").mkdir(parents=True)
+    (pair.folder / "first/photos/k").touch()
+    # A sender goes offline just before the first resync starts, which ends before the next check.
+    code = """
+Worker = importlib.import_module(f"{package}._mirror.worker").Worker
+start_resync = Worker._start_resync
+def start_while_offline(worker):
+    Worker._start_resync = start_resync
+    worker._go_offline(ConnectionResetError())
+    worker._has_threads = False
+    start_resync(worker)
+    worker._has_threads = True
+Worker._start_resync = start_while_offline
+"""
+    pair.start_first(code=code)
+    wait_until(lambda: pair.report()["caught_up"])
+    assert pair.there.keys() == ["k"]
+
+
 def test_a_corrupted_queue_file_stops_nothing_and_is_reported(pair: Pair) -> None:
     (queue := pair.folder / "first/.mirror/notes").mkdir(parents=True)
     for name, text in {"1": "[1]\n", "2": "{\n", "3": "\0\0"}.items():
