@@ -59,6 +59,7 @@ class Verification:
 
     def check_bucket(self, bucket: str) -> None:
         """Check the current objects first, because an overwrite makes them noncurrent."""
+        self._check_settings(bucket)
         # A current version can have a second link among the noncurrent versions.
         linked = set()
         is_versioned = os.path.isdir(f"{self._directory.root}/.versions/{bucket}")
@@ -72,6 +73,18 @@ class Verification:
                 if linked and identity(os.stat(file.path)) in linked:
                     continue
             self._check(file)
+
+    def _check_settings(self, bucket: str) -> None:
+        try:
+            self._directory.check_settings(bucket)
+        except OSError as error:
+            self._tally.add_unreadable_settings(bucket, error.strerror or str(error))
+        except ValueError:
+            reason = (
+                "they are malformed, so the server ignores the bucket's policy and other settings."
+                f" Restore .meta/{bucket}/created, or configure the bucket again"
+            )
+            self._tally.add_unreadable_settings(bucket, reason)
 
     def _listed(self, bucket: str, files: Iterator[StoredFile]) -> Iterator[StoredFile]:
         """Yield the files, and report an error that ends their listing."""

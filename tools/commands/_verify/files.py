@@ -12,6 +12,7 @@ import enum
 import errno
 import functools
 import hashlib
+import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
@@ -149,6 +150,13 @@ class DataDirectory(zs3.VersionedFiles):
         """Return the buckets, including those whose disk is missing. Raises OSError."""
         names = filter(zs3.is_bucket_name, sorted({*os.listdir(self.root), *self.disks.names()}))
         return [name for name in names if not os.path.isfile(f"{self.root}/{name}")]
+
+    def check_settings(self, bucket: str) -> None:
+        """Raise ValueError if a bucket's settings are malformed, or OSError."""
+        path = f"{self.root}/.meta/{bucket}/created"
+        with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
+            if not isinstance(json.loads(file.read() or b"{}"), dict):
+                raise ValueError("the settings are not a JSON object")
 
     def current_files(self, bucket: str) -> Iterator[StoredFile]:
         """Yield the files of a bucket's current objects. Raises OSError or MissingDisk."""

@@ -63,6 +63,11 @@ class Tally:
         self.counts[State.UNREADABLE] += 1
         self.progress.say(f"unreadable: the directory {path}: {reason}")
 
+    def add_unreadable_settings(self, bucket: str, reason: str) -> None:
+        """Count a bucket whose settings cannot be read."""
+        self.counts[State.UNREADABLE] += 1
+        self.progress.say(f"unreadable: the settings of the bucket {bucket}: {reason}")
+
     def _describe_progress(self, seconds: float) -> str:
         return (
             f"{plural(self.counts.total(), 'file')}, {format_bytes(self._bytes_read)} at"

@@ -294,6 +294,18 @@ def test_what_cannot_be_read_is_never_reported_as_fine(data: Path, denied: str) 
     assert stored_result(data)["problems"]
 
 
+@pytest.mark.parametrize("damage", [b'{"policy": "{', b"\0\0\0\0", b"[]"])
+def test_malformed_bucket_settings_are_reported(
+    photos: Client, data: Path, verify: Verify, damage: bytes
+) -> None:
+    set_versioning(photos, "Enabled")
+    photos.put("k", b"1").ok()
+    assert verify().status == 0
+    (data / ".meta/photos/created").write_bytes(damage)
+    run = verify()
+    assert (run.status, run.count("unreadable"), run.count("intact")) == (2, 1, 1)
+
+
 @pytest.mark.skipif(sys.platform == "win32", reason="symbolic links need a privilege")
 def test_a_bucket_whose_disk_is_missing_is_unreadable(
     photos: Client, data: Path, verify: Verify
