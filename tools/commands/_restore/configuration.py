@@ -17,6 +17,7 @@ import zs3
 from ...extensions._mirror.reserved_keys import (
     CONFIGURATION_NAMES,
     CONFIGURATION_PREFIX,
+    GONE,
     LEGAL_HOLD,
     LOCK_NAME,
     OUT_OF_ORDER,
@@ -49,6 +50,7 @@ TOO_EARLY = (
     "the mirror had not sent all earlier changes when it saved the access settings, so they could"
     " expose objects that clients had deleted or replaced"
 )
+WAS_GONE = "the source no longer had this policy: it was lost, or a client removed it"
 NEEDS_TAGS = (
     "the policy uses object tags that may be missing or outdated, because of --no-tags or because"
     " the server has not stored them"
@@ -129,7 +131,7 @@ class Configuration:
         if options.as_of is not None:
             report.note(NOT_AS_OF)
         self.has_local_objects = False  # the local bucket keeps objects that the server lacks
-        self._is_policy_early = False
+        self._policy_doubt = ""  # what the label of a saved policy says
         self._settled: set[str] = set()  # the documents that the local bucket agrees with
         for name in SAVED_NAMES if self._is_saved else CONFIGURATION_NAMES:
             try:
@@ -156,8 +158,10 @@ class Configuration:
         if info.size > MAX_SAVED_BYTES:
             raise ValueError(f"{key} is too large")
         if OUT_OF_ORDER in info.headers:
-            self._danger = self._danger or TOO_EARLY
-            self._is_policy_early |= key == CONFIGURATION_PREFIX + zs3.POLICY
+            reason = WAS_GONE if info.headers[OUT_OF_ORDER] == GONE else TOO_EARLY
+            self._danger = self._danger or reason
+            if key == CONFIGURATION_PREFIX + zs3.POLICY:
+                self._policy_doubt = reason
         body = bytearray()
         Downloader(client, self._source.name, info, "").read(body.extend, None, False)
         return bytes(body)
@@ -274,8 +278,8 @@ class Configuration:
 
     def _doubt(self) -> str:
         """Return why the policy may not protect the restored objects, or ""."""
-        if self._is_policy_early:
-            return TOO_EARLY
+        if self._policy_doubt:
+            return self._policy_doubt
         # The target can reject or ignore tags, and a saved policy does not wait for tag changes.
         may_lack_tags = self._is_saved or not self._source.has_tags
         return NEEDS_TAGS if may_lack_tags and any(map(needs_tags, self._statements())) else ""

@@ -5,7 +5,11 @@ applies. Applying them to the target itself could lock the mirror out, or expire
 
 A client may delete private objects, and then add an Allow or remove a Deny. The new policy cannot
 just wait for these deletions, because it may also protect later uploads. So it is saved at once
-with the label OUT_OF_ORDER, and again without the label when the earlier changes have arrived."""
+with the label OUT_OF_ORDER, and again without the label when the earlier changes have arrived.
+
+Only a client's change removes a saved setting. If a resync finds that a setting is gone, the disk
+may have lost it, so the document stays. A policy then gets the label too, with the value GONE: a
+client may have removed it after all, and uploaded private objects."""
 
 from __future__ import annotations
 
@@ -13,13 +17,15 @@ import enum
 import itertools
 import json
 
-from zs3 import BLOCK, POLICY, VERSIONING, ObjectInfo, Store, existing, versions_in
+from zs3 import BLOCK, NO_RECORD, POLICY, VERSIONING, ObjectInfo, Store, existing, versions_in
 
 from .._shared.remote_server import md5_of
 from .reserved_keys import (
     CONFIGURATION_PREFIX,
+    GONE,
     LEGAL_HOLD,
     LOCK_NAME,
+    LOCKS_PREFIX,
     OUT_OF_ORDER,
     RETENTION,
     VERSIONING_NAME,
@@ -81,12 +87,36 @@ def may_grant(key: str, body: bytes, stored: ObjectInfo | None) -> bool:
     return key == CONFIGURATION_PREFIX + BLOCK and may_lift_limit
 
 
+def may_be_loss(target: Target, bucket: str, stored: ObjectInfo, body: bytes) -> bool:
+    """Return whether a document lacks something that a fault of the disk could have removed."""
+    if not stored.key.startswith(LOCKS_PREFIX):
+        return stored.size > 0 and not body
+    rows = json.loads(body)["versions"]
+    if not any(row["etag"].endswith(NO_RECORD) for row in rows):  # no file has lost its metadata
+        return False
+    saved_rows = json.loads(b"".join(target.download(bucket, stored)))["versions"]
+    return any(
+        sum(bool(row[name]) for row in rows) < sum(bool(row[name]) for row in saved_rows)
+        for name in ("retention", "legal_hold")
+    )
+
+
+def label_as_gone(target: Target, bucket: str, stored: ObjectInfo) -> None:
+    """Store a document again with the label GONE, unless it is corrupted."""
+    body = b"".join(target.download(bucket, stored))
+    digest = md5_of([body]).hex()
+    if digest == stored.headers.get(DIGEST):
+        headers = {DIGEST: digest, OUT_OF_ORDER: GONE}
+        target.client.request("PUT", bucket, stored.key, headers=headers, body=body)
+
+
 def save_document(
     target: Target, bucket: str, key: str, body: bytes, since: float, is_in_order: bool
 ) -> Saved:
     """Store a document, unless the target's differs and predates `since`.
 
-    The target may have the only copy of the configuration, if the source has lost its disk.
+    The target may have the only copy of the configuration, if the source has lost its disk. For
+    the same reason, a document that lacks a setting or a lock is stored only if `since` is 0.
     `is_in_order` says that the target has all earlier changes of the bucket."""
     digest = md5_of([body]).hex()
     found = target.current(bucket, key)
@@ -95,6 +125,10 @@ def save_document(
     if stored and is_same and OUT_OF_ORDER not in stored.headers:
         return Saved.DONE
     if stored and not is_same and stored.modified < int(since):
+        return Saved.KEPT_OTHER
+    if stored and since and may_be_loss(target, bucket, stored, body):
+        if key == CONFIGURATION_PREFIX + POLICY and OUT_OF_ORDER not in stored.headers:
+            label_as_gone(target, bucket, stored)
         return Saved.KEPT_OTHER
     is_early = not is_in_order and may_grant(key, body, stored)
     if not (is_same and is_early):

@@ -32,6 +32,7 @@ LEGAL_HOLD = "x-amz-object-lock-legal-hold"
 # the latest version has been sent again, and `zs3 restore` must not. A saved document has it if it
 # was sent before earlier changes of its bucket.
 OUT_OF_ORDER = "x-amz-meta-zs3-out-of-order"
+GONE = "gone"  # its value for a saved policy that the source no longer has
 PROBE_PREFIX = "zs3-probe-"
 PROBE_KEY = re.compile(rf"[/ ]?{PROBE_PREFIX}[0-9a-f]{{16}}(//?x|\\x|/| |e\u0301|\u00e9)?")
 

@@ -423,6 +423,42 @@ def test_a_bucket_that_is_created_again_does_not_inherit_a_saved_policy(pair: Pa
     assert pair.serve("new")[1].on_bucket("GET", "policy").status == 404
 
 
+@pytest.mark.parametrize("damage", [b'{"policy": "{', b"", None])
+@pytest.mark.slow
+def test_a_resync_keeps_the_saved_settings_that_the_source_has_lost(
+    pair: Pair, damage: bytes | None
+) -> None:
+    documents = DOCUMENTS | {"policy": DOCUMENTS["policy"].replace("Deny", "Allow")}
+    saved = {f".zs3-mirror/configuration/{name}": text for name, text in documents.items()}
+    pair.start_first("--mirror-configuration")
+    for name, text in documents.items():
+        pair.here.on_bucket("PUT", name, text.encode()).ok()
+    pair.settle()
+    pair.first.stop()
+    before = {key: pair.there.get(key).ok().body for key in saved}
+    settings = pair.folder / "first/.meta/photos/created"
+    settings.unlink()
+    if damage is not None:
+        settings.write_bytes(damage)
+
+    pair.start_first("--mirror-configuration")
+    pair.settle()
+    assert {key: pair.there.get(key).body for key in saved} == before
+    wait_until(lambda: pair.report()["different_keys"] == sorted(f"photos/{key}" for key in saved))
+    # A client may have removed the policy, and then uploaded private objects.
+    output = restored(pair, "--saved-configuration", into="new", status=1)
+    assert "'photos?policy': the source no longer had this policy" in output
+    assert output.count("configured: ") == 2 and "configured: 'photos?policy'" not in output
+
+    pair.here.on_bucket("PUT", "policy", documents["policy"].encode()).ok()
+    for name in ("cors", "lifecycle"):
+        pair.here.on_bucket("DELETE", name).ok()
+    pair.settle()
+    wait_until(lambda: pair.report()["caught_up"])
+    output = restored(pair, "--saved-configuration", into="later")
+    assert output.count("configured: ") == 1 and "configured: 'photos?policy'" in output
+
+
 @pytest.mark.parametrize(
     ("refused", "opened_by"),
     [("PUT /photos/other", "policy"), ("DELETE /photos/secret", "publicAccessBlock")],
@@ -665,6 +701,24 @@ def test_the_mirror_saves_configuration_and_locks_as_data(pair: Pair) -> None:
     s3 = pair.serve("new", LOCKING)[1]
     assert s3.keys() == ["k"]
     assert_configured(s3)
+
+
+@pytest.mark.slow
+def test_a_resync_keeps_the_saved_lock_of_a_file_that_has_lost_its_metadata(pair: Pair) -> None:
+    pair.start_first(LOCKING, "--mirror-configuration")
+    configure(pair.here)
+    pair.settle()
+    pair.first.stop()
+    key = f".zs3-mirror/locks/{zs3.sha256_hex(b'k')}"
+    before = pair.there.get(key).ok().body
+    path = pair.folder / "first/photos/k"
+    content = path.read_bytes()
+    path.unlink()
+    path.write_bytes(content)
+    pair.start_first(LOCKING, "--mirror-configuration")
+    pair.settle()
+    assert pair.there.get(key).body == before
+    wait_until(lambda: pair.report()["different_keys"] == ["photos/k"])
 
 
 @pytest.mark.slow
