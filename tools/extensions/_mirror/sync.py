@@ -54,6 +54,9 @@ from .unlisted import UnlistedKeys
 
 HISTORY_SECONDS = 10.0  # how far before a change its key's versions are compared; dates are coarse
 CONTEXT_VERSIONS = 10  # older versions that are matched too, to tell equal versions apart
+# A client may upload the same content again to keep it from expiring. If that write is this much
+# later, the target needs its date. Lifecycle rules count days, so a smaller gap is not worth it.
+RENEWAL_SECONDS = 3600.0
 MAX_TAGS = 10  # S3 "Object tagging"
 
 # The target dates an object when it arrives, which can be after a client has replaced it on the
@@ -345,6 +348,9 @@ class KeyJob:
         if self.replicator.is_from_backup(change) and self.remote.modified >= int(change.queued):
             return False
         if change.expired:  # a lifecycle rule may be running on an old backup
+            is_foreign = self.replicator.pairing.is_backup and not self._is_our_upload(self.remote)
+            if is_foreign and self.remote.modified > change.began + RENEWAL_SECONDS:
+                return False  # even if it has the same content, a client may have renewed it
             # The expired object may have come from a restore.
             is_older = self.remote.modified < int(change.began) - self.target.max_seconds_ahead()
             return is_older or self._has_fingerprint(self.remote, change.expired)
@@ -399,7 +405,8 @@ class KeyJob:
             if self.current and not (self.is_exact or self.replicator.is_ours(local)):
                 return Outcome.DIFFERENT  # it was deleted after the source was backed up
         elif self.is_exact:
-            if local.etag == remote.etag and has_same_metadata(local, remote):
+            is_renewed = local.modified > remote.modified + RENEWAL_SECONDS
+            if local.etag == remote.etag and has_same_metadata(local, remote) and not is_renewed:
                 return self._send_tags(local, remote)
         elif not self._may_be_newer(local, remote):
             if self._may_be_unsent(local, remote) and not self._has_content(local, content, remote):

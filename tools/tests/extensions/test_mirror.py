@@ -401,6 +401,36 @@ def test_a_lifecycle_rule_deletes_nothing_newer_on_the_target(
     assert pair.there.get("newer").body == b"2"
 
 
+@pytest.mark.slow
+def test_an_old_backup_does_not_expire_an_object_that_a_client_has_uploaded_again(
+    pair: Pair,
+) -> None:
+    pair.second.stop()
+    for name in ("first", "second"):
+        month_ago = CHANGED.format("zs3.Files.skipped_ns = -30 * 86_400 * 10**9")
+        server, s3 = pair.serve(name, "--bucket=photos", "--workers=1", prelude=month_ago)
+        for key in ("renewed", "stale"):
+            s3.put(key, b"1").ok()
+        server.stop()
+    pair.start_second()
+    pair.start_first()
+    pair.settle()
+    shutil.copytree(pair.folder / "first", pair.folder / "backup")
+    pair.here.put("renewed", b"1").ok()
+    pair.settle()
+    assert (pair.folder / "second/photos/renewed").stat().st_mtime > time.time() - 86_400
+
+    pair.first.stop()
+    next_second()
+    shutil.rmtree(pair.folder / "first")
+    (pair.folder / "backup").rename(pair.folder / "first")
+    pair.start_first(code=OFTEN)
+    pair.here.on_bucket("PUT", "lifecycle", EXPIRED).ok()
+    wait_until(lambda: not pair.here.keys())
+    pair.settle()
+    assert pair.there.keys() == ["renewed"]
+
+
 def test_expirations_that_version_1_6_0_has_queued_are_sent(pair: Pair) -> None:
     pair.there.on_bucket("PUT").ok()
     (notes := pair.folder / "first/.mirror/notes").mkdir(parents=True)
