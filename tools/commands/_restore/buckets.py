@@ -15,10 +15,10 @@ from collections.abc import Iterator
 
 import zs3
 
-from ...extensions._mirror.reserved_keys import CONFIGURATION_NAMES, LOCK_NAME
+from ...extensions._mirror.reserved_keys import CONFIGURATION_NAMES, LOCK_NAME, RISKY_NAMES
 from ...extensions._mirror.resync import join
 from ...extensions._shared.remote_server import FAILURES, RemoteServer, describe_error
-from .configuration import RISKY_NAMES, Configuration
+from .configuration import Configuration
 from .destination import JOURNAL, Destination, Journal
 from .keys import BucketJob, KeyJob
 from .options import Options

@@ -22,6 +22,7 @@ from ...extensions._mirror.reserved_keys import (
     LOCK_NAME,
     OUT_OF_ORDER,
     RETENTION,
+    RISKY_NAMES,
     SAVED_NAMES,
     VERSIONING_NAME,
     locks_key,
@@ -43,7 +44,6 @@ from .source import SourceBucket
 Lock = dict[str, str]  # the stored headers RETENTION and LEGAL_HOLD, if a version has them
 STORED_RETENTION = re.compile(r"(GOVERNANCE|COMPLIANCE) \d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z")
 UNFINISHED = "unfinished"  # in place of a digest, while a setting is being stored
-RISKY_NAMES = (zs3.POLICY, "lifecycle")  # these settings can expose or expire restored objects
 MAX_SAVED_BYTES = 64 * 2**20
 AFTER_AS_OF = "today's policy could expose objects that were private at the time of --as-of"
 TOO_EARLY = (
@@ -51,6 +51,7 @@ TOO_EARLY = (
     " expose objects that clients had deleted or replaced"
 )
 WAS_GONE = "the source no longer had this policy: it was lost, or a client removed it"
+RULES_WERE_GONE = "the source no longer had these rules: they were lost, or a client removed them"
 NEEDS_TAGS = (
     "the policy uses object tags that may be missing or outdated, because of --no-tags or because"
     " the server has not stored them"
@@ -132,6 +133,7 @@ class Configuration:
             report.note(NOT_AS_OF)
         self.has_local_objects = False  # the local bucket keeps objects that the server lacks
         self._policy_doubt = ""  # what the label of a saved policy says
+        self._has_gone_rules = False  # the saved lifecycle rules have the label GONE
         self._settled: set[str] = set()  # the documents that the local bucket agrees with
         for name in SAVED_NAMES if self._is_saved else CONFIGURATION_NAMES:
             try:
@@ -157,7 +159,9 @@ class Configuration:
             return None
         if info.size > MAX_SAVED_BYTES:
             raise ValueError(f"{key} is too large")
-        if OUT_OF_ORDER in info.headers:
+        if key == CONFIGURATION_PREFIX + "lifecycle":
+            self._has_gone_rules = OUT_OF_ORDER in info.headers
+        elif OUT_OF_ORDER in info.headers:
             reason = WAS_GONE if info.headers[OUT_OF_ORDER] == GONE else TOO_EARLY
             self._danger = self._danger or reason
             if key == CONFIGURATION_PREFIX + zs3.POLICY:
@@ -246,6 +250,8 @@ class Configuration:
             return
         if name == zs3.POLICY and zs3.BLOCK not in self._settled and self._is_public():
             raise ValueError("it is public, and Block Public Access could not be restored")
+        if name == "lifecycle" and self._has_gone_rules:
+            raise ValueError(f"{RULES_WERE_GONE}. {CHECK_YOURSELF}")
         bucket = self._source.name
         settings = destination.settings(bucket)
         journal = destination.journal(bucket)

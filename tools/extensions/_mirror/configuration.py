@@ -8,8 +8,8 @@ just wait for these deletions, because it may also protect later uploads. So it 
 with the label OUT_OF_ORDER, and again without the label when the earlier changes have arrived.
 
 Only a client's change removes a saved setting. If a resync finds that a setting is gone, the disk
-may have lost it, so the document stays. A policy then gets the label too, with the value GONE: a
-client may have removed it after all, and uploaded private objects."""
+may have lost it, so the document stays. A policy or lifecycle rules then get the label too, with
+the value GONE: a client may have removed them, and uploaded objects to keep or to hide."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ from .reserved_keys import (
     LOCKS_PREFIX,
     OUT_OF_ORDER,
     RETENTION,
+    RISKY_NAMES,
     VERSIONING_NAME,
 )
 from .target import Target
@@ -102,7 +103,10 @@ def may_be_loss(target: Target, bucket: str, stored: ObjectInfo, body: bytes) ->
 
 
 def label_as_gone(target: Target, bucket: str, stored: ObjectInfo) -> None:
-    """Store a document again with the label GONE, unless it is corrupted."""
+    """Store a risky setting again with the label GONE, unless it is labeled or corrupted."""
+    is_risky = stored.key.removeprefix(CONFIGURATION_PREFIX) in RISKY_NAMES
+    if not is_risky or OUT_OF_ORDER in stored.headers:
+        return
     body = b"".join(target.download(bucket, stored))
     digest = md5_of([body]).hex()
     if digest == stored.headers.get(DIGEST):
@@ -127,8 +131,7 @@ def save_document(
     if stored and not is_same and stored.modified < int(since):
         return Saved.KEPT_OTHER
     if stored and since and may_be_loss(target, bucket, stored, body):
-        if key == CONFIGURATION_PREFIX + POLICY and OUT_OF_ORDER not in stored.headers:
-            label_as_gone(target, bucket, stored)
+        label_as_gone(target, bucket, stored)
         return Saved.KEPT_OTHER
     is_early = not is_in_order and may_grant(key, body, stored)
     if not (is_same and is_early):

@@ -25,6 +25,7 @@ LOCK_NAME = "object-lock"
 # The subresources of a bucket that are saved and restored, in the order in which they are applied.
 CONFIGURATION_NAMES = (LOCK_NAME, "cors", "lifecycle", "website", BLOCK, POLICY)
 SAVED_NAMES = (*CONFIGURATION_NAMES, VERSIONING_NAME)
+RISKY_NAMES = (POLICY, "lifecycle")  # these settings can expose or expire restored objects
 # The stored headers of the object-lock extension. The retention is a mode, a space and a date.
 RETENTION = "x-amz-object-lock-mode"
 LEGAL_HOLD = "x-amz-object-lock-legal-hold"
@@ -32,7 +33,7 @@ LEGAL_HOLD = "x-amz-object-lock-legal-hold"
 # the latest version has been sent again, and `zs3 restore` must not. A saved document has it if it
 # was sent before earlier changes of its bucket.
 OUT_OF_ORDER = "x-amz-meta-zs3-out-of-order"
-GONE = "gone"  # its value for a saved policy that the source no longer has
+GONE = "gone"  # its value for one of RISKY_NAMES that the source no longer has
 PROBE_PREFIX = "zs3-probe-"
 PROBE_KEY = re.compile(rf"[/ ]?{PROBE_PREFIX}[0-9a-f]{{16}}(//?x|\\x|/| |e\u0301|\u00e9)?")
 

@@ -448,7 +448,8 @@ def test_a_resync_keeps_the_saved_settings_that_the_source_has_lost(
     # A client may have removed the policy, and then uploaded private objects.
     output = restored(pair, "--saved-configuration", into="new", status=1)
     assert "'photos?policy': the source no longer had this policy" in output
-    assert output.count("configured: ") == 2 and "configured: 'photos?policy'" not in output
+    assert "'photos?lifecycle': the source no longer had these rules" in output
+    assert output.count("configured: ") == 1 and "configured: 'photos?cors'" in output
 
     pair.here.on_bucket("PUT", "policy", documents["policy"].encode()).ok()
     for name in ("cors", "lifecycle"):
