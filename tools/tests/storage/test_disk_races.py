@@ -25,6 +25,7 @@ def upload(store):
 OPERATIONS = {
     "stat": lambda store: store.stat_bucket("usb"),
     "probe": lambda store: store.files.temp_folder("usb"),
+    "list": lambda store: list(store.scan("usb", "", "", "")),
 }
 
 
@@ -125,6 +126,7 @@ def test_a_bucket_can_be_deleted_at_any_moment(tmp_path, operation):
     def delete():
         with contextlib.suppress(OSError):  # the bucket is not empty
             os.rmdir(tmp_path / "usb")
+            shutil.rmtree(tmp_path / ".meta/usb")
 
     for number in itertools.count():
         shutil.rmtree(tmp_path / "usb", ignore_errors=True)
