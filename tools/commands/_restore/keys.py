@@ -94,6 +94,11 @@ class KeyJob:
         for local, remote in plan.copies:
             if not local.is_marker:
                 self._for_version(remote, functools.partial(self._update, local, remote))
+        if not plan.newer and self.current and plan.copies:
+            latest = self.local[-1]
+            # An older version with the same content may count as the copy. Clients read the latest.
+            if latest.id not in (local.id for local, _ in plan.copies):
+                self._for_version(wanted[-1], functools.partial(self._repair, latest, wanted[-1]))
         if not plan.newer and self._differs(self.local[-1], wanted[-1]):
             is_foreign = not stored_origin(self.local[-1])
             plan = plan._replace(newer=wanted[-1:], is_conflict=is_foreign)

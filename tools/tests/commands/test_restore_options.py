@@ -670,6 +670,21 @@ def test_keep_mismatched_does_not_excuse_a_repair_that_failed(pair: Pair) -> Non
     assert "despite a mismatch" in restored(pair, "--keep-mismatched", url=provider.url)
 
 
+def test_a_corrupted_object_is_repaired_although_an_older_version_has_its_content(
+    pair: Pair,
+) -> None:
+    pair.there.put("k", b"intact").ok()
+    server, s3 = pair.serve("new")
+    s3.on_bucket("PUT").ok()
+    s3.on_bucket("PUT", "versioning", ENABLED).ok()
+    for _ in range(2):
+        s3.put("k", b"intact").ok()
+    server.stop()
+    flip_bit(pair.folder / "new/photos/k")
+    assert "repair:" in restored(pair, into="new")
+    assert (pair.folder / "new/photos/k").read_bytes() == b"intact"
+
+
 def test_a_policy_loses_the_prefix_of_its_bucket(pair: Pair) -> None:
     pair.there.on_bucket("PUT", bucket="acme-photos").ok()
     policy = DOCUMENTS["policy"].replace("photos", "acme-photos")
