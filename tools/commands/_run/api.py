@@ -23,7 +23,6 @@ from zs3 import (
     API,
     DAY_SECONDS,
     RECEIVED,
-    Credential,
     KiB,
     Request,
     Response,
@@ -136,8 +135,7 @@ def check_client(request: Request) -> None:
     if settings.options.get("any_credentials") or ipaddress.ip_address(request.client).is_loopback:
         return
     authenticate(request, unix_time())
-    is_temporary = type(request.credential) is not Credential
-    if request.credential.role != "admin" or is_temporary:
+    if not request.credential.is_root():
         raise S3Error("AccessDenied", "With --acl, other machines need an admin's signature.")
 
 

@@ -27,6 +27,7 @@ from zs3 import (
     check_writable,
     fcntl,
     flocked,
+    is_bucket_name,
     shared_value,
     versions_in,
     warn_once,
@@ -78,6 +79,13 @@ def usage_directory(service: Service) -> str:
     return f"{service.settings.options['data_dir']}/.usage"
 
 
+def count_name(bucket: str) -> str:
+    """Return the name of a bucket's count, for shared_value(). Raises InvalidBucketName."""
+    if not is_bucket_name(bucket):
+        raise S3Error("InvalidBucketName", BucketName=bucket)
+    return f"usage/{bucket}"
+
+
 def parse_count(value: object) -> Count:
     """Convert stored JSON to a Count. Any other format means that the bucket needs a count."""
     if isinstance(value, dict) and value.keys() == set(Count._fields):
@@ -88,7 +96,7 @@ def parse_count(value: object) -> Count:
 def update_count(service: Service, bucket: str, change: Callable[[Count], Count]) -> Count:
     """Replace a bucket's stored Count with change(count), and return it. Raises OSError."""
     stored = shared_value(
-        service.settings, f"usage/{bucket}", lambda old: change(parse_count(old))._asdict()
+        service.settings, count_name(bucket), lambda old: change(parse_count(old))._asdict()
     )
     return Count(**stored)
 
@@ -96,7 +104,7 @@ def update_count(service: Service, bucket: str, change: Callable[[Count], Count]
 def read_count(service: Service, bucket: str) -> Count:
     """Return a bucket's stored Count. This works on a full or read-only disk."""
     try:
-        with open(f"{usage_directory(service)}/{bucket}", "rb") as file:
+        with open(f"{service.settings.options['data_dir']}/.{count_name(bucket)}", "rb") as file:
             text = file.readline()
         with contextlib.suppress(ValueError):  # the file is being written, so wait for its lock
             return parse_count(json.loads(text))

@@ -863,6 +863,30 @@ def test_the_validation_of_destinations_can_be_skipped(tmp_path: Path, away: str
         assert not [*tmp_path.glob("data/.events/*/*")]  # there is no test event
 
 
+@pytest.mark.skipif(not os.path.isdir("/proc/self/task"), reason="counts threads in /proc")
+@pytest.mark.slow
+def test_ARNs_without_a_URL_take_few_threads_and_queues_and_lose_no_event(
+    tmp_path: Path, away: str, receiver: Receiver
+) -> None:
+    rules = [queue(arn=f"{QUEUE}-{number}") for number in range(120)]
+    with serve(tmp_path, f"other={away}", "--workers=1") as server:
+        s3 = client(server)
+        for chosen in (rules[:60], rules[60:]):
+            s3.put_bucket_notification_configuration(
+                Bucket="photos",
+                NotificationConfiguration={"QueueConfigurations": chosen},
+                SkipDestinationValidation=True,
+            )
+            s3.put_object(Bucket="photos", Key="k")
+        server.wait_for_line(f"has no URL for '{QUEUE}-1[01][0-9]'")
+        for kind in ("task", "fd"):
+            assert len(os.listdir(f"/proc/{server.process.pid}/{kind}")) < 40
+    assert len({path.parent for path in tmp_path.glob("data/.events/*/*")}) == 101
+    with serve(tmp_path, receiver.url, "--workers=1") as server:
+        receiver.seen(120)
+        assert len(os.listdir(f"/proc/{server.process.pid}/task")) < 40
+
+
 # --- The state of the queue -----------------------------------------------------------------------
 
 

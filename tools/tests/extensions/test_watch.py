@@ -248,3 +248,19 @@ def test_a_listener_learns_only_what_its_credentials_may_list_and_read(tmp_path:
     assert first["s3"]["object"]["key"] == "top" and "private" not in str(first)
     assert ADMIN[1] not in str(first)
     assert second["s3"]["object"]["userMetadata"] == {"X-Amz-Meta-Note": "shared"}
+
+
+def test_only_the_admins_of_a_bucket_see_who_wrote_to_it(tmp_path: Path) -> None:
+    sees_writer = {"admin": True, "admin@photos": True, "admin@other": False, "writer": False}
+    users = [(role, f"user{number}", "secret") for number, role in enumerate(sees_writer)]
+    acl = ",".join([ACL, *map(":".join, users)])
+    flags = "--extension=watch", "--bucket=photos,other", "--public-read=photos"
+    with Server(acl, *flags, data=tmp_path / "data") as server:
+        s3 = server.client("photos")
+        for user in users:
+            for path in ("/photos", "/"):
+                with listening(s3.using(user), path, "events=s3%3A%2A") as response:
+                    s3.put("k").ok()
+                    line = response.readline().decode()
+                assert (ADMIN[1] in line) == ("127.0.0.1" in line) == sees_writer[user[0]]
+        s3.close()
