@@ -83,6 +83,8 @@ def server_lines(report: Report) -> Iterator[str]:
     if report.get("read_only"):
         state += ", read-only"
     yield f"zs3 {report['version']} at {report['url']}, {state}"
+    if report.get("fsync") is False and not report.get("read_only"):
+        yield "flushing is off (--no-fsync), so a power failure can lose recent writes"
 
 
 def describe_disk(disk: Report) -> str:
