@@ -299,7 +299,7 @@ def test_assembly_lists_every_route_and_step() -> None:
     text = PARTS.sections[trim.ASSEMBLY].text
     routes = sorted(route.name for route in zs3.API.routes.values())
     assert sorted(re.findall(r'Route.of\("(\w+)"', text)) == routes
-    steps = re.findall(r"(?m)^    ([a-z]\w+),", text)
+    steps = re.findall(r"(?m)^    (_?[a-z]\w+),", text)
     assert steps == [run.__name__ for _, _, run in zs3.API.steps]
 
 
