@@ -882,7 +882,8 @@ def test_a_port_in_use_gets_a_one_line_error(folder: Path) -> None:
         answer = run_zs3(ACL, f"--port={server.port}", f"--data-dir={folder}")
         where = f"0.0.0.0:{server.port}"
         assert answer.returncode == 1
-        assert answer.stderr == f"zs3: cannot listen on {where}: Address already in use\n"
+        advice = "Choose another port with --port"
+        assert answer.stderr == f"zs3: cannot listen on {where}: Address already in use. {advice}\n"
 
 
 def test_the_log_never_gets_into_another_file_or_connection(
