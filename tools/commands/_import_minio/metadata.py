@@ -52,14 +52,17 @@ class Stored(NamedTuple):
         etags = self.etags if has_parts else [self.metadata.get("etag", "")]
         return any(etag.endswith("-1") for etag in etags)
 
+    def file(self, at: int) -> str:
+        """Return the path of the file that has a part."""
+        return f"{self.path}/part.{self.numbers[at]}" if os.path.isdir(self.path) else self.path
+
     def open(self, at: int) -> BinaryIO:
         """Open the file with the shards of a part, at the first one. OSError."""
         if self.inline:
             return io.BytesIO(self.inline)
-        if os.path.isdir(self.path):
-            return open(f"{self.path}/part.{self.numbers[at]}", "rb")
-        file = open(self.path, "rb")  # noqa: SIM115 - the caller closes it
-        file.seek(sum(self.sizes[:at]))
+        file = open(self.file(at), "rb")  # noqa: SIM115 - the caller closes it
+        if file.name == self.path:
+            file.seek(sum(self.sizes[:at]))
         return file
 
 

@@ -21,6 +21,7 @@ from .compression import decompress
 from .errors import NotCopied
 from .metadata import NULL, Stored, nanoseconds
 from .msgpack import unpack
+from .names import client_headers
 from .settings import NO_SETTING, SETTINGS, put_setting, translate
 from .volume import Version, Volume, read_part, systems_in
 
@@ -135,6 +136,7 @@ class Transfer:
                 key = key.removesuffix(FOLDER_SUFFIX) + "/"
             copies.discard(key)
             with self.attempt(path):
+                zs3.check_key(key)
                 self.copy_object(bucket, key, self.volume.versions(path))
         for key in sorted(copies):  # the volume has no such objects now
             with self.attempt(f"{bucket}/{key}"):
@@ -268,7 +270,8 @@ class Transfer:
         origin = self.origin(bucket, found.key, stored)
         if tags and not origin.endswith(tags):
             store = self.versions.select(bucket, found.key, found.id)
-            store.change(bucket, found.key, zs3.TAGS, stored.metadata.get(zs3.TAGS, ""))
+            headers = client_headers(stored.metadata)
+            store.change(bucket, found.key, zs3.TAGS, headers.get(zs3.TAGS, ""))
             store.change(bucket, found.key, COPIED, origin)
 
     def write(
@@ -300,11 +303,6 @@ class Transfer:
                 etag = right
             else:
                 raise NotCopied(f"it is damaged: its ETag is {etag}, that of its content {right}")
-        stored = {
-            name: text
-            for name, text in metadata.items()
-            if name.startswith("x-amz-meta-") or (text and name in (*zs3.STORED_HEADERS, zs3.TAGS))
-        }
         checksums = {}
         if etag not in ("", right):  # `zs3 verify` needs something that the content matches
             checksums["CRC32"] = base64.b64encode(crc.digest()).decode()
@@ -313,7 +311,7 @@ class Transfer:
             sum(sizes),
             etag or right,
             0.0,
-            {**stored, **headers},
+            {**client_headers(metadata), **headers},
             checksums,
             "FULL_OBJECT" if checksums else "",
             parts=tuple(map(zs3.PartInfo, sizes)) if "-" in etag else (),

@@ -30,6 +30,7 @@ import zs3
 from .erasure import combine, decoding_factors
 from .errors import NotCopied
 from .metadata import JSON, Stored, parse_version, read_versions
+from .names import check_file, check_version
 
 SYSTEMS = (".rustfs.sys", ".minio.sys")  # a volume of MinIO has both after RustFS has used it
 BUCKET_NAME = re.compile(r"[A-Za-z0-9][\w.:-]+")  # MinIO's rule, which excludes lost+found
@@ -88,6 +89,8 @@ class Volume:
                 forms.append(json.loads(Path(drive, system, "format.json").read_bytes()))
             except (OSError, ValueError) as error:
                 raise ValueError(f"{drive} is not a volume of MinIO or RustFS: {error}") from None
+        if not all(isinstance(form, dict) and isinstance(form.get("id"), str) for form in forms):
+            raise ValueError(f"{system}/format.json does not have the ID of a server")
         if len({form["id"] for form in forms}) > 1:
             raise ValueError("these are drives of different servers: copy them one by one")
         self.drives, self.id, self.is_plain = drives, forms[0]["id"], forms[0]["format"] == "fs"
@@ -153,7 +156,11 @@ class Volume:
         errors, has_key = [], defaultdict(list)  # for the drives of each set
         for drive, own, names in zip(self.drives, self.names, self.sets, strict=True):
             try:
+                for name in ("xl.meta", "xl.json"):
+                    check_file(f"{drive}/{path}/{name}", drive, path)
                 versions = [*read_versions(f"{drive}/{path}")]
+                for stored in versions:
+                    check_version(stored, drive, path)
             except Exception as error:  # a damaged file can cause any; other drives may have it
                 errors.append(error)
                 continue
@@ -185,13 +192,16 @@ class Volume:
         row: Any = {"meta": zs3.object_headers(added)}  # of a file that another program has added
         with contextlib.suppress(OSError, ValueError):
             record = Path(self.drives[0], SYSTEMS[-1], "buckets", path, "fs.json")
+            check_file(str(record), self.drives[0], SYSTEMS[-1])
             row = json.loads(record.read_bytes())
         status = os.stat(file)
         size = 0 if path[-1] == "/" else status.st_size
         known = {"date": status.st_mtime_ns, "path": file, "hashes": [""]}
         if sum(part["size"] for part in row.get("parts") or ()) != size or not size:
             known |= {"numbers": [1], "sizes": [size]}
-        return parse_version(row, JSON, **known)
+        stored = parse_version(row, JSON, **known)
+        check_version(stored, self.drives[0], path)
+        return stored
 
     def read(self, path: str) -> bytes:
         """The content of a file of the server itself, b"" if it is missing. NotCopied, OSError."""
