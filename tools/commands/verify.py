@@ -76,15 +76,10 @@ class Verification:
 
     def _check_settings(self, bucket: str) -> None:
         try:
-            self._directory.check_settings(bucket)
-        except OSError as error:
-            self._tally.add_unreadable_settings(bucket, error.strerror or str(error))
-        except ValueError:
-            reason = (
-                "they are malformed, so the server ignores the bucket's policy and other settings."
-                f" Restore .meta/{bucket}/created, or configure the bucket again"
-            )
-            self._tally.add_unreadable_settings(bucket, reason)
+            if os.path.isdir(self._directory.directory(bucket)):
+                self._directory.read_bucket(bucket, 0.0)
+        except zs3.BucketUnavailable as error:
+            self._tally.add_unreadable_settings(bucket, error.advice)
 
     def _listed(self, bucket: str, files: Iterator[StoredFile]) -> Iterator[StoredFile]:
         """Yield the files, and report an error that ends their listing."""

@@ -12,15 +12,12 @@ import enum
 import errno
 import functools
 import hashlib
-import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import zs3
 from zs3 import os  # on Windows, this variant lets the server replace a file that is open here
-
-from .records import Record, find_record
 
 Blocks = Iterable[bytes | memoryview]
 DIGEST_ETAG = re.compile(r"[0-9a-f]{32}(-[1-9]\d*)?")  # an MD5, or the MD5 of the parts' MD5s
@@ -151,13 +148,6 @@ class DataDirectory(zs3.VersionedFiles):
         names = filter(zs3.is_bucket_name, sorted({*os.listdir(self.root), *self.disks.names()}))
         return [name for name in names if not os.path.isfile(f"{self.root}/{name}")]
 
-    def check_settings(self, bucket: str) -> None:
-        """Raise ValueError if a bucket's settings are malformed, or OSError."""
-        path = f"{self.root}/.meta/{bucket}/created"
-        with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
-            if not isinstance(json.loads(file.read() or b"{}"), dict):
-                raise ValueError("the settings are not a JSON object")
-
     def current_files(self, bucket: str) -> Iterator[StoredFile]:
         """Yield the files of a bucket's current objects. Raises OSError or MissingDisk."""
         self.disks.check(bucket)
@@ -183,12 +173,19 @@ class DataDirectory(zs3.VersionedFiles):
 # --- Checking a file ---
 
 
+class Record(NamedTuple):
+    """An object's stored metadata, and the modification time for which it was written."""
+
+    info: zs3.ObjectInfo
+    mtime_ns: int
+
+
 class Snapshot(NamedTuple):
     """An open file and its metadata."""
 
     content: zs3.FileContent
-    record: Record | None
-    is_malformed: bool = False  # the file has a record that cannot be decoded
+    record: Record | None  # what a client once uploaded, even if it no longer fits the file
+    served: zs3.ObjectInfo  # what the server makes of the file and its record
 
 
 class ReadOnlyStore(zs3.FileStore):
@@ -206,11 +203,11 @@ def opened(directory: DataDirectory, file: StoredFile) -> Iterator[Snapshot]:
     descriptor = os.open(file.path, os.O_RDONLY | os.O_NONBLOCK)  # opening a FIFO would block
     try:
         content = zs3.FileContent(descriptor, zs3.file_status(descriptor))
-        try:
-            snapshot = Snapshot(content, find_record(directory, file.place, content))
-        except ValueError:
-            snapshot = Snapshot(content, None, is_malformed=True)
-        yield snapshot
+        text = directory.read(descriptor, content.status, *file.place)
+        record = None
+        with contextlib.suppress(ValueError):  # parse_record tells absent from malformed
+            record = Record(*zs3.decode_record(file.key, text))
+        yield Snapshot(content, record, zs3.parse_record(file.key, content.status, text))
     finally:
         os.close(descriptor)
 
@@ -219,22 +216,19 @@ def essence(snapshot: Snapshot) -> tuple[object, ...]:
     """Return what a result depends on. Changing an object's tags does not change it."""
     record = snapshot.record
     digest = record and (record.mtime_ns, record.info.size, record.info.etag)
-    return identity(snapshot.content.status), digest, snapshot.is_malformed
+    return identity(snapshot.content.status), digest, snapshot.served.is_damaged
 
 
 def compare(snapshot: Snapshot, on_read: Callable[[int], None]) -> Result:
     """Compare an open file with its metadata."""
-    content, record, is_malformed = snapshot
+    content, record, served = snapshot
     status = content.status
-    if record and zs3.LOST_RECORD in record.info.headers:  # the server has rewritten the record
-        is_malformed = record.mtime_ns == status.st_mtime_ns
-    if is_malformed:
-        return Result(State.CORRUPTED, "its metadata is malformed", status)
+    if zs3.LOST_RECORD in served.headers:
+        return Result(State.CORRUPTED, "its metadata is malformed or unreadable", status)
     if record is None:
         return Result(State.UNCHECKED, status=status)
-    is_edited = status.st_mtime_ns != record.mtime_ns
     has_checksum = has_digest_etag(record.info) or full_checksum(record.info)
-    if not has_checksum and (is_edited or status.st_size == record.info.size):
+    if not has_checksum and not served.is_damaged:
         return Result(State.UNCHECKED, status=status)
 
     def read() -> Blocks:
@@ -253,7 +247,7 @@ def compare(snapshot: Snapshot, on_read: Callable[[int], None]) -> Result:
                 raise
             return Result(State.CORRUPTED, f"reading failed: {error.strerror}", status, expected)
         reason = "its content does not match its checksum"
-    if is_edited or (status.st_size != expected.size and zs3.may_hide_edit(status)):
+    if served.etag != expected.etag:
         return Result(State.EDITED, "another application has changed the file", status)
     return Result(State.CORRUPTED, reason, status, expected)
 

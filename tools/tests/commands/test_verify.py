@@ -203,13 +203,13 @@ def test_malformed_metadata_is_corruption(data: Path, verify: Verify, record: by
 
 
 @needs_attributes
-def test_malformed_metadata_stays_reported_after_a_change_of_tags(
+def test_malformed_metadata_is_not_overwritten_by_a_change_of_tags(
     data: Path, verify: Verify
 ) -> None:
     with serving(data) as (_, photos):
         photos.put("k", b"1").ok()
         os.setxattr(data / "photos/k", zs3.XATTR, b"{broken")
-        photos.on_key("DELETE", "k", "tagging").ok()
+        assert photos.on_key("DELETE", "k", "tagging").error == "ObjectCorrupted"
     assert verify().status == 1
 
 

@@ -615,6 +615,7 @@ def test_a_full_disk_does_not_prevent_a_sweep(
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     monkeypatch.setattr(s3.service.store, "change", full)
+    monkeypatch.setattr(zs3, "save", full)
     with pytest.raises(OSError, match="No space left"):
         s3.sweep(5)
     assert s3.keys() == []

@@ -44,9 +44,9 @@ def copy_part(s3, source, **headers):
     return s3.put_part("joined", upload, 1, x_amz_copy_source=f"{s3.bucket}/{source}", **headers)
 
 
-@pytest.mark.parametrize("size", [0, 4, 6])
+@pytest.mark.parametrize("size", [0, 4])
 @pytest.mark.parametrize("headers", [{}, {"content_type": "text/plain"}])
-def test_a_file_with_the_wrong_size_is_an_error_until_it_is_touched(s3, size, headers):
+def test_a_truncated_file_is_an_error_until_it_is_touched(s3, size, headers):
     etag = s3.put("k", b"12345", **headers).ok().etag
     resize(s3.folder / "k", size)
     s3.on_key("PUT", "k", "tagging", TAGS).ok()  # must not replace the metadata
@@ -54,15 +54,25 @@ def test_a_file_with_the_wrong_size_is_an_error_until_it_is_touched(s3, size, he
     assert (response.status, response.error) == (500, "ObjectCorrupted")
     assert f"{size} bytes instead of 5" in response.text("Message")
     assert "touch" in response.text("Message")
-    assert s3.head("k").status == 500
+    head = s3.head("k", x_amz_checksum_mode="ENABLED").ok()
+    assert head.headers["content-length"] == str(size) and head.etag != etag
     assert s3.get("k", range="bytes=0-1").error == "ObjectCorrupted"
-    assert s3.get("k", "attributes", x_amz_object_attributes="ETag").error == "ObjectCorrupted"
+    assert s3.get("k", "attributes", x_amz_object_attributes="ETag").text("ETag") in head.etag
     assert s3.copy("k", "copy").error == copy_part(s3, "k").error == "ObjectCorrupted"
     listing = s3.list().ok()
-    assert (listing.texts("Contents/Size"), listing.texts("Contents/ETag")) == (["5"], [etag])
+    assert listing.texts("Contents/Size") == [str(size)]
+    assert listing.texts("Contents/ETag") == [head.etag]
 
     os.utime(s3.folder / "k", (1e9, 1e9))
-    assert s3.get("k").ok().body == b"12345\0"[:size]
+    assert s3.get("k").ok().body == b"12345"[:size]
+
+
+def test_a_file_that_grew_and_kept_its_date_was_edited(s3):
+    etag = s3.put("k", b"12345", content_type="text/plain").ok().etag
+    resize(s3.folder / "k", 6)
+    response = s3.get("k").ok()
+    assert (response.body, response.headers["content-type"]) == (b"12345\0", "text/plain")
+    assert response.etag != etag
 
 
 def test_a_corrupted_object_can_be_replaced_and_deleted(s3):
@@ -119,11 +129,11 @@ def test_only_coarse_timestamps_excuse_a_size_that_changed_right_after_the_uploa
 ):
     mtime = 1_800_000_000 * 10**9
     record = zs3.record_text(zs3.ObjectInfo("k", 5, "0" * 32, 0.0), mtime)
-    status = SimpleNamespace(st_size=9, st_mtime_ns=mtime, st_ctime_ns=mtime + changed_ns)
+    status = SimpleNamespace(st_size=3, st_mtime_ns=mtime, st_ctime_ns=mtime + changed_ns)
     status.st_mtime = status.st_mtime_ns / 1e9
     status.st_ctime = status.st_ctime_ns / 1e9
     info = zs3.parse_record("k", status, record)
-    assert (info.size, info.wrong_size) == ((9, None) if is_edit else (5, 9))
+    assert (info.size, info.wrong_size) == ((3, None) if is_edit else (5, 3))
 
 
 @pytest.mark.parametrize("threshold", [6, 7])

@@ -75,11 +75,21 @@ class Layout:
 
 
 @pytest.fixture
-def new_layout(tmp_path):
+def new_layout(tmp_path, monkeypatch):
+    layouts = []
+
+    def create(number):
+        layouts.append(Layout(tmp_path / str(number), Path(other, str(number))))
+        return layouts[-1]
+
+    def is_mounted(_disk):
+        return layouts[-1].point.readlink() == layouts[-1].disk
+
+    monkeypatch.setattr(zs3.KnownDisk, "is_mounted", is_mounted)
     with tempfile.TemporaryDirectory(dir="/dev/shm") as other:
         if os.stat(other).st_dev == tmp_path.stat().st_dev:
             pytest.skip("it needs a second disk")
-        yield lambda number: Layout(tmp_path / str(number), Path(other, str(number)))
+        yield create
 
 
 def assert_missing(store):
