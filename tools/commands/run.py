@@ -2,10 +2,15 @@
 
     zs3 run --bucket=photos -- npm test
 
-The command gets the AWS environment variables that point S3 clients at the server. Its tests can
-reset the server, move its clock and inject failures with HTTP requests: see
-docs/guides/testing-other-languages.md. If the command fails, the last S3 requests are printed.
-Without a command, the server runs until it is stopped.
+The command gets the AWS environment variables that point S3 clients at the server. If it fails, the
+last S3 requests are printed. Without a command, the server runs until it is stopped.
+
+Tests control the server at $AWS_ENDPOINT_URL_S3/_zs3/test/METHOD, with arguments in JSON:
+
+    POST reset, clear_faults, clear_requests   {"bucket": "photos"}, or {} for all buckets
+    POST fail, delay, disconnect               {"operation": "PutObject", "bucket": "photos"}
+    POST advance                               {"days": 31}, which affects all buckets
+    GET  requests, events                      ?bucket=photos
 
 The server behaves like Amazon S3, accepts any credentials unless you pass --acl, and deletes all
 its data when it stops. It ignores the ZS3_ and MINIO_ environment variables.
@@ -36,6 +41,10 @@ SERVER_OPTIONS = (
     "bucket", "acl", "public-read", "cors-origin", "domain", "signed-host", "min-part-size",
     "extension", "log-format",
 )  # fmt: skip
+HELP_TEXTS = {  # where the server's own text does not fit
+    "acl": "accept only these credentials",
+    "extension": "extensions besides aws, events and object-lock; `zs3 --help` lists the names",
+}
 # A profile takes precedence over the credentials in the environment in some SDKs.
 PROFILE_VARIABLES = ("AWS_PROFILE", "AWS_DEFAULT_PROFILE")
 
@@ -56,7 +65,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("--port", help=f"port to listen on (a free port, or {zs3.PORT} with --host and no command)")
     for option in zs3.SERVER_OPTIONS:
         if option.name in SERVER_OPTIONS:
-            text = "accept only these credentials" if option.name == "acl" else option.help
+            text = HELP_TEXTS.get(option.name, option.help)
             add(f"--{option.name}", metavar=option.metavar, help=text, action="append")
     add("--events", metavar="ARN=URL,...", help="send event notifications", action="append")
     add("--aws-account", metavar="ID,...", help="accounts that own the buckets", action="append")

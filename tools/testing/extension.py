@@ -94,6 +94,12 @@ def check_selection(service: Service, operation: str, bucket: str, key: str) -> 
         raise ValueError(f"unknown S3 operation {operation!r}: use a name such as {example!r}")
 
 
+def check_bucket_pattern(bucket: object) -> None:
+    """Raise ValueError unless this can select buckets, so that a mistake does not go unnoticed."""
+    if not (isinstance(bucket, str) and re.fullmatch(r"[a-z0-9.*-]+", bucket)):
+        raise ValueError("bucket must be a bucket name, in which * matches any text")
+
+
 # --- Faults ---
 
 
@@ -295,12 +301,14 @@ def add_fault(service: Service, fields: dict[str, Any]) -> None:
         FAULTS.append(fault)
 
 
-def clear_faults(service: Service) -> None:
-    """Remove all faults, and drop the requests that they are delaying."""
+def clear_faults(service: Service, bucket: str = "*") -> None:
+    """Remove the faults of matching buckets, and drop the requests that they are delaying."""
+    check_bucket_pattern(bucket)
     with LOCK:
         for fault in FAULTS:
-            fault.cleared.set()
-        FAULTS.clear()
+            if matches(bucket, fault.bucket):
+                fault.cleared.set()
+        FAULTS[:] = [fault for fault in FAULTS if not fault.cleared.is_set()]
 
 
 def list_requests(service: Service, operation: str, bucket: str, key: str) -> list[dict[str, Any]]:
@@ -316,10 +324,13 @@ def list_requests(service: Service, operation: str, bucket: str, key: str) -> li
     ]
 
 
-def clear_requests(service: Service) -> None:
-    """Forget the recorded requests."""
+def clear_requests(service: Service, bucket: str = "*") -> None:
+    """Forget the recorded requests to matching buckets."""
+    check_bucket_pattern(bucket)
     with LOCK:
+        kept = [record for record in RECORDS if not matches(bucket, record.fields["bucket"])]
         RECORDS.clear()
+        RECORDS.extend(kept)
 
 
 API.connection_class = RecordingConnection

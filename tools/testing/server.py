@@ -118,9 +118,9 @@ class S3Server:
         selection = {"operation": operation, "bucket": bucket, "key": key, "times": times}
         self.call("add_fault", {"kind": kind, **selection, **more})
 
-    def clear_faults(self) -> None:
-        """Remove all faults. Requests that are still being delayed are dropped."""
-        self.call("clear_faults")
+    def clear_faults(self, bucket: str = "*") -> None:
+        """Remove all faults, or those added for a bucket. Requests that they delay are dropped."""
+        self.call("clear_faults", bucket)
 
     def requests(
         self, operation: str = "*", *, bucket: str = "*", key: str = "*"
@@ -128,9 +128,9 @@ class S3Server:
         """Return the matching requests since the last reset(), in the order of their arrival."""
         return [ReceivedRequest(**found) for found in self.call("requests", operation, bucket, key)]
 
-    def clear_requests(self) -> None:
-        """Forget the requests received so far."""
-        self.call("clear_requests")
+    def clear_requests(self, bucket: str = "*") -> None:
+        """Forget all requests received so far, or the requests to a bucket."""
+        self.call("clear_requests", bucket)
 
     def client(self, **options: Any) -> Any:
         """Return a boto3 client for this server, passing `options` to boto3.client.
@@ -153,11 +153,14 @@ class S3Server:
         """Move the server's clock forward, and return its new time."""
         return self._running.advance(days, hours, minutes, seconds)
 
-    def reset(self) -> None:
-        """Remove all buckets, faults and recorded requests, and undo advance()."""
-        self.clear_faults()  # first, so that no delayed upload arrives after the reset
-        self._running.reset()
-        self.clear_requests()
+    def reset(self, bucket: str = "*") -> None:
+        """Remove all buckets, faults and recorded requests, and undo advance().
+
+        Given a bucket, remove only what belongs to that bucket, and leave the clock alone.
+        """
+        self.clear_faults(bucket)  # first, so that no delayed upload arrives after the reset
+        self._running.reset(bucket)
+        self.clear_requests(bucket)
 
     def call(self, name: str, *arguments: Any) -> Any:
         """Call a method that an extension adds. Raises ValueError after stop()."""

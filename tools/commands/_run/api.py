@@ -17,6 +17,7 @@ import ipaddress
 import json
 import threading
 from collections.abc import Callable
+from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any
 
 from zs3 import (
@@ -51,6 +52,11 @@ SHOWN_REQUESTS = 50
 BROWSER_HEADERS = {"origin", "referer", "sec-fetch-site"}
 
 
+def is_in(event: dict[str, Any], bucket: str) -> bool:
+    """Return whether an event's bucket matches a name, in which * matches any text."""
+    return fnmatchcase(event["s3"]["bucket"]["name"], bucket)
+
+
 class Methods:
     """The methods of the API. Each returns the response's JSON, or None for a plain success."""
 
@@ -71,17 +77,19 @@ class Methods:
             "events": ("GET", self.events),
         }
 
-    def reset(self) -> None:
+    def reset(self, bucket: str = "*") -> None:
         with self._lock:
-            if lines := self._request_lines():
-                self._earlier += [*lines, "(reset)"]
-            self._server.reset()
-            self._events.clear()
+            lines = self._request_lines(bucket)
+            self._server.reset(bucket)
+            if lines:
+                self._earlier += [*lines, "(reset)" if bucket == "*" else f"(reset of {bucket})"]
+            self._events = [event for event in self._events if not is_in(event, bucket)]
 
-    def clear_requests(self) -> None:
+    def clear_requests(self, bucket: str = "*") -> None:
         with self._lock:
-            self._earlier += self._request_lines()
-            self._server.clear_requests()
+            lines = self._request_lines(bucket)
+            self._server.clear_requests(bucket)
+            self._earlier += lines
 
     def advance(
         self, days: float = 0, hours: float = 0, minutes: float = 0, seconds: float = 0
@@ -99,13 +107,14 @@ class Methods:
         found = self._server.requests(operation, bucket=bucket, key=key)
         return {"requests": [dataclasses.asdict(request) for request in found]}
 
-    def events(self) -> dict[str, Any]:
+    def events(self, bucket: str = "*") -> dict[str, Any]:
         with self._lock:
-            self._events += self._server.events()
-            return {"events": list(self._events)}
+            # Amazon S3 sends nothing for a bucket without a notification configuration.
+            self._events += [new for new in self._server.events() if new["s3"]["configurationId"]]
+            return {"events": [event for event in self._events if is_in(event, bucket)]}
 
-    def _request_lines(self) -> list[str]:
-        return [str(request) for request in self._server.requests()[-SHOWN_REQUESTS:]]
+    def _request_lines(self, bucket: str = "*") -> list[str]:
+        return [str(request) for request in self._server.requests(bucket=bucket)[-SHOWN_REQUESTS:]]
 
     def last_requests(self) -> list[str]:
         """Describe the last requests, including those before a reset."""

@@ -48,6 +48,52 @@ def get(server, target):
     return json.loads(visit(server, f"/_zs3/test/{target}").body)[target.partition("?")[0]]
 
 
+def send_events(s3, bucket):
+    queue = {"QueueArn": "arn:aws:sqs:us-east-1:123456789012:q", "Events": ["s3:ObjectCreated:*"]}
+    s3.put_bucket_notification_configuration(
+        Bucket=bucket, NotificationConfiguration={"QueueConfigurations": [queue]}
+    )
+
+
+def test_a_bucket_without_a_notification_configuration_has_no_events(server, s3):
+    s3.put_object(**CAT)
+    assert get(server, "events") == []
+
+
+def test_a_reset_of_one_bucket_leaves_the_others_and_the_clock_alone(server, s3):
+    advanced = post(server, "advance", days=2)["time"]
+    for bucket in ("locked", "photos-2"):
+        s3.create_bucket(Bucket=bucket, ObjectLockEnabledForBucket=True)
+        s3.put_object(Bucket=bucket, Key="held", ObjectLockLegalHoldStatus="ON")
+    for bucket in ("photos", "photos-2", "locked"):
+        send_events(s3, bucket)
+        s3.put_object(Bucket=bucket, Key="cat")
+        assert len(get(server, f"events?bucket={bucket}")) == 1
+        s3.put_object(Bucket=bucket, Key="dog")
+        post(server, "fail", bucket=bucket, error="SlowDown")
+
+    for bucket in ("locked", "photos"):
+        post(server, "reset", bucket=bucket)
+    assert {each["bucket"] for each in get(server, "requests")} == {"photos-2"}
+    assert [each["s3"]["bucket"]["name"] for each in get(server, "events")] == ["photos-2"] * 2
+    assert error_of(s3.get_object, **CAT) == "NoSuchKey"
+    assert error_of(s3.get_object, Bucket="locked", Key="cat") == "NoSuchBucket"
+    for expected in ("SlowDown", ""):
+        assert error_of(s3.get_object, Bucket="photos-2", Key="cat") == expected
+    assert post(server, "advance")["time"] >= advanced
+
+
+def test_faults_and_requests_can_be_cleared_for_one_bucket(server, s3):
+    s3.create_bucket(Bucket="other")
+    for bucket, error in (("photos", "SlowDown"), ("other", "SlowDown"), ("*", "AccessDenied")):
+        post(server, "fail", bucket=bucket, error=error)
+    post(server, "clear_faults", bucket="photos")
+    assert error_of(s3.put_object, **CAT) == "AccessDenied"
+    assert error_of(s3.put_object, Bucket="other", Key="cat") == "SlowDown"
+    post(server, "clear_requests", bucket="other")
+    assert [each["bucket"] for each in get(server, "requests")] == ["photos"]
+
+
 def test_failures_are_injected_listed_and_cleared(server, s3):
     post(server, "fail", operation="PutObject", error="SlowDown", key="c*", times=None)
     post(server, "delay", operation="GetObject", seconds=0)
@@ -65,10 +111,7 @@ def test_failures_are_injected_listed_and_cleared(server, s3):
     "path", ["/_zs3/test/reset", "/moto-api/reset", "/_localstack/state/reset"]
 )
 def test_a_reset_undoes_objects_failures_events_and_the_clock(server, s3, path):
-    queue = {"QueueArn": "arn:aws:sqs:us-east-1:123456789012:q", "Events": ["s3:ObjectCreated:*"]}
-    s3.put_bucket_notification_configuration(
-        Bucket="photos", NotificationConfiguration={"QueueConfigurations": [queue]}
-    )
+    send_events(s3, "photos")
     tomorrow = datetime.now(timezone.utc) + timedelta(days=1)
     assert post(server, "advance", days=1, hours=24)["time"] > tomorrow.isoformat()
     s3.put_object(**CAT)
@@ -89,7 +132,13 @@ def test_a_reset_undoes_objects_failures_events_and_the_clock(server, s3, path):
     [
         ("GET reset", b"", 405),
         ("POST restart", b"", 404),
-        ("POST reset", b'{"bucket": "a"}', 400),
+        ("POST reset", b'{"Bucket": "photos"}', 400),
+        ("POST reset", b'{"bucket": ""}', 400),
+        ("POST reset", b'{"bucket": null}', 400),
+        ("POST reset", b'{"bucket": "photos/cat"}', 400),
+        ("POST reset", b'{"bucket": "missing"}', 200),
+        ("POST clear_faults", b'{"bucket": ["photos"]}', 400),
+        ("POST clear_requests", b'{"bucket": 1}', 400),
         ("POST reset?bucket=a", b"", 400),
         ("POST reset", b"[]", 400),
         ("POST reset", b"\xff", 400),
