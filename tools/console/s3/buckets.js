@@ -9,6 +9,7 @@ const LIFECYCLE_RULE_ID = "old-versions"; // the only lifecycle rule that the co
  *   permissions   any of "write", "admin" and "versions" (the server supports versioning)
  *   versioning    "Enabled" or "Suspended", or undefined if the bucket has never had versioning
  *   publicAccess  "yes", "no" or "partly", or null if that is unknown
+ *   quota         the bucket's quota in bytes, as a string, or null
  */
 async function getAccess(bucket, options) {
   const query = bucket ? { versioning: "" } : {};
@@ -18,12 +19,20 @@ async function getAccess(bucket, options) {
     permissions: response.headers.get("x-zs3-permissions")?.split(", ") ?? [],
     versioning: textOf(response.xml, "Status"),
     publicAccess: response.headers.get("x-zs3-public"),
+    quota: response.headers.get("x-zs3-quota"),
   };
 }
 
-/** Return the response for a sub-resource such as "policy", or null if it cannot be read. */
-function getConfiguration(bucket, subresource) {
-  return send("GET", bucket, { query: { [subresource]: "" } }).catch(() => null);
+/** Return the response for a sub-resource such as "policy", or null if the bucket has none. */
+async function findConfiguration(bucket, subresource) {
+  try {
+    return await send("GET", bucket, { query: { [subresource]: "" } });
+  } catch (error) {
+    if (error.status === 404) {
+      return null;
+    }
+    throw error;
+  }
 }
 
 function putConfiguration(bucket, subresource, options) {
@@ -42,11 +51,10 @@ function setVersioning(bucket, isEnabled) {
 
 /** Return for how many days noncurrent versions are kept ("" is forever), and who decided that. */
 async function getVersionExpiration(bucket) {
-  const xml = (await getConfiguration(bucket, "lifecycle"))?.xml ?? new Document();
-  const ruleIds = [...xml.querySelectorAll("ID")].map((node) => node.textContent);
+  const rules = await getLifecycleRules(bucket).catch(() => null); // the summary shows the error
   return {
-    days: textOf(xml, "NoncurrentDays") ?? "",
-    hasOtherRules: ruleIds.some((id) => id !== LIFECYCLE_RULE_ID),
+    days: String(rules?.[0]?.noncurrentDays ?? ""),
+    hasOtherRules: !rules || rules.some((rule) => rule.id !== LIFECYCLE_RULE_ID),
   };
 }
 
@@ -75,13 +83,13 @@ function setBucketAcl(bucket, acl) {
 
 /** Return whether a bucket's ACL, its policy or --public-read grants anything to everyone. */
 async function hasPublicGrants(bucket) {
-  const response = await getConfiguration(bucket, "policyStatus");
+  const response = await findConfiguration(bucket, "policyStatus").catch(() => null);
   return response !== null && textOf(response.xml, "IsPublic") === "true";
 }
 
 /** Remove the statements that allow something to everyone, and keep the rest of the policy. */
 async function removePublicStatements(bucket) {
-  const response = await getConfiguration(bucket, "policy");
+  const response = await findConfiguration(bucket, "policy");
   if (!response) {
     return;
   }

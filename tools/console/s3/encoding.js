@@ -61,3 +61,12 @@ function escapeXml(text) {
 function textOf(xml, selector) {
   return xml.querySelector(selector)?.textContent;
 }
+
+function textsOf(xml, selector) {
+  return [...xml.querySelectorAll(selector)].map((node) => node.textContent);
+}
+
+/** Return the Tag elements as [key, value] pairs. */
+function tagsIn(xml) {
+  return [...xml.querySelectorAll("Tag")].map((tag) => [textOf(tag, "Key"), textOf(tag, "Value")]);
+}

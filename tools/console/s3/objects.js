@@ -20,7 +20,7 @@ async function headObject({ name, version }, options) {
 /** Return an object's tags as [key, value] pairs. */
 async function getTags({ name, version }) {
   const { xml } = await send("GET", name, { query: { tagging: "", versionId: version } });
-  return [...xml.querySelectorAll("Tag")].map((tag) => [textOf(tag, "Key"), textOf(tag, "Value")]);
+  return tagsIn(xml);
 }
 
 async function readFirstBytes(object, count) {

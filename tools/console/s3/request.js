@@ -15,9 +15,10 @@ function sleep(seconds) {
   return new Promise((resolve) => setTimeout(resolve, 1000 * seconds));
 }
 
-function errorOf({ statusText, xml }) {
+function errorOf({ status, statusText, xml }) {
   const message = ERROR_MESSAGES[textOf(xml, "Code")] ?? textOf(xml, "Message") ?? statusText;
-  return new Error(message || "The server is not responding, or the file no longer exists.");
+  const error = new Error(message || "The server is not responding, or the file no longer exists.");
+  return Object.assign(error, { status });
 }
 
 /**

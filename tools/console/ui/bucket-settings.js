@@ -13,6 +13,10 @@ function settingsForm(settings) {
   const isPublic = element("input", { type: "checkbox", checked: settings.isPublic });
   days.placeholder = "forever";
   const canEditDays = may("versions") && !settings.hasOtherRules;
+  const publicLabel =
+    settings.isPublic && view.access.publicAccess === "partly"
+      ? " Keep this bucket partly public"
+      : " Allow anyone to read all files and list their names";
   const fields = [
     element(
       "label",
@@ -21,7 +25,7 @@ function settingsForm(settings) {
       " Keep previous versions and deleted files",
     ),
     element("label", { hidden: !canEditDays }, "Days to keep previous versions", days),
-    element("label", {}, isPublic, " Allow anyone to read all files"),
+    element("label", {}, isPublic, publicLabel),
   ];
   const read = () => ({
     keepsVersions: keep.checked,
@@ -80,7 +84,8 @@ async function editBucket() {
     ...(await getVersionExpiration(bucket)),
   };
   const form = settingsForm(settings);
-  if (await ask(`Settings of ${bucket}`, form.fields, ["Save", "Cancel"])) {
+  const content = [...form.fields, await bucketSummary(bucket)];
+  if (await ask(`Settings of ${bucket}`, content, ["Save", "Cancel"])) {
     await saveSettings(bucket, settings, form.read()).finally(reloadView);
   }
 }

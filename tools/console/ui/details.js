@@ -19,6 +19,7 @@ const HEADER_LABELS = {
   "x-amz-version-id": "Version ID",
 };
 const METADATA_PREFIX = "x-amz-meta-";
+const COPIED_IN_SUFFIX = '-0"'; // ends the ETag of a file that was not written through S3
 
 /** Return [key, value] pairs as a list, or "" if there are none. */
 function pairList(pairs) {
@@ -63,9 +64,22 @@ function describeMetadata(headers) {
   return pairList(pairs);
 }
 
-function describeExpiration(headers) {
+/** Estimate when a file that was copied in expires. It has no date until the server finds it. */
+async function estimateExpiration(file, headers) {
+  const rules = await getLifecycleRules(bucketOf(file.name));
+  const tags = headers.has("x-amz-tagging-count") ? await getTags(file) : [];
+  const periods = rules.filter((rule) => rule.days && ruleSelects(rule, file, tags));
+  const days = Math.min(...periods.map((rule) => rule.days));
+  return days < Infinity && `In about ${plural(days, "day")}, by a lifecycle rule`;
+}
+
+function describeExpiration(file, headers) {
   const date = headers.get("x-amz-expiration")?.match(/expiry-date="(.*?)"/)?.[1];
-  return date && `${formatTime(date)}, by a lifecycle rule`;
+  if (date) {
+    return `${formatTime(date)}, by a lifecycle rule`;
+  }
+  const isCopiedIn = !file.version && headers.get("etag")?.endsWith(COPIED_IN_SUFFIX);
+  return isCopiedIn && estimateExpiration(file, headers).catch(() => "Unknown");
 }
 
 function describeRetention(headers) {
@@ -83,7 +97,7 @@ async function fileDetails(file, headers) {
     ["Access", ACCESS_TEXTS[headers.get("x-zs3-public")]],
     ["Tags", await describeTags(file, headers)],
     ["Metadata", describeMetadata(headers)],
-    ["Expires", describeExpiration(headers)],
+    ["Expires", await describeExpiration(file, headers)],
     ["Retention", describeRetention(headers)],
     ["Legal hold", headers.get("x-amz-object-lock-legal-hold") === "ON" && "On"],
     ...Object.entries(HEADER_LABELS).map(([name, label]) => [label, headers.get(name)]),

@@ -23,7 +23,7 @@ function openDialog(title, content, buttons) {
   const dialog = element("dialog", { ariaLabel: title }, form);
   document.body.append(dialog);
   dialog.showModal();
-  (dialog.querySelector("[required]") ?? cancelButton).focus();
+  (dialog.querySelector("[required]") ?? cancelButton).focus({ preventScroll: true });
   const answer = new Promise((resolve) => {
     dialog.onclose = () => {
       dialog.remove();

@@ -9,6 +9,13 @@ const PUBLIC_BADGES = {
   },
 };
 
+// The ID of a column's heading -> its orders, which a click alternates, with their directions.
+const HEADING_ORDERS = {
+  "name-heading": { "": "ascending", "-": "descending" },
+  "size-heading": { size: "descending", "-size": "ascending" },
+  "date-heading": { date: "descending", "-date": "ascending" },
+};
+
 // An element -> the function to call once the element is about to scroll into the window.
 const visibilityCallbacks = new WeakMap();
 const visibilityObserver = new IntersectionObserver(runVisibilityCallbacks, { rootMargin: "50%" });
@@ -54,6 +61,7 @@ function renderView() {
   $("note").textContent = emptyListText();
   renderHeadings();
   renderRows();
+  renderSkippedImages();
   renderSelection();
 }
 
@@ -102,6 +110,16 @@ function renderHeadings() {
   $("name-heading").textContent = view.mode === "versions" ? "Version" : "Name";
   $("size-heading").textContent = hasSizes ? "Size" : "";
   $("date-heading").textContent = view.folder ? dateHeadings[view.mode] : "Created";
+  for (const [id, directions] of Object.entries(HEADING_ORDERS)) {
+    const canSort = view.mode !== "versions" && $(id).textContent !== "";
+    $(id).ariaSort = canSort ? (directions[$("order").value] ?? "none") : null;
+    $(id).onclick = canSort ? () => alternateOrder(...Object.keys(directions)) : null;
+  }
+}
+
+function alternateOrder(first, second) {
+  $("order").value = $("order").value === first ? second : first;
+  renderView();
 }
 
 function renderRows() {
@@ -133,7 +151,7 @@ function newRow(entry) {
     "tr",
     { entry, draggable: true },
     element("td", { className: "select" }, checkbox),
-    element("td", {}, nameAndBadge(entry)),
+    element("td", {}, nameAndBadge(entry), element("div", { className: "date-below" }, date)),
     element("td", { className: "size" }, size),
     element("td", { className: "date" }, date),
     element("td", { className: "action" }, restoreButton),

@@ -39,15 +39,21 @@ function candidateEntries(text) {
   return [...entries, ...files];
 }
 
-/** Sort folders first, then by the field "date" or "size" in descending order, then by label. */
-function compareEntries(a, b, field) {
+/** Compare by the field "date" or "size" in descending order, and then by label. */
+function compareFields(a, b, field) {
+  const valueOf = (entry) => (field === "size" ? (entry.bucketSize ?? entry.size) : entry[field]);
+  if (valueOf(a) !== valueOf(b)) {
+    return valueOf(a) > valueOf(b) ? -1 : 1;
+  }
+  return collator.compare(a.label, b.label);
+}
+
+/** Sort folders first. An order is a field, or "" for the label. A leading "-" reverses it. */
+function compareEntries(a, b, order) {
   if (isFolder(a) !== isFolder(b)) {
     return isFolder(a) ? -1 : 1;
   }
-  if (field && a[field] !== b[field]) {
-    return a[field] > b[field] ? -1 : 1;
-  }
-  return collator.compare(a.label, b.label);
+  return order.startsWith("-") ? compareFields(b, a, order.slice(1)) : compareFields(a, b, order);
 }
 
 function entriesToShow() {
@@ -60,8 +66,8 @@ function entriesToShow() {
   if (view.mode === "versions") {
     return matches; // S3 lists the newest version first
   }
-  const field = $("order").value;
-  return matches.sort((a, b) => compareEntries(a, b, field));
+  const order = $("order").value;
+  return matches.sort((a, b) => compareEntries(a, b, order));
 }
 
 /** If the user is searching, list the subfolders too. That happens only once for each view. */

@@ -28,16 +28,41 @@ function embeddedJpeg(bytes) {
 }
 
 async function loadThumbnail(image, file) {
+  const loading = view;
   const jpeg = embeddedJpeg(await readFirstBytes(file, PREVIEW_BYTES));
+  if (loading !== view) {
+    return;
+  }
   if (jpeg) {
     image.onload = () => URL.revokeObjectURL(image.src);
     image.src = URL.createObjectURL(jpeg);
     return;
   }
   view.imageBytes += file.size;
-  if (view.imageBytes < MAX_IMAGE_BYTES) {
+  if (view.imageBytes < MAX_IMAGE_BYTES || view.loadsAllImages) {
     image.src = presignedUrl(file);
   } else {
-    image.replaceWith(element("i", { className: "object" }));
+    const icon = element("i", { className: "object" });
+    image.replaceWith(icon);
+    view.skippedImages.push({ file, icon });
+    renderSkippedImages();
   }
 }
+
+/** Say why a grid has icons in place of some thumbnails. */
+function renderSkippedImages() {
+  const files = view.skippedImages.map(({ file }) => file);
+  const size = formatBytes(totalSize(files));
+  $("skipped").hidden = files.length === 0 || !$("grid").checked;
+  $("skipped-count").textContent = `${plural(files.length, "thumbnail")} skipped to save ${size}`;
+}
+
+function loadSkippedImages() {
+  view.loadsAllImages = true;
+  for (const { file, icon } of view.skippedImages.splice(0)) {
+    icon.replaceWith(iconOf(file));
+  }
+  renderSkippedImages();
+}
+
+$("load-thumbnails").onclick = loadSkippedImages;

@@ -29,6 +29,8 @@ function newView(hash) {
     shown: [], // the entries that match the search, in order
     maxRows: ROWS_PER_STEP,
     imageBytes: 0, // the size of the images that were loaded in full as thumbnails
+    skippedImages: [], // {file, icon} for each image beyond MAX_IMAGE_BYTES
+    loadsAllImages: false,
   };
 }
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from support.browser import Browser, Tab, named
-from support.console import object_keys
+from support.console import object_keys, rows
 from tools.commands._shared.formatting import format_bytes
 
 SMALL_JPEG = (  # 4 x 2 pixels
@@ -117,6 +118,32 @@ def test_thumbnails_need_only_the_first_bytes_of_photos(
         if event["method"] == "Network.loadingFinished"
     )
     assert received < 9 * 70_000
+    tab.see("1 thumbnail skipped to save 38.1 MiB")
+    tab.click("Load all")
+    tab.wait("document.querySelectorAll('#list img[src]').length === 9")
+    assert "skipped" not in tab.text()
+
+
+def test_a_click_on_a_heading_sorts_and_another_click_reverses(tab: Tab, data: Path) -> None:
+    for name, size, day in (("a", 2, 3), ("b", 3, 1), ("c", 1, 2)):
+        (data / "photos" / name).write_bytes(bytes(size))
+        os.utime(data / "photos" / name, (day * 86400,) * 2)
+    tab.click("photos")
+    tab.see("3 files")
+    for heading, order in (("size", "bac"), ("date", "acb"), ("name", "abc")):
+        for expected in (order, order[::-1]):
+            tab.press(f"$('{heading}-heading')")
+            assert rows(tab) == list(expected)
+    tab.run("$('order').value = ''")
+    assert tab.text().count("1970") == 3
+
+
+def test_a_phone_shows_dates(phone: Tab, data: Path) -> None:
+    (data / "photos/a").touch()
+    os.utime(data / "photos/a", (86400, 86400))
+    phone.click("photos")
+    phone.see("1 file")
+    assert phone.text().count("1970") == 1
 
 
 def test_a_click_anywhere_in_a_row_opens_it(tab: Tab, s3: Any) -> None:
