@@ -1,0 +1,80 @@
+#!/usr/bin/env python3
+"""Run Python for 32-bit ARM under QEMU, for maintainers without a Raspberry Pi. The arguments are
+those of Python:
+
+    python3 tools/dev/arm.py zs3.py --port=9000
+    python3 tools/dev/arm.py -m pytest test_zs3.py
+
+It needs Debian, pip, and qemu-arm-static from the package qemu-user-static, but neither root nor
+binfmt_misc. The first run unpacks Debian's Python for armhf, with boto3 and pytest, in build/arm.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2] / "build/arm"
+PACKAGES = ["blake3", "boto3", "pytest", "pytest-timeout"]
+LAUNCHER_PATH = "usr/bin/emulated-python"
+# With -0, this script becomes sys.executable, so that Python can start itself again.
+LAUNCHER = """#!/bin/sh
+exec qemu-arm-static -L "${0%/*}/../.." -0 "$0" "${0%/*}/python3" "$@"
+"""
+
+
+def unpack_python(root: Path) -> None:
+    """Unpack Python and the packages that it depends on. The machine's own packages stay as is."""
+    with tempfile.TemporaryDirectory() as state:
+        for name in ("lists/partial", "archives/partial"):
+            Path(state, name).mkdir(parents=True)
+        Path(state, "status").touch()
+        settings = {
+            "APT::Architecture": "armhf",
+            "APT::Architectures": "armhf",
+            "Dir::State::status": f"{state}/status",
+            "Dir::State::Lists": f"{state}/lists",
+            "Dir::Cache": state,
+        }
+        apt = ["apt-get", "-qq", *(f"--option={name}={text}" for name, text in settings.items())]
+        subprocess.run([*apt, "update"], check=True)
+        download = ["install", "--download-only", "--no-install-recommends", "python3"]
+        subprocess.run([*apt, *download], check=True)
+        for package in Path(state, "archives").glob("*.deb"):
+            subprocess.run(["dpkg-deb", "--extract", package, root], check=True)
+    if not (root / "lib").exists():  # since Debian 13, packages have files only in /usr/lib
+        (root / "lib").symlink_to("usr/lib")
+
+
+def set_up() -> None:
+    """Create the directory of Python for ARM."""
+    new = ROOT.with_suffix(".new")
+    shutil.rmtree(new, ignore_errors=True)
+    new.mkdir(parents=True)
+    unpack_python(new)
+    version = (new / "usr/bin/python3").readlink().name.removeprefix("python")
+    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
+    target = [f"--target={new}/usr/lib/python3/dist-packages", f"--python-version={version}"]
+    wheels = ["--platform=manylinux2014_armv7l", "--only-binary=:all:"]
+    subprocess.run([*pip, *target, *wheels, *PACKAGES], check=True)
+    (new / LAUNCHER_PATH).write_text(LAUNCHER)
+    (new / LAUNCHER_PATH).chmod(0o755)
+    new.rename(ROOT)
+
+
+def main() -> None:
+    """Replace this process by Python for ARM."""
+    if len(sys.argv) == 1 or not shutil.which("qemu-arm-static"):
+        sys.exit(__doc__)
+    if not ROOT.exists():
+        set_up()
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # compiling is slow under emulation
+    os.execv(ROOT / LAUNCHER_PATH, [ROOT / LAUNCHER_PATH, *sys.argv[1:]])
+
+
+if __name__ == "__main__":
+    main()
