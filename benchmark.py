@@ -4,7 +4,7 @@
     python benchmark.py                          zs3 and the other servers that are installed
     python benchmark.py zs3 zs3-w1 zs3-cluster   default options, one worker, and three nodes
     python benchmark.py zs3 old=../old/zs3.py    another checkout; also old-w1= and old-cluster=
-    python benchmark.py zs3-fsync minio --workloads "mc 1GB"       both flush their writes
+    python benchmark.py zs3-no-fsync garage      neither flushes its writes
     python benchmark.py zs3 other=http://127.0.0.1:9000,ACCESS_KEY,SECRET_KEY
 
 This command produces the table and the chart of docs/performance.md:

@@ -74,22 +74,21 @@ s3_region = "us-east-1"
 api_bind_addr = "127.0.0.1:$port"
 """
 ZS3 = "$python $program --host=127.0.0.1 --port=$port --acl=admin:$access:$secret"
+NODE = f"{ZS3} --data-dir=$data/$node --distributed $bootstrap"
 GARAGE = "garage --config $config server"
+FLUSH = "flushes each write to disk before it responds"
 NO_FLUSH = "does not flush a write to disk before it responds"
 GARAGE_DURABILITY = f"{NO_FLUSH} (LMDB, metadata_fsync and data_fsync off, as by default)"
 KINDS = {
-    "zs3": Kind(f"{ZS3} --data-dir=$files $workers", f"{NO_FLUSH} (no --fsync, as by default)"),
-    "zs3-fsync": Kind(
-        f"{ZS3} --data-dir=$files --fsync", "flushes each write to disk before it responds"
-    ),
-    "zs3-cluster": Kind(
-        f"{ZS3} --data-dir=$data/$node --distributed $bootstrap",
-        f"three nodes; {NO_FLUSH} (no --fsync, as by default)",
-    ),
+    # A variable turns flushing off, because releases before 1.9.0 lack the option --no-fsync.
+    "zs3": Kind(f"{ZS3} --data-dir=$files --fsync $workers", f"{FLUSH}, as by default"),
+    "zs3-no-fsync": Kind(f"env ZS3_FSYNC=0 {ZS3} --data-dir=$files", NO_FLUSH),
+    "zs3-cluster": Kind(f"{NODE} --fsync", f"three nodes; {FLUSH}, as by default"),
+    "zs3-no-fsync-cluster": Kind(f"env ZS3_FSYNC=0 {NODE}", f"three nodes; {NO_FLUSH}"),
     "minio": Kind(
         "minio server --quiet --address=127.0.0.1:$port --console-address=127.0.0.1:$second_port "
         "--certs-dir=$data/certs $data/minio",
-        "one drive; flushes each write to disk before it responds, as by default",
+        f"one drive; {FLUSH}, as by default",
     ),
     "garage": Kind(GARAGE, GARAGE_DURABILITY, GARAGE_CONFIG),
     "garage-cluster": Kind(
@@ -149,8 +148,8 @@ class Usage:
 class Server:
     """A server to measure, given as a name in KINDS, NAME=PATH or NAME=URL,ACCESS,SECRET.
 
-    PATH is a zs3.py. The name of a zs3 server can end with -cluster, with -fsync, or with -w and
-    the number of workers. Raises ValueError for any other argument.
+    PATH is a zs3.py. The name of a zs3 server can end with -no-fsync, -cluster or both, or with -w
+    and the number of workers. Raises ValueError for any other argument.
     """
 
     def __init__(self, argument: str, directory: Path) -> None:
@@ -170,7 +169,7 @@ class Server:
         elif "://" in place:
             raise ValueError(f"give a running server as {self.name}=http://HOST:PORT,ACCESS,SECRET")
         elif place or self.name.startswith("zs3"):
-            variant = re.search("-(cluster|fsync)$", self.name)
+            variant = re.search("(-no-fsync)?(-cluster)?$", self.name)
             self.kind = KINDS[f"zs3{variant[0]}" if variant else "zs3"]
             self.program = Path(place or REPOSITORY / "zs3.py").resolve()
             if not self.program.is_file():
