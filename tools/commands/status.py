@@ -20,7 +20,6 @@ from typing import Any
 from ._shared.admin_client import AdminClient, ServerError, add_server_options, parse_options
 from ._shared.formatting import (
     format_bytes,
-    format_duration,
     format_table,
     format_time,
     plural,
@@ -33,6 +32,7 @@ from ._status.cluster import (
     node_lines,
     zone_lines,
 )
+from ._status.mirror import describe_queue, describe_target, mirror_lines
 
 MAX_BUCKET_ROWS = 8
 MAX_LINE_CHARS = 100
@@ -138,34 +138,6 @@ def bucket_row(name: str, usage: Report) -> list[str]:
     if usage.get("bytes") is None:
         return [name, "not counted yet", "", quota]
     return [name, format_bytes(usage["bytes"]), plural(usage["objects"], "object"), quota]
-
-
-def describe_queue(queue: Report) -> str:
-    """Return how much waits in the queue of the mirror or of an event target."""
-    parts = [f"{queue['queued']:,} queued"]
-    parts += [f"{queue[name]:,} {name}" for name in ("rejected", "lost") if queue.get(name)]
-    if queue["oldest_seconds"]:
-        parts.append(f"the oldest unsent for {format_duration(queue['oldest_seconds'])}")
-    return ", ".join(parts)
-
-
-def describe_target(queue: Report) -> str:
-    """Return whether the target of a queue accepts requests."""
-    return {True: "online", False: "FAILING", None: "not contacted yet"}[queue["online"]]
-
-
-def mirror_lines(report: Report) -> Iterator[str]:
-    mirror = report.get("mirror")
-    if not mirror:
-        return
-    progress = "caught up" if mirror["caught_up"] else describe_queue(mirror)
-    yield f"{mirror['target']}: {describe_target(mirror)}, {progress}"
-    if mirror["last_resync"]:
-        pending = "; another is pending" if mirror["resyncing"] else ""
-        yield f"last complete resync: {format_time(mirror['last_resync'])}{pending}"
-    else:
-        yield "last complete resync: never, so the target may lack older objects too"
-    yield from (f"note: {limitation}" for limitation in mirror["limitations"])
 
 
 def event_lines(report: Report) -> Iterator[str]:
