@@ -181,7 +181,7 @@ def call(name: str, request: Request) -> Response:
     return json_response(200, method(**arguments) or {"status": "ok"})
 
 
-@API.step(RECEIVED, first=True)
+@API.step(RECEIVED, first=True)  # not in Api.own_routes, which come after CORS preflights
 def answer_api(service: Service, request: Request) -> Response | None:
     """Respond to a request for the API. `moto-api` can also be the name of a bucket."""
     is_reset = request.path in RESET_PATHS and request.method == "POST" and not request.query

@@ -11,7 +11,7 @@ import contextlib
 import hmac
 import json
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from zs3 import (
@@ -21,13 +21,12 @@ from zs3 import (
     S3Error,
     Service,
     check_host,
-    error_response,
     key_allows,
     shallow,
 )
 
 LABEL_ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
-PUBLIC_ROLE = "reader"  # what anonymous clients may see on a public page
+PUBLIC_READER = Credential("reader", "", "")  # what anonymous clients may see on a public page
 
 # --- The text format ---
 
@@ -102,30 +101,30 @@ def basic_credential(request: Request, encoded: str) -> Credential | None:
     return None
 
 
-def find_role(request: Request) -> str:
-    """Return the role of the request's credentials, or "" if they are missing or wrong."""
+def find_scraper(request: Request) -> Credential:
+    """Return the request's credentials. Raises Unauthorized if they are missing or wrong."""
     scheme, _, value = request.header("authorization").partition(" ")
     check = {"basic": basic_credential, "bearer": token_credential}.get(scheme.lower())
     with contextlib.suppress(ValueError):  # malformed credentials are wrong
         if check and (credential := check(request, value)):
-            return credential.role
-    return ""
+            return credential
+    raise S3Error("Unauthorized")
 
 
-def serve_page(
-    service: Service, request: Request, render: Callable[[str], str], is_public: bool = False
-) -> Response:
-    """Authenticate a request, and respond with the text render(role). Raises AccessDenied."""
+def admit_scraper(service: Service, request: Request, is_public: bool = False) -> None:
+    """Admit reads by users who may list buckets, and set request.credential. See Api.own_routes."""
+    request.cors_rule = None  # browsers remember passwords, so no other origin may read the page
+    if request.method not in ("GET", "HEAD"):
+        raise S3Error("NoSuchKey", Key=request.path)
     if request.settings.only_local:
         check_host(service, request)
-    role = PUBLIC_ROLE if is_public else find_role(request)
-    if not role:
-        refusal = error_response(request, S3Error("Unauthorized"))
-        refusal.headers["WWW-Authenticate"] = 'Basic realm="zs3"'
-        return refusal
-    if not key_allows(role, "", "ListAllMyBuckets"):
+    request.credential = PUBLIC_READER if is_public else find_scraper(request)
+    if not key_allows(request.credential.role, "", "ListAllMyBuckets"):
         raise S3Error("AccessDenied", "This page requires the role reader, writer or admin.")
-    text = render(role)
+
+
+def page_response(request: Request, text: str) -> Response:
+    """Return a page. Scrapes are frequent, so they are not logged."""
     request.is_logged = False
     headers = {"Content-Type": "text/plain; charset=utf-8"}
     return Response(200, headers, text.encode(errors="replace"))
