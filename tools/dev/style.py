@@ -25,6 +25,7 @@ ALLOWED = {  # a name -> the reason why it may be unused, or used above its sect
     "command": "the entry point of the installed package",
     "serve_parent": "the entry point of a ServerProcess, which names it in a string",
     "serve_folder": "starts a server that consists of Part 1 only",
+    "open_fixed_store": "opens a node that consists of Part 1 of zs3_dist.py only",
     "sign_request": "the client's side of a signature, for the commands and extensions",
     "WireBody": "the unread body of a request, which the section about bodies reads",
     "TRANSFER_ENCODINGS": "a table to which sections about bodies add rows",
