@@ -26,7 +26,7 @@ import zs3
 
 from ._import_minio.transfer import NOT_COPIED, Transfer
 from ._import_minio.users import suggest_acl
-from ._import_minio.volume import Volume
+from ._import_minio.volume import IMPORTED, Volume
 
 
 def main(argv: Sequence[str] | None = None, program: str | None = "zs3 import-minio") -> int:
@@ -50,7 +50,9 @@ def main(argv: Sequence[str] | None = None, program: str | None = "zs3 import-mi
     getattr(sys.stdout, "reconfigure", dict)(errors="replace")  # names can have any characters
     try:
         volume = Volume(args.volume)
-        if any(Path(drive).resolve() in Path(args.data).resolve().parents for drive in args.volume):
+        data = Path(args.data).resolve()
+        is_inside = any(Path(drive).resolve() in data.parents for drive in args.volume)
+        if is_inside and not (data.name == IMPORTED and data.is_dir()):
             raise ValueError("the data directory is in the volume, which must not change")
         os.makedirs(args.data, exist_ok=True)
         zs3.check_owner(args.data, distributed=False)
@@ -66,10 +68,6 @@ def main(argv: Sequence[str] | None = None, program: str | None = "zs3 import-mi
             f"stopped: {str(error) or 'interrupted'}. The same command continues."
         )
         return 1
-    transfer.progress.clear()
-    for failed in volume.errors:
-        if not isinstance(failed, FileNotFoundError):  # a drive can lack a bucket
-            transfer.leave(str(failed.filename), failed.strerror)
     getattr(os, "sync", int)()  # Windows has none
     for text, count in transfer.counts.items():
         print(f"{text}: {count}")

@@ -2,9 +2,12 @@
 
     zs3 server --address :9000 --console-address :9001 /data
 
-This starts an ordinary server, as `zs3 --data-dir=/data` does. A link to zs3 that is named `minio`
-runs this command too. The credentials come from MINIO_ROOT_USER and MINIO_ROOT_PASSWORD, or from
-MINIO_ACCESS_KEY and MINIO_SECRET_KEY. Set zs3's other options with their ZS3_ variables.
+This starts a server with Object Lock, STS, metrics and `mc watch`. A link to zs3 that is named
+`minio` runs this command too. MinIO's variables set the credentials, domain, CORS origins, console
+and webhooks. Set zs3's other options with their ZS3_ variables.
+
+If the directory has MinIO's data, the first start copies it to DIRECTORY/.zs3, and changes none of
+MinIO's files. See docs/guides/migrate-from-minio.md.
 
 With the default credentials, only this machine can connect, unless --address or ZS3_HOST names an
 address such as 0.0.0.0."""
@@ -19,8 +22,11 @@ from pathlib import Path
 
 import zs3
 
-# The variables of MinIO's releases before 2021 -> their successors, which the server reads.
-OLD_CREDENTIALS = {"MINIO_ACCESS_KEY": "MINIO_ROOT_USER", "MINIO_SECRET_KEY": "MINIO_ROOT_PASSWORD"}
+from ._server.credentials import find_credentials
+from ._server.steps import add_minio_steps
+from ._server.takeover import TakeoverError, take_over
+from ._server.variables import apply_variables, take_variable, warn
+
 DEFAULT_CERTS_DIR = "~/.minio/certs"
 CERTIFICATE_FILES = ("public.crt", "private.key")
 ADDRESS = re.compile(r"(?:\[([^\[\]]+)\]|([^:/\[\]]*)):([0-9]+)")
@@ -51,48 +57,16 @@ def make_parser() -> argparse.ArgumentParser:
         metavar="PATH",
         help=f"directory with public.crt and private.key, for HTTPS ({DEFAULT_CERTS_DIR})",
     )
+    add("--config-dir", "-config-dir", "-C", metavar="PATH", help="sets --certs-dir to PATH/certs")
     add("--quiet", "-quiet", action="store_true", help="do not log requests")
     add("--json", "-json", action="store_true", help="log requests as JSON")
+    add("--anonymous", "-anonymous", action="store_true", help="the same as --quiet")
+    add("--no-fsync", action="store_true", help="do not flush writes to disk")
     # It asks for MD5 ETags, which zs3 always computes.
     add("--compat", "-compat", action="store_true", help=argparse.SUPPRESS)
     add("--version", "-v", action="version", version=f"zs3 {zs3.VERSION}")
     add("words", nargs="*", help=argparse.SUPPRESS)
     return parser
-
-
-def take_variable(name: str) -> str:
-    """Read a variable as the server does, and remove it, or the server would warn about it."""
-    value = zs3.environment(name)
-    os.environ.pop(name, None)
-    os.environ.pop(f"{name}_FILE", None)
-    return value or ""
-
-
-def rename_old_credentials() -> None:
-    """Give the old credential variables their new names, unless a new variable is set."""
-    if any(zs3.environment(name) for name in OLD_CREDENTIALS.values()):
-        return
-    for old, new in OLD_CREDENTIALS.items():
-        for suffix in ("", "_FILE"):
-            os.environ.pop(new + suffix, None)  # it is empty
-            if value := os.environ.pop(old + suffix, ""):
-                os.environ[new + suffix] = value
-        try:
-            zs3.environment(new)
-        except ValueError as error:
-            raise ValueError(str(error).replace(new, old)) from None
-
-
-def check_credentials() -> None:
-    """Raise ValueError if the user has set credentials, but the default password would apply."""
-    if os.environ.get("MINIO_CONFIG_ENV_FILE"):
-        raise ValueError("MINIO_CONFIG_ENV_FILE is not supported: set its variables directly")
-    names = (*OLD_CREDENTIALS, *OLD_CREDENTIALS.values())
-    given = [name for name in names if zs3.environment(name)]
-    has_new = any(name in given for name in OLD_CREDENTIALS.values())
-    password = "MINIO_ROOT_PASSWORD" if has_new else "MINIO_SECRET_KEY"
-    if given and password not in given:
-        raise ValueError(f"{password} must be set too, not only {' and '.join(given)}")
 
 
 def data_directory(words: list[str]) -> str:
@@ -134,9 +108,10 @@ def address_flags(options: argparse.Namespace) -> list[str]:
     return flags
 
 
-def certificate_flags(certs_dir: str | None) -> list[str]:
+def certificate_flags(certs_dir: str | None, config_dir: str | None) -> list[str]:
     """Return zs3's options for HTTPS, if the directory has a certificate. Raises ValueError."""
-    directory = Path(certs_dir or os.path.expanduser(DEFAULT_CERTS_DIR))
+    default = f"{config_dir}/certs" if config_dir else os.path.expanduser(DEFAULT_CERTS_DIR)
+    directory = Path(certs_dir or default)
     if certs_dir and os.path.exists(directory) and not os.access(f"{directory}/", os.X_OK):
         raise ValueError(f"--certs-dir: {directory} is not a directory that zs3 can read")
     paths = [directory / name for name in CERTIFICATE_FILES]
@@ -146,38 +121,32 @@ def certificate_flags(certs_dir: str | None) -> list[str]:
                 raise ValueError(f"--certs-dir: several certificates are not supported: {other}")
     if not any(map(os.path.lexists, paths)):
         if certs_dir:  # MinIO starts without HTTPS too
-            print(f"WARNING: there is no HTTPS, because {paths[0]} is missing", file=sys.stderr)
+            warn(f"there is no HTTPS, because {paths[0]} is missing")
         return []
     return ["--extension=https", f"--certificate={','.join(map(str, paths))}"]
 
 
 def server_flags(parser: argparse.ArgumentParser, arguments: list[str]) -> list[str]:
-    """Translate MinIO's arguments and variables to zs3's. Raises ValueError."""
+    """Translate MinIO's arguments and variables to zs3's, and import its volume if that is due.
+
+    Raises ValueError or TakeoverError."""
     options, unknown = parser.parse_known_intermixed_args(arguments)
     if unknown:
         name = unknown[0].partition("=")[0]  # its value may be a secret
         raise ValueError(f"the option {name} is not supported")
-    check_credentials()
-    rename_old_credentials()
-    return [
-        f"--data-dir={data_directory(options.words)}",
+    credentials = find_credentials()
+    directory = data_directory(options.words)
+    if options.config_dir and os.path.exists(f"{options.config_dir}/config.json"):
+        raise ValueError("--config-dir: config.json is not supported; use MinIO's variables")
+    flags = [
         *address_flags(options),
-        *certificate_flags(options.certs_dir),
-        *(["--quiet"] if options.quiet else []),
+        *certificate_flags(options.certs_dir, options.config_dir),
+        *apply_variables(credentials),
+        *(["--no-fsync"] if options.no_fsync else []),
+        *(["--quiet"] if options.quiet or options.anonymous else []),
         *(["--log-format=json"] if options.json else []),
     ]
-
-
-def announce_api() -> None:
-    """Log `API:` once the server is ready. Some harnesses wait for this line of MinIO's."""
-    token, writer = os.pipe()  # every worker runs the step, and only the first gets the byte
-    os.write(writer, b"1")
-    os.close(writer)
-
-    @zs3.API.step(zs3.STARTED)
-    def announce(service: zs3.Service) -> None:
-        if os.read(token, 1):
-            zs3.LOG.info("API: ready on port %s", service.settings.options["port"])
+    return [*flags, f"--data-dir={take_over(directory, credentials, zs3.read_option('read-only'))}"]
 
 
 def main(arguments: list[str]) -> int:
@@ -187,5 +156,8 @@ def main(arguments: list[str]) -> int:
         flags = server_flags(parser, arguments)
     except ValueError as error:
         parser.error(str(error))
-    announce_api()
+    except TakeoverError as error:
+        print(f"zs3: {error}", file=sys.stderr)
+        return 1
+    add_minio_steps()
     return zs3.main(flags)

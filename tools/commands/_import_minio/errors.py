@@ -1,5 +1,17 @@
-"""The error that the import reports and then carries on after."""
+"""What the import reports and then carries on after."""
+
+import enum
 
 
 class NotCopied(Exception):
     """The reason why something is not copied."""
+
+
+class Loss(enum.Enum):
+    """The kind of thing that is not copied."""
+
+    OBJECTS = "objects"
+    USERS = "users"
+    LOCKS = "locks"
+    DENY = "deny"
+    SETTINGS = "settings"  # any other setting of a bucket

@@ -12,6 +12,7 @@ from xml.etree.ElementTree import Element
 
 import zs3
 
+from .errors import Loss
 from .policies import as_list, covers_objects, describe, is_match
 
 SETTINGS = {  # a field of .metadata.bin -> its file before May 2020, sub-resource, setting of zs3
@@ -26,6 +27,8 @@ SETTINGS = {  # a field of .metadata.bin -> its file before May 2020, sub-resour
     "ReplicationConfigXML": ("replication.xml", "replication", ""),
     "QuotaConfigJSON": ("quota.json", "quota", ""),
 }
+# A sub-resource -> what may be lost if none of it can be copied.
+AT_STAKE = {"object-lock": Loss.LOCKS, "policy": Loss.DENY, "versioning": Loss.OBJECTS}
 # What is left of a removed policy, and a date that MinIO adds to lifecycle rules.
 NO_SETTING = re.compile(rb'.*"Statement":\[\].*|<ExpiryUpdatedAt>[^<]*</ExpiryUpdatedAt>', re.S)
 
@@ -41,6 +44,7 @@ class Translation(NamedTuple):
     text: bytes
     losses: list[str]  # what had an effect in MinIO, and could not be copied
     changes: list[str]  # other differences that the operator should know about
+    kind: Loss = Loss.SETTINGS  # of the losses
 
 
 def translate(bucket: str, subresource: str, text: bytes) -> Translation:
@@ -91,7 +95,8 @@ def translate_policy(bucket: str, text: bytes) -> Translation:
         except zs3.S3Error as error:
             losses.append(f"{describe(statement)}: {error.message}")
             if statement.get("Effect") != "Allow":
-                return Translation(b"", [f"the bucket stays private because of {losses[-1]}"], [])
+                reason = f"the bucket stays private because of {losses[-1]}"
+                return Translation(b"", [reason], [], Loss.DENY)
     policy["Statement"] = statements
     text = json.dumps(policy, separators=(",", ":")).encode() if statements else b""
     return Translation(text, losses, changes)

@@ -6,7 +6,6 @@ import base64
 import contextlib
 import errno
 import functools
-import io
 import itertools
 import time
 from collections import Counter
@@ -18,11 +17,10 @@ import zs3
 from .._shared.formatting import format_bytes, plural
 from .._shared.progress import ProgressLine
 from .compression import decompress
-from .errors import NotCopied
+from .errors import Loss, NotCopied
 from .metadata import NULL, Stored, nanoseconds
-from .msgpack import unpack
 from .names import client_headers
-from .settings import NO_SETTING, SETTINGS, put_setting, translate
+from .settings import AT_STAKE, NO_SETTING, SETTINGS, put_setting, translate
 from .volume import Version, Volume, read_part, systems_in
 
 FOLDER_SUFFIX = "__XLDIR__"  # in place of the "/" at the end of a key
@@ -72,15 +70,16 @@ class ImportedFiles(zs3.VersionedFiles):
 class Transfer:
     """Copies a volume to a data directory. Prints and counts what it does."""
 
-    def __init__(self, volume: Volume, folder: str, deletes: bool) -> None:
+    def __init__(self, volume: Volume, folder: str, deletes: bool, fsync: bool = False) -> None:
         api = zs3.API.copy()
         api.files_class = ImportedFiles
         self.volume = volume
         self.deletes = deletes
-        self.store = zs3.FileStore(folder, api=api)
+        self.store = zs3.FileStore(folder, fsync, api)
         self.files = cast(ImportedFiles, self.store.files)
         self.versions: Any = self.store.versions
         self.counts: Counter[str] = Counter(buckets=0)
+        self.losses: dict[Loss, list[str]] = {}  # the names of what is not copied
         self.progress = ProgressLine(self.describe_progress, PROGRESS_SECONDS)
 
     def describe_progress(self, _seconds: float) -> str:
@@ -88,22 +87,23 @@ class Transfer:
         objects = plural(self.counts[OBJECTS], "object")
         return f"{objects} copied, {format_bytes(self.counts['bytes'])}"
 
-    def leave(self, name: str, reason: object) -> None:
+    def leave(self, name: str, reason: object, kind: Loss = Loss.OBJECTS) -> None:
         """Note that something is not copied."""
         self.counts[NOT_COPIED] += 1
+        self.losses.setdefault(kind, []).append(name)
         self.progress.say(f"not copied: {name}: {reason}")
 
     @contextlib.contextmanager
-    def attempt(self, name: str) -> Iterator[None]:
+    def attempt(self, name: str, kind: Loss = Loss.OBJECTS) -> Iterator[None]:
         """Note an error as the reason why something is not copied. OSError if the disk is full."""
         try:
             yield
         except (NotCopied, zs3.S3Error, OSError) as error:
             if getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT):
                 raise
-            self.leave(name, error)
+            self.leave(name, error, kind)
         except Exception as error:  # damaged metadata can cause any
-            self.leave(name, repr(error))
+            self.leave(name, repr(error), kind)
 
     def copy(self) -> None:
         """Copy all buckets. OSError if the disk is full."""
@@ -114,6 +114,10 @@ class Transfer:
         for name, _, settings in self.store.list_buckets():
             if settings.get(COPIED) == self.volume.id and name not in buckets:
                 self.leave(name, "it is no longer found in the volume")
+        self.progress.clear()
+        for failed in self.volume.errors:
+            if not isinstance(failed, FileNotFoundError):  # a drive can lack a bucket
+                self.leave(str(failed.filename), failed.strerror)
 
     def copy_bucket(self, bucket: str) -> None:
         """Copy a bucket. OSError if the disk is full."""
@@ -147,14 +151,13 @@ class Transfer:
         """Create a bucket with its date and settings."""
         folder, row, settings = f"buckets/{bucket}", {}, {}
         with self.attempt(f"settings of the bucket {bucket}"):
-            if data := self.volume.read(f"{folder}/.metadata.bin"):
-                fields = unpack(io.BytesIO(data[4:]))  # after two version numbers
-                row = {name.lower(): value for name, value in fields.items()}
+            row = self.volume.bucket_fields(bucket)
             settings = SETTINGS
         self.files.date = nanoseconds(row.get("created") or time.time_ns())
         self.store.create_bucket(bucket, {COPIED: self.volume.id})
         for field, (file, subresource, setting) in settings.items():
-            with self.attempt(f"{subresource} of the bucket {bucket}"):
+            kind = AT_STAKE.get(subresource, Loss.SETTINGS)
+            with self.attempt(f"{subresource} of the bucket {bucket}", kind):
                 text = row.get(field.lower()) or (file and self.volume.read(f"{folder}/{file}"))
                 self.copy_setting(bucket, subresource, setting, bytes(text or b""))
 
@@ -165,9 +168,9 @@ class Transfer:
         if setting in own and name not in own:
             return
         original = NO_SETTING.sub(b"", original)
-        text, losses, changes = translate(bucket, subresource, original)
+        text, losses, changes, kind = translate(bucket, subresource, original)
         for loss in losses:
-            self.leave(f"{subresource} of the bucket {bucket}", loss)
+            self.leave(f"{subresource} of the bucket {bucket}", loss, kind)
         for change in changes:
             self.progress.say(f"changed: {subresource} of the bucket {bucket}: {change}")
         mark = fingerprint(original) if original else ""

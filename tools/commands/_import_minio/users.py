@@ -29,6 +29,7 @@ from .roles import NO_ROLE, Permissions
 from .volume import SYSTEMS, Volume
 
 IAM = "config/iam"
+ACCOUNT_KINDS = ("users", "service-accounts")
 BUILT_IN_POLICIES = {  # name -> the actions that it allows on all resources
     "consoleAdmin": ["admin:*", "kms:*", "s3:*"],
     "diagnostics": ["admin:ServerInfo", "admin:Prometheus"],
@@ -73,6 +74,10 @@ class Accounts:
         """Return each NAME for which there is an object directory/NAME/file."""
         found = (re.fullmatch(f"{directory}/(.+)/{file}", path, re.DOTALL) for path in self.paths)
         return [each[1] for each in found if each]
+
+    def access_keys(self) -> list[str]:
+        """Return the access keys of all users and service accounts."""
+        return [name for kind in ACCOUNT_KINDS for name in self.names(kind, "identity.json")]
 
     def read(self, path: str) -> dict[str, Any]:
         """Return a JSON object with folded names, which is empty if the object does not exist."""
@@ -172,12 +177,12 @@ def unknown_formats() -> Iterator[None]:
         raise NotCopied("its identity or one of its policies has an unknown format") from None
 
 
-def suggest_acl(volume: Volume) -> list[str]:
+def suggest_acl(volume: Volume, setting: str = "--acl") -> list[str]:
     """Return the lines that tell an operator how to add the volume's users to zs3."""
     accounts = Accounts(volume)
     entries = []
     lines = []
-    for directory in ("users", "service-accounts"):
+    for directory in ACCOUNT_KINDS:
         for name in accounts.names(directory, "identity.json"):
             try:
                 with unknown_formats():
@@ -187,6 +192,6 @@ def suggest_acl(volume: Volume) -> list[str]:
                 notes = [f"left out, because {reason}"]
             lines += [f"access key {name}: {note}" for note in notes]
     if entries:
-        option = shlex.quote(",".join(["--acl=admin:ROOT:SECRET", *entries]))
+        option = shlex.quote(",".join([f"{setting}=admin:ROOT:SECRET", *entries]))
         lines.append(f"Access keys are not copied. To add them: {option}")
     return lines

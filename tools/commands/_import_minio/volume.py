@@ -17,6 +17,7 @@ shards allow the block to be read when some drives are missing."""
 from __future__ import annotations
 
 import contextlib
+import io
 import json
 import os
 import re
@@ -30,9 +31,11 @@ import zs3
 from .erasure import combine, decoding_factors
 from .errors import NotCopied
 from .metadata import JSON, Stored, parse_version, read_versions
+from .msgpack import unpack
 from .names import check_file, check_version
 
 SYSTEMS = (".rustfs.sys", ".minio.sys")  # a volume of MinIO has both after RustFS has used it
+IMPORTED = ".zs3"  # the data directory that `zs3 server` creates in a volume
 BUCKET_NAME = re.compile(r"[A-Za-z0-9][\w.:-]+")  # MinIO's rule, which excludes lost+found
 
 Version = Sequence[Stored]  # as each drive has it
@@ -131,6 +134,12 @@ class Volume:
             for name, count in self.folders("").items()
             if BUCKET_NAME.fullmatch(name) and 2 * count >= len(self.drives)
         )
+
+    def bucket_fields(self, bucket: str) -> dict[str, Any]:
+        """The fields of a bucket's .metadata.bin, with lower-case names. NotCopied, OSError."""
+        data = self.read(f"buckets/{bucket}/.metadata.bin")
+        fields = unpack(io.BytesIO(data[4:])) if data else {}  # after two version numbers
+        return {name.lower(): value for name, value in fields.items()}
 
     def objects(self, bucket: str) -> Iterator[str]:
         """Yield the paths of the objects in a bucket."""

@@ -65,7 +65,7 @@ def test_variables_and_their_files_are_read_as_the_server_reads_them(tmp_path):
 @pytest.mark.parametrize(
     ("variables", "message"),
     [
-        ({"MINIO_CONFIG_ENV_FILE": "config.env"}, "MINIO_CONFIG_ENV_FILE is not supported"),
+        ({"MINIO_CONFIG_ENV_FILE": "config.env"}, "MINIO_CONFIG_ENV_FILE cannot be read"),
         ({"MINIO_ROOT_USER": "a", "MINIO_SECRET_KEY": "b"}, "MINIO_ROOT_PASSWORD must be set"),
         ({"MINIO_ACCESS_KEY": "a"}, "MINIO_SECRET_KEY must be set"),
     ],
@@ -110,3 +110,56 @@ def test_what_cannot_be_honored_is_rejected_by_name(arguments, message, tmp_path
     done = run_zs3("server", *arguments)
     assert done.returncode == 2 and message in done.stderr and "hidden" not in done.stderr
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("variables", "status"),
+    [
+        (NEW, 200),
+        ({"MINIO_ROOT_USER": "new", "MINIO_ROOT_PASSWORD": "minioadmin"}, 403),
+        (NEW | {"MINIO_API_CORS_ALLOW_ORIGIN": "not an origin"}, 403),
+        (NEW | {"MINIO_API_CORS_ALLOW_ORIGIN": "*", "ZS3_CORS_ORIGIN": "http://other.test"}, 403),
+    ],
+)
+def test_all_origins_are_the_default_only_with_a_password(tmp_path, variables, status):
+    headers = {"Origin": "http://app.test", "Access-Control-Request-Method": "PUT"}
+    with started(*ZS3, "server", "--address=:0", str(tmp_path), **variables) as server:
+        assert visit(server, "/photos/cat", "OPTIONS", headers).status == status
+
+
+def test_the_variables_of_an_environment_file_are_applied_or_reported(tmp_path):
+    (file := tmp_path / ".env").write_text(
+        "# MinIO\nexport MINIO_ROOT_USER=new\nMINIO_ROOT_PASSWORD='new-secret'\n"
+        "MINIO_DOMAIN=s3.test\nMINIO_KMS_SECRET_KEY=hidden\nMINIO_COMPRESSION_ENABLE=on\n"
+        "MINIO_DEFAULT_BUCKETS=photos:download\n"
+    )
+    with started(
+        *ZS3, "server", "--address=:0", str(tmp_path), MINIO_CONFIG_ENV_FILE=str(file)
+    ) as server:
+        client(server, ("admin", "new", "new-secret")).put_object(Bucket="photos", Key="cat")
+        assert visit(server, "/cat", headers={"Host": "photos.s3.test"}).status == 200
+        assert visit(server, "/photos/cat", headers={"Host": "minio.s3.test"}).status == 200
+    assert "MINIO_KMS_SECRET_KEY is ignored" in server.log and "hidden" not in server.log
+    assert "MINIO_COMPRESSION_ENABLE is ignored" in server.log
+
+
+def test_minios_own_requests_have_their_effect_or_fail(tmp_path):
+    allow = {"Effect": "Allow", "Principal": "*", "Action": ["s3:ListBucket", "s3:GetObject"]}
+    allow["Resource"] = ["arn:aws:s3:::photos", "arn:aws:s3:::photos/open*"]
+    with started(*ZS3, "server", "--address=:0", str(tmp_path), **NEW) as server:
+        s3 = client(server, ("admin", "new", "new-secret"))
+        s3.create_bucket(Bucket="photos", ObjectLockEnabledForBucket=True)
+        s3.put_bucket_policy(Bucket="photos", Policy=json.dumps({"Statement": [allow]}))
+        s3.put_object(
+            Bucket="photos", Key="open & +", Metadata={"color": "red"}, Tagging="a=hidden"
+        )
+        s3.put_object(Bucket="photos", Key="private", Metadata={"color": "hidden"})
+        for encoding in "", "&encoding-type=url":
+            listing = visit(server, f"/photos?list-type=2&metadata=true{encoding}").body
+            assert b"<X-Amz-Meta-Color>red<" in listing and b"hidden" not in listing
+        snowball = {
+            "Bucket": "photos",
+            "Key": "a.tar",
+            "Metadata": {"snowball-auto-extract": "true"},
+        }
+        assert error_of(s3.put_object, **snowball) == "NotImplemented"

@@ -1,0 +1,161 @@
+"""The programs zs3 and minio of the container image, which tools/image/bin/zs3 starts."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import zs3
+
+from .._import_minio.volume import IMPORTED
+from .credentials import find_credentials, server_credentials, use_default_secrets
+from .steps import once_started
+from .takeover import TakeoverError, take_over
+from .variables import take_variable, warn
+
+# The server's host, port and data directory, a line each, for the health check and for commands.
+# It is empty until the server is ready. Every user can write to /dev/shm, even on a read-only root.
+SERVER_FILE = Path("/dev/shm/zs3-server")
+DEFAULT_VOLUME = "/data"  # as in the Dockerfile
+BITNAMI_VOLUME = "/bitnami/minio/data"
+ANONYMOUS_VOLUME = re.compile(r".*/[0-9a-f]{64}/_data")  # as Docker and Podman name it
+QUESTIONS = {"--check", "--help", "-h", "--version", "-v"}  # with these, no server starts
+
+
+def mount_of(directory: str) -> tuple[str, str, str]:
+    """Return the mount point, the source directory and the file system type of a directory."""
+    path = Path(directory).resolve()
+    found = ("/", "", "")
+    for line in os.fsdecode(Path("/proc/self/mountinfo").read_bytes()).splitlines():
+        fields = line.split(" ")  # see proc_pid_mountinfo(5)
+        point = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), fields[4])
+        if path.is_relative_to(point) and len(point) >= len(found[0]):
+            found = (point, fields[3], fields[fields.index("-") + 1])
+    return found
+
+
+def warn_without_volume(directory: str) -> None:
+    """Warn if the objects in a directory would not outlast the container."""
+    point, source, kind = mount_of(directory)
+    if point == "/" or kind == "tmpfs" or ANONYMOUS_VOLUME.fullmatch(source):
+        warn(
+            f"{directory} is not on a named volume or a directory of the host, so its objects"
+            " can be lost when the container is removed. Mount a volume there."
+        )
+
+
+def write_server_file(text: str) -> None:
+    """Write SERVER_FILE. The server also works without it."""
+    try:
+        SERVER_FILE.write_text(text)
+    except OSError as error:
+        warn(f"the image's health check needs {SERVER_FILE}: {error.strerror}")
+
+
+def publish_server(service: zs3.Service) -> None:
+    """Tell the container's other processes where the server is."""
+    options = service.settings.options
+    directory = os.path.abspath(options["data_dir"])
+    warn_without_volume(directory)
+    host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(options["host"], options["host"])
+    write_server_file(f"{host}\n{options['port']}\n{directory}\n")
+
+
+def find_server() -> None:
+    """Point commands such as `zs3 status` and `zs3 verify` at this container's server or volume."""
+    directory = default_volume()
+    if os.path.isdir(f"{directory}/{IMPORTED}"):
+        directory += f"/{IMPORTED}"
+    with contextlib.suppress(OSError, ValueError):  # no server is ready
+        _, port, directory = SERVER_FILE.read_text().splitlines()
+        os.environ.setdefault("ZS3_PORT", port)
+    if os.environ.get("ZS3_DATA_DIR") == DEFAULT_VOLUME:
+        os.environ["ZS3_DATA_DIR"] = directory
+
+
+def default_volume() -> str:
+    """Return the directory for a container whose arguments name none."""
+    own = os.environ.get("ZS3_DATA_DIR") or DEFAULT_VOLUME
+    if named := take_variable("MINIO_DATA_DIR"):
+        return named
+    return BITNAMI_VOLUME if own == DEFAULT_VOLUME and mount_of(BITNAMI_VOLUME)[0] != "/" else own
+
+
+def add_local_alias(service: zs3.Service) -> None:
+    """Give mc's alias `local` the root user's credentials, as Bitnami's image does."""
+    (root,) = zs3.minio_credentials().values()
+    url = f"http://localhost:{service.settings.options['port']}"
+    alias = {"url": url, "accessKey": root.access, "secretKey": root.secret}
+    text = json.dumps(alias | {"api": "s3v4", "path": "auto"})
+    command = ["mc", "alias", "import", "local"]
+    if subprocess.run(command, input=text, text=True, capture_output=True, check=False).returncode:
+        warn("mc's alias `local` has no credentials: run `mc alias set`")
+
+
+def bitnami_arguments() -> list[str]:
+    """Return MinIO's arguments for a container without any, from Bitnami's variables."""
+    if zs3.clean_text(take_variable("MINIO_DISTRIBUTED_MODE_ENABLED")).lower() in ("yes", "true"):
+        raise ValueError("MINIO_DISTRIBUTED_MODE_ENABLED is not supported: use a zs3 cluster")
+    os.environ.setdefault("MINIO_VOLUMES", default_volume())
+    if port := take_variable("MINIO_API_PORT_NUMBER"):
+        os.environ.setdefault("MINIO_ADDRESS", f":{port}")
+    console = take_variable("MINIO_CONSOLE_PORT_NUMBER") or "9001"
+    if "ZS3_PAGE_PORT" not in os.environ and console != (port or os.environ.get("ZS3_PORT")):
+        os.environ.setdefault("MINIO_CONSOLE_ADDRESS", f":{console}")
+    if take_variable("MINIO_SCHEME") == "https":
+        return ["server", f"--certs-dir={take_variable('MINIO_CERTS_DIR') or '/certs'}"]
+    return ["server"]
+
+
+def with_volume(arguments: list[str]) -> list[str]:
+    """Return zs3's own options, with the data directory that `zs3 server` would serve."""
+    parser = argparse.ArgumentParser("zs3", add_help=False, allow_abbrev=False)
+    parser.add_argument("--data-dir", default=default_volume())
+    options, others = parser.parse_known_args(arguments)
+    parser.add_argument("--acl")
+    acl = parser.parse_known_args(others)[0].acl
+    if acl is None:
+        use_default_secrets()
+    read_only = "--read-only" in arguments or zs3.read_option("read-only")
+    directory = take_over(options.data_dir, server_credentials(acl), read_only)
+    return [*others, f"--data-dir={directory}"]
+
+
+def prepare(program: str, arguments: list[str]) -> list[str]:
+    """Prepare to run zs3 or minio, and return its arguments. Raises TakeoverError or ValueError."""
+    is_minio = program == "minio" or arguments[:1] == ["server"]
+    is_command = bool(arguments) and not arguments[0].startswith("-") and not is_minio
+    if is_command or QUESTIONS.intersection(arguments):
+        find_server()
+        if arguments[0] == "status":
+            find_credentials()
+        return arguments
+    if not SERVER_FILE.exists():  # a second server that fails must not make the first unhealthy
+        write_server_file("")
+    is_bitnami = is_minio and not arguments
+
+    def finish(service: zs3.Service) -> None:
+        if is_bitnami:
+            add_local_alias(service)
+        publish_server(service)
+
+    once_started(finish)
+    if is_bitnami:
+        return bitnami_arguments()
+    return arguments if is_minio else with_volume(arguments)
+
+
+def main() -> None:
+    """Run the program that sys.argv names, and exit."""
+    try:
+        sys.argv[1:] = prepare(Path(sys.argv[0]).name, sys.argv[1:])
+    except (TakeoverError, ValueError) as error:
+        print(f"zs3: {error}", file=sys.stderr)
+        sys.exit(1 if isinstance(error, TakeoverError) else 2)
+    zs3.exit_with(zs3.main())

@@ -1,0 +1,99 @@
+"""Summarize what a MinIO volume holds, to tell later whether MinIO has written to it.
+
+MinIO rewrites some of its own files whenever it starts, and a copy of a volume has new file dates.
+Neither is a change. So the files' dates only say whether their content has to be compared."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from .._import_minio.settings import SETTINGS
+from .._import_minio.transfer import fingerprint
+from .._import_minio.users import IAM, Accounts
+from .._import_minio.volume import SYSTEMS, Volume
+
+USERS = "(users)"  # appears among the bucket names, and is not a valid one
+DISK_BLOCK_BYTES = 4096
+
+
+class Inventory(NamedTuple):
+    """The state of a volume."""
+
+    files: str  # see files_digest
+    contents: dict[str, str]  # a digest for each bucket, and for USERS
+    needed_bytes: int  # an estimate of the disk space for a copy
+
+
+def digest_of(items: Iterable[object]) -> str:
+    """Return a digest that does not depend on the order of the items."""
+    return hex(sum(int(fingerprint(item), 16) for item in items))
+
+
+def files_digest(volume: Volume) -> str:
+    """Return a digest of the names, sizes and dates of MinIO's files, without reading them."""
+
+    def states(directory: str) -> Iterator[object]:
+        for parent, _, names in os.walk(f"{volume.drives[0]}/{directory}"):
+            yield parent
+            for name in names:
+                status = os.lstat(f"{parent}/{name}")
+                yield parent, name, status.st_size, status.st_mtime_ns
+
+    own = [f"{system}/{name}" for system in SYSTEMS for name in ("buckets", IAM)]
+    return digest_of(state for name in (*volume.buckets(), *own) for state in states(name))
+
+
+def read_bucket(volume: Volume, bucket: str) -> tuple[str, int]:
+    """Return a digest of a bucket's settings and versions, and the disk space that they need."""
+    needed_bytes = 0
+
+    def facts() -> Iterator[object]:
+        nonlocal needed_bytes
+        try:
+            fields = volume.bucket_fields(bucket)
+            yield [bytes(fields.get(name.lower()) or b"") for name in SETTINGS]
+        except Exception:  # damaged metadata can cause any, and the import reports it
+            yield "unreadable"
+        for path in volume.objects(bucket):
+            try:
+                for stored, *_ in volume.versions(path):
+                    size = stored.metadata.get("x-minio-internal-actual-size") or sum(stored.sizes)
+                    needed_bytes += int(size) + DISK_BLOCK_BYTES
+                    yield path, stored.id, stored.date, sorted(stored.metadata.items())
+            except Exception:  # as above
+                yield path
+
+    return digest_of(facts()), needed_bytes
+
+
+def take_inventory(volume: Volume) -> Inventory:
+    """Read the metadata of a whole volume. Raises OSError."""
+    files = files_digest(volume)
+    contents = {USERS: digest_of(Accounts(volume).access_keys())}
+    needed_bytes = 0
+    for bucket in volume.buckets():
+        if is_known(volume, bucket) or any(volume.objects(bucket)):
+            contents[bucket], size = read_bucket(volume, bucket)
+            needed_bytes += size
+    return Inventory(files, contents, needed_bytes)
+
+
+def is_known(volume: Volume, bucket: str) -> bool:
+    """Return whether MinIO has a record of a bucket. It has none of a directory from `mkdir`."""
+    records = (f"{volume.drives[0]}/{name}/buckets/{bucket}/.metadata.bin" for name in SYSTEMS)
+    return any(map(os.path.exists, records))
+
+
+def changed_names(volume: Volume, before: Inventory, now: Inventory) -> list[str]:
+    """Return the buckets that MinIO has changed, and USERS if it has other users now."""
+
+    def is_freed(name: str) -> bool:  # by the operator: MinIO would have deleted its record too
+        return name not in now.contents and is_known(volume, name)
+
+    return [
+        name
+        for name in sorted(before.contents.keys() | now.contents.keys())
+        if before.contents.get(name) != now.contents.get(name) and not is_freed(name)
+    ]

@@ -1,0 +1,54 @@
+"""Drop the slashes at the start of object keys, as MinIO does: it stored /a/b as a/b.
+
+Only a server on an imported volume does this. Any other data directory may hold both objects.
+Access is always decided for the key without the slashes, so they cannot evade a Deny."""
+
+from __future__ import annotations
+
+import io
+import re
+
+import zs3
+from zs3 import Operation, Request, Response, Service, Store
+
+SOURCE_SLASHES = re.compile(r"^((?:/|%2F)?[^/%]+)(?:/|%2F){2,}(?=.)", re.IGNORECASE)
+
+
+def without_slashes(key: str) -> str:
+    """Return the key that MinIO would use. It is never empty, which would name the bucket."""
+    return key.lstrip("/") or key
+
+
+def trim_url(service: Service, request: Request) -> None:
+    """Trim the key and a listing's prefix. The signature is checked against the raw URL."""
+    request.key = without_slashes(request.key)
+    if "prefix" in request.query:
+        request.query["prefix"] = request.query["prefix"].lstrip("/")
+
+
+def trim_copy_source(service: Service, request: Request) -> None:
+    """Trim the source of a copy, after the signature check and before access to it is decided."""
+    request.headers[zs3.COPY] = SOURCE_SLASHES.sub(r"\1/", request.headers[zs3.COPY])
+
+
+def trim_form(service: Service, request: Request) -> None:
+    """Trim the key of a presigned POST, which is a field of its form. Raises AccessDenied."""
+    if request.form and request.key.startswith("/"):
+        request.key = without_slashes(request.key)
+        zs3.authorize(service.store, request, "PutObject")
+
+
+def trim_deleted_keys(operation: Operation, store: Store, request: Request) -> Response:
+    """Trim the keys in the body of DeleteObjects."""
+    text = re.sub(rb"<Key>/+(?=[^/<])", b"<Key>", request.body.read_all())
+    request.body = zs3.Body(io.BytesIO(text), len(text), wanted=request.body.wanted)
+    return operation(store, request)
+
+
+def drop_leading_slashes() -> None:
+    """Add this file's steps to the server of this process."""
+    step = zs3.API.step
+    step(zs3.RECEIVED)(trim_url)
+    step(zs3.ROUTED, lambda traits: zs3.COPY in traits.headers, first=True)(trim_copy_source)
+    step(zs3.ROUTED, lambda traits: traits.method == "POST", first=True)(trim_form)
+    zs3.API.wrap("DeleteObjects", trim_deleted_keys)

@@ -1,0 +1,137 @@
+"""Handle the requests that only MinIO's clients send, and what its harnesses wait for."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from html import unescape
+from urllib.parse import unquote_plus
+
+import zs3
+from zs3 import Operation, Request, Response, S3Error, Service, Store, Traits
+
+# A header, parameter or form field of a request for an object -> MinIO's feature. Amazon S3 would
+# ignore it, and report a success that lacks the intended effect.
+UNSUPPORTED = {
+    "lambdaArn": "transforming objects",
+    "x-amz-meta-snowball-auto-extract": "unpacking tar files",
+    "x-minio-extract": "reading inside ZIP files",
+    "x-minio-fanout-list": "fan-out uploads",
+    "x-minio-force-delete": "deleting a whole prefix",
+    "x-minio-source-etag": "setting an ETag",
+    "x-minio-source-mtime": "setting a modification time",
+    "x-minio-source-replication-request": "replication",
+}
+LISTED_OBJECT = re.compile(r"<(Contents|Version)>(.*?)</\1>", re.DOTALL)
+XML_NAME = re.compile(r"[A-Za-z][\w.-]*")
+
+
+def once_started(run: Callable[[Service], None]) -> None:
+    """Call a function in one of the server's workers, as soon as the server is ready."""
+    token, writer = os.pipe()  # every worker runs the step, and only the first gets the byte
+    os.write(writer, b"1")
+    os.close(writer)
+
+    @zs3.API.step(zs3.STARTED)
+    def run_if_first(service: Service) -> None:
+        if os.read(token, 1):
+            run(service)
+
+
+def announce_api(service: Service) -> None:
+    """Log `API:`. Some harnesses wait for this line of MinIO's."""
+    zs3.LOG.info("API: ready on port %s", service.settings.options["port"])
+
+
+def may_be_unsupported(traits: Traits) -> bool:
+    """Return whether a request has a name from UNSUPPORTED, or could have it in its form."""
+    names = (*traits.headers, *traits.parameters)
+    return traits.method == "POST" or not UNSUPPORTED.keys().isdisjoint(names)
+
+
+def refuse_unsupported(service: Service, request: Request) -> None:
+    """Raise NotImplemented if a request asks for a feature in UNSUPPORTED."""
+    if request.operation == "DeleteBucket":  # `mc rb --force` handles BucketNotEmpty
+        return
+    given = {**request.headers, **request.query, **(request.form or {})}
+    for name, feature in UNSUPPORTED.items():
+        if given.get(name, "false").lower() != "false":
+            raise S3Error("NotImplemented", f"MinIO's {name} ({feature}) is not supported.")
+
+
+def may_probe_console(traits: Traits) -> bool:
+    """Return whether a request is an unsigned read on the console's own port."""
+    has_own_port = bool(traits.settings.page and traits.settings.options["page_port"])
+    return has_own_port and zs3.is_anonymous_read(traits)
+
+
+def answer_console_probe(service: Service, request: Request) -> Response | None:
+    """Serve the console also to a client that does not ask for HTML, such as `curl --fail`."""
+    headers = request.headers | {"accept": "text/html"}
+    return zs3.show_page(service, replace(request, headers=headers))
+
+
+def is_for_reserved_host(traits: Traits) -> bool:
+    """Return whether the host is minio.DOMAIN, which to MinIO is the server and not a bucket."""
+    name = traits.host.lower().partition(":")[0]
+    return name == f"minio.{traits.settings.domain}" and not traits.is_own
+
+
+def use_path(service: Service, request: Request) -> None:
+    """Take the bucket from the path instead of the host name, unless there is a bucket minio."""
+    if not os.path.isdir(f"{request.settings.options['data_dir']}/minio"):
+        request.bucket, _, request.key = map(zs3.uri_decode, request.path[1:].partition("/"))
+
+
+def listed_metadata(store: Store, request: Request) -> str:
+    """Return an object's UserMetadata and UserTags elements, if the client may read them."""
+    try:
+        zs3.authorize(store, request, "GetObject")
+        info = zs3.store_of_version(store, request).stat_object(request.bucket, request.key)
+        if request.check_found:
+            request.check_found(info)
+    except S3Error as error:
+        if error.status in (403, 404):  # 404: it was deleted during the listing
+            return ""
+        raise
+    metadata = {}
+    for name, value in zs3.object_headers(info).items():
+        text = value.encode("latin-1").decode(errors="replace")
+        if name in zs3.STORED_HEADERS:
+            metadata[name] = text
+        elif name.startswith("x-amz-meta-") and XML_NAME.fullmatch(name):
+            metadata["-".join(map(str.capitalize, name.split("-")))] = text  # as Go spells it
+    tags = info.headers.get(zs3.TAGS)
+    shows_tags = tags and zs3.may(store, request, "GetObjectTagging")
+    return zs3.xml(UserMetadata=zs3.xml(**metadata), UserTags=tags if shows_tags else None)
+
+
+def list_with_metadata(operation: Operation, store: Store, request: Request) -> Response:
+    """Add each object's metadata and tags to a listing with metadata=true, as for `mc find`."""
+
+    def extend(found: re.Match[str]) -> str:
+        fields = dict(re.findall("<(Key|VersionId)>([^<]*)<", found[2]))
+        key = unescape(fields["Key"])
+        if request.query.get("encoding-type"):
+            key = unquote_plus(key)
+        query = {"versionId": fields["VersionId"]} if "VersionId" in fields else {}
+        added = listed_metadata(store, replace(request, key=key, query=query, check_found=None))
+        return f"<{found[1]}>{found[2]}{added}</{found[1]}>"
+
+    response = operation(store, request)
+    if request.query.get("metadata") == "true" and isinstance(response.body, bytes):
+        response.body = LISTED_OBJECT.sub(extend, response.body.decode()).encode()
+    return response
+
+
+def add_minio_steps() -> None:
+    """Add this file's steps to the server of this process."""
+    once_started(announce_api)
+    after_host = [run for _, _, run in zs3.API.steps].index(zs3.use_host) + 1
+    zs3.API.steps.insert(after_host, (zs3.RECEIVED, is_for_reserved_host, use_path))
+    zs3.API.step(zs3.RECEIVED, may_probe_console)(answer_console_probe)
+    zs3.API.step(zs3.ROUTED, may_be_unsupported)(refuse_unsupported)
+    zs3.API.wrap("ListObjectsV2", list_with_metadata)
+    zs3.API.wrap("ListObjectVersions", list_with_metadata)

@@ -1,0 +1,199 @@
+"""`zs3 server` on a volume that has MinIO's data."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+import zs3
+from support.boto import client, error_of
+from support.commands import ZS3, started
+from support.minio_volumes import Old
+from support.servers import run_zs3
+from support.visits import visit
+from tools.commands._server import takeover
+
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="uses signals")
+LOCK = b"<ObjectLockConfiguration/>"
+USER = ".minio.sys/config/iam/users/web/identity.json"
+
+
+@pytest.fixture
+def old(tmp_path):
+    old = Old(tmp_path)
+    old.put_settings("photos")
+    old.put("photos/cat", b"meow")
+    old.root = old.drives[0]
+    return old
+
+
+@contextlib.contextmanager
+def serving(root, **variables):
+    with started(*ZS3, "server", "--address=:0", str(root), **variables) as server:
+        server.s3 = client(server, ("admin", "minioadmin", "minioadmin"))
+        yield server
+
+
+def keys(server, **options):
+    return [
+        each["Key"]
+        for each in server.s3.list_objects_v2(Bucket="photos", **options).get("Contents", ())
+    ]
+
+
+def policy(*statements):
+    common = {"Principal": "*", "Action": "s3:*", "Resource": "arn:aws:s3:::photos/*"}
+    return json.dumps(
+        {"Version": "2012-10-17", "Statement": [common | each for each in statements]}
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", ["fs", "1.3"])
+def test_deleted_objects_stay_deleted_and_the_logged_command_frees_minios_files(tmp_path, form):
+    old = Old(tmp_path, form)
+    old.put("photos/cat", b"meow")
+    old.put("photos/dog", b"woof")
+    (root,) = old.drives
+    with serving(root) as server:
+        server.s3.delete_object(Bucket="photos", Key="cat")
+    (root / "from-mkdir").mkdir()
+    with serving(root) as server:
+        assert keys(server) == ["dog"] and (root / "photos/cat").exists()
+        server.s3.head_bucket(Bucket="from-mkdir")
+    assert os.system(server.log.partition("run: ")[2].splitlines()[0]) == 0
+    with serving(root) as server:
+        assert keys(server) == ["dog"] and not (root / "photos").exists()
+
+
+UNKNOWN_DENY = policy({"Effect": "Deny", "Condition": {"Unknown": {"a": "b"}}}).encode()
+ENCRYPTED = {"X-Minio-Internal-Server-Side-Encryption-Iv": "a"}
+LOSSES = {
+    "objects": lambda old: old.put("web/page", b"text", **ENCRYPTED),
+    "users": lambda old: old.put(USER, b"{}"),
+    "locks": lambda old: old.put_settings("web", ObjectLockConfigXML=LOCK),
+    "deny": lambda old: old.put_settings("web", PolicyConfigJSON=UNKNOWN_DENY),
+}
+
+
+@pytest.mark.parametrize("word", LOSSES)
+def test_a_serious_loss_stops_the_import_until_it_is_accepted(old, word):
+    (old.root / "web").mkdir()
+    LOSSES[word](old)
+    for accepted in set(), LOSSES.keys() - {word}:
+        with pytest.raises(takeover.TakeoverError, match=rf"web.*\n.*ZS3_IMPORT_WITHOUT={word}\."):
+            takeover.import_volume(old.root, {}, accepted)
+        assert not (old.root / ".zs3").exists()
+    takeover.import_volume(old.root, {}, {word})
+    assert (old.root / ".zs3/photos/cat").read_bytes() == b"meow"
+
+
+@pytest.mark.slow
+def test_a_user_in_the_acl_is_no_loss(old):
+    old.put(USER, b"{}")
+    assert run_zs3("server", str(old.root), ZS3_IMPORT_WITHOUT="all").returncode == 2
+    assert run_zs3("server", str(old.root)).returncode == 1
+    with serving(old.root, ZS3_ACL="admin:minioadmin:minioadmin,reader:web:web-secret") as server:
+        assert keys(server) == ["cat"]
+
+
+CHANGES = {
+    "new object": lambda old: old.put("photos/dog", b"woof"),
+    "deleted object": lambda old: old.remove("photos/cat"),
+    "new bucket": lambda old: old.put("videos/cat", b"meow"),
+    "deleted bucket": lambda old: old.remove("photos"),
+    "new user": lambda old: old.put(USER, b"{}"),
+    "damaged record": lambda old: (old.root / ".zs3/.minio.json").write_text("{"),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_change_after_the_import_must_be_accepted_once(old, change):
+    takeover.import_volume(old.root, {}, set())
+    CHANGES[change](old)
+    with pytest.raises(takeover.TakeoverError, match="ZS3_IMPORT_WITHOUT=changes"):
+        takeover.check_unchanged(old.root, set(), read_only=False)
+    for accepted in {"changes"}, set():
+        takeover.check_unchanged(old.root, accepted, read_only=False)
+    assert os.listdir(old.root / ".zs3/photos") == ["cat"]
+
+
+def test_copying_the_volume_or_freeing_a_bucket_is_no_change(old, tmp_path):
+    takeover.import_volume(old.root, {}, set())
+    copy = shutil.copytree(old.root, tmp_path / "copy", copy_function=shutil.copy)
+    takeover.check_unchanged(copy, set(), read_only=False)
+    shutil.rmtree(copy / "photos")
+    takeover.check_unchanged(copy, set(), read_only=False)
+
+
+def test_what_minio_deleted_between_two_attempts_is_not_served(old):
+    old.put(USER, b"{}")
+    with pytest.raises(takeover.TakeoverError):
+        takeover.import_volume(old.root, {}, set())
+    old.remove("photos/cat", USER)
+    takeover.import_volume(old.root, {}, set())
+    assert not os.listdir(old.root / ".zs3/photos")
+
+
+def test_the_import_begins_only_if_the_copy_fits(old, monkeypatch):
+    old.put("photos/big", bytes(1_000_000))
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=1_000_000))
+    with pytest.raises(takeover.TakeoverError, match="free space"):
+        takeover.import_volume(old.root, {}, set())
+    assert sorted(os.listdir(old.root)) == [".minio.sys", "photos"]
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=1_100_000))
+    takeover.import_volume(old.root, {}, set())
+
+
+def test_the_copies_are_flushed_before_the_import_counts_as_finished(old, monkeypatch):
+    flushed = set()
+    target = old.root / ".zs3"
+    monkeypatch.setattr(
+        os, "fsync", lambda file: flushed.add((os.fstat(file).st_ino, target.exists()))
+    )
+    takeover.import_volume(old.root, {}, set())
+    for name in ("photos/cat", "photos", ".minio.json", "."):
+        assert ((target / name).stat().st_ino, False) in flushed
+    assert (old.root.stat().st_ino, True) in flushed
+
+
+@pytest.mark.slow
+def test_a_leading_slash_names_the_same_object_and_evades_no_deny(old):
+    old.put("photos/secret", b"text")
+    with serving(old.root) as server:
+        s3 = server.s3
+        deny = {"Effect": "Deny", "Resource": "arn:aws:s3:::photos/secret"}
+        s3.put_bucket_policy(Bucket="photos", Policy=policy({"Effect": "Allow"}, deny))
+
+        def post(key):
+            part = '--b\r\nContent-Disposition: form-data; name="{}"\r\n\r\n{}\r\n'
+            body = part.format("key", key) + part.format("file", "text") + "--b--\r\n"
+            headers = {"Content-Type": "multipart/form-data; boundary=b"}
+            return visit(server, "/photos", "POST", headers, body.encode()).status
+
+        assert s3.get_object(Bucket="photos", Key="/cat")["Body"].read() == b"meow"
+        s3.copy_object(Bucket="photos", Key="/copy", CopySource="photos//cat")
+        assert (post("/card"), post("/secret")) == (204, 403)
+        assert keys(server, Prefix="/c") == ["card", "cat", "copy"]
+        assert visit(server, "/photos//secret").status == 403
+        copy = {"Bucket": "photos", "Key": "copy", "CopySource": "photos//secret"}
+        assert error_of(s3.copy_object, **copy) == "AccessDenied"
+        s3.delete_objects(
+            Bucket="photos", Delete={"Objects": [{"Key": "/cat"}, {"Key": "/secret"}]}
+        )
+        assert keys(server) == ["card", "copy", "secret"]
+
+
+@pytest.mark.slow
+def test_a_directory_that_zs3_already_serves_stays_as_it_is(tmp_path):
+    (root,) = Old(tmp_path, "fs").drives
+    with zs3.start(data_dir=str(root), bucket="photos") as earlier:
+        earlier.client().put_object(Bucket="photos", Key="/cat")
+    with serving(root) as server:
+        assert keys(server, Prefix="/") == ["/cat"] and not (root / ".zs3").exists()
