@@ -22,6 +22,7 @@ from zs3 import (
     Store,
     Stream,
     Xml,
+    check_key,
     document,
     find_bucket,
     host_bucket,
@@ -98,7 +99,9 @@ def put_website(store: Store, request: Request) -> Response:
     pages = configuration_of([node for node in tree if node.tag in WEBSITE_SCHEMA])
     redirects = configuration_of([node for node in tree if node.tag not in WEBSITE_SCHEMA])
     if tree.find("RedirectAllRequestsTo") is None:
-        parse_website(pages or f"<{ROOT}/>")  # checks the index document
+        _, error_key = parse_website(pages or f"<{ROOT}/>")  # checks the index document
+        if error_key:
+            check_key(error_key)  # or the page could never be shown
     make_change(request, store.change, WEBSITE, pages)
     store.change(request.bucket, "", REDIRECTS, redirects)
     return Response(200)

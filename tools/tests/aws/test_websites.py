@@ -105,3 +105,10 @@ def routing(redirect, count=1, **rule):
 )
 def test_an_invalid_website_configuration_is_rejected(s3, configuration, code):
     assert error_of(s3.put_bucket_website, **PHOTOS, WebsiteConfiguration=configuration) == code
+
+
+def test_an_error_document_with_an_invalid_key_is_InvalidArgument(s3):
+    pages = INDEX | {"ErrorDocument": {"Key": "../other/404.html"}}
+    error = error_of(s3.put_bucket_website, **PHOTOS, WebsiteConfiguration=pages)
+    assert error == "InvalidArgument"
+    assert error_of(s3.get_bucket_website, **PHOTOS) == "NoSuchWebsiteConfiguration"
