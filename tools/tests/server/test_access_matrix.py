@@ -1,0 +1,138 @@
+"""No route, own path or step gives a client more than its rights. See support/access_matrix.py."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+import zs3
+from fuzz.examples import Example
+from support.access_matrix import (
+    EXTENSIONS,
+    OUTSIDERS,
+    SERVERS,
+    access_matrix,
+    is_denied,
+    samples_of,
+    tables_of,
+)
+from support.signatures import basic_authorization
+
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="it includes a cluster node")
+
+ANYONE = None
+SCRAPERS = {"root", "writer", "reader", "tenant"}  # with basic authentication
+METRICS = [f"/minio/v2/metrics/{name}" for name in ("bucket", "cluster", "node")]
+HEALTH = [f"/minio/health/{name}" for name in ("live", "ready", "cluster", "cluster/read")]
+# A row of Api.own_routes or Api.health_paths -> who may use it.
+OWN_PATHS = {
+    **dict.fromkeys([*HEALTH, "/_zs3/health", "/_zs3/ready", "/_localstack/health"], ANYONE),
+    **dict.fromkeys(["/_zs3/ping", "/_zs3/peers", "/_zs3/providers/", "/minio/admin/"], ANYONE),
+    **dict.fromkeys([*METRICS, "/_zs3/metrics", "/_zs3/usage"], SCRAPERS),
+    **dict.fromkeys(["/_zs3/status", "/_zs3/lost"], frozenset(["root"])),
+    "/_zs3/": set(),  # only nodes
+}
+# The other paths need only a GET.
+OWN_SAMPLES = {
+    "/_zs3/": Example("POST /_zs3/hello", "{}"),
+    "/_zs3/providers/": Example(f"GET /_zs3/providers/{'0' * 64}"),
+    "/minio/admin/": Example("GET /minio/admin/v3/info", "", {"user-agent": "madmin"}),
+}
+CLUSTER_PATHS = {"/_zs3/", "/_zs3/lost", "/_zs3/peers", "/_zs3/ping", "/_zs3/providers/"}
+# These steps run before authentication. A new step could serve a path that is in no table.
+EARLY_STEPS = {
+    "_answer_own_path", "answer_control", "answer_form", "answer_health", "answer_sts",
+    "authenticate_query", "check_host", "find_index", "find_origin", "require_signed_headers",
+    "show_page", "use_host",
+}  # fmt: skip
+
+
+def test_every_route_and_own_path_has_a_sample():
+    api = tables_of(*EXTENSIONS)
+    assert {route for route, _ in samples_of(api)} == set(api.routes.values())
+    assert {*api.own_routes, *api.health_paths} == OWN_PATHS.keys()
+    assert {step.__name__ for step in api.steps_of(zs3.RECEIVED)} <= EARLY_STEPS
+
+
+def test_a_new_route_without_a_sample_fails():
+    api = zs3.API.copy()
+    api.add_routes(zs3.Route.of("PutBucketNews", "PUT /bucket?news", zs3.create_bucket))
+    with pytest.raises(AssertionError, match="PutBucketNews has no sample"):
+        list(samples_of(api))
+
+
+def check_own_path(matrix, path: str, is_served: bool) -> None:
+    sample = OWN_SAMPLES.get(path, Example(f"GET {path}"))
+    admitted = OWN_PATHS[path]
+    for user in ["anonymous"] if admitted is ANYONE else matrix.users:
+        if admitted is SCRAPERS and user != "anonymous":
+            headers = basic_authorization(matrix.users[user])
+            answer = matrix.send("anonymous", sample._replace(headers=headers))
+        else:
+            answer = matrix.send(user, sample)
+        if not is_served:
+            assert answer.status in (403, 404), (path, user)
+        elif admitted is ANYONE or user in admitted:
+            assert answer.status == (501 if path == "/minio/admin/" else 200), (path, user)
+        else:
+            assert is_denied(answer), (path, user)
+        assert user not in OUTSIDERS or b"payroll" not in answer.body, (path, user)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", SERVERS)
+def test_nobody_gets_more_than_their_rights(kind, tmp_path):
+    with access_matrix(kind, tmp_path) as matrix:
+        for path in [*matrix.api.own_routes, *matrix.api.health_paths]:
+            check_own_path(matrix, path, is_served=kind == "cluster" or path not in CLUSTER_PATHS)
+        matrix.check_decisions()
+        matrix.check_secrecy()
+        matrix.check_bucket_names()
+        matrix.check_other_names()
+    assert not matrix.findings, "\n".join(matrix.findings)
+
+
+# Source that makes functions of zs3 accept any name, but only when certain functions call them.
+UNCHECKED = """
+import traceback
+def unchecked(check):
+    callers = lambda: {{frame.f_code.co_name for frame, _ in traceback.walk_stack(sys._getframe())}}
+    return lambda name: (".." in name and {callers!r} & callers()) or check(name)
+for name in {names!r}:
+    setattr(zs3, name, unchecked(getattr(zs3, name)))
+"""
+WRONG_ACTION = """
+key = "PUT", zs3.BUCKET, frozenset(["cors"])
+zs3.API.routes[key] = zs3.API.routes[key]._replace(action="PutObject")
+"""
+# A bug -> the source that plants it, the check that must find it, and the finding.
+BUGS = {
+    "an error document names any file": (
+        UNCHECKED.format(
+            callers={"requested_website", "show_error_document"}, names=["check_key", "is_path"]
+        ),
+        "check_other_names",
+        "private text: anonymous",
+    ),
+    "a rejected bucket name is looked up": (
+        UNCHECKED.format(callers={"show_permissions"}, names=["is_bucket_name"]),
+        "check_bucket_names",
+        "a path left its bucket",
+    ),
+    "a route has the wrong action": (WRONG_ACTION, "check_decisions", "wrong decision: writer"),
+    "a step runs for rejected requests": (
+        "zs3.API.add_steps(zs3.ANSWERED, zs3.show_version)",
+        "check_secrecy",
+        "revealed bucket",
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", BUGS)
+def test_the_matrix_finds_a_planted_bug(bug, tmp_path):
+    change, check, expected = BUGS[bug]
+    with access_matrix("built-in", tmp_path, change) as matrix:
+        getattr(matrix, check)()
+    assert expected in "\n".join(matrix.findings)
