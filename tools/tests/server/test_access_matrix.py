@@ -7,7 +7,7 @@ import sys
 import pytest
 
 import zs3
-from fuzz.examples import Example
+from fuzz.examples import PEER_MESSAGES, Example
 from support.access_matrix import (
     EXTENSIONS,
     OUTSIDERS,
@@ -91,6 +91,15 @@ def test_nobody_gets_more_than_their_rights(kind, tmp_path):
         matrix.check_bucket_names()
         matrix.check_other_names()
     assert not matrix.findings, "\n".join(matrix.findings)
+
+
+@pytest.mark.slow
+def test_the_cluster_checks_the_signature_of_every_message_between_nodes(tmp_path):
+    """A page's row must not intercept a message of the same name, such as `lost`."""
+    with access_matrix("cluster", tmp_path) as matrix:
+        for name in PEER_MESSAGES:
+            answer = matrix.send("root", Example(f"POST /_zs3/{name}", "{}"))
+            assert answer.status == 403 and b"cluster secret" in answer.body, name
 
 
 # Source that makes functions of zs3 accept any name, but only when certain functions call them.
