@@ -73,7 +73,8 @@ def main() -> None:
     if not ROOT.exists():
         set_up()
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # compiling is slow under emulation
-    os.execv(ROOT / LAUNCHER_PATH, [ROOT / LAUNCHER_PATH, *sys.argv[1:]])
+    launcher = str(ROOT / LAUNCHER_PATH)
+    os.execv(launcher, [launcher, *sys.argv[1:]])
 
 
 if __name__ == "__main__":
