@@ -3,6 +3,7 @@
 
     python tools/dev/chaos.py chaos --seeds 1-20 --seconds 60    all faults, chosen by a seed
     python tools/dev/chaos.py chaos --nodes 6 --zones 3 --tls    with zones and encryption
+    python tools/dev/chaos.py chaos --slow                       on slow links and disks throughout
     python tools/dev/chaos.py chaos --nodes 1                    a server without --distributed
     python tools/dev/chaos.py founding --times 10                a new cluster loses a disk
     python tools/dev/chaos.py contention                         all clients change one key
@@ -18,6 +19,8 @@ same objects and versions, each block must have its replicas, and unreferenced b
 deleted. After the last round, all nodes are killed, started again and checked once more.
 
 Some faults need Linux, and are skipped on other systems. The fault `fill` also needs root.
+With an odd seed, the nodes run with --no-fsync and can lose power. With an even seed, they flush,
+and their disks can be slow or freeze.
 """
 
 from __future__ import annotations
@@ -49,6 +52,8 @@ from urllib.parse import quote
 from blake3 import blake3
 
 from cluster import (
+    FAST,
+    HOME,
     ROOT,
     UNKNOWN,
     Answer,
@@ -534,6 +539,31 @@ def slow(injector: Injector, node: Node) -> End:
     return partial(injector.cluster.network.set, pairs)
 
 
+def narrow(injector: Injector, node: Node) -> End:
+    """The node's uplink has 1 to 20 Mbit/s."""
+    node.slow_down(bytes_per_second=injector.rng.choice((1, 4, 20)) * 1e6 / 8)
+    return node.slow_down
+
+
+def distant(injector: Injector, node: Node) -> End:
+    """Everything that the node sends arrives up to a second later."""
+    node.slow_down(delay=injector.rng.choice((0.05, 0.3, 1.0)))
+    return node.slow_down
+
+
+def slow_disk(injector: Injector, node: Node) -> End:
+    """Each flush takes up to 1.5 s."""
+    node.wait_ready()
+    node.slow_down(flush_seconds=injector.rng.choice((0.05, 0.5, 1.5)))
+    return node.slow_down
+
+
+def freeze(injector: Injector, node: Node) -> End:
+    """No flush returns."""
+    node.slow_down(flush_seconds=math.inf)
+    return node.slow_down
+
+
 def full_disk(injector: Injector, node: Node) -> End:
     """No file can grow beyond a few bytes, so that some writes fail in the middle."""
     node.wait_ready()  # it may not start with a full disk
@@ -650,7 +680,7 @@ def found(injector: Injector, node: Node) -> End:
 
 
 def power(injector: Injector, node: Node) -> End:
-    """The machine restarts after a power failure, without --fsync: what the node writes from now on
+    """The machine restarts after a power failure, with --no-fsync: what the node writes from now on
     is lost."""
     node.wait_ready()
     records, flushed = node.data / ".index" / "records.db", node.disk / "flushed.db"
@@ -793,6 +823,10 @@ FAULTS = {
     "one-way": Fault(one_way, needs_linux=True),
     "half-way": Fault(half_way, needs_linux=True),
     "slow": Fault(slow, needs_linux=True),
+    "narrow": Fault(narrow, needs_linux=True, seconds=LONG),
+    "distant": Fault(distant, needs_linux=True),
+    "slow-disk": Fault(slow_disk, seconds=LONG),
+    "freeze": Fault(freeze, seconds=(3.0, 15.0)),
     "full-disk": Fault(full_disk, needs_linux=True),
     "fill": Fault(fill, needs_linux=True),
     "rot": Fault(rot),
@@ -1000,23 +1034,28 @@ def chaos(
     is_contended: bool = False,
     zones: int = 0,
     has_tls: bool = False,
+    is_slow: bool = False,
 ) -> Report:
     """Run rounds of faults under load, wait after each until the cluster is complete, and restart
     all nodes at the end. `is_contended`: all clients use one key, mostly with conditions."""
     rng, recorder = random.Random(f"{seed} faults"), Recorder(seed, is_contended)
     nodes = nodes or rng.randint(3, 5)
+    flushes = seed % 2 == 0
     kinds = [
         kind
         for kind in kinds
         if (nodes > 1 or kind in STANDALONE_FAULTS)
         and (sys.platform == "linux" or not FAULTS[kind].needs_linux)
+        and kind not in (("power",) if flushes else ("slow-disk", "freeze"))
         and (kind != "fill" or can_mount())
         and (zones or kind not in ZONE_FAULTS)
         and (has_tls or kind not in TLS_FAULTS)
         and not (has_tls and kind == "half-way")  # the network cannot recognize entries
     ]
-    flags = FLAGS if nodes > 1 else [MIN_PART]
-    cluster = Cluster(nodes, modules, flags, "fill" in kinds, zones, "required" if has_tls else "")
+    flags = [*(FLAGS if nodes > 1 else [MIN_PART]), "--fsync" if flushes else "--no-fsync"]
+    encryption = "required" if has_tls else ""
+    conditions = HOME if is_slow else FAST
+    cluster = Cluster(nodes, modules, flags, "fill" in kinds, zones, encryption, conditions)
     check = partial(wait_complete, cluster, recorder, collects_garbage)
     with running(Report(f"seed {seed}, {nodes} nodes"), cluster) as report:
         recorder.create_buckets(Client(cluster.nodes[0]))
@@ -1167,8 +1206,8 @@ PLANTED = (
     Planted(
         "a write that is repeated adds a second version",
         {
-            " if self.log.result(name) is None)": ")",
-            'if self.result(fields["id"]) is None:': "if True:",
+            " if name not in done))": "))",
+            'if fields["id"] not in seen or': "if True or",
         },
         lambda number, modules: chaos(number, 20, 3, ("half-way", "slow", "pause"), modules),
     ),
@@ -1225,7 +1264,7 @@ def planted(attempts: int) -> Report:
 
 RUNS: dict[str, Callable[[argparse.Namespace, int, list[str]], Report]] = {
     "chaos": lambda args, seed, kinds: chaos(
-        seed, args.seconds, args.nodes, kinds, zones=args.zones, has_tls=args.tls
+        seed, args.seconds, args.nodes, kinds, zones=args.zones, has_tls=args.tls, is_slow=args.slow
     ),
     "contention": lambda args, seed, kinds: chaos(
         seed, args.seconds, args.nodes, kinds, is_contended=True
@@ -1246,6 +1285,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--nodes", type=int, default=0, help="1, or 3 to 7; 0: depends on the seed")
     parser.add_argument("--zones", type=int, default=0, help="3 or more; 0: no zones")
     parser.add_argument("--tls", action="store_true", help="encrypt the traffic between nodes")
+    parser.add_argument("--slow", action="store_true", help="20 Mbit/s, 60 ms, and hard disks")
     parser.add_argument("--faults", default="", metavar="NAME,...", help=", ".join(FAULTS))
     parser.add_argument("--servers", default="", metavar="URL,...", help="that share a directory")
     parser.add_argument("--times", type=int, default=0, help="repetitions, or attempts")

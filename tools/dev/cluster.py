@@ -1,7 +1,7 @@
 """Start zs3 servers as processes on loopback, whose network, clock and disk can be made to fail.
 
-Each node advertises the port of a proxy, which can delay and hold what the other nodes send to it.
-Clients connect to the node itself. The network and the disk can fail on Linux only.
+Each node advertises the port of a proxy, which can delay, throttle and hold its traffic with the
+other nodes. Clients connect to the node itself. The network and the disk can fail on Linux only.
 """
 
 from __future__ import annotations
@@ -11,7 +11,9 @@ import hashlib
 import http.client
 import itertools
 import json
+import math
 import os
+import queue
 import re
 import resource
 import shutil
@@ -45,9 +47,10 @@ START_SECONDS = 60.0  # until a node is ready: Python alone can take 20 s on a b
 # ==== Network ====
 
 # A module on the PYTHONPATH of the nodes. Each connects from a loopback address of its own, by
-# which a proxy recognizes it, and its clock is wrong by CHAOS_SKEW seconds.
+# which a proxy recognizes it, and its clock is wrong by CHAOS_SKEW seconds. Each flush takes
+# the seconds in the file CHAOS_DISK.
 SITECUSTOMIZE = """
-import datetime, os, socket, time
+import datetime, os, pathlib, socket, sqlite3, time
 
 SOURCE, SKEW = os.environ["CHAOS_SOURCE"], int(os.environ["CHAOS_SKEW"])
 
@@ -72,6 +75,32 @@ class Now(datetime.datetime):
         return cls.fromtimestamp(time.time(), tz)
 
 
+def slowly(function):
+    def call(*arguments):
+        began, disk = time.monotonic(), pathlib.Path(os.environ["CHAOS_DISK"])
+        while (left := began + float(disk.read_text()) - time.monotonic()) > 0:
+            time.sleep(min(left, 0.1))
+        return function(*arguments)
+
+    return call
+
+
+class Database(sqlite3.Connection):
+    is_flushing = True
+
+    def execute(self, query, *values):
+        if query.startswith("PRAGMA synchronous="):
+            self.is_flushing = query.endswith("FULL")
+        is_change = query.startswith("INSERT") and not self.in_transaction
+        run = super().execute
+        return (slowly(run) if is_change and self.is_flushing else run)(query, *values)
+
+    def commit(self):
+        (slowly(super().commit) if self.is_flushing else super().commit)()
+
+
+os.fsync = slowly(os.fsync)
+sqlite3.connect = Database
 socket.socket.connect = connect
 if SKEW:
     time.time = lambda time=time.time: time() + SKEW
@@ -93,6 +122,22 @@ class Link:
         return direction in self.held or ("entries" in self.held and has_entry)
 
 
+@dataclass
+class Uplink:
+    """The line that carries everything that one node sends to the others."""
+
+    bytes_per_second: float = math.inf
+    delay: float = 0.0  # seconds until the bytes arrive
+    sent_bytes: int = 0
+    free: float = 0.0  # when the line has sent what it has been given
+
+    def send(self, size: int) -> float:
+        """Queue bytes, and return when they will have left. The caller holds a lock."""
+        self.sent_bytes += size
+        self.free = max(self.free, time.monotonic() - 0.02) + size / self.bytes_per_second
+        return self.free
+
+
 class Stream(NamedTuple):
     """What one node has sent to another over one connection."""
 
@@ -105,7 +150,8 @@ class Network:
 
     def __init__(self) -> None:
         self.links: dict[tuple[int, int], Link] = defaultdict(Link)
-        self.changed = threading.Condition()  # guards the links
+        self.uplinks: dict[int, Uplink] = defaultdict(Uplink)  # by the index of the node
+        self.changed = threading.Condition()  # guards the links and uplinks
         self.is_closed = False
         self.listeners: list[socket.socket] = []
         # While this is a list, it gets the bytes of each direction of each new connection.
@@ -138,16 +184,21 @@ class Network:
         stream = Stream(sender, bytearray())
         if (capture := self.capture) is not None:
             capture.append(stream)
+        uplink = self.uplinks[sender]
+        on_the_way = queue.Queue[tuple[float, bytes]](64)
+        start_thread(deliver, on_the_way, source, target)
         with closing_after_errors(source, target):
-            while data := source.recv(65536):
+            while data := source.recv(65536 if uplink.bytes_per_second > 1e6 else 8192):
                 if capture is not None:
                     stream.data.extend(data)
                 time.sleep(link.delay)
                 with self.changed:
                     while link.holds(direction, data) and not self.is_closed:
                         self.changed.wait()
-                target.sendall(data)
-            target.shutdown(socket.SHUT_WR)
+                    left = uplink.send(len(data))
+                time.sleep(max(0, left - time.monotonic()))
+                on_the_way.put((time.monotonic() + uplink.delay, data))
+        on_the_way.put((0, b""))
 
     def set(
         self, pairs: Iterable[tuple[int, int]], held: Iterable[str] = (), delay: float = 0.0
@@ -173,6 +224,18 @@ def closing_after_errors(*ends: socket.socket) -> Iterator[None]:
     except OSError:
         for end in ends:
             end.close()
+
+
+def deliver(
+    pieces: queue.Queue[tuple[float, bytes]], source: socket.socket, target: socket.socket
+) -> None:
+    """Send each piece at its time, up to an empty piece."""
+    for due, data in iter(pieces.get, (0, b"")):
+        time.sleep(max(0, due - time.monotonic()))
+        with closing_after_errors(source, target):
+            target.sendall(data)
+    with closing_after_errors(source, target):
+        target.shutdown(socket.SHUT_WR)
 
 
 def start_thread(function: Callable[..., None], *arguments: object) -> None:
@@ -290,6 +353,18 @@ def can_mount() -> bool:
     return False
 
 
+class Conditions(NamedTuple):
+    """The speed of a node's uplink and disk."""
+
+    bytes_per_second: float = math.inf
+    delay: float = 0.0  # half of a round trip
+    flush_seconds: float = 0.0  # infinite for a frozen disk
+
+
+FAST = Conditions()
+HOME = Conditions(2.5e6, 0.03, 0.01)  # 20 Mbit/s between towns, and a hard disk
+
+
 class Node:
     """A server process, its directory and its address for other nodes."""
 
@@ -315,8 +390,18 @@ class Node:
         if cluster.has_own_disks:
             mount("-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", self.disk)
         self.data.mkdir()
+        self.slow_down()
         if cluster.encryption:
             cluster.authority.issue(self.certificate)
+
+    def slow_down(self, **changes: float) -> None:
+        """Give the node the cluster's `Conditions`, with these changes."""
+        conditions = self.cluster.conditions._replace(**changes)
+        uplink = self.cluster.network.uplinks[self.index]
+        uplink.bytes_per_second = conditions.bytes_per_second
+        uplink.delay = conditions.delay
+        (self.folder / "flush.new").write_text(str(conditions.flush_seconds))
+        (self.folder / "flush.new").replace(self.folder / "flush")
 
     def start(self, *flags: str, is_first: bool = False) -> None:
         """Start the process, without waiting. `is_first`: with the command that creates a cluster,
@@ -336,6 +421,7 @@ class Node:
             command.append(f"--cluster-ca={cluster.authority.path}")
         environment = {
             "PYTHONPATH": str(cluster.folder),
+            "CHAOS_DISK": str(self.folder / "flush"),
             "CHAOS_SKEW": str(self.skew),
             "CHAOS_SOURCE": f"127.0.1.{self.index + 2}",
         }
@@ -445,7 +531,9 @@ class Cluster:
         has_own_disks: bool = False,
         zones: int = 0,
         encryption: str = "",
+        conditions: Conditions = FAST,
     ) -> None:
+        self.conditions = conditions
         self.zones = zones  # the nodes are put into this many zones in turn
         self.encryption = encryption
         self.has_own_disks = has_own_disks  # whether each node gets a tmpfs
