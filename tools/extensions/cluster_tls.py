@@ -263,6 +263,7 @@ class TlsTransport:
             self.failures[address] = failure_cause(error)
             warn(f"cannot encrypt the connection to {address}: {self.failures[address]}")
             if self.is_required:
+                error.strerror = self.failures[address]  # clients and the status get this text
                 raise
             return open_socket()
         except OSError:  # the node is offline, so nothing is known about it

@@ -40,8 +40,9 @@ def test_a_block_that_is_repaired_while_a_read_finds_it_corrupted_is_kept(
 def test_with_fsync_a_block_is_flushed_before_its_directories(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    blocks = zs3_dist.Blocks(tmp_path)
     block, flushed = zs3_dist.block_hash(b"x"), flushes(monkeypatch)
-    zs3_dist.Blocks(tmp_path).put(zs3_dist.block_hash(b"y"), b"y")
+    blocks.put(zs3_dist.block_hash(b"y"), b"y")
     assert flushed == []
     blocks = zs3_dist.Blocks(tmp_path, fsync=True)
     blocks.put(block, b"x")
@@ -191,7 +192,7 @@ def test_after_a_power_failure_of_all_nodes_each_object_has_its_blocks(
 
     monkeypatch.setattr(
         zs3_dist,
-        "SYNCFS",
+        "syncfs",
         lambda file: flush_files(Path(os.readlink(f"/proc/self/fd/{file}")).parent, ".cas"),
     )
     monkeypatch.setattr(zs3_dist.DistributedStore, "flush", flush_all)

@@ -80,7 +80,7 @@ def trust_the_stored_term(patch):
 def leave_without_handing_over(patch):
     patch.setattr(zs3_dist.Departure, "_has_needed_blocks", lambda _: False)
     patch.setattr(zs3_dist.Departure, "_others_have_all_copies", lambda _: True)
-    patch.setattr(zs3_dist.Housekeeping, "_copy", lambda *_: True)
+    patch.setattr(zs3_dist.Housekeeping, "_copy", lambda *_: set())
 
 
 def let_every_member_vote(patch):

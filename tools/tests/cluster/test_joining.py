@@ -125,23 +125,24 @@ def test_a_write_that_ends_while_the_node_joins_is_kept(
     alone(cluster)
     cluster.stop("d")
     start(cluster, "d", "--bootstrap=a:9000")
-    copied, late = zs3_dist.Rejoin.copied, ["late"]
+    copied, late = zs3_dist.Rejoin._merge, ["late"]
 
-    def copied_before_a_write(self: Any) -> Any:
-        yield from copied(self)
+    def copied_before_a_write(self: Any, answer: Any) -> Any:
+        set_aside = copied(self, answer)
         if late:
             node, key = cluster.stores["d"].cluster, late.pop()
             monkeypatch.setattr(node, "is_member", lambda: True)  # it has passed this check
             assert cluster.put("d", key, "x")
             cluster.written[key] = "x"
             monkeypatch.undo()
+        return set_aside
 
     with monkeypatch.context() as patch:
-        patch.setattr(zs3_dist.Rejoin, "copied", copied_before_a_write)
+        patch.setattr(zs3_dist.Rejoin, "_merge", copied_before_a_write)
         cluster.settle()
 
 
-def test_two_null_versions_of_a_key_get_different_ids(cluster: Cluster) -> None:
+def test_a_node_that_moves_in_replaces_no_object_of_the_cluster(cluster: Cluster) -> None:
     """Both clusters had the object before there were versions."""
     alone(cluster)
     for name in "ad":
@@ -149,11 +150,34 @@ def test_two_null_versions_of_a_key_get_different_ids(cluster: Cluster) -> None:
         cluster.stores[name].versions.set_state("bucket", zs3.ENABLED)
     cluster.stop("d")
     start(cluster, "d", "--bootstrap=a:9000")
-    cluster.written["both"] = "d"
+    assert cluster.run(300, cluster.whole)
+    found = {key[:14]: text for key, text in cluster.objects("d").items() if "both" in key}
+    assert found == {"both": "a", "both.conflict-": "d"}
+
+
+def test_a_node_that_moves_in_brings_no_duplicate_and_no_deletion(cluster: Cluster) -> None:
+    alone(cluster)
+    for name in "ad":
+        assert cluster.put(name, "same", "x") and cluster.put(name, "deleted", name)
+    cluster.delete("d", "deleted")
+    cluster.stop("d")
+    start(cluster, "d", "--bootstrap=a:9000")
+    cluster.written |= {"same": "x", "deleted": "a"}
     cluster.settle()
-    versions = cluster.stores["d"].versions
-    ids = [version.id for version in versions.scan("bucket", "both", "", "", "")]
-    assert len(ids) == 2 and ids[1] == "null" != ids[0]
+    assert not cluster.ping("d")["problems"]
+
+
+def test_a_node_that_moves_into_a_public_bucket_sets_its_objects_aside(cluster: Cluster) -> None:
+    written = dict(cluster.written)
+    alone(cluster)
+    cluster.stores["a"].change("bucket", "", zs3.ACL, "public-read")
+    cluster.stop("d")
+    start(cluster, "d", "--bootstrap=a:9000")
+    private = {text for key, text in cluster.written.items() if key not in written}
+    cluster.written = written
+    cluster.settle()
+    saved = cluster.folder.glob("d/.index/set-aside/*/object-*")
+    assert {path.read_text() for path in saved} == private
 
 
 def test_a_snapshot_of_an_abandoned_log_is_not_sent(

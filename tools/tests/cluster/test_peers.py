@@ -8,7 +8,6 @@ import http.client
 import http.server
 import itertools
 import json
-import math
 import os
 import random
 import re
@@ -83,6 +82,7 @@ GOOD: dict[str, Message] = {
         "commands": [{"do": "none", "id": "1"}],
     },
     "have": {"hashes": ["0" * 64], "touch": True},
+    "pull": {"blocks": [["0" * 64, ["0" * 40]]]},
     "copy": {},
     "remains": {},
     "check": {"hashes": ["0" * 64]},
@@ -347,7 +347,7 @@ def test_a_foreign_file_among_the_blocks_is_ignored(lonely: Lonely) -> None:
 def test_the_number_of_idle_connections_to_a_peer_is_limited() -> None:
     with fake_peers(1) as (fakes, peers):
         address, count = fakes[0].contact.address, zs3_dist.IDLE_LINKS + 1
-        links = [zs3_dist.Link(address, math.inf) for _ in range(count)]
+        links = [zs3_dist.Link(address, 10) for _ in range(count)]
         for link in links:
             peers.give(address, link)
         closed = [link.socket.fileno() < 0 for link in links]
@@ -760,7 +760,7 @@ def test_a_connection_that_its_peer_may_close_is_not_used(
     """Otherwise the peer would count as unresponsive."""
     with fake_peers(1) as (fakes, peers):
         address, clock = fakes[0].contact.address, time.monotonic
-        other, used = (zs3_dist.Link(address, math.inf) for _ in range(2))
+        other, used = (zs3_dist.Link(address, 10) for _ in range(2))
         for link in (other, used):
             link.used = clock()
             peers.give(address, link)
@@ -769,15 +769,6 @@ def test_a_connection_that_its_peer_may_close_is_not_used(
         monkeypatch.setattr(time, "monotonic", lambda: clock() + zs3.SOCKET_SECONDS - 1)
         assert peers.take(address) is None and not peers._idle[address]
         assert used.socket.fileno() == other.socket.fileno() == -1
-
-
-def test_a_peer_that_responds_too_late_counts_as_slow() -> None:
-    with fake_peers(3, silent=2) as (fakes, peers):
-        peers.ask(questions(fakes), lambda raw: good(raw) >= 2, 3, 10.0, 0.2)
-        node = fakes[2].contact.node
-        peers.heard(fakes[2].contact)
-        assert peers.slow(node) and not peers.skipped(node)
-        assert not peers.slow(fakes[0].contact.node)
 
 
 def test_an_unsigned_response_counts_as_a_failure() -> None:

@@ -32,7 +32,13 @@ RESERVED_BYTES = 8000  # so that giving up two blocks is enough
 PLENTY_BYTES = 1 << 30
 WRITES = ("INSERT", "UPDATE", "DELETE", "CREATE", "ALTER", "DROP")
 OPTIONS = zs3.parse_arguments(
-    ["--distributed", "--gossip-interval-ms=20000", "--gc-grace=4", "--scrub-interval=30s"]
+    [
+        "--distributed",
+        "--no-fsync",
+        "--gossip-interval-ms=20000",
+        "--gc-grace=4",
+        "--scrub-interval=30s",
+    ]
 )
 # The tables of release 1.7, which had no checksums.
 DOWNGRADE = """
@@ -88,7 +94,9 @@ class PlainWire(Wire):
         if block:
             body = io.BytesIO(bytes(question.body))
             wire = types.SimpleNamespace(readinto=body.readinto, declared=len(question.body))
-            return zs3_dist.Reply(*store._answer(name, block, wire, sender, "-"))
+            return zs3_dist.Reply(
+                *store._answer(name, block, zs3_dist.PeerRequest(sender, wire, "-"))
+            )
         greeting, fields = zs3_dist.parse_message(name, question.body)
         answer = store.cluster.reply(name, fields, sender, greeting)
         body = zs3_dist.pack([store.cluster.greeting(sender.node), answer])
@@ -236,8 +244,7 @@ class FaultyMachines(Machines):
             "SPARE_BYTES": 16,
             "OPERATION_SECONDS": 5.0,
             "SILENCE_SECONDS": 0.6,
-            "SYNCFS": lambda file: None,
-            "sync": lambda *paths: None,
+            "sync": lambda *paths, flush=None: None,
             "memory_of": lambda data: f"boot{self.disk_at(data).boots} {data.name}",
         }.items():
             monkeypatch.setattr(zs3_dist, name, value)

@@ -42,6 +42,8 @@ class Process:
     def start(self, *more: str) -> None:
         command = [*self.program, "--distributed"]
         command += [f"--port={self.port}", "--host=127.0.0.1", "--quiet"]
+        if "--fsync" not in (*self.flags, *more):
+            command.append("--no-fsync")
         folder = [] if self.cwd else [f"--data-dir={self.data}"]
         self.process = subprocess.Popen(
             [*command, *QUICK, *folder, *self.flags, *self.join, *more],

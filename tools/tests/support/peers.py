@@ -10,7 +10,7 @@ import zs3
 import zs3_dist
 from zs3_dist import Contact, pack
 
-DEFAULTS = zs3.parse_arguments(["--distributed"])
+DEFAULTS = zs3.parse_arguments(["--distributed", "--no-fsync"])
 
 
 def options(**changes: Any) -> argparse.Namespace:
