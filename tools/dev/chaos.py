@@ -1199,7 +1199,7 @@ PLANTED = (
             "self._suspects.get((block, touched), now)": "self._suspects.get((block, 0.0), now)",
             "suspects[block, touched] = since": "suspects[block, 0.0] = since",
             "if status.st_mtime == touched:": "if True:",
-            "elif self.cluster.audit.checked <= since:": "elif False:",
+            "elif self.cluster.verified <= since:": "elif False:",
         },
         lambda number, modules: gc_race(300, modules),
     ),

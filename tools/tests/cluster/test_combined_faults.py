@@ -451,7 +451,7 @@ def test_a_leader_that_has_forgotten_its_term_learns_it_from_the_node_that_it_fo
 def test_the_cluster_is_not_complete_and_says_why_until_a_new_member_votes(nodes, monkeypatch):
     cluster = nodes(2)
     with monkeypatch.context() as patch:
-        patch.setattr(zs3_dist.Log, "may_become_voter", lambda *_: False)
+        patch.setattr(zs3_dist, "may_become_voter", lambda *_: False)
         cluster.start("c")
         cluster.run(30)
         assert cluster.ping("a")["members"] == 3 and not cluster.ping("a")["complete"]

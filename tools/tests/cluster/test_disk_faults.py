@@ -36,7 +36,7 @@ def adopt_shorter_logs(patch):
     """A corrupted node copies a node that is behind."""
 
     def replace(recovery, other, *_, **__):
-        zs3_dist.adopt(recovery.cluster, other, lost="yes")
+        zs3_dist.adopt(recovery.cluster, other, zs3_dist.MERGED, recovery.log.done)
         return True
 
     patch.setattr(zs3_dist.Recovery, "_extend", lambda *_: True)
@@ -84,8 +84,8 @@ def leave_without_handing_over(patch):
 
 
 def let_every_member_vote(patch):
-    patch.setattr(zs3_dist.Log, "wanted_voters", lambda log, *_: zs3_dist.ids(log.members))
-    patch.setattr(zs3_dist.Overview, "_zone_problems", lambda _: ())
+    patch.setattr(zs3_dist, "wanted_voters", lambda log, *_: zs3_dist.ids(log.members))
+    patch.setattr(zs3_dist.ZoneStatus, "problems", lambda _: ())
 
 
 PLANTED = {  # each bug, the violation that reveals it, and the faults that lead there quickly

@@ -336,7 +336,7 @@ def test_a_dropped_node_stays_listed(cluster, ending):
     ping = cluster.ping("b")
     assert (row(cluster, "c", at="b")["state"], ping["missing_nodes"]) == ("dropped", 1)
     assert not ping["complete"] and "only 2 of 3 nodes" in str(ping["problems"])
-    peers = cluster.stores["b"].overview.peers()
+    peers = cluster.stores["b"].nodes.peers()
     assert [(peer["member"], peer["silent"]) for peer in peers] == [(True, False), (False, True)]
     if ending == "is forgotten":
         cluster.restart("b", f"--forget={gone}")

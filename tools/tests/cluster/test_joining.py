@@ -131,7 +131,7 @@ def test_a_write_that_ends_while_the_node_joins_is_kept(
         set_aside = copied(self, answer)
         if late:
             node, key = cluster.stores["d"].cluster, late.pop()
-            monkeypatch.setattr(node, "is_member", lambda: True)  # it has passed this check
+            monkeypatch.setattr(node, "may_serve", lambda: True)  # it has passed this check
             assert cluster.put("d", key, "x")
             cluster.written[key] = "x"
             monkeypatch.undo()

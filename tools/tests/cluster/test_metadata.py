@@ -14,7 +14,8 @@ import zs3
 import zs3_dist
 from support.releases import released
 from support.stores import body_of, stored
-from zs3_dist import Log, pack
+from zs3_dist import ConvertedLog as Log
+from zs3_dist import pack
 
 PREVIOUS = "c21fbaf"  # release 1.6.1
 VALUES = (

@@ -820,9 +820,13 @@ def test_a_node_that_cannot_send_multicast_still_receives_it(
 
 def test_a_job_interval_may_exceed_the_longest_timeout(lonely: Lonely) -> None:
     done = threading.Event()
-    lonely.store.jobs = [(done.set, 1e12)]
+
+    def flush() -> None:
+        done.set()
+
+    lonely.store.jobs = [(flush, 1e12)]
     lonely.store.start()
-    [thread] = [each for each in threading.enumerate() if each.name == "zs3-set"]
+    [thread] = [each for each in threading.enumerate() if each.name == "zs3-flush"]
     assert done.wait(5)
     thread.join(0.05)
     assert thread.is_alive()

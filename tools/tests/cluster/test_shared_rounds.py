@@ -84,7 +84,7 @@ def test_a_quorum_read_is_not_shared_after_the_database_was_replaced(store, quor
     arrived = time.monotonic()
     read(store, arrived)
     store.cluster.log.save_as(tmp_path / "copy.db")
-    with contextlib.closing(zs3_dist.Log(str(tmp_path / "copy.db"))) as copy:
+    with contextlib.closing(zs3_dist.ReplaceableLog(str(tmp_path / "copy.db"))) as copy:
         store.cluster.log.replace_with(copy)
     read(store, arrived)
     assert len(quorum_reads) == 2

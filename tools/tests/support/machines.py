@@ -205,7 +205,7 @@ class Machines:
         for index, (due, job, interval) in enumerate(self.jobs[name]):
             if due <= self.now:
                 with contextlib.suppress(*self.job_errors):
-                    job()
+                    self.stores[name].run_job(job)
                 self.jobs[name][index] = self.now + interval, job, interval
 
     def whole(self) -> bool:

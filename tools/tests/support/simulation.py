@@ -54,7 +54,7 @@ from zs3_dist import (
 TICK_SECONDS = 0.3
 
 
-class Disk(Log):
+class Disk(zs3_dist.ReplaceableLog):
     """A log in memory. `flushed` is the image of it that a power failure leaves."""
 
     def __init__(self, image: bytes, world: World, memory: str) -> None:
@@ -128,7 +128,7 @@ class Node(Member):
     """A member whose messages and threads are events of the world."""
 
     disk_class = Disk
-    is_withdrawn = False  # see `Cluster.withdrawal`
+    is_withdrawn = False  # see `Cluster.is_withdrawn`
 
     def __init__(self, world: World, own: Contact, image: bytes, memory: str) -> None:
         self.world = world
@@ -157,7 +157,11 @@ class Node(Member):
             self.note_peers()
             is_member = self.is_member() and not self.is_removed()
             steps = (
-                self.give_way() if self.successors else self.tend() if is_member else (self.enter())
+                self.give_way()
+                if self.successors
+                else zs3_dist.tend_vote(self)
+                if is_member
+                else (self.enter())
             )
             Process(self, steps, lambda _: setattr(self, "tends", False))
         self.world.after(TICK_SECONDS, self.tick, self)
@@ -172,7 +176,7 @@ class Node(Member):
         )
 
     def enter(self) -> Any:
-        """As `Membership.enter` does."""
+        """As `Joining.enter` does."""
         others = [
             node
             for node in self.world.nodes.values()
@@ -222,7 +226,7 @@ class Node(Member):
         self.world.copies += 1
 
     def give_way(self) -> Any:
-        """As `Membership.enter` does, but without a copy of the objects."""
+        """As `Joining.enter` does, but without a copy of the objects."""
         other = self.world.nodes[self.pick.choice(sorted(self.successors))].own
         fields = {
             "cluster": "c",

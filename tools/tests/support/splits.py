@@ -102,7 +102,7 @@ class RecordingDisk(Disk):
                 asserted = row and (fields["bucket"], row[0], row[1], fields["name"])
             self.effects.append(Effect(fields["id"], asserted, before, self.facts))
 
-    def _swap_file(self, other: Log) -> None:
+    def _swap_file(self, other: Log, _: object) -> None:
         other._db.backup(self._db)
 
     def replace_with(self, other: Log, **settings: str) -> None:
@@ -110,7 +110,7 @@ class RecordingDisk(Disk):
         self.flushed = self._db.serialize()
 
 
-class Download(Log):
+class Download(zs3_dist.ReplaceableLog):
     """A private copy of another node's log."""
 
     def __init__(self, source: Log) -> None:
@@ -137,7 +137,7 @@ def has_blocks(value: Message) -> bool:
 
 
 class RejoiningNode(Node):
-    """A member that gives way to another log as `Membership` and `Rejoin` do."""
+    """A member that gives way to another log as `Joining` and `Rejoin` do."""
 
     disk_class = RecordingDisk
 
