@@ -3,7 +3,10 @@
 
 Prints them as JSON. Unlike a time, the count is the same on every machine with this version of
 Python. It has the whole server with its log, from the received bytes to those of the response. The
-calls of functions in C, such as digests and the system's, count as one bytecode each."""
+calls of functions in C, such as digests and the system's, count as one bytecode each.
+
+With --cluster as the last argument, the server is the only node of a cluster, so the count includes
+the log and the metadata, but no messages."""
 
 from __future__ import annotations
 
@@ -37,6 +40,7 @@ COUNTS = {
     (3, 13): {"PUT": 3385, "GET": 2374, "LIST": 16719},
     (3, 14): {"PUT": 3546, "GET": 2483, "LIST": 17633},
 }
+CLUSTER_COUNTS = {}
 
 
 def count(run: Callable[[], object]) -> int:
@@ -74,15 +78,31 @@ class Wire:
         return len(data)
 
 
-def measure(zs3: Any, directory: str) -> dict[str, int]:
+def found(cluster: Any) -> None:
+    """Make a node a cluster of its own. No job runs, so its clock stands still."""
+    node, address = cluster.own.as_json()
+    command = {"do": "found", "id": "0", "cluster": "0", "members": {node: address}}
+    with cluster.log.lock:
+        cluster.log.commit(json.dumps([command | {"voters": [node]}]))
+    now = cluster.clock()
+    cluster.clock = lambda: now
+    cluster.awake = now
+
+
+def measure(zs3: Any, directory: str, is_node: bool = False) -> dict[str, int]:
     """The counts of a module zs3 with an empty data directory."""
     client = runpy.run_path(str(OWN_PROGRAM))  # the measured file may be too old to sign requests
     credential = client["Credential"]("admin", *KEY)
     zs3.RACY_SECONDS = -1.0  # as for a directory that has not changed for a while
     zs3.LOG_FILE._send = len
-    args = zs3.parse_arguments([f"--data-dir={directory}", "--acl=admin:{}:{}".format(*KEY)])
+    flags = [f"--data-dir={directory}", "--acl=admin:{}:{}".format(*KEY)]
+    if is_node:
+        flags += ["--distributed", "--advertise=127.0.0.1:9"]
+    args = zs3.parse_arguments(flags)
     zs3.prepare_folder(args)
     service, wire = zs3.Service(zs3.open_store(args), zs3.make_settings(args)), Wire()
+    if is_node:
+        found(service.store.cluster)
     service.store.create_bucket("bucket")
     with socket.socket() as listener:
         server = zs3.Server(listener, service, args.log_format)
@@ -109,12 +129,15 @@ def measure(zs3: Any, directory: str) -> dict[str, int]:
 
 
 def main() -> None:
-    program = Path(sys.argv[1]) if sys.argv[1:] else OWN_PROGRAM
+    paths = [argument for argument in sys.argv[1:] if argument != "--cluster"]
+    program = Path(paths[0]) if paths else OWN_PROGRAM
     sys.path.insert(0, str(program.resolve().parent))
     for name in [name for name in os.environ if name.startswith(("ZS3_", "MINIO_"))]:
         del os.environ[name]
     with tempfile.TemporaryDirectory() as directory:
-        print(json.dumps(measure(importlib.import_module("zs3"), directory)))
+        print(
+            json.dumps(measure(importlib.import_module("zs3"), directory, "--cluster" in sys.argv))
+        )
 
 
 if __name__ == "__main__":

@@ -20,7 +20,8 @@ def lonely(tmp_path: Path) -> Iterator[Lonely]:
     """A node that runs alone in the test's process."""
     node = Lonely(tmp_path)
     yield node
-    node.store.close()
+    if not node.store.lock.closed:
+        node.store.close()
 
 
 @pytest.fixture

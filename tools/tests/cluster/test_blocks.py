@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import os
 import random
 import re
@@ -186,6 +187,7 @@ def test_after_a_power_failure_of_all_nodes_each_object_has_its_blocks(
         files = [path for path in (data / part).rglob("*") if path.is_file()]
         disks[f"{data}/{part}"] = {path: path.read_bytes() for path in files}
 
+    @functools.wraps(flush)
     def flush_all(store: zs3_dist.DistributedStore) -> None:
         flush(store)
         flush_files(Path(store.cluster.log.path).parents[1], ".index")

@@ -541,7 +541,7 @@ class PeerConnection:
 
     def __init__(self, node: Process) -> None:
         self.to = zs3_dist.Contact(0, f"127.0.0.1:{node.port}")
-        self.link = zs3_dist.Link(self.to.address, time.monotonic() + 10)
+        self.link = zs3_dist.Link(self.to.address, 10)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(zs3_dist, "KEY_ROUNDS", 1)  # see QUICK_KEY
             self.seal = zs3_dist.Seal(zs3_dist.Contact(7, "127.0.0.1:7"), "secret")
@@ -553,10 +553,12 @@ class PeerConnection:
         return self.seal.request(question)[0] + data
 
     def ask(self, *pieces: bytes) -> zs3_dist.Reply:
+        self.link.socket.settimeout(10)
         for piece in pieces:
             time.sleep(0.05)  # so that the node receives it alone
             self.link.socket.sendall(piece)
-        return self.link.receive(time.monotonic() + 10)
+        self.link.unanswered.append("")
+        return self.link.receive()
 
     def ends(self) -> bool:
         with self.link.socket:

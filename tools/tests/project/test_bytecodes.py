@@ -24,3 +24,11 @@ def test_bytecode_counts_per_request_match_the_recorded_counts(tmp_path: Path) -
         pytest.skip("without extended attributes, a request takes another way")
     found = json.loads(subprocess.check_output([sys.executable, bytecodes.__file__]))
     assert found == pytest.approx(written, rel=0.02)
+
+
+def test_bytecodes_per_cluster_request_match_the_recorded_counts() -> None:
+    written = bytecodes.CLUSTER_COUNTS.get(sys.version_info[:2])
+    if not written or sys.platform != "linux":
+        pytest.skip("there are no numbers for this Python")
+    found = json.loads(subprocess.check_output([sys.executable, bytecodes.__file__, "--cluster"]))
+    assert found == pytest.approx(written, rel=0.02)

@@ -1,0 +1,120 @@
+"""A node relies only on what is on its disk, and never on the page cache."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import sqlite3
+import sys
+from pathlib import Path
+
+import pytest
+
+import zs3
+import zs3_dist
+from support.peers import Lonely
+from support.stores import stored
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it drops pages on Linux only")
+DATA = b"x" * 5000
+BLOCK = zs3_dist.block_hash(DATA)
+
+
+def fail(*_):
+    raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+
+def lose_cached_data(monkeypatch):
+    """From now on, a file turns out to be empty when its pages are dropped."""
+    monkeypatch.setattr(os, "posix_fadvise", lambda n, *_: os.truncate(f"/proc/self/fd/{n}", 0))
+
+
+@pytest.fixture
+def store(lonely):
+    lonely.store.create_bucket("bucket")
+    stored(lonely.store, DATA)
+    return lonely.store
+
+
+def test_a_node_vouches_only_for_what_it_reads_from_the_disk(store, monkeypatch):
+    assert store.cluster.blocks.vouch(BLOCK)
+    lose_cached_data(monkeypatch)
+    assert not store.cluster.blocks.vouch(BLOCK)
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_after_a_failed_flush_a_node_takes_no_block_until_it_has_verified_its_disk(
+    store, monkeypatch, is_lost
+):
+    blocks = store.cluster.blocks
+    with monkeypatch.context() as patch, pytest.raises(OSError, match="Input/output"):
+        patch.setattr(zs3_dist, "syncfs", fail)
+        store.flush()
+    store.flush()  # the kernel reports a failure only once
+    assert "Input/output error" in store.unready_reason() and not blocks.vouch(BLOCK)
+    with pytest.raises(zs3.S3Error):
+        stored(store, b"y" * 5000)
+    if is_lost:
+        lose_cached_data(monkeypatch)
+    blocks.recover()
+    assert (blocks.get(BLOCK) is None) == is_lost
+    stored(store, b"y" * 5000)
+    assert not store.unready_reason()
+    monkeypatch.setattr(os, "fsync", fail)  # each block is now flushed before it counts
+    with pytest.raises(zs3.S3Error):
+        stored(store, b"z" * 5000)
+
+
+def test_after_a_failed_checkpoint_no_change_builds_on_the_write_ahead_log(store, monkeypatch):
+    def checkpoint(_mode):
+        raise sqlite3.OperationalError("disk I/O error")
+
+    log = store.cluster.log
+    monkeypatch.setattr(log, "checkpoint", checkpoint)
+    with pytest.raises(sqlite3.OperationalError):
+        store.flush()
+    store.create_bucket("later")
+    with contextlib.closing(sqlite3.connect(f"file:{log.path}?immutable=1", uri=True)) as alone:
+        assert alone.execute("SELECT name FROM buckets").fetchall() == [("bucket",)]
+
+
+@pytest.mark.parametrize("is_clean", [False, True])
+def test_recent_blocks_are_read_back_unless_the_last_stop_has_flushed_them(
+    store, tmp_path, monkeypatch, is_clean
+):
+    if not is_clean:
+        monkeypatch.setattr(zs3_dist, "syncfs", fail)
+    store.close()
+    lose_cached_data(monkeypatch)
+    with contextlib.closing(Lonely(tmp_path).store) as restarted:
+        restarted.cluster.blocks.recover()
+        assert (restarted.cluster.blocks.get(BLOCK) == DATA) == is_clean
+
+
+@pytest.mark.parametrize("flushes", range(5))
+def test_an_interrupted_replacement_leaves_the_old_or_the_new_database(
+    store, tmp_path, monkeypatch, flushes
+):
+    log = store.cluster.log
+    log.save_as(tmp_path / "copy.db")
+    store.create_bucket("only-old")
+    inode = Path(log.path).stat().st_ino
+    calls = iter([*[bool] * flushes, fail])
+    copy = zs3_dist.ReplaceableLog(str(tmp_path / "copy.db"))
+    with contextlib.closing(copy), monkeypatch.context() as patch, contextlib.suppress(OSError):
+        patch.setattr(zs3_dist, "sync", lambda _: next(calls)())
+        log.replace_with(copy)
+    store.close()
+    (tmp_path / ".index" / "anchor").unlink(missing_ok=True)  # as `adopt` does for a shorter log
+    with contextlib.closing(Lonely(tmp_path).store) as restarted:
+        names = restarted.cluster.log.bucket_names()
+        assert names == (["bucket"] if flushes else ["bucket", "only-old"])
+        assert not restarted.cluster.log.find_corruption()
+    assert (Path(log.path).stat().st_ino != inode) == bool(flushes)
+
+
+@pytest.mark.parametrize("name", ["../../.node_id", "", "A" * 64, "0" * 63, "0" * 64 + "\n"])
+def test_only_a_hash_becomes_the_path_of_a_block(lonely, name):
+    with pytest.raises(ValueError, match="hash"):
+        lonely.cluster.blocks.get(name)

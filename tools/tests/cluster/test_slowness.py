@@ -1,0 +1,166 @@
+"""Slow is not dead: real nodes on slow links, and on disks that are slow or hang."""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import zs3
+import zs3_dist
+from cluster import Client, Cluster, wait_until
+from procedures import wait_complete
+from support.stores import raises, stored
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the proxies need Linux")
+MiB = 1 << 20
+
+
+@pytest.fixture(scope="module")
+def running():
+    with Cluster(3) as cluster:
+        Client(cluster.nodes[0]).retry("PUT", "/bucket")
+        yield cluster
+    assert not cluster.violations
+
+
+@pytest.fixture
+def nodes(running):
+    wait_complete(running)
+    yield running.nodes
+    for node in running.nodes:
+        node.slow_down()
+
+
+def put(node, key, body, seconds=120):
+    return Client(node, seconds).call("PUT", f"/bucket/{key}", body)
+
+
+@pytest.mark.slow
+def test_a_block_may_take_longer_than_its_timeout_and_travels_once_to_each_node(running, nodes):
+    def sent_bytes():
+        return sum(uplink.sent_bytes for uplink in running.network.uplinks.values())
+
+    before = sent_bytes()
+    nodes[0].slow_down(bytes_per_second=2 * MiB / (zs3_dist.BLOCK_SECONDS + 3))
+    with ThreadPoolExecutor(1) as thread:
+        large = thread.submit(put, nodes[0], "large", os.urandom(MiB))
+        assert wait_until(lambda: sent_bytes() > before + MiB / 8, 60)
+        assert put(nodes[0], "small", b"x").status == 200 and not large.done()
+    assert large.result().status == 200
+    wait_complete(running)
+    assert sent_bytes() - before < 3 * MiB
+
+
+@pytest.mark.slow
+def test_a_node_whose_disk_hangs_says_so_and_commits_no_abandoned_write(nodes):
+    frozen, healthy, _ = nodes
+    frozen.slow_down(flush_seconds=math.inf)
+    assert put(frozen, "state", b"old" * 3000, seconds=1).status == 0
+    assert wait_until(lambda: Client(frozen).call("GET", "/_zs3/ready").status == 503, 60)
+    assert b"hangs" in Client(frozen).call("GET", "/bucket/state").body
+    assert put(healthy, "state", b"new" * 3000).status == 200
+    assert wait_until(lambda: "is running, but its disk hangs" in str(healthy.ping()), 60)
+    frozen.slow_down()
+    wait_complete(frozen.cluster)
+    assert Client(frozen, 60).call("GET", "/bucket/state").body == b"new" * 3000
+
+
+@pytest.mark.slow
+def test_a_node_that_was_paused_commits_no_abandoned_write(nodes):
+    paused, healthy, _ = nodes
+    paused.signal(signal.SIGSTOP)
+    try:
+        assert put(paused, "paused", b"old", seconds=3).status == 0
+        assert put(healthy, "paused", b"new").status == 200
+    finally:
+        paused.signal(signal.SIGCONT)
+    wait_complete(paused.cluster)
+    assert put(paused, "later", b"").status == 200
+    assert Client(paused, 60).call("GET", "/bucket/paused").body == b"new"
+
+
+@pytest.mark.slow
+def test_a_leader_with_a_slow_disk_is_named_and_replaced(nodes):
+    def leads(node):
+        [[term]] = node.query_records("SELECT value FROM meta WHERE name = ?", "term")
+        return term.endswith(node.id())
+
+    for node in nodes:
+        assert put(node, "key", b"").status == 200
+    [leader] = filter(leads, nodes)
+    other = next(node for node in nodes if node is not leader)
+    leader.slow_down(flush_seconds=0.6)
+    assert wait_until(lambda: put(other, "key", b"").status == 200 and leads(other), 60)
+    assert f"Node {leader.address} has a slow disk" in str(other.ping()["problems"])
+
+
+def test_a_silent_peer_gets_a_bounded_number_of_connections(lonely):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        peer = zs3_dist.Contact(7, f"127.0.0.1:{listener.getsockname()[1]}")
+        before = threading.active_count()
+        for path in ["append", "look", f"store/{'0' * 64}"] * 100:
+            lonely.peers.ask([zs3_dist.Question(peer, path, b"")], lambda _: True, 1, 60)
+        assert threading.active_count() - before < 2 * zs3_dist.LANE_CALLS
+
+
+@pytest.mark.parametrize(("waited", "is_closed"), [(0, True), (100, False), (100, True)])
+def test_a_write_is_dropped_only_if_it_was_delayed_and_has_lost_its_client(
+    lonely, monkeypatch, waited, is_closed
+):
+    lonely.store.create_bucket("bucket")
+    now = lonely.cluster.awake
+    monkeypatch.setattr(lonely.cluster, "clock", lambda: now)
+    server, client = socket.socketpair()
+    with server, client:
+        if is_closed:
+            client.shutdown(socket.SHUT_WR)
+        monkeypatch.setattr(zs3_dist.SERVING, "writer", zs3_dist.Writer(now - waited, server))
+        if waited and is_closed:
+            with raises("SlowDown"):
+                stored(lonely.store, b"x")
+        else:
+            stored(lonely.store, b"x")
+    assert lonely.cluster.log.summary.objects == (0 if waited and is_closed else 1)
+
+
+def test_a_write_that_the_disk_has_held_beyond_its_deadline_is_dropped(lonely, monkeypatch):
+    """Behind a proxy, the connection may stay open."""
+    lonely.store.create_bucket("bucket")
+    began = time.monotonic() - zs3_dist.OPERATION_SECONDS - 1
+    monkeypatch.setattr(zs3_dist.SERVING, "writer", zs3_dist.Writer(began, None))
+    with lonely.cluster.disk:
+        lonely.cluster.disk.running[threading.get_ident()] = began
+    with raises("SlowDown"):
+        stored(lonely.store, b"old")
+    assert not lonely.cluster.log.summary.objects
+    stored(lonely.store, b"new")
+
+
+def test_forget_is_not_suggested_for_a_node_that_another_member_reaches(cluster):
+    cluster.broken = {("a", "c"), ("c", "a")}
+    cluster.run(zs3_dist.FORGET_ADVICE_SECONDS + 10)
+    assert "--forget" not in str(cluster.ping("a"))
+    cluster.stop("c")
+    assert cluster.run(30, lambda: "--forget" in str(cluster.ping("a")))
+
+
+def test_no_block_is_acknowledged_in_one_zone_while_other_zones_respond(sites, monkeypatch):
+    cluster = sites("aabc")
+    peers = cluster.stores["n0"].cluster.peers
+    deliver = peers.deliver
+
+    def without_remote_blocks(question, to):
+        is_remote = question.is_store and to.address != "n1:9000"
+        return zs3_dist.Reply(0) if is_remote else deliver(question, to)
+
+    monkeypatch.setattr(peers, "deliver", without_remote_blocks)
+    with pytest.raises(zs3.S3Error, match="SlowDown"):
+        cluster.upload("n0", "key", "x" * 5000)
