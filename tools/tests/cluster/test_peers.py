@@ -726,6 +726,16 @@ def test_a_slow_name_lookup_does_not_delay_the_responses_of_other_peers(
         assert fakes[0].asked == 3 and time.monotonic() - began < 2
 
 
+def test_a_name_lookup_that_hangs_counts_as_silence(monkeypatch: pytest.MonkeyPatch) -> None:
+    has_returned = threading.Event()
+    monkeypatch.setattr(zs3_dist, "CONNECT_SECONDS", 0.1)
+    with fake_peers(1) as (fakes, peers):
+        monkeypatch.setattr(socket, "getaddrinfo", lambda *_: has_returned.wait(600) and [])
+        answers = peers.ask(questions(fakes), good, 1, 0.1)
+        has_returned.set()
+        assert answers[0].status == 0 and peers.skipped(0)
+
+
 def test_an_unreachable_peer_is_skipped_and_the_next_one_asked_at_once() -> None:
     with fake_peers(3) as (fakes, peers), socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))  # and does not listen
