@@ -40,7 +40,13 @@ COUNTS = {
     (3, 13): {"PUT": 3385, "GET": 2374, "LIST": 16719},
     (3, 14): {"PUT": 3546, "GET": 2483, "LIST": 17633},
 }
-CLUSTER_COUNTS = {}
+CLUSTER_COUNTS = {
+    (3, 10): {"PUT": 8571, "GET": 3872, "LIST": 53167},
+    (3, 11): {"PUT": 9232, "GET": 4176, "LIST": 58258},
+    (3, 12): {"PUT": 8303, "GET": 3760, "LIST": 52750},
+    (3, 13): {"PUT": 8390, "GET": 3782, "LIST": 52178},
+    (3, 14): {"PUT": 8925, "GET": 3988, "LIST": 53893},
+}
 
 
 def count(run: Callable[[], object]) -> int:

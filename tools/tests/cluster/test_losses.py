@@ -213,7 +213,7 @@ def test_a_node_says_how_many_objects_it_has_copied_into_another_cluster(
 
     monkeypatch.setattr(cluster, "reached", look)
     cluster.settle()
-    assert "Copying objects: 1 of 2" in seen
+    assert "Copying objects: 1 so far" in seen
 
 
 def test_a_node_that_lost_only_its_metadata_keeps_its_blocks(cluster: Cluster) -> None:

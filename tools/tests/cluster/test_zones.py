@@ -239,7 +239,6 @@ def test_a_full_node_first_gives_up_the_blocks_that_are_in_two_other_zones(sites
 
 def test_a_write_is_in_two_zones_even_if_the_other_zones_have_been_slow(sites, monkeypatch):
     cluster = sites("aaabc")
-    slow = {cluster.stores[name].cluster.own.node for name in ("n3", "n4")}
     monkeypatch.setattr(zs3_dist.Lane, "is_slow", lambda lane: True)
     cluster.write("n0", 5)
     assert all(holders & {"n3", "n4"} for holders in cluster.holders().values())

@@ -340,6 +340,7 @@ PEER_MESSAGES = {
     "look": {"after": PLACE},
     "lost": {},
     "pinned": {"hashes": [HASH]},
+    "pull": {"blocks": [[HASH, ["0" * 40]]]},
     "propose": {"cluster": "", "leader": "0" * 40, "after": PLACE, "commands": [{"do": "none"}]},
     "remains": {},
     "vote": {"term": TERM, "after": PLACE},
