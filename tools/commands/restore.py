@@ -5,13 +5,13 @@ versions and delete markers. Each object is checked against its ETag or checksum
 only read, and a local file that is replaced moves to .replaced in the data directory. Run this
 command as the same user as the server. After an interruption, run it again.
 
-Exit status: 0 if everything that the server lists was copied, 1 if not, 2 for invalid arguments."""
+Exit status: 0 if everything that the server lists was copied, 1 if not or if you must check a
+bucket's settings, 2 for invalid arguments."""
 
 from __future__ import annotations
 
 import argparse
 import contextlib
-import os
 import re
 import sys
 from datetime import datetime, timezone
@@ -26,6 +26,7 @@ from ._restore.report import Count, Report
 
 DEFAULT_JOBS = 16
 MAX_JOBS = 256
+OUTAGE_SECONDS = 180.0
 FLAGS = {
     "--dry-run": "print what would be copied and replaced, and change nothing",
     "--check": "download and verify everything, and write nothing",
@@ -36,7 +37,7 @@ FLAGS = {
     "--overwrite-newer": "like --overwrite, but also replace newer objects",
     "--no-tags": "don't read tags, for credentials that may not",
     "--keep-mismatched": "also restore objects that do not match their ETag or checksum",
-    "--fsync": "flush each object to the disk, instead of everything at the end",
+    "--fsync": "accepted for compatibility: each object is always flushed to the disk",
 }
 
 
@@ -130,6 +131,7 @@ def main(arguments: list[str]) -> int:
     except ValueError as error:
         parser.error(str(error))
     client = parsed.client
+    client.outage_seconds = OUTAGE_SECONDS
     options = Options(*(getattr(parsed, name) for name in Options._fields))
     if hasattr(sys.stdout, "reconfigure"):
         sys.stdout.reconfigure(errors="backslashreplace")  # keys can have any characters
@@ -163,8 +165,6 @@ def run(restore: Restore, buckets: list[str]) -> int:
         reason = str(error)
     except KeyboardInterrupt:
         reason = "interrupted"
-    if restore.options.writes and not restore.options.fsync and hasattr(os, "sync"):
-        os.sync()  # Windows has none
     report = restore.report
     if restore.client.server_name.startswith("MinIO"):
         report.note(
@@ -176,4 +176,4 @@ def run(restore: Restore, buckets: list[str]) -> int:
         report.say(line)
     if reason:
         print(f"zs3 restore: {reason}. Run the same command again to continue.", file=sys.stderr)
-    return 1 if reason or report.counts[Count.FAILED] else 0
+    return 1 if reason or report.counts[Count.FAILED] or report.counts[Count.DOUBTS] else 0

@@ -11,14 +11,14 @@ import itertools
 import queue
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 import zs3
 
-from ...extensions._mirror.reserved_keys import CONFIGURATION_NAMES, LOCK_NAME, RISKY_NAMES
-from ...extensions._mirror.resync import join
+from ...extensions._mirror.comparison import join
+from ...extensions._mirror.reserved_keys import CONFIGURATION_NAMES, LOCK_NAME
 from ...extensions._shared.remote_server import FAILURES, RemoteServer, describe_error
-from .configuration import Configuration
+from .configuration import Configuration, unconfirmed_settings
 from .destination import JOURNAL, Destination, Journal
 from .keys import BucketJob, KeyJob
 from .options import Options
@@ -75,11 +75,7 @@ class Restore:
         versioning = self._wanted_versioning(source, configuration)
         settings = self.destination.settings(bucket)
         is_new = settings is None
-        if settings and not configuration and any(map(settings.get, RISKY_NAMES)):
-            self.report.note(
-                f"The bucket {bucket} keeps its own policy or lifecycle rules. If they are from an"
-                " old backup, they may expose or expire the restored objects."
-            )
+        copied_before = self.report.counts[Count.OBJECTS]
         if self.options.writes:
             self._prepare(bucket, versioning, began + self.client.clock_offset)
         self._configure(configuration, bucket, [LOCK_NAME])  # before any version gets a lock
@@ -89,6 +85,9 @@ class Restore:
         self._restore_keys(job, itertools.chain(first, keys), has_local_keys=not is_new)
         if self._stop_reason:
             return
+        if settings is not None:
+            has_copied = self.report.counts[Count.OBJECTS] > copied_before
+            self._check_own_settings(job, settings, has_copied)
         lacks_versions = source.may_hide_versions and source.has_shown_version_id
         if lacks_versions:  # the journal stays unfinished, so a later run can enable versioning
             self.report.fail(bucket, CANNOT_LIST_VERSIONS)
@@ -99,6 +98,20 @@ class Restore:
                 self.destination.versions.set_state(bucket, versioning)
             self.destination.update_journal(bucket, is_finished=True)
         self.report.add(Count.BUCKETS)
+
+    def _check_own_settings(
+        self, job: BucketJob, settings: Mapping[str, str], has_copied: bool
+    ) -> None:
+        """Report the settings of an existing bucket that may be older than its new objects."""
+        names = [] if job.configuration else unconfirmed_settings(job.source, settings)
+        if job.has_public_acl:
+            names.append("ACL")
+        if names:
+            self.report.add(Count.DOUBTS, has_copied)
+            self.report.note(
+                f"The bucket {job.source.name} keeps its own settings ({', '.join(names)}). If they"
+                " are from an old backup, they may expose or expire the restored objects."
+            )
 
     def _wanted_versioning(self, source: SourceBucket, configuration: Configuration | None) -> str:
         """Return the versioning state that a new bucket gets."""
@@ -139,6 +152,7 @@ class Restore:
             versioning=state,
             exists=settings is not None,
             has_locks=settings is None or LOCK_NAME in settings,
+            has_public_acl=bool(zs3.public_grants(settings or {}, {})),
             may_remove=False,
             began=journal.began if journal else 0.0,
         )

@@ -5,15 +5,17 @@ guessed, because on any other server, a client could have written such objects."
 
 from __future__ import annotations
 
+import enum
 import functools
 import io
 import json
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import zs3
 
+from ...extensions._mirror.configuration import DIGEST
 from ...extensions._mirror.reserved_keys import (
     CONFIGURATION_NAMES,
     CONFIGURATION_PREFIX,
@@ -24,6 +26,7 @@ from ...extensions._mirror.reserved_keys import (
     RETENTION,
     RISKY_NAMES,
     SAVED_NAMES,
+    UNSAVED,
     VERSIONING_NAME,
     locks_key,
 )
@@ -33,6 +36,7 @@ from ...extensions._shared.remote_server import (
     describe_error,
     md5_of,
     parse_date,
+    unless_denied,
     version_query,
 )
 from .destination import Destination
@@ -45,27 +49,50 @@ Lock = dict[str, str]  # the stored headers RETENTION and LEGAL_HOLD, if a versi
 STORED_RETENTION = re.compile(r"(GOVERNANCE|COMPLIANCE) \d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z")
 UNFINISHED = "unfinished"  # in place of a digest, while a setting is being stored
 MAX_SAVED_BYTES = 64 * 2**20
-AFTER_AS_OF = "today's policy could expose objects that were private at the time of --as-of"
+AFTER_AS_OF = "today's setting could expose or expire the objects of the time of --as-of"
 TOO_EARLY = (
     "the mirror had not sent all earlier changes when it saved the access settings, so they could"
     " expose objects that clients had deleted or replaced"
 )
-WAS_GONE = "the source no longer had this policy: it was lost, or a client removed it"
-RULES_WERE_GONE = "the source no longer had these rules: they were lost, or a client removed them"
+LABELS = {
+    GONE: "the source no longer had this setting: it was lost, or a client changed it",
+    UNSAVED: "the source later ran without --mirror-configuration, so it may be out of date",
+}
 NEEDS_TAGS = (
     "the policy uses object tags that may be missing or outdated, because of --no-tags or because"
     " the server has not stored them"
 )
-NOT_AS_OF = (
-    "The configuration and locks are today's, not those at the time of --as-of. Check the policies"
-    " and lifecycle rules before you start a server: they may expose or expire the older objects."
-)
+NOT_AS_OF = "The configuration and locks are today's, not those at the time of --as-of."
 ONLY_LOCAL = (
     "only the data directory has this setting, which a restore never removes. Check it before you"
     " start a server: it may expose or expire the restored objects"
 )
-EXPOSES_LOCAL = "it could expose the objects that only the data directory has"
+EXPOSES_LOCAL = "it could expose or expire the objects that only the data directory has"
 CHECK_YOURSELF = "Check the objects, and then configure the bucket yourself"
+
+
+class Local(enum.Enum):
+    """How a bucket's setting in the data directory relates to the server's document."""
+
+    CURRENT = enum.auto()
+    RESTORED = enum.auto()  # it differs, but only a restore has touched it
+    OWN = enum.auto()  # it differs, and a restore never changes it
+
+
+def unconfirmed_settings(source: SourceBucket, settings: Mapping[str, str]) -> list[str]:
+    """Return a local bucket's risky settings, unless the mirror's saved copy confirms them."""
+    names = []
+    for name in (*RISKY_NAMES, zs3.BLOCK):
+        own = settings.get(name, "").encode()
+        saved = None
+        with unless_denied():
+            saved = source.client.head(source.name, CONFIGURATION_PREFIX + name)
+        if saved and OUT_OF_ORDER not in saved.headers:
+            if saved.headers.get(DIGEST) != md5_of([own]).hex():
+                names.append(name)
+        elif own and name in RISKY_NAMES:
+            names.append(name)
+    return names
 
 
 @functools.cache
@@ -73,6 +100,7 @@ def server_settings() -> zs3.Settings:
     """Return the settings of a server that validates configuration. It opens no port."""
     arguments = zs3.read_arguments(["--extension=", "--extension=object-lock"])
     arguments.any_credentials = True  # a policy can name access keys that only the real server has
+    arguments.cloud_headers = True  # what the other server has accepted does no harm here
     return zs3.make_settings(arguments)
 
 
@@ -127,13 +155,11 @@ class Configuration:
         self._report = report
         self.documents: dict[str, bytes] = {}  # by subresource; empty if it is not configured
         self._is_saved = options.saved_configuration
-        # If the objects are older than the documents, this says why granting access is unsafe.
-        self._danger = "" if options.as_of is None else AFTER_AS_OF
-        if options.as_of is not None:
+        self._is_as_of = options.as_of is not None
+        if self._is_as_of:
             report.note(NOT_AS_OF)
         self.has_local_objects = False  # the local bucket keeps objects that the server lacks
-        self._policy_doubt = ""  # what the label of a saved policy says
-        self._has_gone_rules = False  # the saved lifecycle rules have the label GONE
+        self._labels: dict[str, str] = {}  # what the labels of saved documents say, by name
         self._settled: set[str] = set()  # the documents that the local bucket agrees with
         for name in SAVED_NAMES if self._is_saved else CONFIGURATION_NAMES:
             try:
@@ -159,13 +185,8 @@ class Configuration:
             return None
         if info.size > MAX_SAVED_BYTES:
             raise ValueError(f"{key} is too large")
-        if key == CONFIGURATION_PREFIX + "lifecycle":
-            self._has_gone_rules = OUT_OF_ORDER in info.headers
-        elif OUT_OF_ORDER in info.headers:
-            reason = WAS_GONE if info.headers[OUT_OF_ORDER] == GONE else TOO_EARLY
-            self._danger = self._danger or reason
-            if key == CONFIGURATION_PREFIX + zs3.POLICY:
-                self._policy_doubt = reason
+        if label := info.headers.get(OUT_OF_ORDER):
+            self._labels[key.removeprefix(CONFIGURATION_PREFIX)] = LABELS.get(label, TOO_EARLY)
         body = bytearray()
         Downloader(client, self._source.name, info, "").read(body.extend, None, False)
         return bytes(body)
@@ -250,45 +271,64 @@ class Configuration:
             return
         if name == zs3.POLICY and zs3.BLOCK not in self._settled and self._is_public():
             raise ValueError("it is public, and Block Public Access could not be restored")
-        if name == "lifecycle" and self._has_gone_rules:
-            raise ValueError(f"{RULES_WERE_GONE}. {CHECK_YOURSELF}")
-        bucket = self._source.name
-        settings = destination.settings(bucket)
-        journal = destination.journal(bucket)
+        settings = destination.settings(self._source.name)
         stored = (settings or {}).get(name, "").encode()
-        # The digests show whether the server's document, or the local setting, has changed since.
-        entry = (journal.digests if journal else {}).get(name, f"{digest(b'')} {digest(b'')}")
-        old_document, _, old_setting = entry.partition(" ")
-        is_ours = settings is None or bool(journal and old_setting in (digest(stored), UNFINISHED))
-        is_current = stored == body.strip() or (is_ours and old_document == digest(body))
-        # Changing an existing Block Public Access could let an earlier public policy take effect.
-        may_publish = name == zs3.POLICY or (name == zs3.BLOCK and stored and not is_current)
-        doubt = self._doubt() if may_publish else ""
-        if may_publish and (self._danger or doubt) and self._grants_access():
-            raise ValueError(f"{self._danger or doubt}. {CHECK_YOURSELF}")
-        # Such a policy may not deny all that it should. It is better than no policy.
-        is_doubtful = name == zs3.POLICY and doubt
-        if is_doubtful and stored and not is_current:
-            raise ValueError(f"{doubt}. {CHECK_YOURSELF}")
-        if not is_current and is_ours:
-            if may_publish and self.has_local_objects and self._is_public():
-                raise ValueError(f"{EXPOSES_LOCAL}. {CHECK_YOURSELF}")
-            self._store(destination, name, body, writes)
-        elif not is_current and body:
+        local = self._compare(destination, name, stored, is_new=settings is None)
+        doubt = self._doubt(name)
+        if local is Local.OWN and body:
             raise ValueError("the bucket has another setting, which a restore never changes")
-        elif not is_current and name in RISKY_NAMES:
+        if local is Local.OWN and name in RISKY_NAMES:
             raise ValueError(ONLY_LOCAL)
-        if is_doubtful:
+        if local is Local.RESTORED:
+            if danger := self._danger(name, is_replacing=bool(stored)):
+                raise ValueError(f"{danger}. {CHECK_YOURSELF}")
+            self._store(destination, name, body, writes)
+        if doubt:
             raise ValueError(f"{doubt}. {CHECK_YOURSELF}")
         self._settled.add(name)
 
-    def _doubt(self) -> str:
-        """Return why the policy may not protect the restored objects, or ""."""
-        if self._policy_doubt:
-            return self._policy_doubt
+    def _compare(self, destination: Destination, name: str, stored: bytes, is_new: bool) -> Local:
+        body = self.documents[name]
+        if stored == body.strip():
+            return Local.CURRENT
+        journal = destination.journal(self._source.name)
+        if journal is None:
+            return Local.RESTORED if is_new else Local.OWN
+        # The digests show whether the server's document, or the local setting, has changed since.
+        entry = journal.digests.get(name, f"{digest(b'')} {digest(b'')}")
+        old_document, _, old_setting = entry.partition(" ")
+        if old_setting not in (digest(stored), UNFINISHED):
+            return Local.OWN
+        return Local.CURRENT if old_document == digest(body) else Local.RESTORED
+
+    def _doubt(self, name: str) -> str:
+        """Return why a risky document and the objects may come from different times, or ""."""
+        if name not in RISKY_NAMES:
+            return ""
+        if name in self._labels:
+            return self._labels[name]
+        if self._is_as_of and self.documents.get(name):
+            return AFTER_AS_OF
+        if name != zs3.POLICY:
+            return ""
+        if zs3.BLOCK in self._labels and self._grants_access():
+            return self._labels[zs3.BLOCK]
         # The target can reject or ignore tags, and a saved policy does not wait for tag changes.
         may_lack_tags = self._is_saved or not self._source.has_tags
         return NEEDS_TAGS if may_lack_tags and any(map(needs_tags, self._statements())) else ""
+
+    def _danger(self, name: str, is_replacing: bool) -> str:
+        """Return why storing a document could expose or expire objects, or ""."""
+        local_objects = EXPOSES_LOCAL if self.has_local_objects else ""
+        if name == "lifecycle" and self.documents[name]:
+            return self._doubt(name) or local_objects
+        # Changing an existing Block Public Access could let an earlier public policy take effect.
+        if name == zs3.POLICY or (name == zs3.BLOCK and is_replacing):
+            if self._is_public():
+                return self._doubt(zs3.POLICY) or local_objects
+            if is_replacing or self._grants_access():  # a doubtful Deny is better than no policy
+                return self._doubt(zs3.POLICY)
+        return ""
 
     def _statements(self) -> Sequence[zs3.Statement]:
         policy = self.documents.get(zs3.POLICY, b"").decode()

@@ -36,18 +36,15 @@ class Journal(NamedTuple):
         return json.dumps(self._asdict() | {"digests": dict(self.digests)})
 
 
-def open_store(directory: str, fsync: bool) -> zs3.FileStore:
+def open_store(directory: str) -> zs3.FileStore:
     """Open a standalone data directory, or create it as the server would. Raises OSError."""
-    os.makedirs(directory, exist_ok=True)
-    zs3.check_owner(directory, distributed=False)
-    locks = f"{directory}/.locks"
-    owner = os.stat(locks if os.path.isdir(locks) else directory).st_uid
+    paths = filter(os.path.isdir, (f"{directory}/.locks", directory))
+    owner = next((os.stat(path).st_uid for path in paths), 0)
     if owner and hasattr(os, "geteuid") and os.geteuid() == 0:
         advice = f"put sudo -u '#{owner}' before the command"
         raise OSError(0, f"its owner could not use files that root creates; {advice}")
-    if not os.path.exists(f"{directory}/.meta"):
-        os.makedirs(f"{directory}/{zs3.AS_S3}")
-    return open_for_repair(directory, fsync)
+    zs3.create_data_directory(zs3.Arguments(data_dir=directory, distributed=False, fsync=True))
+    return open_for_repair(directory, fsync=True)
 
 
 class Destination:
@@ -59,7 +56,7 @@ class Destination:
         self.replaced = ReplacedFiles(self.root)
         self._is_ignored = options.check
         if options.writes:
-            self.store = open_store(self.root, options.fsync)
+            self.store = open_store(self.root)
         else:
             if not options.check and os.path.lexists(self.root):
                 zs3.check_owner(self.root, distributed=False)

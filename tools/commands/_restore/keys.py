@@ -18,10 +18,15 @@ from dataclasses import dataclass, replace
 import zs3
 
 from ...extensions._mirror.reserved_keys import LEGAL_HOLD, OUT_OF_ORDER, RETENTION
-from ...extensions._mirror.sync import comparable_date
-from ...extensions._shared.origins import ORIGIN, origin_of, stored_origin
+from ...extensions._shared.origins import (
+    ORIGIN,
+    changed_at,
+    comparable_date,
+    origin_of,
+    stored_origin,
+)
 from ...extensions._shared.remote_server import FAILURES, md5_of
-from ...extensions._shared.uploader import has_same_metadata, tags_of
+from ...extensions._shared.uploader import has_same_metadata, metadata_of, tags_of
 from .._verify.files import State, check_file
 from .._verify.repair import Repairer, RepairError
 from .configuration import Configuration, Lock, digest, is_stronger
@@ -49,6 +54,7 @@ class BucketJob:
     versioning: str  # the state of the local bucket while its keys are restored
     exists: bool  # False if this run only pretends to create the bucket
     has_locks: bool  # the local bucket uses Object Lock
+    has_public_acl: bool  # an object without an ACL would be public
     may_remove: bool  # restored versions may go once the server no longer has them
     began: float  # when the first restore into this bucket began, or 0
 
@@ -99,7 +105,10 @@ class KeyJob:
             # An older version with the same content may count as the copy. Clients read the latest.
             if latest.id not in (local.id for local, _ in plan.copies):
                 self._for_version(wanted[-1], functools.partial(self._repair, latest, wanted[-1]))
-        if not plan.newer and self._differs(self.local[-1], wanted[-1]):
+        if not plan.newer and self.is_plain_copy:
+            if self.options.overwrite:
+                self._add_metadata(self.local[-1], wanted[-1])
+        elif not plan.newer and self._differs(self.local[-1], wanted[-1]):
             is_foreign = not stored_origin(self.local[-1])
             plan = plan._replace(newer=wanted[-1:], is_conflict=is_foreign)
         for version in plan.older:
@@ -187,7 +196,7 @@ class KeyJob:
             md5 = md5_of(content.chunks(0, own.size))
         if md5.hex() != latest.info.etag and md5 != md5_of(self.source.content(latest)):
             return self.local
-        self.is_plain_copy = own.etag.endswith(zs3.NO_RECORD)
+        self.is_plain_copy = own.is_foreign
         headers = {name: value for name, value in own.headers.items() if name != ORIGIN}
         info = replace(own, etag=latest.info.etag, headers=headers)
         return [*self.local[:-1], self.local[-1]._replace(info=info)]
@@ -201,6 +210,9 @@ class KeyJob:
         for name, value in self.locks.get(remote.id, {}).items():
             if is_stronger(name, value, local.info.headers.get(name, "")):
                 changes[name] = value
+        self._change(local, changes)
+
+    def _change(self, local: zs3.Version, changes: dict[str, str]) -> None:
         self.report.add(Count.UPDATED, bool(changes))
         if self.options.writes:
             for name, value in changes.items():
@@ -263,10 +275,19 @@ class KeyJob:
         is_recent = remote.id in ("", "null") and remote.info.modified >= self.job.began - 2
         if not (self.options.overwrite or (is_recent and stored_origin(local))):
             return False
-        if self.is_plain_copy or not has_same_metadata(local.info, self.source.head(remote)):
+        if not has_same_metadata(local.info, self.source.head(remote)):
             return True
         tags = self.source.tags(remote) if self.options.overwrite else None
         return tags is not None and tags_in(tags) != tags_of(local.info)
+
+    def _add_metadata(self, local: zs3.Version, remote: zs3.Version) -> None:
+        """Give an identical file the metadata and tags that it lacks, without rewriting it."""
+        wanted = metadata_of(self.source.head(remote).headers)
+        wanted[zs3.TAGS] = self.source.tags(remote) or ""
+        own = metadata_of(zs3.object_headers(local.info)) | local.info.headers
+        self._change(
+            local, {name: text for name, text in wanted.items() if text != own.get(name, "")}
+        )
 
     # --- Missing versions ---
 
@@ -276,6 +297,8 @@ class KeyJob:
             return True
         latest = plan.newer[-1]
         modified = comparable_date(self.local[-1].info)
+        if self.current and self.current.is_foreign:
+            modified = max(modified, changed_at(self.destination.store, self.bucket, self.current))
         if is_same(self.local[-1], latest) and not latest.is_marker:
             modified = int(self.local[-1].info.modified)  # it may be the server's original
         is_newer = modified > latest.info.modified - self.source.client.clock_offset
@@ -312,7 +335,7 @@ class KeyJob:
 
     def _displaced(self) -> zs3.Version | None:
         """Return the local version whose file the next write or delete marker would destroy."""
-        if self.job.versioning == zs3.ENABLED or (self.is_plain_copy and not self.job.versioning):
+        if self.job.versioning == zs3.ENABLED:
             return None
         return next((own for own in self.local if own.id == "null" and not own.is_marker), None)
 
@@ -322,8 +345,7 @@ class KeyJob:
             self._set_aside(displaced, "replace")
         elif self.current and self.local and not stored_origin(self.local[-1]):
             verb = "would replace" if self.options.dry_run else "replace"
-            fate = "becomes a noncurrent version" if self.job.versioning else "has the same content"
-            self.report.say(f"{verb}: {self.name!r}: the local object {fate}")
+            self.report.say(f"{verb}: {self.name!r}: the local object becomes a noncurrent version")
         self.local = []
 
     def _add_marker(self, marker: zs3.Version) -> None:
@@ -403,6 +425,12 @@ class KeyJob:
         }
         if tags := self.source.tags(version):
             headers |= {zs3.TAGS: tags, RESTORED_TAGS: digest(tags.encode())}
+        was_public = self.current and self.current.headers.get(zs3.ACL, "public").startswith(
+            "public"
+        )
+        if self.job.has_public_acl and not was_public:
+            headers[zs3.ACL] = "private"
+            self.report.add(Count.PRIVATE)
         is_locked = RETENTION in remote.headers or remote.headers.get(LEGAL_HOLD) == "ON"
         if is_locked and self.options.writes and not self.job.configuration:
             self.report.add(Count.LOCKED)

@@ -20,7 +20,6 @@ class Options(NamedTuple):
     keep_mismatched: bool
     dry_run: bool
     check: bool
-    fsync: bool
 
     @property
     def writes(self) -> bool:

@@ -28,6 +28,8 @@ class Count(enum.Enum):
     NONCURRENT = enum.auto()
     LOCKED = enum.auto()
     ONLY_LOCAL = enum.auto()
+    PRIVATE = enum.auto()
+    DOUBTS = enum.auto()
     FAILED = enum.auto()
 
 
@@ -41,6 +43,11 @@ SUMMARY_LINES = {
     Count.NONCURRENT: ("noncurrent version", "{was} not restored: the bucket has no versioning."),
     Count.LOCKED: ("object", "{was} restored WITHOUT Object Lock retention or legal hold."),
     Count.ONLY_LOCAL: ("object", "{was} found only in the data directory, and left there."),
+    Count.PRIVATE: (
+        "object",
+        "{was} made private in a public bucket, because ACLs are not copied.",
+    ),
+    Count.DOUBTS: ("bucket", "must be CHECKED before you start a server; see below."),
 }
 NO_CONFIGURATION = (
     "Bucket policies, CORS rules, lifecycle rules and Object Lock settings were not restored."

@@ -10,13 +10,13 @@ from urllib.parse import quote, urlencode
 
 import zs3
 
+from ...extensions._mirror.comparison import join
 from ...extensions._mirror.reserved_keys import (
     PROBE_KEY,
     UNLISTED_PREFIX,
     is_reserved,
     unlisted_key,
 )
-from ...extensions._mirror.resync import join
 from ...extensions._mirror.unlisted import COMPLETE_LISTERS
 from ...extensions._shared.remote_server import (
     EMPTY_MD5,

@@ -13,13 +13,16 @@ the value GONE: a client may have removed them, and uploaded objects to keep or 
 
 from __future__ import annotations
 
-import enum
 import itertools
 import json
+import threading
+from collections import defaultdict
 
 from zs3 import BLOCK, NO_RECORD, POLICY, VERSIONING, ObjectInfo, Store, existing, versions_in
 
-from .._shared.remote_server import md5_of
+from .._shared.remote_server import md5_of, unless_denied
+from .changes import SETTING, Outcome, Turn
+from .evidence import Sides
 from .reserved_keys import (
     CONFIGURATION_PREFIX,
     GONE,
@@ -29,27 +32,20 @@ from .reserved_keys import (
     OUT_OF_ORDER,
     RETENTION,
     RISKY_NAMES,
+    UNSAVED,
     VERSIONING_NAME,
+    locks_key,
 )
 from .target import Target
 
 DIGEST = "x-amz-meta-md5"  # with SSE-KMS, the ETag would not show whether a document is current
 
 
-class Saved(enum.Enum):
-    """The result of save_document()."""
-
-    DONE = enum.auto()
-    EARLY = enum.auto()  # it has the label OUT_OF_ORDER, and must be saved again
-    KEPT_OTHER = enum.auto()
-
-
-def configuration_document(store: Store, bucket: str, key: str) -> bytes:
-    """Return what to save under a key with CONFIGURATION_PREFIX."""
+def configuration_document(store: Store, bucket: str, name: str) -> bytes:
+    """Return what to save for one of SAVED_NAMES."""
     info = existing(store.stat_bucket, bucket)
     if info is None:  # a later bucket with this name must not inherit its policy
         return b""
-    name = key.removeprefix(CONFIGURATION_PREFIX)
     return info.settings.get(VERSIONING if name == VERSIONING_NAME else name, "").encode()
 
 
@@ -102,39 +98,84 @@ def may_be_loss(target: Target, bucket: str, stored: ObjectInfo, body: bytes) ->
     )
 
 
-def label_as_gone(target: Target, bucket: str, stored: ObjectInfo) -> None:
-    """Store a risky setting again with the label GONE, unless it is labeled or corrupted."""
-    is_risky = stored.key.removeprefix(CONFIGURATION_PREFIX) in RISKY_NAMES
-    if not is_risky or OUT_OF_ORDER in stored.headers:
-        return
-    body = b"".join(target.download(bucket, stored))
-    digest = md5_of([body]).hex()
-    if digest == stored.headers.get(DIGEST):
-        headers = {DIGEST: digest, OUT_OF_ORDER: GONE}
-        target.client.request("PUT", bucket, stored.key, headers=headers, body=body)
+class SavedSettings:
+    """Writes these objects. Thread-safe. Methods raise one of FAILURES."""
 
+    def __init__(self, sides: Sides) -> None:
+        self._sides = sides
+        self._is_enabled = sides.settings.options["mirror_configuration"]
+        self._checked: set[str] = set()  # see label_outdated
+        # By bucket. It keeps a label from bringing back the document that was just replaced.
+        self._locks: dict[str, threading.Lock] = defaultdict(threading.Lock)
 
-def save_document(
-    target: Target, bucket: str, key: str, body: bytes, since: float, is_in_order: bool
-) -> Saved:
-    """Store a document, unless the target's differs and predates `since`.
+    def save_setting(self, turn: Turn) -> Outcome:
+        """Save the setting that a turn's key names."""
+        bucket, key = turn.place
+        if not self._is_enabled:
+            self.label_outdated(bucket)
+            return Outcome.UNCHANGED
+        name = key.removeprefix(SETTING)
+        body = configuration_document(self._sides.store, bucket, name)
+        with self._locks[bucket]:
+            return self._save(turn, CONFIGURATION_PREFIX + name, body)
 
-    The target may have the only copy of the configuration, if the source has lost its disk. For
-    the same reason, a document that lacks a setting or a lock is stored only if `since` is 0.
-    `is_in_order` says that the target has all earlier changes of the bucket."""
-    digest = md5_of([body]).hex()
-    found = target.current(bucket, key)
-    stored = found.info if found and not found.is_marker else None
-    is_same = stored is not None and stored.headers.get(DIGEST) == digest
-    if stored and is_same and OUT_OF_ORDER not in stored.headers:
-        return Saved.DONE
-    if stored and not is_same and stored.modified < int(since):
-        return Saved.KEPT_OTHER
-    if stored and since and may_be_loss(target, bucket, stored, body):
-        label_as_gone(target, bucket, stored)
-        return Saved.KEPT_OTHER
-    is_early = not is_in_order and may_grant(key, body, stored)
-    if not (is_same and is_early):
-        headers = {DIGEST: digest} | ({OUT_OF_ORDER: "true"} if is_early else {})
-        target.client.request("PUT", bucket, key, headers=headers, body=body)
-    return Saved.EARLY if is_early else Saved.DONE
+    def save_locks(self, turn: Turn) -> Outcome:
+        """Save the locks of a key's versions."""
+        body = locks_document(self._sides.store, *turn.place) if self._is_enabled else None
+        return self._save(turn, locks_key(turn.place[1]), body) if body else Outcome.UNCHANGED
+
+    def label_outdated(self, bucket: str) -> None:
+        """Before a bucket's first object is sent, label the risky settings that are not its own."""
+        if bucket in self._checked:
+            return
+        with self._locks[bucket]:
+            for name in () if bucket in self._checked else RISKY_NAMES:
+                stored = None
+                with unless_denied():  # then it cannot have been saved either
+                    stored = self._stored(bucket, CONFIGURATION_PREFIX + name)
+                if stored and not self._is_enabled:
+                    self._label(bucket, stored, UNSAVED)
+                elif stored and not self._sides.pairing.covers(stored.modified):
+                    body = configuration_document(self._sides.store, bucket, name)
+                    if md5_of([body]).hex() != stored.headers.get(DIGEST):
+                        self._label(bucket, stored, GONE)
+            self._checked.add(bucket)
+
+    def _stored(self, bucket: str, key: str) -> ObjectInfo | None:
+        found = self._sides.target.current(bucket, key)
+        return found.info if found and not found.is_marker else None
+
+    def _label(self, bucket: str, stored: ObjectInfo, label: str) -> None:
+        """Store a risky setting again with a label, unless it is labeled or corrupted."""
+        is_risky = stored.key.removeprefix(CONFIGURATION_PREFIX) in RISKY_NAMES
+        if is_risky and OUT_OF_ORDER not in stored.headers:
+            body = b"".join(self._sides.target.download(bucket, stored))
+            if md5_of([body]).hex() == stored.headers.get(DIGEST):
+                self._put(bucket, stored.key, body, label)
+
+    def _put(self, bucket: str, key: str, body: bytes, label: str) -> None:
+        headers = {DIGEST: md5_of([body]).hex()} | ({OUT_OF_ORDER: label} if label else {})
+        self._sides.target.client.request("PUT", bucket, key, headers=headers, body=body)
+
+    def _save(self, turn: Turn, key: str, body: bytes) -> Outcome:
+        """Store a document. Only a client's change replaces one that may be the only copy."""
+        bucket = turn.place[0]
+        pairing = self._sides.pairing
+        stored = self._stored(bucket, key)
+        label = stored.headers.get(OUT_OF_ORDER) if stored else None
+        is_same = stored is not None and stored.headers.get(DIGEST) == md5_of([body]).hex()
+        if is_same and not label:
+            return Outcome.UNCHANGED
+        is_wanted = any(
+            each.began and not pairing.is_from_backup(each.queued) for each in turn.changes
+        )
+        if stored and not (is_same or is_wanted or self._sides.overwrites):
+            if label == GONE or not pairing.covers(stored.modified):
+                return Outcome.DIFFERENT
+            if may_be_loss(self._sides.target, bucket, stored, body):
+                self._label(bucket, stored, GONE)
+                return Outcome.DIFFERENT
+        is_early = not turn.may_delete and may_grant(key, body, stored)
+        if not (is_same and is_early):
+            self._put(bucket, key, body, "true" if is_early else "")
+        return Outcome.HELD if is_early else Outcome.UNCHANGED

@@ -34,6 +34,7 @@ LEGAL_HOLD = "x-amz-object-lock-legal-hold"
 # was sent before earlier changes of its bucket.
 OUT_OF_ORDER = "x-amz-meta-zs3-out-of-order"
 GONE = "gone"  # its value for one of RISKY_NAMES that the source no longer has
+UNSAVED = "unsaved"  # its value for these once the source runs without --mirror-configuration
 PROBE_PREFIX = "zs3-probe-"
 PROBE_KEY = re.compile(rf"[/ ]?{PROBE_PREFIX}[0-9a-f]{{16}}(//?x|\\x|/| |e\u0301|\u00e9)?")
 

@@ -1,156 +1,264 @@
-"""A resync compares the listings of the source and the target.
-
-It finds objects that were there before the mirror, files that other programs have added, and
-objects that the target has lost. A listing is only a hint: the Replicator looks at each key again.
-"""
+"""When the two sides are compared, and what the comparisons have established."""
 
 from __future__ import annotations
 
-import heapq
-import itertools
+import mmap
+import threading
 import time
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable
+from typing import Any
 
-from zs3 import LOG, NO_RECORD, TAGS, ObjectInfo, Version, existing
+from zs3 import LOG, check_data_directory
 
-from .configuration import has_object_lock
-from .reserved_keys import CONFIGURATION_PREFIX, PROBE_KEY, SAVED_NAMES, is_reserved
-from .sync import RESYNC, WRITE, Change, Outcome, Replicator, may_have_overtaken
+from .._shared.durable_queue import SharedState
+from .._shared.remote_server import FAILURES, describe_error
+from .backlog import Backlog, next_pause
+from .changes import FINAL, RESYNC, Change, Outcome, Place, Turn, shown
+from .comparison import Comparison
+from .evidence import Sides
+from .link import Link
 
-PROGRESS_SECONDS = 30.0
-
-
-def join(
-    local: Iterator[Version], remote: Iterator[Version]
-) -> Iterator[tuple[str, list[Version], list[Version]]]:
-    """Yield each key of two sorted listings, with its versions in the first and in the second."""
-    labelled = heapq.merge(
-        ((version, True) for version in local),
-        ((version, False) for version in remote),
-        key=lambda pair: pair[0].key,
-    )
-    for key, group in itertools.groupby(labelled, lambda pair: pair[0].key):
-        pairs = list(group)
-        yield (
-            key,
-            [version for version, is_local in pairs if is_local],
-            [version for version, is_local in pairs if not is_local],
-        )
+RESYNC_SECONDS = 3600.0
+MAX_RESYNC_KEYS = 256  # keys that a resync has found and that wait for their turn
+MAX_DIFFERENT_KEYS = 1000  # whose names are remembered
+SHOWN_KEYS = 10
 
 
-class Resync:
-    """One pass over all buckets, and its result so far."""
+class RoutineResyncs:
+    """The state of the hourly resyncs. It is not on disk, so that an idle disk can sleep.
+
+    Create it before the server starts its worker processes, which then share it."""
+
+    def __init__(self) -> None:
+        self._numbers = memoryview(mmap.mmap(-1, 16)).cast("d")
+
+    @property
+    def is_running(self) -> bool:
+        return bool(self._numbers[0])
+
+    @property
+    def last_finished(self) -> float:
+        return self._numbers[1]
+
+    def set_running(self, is_running: bool) -> None:
+        self._numbers[0] = float(is_running)
+
+    def note_finished(self) -> None:
+        self._numbers[1] = time.time()
+
+
+class Findings:
+    """Follows the keys that a comparison finds through the backlog. Thread-safe."""
+
+    def __init__(self, backlog: Backlog) -> None:
+        self._backlog = backlog
+        self._awaited: dict[Place, Comparison] = {}
+        self._different: set[Place] = set()
+        self.more_different = 0  # beyond MAX_DIFFERENT_KEYS
+        self._lock = threading.Condition()  # guards the above, and the comparison's outcomes
+        self.send_now: Callable[[], None] | None = None  # for a server without threads
+
+    def submit(self, comparison: Comparison, place: Place) -> None:
+        """Give a key a turn, and wait until there is room for the next key."""
+        with self._lock:
+            if self._backlog.add(Change(*place, RESYNC)):
+                self._awaited[place] = comparison
+        self.wait(MAX_RESYNC_KEYS)
+
+    def wait(self, limit: int) -> None:
+        """Wait until at most this many keys await their turn."""
+        if self.send_now:
+            self.send_now()
+            return
+        with self._lock:
+            self._lock.wait_for(lambda: len(self._awaited) <= limit)
+
+    def end_turn(self, turn: Turn, outcome: Outcome) -> None:
+        """End any key's turn, and count its outcome."""
+        place = turn.place
+        is_found = not all(change.name for change in turn.changes)
+        with self._lock:
+            if outcome is Outcome.DIFFERENT:
+                if len(self._different) < MAX_DIFFERENT_KEYS or place in self._different:
+                    self._different.add(place)
+                else:
+                    self.more_different += 1
+            elif outcome in FINAL:
+                self._different.discard(place)
+            if is_found and place in self._awaited and outcome is not Outcome.READ_AHEAD:
+                self._awaited.pop(place).count(place, outcome)
+                self._lock.notify_all()
+            self._backlog.end(turn, outcome)
+
+    def different(self) -> list[Place]:
+        """Return the keys that differ and were left alone, as far as they are remembered."""
+        with self._lock:
+            return sorted(self._different)
+
+    def fields(self) -> dict[str, Any]:
+        """Return the differences for the status."""
+        places = self.different()
+        return {
+            "differences": len(places) + self.more_different,
+            "different_keys": [shown(place)[:200] for place in places[:SHOWN_KEYS]],
+        }
+
+
+class Resyncs:
+    """Runs one comparison at a time: at startup, once an hour, and after a doubt or a failure."""
 
     def __init__(
-        self, replicator: Replicator, checks_tags: bool, unqueued: Sequence[float] | None
+        self,
+        sides: Sides,
+        state: SharedState,
+        backlog: Backlog,
+        link: Link,
+        routine: RoutineResyncs,
     ) -> None:
-        self.replicator = replicator
-        self.target = replicator.target
-        self.checks_tags = checks_tags  # listings show no tags, so this costs requests
-        self.unqueued = unqueued  # the first and last time that a full queue dropped a write
-        self.began = time.time()
-        self.buckets: set[str] | None = None  # the source's, once they have been listed
-        self.finished_buckets: set[str] = set()
-        self.errors: dict[str, str] = {}  # by bucket
-        self.compared = 0
-        self.only_on_target = 0
-        self.pending = 0
-        self._unsettled: Counter[str] = Counter()  # by bucket: keys that are not sent or queued
-        self.sent = 0
-        self.rejected = 0
-        self._next_progress = time.monotonic() + PROGRESS_SECONDS
+        self._sides = sides
+        self._state = state
+        self._backlog = backlog
+        self._link = link
+        self.routine = routine
+        self.findings = Findings(backlog)
+        self._last: Comparison | None = None
+        self._checks_tags = True
+        self._compared: dict[str, float] = {}  # by bucket: when its last whole comparison began
+        self._dropped: dict[str, float] = {}  # by bucket: when the backlog last dropped a write
+        self._pause = 0.0  # it grows while comparisons fail or raise an alarm
+        self._rest_until = 0.0
+        self._next_routine = 0.0
+        routine.set_running(False)  # the previous sender may have crashed
 
-    def start_key(self, bucket: str) -> None:
-        """Count a key that compare() has yielded."""
-        self.pending += 1
-        self._unsettled[bucket] += 1
-
-    def finish_key(self, bucket: str, outcome: Outcome | None) -> None:
-        """Count the outcome of a key, which is None if an outage or a fault has dropped it."""
-        self.pending -= 1
-        if outcome is not None:
-            self._unsettled[bucket] -= 1
-        if outcome in (None, Outcome.REJECTED):
-            self.rejected += 1
-        elif outcome is Outcome.SENT:
-            self.sent += 1
-
-    def has_covered(self, bucket: str) -> bool:
-        """Return whether all that a bucket had when the resync began is sent or queued."""
-        if self.buckets is None:
+    def is_complete(self) -> bool:
+        """Return whether a comparison has succeeded, and nothing has put it in doubt since."""
+        last = self._last
+        if not last or last.errors or last.rejected or last.doubts != self._sides.target.doubts:
             return False
-        is_compared = bucket in self.finished_buckets or bucket not in self.buckets
-        return is_compared and not self._unsettled[bucket]
+        return last.began > max(self._dropped.values(), default=0.0)
 
-    def compare(self, bucket: str) -> Iterator[Change]:
-        """Yield a change for each key of a bucket that may differ. Raises one of FAILURES."""
-        store = self.replicator.store
-        versions = self.replicator.prepare(bucket)
-        checks_locks = False  # like tags, they are not in listings
-        if self.replicator.saves_configuration:
-            checks_locks = self.checks_tags and has_object_lock(store, bucket)
-            for name in SAVED_NAMES:
-                yield Change(bucket, CONFIGURATION_PREFIX + name, RESYNC)
-        if versions:
-            listing = versions.scan(bucket, "", "", "", "")
+    def note_dropped(self, bucket: str) -> None:
+        """Learn that the backlog had no room for a rejected write."""
+        self._dropped[bucket] = time.time()
+
+    def has_covered(self, change: Change, unqueued: list[float] | None) -> bool:
+        """Return whether a comparison has found the writes before a change that no queue has."""
+        needed = self._dropped.get(change.bucket, 0.0)
+        if unqueued and unqueued[0] <= change.queued:
+            needed = max(needed, min(unqueued[1], change.queued))
+        # A bucket that no comparison has listed did not exist when the last listing, "", began.
+        return self._compared.get(change.bucket, self._compared.get("", 0.0)) > needed
+
+    def due(self, unqueued: list[float] | None) -> Comparison | None:
+        """Return the comparison that should begin or continue now."""
+        if self.routine.is_running:
+            return None
+        last = self._last
+        now = time.monotonic()
+        if last and last.doubts == self._sides.target.doubts and now < self._next_routine:
+            if now < self._rest_until:
+                return None
+            if not unqueued or unqueued == last.unqueued:
+                if last.errors:
+                    return last
+                if self.is_complete() or self._backlog.rejected.total():
+                    return None
+        self.findings.more_different = 0
+        return Comparison(self._sides, self._backlog, self._checks_tags, unqueued)
+
+    def run(self, comparison: Comparison) -> None:
+        """Compare the buckets that a comparison has not finished, and report the result."""
+        began = time.monotonic()
+        earlier_errors = dict(comparison.errors)
+        comparison.errors.clear()
+        try:
+            self._compare(comparison)
+        except Exception as error:
+            comparison.errors[""] = f"cannot resync: {describe_error(error)}"
+            if not isinstance(error, FAILURES):
+                self._link.record_fault(error)
+        self.findings.wait(0)
+        comparison.rejected = self._backlog.count(lambda lane: lane.pause and lane.is_found)
+        self._plan_next(comparison, time.monotonic() - began)
+        self._last = comparison
+        is_repeated = comparison.errors and comparison.errors == earlier_errors
+        if comparison.doubts == self._sides.target.doubts and not is_repeated:
+            self._report(comparison)
+
+    def _plan_next(self, comparison: Comparison, seconds: float) -> None:
+        """Set the time of the next comparison. They take at most half of the time."""
+        now = time.monotonic()
+        interval = RESYNC_SECONDS
+        if comparison.errors:
+            self._pause = next_pause(self._pause)
+        elif comparison.lost_buckets:  # the alarm should end soon after its cause
+            interval = self._pause = min(2 * self._pause + 1, RESYNC_SECONDS)
         else:
-            listing = (Version(info.key, info) for info in store.scan(bucket, "", "", ""))
-        for key, local, remote in join(listing, self.target.scan(bucket, versions is not None)):
-            if not local:
-                if is_reserved(key) or PROBE_KEY.fullmatch(key):
+            self._pause = 0.0
+        self._rest_until = now + max(seconds, self._pause if comparison.errors else 0.0)
+        if comparison is not self._last:
+            self._next_routine = now + max(seconds, interval)
+
+    def _compare(self, comparison: Comparison) -> None:
+        store = self._sides.store
+        unseen = set(self.findings.different())
+        buckets = [info.name for info in store.list_buckets()]
+        earlier = self._compared.get("", 0.0)
+        known = {bucket: self._compared.get(bucket, earlier) for bucket in buckets}
+        self._compared = known | {"": comparison.began}
+        for bucket in buckets:
+            try:
+                for key in comparison.compare(bucket):
+                    if not self._link.is_online:
+                        raise ConnectionError("the target is offline")
+                    unseen.discard((bucket, key))
+                    self.findings.submit(comparison, (bucket, key))
+            except FAILURES as error:
+                if self._link.is_outage(bucket):
+                    raise
+                # A client may have deleted it. If its disk is missing, it is still listed.
+                if any(info.name == bucket for info in store.list_buckets()):
+                    text = f"cannot resync the bucket {bucket}: {describe_error(error)}"
+                    comparison.errors[bucket] = text
+                    self._sides.target.forget_buckets()
                     continue
-                # If the target's pages are out of order, the key has been seen, or will be.
-                if not remote[0].is_marker and not existing(store.stat_object, bucket, key):
-                    self.only_on_target += 1
-                continue
-            self.compared += 1
-            self._log_progress(bucket)
-            if self.unqueued and self._may_be_unqueued(local[0].info, self.unqueued[0]):
-                yield Change(bucket, key, WRITE, self.unqueued[0])
-            elif checks_locks or self._may_differ(bucket, local, remote):
-                yield Change(bucket, key, RESYNC)
+            self._compared[bucket] = comparison.began
+        try:
+            comparison.compare_other_buckets(buckets)
+        except FAILURES as error:  # replication does not depend on them
+            LOG.warning("mirror: cannot list the target's other buckets: %s", describe_error(error))
+        check_data_directory(self._sides.settings)  # without the disk, there was nothing to compare
+        for place in unseen:  # they differed, perhaps in a way that listings don't show
+            self.findings.submit(comparison, place)
 
-    def _may_be_unqueued(self, local: ObjectInfo, first_dropped: float) -> bool:
-        """Return whether this data directory's full queue may have dropped an object's write."""
-        pairing = self.replicator.pairing
-        written = local.modified - self.target.seconds_ahead(local)
-        if pairing.is_backup and first_dropped < pairing.since:
-            return written >= pairing.since  # the target may be newer than the backup's objects
-        return written >= first_dropped - 1
-
-    def _may_differ(self, bucket: str, local: list[Version], remote: list[Version]) -> bool:
-        """Return whether a key needs a closer look. Its versions are listed newest first."""
-        if not remote or not self.target.is_copy(bucket, local[0], remote[0]):
-            return True
-        if not local[0].is_marker:
-            if int(local[0].info.modified) > remote[0].info.modified:  # it may have new metadata
-                return True
-            if may_have_overtaken(local[0].info, remote[0].info):
-                return True
-            is_plain_file = local[0].info.etag.endswith(NO_RECORD)
-            edit = self.replicator.edit(bucket, local[0].key) if is_plain_file else None
-            if edit and edit.may_be_later(local[0].info, remote[0].info):
-                return True
-            if self.checks_tags and TAGS in local[0].info.headers:
-                return True
-        return self._lacks_version(bucket, local[1:], remote)
-
-    def _lacks_version(self, bucket: str, older: list[Version], remote: list[Version]) -> bool:
-        """Return whether the target lacks a noncurrent version. Both lists are newest first."""
-        etags = {version.info.etag for version in remote}
-        # Where ETags cannot tell, versions of one size look alike, so each needs a copy of its own.
-        unmatched = remote[1:]
-        for version in older:
-            if not (version.is_marker or version.info.etag in etags):
-                copies = (each for each in unmatched if self.target.is_copy(bucket, version, each))
-                if (copy := next(copies, None)) is None:
-                    return True
-                unmatched.remove(copy)
-        return False
-
-    def _log_progress(self, bucket: str) -> None:
-        if time.monotonic() >= self._next_progress:
-            self._next_progress = time.monotonic() + PROGRESS_SECONDS
-            text = "mirror: resync is in the bucket %s: %d keys checked, %d sent"
-            LOG.info(text, bucket, self.compared, self.sent)
+    def _report(self, comparison: Comparison) -> None:
+        """Log and store the result of a comparison."""
+        state = self._state
+        fields = comparison.fields() | self.findings.fields()
+        fields["resync_error"] = next(iter(comparison.errors.values()), "")
+        state.set(**fields)
+        if fields["differences"]:
+            text = "mirror: %d objects differ on the target and were left alone, such as %s"
+            LOG.warning(text, fields["differences"], ", ".join(map(repr, fields["different_keys"])))
+        for text in comparison.errors.values():
+            LOG.warning("mirror: resync incomplete: %s; retrying", text)
+            state.set_error(text)
+        if comparison.errors:
+            return
+        self._checks_tags = self.findings.more_different > 0
+        state.update(
+            lambda old: {"unqueued": None} if old.get("unqueued") == comparison.unqueued else {}
+        )
+        if comparison.rejected:
+            LOG.warning("mirror: resync incomplete: %d keys could not be sent", comparison.rejected)
+            return
+        if comparison.total("sent") or not self.routine.last_finished:
+            state.set(last_resync=time.time())
+        self.routine.note_finished()
+        LOG.info(
+            "mirror: resync finished: compared %d keys, sent %d, %d differ, %d only on the target",
+            comparison.total("compared"),
+            comparison.total("sent"),
+            fields["differences"],
+            fields["only_on_target"],
+        )

@@ -4,6 +4,7 @@ It decides nothing about what to send."""
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import threading
 import time
@@ -13,28 +14,48 @@ from collections.abc import Callable, Generator, Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
-from zs3 import Content, ObjectInfo, Version
+from zs3 import ENABLED, VERSION_ID, Content, ObjectInfo, Version, multipart_etag
 
 from .._shared.origins import stored_origin
 from .._shared.remote_server import (
+    ARCHIVED,
     RemoteError,
     RemoteServer,
     is_encrypted,
     is_gzip,
     md5_of,
     object_info,
+    unless_denied,
     version_query,
 )
-from .._shared.uploader import Uploader
+from .._shared.uploader import Uploader, equal_parts, hashed_parts
 from .reserved_keys import is_reserved
 
 BUCKET_CHECK_SECONDS = 60.0  # a bucket is checked again after this time: it may have been replaced
 OFFSET_ERROR_SECONDS = 2.0  # the target's clock is read from Date headers, which have whole seconds
 HISTORY_PAGE_ITEMS = 50  # the newest versions of a key are usually enough
+KEY_ERRORS = {
+    "InvalidObjectName",
+    "InvalidURI",
+    "KeyTooLong",
+    "KeyTooLongError",
+    "MetadataTooLarge",
+    "XMinioInvalidObjectName",
+    "XMinioInvalidResourceName",
+    "XMinioObjectExistsAsDirectory",
+    "XMinioParentIsObject",
+}
 
 
 class UnsafeKeyError(ValueError):
     """The target would take a key for another key."""
+
+
+def is_about_key(error: Exception) -> bool:
+    """Return whether an error says that the target cannot store one particular key."""
+    if isinstance(error, RemoteError):
+        return error.status == 414 or error.code in KEY_ERRORS
+    return isinstance(error, UnsafeKeyError)
 
 
 class KeyQuirk(NamedTuple):
@@ -64,15 +85,11 @@ KEY_QUIRKS = (
 class Target(Uploader):
     """The server that receives the changes. Thread-safe. Methods raise one of FAILURES."""
 
-    def __init__(
-        self,
-        client: RemoteServer,
-        on_lost_bucket: Callable[[], None],
-        probe_name: str,
-        max_bytes_per_second: int,
-    ) -> None:
+    resumes_uploads = True
+
+    def __init__(self, client: RemoteServer, probe_name: str, max_bytes_per_second: int) -> None:
         super().__init__(client, max_bytes_per_second)
-        self.on_lost_bucket = on_lost_bucket
+        self.doubts = 0  # counts the outages and lost buckets, after which objects may be missing
         self._probe_name = probe_name
         self._known_buckets: set[str] = set()  # that the target has had while we ran
         self._quirks: dict[tuple[str, str], str] = {}  # by bucket and probe: the problem, or ""
@@ -92,12 +109,22 @@ class Target(Uploader):
             expiry, has_versions = self._prepared.get((bucket, wants_versions), (0.0, False))
             if time.monotonic() >= expiry:
                 if self.create_bucket(bucket) and bucket in self._known_buckets:
-                    self.on_lost_bucket()
+                    self.doubts += 1
                 self._known_buckets.add(bucket)
                 has_versions = wants_versions and self.enable_versioning(bucket)
                 expiry = time.monotonic() + BUCKET_CHECK_SECONDS
                 self._prepared[bucket, wants_versions] = expiry, has_versions
             return has_versions
+
+    def has_versioning(self, bucket: str) -> bool:
+        """Return whether a bucket is known to have versioning enabled right now."""
+        with unless_denied():
+            return self.client.versioning(bucket) == ENABLED
+        return False
+
+    def keeps(self, bucket: str, remote: ObjectInfo) -> bool:
+        """Return whether an object that current() has returned would stay as a version."""
+        return remote.headers.get(VERSION_ID, "null") != "null" or self.has_versioning(bucket)
 
     # --- Keys that the target may rewrite ---
 
@@ -179,15 +206,11 @@ class Target(Uploader):
     def _with_our_clock(self, info: ObjectInfo) -> ObjectInfo:
         return replace(info, modified=info.modified - self.client.clock_offset)
 
-    def max_seconds_ahead(self) -> float:
-        """Return how far the target's clock may be ahead of ours."""
-        offset = self.client.clock_offset
-        return offset + OFFSET_ERROR_SECONDS if offset > 0 else 0.0
-
     def seconds_ahead(self, local: ObjectInfo) -> float:
         """Return how far a local date may be ahead: a restored object has the target's date."""
-        seconds = self.max_seconds_ahead()
-        return seconds if seconds and stored_origin(Version(local.key, local)) else 0.0
+        offset = self.client.clock_offset
+        is_ahead = offset > 0 and stored_origin(Version(local.key, local))
+        return offset + OFFSET_ERROR_SECONDS if is_ahead else 0.0
 
     def current(self, bucket: str, key: str) -> Version | None:
         """Return the target's object or delete marker for a key. A marker's date is unknown."""
@@ -231,27 +254,56 @@ class Target(Uploader):
         if self.can_compare_etags(bucket, local.info, remote.info):
             return False
         is_later = int(local.info.modified) - self.seconds_ahead(local.info) <= remote.info.modified
-        return local.info.size == remote.info.size and is_later
+        return local.info.size == remote.info.size and (is_later or local.info.is_foreign)
+
+    def has_md5_etag(self, bucket: str, remote: ObjectInfo) -> bool:
+        """Return whether an object's ETag is the MD5 of its content."""
+        return "-" not in remote.etag and bucket not in self._opaque_buckets
 
     def has_content(
-        self, bucket: str, local: ObjectInfo, content: Content, remote: ObjectInfo
+        self,
+        bucket: str,
+        local: ObjectInfo,
+        content: Content,
+        remote: ObjectInfo,
+        version: str = "",
     ) -> bool:
         """Return whether the target's object has this content. May download it to find out."""
         if local.etag == remote.etag:
             return True
-        if local.size != remote.size or self.can_compare_etags(bucket, local, remote):
+        if local.size != remote.size:
             return False
-        digest = md5_of(content.chunks(0, local.size))
-        if "-" not in remote.etag and bucket not in self._opaque_buckets:
-            return digest.hex() == remote.etag
-        return digest == md5_of(self.download(bucket, remote))
+        if self.has_md5_etag(bucket, remote):
+            return "-" in local.etag and md5_of(content.chunks(0, local.size)).hex() == remote.etag
+        if not local.is_foreign and self.can_compare_etags(bucket, local, remote):
+            return False
+        sizes = equal_parts(local.size)  # as the mirror sends a large file
+        if remote.etag.endswith(f"-{len(sizes)}"):
+            digests = [digest.hex() for _, _, digest in hashed_parts(content, sizes)]
+            if multipart_etag(digests) == remote.etag:
+                return True
+        return self.begins_with(bucket, remote, content, version)
 
-    def has_md5(self, bucket: str, remote: ObjectInfo, md5: str) -> bool:
-        """Return whether the target's object has content with this MD5. May download it."""
-        if self.can_compare_etags(bucket, replace(remote, etag=md5), remote):
-            return remote.etag == md5
-        return md5_of(self.download(bucket, remote)).hex() == md5
+    def begins_with(
+        self, bucket: str, remote: ObjectInfo, content: Content, version: str = ""
+    ) -> bool:
+        """Return whether the target's object can be read, and begins with some local content."""
+        start = 0
+        try:
+            with contextlib.closing(self.download(bucket, remote, version)) as blocks:
+                for block in blocks:
+                    own = b"".join(content.chunks(start, len(block)))
+                    if own != block:
+                        return block.startswith(own)
+                    start += len(block)
+        except RemoteError as error:
+            if error.code not in (ARCHIVED, "ObjectCorrupted"):
+                raise
+            return False
+        return True
 
-    def download(self, bucket: str, remote: ObjectInfo) -> Generator[bytes, None, None]:
-        """Yield the content of an object that current() has returned."""
-        yield from self.client.download(bucket, remote.key, remote.etag, "", is_gzip(remote))
+    def download(
+        self, bucket: str, remote: ObjectInfo, version: str = ""
+    ) -> Generator[bytes, None, None]:
+        """Yield the content of an object that current() or scan() has returned."""
+        yield from self.client.download(bucket, remote.key, remote.etag, version, is_gzip(remote))

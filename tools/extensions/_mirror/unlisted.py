@@ -77,7 +77,7 @@ class UnlistedKeys:
             try:
                 answers.append(self._target.current(bucket, parent) is not None)
             except RemoteError as error:
-                if error.status != 400 or not error.is_permanent:
+                if error.status != 400 or error.is_temporary or error.is_about_credentials:
                     raise
                 answers.append(False)  # the target does not accept such a key
         return answers[0]

@@ -66,13 +66,13 @@ class SharedState:
         self._unsaved: State | None = None
         self._lock = threading.Lock()  # guards _unsaved
 
-    @staticmethod
-    def _parse(file: int) -> State:
-        try:
-            state = json.loads(read_file(file).partition(b"\n")[0])
-        except ValueError:  # the file is new, or a power failure has damaged it
-            return {}
-        return state if isinstance(state, dict) else {}
+    def _parse(self, file: int) -> State:
+        """Return the state in a file. It is only a report, so a damaged state begins again."""
+        line = read_file(file).partition(b"\n")[0]
+        with contextlib.suppress(ValueError):  # reported below
+            if isinstance(state := json.loads(line or b"{}"), dict):
+                return state
+        return {"last_error": f"{self.path} was damaged", "last_error_time": unix_time()}
 
     def read(self) -> State:
         """Return the state, which is empty at first."""

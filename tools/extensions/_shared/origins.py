@@ -1,12 +1,17 @@
-"""The stored header that marks what `zs3 restore` has copied, and names the original."""
+"""Where a local object comes from, and when it was written."""
 
 from __future__ import annotations
 
 import hashlib
+import os
 
-from zs3 import NO_RECORD, Version
+from zs3 import ObjectInfo, Store, Version
 
-ORIGIN = "zs3-restored"  # a stored header; clients never see those that begin with zs3-
+# Clients never see the stored headers that begin with zs3-.
+ORIGIN = "zs3-restored"  # marks what `zs3 restore` has copied, and names the original
+# The target dates an object when it arrives, which can be after a client has replaced it on the
+# source. The replacement then gets this stored header: a time after that arrival.
+NEWER_THAN = "zs3-newer-than"
 
 
 def origin_of(remote: Version) -> str:
@@ -22,4 +27,17 @@ def stored_origin(local: Version) -> str:
         return origin
     date = origin.partition(" ")[0]
     is_untouched = date.isdecimal() and abs(int(date) - local.info.modified) <= 2  # FAT rounds
-    return origin if is_untouched and not local.info.etag.endswith(NO_RECORD) else ""
+    return origin if is_untouched and not local.info.is_foreign else ""
+
+
+def comparable_date(local: ObjectInfo) -> float:
+    """Return the date that shows whether a local object is newer than an object on the target."""
+    return max(local.modified, float(local.headers.get(NEWER_THAN, 0)))
+
+
+def changed_at(store: Store, bucket: str, local: ObjectInfo) -> float:
+    """Return when a current object last changed. Another application can set any mtime."""
+    if not (local.is_foreign and store.local_files):
+        return local.modified
+    status = store.local_files.find(bucket, local.key, lambda path, *_: os.stat(path))
+    return status.st_ctime if status else local.modified

@@ -36,6 +36,7 @@ from zs3 import (
     parse_http_date,
     parse_xml,
     sign_request,
+    warn_once,
 )
 
 from .connections import Response, connect, new_connection
@@ -45,6 +46,7 @@ Blocks = Callable[[], Iterable[bytes | memoryview]]  # yields a request body, on
 DEFAULT_REGION = "us-east-1"
 ATTEMPTS = 5  # of one request
 FIRST_BACKOFF_SECONDS = 0.2  # doubles after each attempt
+MAX_BACKOFF_SECONDS = 3.2
 MAX_RETRY_AFTER_SECONDS = 300.0
 CLOCK_NOISE_SECONDS = 5.0  # a Date header this close to our clock does not show a different clock
 MAX_RESPONSE_BYTES = 32 * 2**20  # of an XML response
@@ -79,7 +81,7 @@ CREDENTIAL_CODES = {
     "SignatureDoesNotMatch",
     "Unauthorized",
 }
-PASSING_CAUSE = re.compile(r"(?i)quota|full|space\b|capacity|BadDigest|IncompleteBody|InvalidPart")
+ARCHIVED = "InvalidObjectState"
 GARAGE_CREDENTIAL_MESSAGE = re.compile("Invalid signature|No such key:")  # its code is AccessDenied
 
 
@@ -101,13 +103,6 @@ class RemoteError(http.client.HTTPException):
         if self.code == "ObjectCorrupted":  # zs3 reports it with the status 500
             return False
         return self.status in TEMPORARY_STATUSES or self.code in TEMPORARY_CODES
-
-    @property
-    def is_permanent(self) -> bool:
-        """Whether the server objects to the request itself, so that time will not help."""
-        if self.is_temporary or self.is_about_credentials or PASSING_CAUSE.search(str(self)):
-            return False
-        return self.status in (400, 413, 414, 501)
 
     @property
     def is_unsupported(self) -> bool:
@@ -136,6 +131,24 @@ class RedirectError(RetryNowError):
 
 # Network errors, error responses, responses that make no sense, and errors of the local store.
 FAILURES = (OSError, http.client.HTTPException, ValueError, S3Error)
+
+
+def may_pass(error: BaseException) -> bool:
+    """Return whether a request may succeed if it is just sent again."""
+    if isinstance(error, RemoteError):
+        return error.is_temporary
+    is_network_error = isinstance(error, OSError | http.client.HTTPException)
+    return is_network_error and not isinstance(error, ssl.SSLCertVerificationError)
+
+
+@contextlib.contextmanager
+def unless_denied() -> Iterator[None]:
+    """Skip the rest of a block if the server does not allow or support one of its requests."""
+    try:
+        yield
+    except RemoteError as error:
+        if error.is_temporary or error.is_about_credentials:
+            raise
 
 
 def printable(text: str) -> str:
@@ -367,6 +380,7 @@ class Call(NamedTuple):
     headers: Mapping[str, str]
     body: bytes | Blocks = b""
     location: tuple[str, str] | None = None  # the host and path to which it was redirected
+    failing_since: float = 0.0  # the monotonic time at which it ran out of attempts
 
 
 class RemoteServer:
@@ -375,6 +389,8 @@ class RemoteServer:
     def __init__(self, url: str, attempts: int = ATTEMPTS) -> None:
         self.endpoint = parse_url(url)
         self.attempts = attempts
+        self.outage_seconds = 0.0  # how long a request goes on after its attempts are used up
+        self._has_responded = False  # a wrong address is no outage
         self.clock_offset = 0.0  # how many seconds the server's clock is ahead of ours
         self.server_name = ""  # its Server header
         self._regions: dict[str, str] = {}  # by bucket, where the server has named another region
@@ -478,6 +494,7 @@ class RemoteServer:
 
     def _observe(self, response: Response) -> None:
         """Learn the server's name and clock from a response, and how long it wants us to wait."""
+        self._has_responded = True
         self.server_name = response.fields.get("server", "")
         server_time = parse_date_header(response.fields.get("date", "")) or time.time()
         offset = server_time - time.time()
@@ -536,13 +553,20 @@ class RemoteServer:
             if isinstance(error, RedirectError):
                 return call._replace(location=error.location)
             return call
-        if isinstance(error, RemoteError):
-            is_temporary = error.is_temporary
-        else:
-            is_temporary = not isinstance(error, ssl.SSLCertVerificationError)
-        if not is_temporary or failures >= attempts:
+        if not may_pass(error):
             raise error
-        time.sleep(FIRST_BACKOFF_SECONDS * 2 ** (failures - 1) * random.uniform(0.5, 1))
+        if failures >= attempts:
+            if attempts == 1 or not (self.outage_seconds and self._has_responded):
+                raise error
+            if failures == attempts or not call.failing_since:
+                call = call._replace(failing_since=time.monotonic())
+                text = "%s: %s; retrying for up to %d seconds"
+                warn_once(text, str(self.endpoint), describe_error(error), self.outage_seconds)
+            elif time.monotonic() > call.failing_since + self.outage_seconds:
+                self.outage_seconds = 0.0  # other requests need not wait as long again
+                raise error
+        backoff = min(FIRST_BACKOFF_SECONDS * 2 ** (failures - 1), MAX_BACKOFF_SECONDS)
+        time.sleep(backoff * random.uniform(0.5, 1))
         return call
 
     def _honor_retry_after(self) -> None:
@@ -616,11 +640,8 @@ class RemoteServer:
 
     def check(self, bucket: str = "") -> None:
         """Raise an error if the server is unavailable or rejects the credentials. Tries once."""
-        try:
+        with unless_denied():
             self.request("GET", bucket, query={"location": ""} if bucket else {}, attempts=1)
-        except RemoteError as error:
-            if error.is_temporary or error.is_about_credentials:
-                raise
 
     def request_head(self, bucket: str, key: str, query: Mapping[str, str]) -> dict[str, str]:
         """Send a HEAD request for an object or bucket, and return the response's headers."""

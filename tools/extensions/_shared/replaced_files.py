@@ -1,10 +1,10 @@
 """Keep the content that `zs3 restore`, `zs3 verify --repair` and the mirror replace.
 
-It goes to DATA/.replaced/TIME/BUCKET/KEY, and zs3 never deletes it."""
+It goes to DATA/.replaced/TIME/BUCKET/KEY, and zs3 never deletes it. Only the copy of a file that
+is edited again and again replaces its predecessor, in DATA/.replaced/edits."""
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import itertools
 import os
@@ -12,6 +12,7 @@ import secrets
 import shutil
 import time
 from collections.abc import Iterable
+from pathlib import Path
 
 import zs3
 
@@ -22,18 +23,20 @@ class ReplacedFiles:
     """One directory in .replaced. It is created with its first file. Methods raise OSError."""
 
     def __init__(self, root: str) -> None:
-        self.directory = f"{root}/.replaced/{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
+        self._files = zs3.Files(os.path.abspath(root), zs3.sync)
+        self._area = f".replaced/{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
+        self.directory = f"{root}/{self._area}"
 
     def keep_file(self, path: str, bucket: str, key: str) -> str:
         """Give a file that is about to be replaced a second name, and return that name."""
         kept = self._reserve(bucket, key)
-        with contextlib.suppress(OSError):  # another disk, or a disk without hard links
-            link = f"{os.path.dirname(kept)}/.{secrets.token_hex(8)}"
-            os.link(os.path.realpath(path), link)
-            os.replace(link, kept)
-            return self._flush(kept)
+        link = f"{os.path.dirname(kept)}/.{secrets.token_hex(8)}"
         try:
-            shutil.copy2(path, kept)
+            try:
+                os.link(os.path.realpath(path), link)
+                os.replace(link, kept)
+            except OSError:  # another disk, or a disk without hard links
+                shutil.copy2(path, kept)
         except BaseException:
             zs3.discard(kept)
             raise
@@ -50,16 +53,25 @@ class ReplacedFiles:
             raise
         return self._flush(kept)
 
+    def keep_edit(self, blocks: Iterable[bytes], bucket: str, key: str) -> str:
+        """Like keep_content(), but replace what the last such call has kept for the key."""
+        directory = self._files.directory(bucket, ".replaced/edits")
+        os.makedirs(directory, exist_ok=True)
+        kept = f"{directory}/{zs3.sha256_hex(key.encode())}"
+        os.renames(self.keep_content(blocks, bucket, key), kept)
+        return self._flush(kept)
+
     def _reserve(self, bucket: str, key: str) -> str:
         """Create an empty file that is named after a key, or after its hash if that fails."""
-        is_plain = zs3.is_path(key) and not any(part in key for part in ("..", "\\", ":"))
+        files = zs3.Files(f"{self._files.root}/{self._area}", zs3.sync)
+        is_plain = files.paths(bucket, key) and not any(char in key for char in "\\:")
         digest = zs3.sha256_hex(key.encode())[:16]
         numbered = (f"{digest}-{number}" for number in itertools.count(1))
         names = itertools.chain([key] if is_plain else [], numbered)
-        os.makedirs(f"{self.directory}/{bucket}", exist_ok=True)
+        os.makedirs(files.directory(bucket), exist_ok=True)
         while True:
             name = next(names)
-            path = f"{self.directory}/{bucket}/{name}"
+            [path] = files.paths(bucket, name)
             try:
                 os.makedirs(os.path.dirname(path), exist_ok=True)
                 os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
@@ -69,5 +81,7 @@ class ReplacedFiles:
                     raise
 
     def _flush(self, path: str) -> str:
-        zs3.sync(path, os.path.dirname(path))
+        """Flush a file and the directories above it, any of which may be new."""
+        parents = Path(path).relative_to(self._files.root).parents
+        zs3.sync(path, *(f"{self._files.root}/{parent}" for parent in parents))
         return path

@@ -9,6 +9,7 @@ import math
 import re
 import threading
 from collections.abc import Iterator, Mapping
+from typing import NamedTuple
 from urllib.parse import parse_qsl
 
 from zs3 import (
@@ -31,6 +32,7 @@ from .remote_server import (
     RemoteError,
     RemoteServer,
     content_md5,
+    may_pass,
     md5_of,
     parse_etag,
     version_query,
@@ -107,8 +109,18 @@ def hashed_parts(content: Content, sizes: list[int]) -> Iterator[tuple[int, int,
         start += size
 
 
+class Unfinished(NamedTuple):
+    """A multipart upload on the target."""
+
+    query: dict[str, str]
+    headers: dict[str, str]
+    parts: dict[int, tuple[bytes, str]]  # the MD5 and the ETag of those that have arrived
+
+
 class Uploader:
     """Changes buckets and objects on a target. Thread-safe. Methods raise one of FAILURES."""
+
+    resumes_uploads = False  # if so, the caller must try again, or call abort_upload()
 
     def __init__(self, client: RemoteServer, max_bytes_per_second: int = 0) -> None:
         self.client = client
@@ -117,6 +129,7 @@ class Uploader:
         self._rate_limit = RateLimit(max_bytes_per_second)
         self._opaque_buckets: set[str] = set()  # their ETags are not MD5s
         self._takes_tag_header: dict[str, bool] = {}  # by bucket, once it is known
+        self._unfinished: dict[tuple[str, str], Unfinished] = {}  # by bucket and key
 
     def note_limitation(self, subject: str, text: str) -> None:
         """Log, once, that the target lacks something."""
@@ -215,44 +228,44 @@ class Uploader:
             if error.code != "NoSuchKey":  # unlike S3, some servers report a missing key
                 raise
 
-    def upload(self, bucket: str, info: ObjectInfo, content: Content) -> None:
-        """Upload an object with its metadata and tags, unless its file is corrupted."""
+    def upload(self, bucket: str, info: ObjectInfo, content: Content) -> str:
+        """Upload an object with its metadata and tags, unless it is corrupted. Return its ETag."""
         headers = upload_headers(info)
         tags = tags_of(info)
         if tags and self._takes_tag_header.get(bucket, True):
             try:
                 tagged = headers | {TAGS: info.headers[TAGS]}
-                self._upload_content(bucket, info, content, tagged)
+                etag = self._upload_content(bucket, info, content, tagged)
             except RemoteError as error:
                 may_be_tags = error.code in ("AccessDenied", "InvalidArgument", "InvalidRequest")
                 if not (may_be_tags or error.is_unsupported or "tag" in str(error).lower()):
                     raise
-                self._upload_content(bucket, info, content, headers)
+                etag = self._upload_content(bucket, info, content, headers)
                 if error.is_unsupported or "nsupported" in error.message:
                     self._takes_tag_header[bucket] = False
             else:
                 if bucket in self._takes_tag_header:
-                    return
+                    return etag
                 # Check the first tagged object of a bucket: Garage silently drops the header.
                 with contextlib.suppress(RemoteError):  # we may not read tags
                     self._takes_tag_header[bucket] = self.get_tags(bucket, info.key) != {}
                 if self._takes_tag_header.setdefault(bucket, True):
-                    return
+                    return etag
         else:
-            self._upload_content(bucket, info, content, headers)
+            etag = self._upload_content(bucket, info, content, headers)
         if tags:
             self.set_tags(bucket, info.key, tags)
+        return etag
 
     def _upload_content(
         self, bucket: str, info: ObjectInfo, content: Content, headers: dict[str, str]
-    ) -> None:
+    ) -> str:
         """Upload an object in its original parts if the target allows it, which keeps its ETag."""
         sizes = [part.size for part in info.parts]
         are_large_enough = sizes and min(sizes[:-1], default=MIN_PART_BYTES) >= MIN_PART_BYTES
         if are_large_enough and (has_equal_parts(sizes) or "parts" not in self.limitations):
             try:
-                self._upload_parts(bucket, info, content, headers, sizes)
-                return
+                return self._upload_parts(bucket, info, content, headers, sizes)
             except RemoteError as error:
                 is_about_parts = error.code in ("InvalidPart", "EntityTooSmall")
                 if has_equal_parts(sizes) or not is_about_parts:
@@ -266,13 +279,13 @@ class Uploader:
             else:
                 digest = bytes.fromhex(info.etag)  # the target rejects content that differs
             try:
-                self._put(bucket, info.key, {}, headers, content, 0, info.size, digest)
-                return
+                etag = self._put(bucket, info.key, {}, headers, content, 0, info.size, digest)
+                return parse_etag(etag)
             except RemoteError as error:
                 is_too_large = error.status == 413 or error.code == "EntityTooLarge"
                 if not is_too_large or info.size <= PART_BYTES:
                     raise
-        self._upload_parts(bucket, info, content, headers, equal_parts(info.size))
+        return self._upload_parts(bucket, info, content, headers, equal_parts(info.size))
 
     def _put(
         self,
@@ -303,18 +316,20 @@ class Uploader:
         content: Content,
         headers: dict[str, str],
         sizes: list[int],
-    ) -> None:
-        """Send a multipart upload, and complete it only if the content is intact."""
+    ) -> str:
+        """Send or continue a multipart upload, and complete it only if the content is intact."""
         key = info.key
-        reply = self.client.request("POST", bucket, key, {"uploads": ""}, headers)
-        upload_id = reply.document("InitiateMultipartUploadResult").findtext("UploadId", "")
-        upload = {"uploadId": upload_id}
+        unfinished = self._begin_upload(bucket, key, headers)
+        upload, _, arrived = unfinished
         try:
             parts = []
             digests = []
             for number, (start, size, digest) in enumerate(hashed_parts(content, sizes), 1):
-                query = {"partNumber": str(number)} | upload
-                part_etag = self._put(bucket, key, query, {}, content, start, size, digest)
+                sent_digest, part_etag = arrived.pop(number, (b"", ""))
+                if sent_digest != digest:
+                    query = {"partNumber": str(number)} | upload
+                    part_etag = self._put(bucket, key, query, {}, content, start, size, digest)
+                arrived[number] = digest, part_etag
                 parts.append(xml(PartNumber=number, ETag=part_etag))
                 digests.append(digest.hex())
             if multipart_etag(digests) != info.etag:  # or these are not the original parts
@@ -325,9 +340,32 @@ class Uploader:
             body = xml(CompleteMultipartUpload=xml(Part=parts)).encode()
             reply = self.client.request("POST", bucket, key, upload, body=body)
             result = reply.document("CompleteMultipartUploadResult")  # 200 alone proves nothing
-            if parse_etag(result.findtext("ETag", "")) != multipart_etag(digests):
-                self._opaque_buckets.add(bucket)
-        except FAILURES:
-            with contextlib.suppress(*FAILURES):  # the first error is the one to report
-                self.client.request("DELETE", bucket, key, upload, attempts=1)
+        except FAILURES as error:
+            if self.resumes_uploads and may_pass(error):
+                self._unfinished[bucket, key] = unfinished
+            else:
+                self._abort(bucket, key, unfinished)
             raise
+        etag = parse_etag(result.findtext("ETag", ""))
+        if etag != multipart_etag(digests):
+            self._opaque_buckets.add(bucket)
+        return etag
+
+    def _begin_upload(self, bucket: str, key: str, headers: dict[str, str]) -> Unfinished:
+        """Return the upload that an outage has interrupted, or else a new upload."""
+        upload = self._unfinished.pop((bucket, key), None)
+        if upload and upload.headers == headers:
+            return upload
+        self._abort(bucket, key, upload)
+        reply = self.client.request("POST", bucket, key, {"uploads": ""}, headers)
+        upload_id = reply.document("InitiateMultipartUploadResult").findtext("UploadId", "")
+        return Unfinished({"uploadId": upload_id}, headers, {})
+
+    def abort_upload(self, bucket: str, key: str) -> None:
+        """Abort a key's interrupted upload, if it has one."""
+        self._abort(bucket, key, self._unfinished.pop((bucket, key), None))
+
+    def _abort(self, bucket: str, key: str, upload: Unfinished | None) -> None:
+        if upload:
+            with contextlib.suppress(*FAILURES):  # it is left to the target's lifecycle rule
+                self.client.request("DELETE", bucket, key, upload.query, attempts=1)

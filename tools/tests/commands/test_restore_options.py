@@ -204,7 +204,7 @@ def test_a_displaced_version_of_a_client_is_noncurrent_only_from_now_on(pair: Pa
             Bucket="photos", LifecycleConfiguration={"Rules": [rule]}
         )
         s3.put_object(Bucket="photos", Key="k", Body=b"unsent")
-        restored(pair, "--as-of=2021-01-01", "--overwrite-newer", url=provider.url)
+        restored(pair, "--as-of=2021-01-01", "--overwrite-newer", url=provider.url, status=1)
         for days, bodies in ((28, [b"old", b"unsent"]), (4, [b"old"])):
             server.advance(days=days)
             versions = s3.list_object_versions(Bucket="photos")["Versions"]
@@ -304,7 +304,9 @@ def test_a_setting_that_only_an_old_backup_has_is_reported(pair: Pair, name: str
     assert "keeps its own" not in restored(pair)
     pair.start_alone()
     pair.here.on_bucket("PUT", name, DOCUMENTS[name].encode()).ok()
-    assert "photos keeps its own policy or lifecycle rules" in restored(pair)
+    assert f"photos keeps its own settings ({name})" in restored(pair)
+    pair.there.put("newer").ok()
+    assert "must be CHECKED" in restored(pair, status=1)
     for option in ("--configuration", "--saved-configuration"):
         output = restored(pair, option, status=1)
         assert f"'photos?{name}': only the data directory has this setting" in output
@@ -345,8 +347,9 @@ def test_a_mismatched_object_never_replaces_its_intact_local_copy(pair: Pair, lo
     else:
         pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
         pair.here.put("k", b"intact", x_amz_tagging="a=b").ok()
-    output = restored(pair, "--overwrite-newer", "--keep-mismatched", status=1)
-    assert "not restored: 'photos/k'" in output and pair.here.get("k").body == b"intact"
+    is_identical = local == "file without metadata"  # so it is not even downloaded
+    restored(pair, "--overwrite-newer", "--keep-mismatched", status=0 if is_identical else 1)
+    assert pair.here.get("k").body == b"intact"
 
 
 def test_failing_back_keeps_an_object_written_while_its_predecessor_was_sent(pair: Pair) -> None:
@@ -444,11 +447,14 @@ def test_a_resync_keeps_the_saved_settings_that_the_source_has_lost(
     pair.start_first("--mirror-configuration")
     pair.settle()
     assert {key: pair.there.get(key).body for key in saved} == before
+    if damage:
+        assert "cannot resync the bucket photos" in pair.report()["resync_error"]
+        return
     wait_until(lambda: pair.report()["different_keys"] == sorted(f"photos/{key}" for key in saved))
     # A client may have removed the policy, and then uploaded private objects.
     output = restored(pair, "--saved-configuration", into="new", status=1)
-    assert "'photos?policy': the source no longer had this policy" in output
-    assert "'photos?lifecycle': the source no longer had these rules" in output
+    assert "'photos?policy': the source no longer had this setting" in output
+    assert "'photos?lifecycle': the source no longer had this setting" in output
     assert output.count("configured: ") == 1 and "configured: 'photos?cors'" in output
 
     pair.here.on_bucket("PUT", "policy", documents["policy"].encode()).ok()
@@ -546,12 +552,12 @@ def test_as_of_does_not_apply_a_public_policy_to_past_objects(pair: Pair) -> Non
         "PUT", "policy", DOCUMENTS["policy"].replace("Deny", "Allow").encode()
     ).ok()
     options = "--configuration", "--as-of=2099-01-01"
-    assert "today's policy could expose" in restored(pair, *options, status=1)
+    assert "today's setting could expose" in restored(pair, *options, status=1)
     pair.start_alone()
     assert pair.here.get("secret").body == b"1"
     assert pair.here.on_bucket("GET", "policy").error == "NoSuchBucketPolicy"
     pair.there.on_bucket("PUT", "policy", DOCUMENTS["policy"].encode()).ok()
-    output = restored(pair, *options)
+    output = restored(pair, *options, status=1)
     assert "configured: 'photos?policy'" in output and "are today's, not those" in output
     assert "today's" not in restored(pair, "--configuration", into="now")
 
@@ -639,7 +645,7 @@ time.time_ns, time.time = lambda: now() + 300 * 10**9, lambda: now() / 1e9 + 300
     pair.there.put("k", b"old").ok()
     restored(pair)
     pair.there.put("k", b"new").ok()
-    pair.start_first("--mirror-overwrite", code=OFTEN, MAX_QUEUED=0)
+    pair.start_first(code=OFTEN, MAX_QUEUED=0)
     pair.settle()
     wait_until(lambda: pair.report()["different_keys"] == ["photos/k"])
     if case == "lifecycle":
@@ -747,7 +753,7 @@ def test_a_new_public_policy_does_not_expose_objects_that_the_server_has_deleted
     pair.there.delete("secret").ok()
     pair.there.on_bucket("PUT", "policy", public).ok()
     output = restored(pair, "--configuration", status=1)
-    assert "'photos?policy': it could expose the objects that only the data directory has" in output
+    assert "'photos?policy': it could expose or expire the objects that only the data" in output
     pair.start_alone()
     assert pair.here.on_bucket("GET", "policy").status == 404
     pair.here.delete("secret").ok()

@@ -448,7 +448,7 @@ def test_expirations_that_version_1_6_0_has_queued_are_sent(pair: Pair) -> None:
         (notes / key).write_text(f"{json.dumps(note)}\n" * 2)
     pair.start_first()
     pair.settle()
-    assert pair.there.keys() == ["newer"]
+    assert pair.there.keys() == ["newer", "size"]  # a size does not identify an object
 
 
 def test_a_lifecycle_rule_keeps_a_newer_multipart_object_of_the_same_size(pair: Pair) -> None:
@@ -531,14 +531,15 @@ def test_an_edit_is_sent_and_the_upload_is_kept_but_a_truncated_file_is_not_sent
         os.utime(new, (0, time.time()))
         new.replace(pair.folder / "first/photos" / key)
 
-    edit("edited", b"first edit")
-    wait_until(lambda: pair.there.get("edited").body == b"first edit")
+    for content in (b"first edit", b"second edit"):
+        edit("edited", content)
+        wait_until(lambda content=content: pair.there.get("edited").body == content)
     for key, content in edits.items():
         edit(key, content)
     wait_until(lambda: pair.report()["different_keys"] == ["photos/emptied", "photos/truncated"])
     wait_until(lambda: [pair.there.get(key).body for key in edits] == [b"new", *[b"upload"] * 2])
     kept = files_in(pair.folder / "first", ".replaced")
-    assert [*kept.values()] == ([] if has_versions else [b"upload"])
+    assert sorted(kept.values()) == ([] if has_versions else [b"second edit", b"upload"])
     for path in kept:
         pair.first.wait_for_line(str(path))
 

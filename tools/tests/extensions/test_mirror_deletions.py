@@ -16,8 +16,6 @@ from support.backups import files_in
 from support.corruption import flip_bit
 from support.mirrors import ENABLED, Answered, Pair, Provider, error, history, next_second
 from support.servers import wait_until
-from tools.extensions._mirror.deletions import DeletionOrder
-from tools.extensions._mirror.sync import DELETION, Change
 
 QUICK = {"FIRST_RETRY_SECONDS": 0.05, "MAX_RETRY_SECONDS": 0.05}
 FULL = error(400, "XMinioAdminBucketQuotaExceeded")
@@ -114,19 +112,15 @@ def test_an_object_that_can_never_be_stored_holds_back_only_its_original(pair: P
     wait_until(lambda: not pair.there.keys())
 
 
-@pytest.mark.parametrize("is_multipart", [False, True])
-def test_a_move_to_another_bucket_waits_for_its_copy(pair: Pair, is_multipart: bool) -> None:
-    rejected = {"/second/new": FULL, "/second/new?uploads=": FULL}
+def test_a_move_to_another_bucket_waits_for_its_copy(pair: Pair) -> None:
+    rejected = {"/second/new": FULL}
     provider = start(pair, rejected)
     provider.answer = lambda asked: (
         (asked.method != "HEAD" and rejected.get(asked.target)) or provider.forward(asked)
     )
     pair.here.bucket = "second"
     pair.here.on_bucket("PUT").ok()
-    if is_multipart:
-        pair.here.multipart("new", [b"old"]).ok()
-    else:
-        pair.here.put("new", x_amz_copy_source="photos/old").ok()
+    pair.here.put("new", x_amz_copy_source="photos/old").ok()
     pair.here.bucket = "photos"
     for key in ("old", "other"):
         pair.here.delete(key).ok()
@@ -135,13 +129,10 @@ def test_a_move_to_another_bucket_waits_for_its_copy(pair: Pair, is_multipart: b
     wait_until(lambda: not pair.there.keys())
 
 
-@pytest.mark.parametrize("is_multipart", [False, True])
-def test_a_new_object_waits_until_the_renamed_object_has_arrived(
-    pair: Pair, is_multipart: bool
-) -> None:
+def test_a_new_object_waits_until_the_renamed_object_has_arrived(pair: Pair) -> None:
     rejected = {"new": FULL}
     provider = start(pair, rejected)
-    (pair.here.multipart("new", [b"old"]) if is_multipart else pair.here.copy("old", "new")).ok()
+    pair.here.copy("old", "new").ok()
     pair.here.delete("old").ok()
     pair.here.put("old", b"next").ok()
     pair.first.kill()
@@ -175,14 +166,8 @@ def test_a_deletion_waits_for_an_earlier_rollback(pair: Pair) -> None:
     assert pair.there.keys() == ["old", "other"]
 
 
-def test_no_rejected_write_holds_a_deletion_back_forever(pair: Pair) -> None:
-    start(pair, {"new": FULL}, MAX_HOLD_SECONDS=0.5)
-    rename(pair, "old", "new")
-    wait_until(lambda: pair.there.keys() == ["other"])
-
-
 @pytest.mark.parametrize("fault", ["emptied", "emptied and renamed", "flipped", "flipped in parts"])
-def test_the_original_is_saved_if_a_renamed_file_is_damaged_before_it_is_sent(
+def test_the_original_is_kept_if_a_renamed_file_is_damaged_before_it_is_sent(
     pair: Pair, fault: str
 ) -> None:
     provider = start(pair, {})
@@ -204,7 +189,11 @@ def test_the_original_is_saved_if_a_renamed_file_is_damaged_before_it_is_sent(
     if fault == "emptied and renamed":
         rename(pair, "new", "newest")
     pair.first.stop()
-    pair.start_first(url=provider.url, MAX_HOLD_SECONDS=0.0, **QUICK)
+    pair.start_first(url=provider.url, **QUICK)
+    if "flipped" in fault:
+        wait_for_rejections(provider, "new")
+        assert pair.there.get("old").body == b"old"
+        return
     wait_until(lambda: pair.there.head("old").status == 404)
     assert [*files_in(pair.folder / "first", ".replaced").values()] == [b"old"]
 
@@ -225,39 +214,6 @@ def test_the_original_is_saved_if_a_renamed_file_is_lost_before_it_is_sent(
     assert pair.there.get("old").body == b"old"
     (pair.folder / "first/photos/new").unlink()
     wait_until(lambda: pair.there.get("old").body != b"old")
-    assert [*files_in(pair.folder / "first", ".replaced").values()] == [b"old"]
-
-
-@pytest.mark.parametrize("listed", [2, 4])
-def test_a_rotation_waits_for_a_chain_of_renames_that_is_only_partly_listed(listed: int) -> None:
-    changes = {
-        "1": Change("photos", "between", copied_from="photos/old"),
-        "2": Change("photos", "old", DELETION),
-        "3": Change("photos", "new", copied_from="photos/between"),
-        "4": Change("photos", "between", DELETION),
-    }
-    names = [*changes][:listed]
-    order = DeletionOrder()
-    order.note_listing(names)
-    for name in names:
-        order.note_change(name, changes[name])
-    held = {name: changes[name] for name in names if changes[name].key == "between"}
-    order.hold(("photos", "between"), held)
-    assert order.is_renamed(("photos", "old"))
-
-
-def test_the_original_of_a_corrupted_file_is_saved_before_a_rotation_replaces_it(
-    pair: Pair,
-) -> None:
-    provider = start(pair, {"new": FULL})
-    rename(pair, "old", "new")
-    flip_bit(pair.folder / "first/photos/new")
-    pair.first.stop()
-    pair.start_alone()
-    pair.here.put("old", b"next").ok()  # so the deletion is never held
-    pair.first.stop()
-    pair.start_first(url=provider.url, MAX_HOLD_SECONDS=0.0, **QUICK)
-    wait_until(lambda: pair.there.get("old").body == b"next")
     assert [*files_in(pair.folder / "first", ".replaced").values()] == [b"old"]
 
 
@@ -311,7 +267,7 @@ def test_a_deletion_that_an_earlier_release_has_queued_for_an_edited_file_is_sen
     pair.here.delete("old").ok()
     pair.first.stop()
     [path] = [*(pair.folder / "first/.mirror/notes").iterdir()]
-    text, count = re.subn(r'"edit": ?\[.*?\]', '"is_edited": true', path.read_text())
+    text, count = re.subn(r'"replaced":".*?"', '"is_edited": true', path.read_text())
     assert count
     path.write_text(text)
     pair.line.port = pair.second.port
@@ -365,12 +321,11 @@ def test_an_edit_during_the_upload_is_sent(pair: Pair, has_versions: bool) -> No
     assert pair.there.get("k").body == b"new"
     saved = [*files_in(pair.folder / "first", ".replaced").values()]
     assert history(pair.there, "k")[:-1] + saved == [b"old"]
-    assert not [*(pair.folder / "first/.mirror").glob("edits/*.overtaken")]
 
 
 @pytest.mark.parametrize("content", [b"OLD", b"old"])
 @pytest.mark.parametrize("new_key", ["new", "old"])
-def test_a_copy_of_a_backdated_edit_saves_the_original_if_it_differs(
+def test_a_copy_of_a_backdated_edit_saves_the_original_unless_the_key_keeps_its_content(
     pair: Pair, content: bytes, new_key: str
 ) -> None:
     start(pair, {})
@@ -383,7 +338,7 @@ def test_a_copy_of_a_backdated_edit_saves_the_original_if_it_differs(
     pair.settle()
     assert pair.there.get(new_key).body == content
     saved = [*files_in(pair.folder / "first", ".replaced").values()]
-    assert saved == ([] if content == b"old" else [b"old"])
+    assert saved == ([] if (content, new_key) == (b"old", "old") else [b"old"])
 
 
 @pytest.mark.parametrize("case", ["renamed back", "full queue"])

@@ -39,7 +39,6 @@ def edit_in_place(path: Path, content: bytes) -> None:
     [
         ("parts", {}),
         ("download", {}),
-        ("download", {"MAX_HASHED_BYTES": 2}),
         ("rotation", {"MAX_QUEUED": 1, "COUNT_SECONDS": 1e-6}),
     ],
 )
@@ -74,9 +73,8 @@ def test_deleting_a_file_that_was_never_edited_saves_nothing(
     path = pair.folder / "first/photos/k"
     path.parent.mkdir(parents=True)
     path.write_bytes(b"old")
-    pair.start_first(MAX_HASHED_BYTES=3)
+    pair.start_first()
     pair.settle()
-    os.utime(path, (0, time.time() + 5))
     if is_corrupted_on_target:
         with keeping_times(pair.folder / "second/photos/k"):
             os.truncate(pair.folder / "second/photos/k", 1)
@@ -96,7 +94,7 @@ def test_a_half_edited_file_does_not_stay_on_the_target_unnoticed(pair: Pair, fa
     path = pair.folder / "first/photos/k"
     path.write_bytes(b"new old")
     if fault == "full disk":
-        (pair.folder / "first/.mirror/edits").touch()  # so no file can be created in it
+        (pair.folder / "first/.mirror/receipts").touch()  # so no file can be created in it
     provider = pair.provider()
     has_arrived = threading.Event()
 
@@ -123,14 +121,7 @@ def test_a_half_edited_file_does_not_stay_on_the_target_unnoticed(pair: Pair, fa
     wait_until(has_arrived.is_set)
     if "crash" in fault:
         pair.start_first(url=provider.url)
-    if fault == "full disk":
-        pair.first.wait_for_line("cannot replicate 'photos/k'")
-        (pair.folder / "first/.mirror/edits").unlink()
-    if fault == "backdated":
-        wait_until(lambda: pair.report()["different_keys"] == ["photos/k"])
-    else:
-        wait_until(lambda: pair.there.get("k").body == b"new new")
-        wait_until(lambda: not [*(pair.folder / "first/.mirror").glob("edits/*.overtaken")])
+    wait_until(lambda: pair.there.get("k").body == b"new new")
 
 
 def test_a_file_that_changes_between_two_parts_is_not_completed(pair: Pair) -> None:

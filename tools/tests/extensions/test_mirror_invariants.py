@@ -5,6 +5,7 @@ BACKUP_SECONDS=3600 makes the long test last that long, and BACKUP_SEED sets its
 from __future__ import annotations
 
 import itertools
+import math
 import os
 import shutil
 import sys
@@ -54,11 +55,17 @@ def plant(fault: str, patch: pytest.MonkeyPatch) -> None:
     else:
         zs3.start(extension="mirror").stop()  # imports the extension's libraries
         for name, module in list(sys.modules.items()):
-            if name.endswith("._mirror.deletions") and fault == "deletions do not wait":
-                patch.setattr(module.DeletionOrder, "find_ready", lambda order, _: [*order.holds])
-            elif name.endswith("._mirror.sync") and fault == "a renamed edit goes unnoticed":
-                patch.setattr(module.KeyJob, "_save_if_edit_is_unsent", lambda *_: None)
-                patch.setattr(module.Replicator, "save_original", lambda *_: None)
+            match name.partition("._mirror.")[2], fault:
+                case "backlog", "deletions do not wait":
+                    patch.setattr(module.Lane, "first_write", lambda _: math.inf)
+                case "replicator", "a renamed edit goes unnoticed":
+                    patch.setattr(module, "is_copy_spoiled", lambda *_: False)
+                case "sync", "the gate is open":
+                    patch.setattr(module, "decide", lambda *_, sync=module: sync.Verdict.PASS)
+                case "worker", "every error is about one key":
+                    patch.setattr(module, "is_about_key", lambda _: True)
+                case "evidence", "a receipt outlasts a change":
+                    patch.setattr(module.Evidence, "is_current", lambda facts, _: facts.receipt)
 
 
 @pytest.mark.parametrize(
@@ -69,6 +76,9 @@ def plant(fault: str, patch: pytest.MonkeyPatch) -> None:
         ("a truncated file counts as edited", 2, 0),
         ("deletions do not wait", 3, 8),
         ("a renamed edit goes unnoticed", 1, 0),
+        ("the gate is open", 1, 0),
+        ("every error is about one key", 3, 0),
+        ("a receipt outlasts a change", 4, 0),
     ],
 )
 @pytest.mark.slow

@@ -136,6 +136,8 @@ def test_a_backup_with_a_full_queue_replaces_nothing_newer(pair: Pair, flag: str
     pair.settle()
     assert (pair.there.get("changed").body, pair.there.get("unsent").body) == (b"newer", b"old")
     wait_until(lambda: pair.report()["different_keys"] == ["photos/changed"])
+    pair.first.stop()
+    pair.start_first()  # only a queue entry gives a client the right to replace it
     pair.here.put("changed", b"newest").ok()
     wait_until(lambda: pair.there.get("changed").body == b"newest")
 
@@ -241,14 +243,12 @@ def test_a_resync_that_begins_during_an_outage_is_repeated(pair: Pair) -> None:
     # A sender goes offline just before the first resync starts, which ends before the next check.
     code = """
 Worker = importlib.import_module(f"{package}._mirror.worker").Worker
-start_resync = Worker._start_resync
-def start_while_offline(worker):
-    Worker._start_resync = start_resync
-    worker._go_offline(ConnectionResetError())
-    worker._has_threads = False
-    start_resync(worker)
-    worker._has_threads = True
-Worker._start_resync = start_while_offline
+resync = Worker._resync
+def resync_while_offline(worker, comparison):
+    Worker._resync = resync
+    worker._link._go_offline(ConnectionResetError())
+    resync(worker, comparison)
+Worker._resync = resync_while_offline
 """
     pair.start_first(code=code)
     wait_until(lambda: pair.report()["caught_up"])

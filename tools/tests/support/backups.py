@@ -5,8 +5,8 @@ before it responds, so changes pile up only while the target is offline or rejec
 
 Every content is unique, so the model finds its copies by reading files. The invariants are:
 
-1. Only a disk destroys the last copy of acknowledged content that no client has deleted or
-   replaced. A command names each file that it moves aside.
+1. Only a disk destroys the last copy of acknowledged content that no client has seen and then
+   deleted or replaced. A command names each file that it moves aside.
 2. Corrupted bytes never reach the target, never get a valid checksum, and stay reported.
 3. When a deletion reaches the target, the target has the writes that came before it.
 4. The exit status 0, and `caught_up`, mean that the result is complete, also after interruptions.
@@ -50,7 +50,7 @@ STEPS = {
     "wait_an_hour": 3, "restart": 2, "check_status": 3,
     "verify": 3, "repair": 2, "rehearse": 1, "restore_elsewhere": 3, "overwrite": 1,
     "fail_over_and_back": 2, "lose_source": 1, "back_up": 1, "restore_backup": 1,
-    "lose_target": 0.3,
+    "lose_target": 0.3, "start_empty": 1, "reject_all_uploads": 2, "keep_retrying": 2, "copy_in": 2,
 }  # fmt: skip
 
 
@@ -59,7 +59,7 @@ class ViolationError(AssertionError):
 
 
 class Clock:
-    """Moves the clocks of this process forward, and makes it neither sleep nor flush all disks."""
+    """Moves the clocks of this process forward, and makes it neither sleep nor flush."""
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.seconds = 0.0
@@ -68,7 +68,8 @@ class Clock:
         patch.setattr(time, "time", lambda: time.time_ns() / 1e9)
         patch.setattr(time, "monotonic", lambda: monotonic() + self.seconds)
         patch.setattr(time, "sleep", lambda _seconds: sleep(0))
-        patch.setattr(os, "sync", lambda: None, raising=False)
+        patch.setattr(os, "fsync", lambda _file: None)
+        patch.setattr(restore, "OUTAGE_SECONDS", 0.0)
 
 
 @contextlib.contextmanager
@@ -161,8 +162,9 @@ class Backups(contextlib.ExitStack):
         self.deletions: dict[str, int] = {}  # the step at which a key was deleted
         self.violations: list[str] = []  # that the target's threads have noticed
 
-        self.is_full = False
+        self.upload_error = ""
         self.lacks_versioning = False
+        self.has_lost_data = False  # the source may never have had some of the target's objects
         self.requests_until_offline = float("inf")
         self.requests_until_rejection = float("inf")
         self.other_options = self.dice.choice(([], [], ["--current-only"]))
@@ -214,7 +216,7 @@ class Backups(contextlib.ExitStack):
 
     def note_change(self, key: str, content: bytes | None) -> None:
         """Note that a client has deleted a key, or has written this content to it."""
-        previous = {*self.written[key], self.content_of(key) or b""}
+        previous = {*self.written[key] - self.forgotten, self.content_of(key) or b""}
         self.given_up |= previous
         self.wanted_before -= previous
         self.writes.pop(key, None)
@@ -231,9 +233,7 @@ class Backups(contextlib.ExitStack):
 
     @contextlib.contextmanager
     def moving(self, old: str, new: str) -> Iterator[None]:
-        """A client that renames an object, or copies it onto itself, still wants its content.
-
-        It deletes or replaces the key all the same, and so a newer object on the target."""
+        """A client that renames an object, or copies it onto itself, still wants its content."""
         wanted = self.written[old] - self.given_up - self.forgotten
         yield
         self.given_up -= wanted
@@ -259,8 +259,8 @@ class Backups(contextlib.ExitStack):
             raise zs3.S3Error(("AccessDenied", "InvalidRequest", "InternalError")[self.number % 3])
         if self.lacks_versioning and request.method == "PUT" and "versioning" in request.query:
             raise zs3.S3Error("NotImplemented")
-        if self.is_full and request.method == "PUT" and request.key:
-            raise zs3.S3Error("InsufficientStorage")
+        if self.upload_error and request.method == "PUT" and request.key:
+            raise zs3.S3Error(self.upload_error)
         if (
             request.method == "DELETE"
             and not request.query
@@ -428,7 +428,7 @@ class Backups(contextlib.ExitStack):
 
     def edit_keeping_date(self) -> None:
         with self.changing_file(is_corruption=True) as path:
-            path.write_bytes(b"?" + self.new_content())
+            path.write_bytes(b"?" + path.read_bytes()[1:])
 
     def edit(self) -> None:
         with self.changing_file(is_corruption=False) as path:
@@ -440,19 +440,34 @@ class Backups(contextlib.ExitStack):
         with self.changing_file(is_corruption=False) as path:
             os.truncate(path, self.dice.choice((0, 14)))
 
+    def copy_in(self) -> None:
+        """Another application copies a file in, as `cp -p` does, and a resync sees half of it."""
+        key, whole = f"copied-{self.number}", self.new_content()
+        path = self.source_dir / BUCKET / key
+        for content in (whole[:9].ljust(self.dice.choice((9, len(whole))), b"\0"), whole):
+            path.write_bytes(content)
+            os.utime(path, (0, 1e9 if content == whole else time.time()))
+            self.wait_an_hour()
+        if self.status()["caught_up"]:
+            is_sent = current(self.target_dir)[key][0] == whole
+            self.require(is_sent, f"invariant 4: caught up, but the target has half of {key}")
+
     # --- The target ---
 
     def go_offline(self) -> None:
         self.requests_until_offline = self.dice.choice((0, 0, 1, 2, 3, 5))
 
     def fill_up(self) -> None:
-        self.is_full = True
+        self.upload_error = "InsufficientStorage"
+
+    def reject_all_uploads(self) -> None:
+        self.upload_error = self.dice.choice(("NotImplemented", "InvalidRequest", "EntityTooLarge"))
 
     def reject_one_request(self) -> None:
         self.requests_until_rejection = self.dice.randint(1, 6)
 
     def heal(self) -> None:
-        self.is_full = False
+        self.upload_error = ""
         self.requests_until_offline = self.requests_until_rejection = float("inf")
 
     def recover(self) -> None:
@@ -472,6 +487,11 @@ class Backups(contextlib.ExitStack):
         self.clock.seconds += 3601
         self.let_mirror_run()
 
+    def keep_retrying(self) -> None:
+        for _ in range(6):
+            self.clock.seconds += 70
+            self.let_mirror_run()
+
     def restart(self) -> None:
         self.running.close()
         self.start_source()
@@ -490,9 +510,11 @@ class Backups(contextlib.ExitStack):
 
     def finish(self) -> None:
         self.heal()
-        for _ in range(3):
-            self.clock.seconds += 70
-            self.let_mirror_run()
+        self.keep_retrying()
+        if self.has_lost_data and self.status()["rejected"]:  # new keys wait for the operator
+            self.running.close()
+            self.start_source(mirror_overwrite=True)
+            self.keep_retrying()
         status = self.status()
         if self.corrupted.isdisjoint(stored(self.source_dir).values()):
             self.require(not (status["queued"] or status["rejected"]), f"it is stuck: {status}")
@@ -588,6 +610,7 @@ class Backups(contextlib.ExitStack):
         for key in self.dice.sample(KEYS, self.dice.randrange(3)):
             self.log[-1] += f" {key}"
             unsent.pop(key)
+            self.given_up |= self.written[key]  # this client sees the target's object
             self.note_change(key, content := self.new_content())
             self.there.put(key, content).ok()
         self.forget_order()
@@ -604,6 +627,7 @@ class Backups(contextlib.ExitStack):
             and b"zs3-restored" not in self.record_of(key)
         }
         shutil.rmtree(self.source_dir / ".mirror", ignore_errors=True)
+        self.has_lost_data = True
         self.require_contents(self.restore(self.source_dir, "--overwrite"))
         for key, content in newer.items():
             self.require(self.content_of(key) == content, f"invariant 1: the newer {key} is gone")
@@ -617,6 +641,7 @@ class Backups(contextlib.ExitStack):
         self.running.close()
         self.forget_order()
         shutil.rmtree(self.source_dir)
+        self.has_lost_data = True
         if backup:
             shutil.copytree(backup, self.source_dir)
         self.accept_losses()
@@ -628,10 +653,16 @@ class Backups(contextlib.ExitStack):
         self.require_target_objects(self.source_dir, status, are_all=True)
         self.start_source()
 
+    def start_empty(self) -> None:
+        """The source starts on an empty volume, and its clients go on working."""
+        self.forgotten |= self.acknowledged()
+        self.replace_source(None)
+        self.start_source()
+
     def back_up(self) -> None:
         shutil.rmtree(self.backup_dir, ignore_errors=True)
         shutil.copytree(self.source_dir, self.backup_dir)
-        self.before_backup = self.acknowledged()
+        self.before_backup = self.acknowledged() - self.forgotten
 
     def restore_backup(self) -> None:
         if self.backup_dir.exists():

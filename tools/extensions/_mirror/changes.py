@@ -1,0 +1,116 @@
+"""A change of a key, its form in the queue, and what can become of it."""
+
+from __future__ import annotations
+
+import enum
+import math
+from typing import Any, NamedTuple
+
+from zs3 import NO_RECORD, is_bucket_name
+
+from .._shared.durable_queue import Entry, queued_at
+from .reserved_keys import CONFIGURATION_PREFIX, is_configuration_key
+
+# The kinds of changes
+WRITE = "write"
+DELETION = "deletion"
+TAGGING = "tagging"  # or another change that leaves the content alone
+RESYNC = "resync"
+
+SETTING = "./"  # a change of a bucket's setting has the key ./NAME, which no object can have
+ANY_OBJECT = "*"  # up to version 1.8, an entry did not say which object the client had replaced
+STORED_FIELDS = ("bucket", "key", "kind", "began", "version", "replaced", "expired", "copied_from")
+
+Place = tuple[str, str]  # a bucket and a key
+
+
+class Change(NamedTuple):
+    """A reason why a key may differ on the target. If the key is empty, it is about the bucket."""
+
+    bucket: str
+    key: str
+    kind: str = WRITE
+    began: float = 0.0  # the date of the version that the change concerns
+    version: str = ""  # the ID of the version that was written or tagged
+    replaced: str = ""  # the ETag of the object that was replaced or deleted, if there was one
+    expired: bool = False  # by a lifecycle rule
+    copied_from: str = ""  # the BUCKET/KEY that CopyObject read
+    name: str = ""  # of the queue entry; what a resync finds has none
+    is_confirmed: bool = True  # otherwise, the server crashed, perhaps before it made the change
+    position: int = 0  # in the backlog
+
+    @property
+    def queued(self) -> float:
+        return queued_at(self.name) if self.name else math.inf
+
+    @property
+    def original(self) -> Place:
+        bucket, _, key = self.copied_from.partition("/")
+        return bucket, key
+
+    def message(self) -> dict[str, Any]:
+        """Return the change as a message for the queue."""
+        return {name: getattr(self, name) for name in STORED_FIELDS}
+
+
+def parse_entry(entry: Entry) -> Change | None:
+    """Return the change in a queue entry of any release, or None if the entry is damaged."""
+    try:
+        message = entry.message if "replaced" in entry.message else upgraded(entry.message)
+        fields = {name: message[name] for name in STORED_FIELDS if name in message}
+        change = Change(**fields, name=entry.name, is_confirmed=entry.is_confirmed)
+    except (TypeError, KeyError, AttributeError):
+        return None
+    has_valid_types = all(map(isinstance, change, map(type, Change("", ""))))
+    return change if has_valid_types and is_bucket_name(change.bucket) else None
+
+
+def upgraded(old: dict[str, Any]) -> dict[str, Any]:
+    """Return a message of version 1.8 or earlier in today's form."""
+    new = old | {"replaced": ANY_OBJECT, "expired": bool(old["expired"])}
+    if is_configuration_key(old["key"]) and not old["version"]:
+        new["key"] = old["key"].replace(CONFIGURATION_PREFIX, SETTING)
+    elif not old["began"]:
+        new["kind"] = RESYNC
+    elif old["kind"] == "creation":
+        new.update(kind=WRITE, replaced="")
+    elif old["expired"]:
+        new["replaced"] = old["expired"].rpartition(" ")[2].strip('"')
+    elif "edit" in old or old.get("is_edited"):
+        new["replaced"] = NO_RECORD
+    return new
+
+
+def shown(place: Place) -> str:
+    """Return a bucket and key as they appear in messages."""
+    bucket, key = place
+    if key.startswith(SETTING):
+        key = key.replace(SETTING, CONFIGURATION_PREFIX)
+    return f"{bucket}/{key}" if key else bucket
+
+
+class Turn(NamedTuple):
+    """The changes of one key that a thread sends together, and what the backlog knows of them."""
+
+    place: Place
+    changes: list[Change]
+    may_delete: bool  # the earlier writes have arrived
+    has_read_ahead: bool  # see Outcome.READ_AHEAD
+    is_renamed: bool  # the target's object still stands in for a copy that has not arrived
+    originals: set[Place]  # the keys from which this key was copied, also by way of other keys
+
+
+class Outcome(enum.Enum):
+    """The result of a turn. If it is FINAL, its changes leave the queue."""
+
+    UNCHANGED = enum.auto()
+    SENT = enum.auto()
+    DIFFERENT = enum.auto()  # the target's object differs, and was left alone
+    DROPPED = enum.auto()  # it was rejected, and is left to a resync
+    READ_AHEAD = enum.auto()  # the rest of the queue may explain what the key has now
+    HELD = enum.auto()  # a deletion or a saved policy waits for earlier changes
+    RENAMED = enum.auto()  # a new object waits for the copy of the key's previous object
+    FAILED = enum.auto()  # it is tried again later
+
+
+FINAL = (Outcome.UNCHANGED, Outcome.SENT, Outcome.DIFFERENT, Outcome.DROPPED)

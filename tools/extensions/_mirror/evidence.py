@@ -1,0 +1,163 @@
+"""What the queue, the receipts and the pairing say about an object on the target."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from zs3 import Content, ObjectInfo, Settings, Store, Version
+
+from .._shared.origins import changed_at, comparable_date, stored_origin
+from .changes import ANY_OBJECT, DELETION, WRITE, Change, Place
+from .gate import Cause, Copy
+from .records import Pairing, Receipt, Receipts, digest
+from .target import Target
+
+# A client may upload the same content again to keep it from expiring. If that write is this much
+# later, the target needs its date. Lifecycle rules count days, so a smaller gap is not worth it.
+RENEWAL_SECONDS = 3600.0
+TICK_SECONDS = 2.0  # on FAT, a file can change for this long without getting a new date
+
+
+class Sides(NamedTuple):
+    """The source, the target, and the records that connect them."""
+
+    store: Store
+    settings: Settings
+    target: Target
+    pairing: Pairing
+    receipts: Receipts
+
+    @property
+    def overwrites(self) -> bool:
+        return bool(self.settings.options["mirror_overwrite"])
+
+
+class Evidence:
+    """The facts about one key. `remote` is the target's object. Methods raise one of FAILURES."""
+
+    def __init__(self, sides: Sides, place: Place, remote: ObjectInfo | None) -> None:
+        self.sides = sides
+        self.place = place
+        self.remote = remote
+        self._stored = sides.receipts.get(place) if remote else None
+        self.receipt: Receipt | None = None  # for the very object that the target has
+        if remote and self._stored and self._stored.remote == digest(remote.etag):
+            self.receipt = self._stored
+
+    def changed(self, local: ObjectInfo) -> float:
+        return changed_at(self.sides.store, self.place[0], local)
+
+    def stamp(self, local: ObjectInfo) -> float:
+        """Return the date for a receipt. Call this before the content is read."""
+        changed = self.changed(local)
+        return 0.0 if local.is_foreign and abs(time.time() - changed) < TICK_SECONDS else changed
+
+    def record(self, local: ObjectInfo, stamp: float, etag: str, is_edit: bool = False) -> None:
+        """Record that the target's object with this ETag has the content of a local object."""
+        receipt = Receipt(digest(local.etag), digest(etag), stamp, is_edit)
+        if receipt != self._stored:
+            self._stored = receipt
+            self.sides.receipts.set(self.place, receipt)
+
+    # --- Is it the same? ---
+
+    def is_copy_of(self, etag: str) -> bool:
+        """Return whether the target's object is the copy of a local object with this ETag."""
+        if self.remote and self.remote.etag == etag:
+            return True
+        return self.receipt is not None and self.receipt.local == digest(etag)
+
+    def is_current(self, local: ObjectInfo) -> bool:
+        """Return whether neither side has changed since the receipt."""
+        receipt = self.receipt
+        return bool(
+            receipt and self.is_copy_of(local.etag) and receipt.changed == self.changed(local)
+        )
+
+    def has_content(self, local: ObjectInfo, content: Content, is_queued: bool) -> bool:
+        """Return whether the target has a local object's content. May read both to find out."""
+        remote = self.remote
+        if remote is None or remote.size != local.size:
+            return False
+        if local.etag == remote.etag or self.is_current(local):
+            return True
+        target = self.sides.target
+        if not (self._stored or is_queued or local.is_foreign):
+            # An earlier release, another node or a restore has left no receipt. With SSE-KMS,
+            # only downloading the whole backup could confirm their work.
+            own = Version(local.key, local)
+            is_sent = self.sides.pairing.covers(remote.modified)
+            is_sent = is_sent and int(comparable_date(local)) <= remote.modified
+            if is_sent or (stored_origin(own) and int(local.modified) >= remote.modified):
+                return target.is_copy(self.place[0], own, Version(local.key, remote))
+        if is_queued and self.receipt and not target.has_md5_etag(self.place[0], remote):
+            return False  # sending it is cheaper than finding out
+        return target.has_content(self.place[0], local, content, remote)
+
+    # --- May it be replaced? ---
+
+    def requests(self, changes: Sequence[Change], local: ObjectInfo | None) -> list[Change]:
+        """Return the writes and deletions that took place, and that are not out of date."""
+        return [
+            change
+            for change in changes
+            if change.kind in (WRITE, DELETION)
+            and (change.is_confirmed or not local or local.modified >= change.began - TICK_SECONDS)
+            and not self._is_outdated(change)
+        ]
+
+    def _is_outdated(self, change: Change) -> bool:
+        """Return whether this directory is an old backup, and the target has a later write."""
+        pairing = self.sides.pairing
+        if pairing.is_from_backup(change.queued):
+            return self.remote is None or self.remote.modified >= int(change.queued)
+        if change.expired and self.remote and pairing.is_from_backup(self.remote.modified):
+            return self.remote.modified > change.began + RENEWAL_SECONDS
+        return False
+
+    def cause(self, requests: Sequence[Change]) -> Cause:
+        """Return on whose behalf the target's object would be replaced."""
+        if not requests:
+            return Cause.OPERATOR if self.sides.overwrites else Cause.RESYNC
+        if all(change.expired for change in requests):
+            return Cause.EXPIRATION
+        return Cause.CLIENT if requests[0].replaced or self.sides.overwrites else Cause.CREATION
+
+    def is_successor(self, local: ObjectInfo) -> bool:
+        """Return whether a local object was written here after the target's object was."""
+        pairing = self.sides.pairing
+        changed = self.changed(local)
+        if stored_origin(Version(local.key, local)) or pairing.is_from_backup(changed):
+            return False
+        if self.receipt:
+            return local.is_foreign or changed > self.receipt.changed
+        if not self.remote:
+            return changed >= pairing.since
+        is_later = local.is_foreign or changed > self.remote.modified
+        return self.is_sent() and changed >= pairing.since and is_later
+
+    def is_sent(self) -> bool:
+        """Return whether the target's object comes from this source."""
+        if self.receipt:
+            return True
+        if self._stored and self.sides.store.local_files:  # in a cluster, other nodes send too
+            return False
+        return self.remote is not None and self.sides.pairing.covers(self.remote.modified)
+
+    def classify(
+        self, requests: Sequence[Change], local: ObjectInfo | None, has_read_ahead: bool
+    ) -> Copy:
+        """Return what the target's object is to this source, which now has `local`."""
+        assert self.remote
+        if any(each.replaced == ANY_OBJECT or self.is_copy_of(each.replaced) for each in requests):
+            return Copy.GIVEN_UP
+        if not (self.is_sent() if requests else local and self.is_successor(local)):
+            return Copy.UNKNOWN
+        if not self.sides.store.local_files:  # only requests change a cluster's objects
+            is_given_up = bool(self.receipt) or self.remote.modified >= self.sides.pairing.since
+        else:  # a client wrote it while the queue was full or the extension was off
+            is_upload = local is not None and not local.is_foreign
+            is_given_up = bool(self.receipt) and is_upload and has_read_ahead and not requests
+        return Copy.GIVEN_UP if is_given_up else Copy.SENT

@@ -1,0 +1,155 @@
+"""What a data directory remembers about its target: the pairing, and a receipt for each key."""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import hashlib
+import json
+import os
+import struct
+import threading
+import time
+from typing import NamedTuple
+
+from zs3 import sync, warn_once
+
+from .changes import Place
+
+RECEIPT_FILES = 1024  # with a million keys, a lookup reads 40 KB
+RECEIPT = struct.Struct("<15s8s8sd?")  # a digest of the key, and the fields of a Receipt
+
+
+class Found(enum.Enum):
+    """The state of the pairing's file."""
+
+    VALID = enum.auto()
+    ABSENT = enum.auto()  # or it was written for another target, directory or release
+    DAMAGED = enum.auto()
+
+
+class Pairing(NamedTuple):
+    """The record that a data directory has mirrored to a target since a certain time.
+
+    The record is only valid in the file that zs3 wrote. A data directory that was copied, for
+    example from a backup, starts again: its objects may be stale, whatever their dates say."""
+
+    target: str
+    since: float
+    is_backup: bool = False  # if so, the changes that were queued before `since` may be stale, too
+
+    @classmethod
+    def load(cls, path: str, target: str) -> tuple[Pairing, Found]:
+        """Return the record for a target, or else a record that begins now."""
+        try:
+            with open(path, "rb") as file:
+                fields = json.load(file)
+                status = os.fstat(file.fileno())
+            stored = cls(fields["target"], float(fields["since"]), fields["is_backup"])
+            is_original = fields["file"] == [status.st_ino, int(status.st_mtime)]
+            if "directory" in fields:  # a snapshot with hard links has the same file
+                is_original &= fields["directory"] == os.stat(os.path.dirname(path)).st_ino
+        except FileNotFoundError:
+            return cls(target, time.time()), Found.ABSENT
+        except (OSError, ValueError, KeyError, TypeError):
+            return cls(target, time.time(), is_backup=True), Found.DAMAGED
+        if is_original and stored.target == target:
+            return stored, Found.VALID if "directory" in fields else Found.ABSENT
+        return cls(target, time.time(), is_backup=not is_original), Found.ABSENT
+
+    def save(self, path: str) -> None:
+        """Write the record. Raises OSError."""
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        temporary = f"{path}.new"
+        mtime = int(self.since) // 2 * 2 - 2  # FAT keeps even seconds; no copy is made at this time
+        with open(temporary, "w", encoding="utf-8") as file:
+            identity = {
+                "file": [os.fstat(file.fileno()).st_ino, mtime],
+                "directory": os.stat(os.path.dirname(path)).st_ino,
+            }
+            json.dump(self._asdict() | identity, file)
+        os.utime(temporary, (mtime, mtime))
+        sync(temporary)
+        os.replace(temporary, path)
+
+    def is_from_backup(self, date: float) -> bool:
+        """Return whether a date belongs to the data directory of which ours is a copy."""
+        return self.is_backup and date < self.since
+
+    def covers(self, remote_date: float) -> bool:
+        """Return whether an object has reached the target since the pairing began."""
+        return remote_date >= int(self.since)  # the target's dates have whole seconds
+
+
+def digest(text: str, size: int = 8) -> bytes:
+    """Return a short digest of an ETag or a key."""
+    return hashlib.sha256(text.encode()).digest()[:size]
+
+
+class Receipt(NamedTuple):
+    """The record that an object on the target has the content of a local object."""
+
+    local: bytes  # the digest() of each ETag
+    remote: bytes
+    changed: float  # the changed_at() of the local object
+    is_edit: bool  # another application wrote it, and it replaced an object on the target
+
+
+class Receipts:
+    """The latest receipt for each key, as a hash table of files. Only the sender uses it.
+
+    A receipt that is lost or damaged matches no object, which only makes the mirror more careful.
+    So nothing is flushed, and a full or read-only disk is no error."""
+
+    def __init__(self, directory: str, target: str) -> None:
+        self._directory = directory
+        self._target = target
+        self._locks = [threading.Lock() for _ in range(RECEIPT_FILES)]  # each guards one file
+
+    def _locate(self, place: Place) -> tuple[bytes, str, threading.Lock]:
+        name = digest("/".join((self._target, *place)), 15)
+        number = int.from_bytes(name[:2], "big") % RECEIPT_FILES
+        return name, f"{self._directory}/{number:03x}", self._locks[number]
+
+    @staticmethod
+    def _read(path: str) -> bytes:
+        """Return the whole records in a file."""
+        try:
+            with open(path, "rb", buffering=0) as file:
+                records = file.readall()
+        except FileNotFoundError:
+            return b""
+        except OSError as error:
+            warn_once("mirror: cannot read its receipts: %s", error.strerror)
+            return b""
+        return records[: len(records) - len(records) % RECEIPT.size]
+
+    def get(self, place: Place) -> Receipt | None:
+        """Return a key's receipt, if it has one."""
+        name, path, lock = self._locate(place)
+        with lock:
+            records = self._read(path)
+        start = records.find(name)
+        return None if start % RECEIPT.size else Receipt(*RECEIPT.unpack_from(records, start)[1:])
+
+    def set(self, place: Place, receipt: Receipt | None) -> None:
+        """Store or remove a key's receipt."""
+        name, path, lock = self._locate(place)
+        with lock:
+            records = self._read(path)
+            start = records.find(name)
+            if start % RECEIPT.size:  # it is not there
+                start = len(records)
+            try:
+                if not records:
+                    with contextlib.suppress(FileExistsError):
+                        os.mkdir(self._directory)  # no parents: the disk may have been unmounted
+                with open(path, "r+b" if records else "wb", buffering=0) as file:
+                    file.seek(start)
+                    if receipt:
+                        file.write(RECEIPT.pack(name, *receipt))
+                    elif start < len(records):  # the last record takes its place
+                        file.write(records[-RECEIPT.size :])
+                        file.truncate(len(records) - RECEIPT.size)
+            except OSError as error:
+                warn_once("mirror: cannot write its receipts: %s", error.strerror)

@@ -1,0 +1,89 @@
+"""One turn of a key: whether it must wait, and whether it is a setting, an object or versions."""
+
+from __future__ import annotations
+
+from zs3 import NO_RECORD, ObjectInfo, Versions, existing, versions_in
+
+from .changes import DELETION, RESYNC, SETTING, WRITE, Outcome, Turn
+from .configuration import SavedSettings
+from .evidence import Sides
+from .queues import Queues
+from .saving import Saver
+from .sync import GateClosedError, KeyJob
+from .target import UnsafeKeyError
+from .unlisted import UnlistedKeys
+from .versions import VersionsJob
+
+
+def prepare(sides: Sides, bucket: str) -> Versions | None:
+    """Create a bucket on the target. Return its local versions if both sides keep versions."""
+    versions = existing(versions_in, sides.store, bucket)
+    return versions if sides.target.prepare(bucket, versions is not None) else None
+
+
+def is_copy_spoiled(turn: Turn, local: ObjectInfo | None) -> bool:
+    """Return whether a file that CopyObject wrote has been edited or lost since."""
+    requests = [change for change in turn.changes if change.kind in (WRITE, DELETION)]
+    found_next = [change.replaced for change in requests[1:]] + [local.etag if local else ""]
+    return any(
+        change.copied_from and (not etag or etag.endswith(NO_RECORD))
+        for change, etag in zip(requests, found_next, strict=True)
+    )
+
+
+class Replicator:
+    """Replicates keys. Each key may have only one thread at a time."""
+
+    def __init__(self, sides: Sides, queues: Queues) -> None:
+        self._sides = sides
+        self._queues = queues
+        self._saver = Saver(sides, queues.state)
+        self._settings = SavedSettings(sides)
+        self._unlisted = UnlistedKeys(sides.store, sides.target)
+
+    def replicate(self, turn: Turn) -> Outcome:
+        """Send what the changes of one key require. Raises one of FAILURES."""
+        bucket, key = turn.place
+        if not key or key.startswith(SETTING):
+            prepare(self._sides, bucket)
+            return self._settings.save_setting(turn) if key else Outcome.UNCHANGED
+        store = self._sides.store
+        local = existing(store.stat_object, bucket, key)
+        kinds = [change.kind for change in turn.changes if change.kind != RESYNC]
+        if kinds and not turn.may_delete:
+            if not local and kinds[-1] != DELETION and not turn.has_read_ahead:
+                return Outcome.READ_AHEAD
+            if turn.originals and store.local_files and is_copy_spoiled(turn, local):
+                for original in sorted(turn.originals):
+                    self._saver.save_original(original)
+            if not local:
+                return Outcome.HELD
+            if turn.is_renamed:
+                return Outcome.RENAMED
+        try:
+            return self._send(turn, local)
+        except GateClosedError as closed:
+            return closed.outcome
+
+    def _send(self, turn: Turn, local: ObjectInfo | None) -> Outcome:
+        bucket, key = turn.place
+        versions = prepare(self._sides, bucket)
+        latest = versions.find(bucket, key, "") if versions else None
+        try:
+            self._sides.target.check_key(bucket, key)
+        except UnsafeKeyError:
+            if latest or local:
+                raise
+            return Outcome.UNCHANGED  # it was never sent, so there is nothing to delete
+        job = KeyJob(self._sides, turn, local, self._saver, self._queues)
+        if job.requests or not job.current:
+            self._settings.label_outdated(bucket)
+        if versions and latest:
+            outcome = VersionsJob(job, versions).send(latest)
+        else:
+            outcome = job.send_current(self._sides.store)
+        self._unlisted.check(bucket, key, versions, is_new=job.current is None)
+        is_there = outcome in (Outcome.SENT, Outcome.UNCHANGED)
+        if is_there and self._settings.save_locks(turn) is Outcome.DIFFERENT:
+            return Outcome.DIFFERENT
+        return outcome

@@ -1,0 +1,59 @@
+"""Download an object from the target to .replaced, before the mirror replaces or deletes it."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+
+from zs3 import LOG, ObjectInfo, existing
+
+from .._shared.durable_queue import SharedState
+from .._shared.remote_server import ARCHIVED, RemoteError
+from .._shared.replaced_files import ReplacedFiles
+from .changes import Place, shown
+from .evidence import Evidence, Sides
+from .target import UnsafeKeyError
+
+REMEMBERED_OBJECTS = 10_000
+
+
+class Saver:
+    """Saves objects, and counts them in the state. Thread-safe. Methods raise one of FAILURES."""
+
+    def __init__(self, sides: Sides, state: SharedState) -> None:
+        self._sides = sides
+        self._state = state
+        # The request that follows can fail again and again, and must not fill the disk.
+        self._saved: deque[tuple[Place, str]] = deque(maxlen=REMEMBERED_OBJECTS)
+
+    def save(self, place: Place, remote: ObjectInfo, is_edit: bool, is_unknown: bool) -> None:
+        """Save and flush an object. Of a file's many edits, only the latest is kept."""
+        if (place, remote.etag) in self._saved:
+            return
+        files = ReplacedFiles(self._sides.settings.options["data_dir"])
+        keep = files.keep_edit if is_edit else files.keep_content
+        try:
+            path = keep(self._sides.target.download(place[0], remote), *place)
+        except RemoteError as error:
+            is_waived = error.code == ARCHIVED and self._sides.overwrites
+            if is_waived or error.code == "ObjectCorrupted":
+                return
+            if error.code == ARCHIVED:
+                error.message = "its copy is archived; --mirror-overwrite replaces it unsaved"
+            raise
+        self._saved.append((place, remote.etag))
+        LOG.warning("mirror: the target's copy of %r is saved in %r", shown(place), path)
+        fields = {"unknown_object": path} if is_unknown and not self._sides.overwrites else {}
+        self._state.update(lambda state: {"saved": state.get("saved", 0) + 1} | fields)
+
+    def save_original(self, place: Place) -> None:
+        """Save the target's object for a renamed key, unless either side still keeps it."""
+        target = self._sides.target
+        with contextlib.suppress(UnsafeKeyError):  # it was never sent
+            target.check_key(*place)
+            found = target.current(*place)
+            if not found or found.is_marker or target.keeps(place[0], found.info):
+                return
+            local = existing(self._sides.store.stat_object, *place)
+            if not (local and Evidence(self._sides, place, found.info).is_copy_of(local.etag)):
+                self.save(place, found.info, is_edit=False, is_unknown=False)
