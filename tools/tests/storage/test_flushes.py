@@ -1,0 +1,278 @@
+"""When a standalone server flushes, and what happens if a flush fails, blocks or is unsupported."""
+
+import contextlib
+import errno
+import itertools
+import os
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import zs3
+from support.client import Client
+from support.mirrors import EXPIRED
+from support.servers import ACL, CHANGED, Server, run_zs3, wait_until
+from support.versions import id_of, set_versioning, versions
+from support.writes import LARGE_PART, WRITES, configure
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+
+
+class Disk(contextlib.ExitStack):
+    """Takes the place of os.fsync for a server in this process."""
+
+    def __init__(self, data):
+        super().__init__()
+        self.data = data
+        self.paths = []  # of the flushes so far, relative to the data directory
+        self.on_flush = lambda path: None
+        self.numbers = itertools.count()
+
+    def start(self, **options):
+        options |= {"acl": ACL.removeprefix("--acl="), "extension": "object-lock"}
+        self.server = self.enter_context(zs3.start(data_dir=self.data, **options))
+
+    def client(self, bucket=""):
+        port = int(self.server.url.rpartition(":")[2])
+        client = Client([port], bucket or f"bucket-{next(self.numbers)}")
+        return self.enter_context(contextlib.closing(client))
+
+    def fsync(self, file):
+        path = os.path.relpath(os.readlink(f"/proc/self/fd/{file}"), self.data)
+        if not path.startswith(("..", ".locks")):
+            self.paths.append(path)
+            self.on_flush(path)
+
+    def flushes_of(self, write):
+        self.paths = []
+        assert is_success(write())
+        return [*self.paths]
+
+    def with_failure(self, write, number):
+        """Send a request, and fail only its flush with this number."""
+
+        def fail(_path):
+            if len(self.paths) == number:
+                raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+        self.paths = []
+        self.on_flush = fail
+        response = write()
+        self.on_flush = lambda path: None
+        return response
+
+
+@pytest.fixture
+def disk(folder, monkeypatch):
+    monkeypatch.delenv("ZS3_FSYNC", raising=False)
+    with Disk(folder) as disk:
+        monkeypatch.setattr(os, "fsync", disk.fsync)
+        yield disk
+
+
+def is_success(response):
+    return response.status < 300 and b"<Error>" not in response.body
+
+
+# --- How many flushes ---
+
+
+@pytest.mark.parametrize(
+    ("name", "most"),
+    [("put", 2), ("delete", 1), ("enable versioning", 4), ("overwrite a version", 3)],
+)
+def test_a_write_takes_few_flushes(disk, name, most):
+    disk.start(fsync=True)
+    assert 0 < len(disk.flushes_of(WRITES[name](disk.client()))) <= most
+
+
+@pytest.mark.parametrize("part", [b"small", LARGE_PART], ids=["copied", "in place"])
+def test_an_upload_of_eight_parts_takes_at_most_24_flushes(disk, part):
+    disk.start(fsync=True, bucket="bucket", min_part_size=1)
+    s3 = disk.client("bucket")
+    assert 8 < len(disk.flushes_of(lambda: s3.multipart("k", [part] * 8))) <= 24
+
+
+# --- Failed flushes ---
+
+# A known gap: a retry of these requests finds its work done, and does not repeat the failed flush.
+UNFLUSHED_RETRIES = ("create a bucket with Object Lock", "delete the current version")
+
+
+@pytest.mark.parametrize("name", WRITES)
+def test_a_write_fails_if_any_of_its_flushes_fails(disk, name):
+    disk.start(fsync=True)
+    for number in itertools.count(1):
+        write = WRITES[name](disk.client())
+        response = disk.with_failure(write, number)
+        if len(disk.paths) < number:
+            break
+        assert not is_success(response), disk.paths
+        if name in UNFLUSHED_RETRIES:
+            continue
+        failed = disk.paths[number - 1]
+        disk.paths = []
+        # A retry must not rely on what was not flushed. It is harmless if an ended upload returns.
+        if is_success(write()) and ("part" in name or not failed.startswith(".uploads/")):
+            assert disk.paths, failed
+            assert failed in disk.paths or not (disk.data / failed).is_dir(), failed
+    assert number > 1 and is_success(response)
+
+
+def test_a_file_that_was_not_flushed_does_not_replace_the_object(disk):
+    disk.start(fsync=True)
+    s3 = disk.client()
+    assert disk.with_failure(WRITES["overwrite"](s3), 1).error == "InternalError"
+    assert s3.get("k").ok().body == b"old"
+
+
+@pytest.mark.parametrize("is_failing", [False, True])
+def test_requests_share_the_flush_of_a_directory_and_its_failure(disk, is_failing):
+    disk.start(fsync=True, bucket="bucket")
+    keys = "abcdefgh"
+
+    def let_requests_pile_up(path):
+        if path == "bucket":
+            wait_until(lambda: len(os.listdir(disk.data / path)) == len(keys))
+            if is_failing:
+                raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    disk.on_flush = let_requests_pile_up
+    with ThreadPoolExecutor(len(keys)) as pool:
+        statuses = {*pool.map(lambda key: disk.client("bucket").put(key).status, keys)}
+    assert statuses == {500 if is_failing else 200}
+    assert disk.paths.count("bucket") < len(keys)
+    disk.on_flush = lambda path: None
+    disk.client("bucket").put("later").ok()
+
+
+@pytest.mark.parametrize(
+    ("code", "condition"), [(errno.EINVAL, "os.path.isdir(file)"), (errno.ENOSYS, "True")]
+)
+def test_an_unsupported_flush_gives_one_warning(folder, code, condition):
+    change = f"""
+def fsync(file):
+    if {condition}:
+        raise OSError({code}, "not supported")
+os.fsync = fsync"""
+    flags = ACL, "--fsync", "--workers=2", "--extension=object-lock"
+    with Server(*flags, data=folder, prelude=CHANGED.format(change)) as server:
+        for number, prepare in enumerate(WRITES.values()):
+            with contextlib.closing(server.client(f"bucket-{number}")) as s3:
+                assert is_success(prepare(s3)())
+    assert sum("fsync" in line for line in server.lines) == 1, server.lines
+
+
+# --- Slow flushes ---
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "overwrite a version",
+        "put a legal hold",
+        "delete a noncurrent version",
+        "delete the current version",
+        "add a delete marker",
+    ],
+)
+def test_reads_do_not_wait_for_any_flush_of_a_write(disk, name):
+    disk.start(fsync=True)
+    writer = disk.client()
+    reader = disk.client(writer.bucket)
+    write = WRITES[name](writer)
+    version = {"versionId": versions(reader)[1].id}
+    finished = []
+
+    def read_meanwhile(path):
+        assert reader.get("k", version).ok().body == b"2"
+        reader.head("k", version).ok()
+        reader.list()
+        reader.service().ok()
+        if name != "add a delete marker":  # a known gap: these reads wait for the marker
+            reader.get("k").ok()
+            reader.get("k", version | {"tagging": ""}).ok()
+            assert version["versionId"] in [row.id for row in versions(reader)]
+        finished.append(path)
+
+    disk.on_flush = read_meanwhile
+    assert disk.flushes_of(write) == finished != []
+
+
+# --- With --no-fsync ---
+
+
+@pytest.mark.parametrize("name", ["put", "delete", "overwrite a version", "complete in place"])
+def test_a_test_server_does_not_flush_objects(disk, name):
+    disk.start()
+    assert disk.flushes_of(WRITES[name](disk.client())) == []
+
+
+@pytest.mark.parametrize(
+    "name", ["put a policy", "enable versioning", "create a bucket with Object Lock"]
+)
+def test_a_configuration_is_always_flushed(disk, name):
+    disk.start(no_fsync=True)
+    paths = disk.flushes_of(WRITES[name](disk.client("bucket")))
+    assert ".meta/bucket" in paths[paths.index(".meta/bucket/created.new") :]
+    assert not is_success(disk.with_failure(WRITES[name](disk.client()), 1))
+
+
+@pytest.mark.parametrize("name", ["copy", "complete by copying"])
+def test_a_copy_is_always_flushed_because_its_source_may_be_deleted_next(disk, name):
+    disk.start(no_fsync=True)
+    assert disk.flushes_of(WRITES[name](disk.client()))[0].startswith(".tmp/")
+    assert not is_success(disk.with_failure(WRITES[name](disk.client()), 1))
+
+
+def test_a_version_that_has_to_be_copied_is_always_flushed_before_it_is_replaced(disk, tmp_path):
+    disk.start(no_fsync=True, bucket="bucket")
+    s3 = disk.client("bucket")
+    set_versioning(s3, "Enabled")
+    version = id_of(s3.put("k", b"old"))
+    os.link(disk.data / "bucket/k", tmp_path / "snapshot")
+    seen = []
+    disk.on_flush = lambda path: seen.append((disk.data / "bucket/k").read_bytes())
+    paths = disk.flushes_of(lambda: s3.put("k", b"new"))
+    assert paths[0].startswith(".tmp/") and (disk.data / paths[-1] / version).exists()
+    assert {*seen} == {b"old"}
+
+
+def test_the_lifecycle_sweep_leaves_the_configuration_file_alone(disk):
+    disk.start(bucket="bucket")
+    s3 = disk.client("bucket")
+    s3.put("k").ok()
+    configure(s3, "lifecycle", EXPIRED).ok()
+    path = disk.data / ".meta/bucket/created"
+    before = path.read_bytes(), path.stat().st_ctime_ns
+    disk.server.advance(days=2)
+    assert s3.keys() == []
+    assert (path.read_bytes(), path.stat().st_ctime_ns) == before
+
+
+# --- Options ---
+
+
+@pytest.mark.parametrize(
+    ("flags", "variable", "is_on"),
+    [([], "", True), ([], "0", False), (["--no-fsync"], "1", False), (["--fsync"], "0", True)],
+)
+def test_the_banner_and_the_status_say_if_flushing_is_off(folder, flags, variable, is_on):
+    change = """
+os.environ["ZS3_FSYNC"] or os.environ.pop("ZS3_FSYNC")
+os.fsync = lambda file: print(os.readlink(f"/proc/self/fd/{file}"), file=sys.stderr)"""
+    options = {"prelude": CHANGED.format(change), "environment": {"ZS3_FSYNC": variable}}
+    with Server(ACL, "--bucket=bucket", *flags, data=folder, **options) as server:
+        with contextlib.closing(server.client("bucket")) as s3:
+            s3.put("k").ok()
+        status = run_zs3("status", ACL, f"--port={server.port}")
+    assert (str(folder / "bucket") in server.lines) == is_on
+    assert any("--no-fsync" in line for line in server.lines) != is_on
+    assert status.returncode == 0 and ("--no-fsync" in status.stdout) != is_on
+
+
+def test_fsync_together_with_no_fsync_is_rejected(folder):
+    result = run_zs3("--fsync", "--no-fsync", "--port=0", f"--data-dir={folder}")
+    assert result.returncode == 2 and "--no-fsync" in result.stderr
+    assert not folder.exists()
