@@ -36,7 +36,7 @@ from ...extensions._shared.remote_server import (
     describe_error,
     md5_of,
     parse_date,
-    unless_denied,
+    tolerating,
     version_query,
 )
 from .destination import Destination
@@ -85,7 +85,7 @@ def unconfirmed_settings(source: SourceBucket, settings: Mapping[str, str]) -> l
     for name in (*RISKY_NAMES, zs3.BLOCK):
         own = settings.get(name, "").encode()
         saved = None
-        with unless_denied():
+        with tolerating():
             saved = source.client.head(source.name, CONFIGURATION_PREFIX + name)
         if saved and OUT_OF_ORDER not in saved.headers:
             if saved.headers.get(DIGEST) != md5_of([own]).hex():

@@ -21,9 +21,11 @@ from ...extensions._mirror.unlisted import COMPLETE_LISTERS
 from ...extensions._shared.remote_server import (
     EMPTY_MD5,
     GENERATION,
+    UNSUPPORTED,
     RemoteError,
     RemoteServer,
     object_info,
+    tolerating,
 )
 from .history import with_distinct_dates
 from .options import Options
@@ -84,22 +86,16 @@ class SourceBucket:
     def _find_versioning(self) -> str:
         """Return the versioning state, as far as the credentials can find out and use it."""
         state = None
-        try:
+        with tolerating(403):
             state = self.client.versioning(self.name)
-        except RemoteError as error:
-            if error.status != 403 or error.is_about_credentials:
-                raise
         if state == "":
             return ""
-        try:
+        with tolerating(403, *UNSUPPORTED):
             listing = self.client.scan(self.name, versions=True, page_items=1 if state else 1000)
             if state:
                 next(listing, None)
                 return state
             return zs3.ENABLED if any(each.id not in ("", "null") for each in listing) else ""
-        except RemoteError as error:
-            if not (error.status == 403 or error.is_unsupported) or error.is_about_credentials:
-                raise
         self.may_hide_versions = True
         self.has_shown_version_id = bool(state)
         self._report.note(

@@ -99,6 +99,10 @@ class Turn(NamedTuple):
     is_renamed: bool  # the target's object still stands in for a copy that has not arrived
     originals: set[Place]  # the keys from which this key was copied, also by way of other keys
 
+    @property
+    def entries(self) -> list[str]:
+        return [change.name for change in self.changes if change.name]
+
 
 class Outcome(enum.Enum):
     """The result of a turn. If it is FINAL, its changes leave the queue."""

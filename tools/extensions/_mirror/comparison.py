@@ -17,7 +17,7 @@ from typing import Any
 
 from zs3 import LOG, TAGS, Files, LoopCheck, S3Error, Version, existing, is_bucket_name
 
-from .._shared.remote_server import unless_denied
+from .._shared.remote_server import tolerating
 from .backlog import Backlog
 from .changes import SETTING, Outcome, Place
 from .configuration import has_object_lock
@@ -156,12 +156,12 @@ class Comparison:
         target = self._sides.target
         self._other_buckets = []
         names: set[str] = set()
-        with unless_denied():
+        with tolerating():
             names = set(filter(is_bucket_name, target.client.list_buckets())).difference(own)
         for bucket in sorted(names):
             if existing(self._sides.store.stat_bucket, bucket):  # a client has just created it
                 continue
-            with unless_denied():
+            with tolerating():
                 objects = filter(is_client_object, target.scan(bucket, False))
                 first = next(objects, None)
                 if first is None or (bucket, first.key) in self._backlog.lanes:

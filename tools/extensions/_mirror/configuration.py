@@ -20,7 +20,7 @@ from collections import defaultdict
 
 from zs3 import BLOCK, NO_RECORD, POLICY, VERSIONING, ObjectInfo, Store, existing, versions_in
 
-from .._shared.remote_server import md5_of, unless_denied
+from .._shared.remote_server import md5_of, tolerating
 from .changes import SETTING, Outcome, Turn
 from .evidence import Sides
 from .reserved_keys import (
@@ -131,7 +131,7 @@ class SavedSettings:
         with self._locks[bucket]:
             for name in () if bucket in self._checked else RISKY_NAMES:
                 stored = None
-                with unless_denied():  # then it cannot have been saved either
+                with tolerating():  # then it cannot have been saved either
                     stored = self._stored(bucket, CONFIGURATION_PREFIX + name)
                 if stored and not self._is_enabled:
                     self._label(bucket, stored, UNSAVED)

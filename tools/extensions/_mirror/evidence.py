@@ -11,6 +11,7 @@ from zs3 import Content, ObjectInfo, Settings, Store, Version
 from .._shared.origins import changed_at, comparable_date, stored_origin
 from .changes import ANY_OBJECT, DELETION, WRITE, Change, Place
 from .gate import Cause, Copy
+from .queues import Queues
 from .records import Pairing, Receipt, Receipts, digest
 from .target import Target
 
@@ -28,6 +29,7 @@ class Sides(NamedTuple):
     target: Target
     pairing: Pairing
     receipts: Receipts
+    queues: Queues
 
     @property
     def overwrites(self) -> bool:
@@ -157,7 +159,9 @@ class Evidence:
             return Copy.UNKNOWN
         if not self.sides.store.local_files:  # only requests change a cluster's objects
             is_given_up = bool(self.receipt) or self.remote.modified >= self.sides.pairing.since
-        else:  # a client wrote it while the queue was full or the extension was off
-            is_upload = local is not None and not local.is_foreign
-            is_given_up = bool(self.receipt) and is_upload and has_read_ahead and not requests
+        elif requests or not (local and self.receipt and has_read_ahead) or local.is_foreign:
+            is_given_up = False
+        else:  # a client may have written it while the queue was full
+            first, last = self.sides.queues.state.read().get("unqueued") or (0.0, 0.0)
+            is_given_up = first - TICK_SECONDS <= local.modified <= last
         return Copy.GIVEN_UP if is_given_up else Copy.SENT

@@ -7,7 +7,6 @@ import time
 
 from zs3 import LOG, check_data_directory
 
-from .._shared.durable_queue import SharedState
 from .._shared.remote_server import FAILURES, RemoteError, describe_error
 from .evidence import Sides
 
@@ -29,9 +28,8 @@ def describe_outage(error: BaseException) -> str:
 class Link:
     """Tells an outage from the rejection of one key. Thread-safe."""
 
-    def __init__(self, sides: Sides, state: SharedState) -> None:
+    def __init__(self, sides: Sides) -> None:
         self._sides = sides
-        self._state = state
         self.is_online: bool | None = None
         self.pause = 0.0  # between two checks during an outage
         self._next_check = 0.0
@@ -69,7 +67,7 @@ class Link:
 
     def _go_offline(self, error: BaseException) -> None:
         text = describe_outage(error)
-        self._state.set_error(text)
+        self._sides.queues.state.set_error(text)
         with self._lock:
             self.is_online = False
             self.pause = min(2 * self.pause + 0.2, MAX_OUTAGE_PAUSE_SECONDS)
@@ -87,4 +85,4 @@ class Link:
         if text != self._fault:
             self._fault = text
             LOG.error("mirror: %s; retrying", text, exc_info=not isinstance(error, FAILURES))
-            self._state.set_error(text)
+            self._sides.queues.state.set_error(text)

@@ -14,7 +14,7 @@ from zs3 import Settings
 
 from .._shared.durable_queue import DurableQueue, queued_at
 from .backlog import Backlog
-from .changes import Change, parse_entry
+from .changes import parse_entry
 
 MAX_QUEUED = 100_000  # beyond this, uploads are left to a resync
 
@@ -30,7 +30,6 @@ class Queues:
         # The same queue, for new keys: the resync after a power failure finds them anyway.
         self.unflushed = copy.copy(self.waiting)
         self.unflushed.flush = lambda *paths: None
-        self._set_aside: set[str] = set()  # the names in `rejected`, as the sender knows them
 
     def leave_to_resync(self, began: float) -> None:
         """Record that a write has not been queued. `unqueued` is the first and last such time."""
@@ -41,29 +40,16 @@ class Queues:
 
         self.state.update(widen)
 
-    def names(self, with_rejected: bool) -> list[str]:
-        """Return the names of the entries, oldest first."""
-        rejected = self.rejected.names() if with_rejected else []
-        self._set_aside.update(rejected)
-        return sorted(self.waiting.settled_names() + rejected)
-
-    def holder(self, name: str) -> DurableQueue:
-        """Return the queue that has an entry."""
-        return self.rejected if name in self._set_aside else self.waiting
-
-    def set_aside(self, change: Change) -> None:
-        """Move a change's entry to the rejected entries."""
-        name = change.name
-        if name and name not in self._set_aside:
-            with contextlib.suppress(OSError):  # on a full disk, it is retried from where it is
-                self.rejected.make_directory()
-                os.rename(f"{self.waiting.directory}/{name}", f"{self.rejected.directory}/{name}")
-                self._set_aside.add(name)
+    def set_aside(self, name: str) -> None:
+        """Move an entry to the rejected entries."""
+        with contextlib.suppress(OSError):  # it is there already, or the disk is full
+            self.rejected.make_directory()
+            os.rename(f"{self.waiting.directory}/{name}", f"{self.rejected.directory}/{name}")
 
     def remove(self, name: str) -> None:
-        """Remove a finished entry."""
-        self.holder(name).remove(name)
-        self._set_aside.discard(name)
+        """Remove a finished entry, wherever it is."""
+        self.waiting.remove(name)
+        self.rejected.remove(name)
 
 
 class QueueReader:
@@ -78,7 +64,9 @@ class QueueReader:
     def read(self, limit: int) -> None:
         """Read some entries. Raises OSError."""
         if not self._unread:
-            names = self._queues.names(with_rejected=not self._backlog.passes)
+            names = self._queues.waiting.settled_names()
+            if not self._backlog.passes:
+                names += self._queues.rejected.names()
             self._unread.extend(sorted({*names, *self.errors} - self._backlog.names))
         for _ in range(min(limit, len(self._unread))):
             name = self._unread.popleft()
@@ -91,9 +79,8 @@ class QueueReader:
             self._backlog.passes += 1
 
     def _read_entry(self, name: str) -> None:
-        holder = self._queues.holder(name)
-        path = f"{holder.directory}/{name}"
-        entry = holder.read(name)
+        path = f"{self._queues.waiting.directory}/{name}"
+        entry = self._queues.waiting.read(name) or self._queues.rejected.read(name)
         if entry is None:
             # If this fails, the request has just ended, or has not changed anything yet.
             with contextlib.suppress(OSError, ValueError), open(path, "rb") as file:
@@ -102,6 +89,6 @@ class QueueReader:
         elif change := parse_entry(entry):
             self._backlog.add(change)
         else:
-            self._queues.waiting.count_loss(f"{path} is corrupted")
+            self._queues.waiting.count_loss(f"the entry {name} is corrupted")
             self._queues.leave_to_resync(queued_at(name))
             self._queues.remove(name)

@@ -7,7 +7,6 @@ from zs3 import NO_RECORD, ObjectInfo, Versions, existing, versions_in
 from .changes import DELETION, RESYNC, SETTING, WRITE, Outcome, Turn
 from .configuration import SavedSettings
 from .evidence import Sides
-from .queues import Queues
 from .saving import Saver
 from .sync import GateClosedError, KeyJob
 from .target import UnsafeKeyError
@@ -34,10 +33,9 @@ def is_copy_spoiled(turn: Turn, local: ObjectInfo | None) -> bool:
 class Replicator:
     """Replicates keys. Each key may have only one thread at a time."""
 
-    def __init__(self, sides: Sides, queues: Queues) -> None:
+    def __init__(self, sides: Sides) -> None:
         self._sides = sides
-        self._queues = queues
-        self._saver = Saver(sides, queues.state)
+        self._saver = Saver(sides)
         self._settings = SavedSettings(sides)
         self._unlisted = UnlistedKeys(sides.store, sides.target)
 
@@ -75,7 +73,7 @@ class Replicator:
             if latest or local:
                 raise
             return Outcome.UNCHANGED  # it was never sent, so there is nothing to delete
-        job = KeyJob(self._sides, turn, local, self._saver, self._queues)
+        job = KeyJob(self._sides, turn, local, self._saver)
         if job.requests or not job.current:
             self._settings.label_outdated(bucket)
         if versions and latest:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import mmap
 import threading
 import time
@@ -10,7 +11,6 @@ from typing import Any
 
 from zs3 import LOG, check_data_directory
 
-from .._shared.durable_queue import SharedState
 from .._shared.remote_server import FAILURES, describe_error
 from .backlog import Backlog, next_pause
 from .changes import FINAL, RESYNC, Change, Outcome, Place, Turn, shown
@@ -24,27 +24,15 @@ MAX_DIFFERENT_KEYS = 1000  # whose names are remembered
 SHOWN_KEYS = 10
 
 
-class RoutineResyncs:
-    """The state of the hourly resyncs. It is not on disk, so that an idle disk can sleep.
+class RoutineResyncs(ctypes.Structure):
+    """The state of the hourly resyncs. It is not on disk, so that an idle disk can sleep."""
 
-    Create it before the server starts its worker processes, which then share it."""
+    _fields_ = (("is_running", ctypes.c_bool), ("last_finished", ctypes.c_double))
 
-    def __init__(self) -> None:
-        self._numbers = memoryview(mmap.mmap(-1, 16)).cast("d")
-
-    @property
-    def is_running(self) -> bool:
-        return bool(self._numbers[0])
-
-    @property
-    def last_finished(self) -> float:
-        return self._numbers[1]
-
-    def set_running(self, is_running: bool) -> None:
-        self._numbers[0] = float(is_running)
-
-    def note_finished(self) -> None:
-        self._numbers[1] = time.time()
+    @classmethod
+    def shared(cls) -> RoutineResyncs:
+        """Return a state that the worker processes share, if they are started later."""
+        return cls.from_buffer(mmap.mmap(-1, ctypes.sizeof(cls)))
 
 
 class Findings:
@@ -107,16 +95,8 @@ class Findings:
 class Resyncs:
     """Runs one comparison at a time: at startup, once an hour, and after a doubt or a failure."""
 
-    def __init__(
-        self,
-        sides: Sides,
-        state: SharedState,
-        backlog: Backlog,
-        link: Link,
-        routine: RoutineResyncs,
-    ) -> None:
+    def __init__(self, sides: Sides, backlog: Backlog, link: Link, routine: RoutineResyncs) -> None:
         self._sides = sides
-        self._state = state
         self._backlog = backlog
         self._link = link
         self.routine = routine
@@ -128,7 +108,7 @@ class Resyncs:
         self._pause = 0.0  # it grows while comparisons fail or raise an alarm
         self._rest_until = 0.0
         self._next_routine = 0.0
-        routine.set_running(False)  # the previous sender may have crashed
+        routine.is_running = False  # the previous sender may have crashed
 
     def is_complete(self) -> bool:
         """Return whether a comparison has succeeded, and nothing has put it in doubt since."""
@@ -233,7 +213,7 @@ class Resyncs:
 
     def _report(self, comparison: Comparison) -> None:
         """Log and store the result of a comparison."""
-        state = self._state
+        state = self._sides.queues.state
         fields = comparison.fields() | self.findings.fields()
         fields["resync_error"] = next(iter(comparison.errors.values()), "")
         state.set(**fields)
@@ -254,7 +234,7 @@ class Resyncs:
             return
         if comparison.total("sent") or not self.routine.last_finished:
             state.set(last_resync=time.time())
-        self.routine.note_finished()
+        self.routine.last_finished = time.time()
         LOG.info(
             "mirror: resync finished: compared %d keys, sent %d, %d differ, %d only on the target",
             comparison.total("compared"),

@@ -7,7 +7,6 @@ from collections import deque
 
 from zs3 import LOG, ObjectInfo, existing
 
-from .._shared.durable_queue import SharedState
 from .._shared.remote_server import ARCHIVED, RemoteError
 from .._shared.replaced_files import ReplacedFiles
 from .changes import Place, shown
@@ -20,9 +19,8 @@ REMEMBERED_OBJECTS = 10_000
 class Saver:
     """Saves objects, and counts them in the state. Thread-safe. Methods raise one of FAILURES."""
 
-    def __init__(self, sides: Sides, state: SharedState) -> None:
+    def __init__(self, sides: Sides) -> None:
         self._sides = sides
-        self._state = state
         # The request that follows can fail again and again, and must not fill the disk.
         self._saved: deque[tuple[Place, str]] = deque(maxlen=REMEMBERED_OBJECTS)
 
@@ -44,7 +42,7 @@ class Saver:
         self._saved.append((place, remote.etag))
         LOG.warning("mirror: the target's copy of %r is saved in %r", shown(place), path)
         fields = {"unknown_object": path} if is_unknown and not self._sides.overwrites else {}
-        self._state.update(lambda state: {"saved": state.get("saved", 0) + 1} | fields)
+        self._sides.queues.state.update(lambda state: {"saved": state.get("saved", 0) + 1} | fields)
 
     def save_original(self, place: Place) -> None:
         """Save the target's object for a renamed key, unless either side still keeps it."""

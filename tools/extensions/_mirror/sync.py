@@ -10,23 +10,13 @@ import time
 from dataclasses import replace
 from urllib.parse import quote, urlencode
 
-from zs3 import (
-    TAGS,
-    VERSION_ID,
-    Content,
-    ObjectInfo,
-    S3Error,
-    Store,
-    check_data_directory,
-    existing,
-)
+from zs3 import TAGS, Content, ObjectInfo, S3Error, Store, check_data_directory, existing
 
 from .._shared.origins import NEWER_THAN
 from .._shared.uploader import has_same_metadata, tags_of
 from .changes import DELETION, TAGGING, Change, Outcome, Turn
 from .evidence import RENEWAL_SECONDS, Evidence, Sides
 from .gate import Cause, Copy, Verdict, decide
-from .queues import Queues
 from .reserved_keys import OUT_OF_ORDER
 from .saving import Saver
 
@@ -53,15 +43,12 @@ def labeled(info: ObjectInfo, is_late: bool = False) -> ObjectInfo:
 class KeyJob:
     """One attempt to replicate one key. Methods raise GateClosedError or one of FAILURES."""
 
-    def __init__(
-        self, sides: Sides, turn: Turn, local: ObjectInfo | None, saver: Saver, queues: Queues
-    ) -> None:
+    def __init__(self, sides: Sides, turn: Turn, local: ObjectInfo | None, saver: Saver) -> None:
         self.sides = sides
         self.target = sides.target
         self.turn = turn
         self.bucket, self.key = turn.place
         self._saver = saver
-        self._queues = queues
         # Listings can hide a key, or be out of date, so every decision rests on this response.
         self.current = self.target.current(self.bucket, self.key)
         self.remote = self.current.info if self.current and not self.current.is_marker else None
@@ -126,7 +113,7 @@ class KeyJob:
             if states[0] != states[1]:
                 etag = sent.etag if sent else ""
                 change = Change(self.bucket, self.key, DELETION, time.time(), replaced=etag)
-                self._queues.waiting.add(change.message())
+                self.sides.queues.waiting.add(change.message())
         elif now and not now.is_foreign and (not sent or now.modified > sent.modified):
             with contextlib.suppress(OSError, S3Error):  # a read-only disk must not stop the mirror
                 store.change(self.bucket, self.key, NEWER_THAN, str(int(time.time()) + 1))
@@ -203,7 +190,7 @@ class KeyJob:
     def _send_tags(self, local: ObjectInfo, remote: ObjectInfo, is_exact: bool) -> Outcome:
         """Update the tags of the target's current object. Only a client's change removes tags."""
         tags = tags_of(local)
-        if is_exact or local.headers.get(VERSION_ID, "null") in self.tagged:
+        if is_exact or local.headers.get("x-amz-version-id", "null") in self.tagged:
             if not self.target.set_tags(self.bucket, self.key, tags):
                 return Outcome.UNCHANGED
             self._check_for_race(local)

@@ -25,7 +25,7 @@ from .._shared.remote_server import (
     is_gzip,
     md5_of,
     object_info,
-    unless_denied,
+    tolerating,
     version_query,
 )
 from .._shared.uploader import Uploader, equal_parts, hashed_parts
@@ -118,7 +118,7 @@ class Target(Uploader):
 
     def has_versioning(self, bucket: str) -> bool:
         """Return whether a bucket is known to have versioning enabled right now."""
-        with unless_denied():
+        with tolerating():
             return self.client.versioning(bucket) == ENABLED
         return False
 
@@ -156,12 +156,9 @@ class Target(Uploader):
 
     def _first_keys(self, bucket: str, prefix: str = "", after: str = "") -> list[str]:
         listing = self.client.scan(bucket, prefix, page_items=HISTORY_PAGE_ITEMS, after=after)
-        try:
+        with tolerating(400):  # the server does not accept such a key
             return [version.key for version in itertools.islice(listing, HISTORY_PAGE_ITEMS)]
-        except RemoteError as error:
-            if error.status != 400:  # the server does not accept such a key
-                raise
-            return []
+        return []
 
     def _is_listed(self, bucket: str, key: str) -> bool:
         return key in self._first_keys(bucket, prefix=key)
@@ -192,12 +189,9 @@ class Target(Uploader):
     def _delete_probe(self, bucket: str, key: str, version: str) -> None:
         """Delete a probe or else hide it with a delete marker, as far as the target allows."""
         for query in (version_query(version), {}):
-            try:
+            with tolerating():
                 self.client.request("DELETE", bucket, key, query)
                 return
-            except RemoteError as error:
-                if error.is_temporary:
-                    raise
         text = f"the target does not allow deleting the empty test object {f'{bucket}/{key}'!r}"
         self.note_limitation("probes", f"{text}; `zs3 restore` ignores it")
 
@@ -205,12 +199,6 @@ class Target(Uploader):
 
     def _with_our_clock(self, info: ObjectInfo) -> ObjectInfo:
         return replace(info, modified=info.modified - self.client.clock_offset)
-
-    def seconds_ahead(self, local: ObjectInfo) -> float:
-        """Return how far a local date may be ahead: a restored object has the target's date."""
-        offset = self.client.clock_offset
-        is_ahead = offset > 0 and stored_origin(Version(local.key, local))
-        return offset + OFFSET_ERROR_SECONDS if is_ahead else 0.0
 
     def current(self, bucket: str, key: str) -> Version | None:
         """Return the target's object or delete marker for a key. A marker's date is unknown."""
@@ -253,7 +241,10 @@ class Target(Uploader):
             return True
         if self.can_compare_etags(bucket, local.info, remote.info):
             return False
-        is_later = int(local.info.modified) - self.seconds_ahead(local.info) <= remote.info.modified
+        written = float(int(local.info.modified))
+        if self.client.clock_offset > 0 and stored_origin(local):  # it has the target's date
+            written -= self.client.clock_offset + OFFSET_ERROR_SECONDS
+        is_later = written <= remote.info.modified
         return local.info.size == remote.info.size and (is_later or local.info.is_foreign)
 
     def has_md5_etag(self, bucket: str, remote: ObjectInfo) -> bool:
@@ -289,18 +280,15 @@ class Target(Uploader):
     ) -> bool:
         """Return whether the target's object can be read, and begins with some local content."""
         start = 0
-        try:
-            with contextlib.closing(self.download(bucket, remote, version)) as blocks:
-                for block in blocks:
-                    own = b"".join(content.chunks(start, len(block)))
-                    if own != block:
-                        return block.startswith(own)
-                    start += len(block)
-        except RemoteError as error:
-            if error.code not in (ARCHIVED, "ObjectCorrupted"):
-                raise
-            return False
-        return True
+        blocks = self.download(bucket, remote, version)
+        with tolerating(ARCHIVED, "ObjectCorrupted"), contextlib.closing(blocks):
+            for block in blocks:
+                own = b"".join(content.chunks(start, len(block)))
+                if own != block:
+                    return block.startswith(own)
+                start += len(block)
+            return True
+        return False
 
     def download(
         self, bucket: str, remote: ObjectInfo, version: str = ""

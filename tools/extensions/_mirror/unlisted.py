@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 from zs3 import Store, Versions, existing
 
-from .._shared.remote_server import RemoteError
+from .._shared.remote_server import tolerating
 from .reserved_keys import unlisted_key
 from .target import Target
 
@@ -74,13 +74,9 @@ class UnlistedKeys:
         # If check() drops this list meanwhile, the outdated answer is dropped with it.
         answers = self._parents.setdefault((bucket, parent), [])
         if not answers:
-            try:
+            with tolerating(400):  # the target does not accept such a key
                 answers.append(self._target.current(bucket, parent) is not None)
-            except RemoteError as error:
-                if error.status != 400 or error.is_temporary or error.is_about_credentials:
-                    raise
-                answers.append(False)  # the target does not accept such a key
-        return answers[0]
+        return any(answers)
 
     def _record_if_hidden(self, bucket: str, key: str, has_versions: bool) -> None:
         parent = next((each for each in parents_of(key) if self._has_parent(bucket, each)), None)

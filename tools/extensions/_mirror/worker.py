@@ -13,7 +13,7 @@ from typing import Any
 
 from zs3 import LOG, Settings, Store, check_data_directory, existing
 
-from .._shared.remote_server import FAILURES, RemoteError, describe_error, may_pass
+from .._shared.remote_server import FAILURES, describe_error, may_pass, tolerating
 from .backlog import READ_AHEAD_PASSES, Backlog
 from .changes import FINAL, RESYNC, SETTING, WRITE, Outcome, Place, Turn, shown
 from .comparison import Comparison
@@ -30,23 +30,26 @@ SMALL_THREADS = 16
 LARGE_THREADS = 4
 LARGE_BYTES = 8 * 2**20  # larger objects have their own threads, so that they block no small ones
 MAX_LOADED = 2000  # keys that are in line for a thread
-MAX_REJECTED = 10_000  # keys or changes of a key, per bucket; more uploads are left to a resync
+# Beyond so many rejected keys of a bucket, or changes of a key, uploads are left to a later resync.
+MAX_REJECTED = 100_000
+MAX_REJECTED_FOUND = 10_000  # for those that a resync has found
 POLL_SECONDS = 0.1
 KEYS_PER_SECOND = 50_000  # a look at this many waiting keys is followed by a second's rest
 
 
-def open_sides(store: Store, settings: Settings, directory: str) -> tuple[Sides, Found]:
+def open_sides(store: Store, settings: Settings, queues: Queues) -> tuple[Sides, Found]:
     """Return a server's two sides, and the state in which their pairing was found."""
     client = settings.options["mirror"]
     name = f"{client.endpoint.host}/{client.endpoint.prefix}"
-    pairing, found = Pairing.load(f"{directory}/pairing", name)
+    pairing, found = Pairing.load(f"{queues.directory}/pairing", name)
     # The name stays the same across restarts, but differs between the nodes of a cluster.
     probe_name = PROBE_PREFIX + hashlib.sha256(str(pairing.since).encode()).hexdigest()[:15]
     target = Target(client, probe_name, settings.options["mirror_max_rate"])
     if found is Found.DAMAGED:
-        text = f"{directory}/pairing was damaged, so this directory is treated as a restored backup"
+        text = ".mirror/pairing was damaged, so this directory is treated as a restored backup"
         target.note_limitation("pairing", text)
-    return Sides(store, settings, target, pairing, Receipts(f"{directory}/receipts", name)), found
+    receipts = Receipts(f"{queues.directory}/receipts", name)
+    return Sides(store, settings, target, pairing, receipts, queues), found
 
 
 class Worker:
@@ -55,13 +58,13 @@ class Worker:
     def __init__(
         self, store: Store, settings: Settings, queues: Queues, routine: RoutineResyncs
     ) -> None:
-        self._sides, self._pairing_file = open_sides(store, settings, queues.directory)
+        self._sides, self._pairing_file = open_sides(store, settings, queues)
         self._queues = queues
         self._backlog = Backlog()
         self._reader = QueueReader(queues, self._backlog)
-        self._link = Link(self._sides, queues.state)
-        self._resyncs = Resyncs(self._sides, queues.state, self._backlog, self._link, routine)
-        self._replicator = Replicator(self._sides, queues)
+        self._link = Link(self._sides)
+        self._resyncs = Resyncs(self._sides, self._backlog, self._link, routine)
+        self._replicator = Replicator(self._sides)
         self._large: queue.SimpleQueue[Place] = queue.SimpleQueue()
         self._published: dict[str, Any] = {}
         self._publishing = threading.Lock()  # guards _published
@@ -141,7 +144,7 @@ class Worker:
         if not self._link.is_online:
             return None
         if comparison := self._resyncs.due(self._queues.state.read().get("unqueued")):
-            self._resyncs.routine.set_running(True)
+            self._resyncs.routine.is_running = True
         return comparison
 
     def _resync(self, comparison: Comparison) -> None:
@@ -149,7 +152,7 @@ class Worker:
             self._resyncs.run(comparison)
             self._publish()
         finally:
-            self._resyncs.routine.set_running(False)
+            self._resyncs.routine.is_running = False
 
     def _publish(self) -> None:
         """Make the state readable for all workers."""
@@ -197,9 +200,8 @@ class Worker:
             self._link.record_fault(error)
         if outcome in FINAL:
             self._sides.target.abort_upload(*place)
-            for change in turn.changes:
-                if change.name:
-                    self._queues.remove(change.name)
+            for name in turn.entries:
+                self._queues.remove(name)
         self._resyncs.findings.end_turn(turn, outcome)
         return outcome
 
@@ -211,21 +213,16 @@ class Worker:
             if is_about_key(error) or not self._link.is_outage(turn.place[0]):
                 return self._reject(turn, error, time.monotonic() - began)
             return Outcome.FAILED
-        check_data_directory(
-            self._sides.settings
-        )  # without the disk, no key seems to need anything
+        check_data_directory(self._sides.settings)  # without the disk, every key seems finished
         self._link.pause = 0.0
         return outcome
 
     def _replicate(self, turn: Turn) -> Outcome:
         """Replicate a key, and create its bucket again if the target has lost it."""
-        try:
+        with tolerating("NoSuchBucket"):
             return self._replicator.replicate(turn)
-        except RemoteError as error:
-            if error.code != "NoSuchBucket":
-                raise
-            self._sides.target.forget_buckets()
-            return self._replicator.replicate(turn)
+        self._sides.target.forget_buckets()
+        return self._replicator.replicate(turn)
 
     def _reject(self, turn: Turn, error: Exception, seconds: float) -> Outcome:
         """Set a key's changes aside, so that other writes don't wait for them."""
@@ -236,13 +233,14 @@ class Worker:
         wait = 10 * seconds if self._is_large(turn.place) and not may_pass(error) else 0.0
         if self._backlog.reject(turn.place, is_about_key(error), wait):
             LOG.warning("mirror: %s; retrying", text, exc_info=not isinstance(error, FAILURES))
-        is_full = max(self._backlog.rejected[bucket], len(turn.changes)) > MAX_REJECTED
+        limit = MAX_REJECTED if turn.entries else MAX_REJECTED_FOUND
+        is_full = max(self._backlog.rejected[bucket], len(turn.changes)) > limit
         are_uploads = all(change.kind in (WRITE, RESYNC) for change in turn.changes)
         if is_full and are_uploads and not turn.originals:
             self._resyncs.note_dropped(bucket)
             return Outcome.DROPPED
-        for change in turn.changes:
-            self._queues.set_aside(change)
+        for name in turn.entries:
+            self._queues.set_aside(name)
         return Outcome.FAILED
 
 

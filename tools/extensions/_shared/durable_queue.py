@@ -23,6 +23,7 @@ from zs3 import (
     discard,
     fcntl,
     flocked,
+    json_text,
     lock_file,
     os,
     unix_time,
@@ -36,23 +37,12 @@ STATE_BYTES = 4096  # the state file is padded, so that an update needs no new b
 
 State = dict[str, Any]
 Entry = QueueEntry
-new_name = Outbox.new_name
 
 
 def queued_at(name: str) -> float:
     """Return the time in a message's file name."""
     digits = name.partition("-")[0]
     return int(digits) / 1e9 if digits.isdecimal() else unix_time()
-
-
-def encode(message: Any) -> memoryview:
-    """Return a message as one line of JSON."""
-    return memoryview(json.dumps(message, separators=(",", ":")).encode() + b"\n")
-
-
-def read_file(file: int) -> bytes:
-    """Return the content of a small open file."""
-    return bytes(os.pread(file, os.fstat(file).st_size, 0))
 
 
 class SharedState:
@@ -68,7 +58,7 @@ class SharedState:
 
     def _parse(self, file: int) -> State:
         """Return the state in a file. It is only a report, so a damaged state begins again."""
-        line = read_file(file).partition(b"\n")[0]
+        line = os.pread(file, os.fstat(file).st_size, 0).partition(b"\n")[0]
         with contextlib.suppress(ValueError):  # reported below
             if isinstance(state := json.loads(line or b"{}"), dict):
                 return state
@@ -80,17 +70,12 @@ class SharedState:
         if unsaved is not None:
             return dict(unsaved)
         try:
-            file = os.open(self.path, os.O_RDONLY)
+            with open(self.path, "rb", buffering=0, opener=os.open) as file:
+                with contextlib.suppress(OSError):  # a disk without locks has only one worker
+                    lock_file(file.fileno(), fcntl.LOCK_SH)
+                return self._parse(file.fileno())
         except OSError:
             return {}
-        try:
-            with contextlib.suppress(OSError):  # a file system without locks has only one worker
-                lock_file(file, fcntl.LOCK_SH)
-            return self._parse(file)
-        except OSError:
-            return {}
-        finally:
-            os.close(file)
 
     def update(self, change: Callable[[State], State]) -> None:
         """Merge the result of change(state) into the state, atomically."""
@@ -104,7 +89,7 @@ class SharedState:
                     state = state | change(state)
                     if state != stored:
                         file.seek(0)
-                        line = bytes(encode(state)).ljust(STATE_BYTES)
+                        line = f"{json_text(state)}\n".encode().ljust(STATE_BYTES)
                         write_all(file.fileno(), memoryview(line))
                 self._unsaved = None
             except OSError:

@@ -81,6 +81,7 @@ CREDENTIAL_CODES = {
     "SignatureDoesNotMatch",
     "Unauthorized",
 }
+UNSUPPORTED = (405, 501, "NotImplemented", "NotSupported")
 ARCHIVED = "InvalidObjectState"
 GARAGE_CREDENTIAL_MESSAGE = re.compile("Invalid signature|No such key:")  # its code is AccessDenied
 
@@ -107,7 +108,7 @@ class RemoteError(http.client.HTTPException):
     @property
     def is_unsupported(self) -> bool:
         """Whether the server says that it lacks the requested feature."""
-        return self.status in (405, 501) or self.code in ("NotImplemented", "NotSupported")
+        return self.status in UNSUPPORTED or self.code in UNSUPPORTED
 
     @property
     def is_about_credentials(self) -> bool:
@@ -142,12 +143,15 @@ def may_pass(error: BaseException) -> bool:
 
 
 @contextlib.contextmanager
-def unless_denied() -> Iterator[None]:
-    """Skip the rest of a block if the server does not allow or support one of its requests."""
+def tolerating(*expected: int | str) -> Iterator[None]:
+    """Skip the rest of a block after an error with one of these statuses or codes, or else any.
+
+    An outage and wrong credentials are never tolerated."""
     try:
         yield
     except RemoteError as error:
-        if error.is_temporary or error.is_about_credentials:
+        is_expected = not expected or error.status in expected or error.code in expected
+        if error.is_temporary or error.is_about_credentials or not is_expected:
             raise
 
 
@@ -640,7 +644,7 @@ class RemoteServer:
 
     def check(self, bucket: str = "") -> None:
         """Raise an error if the server is unavailable or rejects the credentials. Tries once."""
-        with unless_denied():
+        with tolerating():
             self.request("GET", bucket, query={"location": ""} if bucket else {}, attempts=1)
 
     def request_head(self, bucket: str, key: str, query: Mapping[str, str]) -> dict[str, str]:
@@ -664,12 +668,9 @@ class RemoteServer:
 
     def head(self, bucket: str, key: str, version: str = "") -> ObjectInfo | None:
         """Return the metadata of an object or version, or None if it does not exist."""
-        try:
+        with tolerating(404):
             return object_info(key, self.request_head(bucket, key, version_query(version)))
-        except RemoteError as error:
-            if error.status != 404:
-                raise
-            return None
+        return None
 
     def list_buckets(self) -> list[str]:
         """Return the buckets whose names begin with the endpoint's prefix, without the prefix."""
@@ -687,25 +688,19 @@ class RemoteServer:
 
     def versioning(self, bucket: str) -> str:
         """Return Enabled, Suspended, or "" if the bucket has never had versioning."""
-        try:
+        with tolerating(*UNSUPPORTED):
             reply = self.request("GET", bucket, query={"versioning": ""})
-        except RemoteError as error:
-            if not error.is_unsupported:
-                raise
-            return ""
-        status = re.search(rb"<Status>(Enabled|Suspended)</Status>", reply.body)
-        return status[1].decode() if status else ""  # servers differ in the root element
+            if status := re.search(rb"<Status>(Enabled|Suspended)</Status>", reply.body):
+                return status[1].decode()  # servers differ in the root element
+        return ""
 
     def get_tags(self, bucket: str, key: str, version: str = "") -> dict[str, str] | None:
         """Return the tags of an object or version, or None if the server does not support tags."""
-        try:
+        with tolerating(*UNSUPPORTED):
             reply = self.request("GET", bucket, key, {"tagging": ""} | version_query(version))
-        except RemoteError as error:
-            if not error.is_unsupported:
-                raise
-            return None
-        tags = reply.document("Tagging").iter("Tag")
-        return {tag.findtext("Key", ""): tag.findtext("Value", "") for tag in tags}
+            tags = reply.document("Tagging").iter("Tag")
+            return {tag.findtext("Key", ""): tag.findtext("Value", "") for tag in tags}
+        return None
 
     def scan(
         self,

@@ -19,13 +19,25 @@ import zs3
 NAME_ERRORS = (errno.EEXIST, errno.ENOTDIR, errno.EISDIR, errno.ENAMETOOLONG, errno.EINVAL)
 
 
+def write_file(path: str, blocks: Iterable[bytes]) -> str:
+    """Write and flush a whole file, or else remove it. Return its path."""
+    try:
+        with open(path, "wb") as file:
+            file.writelines(blocks)
+            file.flush()
+            zs3.sync(file.fileno())
+    except BaseException:
+        zs3.discard(path)
+        raise
+    return path
+
+
 class ReplacedFiles:
     """One directory in .replaced. It is created with its first file. Methods raise OSError."""
 
     def __init__(self, root: str) -> None:
-        self._files = zs3.Files(os.path.abspath(root), zs3.sync)
-        self._area = f".replaced/{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
-        self.directory = f"{root}/{self._area}"
+        self._root = os.path.abspath(root)
+        self.directory = f"{self._root}/.replaced/{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
 
     def keep_file(self, path: str, bucket: str, key: str) -> str:
         """Give a file that is about to be replaced a second name, and return that name."""
@@ -44,26 +56,19 @@ class ReplacedFiles:
 
     def keep_content(self, blocks: Iterable[bytes], bucket: str, key: str) -> str:
         """Write some content to a new file, and return its name."""
-        kept = self._reserve(bucket, key)
-        try:
-            with open(kept, "wb") as file:
-                file.writelines(blocks)
-        except BaseException:
-            zs3.discard(kept)
-            raise
-        return self._flush(kept)
+        return self._flush(write_file(self._reserve(bucket, key), blocks))
 
     def keep_edit(self, blocks: Iterable[bytes], bucket: str, key: str) -> str:
         """Like keep_content(), but replace what the last such call has kept for the key."""
-        directory = self._files.directory(bucket, ".replaced/edits")
-        os.makedirs(directory, exist_ok=True)
-        kept = f"{directory}/{zs3.sha256_hex(key.encode())}"
-        os.renames(self.keep_content(blocks, bucket, key), kept)
+        files = zs3.Files(f"{self._root}/.replaced/edits", zs3.sync)
+        os.makedirs(files.directory(bucket), 0o700, exist_ok=True)
+        [kept] = files.paths(bucket, zs3.sha256_hex(key.encode()))
+        os.replace(write_file(f"{kept}.new", blocks), kept)
         return self._flush(kept)
 
     def _reserve(self, bucket: str, key: str) -> str:
         """Create an empty file that is named after a key, or after its hash if that fails."""
-        files = zs3.Files(f"{self._files.root}/{self._area}", zs3.sync)
+        files = zs3.Files(self.directory, zs3.sync)
         is_plain = files.paths(bucket, key) and not any(char in key for char in "\\:")
         digest = zs3.sha256_hex(key.encode())[:16]
         numbered = (f"{digest}-{number}" for number in itertools.count(1))
@@ -82,6 +87,6 @@ class ReplacedFiles:
 
     def _flush(self, path: str) -> str:
         """Flush a file and the directories above it, any of which may be new."""
-        parents = Path(path).relative_to(self._files.root).parents
-        zs3.sync(path, *(f"{self._files.root}/{parent}" for parent in parents))
+        parents = Path(path).relative_to(self._root).parents
+        zs3.sync(path, *(f"{self._root}/{parent}" for parent in parents))
         return path

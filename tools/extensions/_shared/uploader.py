@@ -35,6 +35,7 @@ from .remote_server import (
     may_pass,
     md5_of,
     parse_etag,
+    tolerating,
     version_query,
 )
 
@@ -143,12 +144,9 @@ class Uploader:
 
     def create_bucket(self, bucket: str) -> bool:
         """Create a bucket unless it exists, and return whether it is new."""
-        try:
+        with tolerating(404):
             self.client.request_head(bucket, "", {})
             return False
-        except RemoteError as error:
-            if error.status != 404:
-                raise
         region = self.client.region(bucket)
         location = xml(CreateBucketConfiguration=xml(LocationConstraint=region)).encode()
         try:
@@ -222,11 +220,8 @@ class Uploader:
 
     def delete(self, bucket: str, key: str) -> None:
         """Delete an object. In a versioned bucket, this adds a delete marker."""
-        try:
+        with tolerating("NoSuchKey"):  # unlike S3, some servers report a missing key
             self.client.request("DELETE", bucket, key)
-        except RemoteError as error:
-            if error.code != "NoSuchKey":  # unlike S3, some servers report a missing key
-                raise
 
     def upload(self, bucket: str, info: ObjectInfo, content: Content) -> str:
         """Upload an object with its metadata and tags, unless it is corrupted. Return its ETag."""

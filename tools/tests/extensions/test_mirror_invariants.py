@@ -71,14 +71,14 @@ def plant(fault: str, patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("fault", "invariant", "first_seed"),
     [
-        ("a restore ignores dates", 1, 7),
-        ("a copy does not verify its source", 2, 0),
-        ("a truncated file counts as edited", 2, 0),
-        ("deletions do not wait", 3, 8),
+        ("a restore ignores dates", 1, 0),
+        ("a copy does not verify its source", 2, 4),
+        ("a truncated file counts as edited", 2, 6),
+        ("deletions do not wait", 3, 10),
         ("a renamed edit goes unnoticed", 1, 0),
-        ("the gate is open", 1, 0),
-        ("every error is about one key", 3, 0),
-        ("a receipt outlasts a change", 4, 0),
+        ("the gate is open", 1, 4),
+        ("every error is about one key", 3, 10),
+        ("a receipt outlasts a change", 4, 13),
     ],
 )
 @pytest.mark.slow
