@@ -1206,7 +1206,7 @@ PLANTED = (
     Planted(
         "a write that is repeated adds a second version",
         {
-            " if name not in done))": "))",
+            " if name not in done]": "]",
             'if fields["id"] not in seen or': "if True or",
         },
         lambda number, modules: chaos(number, 20, 3, ("half-way", "slow", "pause"), modules),

@@ -163,3 +163,20 @@ def test_finding_a_version_reads_the_content_of_no_other_version(store, monkeypa
         assert store.versions.find("bucket", "k", version) == expected
     assert store.versions.find("bucket", "k", "0" * 24) is None
     assert max(rows_read) == 1
+
+
+def test_a_command_with_a_bug_is_undone_and_the_rest_of_its_entry_is_applied(lonely):
+    lonely.store.create_bucket("bucket")
+    stored(lonely.store, b"kept")
+    log = lonely.cluster.log
+    write = {"do": "write", "bucket": "bucket", "moment": 1, "token": "0" * 8}
+    value = log.find("bucket", "k")[2]
+    commands = [
+        write | {"id": "before", "key": "\u00e4", "value": value},
+        write | {"id": "bug", "key": "k", "value": {"info": {}, "blocks": [[1, "not hex"]]}},
+        write | {"id": "after", "key": "z", "value": value},
+    ]
+    log.commit_all(log.done, [pack(commands).decode()])
+    assert log.result("bug") == {"error": "InternalError"}
+    assert [log.find("bucket", key)[2] for key in "\u00e4kz"] == [value] * 3
+    assert not log.find_corruption()

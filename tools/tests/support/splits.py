@@ -92,8 +92,8 @@ class RecordingDisk(Disk):
             self.world.effects[place] = self.effects
             self.world.facts[place] = self.facts
 
-    def _apply(self, fields: Message, position: int) -> None:
-        super()._apply(fields, position)
+    def _apply(self, fields: Message, position: int) -> Message:
+        result = super()._apply(fields, position)
         if self.effects is not None and fields["do"] != "none":
             before, self.facts = self.facts, facts_of(self)
             asserted = None
@@ -101,6 +101,7 @@ class RecordingDisk(Disk):
                 row = self.find(fields["bucket"], fields["key"], fields["version"])
                 asserted = row and (fields["bucket"], row[0], row[1], fields["name"])
             self.effects.append(Effect(fields["id"], asserted, before, self.facts))
+        return result
 
     def _swap_file(self, other: Log, _: object) -> None:
         other._db.backup(self._db)
