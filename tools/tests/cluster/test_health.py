@@ -258,7 +258,7 @@ def test_a_node_whose_disk_is_unmounted_counts_as_offline_and_writes_nothing(
     subprocess.run(["umount", "--lazy", nodes[2].data], check=True)
     assert nodes[0].ask("PUT", "/bucket/key", BIG)[0] == 200
     ping = nodes[0].wait(lambda ping: ping["under_replicated_blocks"] == 3)
-    assert "is offline" in ping["problems"][0] and not [*nodes[2].data.iterdir()]
+    assert "was unmounted" in ping["problems"][0] and not [*nodes[2].data.iterdir()]
 
 
 # --- The scrub ---

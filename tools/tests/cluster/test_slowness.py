@@ -43,6 +43,11 @@ def put(node, key, body, seconds=120):
     return Client(node, seconds).call("PUT", f"/bucket/{key}", body)
 
 
+def leads(node):
+    [[term]] = node.query_records("SELECT value FROM meta WHERE name = ?", "term")
+    return term.endswith(node.id())
+
+
 @pytest.mark.slow
 def test_a_block_may_take_longer_than_its_timeout_and_travels_once_to_each_node(running, nodes):
     def sent_bytes():
@@ -89,9 +94,6 @@ def test_a_node_that_was_paused_commits_no_abandoned_write(nodes):
 
 @pytest.mark.slow
 def test_a_leader_with_a_slow_disk_is_named_and_replaced(nodes):
-    def leads(node):
-        [[term]] = node.query_records("SELECT value FROM meta WHERE name = ?", "term")
-        return term.endswith(node.id())
 
     for node in nodes:
         assert put(node, "key", b"").status == 200
@@ -100,6 +102,26 @@ def test_a_leader_with_a_slow_disk_is_named_and_replaced(nodes):
     leader.slow_down(flush_seconds=0.6)
     assert wait_until(lambda: put(other, "key", b"").status == 200 and leads(other), 60)
     assert f"Node {leader.address} has a slow disk" in str(other.ping()["problems"])
+
+
+@pytest.mark.slow
+def test_requests_do_not_wait_for_a_distant_third_node(nodes):
+    assert put(nodes[0], "near", b"").status == 200
+    distant, _, leader = sorted(nodes, key=leads)
+    distant.slow_down(delay=1.5)
+    client = Client(leader, 60)
+
+    def is_quick():
+        began = time.monotonic()
+        statuses = (
+            client.call("PUT", "/bucket/near", os.urandom(9000)).status,
+            client.call("PUT", "/bucket/copy", headers={"x-amz-copy-source": "bucket/near"}).status,
+            client.call("GET", "/bucket/copy").status,
+        )
+        assert set(statuses) == {200}
+        return time.monotonic() - began < 1.5
+
+    assert any(is_quick() for _ in range(10))  # the node first has to measure the distance
 
 
 def test_a_silent_peer_gets_a_bounded_number_of_connections(lonely):
