@@ -6,6 +6,7 @@ import contextlib
 import http.client
 import http.server
 import json
+import os
 import random
 import subprocess
 import time
@@ -42,12 +43,11 @@ class Process:
     def start(self, *more: str) -> None:
         command = [*self.program, "--distributed"]
         command += [f"--port={self.port}", "--host=127.0.0.1", "--quiet"]
-        if "--fsync" not in (*self.flags, *more):
-            command.append("--no-fsync")
         folder = [] if self.cwd else [f"--data-dir={self.data}"]
         self.process = subprocess.Popen(
             [*command, *QUICK, *folder, *self.flags, *self.join, *more],
             cwd=self.cwd,
+            env=os.environ | {"ZS3_FSYNC": "0"},  # earlier releases lack --no-fsync
             stderr=open(f"{self.data}.log", "ab"),  # noqa: SIM115
         )
 
