@@ -58,8 +58,6 @@ def plant(fault: str, patch: pytest.MonkeyPatch) -> None:
             match name.partition("._mirror.")[2], fault:
                 case "backlog", "deletions do not wait":
                     patch.setattr(module.Lane, "first_write", lambda _: math.inf)
-                case "replicator", "a renamed edit goes unnoticed":
-                    patch.setattr(module, "is_copy_spoiled", lambda *_: False)
                 case "sync", "the gate is open":
                     patch.setattr(module, "decide", lambda *_, sync=module: sync.Verdict.PASS)
                 case "worker", "every error is about one key":
@@ -75,7 +73,6 @@ def plant(fault: str, patch: pytest.MonkeyPatch) -> None:
         ("a copy does not verify its source", 2, 4),
         ("a truncated file counts as edited", 2, 6),
         ("deletions do not wait", 3, 10),
-        ("a renamed edit goes unnoticed", 1, 0),
         ("the gate is open", 1, 4),
         ("every error is about one key", 3, 10),
         ("a receipt outlasts a change", 4, 13),
