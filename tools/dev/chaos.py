@@ -28,6 +28,7 @@ from __future__ import annotations
 import argparse
 import hashlib
 import itertools
+import json
 import math
 import os
 import random
@@ -429,6 +430,7 @@ class Injector:
         self.cluster, self.kinds, self.rng = cluster, kinds, rng
         self.victim = rng.choice(cluster.nodes)  # the only node that can lose data
         self.has_changed_members = False
+        self.struck_voter: Node | None = None  # see `spares`
         self.at_once = FAULTS_AT_ONCE
         self.active: list[tuple[float, Node, End]] = []  # time of the end
         self.log: list[str] = []
@@ -452,6 +454,7 @@ class Injector:
             node not in idle
             or (fault.is_exclusive and self.active)
             or (fault.changes_members and self.has_changed_members)
+            or self.spares(node)
         ):
             return
         self.at_once = 1 if fault.is_exclusive else FAULTS_AT_ONCE
@@ -460,6 +463,19 @@ class Injector:
         now, seconds = time.monotonic(), self.rng.uniform(*fault.seconds)
         self.log.append(f"{now:.3f}-{now + seconds:.3f} {kind} n{node.index}")
         self.active.append((now + seconds, node, fault.start(self, node)))
+
+    def spares(self, node: Node) -> bool:
+        """Whether a node is one of only two voters, and the other voter has had a fault.
+
+        Each of two voters reads alone if the other fails. If both fail in turn, a write that was
+        never acknowledged can appear and disappear, as docs/guides/cluster.md says."""
+        with suppress(sqlite3.DatabaseError, OSError, ValueError, KeyError):  # it is new or damaged
+            [[members]] = node.query_records("SELECT value FROM meta WHERE name = ?", "members")
+            voters = json.loads(members)["voters"]
+            if len(voters) == 2 and node.id() in voters:
+                self.struck_voter = self.struck_voter or node
+                return node is not self.struck_voter
+        return False
 
     def end_due(self) -> bool:
         """End the faults whose time is over. Returns whether there are no others."""
