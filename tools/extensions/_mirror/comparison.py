@@ -26,6 +26,7 @@ from .replicator import prepare
 from .reserved_keys import CONFIGURATION_PREFIX, PROBE_KEY, RISKY_NAMES, SAVED_NAMES, is_reserved
 
 PROGRESS_SECONDS = 30.0
+MAX_COUNTED = 10_000  # objects of a bucket that may be someone else's, and of any size
 
 
 def join(
@@ -88,7 +89,7 @@ class Comparison:
         self.rejected = 0
         self.lost_buckets: set[str] = set()  # the source seems to have lost their objects
         self._counts: dict[str, Counter[str]] = defaultdict(Counter)  # by bucket
-        self._has_versioning: dict[str, bool] = {}  # on the target, for each finished bucket
+        self._finished: set[str] = set()
         self._other_buckets: list[str] = []
         self._unreadable_example = ""
         self._next_progress = time.monotonic() + PROGRESS_SECONDS
@@ -110,12 +111,11 @@ class Comparison:
             "only_on_target": self.total("only_on_target"),
             "lost_buckets": sorted(self.lost_buckets),
             "other_buckets": self._other_buckets,
-            "unversioned_buckets": [name for name, has in self._has_versioning.items() if not has],
         }
 
     def compare(self, bucket: str) -> Iterator[str]:
         """Yield each key of a bucket that may differ, unless the bucket is finished."""
-        if bucket in self._has_versioning:
+        if bucket in self._finished:
             return
         store, settings, target, *_ = self._sides
         counts = self._counts[bucket] = Counter()
@@ -149,7 +149,9 @@ class Comparison:
         is_empty = counts["only_on_target"] and not (counts["compared"] or counts["unreadable"])
         if is_empty or counts["never_held"] > counts["compared"]:
             self.lost_buckets.add(bucket)
-        self._has_versioning[bucket] = bool(versions) or target.has_versioning(bucket)
+        if not versions:
+            target.has_versioning(bucket)  # for the status
+        self._finished.add(bucket)
 
     def compare_other_buckets(self, own: list[str]) -> None:
         """Look at the buckets that only the target has. They may belong to someone else."""
@@ -161,16 +163,17 @@ class Comparison:
         for bucket in sorted(names):
             if existing(self._sides.store.stat_bucket, bucket):  # a client has just created it
                 continue
+            target.versioned.pop(bucket, None)
             with tolerating():
                 objects = filter(is_client_object, target.scan(bucket, False))
                 first = next(objects, None)
                 if first is None or (bucket, first.key) in self._backlog.lanes:
                     continue
                 self._other_buckets.append(bucket)
-                if self._sides.receipts.get((bucket, first.key)):
-                    self._counts[bucket]["only_on_target"] = 1 + sum(1 for _ in objects)
-                    self.lost_buckets.add(bucket)
-                elif not self.total("compared"):
+                is_ours = self._sides.receipts.get((bucket, first.key))
+                if is_ours or not self.total("compared"):
+                    rest = itertools.islice(objects, None if is_ours else MAX_COUNTED - 1)
+                    self._counts[bucket]["only_on_target"] = 1 + sum(1 for _ in rest)
                     self.lost_buckets.add(bucket)
 
     def _count_unreadable(self, bucket: str, name: str) -> None:

@@ -90,6 +90,7 @@ class Target(Uploader):
     def __init__(self, client: RemoteServer, probe_name: str, max_bytes_per_second: int) -> None:
         super().__init__(client, max_bytes_per_second)
         self.doubts = 0  # counts the outages and lost buckets, after which objects may be missing
+        self.versioned: dict[str, bool] = {}  # by bucket, as it was last seen
         self._probe_name = probe_name
         self._known_buckets: set[str] = set()  # that the target has had while we ran
         self._quirks: dict[tuple[str, str], str] = {}  # by bucket and probe: the problem, or ""
@@ -112,15 +113,19 @@ class Target(Uploader):
                     self.doubts += 1
                 self._known_buckets.add(bucket)
                 has_versions = wants_versions and self.enable_versioning(bucket)
+                if has_versions or bucket not in self.versioned:
+                    self.versioned[bucket] = has_versions or self.has_versioning(bucket)
                 expiry = time.monotonic() + BUCKET_CHECK_SECONDS
                 self._prepared[bucket, wants_versions] = expiry, has_versions
             return has_versions
 
     def has_versioning(self, bucket: str) -> bool:
         """Return whether a bucket is known to have versioning enabled right now."""
+        state = ""
         with tolerating():
-            return self.client.versioning(bucket) == ENABLED
-        return False
+            state = self.client.versioning(bucket)
+        self.versioned[bucket] = state == ENABLED
+        return state == ENABLED
 
     def keeps(self, bucket: str, remote: ObjectInfo) -> bool:
         """Return whether an object that current() has returned would stay as a version."""

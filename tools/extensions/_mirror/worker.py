@@ -158,6 +158,7 @@ class Worker:
         """Make the state readable for all workers."""
         count = self._backlog.count
         with self._publishing:
+            versioned = self._sides.target.versioned.copy()
             fields = self._resyncs.findings.fields() | {
                 "online": self._link.is_online,
                 "resyncing": not self._resyncs.is_complete(),
@@ -165,6 +166,7 @@ class Worker:
                 # What only a resync has found is in neither directory.
                 "found_queued": count(lambda lane: lane.is_gone and not lane.last_change().name),
                 "found_rejected": count(lambda lane: lane.pause and not lane.last_change().name),
+                "unversioned_buckets": sorted(name for name, has in versioned.items() if not has),
                 "limitations": list(self._sides.target.limitations.values()),
             }
             if fields != self._published:

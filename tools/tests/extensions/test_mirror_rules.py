@@ -51,7 +51,7 @@ def test_a_new_key_on_an_empty_source_waits_for_the_operator(pair: Pair, way_out
     pair.there.put("config", b"old").ok()
     next_second()
     pair.start_first(MAX_RETRY_SECONDS=0.1)
-    pair.settle()
+    wait_until(lambda: not pair.report()["resyncing"])
     assert "lacks all or most" in pair.report()["problems"][0]
     lines = "\n".join(mirror_lines({"mirror": pair.report()}))
     assert "1 only on the target" in lines and "versioning on the target: photos" in lines
@@ -142,6 +142,18 @@ def test_a_copy_without_attributes_and_dates_is_the_same(pair: Pair, has_version
     pair.start_first(url=provider.url)
     catch_up(pair)
     assert pair.report()["same"] == 2 and provider.writes() == []
+
+
+def test_the_status_names_lost_buckets_and_new_unversioned_buckets(pair: Pair) -> None:
+    pair.there.on_bucket("PUT", bucket="other").ok()
+    pair.there.request("PUT", "/other/k").ok()
+    pair.start_first()
+    pair.settle()
+    assert (pair.report()["lost_buckets"], pair.report()["only_on_target"]) == (["other"], 1)
+    pair.here.put("k").ok()  # so the source is not empty, and that bucket may be someone else's
+    catch_up(pair)
+    pair.here.on_bucket("PUT", bucket="new").ok()
+    wait_until(lambda: pair.report()["unversioned_buckets"] == ["new", "photos"])
 
 
 def test_damaged_records_are_rebuilt_and_replace_nothing(pair: Pair) -> None:
