@@ -66,8 +66,7 @@ class Worker:
         self._resyncs = Resyncs(self._sides, self._backlog, self._link, routine)
         self._replicator = Replicator(self._sides)
         self._large: queue.SimpleQueue[Place] = queue.SimpleQueue()
-        self._published: dict[str, Any] = {}
-        self._publishing = threading.Lock()  # guards _published
+        self._publishing = threading.Lock()  # keeps an older state from replacing a newer one
         self._draining = threading.Lock()  # lets one request at a time run drain()
 
     # --- Scheduling ---
@@ -169,9 +168,8 @@ class Worker:
                 "unversioned_buckets": sorted(name for name, has in versioned.items() if not has),
                 "limitations": list(self._sides.target.limitations.values()),
             }
-            if fields != self._published:
+            if not fields.items() <= self._queues.state.read().items():
                 self._queues.state.set(**fields)
-                self._published = fields
 
     # --- Sending ---
 
