@@ -9,10 +9,17 @@ from pathlib import Path
 
 import pytest
 
+import zs3_dist
 from support.machines import Cluster, Machines
 from support.nodes import NODES
 from support.peers import Lonely
 from support.zones import Sites
+
+
+@pytest.fixture(autouse=True)
+def new_warnings() -> None:
+    """Log a warning even if an earlier test has caused the same warning."""
+    zs3_dist.warn_once.cache_clear()
 
 
 @pytest.fixture
