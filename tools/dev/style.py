@@ -116,7 +116,8 @@ def check_parts(modules: list[Module]) -> Findings:
         if banner:
             done = subprocess.run(ruff, input=part, check=False, capture_output=True, text=True)
             for line, name in re.findall(r"(?m)^\S+?:(\d+):.*`(.+)`", done.stdout):
-                yield module.path, int(line), f"{name} is not defined in part 1"
+                if name != "Versions":  # only an annotation, the type of Store.versions
+                    yield module.path, int(line), f"{name} is not defined in part 1"
 
 
 def check_unused(modules: list[Module]) -> Findings:

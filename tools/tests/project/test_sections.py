@@ -103,11 +103,12 @@ def test_the_map_lists_the_sections_in_their_order() -> None:
 
 @pytest.mark.parametrize("title", PARTS.sections)
 def test_each_section_header_names_the_sections_that_it_uses(title: str) -> None:
-    """The header also says who can skip the section."""
+    """The header also says who can skip the section, if the command works without it."""
     section = PARTS.sections[title]
     head = " ".join(re.findall(r"# (.*)", section.text.partition("\n\n")[0]))
     before, _, uses = head.partition(" Uses: ")
-    assert "Skip it" in before
+    is_needed = title in trim.with_used(PARTS, ["Command line", trim.ASSEMBLY])
+    assert ("Skip it" in before, "The command needs it" in before) == (not is_needed, is_needed)
     assert uses.partition(".")[0] == ", ".join(sorted(section.uses))
     above = list(PARTS.sections)[: list(PARTS.sections).index(title)]
     assert section.uses <= {*above, "Web console page"}  # its HTML comes after all Python code
