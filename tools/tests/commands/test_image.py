@@ -176,6 +176,13 @@ SETUPS = {
         health="mc mb local/files",
         init="true",
     ),
+    "the bundle as the entrypoint": Setup("server /data", entrypoint=["python", "/zs3.pyz"]),
+    "the README's Compose file": Setup(
+        "python /zs3.py --host=0.0.0.0 --data-dir=/data --bucket=files",
+        options=f"--volume={zs3.__file__}:/zs3.py:ro",
+        health="python -m zs3 --check",
+        init="true",
+    ),
     "zs3's own options": Setup(
         "--bucket=files --port=9100",
         port=9100,

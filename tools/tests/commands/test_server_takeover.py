@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import shutil
+import socket
 import sys
 from types import SimpleNamespace
 
@@ -197,3 +198,23 @@ def test_a_directory_that_zs3_already_serves_stays_as_it_is(tmp_path):
         earlier.client().put_object(Bucket="photos", Key="/cat")
     with serving(root) as server:
         assert keys(server, Prefix="/") == ["/cat"] and not (root / ".zs3").exists()
+
+
+@pytest.mark.slow
+def test_a_buckets_event_rules_keep_calling_minios_webhook(old):
+    rules = (
+        b"<NotificationConfiguration><QueueConfiguration><Event>s3:ObjectCreated:*</Event>"
+        b"<Queue>arn:minio:sqs::MAIN:webhook</Queue></QueueConfiguration></NotificationConfiguration>"
+    )
+    (old.root / "videos").mkdir()
+    old.put_settings("videos", NotificationConfigXML=rules)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(60)
+        variables = {
+            "MINIO_NOTIFY_WEBHOOK_ENABLE_MAIN": "on",
+            "MINIO_NOTIFY_WEBHOOK_ENDPOINT_MAIN": f"http://127.0.0.1:{listener.getsockname()[1]}/a",
+        }
+        with serving(old.root, **variables) as server:
+            server.s3.put_object(Bucket="videos", Key="cat")
+            with listener.accept()[0] as connection:
+                assert connection.recv(8) == b"POST /a "
