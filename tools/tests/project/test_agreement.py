@@ -104,7 +104,7 @@ def test_documented_options_and_variables_exist() -> None:
     assert flags - options - aliases - {"help", "version"} == set()
     variables = {"ZS3_" + name.upper().replace("-", "_") for name in options}
     named = {name.removesuffix("_FILE") for name in re.findall("ZS3_[A-Z_]+", DOCS)}
-    assert named - variables == set()
+    assert named - variables - {"ZS3_IMPORT_WITHOUT"} == set()  # only `zs3 server` reads it
 
 
 def test_every_option_is_in_the_configuration_reference() -> None:

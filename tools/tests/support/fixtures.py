@@ -16,6 +16,7 @@ import pytest
 
 import zs3
 from support.client import Client
+from support.fixed_cluster import fixed_cluster
 from support.servers import (
     BUCKET_NUMBERS,
     CORE,
@@ -68,6 +69,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
             # The quick run checks only the core tests against a cluster.
             speed = () if "core" in marks else pytest.mark.slow
             stores.append(pytest.param("three nodes", marks=speed))
+            if "core" in marks:
+                stores.append(pytest.param("core nodes", marks=pytest.mark.slow))
         metafunc.parametrize("service", stores, indirect=True, scope="session")
 
 
@@ -89,6 +92,9 @@ def service(
         if request.param == "core":
             server = Server(data=folder / "data", prelude=CORE, ready=False)
             yield Service("core", [stack.enter_context(server)])
+            return
+        if request.param == "core nodes":
+            yield Service("core nodes", stack.enter_context(fixed_cluster(folder)))
             return
         for number in range(max(1, STORES[request.param])):
             data = folder / f"data{number}"
