@@ -96,9 +96,6 @@ def test_an_upload_of_eight_parts_takes_at_most_24_flushes(disk, part):
 
 # --- Failed flushes ---
 
-# A known gap: a retry of these requests finds its work done, and does not repeat the failed flush.
-UNFLUSHED_RETRIES = ("create a bucket with Object Lock", "delete the current version")
-
 
 @pytest.mark.parametrize("name", WRITES)
 def test_a_write_fails_if_any_of_its_flushes_fails(disk, name):
@@ -109,8 +106,6 @@ def test_a_write_fails_if_any_of_its_flushes_fails(disk, name):
         if len(disk.paths) < number:
             break
         assert not is_success(response), disk.paths
-        if name in UNFLUSHED_RETRIES:
-            continue
         failed = disk.paths[number - 1]
         disk.paths = []
         # A retry must not rely on what was not flushed. It is harmless if an ended upload returns.
@@ -190,10 +185,10 @@ def test_reads_do_not_wait_for_any_flush_of_a_write(disk, name):
         reader.head("k", version).ok()
         reader.list()
         reader.service().ok()
-        if name != "add a delete marker":  # a known gap: these reads wait for the marker
-            reader.get("k").ok()
-            reader.get("k", version | {"tagging": ""}).ok()
-            assert version["versionId"] in [row.id for row in versions(reader)]
+        current = reader.get("k")
+        assert current.status == 200 or current.headers["x-amz-delete-marker"] == "true"
+        reader.get("k", version | {"tagging": ""}).ok()
+        assert version["versionId"] in [row.id for row in versions(reader)]
         finished.append(path)
 
     disk.on_flush = read_meanwhile

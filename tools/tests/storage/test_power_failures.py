@@ -200,7 +200,7 @@ class Writer:
         for name, value in self.state.items():
             self.require(name, found[name], value, self.pending.get(name, value))
         self.require("the IDs", [row.id for row in rows if row.id in self.ids], self.ids)
-        if rows and "history" not in self.pending:
+        if rows:
             current = content_of(self.vault.get(rows[-1].key)) or MARKER
             self.require("the current version", current, found["history"][-1][0])
         if self.parts:
