@@ -77,7 +77,8 @@ class Verification:
     def _check_settings(self, bucket: str) -> None:
         try:
             if os.path.isdir(self._directory.directory(bucket)):
-                self._directory.read_bucket(bucket, 0.0)
+                for problem in zs3._damaged_settings(self._directory.read_bucket(bucket, 0.0)):
+                    self._tally.add_unreadable_settings(bucket, problem)
         except zs3.BucketUnavailable as error:
             self._tally.add_unreadable_settings(bucket, error.advice)
 

@@ -187,7 +187,7 @@ BUCKET_FILES = {
     ".uploads/B/*/00001@": (complete_in_place, "400", "400", "400", "400"),
     ".uploads/B/*/00001.claim": (complete_after_a_crash, "intact", "intact", "intact", "intact"),
     ".uploads/B/*/joined": (complete_in_place, "400", "400", "403", "400"),
-    ".uploads/B/*/part-size": (complete_in_place, "intact", "intact", "403", "intact"),
+    ".uploads/B/*/part-size": (complete_in_place, "intact", "intact", "intact", "intact"),
     ".locks/swept/B": (expire_object, "expired", "expired", "expired", "expired"),
     ".removed/B/**/created": (read_from_new_bucket, "intact S", "intact S", "intact S", "intact"),
 }
@@ -304,6 +304,17 @@ def test_damage_to_the_servers_own_files_costs_no_object(tmp_path, damage):
         s3.put("new", BODY).ok()
         wait_until(lambda: (target.data / "bucket/new").exists() or owner.problems())
         assert (target.data / "bucket/k").read_bytes() == BODY
+
+
+@pytest.mark.parametrize("name", ["policy", "lifecycle", "cors"])
+def test_a_malformed_document_in_a_valid_settings_file_is_reported(tmp_path, name):
+    with Owner(tmp_path) as owner:
+        owner.start("--bucket=bucket")
+        (owner.data / ".meta/bucket/created").write_text(f'{{"{name}": "garbled"}}')
+        assert f"The {name} configuration of the bucket bucket" in str(owner.problems())
+        assert owner.verify()[0] == 1
+        owner.client("bucket").on_bucket("DELETE", name).ok()
+        assert not owner.problems() and owner.verify()[0] == 0
 
 
 def test_the_tables_cover_the_manual():
