@@ -34,18 +34,18 @@ REQUESTS = {  # with a number: equal requests would have equal signatures, which
 # Version of Python -> the counts of this checkout. A test holds them within 2 %: if a change needs
 # more bytecodes, or saves some, it changes these numbers.
 COUNTS = {
-    (3, 10): {"PUT": 3422, "GET": 2411, "LIST": 16966},
-    (3, 11): {"PUT": 3725, "GET": 2631, "LIST": 18123},
-    (3, 12): {"PUT": 3348, "GET": 2367, "LIST": 16891},
-    (3, 13): {"PUT": 3385, "GET": 2374, "LIST": 16719},
-    (3, 14): {"PUT": 3546, "GET": 2483, "LIST": 17633},
+    (3, 10): {"PUT": 3513, "GET": 2412, "LIST": 16825},
+    (3, 11): {"PUT": 3827, "GET": 2634, "LIST": 17985},
+    (3, 12): {"PUT": 3432, "GET": 2370, "LIST": 16748},
+    (3, 13): {"PUT": 3463, "GET": 2368, "LIST": 16574},
+    (3, 14): {"PUT": 3648, "GET": 2478, "LIST": 17504},
 }
 CLUSTER_COUNTS = {
-    (3, 10): {"PUT": 7942, "GET": 3868, "LIST": 52759},
-    (3, 11): {"PUT": 8543, "GET": 4172, "LIST": 57850},
-    (3, 12): {"PUT": 7682, "GET": 3758, "LIST": 52546},
-    (3, 13): {"PUT": 7786, "GET": 3780, "LIST": 51873},
-    (3, 14): {"PUT": 8278, "GET": 3986, "LIST": 53588},
+    (3, 10): {"PUT": 7796, "GET": 3792, "LIST": 52685},
+    (3, 11): {"PUT": 8388, "GET": 4093, "LIST": 57773},
+    (3, 12): {"PUT": 7546, "GET": 3684, "LIST": 52476},
+    (3, 13): {"PUT": 7644, "GET": 3706, "LIST": 51804},
+    (3, 14): {"PUT": 8120, "GET": 3911, "LIST": 53517},
 }
 
 

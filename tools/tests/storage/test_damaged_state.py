@@ -193,10 +193,10 @@ BUCKET_FILES = {
 }
 # Limits attributes to 4 KB on any file system, as on ext4.
 SMALL_ATTRIBUTES = """
-def setxattr(file, name, value, real=os.setxattr):
+def setxattr(file, name, value, flags=0, real=os.setxattr):
     if len(value) > 4000:
         raise OSError(28, "too large")
-    real(file, name, value)
+    real(file, name, value, flags)
 os.setxattr = setxattr
 """
 
@@ -312,9 +312,20 @@ def test_a_malformed_document_in_a_valid_settings_file_is_reported(tmp_path, nam
         owner.start("--bucket=bucket")
         (owner.data / ".meta/bucket/created").write_text(f'{{"{name}": "garbled"}}')
         assert f"The {name} configuration of the bucket bucket" in str(owner.problems())
-        assert owner.verify()[0] == 1
+        assert owner.verify()[0] == 2
         owner.client("bucket").on_bucket("DELETE", name).ok()
         assert not owner.problems() and owner.verify()[0] == 0
+
+
+def test_emptying_the_settings_that_an_earlier_release_wrote_is_damage(tmp_path):
+    with Owner(tmp_path) as owner:
+        owner.shell("mkdir -p data/bucket data/.meta/bucket")
+        owner.shell("""echo '{"location": "eu-west-1"}' > data/.meta/bucket/created""")
+        path = owner.data / ".meta/bucket/created"
+        owner.start()
+        wait_until(lambda: os.listxattr(path))
+        path.write_text("")
+        assert owner.client("bucket").get("k").status == 503
 
 
 def test_the_tables_cover_the_manual():

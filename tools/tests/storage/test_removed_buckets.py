@@ -161,3 +161,11 @@ def test_a_directory_that_returns_is_recognized_without_extended_attributes(tmp_
         assert is_public(s3) and s3.head("k").etag == etag
         replace_directory(owner, s3, "mkdir $new; echo private > $new/k")
         assert not is_public(s3)
+
+
+def test_a_bucket_made_with_mkdir_keeps_its_encoded_keys_when_it_is_moved_back(owner):
+    s3 = owner.client("made-with-mkdir")
+    owner.shell(f"mkdir data/{s3.bucket}")
+    s3.put("folder/").ok()
+    replace_directory(owner, s3, "mv $old $new")
+    assert s3.keys("") == ["folder/"]
