@@ -51,6 +51,7 @@ def test_other_objects_are_readable_and_cannot_be_restored(s3, storage_class):
     assert error_of(restore, s3=s3) == "InvalidObjectState"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("storage_class", "tier", "minutes"),
     [
@@ -115,6 +116,7 @@ def test_listings_show_the_restore_of_each_version_on_request(server, s3):
     assert "RestoreStatus" not in s3.list_objects_v2(**PHOTOS)["Contents"][0]
 
 
+@pytest.mark.slow
 def test_objects_move_through_the_classes_and_then_expire(server, s3):
     set_rules(s3, moves(STANDARD_IA=3, GLACIER=6) | {"Expiration": {"Days": 9}})
     s3.put_object(**CAT, Body=LARGE)

@@ -491,6 +491,7 @@ def test_a_crash_loses_no_event(tmp_path: Path, receiver: Receiver) -> None:
     assert order == sorted(order)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("status", [302, 404, 500])
 def test_an_event_is_sent_until_the_response_is_2xx(
     tmp_path: Path, receiver: Receiver, status: int
@@ -513,6 +514,7 @@ def test_a_URL_can_have_only_a_query_or_redirect(
     assert receiver.paths == [path]
 
 
+@pytest.mark.slow
 def test_retry_after_is_honored(tmp_path: Path, receiver: Receiver) -> None:
     receiver.status = 429
     with serve(tmp_path, receiver.url) as server:
@@ -610,6 +612,7 @@ def test_reset_forgets_events(embedded: Any) -> None:
 # --- Configurations -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_configuration_selects_events_keys_and_URLs(tmp_path: Path, receiver: Receiver) -> None:
     urls = f"{receiver.url}/all,thumbnails={receiver.url}/queue,arn:aws:lambda:*={receiver.url}/f"
     with serve(tmp_path, urls) as server:
@@ -727,6 +730,7 @@ def test_a_plain_name_instead_of_an_ARN_is_rejected(embedded: Any) -> None:
         configure(embedded.client(), queue(arn="thumbnails"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "urls", ["ftp://127.0.0.1/", "127.0.0.1:80", "a=b", "http://a/,http://b/", "q=http://a/ b"]
 )

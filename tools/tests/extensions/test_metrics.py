@@ -137,6 +137,7 @@ def test_parts_posts_and_rejected_requests_are_counted_under_their_operation(
         )
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not os.path.exists("/proc/thread-self/children"), reason="no such list")
 def test_a_restarted_worker_keeps_the_counters_but_not_the_requests_in_progress(
     tmp_path: Path,

@@ -309,6 +309,7 @@ def test_get_caller_identity_returns_the_user_or_the_assumed_role(server: Server
         assert found["Arn"] == f"arn:aws:iam::{found['Account']}:user/{ADMIN[1]}"
 
 
+@pytest.mark.slow
 def test_advance_expires_temporary_credentials() -> None:
     subprocess.run(
         program("""if True:

@@ -69,6 +69,7 @@ def test_a_listener_with_a_chunked_body_is_InvalidRequest(s3: Client) -> None:
     assert s3.exchange("GET", request).error == "InvalidRequest"
 
 
+@pytest.mark.slow
 def test_a_listener_gets_the_changes_of_all_processes(server: Server, s3: Client) -> None:
     with listening(s3) as response:
         for number in range(12):  # each connection can reach another process

@@ -17,6 +17,7 @@ from support.marks import seeds
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="it includes a cluster node")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(3))
 @pytest.mark.parametrize("kind", SERVERS)
 def test_the_server_copes_with_changed_requests(kind, seed, tmp_path):

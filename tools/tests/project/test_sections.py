@@ -120,6 +120,7 @@ def test_sections_use_no_private_names_of_part_1() -> None:
     assert not {*re.findall(r"\.(_[a-z]\w+)", SECTIONS)} & private - own
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("title", [title for title in PARTS.sections if title != trim.ASSEMBLY])
 def test_a_section_can_be_deleted(
     title: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -131,6 +132,7 @@ def test_a_section_can_be_deleted(
         use(s3)
 
 
+@pytest.mark.slow
 def test_trim_removes_the_console_posts_versioning_and_lifecycle_rules(tmp_path: Path) -> None:
     """The result has the whole command line, and all other features."""
     titles = "Web page,Forms,Versions,Expiry"
@@ -154,6 +156,7 @@ def test_trim_removes_the_console_posts_versioning_and_lifecycle_rules(tmp_path:
         s3.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flag", "titles", "kept"),
     [

@@ -11,6 +11,7 @@ def without(title):
     return trim.write_source(PARTS, trim.with_users(PARTS, {title}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("title", "setting"),
     [
@@ -44,6 +45,7 @@ def test_encoded_keys_are_rejected_without_the_portable_files_section(tmp_path, 
         small.FileStore(str(tmp_path))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("title", "option"),
     [

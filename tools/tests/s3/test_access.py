@@ -382,6 +382,7 @@ def test_request_tag_conditions_on_parts_use_the_tags_of_the_multipart_upload(s3
     other.close()
 
 
+@pytest.mark.slow
 def test_tag_conditions_apply_to_the_object_that_is_actually_served(s3: Client) -> None:
     """This holds even if that object has just replaced an object that the client may read."""
     put_policy(s3, statement("Allow * GetObject /* StringEquals s3:ExistingObjectTag/a b")).ok()
@@ -694,6 +695,7 @@ STORED: list[tuple[dict[str, Any], tuple[int, int, int]]] = [
 ]
 
 
+@pytest.mark.slow
 def test_an_unsupported_stored_statement_affects_only_its_own_actions(
     tmp_path: Path,
 ) -> None:

@@ -214,6 +214,7 @@ def test_a_policy_can_require_conditional_writes(users):
     assert s3.complete("large", upload, parts, if_none_match="*").status == 200
 
 
+@pytest.mark.slow
 def test_a_policy_can_limit_the_age_of_a_presigned_url(server, users):
     put_policy(users, statement("Deny", "s3:*", NumericGreaterThan={"s3:signatureAge": 600_000}))
     s3 = server.client(config=Config(signature_version="s3v4"))

@@ -325,6 +325,7 @@ def test_a_rejected_post_returns_an_error_instead_of_a_redirect(s3: Client) -> N
 # --- Authentication -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", [["--distributed"]], indirect=True)
 def test_a_post_is_stored_in_a_cluster(s3: Client) -> None:
     form = signed_form(s3.bucket, {"key": "user/a"}, [STARTS, ["content-length-range", 4, 5]])

@@ -64,6 +64,7 @@ def test_objects_expire_by_their_own_age(server):
     assert keys(s3) == ["young"]
 
 
+@pytest.mark.slow
 def test_one_advance_applies_lifecycle_actions_that_follow_from_each_other(server):
     """The object becomes noncurrent after at most 11 days, and is deleted at most 6 days later."""
     s3 = server.client()
@@ -89,6 +90,7 @@ def test_uploads_are_aborted_by_lifecycle_rules_and_by_upload_expiry(options, le
         assert "Uploads" not in s3.list_multipart_uploads(**PHOTOS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [None, "s3v4"])
 def test_presigned_urls_expire_and_new_urls_work(server, version):
     s3 = server.client(config=Config(signature_version=version))
@@ -135,6 +137,7 @@ def test_date_conditions_use_the_advanced_time(server):
         s3.copy_object(**PHOTOS, Key="copy", CopySource="photos/k", CopySourceIfModifiedSince=now)
 
 
+@pytest.mark.slow
 def test_advances_from_several_threads_add_up(server):
     with ThreadPoolExecutor(3) as threads:
         last = max(threads.map(server.advance, [10, 10, 10]))
@@ -148,6 +151,7 @@ def test_advancing_a_stopped_server_is_a_ValueError(server):
     assert not Path(server.data_dir).exists()
 
 
+@pytest.mark.slow
 def test_a_test_with_a_frozen_clock_does_not_extend_retention_in_the_next_test():
     """In a process of its own, since the extension changes zs3."""
     pytest.importorskip("freezegun")

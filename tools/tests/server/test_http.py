@@ -483,6 +483,7 @@ def test_a_client_that_stops_sending_is_RequestTimeout(folder: Path) -> None:
         s3.close()
 
 
+@pytest.mark.slow
 def test_a_client_that_does_not_read_its_response_is_disconnected(folder: Path) -> None:
     run = CHANGED.format("zs3.SOCKET_SECONDS = 0.5")
     with Server(ACL, "--bucket=bucket", data=folder, prelude=run) as server:
@@ -541,6 +542,7 @@ zs3.FileStore.stat_object = stat_object
 """
 
 
+@pytest.mark.slow
 def test_slow_requests_and_slow_clients_do_not_delay_others(folder: Path) -> None:
     with (
         Server(ACL, "--bucket=bucket", data=folder, prelude=CHANGED.format(SLOW)) as server,
@@ -747,6 +749,7 @@ def slow_write(s3: Client, how: str, version: str = "HTTP/1.1", **headers: str) 
     return head_bytes(method, f"{path}?{query}".rstrip("?"), head, version) + body
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["complete", "copy"])
 def test_a_slow_write_returns_200_and_whitespace_until_the_result_is_ready(
     folder: Path, how: str
@@ -773,6 +776,7 @@ def test_a_slow_write_returns_200_and_whitespace_until_the_result_is_ready(
         s3.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["complete", "copy"])
 def test_a_slow_write_over_http_1_0_responds_only_when_it_is_done(folder: Path, how: str) -> None:
     """HTTP/1.0 has no chunked encoding."""
@@ -1038,6 +1042,7 @@ def test_a_connection_made_before_sigterm_gets_a_response(folder: Path, workers:
         assert server.process.wait(20) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2])
 def test_many_idle_connections_do_not_delay_new_ones(folder: Path, workers: int) -> None:
     with (
@@ -1384,6 +1389,7 @@ def test_a_partial_request_head_does_not_keep_a_server_from_stopping(
             assert time.monotonic() - began < 4
 
 
+@pytest.mark.slow
 def test_a_client_that_was_idle_for_long_may_send_a_head_in_pieces(folder: Path) -> None:
     run = CHANGED.format("zs3.SOCKET_SECONDS = 2.0")
     with Server(ACL, "--bucket=bucket", data=folder, prelude=run) as server:

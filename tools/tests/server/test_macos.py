@@ -34,7 +34,7 @@ def flush(file, command):
     if command == fcntl.F_FULLFSYNC:
         with open({str(log)!r}, "a") as log:
             print(os.readlink(f"/proc/self/fd/{{file}}"), file=log)
-    raise OSError
+    raise OSError(zs3.errno.ENOTSUP, "not supported")
 
 fcntl.fcntl = flush
 """

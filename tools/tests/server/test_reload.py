@@ -102,6 +102,7 @@ def test_an_invalid_file_keeps_the_previous_credentials(tmp_path, text, message)
     assert "hunter2" not in "".join(server.lines)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="it finds the workers in /proc")
 def test_a_restarted_worker_has_the_reloaded_credentials(tmp_path):
     with serve(tmp_path, "--workers=2") as server:
@@ -213,6 +214,7 @@ def test_only_sighup_can_remove_the_last_admin(tmp_path):
         wait_until(lambda: status(server, ADMIN) == 403)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="it finds the workers in /proc")
 def test_a_worker_restarted_with_an_invalid_file_restores_no_revoked_user(tmp_path):
     with serve(tmp_path, "--workers=2", prelude=QUICKLY) as server:

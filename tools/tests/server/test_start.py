@@ -37,6 +37,7 @@ def resources(folder: Path) -> tuple[set[threading.Thread], list[str], list[str]
     return set(threading.enumerate()), sorted(map(os.readlink, paths)), os.listdir(folder), handlers
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not os.path.exists("/proc/self/fd"), reason="the system has no /proc/self/fd")
 def test_20_starts_and_stops_leave_no_thread_file_or_socket(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
@@ -478,6 +479,7 @@ def test_a_server_that_is_never_stopped_exits_quietly_with_the_process(tmp_path)
     assert "ok" in run_program(text, tmp_path, "-X", "dev", "-W", "error")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="the system has no fork()")
 def test_a_forked_process_does_not_keep_a_nodes_directory_locked(tmp_path):
     pytest.importorskip("blake3")
@@ -520,6 +522,7 @@ def test_uploads_from_atexit_handlers_are_stored(tmp_path):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "module, change",
     [("gevent.monkey", "patch_all()"), ("freezegun", "freeze_time('2024-01-01').start()")],
@@ -543,6 +546,7 @@ def test_the_server_works_in_a_process_that_another_module_has_patched(module, c
     assert run_program(text, tmp_path) == "10000000\n10000000\n"
 
 
+@pytest.mark.slow
 def test_forked_processes_neither_stop_the_server_nor_keep_its_port(tmp_path):
     text = f"""if True:
         import os, signal, socket, sys, zs3

@@ -98,6 +98,7 @@ def assert_missing(store):
             operation(store)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_a_disk_can_be_unmounted_at_any_moment(new_layout, name):
     for number in itertools.count():

@@ -150,6 +150,7 @@ def test_a_disk_unmounted_while_running_is_reported_until_it_is_mounted(machine)
     machine.assert_healthy()
 
 
+@pytest.mark.slow
 def test_a_disk_missing_at_startup_is_reported_until_it_is_mounted(machine):
     if machine.layout == "data directory" and not os.path.exists("/etc/fstab"):
         pytest.skip("only /etc/fstab can say that the data directory has a disk")
@@ -169,6 +170,7 @@ def test_a_disk_missing_at_startup_is_reported_until_it_is_mounted(machine):
     machine.assert_healthy()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("with_inodes", "text"), [(False, "is full"), (True, "inodes left")])
 def test_a_full_disk_serves_reads_and_is_reported_until_space_is_freed(machine, with_inodes, text):
     machine.fill(with_inodes)
@@ -181,6 +183,7 @@ def test_a_full_disk_serves_reads_and_is_reported_until_space_is_freed(machine, 
     machine.assert_healthy()
 
 
+@pytest.mark.slow
 def test_a_read_only_disk_serves_reads_and_is_reported_until_it_is_writable(machine):
     machine.stop()
     machine.remount("ro")

@@ -51,6 +51,7 @@ zs3.append, zs3.FileContent.chunks = slow_append, slow_chunks
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "size"), [("tmpfs", "size=20m"), ("ext3", 28 << 20)])
 def test_a_slow_copy_to_a_full_disk_has_the_status_507(
     folder: Path, kind: str, size: object
@@ -75,6 +76,7 @@ def test_a_slow_copy_to_a_full_disk_has_the_status_507(
         s3.close()
 
 
+@pytest.mark.slow
 def test_a_copy_with_shared_blocks_needs_no_free_space(folder: Path) -> None:
     with small_disk(folder, "btrfs", str(150 << 20)) as server:
         s3 = server.client("bucket")

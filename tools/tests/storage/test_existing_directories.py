@@ -198,6 +198,7 @@ def test_the_first_read_of_a_bucket_writes_nothing(tmp_path):
         assert state_of(tmp_path) == before
 
 
+@pytest.mark.slow
 def test_an_idle_server_writes_nothing(tmp_path):
     """Every pause of the server is a hundred times shorter, so this covers about 10 minutes."""
     fast = CHANGED.format("import time; time.sleep = lambda s, sleep=time.sleep: sleep(s / 100)")

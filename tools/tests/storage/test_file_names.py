@@ -89,6 +89,7 @@ def s3(folder: Path, request: pytest.FixtureRequest) -> Iterator[Client]:
         client.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_versions", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_keys_that_a_disk_could_confuse_are_separate_objects(
     s3: Client, has_versions: bool
@@ -119,6 +120,7 @@ def test_keys_that_a_disk_could_confuse_are_separate_objects(
         s3.on_bucket("DELETE").ok()
 
 
+@pytest.mark.slow
 def test_one_of_two_new_keys_with_the_same_path_does_not_replace_the_other(s3: Client) -> None:
     clients = [s3.using(s3.credential) for _ in range(2)]
     for number in range(20):
@@ -156,6 +158,7 @@ def test_versions_with_the_same_content_and_date_can_be_deleted(s3: Client) -> N
         assert s3.on_bucket("GET", "versions").ok().texts("Version/VersionId") == ids[::-1]
 
 
+@pytest.mark.slow
 def test_versions_stay_in_order_after_an_object_with_a_later_date(s3: Client) -> None:
     """On FAT, a second object of the same size gets a later date, and the disk rounds all dates."""
     suspended = VERSIONED.replace(b"Enabled", b"Suspended")

@@ -97,6 +97,7 @@ def test_an_upload_of_eight_parts_takes_at_most_24_flushes(disk, part):
 # --- Failed flushes ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WRITES)
 def test_a_write_fails_if_any_of_its_flushes_fails(disk, name):
     disk.start(fsync=True)
@@ -249,6 +250,7 @@ def test_the_lifecycle_sweep_leaves_the_configuration_file_alone(disk):
 # --- Options ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "variable", "is_on"),
     [([], "", True), ([], "0", False), (["--no-fsync"], "1", False), (["--fsync"], "0", True)],

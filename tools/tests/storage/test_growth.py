@@ -121,7 +121,7 @@ def test_a_page_of_buckets_or_uploads_reads_only_its_own_entries(monkeypatch):
 
     with zs3.start(bucket=[f"bucket-{number:02}" for number in range(30)]) as server:
         s3 = server.client()
-        page, calls = calls_of("stat_bucket", s3.list_buckets, Prefix="bucket-1", MaxBuckets=2)
+        page, calls = calls_of("_listed_bucket", s3.list_buckets, Prefix="bucket-1", MaxBuckets=2)
         assert [each["Name"] for each in page["Buckets"]] == ["bucket-10", "bucket-11"]
         assert calls == 3
         for number in range(30):

@@ -958,6 +958,7 @@ def test_kill_9_during_a_put_leaves_the_previous_object(folder: Path) -> None:
         s3.close()
 
 
+@pytest.mark.slow
 def test_kill_9_at_any_moment_leaves_the_previous_or_the_new_object(folder: Path) -> None:
     rng, is_killed = random.Random(13), threading.Event()
     possible: dict[str, set[bytes | None]] = {f"dir/{number}": {None} for number in range(5)}

@@ -436,6 +436,7 @@ class World:
         assert {row for row in rows if row[1] is not None} <= {*self.read(key)[0]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(3))
 def test_under_random_faults_no_version_is_lost_or_deleted_early(tmp_path: Path, seed: int) -> None:
     """In a process of its own, since it changes the clock and forks."""

@@ -146,6 +146,7 @@ LIMITED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", LIMITED)
 def test_versioning_works_on_limited_file_systems(
     folder: Path, limit: str, request: pytest.FixtureRequest
@@ -189,6 +190,7 @@ def test_versioning_works_on_limited_file_systems(
     assert left == []
 
 
+@pytest.mark.slow
 def test_a_server_without_versioning_refuses_a_versioned_bucket(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -211,6 +213,7 @@ def test_a_server_without_versioning_refuses_a_versioned_bucket(
         s3.close()
 
 
+@pytest.mark.slow
 def test_upload_expiry_deletes_incomplete_uploads_but_no_versions(folder: Path) -> None:
     with Server(ACL, "--bucket=photos", "--upload-expiry=1s", data=folder) as server:
         s3 = server.client("photos")
