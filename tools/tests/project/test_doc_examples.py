@@ -29,10 +29,10 @@ def curl_prints_headers() -> bool:
     return [int(number) for number in version.split(".")[:2]] >= [7, 84]
 
 
-def test_the_first_screen_of_the_readme_runs_the_server_and_the_tests() -> None:
-    first_screen = read("README.md").splitlines()[:25]
-    assert any(line.startswith("python3 zs3.py") for line in first_screen)
-    assert "python3 tools/tests" in first_screen  # .ci/run takes its command from this line
+def test_the_readme_starts_the_server_first_and_has_the_test_command() -> None:
+    lines = read("README.md").splitlines()
+    assert any(line.startswith("python3 zs3.py") for line in lines[:25])
+    assert "python3 tools/tests" in lines  # .ci/run takes its command from this line
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/guides/clients.md"])
