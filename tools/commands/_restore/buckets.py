@@ -75,7 +75,7 @@ class Restore:
         versioning = self._wanted_versioning(source, configuration)
         settings = self.destination.settings(bucket)
         is_new = settings is None
-        copied_before = self.report.counts[Count.OBJECTS]
+        changes_before = self.report.changes()
         if self.options.writes:
             self._prepare(bucket, versioning, began + self.client.clock_offset)
         self._configure(configuration, bucket, [LOCK_NAME])  # before any version gets a lock
@@ -86,8 +86,7 @@ class Restore:
         if self._stop_reason:
             return
         if settings is not None:
-            has_copied = self.report.counts[Count.OBJECTS] > copied_before
-            self._check_own_settings(job, settings, has_copied)
+            self._check_own_settings(job, settings, self.report.changes() > changes_before)
         lacks_versions = source.may_hide_versions and source.has_shown_version_id
         if lacks_versions:  # the journal stays unfinished, so a later run can enable versioning
             self.report.fail(bucket, CANNOT_LIST_VERSIONS)
@@ -100,14 +99,14 @@ class Restore:
         self.report.add(Count.BUCKETS)
 
     def _check_own_settings(
-        self, job: BucketJob, settings: Mapping[str, str], has_copied: bool
+        self, job: BucketJob, settings: Mapping[str, str], has_changed: bool
     ) -> None:
         """Report the settings of an existing bucket that may be older than its new objects."""
         names = [] if job.configuration else unconfirmed_settings(job.source, settings)
         if job.has_public_acl:
             names.append("ACL")
         if names:
-            self.report.add(Count.DOUBTS, has_copied)
+            self.report.add(Count.DOUBTS, has_changed)
             self.report.note(
                 f"The bucket {job.source.name} keeps its own settings ({', '.join(names)}). If they"
                 " are from an old backup, they may expose or expire the restored objects."

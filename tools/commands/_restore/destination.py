@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, cast
 
 import zs3
 
-from ...extensions._shared.origins import ORIGIN, origin_of, stored_origin
+from ...extensions._shared.origins import ORIGIN, origin_of, scan_local, stored_origin
 from ...extensions._shared.replaced_files import ReplacedFiles
 from .._verify.files import DataDirectory, ReadOnlyStore, StoredFile
 from .._verify.repair import open_for_repair
@@ -96,9 +96,7 @@ class Destination:
 
     def scan(self, bucket: str) -> Iterator[zs3.Version]:
         """Yield all versions in a bucket, sorted by key and then newest first."""
-        if self.versions.state(bucket):
-            return self.versions.scan(bucket, "", "", "", "")
-        return (zs3.Version(info.key, info) for info in self.store.scan(bucket, "", "", ""))
+        return scan_local(self.store, zs3.versions_in(self.store, bucket), bucket)
 
     def is_unused(self, bucket: str) -> bool:
         """Return whether a bucket has only restored versions, and is not the source of a mirror."""

@@ -10,7 +10,6 @@ wrote the key's latest local version decides what else is needed:
 
 from __future__ import annotations
 
-import contextlib
 import functools
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -191,10 +190,7 @@ class KeyJob:
             return self.local
         if latest.is_marker or stored_origin(self.local[-1]) or is_same(self.local[-1], latest):
             return self.local
-        _, content = self.destination.store.open_object(self.bucket, self.key)
-        with contextlib.closing(content):
-            md5 = md5_of(content.chunks(0, own.size))
-        if md5.hex() != latest.info.etag and md5 != md5_of(self.source.content(latest)):
+        if not self._has_content(self.local[-1], latest, latest.info.etag):
             return self.local
         self.is_plain_copy = own.is_foreign
         headers = {name: value for name, value in own.headers.items() if name != ORIGIN}
@@ -244,18 +240,18 @@ class KeyJob:
             path = repairer.repair(file, result)
         except RepairError as error:
             may_keep = self.options.keep_mismatched and stored_origin(local)
-            if not (may_keep and self._has_content(file.path, remote)):
+            if not (may_keep and self._has_content(local, remote)):
                 raise RepairError(f"its local copy is corrupted, and {error}") from None
             self.report.add(Count.MISMATCHED)
             return
         self.report.add(Count.SET_ASIDE)
         self.report.say(f"repair: {self.name!r}: the corrupted local file is now {path!r}")
 
-    def _has_content(self, path: str, remote: zs3.Version) -> bool:
-        """Return whether a file has the bytes that the server sends for a version."""
-        with open(path, "rb") as file:
+    def _has_content(self, local: zs3.Version, remote: zs3.Version, etag: str = "") -> bool:
+        """Return whether a local file has this MD5, or else the bytes that the server sends."""
+        with open(self.destination.file_of(self.bucket, local).path, "rb") as file:
             md5 = md5_of(iter(functools.partial(file.read, 2**20), b""))
-        return md5 == md5_of(self.source.content(remote))
+        return md5.hex() == etag or md5 == md5_of(self.source.content(remote))
 
     def _new_tags(self, local: zs3.Version, remote: zs3.Version) -> dict[str, str]:
         """Return the stored headers that update a copy's tags, unless a client has changed them."""
@@ -283,7 +279,8 @@ class KeyJob:
     def _add_metadata(self, local: zs3.Version, remote: zs3.Version) -> None:
         """Give an identical file the metadata and tags that it lacks, without rewriting it."""
         wanted = metadata_of(self.source.head(remote).headers)
-        wanted[zs3.TAGS] = self.source.tags(remote) or ""
+        if (tags := self.source.tags(remote)) is not None:
+            wanted[zs3.TAGS] = tags
         own = metadata_of(zs3.object_headers(local.info)) | local.info.headers
         self._change(
             local, {name: text for name, text in wanted.items() if text != own.get(name, "")}

@@ -14,41 +14,25 @@ LOG_PROGRESS_SECONDS = 10.0
 
 
 class Count(enum.Enum):
-    """What the report counts."""
+    """What the report counts. A noun and a text make a line of the summary; {was} agrees."""
 
     BUCKETS = enum.auto()
     OBJECTS = enum.auto()
     MARKERS = enum.auto()
     BYTES = enum.auto()
-    PRESENT = enum.auto()
-    UPDATED = enum.auto()
-    SET_ASIDE = enum.auto()
-    UNVERIFIED = enum.auto()
-    MISMATCHED = enum.auto()
-    NONCURRENT = enum.auto()
-    LOCKED = enum.auto()
-    ONLY_LOCAL = enum.auto()
-    PRIVATE = enum.auto()
-    DOUBTS = enum.auto()
     FAILED = enum.auto()
+    PRESENT = "key", "{was} already present."
+    UPDATED = "object", "{was} updated with the server's tags or locks."
+    SET_ASIDE = "file", "{was} moved to .replaced in the data directory; see above."
+    UNVERIFIED = "object", "could only be checked by size."
+    MISMATCHED = "object", "{was} kept despite a mismatch. `zs3 verify` reports them."
+    NONCURRENT = "noncurrent version", "{was} not restored: the bucket has no versioning."
+    LOCKED = "object", "{was} restored WITHOUT Object Lock retention or legal hold."
+    ONLY_LOCAL = "object", "{was} found only in the data directory, and left there."
+    PRIVATE = "object", "{was} made private in a public bucket, because ACLs are not copied."
+    DOUBTS = "bucket", "must be CHECKED before you start a server; see below."
 
 
-# The lines of the summary after the first: a noun to count, and what to say. {was} agrees with it.
-SUMMARY_LINES = {
-    Count.PRESENT: ("key", "{was} already present."),
-    Count.UPDATED: ("object", "{was} updated with the server's tags or locks."),
-    Count.SET_ASIDE: ("file", "{was} moved to .replaced in the data directory; see above."),
-    Count.UNVERIFIED: ("object", "could only be checked by size."),
-    Count.MISMATCHED: ("object", "{was} kept despite a mismatch. `zs3 verify` reports them."),
-    Count.NONCURRENT: ("noncurrent version", "{was} not restored: the bucket has no versioning."),
-    Count.LOCKED: ("object", "{was} restored WITHOUT Object Lock retention or legal hold."),
-    Count.ONLY_LOCAL: ("object", "{was} found only in the data directory, and left there."),
-    Count.PRIVATE: (
-        "object",
-        "{was} made private in a public bucket, because ACLs are not copied.",
-    ),
-    Count.DOUBTS: ("bucket", "must be CHECKED before you start a server; see below."),
-}
 NO_CONFIGURATION = (
     "Bucket policies, CORS rules, lifecycle rules and Object Lock settings were not restored."
     " See --configuration and --saved-configuration."
@@ -79,6 +63,10 @@ class Report:
         with self._lock:
             self.counts[count] += number
         self._progress.update()
+
+    def changes(self) -> int:
+        """Return how many objects were copied or updated. Policies and rules act on tags, too."""
+        return self.counts[Count.OBJECTS] + self.counts[Count.UPDATED]
 
     def add_bytes(self, size: int) -> None:
         """Count a block that has been downloaded."""
@@ -113,8 +101,9 @@ class Report:
             f" {plural(counts[Count.MARKERS], 'delete marker')} in"
             f" {plural(counts[Count.BUCKETS], 'bucket')}."
         ]
-        for count, (noun, text) in SUMMARY_LINES.items():
-            if counts[count]:
+        for count in Count:
+            if counts[count] and isinstance(count.value, tuple):
+                noun, text = count.value
                 was = "was" if counts[count] == 1 else "were"
                 if options.dry_run and count is not Count.PRESENT:
                     was = "would be"

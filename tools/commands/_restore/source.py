@@ -44,6 +44,10 @@ CANNOT_LIST_KEY = (
     "the server does not list this key, so any noncurrent versions of it were left out;"
     " --current-only accepts that"
 )
+NO_HISTORY = (
+    "--as-of needs a bucket with versioning, and permission to list that, to find the objects that"
+    " were replaced or deleted later. Only the others are copied"
+)
 CORRUPTED_RECORD = "it should name a key that the server does not list, but it is corrupted"
 CHANGED_WITHOUT_VERSIONING = (
     "it was changed after the time of --as-of while versioning was not enabled, so the object of"
@@ -81,7 +85,7 @@ class SourceBucket:
         if options.as_of is not None or not options.current_only:
             self.versioning = self._find_versioning()
         if options.as_of is not None and not self.versioning:
-            raise ValueError("--as-of needs a bucket with versioning, and permission to list that")
+            report.fail(name, NO_HISTORY)
 
     def _find_versioning(self) -> str:
         """Return the versioning state, as far as the credentials can find out and use it."""
@@ -118,7 +122,7 @@ class SourceBucket:
                 continue
             past = self._until_as_of(versions)
             is_folder = key.endswith("/")  # MinIO gives no folder marker a version ID
-            if any(each.id == "null" for each in versions[len(past) :]) and not is_folder:
+            if any(each.id in ("", "null") for each in versions[len(past) :]) and not is_folder:
                 self._report.fail(f"{self.name}/{key}", CHANGED_WITHOUT_VERSIONING)
             if past:
                 yield past

@@ -17,6 +17,7 @@ from typing import Any
 
 from zs3 import LOG, TAGS, Files, LoopCheck, S3Error, Version, existing, is_bucket_name
 
+from .._shared.origins import scan_local
 from .._shared.remote_server import tolerating
 from .backlog import Backlog
 from .changes import SETTING, Outcome, Place
@@ -87,7 +88,9 @@ class Comparison:
         self.began = time.time()
         self.errors: dict[str, str] = {}  # by bucket
         self.rejected = 0
-        self.lost_buckets: set[str] = set()  # the source seems to have lost their objects
+        earlier = sides.queues.state.read()
+        self.lost_buckets = set(earlier.get("lost_buckets", ()))  # the source lacks their objects
+        self._lacked = self.lost_buckets.union(earlier.get("other_buckets", ()))
         self._counts: dict[str, Counter[str]] = defaultdict(Counter)  # by bucket
         self._finished: set[str] = set()
         self._other_buckets: list[str] = []
@@ -125,10 +128,7 @@ class Comparison:
         checks_locks = saves_settings and self._checks_tags and has_object_lock(store, bucket)
         if saves_settings:
             yield from (SETTING + name for name in SAVED_NAMES)
-        if versions:
-            listing = versions.scan(bucket, "", "", "", "")
-        else:
-            listing = (Version(info.key, info) for info in store.scan(bucket, "", "", ""))
+        listing = scan_local(store, versions, bucket)
         for key, local, remote in join(listing, target.scan(bucket, versions is not None)):
             if key == CONFIGURATION_PREFIX + RISKY_NAMES[0] and not saves_settings:
                 yield SETTING + RISKY_NAMES[0]  # an earlier run has saved the settings
@@ -145,13 +145,20 @@ class Comparison:
                 counts["same"] += 1
         for path in unreadable_paths(store.local_files, bucket) if store.local_files else ():
             self._count_unreadable(bucket, path)
-        # A few new uploads must not end the alarm about an empty volume.
-        is_empty = counts["only_on_target"] and not (counts["compared"] or counts["unreadable"])
-        if is_empty or counts["never_held"] > counts["compared"]:
+        if self._is_lost(bucket):
             self.lost_buckets.add(bucket)
+        else:
+            self.lost_buckets.discard(bucket)
         if not versions:
             target.has_versioning(bucket)  # for the status
         self._finished.add(bucket)
+
+    def _is_lost(self, bucket: str) -> bool:
+        """Return whether the source seems to have lost objects. New uploads don't end the alarm."""
+        counts = self._counts[bucket]
+        is_empty = counts["only_on_target"] and not (counts["compared"] or counts["unreadable"])
+        is_suspect = bucket in self._lacked and not self._sides.overwrites
+        return bool(is_empty) or counts["never_held"] > (0 if is_suspect else counts["compared"])
 
     def compare_other_buckets(self, own: list[str]) -> None:
         """Look at the buckets that only the target has. They may belong to someone else."""
@@ -160,8 +167,10 @@ class Comparison:
         names: set[str] = set()
         with tolerating():
             names = set(filter(is_bucket_name, target.client.list_buckets())).difference(own)
+        self.lost_buckets.intersection_update(own)
         for bucket in sorted(names):
             if existing(self._sides.store.stat_bucket, bucket):  # a client has just created it
+                self.lost_buckets |= {bucket} & self._lacked
                 continue
             target.versioned.pop(bucket, None)
             with tolerating():

@@ -119,10 +119,18 @@ class Evidence:
             return self.remote.modified > change.began + RENEWAL_SECONDS
         return False
 
-    def cause(self, requests: Sequence[Change]) -> Cause:
+    def overrules(self, local: ObjectInfo, remote: ObjectInfo | None) -> bool:
+        """Return whether --mirror-overwrite applies: `local` was written or restored later."""
+        if not self.sides.overwrites:
+            return False
+        is_restored = bool(stored_origin(Version(local.key, local)))
+        changed = changed_at(self.sides.store, self.place[0], local, is_restored)
+        return remote is None or max(changed, comparable_date(local)) >= remote.modified
+
+    def cause(self, requests: Sequence[Change], local: ObjectInfo | None) -> Cause:
         """Return on whose behalf the target's object would be replaced."""
         if not requests:
-            return Cause.OPERATOR if self.sides.overwrites else Cause.RESYNC
+            return Cause.CLIENT if local and self.overrules(local, self.remote) else Cause.RESYNC
         if all(change.expired for change in requests):
             return Cause.EXPIRATION
         return Cause.CLIENT if requests[0].replaced or self.sides.overwrites else Cause.CREATION

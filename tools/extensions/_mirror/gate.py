@@ -8,8 +8,7 @@ import enum
 class Cause(enum.Enum):
     """Why the target's object should go."""
 
-    CLIENT = enum.auto()  # a client has replaced or deleted the source's object
-    OPERATOR = enum.auto()  # --mirror-overwrite
+    CLIENT = enum.auto()  # a client's overwrite or deletion, or --mirror-overwrite
     CREATION = enum.auto()  # a client has written a key under which the source had nothing
     RESYNC = enum.auto()  # the two sides just differ
     EXPIRATION = enum.auto()  # a lifecycle rule, which may be running on an old backup
@@ -34,7 +33,6 @@ class Verdict(enum.Enum):
 
 VERDICTS = {
     Cause.CLIENT: (Verdict.PASS, Verdict.SAVE, Verdict.SAVE),
-    Cause.OPERATOR: (Verdict.PASS, Verdict.SAVE, Verdict.SAVE),
     # The source may be on a temporary, empty volume, where a saved object would not be safe.
     Cause.CREATION: (Verdict.PASS, Verdict.SAVE, Verdict.REJECT),
     Cause.RESYNC: (Verdict.PASS, Verdict.SAVE, Verdict.LEAVE),

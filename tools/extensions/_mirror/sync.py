@@ -54,7 +54,7 @@ class KeyJob:
         self.remote = self.current.info if self.current and not self.current.is_marker else None
         self.evidence = Evidence(sides, turn.place, self.remote)
         self.requests = self.evidence.requests(turn.changes, local)
-        self.cause = self.evidence.cause(self.requests)
+        self.cause = self.evidence.cause(self.requests, local)
         self.tagged = {
             change.version
             for change in turn.changes

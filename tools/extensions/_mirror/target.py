@@ -19,6 +19,7 @@ from zs3 import ENABLED, VERSION_ID, Content, ObjectInfo, Version, multipart_eta
 from .._shared.origins import stored_origin
 from .._shared.remote_server import (
     ARCHIVED,
+    PAGE_ITEMS,
     RemoteError,
     RemoteServer,
     is_encrypted,
@@ -224,11 +225,8 @@ class Target(Uploader):
 
     def scan(self, bucket: str, versions: bool, key: str = "") -> Iterator[Version]:
         """Yield the objects or versions of a bucket, or those from one key on, with our dates."""
-        if key:
-            found = self.client.scan(bucket, key, versions, HISTORY_PAGE_ITEMS)
-        else:
-            found = self.client.scan(bucket, "", versions)
-        for version in found:
+        page_items = HISTORY_PAGE_ITEMS if key else PAGE_ITEMS
+        for version in self.client.scan(bucket, key, versions, page_items):
             yield version._replace(info=self._with_our_clock(version.info))
 
     def can_compare_etags(self, bucket: str, local: ObjectInfo, remote: ObjectInfo) -> bool:

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 
 from zs3 import Store, Versions, existing
 
+from .._shared.origins import scan_local
 from .._shared.remote_server import tolerating
 from .reserved_keys import unlisted_key
 from .target import Target
@@ -53,10 +54,7 @@ class UnlistedKeys:
             existing(self._record_below, bucket, key, versions)
 
     def _record_below(self, bucket: str, parent: str, versions: Versions | None) -> None:
-        if versions:
-            keys = (each.key for each in versions.scan(bucket, f"{parent}/", "", "", ""))
-        else:
-            keys = (each.key for each in self._store.scan(bucket, f"{parent}/", "", ""))
+        keys = (each.key for each in scan_local(self._store, versions, bucket, f"{parent}/"))
         has_keys = False
         for key, _ in itertools.groupby(keys):
             if self._hides_keys is False or not self._has_parent(bucket, parent):

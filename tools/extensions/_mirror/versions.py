@@ -144,9 +144,9 @@ class VersionsJob:
         """Return whether a resync may add versions on top of the target's latest version.
 
         `is_known` says whether that version is a copy of a local version."""
-        if self.job.cause is Cause.OPERATOR:
-            return True
         evidence = self.job.evidence
+        if evidence.overrules(latest.info, top.info):
+            return True
         is_later = evidence.changed(latest.info) > top.info.modified or not top.is_marker
         is_successor = is_later and evidence.is_successor(latest.info)
         if is_successor and not latest.is_marker:

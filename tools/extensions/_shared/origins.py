@@ -1,17 +1,27 @@
-"""Where a local object comes from, and when it was written."""
+"""The local versions: which there are, where they come from, and when they were written."""
 
 from __future__ import annotations
 
 import hashlib
 import os
+from collections.abc import Iterator
 
-from zs3 import ObjectInfo, Store, Version
+from zs3 import ObjectInfo, Store, Version, Versions
 
 # Clients never see the stored headers that begin with zs3-.
 ORIGIN = "zs3-restored"  # marks what `zs3 restore` has copied, and names the original
 # The target dates an object when it arrives, which can be after a client has replaced it on the
 # source. The replacement then gets this stored header: a time after that arrival.
 NEWER_THAN = "zs3-newer-than"
+
+
+def scan_local(
+    store: Store, versions: Versions | None, bucket: str, prefix: str = ""
+) -> Iterator[Version]:
+    """Yield a bucket's versions, or else its objects, sorted by key and then newest first."""
+    if versions:
+        return versions.scan(bucket, prefix, "", "", "")
+    return (Version(info.key, info) for info in store.scan(bucket, prefix, "", ""))
 
 
 def origin_of(remote: Version) -> str:
@@ -35,9 +45,9 @@ def comparable_date(local: ObjectInfo) -> float:
     return max(local.modified, float(local.headers.get(NEWER_THAN, 0)))
 
 
-def changed_at(store: Store, bucket: str, local: ObjectInfo) -> float:
-    """Return when a current object last changed. Another application can set any mtime."""
-    if not (local.is_foreign and store.local_files):
+def changed_at(store: Store, bucket: str, local: ObjectInfo, is_restored: bool = False) -> float:
+    """Return when a current object last changed. Other applications and restores set any mtime."""
+    if not ((local.is_foreign or is_restored) and store.local_files):
         return local.modified
     status = store.local_files.find(bucket, local.key, lambda path, *_: os.stat(path))
     return status.st_ctime if status else local.modified

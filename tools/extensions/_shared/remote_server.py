@@ -455,6 +455,8 @@ class RemoteServer:
     @contextlib.contextmanager
     def _exchange(self, call: Call) -> Iterator[Response]:
         """Send a request once, and yield its response, which is unread unless it is an error."""
+        if (seconds := self._not_before - time.monotonic()) > 0:
+            time.sleep(seconds)
         host, path = self._locate(call)
         query = "&".join(f"{name}={quote(value, '')}" for name, value in call.query.items())
         with self._lock:
@@ -573,12 +575,6 @@ class RemoteServer:
         time.sleep(backoff * random.uniform(0.5, 1))
         return call
 
-    def _honor_retry_after(self) -> None:
-        """Wait until the server wants requests again."""
-        remaining = self._not_before - time.monotonic()
-        if remaining > 0:
-            time.sleep(remaining)
-
     def request(
         self,
         method: str,
@@ -599,7 +595,6 @@ class RemoteServer:
         call = Call(method, bucket, key, query or {}, headers, body)
         failures = 0
         while True:
-            self._honor_retry_after()
             try:
                 return self._send_once(call)
             except (OSError, http.client.HTTPException) as error:
@@ -616,7 +611,6 @@ class RemoteServer:
         failures = 0
         call = Call("GET", bucket, key, version_query(version), {})
         while True:
-            self._honor_retry_after()
             headers = {"range": f"bytes={received}-"} if received else {}
             call = call._replace(headers=headers | ACCEPT_GZIP if accepts_gzip else headers)
             try:

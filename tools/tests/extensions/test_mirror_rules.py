@@ -15,7 +15,18 @@ from pathlib import Path
 import pytest
 
 from support.backups import files_in
-from support.mirrors import ENABLED, MIB, Answered, Asked, Pair, error, next_second, restore, shown
+from support.mirrors import (
+    ENABLED,
+    MIB,
+    Answered,
+    Asked,
+    Pair,
+    error,
+    next_second,
+    restore,
+    shown,
+    tag,
+)
 from support.servers import wait_until
 from tools.commands import restore as restore_command
 from tools.commands._status.mirror import mirror_lines
@@ -43,6 +54,13 @@ def catch_up(pair: Pair) -> None:
     wait_until(lambda: pair.report()["caught_up"])
 
 
+def as_of_now() -> str:
+    """Return the option that selects what has been written so far."""
+    option = time.strftime("--as-of=%Y-%m-%dT%H:%M:%S.999Z", time.gmtime())
+    next_second()
+    return option
+
+
 # --- The gate ---
 
 
@@ -52,7 +70,7 @@ def test_a_new_key_on_an_empty_source_waits_for_the_operator(pair: Pair, way_out
     next_second()
     pair.start_first(MAX_RETRY_SECONDS=0.1)
     wait_until(lambda: not pair.report()["resyncing"])
-    assert "lacks all or most" in pair.report()["problems"][0]
+    assert "lacks objects" in pair.report()["problems"][0]
     lines = "\n".join(mirror_lines({"mirror": pair.report()}))
     assert "1 only on the target" in lines and "versioning on the target: photos" in lines
     for body in (b"new", b"newer"):
@@ -122,7 +140,73 @@ def test_rejected_uploads_beyond_the_limit_arrive_before_a_deletion(pair: Pair) 
     assert pair.there.keys() == [*"abc"] and provider.writes()[-1] == "DELETE /photos/old"
 
 
+@pytest.mark.parametrize("has_versions", [False, True])
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_mirror_overwrite_leaves_the_later_writes_of_a_failover_alone(
+    pair: Pair, has_versions: bool, is_restored: bool
+) -> None:
+    if is_restored:
+        pair.there.put("k", b"old").ok()
+        assert restore(pair.line.url, pair.folder / "first").returncode == 0
+    pair.start_first("--mirror-overwrite")
+    if has_versions:
+        pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    if not is_restored:
+        pair.here.put("k", b"old").ok()
+    catch_up(pair)
+    pair.first.stop()
+    next_second()
+    pair.there.put("k", b"newer").ok()
+    pair.start_first("--mirror-overwrite")
+    pair.settle()
+    assert pair.there.get("k").body == b"newer" and pair.report()["differences"] == 1
+
+
+def test_mirror_overwrite_sends_a_rollback(pair: Pair) -> None:
+    pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
+    for key in ("deleted", "ruined"):
+        pair.there.put(key, b"good").ok()
+    as_of = as_of_now()
+    pair.there.put("ruined", b"bad").ok()
+    pair.there.delete("deleted").ok()
+    assert restore(pair.line.url, pair.folder / "first", as_of).returncode == 0
+    pair.start_first("--mirror-overwrite")
+    catch_up(pair)
+    assert pair.there.get("deleted").body == pair.there.get("ruined").body == b"good"
+
+
 # --- The comparison ---
+
+
+@pytest.mark.parametrize(("has_versions", "way_out"), [(True, "restore"), (False, "overwrite")])
+def test_a_backup_tool_that_starts_over_neither_ends_the_alarm_nor_prevents_a_restore(
+    pair: Pair, has_versions: bool, way_out: str
+) -> None:
+    if has_versions:
+        pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
+    for key in ("config", "pack"):
+        pair.there.put(key, b"old").ok()
+    as_of = as_of_now()
+    pair.start_first()
+    pair.settle()
+    for key in ("config", *"abc"):
+        pair.here.put(key, b"new").ok()
+    pair.settle()
+    pair.first.stop()
+    pair.start_first()
+    pair.settle()
+    assert pair.report()["lost_buckets"] == ["photos"] and not pair.report()["caught_up"]
+    pair.first.stop()
+
+    done = restore(pair.line.url, pair.folder / "earlier", as_of)
+    assert done.returncode == (0 if has_versions else 1)
+    assert [*files_in(pair.folder / "earlier", "photos").values()] == [b"old", b"old"]
+    if way_out == "restore":
+        assert restore(pair.line.url, pair.folder / "first").returncode == 0
+        pair.start_first()
+    else:
+        pair.start_first("--mirror-overwrite")
+    catch_up(pair)
 
 
 @pytest.mark.parametrize("has_versions", [False, True])
@@ -232,6 +316,19 @@ def test_a_restore_keeps_an_identical_file_and_publishes_nothing(pair: Pair) -> 
     assert (path.stat().st_ino, path.stat().st_mtime) == (before.st_ino, before.st_mtime)
     assert shown(pair.here, "same") == shown(pair.there, "same")
     assert pair.here.unsigned("GET", "/photos/new").status == 403
+
+
+def test_a_restore_changes_no_tags_of_an_identical_file_silently(pair: Pair) -> None:
+    pair.there.put("k", b"1", x_amz_tagging="t=remote").ok()
+    pair.start_alone()
+    (pair.folder / "first/photos/k").write_bytes(b"1")
+    tag(pair.here, "k", "local").ok()
+    arguments = pair.line.url, pair.folder / "first", "--overwrite"
+    assert restore(*arguments, "--no-tags").returncode == 0
+    assert shown(pair.here, "k")[3] == ["local"]
+    pair.here.on_bucket("PUT", "policy", PUBLIC).ok()
+    assert restore(*arguments).returncode == 1
+    assert shown(pair.here, "k")[3] == ["remote"]
 
 
 def test_a_restore_replaces_nothing_if_a_flush_fails(

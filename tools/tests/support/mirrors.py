@@ -8,7 +8,6 @@ import http.server
 import json
 import socket
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable
@@ -24,8 +23,8 @@ from support.client import Client
 from support.servers import (
     ACL,
     CHANGED,
-    HERE,
     Server,
+    program,
     wait_until,
 )
 from support.signatures import ADMIN
@@ -236,7 +235,8 @@ class Pair(contextlib.ExitStack):
 
 def restore(url: str, data: Path, *options: str) -> subprocess.CompletedProcess[str]:
     """Run `zs3 restore`."""
-    command = [sys.executable, str(HERE / "zs3.py"), "restore", url, f"--data-dir={data}", *options]
+    zs3 = program("import zs3; sys.exit(zs3.main())")  # a script would be compiled each time
+    command = [*zs3, "restore", url, f"--data-dir={data}", *options]
     return subprocess.run(command, check=False, capture_output=True, text=True, timeout=600)
 
 
