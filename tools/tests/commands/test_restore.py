@@ -140,6 +140,7 @@ def test_corrupted_objects_are_named_and_a_later_run_fills_the_gaps(pair: Pair) 
     assert pair.here.head("parts").etag == pair.there.head("parts").etag
 
 
+@pytest.mark.slow
 def test_a_second_run_updates_its_own_copies_but_keeps_what_clients_wrote(pair: Pair) -> None:
     for key in ("changed", "written"):
         pair.there.put(key, b"1").ok()

@@ -67,6 +67,7 @@ def set_aside(pair: Pair, output: str) -> list[bytes]:
     return sorted(files.values())
 
 
+@pytest.mark.slow
 def test_a_dry_run_and_a_check_change_nothing(pair: Pair) -> None:
     pair.start_alone()
     pair.here.put("differs", b"local").ok()
@@ -181,6 +182,7 @@ def test_a_run_with_permission_to_list_versions_completes_the_restore(pair: Pair
     assert history(pair.here, "gone") == [b"3", None]
 
 
+@pytest.mark.slow
 def test_a_displaced_version_of_a_client_is_noncurrent_only_from_now_on(pair: Pair) -> None:
     provider = pair.provider()
 
@@ -222,6 +224,7 @@ def test_as_of_says_what_it_could_not_roll_back(pair: Pair) -> None:
     assert history(pair.here, "k") == [b"old", b"new"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", [b"Enabled", b"Suspended"])
 def test_as_of_reports_the_keys_that_were_changed_without_versioning(
     pair: Pair, state: bytes
@@ -352,6 +355,7 @@ def test_a_mismatched_object_never_replaces_its_intact_local_copy(pair: Pair, lo
     assert pair.here.get("k").body == b"intact"
 
 
+@pytest.mark.slow
 def test_failing_back_keeps_an_object_written_while_its_predecessor_was_sent(pair: Pair) -> None:
     provider = pair.provider()
 
@@ -372,6 +376,7 @@ def test_failing_back_keeps_an_object_written_while_its_predecessor_was_sent(pai
     wait_until(lambda: pair.there.get("k").body == b"tuesday")
 
 
+@pytest.mark.slow
 def test_failing_back_keeps_an_object_written_before_a_late_delete_marker(pair: Pair) -> None:
     pair.start_first()
     pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
@@ -408,6 +413,7 @@ def test_a_later_restore_respects_the_local_BlockPublicPolicy(pair: Pair) -> Non
     assert pair.here.on_bucket("GET", "policy").status == 404
 
 
+@pytest.mark.slow
 def test_a_bucket_that_is_created_again_does_not_inherit_a_saved_policy(pair: Pair) -> None:
     saved = ".zs3-mirror/configuration/policy"
     pair.start_first("--mirror-configuration")
@@ -466,6 +472,7 @@ def test_a_resync_keeps_the_saved_settings_that_the_source_has_lost(
     assert output.count("configured: ") == 1 and "configured: 'photos?policy'" in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("refused", "opened_by"),
     [("PUT /photos/other", "policy"), ("DELETE /photos/secret", "publicAccessBlock")],
@@ -506,6 +513,7 @@ def test_a_saved_public_policy_is_not_applied_until_earlier_deletions_have_arriv
     assert pair.serve("b")[1].keys() == ["other"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["allow a user", "narrow the deny", "delete the policy"])
 def test_any_policy_change_that_has_overtaken_a_deletion_is_reported(
     pair: Pair, change: str

@@ -571,6 +571,7 @@ def test_a_lifecycle_rule_keeps_another_multipart_object_of_the_same_size(pair: 
     assert pair.there.get("k").body == b"2"
 
 
+@pytest.mark.slow
 def test_all_uploads_share_the_bandwidth_limit(pair: Pair) -> None:
     pair.start_first("--mirror-max-rate=200K")
     began = time.monotonic()

@@ -233,6 +233,7 @@ def test_nothing_is_saved_if_the_deletion_of_a_renamed_file_is_far_back_in_the_q
     assert not (pair.folder / "first/.replaced").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["metadata", "rename", "rename and back"])
 def test_the_copy_of_an_emptied_file_is_saved_before_a_client_change_replaces_it(
     pair: Pair, change: str
@@ -297,6 +298,7 @@ def test_an_edit_in_the_second_of_the_upload_is_sent(pair: Pair, has_versions: b
     assert history(pair.there, "k")[:-1] + saved == [b"old"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_versions", [False, True])
 def test_an_edit_during_the_upload_is_sent(pair: Pair, has_versions: bool) -> None:
     provider = start(pair, {})
@@ -341,6 +343,7 @@ def test_a_copy_of_a_backdated_edit_saves_the_original_unless_the_key_keeps_its_
     assert saved == ([] if (content, new_key) == (b"old", "old") else [b"old"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["renamed back", "full queue"])
 def test_the_original_of_a_lost_file_is_saved_after_an_outage(pair: Pair, case: str) -> None:
     pair.start_first(**QUICK)
@@ -359,6 +362,7 @@ def test_the_original_of_a_lost_file_is_saved_after_an_outage(pair: Pair, case: 
     assert [*files_in(pair.folder / "first", ".replaced").values()] == [b"old"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_batch", [False, True])
 def test_deleting_a_noncurrent_version_does_not_replace_a_newer_object(
     pair: Pair, is_batch: bool
@@ -407,6 +411,7 @@ def test_a_deletion_waits_for_a_write_that_only_a_resync_finds(pair: Pair, cause
     wait_until(lambda: pair.there.keys() == ["new", "other"])
 
 
+@pytest.mark.slow
 def test_many_held_deletions_do_not_hold_up_later_writes(pair: Pair) -> None:
     start(pair, {"new": FULL}, MAX_LOADED=4)
     pair.here.put("new").ok()

@@ -70,6 +70,7 @@ def test_an_object_written_while_its_predecessor_was_sent_is_not_taken_for_it(
         assert pair.there.get("k").body == b"new"
 
 
+@pytest.mark.slow
 def test_a_resync_sends_all_versions_of_one_size_after_an_outage(pair: Pair) -> None:
     pair.start_alone()
     pair.here.on_bucket("PUT", "versioning", ENABLED).ok()

@@ -42,6 +42,7 @@ def provider(pair: Pair) -> Provider:
     return pair.provider()
 
 
+@pytest.mark.slow
 def test_keys_that_the_target_rewrites_never_touch_another_key(
     pair: Pair, provider: Provider
 ) -> None:
@@ -165,6 +166,7 @@ def test_replaced_tags_do_not_stay_unnoticed_if_the_target_rejects_the_new_tags(
         assert shown(pair.there, "k", copy)[2:] == (["same"], ["1"])
 
 
+@pytest.mark.slow
 def test_each_request_of_a_multipart_upload_is_retried(pair: Pair, provider: Provider) -> None:
     failed = set()
 
@@ -267,6 +269,7 @@ def hide_below_a(provider: Provider) -> None:
     provider.answer = answer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [("a", "a/b", "a/c/d"), ("a/b", "a/c/d", "a")])
 def test_keys_that_listings_hide_are_restored_and_repaired(
     pair: Pair, provider: Provider, keys: tuple[str, ...]
@@ -295,6 +298,7 @@ def test_keys_that_listings_hide_are_restored_and_repaired(
     assert done.returncode == 1 and "it is corrupted" in done.stdout
 
 
+@pytest.mark.slow
 def test_a_restore_reports_the_versions_that_a_deleted_object_hides(
     pair: Pair, provider: Provider
 ) -> None:
@@ -313,6 +317,7 @@ def test_a_restore_reports_the_versions_that_a_deleted_object_hides(
         assert pair.serve(name)[1].get("a/b").body == b"1"
 
 
+@pytest.mark.slow
 def test_a_second_restore_follows_a_key_that_listings_have_begun_to_hide(
     pair: Pair, provider: Provider
 ) -> None:

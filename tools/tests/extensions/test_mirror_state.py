@@ -54,6 +54,7 @@ def prepare_differences(pair: Pair) -> None:
     pair.first.stop()
 
 
+@pytest.mark.slow
 def test_a_new_source_only_adds_and_reports_the_differences_also_later(pair: Pair) -> None:
     prepare_differences(pair)
     before = objects(pair.there)
