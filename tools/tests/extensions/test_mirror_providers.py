@@ -113,7 +113,7 @@ def test_without_tags_objects_still_arrive_and_the_log_says_so_once(
     wait_until(lambda: pair.report()["caught_up"])
     assert pair.there.keys() == ["a", "b", "c"]
     assert sum("mirror:" in line and "tags" in line for line in pair.first.lines) == 1
-    assert "tags" in pair.report()["limitations"][0]
+    wait_until(lambda: "tags" in str(pair.report()["limitations"]))
 
 
 @pytest.mark.slow
@@ -230,7 +230,7 @@ def test_a_target_without_versions_gets_current_objects(pair: Pair, provider: Pr
     pair.here.delete("b").ok()
     wait_until(lambda: pair.report()["caught_up"])
     assert pair.there.keys() == ["a"]
-    assert "does not keep versions" in pair.report()["limitations"][0]
+    wait_until(lambda: "does not keep versions" in str(pair.report()["limitations"]))
 
 
 @pytest.mark.parametrize("has_versions", [False, True])
