@@ -1239,7 +1239,7 @@ PLANTED = (
     ),
     Planted(
         "the oldest version becomes current if the latest is deleted",
-        {"next((name for name in saved if": "next((name for name in reversed(saved) if"},
+        {"self.saved(bucket, key) if name not in": "self.saved(bucket, key)[::-1] if name not in"},
         lambda number, modules: chaos(number, 15, 1, (), modules),
         "zs3.py",
     ),
