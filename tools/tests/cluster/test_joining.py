@@ -75,6 +75,27 @@ def test_a_snapshot_is_made_again_after_its_blocks_were_collected(
         cluster.run(120)
 
 
+def test_a_snapshot_is_unpacked_beside_the_database_and_fails_no_read(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Unpacking a large snapshot under the database's lock would look like a disk that hangs."""
+    cluster.apart = {"c"}
+    monkeypatch.setattr(zs3_dist, "KEPT_BYTES", 1000)
+    monkeypatch.setattr(zs3_dist, "BATCH", 2)
+    cluster.write(*"aaaa")
+    for name in "ab":
+        cluster.stores[name].cluster.snapshot.make()
+    log = cluster.stores["c"].cluster.log
+    term, inode = log.term, os.stat(log.path).st_ino
+    cluster.apart = set()
+    assert cluster.objects("c") == cluster.written
+    assert os.stat(log.path).st_ino != inode
+    assert (log.term, log.is_lost, log.is_confirmed) == (term, False, True)
+    assert not [*cluster.folder.glob("c/.index/repair-*"), *cluster.folder.glob("c/.index/set-*")]
+    cluster.restart("c")
+    cluster.settle()
+
+
 def test_a_node_with_a_full_disk_makes_no_snapshot(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
