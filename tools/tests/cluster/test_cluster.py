@@ -24,6 +24,7 @@ from support.servers import CHANGED, QUICK_KEY, program, wait_until
 pytestmark = pytest.mark.usefixtures("no_process_stays")
 
 
+@pytest.mark.slow
 def test_a_cluster_whose_nodes_all_have_new_addresses_reunites(
     tmp_path: Path,
 ) -> None:
@@ -47,6 +48,7 @@ def test_a_cluster_whose_nodes_all_have_new_addresses_reunites(
     assert sorted(tmp_path.glob("*/.cas/??/*.blob")) == blocks
 
 
+@pytest.mark.slow
 def test_a_write_on_any_node_is_read_and_listed_on_every_node_at_once(tmp_path: Path) -> None:
     nodes = start_cluster(tmp_path, 3)
     assert nodes[0].ask("PUT", "/bucket")[0] == 200
@@ -61,6 +63,7 @@ def test_a_write_on_any_node_is_read_and_listed_on_every_node_at_once(tmp_path: 
     assert not [path for node in nodes for path in node.data.glob(".cas/*.tmp")]
 
 
+@pytest.mark.slow
 def test_ping_and_peers_name_each_node_by_its_id_host_and_port(tmp_path: Path) -> None:
     nodes = start_cluster(tmp_path, 2)
     peers = json.loads(nodes[0].ask("GET", "/_zs3/peers")[1])["peers"]
@@ -69,6 +72,7 @@ def test_ping_and_peers_name_each_node_by_its_id_host_and_port(tmp_path: Path) -
     ]
 
 
+@pytest.mark.slow
 def test_a_hung_node_and_a_dead_node_each_delay_requests_only_once(tmp_path: Path) -> None:
     nodes = start_cluster(tmp_path, 3)
     nodes[0].ask("PUT", "/bucket")
@@ -109,6 +113,7 @@ def test_with_one_of_two_nodes_offline_reads_work_and_writes_say_what_to_do(tmp_
     assert first.ask("GET", "/bucket/more") == (200, b"x")
 
 
+@pytest.mark.slow
 def test_nodes_started_in_one_working_directory_get_separate_data_directories(
     tmp_path: Path,
 ) -> None:
@@ -164,6 +169,7 @@ def test_without_a_network_the_log_suggests_advertise(
     assert "set --advertise" in caplog.text
 
 
+@pytest.mark.slow
 def test_nodes_with_the_same_bootstrap_list_create_one_cluster(tmp_path: Path) -> None:
     nodes = [Process(tmp_path / str(number)) for number in range(3)]
     for node in nodes:
@@ -187,6 +193,7 @@ def test_the_state_of_a_node_that_waits_for_its_cluster_is_shown_at_once(tmp_pat
     assert time.monotonic() - began < 2 * zs3_dist.JOIN_WAIT_SECONDS
 
 
+@pytest.mark.slow
 def test_a_node_that_started_alone_joins_when_it_gets_bootstrap(tmp_path: Path) -> None:
     """Of two without a bucket, the one that gives itself up may not know the other's address."""
     nodes = [Process(tmp_path / str(number)) for number in range(2)]
@@ -200,6 +207,7 @@ def test_a_node_that_started_alone_joins_when_it_gets_bootstrap(tmp_path: Path) 
         node.members(2)
 
 
+@pytest.mark.slow
 def test_a_cluster_that_joins_another_brings_its_versions(tmp_path: Path) -> None:
     nodes = [Process(tmp_path / str(number)) for number in range(2)]
     enabled = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
@@ -225,6 +233,7 @@ def test_a_cluster_that_joins_another_brings_its_versions(tmp_path: Path) -> Non
         assert node.ask("GET", f"/bucket/k?versionId={version}") == (200, b"x" * 5000)
 
 
+@pytest.mark.slow
 def test_two_nodes_that_swapped_addresses_find_each_other(tmp_path: Path) -> None:
     nodes = start_cluster(tmp_path, 2)
     for node in nodes:
@@ -237,6 +246,7 @@ def test_two_nodes_that_swapped_addresses_find_each_other(tmp_path: Path) -> Non
         node.members(2)
 
 
+@pytest.mark.slow
 def test_a_second_node_cannot_use_the_directory_of_a_running_node(tmp_path: Path) -> None:
     first = Process(tmp_path / "data")
     first.members(1)
@@ -248,6 +258,7 @@ def test_a_second_node_cannot_use_the_directory_of_a_running_node(tmp_path: Path
     assert first.ask("PUT", "/bucket")[0] == 200
 
 
+@pytest.mark.slow
 def test_a_restarted_node_waits_for_the_previous_process_to_exit(tmp_path: Path) -> None:
     first = Process(tmp_path / "data")
     first.members(1)
@@ -259,6 +270,7 @@ def test_a_restarted_node_waits_for_the_previous_process_to_exit(tmp_path: Path)
     assert second.ping()["node"] == node
 
 
+@pytest.mark.slow
 def test_a_first_node_that_lost_its_disk_undoes_no_acknowledged_change(tmp_path: Path) -> None:
     """Started by the command that created the cluster, it waits until the others have found it."""
     nodes = start_cluster(tmp_path, 3, "--gossip-interval-ms=30000")
@@ -310,6 +322,7 @@ def test_emptying_a_new_node_while_another_is_dead_does_not_block_the_cluster(
         assert node.ask("GET", "/bucket/key") == (200, BIG)
 
 
+@pytest.mark.slow
 def test_a_cluster_is_complete_when_a_node_has_the_blocks_that_it_missed(tmp_path: Path) -> None:
     """If it said so too early, an operator may empty a disk with the last copy."""
     nodes = start_cluster(tmp_path, 3, "--tombstone-grace=1h")
@@ -343,6 +356,7 @@ def test_a_cloned_disk_does_not_become_a_second_node_with_the_same_id(tmp_path: 
     copy.members(4)
 
 
+@pytest.mark.slow
 def test_a_member_that_is_offline_for_the_grace_period_is_dropped_and_rejoins(
     tmp_path: Path,
 ) -> None:
@@ -386,6 +400,7 @@ def test_corrupted_and_missing_blocks_are_repaired_and_deleting_frees_all_blocks
         assert node.wait(lambda ping: ping["blocks"] == 0)["bytes"] == 0
 
 
+@pytest.mark.slow
 def test_nodes_find_each_other_by_multicast(tmp_path: Path) -> None:
     secret = f"--cluster-secret={tmp_path}"  # not that of another cluster on this machine
     nodes = [Process(tmp_path / str(n), "--discover", secret) for n in range(3)]
@@ -393,6 +408,7 @@ def test_nodes_find_each_other_by_multicast(tmp_path: Path) -> None:
         node.members(3)
 
 
+@pytest.mark.slow
 def test_ten_concurrent_puts_of_one_key_all_succeed(tmp_path: Path) -> None:
     nodes = start_cluster(tmp_path, 3)
     assert nodes[0].ask("PUT", "/bucket")[0] == 200
@@ -408,6 +424,7 @@ def test_ten_concurrent_puts_of_one_key_all_succeed(tmp_path: Path) -> None:
             assert len(set(answers)) == 1 and answers[0][1] in bodies
 
 
+@pytest.mark.slow
 def test_writes_to_a_first_node_that_lost_its_disk_reach_the_cluster(
     tmp_path: Path,
 ) -> None:
@@ -454,6 +471,7 @@ def lose_power(node: Process, flushed: Path) -> None:
     node.start()
 
 
+@pytest.mark.slow
 def test_a_node_that_lost_power_has_no_vote_until_it_has_caught_up(tmp_path: Path) -> None:
     # With the grace of these tests, an offline node would be dropped with its data.
     one, away, victim = nodes = start_cluster(tmp_path, 3, "--tombstone-grace=1h")
@@ -472,6 +490,7 @@ def test_a_node_that_lost_power_has_no_vote_until_it_has_caught_up(tmp_path: Pat
         assert node.ask("GET", "/bucket/key") == (200, b"there")
 
 
+@pytest.mark.slow
 def test_nodes_that_all_lost_power_serve_again_by_themselves(tmp_path: Path) -> None:
     nodes = start_cluster(tmp_path, 3)
     assert nodes[0].ask("PUT", "/bucket")[0] == 200
@@ -515,6 +534,7 @@ def test_what_changed_while_a_node_hung_reaches_it_within_ten_seconds(tmp_path: 
 SHORT_LOG = f"{QUICK_KEY}; zs3_dist.KEPT_BYTES, zs3_dist.BATCH = 2000, 10"
 
 
+@pytest.mark.slow
 def test_a_node_that_was_offline_for_long_gets_a_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -566,6 +586,7 @@ class PeerConnection:
             return self.link.socket.recv(1) == b""
 
 
+@pytest.mark.slow
 def test_a_peer_connection_accepts_frames_and_other_requests(tmp_path: Path) -> None:
     """A proxy can send both over one connection. A stop does not wait for the peer."""
     [node] = start_cluster(tmp_path, 1, "--cluster-secret=secret", "--gc-grace=600")

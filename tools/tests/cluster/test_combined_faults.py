@@ -403,6 +403,7 @@ def test_two_nodes_that_upgrade_with_invalid_text_keep_the_changes_that_only_the
     cluster.settle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", ["versions", "results", "buckets"])
 @pytest.mark.parametrize("count", [1, 2])
 def test_a_node_that_upgrades_with_an_unreadable_page_keeps_its_id(nodes, count, table):
@@ -475,6 +476,7 @@ def test_a_corrupted_block_is_set_aside_after_the_operator_has_deleted_the_direc
     assert (cluster.folder / "a/.cas/bad" / path.stem).exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["all", "one directory"])
 def test_the_cluster_is_not_complete_while_a_node_cannot_look_for_its_blocks(cluster, part):
     cluster.job_errors += (OSError,)  # a running node logs them, and tries again
@@ -646,6 +648,7 @@ def test_mending_a_database_needs_room_for_one_copy_and_says_so(nodes, monkeypat
 # --- An intact node meets an accepted loss ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["snapshot", "merge", "outvoted"])
 def test_an_intact_node_saves_what_it_has_before_it_adopts_a_loss(cluster, path):
     gone = {name: cluster.identity(name) for name in "bc"}

@@ -178,6 +178,7 @@ def test_a_flipped_bit_in_an_index_is_not_taken_for_a_missing_object(lonely, fli
     assert log.damage
 
 
+@pytest.mark.slow
 def test_the_periodic_check_finds_a_row_that_has_disappeared(cluster):
     damage(cluster, "b", "row")
     cluster.run(3 * zs3_dist.AUDIT_ROUNDS + 10)
@@ -214,6 +215,7 @@ def test_two_corrupted_nodes_keep_the_changes_that_the_third_node_has_missed(
     cluster.settle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", FIRST_PAGES)
 @pytest.mark.parametrize("is_upgraded", [False, True])
 def test_two_nodes_with_corrupted_first_pages_keep_the_changes_that_only_they_have(
@@ -393,6 +395,7 @@ def test_a_corrupted_snapshot_is_not_installed(lonely, tmp_path):
         assert log.done == zs3_dist.START and not log.damage and not log.bucket_names()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["a", "abc"])
 def test_no_block_is_collected_on_the_word_of_corrupted_references(nodes, names):
     cluster = nodes(len(names))
@@ -407,6 +410,7 @@ def test_no_block_is_collected_on_the_word_of_corrupted_references(nodes, names)
     cluster.settle()
 
 
+@pytest.mark.slow
 def test_a_surplus_copy_replaces_corrupted_copies_instead_of_being_deleted(cluster):
     start(cluster, "d", "--bootstrap=a:9000")
     cluster.settle()
@@ -422,6 +426,7 @@ def test_a_surplus_copy_replaces_corrupted_copies_instead_of_being_deleted(clust
     cluster.settle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["a", "abc"])
 def test_without_an_intact_copy_the_cluster_stops_until_the_loss_is_accepted(
     nodes, monkeypatch, names, caplog
@@ -457,6 +462,7 @@ def test_a_bucket_whose_configuration_is_lost_keeps_its_objects_and_is_private(n
     assert all(zs3.is_blocked(settings, block) for block in zs3.BLOCKS)
 
 
+@pytest.mark.slow
 def test_an_accepted_loss_keeps_the_objects_of_a_node_that_is_behind(cluster):
     cluster.stop("c")
     assert cluster.put("a", "only on a and b", "x")
@@ -483,6 +489,7 @@ def test_a_corrupted_node_waits_for_the_offline_node_that_has_the_missing_row(no
     cluster.settle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("content", [b"", b"rot" * 5000])
 def test_a_first_node_whose_database_cannot_be_opened_joins_again(cluster, content):
     cluster.stop("a")
@@ -530,6 +537,7 @@ def test_two_nodes_that_disagree_with_each_other_do_not_outvote_the_third(cluste
     assert cluster.objects("a") == cluster.written and not cluster.ping("a")["complete"]
 
 
+@pytest.mark.slow
 def test_the_advice_for_two_nodes_with_different_metadata_works(nodes):
     cluster = nodes(2)
     diverge(cluster, "b")
@@ -557,6 +565,7 @@ def downgrade(cluster, name):
     Disk(cluster.folder / name).downgrade()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "how",
     ["content", "entry", "UPDATE meta SET value = 'p' || SUBSTR(value, 2) WHERE name = 'term'"],

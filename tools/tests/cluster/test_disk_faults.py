@@ -9,16 +9,16 @@ import pytest
 import zs3_dist
 from support import repairs
 
-SLOW = [pytest.param(start, marks=pytest.mark.slow) for start in (10, 30)]
 
-
-@pytest.mark.parametrize("start", [0, *SLOW])
+@pytest.mark.slow
+@pytest.mark.parametrize("start", [0, 10, 30])
 def test_the_invariants_hold_while_disks_fail(start):
     seeds = range(start, start + (20 if start else 10))
     found = {seed: repairs.check(seed) for seed in seeds}
     assert not any(found.values()), found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed",
     [235, 10179, 10471],

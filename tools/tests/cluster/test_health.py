@@ -43,6 +43,7 @@ def add_node(cluster, name="d"):
 # --- Blocks ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("found_by", ["restart", "audit", "read"])
 def test_a_block_without_any_copy_is_reported_until_its_object_is_deleted(
     cluster, found_by, caplog
@@ -96,6 +97,7 @@ def test_a_block_that_only_an_offline_node_has_is_unavailable_but_not_lost(clust
     assert copies(cluster) == {3: 3}
 
 
+@pytest.mark.slow
 def test_only_an_administrator_can_list_lost_objects(tmp_path, no_process_stays):
     acl = "--acl=admin:minioadmin:minioadmin,writer:bob:bobs-secret"
     [node] = start_cluster(tmp_path, 1, acl)
@@ -140,6 +142,7 @@ def write_blocks(cluster, count=20):
 HEADROOM = RESERVED_BYTES + (1 << 30) // 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("space", [0, HEADROOM, HEADROOM + 1])
 def test_the_blocks_of_a_full_node_go_to_other_nodes(cluster, free, space, caplog):
     add_node(cluster)
@@ -264,6 +267,7 @@ def test_a_node_whose_disk_is_unmounted_counts_as_offline_and_writes_nothing(
 # --- The scrub ---
 
 
+@pytest.mark.slow
 def test_the_scrub_waits_for_its_interval_and_reports_what_it_repaired(cluster):
     cluster.restart("c", "--scrub-interval=300s")
     finished = row(cluster, "c")["scrub"]["last_finished"]
@@ -325,6 +329,7 @@ def test_readiness_and_maintenance_follow_the_quorum(cluster):
     assert cluster.run(10, lambda: not store.unready_reason())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["returns", "is replaced", "is forgotten"])
 def test_a_dropped_node_stays_listed(cluster, ending):
     gone = cluster.identity("c")

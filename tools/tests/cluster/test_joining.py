@@ -40,6 +40,7 @@ def alone(cluster: Cluster) -> None:
     cluster.write("d")
 
 
+@pytest.mark.slow
 def test_a_node_that_was_forgotten_once_brings_no_deleted_object_back(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -52,6 +53,7 @@ def test_a_node_that_was_forgotten_once_brings_no_deleted_object_back(
     miss_a_deletion(cluster, monkeypatch)
 
 
+@pytest.mark.slow
 def test_a_node_that_left_and_comes_back_brings_no_deleted_object_back(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -61,6 +63,7 @@ def test_a_node_that_left_and_comes_back_brings_no_deleted_object_back(
     miss_a_deletion(cluster, monkeypatch)
 
 
+@pytest.mark.slow
 def test_a_snapshot_is_made_again_after_its_blocks_were_collected(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -112,6 +115,7 @@ def test_a_node_with_a_full_disk_makes_no_snapshot(
     assert node.snapshot._made[2] and not [*cluster.folder.glob("a/.index/records.db.*")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_long", [False, True])
 def test_objects_that_are_deleted_during_an_import_stay_deleted(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_long: bool
@@ -188,6 +192,7 @@ def test_a_node_that_moves_in_brings_no_duplicate_and_no_deletion(cluster: Clust
     assert not cluster.ping("d")["problems"]
 
 
+@pytest.mark.slow
 def test_a_node_that_moves_into_a_public_bucket_sets_its_objects_aside(cluster: Cluster) -> None:
     written = dict(cluster.written)
     alone(cluster)
@@ -201,6 +206,7 @@ def test_a_node_that_moves_into_a_public_bucket_sets_its_objects_aside(cluster: 
     assert {path.read_text() for path in saved} == private
 
 
+@pytest.mark.slow
 def test_a_snapshot_of_an_abandoned_log_is_not_sent(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -333,6 +339,7 @@ def test_a_node_without_space_for_a_snapshot_says_so_before_it_fetches_it(
     assert not cluster.ping("d")["waiting"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writer", ["a", "c"])
 @pytest.mark.parametrize("is_forgotten", [False, True])
 @pytest.mark.parametrize("starts", [False, True])
@@ -393,6 +400,7 @@ def found_separate_clusters(machines: Machines, names: str) -> dict[str, str]:
     return written
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_offline", [False, True])
 def test_a_joining_node_follows_a_cluster_that_has_moved_into_another_cluster(
     machines: Machines, is_offline: bool
@@ -427,6 +435,7 @@ def test_a_joining_node_follows_a_cluster_that_has_moved_into_another_cluster(
     assert [machines.objects(name) for name in "abc"] == [written] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_single_node_clusters_that_meet_in_any_order_become_one_cluster(
     machines: Machines, seed: int
@@ -441,6 +450,7 @@ def test_single_node_clusters_that_meet_in_any_order_become_one_cluster(
     assert [machines.objects(name) for name in "abc"] == [written] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_new_nodes_that_discover_each_other_create_only_one_cluster(
     machines: Machines, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, seed: int

@@ -22,6 +22,7 @@ def finish_leaving(cluster, name):
     shutil.rmtree(cluster.folder / name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["----", "aabbcc"])
 def test_no_block_ever_has_fewer_copies(sites, monkeypatch, layout):
     cluster = sites(layout)
@@ -40,6 +41,7 @@ def test_no_block_ever_has_fewer_copies(sites, monkeypatch, layout):
     assert cluster.whole()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("layout", "replicas"), [("--", 3), ("---", 3), ("---", 1)])
 def test_the_other_nodes_serve_everything_once_it_has_stopped(sites, caplog, layout, replicas):
     cluster = sites(layout, f"--replicas={replicas}")
@@ -51,6 +53,7 @@ def test_the_other_nodes_serve_everything_once_it_has_stopped(sites, caplog, lay
     assert "lost object" not in caplog.text
 
 
+@pytest.mark.slow
 def test_it_waits_for_a_node_that_is_offline_and_shows_its_progress(sites):
     cluster = sites("----")
     cluster.stop("n3")
@@ -64,6 +67,7 @@ def test_it_waits_for_a_node_that_is_offline_and_shows_its_progress(sites):
     assert set(map(len, cluster.holders().values())) == {3}
 
 
+@pytest.mark.slow
 def test_it_keeps_a_block_whose_other_copies_are_corrupted_until_they_are_replaced(sites):
     cluster = sites("----")
     path = next(cluster.folder.glob("n1/.cas/??/*.blob"))
@@ -77,6 +81,7 @@ def test_it_keeps_a_block_whose_other_copies_are_corrupted_until_they_are_replac
     ] * 3
 
 
+@pytest.mark.slow
 def test_it_does_not_leave_while_its_only_copies_are_out_of_sight(sites):
     cluster = sites("---", "--replicas=1")
     own = cluster.ping("n1")["id"]
@@ -121,6 +126,7 @@ def test_the_only_node_leaves_with_the_same_command_once_another_node_has_joined
     assert cluster.objects("new") == cluster.written
 
 
+@pytest.mark.slow
 def test_it_waits_until_the_operator_has_dealt_with_its_saved_files(sites):
     cluster = sites("---")
     saved = zs3_dist.new_aside_directory(cluster.folder / "n1/.index", "A merge has set it aside.")
@@ -163,6 +169,7 @@ def test_it_does_not_leave_a_single_node_of_an_earlier_release_behind(sites, mon
     assert "until you have upgraded the other node" in caplog.text
 
 
+@pytest.mark.slow
 def test_it_stays_while_the_others_cannot_reach_each_other(sites):
     cluster = sites("---")
     cluster.broken = {("n0", "n2"), ("n2", "n0")}
@@ -173,6 +180,7 @@ def test_it_stays_while_the_others_cannot_reach_each_other(sites):
     finish_leaving(cluster, "n1")
 
 
+@pytest.mark.slow
 def test_it_waits_for_an_upload_that_has_stored_a_block_on_it(sites):
     cluster = sites("---", "--replicas=1")
     data = b"uploading" * 1000
@@ -191,6 +199,7 @@ def queue_message(cluster, name, queue):
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("queue", [".events/%2A", ".mirror/refused", ".of-an-extension"])
 def test_it_waits_until_it_has_sent_its_queues(sites, caplog, queue):
     caplog.set_level("INFO", "zs3")
@@ -205,6 +214,7 @@ def test_it_waits_until_it_has_sent_its_queues(sites, caplog, queue):
     finish_leaving(cluster, "n1")
 
 
+@pytest.mark.slow
 def test_it_returns_if_a_client_queues_a_message_at_the_last_moment(sites):
     cluster = sites("---")
     begin_leaving(cluster, "n1")
@@ -242,6 +252,7 @@ def test_its_status_is_1_until_the_other_node_knows_that_it_has_left(sites, monk
     assert cluster.objects("n0") == cluster.written
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["queue", "saved files"])
 def test_the_other_node_verifies_its_metadata_again_after_any_wait(sites, cause):
     cluster = sites("--")
@@ -262,6 +273,7 @@ def test_the_other_node_verifies_its_metadata_again_after_any_wait(sites, cause)
     assert cluster.objects("n0") == cluster.written
 
 
+@pytest.mark.slow
 def test_it_continues_after_a_restart_and_stays_after_a_restart_without_the_option(sites):
     cluster = sites("----")
     before = cluster.holders()
@@ -278,6 +290,7 @@ def test_it_continues_after_a_restart_and_stays_after_a_restart_without_the_opti
     finish_leaving(cluster, "n1")
 
 
+@pytest.mark.slow
 def test_two_nodes_do_not_rely_on_each_other_while_both_leave(sites):
     cluster = sites("-----")
     begin_leaving(cluster, "n1")
@@ -287,6 +300,7 @@ def test_two_nodes_do_not_rely_on_each_other_while_both_leave(sites):
     assert all(holders == {"n0", "n3", "n4"} for holders in cluster.holders().values())
 
 
+@pytest.mark.slow
 def test_nothing_is_deleted_if_all_nodes_leave(sites):
     cluster = sites("--")
     begin_leaving(cluster, "n0")
@@ -295,6 +309,7 @@ def test_nothing_is_deleted_if_all_nodes_leave(sites):
     assert cluster.objects("n0") == cluster.written
 
 
+@pytest.mark.slow
 def test_a_new_node_cannot_make_a_running_node_leave(sites):
     cluster = sites("---")
     cluster.zones["new"] = ""

@@ -7,16 +7,16 @@ import pytest
 import zs3_dist
 from support import simulation, splits
 
-SLOW = [pytest.param(start, marks=pytest.mark.slow) for start in (20, 40)]
 
-
-@pytest.mark.parametrize("start", [0, *SLOW])
+@pytest.mark.slow
+@pytest.mark.parametrize("start", [0, 20, 40])
 def test_simulated_histories_are_linearizable(start, tmp_path):
     found = {seed: simulation.check(seed, str(tmp_path)) for seed in range(start, start + 20)}
     assert not any(found.values()), found
 
 
-@pytest.mark.parametrize("start", [0, *SLOW])
+@pytest.mark.slow
+@pytest.mark.parametrize("start", [0, 20, 40])
 def test_nodes_that_return_with_their_own_changes_undo_nothing(start, tmp_path):
     found = {seed: splits.check(seed, str(tmp_path)) for seed in range(start, start + 20)}
     assert not any(found.values()), found

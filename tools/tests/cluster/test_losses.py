@@ -75,6 +75,7 @@ def test_nothing_is_lost_in_whatever_order_the_nodes_start(
     cluster.settle()
 
 
+@pytest.mark.slow
 def test_the_last_node_with_data_continues_after_its_id_file_is_removed(cluster: Cluster) -> None:
     """They have its view of the cluster, in which they are no members."""
     for name in "abc":
@@ -91,6 +92,7 @@ def test_the_last_node_with_data_continues_after_its_id_file_is_removed(cluster:
     cluster.settle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_disks", [False, True])
 def test_one_forget_option_removes_two_of_three_nodes(cluster: Cluster, with_disks: bool) -> None:
     """Later, they come back: empty, or with metadata that the other node may lack."""
@@ -114,6 +116,7 @@ def test_one_forget_option_removes_two_of_three_nodes(cluster: Cluster, with_dis
     cluster.settle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 3])
 def test_a_first_node_that_was_forgotten_and_comes_back_empty_hides_no_object(
     monkeypatch: pytest.MonkeyPatch, count: int
@@ -183,6 +186,7 @@ def test_of_a_node_and_its_clone_only_the_newer_is_a_member(
     cluster.settle()
 
 
+@pytest.mark.slow
 def test_a_node_that_forgets_itself_leaves_without_downtime(cluster: Cluster) -> None:
     cluster.restart("c", f"--forget={cluster.identity('c')}")
     for _ in range(60):
@@ -262,6 +266,7 @@ def revert(cluster: Cluster, copies: dict[str, Path]) -> None:
     cluster.run(15)
 
 
+@pytest.mark.slow
 def test_reverted_nodes_get_the_deletions_of_the_newest_node(
     cluster: Cluster,
 ) -> None:
@@ -277,6 +282,7 @@ def test_reverted_nodes_get_the_deletions_of_the_newest_node(
     cluster.settle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_stopped", [False, True])
 def test_changes_that_only_the_last_reverted_node_has_are_kept(
     cluster: Cluster, is_stopped: bool

@@ -29,6 +29,7 @@ def restart_all(cluster: Cluster, *flags: str) -> None:
         cluster.settle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("flag", "logged"), [
     ("--bootstrap=gone:9000", "gone:9000"),
     ("--advertise=elsewhere:9000", "cannot reach itself at elsewhere:9000: check --advertise"),
@@ -45,6 +46,7 @@ def test_a_new_node_with_a_wrong_address_names_it_and_does_not_join(
     cluster.settle()
 
 
+@pytest.mark.slow
 def test_all_nodes_take_writes_while_one_joins(cluster: Cluster) -> None:
     start(cluster, "d", "--bootstrap=a:9000")
     for _ in range(20):
@@ -64,6 +66,7 @@ def test_a_new_node_that_dies_is_removed_while_another_node_is_dead(cluster: Clu
     cluster.settle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", ["d", "de"])
 def test_two_clusters_that_meet_stay_separate(
     cluster: Cluster, other: str, caplog: pytest.LogCaptureFixture
@@ -82,6 +85,7 @@ def test_two_clusters_that_meet_stay_separate(
     assert "another cluster has the same secret" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_node_that_responds_within_ten_seconds_is_not_forgotten(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -94,6 +98,7 @@ def test_a_node_that_responds_within_ten_seconds_is_not_forgotten(
     cluster.settle()
 
 
+@pytest.mark.slow
 def test_forget_applies_to_one_start_only(cluster: Cluster) -> None:
     """It can stay in the command. After a start without it, it is a new order."""
     order = f"--forget={cluster.identity('c')}"
@@ -106,6 +111,7 @@ def test_forget_applies_to_one_start_only(cluster: Cluster) -> None:
         cluster.settle()
 
 
+@pytest.mark.slow
 def test_a_node_stays_a_member_if_only_one_peer_cannot_reach_it(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -118,6 +124,7 @@ def test_a_node_stays_a_member_if_only_one_peer_cannot_reach_it(
     assert len(cluster.written) == 6 + 20 * 2 and cluster.ping("b")["members"] == 3
 
 
+@pytest.mark.slow
 def test_the_error_names_the_missing_node_that_still_has_its_disk(cluster: Cluster) -> None:
     """The other one has lost its disk, and runs."""
     order = "--forget=" + ",".join(sorted(map(cluster.identity, "ab")))
@@ -159,6 +166,7 @@ def test_a_node_gets_its_old_id_back_when_its_disk_is_mounted_again(cluster: Clu
     assert cluster.identity("c") == identity
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["abc", "cba", "bca"])
 def test_after_all_nodes_were_reverted_they_have_what_any_of_them_has(
     cluster: Cluster, order: str
@@ -182,6 +190,7 @@ def test_after_all_nodes_were_reverted_they_have_what_any_of_them_has(
     cluster.settle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [[], ["--fsync"]])
 def test_two_nodes_that_lost_power_wait_for_the_third_unless_with_fsync(
     cluster: Cluster, flags: list[str], monkeypatch: pytest.MonkeyPatch
@@ -218,6 +227,7 @@ def copies(cluster: Cluster) -> list[int]:
     return [*Counter(path.name for path in cluster.folder.glob("*/.cas/??/*.blob")).values()]
 
 
+@pytest.mark.slow
 def test_after_the_loss_of_a_node_each_block_has_three_copies_again(cluster: Cluster) -> None:
     start(cluster, "d", "--bootstrap=a:9000")
     cluster.settle()
@@ -230,6 +240,7 @@ def test_after_the_loss_of_a_node_each_block_has_three_copies_again(cluster: Clu
     assert cluster.run(600, lambda: copies(cluster) == [3] * 15)
 
 
+@pytest.mark.slow
 def test_unused_blocks_are_deleted_only_while_all_nodes_respond(cluster: Cluster) -> None:
     restart_all(cluster, "--gc-grace=1s")
     cluster.stop("c")
@@ -271,6 +282,7 @@ def test_an_idle_cluster_is_quiet_however_many_nodes_and_blocks_it_has(
         assert len(sent) / 9 / 5 <= 12  # messages of each node in a minute
 
 
+@pytest.mark.slow
 def test_a_node_that_was_offline_gets_all_versions_of_a_key(cluster: Cluster) -> None:
     """Their content is inline, since it has less than 4 KiB."""
     cluster.stop("c")
@@ -361,6 +373,7 @@ def test_an_empty_cluster_starts_over_if_its_only_voter_loses_its_disk(
         assert machines.run(300, machines.whole), [*map(machines.ping, "abc")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["ab", "abc"])
 @pytest.mark.parametrize("writes", [False, True])
 def test_a_backup_from_a_single_node_cluster_brings_no_old_value_back(

@@ -344,6 +344,7 @@ def test_a_foreign_file_among_the_blocks_is_ignored(lonely: Lonely) -> None:
     assert [name for name, _ in lonely.cluster.blocks.walk()] == [block]
 
 
+@pytest.mark.slow
 def test_the_number_of_idle_connections_to_a_peer_is_limited() -> None:
     with fake_peers(1) as (fakes, peers):
         address, count = fakes[0].contact.address, zs3_dist.IDLE_LINKS + 1
@@ -803,6 +804,7 @@ def test_a_peer_going_offline_and_returning_is_logged_once_each(
     assert told == ["b:1 is not responding", "b:1 is responding again"] * 2
 
 
+@pytest.mark.slow
 def test_a_node_that_cannot_send_multicast_still_receives_it(
     lonely: Lonely, monkeypatch: pytest.MonkeyPatch
 ) -> None:

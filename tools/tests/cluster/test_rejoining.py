@@ -79,6 +79,7 @@ def test_a_majority_keeps_its_log_and_gets_the_uncontested_changes(cluster, capl
     assert "set aside the setting x-amz-acl" in caplog.text and conflict in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compacted", ["", "a", "c", "ac"])
 def test_deleted_objects_and_settings_stay_deleted_whichever_log_is_compacted(
     cluster, monkeypatch, compacted
@@ -125,6 +126,7 @@ def test_a_lock_is_made_stricter_but_never_weaker(cluster):
     assert {line["key"] for line in set_aside(cluster)} == {"held", "locked"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("header", "value", "is_kept"),
     [
@@ -261,6 +263,7 @@ def test_the_merge_of_release_1_6_is_rejected(cluster, caplog):
     assert "a0" not in cluster.objects("a") and "needs release 1.7" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_node_that_has_accepted_a_loss_does_not_delete_the_clusters_configuration(cluster):
     cluster.stores["a"].change("bucket", "", "policy", "deny deletions")
     split_off(cluster)
@@ -280,6 +283,7 @@ def test_a_node_that_has_accepted_a_loss_does_not_delete_the_clusters_configurat
     assert "the setting policy" in str(set_aside(cluster))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", ["buckets", "versions"])
 def test_a_logged_change_does_not_vouch_for_a_stale_row(cluster, table):
     key, name = ("", "policy") if table == "buckets" else ("a0", "x-amz-acl")
@@ -331,6 +335,7 @@ def public_policy(prefix):
     return json.dumps({"Statement": statement | {"Resource": f"arn:aws:s3:::bucket/{prefix}*"}})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ours", "theirs", "is_set_aside"),
     [
@@ -374,6 +379,7 @@ def test_a_merge_does_not_put_an_object_under_a_lifecycle_rule_that_was_removed(
         assert "keep" in [line.get("content") for line in set_aside(cluster)]
 
 
+@pytest.mark.slow
 def test_nodes_that_return_one_by_one_put_the_blocks_of_an_object_together(cluster):
     gone = ",".join(map(cluster.identity, "ab"))
     halves = {"a": "x" * zs3_dist.BLOCK_BYTES, "b": "y" * 5000}

@@ -166,6 +166,7 @@ def test_a_write_that_the_disk_has_held_beyond_its_deadline_is_dropped(lonely, m
     stored(lonely.store, b"new")
 
 
+@pytest.mark.slow
 def test_forget_is_not_suggested_for_a_node_that_another_member_reaches(cluster):
     cluster.broken = {("a", "c"), ("c", "a")}
     cluster.run(zs3_dist.FORGET_ADVICE_SECONDS + 10)
@@ -174,6 +175,7 @@ def test_forget_is_not_suggested_for_a_node_that_another_member_reaches(cluster)
     assert cluster.run(30, lambda: "--forget" in str(cluster.ping("a")))
 
 
+@pytest.mark.slow
 def test_no_block_is_acknowledged_in_one_zone_while_other_zones_respond(sites, monkeypatch):
     cluster = sites("aabc")
     peers = cluster.stores["n0"].cluster.peers

@@ -51,6 +51,7 @@ def test_the_version_is_higher_than_the_newest_release() -> None:
     assert listed[:1] > versions('^VERSION = "(.*)"', released("zs3.py", NEWEST).decode())
 
 
+@pytest.mark.slow
 def test_a_new_directory_validates_like_s3_and_an_old_directory_stays_lenient(folder: Path) -> None:
     """Otherwise, a test passes and production fails. But a server with data takes what it took."""
     order, missing = "InvalidPartOrder", "InvalidRequest"

@@ -44,6 +44,7 @@ def test_a_node_with_an_obstacle_leaves_its_turn_to_another_node_of_its_zone():
         assert order == [*placement(block, nodes[1:], zones), nodes[0]]
 
 
+@pytest.mark.slow
 def test_a_cluster_without_zones_reports_none(sites):
     ping = sites("----").ping("n0")
     assert (ping["complete"], ping["zones"], ping["problems"]) == (True, None, [])
@@ -54,6 +55,7 @@ def assert_is_spread(cluster):
         assert sorted(cluster.zones[name] for name in holders) == ["a", "b", "c"]
 
 
+@pytest.mark.slow
 def test_six_nodes_lose_each_of_three_zones_in_turn(sites):
     cluster = sites("aabbcc")
     for zone in "abc":
@@ -76,13 +78,14 @@ def test_six_nodes_lose_each_of_three_zones_in_turn(sites):
         cluster.settle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("layout", "voters"),
     [
         ("aabc", "abc"),
         ("aaabc", "abc"),
         ("aaabbc", "aabbc"),
-        pytest.param("aaaaaaabbcc", "aaabbcc", marks=pytest.mark.slow),
+        ("aaaaaaabbcc", "aaabbcc"),
     ],
 )
 def test_the_voters_keep_a_majority_without_the_largest_zone(sites, layout, voters):
@@ -95,6 +98,7 @@ def test_the_voters_keep_a_majority_without_the_largest_zone(sites, layout, vote
     assert cluster.objects(survivor) == cluster.written
 
 
+@pytest.mark.slow
 def test_a_node_that_does_not_vote_is_not_removed_for_a_short_silence(sites):
     cluster = sites("abca")
     cluster.stop("n3")
@@ -102,6 +106,7 @@ def test_a_node_that_does_not_vote_is_not_removed_for_a_short_silence(sites):
     assert cluster.ping("n0")["members"] == 4
 
 
+@pytest.mark.slow
 def test_forget_works_on_a_node_that_does_not_vote(sites):
     cluster = sites("abca")
     lost = [cluster.ping(name)["id"] for name in ("n1", "n2")]
@@ -128,6 +133,7 @@ def test_a_node_that_does_not_vote_is_not_ready_after_it_forgets_all_voters(site
     assert cluster.objects("n3") == cluster.written
 
 
+@pytest.mark.slow
 def test_zones_are_added_and_removed_one_node_at_a_time(sites):
     cluster = sites("------")
     without_zones = cluster.holders()
@@ -146,6 +152,7 @@ def test_zones_are_added_and_removed_one_node_at_a_time(sites):
     assert cluster.holders() == without_zones
 
 
+@pytest.mark.slow
 def test_complete_waits_until_the_blocks_have_moved_to_their_zones(sites):
     cluster = sites("------")
     cluster.zones = dict(zip(cluster.zones, "aaaabc", strict=True))
@@ -158,6 +165,7 @@ def test_complete_waits_until_the_blocks_have_moved_to_their_zones(sites):
     assert all({"n4", "n5"} <= holders for holders in cluster.holders().values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("layout", "flags", "reason"),
     [
@@ -174,6 +182,7 @@ def test_a_cluster_that_needs_every_zone_is_not_complete_and_says_why(sites, lay
     assert ping["problems"] == [said]
 
 
+@pytest.mark.slow
 def test_blocks_that_fit_into_only_one_zone_have_too_few_copies(sites, monkeypatch):
     cluster = sites("aaabc")
     for name in "n3", "n4":
@@ -187,6 +196,7 @@ def test_blocks_that_fit_into_only_one_zone_have_too_few_copies(sites, monkeypat
     assert "in two zones" in ping["problems"][0]
 
 
+@pytest.mark.slow
 def test_a_cluster_that_could_not_take_uploads_without_a_zone_is_not_complete(sites, monkeypatch):
     cluster = sites("aabc")
     monkeypatch.setattr(cluster.stores["n3"].cluster.blocks, "space", lambda: (1 << 24, 1 << 40))
@@ -199,6 +209,7 @@ def test_a_cluster_that_could_not_take_uploads_without_a_zone_is_not_complete(si
     assert cluster.ping("n0")["zones"]["reasons"] == ["No node has free space for uploads."]
 
 
+@pytest.mark.slow
 def test_zones_that_reach_only_a_hub_would_not_survive_its_loss(sites):
     cluster = sites("abc")
     cluster.broken = {("n1", "n2"), ("n2", "n1")}
@@ -211,6 +222,7 @@ def test_zones_that_reach_only_a_hub_would_not_survive_its_loss(sites):
     assert cluster.run(30, cluster.whole)
 
 
+@pytest.mark.slow
 def test_a_node_that_nobody_can_connect_to_does_not_report_a_complete_cluster(sites):
     cluster = sites("aabc")
     cluster.broken = {(name, "n3") for name in cluster.stores}
@@ -220,6 +232,7 @@ def test_a_node_that_nobody_can_connect_to_does_not_report_a_complete_cluster(si
     assert any("n2:9000 cannot reach n3:9000" in problem for problem in ping["problems"])
 
 
+@pytest.mark.slow
 def test_a_full_node_first_gives_up_the_blocks_that_are_in_two_other_zones(sites, monkeypatch):
     cluster = sites("aabc")
     blocks = {name: store.cluster.blocks for name, store in cluster.stores.items()}
@@ -237,6 +250,7 @@ def test_a_full_node_first_gives_up_the_blocks_that_are_in_two_other_zones(sites
     assert not blocks["n2"].count
 
 
+@pytest.mark.slow
 def test_a_write_is_in_two_zones_even_if_the_other_zones_have_been_slow(sites, monkeypatch):
     cluster = sites("aaabc")
     monkeypatch.setattr(zs3_dist.Lane, "is_slow", lambda lane: True)
@@ -244,6 +258,7 @@ def test_a_write_is_in_two_zones_even_if_the_other_zones_have_been_slow(sites, m
     assert all(holders & {"n3", "n4"} for holders in cluster.holders().values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["aabc", "aaabbcc"])
 def test_a_write_is_in_two_zones_right_after_the_other_zones_have_returned(sites, layout):
     cluster = sites(layout)
@@ -255,6 +270,7 @@ def test_a_write_is_in_two_zones_right_after_the_other_zones_have_returned(sites
         assert len({cluster.zones[name] for name in holders}) >= 2
 
 
+@pytest.mark.slow
 def test_no_zone_enters_the_log_while_a_member_runs_an_earlier_release(sites, monkeypatch):
     cluster = sites("---")
     on_hello = zs3_dist.HANDLERS["hello"]
@@ -273,6 +289,7 @@ def test_no_zone_enters_the_log_while_a_member_runs_an_earlier_release(sites, mo
     assert "Upgrade them" in cluster.ping("n0")["problems"][0]
 
 
+@pytest.mark.slow
 def test_a_node_of_an_earlier_release_cannot_join_a_cluster_with_zones(sites, monkeypatch, caplog):
     cluster = sites("abc")
     check = zs3_dist.MESSAGES["propose"]
