@@ -2,7 +2,8 @@
 """Follow the cluster guides on slow links and disks: python tools/dev/procedures.py [NAME ...]
 
 Each node has an uplink of 20 Mbit/s, round trips of 60 ms, and a disk that needs 10 ms for a flush.
-After each procedure, the cluster must become complete, and return every object. Needs Linux.
+After each procedure, the cluster must become complete, and return every object.
+Needs Linux and rclone.
 """
 
 from __future__ import annotations
@@ -11,14 +12,20 @@ import os
 import shutil
 import signal
 import sqlite3
+import subprocess
 import sys
 import time
 from collections.abc import Callable
 from contextlib import closing
+from pathlib import Path
 
-from cluster import HOME, Client, Cluster, ClusterError, Node, wait_until
+from blake3 import blake3
+
+from certificates import Authority
+from cluster import HOME, ROOT, Client, Cluster, ClusterError, Node, wait_until
 
 PROCEDURE_SECONDS = 240.0
+ZS3 = sys.executable, str(ROOT / "zs3.py")
 
 
 def wait_for(condition: Callable[[], object], cluster: Cluster) -> None:
@@ -36,6 +43,43 @@ def stop(node: Node) -> None:
     node.signal(signal.SIGTERM)
     node.process.wait()
     node.process = None
+
+
+def expect(condition: object, problem: str) -> None:
+    if not condition:
+        raise ClusterError(problem)
+
+
+def run(cluster: Cluster, *command: str, status: int = 0) -> str:
+    """Run a command that must end with this status, and return its output."""
+    environment = {"PATH": os.environ["PATH"], "HOME": str(cluster.folder)}  # no user's settings
+    done = subprocess.run(
+        command,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=PROCEDURE_SECONDS,
+        check=False,
+    )
+    expect(done.returncode == status, str(done))
+    return done.stdout + done.stderr
+
+
+def rclone(command: str, source: Node, target: Node, status: int = 0) -> str:
+    for name, node in ("source", source), ("target", target):
+        key, secret = node.credential
+        remote = (
+            f"endpoint=http://{node.host}",
+            f"access_key_id={key}",
+            f"secret_access_key={secret}",
+        )
+        run(source.cluster, "rclone", "config", "create", name, "s3", "provider=Other", *remote)
+    return run(source.cluster, "rclone", *command.split(), "source:", "target:", status=status)
+
+
+def corrupt(node: Node, statement: str) -> None:
+    with closing(sqlite3.connect(node.data / ".index" / "records.db")) as db, db:
+        db.execute(statement)
 
 
 def restart_in_turn(cluster: Cluster, change: Callable[[Node], object] = id) -> None:
@@ -91,9 +135,89 @@ def lose_the_quorum_and_return(cluster: Cluster) -> None:
 def repair_metadata(cluster: Cluster) -> None:
     node = cluster.nodes[0]
     stop(node)
-    with closing(sqlite3.connect(node.data / ".index" / "records.db")) as db, db:
-        db.execute("UPDATE buckets SET record = '{}'")
+    corrupt(node, "UPDATE buckets SET record = '{}'")
     node.start()
+
+
+def accept_a_loss(cluster: Cluster) -> None:
+    client = Client(cluster.nodes[0], 60)
+    client.retry("PUT", "/bucket/doomed", b"text")
+    check(cluster, {"/bucket/doomed": b"text"})
+    for node in cluster.nodes:
+        stop(node)
+        corrupt(node, "UPDATE versions SET tail = '' WHERE CAST(key AS TEXT) = 'doomed'")
+        corrupt(node, "UPDATE log SET entry = '[]' WHERE entry LIKE '%doomed%'")
+    for node in cluster.nodes:
+        node.start()
+
+    def named() -> list[Node]:
+        advice = str(client.node.ping().get("problems"))
+        return [node for node in cluster.nodes if f"data directory of {node.address}." in advice]
+
+    wait_for(named, cluster)
+    (named()[0].data / ".index" / "accept-loss").touch()
+    wait_complete(cluster)
+    expect(client.retry("GET", "/bucket/doomed").status == 404, "the lost object is still there")
+    blocked = client.retry("GET", "/bucket", query={"publicAccessBlock": ""})
+    expect(blocked.texts("BlockPublicPolicy") == ["true"], "public access is not blocked")
+
+
+def replace_lost_objects(cluster: Cluster) -> None:
+    client = Client(cluster.nodes[0], 60)
+    bodies = {key: os.urandom(1 << 20) for key in ("uploaded-again", "given-up")}
+    for key, body in bodies.items():
+        client.retry("PUT", f"/bucket/{key}", body)
+    hashes = {blake3(body).hexdigest() for body in bodies.values()}
+
+    def copies() -> list[Path]:
+        return [path for node in cluster.nodes for path in node.blocks() if path.stem in hashes]
+
+    wait_for(lambda: len(copies()) >= 3 * len(hashes), cluster)
+    for path in copies():
+        path.unlink()
+    verify = *ZS3, "verify", f"--port={client.node.port}"
+    report = run(cluster, *verify, status=1)
+    expect(all(key in report for key in bodies), report)
+    client.retry("PUT", "/bucket/uploaded-again", bodies["uploaded-again"])
+    client.retry("DELETE", "/bucket/given-up")
+    wait_complete(cluster)
+    check(cluster, {"/bucket/uploaded-again": bodies["uploaded-again"]})
+
+
+def back_up_and_bring_back(cluster: Cluster) -> None:
+    node = cluster.nodes[0]
+    source = f"http://{':'.join(node.credential)}@{node.host}"
+    with Cluster(1) as standalone, Cluster(3, conditions=HOME) as new:
+        [backup] = standalone.nodes
+        backup.replace_disk()
+        for _ in range(2):  # the second run updates the copy
+            Client(node, 60).retry("PUT", "/bucket/changing", os.urandom(9000))
+            run(cluster, *ZS3, "restore", source, f"--data-dir={backup.data}", "--configuration")
+        backup.start()
+        backup.wait_ready()
+        rclone("sync --metadata --create-empty-src-dirs", backup, new.nodes[0])
+        rclone("check --download", node, new.nodes[1])
+    cluster.violations += standalone.violations + new.violations
+
+
+def merge_two_clusters(cluster: Cluster) -> None:
+    remaining = cluster.nodes[0]
+    objects = {"/other/key": os.urandom(2 << 20), "/bucket/both": b"leaving"}
+    Client(remaining).retry("PUT", "/bucket/both", b"remaining")
+    with Cluster(2, conditions=HOME) as other:
+        leaving = other.nodes[0]
+        for path, body in {"/other": b"", "/bucket": b"", "/empty": b"", **objects}.items():
+            Client(leaving, 60).retry("PUT", path, body)
+        copy = "copy --metadata --ignore-existing --create-empty-src-dirs --s3-directory-markers"
+        rclone(copy, leaving, remaining)
+        report = rclone("check --one-way --download", leaving, remaining, status=1)
+    cluster.violations += other.violations
+    expect("bucket/both" in report and "other/key" not in report, report)
+    expect(Client(remaining).retry("HEAD", "/empty").status == 200, "an empty bucket is missing")
+    for _ in other.nodes:
+        cluster.add()
+    wait_complete(cluster)
+    check(cluster, objects | {"/bucket/both": b"remaining"})
 
 
 def restore(nodes: list[Node]) -> None:
@@ -139,6 +263,32 @@ def encrypt(cluster: Cluster) -> None:
     restart_in_turn(cluster, lambda node: setattr(node, "encryption", "required"))
 
 
+def renew_certificates(cluster: Cluster) -> None:
+    """Replace the CA and all certificates while the nodes run."""
+    if not cluster.nodes[0].encryption:
+        encrypt(cluster)
+    trusted = cluster.authority.path
+    new = Authority(cluster.folder / "new-ca.pem")
+    with trusted.open("ab") as file:
+        file.write(new.path.read_bytes())
+    for node in cluster.nodes:
+        new.issue(node.certificate, days=1000)
+
+    def are_renewed() -> bool:
+        ends = [(row["encryption"] or {}).get("expires", 0) for row in node.ping().get("nodes", ())]
+        return min(ends, default=0) > time.time() + 999 * 86400
+
+    wait_for(are_renewed, cluster)
+    new.path = new.path.replace(trusted)
+    cluster.authority = new
+    until = time.monotonic() + 120  # by then, every connection uses the new files
+    while time.monotonic() < until:
+        for node in cluster.nodes:
+            answer = Client(node, 60).call("PUT", "/bucket/renewed", os.urandom(9000))
+            expect(answer.status == 200, str(answer))
+            time.sleep(1)
+
+
 PROCEDURES: tuple[Callable[[Cluster], None], ...] = (
     restart_in_turn,
     add_and_remove_a_node,
@@ -147,11 +297,16 @@ PROCEDURES: tuple[Callable[[Cluster], None], ...] = (
     replace_a_node,
     lose_the_quorum_and_return,
     repair_metadata,
+    accept_a_loss,
+    replace_lost_objects,
+    back_up_and_bring_back,
     restore_one_node,
     restore_all_nodes,
     move_a_single_node_in,
+    merge_two_clusters,
     add_zones,
     encrypt,
+    renew_certificates,
 )
 
 
