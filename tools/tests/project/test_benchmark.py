@@ -167,7 +167,7 @@ def test_the_comparison_has_the_same_rows_in_its_table_and_its_chart(tmp_path):
         "Three nodes, GET 1 KB, 50 connections",
     ]
     assert [text.text for text in ElementTree.parse(chart).findall("*[@class='title']")] == labels
-    assert re.search(r"\n- zs3 \(zs3 [\d.]+\): does not flush", output)
+    assert re.search(r"\n- zs3 \(zs3 [\d.]+\): flushes each write", output)
 
 
 @pytest.mark.slow
