@@ -130,7 +130,7 @@ class Backlog:
         self.ready.put(place)
 
     def begin(self, place: Place) -> Turn:
-        """Begin the turn of a key that was taken from `ready`."""
+        """Return the turn of a key that was taken from `ready`. This changes nothing."""
         with self._lock:
             lane = self.lanes[place]
             return Turn(

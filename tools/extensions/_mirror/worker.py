@@ -15,7 +15,7 @@ from zs3 import LOG, Settings, Store, check_data_directory, existing
 
 from .._shared.remote_server import FAILURES, describe_error, may_pass, tolerating
 from .backlog import READ_AHEAD_PASSES, Backlog
-from .changes import FINAL, RESYNC, SETTING, WRITE, Outcome, Place, Turn, shown
+from .changes import DELETION, FINAL, RESYNC, SETTING, WRITE, Outcome, Place, Turn, shown
 from .comparison import Comparison
 from .evidence import Sides
 from .link import Link
@@ -109,7 +109,8 @@ class Worker:
                 return
             idle_passes += 1
             while not self._backlog.ready.empty():
-                if self._take_turn(self._backlog.ready.get()) is not Outcome.FAILED:
+                turn = self._backlog.begin(self._backlog.ready.get())
+                if self._take_turn(turn) is not Outcome.FAILED:
                     idle_passes = 0
 
     def _check_sides(self, is_urgent: bool) -> None:
@@ -175,11 +176,12 @@ class Worker:
 
     def _keep_sending(self, ready: queue.SimpleQueue[Place]) -> None:
         while True:
-            place = ready.get()
-            if ready is not self._large and self._is_large(place):
-                self._large.put(place)
+            turn = self._backlog.begin(ready.get())
+            is_deletion = turn.changes[-1].kind == DELETION  # which saves a lookup
+            if ready is not self._large and not is_deletion and self._is_large(turn.place):
+                self._large.put(turn.place)
             else:
-                self._take_turn(place)
+                self._take_turn(turn)
 
     def _is_large(self, place: Place) -> bool:
         if not place[1] or place[1].startswith(SETTING):
@@ -190,8 +192,7 @@ class Worker:
             return False
         return info is not None and info.size >= LARGE_BYTES
 
-    def _take_turn(self, place: Place) -> Outcome:
-        turn = self._backlog.begin(place)
+    def _take_turn(self, turn: Turn) -> Outcome:
         outcome = Outcome.FAILED
         try:
             if self._link.is_online:
@@ -199,7 +200,7 @@ class Worker:
         except Exception as error:  # the changes stay queued
             self._link.record_fault(error)
         if outcome in FINAL:
-            self._sides.target.abort_upload(*place)
+            self._sides.target.abort_upload(*turn.place)
             for name in turn.entries:
                 self._queues.remove(name)
         self._resyncs.findings.end_turn(turn, outcome)
