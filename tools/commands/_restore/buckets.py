@@ -161,7 +161,8 @@ class Restore:
         journal = self.destination.journal(job.source.name)
         if not journal or journal.source != str(self.client.endpoint):
             return False
-        if job.versioning and not job.source.versioning:  # the listing lacks noncurrent versions
+        needs_history = job.versioning or self.options.as_of is not None
+        if needs_history and not job.source.versioning:  # the listing lacks noncurrent versions
             return False
         return self.destination.is_unused(job.source.name)
 

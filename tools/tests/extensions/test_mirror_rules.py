@@ -331,6 +331,17 @@ def test_a_restore_changes_no_tags_of_an_identical_file_silently(pair: Pair) -> 
     assert shown(pair.here, "k")[3] == ["remote"]
 
 
+def test_as_of_without_versioning_removes_no_earlier_copy(pair: Pair) -> None:
+    for key in ("deleted later", "kept"):
+        pair.there.put(key, b"1").ok()
+    arguments = pair.line.url, pair.folder / "first"
+    assert restore(*arguments).returncode == 0
+    as_of = as_of_now()
+    pair.there.delete("deleted later").ok()
+    assert restore(*arguments, as_of).returncode == 1
+    assert len(files_in(pair.folder / "first", "photos")) == 2
+
+
 def test_a_restore_replaces_nothing_if_a_flush_fails(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
