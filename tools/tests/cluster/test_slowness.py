@@ -188,3 +188,22 @@ def test_no_block_is_acknowledged_in_one_zone_while_other_zones_respond(sites, m
     monkeypatch.setattr(peers, "deliver", without_remote_blocks)
     with pytest.raises(zs3.S3Error, match="SlowDown"):
         cluster.upload("n0", "key", "x" * 5000)
+
+
+@pytest.mark.parametrize(("long_checks", "rests"), [(1, False), (2, True)])
+def test_the_audit_rests_after_long_checks_but_not_after_one_hang(
+    machines, monkeypatch, long_checks, rests
+):
+    """Garbage collection waits for the next check, and so does a sign of corruption."""
+    machines.start("a")
+    assert machines.run(30, machines.whole)
+    node = machines.stores["a"].cluster
+    [audit] = [job for job, _ in machines.stores["a"].jobs if job.__name__ == "audit"]
+    with monkeypatch.context() as patch:
+        patch.setattr(node.log, "verify", lambda: machines.sleep(3600))
+        for _ in range(long_checks):
+            machines.sleep(86400)
+            audit()
+    since = machines.now
+    node.request_check(since)
+    assert machines.run(10, lambda: node.verified >= since) != rests
