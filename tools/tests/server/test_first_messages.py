@@ -1,0 +1,56 @@
+"""What the command line tells a new user: the help, hints and the banner."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+import sys
+
+import pytest
+
+import zs3
+from support.commands import ZS3, clean_environment, started
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def empty_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def run(*command, typed=""):
+    options = {"env": clean_environment(), "capture_output": True, "text": True, "timeout": 60}
+    return subprocess.run(command, input=typed, check=False, **options)
+
+
+def test_the_help_begins_with_examples_and_commands():
+    text = run(*ZS3, "--help").stdout
+    assert text.index("examples:") < text.index("commands (") < text.index("--port")
+
+
+def test_a_mistyped_command_gets_a_suggestion_and_creates_nothing(tmp_path):
+    done = run(*ZS3, "verfy")
+    assert done.returncode == 2 and "did you mean `zs3 verify`?" in done.stderr
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_busy_port_names_the_option():
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        done = run(*ZS3, f"--port={other.getsockname()[1]}")
+    assert done.returncode and "Choose another port with --port" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("flags", "text"),
+    [([], "Only this machine"), (["--acl=admin:app:app-password"], "Other machines can connect")],
+)
+def test_the_banner_says_who_can_connect(flags, text):
+    with started(*ZS3, "--port=0", *flags) as server:
+        pass
+    assert text in server.log
+
+
+def test_the_script_runs_under_the_debugger():
+    done = run(sys.executable, "-m", "pdb", ZS3[1], "--version", typed="continue\nquit\n")
+    assert f"zs3 {zs3.VERSION}" in done.stdout and "The program exited" in done.stdout
