@@ -127,6 +127,18 @@ def test_all_origins_are_the_default_only_with_a_password(tmp_path, variables, s
         assert visit(server, "/photos/cat", "OPTIONS", headers).status == status
 
 
+@pytest.mark.parametrize(("variables", "status"), [({}, 403), ({"ZS3_CORS_ORIGIN": "*"}, 200)])
+def test_the_cors_rules_of_a_bucket_replace_only_the_default(tmp_path, variables, status):
+    rules = {"CORSRules": [{"AllowedOrigins": ["http://app.test"], "AllowedMethods": ["PUT"]}]}
+    with started(*ZS3, "server", "--address=:0", str(tmp_path), **NEW, **variables) as server:
+        s3 = client(server, ("admin", NEW["MINIO_ROOT_USER"], NEW["MINIO_ROOT_PASSWORD"]))
+        s3.create_bucket(Bucket="photos")
+        s3.put_bucket_cors(Bucket="photos", CORSConfiguration=rules)
+        for origin, expected in (("http://app.test", 200), ("http://other.test", status)):
+            headers = {"Origin": origin, "Access-Control-Request-Method": "PUT"}
+            assert visit(server, "/photos/cat", "OPTIONS", headers).status == expected
+
+
 def test_the_variables_of_an_environment_file_are_applied_or_reported(tmp_path):
     (file := tmp_path / ".env").write_text(
         "# MinIO\nexport MINIO_ROOT_USER=new\nMINIO_ROOT_PASSWORD='new-secret'\n"
