@@ -166,6 +166,7 @@ def test_a_deletion_waits_for_an_earlier_rollback(pair: Pair) -> None:
     assert pair.there.keys() == ["old", "other"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["emptied", "emptied and renamed", "flipped", "flipped in parts"])
 def test_the_original_is_kept_if_a_renamed_file_is_damaged_before_it_is_sent(
     pair: Pair, fault: str
@@ -198,6 +199,7 @@ def test_the_original_is_kept_if_a_renamed_file_is_damaged_before_it_is_sent(
     assert [*files_in(pair.folder / "first", ".replaced").values()] == [b"old"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_rotated", [False, True])
 @pytest.mark.parametrize("is_chain", [False, True])
 def test_the_original_is_saved_if_a_renamed_file_is_lost_before_it_is_sent(
@@ -278,6 +280,7 @@ def test_a_deletion_that_an_earlier_release_has_queued_for_an_edited_file_is_sen
     assert [*files_in(pair.folder / "first", ".replaced").values()] == [b"old"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_versions", [False, True])
 def test_an_edit_in_the_second_of_the_upload_is_sent(pair: Pair, has_versions: bool) -> None:
     pair.start_first()
