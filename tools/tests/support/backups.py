@@ -358,7 +358,7 @@ class Backups(contextlib.ExitStack):
     def version_ids(self, key: str) -> list[str]:
         """Return the IDs of a key's versions, newest first."""
         page = self.here.on_bucket("GET", {"versions": "", "prefix": key}).ok()
-        return [node.findtext("VersionId") for node in page.xml if node.findtext("Key")]
+        return [node.findtext("VersionId") for node in page.xml if node.findtext("Key") == key]
 
     def delete_oldest_version(self) -> None:
         """Delete a noncurrent version, which says nothing about the key's current object."""
