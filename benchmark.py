@@ -9,7 +9,8 @@
 
 This command produces the table and the chart of docs/performance.md:
 
-    python benchmark.py zs3 minio garage zs3-cluster garage-cluster \\
+    python benchmark.py zs3 zs3-no-fsync minio garage \\
+        zs3-cluster zs3-no-fsync-cluster garage-cluster --seconds 1 \\
         --workloads comparison --markdown --picture docs/benchmark.svg
 
 In each round, the servers take turns at each workload. cN means N concurrent connections.
