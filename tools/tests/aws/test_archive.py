@@ -147,6 +147,7 @@ def test_objects_under_128_kib_move_only_on_request(server, s3, rule, setting, s
     assert classes(s3) == {"large": "GLACIER", "small": small}
 
 
+@pytest.mark.slow
 def test_only_enabled_matching_rules_move_objects_and_never_to_a_warmer_class(server, s3):
     date = (server.advance() + timedelta(days=2)).replace(hour=0, minute=0, second=0)
     on_date = {"Transitions": [{"StorageClass": "GLACIER_IR", "Date": date}]}

@@ -320,6 +320,7 @@ def test_the_blocks_of_a_snapshot_are_not_replicated(
         ]
 
 
+@pytest.mark.slow
 def test_a_node_without_space_for_a_snapshot_says_so_before_it_fetches_it(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -36,6 +36,7 @@ def serve(program, data, *flags, **variables):
     return Server(ACL, "--bucket=photos", *flags, **options)
 
 
+@pytest.mark.slow
 def test_it_serves_with_every_extension_and_runs_the_commands(bundle, tmp_path):
     extensions = ",".join(zs3.BUNDLED_EXTENSIONS)
     ascii_locale = {"LC_ALL": "POSIX", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}

@@ -46,6 +46,7 @@ def serve(folder: Path, bucket: str = "photos") -> Iterator[Client]:
         client.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 def test_an_object_is_the_same_for_clients(tmp_path: Path, folder: Path, form: str) -> None:
     old = Old(tmp_path, form)
@@ -105,6 +106,7 @@ def test_a_small_object_can_be_in_its_metadata(tmp_path: Path, folder: Path, for
     assert (folder / "photos/cat").read_bytes() == b"meow"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS[2:])
 def test_versions_keep_their_order_and_dates(tmp_path: Path, folder: Path, form: str) -> None:
     old = Old(tmp_path, form)
@@ -215,6 +217,7 @@ def test_a_drive_that_was_away_has_old_tags_and_deleted_objects(
         assert s3.get("cat", {"tagging": ""}).ok().text("TagSet/Tag/Value") == "2"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [(), (0,), (3,), (0, 1), (0, 2), (1, 3)])
 def test_half_of_four_drives_are_sufficient(
     tmp_path: Path, folder: Path, lost: tuple[int, ...]
@@ -338,6 +341,7 @@ def test_a_compressed_object(tmp_path: Path, folder: Path) -> None:
     assert (folder / "photos/cat").read_bytes() == content + b"end"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 def test_a_bucket_keeps_its_date_and_policy(tmp_path: Path, folder: Path, form: str) -> None:
     old = Old(tmp_path, form)
@@ -468,6 +472,7 @@ def test_an_empty_volume(tmp_path: Path, folder: Path, capsys: pytest.CaptureFix
     assert capsys.readouterr().out == "buckets: 0\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["fs", "1.3"])
 def test_the_next_copy_follows_the_volume(
     tmp_path: Path, folder: Path, capsys: pytest.CaptureFixture[str], form: str
@@ -527,6 +532,7 @@ def test_nothing_is_deleted_while_a_drive_is_missing_or_damaged(
     assert (folder / "photos/damaged").read_bytes() == b"meow"
 
 
+@pytest.mark.slow
 def test_the_next_copy_has_the_same_versions_and_settings(tmp_path: Path, folder: Path) -> None:
     old = Old(tmp_path)
     state = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
@@ -655,6 +661,7 @@ def test_a_random_etag_is_kept(
         assert s3.head("cat").ok().etag == f'"{"1" * 32}-1"'
 
 
+@pytest.mark.slow
 def test_an_empty_folder_was_an_object(tmp_path: Path, folder: Path) -> None:
     """Until 2020, also of a server with several drives. Now it is a rest of deleted objects."""
     for form in ("xl.json", "1.3"):

@@ -31,6 +31,7 @@ def test_the_script_is_current():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["in the clone", "next to zs3.py", "with zs3 installed", "1.7.0"])
 def test_the_script_imports_a_versioned_bucket(tmp_path, folder, place):
     old = Old(tmp_path)

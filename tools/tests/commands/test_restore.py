@@ -86,6 +86,7 @@ def test_everything_comes_back_and_the_mirror_has_nothing_to_send(pair: Pair) ->
     assert provider.writes() == []
 
 
+@pytest.mark.slow
 def test_a_killed_restore_continues_where_it_stopped(pair: Pair) -> None:
     pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
     for key in "ab":
@@ -233,6 +234,7 @@ def test_bad_input_creates_nothing_and_shows_no_secret(pair: Pair) -> None:
     assert "cannot use the data directory" in restored(pair, status=2)
 
 
+@pytest.mark.slow
 def test_help_lists_the_commands_and_import_minio_runs(tmp_path: Path) -> None:
     def run(*arguments: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, str(HERE / "zs3.py"), *arguments]

@@ -150,6 +150,7 @@ def test_a_second_run_removes_copies_only_from_an_unused_bucket(pair: Pair) -> N
     pair.here.head("deleted later").ok()
 
 
+@pytest.mark.slow
 def test_without_permission_to_list_versions_the_current_objects_come_back(pair: Pair) -> None:
     provider = pair.provider()
     provider.answer = lambda asked: (
@@ -165,6 +166,7 @@ def test_without_permission_to_list_versions_the_current_objects_come_back(pair:
     restored(pair, "--current-only", url=provider.url)
 
 
+@pytest.mark.slow
 def test_a_run_with_permission_to_list_versions_completes_the_restore(pair: Pair) -> None:
     provider = pair.provider()
     provider.answer = lambda asked: (
@@ -291,6 +293,7 @@ def test_a_migration_copies_configuration_and_locks_only_if_asked(pair: Pair) ->
     assert_configured(pair.serve("first", LOCKING)[1])
 
 
+@pytest.mark.slow
 def test_configuration_never_changes_an_existing_bucket(pair: Pair) -> None:
     pair.there.on_bucket("PUT", "policy", DOCUMENTS["policy"].encode()).ok()
     pair.start_alone()
@@ -400,6 +403,7 @@ def test_failing_back_keeps_an_object_written_before_a_late_delete_marker(pair: 
     assert (pair.folder / "first/photos/k").read_bytes() == b"tuesday"
 
 
+@pytest.mark.slow
 def test_a_later_restore_respects_the_local_BlockPublicPolicy(pair: Pair) -> None:
     restored(pair, "--configuration")
     pair.start_alone()
@@ -553,6 +557,7 @@ def test_any_policy_change_that_has_overtaken_a_deletion_is_reported(
     restored(pair, "--saved-configuration", into="b")
 
 
+@pytest.mark.slow
 def test_as_of_does_not_apply_a_public_policy_to_past_objects(pair: Pair) -> None:
     pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
     pair.there.put("secret", b"1").ok()
@@ -684,6 +689,7 @@ def test_keep_mismatched_does_not_excuse_a_repair_that_failed(pair: Pair) -> Non
     assert "despite a mismatch" in restored(pair, "--keep-mismatched", url=provider.url)
 
 
+@pytest.mark.slow
 def test_a_corrupted_object_is_repaired_although_an_older_version_has_its_content(
     pair: Pair,
 ) -> None:

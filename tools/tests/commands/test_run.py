@@ -27,6 +27,7 @@ def python(program):
     return "--", sys.executable, "-c", program
 
 
+@pytest.mark.slow
 def test_the_command_gets_the_variables_and_only_a_temporary_directory_is_served(tmp_path):
     (tmp_path / "data/real").mkdir(parents=True)
     (tmp_path / "temporary").mkdir()
@@ -47,6 +48,7 @@ print(json.dumps([[each["Name"] for each in boto3.client("s3").list_buckets()["B
     assert sorted(path.name for path in tmp_path.rglob("*")) == ["data", "real", "temporary"]
 
 
+@pytest.mark.slow
 def test_a_failure_keeps_its_status_and_prints_the_last_requests_even_before_a_reset():
     program = """
 import http.client, os
@@ -63,6 +65,7 @@ raise SystemExit(7)
     assert lines[-2:] == [r"  GetObject '/photos/59\x1b' -> 404 NoSuchBucket", "  (reset)"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "status", "message"),
     [
@@ -100,6 +103,7 @@ def test_signals_reach_the_command_while_the_server_keeps_running(tmp_path):
     assert process.returncode == 3 and not os.listdir(tmp_path)
 
 
+@pytest.mark.slow
 def test_without_a_command_it_listens_on_loopback_until_it_is_stopped(tmp_path):
     with started(*ZS3, "run", TMPDIR=str(tmp_path), ZS3_HOST="0.0.0.0") as process:
         assert visit(process, "/_zs3/test/reset", "POST").status == 200

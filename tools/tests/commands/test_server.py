@@ -51,6 +51,7 @@ def test_only_own_credentials_open_the_port_to_other_machines(tmp_path, variable
     assert "GET" not in server.log
 
 
+@pytest.mark.slow
 def test_variables_and_their_files_are_read_as_the_server_reads_them(tmp_path):
     (tmp_path / "secret").write_text("from-a-file\r\n", "utf-16")
     variables = {"MINIO_ACCESS_KEY": "old", "MINIO_SECRET_KEY_FILE": str(tmp_path / "secret")}
@@ -77,6 +78,7 @@ def test_credentials_that_would_leave_the_default_password_are_rejected(
     assert done.returncode == 2 and message in done.stderr
 
 
+@pytest.mark.slow
 def test_certs_dir_enables_https(tmp_path):
     authority = trustme.CA()
     certificate = authority.issue_cert("127.0.0.1")
@@ -92,6 +94,7 @@ def test_certs_dir_enables_https(tmp_path):
             assert response.status == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -112,6 +115,7 @@ def test_what_cannot_be_honored_is_rejected_by_name(arguments, message, tmp_path
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("variables", "status"),
     [
@@ -155,6 +159,7 @@ def test_the_variables_of_an_environment_file_are_applied_or_reported(tmp_path):
     assert "MINIO_COMPRESSION_ENABLE is ignored" in server.log
 
 
+@pytest.mark.slow
 def test_minios_own_requests_have_their_effect_or_fail(tmp_path):
     allow = {"Effect": "Allow", "Principal": "*", "Action": ["s3:ListBucket", "s3:GetObject"]}
     allow["Resource"] = ["arn:aws:s3:::photos", "arn:aws:s3:::photos/open*"]

@@ -44,6 +44,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
         yield server
 
 
+@pytest.mark.slow
 def test_a_healthy_server_needs_no_attention(server: Server) -> None:
     command = [sys.executable, HERE / "zs3.py", "status", f"--port={server.port}", ACL]
     text = subprocess.run(command, capture_output=True, text=True, check=True).stdout
@@ -79,6 +80,7 @@ def test_wrong_credentials_need_attention(server: Server, acl: str, expected: st
     assert expected in text and "--acl" in text and acl.split(":")[2] not in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("argument", "expected"),
     [
@@ -113,6 +115,7 @@ def test_another_server_is_not_taken_for_a_healthy_one(code: int, body: bytes) -
         assert "is not zs3 1.7.0" in advice(run_zs3("status", f"--port={other.server_port}"))
 
 
+@pytest.mark.slow
 def test_many_buckets_fit_on_one_screen_and_a_full_quota_is_named(tmp_path: Path) -> None:
     buckets = ",".join(f"bucket-{number:02}" for number in range(30))
     flags = (ACL, "--extension=usage", f"--bucket={buckets}", "--quota=bucket-29=1000")
@@ -127,6 +130,7 @@ def test_many_buckets_fit_on_one_screen_and_a_full_quota_is_named(tmp_path: Path
         assert "bucket-29 uses 95% of its quota" in advice(status(server))
 
 
+@pytest.mark.slow
 def test_a_wrong_mirror_secret_needs_attention(server: Server, tmp_path: Path) -> None:
     flags = (
         ACL,
@@ -159,6 +163,7 @@ def test_a_replaced_data_directory_needs_attention(tmp_path: Path) -> None:
     assert "Verification" not in done.stdout
 
 
+@pytest.mark.slow
 def test_an_expiring_certificate_needs_attention(tmp_path: Path) -> None:
     issuer = pytest.importorskip("trustme").CA()
     issuer.cert_pem.write_to_path(tmp_path / "ca.pem")
@@ -172,6 +177,7 @@ def test_an_expiring_certificate_needs_attention(tmp_path: Path) -> None:
     assert "(in 3 days)" in done.stdout and "Renew it" in advice(done)
 
 
+@pytest.mark.slow
 def test_corruption_needs_attention_until_it_is_gone(tmp_path: Path) -> None:
     with Server(ACL, "--bucket=photos", data=tmp_path / "data") as server:
         put(server, "photos", "red\x1b[31m", b"1")

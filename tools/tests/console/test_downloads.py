@@ -14,6 +14,7 @@ from support.browser import Tab
 from support.console import SCRIPT, select_all
 
 
+@pytest.mark.slow
 def test_a_file_is_downloaded_under_its_name(tab: Tab, s3: Any, tmp_path: Path) -> None:
     s3.put_object(Bucket="photos", Key="f/é & 1.html", Body=SCRIPT, ContentType="text/html")
     for name in ("photos", "f", "é & 1.html"):

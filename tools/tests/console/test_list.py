@@ -95,6 +95,7 @@ def photo(size: int) -> bytes:
     return head + b"\xff\xdb" + b"x" * (size - len(head) - 2)
 
 
+@pytest.mark.slow
 def test_thumbnails_need_only_the_first_bytes_of_photos(
     tab: Tab, browser: Browser, data: Path
 ) -> None:

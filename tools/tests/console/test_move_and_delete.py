@@ -74,6 +74,7 @@ def test_rows_can_be_dragged_to_a_folder_and_back(tab: Tab, s3: Any) -> None:
     assert object_keys(s3) == ["a b/1", "a b/d", "c/2", "e", "f"]
 
 
+@pytest.mark.slow
 def test_deleting_a_file_needs_a_confirmation(tab: Tab, s3: Any) -> None:
     s3.put_object(Bucket="photos", Key=SCRIPT, Body=b"x")
     tab.click("photos")

@@ -5,9 +5,12 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import pytest
+
 from support.browser import Browser, Tab, named
 
 
+@pytest.mark.slow
 def test_a_presigned_url_works_in_another_browser_session(
     tab: Tab, browser: Browser, s3: Any
 ) -> None:

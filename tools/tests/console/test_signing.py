@@ -6,6 +6,8 @@ import hashlib
 import hmac
 import json
 
+import pytest
+
 import zs3
 from support.browser import Tab
 from support.console import console_host
@@ -18,6 +20,7 @@ def steps(tab: Tab) -> dict[str, str]:
     return dict(tab.run("[...document.querySelectorAll('pre')].map(e => [e.id, e.textContent])"))
 
 
+@pytest.mark.slow
 def test_each_step_of_a_signature_is_shown(tab: Tab, server: zs3.RunningServer) -> None:
     shown = steps(tab)
     canonical, text = shown["canonical-request"][:-1], shown["string-to-sign"]

@@ -14,6 +14,7 @@ from support.console import SCRIPT, object_keys, reloading, requests
 from support.servers import wait_until
 
 
+@pytest.mark.slow
 def test_a_dropped_folder_is_uploaded_with_all_its_files(tab: Tab, s3: Any, tmp_path: Path) -> None:
     names = ["trip/a.txt", "trip/b c/é.txt", *(f"trip/many/{number}" for number in range(101))]
     for name in names:
@@ -27,6 +28,7 @@ def test_a_dropped_folder_is_uploaded_with_all_its_files(tab: Tab, s3: Any, tmp_
     assert s3.get_object(Bucket="photos", Key=names[1])["Body"].read().decode() == names[1]
 
 
+@pytest.mark.slow
 def test_files_can_be_dropped_on_a_folder_or_a_bucket(tab: Tab, s3: Any, tmp_path: Path) -> None:
     s3.put_object(Bucket="photos", Key="a b/cat", Body=b"old")
     (tmp_path / "cat").write_text("new")
@@ -40,6 +42,7 @@ def test_files_can_be_dropped_on_a_folder_or_a_bucket(tab: Tab, s3: Any, tmp_pat
     wait_until(lambda: s3.get_object(Bucket="photos", Key="a b/cat")["Body"].read() == b"new")
 
 
+@pytest.mark.slow
 def test_one_failed_file_does_not_stop_the_other_uploads(tab: Tab, s3: Any) -> None:
     names = [*map(str, range(20)), "x" * 1025, *map(str, range(20, 40))]
     tab.click("photos")
@@ -90,6 +93,7 @@ def test_a_cancelled_upload_leaves_no_parts(tab: Tab, s3: Any) -> None:
     assert not tab.run("Boolean(document.querySelector('dialog'))")
 
 
+@pytest.mark.slow
 def test_an_upload_asks_before_it_replaces_a_file(tab: Tab, s3: Any, tmp_path: Path) -> None:
     for name in ("a", "b"):
         (tmp_path / name).write_bytes(b"new")
@@ -139,6 +143,7 @@ def test_an_upload_stores_no_cache_control(tab: Tab, s3: Any, tmp_path: Path, si
     assert "CacheControl" not in s3.head_object(Bucket="photos", Key="new")
 
 
+@pytest.mark.slow
 def test_the_progress_text_counts_bytes_as_the_bar_does(tab: Tab) -> None:
     tab.click("photos")
     tab.see("Drop files")

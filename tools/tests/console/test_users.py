@@ -62,6 +62,7 @@ def test_each_role_sees_only_buttons_that_work(
         assert buttons(tab) == ["Download", "Share", *of_deleted, "Close"]
 
 
+@pytest.mark.slow
 def test_the_secret_key_is_neither_sent_nor_stored(browser: Browser) -> None:
     with zs3.start(acl="admin:ANN:the+secret") as server:
         tab = Tab(browser, server.url)
@@ -145,6 +146,7 @@ def test_a_stored_document_cannot_read_the_secret_key(browser: Browser, tab: Tab
 USERS = "admin:ANN:secret-1,writer@photos+docs:<b>WIM:secret-2,admin@photos:LEE:secret-3"
 
 
+@pytest.mark.slow
 def test_an_admin_sees_users_and_roles_but_receives_no_secret_key(browser: Browser) -> None:
     with zs3.start(acl=USERS) as server:
         tab = Tab(browser, server.url)
@@ -161,6 +163,7 @@ def test_an_admin_sees_users_and_roles_but_receives_no_secret_key(browser: Brows
         tab.see("No buckets yet.")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("access", "secret", "role"),
     [("<b>WIM", "secret-2", "writer of photos, docs"), ("LEE", "secret-3", "admin of photos")],

@@ -110,6 +110,7 @@ def test_undo_restores_only_the_files_that_were_just_deleted(
     assert object_keys(s3) == ["f/a", "f/b"]
 
 
+@pytest.mark.slow
 def test_deleted_files_can_be_deleted_permanently(
     browser: Browser, versioned: zs3.RunningServer
 ) -> None:
@@ -195,6 +196,7 @@ def test_with_versioning_suspended_deleting_and_restoring_ask_first(
         assert s3.get_object(Bucket="photos", Key="a")["Body"].read() == body
 
 
+@pytest.mark.slow
 def test_an_unversioned_bucket_has_no_buttons_for_versions(tab: Tab, s3: Any) -> None:
     s3.put_object(Bucket="photos", Key="f/a", Body=b"x")
     for name in ("photos", "f", "photos", "f", "Buckets", "photos", "f"):

@@ -14,6 +14,7 @@ PIXEL = (  # a GIF
 )
 
 
+@pytest.mark.slow
 def test_previews_never_run_scripts(tab: Tab, s3: Any) -> None:
     svg = f"<svg xmlns='http://www.w3.org/2000/svg' onload=\"document.title='run'\">{SCRIPT}</svg>"
     for key, kind, body, shown in (
@@ -71,6 +72,7 @@ def test_arrow_keys_show_the_next_or_previous_file(tab: Tab, s3: Any) -> None:
     tab.see("No preview.")
 
 
+@pytest.mark.slow
 def test_a_swipe_shows_the_next_file(phone: Tab, s3: Any) -> None:
     for name in ("a", "b"):
         s3.put_object(Bucket="photos", Key=name, Body=name.encode())
@@ -160,6 +162,7 @@ def test_details_show_tags_and_metadata_in_plain_words(tab: Tab, s3: Any) -> Non
     }
 
 
+@pytest.mark.slow
 def test_details_show_a_change_although_the_file_may_be_cached(tab: Tab, s3: Any) -> None:
     s3.put_object(Bucket="photos", Key="a", ACL="public-read", CacheControl="max-age=3600")
     tab.click("photos")

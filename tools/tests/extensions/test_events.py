@@ -346,6 +346,7 @@ def test_an_index_that_follows_the_events_equals_the_bucket(embedded: Any) -> No
 # --- Delivery -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_events_queued_for_an_offline_receiver_survive_a_restart(
     tmp_path: Path, away: str, receiver: Receiver
 ) -> None:
@@ -363,6 +364,7 @@ def test_events_queued_for_an_offline_receiver_survive_a_restart(
         wait_until(lambda: not any((tmp_path / "data/.events/%2A").iterdir()))
 
 
+@pytest.mark.slow
 def test_an_event_is_not_sent_before_its_change(tmp_path: Path, receiver: Receiver) -> None:
     slow = CHANGED.format("""import time
 rename = zs3.Files.rename
@@ -391,6 +393,7 @@ def test_the_event_of_a_slow_upload_follows_the_changes_that_finish_first(
         assert receiver.seen(2) == [("ObjectRemoved:Delete", "k"), ("ObjectCreated:Put", "k")]
 
 
+@pytest.mark.slow
 def test_an_upload_interrupted_by_a_disconnect_or_crash_has_no_event(
     tmp_path: Path, receiver: Receiver
 ) -> None:
@@ -451,6 +454,7 @@ def test_queue_files_corrupted_by_a_power_failure_block_no_events(
         assert not [*folder.iterdir()]
 
 
+@pytest.mark.slow
 def test_events_for_a_renamed_destination_wait_until_it_is_configured_again(
     tmp_path: Path, away: str, receiver: Receiver
 ) -> None:
@@ -525,6 +529,7 @@ def test_retry_after_is_honored(tmp_path: Path, receiver: Receiver) -> None:
         assert time.monotonic() - began >= 2
 
 
+@pytest.mark.slow
 def test_an_event_is_sent_once_if_a_later_one_fails(tmp_path: Path, receiver: Receiver) -> None:
     receiver.most = 0
     with serve(tmp_path, receiver.url) as server:
@@ -562,6 +567,7 @@ def test_a_full_queue_does_not_grow(tmp_path: Path, away: str) -> None:
         assert any("1 events for * were lost" in problem for problem in report["problems"])
 
 
+@pytest.mark.slow
 def test_concurrent_changes_of_a_key_are_in_order(tmp_path: Path, receiver: Receiver) -> None:
     with serve(tmp_path, receiver.url, "--workers=3") as server:
 
@@ -596,6 +602,7 @@ def test_a_denied_deletion_of_a_locked_version_has_no_event(
         assert receiver.seen(1) == [("ObjectCreated:Put", "k")]
 
 
+@pytest.mark.slow
 def test_events_are_in_order_while_the_clock_is_frozen(embedded: Any) -> None:
     with pytest.importorskip("freezegun").freeze_time():
         for key in "gfedcba":
@@ -685,6 +692,7 @@ def test_a_configuration_is_returned_as_sent(embedded: Any) -> None:
     assert embedded.events() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("code", "message", "given"), [
     ("InvalidArgument", "The event is not supported", [queue("s3:ObjectEaten:*")]),
     ("InvalidArgument", "The event is not supported", [queue("ObjectCreated:Put")]),
@@ -749,6 +757,7 @@ def test_without_URLs_nothing_is_sent(tmp_path: Path) -> None:
             configure(s3, queue())
 
 
+@pytest.mark.slow
 def test_the_nodes_of_a_cluster_send_the_events_of_their_clients(
     tmp_path: Path, receiver: Receiver
 ) -> None:

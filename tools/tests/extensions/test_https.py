@@ -221,6 +221,7 @@ def test_a_renewed_certificate_is_used_when_its_key_has_come(tmp_path: Path) -> 
         assert serial() != first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("names", "message"), [
     ("first.pem,second.key", "the key belongs to another certificate"),
     ("first.key,first.pem", "it must be a certificate and then its key"),

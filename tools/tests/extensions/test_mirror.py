@@ -60,6 +60,7 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
 # --- What is sent ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_each_kind_of_change_reaches_the_target(pair: Pair) -> None:
     pair.start_first("--workers=2")
     s3, other = pair.here, {"x-amz-metadata-directive": "REPLACE", "x-amz-meta-by": "copy"}
@@ -146,6 +147,7 @@ def test_versions_arrive_in_order_with_their_tags(pair: Pair, is_offline: bool) 
     assert shown(pair.there, "k", {"versionId": oldest})[3] == ["old"]
 
 
+@pytest.mark.slow
 def test_tagging_many_versions_does_not_list_them_for_each_change(pair: Pair) -> None:
     """Otherwise, the time to catch up grows with the square of their number."""
     pair.start_first()
@@ -208,6 +210,7 @@ def test_a_permanently_deleted_version_stays_on_the_target(pair: Pair) -> None:
     assert history(pair.there, "k") == [b"1", b"2", b"1", None]
 
 
+@pytest.mark.slow
 def test_changes_wait_during_an_outage_and_a_restart(pair: Pair) -> None:
     pair.start_first()
     pair.here.put("gone", b"x").ok()
@@ -278,6 +281,7 @@ def test_listings_of_several_pages_are_compared(pair: Pair) -> None:
         assert not [line for line in pair.second.lines[before:] if " /photos/" in line]
 
 
+@pytest.mark.slow
 def test_a_target_that_has_lost_its_disk_is_filled_again(pair: Pair) -> None:
     pair.start_first()
     pair.here.put("old", b"1").ok()
@@ -289,6 +293,7 @@ def test_a_target_that_has_lost_its_disk_is_filled_again(pair: Pair) -> None:
     wait_until(lambda: pair.there.head("old").status == pair.there.head("new").status == 200)
 
 
+@pytest.mark.slow
 def test_writes_beyond_a_full_queue_are_left_to_a_resync(pair: Pair) -> None:
     pair.start_first(MAX_QUEUED=3, COUNT_SECONDS=1e-6)
     for key in ("changed", "gone"):
@@ -342,6 +347,7 @@ def test_a_file_of_another_application_is_found_and_sent_once(pair: Pair) -> Non
 # --- What is never destroyed ----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_an_empty_disk_deletes_nothing_on_the_target(pair: Pair) -> None:
     pair.start_first()
     for key in "abc":
@@ -357,6 +363,7 @@ def test_an_empty_disk_deletes_nothing_on_the_target(pair: Pair) -> None:
     assert pair.there.keys() == ["a", "b", "c"]
 
 
+@pytest.mark.slow
 def test_a_lost_file_is_not_deleted_on_the_target(pair: Pair) -> None:
     pair.start_first()
     pair.here.put("k", b"1").ok()
@@ -369,6 +376,7 @@ def test_a_lost_file_is_not_deleted_on_the_target(pair: Pair) -> None:
     assert pair.there.get("k").body == b"1"
 
 
+@pytest.mark.slow
 def test_an_old_backup_replaces_nothing_newer_on_the_target(pair: Pair) -> None:
     pair.start_first()
     pair.here.put("k", b"1").ok()
@@ -544,6 +552,7 @@ def test_an_edit_is_sent_and_the_upload_is_kept_but_a_truncated_file_is_not_sent
         pair.first.wait_for_line(str(path))
 
 
+@pytest.mark.slow
 def test_a_snapshot_with_hard_links_does_not_replay_its_queue(pair: Pair) -> None:
     pair.start_first()
     pair.here.put("k", b"1").ok()
@@ -595,6 +604,7 @@ def test_a_server_that_is_its_own_target_does_not_replicate_endlessly(pair: Pair
 # --- Rejections -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_rejected_object_does_not_hold_up_others_and_is_sent_later(pair: Pair) -> None:
     pair.second.stop()
     pair.start_second("--extension=usage", "--quota=photos=1M")
@@ -669,6 +679,7 @@ def test_HTTPS_is_verified_and_the_URL_can_be_in_a_file(pair: Pair) -> None:
     assert pair.there.get("k").body == b"1" * MIB
 
 
+@pytest.mark.slow
 def test_a_server_for_tests_sends_a_change_before_it_responds() -> None:
     subprocess.run(
         program("""if True:

@@ -84,6 +84,7 @@ def test_a_chain_of_renames_waits_for_a_full_target_also_after_a_restart(
     wait_until(lambda: pair.there.keys() == ["new", "other"])
 
 
+@pytest.mark.slow
 def test_a_deletion_does_not_wait_for_a_later_write_or_for_another_bucket(pair: Pair) -> None:
     provider = start(pair, {"later": FULL})
     pair.here.on_bucket("PUT", bucket="second").ok()
@@ -129,6 +130,7 @@ def test_a_move_to_another_bucket_waits_for_its_copy(pair: Pair) -> None:
     wait_until(lambda: not pair.there.keys())
 
 
+@pytest.mark.slow
 def test_a_new_object_waits_until_the_renamed_object_has_arrived(pair: Pair) -> None:
     rejected = {"new": FULL}
     provider = start(pair, rejected)
@@ -153,6 +155,7 @@ def test_two_keys_that_swap_their_objects_do_not_wait_for_each_other(pair: Pair)
     assert [pair.there.get(key).body for key in ("old", "other")] == [b"other", b"old"]
 
 
+@pytest.mark.slow
 def test_a_deletion_waits_for_an_earlier_rollback(pair: Pair) -> None:
     rejected: dict[str, Answered] = {}
     provider = start(pair, rejected)
@@ -219,6 +222,7 @@ def test_the_original_is_saved_if_a_renamed_file_is_lost_before_it_is_sent(
     assert [*files_in(pair.folder / "first", ".replaced").values()] == [b"old"]
 
 
+@pytest.mark.slow
 def test_nothing_is_saved_if_the_deletion_of_a_renamed_file_is_far_back_in_the_queue(
     pair: Pair,
 ) -> None:
@@ -259,6 +263,7 @@ def test_the_copy_of_an_emptied_file_is_saved_before_a_client_change_replaces_it
     assert [*files_in(pair.folder / "first", ".replaced").values()] == [b"old"]
 
 
+@pytest.mark.slow
 def test_a_deletion_that_an_earlier_release_has_queued_for_an_edited_file_is_sent(
     pair: Pair,
 ) -> None:
@@ -328,6 +333,7 @@ def test_an_edit_during_the_upload_is_sent(pair: Pair, has_versions: bool) -> No
     assert history(pair.there, "k")[:-1] + saved == [b"old"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("content", [b"OLD", b"old"])
 @pytest.mark.parametrize("new_key", ["new", "old"])
 def test_a_copy_of_a_backdated_edit_saves_the_original_unless_the_key_keeps_its_content(

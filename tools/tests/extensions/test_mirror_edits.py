@@ -34,6 +34,7 @@ def edit_in_place(path: Path, content: bytes) -> None:
         file.write(content)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("way", "constants"),
     [
@@ -124,6 +125,7 @@ def test_a_half_edited_file_does_not_stay_on_the_target_unnoticed(pair: Pair, fa
     wait_until(lambda: pair.there.get("k").body == b"new new")
 
 
+@pytest.mark.slow
 def test_a_file_that_changes_between_two_parts_is_not_completed(pair: Pair) -> None:
     path = pair.folder / "first/photos/k"
     path.parent.mkdir(parents=True)

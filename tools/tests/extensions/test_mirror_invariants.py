@@ -28,6 +28,7 @@ def run_scenario(directory: Path, seed: int) -> None:
     shutil.rmtree(directory / str(seed))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 2))])
 def test_the_invariants_hold_in_a_random_scenario(tmp_path: Path, seed: int) -> None:
     run_scenario(tmp_path, seed)

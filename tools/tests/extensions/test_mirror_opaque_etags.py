@@ -39,6 +39,7 @@ def encrypted(provider: Provider, asked: Asked) -> Answered:
     return answered._replace(headers=headers, body=reverse(answered.body.decode()).encode())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", ["move", "fail back"])
 def test_an_object_written_while_its_predecessor_was_sent_is_not_taken_for_it(
     pair: Pair, step: str

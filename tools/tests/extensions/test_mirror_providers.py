@@ -424,6 +424,7 @@ def test_an_old_version_is_not_resent_while_the_latest_is_corrupted(pair: Pair) 
     assert history(pair.there, "k") == [b"tuesday", b"wednesday"]
 
 
+@pytest.mark.slow
 def test_large_uploads_block_no_other_key_and_their_own_key_stays_in_order(
     pair: Pair, provider: Provider
 ) -> None:
@@ -490,6 +491,7 @@ def test_a_locked_bucket_gets_unusual_keys_and_one_probe_for_each_kind(
     assert pair.serve("new")[1].keys() == keys
 
 
+@pytest.mark.slow
 def test_a_restore_gets_the_stored_bytes_from_a_provider_that_decompresses(
     pair: Pair, provider: Provider
 ) -> None:
@@ -514,6 +516,7 @@ def test_a_restore_gets_the_stored_bytes_from_a_provider_that_decompresses(
     assert shown(pair.here, "packed") == shown(pair.there, "packed")
 
 
+@pytest.mark.slow
 def test_a_restore_reads_the_version_listing_of_Google(pair: Pair, provider: Provider) -> None:
     s3 = pair.there
     s3.on_bucket("PUT").ok()

@@ -301,6 +301,7 @@ def start_on_tmpfs(pair: Pair, options: str) -> Path:
     return Path(f"/proc/{pair.first.process.pid}/root{disk}")
 
 
+@pytest.mark.slow
 def test_a_deletion_on_a_full_disk_is_counted_and_reaches_the_target(pair: Pair) -> None:
     disk = start_on_tmpfs(pair, "size=1m")
     pair.here.put("k").ok()  # it is empty, so its deletion makes no room
@@ -366,6 +367,7 @@ def test_queued_changes_are_sent_once_from_a_read_only_disk(pair: Pair) -> None:
     assert provider.writes() == ["PUT /photos", "PUT /photos/k"]
 
 
+@pytest.mark.slow
 def test_resyncs_that_find_nothing_write_nothing(pair: Pair) -> None:
     pair.start_first("--workers=2", RESYNC_SECONDS=0.0)
     pair.here.put("k").ok()
@@ -380,6 +382,7 @@ def test_resyncs_that_find_nothing_write_nothing(pair: Pair) -> None:
     assert wait_for_resyncs() == wait_for_resyncs()
 
 
+@pytest.mark.slow
 def test_a_bucket_whose_disk_is_missing_stops_no_other_bucket(pair: Pair) -> None:
     pair.start_alone()
     pair.here.put("k").ok()

@@ -266,6 +266,7 @@ def test_an_invalid_default_retention_is_rejected(
     }
 
 
+@pytest.mark.slow
 def test_the_nodes_of_a_cluster_keep_locked_versions(folder: Path) -> None:
     """A node without the extension does not serve the bucket."""
     pytest.importorskip("blake3")
@@ -282,6 +283,7 @@ def test_the_nodes_of_a_cluster_keep_locked_versions(folder: Path) -> None:
         assert refused(Bucket(node, "photos").get_object, Key="k") == "NotImplemented"
 
 
+@pytest.mark.slow
 def test_locked_objects_are_not_served_without_the_extension(folder: Path) -> None:
     with Server(ACL, EXTENSION, data=folder) as server:
         client(server).create_bucket(Bucket="photos", ObjectLockEnabledForBucket=True)
@@ -377,6 +379,7 @@ assert is_locked(first)
     )
 
 
+@pytest.mark.slow
 def test_enabling_object_lock_and_suspending_versioning_cannot_both_succeed(folder: Path) -> None:
     """They may arrive at the same time, so each is checked while the configuration is changed."""
     run(

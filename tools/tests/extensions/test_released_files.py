@@ -97,6 +97,7 @@ def test_object_lock_protects_a_version(version: str, tmp_path: Path) -> None:
         assert s3.get("k", "retention").ok().text("Mode") == "COMPLIANCE"
 
 
+@pytest.mark.slow
 @releases_with("events")
 def test_events_are_posted_to_a_webhook(version: str, tmp_path: Path, webhook: tuple) -> None:
     url, documents = webhook

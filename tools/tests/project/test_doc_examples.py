@@ -57,6 +57,7 @@ def test_endpoint(s3):
     assert re.search(r"(?m)^1 passed", run_pytest(tmp_path, "-k", "test_endpoint"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", ["README.md", TESTING_GUIDE, "docs/reference/aws-emulation.md"])
 def test_the_example_tests_pass_in_an_empty_directory(page: str, tmp_path: Path) -> None:
     examples = code_blocks(page, "python", "def test_")

@@ -50,6 +50,7 @@ def link(s3, seconds):
     return s3.generate_presigned_url("get_object", PHOTOS | {"Key": "k"}, seconds)
 
 
+@pytest.mark.slow
 def test_objects_expire_by_their_own_age(server):
     s3 = server.client()
     set_rule(s3, Expiration={"Days": 30})
@@ -78,6 +79,7 @@ def test_one_advance_applies_lifecycle_actions_that_follow_from_each_other(serve
     assert not s3.list_object_versions(**PHOTOS).keys() & {"Versions", "DeleteMarkers"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("options", "left"), [({}, 1), ({"upload_expiry": "7d"}, 0)])
 def test_uploads_are_aborted_by_lifecycle_rules_and_by_upload_expiry(options, left):
     with zs3.start(bucket="photos", **options) as server:

@@ -654,6 +654,7 @@ os.open = lambda path, *flags, **more: (
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["a pipe", "a socket", "a terminal", "a pipe on macOS"])
 def test_an_unread_log_blocks_neither_requests_nor_sigterm(folder: Path, kind: str) -> None:
     """This happens with a test fixture that uses stderr=PIPE. Dropped lines are counted."""
@@ -1087,6 +1088,7 @@ FEW_FILES = "import resource\nresource.setrlimit(resource.RLIMIT_NOFILE, (64, 64
 SILENT_SECONDS = 1.5  # a connection that was idle for this long may be closed for another
 
 
+@pytest.mark.slow
 def test_idle_connections_leave_file_descriptors_for_requests(folder: Path) -> None:
     run = FEW_FILES + CHANGED.format("")
     with (
@@ -1125,6 +1127,7 @@ def test_at_the_open_file_limit_an_idle_connection_is_closed(folder: Path) -> No
         assert time.monotonic() - began < 5
 
 
+@pytest.mark.slow
 def test_at_the_connection_limit_an_idle_connection_is_closed(folder: Path) -> None:
     run = CHANGED.format("zs3.MAX_CONNECTIONS = 3")
     with Server(ACL, "--bucket=bucket", "--workers=1", data=folder, prelude=run) as server:
@@ -1426,6 +1429,7 @@ def test_a_client_that_has_stalled_does_not_keep_a_server_from_stopping(
     assert not (folder / "bucket/slow").exists()
 
 
+@pytest.mark.slow
 def test_a_restarted_worker_does_not_recreate_a_deleted_bucket(folder: Path) -> None:
     with Server(ACL, "--bucket=bucket", "--workers=2", data=folder) as server:
         s3 = server.client("bucket")

@@ -130,6 +130,7 @@ def test_through_a_proxy_a_large_upload_succeeds_or_has_its_error(url: str) -> N
         assert caught.value.response["Error"]["Code"] == code
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Unverified HTTPS request")
 def test_through_a_proxy_metadata_keeps_its_names(url: str) -> None:
     """Caddy capitalises the names in responses."""

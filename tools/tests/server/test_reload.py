@@ -231,6 +231,7 @@ def test_a_worker_restarted_with_an_invalid_file_restores_no_revoked_user(tmp_pa
         wait_until(lambda: "line 2" in str(problems(server)))
 
 
+@pytest.mark.slow
 def test_a_typo_fails_the_status_but_not_the_health_check(tmp_path):
     with serve(tmp_path, "--workers=1") as server:
         variables = {"ZS3_ACL_FILE": str(tmp_path / "users")}

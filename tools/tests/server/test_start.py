@@ -120,6 +120,7 @@ def test_a_list_option_accepts_path_objects(tmp_path):
         assert server.client().list_buckets()["Buckets"] == []
 
 
+@pytest.mark.slow
 def test_stop_closes_a_download_that_the_client_does_not_read():
     server = zs3.start(bucket="photos")
     s3, before = server.client(), time.monotonic()
@@ -138,6 +139,7 @@ def test_the_client_has_an_admins_credentials():
         assert server.environment["AWS_ACCESS_KEY_ID"] == "admin-key"
 
 
+@pytest.mark.slow
 def test_the_environment_overrides_existing_variables_for_s3_only(monkeypatch):
     """The existing variables come from a shell with temporary credentials and other endpoints."""
     with zs3.start() as other, zs3.start(bucket="photos") as server:
@@ -157,6 +159,7 @@ def test_the_environment_overrides_existing_variables_for_s3_only(monkeypatch):
         assert session.client("sqs").meta.endpoint_url == other.url
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "given, region",
     [
@@ -199,6 +202,7 @@ def test_other_services_get_an_error_that_their_clients_show(service, operation)
             getattr(client, operation)()
 
 
+@pytest.mark.slow
 def test_a_conditional_complete_fails_if_another_write_came_in_between(tmp_path):
     """The other write may have the same content, so the ETag does not reveal it."""
     with zs3.start(bucket="photos") as server:
@@ -331,6 +335,7 @@ def test_clients_bypass_a_configured_http_proxy(monkeypatch):
         assert os.environ["NO_PROXY"] == "intranet,127.0.0.1"
 
 
+@pytest.mark.slow
 def test_own_process_serves_a_library_that_holds_the_gil_while_it_waits(tmp_path):
     """PyDLL holds the GIL during a call, and a long switch interval holds it between calls."""
     text = """if True:
@@ -387,6 +392,7 @@ def test_a_server_in_its_own_process_exits_when_its_parent_is_killed(tmp_path):
     assert os.listdir(tmp_path) == []
 
 
+@pytest.mark.slow
 def test_a_process_that_is_forked_during_start_does_not_keep_the_server(tmp_path):
     """The forked process inherits the other end of the server's standard input."""
     began, forks = threading.Event(), []
@@ -428,6 +434,7 @@ def transfer(server):
     assert s3.get_object(Bucket="photos", Key="large")["Body"].read() == body
 
 
+@pytest.mark.slow
 def test_the_server_works_while_the_clocks_are_frozen(monkeypatch):
     """As with freezegun, which also replaces the clock that socketserver has imported."""
     monkeypatch.setattr(time, "monotonic", lambda: 1704067200.0)
@@ -498,6 +505,7 @@ def test_a_forked_process_does_not_keep_a_nodes_directory_locked(tmp_path):
         os.waitpid(child, 0)
 
 
+@pytest.mark.slow
 def test_uploads_from_atexit_handlers_are_stored(tmp_path):
     """At exit, Python 3.12 starts no threads at all, and other versions start none in a pool."""
     text = """if True:

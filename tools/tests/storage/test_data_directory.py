@@ -155,6 +155,7 @@ def test_a_failed_put_keeps_the_metadata_of_a_version_that_became_current_again(
     assert found["Metadata"] == {"m": "1"}
 
 
+@pytest.mark.slow
 def test_metadata_larger_than_an_extended_attribute_is_kept(disk: Client) -> None:
     """An attribute has at most 4 KB in ext4. The list of 300 parts is larger."""
     number = disk.create_upload(
@@ -419,6 +420,7 @@ def test_aborting_an_upload_again_or_after_complete_succeeds(disk: Client) -> No
     assert disk.on_key("DELETE", "k", {"uploadId": number}).status == 204
 
 
+@pytest.mark.slow
 def test_concurrent_complete_and_abort_either_store_the_object_or_not(disk: Client) -> None:
     clients = [disk.using(ADMIN) for _ in range(6)]
     outcomes = set()

@@ -130,6 +130,7 @@ def test_a_link_that_has_just_lost_its_target_is_a_missing_disk(tmp_path):
     assert_missing(layout.store)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", [*OPERATIONS.values(), upload])
 def test_a_bucket_can_be_deleted_at_any_moment(tmp_path, operation):
     store = zs3.FileStore(str(tmp_path))

@@ -142,6 +142,7 @@ def machine(request, new_machine):
     return new_machine(request.param)
 
 
+@pytest.mark.slow
 def test_a_disk_unmounted_while_running_is_reported_until_it_is_mounted(machine):
     machine.unmount()
     machine.assert_missing()
@@ -199,6 +200,7 @@ def test_a_read_only_disk_serves_reads_and_is_reported_until_it_is_writable(mach
     assert run_zs3("status", ACL, f"--port={machine.server.port}").returncode == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["mounted bucket", "linked bucket"])
 def test_a_different_disk_is_not_served_until_the_operator_accepts_it(new_machine, layout):
     machine = new_machine(layout)

@@ -80,6 +80,7 @@ def test_replacing_a_private_file_keeps_it_private(disk, mode, state):
         assert id_of(disk.get("k")) == first and permissions(path) == before[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", [".", "..", "../..", "../../.."])
 @pytest.mark.parametrize("delimiter", ["", "/"])
 def test_a_listing_does_not_enter_a_directory_that_it_is_in(tmp_path, target, delimiter):

@@ -71,6 +71,7 @@ def write(directory, ini="", **modules):
         (directory / f"{name}.py").write_text(text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", ["-n0", pytest.param("-n2", marks=pytest.mark.slow)])
 def test_fixtures_markers_and_the_report(tmp_path, workers):
     write(tmp_path, "zs3_options = bucket=from-ini", test_a=FIXTURES)
@@ -137,6 +138,7 @@ def test_nothing(request):
 """
 
 
+@pytest.mark.slow
 def test_a_suite_that_does_not_use_the_plugin_does_not_even_import_zs3(tmp_path):
     write(tmp_path, test_a=UNUSED)
     assert "1 passed in" in run_pytest(tmp_path)
