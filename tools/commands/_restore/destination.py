@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, cast
 import zs3
 
 from ...extensions._shared.origins import ORIGIN, origin_of, scan_local, stored_origin
+from ...extensions._shared.remote_server import EMPTY_MD5
 from ...extensions._shared.replaced_files import ReplacedFiles
 from .._verify.files import DataDirectory, ReadOnlyStore, StoredFile
 from .._verify.repair import open_for_repair
@@ -168,11 +169,11 @@ class Destination:
             return self.store.write(bucket, remote.key, unless_changed(before), fill)
 
     def add_noncurrent(
-        self, bucket: str, remote: zs3.Version, fill: Callable[[int], zs3.ObjectInfo]
+        self, bucket: str, remote: zs3.Version, fill: Callable[[int], zs3.ObjectInfo], limit_ns: int
     ) -> None:
-        """Store a noncurrent version. Its date gives its place in the key's history."""
+        """Store a noncurrent version. Its date, up to a limit, gives its place in the history."""
         with self._dated(remote) as nanoseconds:
-            name = zs3.new_name(nanoseconds)
+            name = zs3.new_name(min(nanoseconds, limit_ns)) + ("m" if remote.is_marker else "")
             self._files.make_place(bucket)
             place: tuple[str, str] = self._files.saved_place(bucket, remote.key, name)
 
@@ -183,6 +184,11 @@ class Destination:
                 return info
 
             self.store.write(*place, zs3.NO_CONDITION, fill_named)
+
+    def add_noncurrent_marker(self, bucket: str, remote: zs3.Version, limit_ns: int) -> None:
+        """Store a delete marker below a version that is already there."""
+        info = zs3.ObjectInfo(remote.key, 0, EMPTY_MD5, 0.0, {ORIGIN: origin_of(remote)})
+        self.add_noncurrent(bucket, remote, lambda _file: info, limit_ns)
 
     def add_marker(self, bucket: str, remote: zs3.Version, before: zs3.ObjectInfo | None) -> None:
         """Add a delete marker, unless the key's current object is no longer `before`."""

@@ -5,12 +5,14 @@ second run can tell its own copies from what clients have written since."""
 
 from __future__ import annotations
 
+import itertools
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
-from zs3 import Version
+from zs3 import LAST_NS, NAME_FORM, Version, time_of
 
-from ...extensions._shared.origins import origin_of, stored_origin
+from ...extensions._shared.origins import ORIGIN, origin_of, stored_origin
 
 TICK_SECONDS = 1e-5  # separates versions with the same date
 
@@ -19,7 +21,7 @@ class Plan(NamedTuple):
     """How the local versions of a key compare with the remote versions. Oldest come first."""
 
     copies: list[tuple[Version, Version]]  # a local version and its original
-    older: list[Version]  # missing, and they belong below a version that is already there
+    older: list[tuple[Version, int]]  # missing, and they belong below a copy; see find_older
     newer: list[Version]  # missing, and they belong on top
     is_conflict: bool  # `newer` would replace or hide a change that the server does not have
 
@@ -46,6 +48,29 @@ def is_same(local: Version, remote: Version) -> bool:
     return local.info.etag == remote.info.etag and (has_same_date or not origin)
 
 
+def with_exact_origins(
+    local: list[Version], remote: list[Version], has_metadata: Callable[[Version, Version], bool]
+) -> Iterator[Version]:
+    """Yield the local versions, and let metadata decide where an ORIGIN fits several originals.
+
+    A listing of current objects has no IDs, so versions with one date and ETag look alike in it."""
+    alike: dict[str, list[Version]] = {}
+    for version in remote:
+        if not version.is_marker:
+            alike.setdefault(origin_of(version._replace(id="")), []).append(version)
+    taken = set(map(stored_origin, local)).difference(alike)
+    for own in local:
+        originals = alike.get(stored_origin(own), [])
+        info = own.info
+        for original in originals if len(originals) > 1 else ():
+            origin = origin_of(original)
+            if origin not in taken and has_metadata(own, original):
+                taken.add(origin)
+                info = replace(info, headers=info.headers | {ORIGIN: origin})
+                break
+        yield own._replace(info=info)
+
+
 def find_copies(local: list[Version], remote: list[Version]) -> dict[int, int]:
     """Map the position of each remote version that has a local copy to that copy's position."""
     by_origin = {stored_origin(version): at for at, version in enumerate(local)}
@@ -64,15 +89,30 @@ def find_copies(local: list[Version], remote: list[Version]) -> dict[int, int]:
     return copies
 
 
+def find_older(
+    local: list[Version], remote: list[Version], copies: dict[int, int]
+) -> Iterator[tuple[Version, int]]:
+    """Yield each version that is missing below a copy, and the latest time that its NAME can have.
+
+    Dates are too coarse to keep it below that copy."""
+    # The delete markers of clients have no ORIGIN, so they are matched by their number.
+    below = local[: max(copies.values(), default=0)]
+    own_markers = sum(own.is_marker and not stored_origin(own) for own in below)
+    for start, end in itertools.pairwise([-1, *copies]):
+        name = local[copies[end]].mark
+        limit_ns = time_of(name) if NAME_FORM.fullmatch(name) else LAST_NS
+        for at in range(start + 1, end):
+            if remote[at].is_marker and own_markers:
+                own_markers -= 1
+            else:
+                yield remote[at], limit_ns - (end - at)
+
+
 def make_plan(local: list[Version], remote: list[Version]) -> Plan:
     """Compare the local and remote versions of a key. Both lists begin with the oldest."""
     copies = find_copies(local, remote)
     last_copied = max(copies, default=-1)
-    older = [
-        version
-        for at, version in enumerate(remote[: last_copied + 1])
-        if at not in copies and not version.is_marker
-    ]
+    older = list(find_older(local, remote, copies))
     newer = remote[last_copied + 1 :]
     unmatched = local[max(copies.values(), default=-1) + 1 :]
     # The delete markers of clients have no ORIGIN, so they are matched by their position.

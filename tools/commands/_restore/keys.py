@@ -31,7 +31,7 @@ from .._verify.repair import Repairer, RepairError
 from .configuration import Configuration, Lock, digest, is_stronger
 from .destination import Destination
 from .download import Downloader
-from .history import Plan, find_copies, is_same, make_plan
+from .history import Plan, find_copies, is_same, make_plan, with_exact_origins
 from .options import Options
 from .report import Count, Report
 from .source import SourceBucket
@@ -110,14 +110,14 @@ class KeyJob:
         elif not plan.newer and self._differs(self.local[-1], wanted[-1]):
             is_foreign = not stored_origin(self.local[-1])
             plan = plan._replace(newer=wanted[-1:], is_conflict=is_foreign)
-        for version in plan.older:
-            self._for_version(version, functools.partial(self._copy, version, is_current=False))
+        for version, limit_ns in plan.older:
+            self._for_version(version, functools.partial(self._insert, version, limit_ns))
         if plan.newer and self._may_extend(plan):
             self._extend(plan)
         self.report.add(Count.PRESENT, self.is_present)
 
     def _set_local(self, versions: list[zs3.Version]) -> None:
-        self.local = versions
+        self.local = list(with_exact_origins(versions, self.remote, self._has_metadata))
         is_live = versions and versions[-1].is_latest and not versions[-1].is_marker
         self.current = versions[-1].info if is_live else None
 
@@ -253,6 +253,9 @@ class KeyJob:
             md5 = md5_of(iter(functools.partial(file.read, 2**20), b""))
         return md5.hex() == etag or md5 == md5_of(self.source.content(remote))
 
+    def _has_metadata(self, local: zs3.Version, remote: zs3.Version) -> bool:
+        return has_same_metadata(local.info, self.source.head(remote))
+
     def _new_tags(self, local: zs3.Version, remote: zs3.Version) -> dict[str, str]:
         """Return the stored headers that update a copy's tags, unless a client has changed them."""
         own = local.info.headers.get(zs3.TAGS, "")
@@ -271,7 +274,7 @@ class KeyJob:
         is_recent = remote.id in ("", "null") and remote.info.modified >= self.job.began - 2
         if not (self.options.overwrite or (is_recent and stored_origin(local))):
             return False
-        if not has_same_metadata(local.info, self.source.head(remote)):
+        if not self._has_metadata(local, remote):
             return True
         tags = self.source.tags(remote) if self.options.overwrite else None
         return tags is not None and tags_in(tags) != tags_of(local.info)
@@ -329,6 +332,22 @@ class KeyJob:
                 self._for_version(version, functools.partial(self._add_marker, version))
             else:
                 self._for_version(version, functools.partial(self._copy, version, is_current=True))
+        if self.job.versioning == zs3.SUSPENDED and self.options.writes:
+            # Noncurrent delete markers come last, because they need a version above them.
+            self._set_local(self.destination.versions_of(self.bucket, self.key))
+            for version, limit_ns in make_plan(self.local, self._wanted()).older:
+                if version.is_marker:
+                    self._insert(version, limit_ns)
+
+    def _insert(self, version: zs3.Version, limit_ns: int) -> None:
+        """Put a missing version or delete marker below a version that is already there."""
+        if not version.is_marker:
+            self._copy(version, is_current=False, limit_ns=limit_ns)
+            return
+        self.is_present = False
+        if self.options.writes:
+            self.destination.add_noncurrent_marker(self.bucket, version, limit_ns)
+        self.report.add(Count.MARKERS)
 
     def _displaced(self) -> zs3.Version | None:
         """Return the local version whose file the next write or delete marker would destroy."""
@@ -353,7 +372,7 @@ class KeyJob:
         self.current = None
         self.report.add(Count.MARKERS)
 
-    def _copy(self, version: zs3.Version, is_current: bool) -> None:
+    def _copy(self, version: zs3.Version, is_current: bool, limit_ns: int = zs3.LAST_NS) -> None:
         """Download a version. It becomes the key's current object, or a noncurrent version."""
         self.is_present = False
         if self.options.dry_run:
@@ -373,7 +392,7 @@ class KeyJob:
                     self.bucket, version, fill, self.current
                 )
             else:
-                self.destination.add_noncurrent(self.bucket, version, fill)
+                self.destination.add_noncurrent(self.bucket, version, fill, limit_ns)
         self.report.add(Count.OBJECTS)
 
     def _download(self, version: zs3.Version, is_current: bool, file: int | None) -> zs3.ObjectInfo:

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import zs3
-from support.backups import files_in
+from support.backups import files_in, histories
 from support.checksums import md5_base64
 from support.client import Client
 from support.corruption import flip_bit
@@ -182,6 +182,58 @@ def test_a_run_with_permission_to_list_versions_completes_the_restore(pair: Pair
     pair.start_alone()
     assert history(pair.here, "k") == [b"1", b"2"]
     assert history(pair.here, "gone") == [b"3", None]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("state", [None, b"Enabled", b"Suspended"])
+def test_a_second_run_adds_the_history_below_current_objects(
+    pair: Pair, state: bytes | None
+) -> None:
+    provider = pair.provider()
+
+    def in_one_second(asked: Asked) -> Answered:
+        answered = provider.forward(asked)
+        body = re.sub(rb"(?<=<LastModified>)[^<]+", b"2020-01-01T00:00:00.000Z", answered.body)
+        return answered._replace(body=body)
+
+    if state:
+        pair.start_alone()
+        pair.here.on_bucket("PUT", "versioning", ENABLED.replace(b"Enabled", state)).ok()
+    s3 = pair.there
+    s3.put("was null", b"same", x_amz_meta_n="0").ok()
+    s3.on_bucket("PUT", "versioning", ENABLED).ok()
+    for number in "12":
+        s3.delete("deleted").ok()
+        s3.put("deleted", number.encode()).ok()
+        for key in ("metadata", "was null"):
+            s3.put(key, b"same", x_amz_meta_n=number).ok()
+    provider.answer = lambda asked: (
+        error(403, "AccessDenied") if "?versions" in asked.target else in_one_second(asked)
+    )
+    restored(pair, url=provider.url, status=1)
+    provider.answer = in_one_second
+    s3.put("later", b"1").ok()
+    s3.delete("later").ok()
+    s3.put("later", b"2").ok()
+    before = histories(pair.folder / "first")
+    restored(pair, "--dry-run", url=provider.url)
+    assert histories(pair.folder / "first") == before
+    for summary in ("and 3 delete markers", "4 keys were already present"):
+        assert summary in restored(pair, url=provider.url)
+        assert histories(pair.folder / "first") == histories(pair.folder / "second")
+    assert not files_in(pair.folder / "first", ".replaced")
+
+
+@pytest.mark.slow
+def test_failing_back_does_not_repeat_the_delete_markers_of_clients(pair: Pair) -> None:
+    pair.start_first()
+    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    pair.here.put("k", b"1").ok()
+    pair.here.delete("k").ok()
+    pair.here.put("k", b"2").ok()
+    pair.settle()
+    assert "1 key was already present" in restored(pair, "--overwrite")
+    assert history(pair.here, "k") == history(pair.there, "k") == [b"1", None, b"2"]
 
 
 @pytest.mark.slow
