@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import os
 import re
 from collections.abc import Callable
@@ -85,6 +87,37 @@ def use_path(service: Service, request: Request) -> None:
         request.bucket, _, request.key = map(zs3.uri_decode, request.path[1:].partition("/"))
 
 
+def needs_cors_rules(traits: Traits) -> bool:
+    """Return whether a request comes from a web page, or may ask for the rules that apply."""
+    return "origin" in traits.headers or "cors" in traits.parameters
+
+
+@functools.lru_cache(maxsize=8)  # the server selects its steps anew for each Settings object
+def without_origins(settings: zs3.Settings) -> zs3.Settings:
+    """Return a copy of the settings that allows no origins."""
+    return replace(settings, cors_origins=())
+
+
+def drop_default_origins(service: Service, request: Request) -> None:
+    """Handle a request without the server's origins, if its bucket has CORS rules."""
+    if not zs3.is_bucket_name(request.bucket):
+        return
+    with contextlib.suppress(S3Error):  # the operation will raise the same error
+        if service.store.stat_bucket(request.bucket).settings.get("cors"):
+            request.settings = without_origins(request.settings)
+
+
+def position_of(step: Callable[..., object]) -> int:
+    """Return the index of one of the server's steps."""
+    return [run for _, _, run in zs3.API.steps].index(step)
+
+
+def prefer_bucket_cors() -> None:
+    """Make the server's origins a default, which a bucket's own CORS rules replace."""
+    step = (zs3.RECEIVED, needs_cors_rules, drop_default_origins)
+    zs3.API.steps.insert(position_of(zs3.find_origin), step)
+
+
 def listed_metadata(store: Store, request: Request) -> str:
     """Return an object's UserMetadata and UserTags elements, if the client may read them."""
     try:
@@ -129,7 +162,7 @@ def list_with_metadata(operation: Operation, store: Store, request: Request) -> 
 def add_minio_steps() -> None:
     """Add this file's steps to the server of this process."""
     once_started(announce_api)
-    after_host = [run for _, _, run in zs3.API.steps].index(zs3.use_host) + 1
+    after_host = position_of(zs3.use_host) + 1
     zs3.API.steps.insert(after_host, (zs3.RECEIVED, is_for_reserved_host, use_path))
     zs3.API.step(zs3.RECEIVED, may_probe_console)(answer_console_probe)
     zs3.API.step(zs3.ROUTED, may_be_unsupported)(refuse_unsupported)

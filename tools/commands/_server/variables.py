@@ -10,7 +10,8 @@ import sys
 from collections.abc import Callable, Iterator
 
 import zs3
-from zs3 import cors_rules
+
+from .steps import prefer_bucket_cors
 
 # The extensions for the features that every MinIO server has. The metrics extension reads
 # MINIO_PROMETHEUS_AUTH_TYPE itself.
@@ -76,12 +77,6 @@ def set_option(option: str, text: str, source: str) -> None:
         warn(f"{source} is ignored: {variable} overrides it")
 
 
-def own_rules_or_default(store: zs3.Store, request: zs3.Request) -> list[zs3.CorsRule]:
-    """Return a bucket's CORS rules or, only if it has none, the rule that allows all origins."""
-    default, *own = cors_rules(store, request)
-    return own or [default]
-
-
 def allow_all_origins(credentials: zs3.Credentials) -> None:
     """Apply MinIO's default for CORS, unless any web page could then sign requests."""
     is_chosen = zs3.environment("ZS3_CORS_ORIGIN") is not None
@@ -92,7 +87,7 @@ def allow_all_origins(credentials: zs3.Credentials) -> None:
         print(f"To allow requests from web pages (CORS), {hint}.", file=sys.stderr)
     else:
         os.environ["ZS3_CORS_ORIGIN"] = "*"
-        zs3.cors_rules = own_rules_or_default
+        prefer_bucket_cors()
 
 
 def webhooks() -> Iterator[str]:

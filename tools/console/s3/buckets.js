@@ -24,9 +24,9 @@ async function getAccess(bucket, options) {
 }
 
 /** Return the response for a sub-resource such as "policy", or null if the bucket has none. */
-async function findConfiguration(bucket, subresource) {
+async function findConfiguration(bucket, subresource, headers = {}) {
   try {
-    return await send("GET", bucket, { query: { [subresource]: "" } });
+    return await send("GET", bucket, { query: { [subresource]: "" }, headers });
   } catch (error) {
     if (error.status === 404) {
       return null;

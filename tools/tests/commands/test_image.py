@@ -176,6 +176,11 @@ SETUPS = {
         health="mc mb local/files",
         init="true",
     ),
+    "mc's old command for aliases": Setup(
+        "server /data",
+        init="mc config host rm s3; mc --quiet config host add --api s3v4 s3 http://localhost:9000"
+        " app app-password; mc config host ls s3; mc mb s3/files",
+    ),
     "the bundle as the entrypoint": Setup("server /data", entrypoint=["python", "/zs3.pyz"]),
     "the README's Compose file": Setup(
         "python /zs3.py --host=0.0.0.0 --data-dir=/data --bucket=files",

@@ -24,6 +24,10 @@ def error_for(server, access, secret):
     return error_of(client(server, ("admin", access, secret)).list_buckets)
 
 
+def ask_as_the_console(request, **_):
+    request.headers["x-zs3-permissions"] = ""
+
+
 def test_a_link_named_minio_takes_options_before_and_after_the_command(tmp_path):
     (link := tmp_path / "minio").symlink_to(HERE / "zs3.py")
     arguments = ["--compat", "--json", "server", str(tmp_path / "data"), "--address", "localhost:0"]
@@ -141,6 +145,13 @@ def test_the_cors_rules_of_a_bucket_replace_only_the_default(tmp_path, variables
         for origin, expected in (("http://app.test", 200), ("http://other.test", status)):
             headers = {"Origin": origin, "Access-Control-Request-Method": "PUT"}
             assert visit(server, "/photos/cat", "OPTIONS", headers).status == expected
+        s3.meta.events.register("before-sign", ask_as_the_console)
+        shown = [
+            rule["AllowedOrigins"] for rule in s3.get_bucket_cors(Bucket="photos")["CORSRules"]
+        ]
+        assert (["*"] in shown) == (status == 200)
+        s3.delete_bucket_cors(Bucket="photos")
+        assert s3.get_bucket_cors(Bucket="photos")["CORSRules"][0]["AllowedOrigins"] == ["*"]
 
 
 def test_the_variables_of_an_environment_file_are_applied_or_reported(tmp_path):

@@ -73,6 +73,18 @@ def test_deleted_objects_stay_deleted_and_the_logged_command_frees_minios_files(
         assert keys(server) == ["dog"] and not (root / "photos").exists()
 
 
+@pytest.mark.parametrize("freed", [(), (".minio.sys", "photos")])
+def test_data_dir_on_an_imported_volume_names_the_right_directory(old, freed):
+    takeover.import_volume(old.root, {}, set())
+    for name in freed:
+        shutil.rmtree(old.root / name)
+    done = run_zs3("--port=0", f"--data-dir={old.root}")
+    assert done.returncode == 1 and f"{old.root}/.zs3" in done.stderr
+    zs3.check_owner(f"{old.root}/.zs3", distributed=False)
+    (old.root / ".tmp").mkdir()  # as if zs3 had served the volume itself
+    zs3.check_owner(str(old.root), distributed=False)
+
+
 UNKNOWN_DENY = policy({"Effect": "Deny", "Condition": {"Unknown": {"a": "b"}}}).encode()
 ENCRYPTED = {"X-Minio-Internal-Server-Side-Encryption-Iv": "a"}
 LOSSES = {

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import zs3
+from support.boto import error_of
 from support.browser import Tab
 from support.console import SCRIPT
 
@@ -68,6 +69,15 @@ def test_the_admin_of_one_bucket_sees_all_of_them(browser):
     assert shown["Bucket policy"] == "Allow anyone: s3:GetObject on all except photos/a*"
     assert shown["CORS rules"] == "GET, PUT from any website"
     assert shown["Quota"] == "2.0 GiB"
+
+
+def test_the_servers_origins_are_shown_but_are_not_the_buckets_configuration(browser):
+    with zs3.start(acl="admin:root:first", bucket="photos", cors_origin="*") as server:
+        tab = Tab(browser, server.url)
+        tab.sign_in("root", "first")
+        assert summary(tab)["CORS rules"] == "GET, PUT, HEAD, POST, DELETE from any website"
+        s3 = server.client()
+        assert error_of(s3.get_bucket_cors, Bucket="photos") == "NoSuchCORSConfiguration"
 
 
 def test_unreadable_rules_are_not_shown_as_none_and_cannot_be_replaced(tab, s3):
