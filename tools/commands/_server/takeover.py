@@ -230,6 +230,12 @@ def explain_cleanup(root: Path) -> None:
     )
 
 
+def has_own_data(root: Path) -> bool:
+    """Return whether zs3 has served the directory itself. A restored backup has no .tmp."""
+    is_gluster = os.path.exists(root / ".meta/graphs/active")  # which has its own .meta
+    return os.path.exists(root / ".tmp") or (os.path.exists(root / ".meta") and not is_gluster)
+
+
 def take_over(directory: str, credentials: zs3.Credentials, read_only: bool) -> str:
     """Return the data directory to serve for a volume, after importing it if that is due.
 
@@ -238,8 +244,7 @@ def take_over(directory: str, credentials: zs3.Credentials, read_only: bool) -> 
     root = Path(zs3.parse_path(directory))
     target = root / IMPORTED
     has_minio = bool(systems_in(str(root)))
-    # With a .tmp, zs3 already has objects beside MinIO's.
-    is_served_in_place = read_only or os.path.exists(root / ".tmp")
+    is_served_in_place = read_only or has_own_data(root)
     if not os.path.lexists(target) and (is_served_in_place or not has_minio):
         if os.path.exists(root / UNFINISHED) and not is_served_in_place:
             raise TakeoverError(

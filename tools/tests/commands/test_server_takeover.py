@@ -204,10 +204,13 @@ def test_a_leading_slash_names_the_same_object_and_evades_no_deny(old):
 
 
 @pytest.mark.slow
-def test_a_directory_that_zs3_already_serves_stays_as_it_is(tmp_path):
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_a_directory_that_zs3_already_serves_stays_as_it_is(tmp_path, is_restored):
     (root,) = Old(tmp_path, "fs").drives
     with zs3.start(data_dir=str(root), bucket="photos") as earlier:
         earlier.client().put_object(Bucket="photos", Key="/cat")
+    if is_restored:
+        shutil.rmtree(root / ".tmp")  # the backup guide excludes it
     with serving(root) as server:
         assert keys(server, Prefix="/") == ["/cat"] and not (root / ".zs3").exists()
 
