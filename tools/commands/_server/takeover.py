@@ -139,7 +139,7 @@ def copy_volume(
         transfer.copy()
     finally:
         transfer.store.close()
-    say(transfer.describe_progress(0))
+    say(f"in this run: {transfer.describe_progress(0)}")
     users = [name for name in Accounts(volume).access_keys() if name not in credentials]
     for line in suggest_acl(volume, "ZS3_ACL") if users else ():
         say(line)
