@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from support.plugin import run_pytest
 
 # No name resolves, so a request that passes the guard goes nowhere.
