@@ -42,6 +42,7 @@ def rows(tab: Tab) -> list[str]:
 
 
 def select_all(tab: Tab) -> None:
+    tab.wait("view.hash === location.hash")  # after a click on a folder, the old list stays briefly
     tab.wait("$('folder').ariaBusy === 'false'")
     tab.wait("$('list').rows.length > 0")
     tab.press("$('list').querySelector('input')")
