@@ -289,6 +289,12 @@ class Server:
             node_id = identity.partition("@")[0]
             garage("layout", "assign", f"--zone=zone{node}", "--capacity=100G", node_id)
         garage("layout", "apply", "--version=1")
+        # A node that lacks its connections rejects writes, even after `node connect` has succeeded.
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while any("FAILED" in garage("status", node=node) for node in range(len(self.addresses))):
+            if time.monotonic() > deadline:
+                raise RuntimeError(f"the nodes of {self.name} did not connect: {self.end_of_log()}")
+            time.sleep(0.5)
         garage("key", "import", "--yes", ACCESS, SECRET)
         garage("key", "allow", "--create-bucket", ACCESS)
 
