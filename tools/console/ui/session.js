@@ -74,16 +74,16 @@ async function showFolderPage() {
 
 async function showCurrentPage() {
   if (location.hash === "#signing") {
-    showPage("signing");
+    showPage("signing-page");
     renderSigningPage();
     scrollTo(0, 0);
   } else if (!session) {
     showPage("signin");
   } else if (location.hash === "#status") {
-    showPage("status");
+    showPage("status-page");
     await loadStatusPage();
   } else if (location.hash === "#users") {
-    showPage("users");
+    showPage("users-page");
     await loadUsersPage();
   } else {
     await showFolderPage();

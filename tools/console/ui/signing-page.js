@@ -47,7 +47,7 @@ function signingKeyLines({ scope, signingKeys }) {
 
 function renderSigningPage() {
   const [option] = $("request").selectedOptions;
-  if ($("signing").hidden || !option) {
+  if ($("signing-page").hidden || !option) {
     return;
   }
   const { request, response } = option;

@@ -16,7 +16,7 @@ from support.console import console_host
 def steps(tab: Tab) -> dict[str, str]:
     """Return the texts that the console shows about the last request."""
     tab.run("location.hash = '#signing'")
-    tab.wait("$('sent').textContent && $('signing').offsetParent !== null")
+    tab.wait("$('sent').textContent && $('signing-page').offsetParent !== null")
     return dict(tab.run("[...document.querySelectorAll('pre')].map(e => [e.id, e.textContent])"))
 
 

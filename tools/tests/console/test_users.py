@@ -82,6 +82,16 @@ def test_the_secret_key_is_neither_sent_nor_stored(browser: Browser) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("fragment", ["", "#/photos/", "#status", "#users"])
+def test_the_sign_in_form_has_the_focus(
+    browser: Browser, server: zs3.RunningServer, fragment: str
+) -> None:
+    """Browsers ignore `autofocus` if the fragment is the ID of an element."""
+    tab = Tab(browser, f"{server.url}/{fragment}")
+    assert tab.wait("document.activeElement.id") == "access"
+
+
+@pytest.mark.slow
 def test_a_reloaded_console_asks_for_the_secret_key_on_the_next_day(tab: Tab) -> None:
     """It does so whether or not the console was open at midnight."""
     tab.click("photos")
