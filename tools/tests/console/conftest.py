@@ -72,7 +72,9 @@ def s3(server: zs3.RunningServer) -> Any:
 @pytest.fixture
 def tab(browser: Browser, first_tab: Tab, s3: Any) -> Tab:
     """The console, after signing in."""
-    first_tab.run("sessionStorage.clear(); history.replaceState(null, '', '/')")
+    # Until it is left, the previous test's page may still finish signing in.
+    first_tab.run("addEventListener('pagehide', () => sessionStorage.clear())")
+    first_tab.run("history.replaceState(null, '', '/')")
     first_tab.reload()
     first_tab.sign_in()
     first_tab.see("photos")

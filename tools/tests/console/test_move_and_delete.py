@@ -44,7 +44,6 @@ def test_a_move_replaces_no_file_in_the_destination(tab: Tab, s3: Any) -> None:
     tab.click("Move")
     for name in ("a", "Buckets"):  # where the files are, and where none can be
         tab.click(name)
-        tab.wait("$('folder').ariaBusy === 'false'")
         tab.click("Move here")
         tab.see("Open the destination folder first")
         tab.click("Close")

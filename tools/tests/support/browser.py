@@ -38,6 +38,18 @@ FLAGS = (
     "InitialWebUI,PreloadTopChromeWebUI,RenderDocument,SpareRendererForSitePerProcess",
 )
 
+# A test is faster than any user. It can act after the URL has changed but before the page has been
+# told, and would then click links and rows that are about to be replaced.
+COUNT_HASH_CHANGES = """
+    window.pendingHashChanges = 0;
+    window.navigation?.addEventListener("navigate", (event) => {
+        pendingHashChanges += event.hashChange ? 1 : 0;
+    });
+    addEventListener("hashchange", () => pendingHashChanges--);
+"""
+IS_CHANGING = """(window.pendingHashChanges > 0
+    || document.querySelector("[aria-busy=true]:not([hidden]), dialog:not([open])"))"""
+
 
 class Browser:
     """Chromium, driven through the DevTools protocol
@@ -106,6 +118,7 @@ class Tab:
         self._session = attached["sessionId"]
         for domain in ("Page", "Runtime", "Log", "Network"):
             self.call(f"{domain}.enable")
+        self.call("Page.addScriptToEvaluateOnNewDocument", source=COUNT_HASH_CHANGES)
         self.call("Page.navigate", url=url)
         self.wait("document.readyState === 'complete' && location.protocol === 'http:'")
 
@@ -125,9 +138,11 @@ class Tab:
         return answer["result"].get("value")
 
     def wait(self, condition: str) -> Any:
-        """Wait until a JavaScript expression is true, and return its value."""
+        """Wait until a JavaScript expression is true, and return its value.
+
+        The expression is not evaluated while the page opens a folder or closes a dialog."""
         deadline = time.monotonic() + 20
-        while not (value := self.run(condition)):
+        while not (value := self.run(f"!{IS_CHANGING} && ({condition})")):
             assert time.monotonic() < deadline, f"{condition}; the page: {self.text()}"
             time.sleep(0.02)
         return value

@@ -42,9 +42,6 @@ def rows(tab: Tab) -> list[str]:
 
 
 def select_all(tab: Tab) -> None:
-    tab.wait("view.hash === location.hash")  # after a click on a folder, the old list stays briefly
-    tab.wait("$('folder').ariaBusy === 'false'")
-    tab.wait("$('list').rows.length > 0")
     tab.press("$('list').querySelector('input')")
     tab.click("Select all")
 
@@ -69,4 +66,4 @@ def reloading(tab: Tab) -> Iterator[None]:
     """After the block, wait until the list has been reloaded. Until then, it ignores clicks."""
     tab.run("view.isOld = true")
     yield
-    tab.wait("!view.isOld && $('folder').ariaBusy === 'false'")
+    tab.wait("!view.isOld")
