@@ -173,7 +173,8 @@ def import_volume(root: Path, credentials: zs3.Credentials, accepted: set[str]) 
     if files_digest(volume) != inventory.files:
         raise TakeoverError(f"{root} changed during the import. Stop MinIO, and start zs3 again.")
     check_losses(losses, accepted)
-    getattr(os, "sync", int)()  # a killed run may not have flushed its last copy; not on Windows
+    if sys.platform != "win32":
+        os.sync()  # a killed run may not have flushed its last copy
     target.rename(root / IMPORTED)
     zs3.sync(root)
     say("the import has finished")
