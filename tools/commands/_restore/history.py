@@ -50,16 +50,18 @@ def is_same(local: Version, remote: Version) -> bool:
 
 def with_exact_origins(
     local: list[Version], remote: list[Version], has_metadata: Callable[[Version, Version], bool]
-) -> Iterator[Version]:
-    """Yield the local versions, and let metadata decide where an ORIGIN fits several originals.
+) -> list[Version]:
+    """Return the local versions, and let metadata decide where an ORIGIN fits several originals.
 
-    A listing of current objects has no IDs, so versions with one date and ETag look alike in it."""
+    A listing of current objects has no IDs, so versions with one date and ETag look alike in it.
+    Of several that match, the latest is the likeliest to have been current."""
     alike: dict[str, list[Version]] = {}
-    for version in remote:
+    for version in reversed(remote):
         if not version.is_marker:
             alike.setdefault(origin_of(version._replace(id="")), []).append(version)
     taken = set(map(stored_origin, local)).difference(alike)
-    for own in local:
+    found = []
+    for own in reversed(local):
         originals = alike.get(stored_origin(own), [])
         info = own.info
         for original in originals if len(originals) > 1 else ():
@@ -68,7 +70,8 @@ def with_exact_origins(
                 taken.add(origin)
                 info = replace(info, headers=info.headers | {ORIGIN: origin})
                 break
-        yield own._replace(info=info)
+        found.append(own._replace(info=info))
+    return found[::-1]
 
 
 def find_copies(local: list[Version], remote: list[Version]) -> dict[int, int]:

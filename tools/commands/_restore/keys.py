@@ -82,6 +82,9 @@ class KeyJob:
         zs3.check_key(self.key)
         if self.job.exists:
             self._set_local(self.destination.versions_of(self.bucket, self.key))
+        if self._may_be_last_copy():
+            self._leave_local()
+            return
         if not self.remote and any(map(stored_origin, self.local)):
             self.remote = self.source.find_hidden(self.key)
         if self.job.may_remove and self._find_stale():
@@ -89,9 +92,7 @@ class KeyJob:
             self._remove(self._find_stale())
         wanted = self._wanted()
         if not wanted:
-            self.report.add(Count.ONLY_LOCAL, self.current is not None)
-            if self.current and self.job.configuration:
-                self.job.configuration.has_local_objects = True
+            self._leave_local()
             return
         if self.job.configuration and self.job.has_locks:
             self.locks = self.job.configuration.locks(self.remote)
@@ -117,9 +118,24 @@ class KeyJob:
         self.report.add(Count.PRESENT, self.is_present)
 
     def _set_local(self, versions: list[zs3.Version]) -> None:
-        self.local = list(with_exact_origins(versions, self.remote, self._has_metadata))
+        self.local = with_exact_origins(versions, self.remote, self._has_metadata)
         is_live = versions and versions[-1].is_latest and not versions[-1].is_marker
         self.current = versions[-1].info if is_live else None
+
+    def _may_be_last_copy(self) -> bool:
+        """Return whether --as-of may ask for the local object, which the server has lost."""
+        if not (self.current and self.options.as_of and self.key in self.source.overwritten):
+            return False
+        if any(is_same(self.local[-1], version) for version in self.remote):
+            return False
+        newest = self.remote[-1].info.modified if self.remote else 0.0
+        return int(newest) <= self.current.modified <= self.options.as_of
+
+    def _leave_local(self) -> None:
+        """Note that the server lacks the local object, if there is such an object."""
+        self.report.add(Count.ONLY_LOCAL, self.current is not None)
+        if self.current and self.job.configuration:
+            self.job.configuration.has_local_objects = True
 
     def _wanted(self) -> list[zs3.Version]:
         """Return the remote versions that the bucket should get."""
@@ -338,6 +354,8 @@ class KeyJob:
             for version, limit_ns in make_plan(self.local, self._wanted()).older:
                 if version.is_marker:
                     self._insert(version, limit_ns)
+        elif self.job.versioning == zs3.SUSPENDED:
+            self.report.add(Count.MARKERS, sum(each.is_marker for each in plan.newer[:-1]))
 
     def _insert(self, version: zs3.Version, limit_ns: int) -> None:
         """Put a missing version or delete marker below a version that is already there."""

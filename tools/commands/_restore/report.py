@@ -26,7 +26,10 @@ class Count(enum.Enum):
     SET_ASIDE = "file", "{was} moved to .replaced in the data directory; see above."
     UNVERIFIED = "object", "could only be checked by size."
     MISMATCHED = "object", "{was} kept despite a mismatch. `zs3 verify` reports them."
-    NONCURRENT = "noncurrent version", "{was} not restored: the bucket has no versioning."
+    NONCURRENT = (
+        "noncurrent version",
+        "{was} not restored: the bucket has no versioning. Enable it, and run this command again.",
+    )
     LOCKED = "object", "{was} restored WITHOUT Object Lock retention or legal hold."
     ONLY_LOCAL = "object", "{was} found only in the data directory, and left there."
     PRIVATE = "object", "{was} made private in a public bucket, because ACLs are not copied."

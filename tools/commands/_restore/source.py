@@ -82,6 +82,7 @@ class SourceBucket:
         self.versioning = ""  # ENABLED, SUSPENDED, or "" if only current objects are listed
         self.may_hide_versions = False  # the server did not allow listing versions
         self.has_shown_version_id = False
+        self.overwritten: set[str] = set()  # keys that changed without versioning after --as-of
         if options.as_of is not None or not options.current_only:
             self.versioning = self._find_versioning()
         if options.as_of is not None and not self.versioning:
@@ -123,6 +124,7 @@ class SourceBucket:
             past = self._until_as_of(versions)
             is_folder = key.endswith("/")  # MinIO gives no folder marker a version ID
             if any(each.id in ("", "null") for each in versions[len(past) :]) and not is_folder:
+                self.overwritten.add(key)
                 self._report.fail(f"{self.name}/{key}", CHANGED_WITHOUT_VERSIONING)
             if past:
                 yield past

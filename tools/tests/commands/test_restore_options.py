@@ -184,18 +184,33 @@ def test_a_run_with_permission_to_list_versions_completes_the_restore(pair: Pair
     assert history(pair.here, "gone") == [b"3", None]
 
 
+def in_one_second(answered: Answered) -> Answered:
+    """Give all versions in a listing the same date."""
+    body = re.sub(rb"(?<=<LastModified>)[^<]+", b"2020-01-01T00:00:00.000Z", answered.body)
+    return answered._replace(body=body)
+
+
+@pytest.mark.slow
+def test_the_copy_of_a_current_object_stands_for_the_latest_equal_version(pair: Pair) -> None:
+    provider = pair.provider()
+    provider.answer = lambda asked: in_one_second(provider.forward(asked))
+    pair.start_alone()
+    for s3 in (pair.here, pair.there):
+        s3.on_bucket("PUT", "versioning", ENABLED).ok()
+    for body in (b"a", b"b", b"a"):
+        pair.there.put("k", body).ok()
+    restored(pair, "--current-only", url=provider.url)
+    pair.here.put("k", b"c").ok()
+    restored(pair, url=provider.url)
+    assert history(pair.here, "k") == [b"a", b"b", b"a", b"c"]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("state", [None, b"Enabled", b"Suspended"])
 def test_a_second_run_adds_the_history_below_current_objects(
     pair: Pair, state: bytes | None
 ) -> None:
     provider = pair.provider()
-
-    def in_one_second(asked: Asked) -> Answered:
-        answered = provider.forward(asked)
-        body = re.sub(rb"(?<=<LastModified>)[^<]+", b"2020-01-01T00:00:00.000Z", answered.body)
-        return answered._replace(body=body)
-
     if state:
         pair.start_alone()
         pair.here.on_bucket("PUT", "versioning", ENABLED.replace(b"Enabled", state)).ok()
@@ -208,15 +223,17 @@ def test_a_second_run_adds_the_history_below_current_objects(
         for key in ("metadata", "was null"):
             s3.put(key, b"same", x_amz_meta_n=number).ok()
     provider.answer = lambda asked: (
-        error(403, "AccessDenied") if "?versions" in asked.target else in_one_second(asked)
+        error(403, "AccessDenied")
+        if "?versions" in asked.target
+        else in_one_second(provider.forward(asked))
     )
     restored(pair, url=provider.url, status=1)
-    provider.answer = in_one_second
+    provider.answer = lambda asked: in_one_second(provider.forward(asked))
     s3.put("later", b"1").ok()
     s3.delete("later").ok()
     s3.put("later", b"2").ok()
     before = histories(pair.folder / "first")
-    restored(pair, "--dry-run", url=provider.url)
+    assert "and 3 delete markers" in restored(pair, "--dry-run", url=provider.url)
     assert histories(pair.folder / "first") == before
     for summary in ("and 3 delete markers", "4 keys were already present"):
         assert summary in restored(pair, url=provider.url)

@@ -367,6 +367,23 @@ def test_as_of_without_versioning_removes_no_earlier_copy(pair: Pair) -> None:
     assert len(files_in(pair.folder / "first", "photos")) == 2
 
 
+def test_as_of_keeps_the_copies_that_suspended_versioning_has_lost(pair: Pair) -> None:
+    pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
+    pair.there.put("has an older version", b"too old").ok()
+    pair.there.on_bucket("PUT", "versioning", ENABLED.replace(b"Enabled", b"Suspended")).ok()
+    for key in ("deleted", "has an older version", "replaced"):
+        pair.there.put(key, b"right").ok()
+    as_of = as_of_now()
+    pair.there.put("new", b"too new").ok()
+    arguments = pair.line.url, pair.folder / "first"
+    assert restore(*arguments).returncode == 0
+    pair.there.delete("deleted").ok()
+    for key in ("has an older version", "replaced"):
+        pair.there.put(key, b"too new").ok()
+    assert restore(*arguments, as_of).returncode == 1
+    assert list(files_in(pair.folder / "first", "photos").values()) == [b"right"] * 3
+
+
 def test_a_restore_replaces_nothing_if_a_flush_fails(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
