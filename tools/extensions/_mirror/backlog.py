@@ -67,10 +67,11 @@ class Lane:
         return not all(change.name for change in self.changes)
 
     def first_write(self) -> float:
-        """Return its position. What only a resync has found may precede any deletion."""
-        writes = [change for change in self.changes if change.kind != TAGGING]
-        queued = (change.position for change in writes if change.name)
-        return next(queued, 0) if writes else math.inf
+        """Return its position. What a resync has found first may precede any deletion."""
+        for change in self.changes:
+            if change.kind != TAGGING:
+                return change.position if change.name else 0
+        return math.inf
 
     def first_deletion(self) -> float:
         return next((each.position for each in self.changes if each.kind == DELETION), math.inf)

@@ -421,6 +421,22 @@ def test_a_deletion_waits_for_a_write_that_only_a_resync_finds(pair: Pair, cause
 
 
 @pytest.mark.slow
+def test_a_deletion_still_waits_if_a_client_renames_what_a_resync_has_found(pair: Pair) -> None:
+    rejected = {"found": FULL, "renamed": FULL}
+    provider = start(pair, rejected)
+    pair.first.stop()
+    (pair.folder / "first/photos/found").write_bytes(b"it takes the place of old")
+    pair.start_first(url=provider.url, **QUICK)
+    wait_for_rejections(provider, "found")
+    pair.here.delete("old").ok()
+    rename(pair, "found", "renamed")
+    wait_for_rejections(provider, "renamed")
+    assert pair.there.keys() == ["old", "other"]
+    rejected.clear()
+    wait_until(lambda: pair.there.keys() == ["other", "renamed"])
+
+
+@pytest.mark.slow
 def test_many_held_deletions_do_not_hold_up_later_writes(pair: Pair) -> None:
     start(pair, {"new": FULL}, MAX_LOADED=4)
     pair.here.put("new").ok()
