@@ -335,27 +335,35 @@ class KeyJob:
 
     def _extend(self, plan: Plan) -> None:
         """Put the missing versions on top of the key's history."""
-        newer = plan.newer
-        if self.job.versioning == zs3.SUSPENDED:  # each write would replace the previous write
-            # So does this one, so a null version that is still wanted needs another copy.
-            displaced = [remote for local, remote in plan.copies if local.id == "null"]
-            for version in (*displaced, *newer[:-1]):
-                if not version.is_marker and version != newer[-1]:
-                    self._for_version(version, functools.partial(self._copy, version, False))
-            newer = newer[-1:]
-        for version in newer:
+        if self.job.versioning == zs3.SUSPENDED:
+            self._extend_suspended(plan)
+        else:
+            for version in plan.newer:
+                self._put_on_top(version)
+
+    def _extend_suspended(self, plan: Plan) -> None:
+        """Make only the latest version current, because each write replaces the null version."""
+        *noncurrent, latest = plan.newer
+        # A null version that is still wanted needs another copy.
+        displaced = [remote for local, remote in plan.copies if local.id == "null"]
+        for version in (*displaced, *noncurrent):
+            if not version.is_marker and version != latest:
+                self._for_version(version, functools.partial(self._copy, version, is_current=False))
+        self._put_on_top(latest)
+        # Noncurrent delete markers come last, because they need a version above them.
+        if not self.options.writes:
+            self.report.add(Count.MARKERS, sum(version.is_marker for version in noncurrent))
+            return
+        self._set_local(self.destination.versions_of(self.bucket, self.key))
+        for version, limit_ns in make_plan(self.local, self._wanted()).older:
             if version.is_marker:
-                self._for_version(version, functools.partial(self._add_marker, version))
-            else:
-                self._for_version(version, functools.partial(self._copy, version, is_current=True))
-        if self.job.versioning == zs3.SUSPENDED and self.options.writes:
-            # Noncurrent delete markers come last, because they need a version above them.
-            self._set_local(self.destination.versions_of(self.bucket, self.key))
-            for version, limit_ns in make_plan(self.local, self._wanted()).older:
-                if version.is_marker:
-                    self._insert(version, limit_ns)
-        elif self.job.versioning == zs3.SUSPENDED:
-            self.report.add(Count.MARKERS, sum(each.is_marker for each in plan.newer[:-1]))
+                self._insert(version, limit_ns)
+
+    def _put_on_top(self, version: zs3.Version) -> None:
+        if version.is_marker:
+            self._for_version(version, functools.partial(self._add_marker, version))
+        else:
+            self._for_version(version, functools.partial(self._copy, version, is_current=True))
 
     def _insert(self, version: zs3.Version, limit_ns: int) -> None:
         """Put a missing version or delete marker below a version that is already there."""
