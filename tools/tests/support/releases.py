@@ -31,6 +31,7 @@ EXTENSIONS = {
     "1.6.0": Extensions("ffdd06f", SINCE_1_6),
     "1.6.1": Extensions("c21fbaf", SINCE_1_6),
     "1.7.0": Extensions("9775a87", (*SINCE_1_6, "aws")),
+    "1.8.0": Extensions("bd2a573", (*SINCE_1_6, "aws", "cluster_tls")),
 }
 
 
@@ -54,7 +55,7 @@ def released(name: str, commit: str) -> bytes:
 def copy_extensions(version: str, directory: Path) -> Path:
     """Write the extension files of a release into a directory, and return the directory."""
     commit = EXTENSIONS[version].commit
-    directory.mkdir(exist_ok=True)
-    for name in git("ls-tree", "--name-only", f"{commit}:tools/extensions").decode().split():
+    for name in git("ls-tree", "-r", "--name-only", f"{commit}:tools/extensions").decode().split():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_bytes(released(f"tools/extensions/{name}", commit))
     return directory
