@@ -34,18 +34,18 @@ REQUESTS = {  # with a number: equal requests would have equal signatures, which
 # Version of Python -> the counts of this checkout. A test holds them within 2 %: if a change needs
 # more bytecodes, or saves some, it changes these numbers.
 COUNTS = {
-    (3, 10): {"PUT": 3513, "GET": 2412, "LIST": 16825},
-    (3, 11): {"PUT": 3827, "GET": 2634, "LIST": 17985},
-    (3, 12): {"PUT": 3432, "GET": 2370, "LIST": 16748},
-    (3, 13): {"PUT": 3463, "GET": 2368, "LIST": 16574},
-    (3, 14): {"PUT": 3648, "GET": 2478, "LIST": 17504},
+    (3, 10): {"PUT": 3518, "GET": 2417, "LIST": 16830},
+    (3, 11): {"PUT": 3832, "GET": 2639, "LIST": 17990},
+    (3, 12): {"PUT": 3437, "GET": 2375, "LIST": 16753},
+    (3, 13): {"PUT": 3468, "GET": 2373, "LIST": 16579},
+    (3, 14): {"PUT": 3654, "GET": 2484, "LIST": 17510},
 }
 CLUSTER_COUNTS = {
-    (3, 10): {"PUT": 7796, "GET": 3792, "LIST": 52685},
-    (3, 11): {"PUT": 8388, "GET": 4093, "LIST": 57773},
-    (3, 12): {"PUT": 7546, "GET": 3684, "LIST": 52476},
-    (3, 13): {"PUT": 7644, "GET": 3706, "LIST": 51804},
-    (3, 14): {"PUT": 8120, "GET": 3911, "LIST": 53517},
+    (3, 10): {"PUT": 7820, "GET": 3804, "LIST": 52697},
+    (3, 11): {"PUT": 8414, "GET": 4106, "LIST": 57786},
+    (3, 12): {"PUT": 7570, "GET": 3696, "LIST": 52488},
+    (3, 13): {"PUT": 7668, "GET": 3718, "LIST": 51816},
+    (3, 14): {"PUT": 8147, "GET": 3925, "LIST": 53531},
 }
 
 

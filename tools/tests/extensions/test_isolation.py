@@ -104,6 +104,23 @@ def test_a_presigned_post_takes_the_same_path_as_other_requests(extension, text)
         assert s3.list_objects_v2(Bucket="photos")["KeyCount"] == 0
 
 
+@pytest.mark.parametrize("stage", ["SERVED", "ANSWERED"])
+def test_a_step_can_add_a_later_step_to_its_request(extension, stage):
+    """The usage.py of 1.4.0 and 1.5.0 does this to enforce its quotas."""
+    path = extension(f"""
+def mark(service, request, response):
+    response.headers["x-marked"] = "yes"
+
+@step(ROUTED)
+def mark_later(service, request):
+    if request.bucket == "marked":
+        request.steps = request.steps | {{{stage}: [*request.steps.get({stage}, ()), mark]}}
+""")
+    with zs3.start(extension=path, bucket=["marked", "plain"]) as server:
+        answers = [server.client().head_bucket(Bucket=name) for name in ("marked", "plain")]
+    assert ["x-marked" in each["ResponseMetadata"]["HTTPHeaders"] for each in answers] == [1, 0]
+
+
 def test_a_step_that_fails_after_the_operation_is_InternalError(extension):
     with zs3.start(extension=extension("step(ANSWERED)(lambda *_: 1 / 0)")) as server:
         s3 = server.client(config=Config(retries={"total_max_attempts": 1}))
