@@ -158,8 +158,10 @@ def test_usage_counts_bytes_and_enforces_a_quota(version: str, tmp_path: Path) -
         s3.put("fits", bytes(1000)).ok()
         refused = s3.put("too large", bytes(1000))
         assert (refused.status, refused.text("Code")) == (403, "QuotaExceeded")
-        report = s3.unsigned("GET", "/_zs3/usage", basic_authorization(ADMIN)).ok()
-        assert b'zs3_bucket_bytes{bucket="photos"} 1000\n' in report.body
+        line = b'zs3_bucket_bytes{bucket="photos"} 1000\n'
+        headers = basic_authorization(ADMIN)
+        # After a slow count, a report repeats that count's numbers for a while.
+        wait_until(lambda: line in s3.unsigned("GET", "/_zs3/usage", headers).ok().body)
 
 
 @releases_with("metrics")

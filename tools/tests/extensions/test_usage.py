@@ -20,6 +20,13 @@ from support.signatures import ADMIN, READER
 LIMITED = "admin@photos:PHOTOS:photos-secret"
 EXACT_SECONDS = 30  # a scrape does not wait for a slow machine, but the periodic count takes longer
 
+# On a busy machine, a count can take so long that a small bucket is treated as a large bucket,
+# where a deletion frees quota only later. With this prelude, an upload waits for the next count.
+PATIENT_UPLOADS = CHANGED.format(f"""
+import importlib
+package = zs3.package_for(os.path.dirname(zs3.__file__) + "/tools/extensions/usage.py")
+importlib.import_module(package + "._usage.quota").MAX_PAUSE_SECONDS = {EXACT_SECONDS}""")
+
 
 def serve(folder: Path, *options: str) -> Server:
     return Server(
@@ -28,6 +35,7 @@ def serve(folder: Path, *options: str) -> Server:
         "--bucket=photos,small",
         *options,
         data=folder / "data",
+        prelude=PATIENT_UPLOADS,
     )
 
 
@@ -313,12 +321,29 @@ def test_a_slow_count_runs_once_for_all_workers_and_delays_no_scrape(tmp_path: P
         assert numbers(server, "photos") == (0, 0)  # the previous count
 
 
+def store_count(folder: Path, size: int, seconds: float) -> None:
+    """Create the bucket `photos`, with a count that has just ended and took this long."""
+    (folder / "data/.usage").mkdir(parents=True)
+    (folder / "data/photos").mkdir()
+    count = dict.fromkeys(("objects", "added", "counted"), 0)
+    count |= {"size": size, "at": time.time(), "seconds": seconds, "claims": {}}
+    (folder / "data/.usage/photos").write_text(json.dumps(count))
+
+
+@pytest.mark.parametrize(("seconds", "is_rejected"), [(0.09, False), (5, True)])
+def test_an_upload_waits_for_a_new_count_unless_the_last_count_was_slow(
+    tmp_path: Path, seconds: float, is_rejected: bool
+) -> None:
+    store_count(tmp_path, size=1024, seconds=seconds)
+    with (
+        Server(ACL, "--extension=usage", "--quota=photos=1K", data=tmp_path / "data") as server,
+        contextlib.closing(server.client("photos")) as s3,
+    ):
+        assert is_full(s3.put("k", b"1")) == is_rejected
+
+
 def test_a_small_bucket_is_recounted_soon_after_one_slow_count(tmp_path: Path) -> None:
-    (tmp_path / "data/.usage").mkdir(parents=True)
-    (tmp_path / "data/photos").mkdir()
+    store_count(tmp_path, size=0, seconds=0.15)
     (tmp_path / "data/photos/k").write_bytes(b"1")
-    count = dict.fromkeys(("objects", "size", "added", "counted"), 0)
-    count |= {"at": time.time(), "seconds": 0.15, "claims": {}}
-    (tmp_path / "data/.usage/photos").write_text(json.dumps(count))
     with serve(tmp_path) as server:
         wait_until(lambda: numbers(server, "photos") == (1, 1), EXACT_SECONDS)
