@@ -263,9 +263,16 @@ def test_a_resync_sends_the_changes_made_while_the_extension_was_off(pair: Pair)
 
 @pytest.mark.slow
 def test_listings_of_several_pages_are_compared(pair: Pair) -> None:
-    pair.second.stop()
-    pair.second, pair.there = pair.serve("second", prelude=CHANGED.format("zs3.MAX_PAGE_ITEMS = 2"))
-    pair.line.port = pair.second.port
+    def restart_target() -> list[str]:
+        """Return the log of the previous process, which is complete once it has stopped."""
+        previous = pair.second
+        previous.stop()
+        short_pages = CHANGED.format("zs3.MAX_PAGE_ITEMS = 2")
+        pair.second, pair.there = pair.serve("second", prelude=short_pages)
+        pair.line.port = pair.second.port
+        return previous.lines
+
+    restart_target()
     for has_versions in (False, True):
         pair.start_first()
         if has_versions:
@@ -274,11 +281,11 @@ def test_listings_of_several_pages_are_compared(pair: Pair) -> None:
             pair.here.put(key, random.randbytes(8)).ok()
         pair.settle()
         pair.first.stop()
-        before = len(pair.second.lines)
+        assert [line for line in restart_target() if " /photos/" in line]
         pair.start_first()
         pair.settle()
         pair.first.stop()
-        assert not [line for line in pair.second.lines[before:] if " /photos/" in line]
+        assert not [line for line in restart_target() if " /photos/" in line]
 
 
 @pytest.mark.slow
@@ -340,8 +347,9 @@ def test_a_file_of_another_application_is_found_and_sent_once(pair: Pair) -> Non
     wait_until(lambda: pair.there.head("copied.txt").status == 200)
     before = len(pair.first.lines)
     wait_until(lambda: len(pair.first.lines) > before + 2)
-    assert sum('"PUT /photos/copied.txt' in line for line in pair.second.lines) == 1
     assert objects(pair.there) == objects(pair.here)
+    pair.second.stop()
+    assert sum('"PUT /photos/copied.txt' in line for line in pair.second.lines) == 1
 
 
 # --- What is never destroyed ----------------------------------------------------------------------

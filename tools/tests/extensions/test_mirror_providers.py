@@ -112,8 +112,9 @@ def test_without_tags_objects_still_arrive_and_the_log_says_so_once(
     tag(pair.here, "a", "new").ok()
     wait_until(lambda: pair.report()["caught_up"])
     assert pair.there.keys() == ["a", "b", "c"]
-    assert sum("mirror:" in line and "tags" in line for line in pair.first.lines) == 1
     wait_until(lambda: "tags" in str(pair.report()["limitations"]))
+    pair.first.stop()
+    assert sum("mirror:" in line and "tags" in line for line in pair.first.lines) == 1
 
 
 @pytest.mark.slow

@@ -415,10 +415,10 @@ def test_own_credentials_bind_every_address(folder: Path) -> None:
 def test_the_banner_shows_the_url_directory_and_access_key_but_no_secret(folder: Path) -> None:
     with Server(ACL, data=folder) as server:
         server.client().unsigned("GET", "/_zs3/health").ok()
-        banner = "\n".join(server.lines[:8])
-        assert server.lines[0].count("http://") == 1 and str(server.port) in server.lines[0]
-        assert str(folder) in banner and ADMIN[1] in banner
-        assert ADMIN[2] not in banner
+    banner = "\n".join(server.lines[:8])
+    assert server.lines[0].count("http://") == 1 and str(server.port) in server.lines[0]
+    assert str(folder) in banner and ADMIN[1] in banner
+    assert ADMIN[2] not in banner
 
 
 def test_the_banner_has_an_address_that_can_be_opened(folder: Path) -> None:
@@ -822,8 +822,8 @@ def test_the_banner_warns_if_MINIO_ROOT_USER_has_no_access(folder: Path) -> None
     for keys, is_missing in (("writer:web:secret", True), ("admin:app:password", False)):
         with Server(f"--acl={keys}", data=folder, environment=root) as server:
             server.wait_for_line("access keys: ")
-            line = r"WARNING: MINIO_ROOT_USER \(app\) has no access.* Add admin:app:PASSWORD"
-            assert bool(re.search(line, "\n".join(server.lines))) == is_missing
+        line = r"WARNING: MINIO_ROOT_USER \(app\) has no access.* Add admin:app:PASSWORD"
+        assert bool(re.search(line, "\n".join(server.lines))) == is_missing
 
 
 @pytest.mark.parametrize("name", ["ZS3_CLUSTER_SECRET", "MINIO_ROOT_USER", "MINIO_ROOT_PASSWORD"])

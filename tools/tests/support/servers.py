@@ -47,7 +47,10 @@ UNIX_OPTIONS = re.compile(r"--distributed$|--workers=(?!1$)")
 
 
 class Server:
-    """A zs3 process on a free port of 127.0.0.1. A thread collects the lines of its log."""
+    """A zs3 process on a free port of 127.0.0.1. A thread collects the lines of its log.
+
+    `lines` can lag behind the server. Use wait_for_line(), or stop the server before you read it.
+    """
 
     def __init__(
         self, *arguments: str, data: Path, environment: Mapping[str, str] | None = None,
