@@ -701,15 +701,15 @@ def test_a_peer_with_an_invalid_host_name_counts_as_unresponsive(host: str) -> N
         assert answers[9].status == 0 and good(answers) == 1
 
 
-def test_another_peer_gets_the_block_while_a_peer_is_slow() -> None:
+def test_another_peer_gets_the_block_while_a_peer_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     """With this timeout, a peer is slow after a second. The others respond much sooner."""
     timeout = zs3_dist.CONNECT_SECONDS / zs3_dist.HEDGE_SECONDS
     with fake_peers(6, silent=2) as (fakes, peers):
+        monkeypatch.setattr(peers, "pulse", lambda _: None)  # a pulse would count as a question
         began = time.monotonic()
-        answers = peers.ask(questions(fakes), lambda raw: good(raw) >= 2, 3, timeout, 20.0)
-        assert good(answers) == 3
-        assert [fake for fake in fakes if fake.asked] == fakes[:4]
-        assert time.monotonic() - began < 10
+        answers = peers.ask(questions(fakes), lambda raw: good(raw) >= 2, 3, timeout, 5.0)
+        assert good(answers) == 3 and [fake.asked for fake in fakes] == [1, 1, 1, 1, 0, 0]
+        assert time.monotonic() - began < 3
 
 
 def test_a_slow_name_lookup_does_not_delay_the_responses_of_other_peers(

@@ -179,16 +179,15 @@ def test_a_secret_that_kubernetes_replaces_takes_effect_without_a_signal(tmp_pat
 
 
 def test_a_file_that_is_cut_off_inside_any_line_locks_nobody_out(tmp_path):
-    def warnings():
-        return sum("keeping the previous credentials" in line for line in server.lines)
-
     with serve(tmp_path, "--workers=1", prelude=QUICKLY) as server:
+        server.wait_for_line("Flushing is off")  # the last line of the banner
         whole = (tmp_path / "users").read_text()
         first_line = whole.index("\n")
         for length in (0, 3, first_line - 2, first_line + 4, len(whole) - 3):
-            before = warnings()
+            before = len(server.lines)
             (tmp_path / "users").write_text(whole[:length])
-            wait_until(lambda before=before: warnings() > before)
+            wait_until(lambda before=before: len(server.lines) > before)
+            assert "keeping the previous credentials" in server.lines[before]
             assert (status(server, ADMIN), status(server, user(0))) == (200, 200)
         wait_until(lambda: problems(server))
         (tmp_path / "users").write_text(whole)
