@@ -98,5 +98,7 @@ class UnlistedKeys:
                 f"the target does not list the keys below an object, such as"
                 f" {f'{bucket}/{key}'!r}, so `zs3 restore` finds only their current objects",
             )
+        elif not self._hides_keys:  # another thread has found that out since check() began
+            return
         if client.head(bucket, unlisted_key(key)) is None:
             client.request("PUT", bucket, unlisted_key(key), body=key.encode())
