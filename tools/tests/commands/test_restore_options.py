@@ -31,7 +31,7 @@ from support.mirrors import (
     restore,
     tag,
 )
-from support.servers import CHANGED, wait_until
+from support.servers import wait_until
 
 LOCKING = "--extension=object-lock"
 TAG_VARIABLE = "${s3:ExistingObjectTag/t}"
@@ -720,8 +720,7 @@ import time
 now = time.time_ns
 time.time_ns, time.time = lambda: now() + 300 * 10**9, lambda: now() / 1e9 + 300"""
     pair.second.stop()
-    pair.second, pair.there = pair.serve("second", "--workers=1", prelude=CHANGED.format(ahead))
-    pair.line.port = pair.second.port
+    pair.start_second(code=ahead)
     if case == "versioning":
         pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
     pair.there.put("k", b"old").ok()

@@ -267,9 +267,7 @@ def test_listings_of_several_pages_are_compared(pair: Pair) -> None:
         """Return the log of the previous process, which is complete once it has stopped."""
         previous = pair.second
         previous.stop()
-        short_pages = CHANGED.format("zs3.MAX_PAGE_ITEMS = 2")
-        pair.second, pair.there = pair.serve("second", prelude=short_pages)
-        pair.line.port = pair.second.port
+        pair.start_second(code="zs3.MAX_PAGE_ITEMS = 2")
         return previous.lines
 
     restart_target()

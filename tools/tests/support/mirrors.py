@@ -203,8 +203,9 @@ class Pair(contextlib.ExitStack):
         server = self.enter_context(Server(ACL, *options, data=self.folder / name, **others))
         return server, self.enter_context(contextlib.closing(server.client("photos")))
 
-    def start_second(self, *options: str) -> None:
-        self.second, self.there = self.serve("second", "--workers=1", *options)
+    def start_second(self, *options: str, code: str = "") -> None:
+        prelude = CHANGED.format(code)
+        self.second, self.there = self.serve("second", "--workers=1", *options, prelude=prelude)
         self.line.port = self.second.port
 
     def provider(self) -> Provider:
