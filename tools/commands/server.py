@@ -23,7 +23,7 @@ from pathlib import Path
 import zs3
 
 from ._server.credentials import find_credentials
-from ._server.steps import add_minio_steps
+from ._server.steps import add_minio_steps, reserve_host_name
 from ._server.takeover import TakeoverError, take_over
 from ._server.variables import apply_variables, take_variable, warn
 
@@ -146,7 +146,9 @@ def server_flags(parser: argparse.ArgumentParser, arguments: list[str]) -> list[
         *(["--quiet"] if options.quiet or options.anonymous else []),
         *(["--log-format=json"] if options.json else []),
     ]
-    return [*flags, f"--data-dir={take_over(directory, credentials, zs3.read_option('read-only'))}"]
+    data_dir = take_over(directory, credentials, zs3.read_option("read-only"))
+    reserve_host_name(data_dir)
+    return [*flags, f"--data-dir={data_dir}"]
 
 
 def main(arguments: list[str]) -> int:

@@ -75,16 +75,10 @@ def answer_console_probe(service: Service, request: Request) -> Response | None:
     return zs3.show_page(service, replace(request, headers=headers))
 
 
-def is_for_reserved_host(traits: Traits) -> bool:
-    """Return whether the host is minio.DOMAIN, which to MinIO is the server and not a bucket."""
-    name = traits.host.lower().partition(":")[0]
-    return name == f"minio.{traits.settings.domain}" and not traits.is_own
-
-
-def use_path(service: Service, request: Request) -> None:
-    """Take the bucket from the path instead of the host name, unless there is a bucket minio."""
-    if not os.path.isdir(f"{request.settings.options['data_dir']}/minio"):
-        request.bucket, _, request.key = map(zs3.uri_decode, request.path[1:].partition("/"))
+def reserve_host_name(data_dir: str) -> None:
+    """Make minio.DOMAIN a name of the server, as in MinIO, unless there is a bucket minio."""
+    if not os.path.isdir(f"{zs3.parse_path(data_dir)}/minio"):
+        zs3.API.server_label = "minio"
 
 
 def needs_cors_rules(traits: Traits) -> bool:
@@ -162,8 +156,6 @@ def list_with_metadata(operation: Operation, store: Store, request: Request) -> 
 def add_minio_steps() -> None:
     """Add this file's steps to the server of this process."""
     once_started(announce_api)
-    after_host = position_of(zs3.use_host) + 1
-    zs3.API.steps.insert(after_host, (zs3.RECEIVED, is_for_reserved_host, use_path))
     zs3.API.step(zs3.RECEIVED, may_probe_console)(answer_console_probe)
     zs3.API.step(zs3.ROUTED, may_be_unsupported)(refuse_unsupported)
     zs3.API.wrap("ListObjectsV2", list_with_metadata)
