@@ -52,6 +52,8 @@ class ServerTransfer(Transfer):
     def copy_setting(self, bucket: str, subresource: str, setting: str, original: bytes) -> None:
         if subresource == "object-lock" and original:  # the usual message asks for the extension
             raise NotCopied("set its configuration, retention periods and legal holds again")
+        if subresource == "policy" and b"aws:sourceip" in original.lower():
+            check_proxy(bucket)
         if subresource != "notification" or not original:
             super().copy_setting(bucket, subresource, setting, original)
             return
@@ -61,6 +63,16 @@ class ServerTransfer(Transfer):
             if f":{name}=" not in os.environ.get("ZS3_EVENTS", ""):
                 raise NotCopied(f"no MINIO_NOTIFY_WEBHOOK variable defines {rule.arn}")
         self.store.change(bucket, "", subresource, "".join(map(zs3.render_element, tree)))
+
+
+def check_proxy(bucket: str) -> None:
+    """Raise TakeoverError unless the operator has said where a client's address comes from."""
+    if not zs3.read_option("trusted-proxy"):
+        raise TakeoverError(
+            f"the policy of {bucket} tests aws:SourceIp, which MinIO took from X-Forwarded-For."
+            " Set ZS3_TRUSTED_PROXY to your reverse proxy's address, or to 127.0.0.1 if you have"
+            " no proxy."
+        )
 
 
 def say(text: str) -> None:
