@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import shutil
 import sys
@@ -232,6 +233,19 @@ def adopt_directories(root: Path) -> None:
                 warn(f"cannot create the bucket {path.name}: {error.strerror}")
 
 
+def keep_imported_access(root: Path) -> None:
+    """Keep MINIO_DEFAULT_BUCKETS from publishing the buckets that MinIO had."""
+    record = read_record(root / IMPORTED)
+    entries = []
+    for entry in re.split(r"[,;\s]+", zs3.clean_text(take_variable("MINIO_DEFAULT_BUCKETS"))):
+        bucket, _, access = entry.partition(":")
+        is_imported = record is None or bucket in record.contents
+        if is_imported and access in ("download", "public"):
+            warn(f"MINIO_DEFAULT_BUCKETS does not make the imported bucket {bucket} public")
+        entries.append(bucket if is_imported else entry)
+    os.environ["MINIO_DEFAULT_BUCKETS"] = ",".join(entries)
+
+
 def explain_cleanup(root: Path) -> None:
     """Say how to delete MinIO's files. Its own directory goes first, which ends the comparison."""
     record = read_record(root / IMPORTED)
@@ -279,4 +293,5 @@ def take_over(directory: str, credentials: zs3.Credentials, read_only: bool) -> 
     except (OSError, ValueError) as error:
         raise TakeoverError(f"cannot use MinIO's volume {root}: {error}") from error
     drop_leading_slashes()
+    keep_imported_access(root)
     return str(target)
