@@ -288,7 +288,7 @@ def test_what_cannot_be_copied_is_printed(
         "quota of the bucket photos: NotImpl",
         "see above: 8",
         "My_Photos: a bucket must",
-        "anyone:app:SECRET",
+        "anyone:app:",
         "other: it is another volume",
     ):
         assert text in printed
@@ -453,7 +453,7 @@ def test_settings_and_keys_of_minio_after_rustfs_has_used_the_volume(
         server.put(f"{server.system}/config/iam/users/{name}/identity.json", b"{}")
     (new.drives[0] / new.system).rename(old.drives[0] / new.system)
     assert old.copy(folder) == 0
-    assert "anyone:app:SECRET,anyone:web:SECRET" in capsys.readouterr().out
+    assert "anyone:app:,anyone:web:" in capsys.readouterr().out
     store = zs3.FileStore(str(folder))
     settings = [store.stat_bucket(bucket).settings for bucket in ("photos", "videos")]
     assert [found[zs3.TAGS] for found in settings] == ["a=MinIO", "a=RustFS"]

@@ -48,7 +48,7 @@ def suggested_roles(output):
     assert SECRET not in output
     found = re.search("To add them: (.*)", output)
     [option] = shlex.split(found[1]) if found else [""]
-    credentials = zs3.parse_acl(option.removeprefix("--acl="))
+    credentials = zs3.parse_acl(re.sub(":(?=,|$)", ":secret", option.removeprefix("--acl=")))
     return {name: each.role for name, each in credentials.items() if name != "ROOT"}
 
 
@@ -115,7 +115,7 @@ def test_built_in_policies(tmp_path, capsys, form):
         **dict.fromkeys(["readonly", "writeonly", "diagnostics", "nobody"], "anyone"),
     }
     assert "readwrite: the role writer does not cover `Allow s3:* on *`" in accounts.output
-    assert "reader:readonly:SECRET comes closer, but also allows ListBucket" in accounts.output
+    assert "reader:readonly: comes closer, but also allows ListBucket" in accounts.output
     assert "writeonly: no role fits `Allow s3:PutObject on *`\n" in accounts.output
     assert "access key consoleAdmin" not in accounts.output
 
@@ -157,7 +157,7 @@ def test_a_role_that_would_allow_a_little_more_is_only_offered(accounts):
     accounts.policy("mine", allow(actions, PHOTOS))
     accounts.user("app", "mine")
     assert accounts.roles() == {"app": "anyone"}
-    assert "writer@photos:app:SECRET comes closer, but also allows PutObjectAcl" in accounts.output
+    assert "writer@photos:app: comes closer, but also allows PutObjectAcl" in accounts.output
 
 
 def test_a_stored_policy_replaces_the_built_in_policy_of_that_name(accounts):
@@ -215,7 +215,7 @@ def test_an_account_is_left_out_with_the_reason_if_its_permissions_are_not_certa
         "orphan": "former is disabled",
         "off": "off is disabled",
         "brief": "expires on 2133-01-01",
-        "foreign": "If root is the root user, add reader@photos:foreign:SECRET",
+        "foreign": "If root is the root user, add reader@photos:foreign:",
     }.items():
         assert reason in reasons[name]
 
