@@ -1,0 +1,1 @@
+"""The code behind the extension users.py. docs/internals/users.md has its design."""
