@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import secrets
@@ -63,6 +64,10 @@ class Accounts:
     groups: dict[str, Group] = field(default_factory=dict)
     policies: dict[str, Document] = field(default_factory=dict)
     service_accounts: dict[str, ServiceAccount] = field(default_factory=dict)
+
+    def access_keys(self) -> list[str]:
+        """Return the access keys of all users and service accounts."""
+        return [*self.users, *self.service_accounts]
 
     def all_policies(self) -> dict[str, Document]:
         """Return the stored policies, and the built-in policies that they don't replace."""
@@ -138,7 +143,7 @@ def changing_accounts(data_dir: str) -> Iterator[Accounts]:
     with flocked(f"{directory}/lock"):
         accounts = read_accounts(data_dir)
         yield accounts
-        with open(f"{path}.new", "wb", opener=lambda *given: os.open(*given, 0o600)) as file:
+        with open(f"{path}.new", "wb", opener=functools.partial(os.open, mode=0o600)) as file:
             file.write(encode_accounts(accounts).encode())
             file.flush()
             sync(file.fileno())

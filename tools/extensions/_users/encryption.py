@@ -1,0 +1,84 @@
+"""Encrypt and decrypt the bodies of MinIO's admin API, with the client's secret key as password.
+
+A body is a salt, a byte that names the algorithms, a nonce, and fragments that are encrypted one by
+one. Each fragment's nonce has its number, and its associated data says whether it is the last.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import struct
+import threading
+from collections.abc import Iterator
+
+from zs3 import S3Error
+
+try:
+    from cryptography.exceptions import InvalidTag, UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
+    from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
+
+    HAS_CRYPTOGRAPHY = True
+except ImportError:
+    HAS_CRYPTOGRAPHY = False
+
+INSTALL_ADVICE = (
+    "This `mc admin` command needs the package cryptography on the server. Run"
+    " `pip install 'cryptography>=44'` there, and restart zs3."
+)
+HEADER = struct.Struct("32sB8s")  # the salt, the algorithms and the nonce
+ARGON2_AES, ARGON2_CHACHA, PBKDF2_AES = ALGORITHMS = range(3)
+FRAGMENT_BYTES = 16 * 1024
+TAG_BYTES = 16
+DERIVING = threading.Lock()  # guards memory: each Argon2id key takes 64 MiB to derive
+
+
+def new_cipher(secret: str, salt: bytes, algorithms: int) -> AESGCM | ChaCha20Poly1305:
+    """Derive the key of a body. Raises NotImplemented without the package cryptography."""
+    if not HAS_CRYPTOGRAPHY:
+        raise S3Error("NotImplemented", INSTALL_ADVICE)
+    if algorithms == PBKDF2_AES:
+        return AESGCM(hashlib.pbkdf2_hmac("sha256", secret.encode(), salt, 8192))
+    try:
+        argon2 = Argon2id(salt=salt, length=32, iterations=1, lanes=4, memory_cost=64 * 1024)
+    except UnsupportedAlgorithm:  # a distribution built the package with an old OpenSSL
+        raise S3Error("NotImplemented", INSTALL_ADVICE) from None
+    with DERIVING:
+        key = argon2.derive(secret.encode())
+    return AESGCM(key) if algorithms == ARGON2_AES else ChaCha20Poly1305(key)
+
+
+def fragments(
+    cipher: AESGCM | ChaCha20Poly1305, nonce: bytes, data: bytes, size: int
+) -> Iterator[tuple[bytes, bytes, bytes]]:
+    """Yield the nonce, the data and the associated data of each fragment."""
+    tag = cipher.encrypt(nonce + bytes(4), b"", None)
+    for number, start in enumerate(range(0, len(data) or 1, size), 1):
+        flag = b"\x80" if start + size >= len(data) else b"\x00"
+        yield nonce + number.to_bytes(4, "little"), data[start : start + size], flag + tag
+
+
+def encrypt(secret: str, data: bytes) -> bytes:
+    """Return an encrypted body. Clients accept PBKDF2, which costs far less than Argon2id."""
+    salt = os.urandom(32)
+    nonce = os.urandom(8)
+    cipher = new_cipher(secret, salt, PBKDF2_AES)
+    pieces = [cipher.encrypt(*each) for each in fragments(cipher, nonce, data, FRAGMENT_BYTES)]
+    return HEADER.pack(salt, PBKDF2_AES, nonce) + b"".join(pieces)
+
+
+def decrypt(secret: str, body: bytes) -> bytes:
+    """Return the data in an encrypted body. Raises InvalidRequest."""
+    wrong = S3Error("InvalidRequest", "The body is not encrypted with your secret key.")
+    if len(body) < HEADER.size + TAG_BYTES:
+        raise wrong
+    salt, algorithms, nonce = HEADER.unpack_from(body)
+    if algorithms not in ALGORITHMS:
+        raise wrong
+    cipher = new_cipher(secret, salt, algorithms)
+    pieces = fragments(cipher, nonce, body[HEADER.size :], FRAGMENT_BYTES + TAG_BYTES)
+    try:
+        return b"".join(cipher.decrypt(*each) for each in pieces)
+    except InvalidTag:
+        raise wrong from None

@@ -1,0 +1,142 @@
+"""Each worker's cache of the accounts: from an access key to its secret key and permissions."""
+
+from __future__ import annotations
+
+import math
+import mmap
+import os
+import secrets
+import threading
+from typing import NamedTuple
+
+from zs3 import LOG, POLICY_ROLE, Credential, Settings, file_state
+
+from .accounts import Accounts, UnreadableAccounts, accounts_path, read_accounts
+from .decisions import Permissions, Policy
+from .policies import BUILT_IN_POLICIES, VERSION, Document, parse_policy, statements_of
+
+
+class UserCredential(Credential):
+    """The permanent credentials of a user or a service account."""
+
+    session_secret = ""  # temporary_keys.py signs session tokens with it
+    until = math.inf  # the expiration, in seconds since the epoch
+
+
+class Identity(NamedTuple):
+    """An enabled user or service account."""
+
+    credential: UserCredential
+    permissions: Permissions
+    needs_acl_admin: bool  # its parent is no user, and must be an admin in --acl
+
+    def has_everything(self) -> bool:
+        """Return whether no access key could have more permissions, or have them for longer."""
+        policies = self.permissions.policies
+        return self.credential.until == math.inf and all(map(Policy.allows_everything, policies))
+
+
+def is_acl_admin(settings: Settings, access: str) -> bool:
+    """Return whether --acl makes an access key an admin of all buckets."""
+    credential = settings.credentials.get(access)
+    return credential is not None and credential.is_root()
+
+
+def policy_names(accounts: Accounts, user: str) -> list[str]:
+    """Return the policies of a user and its groups. As in MinIO, a disabled group leaves none."""
+    groups = accounts.groups_of(user).values()
+    if not all(group.is_enabled for group in groups):
+        return []
+    inherited = [name for group in groups for name in group.policies]
+    return sorted({*accounts.users[user].policies, *inherited})
+
+
+def combined_policy(accounts: Accounts, user: str) -> Document:
+    """Return one policy with all permissions of a user, or else of an admin in --acl."""
+    if user not in accounts.users:
+        return BUILT_IN_POLICIES["consoleAdmin"]
+    known = accounts.all_policies()
+    documents = [known[name] for name in policy_names(accounts, user) if name in known]
+    statements = [each for document in documents for each in statements_of(document)]
+    return {"Version": VERSION, "Statement": statements}
+
+
+def make_identity(accounts: Accounts, access: str) -> Identity | None:
+    """Return an access key's identity, or None if the key is unknown or disabled."""
+    service_account = accounts.service_accounts.get(access)
+    account = service_account or accounts.users.get(access)
+    name = service_account.parent if service_account else access
+    user = accounts.users.get(name)
+    if not account or not account.is_enabled or (user and not user.is_enabled):
+        return None
+    credential = UserCredential(POLICY_ROLE, access, account.secret)
+    credential.session_secret = account.id + account.secret
+    documents = [combined_policy(accounts, name)]
+    if service_account and service_account.policy is not None:
+        documents.append(service_account.policy)
+    if service_account and service_account.expires is not None:
+        credential.until = service_account.expires
+    policies = [Policy(parse_policy(document, name)) for document in documents]
+    return Identity(credential, Permissions(name, policies), needs_acl_admin=not user)
+
+
+class Snapshot:
+    """The accounts at one moment."""
+
+    def __init__(self, stamp: object, accounts: Accounts, problem: str = "") -> None:
+        self.stamp = stamp  # see AccountCache.stamp
+        self.accounts = accounts
+        self.problem = problem  # why the file is unusable
+        self.identities: dict[str, Identity] = {}  # never has a key that a client made up
+
+    def find(self, settings: Settings, access: str) -> Identity | None:
+        """Return an access key's identity, if the key works now."""
+        identity = self.identities.get(access) or make_identity(self.accounts, access)
+        if not identity:
+            return None
+        self.identities[access] = identity
+        if identity.needs_acl_admin and not is_acl_admin(settings, identity.permissions.user):
+            return None
+        until = identity.credential.until
+        return identity if until == math.inf or settings.now() < until else None
+
+
+class AccountCache:
+    """A server's latest Snapshot. Create the cache before the workers are forked."""
+
+    def __init__(self) -> None:
+        self.latest = Snapshot(None, Accounts())
+        self.lock = threading.Lock()  # keeps an older snapshot from replacing `latest`
+        # All workers share these bytes. Two quick changes can leave the file's status as it was.
+        self.change = mmap.mmap(-1, 8)
+
+    def invalidate(self) -> None:
+        """Make every worker read the file again."""
+        self.change[:] = secrets.token_bytes(8)
+
+    def stamp(self, data_dir: str) -> object:
+        """Return a value that differs after any change to the file."""
+        try:
+            return self.change[:], file_state(os.stat(accounts_path(data_dir)))
+        except OSError as error:
+            return error.errno
+
+    def current(self, settings: Settings) -> Snapshot:
+        """Return the accounts that the file has now. An unusable file has none."""
+        data_dir = settings.options["data_dir"]
+        stamp = self.stamp(data_dir)
+        with self.lock:
+            if self.latest.stamp != stamp:
+                self.latest = self.read(data_dir)
+            return self.latest
+
+    def read(self, data_dir: str) -> Snapshot:
+        """Read the file, and log a new problem."""
+        stamp = self.stamp(data_dir)
+        try:
+            return Snapshot(stamp, read_accounts(data_dir))
+        except UnreadableAccounts as error:
+            if str(error) != self.latest.problem:
+                LOG.error("%s", error)
+            may_be_temporary = isinstance(error.__cause__, OSError)  # such as too many open files
+            return Snapshot(None if may_be_temporary else stamp, Accounts(), str(error))

@@ -1,0 +1,217 @@
+"""Users, groups and service accounts with their own policies, which `mc admin` manages.
+
+    python3 zs3.py --extension=users
+    mc admin user add ALIAS app SECRET_KEY
+    mc admin policy attach ALIAS readwrite --user=app
+
+A user can do nothing until a policy allows it, and policies mean what they mean in MinIO. For
+`mc admin`, the server needs the package cryptography. docs/internals/users.md has the design.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+from urllib.parse import quote, urlencode
+
+from zs3 import (
+    ACL,
+    API,
+    GRANTED,
+    GRANTS,
+    POLICY_ROLE,
+    REPORTED,
+    RESET,
+    REVEALED,
+    ROUTED,
+    SIGNED,
+    STARTED,
+    USER_WANTED,
+    Credential,
+    Operation,
+    Request,
+    Response,
+    S3Error,
+    Service,
+    Settings,
+    Store,
+    authorize,
+    canonical_query,
+    check_data_directory,
+    discard,
+    find_bucket,
+    header_text,
+    key_allows,
+    split_query,
+    step,
+)
+
+from ._users.accounts import accounts_path
+from ._users.admin import (
+    ADMIN_PATH,
+    EVERYTHING,
+    NO_CLUSTERS,
+    ROUTES,
+    admit_admin,
+    answer_admin,
+    refuse_others,
+)
+from ._users.decisions import Permissions
+from ._users.identities import AccountCache, Identity, Snapshot, UserCredential, policy_names
+
+CACHE = AccountCache()
+
+# --- Signing in ---
+
+
+@step(USER_WANTED)
+def find_account(request: Request, access: str) -> Credential | None:
+    """Return the credentials of a user or a service account, if they work now."""
+    settings = request.settings
+    snapshot = CACHE.current(settings)
+    identity = snapshot.find(settings, access) or snapshot.find(settings, header_text(access))
+    if not identity:
+        check_data_directory(settings)  # without its disk, the server cannot know the user
+        return None
+    if settings.options.get("distributed"):
+        raise S3Error("InvalidAccessKeyId", NO_CLUSTERS, AWSAccessKeyId=access)
+    return identity.credential
+
+
+def identity_of(request: Request) -> Identity | None:
+    """Return the identity behind a request's permanent or temporary credentials."""
+    return CACHE.latest.find(request.settings, request.credential.access)  # find_account updated it
+
+
+# --- Decisions ---
+
+
+@step(GRANTED)
+def grant(store: Store, request: Request, action: str) -> bool:
+    """Return whether a user's policies allow an action."""
+    if not (identity := identity_of(request)):
+        return False
+    permissions = identity.permissions
+    if ":" in action:
+        return grant_outside_s3(identity, replace(request, bucket="", key="", query={}), action)
+    if action in ("PutBucketAcl", "PutObjectAcl") and GRANTS.get(request.header(ACL)):
+        raise S3Error("AccessDenied", "This user cannot set a public ACL. Use a bucket policy.")
+    if permissions.allow(store, request, action):
+        return True
+    return action == "ListAllMyBuckets" and any(
+        is_own_bucket(permissions, request, info.name) for info in store.list_buckets()
+    )
+
+
+def grant_outside_s3(identity: Identity, request: Request, action: str) -> bool:
+    """Decide on an action of STS, which needs no Allow, or of the admin API."""
+    effect = identity.permissions.effect(request.store, request, action)
+    if action.startswith("sts:"):
+        return effect != "Deny"
+    if not isinstance(request.credential, UserCredential):  # they are temporary
+        return False
+    return identity.has_everything() if action == EVERYTHING else effect == "Allow"
+
+
+def is_own_bucket(permissions: Permissions, request: Request, bucket: str) -> bool:
+    """Return whether ListBuckets shows a bucket to a user who may not see all buckets."""
+    listing = replace(request, bucket=bucket, key="", query={"prefix": "", "delimiter": "/"})
+    actions = ("ListBucket", "GetBucketLocation")
+    return any(permissions.allow(request.store, listing, action) for action in actions)
+
+
+@step(REVEALED)
+def reveal(request: Request, bucket: str) -> bool:
+    """Hide other buckets from users, who could also ask without a signature."""
+    if request.credential.role != POLICY_ROLE:
+        if key_allows(request.credential.role, bucket, "ListBucket"):
+            return True
+        snapshot = CACHE.current(request.settings)
+        return not (snapshot.problem or snapshot.accounts.access_keys())
+    if not (identity := identity_of(request)):
+        return False
+    everywhere = replace(request, bucket="", key="", query={})
+    sees_all = identity.permissions.allow(request.store, everywhere, "ListAllMyBuckets")
+    return sees_all or is_own_bucket(identity.permissions, request, bucket)
+
+
+@step(ROUTED, lambda t: ACL in t.headers and "acl" not in t.parameters, first=True)
+def ignore_public_acl(service: Service, request: Request) -> None:
+    """Keep a user's new object or bucket private. Some applications always send public-read."""
+    if request.credential.role == POLICY_ROLE and GRANTS.get(request.header(ACL)):
+        del request.headers[ACL]
+
+
+def create_new_bucket(operation: Operation, store: Store, request: Request) -> Response:
+    """Keep a user's CreateBucket from changing settings that need other permissions."""
+    if request.credential.role == POLICY_ROLE:
+        if request.header("x-amz-bucket-object-lock-enabled").lower() == "true":
+            authorize(store, request, "PutBucketVersioning")
+        if find_bucket(store, request.bucket):  # the operation would reset the bucket's ACL
+            raise S3Error("BucketAlreadyOwnedByYou", BucketName=request.bucket)
+    return operation(store, request)
+
+
+API.wrap("CreateBucket", create_new_bucket)
+
+# --- The admin API ---
+
+for name, route in ROUTES.items():
+    API.own_routes[ADMIN_PATH + name] = (
+        functools.partial(admit_admin, route),
+        functools.partial(answer_admin, route, CACHE),
+    )
+API.own_routes[ADMIN_PATH] = refuse_others, refuse_others
+
+
+@step(SIGNED, lambda t: t.is_own)
+def signed_by_mc(request: Request, canonical: str) -> Iterator[str]:
+    """Accept a signature over several users or policies, whose names mc does not sort."""
+    pairs = sorted(split_query(request.raw_query), key=lambda pair: pair[0])
+    query = urlencode(pairs, quote_via=quote)
+    yield canonical.replace(f"\n{canonical_query(request.raw_query)}\n", f"\n{query}\n", 1)
+
+
+# --- Reports ---
+
+
+def describe_key(snapshot: Snapshot, settings: Settings, access: str) -> dict[str, Any]:
+    """Return what the web console shows of a user or a service account."""
+    accounts = snapshot.accounts
+    is_active = access not in settings.credentials and snapshot.find(settings, access) is not None
+    row = {"access_key": access, "active": is_active}
+    if account := accounts.service_accounts.get(access):
+        has_policy = account.policy is not None
+        return {
+            **row,
+            "parent": account.parent,
+            "own_policy": has_policy,
+            "expires": account.expires,
+        }
+    groups = sorted(accounts.groups_of(access))
+    return {**row, "policies": policy_names(accounts, access), "groups": groups}
+
+
+@step(REPORTED)
+def report_accounts(service: Service) -> dict[str, Any]:
+    """Return all access keys, without their secret keys."""
+    snapshot = CACHE.current(service.settings)
+    keys = snapshot.accounts.access_keys()
+    if keys and service.settings.options.get("distributed"):
+        return {"accounts": {"keys": [], "problems": [NO_CLUSTERS]}}
+    rows = [describe_key(snapshot, service.settings, access) for access in keys]
+    return {"accounts": {"keys": rows, "problems": [*filter(None, [snapshot.problem])]}}
+
+
+@step(STARTED)
+def read_at_start(service: Service) -> None:
+    """Read the accounts, so that the log names a corrupted file before a user fails to sign in."""
+    CACHE.current(service.settings)
+
+
+@step(RESET)
+def remove_accounts(service: Service) -> None:
+    """Start the next test without any users."""
+    discard(accounts_path(service.settings.options["data_dir"]))
