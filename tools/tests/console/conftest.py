@@ -37,10 +37,18 @@ def versioned() -> Iterator[zs3.RunningServer]:
         yield server
 
 
-@pytest.fixture(scope="module")
-def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+@pytest.fixture(scope="session")
+def shared_chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
     with running_chromium(tmp_path_factory.mktemp("profile")) as browser:
         yield browser
+
+
+@pytest.fixture(scope="module")
+def chromium(shared_chromium: Browser) -> Iterator[Browser]:
+    """Chromium, without the tabs of other test files. Starting it again would take seconds."""
+    yield shared_chromium
+    for context in shared_chromium.call("Target.getBrowserContexts")["browserContextIds"]:
+        shared_chromium.call("Target.disposeBrowserContext", browserContextId=context)
 
 
 @pytest.fixture(scope="module")

@@ -22,20 +22,22 @@ EXACT_SECONDS = 30  # a scrape does not wait for a slow machine, but the periodi
 
 # On a busy machine, a count can take so long that a small bucket is treated as a large bucket,
 # where a deletion frees quota only later. With this prelude, an upload waits for the next count.
-PATIENT_UPLOADS = CHANGED.format(f"""
+PATIENT_UPLOADS = f"""
 import importlib
 package = zs3.package_for(os.path.dirname(zs3.__file__) + "/tools/extensions/usage.py")
-importlib.import_module(package + "._usage.quota").MAX_PAUSE_SECONDS = {EXACT_SECONDS}""")
+importlib.import_module(package + "._usage.quota").MAX_PAUSE_SECONDS = {EXACT_SECONDS}"""
+# A node does not count again while it rests after a count. With this prelude, it never rests.
+NO_REST = 'importlib.import_module(package + "._usage.counts").REST_FACTOR = 0'
 
 
-def serve(folder: Path, *options: str) -> Server:
+def serve(folder: Path, *options: str, change: str = "") -> Server:
     return Server(
         f"{ACL},{LIMITED}",
         "--extension=usage",
         "--bucket=photos,small",
         *options,
         data=folder / "data",
-        prelude=PATIENT_UPLOADS,
+        prelude=CHANGED.format(f"{PATIENT_UPLOADS}\n{change}"),
     )
 
 
@@ -266,8 +268,8 @@ def test_the_nodes_of_a_cluster_count_the_uploads_to_the_others(tmp_path: Path) 
     (tmp_path / "other").mkdir()
     options = "--quota=small=1K", "--gossip-interval-ms=100"
     with (
-        serve(tmp_path, *options, *distributed([])) as server,
-        serve(tmp_path / "other", *options, *distributed([server])) as other,
+        serve(tmp_path, *options, *distributed([]), change=NO_REST) as server,
+        serve(tmp_path / "other", *options, *distributed([server]), change=NO_REST) as other,
     ):
         wait_for_peers([server, other])
         s3, second = server.client("small"), other.client("small")
@@ -275,8 +277,6 @@ def test_the_nodes_of_a_cluster_count_the_uploads_to_the_others(tmp_path: Path) 
             slow.send(signed_put(second, "slow", 1000) + b"1" * 500)
             wait_until(lambda: claimed(other) == 1000)
             s3.put("a", b"1" * 1000).ok()
-            state = json.loads((other.data / ".usage/small").read_text().partition("\n")[0])
-            time.sleep(10 * state["seconds"])  # the rest after a count
             slow.send(b"1" * 500)
             assert is_full(slow.answer())
         assert is_full(s3.put("b", b"1" * 25)) and is_full(second.put("b", b"1" * 25))

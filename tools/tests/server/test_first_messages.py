@@ -10,6 +10,7 @@ import pytest
 
 import zs3
 from support.commands import ZS3, clean_environment, started
+from support.servers import HERE
 
 pytestmark = pytest.mark.slow
 
@@ -52,5 +53,5 @@ def test_the_banner_says_who_can_connect(flags, text):
 
 
 def test_the_script_runs_under_the_debugger():
-    done = run(sys.executable, "-m", "pdb", ZS3[1], "--version", typed="continue\nquit\n")
+    done = run(sys.executable, "-m", "pdb", HERE / "zs3.py", "--version", typed="continue\nquit\n")
     assert f"zs3 {zs3.VERSION}" in done.stdout and "The program exited" in done.stdout

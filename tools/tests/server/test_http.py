@@ -41,7 +41,7 @@ from support.client import (
     unchanged,
 )
 from support.samples import DATA, FRAMING_ERRORS, MISSING_KEY
-from support.servers import ACL, CHANGED, HERE, Server, program, reachable
+from support.servers import ACL, CHANGED, Server, program, reachable
 from support.signatures import ADMIN, READER, http_date
 
 
@@ -589,23 +589,25 @@ def test_a_pipelining_client_does_not_delay_others(folder: Path) -> None:
         with s3.connect() as greedy, s3.connect() as other:
             many = signed_get(s3, "k") * 100
             stopped = threading.Event()
+            answered: list[int] = []
 
             def send() -> None:
                 while not stopped.is_set():
                     greedy.send(many)
                     for _ in range(100):
-                        greedy.answer()
+                        answered.append(greedy.answer().status)
 
             thread = threading.Thread(target=send)
             thread.start()
-            began = time.monotonic()
+            overtaken = []  # by how many pipelined requests; this does not depend on the machine
             for _ in range(20):
+                before = len(answered)
                 other.send(signed_get(s3, "k"))
                 assert other.answer().error == "NoSuchKey"
-            took = time.monotonic() - began
+                overtaken.append(len(answered) - before)
             stopped.set()
             thread.join()
-        assert took < 1
+        assert sorted(overtaken)[10] <= 200
         s3.close()
 
 
@@ -664,7 +666,7 @@ def test_an_unread_log_blocks_neither_requests_nor_sigterm(folder: Path, kind: s
     else:
         reader, writer = os.pipe() if "pipe" in kind else pty.openpty()
     arguments = (ACL, "--bucket=bucket", f"--port={port}", f"--data-dir={folder}")
-    start = [sys.executable, str(HERE / "zs3.py")]
+    start = program()
     if "macOS" in kind:
         start = program(CHANGED.format(DUPLICATES))
     process = subprocess.Popen([*start, *arguments], stderr=writer)
@@ -707,7 +709,7 @@ def test_a_log_whose_reader_has_exited_stops_no_request(folder: Path) -> None:
     """This happens with `zs3 2>&1 | head`."""
     port = reserve_port()
     arguments = (ACL, "--bucket=bucket", f"--port={port}", f"--data-dir={folder}")
-    command = [sys.executable, str(HERE / "zs3.py"), *arguments]
+    command = [*program(), *arguments]
     process = subprocess.Popen(command, stderr=subprocess.PIPE)
     try:
         assert process.stderr and process.stderr.readline()

@@ -423,8 +423,7 @@ def test_aborting_an_upload_again_or_after_complete_succeeds(disk: Client) -> No
 @pytest.mark.slow
 def test_concurrent_complete_and_abort_either_store_the_object_or_not(disk: Client) -> None:
     clients = [disk.using(ADMIN) for _ in range(6)]
-    outcomes = set()
-    for _ in range(25):
+    for first in [0, 1, *[None] * 10]:  # the abort wins, the completion wins, and then they race
         number = disk.create_upload("k")
         parts = [(1, disk.put_part("k", number, 1, b"x" * 100_000).ok().etag)]
 
@@ -434,16 +433,17 @@ def test_concurrent_complete_and_abort_either_store_the_object_or_not(disk: Clie
             time.sleep(0.002 * client)
             return clients[client].on_key("DELETE", "k", {"uploadId": number})
 
+        if first is not None:
+            end(first).ok()
         answers = race(len(clients), end)
         assert {answer.status for answer in answers[::2]} == {204}
         completed = {answer.status for answer in answers[1::2]}
         assert completed in ({200}, {404})
         assert disk.keys() == (["k"] if completed == {200} else [])
-        outcomes |= completed
+        assert first is None or completed == ({200} if first else {404})
         disk.delete("k").ok()
         uploads = disk.folder.parent / ".uploads" / disk.bucket
         assert not [path for path in uploads.rglob("*") if path.is_file()]
-    assert outcomes == {200, 404}
     for client in clients:
         client.close()
 

@@ -7,12 +7,12 @@ import os
 import re
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
 
-from support.servers import HERE
+from support.servers import program
 
-ZS3 = [sys.executable, str(HERE / "zs3.py")]
+# Like `python zs3.py`, which would compile the file each time.
+ZS3 = program("import zs3; sys.argv[0] = zs3.__file__; zs3.exit_with(zs3.main())")
 
 
 def clean_environment(**variables: str) -> dict[str, str]:

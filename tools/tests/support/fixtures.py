@@ -6,6 +6,7 @@ marks in marks.py change that. A test file can override `s3` with a fixture of i
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import shutil
 import sys
@@ -41,6 +42,18 @@ STORES = {"file": 0, "three nodes": int(os.environ.get("ZS3_NODES", "3"))}
 # The timeout is there to end a test that hangs. A slow test does a fixed, large amount of work,
 # which can take longer than the usual two minutes on a machine that is busy with other work.
 SLOW_TIMEOUT_SECONDS = 600
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Keep the garbage collector from scanning thousands of collected tests again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.set_threshold(20_000)
+        gc.enable()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

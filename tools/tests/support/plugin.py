@@ -13,7 +13,12 @@ from support.servers import HERE
 
 def run_pytest(directory: Path, *options: str) -> str:
     """Run pytest as a user would, with the files of the wheel. Return its output."""
-    shutil.copy(HERE / "zs3.py", directory)
+    shutil.copy2(HERE / "zs3.py", directory)  # with its date, so that its bytecode stays valid
+    if (HERE / "__pycache__").exists():
+        others = shutil.ignore_patterns("*.pyc.*")  # files that other tests are still writing
+        shutil.copytree(
+            HERE / "__pycache__", directory / "__pycache__", ignore=others, dirs_exist_ok=True
+        )
     for name in ("extensions", "testing"):
         shutil.copytree(HERE / "tools" / name, directory / "zs3_tools" / name, dirs_exist_ok=True)
     (directory / "zs3_tools/__init__.py").touch()  # takes precedence over an installed copy
