@@ -78,6 +78,7 @@ class Receiver:
     """A connection to one URL of --events. Only its host may be shown: the rest can be a secret."""
 
     def __init__(self, url: str, is_emulator: bool) -> None:
+        url, _, authorization = url.partition("#authorization=")  # a token from MinIO's variables
         found = URL.fullmatch(url)
         if not found:
             raise ValueError("the URL is invalid")
@@ -91,6 +92,9 @@ class Receiver:
             token = base64.b64encode(unquote(found["user"]).encode()).decode()
             self._headers["Authorization"] = f"Basic {token}"
             words.append(token)
+        elif header := unquote(authorization, "latin-1").split():
+            self._headers["Authorization"] = " ".join(header)
+            words.append(header[-1])
         self._secrets = {form for word in words for form in (word, unquote(word)) if len(form) > 3}
         is_secure = found["scheme"] == "https"
         kind = http.client.HTTPSConnection if is_secure else http.client.HTTPConnection
