@@ -2,7 +2,7 @@
 
     zs3 server --address :9000 --console-address :9001 /data
 
-This starts a server with Object Lock, STS, metrics and `mc watch`. A link to zs3 that is named
+This starts a server with users, Object Lock, STS, metrics and `mc watch`. A link to zs3 named
 `minio` runs this command too. MinIO's variables set the credentials, domain, CORS origins, console
 and webhooks. Set zs3's other options with their ZS3_ variables.
 
@@ -23,8 +23,10 @@ from pathlib import Path
 import zs3
 
 from ._server.credentials import find_credentials
+from ._server.losses import TakeoverError
+from ._server.options import early_options
 from ._server.steps import add_minio_steps, reserve_host_name
-from ._server.takeover import TakeoverError, take_over
+from ._server.takeover import take_over
 from ._server.variables import apply_variables, take_variable, warn
 
 DEFAULT_CERTS_DIR = "~/.minio/certs"
@@ -81,7 +83,8 @@ def data_directory(words: list[str]) -> str:
     if len(drives) > 1 or SEVERAL_DRIVES.search(drives[0]):
         shown = zs3.without_secrets(" ".join(drives))
         raise ValueError(
-            f"several drives are not supported: {shown}. Name one local directory. For redundancy,"
+            f"several drives are not supported: {shown}. Name one local directory, and copy the"
+            " drives' data there with `zs3 import-minio DRIVE... DIRECTORY`. For redundancy,"
             " use RAID or a cluster (docs/guides/cluster.md)"
         )
     return drives[0]
@@ -141,14 +144,13 @@ def server_flags(parser: argparse.ArgumentParser, arguments: list[str]) -> list[
     flags = [
         *address_flags(options),
         *certificate_flags(options.certs_dir, options.config_dir),
-        *apply_variables(credentials),
         *(["--no-fsync"] if options.no_fsync else []),
         *(["--quiet"] if options.quiet or options.anonymous else []),
         *(["--log-format=json"] if options.json else []),
     ]
-    data_dir = take_over(directory, credentials, zs3.read_option("read-only"))
+    data_dir = take_over(directory, early_options(flags, credentials))
     reserve_host_name(data_dir)
-    return [*flags, f"--data-dir={data_dir}"]
+    return [*flags, *apply_variables(credentials), f"--data-dir={data_dir}"]
 
 
 def main(arguments: list[str]) -> int:

@@ -16,7 +16,7 @@ FROM $BASE
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends curl minio-client tini \
     && rm -r /var/lib/apt/lists/* \
-    && python -m pip install --no-cache-dir --only-binary=:all: blake3
+    && python -m pip install --no-cache-dir --only-binary=:all: blake3 "cryptography>=44"
 
 COPY --from=bundle /source/zs3.pyz /
 COPY tools/image/bin/ /usr/bin/
@@ -33,7 +33,8 @@ RUN cd /usr/bin \
     && minio --version
 
 ENV ZS3_HOST=0.0.0.0 ZS3_DATA_DIR=/data
-VOLUME /data
+# Compose passes on Bitnami's anonymous volume only to an image that declares it too.
+VOLUME /data /bitnami/minio/data
 EXPOSE 9000
 # The first success ends the start period, which has to cover the import of a MinIO volume.
 HEALTHCHECK --interval=5s --timeout=10s --start-period=24h CMD ["/usr/bin/zs3-healthcheck"]

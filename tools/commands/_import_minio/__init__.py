@@ -13,6 +13,8 @@ Reading a volume:
 Translating what it contains:
 
     policies.py      what the statements of MinIO's policies apply to
+    dialect.py       rewrites statements that would allow more in zs3
+    locks.py         Object Lock
     settings.py      a bucket's policy, lifecycle rules and versioning
     roles.py         the role that a user's policies cover
     users.py         users, groups and service accounts, and the --acl option for them

@@ -11,7 +11,10 @@ class Loss(enum.Enum):
     """The kind of thing that is not copied."""
 
     OBJECTS = "objects"
-    USERS = "users"
+    USERS = "users"  # all of them
+    ACCOUNTS = "accounts"  # only the users and policies that cannot be copied
+    PROXY = "proxy"
+    RESTRICTIONS = "restrictions"
     LOCKS = "locks"
     DENY = "deny"
     SETTINGS = "settings"  # any other setting of a bucket

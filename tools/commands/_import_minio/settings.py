@@ -12,6 +12,7 @@ from xml.etree.ElementTree import Element
 
 import zs3
 
+from .dialect import without_wider_access
 from .errors import Loss
 from .policies import as_list, covers_objects, describe, is_match
 
@@ -91,7 +92,7 @@ def translate_policy(bucket: str, text: bytes) -> Translation:
             if translated := translate_statement(bucket, statement, changes):
                 single = json.dumps(policy | {"Statement": translated})
                 zs3.validate_policy(single, bucket, ANY_USERS)
-                statements.append(translated)
+                statements += translated
         except zs3.S3Error as error:
             losses.append(f"{describe(statement)}: {error.message}")
             if statement.get("Effect") != "Allow":
@@ -104,8 +105,8 @@ def translate_policy(bucket: str, text: bytes) -> Translation:
 
 def translate_statement(
     bucket: str, original: dict[str, Any], changes: list[str]
-) -> dict[str, Any] | None:
-    """Return a statement, or None if it has no effect. Adds to `changes`. Raises S3Error."""
+) -> list[dict[str, Any]]:
+    """Return the statements that replace a statement. Adds to `changes`. Raises S3Error."""
     statement = {name: value for name, value in original.items() if value}
     principal = statement.get("Principal")
     is_public = "*" in as_list(principal.get("AWS") if isinstance(principal, dict) else principal)
@@ -114,19 +115,24 @@ def translate_statement(
     elif not is_public or USER_KEYS.search(json.dumps(statement)):
         reason = "it is about users, and MinIO applies bucket policies only to anonymous requests"
         changes.append(f"left out {describe(original)}, because {reason}")
-        return None
+        return []
     elif principal != {"AWS": ["*"]}:
         statement["Principal"] = "*"
     if unknown := [name for name in as_list(statement.get("Action")) if not is_action(name)]:
         changes.append(f"left out {', '.join(unknown)}, which zs3 does not have")
         statement["Action"] = [name for name in as_list(statement["Action"]) if is_action(name)]
         if not statement["Action"]:
-            return None
+            return []
     resources = as_list(statement.get("Resource"))
     own = [each for resource in resources for each in within_bucket(bucket, resource, statement)]
     if own != resources:
         statement["Resource"] = [*dict.fromkeys(own)]
-    return statement
+    if "aws:sourceip" in json.dumps(statement).lower():
+        changes.append("behind a reverse proxy, aws:SourceIp needs --trusted-proxy")
+    rewritten = without_wider_access(statement)
+    if rewritten != [statement]:
+        changes.append(f"rewrote {describe(original)}, which means something else in zs3")
+    return rewritten
 
 
 def is_action(pattern: str) -> bool:

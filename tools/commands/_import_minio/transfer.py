@@ -18,10 +18,11 @@ from .._shared.formatting import format_bytes, plural
 from .._shared.progress import ProgressLine
 from .compression import decompress
 from .errors import Loss, NotCopied
+from .locks import OBJECT_LOCK, lock_headers
 from .metadata import NULL, Stored, nanoseconds
 from .names import client_headers
 from .settings import AT_STAKE, NO_SETTING, SETTINGS, put_setting, translate
-from .volume import Version, Volume, read_part, systems_in
+from .volume import Version, Volume, read_part
 
 FOLDER_SUFFIX = "__XLDIR__"  # in place of the "/" at the end of a key
 PROGRESS_SECONDS = 10.0
@@ -40,11 +41,21 @@ UNREADABLE = {  # the beginning of a name in the metadata -> the reason
 # them the date. The next run finds by it what has changed in the volume since. A bucket has a
 # setting with this name for the volume, and one with "-policy" and so on for each copied setting.
 COPIED = "zs3-copied"
+OWN_ACCESS = "zs3-own-access"  # a bucket setting: MINIO_DEFAULT_BUCKETS must not publish the bucket
+IMPORTED_POLICY = "zs3-imported-policy"  # a bucket setting: the fingerprint of the stored policy
 
 
 def fingerprint(*values: object) -> str:
     """A short text to compare values by."""
     return zs3.sha256_hex(repr(values).encode())[:16]
+
+
+def why_unreadable(stored: Stored) -> str:
+    """Return why a version's metadata rules out a copy, or ""."""
+    for start, reason in UNREADABLE.items():
+        if any(name.startswith(start) for name in stored.metadata):
+            return reason
+    return ""
 
 
 def shown_name(bucket: str, key: str, date: float, is_null: bool) -> str:
@@ -73,6 +84,8 @@ class Transfer:
     def __init__(self, volume: Volume, folder: str, deletes: bool, fsync: bool = False) -> None:
         api = zs3.API.copy()
         api.files_class = ImportedFiles
+        api.extensions = {OBJECT_LOCK, *api.extensions}  # see `is_locked`
+        self.is_locked = False  # the current bucket has Object Lock, so no version may be removed
         self.volume = volume
         self.deletes = deletes
         self.store = zs3.FileStore(folder, fsync, api)
@@ -121,7 +134,7 @@ class Transfer:
 
     def copy_bucket(self, bucket: str) -> None:
         """Copy a bucket. OSError if the disk is full."""
-        if any(systems_in(f"{drive}/{bucket}") for drive in self.volume.drives):
+        if self.volume.is_other_volume(bucket):
             return self.leave(bucket, "it is another volume, which needs a call of its own")
         if not zs3.is_bucket_name(bucket):
             if any(self.volume.objects(bucket)):
@@ -129,6 +142,7 @@ class Transfer:
             return None
         self.counts["buckets"] += 1
         self.copy_settings(bucket)
+        self.is_locked = OBJECT_LOCK in self.store.stat_bucket(bucket).settings
         copies = {
             found.key
             for found in self.versions.scan(bucket, "", "", "", "")
@@ -154,7 +168,7 @@ class Transfer:
             row = self.volume.bucket_fields(bucket)
             settings = SETTINGS
         self.files.date = nanoseconds(row.get("created") or time.time_ns())
-        self.store.create_bucket(bucket, {COPIED: self.volume.id})
+        self.store.create_bucket(bucket, {COPIED: self.volume.id, OWN_ACCESS: "1"})
         for field, (file, subresource, setting) in settings.items():
             kind = AT_STAKE.get(subresource, Loss.SETTINGS)
             with self.attempt(f"{subresource} of the bucket {bucket}", kind):
@@ -175,8 +189,16 @@ class Transfer:
             self.progress.say(f"changed: {subresource} of the bucket {bucket}: {change}")
         mark = fingerprint(original) if original else ""
         if mark != own.get(name, "") and (original or self.volume.is_whole()):
-            put_setting(self.store, bucket, subresource, text)
+            self.store_setting(bucket, subresource, text)
             self.store.change(bucket, "", name, mark)
+
+    def store_setting(self, bucket: str, subresource: str, text: bytes) -> None:
+        """Store a translated setting, or remove it if the text is empty. Raises S3Error."""
+        if subresource == "versioning" and OBJECT_LOCK in self.store.stat_bucket(bucket).settings:
+            return  # it has to stay enabled
+        put_setting(self.store, bucket, subresource, text)
+        if subresource == "policy" and text:
+            self.store.change(bucket, "", IMPORTED_POLICY, fingerprint(text.decode()))
 
     def origin(self, bucket: str, key: str, stored: Stored) -> str:
         """The header COPIED for a version."""
@@ -207,6 +229,8 @@ class Transfer:
                     self.copy_tags(bucket, version[0], *own[date])
                 elif is_null and nulls and date < nulls[0]:
                     self.counts[SKIPPED] += 1
+                elif is_null and nulls and self.is_locked:
+                    raise NotCopied("it would replace a version in a bucket with Object Lock")
                 else:
                     is_latest = not newer and date > max(own, default=-1)
                     self.copy_version(version, bucket, key, newer, is_latest)
@@ -216,6 +240,8 @@ class Transfer:
         for date, (found, tags) in reversed(self.own_versions(bucket, key).items()):
             if tags and date not in dates:
                 with self.attempt(shown_name(bucket, key, date, found.id == "null")):
+                    if self.is_locked:
+                        raise NotCopied("the volume no longer has it, but the copy may be locked")
                     if not (self.deletes and self.volume.is_whole()):
                         raise NotCopied("it is no longer found in the volume: see --delete")
                     store = self.versions.select(bucket, key, found.id)
@@ -228,12 +254,13 @@ class Transfer:
         """Copy an object or a delete marker. `newer` is the version after it. NotCopied, S3Error,
         OSError."""
         first = version[0]
-        for start, reason in UNREADABLE.items():
-            if any(name.startswith(start) for name in first.metadata):
-                raise NotCopied(reason)
+        if reason := why_unreadable(first):
+            raise NotCopied(reason)
         self.files.date = first.date
         self.files.state = zs3.SUSPENDED if first.id == NULL else zs3.ENABLED
         place, headers = (bucket, key), {COPIED: self.origin(bucket, key, first)}
+        if self.is_locked:
+            headers |= lock_headers(first.metadata)
         if not (is_latest and first.sizes):
             place, name = self.saved_place(bucket, key, first, is_latest)
             headers |= zs3.name_header(name, key)

@@ -56,6 +56,27 @@ def statements_of(policy: dict[str, Any]) -> list[Statement]:
     return as_list(folded(policy).get("statement"))
 
 
+def is_enabled(fields: dict[str, Any]) -> bool:
+    """Return whether a user, a group or a service account is enabled."""
+    return fields.get("status", "") in ENABLED_STATES
+
+
+def expiration_of(identity: dict[str, Any]) -> str:
+    """Return the date on which an account expires, or ""."""
+    expiration = str(identity.get("expiration") or "")
+    return "" if expiration.startswith(("0001", "1970")) else expiration  # both mean never
+
+
+def own_policy(identity: dict[str, Any]) -> dict[str, Any] | None:
+    """Return a service account's policy, or None if it has all of its parent's permissions."""
+    claims = decode_json(identity["sessiontoken"].split(".")[1])  # a JSON Web Token
+    if not claims.get("sessionPolicy") and claims["sa-policy"] == "inherited-policy":
+        return None
+    policy: dict[str, Any] = decode_json(claims["sessionPolicy"])
+    is_blank = policy == {"Version": "", "Statement": None}  # from MinIO's console
+    return None if is_blank else {"Version": "2012-10-17", "Statement": statements_of(policy)}
+
+
 class Accounts:
     """The users of a volume. Methods raise NotCopied if they cannot establish what a user had."""
 
@@ -88,14 +109,17 @@ class Accounts:
         except (NotCopied, OSError, ValueError):
             raise NotCopied(f"{IAM}/{path} is encrypted or corrupted") from None
 
+    def stored_identity(self, directory: str, name: str) -> dict[str, Any]:
+        """Return the fields of a user or a service account."""
+        stored = self.read(f"{directory}/{name}/identity.json")
+        return folded(stored.get("credentials", stored))  # until 2019, it was not nested
+
     def identity(self, directory: str, name: str) -> dict[str, Any]:
         """Return the fields of a user or a service account that is enabled and does not expire."""
-        stored = self.read(f"{directory}/{name}/identity.json")
-        identity = folded(stored.get("credentials", stored))  # until 2019, it was not nested
-        if identity.get("status", "") not in ENABLED_STATES:
+        identity = self.stored_identity(directory, name)
+        if not is_enabled(identity):
             raise NotCopied(f"{name} is disabled")
-        expiration = str(identity.get("expiration") or "")
-        if expiration and not expiration.startswith(("0001", "1970")):  # both mean never
+        if expiration := expiration_of(identity):
             raise NotCopied(f"it expires on {expiration[:10]}, and the entries of --acl never do")
         return identity
 
@@ -106,12 +130,17 @@ class Accounts:
             group = self.read(f"groups/{name}/members.json")
             if user not in as_list(group.get("members")):
                 continue
-            if group.get("status", "") not in ENABLED_STATES:  # MinIO can then deny everything
+            if not is_enabled(group):  # MinIO can then deny everything
                 raise NotCopied(f"{user} is a member of the disabled group {name}")
             paths.append(f"policydb/groups/{name}.json")
-        for mapping in map(self.read, paths):
-            names = mapping.get("policy") or mapping.get("policies") or ""
-            yield from filter(None, map(str.strip, names.split(",")))
+        for path in paths:
+            yield from self.mapped_policies(path)
+
+    def mapped_policies(self, path: str) -> list[str]:
+        """Return the names of the policies in an object below policydb."""
+        mapping = self.read(path)
+        names = mapping.get("policy") or mapping.get("policies") or ""
+        return [*filter(None, map(str.strip, names.split(",")))]
 
     def policy(self, name: str) -> list[Statement]:
         """Return the statements of the policy with this name."""
@@ -130,10 +159,8 @@ class Accounts:
         """Return the policy of a service account's parent, and the account's own policy, if any."""
         identity = self.identity("service-accounts", name)
         parent = identity.get("parentuser", "")
-        claims = decode_json(identity["sessiontoken"].split(".")[1])  # a JSON Web Token
-        own = []
-        if claims.get("sessionPolicy") or claims["sa-policy"] != "inherited-policy":
-            own.append(statements_of(decode_json(claims["sessionPolicy"])))
+        policy = own_policy(identity)
+        own = [statements_of(policy)] if policy else []
         if parent in self.names("users", "identity.json"):
             return [*self.user_policies(parent), *own]
         role = self.permissions([self.policy("consoleAdmin"), *own]).role()
@@ -177,7 +204,7 @@ def unknown_formats() -> Iterator[None]:
         raise NotCopied("its identity or one of its policies has an unknown format") from None
 
 
-def suggest_acl(volume: Volume, setting: str = "--acl") -> list[str]:
+def suggest_acl(volume: Volume) -> list[str]:
     """Return the lines that tell an operator how to add the volume's users to zs3."""
     accounts = Accounts(volume)
     entries = []
@@ -192,7 +219,7 @@ def suggest_acl(volume: Volume, setting: str = "--acl") -> list[str]:
                 notes = [f"left out, because {reason}"]
             lines += [f"access key {name}: {note}" for note in notes]
     if entries:
-        option = shlex.quote(",".join([f"{setting}=admin:ROOT:", *entries]))
+        option = shlex.quote(",".join(["--acl=admin:ROOT:", *entries]))
         lines.append(f"Access keys are not copied. To add them: {option}")
         lines.append("Replace ROOT with your root user, and end each entry with its secret key.")
     return lines

@@ -135,6 +135,10 @@ class Volume:
             if BUCKET_NAME.fullmatch(name) and 2 * count >= len(self.drives)
         )
 
+    def is_other_volume(self, bucket: str) -> bool:
+        """Whether a directory that looks like a bucket is the drive of another server."""
+        return any(systems_in(f"{drive}/{bucket}") for drive in self.drives)
+
     def bucket_fields(self, bucket: str) -> dict[str, Any]:
         """The fields of a bucket's .metadata.bin, with lower-case names. NotCopied, OSError."""
         data = self.read(f"buckets/{bucket}/.metadata.bin")

@@ -3,28 +3,39 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
 import json
 import os
 import re
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import zs3
 
+from ...extensions._users.accounts import accounts_path
+from .._import_minio.locks import OBJECT_LOCK
 from .._import_minio.volume import IMPORTED
-from .credentials import find_credentials, server_credentials, use_default_secrets
+from .credentials import (
+    drop_image_defaults,
+    find_credentials,
+    server_credentials,
+    use_default_secrets,
+)
+from .default_buckets import stored_settings
+from .losses import TakeoverError
+from .options import early_options
 from .steps import once_started
-from .takeover import TakeoverError, take_over
-from .variables import take_variable, warn
+from .stored_variables import QUOTA
+from .takeover import take_over
+from .variables import extension_flags, take_variable, warn
 
 # The server's host, port and data directory, a line each, for the health check and for commands.
 # It is empty until the server is ready. Every user can write to /dev/shm, even on a read-only root.
 SERVER_FILE = Path("/dev/shm/zs3-server")
 DEFAULT_VOLUME = "/data"  # as in the Dockerfile
 BITNAMI_VOLUME = "/bitnami/minio/data"
-ANONYMOUS_VOLUME = re.compile(r".*/[0-9a-f]{64}/_data")  # as Docker and Podman name it
+ANONYMOUS_VOLUME = re.compile(r".*/[0-9a-f]{64}(/_data)?")  # of Docker, Podman and containerd
 QUESTIONS = {"--check", "--help", "-h", "--version", "-v"}  # with these, no server starts
 
 
@@ -69,14 +80,42 @@ def publish_server(service: zs3.Service) -> None:
 
 def find_server() -> None:
     """Point commands such as `zs3 status` and `zs3 verify` at this container's server or volume."""
-    directory = default_volume()
-    if os.path.isdir(f"{directory}/{IMPORTED}"):
-        directory += f"/{IMPORTED}"
-    with contextlib.suppress(OSError, ValueError):  # no server is ready
+    try:
         _, port, directory = SERVER_FILE.read_text().splitlines()
         os.environ.setdefault("ZS3_PORT", port)
+    except (OSError, ValueError):  # no server is ready
+        directory = default_volume()
+        if os.path.isdir(f"{directory}/{IMPORTED}"):
+            directory += f"/{IMPORTED}"
     if os.environ.get("ZS3_DATA_DIR") == DEFAULT_VOLUME:
         os.environ["ZS3_DATA_DIR"] = directory
+
+
+def has_data(directory: str) -> bool:
+    """Return whether a directory has any files. If it is unreadable, the server will say so."""
+    try:
+        return bool(set(os.listdir(directory)) - {"lost+found"})
+    except OSError as error:
+        return not isinstance(error, FileNotFoundError)
+
+
+def uses_bitnami_volume() -> bool:
+    """Return whether Bitnami's volume has data, or the operator has mounted it for new data.
+
+    The image declares that volume, so every other container has an empty, anonymous one."""
+    point, source, _ = mount_of(BITNAMI_VOLUME)
+    if has_data(BITNAMI_VOLUME):
+        if has_data(DEFAULT_VOLUME):
+            warn(f"using {BITNAMI_VOLUME}, although {DEFAULT_VOLUME} has files: see MINIO_DATA_DIR")
+        return True
+    is_mounted = point != "/" and not ANONYMOUS_VOLUME.fullmatch(source)
+    if not is_mounted and (above := mount_of(os.path.dirname(BITNAMI_VOLUME))[0]) != "/":
+        raise ValueError(
+            f"an anonymous volume at {BITNAMI_VOLUME} hides that directory of your volume at"
+            f" {above}. Mount your volume at /mnt instead, and set"
+            f" MINIO_DATA_DIR=/mnt{BITNAMI_VOLUME.removeprefix(above)}"
+        )
+    return is_mounted and not has_data(DEFAULT_VOLUME)
 
 
 def default_volume() -> str:
@@ -84,7 +123,7 @@ def default_volume() -> str:
     own = os.environ.get("ZS3_DATA_DIR") or DEFAULT_VOLUME
     if named := take_variable("MINIO_DATA_DIR"):
         return named
-    return BITNAMI_VOLUME if own == DEFAULT_VOLUME and mount_of(BITNAMI_VOLUME)[0] != "/" else own
+    return BITNAMI_VOLUME if own == DEFAULT_VOLUME and uses_bitnami_volume() else own
 
 
 def add_local_alias(service: zs3.Service) -> None:
@@ -113,17 +152,30 @@ def bitnami_arguments() -> list[str]:
     return ["server"]
 
 
+def needed_extensions(data_dir: str) -> Iterator[str]:
+    """Yield the extensions for the users, locks and quotas of an imported data directory."""
+    if os.path.exists(accounts_path(data_dir)):
+        yield "users"
+    if any(OBJECT_LOCK in stored_settings(data_dir, name) for name in os.listdir(data_dir)):
+        yield OBJECT_LOCK
+    if QUOTA in os.environ:
+        yield "usage"
+
+
 def with_volume(arguments: list[str]) -> list[str]:
     """Return zs3's own options, with the data directory that `zs3 server` would serve."""
     parser = argparse.ArgumentParser("zs3", add_help=False, allow_abbrev=False)
-    parser.add_argument("--data-dir", default=default_volume())
+    parser.add_argument("--data-dir")
     options, others = parser.parse_known_args(arguments)
     parser.add_argument("--acl")
     acl = parser.parse_known_args(others)[0].acl
+    drop_image_defaults()
     if acl is None:
         use_default_secrets()
-    read_only = "--read-only" in arguments or zs3.read_option("read-only")
-    directory = take_over(options.data_dir, server_credentials(acl), read_only)
+    volume = default_volume() if options.data_dir is None else options.data_dir
+    directory = take_over(volume, early_options(others, server_credentials(acl)))
+    if directory != volume:
+        others += extension_flags(list(needed_extensions(directory)))
     return [*others, f"--data-dir={directory}"]
 
 

@@ -17,7 +17,49 @@ DEFAULT_SECRETS = {
     "MINIO_ROOT_USER": f"{SECRETS}/access_key",
     "MINIO_ROOT_PASSWORD": f"{SECRETS}/secret_key",
 }
-ASSIGNMENT = re.compile(r"(?:export\s+)?(\w+)\s*=\s*(.*)")
+# MinIO's images set these variables, and tools such as Portainer keep them for the next image.
+IMAGE_DEFAULTS = {
+    "MINIO_ACCESS_KEY_FILE": "access_key",
+    "MINIO_SECRET_KEY_FILE": "secret_key",
+    "MINIO_ROOT_USER_FILE": "access_key",
+    "MINIO_ROOT_PASSWORD_FILE": "secret_key",
+    "MINIO_KMS_MASTER_KEY_FILE": "kms_master_key",
+    "MINIO_KMS_SECRET_KEY_FILE": "kms_master_key",
+    "MINIO_SSE_MASTER_KEY_FILE": "sse_master_key",
+    "MINIO_CONFIG_ENV_FILE": "config.env",
+}
+ASSIGNMENT = re.compile(r"(?:export\s+)?([\w.-]+)\s*=\s*(.*)")
+
+
+def secret_path(name: str) -> str:
+    """Return the path of the file that a _FILE variable names, or "" if there is none."""
+    return next(filter(os.path.isfile, (name, os.path.join(SECRETS, name))), "")
+
+
+def drop_image_defaults() -> None:
+    """Remove the variables of MinIO's image whose files do not exist.
+
+    An operator may have set a few of them, and must not get the default password instead."""
+    os.environ.pop("MINIO_UPDATE_MINISIGN_PUBKEY", None)
+    found = [name for name, file in IMAGE_DEFAULTS.items() if os.environ.get(name) == file]
+    passwords = {"MINIO_ROOT_PASSWORD", "MINIO_SECRET_KEY", "ZS3_ACL"}
+    passwords |= {f"{name}_FILE" for name in passwords}.difference(found)
+    is_inherited = len(found) >= 4  # as many as the images of 2019 have
+    if is_inherited or any(map(os.environ.get, passwords)):
+        for name in found:
+            if not secret_path(IMAGE_DEFAULTS[name]):
+                del os.environ[name]
+
+
+def read_assignments(path: str, source: str) -> dict[str, str]:
+    """Return the variables in a file, which errors call `source`. Raises OSError or ValueError."""
+    variables = {}
+    for number, line in zs3.read_numbered_lines(path).items():
+        if found := ASSIGNMENT.fullmatch(line):
+            variables[found[1]] = zs3.unquoted(found[2])
+        elif not line.startswith("#"):
+            raise ValueError(f"{source}: line {number} is not NAME=VALUE")
+    return variables
 
 
 def read_environment_file() -> None:
@@ -25,14 +67,9 @@ def read_environment_file() -> None:
     if not (path := os.environ.pop("MINIO_CONFIG_ENV_FILE", "")):
         return
     try:
-        lines = zs3.read_numbered_lines(path)
+        os.environ.update(read_assignments(path, "MINIO_CONFIG_ENV_FILE"))
     except OSError as error:  # to go on could leave the default password in place
         raise ValueError(f"MINIO_CONFIG_ENV_FILE cannot be read: {error.strerror}") from None
-    for number, line in lines.items():
-        if found := ASSIGNMENT.fullmatch(line):
-            os.environ[found[1]] = zs3.unquoted(found[2])
-        elif not line.startswith("#"):
-            raise ValueError(f"MINIO_CONFIG_ENV_FILE: line {number} is not NAME=VALUE")
 
 
 def use_default_secrets() -> None:
@@ -93,6 +130,7 @@ def server_credentials(acl: str | None = None) -> zs3.Credentials:
 
 def find_credentials() -> zs3.Credentials:
     """Set the root user's variables, and return the server's users. Raises ValueError."""
+    drop_image_defaults()
     read_environment_file()
     use_default_secrets()
     check_credentials()

@@ -5,16 +5,23 @@ Neither is a change. So the files' dates only say whether their content has to b
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Iterable, Iterator
+from pathlib import Path
 from typing import NamedTuple
 
+import zs3
+
+from .._import_minio.errors import NotCopied
 from .._import_minio.settings import SETTINGS
-from .._import_minio.transfer import fingerprint
+from .._import_minio.transfer import fingerprint, why_unreadable
 from .._import_minio.users import IAM, Accounts
 from .._import_minio.volume import SYSTEMS, Volume
 
 USERS = "(users)"  # appears among the bucket names, and is not a valid one
+PERMISSIONS = "(permissions)"  # likewise; the records of 1.9.0 lack it
+RECORD = ".minio.json"
 DISK_BLOCK_BYTES = 4096
 
 
@@ -22,8 +29,25 @@ class Inventory(NamedTuple):
     """The state of a volume."""
 
     files: str  # see files_digest
-    contents: dict[str, str]  # a digest for each bucket, and for USERS
+    contents: dict[str, str]  # a digest for each bucket, for USERS and for PERMISSIONS
     needed_bytes: int  # an estimate of the disk space for a copy
+
+
+def read_record(directory: Path) -> Inventory | None:
+    """Return what was imported into a directory, or None if its record is missing or damaged."""
+    try:
+        return Inventory(**json.loads((directory / RECORD).read_bytes()))
+    except (FileNotFoundError, TypeError, ValueError):
+        return None
+
+
+def write_record(directory: Path, inventory: Inventory) -> None:
+    """Replace a directory's record in one step, and flush it."""
+    new = directory / f"{RECORD}.new"
+    new.write_text(json.dumps(inventory._asdict()))
+    zs3.sync(new)
+    new.replace(directory / RECORD)
+    zs3.sync(directory)
 
 
 def digest_of(items: Iterable[object]) -> str:
@@ -45,7 +69,7 @@ def files_digest(volume: Volume) -> str:
     return digest_of(state for name in (*volume.buckets(), *own) for state in states(name))
 
 
-def read_bucket(volume: Volume, bucket: str) -> tuple[str, int]:
+def read_bucket(volume: Volume, bucket: str, unreadable: list[str]) -> tuple[str, int]:
     """Return a digest of a bucket's settings and versions, and the disk space that they need."""
     needed_bytes = 0
 
@@ -61,21 +85,40 @@ def read_bucket(volume: Volume, bucket: str) -> tuple[str, int]:
                 for stored, *_ in volume.versions(path):
                     size = stored.metadata.get("x-minio-internal-actual-size") or sum(stored.sizes)
                     needed_bytes += int(size) + DISK_BLOCK_BYTES
+                    if reason := why_unreadable(stored):
+                        unreadable.append(f"{path} ({reason})")
                     yield path, stored.id, stored.date, sorted(stored.metadata.items())
             except Exception:  # as above
+                unreadable.append(f"{path} (its metadata is unusable)")
                 yield path
 
     return digest_of(facts()), needed_bytes
 
 
-def take_inventory(volume: Volume) -> Inventory:
-    """Read the metadata of a whole volume. Raises OSError."""
+def permission_files(accounts: Accounts) -> Iterator[object]:
+    """Yield the content of the files about accounts, except for temporary credentials."""
+    for path in accounts.paths:
+        if not path.startswith(("format.json", "sts/", "policydb/sts-users/")):
+            try:
+                yield path, accounts.volume.read(f"{IAM}/{path}")
+            except (NotCopied, OSError):  # the import reports it
+                yield path
+
+
+def take_inventory(volume: Volume, unreadable: list[str]) -> Inventory:
+    """Read a volume's metadata, and list the objects that cannot be copied. Raises OSError."""
     files = files_digest(volume)
-    contents = {USERS: digest_of(Accounts(volume).access_keys())}
+    accounts = Accounts(volume)
+    contents = {
+        USERS: digest_of(accounts.access_keys()),
+        PERMISSIONS: digest_of(permission_files(accounts)),
+    }
     needed_bytes = 0
     for bucket in volume.buckets():
         if is_known(volume, bucket) or any(volume.objects(bucket)):
-            contents[bucket], size = read_bucket(volume, bucket)
+            contents[bucket], size = read_bucket(volume, bucket, unreadable)
+            if not zs3.is_bucket_name(bucket) and any(volume.objects(bucket)):
+                unreadable.append(f"{bucket} (a bucket must have {zs3.BUCKET_RULE})")
             needed_bytes += size
     return Inventory(files, contents, needed_bytes)
 
@@ -87,7 +130,7 @@ def is_known(volume: Volume, bucket: str) -> bool:
 
 
 def changed_names(volume: Volume, before: Inventory, now: Inventory) -> list[str]:
-    """Return the buckets that MinIO has changed, and USERS if it has other users now."""
+    """Return the buckets that MinIO has changed, and USERS or PERMISSIONS for accounts."""
 
     def is_freed(name: str) -> bool:  # by the operator: MinIO would have deleted its record too
         return name not in now.contents and is_known(volume, name)

@@ -28,7 +28,9 @@ def trim_url(service: Service, request: Request) -> None:
 
 def trim_copy_source(service: Service, request: Request) -> None:
     """Trim the source of a copy, after the signature check and before access to it is decided."""
-    request.headers[zs3.COPY] = SOURCE_SLASHES.sub(r"\1/", request.headers[zs3.COPY])
+    request.headers[zs3.COPY], is_trimmed = SOURCE_SLASHES.subn(r"\1/", request.headers[zs3.COPY])
+    if is_trimmed and request.operation in ("CopyObject", "UploadPartCopy"):
+        zs3.authorize(service.store, request, "PutObject")  # a condition can test the source
 
 
 def trim_form(service: Service, request: Request) -> None:

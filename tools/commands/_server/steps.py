@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import os
 import re
@@ -92,13 +91,33 @@ def without_origins(settings: zs3.Settings) -> zs3.Settings:
     return replace(settings, cors_origins=())
 
 
+def has_cors_rules(store: Store, bucket: str) -> bool:
+    """Return whether a bucket has its own CORS rules."""
+    try:
+        return zs3.is_bucket_name(bucket) and "cors" in store.stat_bucket(bucket).settings
+    except S3Error:  # the operation will raise the same error
+        return False
+
+
 def drop_default_origins(service: Service, request: Request) -> None:
-    """Handle a request without the server's origins, if its bucket has CORS rules."""
-    if not zs3.is_bucket_name(request.bucket):
+    """Apply only a bucket's own CORS rules, unless that would reveal a private bucket."""
+    if has_cors_rules(service.store, request.bucket) and zs3.may_reveal(request, request.bucket):
+        request.settings = without_origins(request.settings)
+
+
+def enforce_hidden_rules(service: Service, request: Request) -> None:
+    """Apply a private bucket's CORS rules once a request is authorized. Raises AccessForbidden.
+
+    Its preflight has passed, as for a missing bucket, so the browser did not hold back a write."""
+    if not (request.settings.cors_origins and has_cors_rules(service.store, request.bucket)):
         return
-    with contextlib.suppress(S3Error):  # the operation will raise the same error
-        if service.store.stat_bucket(request.bucket).settings.get("cors"):
-            request.settings = without_origins(request.settings)
+    request.settings = without_origins(request.settings)
+    zs3.find_origin(service, request)
+    origin = request.header("origin")
+    is_foreign = origin and origin.partition("://")[2] != request.header("host")
+    had_preflight = request.method not in ("GET", "HEAD") and request.form is None
+    if is_foreign and had_preflight and request.cors_rule is None:
+        raise S3Error("AccessForbidden")
 
 
 def position_of(step: Callable[..., object]) -> int:
@@ -110,6 +129,7 @@ def prefer_bucket_cors() -> None:
     """Make the server's origins a default, which a bucket's own CORS rules replace."""
     step = (zs3.RECEIVED, needs_cors_rules, drop_default_origins)
     zs3.API.steps.insert(position_of(zs3.find_origin), step)
+    zs3.API.step(zs3.ROUTED, needs_cors_rules, first=True)(enforce_hidden_rules)
 
 
 def listed_metadata(store: Store, request: Request) -> str:

@@ -8,15 +8,24 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterator
+from urllib.parse import quote
 
 import zs3
 
+from .._shared.formatting import printable
 from .steps import prefer_bucket_cors
 
 # The extensions for the features that every MinIO server has. The metrics extension reads
 # MINIO_PROMETHEUS_AUTH_TYPE itself.
-STANDARD_EXTENSIONS = ("metrics", "object-lock", "temporary-keys", "watch")
+STANDARD_EXTENSIONS = ("metrics", "object-lock", "temporary-keys", "users", "watch")
 WEBHOOK = "MINIO_NOTIFY_WEBHOOK"
+ON_WORDS = ("on", "true", "t", "1", "enabled", "yes")
+OFF_WORDS = ("off", "false", "f", "0", "disabled", "no")
+
+
+def say(text: str) -> None:
+    """Print a line of the server's log."""
+    print(f"zs3: {printable(text)}", file=sys.stderr, flush=True)
 
 
 def warn(text: str) -> None:
@@ -35,11 +44,22 @@ def take_variable(name: str) -> str:
 def is_on(text: str) -> bool:
     """Parse one of MinIO's or Bitnami's switches. Raises ValueError."""
     word = zs3.clean_text(text).lower()
-    if word in ("on", "true", "t", "1", "enabled", "yes"):
-        return True
-    if word in ("off", "false", "f", "0", "disabled", "no"):
-        return False
-    raise ValueError("it must be on or off")
+    if word not in ON_WORDS + OFF_WORDS:
+        raise ValueError("it must be on or off")
+    return word in ON_WORDS
+
+
+def usable_origins(text: str) -> str:
+    """Return the origins of a list that zs3 understands, and report the others."""
+    origins = []
+    for entry in zs3.parse_names(zs3.clean_text(text)):
+        has_any_scheme = entry.startswith("*") and entry != "*" and "://" not in entry
+        spelled = f"http://{entry},https://{entry}" if has_any_scheme else entry
+        try:
+            origins += zs3.read_option("cors-origin", spelled)
+        except ValueError as error:
+            warn(f"an entry of MINIO_API_CORS_ALLOW_ORIGIN is ignored: {error}")
+    return ",".join(origins)
 
 
 def first_domain(text: str) -> str:
@@ -52,16 +72,16 @@ def first_domain(text: str) -> str:
 
 # MinIO's variable -> zs3's option, and the function that translates the value.
 SETTINGS: dict[str, tuple[str, Callable[[str], str]]] = {
-    "MINIO_API_CORS_ALLOW_ORIGIN": ("cors-origin", str),
+    "MINIO_API_CORS_ALLOW_ORIGIN": ("cors-origin", usable_origins),
     "MINIO_BROWSER": ("no-page", lambda text: "0" if is_on(text) else "1"),
     "MINIO_DOMAIN": ("domain", first_domain),
 }
 # A pattern for variables that zs3 cannot honor -> what that means for the user.
 CONSEQUENCES = {
     "MINIO_KMS_.*": "zs3 encrypts nothing, and rejects requests for server-side encryption",
-    "MINIO_IDENTITY_.*": "identity providers are not supported; add users with ZS3_ACL",
+    "MINIO_IDENTITY_.*": "identity providers are not supported; add users with mc admin",
+    "MINIO_API_ROOT_ACCESS": "the root user can always sign in, unless ZS3_ACL replaces it",
     "MINIO_(SITE_)?REGION(_NAME)?": "zs3 accepts requests for every region",
-    f"{WEBHOOK}_AUTH_TOKEN.*": "events are sent without it; put credentials into the URL",
     f"{WEBHOOK}_QUEUE_.*": "events always wait in the data directory",
     "MINIO_NOTIFY_(?!WEBHOOK).*": "events can be sent only to webhooks",
     "MINIO_UPDATE": "zs3 never checks for updates",
@@ -98,6 +118,9 @@ def webhooks() -> Iterator[str]:
         suffix = found[1] or ""
         endpoint = f"{WEBHOOK}_ENDPOINT{suffix}"
         url = zs3.clean_text(take_variable(endpoint))
+        if words := zs3.unquoted(take_variable(f"{WEBHOOK}_AUTH_TOKEN{suffix}")).split():
+            header = " ".join(words) if words[1:] else f"Bearer {words[0]}"
+            url += f"#authorization={quote(header, '')}"  # see Receiver in the events extension
         try:
             if not is_on(take_variable(name) or "off"):
                 continue

@@ -16,7 +16,7 @@ READ = {
     "Action": ["s3:GetObject"],
     "Resource": [f"{ARN}photos/*"],
 }
-DENY = READ | {"Effect": "Deny"}
+DENY = READ | {"Effect": "Deny", "Action": ["s3:GetObject*"]}
 WHOLE_BUCKET = {"Resource": [f"{ARN}photos", f"{ARN}photos/*"]}
 UNKNOWN_CONDITION = {"Condition": {"StringEquals": {"s3:authType": ["REST-HEADER"]}}}
 USER = {"Principal": {"AWS": ["app"]}}

@@ -9,6 +9,7 @@ import shutil
 import socket
 import sys
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -19,6 +20,8 @@ from support.minio_volumes import Old
 from support.servers import run_zs3
 from support.visits import visit
 from tools.commands._server import takeover
+from tools.commands._server.first_start import VolumeImport
+from tools.commands._server.options import EarlyOptions
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="uses signals")
 LOCK = b"<ObjectLockConfiguration/>"
@@ -39,6 +42,12 @@ def serving(root, **variables):
     with started(*ZS3, "server", "--address=:0", str(root), **variables) as server:
         server.s3 = client(server, ("admin", "minioadmin", "minioadmin"))
         yield server
+
+
+def import_volume(old, accepted=(), **options):
+    root = {"minioadmin": zs3.Credential("admin", "minioadmin", "minioadmin")}
+    with mock.patch.dict(os.environ), mock.patch("os.sync"):
+        VolumeImport(old.root, EarlyOptions(root, **options), set(accepted)).run()
 
 
 def keys(server, **options):
@@ -75,7 +84,7 @@ def test_deleted_objects_stay_deleted_and_the_logged_command_frees_minios_files(
 
 @pytest.mark.parametrize("freed", [(), (".minio.sys", "photos")])
 def test_data_dir_on_an_imported_volume_names_the_right_directory(old, freed):
-    takeover.import_volume(old.root, {}, set())
+    import_volume(old)
     for name in freed:
         shutil.rmtree(old.root / name)
     done = run_zs3("--port=0", f"--data-dir={old.root}")
@@ -86,24 +95,30 @@ def test_data_dir_on_an_imported_volume_names_the_right_directory(old, freed):
 
 
 UNKNOWN_DENY = policy({"Effect": "Deny", "Condition": {"Unknown": {"a": "b"}}}).encode()
+WEB = {"Effect": "Allow", "Resource": "arn:aws:s3:::web/*"}
+INTERNAL = policy(WEB | {"Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}}).encode()
+ONLY_HTTPS = policy(WEB | {"Condition": {"Bool": {"aws:SecureTransport": "true"}}}).encode()
 ENCRYPTED = {"X-Minio-Internal-Server-Side-Encryption-Iv": "a"}
 LOSSES = {
     "objects": lambda old: old.put("web/page", b"text", **ENCRYPTED),
-    "users": lambda old: old.put(USER, b"{}"),
-    "locks": lambda old: old.put_settings("web", ObjectLockConfigXML=LOCK),
+    "accounts": lambda old: old.put(USER, b"{}"),
+    "locks": lambda old: old.put_settings("web", ObjectLockConfigXML=b"<Cut"),
     "deny": lambda old: old.put_settings("web", PolicyConfigJSON=UNKNOWN_DENY),
+    "proxy": lambda old: old.put_settings("web", PolicyConfigJSON=INTERNAL),
+    "restrictions": lambda old: old.put_settings("web", PolicyConfigJSON=ONLY_HTTPS),
 }
 
 
 @pytest.mark.parametrize("word", LOSSES)
-def test_a_serious_loss_stops_the_import_until_it_is_accepted(old, word):
+def test_a_serious_loss_stops_the_import_before_the_copy_until_it_is_accepted(old, word):
     (old.root / "web").mkdir()
     LOSSES[word](old)
     for accepted in set(), LOSSES.keys() - {word}:
-        with pytest.raises(takeover.TakeoverError, match=rf"web.*\n.*ZS3_IMPORT_WITHOUT={word}\."):
-            takeover.import_volume(old.root, {}, accepted)
+        with pytest.raises(takeover.TakeoverError, match=rf"web.*\n.*WITHOUT=\S*{word}\."):
+            import_volume(old, accepted)
         assert not (old.root / ".zs3").exists()
-    takeover.import_volume(old.root, {}, {word})
+        assert not (old.root / ".zs3-import/photos/cat").exists()
+    import_volume(old, {word})
     assert (old.root / ".zs3/photos/cat").read_bytes() == b"meow"
 
 
@@ -122,13 +137,14 @@ CHANGES = {
     "new bucket": lambda old: old.put("videos/cat", b"meow"),
     "deleted bucket": lambda old: old.remove("photos"),
     "new user": lambda old: old.put(USER, b"{}"),
+    "new policy": lambda old: old.put(".minio.sys/config/iam/policydb/users/web.json", b"{}"),
     "damaged record": lambda old: (old.root / ".zs3/.minio.json").write_text("{"),
 }
 
 
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_change_after_the_import_must_be_accepted_once(old, change):
-    takeover.import_volume(old.root, {}, set())
+    import_volume(old)
     CHANGES[change](old)
     with pytest.raises(takeover.TakeoverError, match="ZS3_IMPORT_WITHOUT=changes"):
         takeover.check_unchanged(old.root, set(), read_only=False)
@@ -138,7 +154,7 @@ def test_a_change_after_the_import_must_be_accepted_once(old, change):
 
 
 def test_copying_the_volume_or_freeing_a_bucket_is_no_change(old, tmp_path):
-    takeover.import_volume(old.root, {}, set())
+    import_volume(old)
     copy = shutil.copytree(old.root, tmp_path / "copy", copy_function=shutil.copy)
     takeover.check_unchanged(copy, set(), read_only=False)
     shutil.rmtree(copy / "photos")
@@ -146,11 +162,12 @@ def test_copying_the_volume_or_freeing_a_bucket_is_no_change(old, tmp_path):
 
 
 def test_what_minio_deleted_between_two_attempts_is_not_served(old):
-    old.put(USER, b"{}")
+    old.put("photos/bad", b"text", etag="0" * 32)
     with pytest.raises(takeover.TakeoverError):
-        takeover.import_volume(old.root, {}, set())
-    old.remove("photos/cat", USER)
-    takeover.import_volume(old.root, {}, set())
+        import_volume(old)
+    assert (old.root / ".zs3-import/photos/cat").exists()
+    old.remove("photos/cat", "photos/bad")
+    import_volume(old)
     assert not os.listdir(old.root / ".zs3/photos")
 
 
@@ -158,10 +175,10 @@ def test_the_import_begins_only_if_the_copy_fits(old, monkeypatch):
     old.put("photos/big", bytes(1_000_000))
     monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=1_000_000))
     with pytest.raises(takeover.TakeoverError, match="free space"):
-        takeover.import_volume(old.root, {}, set())
+        import_volume(old)
     assert sorted(os.listdir(old.root)) == [".minio.sys", "photos"]
     monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=1_100_000))
-    takeover.import_volume(old.root, {}, set())
+    import_volume(old)
 
 
 def test_the_copies_are_flushed_before_the_import_counts_as_finished(old, monkeypatch):
@@ -170,7 +187,7 @@ def test_the_copies_are_flushed_before_the_import_counts_as_finished(old, monkey
     monkeypatch.setattr(
         os, "fsync", lambda file: flushed.add((os.fstat(file).st_ino, target.exists()))
     )
-    takeover.import_volume(old.root, {}, set())
+    import_volume(old)
     for name in ("photos/cat", "photos", ".minio.json", "."):
         assert ((target / name).stat().st_ino, False) in flushed
     assert (old.root.stat().st_ino, True) in flushed

@@ -1,0 +1,157 @@
+"""Rewrite the statements of a bucket policy whose words would allow more in zs3 than in MinIO.
+
+Other statements keep their text, so that `mc anonymous` still recognizes its own."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import re
+from typing import Any
+
+import zs3
+
+from .policies import as_list, is_match, resources_of
+
+# A pattern for zs3's actions -> the actions that MinIO requires instead. The first match counts.
+# MinIO has no ACLs, websites and the like, so they take the permission for the bucket's policy.
+OTHER_SETTINGS = (
+    "(Bucket(Acl|Logging|OwnershipControls|PublicAccessBlock|RequestPayment|Website)"
+    "|(Accelerate|Analytics|IntelligentTiering|Inventory|Metrics)Configuration)"
+)
+MINIO_ACTIONS = {
+    "(GetObject(?:Version)?)Attributes": r"\1Attributes \1",
+    "(Get|Put|Delete)ObjectVersion(Tagging|)": r"\1Object\2",
+    f"Get{OTHER_SETTINGS}": "GetBucketPolicy",
+    f"(Put|Delete){OTHER_SETTINGS}": "PutBucketPolicy",
+    "PutBucketCORS": "PutBucketCors DeleteBucketCors",
+    ".*": r"\g<0>",
+}
+OBJECT_ACL = re.compile(".*Object(Version)?Acl")  # no statement about objects allowed it in MinIO
+# The actions that extensions and version IDs add to the server's own.
+FURTHER_ACTIONS = {
+    "BypassGovernanceRetention", "DeleteObjectVersion", "DeleteObjectVersionTagging",
+    "GetObjectVersion", "GetObjectVersionAcl", "GetObjectVersionAttributes",
+    "GetObjectVersionTagging", "PutBucketObjectLockConfiguration", "PutObjectLegalHold",
+    "PutObjectRetention", "PutObjectVersionAcl", "PutObjectVersionTagging",
+}  # fmt: skip
+# MinIO gives both keys the same tags. A key -> the actions for which they are not zs3's tags.
+OTHER_TAGS = {
+    "s3:existingobjecttag/": ("PutObject", "PutObjectTagging", "GetObjectAttributes"),
+    "s3:requestobjecttag/": ("GetObject", "GetObjectTagging", "DeleteObjectTagging"),
+}
+# A condition key -> its value in MinIO and in zs3 if the request lacks it.
+UNSENT_VALUES = {
+    "aws:referer": ("", None),
+    "aws:useragent": ("", None),
+    "s3:delimiter": (None, ""),
+    "s3:max-keys": (None, ""),
+    "s3:prefix": (None, ""),
+}
+Test = tuple[str, str, Any]  # an operator, a condition key and its values
+
+
+def names_action(statement: dict[str, Any], action: str, in_minio: bool) -> bool:
+    """Return whether a statement is about an action such as GetObject."""
+    patterns = as_list(statement.get("Action") or statement.get("NotAction"))
+    if in_minio and "s3:GetObjectVersion" in patterns:
+        patterns = [*patterns, "s3:GetObject"]
+    is_listed = any(is_match(f"s3:{action}".lower(), each.lower()) for each in patterns)
+    return is_listed == ("Action" in statement)
+
+
+def should_name(statement: dict[str, Any], action: str) -> bool:
+    """Return whether the rewritten statement is about one of zs3's actions."""
+    required = next(
+        found.expand(names).split()
+        for pattern, names in MINIO_ACTIONS.items()
+        if (found := re.fullmatch(pattern, action))
+    )
+    answers = [names_action(statement, name, in_minio=True) for name in required]
+    answers.append(names_action(statement, action, in_minio=False))
+    if statement.get("Effect") == "Allow":
+        return all(answers) and not OBJECT_ACL.fullmatch(action)
+    return any(answers)
+
+
+def with_minio_actions(statement: dict[str, Any]) -> dict[str, Any]:
+    """List a statement's actions, if its own list would allow more or deny less in zs3."""
+    on_objects = {"/" in name for name in resources_of(statement)} or {True, False}
+    known = sorted(zs3.API.actions | FURTHER_ACTIONS)
+    possible = [name for name in known if bool(zs3.ON_OBJECTS.match(name)) in on_objects]
+    wanted = [name for name in possible if should_name(statement, name)]
+    if wanted == [name for name in possible if names_action(statement, name, in_minio=False)]:
+        return statement
+    rest = {name: value for name, value in statement.items() if name != "NotAction"}
+    return rest | {"Action": [f"s3:{name}" for name in wanted]}
+
+
+def with_folder_keys(statement: dict[str, Any]) -> dict[str, Any]:
+    """Exclude the key `a/` wherever the key `a` is excluded, as MinIO does."""
+    element = "NotResource" if statement.get("Effect") == "Allow" else "Resource"
+    resources = as_list(statement.get(element))
+    added = [f"{name}/" for name in resources if re.fullmatch("[^*?]+/[^*?/]+", name)]
+    return statement | {element: [*dict.fromkeys(resources + added)]} if added else statement
+
+
+def holds_for(test: Test, value: str | None) -> bool:
+    """Return whether a value passes a test. Raises S3Error."""
+    operator, _, patterns = zs3.parse_policy_condition(*test)
+    if operator == "Null":
+        return patterns == ["true" if value is None else "false"]
+    if value is None:  # MinIO's NumericNotEquals needs a value too
+        return "StringNot" in operator or "IfExists" in operator
+    return any(zs3.compare(operator, value, each) for each in patterns) != ("Not" in operator)
+
+
+def equivalent_tests(test: Test) -> list[list[Test]]:
+    """Return the lists of tests of which a request passes one in zs3 if it passed in MinIO."""
+    operator, key, _ = test
+    if key.lower() not in UNSENT_VALUES:
+        return [[test]]
+    in_minio, in_zs3 = UNSENT_VALUES[key.lower()]
+    passed = holds_for(test, in_minio)
+    if passed == holds_for(test, None if operator == "Null" else in_zs3):
+        return [[test]]
+    if passed:
+        return [[test], [("Null", key, "true")]]
+    return [[test, ("Null", key, "false")]]
+
+
+def as_condition(tests: list[Test]) -> dict[str, Any] | None:
+    """Return the Condition element for tests, or None if two Null tests contradict each other."""
+    condition: dict[str, Any] = {}
+    for operator, key, values in tests:
+        earlier = condition.setdefault(operator, {}).setdefault(key, values)
+        if zs3.as_patterns(earlier) != zs3.as_patterns(values):
+            return None
+    return condition
+
+
+def check_translatable(statement: dict[str, Any], tests: list[Test]) -> None:
+    """Raise NotImplemented if no statement of zs3 has the meaning that this had in MinIO."""
+    if re.search(r"\$\{(?!aws:(SourceIp|Referer|UserAgent)\})", json.dumps(statement)):
+        raise zs3.S3Error("NotImplemented", "MinIO gives this policy variable another value.")
+    for _, key, _ in tests:
+        row = zs3.condition_key(key)
+        has_other_tags = any(names_action(statement, x, True) for x in OTHER_TAGS.get(row, ()))
+        if has_other_tags or row in ("aws:userid", "aws:username"):
+            raise zs3.S3Error("NotImplemented", f"MinIO gives {key} another value.")
+
+
+def without_wider_access(statement: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the statements that replace one of MinIO's. Raises S3Error."""
+    tests = [
+        (operator, key, values)
+        for operator, keys in statement.get("Condition", {}).items()
+        for key, values in keys.items()
+    ]
+    check_translatable(statement, tests)
+    statement = with_folder_keys(with_minio_actions(statement))
+    if statement.get("Action") == []:
+        return []
+    if not tests:
+        return [statement]
+    choices = itertools.product(*map(equivalent_tests, tests))
+    conditions = (as_condition([*itertools.chain(*choice)]) for choice in choices)
+    return [statement | {"Condition": condition} for condition in conditions if condition]

@@ -1,0 +1,89 @@
+"""Copy what only a server with extensions can enforce: event rules, Object Lock and quotas."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+
+import zs3
+
+from ...extensions._events.rules import check_configuration
+from .._import_minio.errors import NotCopied
+from .._import_minio.locks import OBJECT_LOCK, lock_configuration
+from .._import_minio.transfer import Transfer
+from .._import_minio.volume import Volume
+from .variables import ON_WORDS, WEBHOOK
+
+MAX_QUOTA_BYTES = 10**15  # the limit of --quota
+
+
+def has_webhook(arn: str) -> bool:
+    """Return whether one of MinIO's variables or ZS3_EVENTS has a URL for an ARN."""
+    name = ":".join(arn.split(":")[4:])
+    suffix = re.sub("^__$", "", f"_{name.removesuffix(':webhook')}")
+    is_defined = zs3.environment(f"{WEBHOOK}_ENDPOINT{suffix}")
+    switch = zs3.environment(f"{WEBHOOK}_ENABLE{suffix}") or ""
+    is_enabled = zs3.clean_text(switch).lower() in ON_WORDS
+    return bool(is_defined and is_enabled) or f":{name}=" in os.environ.get("ZS3_EVENTS", "")
+
+
+class ServerTransfer(Transfer):
+    """The transfer of a first start, which can copy all settings before any object."""
+
+    def __init__(self, volume: Volume, folder: str, keeps_locks: bool) -> None:
+        # Each copy is flushed, because a run after a power failure trusts the copies that it finds.
+        super().__init__(volume, folder, deletes=False, fsync=True)
+        self.keeps_locks = keeps_locks
+        self.quotas: dict[str, int] = {}  # in bytes
+        self.configured: set[str] = set()
+
+    def copy_all_settings(self) -> None:
+        """Create all buckets. Raises OSError if the disk is full."""
+        for bucket in filter(zs3.is_bucket_name, self.volume.buckets()):
+            if not self.volume.is_other_volume(bucket):
+                with self.attempt(bucket):
+                    self.copy_settings(bucket)
+
+    def copy_settings(self, bucket: str) -> None:
+        if bucket not in self.configured:
+            super().copy_settings(bucket)
+            self.configured.add(bucket)
+
+    def copy_setting(self, bucket: str, subresource: str, setting: str, original: bytes) -> None:
+        if subresource == "quota" and original:
+            self.note_quota(bucket, original)
+        super().copy_setting(bucket, subresource, setting, original)
+
+    def note_quota(self, bucket: str, original: bytes) -> None:
+        """Add a bucket to `quotas`, unless its quota was cleared. Raises NotCopied."""
+        quota = json.loads(original)
+        if size := int(quota.get("size") or quota.get("quota") or 0):
+            if quota.get("quotatype") != "hard" or not 0 < size < MAX_QUOTA_BYTES:
+                raise NotCopied("only hard quotas below 1 PB are supported")
+            self.quotas[bucket] = size
+
+    def store_setting(self, bucket: str, subresource: str, text: bytes) -> None:
+        if subresource == OBJECT_LOCK:
+            self.store_lock(bucket, text)
+        elif subresource == "notification":
+            self.store_event_rules(bucket, text)
+        elif subresource != "quota":
+            super().store_setting(bucket, subresource, text)
+
+    def store_lock(self, bucket: str, text: bytes) -> None:
+        """Enable Object Lock, with the default retention. Raises NotCopied or S3Error."""
+        if not self.keeps_locks:
+            raise NotCopied("ZS3_IMPORT_WITHOUT names locks")
+        configuration = lock_configuration(text)
+        self.versions.set_state(bucket, zs3.ENABLED)
+        self.store.change(bucket, "", zs3.NEEDS + OBJECT_LOCK, "1")
+        self.store.change(bucket, "", OBJECT_LOCK, configuration)
+
+    def store_event_rules(self, bucket: str, text: bytes) -> None:
+        """Store a notification configuration. Raises NotCopied or S3Error."""
+        tree = zs3.parse_xml(text, "NotificationConfiguration")
+        for rule in check_configuration(tree, emulates_cloud=False):
+            if not has_webhook(rule.arn):
+                raise NotCopied(f"no {WEBHOOK} variable defines {rule.arn}")
+        self.store.change(bucket, "", "notification", "".join(map(zs3.render_element, tree)))
