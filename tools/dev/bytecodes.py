@@ -35,7 +35,7 @@ REQUESTS = {  # with a number: equal requests would have equal signatures, which
 # more bytecodes, or saves some, it changes these numbers.
 COUNTS = {
     (3, 10): {"PUT": 3518, "GET": 2417, "LIST": 16830},
-    (3, 11): {"PUT": 3832, "GET": 2639, "LIST": 17990},
+    (3, 11): {"PUT": 3920, "GET": 2639, "LIST": 17990},
     (3, 12): {"PUT": 3437, "GET": 2375, "LIST": 16753},
     (3, 13): {"PUT": 3468, "GET": 2373, "LIST": 16579},
     (3, 14): {"PUT": 3654, "GET": 2484, "LIST": 17510},

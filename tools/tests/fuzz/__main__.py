@@ -9,6 +9,7 @@ something, pass its `--server` and `--seed`. The exit status is 1 if there was a
     mutations.py   changes a text, a JSON document or an XML document
     messages.py    turns an example into bytes: mutated, signed and perhaps mutated again
     rounds.py      starts a server, sends the messages, and checks the responses
+    memory.py      sends bulky requests to `zs3 server`, and measures its memory and its responses
 """
 
 import argparse
@@ -23,6 +24,7 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parents[3]
 sys.path[:1] = [str(HERE), str(HERE / "tools/dev"), str(HERE / "tools/tests")]
 
+from fuzz.memory import measure_memory  # noqa: E402
 from fuzz.rounds import SERVERS, run_round  # noqa: E402
 
 ROUND_REQUESTS = 3000
@@ -40,7 +42,11 @@ def main() -> int:
     deadline = time.monotonic() + args.minutes * 60
     kinds = itertools.cycle([args.server] if args.server else SERVERS)
     statuses = Counter[int]()
-    findings = 0
+    with tempfile.TemporaryDirectory() as directory:
+        usage = measure_memory(args.seed, Path(directory))
+    sizes = f"peak memory {usage.peak:,}, retained {usage.retained:,}, response {usage.response:,}"
+    print(f"--seed={args.seed}: most bytes: {sizes}", *usage.findings, sep="\n", flush=True)
+    findings = len(usage.findings)
     for seed, kind in enumerate(kinds, args.seed):
         with tempfile.TemporaryDirectory() as directory:
             result = run_round(kind, seed, ROUND_REQUESTS, Path(directory))

@@ -10,6 +10,7 @@ import pytest
 
 import zs3
 from fuzz import examples
+from fuzz.memory import measure_memory
 from fuzz.messages import Call
 from fuzz.rounds import SERVERS, Sender, new_scene, run_round, running
 from support.marks import seeds
@@ -82,3 +83,19 @@ def test_the_fuzzer_finds_a_planted_bug(bug, tmp_path):
         if result.findings:
             break
     assert re.search(expected, "\n".join(result.findings))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, 1])
+def test_a_bulky_request_takes_little_memory_and_leaves_little_behind(seed, tmp_path):
+    assert measure_memory(seed, tmp_path).findings == []
+
+
+def test_a_form_with_a_long_file_name_takes_little_memory(tmp_path):
+    assert measure_memory(0, tmp_path, only="form").findings == []
+
+
+@pytest.mark.slow
+def test_the_fuzzer_finds_a_cache_without_a_bound(tmp_path):
+    change = "zs3.is_bucket_name = zs3.functools.cache(zs3.is_bucket_name.__wrapped__)"
+    assert "retained" in measure_memory(0, tmp_path, change, only="bucket").findings[0]

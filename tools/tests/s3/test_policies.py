@@ -11,6 +11,7 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 
 import zs3
+from support.checksums import md5_base64
 from support.client import Client
 from support.forms import post_form
 from support.signatures import ADMIN, presign_v2
@@ -457,3 +458,16 @@ def test_random_bucket_and_session_policies_agree_with_the_model(server, users, 
             outcomes.append(expected)
         limited.close()
     assert 0.1 < sum(outcomes) / len(outcomes) < 0.9
+
+
+def test_in_a_batch_only_the_etag_of_a_key_counts_as_if_match(users):
+    deny = {"Effect": "Deny", "Principal": "*", "Action": "s3:DeleteObject", "Resource": f"{ARN}/*"}
+    deny["Condition"] = {"Null": {"s3:if-match": "true"}}
+    users["admin"].on_bucket("PUT", "policy", json.dumps({"Statement": deny}).encode()).ok()
+    s3 = users["wes"]
+    assert s3.delete_objects(["k"], if_match='"wrong"').text("Error/Code") == "AccessDenied"
+    body = (
+        f"<Delete><Object><Key>k</Key><ETag>{s3.head('k').etag}</ETag></Object></Delete>".encode()
+    )
+    s3.on_bucket("POST", "delete", body, {"content-md5": md5_base64(body)}).ok()
+    assert s3.keys() == []

@@ -472,3 +472,9 @@ def test_a_presigned_post_from_boto3_is_stored(s3: Client) -> None:
         assert post_form(s3, made["fields"], file_part(b"12345", f"{version}.txt")).status == 204
         assert post_form(s3, made["fields"]).error == "EntityTooSmall"
     assert s3.keys() == ["up/s3.txt", "up/s3v4.txt"]
+
+
+@pytest.mark.parametrize(("length", "status"), [(1024, 204), (1025, 400)])
+def test_file_names_may_add_20_kib_to_a_form(s3: Client, length: int, status: int) -> None:
+    fields = signed_form(s3.bucket, {"key": "k"}) | {"x-ignore-a": "${filename}" * 20}
+    assert post_form(s3, fields, file_part(name="a" * length)).status == status
