@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import signal
@@ -83,7 +84,7 @@ def test_a_node_that_was_paused_commits_no_abandoned_write(nodes):
     paused, healthy, _ = nodes
     paused.signal(signal.SIGSTOP)
     try:
-        assert put(paused, "paused", b"old", seconds=3).status == 0
+        assert put(paused, "paused", b"old", seconds=zs3_dist.STALL_SECONDS + 1).status == 0
         assert put(healthy, "paused", b"new").status == 200
     finally:
         paused.signal(signal.SIGCONT)
@@ -133,31 +134,56 @@ def test_a_silent_peer_gets_a_bounded_number_of_connections(lonely):
         assert threading.active_count() - before < 2 * zs3_dist.LANE_CALLS
 
 
-@pytest.mark.parametrize(("waited", "is_closed"), [(0, True), (100, False), (100, True)])
-def test_a_write_is_dropped_only_if_it_was_delayed_and_has_lost_its_client(
-    lonely, monkeypatch, waited, is_closed
+@pytest.mark.parametrize("has_watched", [False, True])
+@pytest.mark.parametrize(
+    ("pause", "is_closed", "is_stored"),
+    [(2.9, True, True), (3.1, True, False), (11.9, False, True), (12.1, False, False)],
+)
+def test_a_write_is_dropped_after_a_long_pause_or_after_a_short_pause_without_its_client(
+    lonely, monkeypatch, pause, is_closed, is_stored, has_watched
 ):
     lonely.store.create_bucket("bucket")
-    now = lonely.cluster.awake
+    now = time.monotonic()
     monkeypatch.setattr(lonely.cluster, "clock", lambda: now)
+    lonely.cluster.watch_disk()
+    now += pause
+    if has_watched:
+        lonely.cluster.watch_disk()
     server, client = socket.socketpair()
     with server, client:
         if is_closed:
             client.shutdown(socket.SHUT_WR)
-        monkeypatch.setattr(zs3_dist.SERVING, "writer", zs3_dist.Writer(now - waited, server))
-        if waited and is_closed:
-            with raises("SlowDown"):
-                stored(lonely.store, b"x")
-        else:
+        monkeypatch.setattr(zs3_dist.SERVING, "writer", zs3_dist.Writer(now, server, True))
+        with contextlib.nullcontext() if is_stored else raises("SlowDown"):
             stored(lonely.store, b"x")
-    assert lonely.cluster.log.summary.objects == (0 if waited and is_closed else 1)
+        assert lonely.cluster.log.summary.objects == is_stored
+        lonely.cluster.watch_disk()
+        now += zs3_dist.PROBE_SECONDS
+        zs3_dist.SERVING.writer = zs3_dist.Writer(now, server, True)
+        stored(lonely.store, b"a write that begins later")
+
+
+@pytest.mark.parametrize(
+    ("is_client", "queued", "is_abandoned"),
+    [(True, 11.9, False), (True, 12.1, True), (False, 0.4, False), (False, 0.6, True)],
+)
+def test_a_half_closed_client_waits_until_the_deadline_and_a_peer_does_not(
+    lonely, monkeypatch, is_client, queued, is_abandoned
+):
+    now = time.monotonic() + 1000
+    monkeypatch.setattr(lonely.cluster, "clock", lambda: now)
+    server, client = socket.socketpair()
+    with server, client:
+        client.shutdown(socket.SHUT_WR)
+        lonely.cluster.writers["id"] = now - queued, zs3_dist.Writer(now - 100, server, is_client)
+        assert bool(lonely.cluster.abandoned()) == is_abandoned
 
 
 def test_a_write_that_the_disk_has_held_beyond_its_deadline_is_dropped(lonely, monkeypatch):
     """Behind a proxy, the connection may stay open."""
     lonely.store.create_bucket("bucket")
     began = time.monotonic() - zs3_dist.OPERATION_SECONDS - 1
-    monkeypatch.setattr(zs3_dist.SERVING, "writer", zs3_dist.Writer(began, None))
+    monkeypatch.setattr(zs3_dist.SERVING, "writer", zs3_dist.Writer(began, None, True))
     with lonely.cluster.disk:
         lonely.cluster.disk.running[threading.get_ident()] = began
     with raises("SlowDown"):
