@@ -3,19 +3,25 @@
 
 Each node has an uplink of 20 Mbit/s, round trips of 60 ms, and a disk that needs 10 ms for a flush.
 After each procedure, the cluster must become complete, and return every object.
+Meanwhile, a client uploads and downloads, and its longest wait is printed. With --compare=CHECKOUT,
+each procedure gets a new cluster, and runs on other releases at the same time.
 Needs Linux and rclone.
 """
 
 from __future__ import annotations
 
+import argparse
+import itertools
 import os
 import shutil
 import signal
 import sqlite3
 import subprocess
 import sys
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
@@ -25,6 +31,8 @@ from certificates import Authority
 from cluster import HOME, ROOT, Client, Cluster, ClusterError, Node, wait_until
 
 PROCEDURE_SECONDS = 240.0
+UPLOAD = "/bucket/uploaded"  # by the client whose waits are measured
+DOWNLOAD = "/bucket/downloaded"
 ZS3 = sys.executable, str(ROOT / "zs3.py")
 
 
@@ -289,7 +297,8 @@ def renew_certificates(cluster: Cluster) -> None:
             time.sleep(1)
 
 
-PROCEDURES: tuple[Callable[[Cluster], None], ...] = (
+Procedure = Callable[[Cluster], None]
+PROCEDURES: tuple[Procedure, ...] = (
     restart_in_turn,
     add_and_remove_a_node,
     change_an_address,
@@ -317,25 +326,84 @@ def check(cluster: Cluster, objects: dict[str, bytes]) -> None:
                 raise ClusterError(f"node {node.index}: {path}: {answer.body[:300]!r}")
 
 
-def main() -> None:
-    known = {procedure.__name__: procedure for procedure in PROCEDURES}
-    if not known.keys() >= set(sys.argv[1:]):
-        sys.exit(f"the procedures are: {', '.join(known)}")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # ends the nodes, too
-    objects: dict[str, bytes] = {}
-    with Cluster(3, conditions=HOME) as cluster:
-        Client(cluster.nodes[0]).retry("PUT", "/bucket")
-        for name in sys.argv[1:] or known:
-            path = f"/bucket/{name}"
-            objects[path] = os.urandom(2 << 20 if objects else 12 << 20)
+def longest_wait(cluster: Cluster, objects: dict[str, bytes], is_over: threading.Event) -> float:
+    """Use the ready nodes in turn, as a load balancer does, and repeat requests that fail."""
+    turns = itertools.count()
+
+    def succeeds(method: str, path: str, body: bytes) -> bool:
+        nodes = cluster.nodes
+        client = Client(nodes[next(turns) % len(nodes)], 60)
+        with closing(client.connection):
+            is_ready = client.call("GET", "/_zs3/ready").status == 200
+            return is_ready and client.call(method, path, body).status == 200
+
+    longest = 0.0
+    requests = [("PUT", UPLOAD, objects[UPLOAD]), ("GET", DOWNLOAD, b"")]
+    while not is_over.wait(0.5):
+        requests.reverse()  # or each of two ready nodes would get only one kind
+        for request in requests:
+            began = time.monotonic()
+            while not succeeds(*request) and not is_over.is_set():
+                time.sleep(0.1)
+            longest = max(longest, time.monotonic() - began)
+    return longest
+
+
+def follow(procedures: Sequence[Procedure], checkout: Path) -> Iterator[str]:
+    """Follow procedures on one cluster, and describe each outcome. Raises ClusterError."""
+    objects = {UPLOAD: os.urandom(9000), DOWNLOAD: os.urandom(3 << 20)}
+    objects |= {f"/bucket/{number}": os.urandom(1 << 20) for number in range(20)}
+    # Releases before 1.9 do not flush by default.
+    cluster = Cluster(3, checkout, ["--fsync"], conditions=HOME)
+    with cluster, ThreadPoolExecutor(1) as thread:
+        for path, body in {"/bucket": b"", **objects}.items():
+            Client(cluster.nodes[0], 60).retry("PUT", path, body)
+        for procedure in procedures:
+            path = f"/bucket/{procedure.__name__}"
+            objects[path] = os.urandom(2 << 20)
             Client(cluster.nodes[0], 60).retry("PUT", path, objects[path])
             wait_complete(cluster)
             began = time.monotonic()
-            known[name](cluster)
-            wait_complete(cluster)
-            print(f"{name}: {time.monotonic() - began:.0f} s", flush=True)
+            is_over = threading.Event()
+            wait = thread.submit(longest_wait, cluster, objects, is_over)
+            try:
+                procedure(cluster)
+                wait_complete(cluster)
+            finally:
+                is_over.set()
+            yield f"{time.monotonic() - began:.0f} s, longest wait {wait.result():.1f} s"
             check(cluster, objects)
-    sys.exit("\n".join(cluster.violations) or None)
+    expect(not cluster.violations, "\n".join(cluster.violations))
+
+
+def compare(procedure: Procedure, others: Sequence[Path]) -> None:
+    """Follow a procedure on several releases at once. Only this checkout must succeed."""
+    with ThreadPoolExecutor(len(others) + 1) as threads:
+        runs = {
+            path: threads.submit("".join, follow([procedure], path)) for path in (*others, ROOT)
+        }
+    for checkout, outcome in runs.items():
+        text = outcome.exception() or outcome.result()
+        print(f"{procedure.__name__}, {checkout.name}: {text}", flush=True)
+    runs[ROOT].result()
+
+
+def main() -> None:
+    known = {procedure.__name__: procedure for procedure in PROCEDURES}
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("names", nargs="*", default=list(known), metavar="NAME")
+    parser.add_argument("--compare", action="append", type=Path, metavar="CHECKOUT")
+    args = parser.parse_args()
+    if not known.keys() >= set(args.names):
+        parser.error(f"the procedures are: {', '.join(known)}")
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # ends the nodes, too
+    procedures = [known[name] for name in args.names]
+    if args.compare:
+        for procedure in procedures:
+            compare(procedure, [checkout.resolve() for checkout in args.compare])
+    else:
+        for outcome, name in zip(follow(procedures, ROOT), args.names, strict=True):
+            print(f"{name}: {outcome}", flush=True)
 
 
 if __name__ == "__main__":
