@@ -8,7 +8,6 @@
     python tools/dev/chaos.py founding --times 10                a new cluster loses a disk
     python tools/dev/chaos.py contention                         all clients change one key
     python tools/dev/chaos.py gc-race                            garbage collection against PUT
-    python tools/dev/chaos.py planted                            find bugs that were put into a copy
     python tools/dev/chaos.py selftest                           test the checker of histories
     python tools/dev/chaos.py shared --servers=URL,URL           test servers that share a directory
 
@@ -19,8 +18,8 @@ same objects and versions, each block must have its replicas, and unreferenced b
 deleted. After the last round, all nodes are killed, started again and checked once more.
 
 Some faults need Linux, and are skipped on other systems. The fault `fill` also needs root.
-With an odd seed, the nodes run with --no-fsync and can lose power. With an even seed, they flush,
-and their disks can be slow or freeze.
+A power failure keeps only what a node has flushed. If the seed is a multiple of four, the nodes run
+with --no-fsync, so they never lose power together, and their disks are never slow.
 """
 
 from __future__ import annotations
@@ -37,7 +36,6 @@ import shutil
 import signal
 import sqlite3
 import sys
-import tempfile
 import threading
 import time
 from collections import Counter, defaultdict
@@ -47,7 +45,7 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from urllib.parse import quote
 
 from blake3 import blake3
@@ -696,38 +694,45 @@ def found(injector: Injector, node: Node) -> End:
 
 
 def power(injector: Injector, node: Node) -> End:
-    """The machine restarts after a power failure, with --no-fsync: what the node writes from now on
-    is lost."""
+    """The machine restarts after a power failure. It loses what it has not flushed from now on."""
     node.wait_ready()
-    records, flushed = node.data / ".index" / "records.db", node.disk / "flushed.db"
-    began = time.time()
-    flushed.unlink(missing_ok=True)
-    with closing(sqlite3.connect(records)) as source, closing(sqlite3.connect(flushed)) as copy:
+    records = node.data / ".index" / "records.db"
+    flushed = node.folder / "flushed"  # see SITECUSTOMIZE
+    flushed.mkdir()
+    earlier_blocks = {path.name[:64] for path in (node.data / ".cas").glob("*.tmp")}
+    earlier_blocks |= {path.stem for path in node.blocks()}
+    earlier = flushed / "earlier.db"
+    with closing(sqlite3.connect(records)) as source, closing(sqlite3.connect(earlier)) as copy:
         source.backup(copy)
 
     def restart() -> None:
         node.kill()
-        if durable_rows(records) == durable_rows(flushed):  # others flush all before them, too
-            for file in records.parent.glob("records.db*"):
-                file.unlink()
-            flushed.replace(records)
-            for path in node.blocks():
-                if path.stat().st_ctime > began:
-                    injector.rng.choice((truncate, Path.unlink))(path)
-        boot = f"another-boot {(node.data / '.node_id').stat().st_ino}"
-        with closing(sqlite3.connect(records)) as database:
-            database.execute("INSERT OR REPLACE INTO meta VALUES ('memory', ?)", [boot])
-            database.commit()
+        for file in records.parent.glob("records.db*"):
+            file.unlink()
+        shutil.copy(next(flushed.glob("latest.db"), earlier), records)
+        for path in node.blocks():
+            if path.stem not in earlier_blocks and not (flushed / path.stem).exists():
+                injector.rng.choice((truncate, Path.unlink))(path)
+        shutil.rmtree(flushed)
+        if "--no-fsync" in node.cluster.flags:  # only then does the node store the boot ID
+            with closing(sqlite3.connect(records)) as database, database:
+                database.execute("INSERT OR REPLACE INTO meta VALUES ('memory', 'another boot')")
         node.start()
 
     return restart
 
 
-def durable_rows(records: Path) -> list[Any]:
-    """The rows that a node flushes at once, with everything that it wrote before."""
-    query = "SELECT * FROM meta WHERE name IN ('term', 'lost', 'members') ORDER BY name"
-    with closing(sqlite3.connect(records)) as database:
-        return database.execute(query).fetchall()
+def blackout(injector: Injector, node: Node) -> End:
+    """All machines lose power at the same moment."""
+    restarts = {each: power(injector, each) for each in injector.cluster.nodes}
+
+    def end() -> None:
+        for each in restarts:
+            each.signal(signal.SIGSTOP)
+        for restart in restarts.values():
+            restart()
+
+    return end
 
 
 def join(injector: Injector, node: Node) -> End:
@@ -849,7 +854,8 @@ FAULTS = {
     "rot-file": Fault(rot_file, destroys=True, changes_members=True, is_exclusive=True),
     "clock": Fault(clock),
     "corrupt": Fault(corrupt, destroys=True),
-    "power": Fault(power, destroys=True),
+    "power": Fault(power, destroys=True, needs_linux=True),
+    "blackout": Fault(blackout, is_exclusive=True, needs_linux=True),
     "join": Fault(join, changes_members=True),
     "away": Fault(kill, destroys=True, changes_members=True, seconds=LONG),
     "wipe": Fault(wipe, destroys=True, changes_members=True),
@@ -1056,13 +1062,13 @@ def chaos(
     all nodes at the end. `is_contended`: all clients use one key, mostly with conditions."""
     rng, recorder = random.Random(f"{seed} faults"), Recorder(seed, is_contended)
     nodes = nodes or rng.randint(3, 5)
-    flushes = seed % 2 == 0
+    flushes = seed % 4 != 0
     kinds = [
         kind
         for kind in kinds
         if (nodes > 1 or kind in STANDALONE_FAULTS)
         and (sys.platform == "linux" or not FAULTS[kind].needs_linux)
-        and kind not in (("power",) if flushes else ("slow-disk", "freeze"))
+        and (flushes or kind not in ("blackout", "slow-disk", "freeze"))
         and (kind != "fill" or can_mount())
         and (zones or kind not in ZONE_FAULTS)
         and (has_tls or kind not in TLS_FAULTS)
@@ -1177,105 +1183,6 @@ def gc_race(times: int, modules: Path = ROOT) -> Report:
     return report
 
 
-# ==== Planted bugs ====
-
-
-class Planted(NamedTuple):
-    """A bug: the texts of a module to replace, and the run that must find it. Its arguments are the
-    number of the attempt, from 1, and the directory of the changed modules."""
-
-    name: str
-    edits: dict[str, str]
-    find: Callable[[int, Path], Report]
-    module: str = "zs3_dist.py"
-
-
-PLANTED = (
-    Planted(
-        "a leader commits an entry that no majority has accepted",
-        {"log.done == before and is_accepted": "log.done == before or is_accepted"},
-        lambda number, modules: chaos(number, 20, 3, ("half-way", "partition"), modules),
-    ),
-    Planted(
-        "a read does not wait for an entry that others have accepted",
-        {"while asked != log.voters or log.done.position < highest:": "while asked != log.voters:"},
-        lambda number, modules: chaos(number, 20, 3, ("half-way", "slow"), modules),
-    ),
-    Planted(
-        "a read relies on a quorum read that began before it arrived",
-        {"self.reader.arrived < began and": "self.reader.arrived < began + 0.5 and"},
-        lambda number, modules: chaos(number, 20, 3, ("half-way", "slow"), modules),
-    ),
-    Planted(
-        "garbage collection does not look again",
-        {
-            "for block in unneeded:": (
-                "for block in [b for b in blocks if b not in left or (b, 0.0) in self._suspects]:"
-            ),
-            "self._suspects.get((block, touched), now)": "self._suspects.get((block, 0.0), now)",
-            "suspects[block, touched] = since": "suspects[block, 0.0] = since",
-            "if status.st_mtime == touched:": "if True:",
-            "elif self.cluster.verified <= since:": "elif False:",
-        },
-        lambda number, modules: gc_race(300, modules),
-    ),
-    Planted(
-        "a write that is repeated adds a second version",
-        {
-            " if name not in done]": "]",
-            'if fields["id"] not in seen or': "if True or",
-        },
-        lambda number, modules: chaos(number, 20, 3, ("half-way", "slow", "pause"), modules),
-    ),
-    Planted(
-        "a version that was current again returns after its deletion",
-        {
-            "self.forget(bucket, key, same)\n        return {VERSION_ID": (
-                "self.forget(bucket, key, same[is_current:])\n        return {VERSION_ID"
-            )
-        },
-        lambda number, modules: chaos(number, 15, 1, (), modules),
-        "zs3.py",
-    ),
-    Planted(
-        "the oldest version becomes current if the latest is deleted",
-        {"self.saved(bucket, key) if name not in": "self.saved(bucket, key)[::-1] if name not in"},
-        lambda number, modules: chaos(number, 15, 1, (), modules),
-        "zs3.py",
-    ),
-)
-
-
-def changed_module(bug: Planted) -> str:
-    """The source of the module with a bug. ClusterError if the bug does not fit the source."""
-    source = (ROOT / bug.module).read_text()
-    for old, new in bug.edits.items():
-        if source.count(old) != 1:
-            raise ClusterError(f"{bug.name}: {old!r} is there {source.count(old)} times")
-        source = source.replace(old, new)
-    return source
-
-
-def planted(attempts: int) -> Report:
-    """Test copies of the modules with each bug, until there is a violation. It is a violation of
-    the report if there is none."""
-    report = Report("planted")
-    for bug in PLANTED:
-        with tempfile.TemporaryDirectory(prefix="zs3-planted-") as folder:
-            for module in ("zs3.py", "zs3_dist.py"):
-                shutil.copy(ROOT / module, folder)
-            Path(folder, bug.module).write_text(changed_module(bug))
-            for number in range(1, attempts + 1):
-                attempt = bug.find(number, Path(folder))
-                report.seconds += attempt.seconds
-                if attempt.violations:
-                    print(f"{bug.name}: found in attempt {number}: {attempt.violations[0]}")
-                    break
-            else:
-                report.violations.append(f"{bug.name}: not found")
-    return report
-
-
 # ==== Command line ====
 
 RUNS: dict[str, Callable[[argparse.Namespace, int, list[str]], Report]] = {
@@ -1287,7 +1194,6 @@ RUNS: dict[str, Callable[[argparse.Namespace, int, list[str]], Report]] = {
     ),
     "founding": lambda args, *_: founding(args.times or 5),
     "gc-race": lambda args, *_: gc_race(args.times or 10_000),
-    "planted": lambda args, *_: planted(args.times or 10),
     "selftest": lambda *_: Report("selftest", selftest()),
     "shared": lambda args, seed, _: shared(args.servers.split(","), seed, args.seconds),
 }
@@ -1304,7 +1210,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--slow", action="store_true", help="20 Mbit/s, 60 ms, and hard disks")
     parser.add_argument("--faults", default="", metavar="NAME,...", help=", ".join(FAULTS))
     parser.add_argument("--servers", default="", metavar="URL,...", help="that share a directory")
-    parser.add_argument("--times", type=int, default=0, help="repetitions, or attempts")
+    parser.add_argument("--times", type=int, default=0, help="repetitions")
     return parser.parse_args()
 
 

@@ -48,11 +48,13 @@ START_SECONDS = 60.0  # until a node is ready: Python alone can take 20 s on a b
 
 # A module on the PYTHONPATH of the nodes. Each connects from a loopback address of its own, by
 # which a proxy recognizes it, and its clock is wrong by CHAOS_SKEW seconds. Each flush takes
-# the seconds in the file CHAOS_DISK.
+# the seconds in the file CHAOS_DISK. While there is a directory `flushed` next to that file, it
+# gets a copy of the database at each flush, and the name of each flushed block.
 SITECUSTOMIZE = """
-import datetime, os, pathlib, socket, sqlite3, time
+import contextlib, datetime, os, pathlib, socket, sqlite3, time
 
 SOURCE, SKEW = os.environ["CHAOS_SOURCE"], int(os.environ["CHAOS_SKEW"])
+FLUSHED = pathlib.Path(os.environ["CHAOS_DISK"]).with_name("flushed")
 
 
 def connect(self, address, connect=socket.socket.connect):
@@ -85,21 +87,55 @@ def slowly(function):
     return call
 
 
+def fsync(file, fsync=slowly(os.fsync)):
+    fsync(file)
+    if FLUSHED.exists():
+        number = file if isinstance(file, int) else file.fileno()
+        (FLUSHED / os.path.basename(os.readlink(f"/proc/self/fd/{number}"))[:64]).touch()
+
+
 class Database(sqlite3.Connection):
     is_flushing = True
+
+    def __init__(self, path, **options):
+        super().__init__(path, **options)
+        self.is_live = str(path).endswith(".index/records.db")
 
     def execute(self, query, *values):
         if query.startswith("PRAGMA synchronous="):
             self.is_flushing = query.endswith("FULL")
-        is_change = query.startswith("INSERT") and not self.in_transaction
-        run = super().execute
-        return (slowly(run) if is_change and self.is_flushing else run)(query, *values)
+        if query.startswith("ATTACH"):  # a snapshot is written, which flushes nothing here
+            self.is_live = False
+        if query == "PRAGMA journal_mode=WAL":  # a flushed file has replaced the database
+            self.keep()
+        if query.startswith("INSERT") and not self.in_transaction:
+            return self.finish(super().execute, query, *values)
+        return super().execute(query, *values)
 
     def commit(self):
-        (slowly(super().commit) if self.is_flushing else super().commit)()
+        self.finish(super().commit)
+
+    def __exit__(self, error, *rest):
+        if self.in_transaction and not error and self.total_changes:
+            self.commit()
+        return super().__exit__(error, *rest)
+
+    def finish(self, commit, *arguments):
+        if not self.is_flushing:
+            return commit(*arguments)
+        result = slowly(commit)(*arguments)
+        self.keep()
+        return result
+
+    def keep(self):
+        if self.is_live and FLUSHED.exists():
+            with contextlib.closing(sqlite3.Connection(FLUSHED / "next.db")) as copy:
+                copy.execute("PRAGMA synchronous=OFF")
+                self.backup(copy)
+            (FLUSHED / "next.db").replace(FLUSHED / "latest.db")
 
 
-os.fsync = slowly(os.fsync)
+os.fsync = fsync
 sqlite3.connect = Database
 socket.socket.connect = connect
 if SKEW:

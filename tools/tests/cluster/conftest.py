@@ -23,9 +23,15 @@ def new_warnings() -> None:
 
 
 @pytest.fixture
-def lonely(tmp_path: Path) -> Iterator[Lonely]:
+def fsync() -> bool:
+    """Whether `lonely` flushes each write."""
+    return True
+
+
+@pytest.fixture
+def lonely(tmp_path: Path, fsync: bool) -> Iterator[Lonely]:
     """A node that runs alone in the test's process."""
-    node = Lonely(tmp_path)
+    node = Lonely(tmp_path, fsync)
     yield node
     if not node.store.lock.closed:
         node.store.close()

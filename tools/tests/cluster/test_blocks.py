@@ -52,7 +52,7 @@ def test_with_fsync_a_block_is_flushed_before_its_directories(
     assert folders == [str(blocks.path(block).parent), str(tmp_path)]
 
 
-@pytest.mark.parametrize(("flags", "level"), [([], 1), (["--fsync"], 2)])  # NORMAL and FULL
+@pytest.mark.parametrize(("flags", "level"), [(["--no-fsync"], 1), ([], 2)])  # NORMAL and FULL
 def test_with_fsync_sqlite_flushes_each_metadata_change(
     flags: list[str], level: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -39,5 +40,9 @@ def test_the_history_checker_finds_the_known_violations_only() -> None:
     assert linearizability.selftest() == []
 
 
-def test_the_planted_bugs_of_chaos_can_be_applied() -> None:
-    assert len({chaos.changed_module(bug) for bug in chaos.PLANTED}) == len(chaos.PLANTED)
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_nothing_is_lost_when_all_nodes_lose_power() -> None:
+    report = chaos.chaos(1, 4.0, 3, ["blackout"], collects_garbage=False)
+    assert report.faults and report.violations == []

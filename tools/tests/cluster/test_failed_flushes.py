@@ -44,6 +44,7 @@ def test_a_node_vouches_only_for_what_it_reads_from_the_disk(store, monkeypatch)
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
+@pytest.mark.parametrize("fsync", [False])
 def test_after_a_failed_flush_a_node_takes_no_block_until_it_has_verified_its_disk(
     store, monkeypatch, is_lost
 ):
@@ -80,6 +81,7 @@ def test_after_a_failed_checkpoint_no_change_builds_on_the_write_ahead_log(store
 
 
 @pytest.mark.parametrize("is_clean", [False, True])
+@pytest.mark.parametrize("fsync", [False])
 def test_recent_blocks_are_read_back_unless_the_last_stop_has_flushed_them(
     store, tmp_path, monkeypatch, is_clean
 ):

@@ -250,7 +250,7 @@ def snapshot(cluster: Cluster, name: str, is_stopped: bool) -> Path:
     copy = cluster.folder / f"{name}-index"
     shutil.copytree(cluster.folder / name / ".index", copy)
     if is_stopped:
-        cluster.start(name, "--fsync")
+        cluster.start(name)
         cluster.settle()
     return copy
 
@@ -262,7 +262,7 @@ def revert(cluster: Cluster, copies: dict[str, Path]) -> None:
     for name, copy in copies.items():
         shutil.rmtree(cluster.folder / name / ".index")
         shutil.copytree(copy, cluster.folder / name / ".index")
-        cluster.start(name, "--fsync")
+        cluster.start(name)
     cluster.run(15)
 
 
@@ -271,14 +271,14 @@ def test_reverted_nodes_get_the_deletions_of_the_newest_node(
     cluster: Cluster,
 ) -> None:
     for name in "abc":
-        cluster.restart(name, "--fsync")
+        cluster.restart(name)
     cluster.settle()
     copies = {name: snapshot(cluster, name, is_stopped=False) for name in "bc"}
     cluster.delete("a", "a0")
     del cluster.written["a0"]
     cluster.write("a")
     revert(cluster, copies)
-    cluster.start("a", "--fsync")
+    cluster.start("a")
     cluster.settle()
 
 
@@ -287,10 +287,10 @@ def test_reverted_nodes_get_the_deletions_of_the_newest_node(
 def test_changes_that_only_the_last_reverted_node_has_are_kept(
     cluster: Cluster, is_stopped: bool
 ) -> None:
-    """With --fsync, a reverted disk looks like one that lost power, which loses nothing. If the
+    """A reverted disk looks like one that lost power, which loses nothing. If the
     nodes were stopped for their snapshots, some know that of others, and wait for the last one."""
     for name in "abc":
-        cluster.restart(name, "--fsync")
+        cluster.restart(name)
     cluster.settle()
     copies = {name: snapshot(cluster, name, is_stopped) for name in "bc"}
     cluster.write(*"abc")
@@ -303,7 +303,7 @@ def test_changes_that_only_the_last_reverted_node_has_are_kept(
         assert "Missing: a:9000" in cluster.ping("b")["waiting"]
     else:
         cluster.written["later"] = "x"
-    cluster.start("a", "--fsync")
+    cluster.start("a")
     assert cluster.run(300, cluster.whole), [cluster.ping(name) for name in "abc"]
     for name in "abc":
         found = cluster.objects(name)

@@ -191,7 +191,7 @@ def test_after_all_nodes_were_reverted_they_have_what_any_of_them_has(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("flags", [[], ["--fsync"]])
+@pytest.mark.parametrize("flags", [[], ["--no-fsync"]])
 def test_two_nodes_that_lost_power_wait_for_the_third_unless_with_fsync(
     cluster: Cluster, flags: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -211,7 +211,7 @@ def test_two_nodes_that_lost_power_wait_for_the_third_unless_with_fsync(
         Path(f"{folder}-copy").rename(folder)
         cluster.start(name, *flags)
     cluster.run(60)
-    if not flags:
+    if flags:
         cluster.run(zs3_dist.FORGET_ADVICE_SECONDS)
         assert all(order in cluster.ping(name)["waiting"] for name in "ab")
         with raises("SlowDown"):

@@ -10,6 +10,7 @@ import socket
 import sys
 import threading
 import time
+import types
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -143,8 +144,10 @@ def test_a_write_is_dropped_after_a_long_pause_or_after_a_short_pause_without_it
     lonely, monkeypatch, pause, is_closed, is_stored, has_watched
 ):
     lonely.store.create_bucket("bucket")
-    now = time.monotonic()
+    now = time.monotonic() + 1000  # later than any real stall
     monkeypatch.setattr(lonely.cluster, "clock", lambda: now)
+    clock = types.SimpleNamespace(**vars(time) | {"monotonic": lambda: now})
+    monkeypatch.setattr(zs3_dist, "time", clock)
     lonely.cluster.watch_disk()
     now += pause
     if has_watched:

@@ -147,11 +147,9 @@ class Machines:
     # --- Operators ---
 
     def start(self, name: str, *flags: str) -> None:
-        """Run `zs3 --distributed`, with this name as the host name. Only --fsync flushes."""
+        """Run `zs3 --distributed`, with this name as the host name."""
         data = self.folder / name
         own = [f"--data-dir={data}", f"--advertise={name}:9000", "--port=9000"]
-        if "--fsync" not in flags:
-            own.append("--no-fsync")
         self.arguments[name] = zs3.parse_arguments(["--distributed", *own, *flags])
         self.add(name, zs3_dist.open_store(self.arguments[name]))
 

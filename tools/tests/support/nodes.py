@@ -6,7 +6,6 @@ import contextlib
 import http.client
 import http.server
 import json
-import os
 import random
 import subprocess
 import time
@@ -47,7 +46,6 @@ class Process:
         self.process = subprocess.Popen(
             [*command, *QUICK, *folder, *self.flags, *self.join, *more],
             cwd=self.cwd,
-            env=os.environ | {"ZS3_FSYNC": "0"},  # earlier releases lack --no-fsync
             stderr=open(f"{self.data}.log", "ab"),  # noqa: SIM115
         )
 

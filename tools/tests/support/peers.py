@@ -10,7 +10,7 @@ import zs3
 import zs3_dist
 from zs3_dist import Contact, pack
 
-DEFAULTS = zs3.parse_arguments(["--distributed", "--no-fsync"])
+DEFAULTS = zs3.parse_arguments(["--distributed"])
 
 
 def options(**changes: Any) -> argparse.Namespace:
@@ -21,8 +21,9 @@ def options(**changes: Any) -> argparse.Namespace:
 class Lonely:
     """A node of a cluster of one, with a disk, and a peer that signs requests."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, fsync: bool = True) -> None:
         given = options(data_dir=str(folder), advertise="127.0.0.1:9", cluster_secret="secret")
+        given.fsync = fsync
         self.store = zs3_dist.open_store(given)
         self.cluster = self.store.cluster
         self.own, self.peers = self.cluster.own, self.cluster.peers

@@ -69,7 +69,8 @@ class Server:
             for name, value in os.environ.items()
             if not name.startswith(("ZS3_", "MINIO_", "AWS_"))
         }
-        inherited["ZS3_FSYNC"] = "0"  # tests of flushing pass --fsync, or override this
+        if "--distributed" not in arguments:
+            inherited["ZS3_FSYNC"] = "0"  # tests of flushing pass --fsync, or override this
         self.data = data
         self.started = time.monotonic()
         start = [sys.executable, *flags, str(script)] if script else program(prelude)

@@ -52,6 +52,7 @@ from zs3_dist import (
 )
 
 TICK_SECONDS = 0.3
+FULL = 2  # a value of PRAGMA synchronous
 
 
 class Disk(zs3_dist.ReplaceableLog):
@@ -63,26 +64,38 @@ class Disk(zs3_dist.ReplaceableLog):
         super().__init__(":memory:", world.fsync, memory)
 
     def open(self) -> None:
-        self._db = zs3_dist.connect(":memory:")
+        super().open()
         if self.image:
-            self._db.deserialize(self.image)
+            mode = self.one("PRAGMA synchronous")
+            self._db.deserialize(self.image)  # this resets the mode
+            self.rows(f"PRAGMA synchronous={mode}")
 
     def second_connection(self) -> Any:
         return contextlib.nullcontext(self._db)
 
-    def flush(self, **settings: object) -> None:
-        super().flush(**settings)
-        self.flushed = self._db.serialize()
+    @contextlib.contextmanager
+    def writing(self) -> Iterator[None]:
+        """Flush when SQLite does: at the end of a transaction with changes, in the mode FULL."""
+        before = self._db.total_changes
+        yield
+        has_committed = self._db.total_changes > before and not self._db.in_transaction
+        if has_committed and self.one("PRAGMA synchronous") == FULL:
+            self.flushed = self._db.serialize()
+
+    def set_meta(self, name: str, value: object) -> None:
+        with self.writing():
+            super().set_meta(name, value)
 
     @contextlib.contextmanager
     def transaction(self) -> Iterator[None]:
         if self.is_full:
             raise sqlite3.OperationalError("database or disk is full")
-        with super().transaction():
+        with self.writing(), super().transaction():
             yield
 
     def written(self) -> None:
-        if self.fsync or self.world.pick.random() < 0.1:
+        """With --no-fsync, a background job flushes from time to time."""
+        if not self.fsync and self.world.pick.random() < 0.1:
             self.flushed = self._db.serialize()
 
     def accept(self, term: str, entry: str) -> None:
@@ -100,10 +113,6 @@ class Disk(zs3_dist.ReplaceableLog):
         other = self.world.committed.setdefault(self.done.position, entry)
         if other != entry and not self.world.has_forgotten:
             raise AssertionError(f"{other} and {entry} are both at {self.done.position}")
-
-    def forget_all(self) -> None:
-        super().forget_all()
-        self.flushed = self._db.serialize()
 
     def install(self, path: str) -> None:
         before = self.done
@@ -406,7 +415,8 @@ class World:
             for node in quorum - set(lost)
             if self.is_unaware(node) or self.unaware.get(node, 0) > self.now
         }
-        if 2 * len(quorum - unaware - set(lost)) <= len(log.voters):
+        may_forget = self.reverts or log.given_up or not self.fsync
+        if may_forget and 2 * len(quorum - unaware - set(lost)) <= len(log.voters):
             last = max(self.committed.items())
             self.has_forgotten |= bool(unaware) or (
                 quorum >= log.voters - log.given_up
@@ -712,7 +722,7 @@ def check(seed: int, folder: str = "/tmp", kinds: tuple[str, ...] = KINDS, size:
             patch.setattr(zs3_dist, "MAX_VOTERS", 3)
         if seed % 5 == 0 and kinds == KINDS:  # not in all, since the last changes can be lost
             kinds = (*KINDS, "outage", "outage")
-        world = World(seed, size, folder, fsync=pick.random() < 0.2, kinds=kinds)
+        world = World(seed, size, folder, fsync=pick.random() < 0.5, kinds=kinds)
         try:
             return history(world)
         except AssertionError as violation:
