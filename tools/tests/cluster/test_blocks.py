@@ -200,7 +200,7 @@ def test_after_a_power_failure_of_all_nodes_each_object_has_its_blocks(
     )
     monkeypatch.setattr(zs3_dist.DistributedStore, "flush", flush_all)
     for name in "abc":
-        cluster.restart(name)
+        cluster.restart(name, "--no-fsync")
     texts = {key: set[str]() for key in "xyz"}
     for number in range(40):
         for key, found in texts.items():

@@ -444,8 +444,8 @@ def test_a_leader_that_has_forgotten_its_term_learns_it_from_the_node_that_it_fo
     cluster = nodes(2)
     logs = {name: cluster.stores[name].cluster.log for name in "ab"}
     earlier = zs3_dist.next_term(logs["a"].term, int(cluster.identity("b"), 16))
-    logs["a"].enter(earlier)  # so a takes b for the leader, and b takes a
-    logs["b"].enter(zs3_dist.next_term(earlier, int(cluster.identity("a"), 16)))
+    logs["a"].advance_term(earlier)  # so a takes b for the leader, and b takes a
+    logs["b"].advance_term(zs3_dist.next_term(earlier, int(cluster.identity("a"), 16)))
     assert cluster.put("a", "next", "x")
 
 
@@ -661,7 +661,7 @@ def test_an_intact_node_saves_what_it_has_before_it_adopts_a_loss(cluster, path)
     cluster.stop("c")
     cluster.start("a", f"--forget={gone['b']},{gone['c']}")
     assert cluster.run(60, cluster.whole)
-    end = cluster.stores["a"].cluster.log.done.position
+    end = cluster.stores["a"].cluster.log.applied.position
     cluster.stop("a")
     change(cluster, "a", "DELETE FROM log WHERE position < ?", end if path == "snapshot" else 3)
     change(cluster, "a", "UPDATE versions SET tail = '{' WHERE key = CAST('a1' AS BLOB)")

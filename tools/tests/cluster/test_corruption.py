@@ -289,13 +289,13 @@ def test_a_page_that_keeps_its_previous_content_undoes_no_change(nodes, table):
 def test_a_node_whose_settings_have_disappeared_counts_as_lost(tmp_path):
     path = tmp_path / "records.db"
     log = zs3_dist.Log(str(path))
-    log.enter("1" * 56)
+    log.advance_term("1" * 56)
     log.close()
     data = bytearray(path.read_bytes())
     data[4096 + 4] -= 2  # the number of rows in the table `meta`
     path.write_bytes(data)
     with contextlib.closing(zs3_dist.Log(str(path))) as log:
-        assert not log.term and log.is_lost
+        assert not log.term and log.has_amnesia
 
 
 def test_a_block_that_a_power_failure_has_left_short_is_reported(nodes):
@@ -380,7 +380,7 @@ def test_a_corrupted_entry_from_an_earlier_release_is_not_applied(cluster, monke
     start(cluster, "d", "--bootstrap=c:9000")
     log = cluster.stores["d"].cluster.log
     cluster.run(10)
-    assert log.find("bucket", "z1") is None and not log.deletions
+    assert log.find("bucket", "z1") is None and not log.generation
 
 
 def test_a_corrupted_snapshot_is_not_installed(lonely, tmp_path):
@@ -392,7 +392,7 @@ def test_a_corrupted_snapshot_is_not_installed(lonely, tmp_path):
     with contextlib.closing(zs3_dist.Log(":memory:")) as log:
         with raises("SlowDown"):
             log.install(path)
-        assert log.done == zs3_dist.START and not log.damage and not log.bucket_names()
+        assert log.applied == zs3_dist.START and not log.damage and not log.bucket_names()
 
 
 @pytest.mark.slow
@@ -520,7 +520,7 @@ def diverge(cluster, name, key="a0"):
     log = cluster.stores[name].cluster.log
     with log.transaction():
         log.remove("bucket", key, "null")
-        log.save_summary(log.done)
+        log.save_summary(log.applied)
     log.read()
 
 

@@ -36,7 +36,7 @@ def adopt_shorter_logs(patch):
     """A corrupted node copies a node that is behind."""
 
     def replace(recovery, other, *_, **__):
-        zs3_dist.adopt(recovery.cluster, other, zs3_dist.MERGED, recovery.log.done)
+        zs3_dist.adopt(recovery.cluster, other, zs3_dist.MERGED, recovery.log.applied)
         return True
 
     patch.setattr(zs3_dist.Recovery, "_extend", lambda *_: True)

@@ -360,7 +360,7 @@ def test_a_node_that_cannot_apply_changes_makes_the_cluster_incomplete(cluster, 
         raise sqlite3.OperationalError("database or disk is full")
 
     assert cluster.put("a", "first", "x")
-    [name, *_] = [name for name in "bc" if not cluster.stores[name].cluster.leads()]
+    [name, *_] = [name for name in "bc" if not cluster.stores[name].cluster.is_leader()]
     monkeypatch.setattr(cluster.stores[name].cluster.log, "commit", fail)
     assert cluster.put("a", "second", "x")
     cluster.run(30)

@@ -93,7 +93,7 @@ def test_a_snapshot_is_unpacked_beside_the_database_and_fails_no_read(
     cluster.apart = set()
     assert cluster.objects("c") == cluster.written
     assert os.stat(log.path).st_ino != inode
-    assert (log.term, log.is_lost, log.is_confirmed) == (term, False, True)
+    assert (log.term, log.has_amnesia, log.is_confirmed) == (term, False, True)
     assert not [*cluster.folder.glob("c/.index/repair-*"), *cluster.folder.glob("c/.index/set-*")]
     cluster.restart("c")
     cluster.settle()
@@ -380,7 +380,7 @@ def test_a_forgotten_node_gets_past_the_entries_of_both_logs_before_it_asks_to_j
 
     def watched(self, answer, commands):
         if commands[0]["do"] == "join":
-            missing.append(answer["done"][0] > self.log.done.position)
+            missing.append(answer["done"][0] > self.log.applied.position)
         return propose_to(self, answer, commands)
 
     monkeypatch.setattr(zs3_dist.Rejoin, "propose_to", watched)

@@ -120,7 +120,7 @@ def test_a_disk_that_hangs_for_an_hour_does_not_delay_it_any_longer(sites, monke
 
 def corrupt_metadata(cluster, name):
     log = cluster.stores[name].cluster.log
-    log.rows("DELETE FROM log WHERE position < ?", log.done.position)  # so that it cannot replay
+    log.rows("DELETE FROM log WHERE position < ?", log.applied.position)  # so that it cannot replay
     log.read()
     log.rows("UPDATE versions SET head = head || ' ' WHERE key = CAST('key1' AS BLOB)")
 

@@ -181,7 +181,7 @@ def test_of_a_node_and_its_clone_only_the_newer_is_a_member(
     cluster.start("c")
     assert cluster.run(60, lambda: "has the same ID" in cluster.ping("c")["waiting"])
     former, member = cluster.stores["c"].cluster, cluster.stores["a"].cluster
-    assert not member.call("look", {"after": member.log.done}, Contact(0, former.own.address))
+    assert not member.call("look", {"after": member.log.applied}, Contact(0, former.own.address))
     cluster.stop("c")
     cluster.settle()
 

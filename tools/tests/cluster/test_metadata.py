@@ -60,7 +60,8 @@ def contents(log):
     versions = [row for number in range(7) for row in log.versions("bucket", f"é{number}")]
     assert len(versions) == 100
     revisions = list(map(zs3_dist.revision, versions))
-    return versions, revisions, log.bucket("bucket"), log.rows("SELECT * FROM refs"), log.done
+    end = log.applied if isinstance(log, Log) else log.done  # its name in earlier releases
+    return versions, revisions, log.bucket("bucket"), log.rows("SELECT * FROM refs"), end
 
 
 def test_a_database_of_the_previous_release_is_migrated(old, tmp_path):
@@ -176,7 +177,7 @@ def test_a_command_with_a_bug_is_undone_and_the_rest_of_its_entry_is_applied(lon
         write | {"id": "bug", "key": "k", "value": {"info": {}, "blocks": [[1, "not hex"]]}},
         write | {"id": "after", "key": "z", "value": value},
     ]
-    log.commit_all(log.done, [pack(commands).decode()])
+    log.commit_all(log.applied, [pack(commands).decode()])
     assert log.result("bug") == {"error": "InternalError"}
     assert [log.find("bucket", key)[2] for key in "\u00e4kz"] == [value] * 3
     assert not log.find_corruption()

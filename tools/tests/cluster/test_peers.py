@@ -124,7 +124,7 @@ def test_without_a_grace_period_an_unused_block_is_deleted_in_the_second_run(
     monkeypatch.setattr(lonely.store.closing, "wait", lambda seconds: False)
     keep = Housekeeping(lonely.store, options(gc_grace=0.0))
     for left in (True, False):
-        keep.tend()
+        keep.check_blocks()
         assert (lonely.cluster.blocks.touched(block) is not None) == left
         zs3_dist.Audit(lonely.store, options())
 
@@ -140,7 +140,7 @@ def test_blocks_are_listed_only_after_nodes_have_changed(
             lonely.cluster.changed_state(lonely.own.node)
         data = b"%d" % number
         blocks.put(zs3_dist.block_hash(data), data)
-        keep.tend()
+        keep.check_blocks()
         assert len(listed) == expected
         assert (blocks.count, blocks.total_bytes) == (number + 1, number + 1)
 
@@ -149,9 +149,9 @@ def test_a_block_that_is_stored_while_others_are_checked_is_checked_later(
     lonely: Lonely, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     keep, blocks = Housekeeping(lonely.store, options()), lonely.cluster.blocks
-    keep.tend()
+    keep.check_blocks()
     write = zs3.write_all
-    monkeypatch.setattr(zs3, "write_all", lambda *data: (keep.tend(), write(*data)))
+    monkeypatch.setattr(zs3, "write_all", lambda *data: (keep.check_blocks(), write(*data)))
     blocks.put(zs3_dist.block_hash(b"x"), b"x")
     assert blocks.unchecked == {zs3_dist.block_hash(b"x")}
 
@@ -588,7 +588,7 @@ def test_a_command_whose_sender_has_given_up_is_not_applied(lonely: Lonely) -> N
 def test_a_command_of_a_later_release_stops_the_log(lonely: Lonely) -> None:
     """This node's metadata would differ from the other nodes' metadata."""
     log = lonely.cluster.log
-    before = log.done
+    before = log.applied
     with log.lock, raises("SlowDown"):
         log.commit(
             pack(
@@ -598,7 +598,7 @@ def test_a_command_of_a_later_release_stops_the_log(lonely: Lonely) -> None:
                 ]
             ).decode()
         )
-    assert log.done == before and log.bucket("b") is None
+    assert log.applied == before and log.bucket("b") is None
 
 
 class FakePeer(socketserver.ThreadingTCPServer):

@@ -65,7 +65,7 @@ def test_a_majority_keeps_its_log_and_gets_the_uncontested_changes(cluster, capl
     for name in "ac":
         assert cluster.put(name, "b2", name * 5000) and cluster.put(name, f"new-{name}", name)
     assert cluster.put("c", "b3", "changed")
-    place = a.cluster.log.done
+    place = a.cluster.log.applied
     reunite(cluster)
     assert a.cluster.log.digest(place.position) == place.digest
     assert settings(cluster, "c") == {"cors": "ours"}
@@ -179,7 +179,7 @@ def test_a_rejoining_node_neither_serves_nor_votes_even_after_a_restart(cluster,
         cluster.apart = set()
         assert cluster.run(60, lambda: "catching up" in cluster.ping("c")["waiting"])
         a, c = cluster.stores["a"].cluster, cluster.stores["c"].cluster
-        assert not a.call("vote", {"term": "f" * 56, "after": a.log.done}, c.own)
+        assert not a.call("vote", {"term": "f" * 56, "after": a.log.applied}, c.own)
         cluster.apart = {"c"}
         cluster.restart("c")
         cluster.run(30)
@@ -268,7 +268,7 @@ def test_a_node_that_has_accepted_a_loss_does_not_delete_the_clusters_configurat
     cluster.stores["a"].change("bucket", "", "policy", "deny deletions")
     split_off(cluster)
     assert cluster.put("a", "other", "text") and cluster.put("c", "new", "text")
-    end = cluster.stores["c"].cluster.log.done.position
+    end = cluster.stores["c"].cluster.log.applied.position
     cluster.stop("c")
     with Disk(cluster.folder / "c").database() as db:
         db.execute("DELETE FROM log WHERE position < ?", [end])

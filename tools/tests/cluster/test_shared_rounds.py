@@ -171,14 +171,14 @@ def test_changes_that_wait_together_share_a_round_and_get_their_own_results():
 def test_the_time_limit_of_a_change_includes_its_wait_for_the_previous_round(store, monkeypatch):
     limits = []
 
-    def settle(commands, seconds):
+    def propose(commands, seconds):
         limits.append(seconds)
         if len(limits) == 1:
             wait_until(lambda: store.cluster.changes._next)
             yield zs3_dist.Pause(0.2)
         return [{} for _ in commands]
 
-    monkeypatch.setattr(store.cluster, "settle", settle)
+    monkeypatch.setattr(store.cluster, "propose", propose)
     with ThreadPoolExecutor(1) as pool:
         pool.submit(store.cluster.change, "none")
         wait_until(lambda: limits)

@@ -40,7 +40,7 @@ def random_change(pick: random.Random, log: Log, now: float, identity: str) -> M
             or change_version(pick, kind, list(log.versions(bucket, key)), identity)
             or write(pick, kind, key, now, identity)
         )
-    return {"id": identity, "after": log.done.position, "bucket": bucket, **fields}
+    return {"id": identity, "after": log.applied.position, "bucket": bucket, **fields}
 
 
 def change_bucket(pick: random.Random, kind: str, record: Value, identity: str) -> Message:

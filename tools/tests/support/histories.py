@@ -62,8 +62,8 @@ def elect(node: Node, *reached: Node) -> bool:
         node.world.now += 10
         do(node, node.campaign(), *reached)
         for other in reached:  # as `on_append` has them do
-            do(other, other.look(), node, *reached)
-        if node.leads():
+            do(other, other.read_index(), node, *reached)
+        if node.is_leader():
             return True
     return False
 
@@ -83,7 +83,7 @@ def write(value: str) -> Message:
 def put(node: Node, value: str, *reached: Node, answers: bool = True, **fields: int) -> bool:
     """Whether a node, as the leader, acknowledges a write."""
     command = {**write(value), **fields}
-    results = do(node, node.settle([command]), *reached, answers=answers)
+    results = do(node, node.propose([command]), *reached, answers=answers)
     return isinstance(results, list) and "name" in results[0]
 
 
@@ -98,7 +98,7 @@ def get(node: Node, *reached: Node) -> str:
 def change(leader: Node, command: str, *reached: Node, **fields: Any) -> Any:
     """Change the members."""
     fields |= {"do": command, "id": f"c{next(leader.world.numbers)}"}
-    results = do(leader, leader.settle([fields]), *reached)
+    results = do(leader, leader.propose([fields]), *reached)
     return results[0] if isinstance(results, list) else results
 
 
@@ -128,5 +128,5 @@ def new_voters(leader: Node, *reached: Node) -> list[Node]:
 def fetch(leader: Node, *nodes: Node) -> None:
     """Nodes get the entries that another node has applied."""
     for node in nodes:
-        while node.log.done.position < leader.log.done.position:
-            do(node, node.take({leader.own.node: leader.log.state(node.log.done)}))
+        while node.log.applied.position < leader.log.applied.position:
+            do(node, node.apply_missing({leader.own.node: leader.log.state(node.log.applied)}))

@@ -98,7 +98,7 @@ class History(FaultyMachines):
             self.created.add(member.log.pending[1])
 
         def watched_commit(log: zs3_dist.Log, entry: str) -> None:
-            is_first = log.done == zs3_dist.START and '"found"' in entry
+            is_first = log.applied == zs3_dist.START and '"found"' in entry
             assert entry in self.created or is_first, (
                 "a node applies an entry that no leader created"
             )
@@ -162,7 +162,7 @@ class History(FaultyMachines):
             self.changes[key].append(Change(text, None))
             self.say(f"change of {key} at {name} fails: {error}")
         else:
-            self.changes[key].append(Change(text, self.log_of(name).done, {name}))
+            self.changes[key].append(Change(text, self.log_of(name).applied, {name}))
             self.counts["acknowledged"] += 1
             self.say(f"{key} = {text and text[:8]} at {name}")
 
@@ -207,7 +207,7 @@ class History(FaultyMachines):
         return False
 
     def is_blind(self, name: str) -> bool:
-        return self.blind.get(name) == (self.stores[name], self.log_of(name).deletions)
+        return self.blind.get(name) == (self.stores[name], self.log_of(name).generation)
 
     # --- Faults ---
 
@@ -237,7 +237,7 @@ class History(FaultyMachines):
                 self.say(f"flip {table}.{column} at {name}")
                 is_key = table in ("versions", "buckets") and column in ("bucket", "key", "name")
                 if is_key and name in self.stores:
-                    self.blind[name] = self.stores[name], self.log_of(name).deletions
+                    self.blind[name] = self.stores[name], self.log_of(name).generation
 
     def flip_ahead(self) -> None:
         """Let one node fall behind, and then corrupt an object on each node that is ahead."""
@@ -670,7 +670,9 @@ class History(FaultyMachines):
         is_only_fault = not (self.harmed or self.refusals or self.has_lost_database or self.leaving)
         if len(full) == 1 and len(self.stores) > 2 and is_only_fault and not self.lost_blocks:
             [name] = full
-            if self.disks[name].capacity >= 4000 and not self.log_of(name).is_cut(zs3_dist.START):
+            if self.disks[name].capacity >= 4000 and not self.log_of(name).is_compacted_past(
+                zs3_dist.START
+            ):
                 self.rounds(4, 5.0)
                 assert self.is_serving(name), f"{name} does not recover from its full disk"
 
@@ -689,7 +691,7 @@ class History(FaultyMachines):
         for name in self.machines:
             assert self.check_read(name), f"{name} is complete, but does not serve"
             assert not self.log_of(name).find_corruption(), f"{name} is complete, but corrupted"
-            replaced = self.log_of(name).deletions and name in self.harmed
+            replaced = self.log_of(name).generation and name in self.harmed
             self.counts["self-repairs"] += bool(replaced and self.stores[name].cluster.audit.saved)
         rows = [self.disks[name].rows() for name in self.machines]
         assert all(each == rows[0] for each in rows), "complete, but the metadata differs"

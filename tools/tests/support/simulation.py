@@ -105,19 +105,19 @@ class Disk(zs3_dist.ReplaceableLog):
         self.written()
 
     def commit(self, entry: str) -> None:
-        before = self.done
+        before = self.applied
         super().commit(entry)
-        self.world.before[self.done] = before
+        self.world.before[self.applied] = before
         self.world.had_two_voters |= len(self.voters) == 2
         self.written()
-        other = self.world.committed.setdefault(self.done.position, entry)
+        other = self.world.committed.setdefault(self.applied.position, entry)
         if other != entry and not self.world.has_forgotten:
-            raise AssertionError(f"{other} and {entry} are both at {self.done.position}")
+            raise AssertionError(f"{other} and {entry} are both at {self.applied.position}")
 
     def install(self, path: str) -> None:
-        before = self.done
+        before = self.applied
         super().install(path)
-        place = self.done
+        place = self.applied
         while place.position > before.position:
             place = self.world.before[place]
         assert place == before, f"a copy has replaced the entry at {before.position}"
@@ -129,8 +129,8 @@ class Disk(zs3_dist.ReplaceableLog):
 
     def holds(self, position: int, entry: str) -> bool:
         """Whether an entry was applied here, or is pending."""
-        is_pending = self.last == position and self.pending and self.pending[1] == entry
-        return self.done.position >= position or bool(is_pending)
+        is_pending = self.last_index == position and self.pending and self.pending[1] == entry
+        return self.applied.position >= position or bool(is_pending)
 
 
 class Node(Member):
@@ -145,21 +145,21 @@ class Node(Member):
         self.paused: list[Process] = []
         self.hangs_until = self.disk_seconds = 0.0
         self.is_dead = self.tends = False
-        world.after(world.pick.random() * TICK_SECONDS, self.tick, self)
+        world.after(world.pick.random() * TICK_SECONDS, self.run_jobs, self)
 
     def is_member(self) -> bool:
         return self.own in self.log.members
 
     def catch_up_alone(self) -> bool:
         """Entries that only one of two voters has are not committed for sure."""
-        before, can = self.log.done.position, super().catch_up_alone()
-        if self.log.done.position > before:
-            self.world.committed.pop(self.log.done.position, None)
+        before, can = self.log.applied.position, super().catch_up_alone()
+        if self.log.applied.position > before:
+            self.world.committed.pop(self.log.applied.position, None)
         if can and self.world.is_unaware(self.own.node):
             self.world.has_forgotten = True
         return can
 
-    def tick(self) -> None:
+    def run_jobs(self) -> None:
         """What the background jobs do."""
         if not self.tends:
             self.tends = True
@@ -173,7 +173,7 @@ class Node(Member):
                 else (self.enter())
             )
             Process(self, steps, lambda _: setattr(self, "tends", False))
-        self.world.after(TICK_SECONDS, self.tick, self)
+        self.world.after(TICK_SECONDS, self.run_jobs, self)
 
     def is_removed(self) -> bool:
         """Whether another node says so: see `Cluster.hello`."""
@@ -181,11 +181,11 @@ class Node(Member):
         return (
             not other.is_dead
             and not self.world.is_cut(self.own.node, other.own.node)
-            and (other.log.done > self.log.done and self.own not in other.log.members)
+            and (other.log.applied > self.log.applied and self.own not in other.log.members)
         )
 
     def enter(self) -> Any:
-        """As `Joining.enter` does."""
+        """As `Joining.join_through` does."""
         others = [
             node
             for node in self.world.nodes.values()
@@ -195,7 +195,7 @@ class Node(Member):
             return
         other = self.pick.choice(others).own
         if self.own in self.world.leaving:
-            yield from self.follow((yield Ask("look", {other: {"after": self.log.done}})))
+            yield from self.follow((yield Ask("look", {other: {"after": self.log.applied}})))
             return
         node, address = self.own.as_json()
         join = {
@@ -214,18 +214,18 @@ class Node(Member):
         if not answers:
             answers = yield Ask("propose", {other: fields})
         while answers and not self.is_member():
-            place = self.log.done
+            place = self.log.applied
             answers = yield Ask("look", {other: {"after": place}})
             yield from self.follow(answers)
-            if place == self.log.done:
+            if place == self.log.applied:
                 return
 
     def follow(self, answers: Any) -> Any:
         if any(state and self.log.contradicts(state) for state in answers.values()):
             self.log.forget_all()
-        yield from self.take(answers)
+        yield from self.apply_missing(answers)
 
-    def get_copy(self, node: int) -> None:
+    def fetch_snapshot(self, node: int) -> None:
         path = f"{self.world.folder}/copy{next(self.world.numbers)}"
         self.world.nodes[node].log.export(path)
         try:
@@ -235,7 +235,7 @@ class Node(Member):
         self.world.copies += 1
 
     def give_way(self) -> Any:
-        """As `Joining.enter` does, but without a copy of the objects."""
+        """As `Joining.join_through` does, but without a copy of the objects."""
         other = self.world.nodes[self.pick.choice(sorted(self.successors))].own
         fields = {
             "cluster": "c",
@@ -402,7 +402,7 @@ class World:
         """Whether a node has forgotten an entry or term by a snapshot, and has not learned that."""
         log, (last, term) = self.nodes[node].log, self.reverted.get(node, (0, ""))
         if not self.nodes[node].is_dead and (
-            log.is_lost or (log.done.position >= last and log.term >= term)
+            log.has_amnesia or (log.applied.position >= last and log.term >= term)
         ):
             self.reverted.pop(node, None)
         return node in self.reverted
@@ -523,7 +523,7 @@ class World:
             "do": "write",
             "id": f"id{value}",
             "bucket": bucket,
-            "after": node.log.done.position,
+            "after": node.log.applied.position,
         }
         if do in ("PUT", "SWAP", "DELETE"):
             operation = operation._replace(writes=None if do == "DELETE" else value)
@@ -550,7 +550,7 @@ class World:
                 )
             self.after(pick.uniform(0, 0.2), self.client, None, count - 1)
 
-        Process(node, node.catch_up() if do == "GET" else node.settle([fields]), end)
+        Process(node, node.catch_up() if do == "GET" else node.propose([fields]), end)
 
     def administrator(self, count: int) -> None:
         """Change versions, tags, locks and bucket configurations, one after another."""
@@ -564,7 +564,7 @@ class World:
         if node.is_dead or node.is_withdrawn or not node.is_member():
             return end(None)
         fields = random_change(self.pick, node.log, self.now, f"c{next(self.numbers)}")
-        Process(node, node.settle([fields], 1.0), end)
+        Process(node, node.propose([fields], 1.0), end)
 
     # --- Faults ---
 
@@ -573,7 +573,7 @@ class World:
         if not node.is_dead:
             node.is_dead = True
             last, term = self.highest.get(node.own.node, (0, ""))
-            self.highest[node.own.node] = max(last, node.log.last), max(term, node.log.term)
+            self.highest[node.own.node] = max(last, node.log.last_index), max(term, node.log.term)
             image, memory = image or node.log._db.serialize(), memory or node.log.boot
             self.after(self.pick.choice((0.0, 0.5, 2.0)), self.add, None, node.own, image, memory)
 
@@ -597,7 +597,7 @@ class World:
         self.leaving.append(node.own)
         Process(
             other,
-            other.settle(
+            other.propose(
                 [
                     {
                         "do": "leave",
@@ -657,7 +657,7 @@ class World:
             self.heal()
 
     def newest(self) -> Node:
-        return max(self.nodes.values(), key=lambda node: node.log.done)
+        return max(self.nodes.values(), key=lambda node: node.log.applied)
 
     def kept_logs(self) -> list[Log]:
         """The logs that half of their voters have, or more. They do not give way."""
@@ -666,13 +666,14 @@ class World:
             for node in self.nodes.values()
             if 0
             < len(node.log.voters)
-            <= 2 * sum(self.nodes[voter].log.done == node.log.done for voter in node.log.voters)
+            <= 2
+            * sum(self.nodes[voter].log.applied == node.log.applied for voter in node.log.voters)
         ]
 
     def is_split(self) -> bool:
         """Whether two of them contradict each other: a tie, or they have different voters."""
         logs = self.kept_logs()
-        return any(one.contradicts(other.state(one.done)) for one in logs for other in logs)
+        return any(one.contradicts(other.state(one.applied)) for one in logs for other in logs)
 
     def heal(self) -> None:
         self.apart, self.broken, self.loss = set(), set(), 0.0
@@ -741,7 +742,7 @@ def history(world: World) -> str:
     first = next(iter(world.nodes.values()))
     Process(
         first,
-        first.settle([{"do": "create", "id": "b", "bucket": "a", "record": RECORD}]),
+        first.propose([{"do": "create", "id": "b", "bucket": "a", "record": RECORD}]),
         results.append,
     )
     if not world.run(lambda: results, 20) or isinstance(results[0], S3Error):
@@ -757,7 +758,7 @@ def history(world: World) -> str:
     world.run(lambda: False, 4)  # the last nodes have started again
     for _ in range(2):
         for node in world.nodes.values():
-            Process(node, node.look())  # as `Housekeeping` does from time to time
+            Process(node, node.read_index())  # as `Housekeeping` does from time to time
         world.run(lambda: False, 3)
     if world.has_forgotten and world.is_split():
         COUNTS.update(split=1)
@@ -765,7 +766,7 @@ def history(world: World) -> str:
     # A node that joined after the snapshots of the others can have the longest log, but is no
     # member of theirs: it needs an empty directory.
     logs = (world.has_forgotten and world.kept_logs()) or [world.newest().log]
-    newest = max(logs, key=lambda log: log.done).members
+    newest = max(logs, key=lambda log: log.applied).members
     members = [node for node in world.nodes.values() if node.own in newest]
     for node in members * 2:  # the first round can add entries
         answer: list[Any] = []

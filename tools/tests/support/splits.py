@@ -84,9 +84,9 @@ class RecordingDisk(Disk):
     """Records the effects of each entry, if no other node has applied it before."""
 
     def commit(self, entry: str) -> None:
-        place = self.done.after(entry)
+        place = self.applied.after(entry)
         self.effects = None if place in self.world.effects else []
-        self.facts = self.world.facts[self.done]
+        self.facts = self.world.facts[self.applied]
         super().commit(entry)
         if self.effects is not None:
             self.world.effects[place] = self.effects
@@ -149,10 +149,10 @@ class RejoiningNode(Node):
     def is_removed(self) -> bool:
         return self.is_withdrawn or self.leader_to_join() is not None
 
-    def tick(self) -> None:
+    def run_jobs(self) -> None:
         if self.world.has_met:
             self.successors = set()  # `leader_to_join` covers them
-        super().tick()
+        super().run_jobs()
 
     def reachable(self) -> list[RejoiningNode]:
         return [
@@ -164,13 +164,13 @@ class RejoiningNode(Node):
         ]
 
     def differs(self, other: Node) -> bool:
-        return self.log.contradicts(other.log.state(self.log.done))
+        return self.log.contradicts(other.log.state(self.log.applied))
 
     def leader_to_join(self) -> Node | None:
         """A node of the winning side, if this node has another log or is not a member of it."""
         for other in self.reachable() if self.world.has_met else ():
             if other is not self and other.own.node in self.world.winners:
-                is_ahead = other.log.done.position > self.log.done.position
+                is_ahead = other.log.applied.position > self.log.applied.position
                 is_out = self.own not in other.log.members and (is_ahead or not self.is_member())
                 if is_out or self.is_withdrawn:
                     return other
@@ -187,11 +187,15 @@ class RejoiningNode(Node):
             if not self.queued and not self.is_busy:
                 yield from self.switch_to(other.own.node)
         elif self.own in self.log.members:
-            yield from self.take((yield Ask("look", {other.own: {"after": self.log.done}})))
+            yield from self.apply_missing(
+                (yield Ask("look", {other.own: {"after": self.log.applied}}))
+            )
         else:
             node, address = self.own.as_json()
             yield from self.propose(other, [new_command("join", node=node, address=address)])
-            yield from self.take((yield Ask("look", {other.own: {"after": self.log.done}})))
+            yield from self.apply_missing(
+                (yield Ask("look", {other.own: {"after": self.log.applied}}))
+            )
 
     def propose(self, other: Node, commands: list[Message]) -> Any:
         leader = node_hex(other.own.node)
@@ -206,7 +210,9 @@ class RejoiningNode(Node):
         while not (other := self.world.nodes[node]).is_dead:
             kept = Download(other.log)
             merge = Merge(self.log, kept, has_blocks)
-            attempt = Attempt(self.log.done, kept.done, merge.ours.is_whole, merge.theirs.is_whole)
+            attempt = Attempt(
+                self.log.applied, kept.applied, merge.ours.is_whole, merge.theirs.is_whole
+            )
             commands = list(merge.commands())
             self.world.attempts |= {fields["id"]: attempt for fields in commands}
             if not commands:
@@ -265,7 +271,7 @@ class SplitWorld(World):
             node = self.nodes[min(side)]
             node.log.given_up = set(node.log.voters.intersection(given_up))
             results: list[object] = []
-            Process(node, node.settle([command]), results.append)
+            Process(node, node.propose([command]), results.append)
             self.run(lambda: results, 15)  # noqa: B023
             if node.log.result(command["id"]) is not None:
                 return
@@ -392,7 +398,8 @@ def split(world: SplitWorld) -> None:
     world.run(lambda: not any(node.is_dead for node in world.nodes.values()), 5)
     is_large_online = pick.random() < 0.6  # otherwise, its nodes return one at a time
     logs = [
-        max((world.nodes[n].log for n in side), key=lambda log: log.done) for side in (small, large)
+        max((world.nodes[n].log for n in side), key=lambda log: log.applied)
+        for side in (small, large)
     ]
     sides = side_of(logs[0], len(small)), side_of(logs[1], len(large) if is_large_online else 0)
     assert sides[0].is_split_from(sides[1]) and sides[1].is_split_from(sides[0])
@@ -410,7 +417,7 @@ def history(world: SplitWorld) -> str:
 
     def is_whole() -> bool:
         nodes = world.nodes.values()
-        return len({node.log.done for node in nodes}) == 1 and all(
+        return len({node.log.applied for node in nodes}) == 1 and all(
             not (node.is_dead or node.is_withdrawn or node.queued)
             and len(node.log.voters) == len(nodes)
             for node in nodes
@@ -422,10 +429,10 @@ def history(world: SplitWorld) -> str:
             break
         for node in world.nodes.values():
             if not (node.is_dead or node.is_withdrawn):
-                Process(node, node.look())  # as `Housekeeping` does from time to time
+                Process(node, node.read_index())  # as `Housekeeping` does from time to time
     else:
         return "the nodes do not become one cluster again"
-    final = world.newest().log.done
+    final = world.newest().log.applied
     for effect in world.effects_after_fork(final, START):
         if effect.id in world.attempts:
             COUNTS["changes merged"] += effect.before != effect.after
