@@ -175,7 +175,7 @@ BUCKET_FILES = {
     ".keys/B/**/*k": (read_encoded_key, "500 S V", "changed V", "403 S V", "404"),
     ".meta/B": (read_denied_object, "intact", "intact", "503 S V", "intact"),
     ".meta/B/created": (read_denied_object, "503 S V", "503 S V", "503 S V", "intact"),
-    ".meta/B/gone": (read_from_new_directory, "503 S V", "503 S V", "503 S V", "403"),
+    ".meta/B/gone": (read_from_new_directory, "403", "403", "403", "403"),
     ".meta/B/??/*": (read_private_object_with_sidecar, "403 S V", "403 S V", "403 S V", "intact"),
     ".versions/B": (read_old_version, "404", "404", "403 S V", "404"),
     ".versions/B/!/k!!": (read_old_version, "404", "404", "403 V", "404"),
@@ -189,7 +189,7 @@ BUCKET_FILES = {
     ".uploads/B/*/joined": (complete_in_place, "400", "400", "403", "400"),
     ".uploads/B/*/part-size": (complete_in_place, "intact", "intact", "intact", "intact"),
     ".locks/swept/B": (expire_object, "expired", "expired", "expired", "expired"),
-    ".removed/B/**/created": (read_from_new_bucket, "intact S", "intact S", "intact S", "intact"),
+    ".removed/B/**/created": (read_from_new_bucket, "intact", "intact", "intact", "intact"),
 }
 # Limits attributes to 4 KB on any file system, as on ext4.
 SMALL_ATTRIBUTES = """

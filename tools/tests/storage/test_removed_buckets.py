@@ -1,12 +1,14 @@
 """A new bucket inherits nothing from a removed bucket, and a restored bucket loses nothing."""
 
+import contextlib
+import json
 import re
 
 import pytest
 
 from support.mirrors import EXPIRED
 from support.owners import Owner
-from support.servers import BUCKET_NUMBERS, wait_until
+from support.servers import ACL, BUCKET_NUMBERS, Server
 from support.versions import set_versioning, state_of, versions
 from support.writes import NO_ATTRIBUTES, configure, deny_reading
 
@@ -87,15 +89,30 @@ def is_public(s3):
     return s3.unsigned("GET", f"/{s3.bucket}").status == 200
 
 
-@pytest.mark.parametrize("command", ["mkdir $new", "mkdir $old.2; ln -s ../$old.2 $new", ""])
-def test_a_new_bucket_inherits_no_acl_lifecycle_rule_or_upload(owner, s3, command):
+def set_policy(s3):
+    common = {"Principal": "*", "Action": "s3:GetObject"}
+    allow = common | {"Effect": "Allow", "Resource": f"arn:aws:s3:::{s3.bucket}/*"}
+    deny = common | {"Effect": "Deny", "Resource": f"arn:aws:s3:::{s3.bucket}/secret"}
+    configure(s3, "policy", json.dumps({"Statement": [allow, deny]}).encode()).ok()
+
+
+# How a bucket gets something that could publish or delete files, and how to tell that it applies.
+RISKS = {
+    "acl": (make_public, is_public),
+    "policy": (set_policy, lambda s3: s3.unsigned("GET", f"/{s3.bucket}/k").status == 200),
+    "lifecycle": (
+        lambda s3: configure(s3, "lifecycle", EXPIRED).ok(),
+        lambda s3: s3.on_bucket("GET", "lifecycle").status == 200,
+    ),
+}
+
+
+def test_CreateBucket_inherits_no_acl_lifecycle_rule_or_upload(owner, s3):
     make_public(s3)
     configure(s3, "lifecycle", EXPIRED).ok()
     s3.create_upload("k")
-    assert is_public(s3)
-    replace_directory(owner, s3, command)
-    if not command:
-        s3.on_bucket("PUT").ok()
+    replace_directory(owner, s3)
+    s3.on_bucket("PUT").ok()
     assert not is_public(s3)
     assert s3.on_bucket("GET", "lifecycle").error == "NoSuchLifecycleConfiguration"
     assert s3.on_bucket("GET", "uploads").ok().texts("Upload") == []
@@ -104,41 +121,90 @@ def test_a_new_bucket_inherits_no_acl_lifecycle_rule_or_upload(owner, s3, comman
     owner.server.wait_for_line(f".removed/{s3.bucket}")
 
 
-@pytest.mark.parametrize("command", ["mv $old $new", "cp -a $old $new", "ln -s ../$old $new"])
+@pytest.mark.parametrize("command", ["mv $old $new", "cp -r $old $new"])
 def test_a_directory_that_returns_keeps_its_state(owner, s3, is_kept, command):
     replace_directory(owner, s3, command)
     assert is_kept() and problems_of(owner, s3) == []
 
 
-def test_a_request_during_a_restore_costs_the_bucket_nothing(owner, s3, is_kept):
+@pytest.mark.parametrize("command", ["mv $old $new", "cp -a $old $new", "ln -s ../$old $new"])
+def test_the_same_directory_stays_public(owner, s3, command):
+    make_public(s3)
+    replace_directory(owner, s3, command)
+    assert is_public(s3) and problems_of(owner, s3) == []
+
+
+def test_a_request_during_a_restore_costs_the_bucket_nothing(owner, s3):
+    make_public(s3)
     replace_directory(owner, s3, "mkdir $new")  # cp sets a directory's attributes last
-    assert s3.on_bucket("GET").status == 503
+    assert not is_public(s3)
     owner.shell(f"cp -a {s3.bucket}/. data/{s3.bucket}")
-    assert is_kept() and problems_of(owner, s3) == []
+    assert is_public(s3) and problems_of(owner, s3) == []
 
 
-@pytest.mark.parametrize("is_same_bucket", [True, False])
-def test_an_unknown_directory_waits_until_the_operator_decides(owner, s3, is_kept, is_same_bucket):
+@pytest.mark.parametrize("name", RISKS)
+@pytest.mark.parametrize("remedy", ["the command", "set it again", "delete it"])
+def test_what_could_harm_an_unknown_directory_is_held_back_until_a_remedy(owner, s3, name, remedy):
+    add, applies = RISKS[name]
+    add(s3)
     replace_directory(owner, s3, "cp -r $old $new")
-    responses = s3.get("k"), s3.put("k"), s3.delete("k"), s3.on_bucket("PUT")
-    assert {response.error for response in responses} == {"ServiceUnavailable"}
-    assert str(owner.data).encode() not in responses[0].body
+    set_versioning(s3, "Enabled")  # other changes neither release nor drop the setting
+    s3.put("a//b").ok()
+    assert not applies(s3)
     (advice,) = problems_of(owner, s3)
-    gone, *hidden = re.findall(rf"{re.escape(str(owner.data))}\S*\w", advice)
-    owner.shell(f"rm {gone}" if is_same_bucket else f"rm -r {' '.join(hidden)}")
-    s3.on_bucket("HEAD").ok()
-    assert bool(is_kept()) == is_same_bucket and problems_of(owner, s3) == []
+    if remedy == "the command":
+        owner.shell(advice.split("`")[1])
+    elif remedy == "set it again":
+        add(s3)
+    elif name == "acl":
+        s3.on_bucket("PUT", "acl", headers={"x-amz-acl": "private"}).ok()
+    else:
+        s3.on_bucket("DELETE", name).ok()
+    assert applies(s3) == (remedy != "delete it") and problems_of(owner, s3) == []
+    assert s3.keys("") == ["a//b", "k"] and state_of(s3) == "Enabled"
 
 
-def test_the_status_says_how_to_get_back_what_CreateBucket_has_set_aside(owner, s3, is_kept):
+def test_setting_one_thing_again_releases_nothing_else_and_no_later_directory(owner, s3):
+    make_public(s3)
+    set_policy(s3)
+    is_readable = RISKS["policy"][1]
+    replace_directory(owner, s3, "cp -r $old $new; rm -r $old")
+    assert s3.get("secret").status == 403 and not is_readable(s3)
+    set_policy(s3)
+    assert is_readable(s3) and not is_public(s3)
+    replace_directory(owner, s3, "cp -r $old $new")
+    assert not is_readable(s3)
+
+
+@pytest.mark.parametrize("name", VALUABLES)
+@pytest.mark.parametrize("sets_again", [True, False])
+def test_after_CreateBucket_only_a_lost_deny_or_lock_needs_attention(owner, s3, name, sets_again):
+    add, _ = VALUABLES[name]
+    add(s3)
     replace_directory(owner, s3)
     s3.on_bucket("PUT").ok()
-    owner.shell(f"cp -a {s3.bucket}/. data/{s3.bucket}")
-    assert not is_kept()
-    (advice,) = problems_of(owner, s3)
-    owner.shell(f"{advice.split('`')[1]}; rm -r data/.removed/{s3.bucket}/*")
-    wait_until(is_kept)
-    assert problems_of(owner, s3) == []
+    if name in ("a Deny", "Object Lock"):
+        (advice,) = problems_of(owner, s3)
+        if sets_again:
+            add(s3)
+        else:
+            owner.shell(f"mv {re.search(r'move ([^,]+)', advice)[1]} {s3.bucket}.removed")
+    assert problems_of(owner, s3) == [] and not is_public(s3)
+
+
+def test_what_was_set_aside_can_be_served_as_a_data_directory(owner, s3):
+    add_version(s3)
+    s3.put("a//b", b"encoded").ok()
+    replace_directory(owner, s3)
+    s3.on_bucket("PUT").ok()
+    (kept,) = owner.data.glob(f".removed/{s3.bucket}/*")
+    (kept / s3.bucket).mkdir()
+    with (
+        Server(ACL, "--read-only", "--workers=1", data=kept) as server,
+        contextlib.closing(server.client(s3.bucket)) as earlier,
+    ):
+        assert earlier.get("a//b").body == b"encoded"
+        assert earlier.get("k", {"versionId": "null"}).body == b"content"
 
 
 def test_DeleteBucket_leaves_nothing_to_set_aside(owner, s3):
@@ -151,16 +217,16 @@ def test_DeleteBucket_leaves_nothing_to_set_aside(owner, s3):
     assert not (owner.data / ".removed" / s3.bucket).exists()
 
 
-def test_a_directory_that_returns_is_recognized_without_extended_attributes(tmp_path):
+def test_without_extended_attributes_no_directory_is_taken_for_the_same(tmp_path):
     with Owner(tmp_path, change=NO_ATTRIBUTES) as owner:
         owner.start("--bucket=bucket")
         s3 = owner.client("bucket")
         etag = s3.put("k", b"content").ok().etag
         make_public(s3)
         replace_directory(owner, s3, "mv $old $new")
-        assert is_public(s3) and s3.head("k").etag == etag
-        replace_directory(owner, s3, "mkdir $new; echo private > $new/k")
-        assert not is_public(s3)
+        assert not is_public(s3) and s3.head("k").etag == etag
+        owner.shell(owner.problems()[0].split("`")[1])
+        assert is_public(s3)
 
 
 def test_a_bucket_made_with_mkdir_keeps_its_encoded_keys_when_it_is_moved_back(owner):
