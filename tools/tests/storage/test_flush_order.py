@@ -15,7 +15,7 @@ import pytest
 
 from support.client import race
 from support.servers import ACL, CHANGED, Server
-from support.writes import MISSING_FLUSHES, NO_ATTRIBUTES, WRITES
+from support.writes import NO_ATTRIBUTES, NO_FLUSHES, WRITES
 
 pytestmark = pytest.mark.slow
 
@@ -184,7 +184,7 @@ def test_a_write_waits_for_the_flush_of_a_directory_that_another_request_created
     assert find_problems(trace(folder, write_concurrently, SLOW_PARENTS), folder) == []
 
 
-@pytest.mark.parametrize("unflushed", MISSING_FLUSHES)
-def test_a_missing_flush_is_noticed(folder, unflushed):
-    problems = find_problems(trace(folder, write_concurrently, MISSING_FLUSHES[unflushed]), folder)
-    assert {problem.partition(":")[0] for problem in problems} == {f"unflushed {unflushed}"}
+def test_a_missing_flush_is_noticed(folder):
+    problems = find_problems(trace(folder, write_concurrently, NO_FLUSHES), folder)
+    kinds = {problem.partition(":")[0] for problem in problems}
+    assert kinds == {"unflushed files", "unflushed directories"}

@@ -18,11 +18,7 @@ VERSIONING = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConf
 
 # Source for a server's prelude. Without extended attributes, all metadata is in sidecar files.
 NO_ATTRIBUTES = "vars(os).pop('setxattr', None)"
-# Planted bugs, by what they do not flush.
-MISSING_FLUSHES = {
-    "files": "os.fsync = lambda file, flush=os.fsync: os.path.isfile(file) or flush(file)",
-    "directories": "os.fsync = lambda file, flush=os.fsync: os.path.isdir(file) or flush(file)",
-}
+NO_FLUSHES = "os.fsync = lambda file: None"  # shows that a test can notice a missing flush
 
 
 def configure(s3: Client, name: str, document: bytes) -> Answer:

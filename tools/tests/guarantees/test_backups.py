@@ -1,0 +1,120 @@
+"""The mirror and `zs3 restore` replace an object only on evidence that nothing is lost."""
+
+import contextlib
+import math
+from types import SimpleNamespace
+
+import pytest
+
+import zs3
+from support.backups import files_in
+from support.mirrors import Pair, restore
+from support.stores import body_of
+from tools.extensions._mirror.backlog import Lane
+from tools.extensions._mirror.changes import ANY_OBJECT, TAGGING, Change
+from tools.extensions._mirror.evidence import Evidence
+from tools.extensions._mirror.gate import Cause, Copy
+from tools.extensions._mirror.records import Receipt, digest
+from tools.extensions._mirror.target import is_about_key
+from tools.extensions._shared.remote_server import RemoteError
+from zs3 import ObjectInfo
+
+PLACE = ("photos", "k")
+PAIRED = 100  # when the source began to replicate
+SENT = ObjectInfo("k", 1, "sent", 200)
+COPY = ObjectInfo("k", 1, "copy of sent", 201)
+RECEIPT = Receipt(digest(SENT.etag), digest(COPY.etag), SENT.modified, is_edit=False)
+
+
+def other(date):
+    return ObjectInfo("k", 1, "other", date)
+
+
+def evidence(remote=COPY, receipt=RECEIPT, unqueued=None, is_cluster=False, is_backup=False):
+    """Return what a source knows about the target's object."""
+    sides = SimpleNamespace(
+        receipts={PLACE: receipt},
+        overwrites=False,
+        store=SimpleNamespace(local_files=not is_cluster),
+        queues=SimpleNamespace(state=SimpleNamespace(read=lambda: {"unqueued": unqueued})),
+        pairing=SimpleNamespace(
+            since=PAIRED, covers=lambda date: date >= PAIRED, is_from_backup=lambda _: is_backup
+        ),
+    )
+    return Evidence(sides, PLACE, remote)
+
+
+def test_a_receipt_counts_only_while_both_objects_are_unchanged():
+    assert evidence().is_current(SENT)
+    assert not evidence(remote=other(201)).is_current(SENT)
+    assert not evidence(remote=SENT, receipt=None).is_current(SENT)
+    assert not evidence().is_current(other(SENT.modified))
+    assert not evidence().is_current(ObjectInfo("k", 1, SENT.etag, 300))
+
+
+@pytest.mark.parametrize(
+    ("known", "replaced", "local", "expected"),
+    [
+        # Clients have replaced the objects with these ETags.
+        ({}, [SENT.etag, "later"], None, Copy.GIVEN_UP),
+        ({"receipt": None}, [COPY.etag], None, Copy.GIVEN_UP),
+        ({"receipt": None}, [ANY_OBJECT], None, Copy.GIVEN_UP),
+        ({"unqueued": (250, 350)}, ["edited"], other(300), Copy.SENT),
+        ({"remote": other(201)}, [SENT.etag], None, Copy.UNKNOWN),
+        ({"remote": other(50), "receipt": None}, ["edited"], None, Copy.UNKNOWN),
+        # No request explains the difference.
+        ({}, [], None, Copy.UNKNOWN),
+        ({}, [], other(150), Copy.UNKNOWN),
+        ({}, [], other(200), Copy.UNKNOWN),
+        ({}, [], other(300), Copy.SENT),
+        ({"is_backup": True}, [], other(300), Copy.UNKNOWN),
+        ({"receipt": None}, [], other(150), Copy.UNKNOWN),
+        ({"receipt": None, "remote": other(50)}, [], other(300), Copy.UNKNOWN),
+        ({"is_cluster": True}, [], other(300), Copy.GIVEN_UP),
+        # The queue was full for a while.
+        ({"unqueued": (250, 300)}, [], other(300), Copy.GIVEN_UP),
+        ({"unqueued": (250, 299)}, [], other(300), Copy.SENT),
+        ({"unqueued": (310, 350)}, [], other(300), Copy.SENT),
+        ({"unqueued": (250, 350), "receipt": None}, [], other(300), Copy.SENT),
+    ],
+)
+def test_only_a_request_gives_up_the_targets_object(known, replaced, local, expected):
+    requests = [Change(*PLACE, replaced=etag) for etag in replaced]
+    assert evidence(**known).classify(requests, local, has_read_ahead=True) is expected
+
+
+def test_only_a_clients_overwrite_counts_as_a_clients_wish():
+    overwrite = Change(*PLACE, replaced=SENT.etag)
+    expiration = overwrite._replace(expired=True)
+    assert evidence().cause([], SENT) is Cause.RESYNC
+    assert evidence().cause([Change(*PLACE), overwrite], SENT) is Cause.CREATION
+    assert evidence().cause([expiration], None) is Cause.EXPIRATION
+    assert evidence().cause([expiration, overwrite], SENT) is Cause.CLIENT
+
+
+def test_deletions_wait_for_writes_and_for_what_a_resync_has_found():
+    write = Change(*PLACE, name="queued", position=7)
+    assert Lane([write]).first_write() == 7
+    assert Lane([write._replace(name="")]).first_write() == 0
+    assert Lane([write._replace(kind=TAGGING)]).first_write() == math.inf
+
+
+def test_a_full_or_unreachable_target_is_no_error_about_one_key():
+    assert is_about_key(RemoteError(414, "")) and is_about_key(RemoteError(400, "KeyTooLong"))
+    assert not is_about_key(RemoteError(403, "QuotaExceeded")) and not is_about_key(OSError())
+
+
+def test_a_restore_keeps_a_newer_object_and_sets_an_older_one_aside(tmp_path):
+    with Pair(tmp_path) as pair:
+        pair.there.on_bucket("PUT").ok()
+        with contextlib.closing(zs3.FileStore(str(tmp_path / "first"))) as store:
+            store.create_bucket("photos")
+            for key, hours in ("older", -1), ("newer", 1):
+                store.files.skipped_ns = hours * 3600 * 10**9
+                store.put_object("photos", key, body_of(key.encode()), {}, zs3.NO_CONDITION)
+                pair.there.put(key, b"backup").ok()
+        for options, older in ([], b"older"), (["--overwrite"], b"backup"):
+            assert restore(pair.line.url, tmp_path / "first", *options).returncode == 1
+            assert (tmp_path / "first/photos/newer").read_bytes() == b"newer"
+            assert (tmp_path / "first/photos/older").read_bytes() == older
+    assert list(files_in(tmp_path / "first", ".replaced").values()) == [b"older"]

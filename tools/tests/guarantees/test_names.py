@@ -1,0 +1,17 @@
+"""Which object keys may become paths. storage/test_key_paths.py generates further names."""
+
+import pytest
+
+import zs3
+
+
+@pytest.mark.parametrize("segment", ["", ".", "..", "a\0b"])
+def test_a_key_with_a_special_segment_has_no_literal_path(tmp_path, segment):
+    files = zs3.Files(str(tmp_path), zs3.sync)
+    for key in segment, f"{segment}/a", f"a/{segment}", f"{'a' * 100}/{segment}/a":
+        assert not zs3.is_path(key) and not files.paths("bucket", key)
+
+
+def test_a_file_name_has_at_most_255_bytes_and_is_not_reserved():
+    assert zs3.is_path("a/" + "é" * 127 + "a") and zs3.is_path("a/.hidden")
+    assert not zs3.is_path("a/" + "é" * 128) and not zs3.is_path("a/.zs3-tmp/b")

@@ -1,0 +1,273 @@
+"""Raft's conditions one by one, with messages that arrive late, twice or not at all.
+
+cluster/test_log_rules.py has the longer histories."""
+
+import itertools
+
+import pytest
+
+import zs3_dist
+from support.histories import (
+    change,
+    deliver,
+    do,
+    elect,
+    fetch,
+    get,
+    next_process,
+    put,
+    silence,
+    write,
+)
+from support.simulation import RECORD, World
+from zs3_dist import Ask, Contact, node_hex, pack
+
+
+@pytest.fixture(autouse=True)
+def changes_need_the_lock(monkeypatch):
+    """The caller must hold the log's lock, or the reason for its change could be outdated."""
+    for name in "advance_term", "accept", "commit":
+
+        def checked(log, *arguments, method=getattr(zs3_dist.Log, name)):  # noqa: B008
+            assert log.lock._is_owned()
+            method(log, *arguments)
+
+        monkeypatch.setattr(zs3_dist.Log, name, checked)
+
+
+@pytest.fixture
+def nodes(tmp_path):
+    """A function that starts voters. The first one leads, and all have an empty bucket."""
+
+    def start(count, fsync=True):
+        world = World(count, count, str(tmp_path), fsync)
+        leader, *others = (silence(world.nodes[node]) for node in sorted(world.nodes))
+        assert elect(leader, *others)
+        change(leader, "create", *others, bucket="a", record=RECORD)
+        fetch(leader, *others)
+        return leader, *others
+
+    return start
+
+
+def send(sender, receiver, name, **fields):
+    return deliver(sender, receiver, Ask(name, {receiver.own: fields}), ())[1]
+
+
+def entry(value):
+    return pack([write(value)]).decode()
+
+
+def append(leader, follower, value, **changes):
+    """Send an entry, and return whether the follower accepts it."""
+    fields = {"term": leader.log.term, "before": leader.log.applied, "entry": entry(value)}
+    return send(leader, follower, "append", **fields | changes)["accepted"]
+
+
+def forward(sender, leader, value, **changes):
+    """Send a client's write to the leader, and return the response."""
+    fields = {"cluster": "c", "leader": node_hex(leader.own.node), "after": sender.log.applied}
+    return send(sender, leader, "propose", commands=[write(value)], **fields | changes)
+
+
+def delayed(steps, name, meanwhile):
+    """Run `steps`, but call `meanwhile` while the responses to a message are on their way."""
+    answers = None
+    while True:
+        try:
+            step = steps.send(answers)
+        except StopIteration as end:
+            return end.value
+        answers = yield step
+        if isinstance(step, Ask) and step.name == name:
+            name = ""
+            meanwhile()
+
+
+def non_voter(leader, *voters):
+    node = silence(leader.world.add(Contact(9, "sim:9")))
+    change(leader, "join", *voters, node=node_hex(9), address="sim:9")
+    fetch(leader, node, *voters)
+    return node
+
+
+# --- Quorums and elections ---
+
+
+@pytest.mark.parametrize(("count", "majority"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3)])
+def test_a_quorum_is_more_than_half_of_the_voters(nodes, count, majority):
+    log = nodes(count)[0].log
+    for size in range(count + 1):
+        for voters in itertools.combinations(log.voters, size):
+            assert log.is_quorum({*voters, 8, 9}) == (size >= majority)
+    log.voters = frozenset()
+    assert not log.is_quorum({8, 9})
+
+
+def test_a_voter_votes_once_in_a_term_even_after_a_power_failure(nodes):
+    _, b, c = nodes(3)
+    request = {"term": zs3_dist.next_term(b.log.term, b.own.node), "after": b.log.applied}
+    assert "done" in send(b, c, "vote", **request)
+    assert send(b, next_process(c), "vote", **request) == {"term": request["term"]}
+
+
+def test_a_term_never_goes_back(nodes):
+    log = nodes(1)[0].log
+    for term in log.term, "", "z":
+        with log.lock, pytest.raises((ValueError, zs3_dist.S3Error)):
+            log.advance_term(term)
+
+
+def test_a_node_that_is_cut_off_starts_no_term(nodes):
+    a, b, _ = nodes(3)
+    assert not elect(b) and b.log.term == a.log.term
+
+
+def test_a_leader_keeps_its_term_while_a_quorum_responds(nodes):
+    a, b, _ = nodes(3)
+    term = a.log.term
+    assert elect(a, b) and a.log.term == term
+
+
+def test_a_candidate_without_votes_does_not_lead(nodes):
+    a, b, c = nodes(3)
+    assert elect(c, a) and elect(a, c) and elect(c, a)  # terms pass without b
+    do(b, b.campaign(), a)
+    assert not b.is_leader() and b.log.term == c.log.term
+
+
+def test_late_votes_do_not_replace_the_entry_of_a_later_term(nodes):
+    a, b, c, d, e = nodes(5)
+    assert not put(a, "1")
+    do(b, delayed(b.campaign(), "vote", lambda: elect(e, c, d) and put(e, "2", b, d)), a, c)
+    assert elect(a, b, c) and get(a, b, c) == "2"
+
+
+def test_a_new_leader_ignores_an_entry_for_an_earlier_position(nodes):
+    a, b, c = nodes(3)
+    assert not put(a, "1")
+    assert elect(b, c) and put(b, "2", c)
+    assert elect(c, a) and get(c, a) == "2"
+
+
+# --- Followers ---
+
+
+@pytest.mark.parametrize("count", [3, 5])
+def test_a_follower_rejects_the_leader_of_an_older_term(nodes, count):
+    a, b, c, *others = nodes(count)
+    assert elect(b, c, *others[:1])
+    assert not append(a, c, "1") and c.log.last_index == b.log.last_index
+
+
+def test_a_follower_commits_only_the_entry_that_the_leader_has_applied(nodes):
+    a, b, *_ = nodes(5)
+    start = a.log.applied
+    assert append(a, b, "1") and b.log.applied == start
+    assert not append(a, b, "3", before=start.after(entry("2"))) and b.log.applied == start
+    assert append(a, b, "3", before=start.after(entry("1")))
+    assert b.log.applied == start.after(entry("1"))
+
+
+def test_a_repeated_entry_is_accepted_but_not_added_again(nodes):
+    a, b, _ = nodes(3)
+    assert append(a, b, "1") and append(a, b, "1") and not append(a, b, "2")
+    assert b.log.last_index == a.log.last_index + 1
+
+
+def test_a_follower_that_may_have_forgotten_entries_commits_nothing_by_itself(nodes):
+    a, b, _ = nodes(3)
+    b.log.set_amnesia(True)
+    assert append(a, b, "1") and b.log.applied == a.log.applied
+
+
+def test_a_non_voter_commits_nothing_by_itself(nodes):
+    a, b, c = nodes(3)
+    d = non_voter(a, b, c)
+    assert append(a, d, "1") and d.log.applied == a.log.applied
+
+
+def test_a_repeated_command_is_applied_once(nodes):
+    [a] = nodes(1)
+    for values in "121", "1":
+        with a.log.lock:
+            a.log.commit(pack([write(value) for value in values]).decode())
+        assert get(a) == "2"
+
+
+# --- Leaders ---
+
+
+def test_a_leader_that_learns_of_its_amnesia_does_not_commit(nodes):
+    a, b, c, *_ = nodes(5)
+    a.queued = {"1": write("1")}
+    do(a, delayed(a.replicate(), "append", lambda: a.log.set_amnesia(True)), b, c)
+    assert a.log.applied == b.log.applied and not a.is_leader()
+
+
+def test_a_leader_does_not_commit_an_entry_that_it_has_fetched_meanwhile(nodes):
+    a, b, _ = nodes(3)
+    a.queued = {"1": write("1")}
+    do(a, delayed(a.replicate(), "append", lambda: fetch(b, a)), b)
+    assert a.log.applied == b.log.applied
+
+
+def test_a_leader_never_replaces_its_pending_entry(nodes):
+    a, b, c = nodes(3)
+    assert "append" in forward(b, a, "1")
+    assert "append" not in forward(c, a, "2") and get(a, b) == "2"
+    assert a.log.result("1")
+
+
+def test_a_leader_takes_no_command_from_a_longer_or_different_log(nodes):
+    a, b, _ = nodes(3)
+    longer = a.log.applied.after(entry("2"))
+    for place in longer, longer._replace(position=a.log.applied.position):
+        assert forward(b, a, "1", after=place) == {} and not a.log.pending
+
+
+# --- Reads ---
+
+
+def test_a_read_waits_for_an_entry_that_only_the_leader_knows_to_be_committed(nodes):
+    a, b, c, d, e = nodes(5)
+    assert put(a, "1", b, c) and get(e, d, c) == "1"
+
+
+def test_a_node_does_not_read_alone_unless_it_is_one_of_two_intact_voters(nodes):
+    a, b = nodes(2)
+    c = non_voter(a, b)
+    b.log.set_amnesia(True)
+    assert [get(a), get(b), get(c), get(nodes(3)[0])] == ["404", "503", "503", "503"]
+    change(a, "vote", node=node_hex(c.own.node))
+    assert get(a) == "503"  # the other two may be a quorum by now
+
+
+# --- Power failures ---
+
+
+def test_fetched_entries_survive_a_power_failure(nodes):
+    a, b, c = nodes(3)
+    assert put(a, "1", b) and put(a, "2", b) and get(c, a) == "2"
+    assert next_process(c).log.applied == a.log.applied
+
+
+def test_an_entry_that_replaces_the_pending_entry_survives_a_power_failure(nodes):
+    a, b, c = nodes(3)
+    assert not put(a, "1") and elect(b, c) and put(b, "2", a)
+    assert get(next_process(a), c) == "2"
+
+
+def test_amnesia_survives_a_power_failure(nodes):
+    [a] = nodes(1)
+    a.log.set_amnesia(True)
+    assert next_process(next_process(a)).log.has_amnesia
+
+
+def test_new_members_and_lone_reads_are_flushed_even_with_no_fsync(nodes):
+    a, b = nodes(2, fsync=False)
+    a.log.written = b.log.written = lambda: None  # the system flushes nothing by itself
+    c = non_voter(a, b)
+    assert not put(a, "1") and get(a) == "1"
+    assert next_process(a).log.find("a", "key")
+    assert c.own.node in next_process(b).log.member_ids

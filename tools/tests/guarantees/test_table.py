@@ -1,0 +1,29 @@
+"""The table of guarantees fits the README and the code, and its tests catch its bugs."""
+
+import re
+import subprocess
+import sys
+
+import pytest
+
+from guarantees.table import TABLE
+from mutation import rows
+from support.servers import HERE
+
+
+def test_the_table_has_each_guarantee_of_the_readme():
+    section = (HERE / "README.md").read_text(encoding="utf-8").split("## Guarantees")[1]
+    promised = re.findall(r"(?m)^(\d+\. )\*\*(.+?)[.,]\*\*", section.split("\n#")[0])
+    assert list(map("".join, promised)) == [title for title in TABLE if title[0].isdigit()]
+
+
+def test_each_row_fits_the_code():
+    problems = [f"{row.rule}: {problem}" for row in rows.ROWS if (problem := rows.mismatch(row))]
+    assert not problems, "\n".join(["Update guarantees/table.py:", *problems])
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.skipif(sys.platform != "linux", reason="some of the table's tests need Linux")
+def test_a_quick_test_catches_each_planted_bug():
+    assert subprocess.call([sys.executable, HERE / "tools/dev/mutate.py", "table"]) == 0
