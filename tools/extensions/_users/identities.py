@@ -117,9 +117,10 @@ class AccountCache:
     def stamp(self, data_dir: str) -> object:
         """Return a value that differs after any change to the file."""
         try:
-            return self.change[:], file_state(os.stat(accounts_path(data_dir)))
+            status = os.stat(accounts_path(data_dir))
         except OSError as error:
             return error.errno
+        return self.change[:], status.st_size, file_state(status)
 
     def current(self, settings: Settings) -> Snapshot:
         """Return the accounts that the file has now. An unusable file has none."""

@@ -30,6 +30,7 @@ MAX_NAME_CHARS = 128
 MAX_TEXT_CHARS = 256  # of a secret key or a description
 MIN_ACCESS_KEY_CHARS = 3
 MIN_SECRET_CHARS = 8
+YEAR_10000 = 253_402_300_800  # in seconds since the epoch
 STATES = {"enabled": True, "on": True, "disabled": False, "off": False}
 Json = dict[str, Any]
 Value = TypeVar("Value")
@@ -97,7 +98,8 @@ class Call(NamedTuple):
             raise S3Error("InvalidArgument", f"{name} must be a date and a time.") from None
         if seconds <= 0:
             return None
-        check(seconds > self.request.settings.now(), "The expiration must be in the future.")
+        is_valid = self.request.settings.now() < seconds < YEAR_10000
+        check(is_valid, "The expiration must be in the future, and before the year 10000.")
         return seconds
 
     def own_policy(self, name: str, default: Document | None = None) -> Document | None:
@@ -105,7 +107,8 @@ class Call(NamedTuple):
         if self.body.get(name) is None:
             return default
         document: Document = self.field(name, {})
-        return checked_policy(document) if any(document.values()) else None
+        is_empty = all(value in ("", None) for value in document.values())
+        return None if is_empty else checked_policy(document)
 
 
 def checked_policy(document: Document) -> Document:
