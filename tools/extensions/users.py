@@ -48,7 +48,7 @@ from zs3 import (
     step,
 )
 
-from ._users.accounts import accounts_path
+from ._users.accounts import accounts_path, keep_private
 from ._users.admin import (
     ADMIN_PATH,
     EVERYTHING,
@@ -67,9 +67,8 @@ CACHE = AccountCache()
 
 
 @step(USER_WANTED)
-def find_account(request: Request, access: str) -> Credential | None:
+def find_account(settings: Settings, access: str) -> Credential | None:
     """Return the credentials of a user or a service account, if they work now."""
-    settings = request.settings
     snapshot = CACHE.current(settings)
     identity = snapshot.find(settings, access) or snapshot.find(settings, header_text(access))
     if not identity:
@@ -206,8 +205,9 @@ def report_accounts(service: Service) -> dict[str, Any]:
 
 
 @step(STARTED)
-def read_at_start(service: Service) -> None:
-    """Read the accounts, so that the log names a corrupted file before a user fails to sign in."""
+def check_at_start(service: Service) -> None:
+    """Check the file, so that the log names a problem before a user fails to sign in."""
+    keep_private(service.settings)
     CACHE.current(service.settings)
 
 

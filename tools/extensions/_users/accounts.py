@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from zs3 import flocked, sha256_hex, sync
+from zs3 import LOG, Settings, flocked, sha256_hex, sync
 
 from .policies import BUILT_IN_POLICIES, Document
 
@@ -89,6 +89,18 @@ class UnreadableAccounts(Exception):
 def accounts_path(data_dir: str) -> str:
     """Return the path of the file."""
     return f"{data_dir}/.users/accounts.json"
+
+
+def keep_private(settings: Settings) -> None:
+    """Close the file's directory to other users, after a copy has lost its mode. Or else warn."""
+    directory = os.path.dirname(accounts_path(settings.options["data_dir"]))
+    if os.name != "posix" or not os.path.isdir(directory):
+        return
+    if os.stat(directory).st_mode & 0o77 and not settings.read_only:
+        with contextlib.suppress(OSError):  # the warning follows
+            os.chmod(directory, 0o700)
+    if os.stat(directory).st_mode & 0o77:
+        LOG.warning("WARNING: %s has secret keys, but is not private. Use chmod 700.", directory)
 
 
 def encode_accounts(accounts: Accounts) -> str:

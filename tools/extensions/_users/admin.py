@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from zs3 import (
     ERRORS,
+    PAYLOADS,
     Request,
     Response,
     S3Error,
@@ -17,6 +18,7 @@ from zs3 import (
     check_host,
     check_writable,
     open_body,
+    payload_hash,
     policies_allow,
     refuse_minio_admin,
     shallow,
@@ -90,6 +92,9 @@ def admit_admin(route: AdminRoute, service: Service, request: Request) -> None:
     authenticate(request, unix_time())
     if not (request.credential.is_root() or policies_allow(service.store, request, route.action)):
         raise S3Error("AccessDenied", "Access Denied. Use the permanent credentials of an admin.")
+    # Signature Version 2 covers neither the query nor the body.
+    if not request.auth or (request.wire.declared != 0 and payload_hash(request) in PAYLOADS):
+        raise S3Error("AccessDenied", "Use Signature Version 4, with the SHA-256 of the body.")
     if request.settings.options.get("distributed"):
         raise S3Error("NotImplemented", NO_CLUSTERS)
     if request.method != route.method:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fnmatch
 import functools
 import posixpath
 import re
@@ -66,22 +65,23 @@ class Rule(NamedTuple):
     """A statement whose resources are ready for matching."""
 
     statement: Statement
-    pattern: re.Pattern[str]
+    patterns: list[str]  # see as_bytes
     names: set[str]  # the resources as plain text
 
     @classmethod
     def of(cls, statement: Statement) -> Rule:
-        """Compile a statement's resources."""
-        pattern = "|".join(fnmatch.translate(as_bytes(each)) for each in statement.resources)
-        return cls(statement, re.compile(pattern), {*map(unescaped, statement.resources)})
+        """Prepare a statement's resources."""
+        resources = statement.resources
+        return cls(statement, [*map(as_bytes, resources)], {*map(unescaped, resources)})
 
     def covers(self, resource: str) -> bool:
         """Return whether the statement is about BUCKET/KEY or, for the bucket itself, BUCKET/.
 
         Both `photos` and `photos/*` therefore cover that bucket, but `photo?` does not.
         """
-        found = self.pattern.match(as_bytes(resource)) or posixpath.normpath(resource) in self.names
-        return bool(found) != self.statement.not_resource
+        if matches(as_bytes(resource), self.patterns) or posixpath.normpath(resource) in self.names:
+            return not self.statement.not_resource
+        return self.statement.not_resource
 
     def reaches(self, bucket: str) -> bool:
         """Return whether the statement may be about any object in a bucket."""
@@ -124,8 +124,6 @@ class Policy(dict[str, list[Rule]]):
 class UserContext(PolicyContext):
     """Gives condition keys the values that they have in MinIO."""
 
-    user = ""  # for a service account, its parent
-
     @functools.cached_property
     def sent(self) -> Mapping[str, str]:
         """The request's own headers, even for a part of a multipart upload."""
@@ -134,8 +132,6 @@ class UserContext(PolicyContext):
     def value(self, key: str, unsent: str | None) -> str | None:
         """Return a condition key's value. A missing parameter has none, unlike an empty one."""
         request = self.request
-        if key in ("aws:username", "aws:userid"):
-            return self.user
         if key in ("aws:referer", "aws:useragent"):
             return super().value(key, None) or ""
         if key in ("s3:prefix", "s3:delimiter", "s3:max-keys") and self.action.startswith("List"):
@@ -156,7 +152,6 @@ class UserContext(PolicyContext):
 class Permissions(NamedTuple):
     """What an access key may do: whatever all of these policies allow."""
 
-    user: str
     policies: Sequence[Policy]
 
     def allow(self, store: Store, request: Request, action: str) -> bool:
@@ -211,7 +206,6 @@ class Permissions(NamedTuple):
             if TAG_KEYS.get(condition_key(key), action) != action:
                 return statement.effect == "Deny"
         context = UserContext(store, request, action.removeprefix("s3:"), {})
-        context.user = self.user
         is_met = context.meets_conditions(statement)
         context.check_again(lambda: context.meets_conditions(statement) == is_met)
         return is_met

@@ -4,6 +4,8 @@ A body is a salt, a byte that names the algorithms, a nonce, and fragments that 
 one. Each fragment's nonce has its number, and its associated data says whether it is the last.
 """
 
+# ruff: noqa: PLC0415 (cryptography is optional, and takes memory that most servers never need)
+
 from __future__ import annotations
 
 import hashlib
@@ -11,17 +13,12 @@ import os
 import struct
 import threading
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 from zs3 import S3Error
 
-try:
-    from cryptography.exceptions import InvalidTag, UnsupportedAlgorithm
+if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
-    from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
-
-    HAS_CRYPTOGRAPHY = True
-except ImportError:
-    HAS_CRYPTOGRAPHY = False
 
 INSTALL_ADVICE = (
     "This `mc admin` command needs the package cryptography on the server. Run"
@@ -36,8 +33,12 @@ DERIVING = threading.Lock()  # guards memory: each Argon2id key takes 64 MiB to 
 
 def new_cipher(secret: str, salt: bytes, algorithms: int) -> AESGCM | ChaCha20Poly1305:
     """Derive the key of a body. Raises NotImplemented without the package cryptography."""
-    if not HAS_CRYPTOGRAPHY:
-        raise S3Error("NotImplemented", INSTALL_ADVICE)
+    try:
+        from cryptography.exceptions import UnsupportedAlgorithm
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
+        from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
+    except ImportError:
+        raise S3Error("NotImplemented", INSTALL_ADVICE) from None
     if algorithms == PBKDF2_AES:
         return AESGCM(hashlib.pbkdf2_hmac("sha256", secret.encode(), salt, 8192))
     try:
@@ -77,6 +78,8 @@ def decrypt(secret: str, body: bytes) -> bytes:
     if algorithms not in ALGORITHMS:
         raise wrong
     cipher = new_cipher(secret, salt, algorithms)
+    from cryptography.exceptions import InvalidTag
+
     pieces = fragments(cipher, nonce, body[HEADER.size :], FRAGMENT_BYTES + TAG_BYTES)
     try:
         return b"".join(cipher.decrypt(*each) for each in pieces)

@@ -19,6 +19,7 @@ from .policies import BUILT_IN_POLICIES, VERSION, Document, parse_policy, statem
 class UserCredential(Credential):
     """The permanent credentials of a user or a service account."""
 
+    owner = ""  # the user, or the service account's parent
     session_secret = ""  # temporary_keys.py signs session tokens with it
     until = math.inf  # the expiration, in seconds since the epoch
 
@@ -70,6 +71,7 @@ def make_identity(accounts: Accounts, access: str) -> Identity | None:
     if not account or not account.is_enabled or (user and not user.is_enabled):
         return None
     credential = UserCredential(POLICY_ROLE, access, account.secret)
+    credential.owner = name
     credential.session_secret = account.id + account.secret
     documents = [combined_policy(accounts, name)]
     if service_account and service_account.policy is not None:
@@ -77,7 +79,7 @@ def make_identity(accounts: Accounts, access: str) -> Identity | None:
     if service_account and service_account.expires is not None:
         credential.until = service_account.expires
     policies = [Policy(parse_policy(document, name)) for document in documents]
-    return Identity(credential, Permissions(name, policies), needs_acl_admin=not user)
+    return Identity(credential, Permissions(policies), needs_acl_admin=not user)
 
 
 class Snapshot:
@@ -95,7 +97,7 @@ class Snapshot:
         if not identity:
             return None
         self.identities[access] = identity
-        if identity.needs_acl_admin and not is_acl_admin(settings, identity.permissions.user):
+        if identity.needs_acl_admin and not is_acl_admin(settings, identity.credential.owner):
             return None
         until = identity.credential.until
         return identity if until == math.inf or settings.now() < until else None

@@ -15,6 +15,8 @@ import boto3
 import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
+import hypothesis
+from hypothesis import strategies as st
 
 import zs3
 from support.servers import ACL, CHANGED, Server, program
@@ -343,3 +345,32 @@ def test_made_up_credentials_can_assume_a_role_whose_policy_takes_effect() -> No
         )
         s3.put_object(Bucket="photos", Key="t1/a", Body=b"")
         assert refused(s3.put_object, Bucket="photos", Key="t2/a", Body=b"") == "AccessDenied"
+
+
+@pytest.fixture(scope="module")
+def extension() -> dict[str, Any]:
+    """The extension's globals. No client can put every separator into every field of a token."""
+    [names] = zs3.read_arguments(["--extension=temporary-keys"]).api.modules.values()
+    return names
+
+
+TEXTS = st.lists(st.sampled_from([*"a1é.% \n\0", "%0A", "\n9999999999\n"]), max_size=3).map("".join)
+
+
+@hypothesis.settings(max_examples=150, deadline=None, database=None, derandomize=True)
+@hypothesis.given(access=TEXTS, policies=st.lists(TEXTS, max_size=2), arn=TEXTS)
+def test_a_token_describes_only_the_session_that_it_was_made_for(extension, access, policies, arn):
+    """If decoding returns the fields that were encoded, no two sessions share a signed text."""
+    parent = zs3.Credential("reader", access, "secret")
+    request = zs3.Request("GET", "/", "", {}, zs3.Settings({access: parent}))
+    try:
+        token = extension["new_token"](parent, 2**40, policies, arn)
+    except zs3.S3Error:
+        assert "\n" in access or "" in policies or "\0" in "".join(policies)
+        return
+    found = extension["find_session"](request, "ASIA1", token)
+    assert (found.parent, found.until, found.policies, found.arn) == (parent, 2**40, policies, arn)
+    assert " " not in token  # a space joins it with the access key, to derive the secret key
+    for other in (f"1 {token}", f"{token}.", token.replace(".", "=."), token.replace(".", "\n.")):
+        with pytest.raises(zs3.S3Error, match="InvalidToken"):
+            extension["find_session"](request, "ASIA", other)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
+import hmac
 import http.client
 import json
 from urllib.request import urlopen
@@ -60,7 +62,9 @@ def session_reader(s3: Client, **fields: str):
 
 
 def set_bucket_policy(root: Client, statement: dict) -> None:
-    root.on_bucket("PUT", "policy", json.dumps(policy(statement | {"Principal": "*"})).encode()).ok()
+    root.on_bucket(
+        "PUT", "policy", json.dumps(policy({"Principal": "*"} | statement)).encode()
+    ).ok()
 
 
 # --- Permissions ---
@@ -73,13 +77,20 @@ def test_a_user_has_no_permissions_until_a_policy_grants_them(root, admin):
     admin.attach("readonly", user="alice")
     assert alice.get("a").body == b"data"
     assert alice.get("missing").error == "NoSuchKey"
-    assert alice.put("b").error == alice.list().error == "AccessDenied"
+    assert alice.put("b").error == alice.on_bucket("GET").error == "AccessDenied"
 
 
 def test_a_deny_in_a_bucket_policy_applies_to_users(root, admin):
     alice = admin.add_user("alice", built_in="consoleAdmin")
-    set_bucket_policy(root, deny("GetObject", "photos/*"))
-    assert alice.get("a").error == "AccessDenied"
+    job = admin.add_service_account("job", "alice")
+    set_bucket_policy(root, deny("GetObject", "photos/*") | {"Principal": {"AWS": "alice"}})
+    assert {read("a").error for read in (alice.get, job.get, session_reader(job))} == {
+        "AccessDenied"
+    }
+    admin.add_user("bob", built_in="readonly").get("a").ok()
+    for without_effect, name in ((allow, "alice"), (deny, "missing")):
+        document = policy(without_effect("GetObject", "photos/*") | {"Principal": {"AWS": name}})
+        assert root.on_bucket("PUT", "policy", json.dumps(document).encode()).status == 501
 
 
 def test_a_home_folder_limits_every_way_to_reach_objects(root, admin):
@@ -87,7 +98,7 @@ def test_a_home_folder_limits_every_way_to_reach_objects(root, admin):
     job = admin.add_service_account("job", "a*e")
     job.put("a*e/x").ok()
     assert job.keys("a*e/") == ["a*e/x"]
-    denied = job.put("alice/x"), job.put("job/x"), job.copy("a", "a*e/y"), job.list(prefix="a")
+    denied = job.put("alice/x"), job.put("job/x"), job.copy("a", "a*e/y"), job.on_bucket("GET")
     assert {answer.error for answer in denied} == {"AccessDenied"}
     job.delete_objects(["a", "a*e/x"]).ok()
     assert root.keys() == ["a"]
@@ -249,6 +260,20 @@ def test_credentials_that_expire_cannot_create_lasting_credentials(admin):
     headers = MC_HEADERS | {"x-amz-security-token": session[0]}
     path = "/minio/admin/v3/add-service-account"
     assert job.using(session).request("PUT", path, headers=headers).error == "AccessDenied"
+
+
+def test_the_signature_must_cover_the_query_and_the_body(root):
+    path = "/minio/admin/v3/update-group-members"
+    body = b'{"group": "staff"}'
+    date = zs3.http_date(int(zs3.unix_time()))
+    proof = hmac.digest(ADMIN[2].encode(), f"PUT\n\n\n{date}\n{path}".encode(), "sha1")
+    version_2 = {
+        "date": date,
+        "authorization": f"AWS {ADMIN[1]}:{base64.b64encode(proof).decode()}",
+    }
+    for headers in (version_2, root.signed_head("PUT", path, payload="UNSIGNED-PAYLOAD")):
+        answer = root.unsigned("PUT", path, MC_HEADERS | headers, body)
+        assert "Use Signature Version 4" in answer.text("Message")
 
 
 BAD_POLICIES = [

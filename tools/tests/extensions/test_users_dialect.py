@@ -12,13 +12,13 @@ import subprocess
 
 import pytest
 
-from tools.extensions._users.policies import BUILT_IN_POLICIES, S3_ACTIONS
 from ports import reserve_port
 from support.checksums import md5_base64
 from support.client import Client, delete_document, tagging
 from support.commands import clean_environment
 from support.servers import Server, reachable, wait_until
 from support.users import HOME_FOLDER, Admin, allow, deny, policy
+from tools.extensions._users.policies import BUILT_IN_POLICIES, S3_ACTIONS
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("minio"), reason="no MinIO")]
 
@@ -160,7 +160,6 @@ def subjects(tmp_path_factory):
 @pytest.mark.parametrize("statements", [*COMMON, *(SAME + NO_MORE)[::STEP]])
 def test_zs3_allows_no_more_than_minio(subjects, statements):
     by_minio, by_zs3 = (subject.allowed(statements) for subject in subjects)
-    if by_minio != by_zs3: print("\nDIFF", statements in SAME, [*statements[-1].values()], "MORE", sorted(by_zs3 - by_minio)[:9], "LESS", sorted(by_minio - by_zs3)[:9])
     assert by_zs3 - by_minio == set(), statements
     if statements not in NO_MORE:
         assert by_minio - by_zs3 == set(), statements

@@ -51,14 +51,20 @@ def shell(server, tmp_path):
     )
 
     def run(script: str) -> str:
-        return subprocess.check_output(["sh", "-ec", script], env=variables, cwd=tmp_path, text=True)
+        return subprocess.check_output(
+            ["sh", "-ec", script], env=variables, cwd=tmp_path, text=True
+        )
 
     return run
 
 
 @pytest.mark.parametrize(
     ("script", "buckets", "kind"),
-    [(HELM_HOOK, 2, "user"), (USER_FOR_A_BUCKET, 1, "user"), (ROOTS_SERVICE_ACCOUNT, 1, "accesskey")],
+    [
+        (HELM_HOOK, 2, "user"),
+        (USER_FOR_A_BUCKET, 1, "user"),
+        (ROOTS_SERVICE_ACCOUNT, 1, "accesskey"),
+    ],
     ids=["Helm", "user", "service account"],
 )
 def test_a_setup_script_works_twice_in_a_row(server, shell, script, buckets, kind):

@@ -14,7 +14,7 @@ import pytest
 import zs3
 from support.boto import raw_client
 from support.client import race
-from support.servers import ACL, CHANGED, QUICK_KEY, Server, distributed
+from support.servers import ACL, CHANGED, QUICK_KEY, Server, distributed, wait_until
 from support.signatures import READER
 from support.users import Admin, keys_of
 from tools.extensions._users.accounts import (
@@ -62,6 +62,13 @@ def test_the_file_is_private_and_is_flushed_before_and_after_the_rename(data, mo
     assert [each.stat().st_mode & 0o77 for each in (path, path.parent)] == [0, 0]
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no modes")
+def test_a_copy_that_lost_its_mode_becomes_private_again(data):
+    (data / ".users").chmod(0o755)
+    with start(data):
+        wait_until(lambda: (data / ".users").stat().st_mode & 0o77 == 0)
+
+
 def test_a_failed_flush_is_an_error_and_keeps_the_old_accounts(data, monkeypatch):
     def fail(file: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -103,9 +110,22 @@ def test_a_corrupted_file_grants_nothing_and_the_root_user_learns_why(data):
 
 def test_acl_wins_if_an_access_key_is_in_both(data):
     with start(data, acl="admin:root:secret,reader:alice:from-acl") as server:
-        assert raw_client(server, credential=ALICE).list().error == "SignatureDoesNotMatch"
+        assert (
+            raw_client(server, credential=ALICE).on_bucket("GET").error == "SignatureDoesNotMatch"
+        )
         alice = raw_client(server, credential=("", "alice", "from-acl"))
-        assert (alice.list().status, alice.put("a").status) == (200, 403)
+        assert (alice.on_bucket("GET").status, alice.put("a").status) == (200, 403)
+
+
+def test_a_service_account_gains_nothing_when_acl_takes_its_users_access_key(data):
+    with changing_accounts(str(data)) as accounts:
+        accounts.users["alice"].policies = ["readonly"]
+        accounts.service_accounts["job"] = ServiceAccount(keys_of("job")[2], "alice")
+    with start(data, acl="admin:alice:from-acl") as server:
+        job = raw_client(server, credential=keys_of("job"))
+        assert job.put("a").error == "AccessDenied"
+        Admin(raw_client(server)).call("remove-user", accessKey="alice").ok()
+        assert job.put("a").error == "InvalidAccessKeyId"
 
 
 @pytest.mark.parametrize(("parent", "status"), [("root", 200), (READER[1], 403), ("gone", 403)])
@@ -114,7 +134,7 @@ def test_a_service_account_without_a_user_needs_an_admin_as_its_parent(data, par
         accounts.service_accounts["job"] = ServiceAccount(keys_of("job")[2], parent)
     with start(data, acl=f"admin:root:secret,{':'.join(READER)}") as server:
         Admin(raw_client(server)).add_user("gone", built_in="readwrite")  # it adopts no keys
-        assert raw_client(server, credential=keys_of("job")).list().status == status
+        assert raw_client(server, credential=keys_of("job")).on_bucket("GET").status == status
 
 
 @pytest.mark.slow

@@ -15,6 +15,9 @@ from typing import Any
 
 import pytest
 
+import zs3
+from fuzz.examples import CONFIGURATIONS
+from support.access_matrix import EXTENSIONS, tables_of
 from support.checksums import sha256_hex
 from support.client import Client, head_bytes
 from support.servers import ACL, CHANGED, HERE, Server, distributed, wait_until
@@ -265,3 +268,18 @@ def test_only_the_admins_of_a_bucket_see_who_wrote_to_it(tmp_path: Path) -> None
                     line = response.readline().decode()
                 assert (ADMIN[1] in line) == ("127.0.0.1" in line) == sees_writer[user[0]]
         s3.close()
+
+
+def test_a_websites_links_can_have_the_parameters_of_a_listener(server: Server) -> None:
+    with contextlib.closing(server.client("other")) as site:
+        site.on_bucket("PUT", "website", CONFIGURATIONS["website"].encode()).ok()
+        site.put("k", b"index").ok()
+        for query in ("ping=1", "suffix=a", "ping", "events=1&ping=&suffix="):
+            assert site.unsigned("GET", f"/other/?{query}").body == b"index", query
+        site.on_bucket("DELETE", "website").ok()
+        site.delete("k").ok()
+
+
+def test_no_bundled_extension_takes_a_parameter_away_from_websites() -> None:
+    api = tables_of(*EXTENSIONS)
+    assert api.parameters | api.subresources == zs3.API.parameters | zs3.API.subresources

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from support.checksums import checksum, md5_base64
 from support.signatures import READER
+from support.users import MC_HEADERS, allow, deny, policy
 
 
 class Example(NamedTuple):
@@ -305,6 +306,58 @@ OWN_PATHS = [
     "/minio/admin/v3/add-user", "/v20180820/tags",
 ]  # fmt: skip
 DOCUMENTS = [example.body for example in WRITES if example.body.startswith("<")]
+
+
+def admin(line: str, **fields: object) -> Example:
+    """Return a request of `mc admin`. Its body is not encrypted yet."""
+    body = json.dumps(fields) if fields else ""
+    return Example(line.replace(" ", " /minio/admin/v3/"), body, MC_HEADERS)
+
+
+USER = ("user", "app", "app-secret-key")
+USER_POLICY = policy(
+    allow(
+        "*", "BUCKET BUCKET/*", IpAddress=CONDITIONS["IpAddress"],
+        DateLessThan=CONDITIONS["DateLessThan"],
+        NumericLessThanIfExists=CONDITIONS["NumericLessThanIfExists"],
+        StringNotLike={"s3:prefix": "${aws:username}/*", "aws:Referer": "ftp*"},
+    ),
+    deny("GetObject", "!BUCKET/${aws:userid}", StringEquals={"s3:ExistingObjectTag/a": "c"}),
+    deny("!Get*", "BUCKET/?", Bool={"aws:SecureTransport": True}),
+)  # fmt: skip
+EXPIRATION = "2133-01-01T00:00:00Z"
+ADMIN_SETUP = [
+    admin("PUT add-user?accessKey=app", secretKey=USER[2], status="enabled"),
+    admin("PUT add-canned-policy?name=own", **USER_POLICY),
+    admin("PUT set-user-or-group-policy?policyName=own&userOrGroup=app&isGroup=false"),
+    admin("PUT update-group-members", group="staff", members=["app"], isRemove=False),
+    admin(
+        "PUT add-service-account", accessKey="job", secretKey=USER[2], targetUser="app",
+        policy=USER_POLICY, name="a", description="b", expiration=EXPIRATION,
+    ),
+]  # fmt: skip
+# In this order, they all succeed. test_access_matrix.py checks that they cover every route.
+ADMIN_REQUESTS = [
+    *ADMIN_SETUP,
+    admin("POST idp/builtin/policy/attach", policies=["readonly"], group="staff"),
+    admin("POST idp/builtin/policy/detach", policies=["readonly"], group="staff"),
+    admin(
+        "POST update-service-account?accessKey=job", newPolicy=USER_POLICY, newStatus="on",
+        newSecretKey=USER[2], newName="c", newDescription="d", newExpiration=EXPIRATION,
+    ),
+    *map(admin, (
+        "GET group?group=staff", "GET groups", "GET info", "GET info-access-key?accessKey=job",
+        "GET idp/builtin/policy-entities?user=app&group=staff&policy=own",
+        "GET info-canned-policy?name=own&v=2", "GET info-service-account?accessKey=job",
+        "GET list-access-keys-bulk?listType=all&users=app", "GET list-canned-policies",
+        "GET list-service-accounts?user=app", "GET list-users", "GET user-info?accessKey=app",
+        "POST revoke-tokens/builtin?user=app&fullRevoke=true",
+        "PUT set-group-status?group=staff&status=enabled",
+        "PUT set-user-status?accessKey=app&status=enabled",
+        "DELETE delete-service-account?accessKey=job", "DELETE remove-user?accessKey=app",
+        "DELETE remove-canned-policy?name=own",
+    )),
+]  # fmt: skip
 
 # The fields of a presigned POST, other than its policy and signature.
 FORM_FIELDS = {

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 import zs3
-from fuzz.examples import PEER_MESSAGES, Example
+from fuzz.examples import ADMIN_REQUESTS, PEER_MESSAGES, Example
 from support.access_matrix import (
     EXTENSIONS,
     OUTSIDERS,
@@ -25,10 +25,12 @@ ANYONE = None
 SCRAPERS = {"root", "writer", "reader", "tenant"}  # with basic authentication
 METRICS = [f"/minio/v2/metrics/{name}" for name in ("bucket", "cluster", "node")]
 HEALTH = [f"/minio/health/{name}" for name in ("live", "ready", "cluster", "cluster/read")]
-# A row of Api.own_routes or Api.health_paths -> who may use it.
+UNSUPPORTED = ["/minio/admin/", "/minio/admin/v3/"]
+ADMIN_PATHS = {sample.line.split()[1].partition("?")[0] for sample in ADMIN_REQUESTS}
+# Any other row of Api.own_routes or Api.health_paths -> who may use it.
 OWN_PATHS = {
     **dict.fromkeys([*HEALTH, "/_zs3/health", "/_zs3/ready", "/_localstack/health"], ANYONE),
-    **dict.fromkeys(["/_zs3/ping", "/_zs3/peers", "/_zs3/providers/", "/minio/admin/"], ANYONE),
+    **dict.fromkeys(["/_zs3/ping", "/_zs3/peers", "/_zs3/providers/", *UNSUPPORTED], ANYONE),
     **dict.fromkeys([*METRICS, "/_zs3/metrics", "/_zs3/usage"], SCRAPERS),
     **dict.fromkeys(["/_zs3/status", "/_zs3/lost"], frozenset(["root"])),
     "/_zs3/": set(),  # only nodes
@@ -37,21 +39,21 @@ OWN_PATHS = {
 OWN_SAMPLES = {
     "/_zs3/": Example("POST /_zs3/hello", "{}"),
     "/_zs3/providers/": Example(f"GET /_zs3/providers/{'0' * 64}"),
-    "/minio/admin/": Example("GET /minio/admin/v3/info", "", {"user-agent": "madmin"}),
+    **{path: Example(f"GET {path}heal", "", {"user-agent": "madmin"}) for path in UNSUPPORTED},
 }
 CLUSTER_PATHS = {"/_zs3/", "/_zs3/lost", "/_zs3/peers", "/_zs3/ping", "/_zs3/providers/"}
 # These steps run before authentication. A new step could serve a path that is in no table.
 EARLY_STEPS = {
     "_answer_own_path", "answer_control", "answer_form", "answer_health", "answer_sts",
     "authenticate_query", "check_host", "find_index", "find_origin", "require_signed_headers",
-    "show_page", "use_host",
+    "show_page", "use_host", "accept_empty_parameters",
 }  # fmt: skip
 
 
 def test_every_route_and_own_path_has_a_sample():
     api = tables_of(*EXTENSIONS)
     assert {route for route, _ in samples_of(api)} == set(api.routes.values())
-    assert {*api.own_routes, *api.health_paths} == OWN_PATHS.keys()
+    assert {*api.own_routes, *api.health_paths} == OWN_PATHS.keys() | ADMIN_PATHS
     assert {step.__name__ for step in api.steps_of(zs3.RECEIVED)} <= EARLY_STEPS
 
 
@@ -60,6 +62,14 @@ def test_a_new_route_without_a_sample_fails():
     api.add_routes(zs3.Route.of("PutBucketNews", "PUT /bucket?news", zs3.create_bucket))
     with pytest.raises(AssertionError, match="PutBucketNews has no sample"):
         list(samples_of(api))
+
+
+def check_admin_api(matrix, is_served: bool) -> None:
+    for sample in ADMIN_REQUESTS:
+        for user in matrix.users.keys() - {"root"}:
+            assert matrix.send(user, sample, "site").error == "AccessDenied", (sample.line, user)
+        answer = matrix.send("root", sample, "site")
+        assert answer.status in ((200, 204) if is_served else (501,)), (sample.line, answer)
 
 
 def check_own_path(matrix, path: str, is_served: bool) -> None:
@@ -74,7 +84,7 @@ def check_own_path(matrix, path: str, is_served: bool) -> None:
         if not is_served:
             assert answer.status in (403, 404), (path, user)
         elif admitted is ANYONE or user in admitted:
-            assert answer.status == (501 if path == "/minio/admin/" else 200), (path, user)
+            assert answer.status == (501 if path in UNSUPPORTED else 200), (path, user)
         else:
             assert is_denied(answer), (path, user)
         assert user not in OUTSIDERS or b"payroll" not in answer.body, (path, user)
@@ -84,7 +94,9 @@ def check_own_path(matrix, path: str, is_served: bool) -> None:
 @pytest.mark.parametrize("kind", SERVERS)
 def test_nobody_gets_more_than_their_rights(kind, tmp_path):
     with access_matrix(kind, tmp_path) as matrix:
-        for path in [*matrix.api.own_routes, *matrix.api.health_paths]:
+        if "users" in SERVERS[kind]:
+            check_admin_api(matrix, is_served=kind != "cluster")
+        for path in sorted({*matrix.api.own_routes, *matrix.api.health_paths} - ADMIN_PATHS):
             check_own_path(matrix, path, is_served=kind == "cluster" or path not in CLUSTER_PATHS)
         matrix.check_decisions()
         matrix.check_secrecy()

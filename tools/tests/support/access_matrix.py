@@ -25,10 +25,13 @@ from support.checksums import md5_base64
 from support.client import Answer
 from support.servers import ACL, CHANGED, QUICK_KEY, Server, distributed
 from support.signatures import ADMIN, READER, WRITER
+from support.users import admin_body, allow, keys_of, policy
 
 TENANT = ("admin@site", "tenant", "tenant-secret")
 NOBODY = ("anyone", "nobody", "nobody-secret")
-OUTSIDERS = ("anonymous", "nobody", "tenant", "tenant's session")
+# With the extension users, these have policies that allow everything in `site`.
+POLICY_USERS = ("user", "user's session", "service account")
+OUTSIDERS = ("anonymous", "nobody", "tenant", "tenant's session", *POLICY_USERS)
 ESCAPES = ("../payroll/k", "../../outside/", "site/../payroll/k", "payroll/k")
 BROWSER = {"accept": "text/html", "origin": "https://other.test", "x-zs3-permissions": ""}
 ONLY_SITE = '{"Statement": {"Effect": "Allow", "Action": "s3:*", "Resource": "arn:aws:s3:::site*"}}'
@@ -173,6 +176,28 @@ class Matrix:
         self.users["narrow session"] = self.new_session("root", Policy=ONLY_SITE)
         self.create_buckets()
 
+    @property
+    def outsiders(self) -> list[str]:
+        return [user for user in OUTSIDERS if user in self.users]
+
+    def create_policy_users(self) -> None:
+        """Create POLICY_USERS. The service account belongs to the root user."""
+        only_site = policy(allow("*", "site/*"))
+        for sample in (
+            examples.admin("PUT add-user?accessKey=user", secretKey=keys_of("user")[2]),
+            examples.admin("PUT add-canned-policy?name=site", **only_site),
+            examples.admin("POST idp/builtin/policy/attach", user="user", policies=["site"]),
+            examples.admin(
+                "PUT add-service-account", accessKey="key", secretKey=keys_of("key")[2],
+                policy=only_site,
+            ),
+        ):  # fmt: skip
+            self.send("root", sample).ok()
+        self.users |= {"user": keys_of("user"), "service account": keys_of("key")}
+        self.users["user's session"] = self.new_session("user")
+        for user in POLICY_USERS:
+            self.send(user, Example("PUT /site/k")).ok()
+
     def new_session(self, user: str, **fields: str) -> messages.Credential:
         call = messages.sts_call({"Action": "AssumeRole", **fields}, self.users[user])
         return session_of(self.sender.send(call.to_message()).ok())
@@ -180,6 +205,8 @@ class Matrix:
     def send(self, user: str, sample: Example, bucket: str = "") -> Answer:
         """Send a sample. Status 500 is a finding, and so is private text that a user can't read."""
         call = EncodedCall.of(sample, Scene(self.names | {"BUCKET": quote(bucket, "")}))
+        if self.users[user]:
+            call.body = admin_body(call.path, call.body, self.users[user][2])
         if call.body:
             call.headers["content-md5"] = md5_base64(call.body)
         if call.method == "FORM":
@@ -232,12 +259,12 @@ class Matrix:
         """Expect a decision by the method, so as not to repeat a mistake in a route's action."""
         for route, sample in self.samples:
             if route.resource == zs3.SERVICE:
-                if any(b"payroll" in self.send(user, sample).body for user in OUTSIDERS):
+                if any(b"payroll" in self.send(user, sample).body for user in self.outsiders):
                     self.findings.append(f"revealed bucket: {sample.line}")
                 continue
             is_read = route.method in ("GET", "HEAD")
             for asked in (sample, with_parameter(sample, "versionId=VERSION")):
-                for user in (*OUTSIDERS, "narrow session"):
+                for user in (*self.outsiders, "narrow session"):
                     self.expect(False, user, asked, "payroll")
                 for user in ("reader", "reader's session"):
                     self.expect(is_read, user, asked, "payroll")
@@ -255,7 +282,7 @@ class Matrix:
             asked += [sample, Example(f"POST {target}")]
         asked = [with_headers(each, BROWSER) for each in asked]
         for sample in [*asked, Example("GET /BUCKET"), Example("OPTIONS /BUCKET/k", "", preflight)]:
-            for user in OUTSIDERS:
+            for user in self.outsiders:
                 answers = [self.send(user, sample, name) for name in ("payroll", "missing")]
                 seen = set(map(appearance, answers))
                 if len(seen) > 1:
@@ -331,6 +358,8 @@ def access_matrix(kind: str, directory: Path, change: str = "") -> Iterator[Matr
         server = start_server(kind, directory, change, stack)
         sender = stack.enter_context(contextlib.closing(Sender(server.port)))
         matrix = Matrix(sender, tables_of(*SERVERS[kind]))
+        if kind in ("standalone", "start"):
+            matrix.create_policy_users()
         before = matrix.private_state()
         yield matrix
         if matrix.private_state() != before:

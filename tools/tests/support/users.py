@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 
+from support.client import Answer, Client
 from tools.extensions._users.admin import ADMIN_PATH, ROUTES
 from tools.extensions._users.encryption import decrypt, encrypt
-from support.client import Answer, Client
 
 MC_HEADERS = {"user-agent": "MinIO (linux; amd64) madmin-go/3.0.70"}
 
