@@ -2,21 +2,27 @@
 
 const LIFECYCLE_RULE_ID = "old-versions"; // the only lifecycle rule that the console edits
 
+/** Return the permissions that a response reports. An error response reports them too. */
+function permissionsOf({ headers }) {
+  return headers?.get("x-zs3-permissions")?.split(", ") ?? [];
+}
+
 /**
- * Return what the user may do in a bucket or, for "", in the list of buckets.
+ * Return what the user may do in a folder or, for "", in the list of buckets.
  *
- *   role          such as "admin" or "writer@photos+docs"
+ *   role          such as "admin" or "writer@photos+docs", or "user" if policies decide instead
  *   permissions   any of "write", "admin" and "versions" (the server supports versioning)
  *   versioning    "Enabled" or "Suspended", or undefined if the bucket has never had versioning
  *   publicAccess  "yes", "no" or "partly", or null if that is unknown
  *   quota         the bucket's quota in bytes, as a string, or null
  */
-async function getAccess(bucket, options) {
-  const query = bucket ? { versioning: "" } : {};
+async function getAccess(folder, options) {
+  const bucket = bucketOf(folder);
+  const query = bucket ? { versioning: "", prefix: objectKeyOf(folder) } : {};
   const response = await send("GET", bucket, { query, headers: ASK_FOR_ACCESS, ...options });
   return {
     role: response.headers.get("x-zs3-role"),
-    permissions: response.headers.get("x-zs3-permissions")?.split(", ") ?? [],
+    permissions: permissionsOf(response),
     versioning: textOf(response.xml, "Status"),
     publicAccess: response.headers.get("x-zs3-public"),
     quota: response.headers.get("x-zs3-quota"),

@@ -15,10 +15,10 @@ function sleep(seconds) {
   return new Promise((resolve) => setTimeout(resolve, 1000 * seconds));
 }
 
-function errorOf({ status, statusText, xml }) {
+function errorOf({ status, statusText, headers, xml }) {
   const message = ERROR_MESSAGES[textOf(xml, "Code")] ?? textOf(xml, "Message") ?? statusText;
   const error = new Error(message || "The server is not responding, or the file no longer exists.");
-  return Object.assign(error, { status });
+  return Object.assign(error, { status, headers });
 }
 
 /**

@@ -59,6 +59,7 @@ function renderView() {
   $("count").textContent = view.listing.nextPage ? "" : countText(view.shown);
   $("note").hidden = Boolean(view.shown.length > 0 || view.listing.nextPage || view.search);
   $("note").textContent = emptyListText();
+  renderConnectionHelp();
   renderHeadings();
   renderRows();
   renderSkippedImages();
@@ -102,6 +103,19 @@ function emptyListText() {
     return view.mode === "versions" ? "No versions left." : "No deleted files.";
   }
   return may("write") ? "Nothing here yet. Drop files to upload them." : "Nothing here yet.";
+}
+
+/** While there are no buckets, show how to reach the server with an S3 client. */
+function renderConnectionHelp() {
+  $("connect").hidden = Boolean($("note").hidden || view.folder || searchText());
+  const { accessKey } = credentials;
+  const quoted = /^[\w.@-]+$/.test(accessKey) ? accessKey : `'${accessKey.replaceAll("'", "'\\''")}'`;
+  $("connect-commands").textContent = [
+    `export AWS_ENDPOINT_URL_S3=${location.origin}`,
+    `export AWS_ACCESS_KEY_ID=${quoted}`,
+    "export AWS_SECRET_ACCESS_KEY=YOUR_SECRET_KEY",
+    may("admin") ? "aws s3 mb s3://my-bucket" : "aws s3 ls",
+  ].join("\n");
 }
 
 function renderHeadings() {

@@ -8,7 +8,8 @@ let session = null;
 async function startSession() {
   try {
     const access = await getAccess("");
-    return { access, isServerAdmin: access.role === "admin" };
+    const report = access.role === "user" && (await getStatus().catch(() => null));
+    return { access, isServerAdmin: access.role === "admin" || Boolean(report) };
   } catch (error) {
     // A server that is not ready cannot list its buckets, but it can tell an admin why.
     const report = await getStatus().catch(() => null);

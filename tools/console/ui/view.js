@@ -63,10 +63,11 @@ function replaceView(hash) {
 }
 
 async function loadAccess(loading) {
-  const bucket = bucketOf(loading.folder);
-  if (bucket) {
-    // A bucket policy can deny this request, and still allow the listing.
-    loading.access = await getAccess(bucket, { isLogged: false }).catch(() => NO_ACCESS);
+  if (loading.folder) {
+    // A policy can deny this request, and still allow listings and uploads.
+    loading.access = await getAccess(loading.folder, { isLogged: false }).catch((error) => ({
+      permissions: permissionsOf(error),
+    }));
   } else {
     loading.access = session.access;
   }

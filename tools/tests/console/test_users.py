@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import Any
 
 import pytest
 
 import zs3
+from support.boto import raw_client
 from support.browser import Browser, Tab
-from support.console import buttons
+from support.console import buttons, rows
+from support.users import HOME_FOLDER, Admin, allow, keys_of, policy
 
 
 @pytest.mark.slow
@@ -189,3 +192,46 @@ def test_other_users_see_who_they_are_but_not_the_other_users(
         tab.run("location.hash = '#users'")
         tab.see("The users cannot be listed.")
         assert "ANN" not in tab.text()
+
+
+@pytest.mark.slow
+def test_users_with_policies_are_listed_and_get_the_buttons_that_work(browser: Browser) -> None:
+    with zs3.start(bucket="photos,other", extension="users") as server:
+        admin = Admin(raw_client(server))
+        admin.add_user("boss", built_in="consoleAdmin")
+        admin.add_user("alice", *HOME_FOLDER).put("alice/notes").ok()
+        limits = {"policy": policy(allow("Get*")), "expiration": "2133-06-01T00:00:00Z"}
+        admin.add_service_account("<b>job", "alice", **limits)
+        tab = Tab(browser, server.url)
+        tab.sign_in(*keys_of("boss")[1:])
+        tab.see("other")
+        tab.click("Users")
+        for text in ("4 users", "consoleAdmin", "<b>job", "Service account of alice", "2133"):
+            tab.see(text)
+        assert "secret-key" not in tab.run("getStatus().then(JSON.stringify)")
+        tab = Tab(browser, server.url)
+        tab.sign_in(*keys_of("alice")[1:])
+        tab.see("photos")
+        assert rows(tab) == ["photos"] and tab.run("$('open-users').hidden")
+        tab.click("photos")
+        tab.see("1 folder")
+        assert "Upload" not in buttons(tab)
+        tab.press("$('list').querySelector('.name')")
+        tab.see("notes")
+        assert "Upload" in buttons(tab)
+
+
+@pytest.mark.slow
+def test_the_empty_first_screen_says_how_to_connect_a_client(browser: Browser) -> None:
+    with zs3.start(acl="admin:o'neil:hidden-secret") as server:
+        tab = Tab(browser, server.url)
+        tab.sign_in("o'neil", "hidden-secret")
+        tab.see("Connect a client")
+        words = shlex.split(tab.run("$('connect-commands').textContent"))
+        variables = dict(word.split("=") for word in words if "=" in word)
+        assert variables["AWS_ACCESS_KEY_ID"] == "o'neil"
+        assert "hidden-secret" not in str(words)
+        server.client(endpoint_url=variables["AWS_ENDPOINT_URL_S3"]).create_bucket(Bucket="photos")
+        tab.reload()
+        tab.see("photos")
+        assert tab.run("$('connect').hidden")

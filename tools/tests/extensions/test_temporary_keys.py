@@ -12,10 +12,10 @@ from urllib.request import Request, urlopen
 from xml.etree import ElementTree
 
 import boto3
+import hypothesis
 import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
-import hypothesis
 from hypothesis import strategies as st
 
 import zs3

@@ -63,9 +63,10 @@ def test_the_file_is_private_and_is_flushed_before_and_after_the_rename(data, mo
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no modes")
+@pytest.mark.slow
 def test_a_copy_that_lost_its_mode_becomes_private_again(data):
     (data / ".users").chmod(0o755)
-    with start(data):
+    with serve(data, "--workers=1"):
         wait_until(lambda: (data / ".users").stat().st_mode & 0o77 == 0)
 
 
