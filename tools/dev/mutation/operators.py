@@ -19,7 +19,7 @@ OPPOSITES = {"min": "max", "max": "min", "any": "all", "all": "any"}
 LOGGING = re.compile(r"LOG\.|warn_once\(")
 # The changes that remove a flush, a lock or a permission check.
 SAFEGUARD = re.compile(
-    r"without `([\w.]*[._])?(f?sync\w*|flush(ed)?|f?lock(ed|_file)?|authorize|may)[(`]"
+    r"without `([\w.]*[._])?(f?sync\w*|flush(ed)?|lock|lock_file|flock|flocked|authorize|may)[(`]"
 )
 
 

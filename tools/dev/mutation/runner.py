@@ -23,13 +23,16 @@ HANGS = " (hangs)"
 def with_quick_tests(files: Iterable[str], work: Callable[[Tests], int]) -> int:
     """Collect the quick tests in these files, call `work`, and return its exit status."""
 
+    statuses = []
+
     class Plugin:
-        def pytest_runtestloop(self, session: pytest.Session) -> None:
+        def pytest_runtestloop(self, session: pytest.Session) -> bool:
             if session.testsfailed:
                 raise session.Interrupted("the tests cannot be collected")
-            pytest.exit("done", work({item.nodeid: item for item in session.items}))
+            statuses.append(work({item.nodeid: item for item in session.items}))
+            return True
 
-    return pytest.main([*QUICK, *sorted(files)], [Plugin()])
+    return pytest.main([*QUICK, *sorted(files)], [Plugin()]) or statuses[0]
 
 
 def first_failure(tests: Sequence[pytest.Item], timeout_seconds: float) -> str:

@@ -59,6 +59,7 @@ def test_a_receipt_counts_only_while_both_objects_are_unchanged():
         ({}, [SENT.etag, "later"], None, Copy.GIVEN_UP),
         ({"receipt": None}, [COPY.etag], None, Copy.GIVEN_UP),
         ({"receipt": None}, [ANY_OBJECT], None, Copy.GIVEN_UP),
+        ({}, ["edited"], None, Copy.SENT),
         ({"unqueued": (250, 350)}, ["edited"], other(300), Copy.SENT),
         ({"remote": other(201)}, [SENT.etag], None, Copy.UNKNOWN),
         ({"remote": other(50), "receipt": None}, ["edited"], None, Copy.UNKNOWN),
@@ -71,6 +72,7 @@ def test_a_receipt_counts_only_while_both_objects_are_unchanged():
         ({"receipt": None}, [], other(150), Copy.UNKNOWN),
         ({"receipt": None, "remote": other(50)}, [], other(300), Copy.UNKNOWN),
         ({"is_cluster": True}, [], other(300), Copy.GIVEN_UP),
+        ({"is_cluster": True, "receipt": None}, [], other(300), Copy.GIVEN_UP),
         # The queue was full for a while.
         ({"unqueued": (250, 300)}, [], other(300), Copy.GIVEN_UP),
         ({"unqueued": (250, 299)}, [], other(300), Copy.SENT),

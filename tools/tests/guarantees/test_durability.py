@@ -4,20 +4,25 @@ The slow tests storage/test_flush_order.py and test_power_failures.py ask the ke
 
 import contextlib
 import errno
+import itertools
 import os
 import re
 import sys
+import types
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
 import zs3
 from support.client import Client
 from support.servers import ACL
+from support.stores import stored
 from support.writes import WRITES
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
-TEMPORARY = re.compile(r"/\.(tmp|locks|zs3-tmp)\b|/part-size$")
+# Temporary files, a hint, and the placeholder that gets an empty directory into backups.
+TEMPORARY = re.compile(r"/\.(tmp|locks|zs3-tmp)\b|/(part-size|keep)$")
 # Its return would change nothing: it belongs to a deleted object, bucket or upload.
 GARBAGE = re.compile(r"/\.meta/|/\.uploads/(?!.*/00000$)")
 
@@ -40,9 +45,22 @@ class Disk(contextlib.ExitStack):
         self.root = root
         self.flushed = {}  # by inode
         self.named_too_early = []
+        self.flushes_until_failure = -1
+
+    def serve(self):
+        """Start a server on this disk, and return a client."""
+        options = {"acl": ACL.removeprefix("--acl="), "extension": "object-lock", "fsync": True}
+        server = self.enter_context(zs3.start(data_dir=self.root, **options))
+        client = Client([int(server.url.rpartition(":")[2])], "bucket")
+        return self.enter_context(contextlib.closing(client))
 
     def fsync(self, file):
         path = f"/proc/self/fd/{file}"
+        if not os.readlink(path).startswith(str(self.root)) or "/.locks" in os.readlink(path):
+            return  # the work of a background thread
+        self.flushes_until_failure -= 1
+        if self.flushes_until_failure == -1:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
         self.callback(os.close, os.open(path, os.O_PATH))  # no other file may get this inode
         self.flushed[os.stat(path).st_ino] = state_of(path)
 
@@ -67,6 +85,7 @@ class Disk(contextlib.ExitStack):
         yield path, inode
 
     def losses(self):
+        yield from (f"{path} got its name before its flush" for path in self.named_too_early)
         durable = dict(self.durable_files(str(self.root), self.root.stat().st_ino))
         for path in self.root.rglob("*"):
             if TEMPORARY.search(str(path)) or (path.is_dir() and path.parent != self.root):
@@ -86,19 +105,70 @@ def no_attributes(*_):
     raise OSError(errno.ENOTSUP, os.strerror(errno.ENOTSUP))
 
 
-@pytest.mark.parametrize("metadata", ["attributes", "sidecar files"])
-@pytest.mark.parametrize("name", WRITES)
-def test_an_acknowledged_write_survives_a_power_failure(folder, monkeypatch, name, metadata):
-    options = {"acl": ACL.removeprefix("--acl="), "extension": "object-lock", "fsync": True}
+@pytest.fixture
+def disk(folder, monkeypatch):
     with Disk(folder) as disk:
         monkeypatch.setattr(os, "fsync", disk.fsync)
         monkeypatch.setattr(os, "rename", disk.rename)
         monkeypatch.setattr(os, "replace", disk.rename)
-        if metadata == "sidecar files":
-            monkeypatch.setattr(os, "setxattr", no_attributes)
-        server = disk.enter_context(zs3.start(data_dir=folder, **options))
-        s3 = Client([int(server.url.rpartition(":")[2])], "bucket")
-        disk.callback(s3.close)
-        WRITES[name](s3)().ok()
-        assert not disk.named_too_early, disk.named_too_early
-        assert not (losses := list(disk.losses())), losses
+        yield disk
+
+
+@pytest.mark.parametrize("metadata", ["attributes", "sidecar files"])
+@pytest.mark.parametrize("name", WRITES)
+def test_an_acknowledged_write_survives_a_power_failure(disk, monkeypatch, name, metadata):
+    if metadata == "sidecar files":
+        monkeypatch.setattr(os, "setxattr", no_attributes)
+    WRITES[name](disk.serve())().ok()
+    assert list(disk.losses()) == []
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "create a bucket",
+        "put into new directories",
+        "delete",
+        "delete many",
+        "delete a noncurrent version",
+    ],
+)
+def test_a_retry_does_not_rely_on_a_flush_that_failed(disk, name):
+    s3 = disk.serve()
+    for number in itertools.count():
+        s3.bucket = f"bucket-{number}"
+        write = WRITES[name](s3)
+        disk.flushes_until_failure = number
+        response = write()
+        if disk.flushes_until_failure >= 0:
+            break
+        assert b"<Error>" in response.body
+        write().ok()
+        assert list(disk.losses()) == []
+    disk.flushes_until_failure = -1
+    assert number > 0
+
+
+def test_the_store_of_part_1_flushes_too(disk):
+    api = types.SimpleNamespace(files_class=zs3.Files)
+    with contextlib.closing(zs3.FileStore(str(disk.root), fsync=True, api=api)) as store:
+        store.create_bucket("bucket")
+        stored(store, b"new", "a/b/k")
+        assert list(disk.losses()) == []
+
+
+def test_a_write_does_not_share_a_flush_that_began_before_it(disk, monkeypatch):
+    def flush_and_write_meanwhile(file):
+        disk.fsync(file)
+        if os.path.isdir(file) and not (disk.root / "bucket/late").exists():
+            late.append(pool.submit(stored, store, b"late", "late"))
+            wait(late, timeout=5)  # it returns at once, unless that write waits for this flush
+
+    late = []
+    store = zs3.FileStore(str(disk.root), fsync=True)
+    with contextlib.closing(store), ThreadPoolExecutor() as pool:
+        store.create_bucket("bucket")
+        monkeypatch.setattr(os, "fsync", flush_and_write_meanwhile)
+        stored(store, b"early")
+        late[0].result()
+        assert list(disk.losses()) == []

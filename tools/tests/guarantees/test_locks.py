@@ -1,0 +1,100 @@
+"""Each change waits for the lock that makes it atomic, also against other processes."""
+
+import contextlib
+import queue
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import zs3
+from support.stores import body_of, raises, stored
+
+ANY = zs3.NO_CONDITION
+UPLOAD = f"bucket/{'0' * 32}/00000"
+
+
+def version(store):
+    return store.versions.select("bucket", "k", "null")
+
+
+def end_upload(store):
+    with store.end_upload(UPLOAD):
+        pass
+
+
+LOCKS = {
+    "key": lambda store: store.lock("bucket", "k"),
+    "bucket": lambda store: store.files.lock("bucket"),
+    "upload": lambda store: store.lock(zs3.UPLOADS, UPLOAD),
+}
+CHANGES = {
+    "put": ("key", lambda store: stored(store, b"new")),
+    "tag": ("key", lambda store: store.change("bucket", "k", zs3.TAGS, "a=b")),
+    "delete": ("key", lambda store: store.delete_object("bucket", "k", ANY)),
+    "tag a version": ("key", lambda store: version(store).change("bucket", "k", zs3.TAGS, "a=b")),
+    "delete a version": ("key", lambda store: version(store).delete_object("bucket", "k", ANY)),
+    "expire versions": ("key", lambda store: store.versions.prune("bucket", lambda _: set())),
+    "configure": ("bucket", lambda store: store.change("bucket", "", zs3.TAGS, "a=b")),
+    "put an encoded key": ("bucket", lambda store: stored(store, b"new", "a//b")),
+    "create a bucket": ("bucket", lambda store: store.create_bucket("other")),
+    "delete a bucket": ("bucket", lambda store: store.delete_bucket("empty")),
+    "end an upload": ("upload", end_upload),
+}
+
+
+@pytest.fixture
+def store(tmp_path):
+    with contextlib.closing(zs3.FileStore(str(tmp_path))) as store:
+        store.create_bucket("bucket")
+        stored(store, b"old")
+        yield store
+
+
+@contextlib.contextmanager
+def kept_waiting(store, lock, change):
+    """Hold a lock during the block, and assert that a change waits for it. Yields its future."""
+    events = queue.SimpleQueue()
+    with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor() as pool, LOCKS[lock](store):
+        patch.setattr(zs3, "LOCK_WAITS", [lambda *_: events.put("waiting")])
+        future = pool.submit(change, store)
+        future.add_done_callback(lambda _: events.put("done"))
+        assert events.get() == "waiting"
+        yield future
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_a_change_waits_for_its_lock(store, name):
+    store.create_bucket("empty")
+    store.put_object(zs3.UPLOADS, UPLOAD, body_of(b""), {}, ANY)
+    if "version" in name:
+        store.versions.set_state("bucket", zs3.ENABLED)
+        stored(store, b"current")
+    with kept_waiting(store, *CHANGES[name]) as change:
+        assert not change.done()
+    change.result()
+
+
+@pytest.mark.parametrize("name", ["put", "delete", "delete a version"])
+def test_a_condition_is_checked_once_the_lock_is_held(store, tmp_path, name):
+    condition = zs3.Condition(if_match=store.stat_object("bucket", "k").etag)
+    changes = {
+        "put": lambda store: store.put_object("bucket", "k", body_of(b"new"), {}, condition),
+        "delete": lambda store: store.delete_object("bucket", "k", condition),
+        "delete a version": lambda store: version(store).delete_object("bucket", "k", condition),
+    }
+    with kept_waiting(store, "key", changes[name]) as change:
+        (tmp_path / "bucket/k").write_bytes(b"changed")
+    with raises("PreconditionFailed"):
+        change.result()
+    assert (tmp_path / "bucket/k").read_bytes() == b"changed"
+    assert not list(tmp_path.glob(".tmp/temp-*"))
+
+
+def test_a_change_that_had_to_wait_holds_the_lock_afterward(store, tmp_path):
+    def is_held(store):
+        with LOCKS["bucket"](store):
+            return zs3.is_locked(str(tmp_path), "bucket")
+
+    with kept_waiting(store, "bucket", is_held) as change:
+        pass
+    assert change.result()
