@@ -479,7 +479,7 @@ TABLE = {
         Row("Nobody can bypass compliance retention",
             "tools/extensions/object_lock.py:retention",
             "startswith(GOVERNANCE)", "startswith(MODES)",
-            "extensions/test_object_lock.py::test_a_locked_version_cannot_be_deleted"),
+            "extensions/test_object_lock.py::test_only_an_admin_can_bypass_GOVERNANCE"),
         Row("A legal hold protects its version",
             "tools/extensions/object_lock.py:protect",
             'current.headers.get(HOLD) == "ON"', "False",

@@ -85,6 +85,14 @@ def test_only_a_request_gives_up_the_targets_object(known, replaced, local, expe
     assert evidence(**known).classify(requests, local, has_read_ahead=True) is expected
 
 
+def test_a_full_queue_explains_no_edit_and_nothing_before_the_queue_is_read():
+    known = evidence(unqueued=(250, 350))
+    known.changed = lambda local: local.modified
+    edited = ObjectInfo("k", 1, f"edited{zs3.NO_RECORD}", 300)
+    assert known.classify([], edited, has_read_ahead=True) is Copy.SENT
+    assert known.classify([], other(300), has_read_ahead=False) is Copy.SENT
+
+
 def test_only_a_clients_overwrite_counts_as_a_clients_wish():
     overwrite = Change(*PLACE, replaced=SENT.etag)
     expiration = overwrite._replace(expired=True)

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import sys
 import types
 from pathlib import Path
 
@@ -9,7 +10,7 @@ import pytest
 
 import zs3_dist
 from support.machines import Cluster
-from support.stores import raises
+from support.stores import flushes, raises
 
 DATA = b"garbage"
 BLOCK = zs3_dist.block_hash(DATA)
@@ -123,3 +124,35 @@ def test_a_block_with_one_copy_is_not_acknowledged(monkeypatch):
         machines.apart.add("b")
         with raises("SlowDown"):
             storage.store(zs3_dist.block_hash(b"other"), b"other")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_the_directories_of_a_new_or_recovered_block_are_flushed(tmp_path, monkeypatch):
+    paths = flushes(monkeypatch)
+    root = tmp_path / ".cas"
+    with contextlib.closing(zs3_dist.Blocks(root, fsync=True)) as blocks:
+        blocks.put(BLOCK, DATA)
+        assert {tmp_path, root, root / BLOCK[:2]} <= set(map(Path, paths))
+        blocks.path(BLOCK).rename(root / "bad" / BLOCK)  # as after a read error
+    with contextlib.closing(zs3_dist.Blocks(root)) as blocks:
+        paths.clear()
+        blocks.read_again()
+        assert blocks.get(BLOCK) and str(root / BLOCK[:2]) in paths
+
+
+def test_with_no_fsync_the_next_flush_covers_a_new_block(tmp_path, monkeypatch):
+    calls = []
+    monkeypatch.setattr(zs3_dist, "syncfs", calls.append)
+    with contextlib.closing(zs3_dist.Blocks(tmp_path)) as blocks:
+        blocks.put(BLOCK, DATA)
+        blocks.flush()
+    assert len(calls) == 1
+
+
+def test_a_node_keeps_what_it_vouches_for_and_vouches_for_nothing_on_a_failing_disk(tmp_path):
+    with contextlib.closing(zs3_dist.Blocks(tmp_path)) as blocks:
+        blocks.put(BLOCK, DATA)
+        os.utime(blocks.path(BLOCK), (1, 1))
+        assert blocks.vouch(BLOCK) and not blocks.remove(BLOCK, touched=1)
+        blocks.note_failure(OSError("a flush has failed"))
+        assert not blocks.vouch(BLOCK)

@@ -21,8 +21,8 @@ from support.writes import WRITES
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
-# Temporary files, a hint, and the placeholder that gets an empty directory into backups.
-TEMPORARY = re.compile(r"/\.(tmp|locks|zs3-tmp)\b|/(created.new|part-size|keep)$")
+# Temporary files, leftovers, a hint, and the placeholder that gets an empty directory into backups.
+TEMPORARY = re.compile(r"/\.(tmp|locks|removed|zs3-tmp)\b|/(part-size|keep)$")
 # Its return would change nothing: it belongs to a deleted object, bucket or upload.
 GARBAGE = re.compile(r"/\.meta/|/\.uploads/(?!.*/00000$)")
 

@@ -271,3 +271,13 @@ def test_new_members_and_lone_reads_are_flushed_even_with_no_fsync(nodes):
     assert not put(a, "1") and get(a) == "1"
     assert next_process(a).log.find("a", "key")
     assert c.own.node in next_process(b).log.member_ids
+
+
+def test_with_no_fsync_a_power_failure_counts_as_amnesia(nodes):
+    [a] = nodes(1, fsync=False)
+    assert next_process(a).log.has_amnesia
+
+
+def test_a_node_remembers_that_it_has_acknowledged_a_write(nodes):
+    [a] = nodes(1)
+    assert next_process(a).log.is_confirmed
