@@ -65,23 +65,30 @@ class Rule(NamedTuple):
     """A statement whose resources are ready for matching."""
 
     statement: Statement
-    patterns: list[str]  # see as_bytes
     names: set[str]  # the resources as plain text
+    prefixes: tuple[str, ...]  # of the resources whose only wildcard is a final *, as is usual
+    patterns: list[str]  # the other resources; see as_bytes
 
     @classmethod
     def of(cls, statement: Statement) -> Rule:
         """Prepare a statement's resources."""
         resources = statement.resources
-        return cls(statement, [*map(as_bytes, resources)], {*map(unescaped, resources)})
+        usual = {each for each in resources if re.fullmatch(r"[^[*?]*\*", each)}
+        prefixes = tuple(each.removesuffix("*") for each in usual)
+        patterns = [as_bytes(each) for each in resources if each not in usual]
+        return cls(statement, {*map(unescaped, resources)}, prefixes, patterns)
 
     def covers(self, resource: str) -> bool:
         """Return whether the statement is about BUCKET/KEY or, for the bucket itself, BUCKET/.
 
         Both `photos` and `photos/*` therefore cover that bucket, but `photo?` does not.
         """
-        if matches(as_bytes(resource), self.patterns) or posixpath.normpath(resource) in self.names:
-            return not self.statement.not_resource
-        return self.statement.not_resource
+        is_named = (
+            resource.startswith(self.prefixes)
+            or posixpath.normpath(resource) in self.names
+            or matches(as_bytes(resource), self.patterns)
+        )
+        return is_named != self.statement.not_resource
 
     def reaches(self, bucket: str) -> bool:
         """Return whether the statement may be about any object in a bucket."""
