@@ -19,10 +19,11 @@ from datetime import datetime, timezone
 import zs3
 
 from ..extensions._shared.remote_server import FAILURES, MIRROR, RemoteError, describe_error
-from ._restore.buckets import Restore, StoppedError
+from ._restore.buckets import Restore
 from ._restore.destination import Destination
 from ._restore.options import Options
 from ._restore.report import Count, Report
+from ._shared.data_directory import find_data_directory
 
 DEFAULT_JOBS = 16
 MAX_JOBS = 256
@@ -116,7 +117,7 @@ def parse_arguments(parser: argparse.ArgumentParser, arguments: list[str]) -> ar
     options.configuration |= options.saved_configuration
     options.overwrite |= options.overwrite_newer
     options.current_only |= options.as_of is not None
-    options.data_dir = zs3.read_option("data-dir", options.data_dir or None) or "data"
+    options.data_dir = find_data_directory(options.data_dir or None)
     options.bucket = [name for names in options.bucket for name in names.split(",") if name]
     if not all(map(zs3.is_bucket_name, options.bucket)):
         raise ValueError("--bucket has an invalid bucket name")
@@ -151,18 +152,14 @@ def main(arguments: list[str]) -> int:
         except OSError as error:
             parser.error(f"cannot use the data directory {options.data_dir}: {error.strerror}")
         restore = Restore(client, destination, options, Report(options))
-        with contextlib.closing(destination), contextlib.closing(restore):
+        with contextlib.closing(destination.store), contextlib.closing(restore):
             return run(restore, buckets)
 
 
 def run(restore: Restore, buckets: list[str]) -> int:
     """Restore some buckets, print the result, and return the exit status."""
-    reason = ""
     try:
-        for bucket in buckets:
-            restore.restore_bucket(bucket)
-    except StoppedError as error:
-        reason = str(error)
+        reason = restore.restore_buckets(buckets)
     except KeyboardInterrupt:
         reason = "interrupted"
     report = restore.report

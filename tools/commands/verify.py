@@ -28,6 +28,7 @@ from ._shared.admin_client import (
     add_server_options,
     parse_options,
 )
+from ._shared.data_directory import find_data_directory
 from ._shared.formatting import printable
 from ._verify.cluster import check_node_id, verify_cluster
 from ._verify.files import DataDirectory, Result, State, StoredFile, check_file, identity
@@ -192,7 +193,7 @@ def verify(options: argparse.Namespace) -> int:
     """Verify the data directory or the cluster that the options name."""
     if options.data_dir is None and (options.port or options.host):
         return verify_server(None, options)
-    root = os.path.abspath(zs3.read_option("data-dir", options.data_dir) or "data")
+    root = os.path.abspath(find_data_directory(options.data_dir))
     if os.path.exists(f"{root}/.node_id"):
         return verify_server(root, options)
     return verify_directory(root, options)

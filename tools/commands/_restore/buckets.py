@@ -28,10 +28,6 @@ from .source import CANNOT_LIST_VERSIONS, SourceBucket
 DISK_ERRORS = (errno.ENOSPC, errno.EROFS, getattr(errno, "EDQUOT", errno.ENOSPC))
 
 
-class StoppedError(Exception):
-    """The restore cannot go on. The message says why."""
-
-
 class Restore:
     """Copies buckets into a data directory, several keys at a time."""
 
@@ -53,14 +49,14 @@ class Restore:
         for _ in range(min(self.options.jobs, self._keys.maxsize - self._keys.qsize())):
             self._keys.put_nowait(None)
 
-    def restore_bucket(self, bucket: str) -> None:
-        """Restore one bucket, and report what fails. Raises StoppedError."""
-        try:
-            self._restore_bucket(bucket)
-        except FAILURES as error:
-            self._report_error(bucket, bucket, error)
-        if self._stop_reason:
-            raise StoppedError(self._stop_reason)
+    def restore_buckets(self, buckets: list[str]) -> str:
+        """Restore buckets, and report what fails. Return why the restore had to stop, or ""."""
+        for bucket in itertools.takewhile(lambda _: not self._stop_reason, buckets):
+            try:
+                self._restore_bucket(bucket)
+            except FAILURES as error:
+                self._report_error(bucket, bucket, error)
+        return self._stop_reason
 
     def _restore_bucket(self, bucket: str) -> None:
         if not zs3.is_bucket_name(bucket):

@@ -70,9 +70,6 @@ class Destination:
         self._add_name = self._files.add_name
         self._files.add_name = self._save_displaced
 
-    def close(self) -> None:
-        self.store.close()
-
     # --- Buckets ---
 
     def settings(self, bucket: str) -> Mapping[str, str] | None:

@@ -11,6 +11,7 @@ wrote the key's latest local version decides what else is needed:
 from __future__ import annotations
 
 import functools
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
@@ -18,9 +19,11 @@ import zs3
 
 from ...extensions._mirror.reserved_keys import LEGAL_HOLD, OUT_OF_ORDER, RETENTION
 from ...extensions._shared.origins import (
+    NEWER_THAN,
     ORIGIN,
-    changed_at,
     comparable_date,
+    latest_of,
+    object_of,
     origin_of,
     stored_origin,
 )
@@ -76,12 +79,14 @@ class KeyJob:
         self.locks: dict[str, Lock] = {}  # by remote version ID
         self.is_plain_copy = False  # a file without metadata has the server's content
         self.is_present = True
+        self.is_absent = True  # the key has no local object or delete marker that could conflict
 
     def run(self) -> None:
         """Restore the key, and report the versions that fail. Raises one of FAILURES."""
         zs3.check_key(self.key)
         if self.job.exists:
             self._set_local(self.destination.versions_of(self.bucket, self.key))
+        self.is_absent = not latest_of(self.local)
         if self._may_be_last_copy():
             self._leave_local()
             return
@@ -92,6 +97,9 @@ class KeyJob:
             self._remove(self._find_stale())
         wanted = self._wanted()
         if not wanted:
+            is_deleted = self.current and self.remote and not self.options.current_only
+            if is_deleted and self.options.overwrite and not self._is_newer(self.remote[-1]):
+                self._remove(self.local)
             self._leave_local()
             return
         if self.job.configuration and self.job.has_locks:
@@ -106,21 +114,21 @@ class KeyJob:
             if latest.id not in (local.id for local, _ in plan.copies):
                 self._for_version(wanted[-1], functools.partial(self._repair, latest, wanted[-1]))
         if not plan.newer and self.is_plain_copy:
+            self.report.add(Count.PLAIN)
             if self.options.overwrite:
                 self._add_metadata(self.local[-1], wanted[-1])
-        elif not plan.newer and self._differs(self.local[-1], wanted[-1]):
+        elif not plan.newer and (self.is_absent or self._differs(self.local[-1], wanted[-1])):
             is_foreign = not stored_origin(self.local[-1])
             plan = plan._replace(newer=wanted[-1:], is_conflict=is_foreign)
         for version, limit_ns in plan.older:
-            self._for_version(version, functools.partial(self._insert, version, limit_ns))
+            self._add(version, is_current=False, limit_ns=limit_ns)
         if plan.newer and self._may_extend(plan):
             self._extend(plan)
         self.report.add(Count.PRESENT, self.is_present)
 
     def _set_local(self, versions: list[zs3.Version]) -> None:
         self.local = with_exact_origins(versions, self.remote, self._has_metadata)
-        is_live = versions and versions[-1].is_latest and not versions[-1].is_marker
-        self.current = versions[-1].info if is_live else None
+        self.current = object_of(latest_of(versions))
 
     def _may_be_last_copy(self) -> bool:
         """Return whether --as-of may ask for the local object, which the server has lost."""
@@ -307,23 +315,24 @@ class KeyJob:
 
     # --- Missing versions ---
 
+    def _is_newer(self, remote: zs3.Version) -> bool:
+        """Return whether its date protects the latest local version from --overwrite."""
+        local = self.local[-1]
+        may_be_original = is_same(local, remote) and not remote.is_marker
+        modified = int(local.info.modified) if may_be_original else comparable_date(local.info)
+        is_later = modified > remote.info.modified - self.source.client.clock_offset
+        return is_later and not self.options.overwrite_newer
+
     def _may_extend(self, plan: Plan) -> bool:
         """Return whether the missing versions may go on top. Raises ValueError for a conflict."""
-        if not self.local or stored_origin(self.local[-1]) or self.is_plain_copy:
+        if self.is_absent or not self.local or stored_origin(self.local[-1]) or self.is_plain_copy:
             return True
-        latest = plan.newer[-1]
-        modified = comparable_date(self.local[-1].info)
-        if self.current and self.current.is_foreign:
-            modified = max(modified, changed_at(self.destination.store, self.bucket, self.current))
-        if is_same(self.local[-1], latest) and not latest.is_marker:
-            modified = int(self.local[-1].info.modified)  # it may be the server's original
-        is_newer = modified > latest.info.modified - self.source.client.clock_offset
-        if self.options.overwrite_newer or not (is_newer or plan.is_conflict):
+        is_newer = self._is_newer(plan.newer[-1])
+        if not is_newer and (self.options.overwrite or not plan.is_conflict):
             return True
-        if self.options.overwrite:
-            if not is_newer:
-                return True
-        elif self.options.as_of is None and any(remote == latest for _, remote in plan.copies):
+        has_copy = any(remote == plan.newer[-1] for _, remote in plan.copies)
+        is_ahead = has_copy and (is_newer or self.current)  # a lost file can uncover an old marker
+        if is_ahead and not self.options.overwrite and self.options.as_of is None:
             self.report.say(f"kept: {self.name!r}: the data directory has a later version too")
             return False
         if is_newer:
@@ -335,21 +344,18 @@ class KeyJob:
 
     def _extend(self, plan: Plan) -> None:
         """Put the missing versions on top of the key's history."""
-        if self.job.versioning == zs3.SUSPENDED:
-            self._extend_suspended(plan)
-        else:
+        if self.job.versioning != zs3.SUSPENDED:
             for version in plan.newer:
-                self._put_on_top(version)
-
-    def _extend_suspended(self, plan: Plan) -> None:
-        """Make only the latest version current, because each write replaces the null version."""
+                self._add(version, is_current=True)
+            return
+        # Only the latest version becomes current, because each write replaces the null version.
         *noncurrent, latest = plan.newer
         # A null version that is still wanted needs another copy.
         displaced = [remote for local, remote in plan.copies if local.id == "null"]
         for version in (*displaced, *noncurrent):
             if not version.is_marker and version != latest:
-                self._for_version(version, functools.partial(self._copy, version, is_current=False))
-        self._put_on_top(latest)
+                self._add(version, is_current=False)
+        self._add(latest, is_current=True)
         # Noncurrent delete markers come last, because they need a version above them.
         if not self.options.writes:
             self.report.add(Count.MARKERS, sum(version.is_marker for version in noncurrent))
@@ -357,23 +363,13 @@ class KeyJob:
         self._set_local(self.destination.versions_of(self.bucket, self.key))
         for version, limit_ns in make_plan(self.local, self._wanted()).older:
             if version.is_marker:
-                self._insert(version, limit_ns)
+                self._add(version, is_current=False, limit_ns=limit_ns)
 
-    def _put_on_top(self, version: zs3.Version) -> None:
-        if version.is_marker:
-            self._for_version(version, functools.partial(self._add_marker, version))
-        else:
-            self._for_version(version, functools.partial(self._copy, version, is_current=True))
-
-    def _insert(self, version: zs3.Version, limit_ns: int) -> None:
-        """Put a missing version or delete marker below a version that is already there."""
-        if not version.is_marker:
-            self._copy(version, is_current=False, limit_ns=limit_ns)
-            return
+    def _add(self, version: zs3.Version, is_current: bool, limit_ns: int = zs3.LAST_NS) -> None:
+        """Put a missing version or delete marker on top, or below a version that is there."""
         self.is_present = False
-        if self.options.writes:
-            self.destination.add_noncurrent_marker(self.bucket, version, limit_ns)
-        self.report.add(Count.MARKERS)
+        add = self._add_marker if version.is_marker else self._copy
+        self._for_version(version, functools.partial(add, version, is_current, limit_ns))
 
     def _displaced(self) -> zs3.Version | None:
         """Return the local version whose file the next write or delete marker would destroy."""
@@ -390,17 +386,25 @@ class KeyJob:
             self.report.say(f"{verb}: {self.name!r}: the local object becomes a noncurrent version")
         self.local = []
 
-    def _add_marker(self, marker: zs3.Version) -> None:
-        self.is_present = False
-        self._announce()
-        if self.options.writes:
-            self.destination.add_marker(self.bucket, marker, self.current)
-        self.current = None
+    def _add_marker(self, marker: zs3.Version, is_current: bool, limit_ns: int) -> None:
+        if is_current:
+            self._announce()
+            if self.options.writes:
+                self.destination.add_marker(self.bucket, marker, self.current)
+            self.current = None
+        elif self.options.writes:
+            self.destination.add_noncurrent_marker(self.bucket, marker, limit_ns)
         self.report.add(Count.MARKERS)
 
-    def _copy(self, version: zs3.Version, is_current: bool, limit_ns: int = zs3.LAST_NS) -> None:
+    def _copy(self, version: zs3.Version, is_current: bool, limit_ns: int) -> None:
         """Download a version. It becomes the key's current object, or a noncurrent version."""
-        self.is_present = False
+        remote = self.source.head(version)
+        if OUT_OF_ORDER in remote.headers and version == self.remote[-1]:
+            raise ValueError(
+                "this is an old version, which the mirror sent late and could not follow with the"
+                " latest version. Check which of the key's earlier versions should be current"
+            )
+        headers = self._stored_headers(version, remote)
         if self.options.dry_run:
             if is_current:
                 self._announce()
@@ -410,7 +414,7 @@ class KeyJob:
             )
             self.report.add_bytes(version.info.size)
         else:
-            fill = functools.partial(self._download, version, is_current)
+            fill = functools.partial(self._download, remote, version.id, headers, is_current)
             if self.options.check:
                 fill(None)
             elif is_current:
@@ -421,16 +425,15 @@ class KeyJob:
                 self.destination.add_noncurrent(self.bucket, version, fill, limit_ns)
         self.report.add(Count.OBJECTS)
 
-    def _download(self, version: zs3.Version, is_current: bool, file: int | None) -> zs3.ObjectInfo:
+    def _download(
+        self,
+        remote: zs3.ObjectInfo,
+        version: str,
+        headers: dict[str, str],
+        is_current: bool,
+        file: int | None,
+    ) -> zs3.ObjectInfo:
         """Download and verify a version, into a file if there is one. Return its metadata."""
-        remote = self.source.head(version)
-        if OUT_OF_ORDER in remote.headers and version == self.remote[-1]:
-            raise ValueError(
-                "this is an old version, which the mirror sent late and could not follow with the"
-                " latest version. Check which of the key's earlier versions should be current"
-            )
-        headers = self._stored_headers(version, remote)
-        headers.pop(OUT_OF_ORDER, None)
 
         def write(block: memoryview) -> None:
             if file is not None:
@@ -443,7 +446,7 @@ class KeyJob:
         )
         is_protected = is_current and (has_copy or self._displaced())
         keeps_mismatch = self.options.keep_mismatched and not is_protected
-        downloader = Downloader(self.source.client, self.bucket, remote, version.id)
+        downloader = Downloader(self.source.client, self.bucket, remote, version)
         download = downloader.read(write, file, keeps_mismatch)
         if download.mismatch:
             self.report.add(Count.MISMATCHED)
@@ -465,6 +468,9 @@ class KeyJob:
             for name, value in remote.headers.items()
             if name.startswith("x-amz-meta-") or (value and name in zs3.STORED_HEADERS)
         }
+        headers.pop(OUT_OF_ORDER, None)
+        if self.options.as_of is not None:
+            headers[NEWER_THAN] = str(time.time())
         if tags := self.source.tags(version):
             headers |= {zs3.TAGS: tags, RESTORED_TAGS: digest(tags.encode())}
         was_public = self.current and self.current.headers.get(zs3.ACL, "public").startswith(
@@ -474,7 +480,7 @@ class KeyJob:
             headers[zs3.ACL] = "private"
             self.report.add(Count.PRIVATE)
         is_locked = RETENTION in remote.headers or remote.headers.get(LEGAL_HOLD) == "ON"
-        if is_locked and self.options.writes and not self.job.configuration:
+        if is_locked and not (self.options.check or self.job.configuration):
             self.report.add(Count.LOCKED)
         return headers | self.locks.get(version.id, {}) | {ORIGIN: origin_of(version)}
 

@@ -25,6 +25,7 @@ class Count(enum.Enum):
     UPDATED = "object", "{was} updated with the server's tags or locks."
     SET_ASIDE = "file", "{was} moved to .replaced in the data directory; see above."
     UNVERIFIED = "object", "could only be checked by size."
+    PLAIN = "identical file", "{was} left without a checksum. A new directory gets checksums."
     MISMATCHED = "object", "{was} kept despite a mismatch. `zs3 verify` reports them."
     NONCURRENT = (
         "noncurrent version",

@@ -18,6 +18,7 @@ from ...extensions._mirror.reserved_keys import (
     unlisted_key,
 )
 from ...extensions._mirror.unlisted import COMPLETE_LISTERS
+from ...extensions._shared.origins import latest_of
 from ...extensions._shared.remote_server import (
     EMPTY_MD5,
     GENERATION,
@@ -55,15 +56,14 @@ CHANGED_WITHOUT_VERSIONING = (
 )
 
 
-def in_order(versions: list[zs3.Version]) -> list[zs3.Version]:
-    """Return the listed versions of a key, oldest first."""
+def in_order(versions: list[zs3.Version], as_of: float | None) -> list[zs3.Version]:
+    """Return the listed versions of a key, oldest first, and ending with its current state."""
     ordered = versions[::-1]
-    if not ordered[0].id.startswith(GENERATION):
-        return ordered
     # Google lists them oldest first, and a deleted key just has no latest version.
-    ordered.sort(key=lambda each: (each.is_latest, each.info.modified))
+    if is_google := ordered[0].id.startswith(GENERATION):
+        ordered.sort(key=lambda each: (each.is_latest, each.info.modified))
     last = ordered[-1]
-    if not last.is_latest:
+    if not latest_of(ordered) and (is_google or as_of is None):  # others don't say when it went
         date = last.since if last.since < math.inf else last.info.modified
         info = zs3.ObjectInfo(last.key, 0, "", date)
         ordered.append(zs3.Version(last.key, info, id="deleted", is_marker=True))
@@ -118,7 +118,7 @@ class SourceBucket:
                 if not (self._options.saved_configuration or key.startswith(UNLISTED_PREFIX)):
                     self._report.note(HAS_SAVED_CONFIGURATION)
                 continue
-            versions = in_order(listed) if listed else self._find_unlisted(key)
+            versions = in_order(listed, self._options.as_of) if listed else self._find_unlisted(key)
             if PROBE_KEY.fullmatch(key) and not any(each.info.size for each in versions):
                 continue
             past = self._until_as_of(versions)
@@ -175,7 +175,7 @@ class SourceBucket:
         """List one key again. Raises ValueError if the server has it, but does not list it."""
         listing = self.client.scan(self.name, key, bool(self.versioning), HISTORY_PAGE_ITEMS)
         if listed := list(itertools.takewhile(lambda version: version.key == key, listing)):
-            return self._until_as_of(in_order(listed))
+            return self._until_as_of(in_order(listed, self._options.as_of))
         if self.client.head(self.name, key):
             raise ValueError("the server has this key, but leaves it out of its listings")
         return []

@@ -17,9 +17,9 @@ MAX_RESPONSE_BYTES = 64 * 2**20
 LOCAL_ADDRESSES = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}  # for wildcard addresses
 CREDENTIAL_CODES = ("InvalidAccessKeyId", "SignatureDoesNotMatch")
 CREDENTIAL_ADVICE = (
-    "Pass an admin's credentials as you do for the server: with --acl, ZS3_ACL, or MINIO_ROOT_USER"
-    " and MINIO_ROOT_PASSWORD. If you have just changed the credentials, the server may still use"
-    " the previous ones: its log says why."
+    "Pass an admin's credentials as you do for the server: with ZS3_ACL_FILE, ZS3_ACL, --acl, or"
+    " MINIO_ROOT_USER and MINIO_ROOT_PASSWORD. If you have just changed the credentials, the server"
+    " may still use the previous credentials: its log says why."
 )
 
 

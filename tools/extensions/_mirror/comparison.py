@@ -2,6 +2,9 @@
 
 It finds objects that were there before the mirror, files that other programs have added, and
 objects that the target has lost. A listing is only a hint: the Replicator looks at each key again.
+
+A bucket is lost if the target has an object that the source never held, or if none of the source's
+earlier objects is left. It stays lost until each missing object is back, or has been accepted.
 """
 
 from __future__ import annotations
@@ -9,25 +12,28 @@ from __future__ import annotations
 import contextlib
 import heapq
 import itertools
+import math
 import os
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
-from zs3 import LOG, TAGS, Files, LoopCheck, S3Error, Version, existing, is_bucket_name
+from zs3 import LOG, TAGS, Files, LoopCheck, ObjectInfo, S3Error, Version, existing, is_bucket_name
 
-from .._shared.origins import scan_local
-from .._shared.remote_server import tolerating
+from .._shared.origins import latest_of, object_of, scan_local
+from .._shared.remote_server import RemoteError, tolerating
 from .backlog import Backlog
 from .changes import SETTING, Outcome, Place
 from .configuration import has_object_lock
 from .evidence import Evidence, Sides
+from .records import Receipt, digest
 from .replicator import prepare
 from .reserved_keys import CONFIGURATION_PREFIX, PROBE_KEY, RISKY_NAMES, SAVED_NAMES, is_reserved
 
 PROGRESS_SECONDS = 30.0
 MAX_COUNTED = 10_000  # objects of a bucket that may be someone else's, and of any size
+ACCEPTED = bytes(8)  # in a receipt, in place of a local object that the owner does without
 
 
 def join(
@@ -69,31 +75,24 @@ def unreadable_paths(files: Files, bucket: str) -> Iterator[str]:
             yield error.filename
 
 
-def is_client_object(version: Version) -> bool:
-    """Return whether something in the target's listing is an object that a restore would copy."""
-    return not (version.is_marker or is_reserved(version.key) or PROBE_KEY.fullmatch(version.key))
-
-
 class Comparison:
     """One pass over all buckets, and its result so far. Methods raise one of FAILURES."""
 
-    def __init__(
-        self, sides: Sides, backlog: Backlog, checks_tags: bool, unqueued: Sequence[float] | None
-    ) -> None:
+    def __init__(self, sides: Sides, backlog: Backlog, checks_tags: bool, accepts: bool) -> None:
         self._sides = sides
         self._backlog = backlog
         self._checks_tags = checks_tags  # listings show no tags or locks, so this costs requests
-        self.unqueued = unqueued  # the first and last time that a full queue dropped a write
+        self._accepts = accepts  # the owner does without the objects that only the target has
         self.doubts = sides.target.doubts
         self.began = time.time()
         self.errors: dict[str, str] = {}  # by bucket
         self.rejected = 0
         earlier = sides.queues.state.read()
         self.lost_buckets = set(earlier.get("lost_buckets", ()))  # the source lacks their objects
-        self._lacked = self.lost_buckets.union(earlier.get("other_buckets", ()))
+        self.unqueued = earlier.get("unqueued")  # see Queues.leave_to_resync
+        self._other_buckets = set(earlier.get("other_buckets", ()))  # accepted, unless lost
         self._counts: dict[str, Counter[str]] = defaultdict(Counter)  # by bucket
         self._finished: set[str] = set()
-        self._other_buckets: list[str] = []
         self._unreadable_example = ""
         self._next_progress = time.monotonic() + PROGRESS_SECONDS
 
@@ -113,11 +112,13 @@ class Comparison:
             "unreadable_example": self._unreadable_example,
             "only_on_target": self.total("only_on_target"),
             "lost_buckets": sorted(self.lost_buckets),
-            "other_buckets": self._other_buckets,
+            "other_buckets": sorted(self._other_buckets),
         }
 
-    def compare(self, bucket: str) -> Iterator[str]:
-        """Yield each key of a bucket that may differ, unless the bucket is finished."""
+    def compare(self, bucket: str, since: float) -> Iterator[str]:
+        """Yield each key of a bucket that may differ, unless the bucket is finished.
+
+        Uploads `since` the last resync don't hide that the bucket has lost its earlier objects."""
         if bucket in self._finished:
             return
         store, settings, target, *_ = self._sides
@@ -128,110 +129,103 @@ class Comparison:
         checks_locks = saves_settings and self._checks_tags and has_object_lock(store, bucket)
         if saves_settings:
             yield from (SETTING + name for name in SAVED_NAMES)
+        oldest_kept = math.inf  # these are dates on the target
+        newest_missing = 0.0
         listing = scan_local(store, versions, bucket)
         for key, local, remote in join(listing, target.scan(bucket, versions is not None)):
             if key == CONFIGURATION_PREFIX + RISKY_NAMES[0] and not saves_settings:
                 yield SETTING + RISKY_NAMES[0]  # an earlier run has saved the settings
-            if not local:
-                self._count_remote(bucket, remote[0])
+            copy = latest_of(remote)
+            stored = object_of(copy)
+            evidence = Evidence(self._sides, (bucket, key), stored)
+            own = evidence.latest(local[0]) if local else None
+            if not own:
+                if stored and self._count_missing(evidence, stored):
+                    newest_missing = max(newest_missing, stored.modified)
                 continue
+            oldest_kept = min(oldest_kept, stored.modified if stored else math.inf)
             counts["compared"] += 1
             self._log_progress(bucket)
-            if remote and local[0].info.is_damaged:
+            if copy and own.info.is_damaged:
                 self._count_unreadable(bucket, f"{bucket}/{key}")
-            elif checks_locks or self._may_differ(bucket, local, remote):
+            elif checks_locks or not copy or self._may_differ(evidence, own, copy):
                 yield key
             else:
                 counts["same"] += 1
         for path in unreadable_paths(store.local_files, bucket) if store.local_files else ():
             self._count_unreadable(bucket, path)
-        if self._is_lost(bucket):
-            self.lost_buckets.add(bucket)
-        else:
+        if not newest_missing:
             self.lost_buckets.discard(bucket)
-        if not versions:
-            target.has_versioning(bucket)  # for the status
+        elif oldest_kept > max(newest_missing, since) and not counts["unreadable"]:
+            self.lost_buckets.add(bucket)
         self._finished.add(bucket)
 
-    def _is_lost(self, bucket: str) -> bool:
-        """Return whether the source seems to have lost objects. New uploads don't end the alarm."""
-        counts = self._counts[bucket]
-        is_empty = counts["only_on_target"] and not (counts["compared"] or counts["unreadable"])
-        is_suspect = bucket in self._lacked and not self._sides.overwrites
-        return bool(is_empty) or counts["never_held"] > (0 if is_suspect else counts["compared"])
-
     def compare_other_buckets(self, own: list[str]) -> None:
-        """Look at the buckets that only the target has. They may belong to someone else."""
+        """Look at the buckets that only the target has.
+
+        They may be someone else's and keep changing, so the owner accepts each as a whole."""
         target = self._sides.target
-        self._other_buckets = []
-        names: set[str] = set()
+        names = self._other_buckets | self.lost_buckets
         with tolerating():
-            names = set(filter(is_bucket_name, target.client.list_buckets())).difference(own)
-        self.lost_buckets.intersection_update(own)
-        for bucket in sorted(names):
+            names = set(filter(is_bucket_name, target.client.list_buckets()))
+        accepted = names if self._accepts else self._other_buckets - self.lost_buckets
+        others = set()
+        for bucket in sorted(names.difference(own)):
             if existing(self._sides.store.stat_bucket, bucket):  # a client has just created it
-                self.lost_buckets |= {bucket} & self._lacked
+                own = [*own, bucket]
                 continue
             target.versioned.pop(bucket, None)
+            count = int(bucket in self._other_buckets and not self._accepts)  # if listing is denied
             with tolerating():
-                objects = filter(is_client_object, target.scan(bucket, False))
-                first = next(objects, None)
-                if first is None or (bucket, first.key) in self._backlog.lanes:
-                    continue
-                self._other_buckets.append(bucket)
-                is_ours = self._sides.receipts.get((bucket, first.key))
-                if is_ours or not self.total("compared"):
-                    rest = itertools.islice(objects, None if is_ours else MAX_COUNTED - 1)
-                    self._counts[bucket]["only_on_target"] = 1 + sum(1 for _ in rest)
-                    self.lost_buckets.add(bucket)
+                keys = (each.key for each in target.scan(bucket, False))
+                left = (key for key in keys if self._is_left((bucket, key)))
+                count = len([*itertools.islice(left, 1 if bucket in accepted else MAX_COUNTED)])
+            if count:
+                others.add(bucket)
+            self._counts[bucket]["only_on_target"] = 0 if bucket in accepted else count
+        self._other_buckets = others
+        self.lost_buckets = self.lost_buckets.intersection(own) | (others - accepted)
 
     def _count_unreadable(self, bucket: str, name: str) -> None:
         self._counts[bucket]["unreadable"] += 1
         self._unreadable_example = name[:200]
 
-    def _count_remote(self, bucket: str, remote: Version) -> None:
-        """Count a key that only the target's listing has, unless its deletion is queued."""
-        place = bucket, remote.key
-        if not is_client_object(remote) or place in self._backlog.lanes:
-            return
+    def _is_left(self, place: Place) -> bool:
+        """Return whether a key on the target is a client's, and no deletion is queued for it."""
+        key = place[1]
+        return not (is_reserved(key) or PROBE_KEY.fullmatch(key) or place in self._backlog.lanes)
+
+    def _count_missing(self, evidence: Evidence, remote: ObjectInfo) -> bool:
+        """Count an object that only the target lists. Return whether the owner may miss it."""
+        store, _, target, _, receipts, _ = self._sides
+        place = evidence.place
         # If the target's pages are out of order, the key has been seen, or will be.
         with contextlib.suppress(OSError, S3Error):  # it is absent, unreadable or no valid key
-            self._sides.store.stat_object(*place)
-            return
-        self._counts[bucket]["only_on_target"] += 1
-        if not Evidence(self._sides, place, remote.info).is_sent():
-            self._counts[bucket]["never_held"] += 1
+            if not self._is_left(place) or store.stat_object(*place):
+                return False
+        was_held = evidence.receipt if store.local_files else evidence.is_sent()
+        if not (was_held or place[0] in self.lost_buckets):
+            with contextlib.suppress(RemoteError):  # then the listing is all that is known
+                if not target.client.head(*place):  # its deletion has just been sent
+                    return False
+            self.lost_buckets.add(place[0])
+        self._counts[place[0]]["only_on_target"] += 1
+        if self._accepts:
+            receipts.set(place, Receipt(ACCEPTED, digest(remote.etag), self.began, False))
+        return not (self._accepts or (evidence.receipt and evidence.receipt.local == ACCEPTED))
 
-    def _may_differ(self, bucket: str, local: list[Version], remote: list[Version]) -> bool:
-        """Return whether a key needs a closer look. Its versions are listed newest first."""
-        if not remote or local[0].is_marker != remote[0].is_marker:
-            return True
-        if not local[0].is_marker:
-            own = local[0].info
-            copy = remote[0].info
-            evidence = Evidence(self._sides, (bucket, own.key), copy)
-            if not evidence.is_current(own):
-                # An object that was written after its copy may have new metadata.
-                if evidence.receipt or own.etag != copy.etag or int(own.modified) > copy.modified:
-                    return True
-                evidence.record(own, own.modified, copy.etag)
-            if self._checks_tags and TAGS in own.headers:
+    def _may_differ(self, evidence: Evidence, local: Version, remote: Version) -> bool:
+        """Return whether a key needs a closer look, given its current state on both sides."""
+        if local.is_marker or remote.is_marker:
+            return local.is_marker != remote.is_marker
+        own = local.info
+        copy = remote.info
+        if not evidence.is_current(own):
+            # An object that was written after its copy may have new metadata.
+            if evidence.receipt or own.etag != copy.etag or int(own.modified) > copy.modified:
                 return True
-        return self._lacks_version(bucket, local[1:], remote)
-
-    def _lacks_version(self, bucket: str, older: list[Version], remote: list[Version]) -> bool:
-        """Return whether the target lacks a noncurrent version. Both lists are newest first."""
-        etags = {version.info.etag for version in remote}
-        # Where ETags cannot tell, versions of one size look alike, so each needs a copy of its own.
-        unmatched = remote[1:]
-        is_copy = self._sides.target.is_copy
-        for version in older:
-            if not (version.is_marker or version.info.etag in etags):
-                copies = (each for each in unmatched if is_copy(bucket, version, each))
-                if (copy := next(copies, None)) is None:
-                    return True
-                unmatched.remove(copy)
-        return False
+            evidence.record(own, own.modified, copy.etag)
+        return self._checks_tags and TAGS in own.headers
 
     def _log_progress(self, bucket: str) -> None:
         if time.monotonic() >= self._next_progress:

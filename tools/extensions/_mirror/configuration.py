@@ -20,6 +20,7 @@ from collections import defaultdict
 
 from zs3 import BLOCK, NO_RECORD, POLICY, VERSIONING, ObjectInfo, Store, existing, versions_in
 
+from .._shared.origins import object_of
 from .._shared.remote_server import md5_of, tolerating
 from .changes import SETTING, Outcome, Turn
 from .evidence import Sides
@@ -103,6 +104,7 @@ class SavedSettings:
 
     def __init__(self, sides: Sides) -> None:
         self._sides = sides
+        self._target = sides.target
         self._is_enabled = sides.settings.options["mirror_configuration"]
         self._checked: set[str] = set()  # see label_outdated
         # By bucket. It keeps a label from bringing back the document that was just replaced.
@@ -132,7 +134,7 @@ class SavedSettings:
             for name in () if bucket in self._checked else RISKY_NAMES:
                 stored = None
                 with tolerating():  # then it cannot have been saved either
-                    stored = self._stored(bucket, CONFIGURATION_PREFIX + name)
+                    stored = object_of(self._target.current(bucket, CONFIGURATION_PREFIX + name))
                 if stored and not self._is_enabled:
                     self._label(bucket, stored, UNSAVED)
                 elif stored and not self._sides.pairing.covers(stored.modified):
@@ -141,27 +143,23 @@ class SavedSettings:
                         self._label(bucket, stored, GONE)
             self._checked.add(bucket)
 
-    def _stored(self, bucket: str, key: str) -> ObjectInfo | None:
-        found = self._sides.target.current(bucket, key)
-        return found.info if found and not found.is_marker else None
-
     def _label(self, bucket: str, stored: ObjectInfo, label: str) -> None:
         """Store a risky setting again with a label, unless it is labeled or corrupted."""
         is_risky = stored.key.removeprefix(CONFIGURATION_PREFIX) in RISKY_NAMES
         if is_risky and OUT_OF_ORDER not in stored.headers:
-            body = b"".join(self._sides.target.download(bucket, stored))
+            body = b"".join(self._target.download(bucket, stored))
             if md5_of([body]).hex() == stored.headers.get(DIGEST):
                 self._put(bucket, stored.key, body, label)
 
     def _put(self, bucket: str, key: str, body: bytes, label: str) -> None:
         headers = {DIGEST: md5_of([body]).hex()} | ({OUT_OF_ORDER: label} if label else {})
-        self._sides.target.client.request("PUT", bucket, key, headers=headers, body=body)
+        self._target.client.request("PUT", bucket, key, headers=headers, body=body)
 
     def _save(self, turn: Turn, key: str, body: bytes) -> Outcome:
         """Store a document. Only a client's change replaces one that may be the only copy."""
         bucket = turn.place[0]
         pairing = self._sides.pairing
-        stored = self._stored(bucket, key)
+        stored = object_of(self._target.current(bucket, key))
         label = stored.headers.get(OUT_OF_ORDER) if stored else None
         is_same = stored is not None and stored.headers.get(DIGEST) == md5_of([body]).hex()
         if is_same and not label:
@@ -172,7 +170,7 @@ class SavedSettings:
         if stored and not (is_same or is_wanted or self._sides.overwrites):
             if label == GONE or not pairing.covers(stored.modified):
                 return Outcome.DIFFERENT
-            if may_be_loss(self._sides.target, bucket, stored, body):
+            if may_be_loss(self._target, bucket, stored, body):
                 self._label(bucket, stored, GONE)
                 return Outcome.DIFFERENT
         is_early = not turn.may_delete and may_grant(key, body, stored)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from zs3 import Content, ObjectInfo, Settings, Store, Version
 
-from .._shared.origins import changed_at, comparable_date, stored_origin
+from .._shared.origins import comparable_date, latest_of, stored_origin
 from .changes import ANY_OBJECT, DELETION, WRITE, Change, Place
 from .gate import Cause, Copy
 from .queues import Queues
@@ -36,6 +37,13 @@ class Sides(NamedTuple):
         return bool(self.settings.options["mirror_overwrite"])
 
 
+def shows_change(local: ObjectInfo, change: Change) -> bool:
+    """Return whether a change took place before a crash. An undelete leaves an old date."""
+    is_other = change.replaced not in (local.etag, ANY_OBJECT)
+    may_be_edit = local.is_foreign and change.replaced
+    return (is_other and not may_be_edit) or local.modified >= change.began - TICK_SECONDS
+
+
 class Evidence:
     """The facts about one key. `remote` is the target's object. Methods raise one of FAILURES."""
 
@@ -49,7 +57,15 @@ class Evidence:
             self.receipt = self._stored
 
     def changed(self, local: ObjectInfo) -> float:
-        return changed_at(self.sides.store, self.place[0], local)
+        """Return a date that moves whenever an object may have changed. It is not its age."""
+        files = self.sides.store.local_files if local.is_foreign else None
+        status = files.find(*self.place, lambda path, *_: os.stat(path)) if files else None
+        return status.st_ctime if status else local.modified
+
+    def latest(self, newest: Version | None) -> Version | None:
+        """Like latest_of(), but ignore a delete marker that a later object's loss has uncovered."""
+        is_older = newest and self.receipt and newest.info.modified < self.receipt.changed
+        return None if newest and newest.is_marker and is_older else latest_of([newest])
 
     def stamp(self, local: ObjectInfo) -> float:
         """Return the date for a receipt. Call this before the content is read."""
@@ -106,7 +122,7 @@ class Evidence:
             change
             for change in changes
             if change.kind in (WRITE, DELETION)
-            and (change.is_confirmed or not local or local.modified >= change.began - TICK_SECONDS)
+            and (change.is_confirmed or not local or shows_change(local, change))
             and not self._is_outdated(change)
         ]
 
@@ -120,12 +136,8 @@ class Evidence:
         return False
 
     def overrules(self, local: ObjectInfo, remote: ObjectInfo | None) -> bool:
-        """Return whether --mirror-overwrite applies: `local` was written or restored later."""
-        if not self.sides.overwrites:
-            return False
-        is_restored = bool(stored_origin(Version(local.key, local)))
-        changed = changed_at(self.sides.store, self.place[0], local, is_restored)
-        return remote is None or max(changed, comparable_date(local)) >= remote.modified
+        """Return whether --mirror-overwrite applies: `local` was written or rolled back later."""
+        return self.sides.overwrites and (not remote or comparable_date(local) >= remote.modified)
 
     def cause(self, requests: Sequence[Change], local: ObjectInfo | None) -> Cause:
         """Return on whose behalf the target's object would be replaced."""
@@ -139,7 +151,9 @@ class Evidence:
         """Return whether a local object was written here after the target's object was."""
         pairing = self.sides.pairing
         changed = self.changed(local)
-        if stored_origin(Version(local.key, local)) or pairing.is_from_backup(changed):
+        # Only a receipt shows that this directory had the target's object before the file changed.
+        written = changed if self.receipt else local.modified
+        if stored_origin(Version(local.key, local)) or pairing.is_from_backup(written):
             return False
         if self.receipt:
             return local.is_foreign or changed > self.receipt.changed

@@ -91,7 +91,7 @@ class Receipt(NamedTuple):
 
     local: bytes  # the digest() of each ETag
     remote: bytes
-    changed: float  # the changed_at() of the local object
+    changed: float  # the Evidence.changed() of the local object
     is_edit: bool  # another application wrote it, and it replaced an object on the target
 
 

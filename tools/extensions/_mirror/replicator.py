@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from zs3 import NO_RECORD, ObjectInfo, Versions, existing, versions_in
 
+from .._shared.origins import latest_of
 from .changes import DELETION, RESYNC, SETTING, WRITE, Outcome, Turn
 from .configuration import SavedSettings
 from .evidence import Sides
@@ -66,17 +67,17 @@ class Replicator:
     def _send(self, turn: Turn, local: ObjectInfo | None) -> Outcome:
         bucket, key = turn.place
         versions = prepare(self._sides, bucket)
-        latest = versions.find(bucket, key, "") if versions else None
+        newest = versions.find(bucket, key, "") if versions else None
         try:
             self._sides.target.check_key(bucket, key)
         except UnsafeKeyError:
-            if latest or local:
+            if latest_of([newest]) or local:
                 raise
             return Outcome.UNCHANGED  # it was never sent, so there is nothing to delete
         job = KeyJob(self._sides, turn, local, self._saver)
         if job.requests or not job.current:
             self._settings.label_outdated(bucket)
-        if versions and latest:
+        if versions and (latest := job.evidence.latest(newest)):
             outcome = VersionsJob(job, versions).send(latest)
         else:
             outcome = job.send_current(self._sides.store)

@@ -29,9 +29,8 @@ RISKY_NAMES = (POLICY, "lifecycle")  # these settings can expose or expire resto
 # The stored headers of the object-lock extension. The retention is a mode, a space and a date.
 RETENTION = "x-amz-object-lock-mode"
 LEGAL_HOLD = "x-amz-object-lock-legal-hold"
-# Metadata of a version that was sent after a newer version. The target treats it as current until
-# the latest version has been sent again, and `zs3 restore` must not. A saved document has it if it
-# was sent before earlier changes of its bucket.
+# Metadata of a saved document that was sent before earlier changes of its bucket. Before 1.10.0,
+# a version had it if it was sent after a newer version, so `zs3 restore` must not make it current.
 OUT_OF_ORDER = "x-amz-meta-zs3-out-of-order"
 GONE = "gone"  # its value for one of RISKY_NAMES that the source no longer has
 UNSAVED = "unsaved"  # its value for these once the source runs without --mirror-configuration

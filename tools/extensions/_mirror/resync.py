@@ -102,7 +102,9 @@ class Resyncs:
         self.routine = routine
         self.findings = Findings(backlog)
         self._last: Comparison | None = None
+        self._ended = time.time()  # when the last comparison ended, or else the server started
         self._checks_tags = True
+        self._accepts = sides.overwrites  # only what is missing when the server starts
         self._compared: dict[str, float] = {}  # by bucket: when its last whole comparison began
         self._dropped: dict[str, float] = {}  # by bucket: when the backlog last dropped a write
         self._pause = 0.0  # it grows while comparisons fail or raise an alarm
@@ -144,7 +146,7 @@ class Resyncs:
                 if self.is_complete() or self._backlog.rejected.total():
                     return None
         self.findings.more_different = 0
-        return Comparison(self._sides, self._backlog, self._checks_tags, unqueued)
+        return Comparison(self._sides, self._backlog, self._checks_tags, self._accepts)
 
     def run(self, comparison: Comparison) -> None:
         """Compare the buckets that a comparison has not finished, and report the result."""
@@ -188,7 +190,7 @@ class Resyncs:
         self._compared = known | {"": comparison.began}
         for bucket in buckets:
             try:
-                for key in comparison.compare(bucket):
+                for key in comparison.compare(bucket, self._ended):
                     if not self._link.is_online:
                         raise ConnectionError("the target is offline")
                     unseen.discard((bucket, key))
@@ -226,6 +228,8 @@ class Resyncs:
         if comparison.errors:
             return
         self._checks_tags = self.findings.more_different > 0
+        self._accepts = False
+        self._ended = time.time()
         state.update(
             lambda old: {"unqueued": None} if old.get("unqueued") == comparison.unqueued else {}
         )

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import shutil
 from collections import deque
 
-from zs3 import LOG, ObjectInfo, existing
+from zs3 import LOG, LOW_SPACE_BYTES, LOW_SPACE_SHARE, ObjectInfo, existing
 
+from .._shared.origins import object_of
 from .._shared.remote_server import ARCHIVED, RemoteError
 from .._shared.replaced_files import ReplacedFiles
 from .changes import Place, shown
@@ -14,6 +16,7 @@ from .evidence import Evidence, Sides
 from .target import UnsafeKeyError
 
 REMEMBERED_OBJECTS = 10_000
+NO_ROOM = "its old copy would fill the disk. Make room, or enable versioning on the target"
 
 
 class Saver:
@@ -28,7 +31,11 @@ class Saver:
         """Save and flush an object. Of a file's many edits, only the latest is kept."""
         if (place, remote.etag) in self._saved:
             return
-        files = ReplacedFiles(self._sides.settings.options["data_dir"])
+        root = self._sides.settings.options["data_dir"]
+        total, _, free = shutil.disk_usage(root)
+        if total and free - remote.size < min(total * LOW_SPACE_SHARE, LOW_SPACE_BYTES):
+            raise ValueError(NO_ROOM)
+        files = ReplacedFiles(root)
         keep = files.keep_edit if is_edit else files.keep_content
         try:
             path = keep(self._sides.target.download(place[0], remote), *place)
@@ -49,9 +56,9 @@ class Saver:
         target = self._sides.target
         with contextlib.suppress(UnsafeKeyError):  # it was never sent
             target.check_key(*place)
-            found = target.current(*place)
-            if not found or found.is_marker or target.keeps(place[0], found.info):
+            found = object_of(target.current(*place))
+            if not found or target.keeps(place[0], found):
                 return
             local = existing(self._sides.store.stat_object, *place)
-            if not (local and Evidence(self._sides, place, found.info).is_copy_of(local.etag)):
-                self.save(place, found.info, is_edit=False, is_unknown=False)
+            if not (local and Evidence(self._sides, place, found).is_copy_of(local.etag)):
+                self.save(place, found, is_edit=False, is_unknown=False)

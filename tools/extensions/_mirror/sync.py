@@ -12,18 +12,21 @@ from urllib.parse import quote, urlencode
 
 from zs3 import TAGS, Content, ObjectInfo, S3Error, Store, check_data_directory, existing
 
-from .._shared.origins import NEWER_THAN
+from .._shared.origins import NEWER_THAN, object_of
+from .._shared.remote_server import RemoteError
 from .._shared.uploader import has_same_metadata, tags_of
 from .changes import DELETION, TAGGING, Change, Outcome, Turn
 from .evidence import RENEWAL_SECONDS, Evidence, Sides
 from .gate import Cause, Copy, Verdict, decide
 from .reserved_keys import OUT_OF_ORDER
 from .saving import Saver
+from .target import DIGEST_ERRORS, FileChangedError
 
 MAX_TAGS = 10  # S3 "Object tagging"
 NEVER_HELD = (
     "the target has an object that this server never had, which is left alone. If this server has"
-    " lost data, run `zs3 restore`. Otherwise, start it once with --mirror-overwrite"
+    " lost data, run `zs3 restore` into a new directory, and switch to it. Otherwise, start it once"
+    " with --mirror-overwrite"
 )
 
 
@@ -34,10 +37,10 @@ class GateClosedError(Exception):
         self.outcome = outcome
 
 
-def labeled(info: ObjectInfo, is_late: bool = False) -> ObjectInfo:
-    """Return an object with or without the label OUT_OF_ORDER, which no client may choose."""
+def unlabeled(info: ObjectInfo) -> ObjectInfo:
+    """Return an object without the label OUT_OF_ORDER, which no client may choose."""
     headers = {name: value for name, value in info.headers.items() if name != OUT_OF_ORDER}
-    return replace(info, headers=headers | {OUT_OF_ORDER: "true"} if is_late else headers)
+    return replace(info, headers=headers)
 
 
 class KeyJob:
@@ -51,7 +54,7 @@ class KeyJob:
         self._saver = saver
         # Listings can hide a key, or be out of date, so every decision rests on this response.
         self.current = self.target.current(self.bucket, self.key)
-        self.remote = self.current.info if self.current and not self.current.is_marker else None
+        self.remote = object_of(self.current)
         self.evidence = Evidence(sides, turn.place, self.remote)
         self.requests = self.evidence.requests(turn.changes, local)
         self.cause = self.evidence.cause(self.requests, local)
@@ -67,8 +70,14 @@ class KeyJob:
         """Send an object. `is_same` says that the target's object has the same content."""
         stamp = self.evidence.stamp(local)
         self._pass_gate(local, is_same)
+        changed = self.evidence.changed(local)
         try:
             etag = self.target.upload(self.bucket, local, content)
+        except (RemoteError, ValueError) as error:
+            is_mismatch = isinstance(error, ValueError) or error.code in DIGEST_ERRORS
+            if is_mismatch and self.evidence.changed(local) != changed:
+                raise FileChangedError("the local file changed while it was sent") from None
+            raise
         finally:  # the object may have arrived although the response has not
             self._check_for_race(local)
         self.evidence.record(local, stamp, etag, is_edit=local.is_foreign and bool(self.remote))
@@ -124,7 +133,7 @@ class KeyJob:
         """Replicate the object that `store` has for the key, or its absence."""
         if found := existing(store.open_object, self.bucket, self.key):
             with contextlib.closing(found[1]) as content:
-                return self._send_object(labeled(found[0]), content)
+                return self._send_object(unlabeled(found[0]), content)
         if not self.turn.may_delete:  # if a client wrote it, it has only just gone
             return Outcome.READ_AHEAD if self.requests else Outcome.UNCHANGED
         if not (self.remote and any(change.kind == DELETION for change in self.requests)):
@@ -138,19 +147,10 @@ class KeyJob:
             stamp = evidence.stamp(local)
             if evidence.has_content(local, content, is_queued=bool(self.requests)):
                 return self._send_metadata(local, content, self.remote, stamp)
-            if self.is_truncated(local, content):
-                return Outcome.DIFFERENT
         elif self.current and self.cause is Cause.RESYNC and not evidence.is_successor(local):
             return Outcome.DIFFERENT  # it was deleted after the source was backed up
         self.upload(local, content)
         return Outcome.SENT
-
-    def is_truncated(self, local: ObjectInfo, content: Content) -> bool:
-        """Return whether another application has left just the beginning of the target's object."""
-        if self.sides.overwrites or not (self.remote and local.is_foreign):
-            return False
-        is_shorter = local.size < self.remote.size
-        return is_shorter and self.target.begins_with(self.bucket, self.remote, content)
 
     # --- Metadata and tags ---
 

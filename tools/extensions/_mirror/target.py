@@ -35,6 +35,8 @@ from .reserved_keys import is_reserved
 BUCKET_CHECK_SECONDS = 60.0  # a bucket is checked again after this time: it may have been replaced
 OFFSET_ERROR_SECONDS = 2.0  # the target's clock is read from Date headers, which have whole seconds
 HISTORY_PAGE_ITEMS = 50  # the newest versions of a key are usually enough
+NULL_IDS = ("null", "00000000-0000-0000-0000-000000000000")  # the latter in older RustFS releases
+DIGEST_ERRORS = {"BadDigest", "InvalidDigest"}
 KEY_ERRORS = {
     "InvalidObjectName",
     "InvalidURI",
@@ -52,11 +54,15 @@ class UnsafeKeyError(ValueError):
     """The target would take a key for another key."""
 
 
+class FileChangedError(ValueError):
+    """Another application has written to a file during its upload. A database may never stop."""
+
+
 def is_about_key(error: Exception) -> bool:
     """Return whether an error says that the target cannot store one particular key."""
     if isinstance(error, RemoteError):
         return error.status == 414 or error.code in KEY_ERRORS
-    return isinstance(error, UnsafeKeyError)
+    return isinstance(error, UnsafeKeyError | FileChangedError)
 
 
 class KeyQuirk(NamedTuple):
@@ -114,23 +120,22 @@ class Target(Uploader):
                     self.doubts += 1
                 self._known_buckets.add(bucket)
                 has_versions = wants_versions and self.enable_versioning(bucket)
-                if has_versions or bucket not in self.versioned:
-                    self.versioned[bucket] = has_versions or self.has_versioning(bucket)
+                self.has_versioning(bucket)  # for the status
                 expiry = time.monotonic() + BUCKET_CHECK_SECONDS
                 self._prepared[bucket, wants_versions] = expiry, has_versions
             return has_versions
 
     def has_versioning(self, bucket: str) -> bool:
-        """Return whether a bucket is known to have versioning enabled right now."""
+        """Return whether a bucket is known to have versioning enabled for all keys right now."""
         state = ""
         with tolerating():
-            state = self.client.versioning(bucket)
+            state = self.client.versioning(bucket, of_all_keys=True)
         self.versioned[bucket] = state == ENABLED
         return state == ENABLED
 
     def keeps(self, bucket: str, remote: ObjectInfo) -> bool:
         """Return whether an object that current() has returned would stay as a version."""
-        return remote.headers.get(VERSION_ID, "null") != "null" or self.has_versioning(bucket)
+        return remote.headers.get(VERSION_ID, "null") not in NULL_IDS or self.has_versioning(bucket)
 
     # --- Keys that the target may rewrite ---
 
@@ -158,16 +163,13 @@ class Target(Uploader):
         composed = unicodedata.normalize("NFC", key)
         if composed == key or self.client.head(bucket, composed) is None:
             return True
-        return self._is_listed(bucket, composed)
+        return composed in self._first_keys(bucket, prefix=composed)
 
     def _first_keys(self, bucket: str, prefix: str = "", after: str = "") -> list[str]:
         listing = self.client.scan(bucket, prefix, page_items=HISTORY_PAGE_ITEMS, after=after)
         with tolerating(400):  # the server does not accept such a key
             return [version.key for version in itertools.islice(listing, HISTORY_PAGE_ITEMS)]
         return []
-
-    def _is_listed(self, bucket: str, key: str) -> bool:
-        return key in self._first_keys(bucket, prefix=key)
 
     def _probe(self, bucket: str, quirk: KeyQuirk) -> str:
         """Write and delete an empty test object. Return the problem with such keys, or ""."""
@@ -183,7 +185,7 @@ class Target(Uploader):
             return f"the target rejects keys with {quirk.description} ({error})"
         try:
             is_alias = self.client.head(bucket, quirk.alias.format(name)) is not None
-            is_kept = not is_alias and self._is_listed(bucket, key)
+            is_kept = not is_alias and key in self._first_keys(bucket, prefix=key)
         finally:
             self._delete_probe(bucket, key, headers.get("x-amz-version-id", ""))
         if is_kept:
@@ -247,8 +249,7 @@ class Target(Uploader):
         written = float(int(local.info.modified))
         if self.client.clock_offset > 0 and stored_origin(local):  # it has the target's date
             written -= self.client.clock_offset + OFFSET_ERROR_SECONDS
-        is_later = written <= remote.info.modified
-        return local.info.size == remote.info.size and (is_later or local.info.is_foreign)
+        return local.info.size == remote.info.size and written <= remote.info.modified
 
     def has_md5_etag(self, bucket: str, remote: ObjectInfo) -> bool:
         """Return whether an object's ETag is the MD5 of its content."""
@@ -276,19 +277,12 @@ class Target(Uploader):
             digests = [digest.hex() for _, _, digest in hashed_parts(content, sizes)]
             if multipart_etag(digests) == remote.etag:
                 return True
-        return self.begins_with(bucket, remote, content, version)
-
-    def begins_with(
-        self, bucket: str, remote: ObjectInfo, content: Content, version: str = ""
-    ) -> bool:
-        """Return whether the target's object can be read, and begins with some local content."""
         start = 0
         blocks = self.download(bucket, remote, version)
         with tolerating(ARCHIVED, "ObjectCorrupted"), contextlib.closing(blocks):
             for block in blocks:
-                own = b"".join(content.chunks(start, len(block)))
-                if own != block:
-                    return block.startswith(own)
+                if block != b"".join(content.chunks(start, len(block))):
+                    return False
                 start += len(block)
             return True
         return False

@@ -1,4 +1,6 @@
-"""Send the versions of one key that the target lacks. No version is ever deleted on the target."""
+"""Send the versions of one key that follow the last version that the target has.
+
+The target may have expired earlier versions, so they are never sent. No version is deleted."""
 
 from __future__ import annotations
 
@@ -6,16 +8,20 @@ import contextlib
 import itertools
 from collections.abc import Iterable
 
-from zs3 import S3Error, Version, Versions, existing, verify_source
+from zs3 import S3Error, Version, Versions, existing
 
+from .._shared.origins import latest_of
 from .._shared.remote_server import RemoteError
 from .._shared.uploader import tags_of
 from .changes import RESYNC, Outcome
+from .evidence import TICK_SECONDS
 from .gate import Cause
-from .sync import KeyJob, labeled
+from .sync import KeyJob, unlabeled
+from .target import DIGEST_ERRORS
 
 HISTORY_SECONDS = 10.0  # how far before a change its key's versions are compared; dates are coarse
 CONTEXT_VERSIONS = 10  # older versions that are matched too, to tell equal versions apart
+VERSION_ERRORS = {"ObjectCorrupted", "EntityTooLarge", "InvalidArgument", "MetadataTooLarge"}
 
 
 def history(versions: Iterable[Version], key: str, after: float, context: int) -> list[Version]:
@@ -44,46 +50,45 @@ class VersionsJob:
         """Send the versions that the target lacks, oldest first."""
         if self._must_wait(latest):
             return Outcome.HELD
-        is_edited = not latest.is_marker and latest.info.is_foreign
-        if is_edited and self.job.remote and not self.job.requests:
-            info, content = self.job.sides.store.open_object(self.bucket, self.key)
-            with contextlib.closing(content):
-                if self.job.is_truncated(info, content):
-                    return Outcome.DIFFERENT
         if self._is_only_new_version(latest):
             self._send_version(latest)
             return Outcome.SENT
+        return self._send_since(min(change.began for change in self.changes))
 
-        began = min(change.began for change in self.changes)
+    def _send_since(self, began: float) -> Outcome:
+        """Compare the versions since about this time, and send what is missing."""
         after = began - HISTORY_SECONDS - self.job.sides.settings.skipped()
         listed = self.versions.scan(self.bucket, self.key, "", "", "")
         local = history(listed, self.key, after, CONTEXT_VERSIONS)
         listed = self.target.scan(self.bucket, True, self.key)
         remote = history(listed, self.key, after - HISTORY_SECONDS, 3 * CONTEXT_VERSIONS)
-        if not local:
+        if not (latest := latest_of(local)):
             return Outcome.UNCHANGED  # the versions have just been deleted
-        if self._must_wait(local[-1]):
+        if self._must_wait(latest):
             return Outcome.HELD
         if self.job.remote and not remote:  # the target's listing hides the key
-            return self._send_latest(local[-1])
+            return self._send_latest(latest)
 
         missing, copies = self._match(local, remote)
-        missing = [each for each in missing if each.info.modified > after or each is local[-1]]
+        if began and not copies and len(local) > CONTEXT_VERSIONS:  # the target is further behind
+            return self._send_since(0.0)
         for version, copy in copies:
             if version.id in self.job.tagged and not version.is_marker:
                 self.target.set_tags(self.bucket, self.key, tags_of(version.info), copy.id)
         if remote and not self.job.requests:
-            is_current = self._is_copy(local[-1], remote[-1])
-            if is_current and all(version.is_marker for version in missing):
-                return self._send_latest(local[-1])
+            # Where ETags cannot tell, all versions of one size look like the latest.
+            own = latest.info
+            is_exact = latest.is_marker or own.is_foreign or self.job.evidence.is_copy_of(own.etag)
+            if (is_exact or not missing) and self._is_copy(latest, remote[-1]):
+                return self._send_latest(latest)
             is_known = any(copy is remote[-1] for _, copy in copies)
-            if not self._may_extend(local[-1], remote[-1], is_known, bool(missing)):
+            if not self._may_extend(latest, remote[-1], is_known, bool(missing)):
                 return Outcome.DIFFERENT
             self.job.cause = Cause.CLIENT  # the versions are the record of what clients did
         if not missing:
-            return self._send_latest(local[-1])
-        overtaken = local[: local.index(copies[-1][0])] if copies else []
-        self._send_missing(missing, local[-1], {each.id for each in overtaken})
+            return self._send_latest(latest)
+        self._send_noncurrent(missing[:-1])
+        self._send_version(latest)
         return Outcome.SENT
 
     def _must_wait(self, latest: Version) -> bool:
@@ -117,27 +122,22 @@ class VersionsJob:
     def _match(
         self, local: list[Version], remote: list[Version]
     ) -> tuple[list[Version], list[tuple[Version, Version]]]:
-        """Return the local versions that have no copy, and the others with their copies."""
+        """Return the local versions after the last that has a copy, and those with their copies."""
         missing: list[Version] = []
         copies: list[tuple[Version, Version]] = []
-        unmatched = dict(enumerate(remote))
-        previous = -1  # the position of the last copy
+        start = 0  # the position after the last copy
         for version in local:
-            matches = [at for at, each in unmatched.items() if self._is_copy(version, each)]
-            # All delete markers look alike, so only their place in the history identifies them.
-            # A version can also have arrived out of order.
-            in_order = [at for at in matches if at > previous]
-            candidates = in_order if in_order or version.is_marker else matches
-            if not candidates:
-                missing.append(version)
-                continue
+            # Versions can look alike, so a copy cannot be older than a version that it skips.
+            earliest = int(missing[-1].info.modified) if missing else 0
+            later = (at for at in range(start, len(remote)) if remote[at].info.modified >= earliest)
+            found = next((at for at in later if self._is_copy(version, remote[at])), None)
             follows_marker = bool(copies) and copies[-1][0].is_marker and not missing
-            if version.is_marker and follows_marker and candidates[0] > previous + 1:
-                continue  # MinIO adds no delete marker after another one
-            previous = candidates[0]
-            copies.append((version, unmatched.pop(previous)))
-            # A delete marker below a version that has arrived would only add noise on top of it.
-            missing = [each for each in missing if not each.is_marker]
+            if found is None:
+                missing.append(version)
+            elif found == start or not (version.is_marker and follows_marker):  # MinIO merges them
+                copies.append((version, remote[found]))
+                start = found + 1
+                missing.clear()
         return missing, copies
 
     def _may_extend(self, latest: Version, top: Version, is_known: bool, has_missing: bool) -> bool:
@@ -147,7 +147,7 @@ class VersionsJob:
         evidence = self.job.evidence
         if evidence.overrules(latest.info, top.info):
             return True
-        is_later = evidence.changed(latest.info) > top.info.modified or not top.is_marker
+        is_later = latest.info.modified > top.info.modified or not top.is_marker
         is_successor = is_later and evidence.is_successor(latest.info)
         if is_successor and not latest.is_marker:
             return True
@@ -167,42 +167,26 @@ class VersionsJob:
         self._send_version(latest)
         return Outcome.SENT
 
-    def _send_missing(self, missing: list[Version], latest: Version, overtaken: set[str]) -> None:
-        """Send versions in order, with the latest on top. A rejected version stops no other.
-
-        `overtaken` has the IDs of the versions that are older than a version on the target."""
-        if not latest.is_marker and (missing[-1] is not latest or missing[0].id in overtaken):
-            # An old version is about to become current, so it must be possible to send the latest.
-            view = self.versions.select(self.bucket, self.key, latest.id)
-            info, content = view.open_object(self.bucket, self.key)
-            try:
-                with contextlib.closing(content):
-                    verify_source(info, content)
-            except S3Error:
-                if self.job.remote and missing[-1] is not latest:
-                    raise
-                missing = [each for each in missing if each.id not in overtaken] or [latest]
-        rejection: Exception | None = None
-        has_sent = False
+    def _send_noncurrent(self, missing: list[Version]) -> None:
+        """Send versions in order. A version that can never be sent must not stop the latest."""
+        receipt = self.job.evidence.receipt
+        queued = [change.began - TICK_SECONDS for change in self.job.requests]
+        sent_until = min([receipt.changed if receipt else 0.0, *queued])
         for version in missing:
-            if version is not latest:
-                try:
-                    self._send_version(version, version.id in overtaken)
-                    has_sent = True
-                except (RemoteError, S3Error, ValueError) as error:
-                    if isinstance(error, RemoteError) and error.is_temporary:
-                        raise
-                    rejection = error
-        if has_sent or missing[-1] is latest:
-            self._send_version(latest)
-        if rejection:
-            raise rejection
+            try:
+                if version.info.modified > sent_until:
+                    self._send_version(version)
+            except (RemoteError, S3Error) as error:
+                if error.code not in VERSION_ERRORS | DIGEST_ERRORS and error.status != 413:
+                    raise
+                text = f"some noncurrent versions were left out, first of {self.key!r} ({error})"
+                self.target.note_limitation(f"versions of {self.bucket}", f"{self.bucket}: {text}")
 
-    def _send_version(self, version: Version, is_late: bool = False) -> None:
+    def _send_version(self, version: Version) -> None:
         if version.is_marker:
             self.job.delete()
             return
         store = self.versions.select(self.bucket, self.key, version.id)
         if found := existing(store.open_object, self.bucket, self.key):
             with contextlib.closing(found[1]) as content:
-                self.job.upload(labeled(found[0], is_late), content)
+                self.job.upload(unlabeled(found[0]), content)

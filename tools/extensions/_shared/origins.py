@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import hashlib
-import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from zs3 import ObjectInfo, Store, Version, Versions
 
 # Clients never see the stored headers that begin with zs3-.
 ORIGIN = "zs3-restored"  # marks what `zs3 restore` has copied, and names the original
 # The target dates an object when it arrives, which can be after a client has replaced it on the
-# source. The replacement then gets this stored header: a time after that arrival.
+# source. The replacement then gets this stored header: a time after that arrival. So does an object
+# that `zs3 restore --as-of` has chosen instead of the target's later versions.
 NEWER_THAN = "zs3-newer-than"
 
 
@@ -22,6 +22,18 @@ def scan_local(
     if versions:
         return versions.scan(bucket, prefix, "", "", "")
     return (Version(info.key, info) for info in store.scan(bucket, prefix, "", ""))
+
+
+def latest_of(versions: Iterable[Version | None]) -> Version | None:
+    """Return a key's current state: its object or its delete marker.
+
+    A key whose file was lost or deleted by hand has neither, but can have noncurrent versions."""
+    return next((version for version in versions if version and version.is_latest), None)
+
+
+def object_of(state: Version | None) -> ObjectInfo | None:
+    """Return the object that clients can read, given a key's current state."""
+    return state.info if state and not state.is_marker else None
 
 
 def origin_of(remote: Version) -> str:
@@ -43,11 +55,3 @@ def stored_origin(local: Version) -> str:
 def comparable_date(local: ObjectInfo) -> float:
     """Return the date that shows whether a local object is newer than an object on the target."""
     return max(local.modified, float(local.headers.get(NEWER_THAN, 0)))
-
-
-def changed_at(store: Store, bucket: str, local: ObjectInfo, is_restored: bool = False) -> float:
-    """Return when a current object last changed. Other applications and restores set any mtime."""
-    if not ((local.is_foreign or is_restored) and store.local_files):
-        return local.modified
-    status = store.local_files.find(bucket, local.key, lambda path, *_: os.stat(path))
-    return status.st_ctime if status else local.modified

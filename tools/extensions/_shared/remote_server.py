@@ -680,10 +680,12 @@ class RemoteServer:
         prefix = self.endpoint.prefix
         return sorted(name.removeprefix(prefix) for name in names if name.startswith(prefix))
 
-    def versioning(self, bucket: str) -> str:
+    def versioning(self, bucket: str, of_all_keys: bool = False) -> str:
         """Return Enabled, Suspended, or "" if the bucket has never had versioning."""
         with tolerating(*UNSUPPORTED):
             reply = self.request("GET", bucket, query={"versioning": ""})
+            if of_all_keys and b"<ExcludedPrefixes>" in reply.body:
+                return "Suspended"  # which is how MinIO treats the keys with those prefixes
             if status := re.search(rb"<Status>(Enabled|Suspended)</Status>", reply.body):
                 return status[1].decode()  # servers differ in the root element
         return ""

@@ -528,7 +528,7 @@ def test_a_write_replaces_a_copy_that_the_target_reports_as_corrupted(pair: Pair
 
 @pytest.mark.parametrize("has_versions", [False, True])
 @pytest.mark.slow
-def test_an_edit_is_sent_and_the_upload_is_kept_but_a_truncated_file_is_not_sent(
+def test_an_edited_or_shortened_file_is_sent_and_the_upload_is_kept(
     pair: Pair, has_versions: bool
 ) -> None:
     pair.start_first(RESYNC_SECONDS=0.0)
@@ -550,10 +550,9 @@ def test_an_edit_is_sent_and_the_upload_is_kept_but_a_truncated_file_is_not_sent
         wait_until(lambda content=content: pair.there.get("edited").body == content)
     for key, content in edits.items():
         edit(key, content)
-    wait_until(lambda: pair.report()["different_keys"] == ["photos/emptied", "photos/truncated"])
-    wait_until(lambda: [pair.there.get(key).body for key in edits] == [b"new", *[b"upload"] * 2])
+    wait_until(lambda: {key: pair.there.get(key).body for key in edits} == edits)
     kept = files_in(pair.folder / "first", ".replaced")
-    assert sorted(kept.values()) == ([] if has_versions else [b"second edit", b"upload"])
+    assert sorted(kept.values()) == ([] if has_versions else [b"second edit", *[b"upload"] * 3])
     for path in kept:
         pair.first.wait_for_line(str(path))
 

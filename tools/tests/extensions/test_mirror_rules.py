@@ -234,8 +234,6 @@ def test_the_status_names_lost_buckets_and_new_unversioned_buckets(pair: Pair) -
     pair.start_first()
     pair.settle()
     assert (pair.report()["lost_buckets"], pair.report()["only_on_target"]) == (["other"], 1)
-    pair.here.put("k").ok()  # so the source is not empty, and that bucket may be someone else's
-    catch_up(pair)
     pair.here.on_bucket("PUT", bucket="new").ok()
     wait_until(lambda: pair.report()["unversioned_buckets"] == ["new", "photos"])
 

@@ -1,0 +1,125 @@
+"""Each kind of backup against each kind of loss, with the commands of the backup guide."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import subprocess
+import tempfile
+
+import pytest
+
+from support.backups import files_in
+from support.docs import code_blocks
+from support.recovery import Site, contents, run_command
+from support.servers import MEMORY
+from support.signatures import ADMIN
+from tools.commands import restore, verify
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(
+        not (MEMORY and shutil.which("restic") and shutil.which("rsync")),
+        reason="it needs Linux, restic and rsync",
+    ),
+]
+
+GUIDE = "docs/guides/backup.md"
+
+
+def from_guide(text):
+    [commands] = code_blocks(GUIDE, "sh", text)
+    return commands
+
+
+# What is run each night, and what fills the new directory.
+BACKUPS = {
+    "tar": (from_guide("tar --create"), from_guide("tar --extract")),
+    "rsync": (from_guide("rsync --archive"), from_guide("cp --archive")),
+    "rsync -a": ("rsync -a --copy-links --delete data/ backup/", from_guide("cp --archive")),
+    "mirror": ("", from_guide("zs3 restore")),
+    "mirror with versioning": ("", from_guide("zs3 restore")),
+}
+LOSSES = {
+    "file": "rm data/photos/ledger data/photos/repo/config",
+    "bucket": "rm -r data/photos",
+    "disk": 'rm -r "$(readlink data/photos)"',
+    "volume": "rm -r data && mkdir data",
+    "rollback": "rm -r data && mv monday data",
+}
+
+
+def restic(repository, *arguments, **options):
+    variables = {"PATH": os.environ["PATH"], "RESTIC_PASSWORD": "drill"}
+    variables |= {"AWS_ACCESS_KEY_ID": ADMIN[1], "AWS_SECRET_ACCESS_KEY": ADMIN[2]}
+    command = ["restic", "--no-cache", "--quiet", f"--repo={repository}", *arguments]
+    subprocess.run(command, env=variables, check=True, timeout=300, **options)
+
+
+@pytest.fixture(scope="module")
+def days(tmp_path_factory):
+    """The objects on Monday, and on Friday, when restic has pruned Monday's snapshot."""
+    top = tmp_path_factory.mktemp("restic")
+    restic(top / "repo", "init")
+    found = []
+    for ledger in (b"Monday", b"Friday's work"):
+        restic(top / "repo", "backup", "--stdin", input=os.urandom(50_000))
+        restic(top / "repo", "forget", "--keep-last=1", "--prune")
+        objects = {str(path.relative_to(top)): body for path, body in files_in(top, "repo").items()}
+        found.append(objects | {"ledger": ledger})
+    return found
+
+
+def follow(commands):
+    """Run shell commands. Those of zs3 run in this process, which has the test's clock."""
+    for line in commands.splitlines():
+        if "zs3 " in line:
+            name, *arguments = shlex.split(line.partition("zs3 ")[2])
+            code, output = run_command({"restore": restore, "verify": verify}[name], *arguments)
+            assert code == 0, output
+        else:
+            subprocess.run(["sh", "-ec", line], check=True)
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+@pytest.mark.parametrize("backup", BACKUPS)
+def test_the_newest_backup_is_served_after_a_loss(tmp_path, monkeypatch, days, backup, loss):
+    back_up, bring_back = BACKUPS[backup]
+    options = {} if "mirror" in backup else {"mirror": ""}
+    monday, friday = days
+    monkeypatch.chdir(tmp_path)
+    with tempfile.TemporaryDirectory(dir=MEMORY) as disk, Site(tmp_path) as site:
+        site.stop()
+        if loss == "disk":
+            follow(f"mv data/photos {disk} && ln -s {disk}/photos data")
+        site.start(**options)
+        if backup != "mirror":
+            site.enable_versioning()
+        site.put(**monday)
+        follow(f"{back_up}\ncp -a data monday")
+        site.put(**friday, **dict.fromkeys(monday.keys() - friday.keys()))
+        site.write("shared", b"from another application")
+        site.wait()
+        follow(back_up)
+
+        site.stop()
+        follow(LOSSES[loss])
+        site.start(bucket="", **options)  # nobody has noticed yet
+        if "mirror" in backup and loss != "file":
+            assert site.problems()
+        site.stop()
+
+        (tmp_path / "mirror-url").write_text(site.url)
+        with monkeypatch.context() as patch:
+            patch.setenv("ZS3_MIRROR_FILE", "mirror-url")
+            follow(bring_back + from_guide("zs3 verify") + from_guide("mv restored"))
+        site.start(**options)
+        expected = friday | {"shared": b"from another application"}
+        if (backup, loss) == ("mirror", "rollback"):  # the target does not remember deletions
+            expected = monday | expected
+        assert contents(site.here) == expected and not site.status()["problems"]
+        if "mirror" in backup:
+            site.assert_well(**expected)
+        site.clock.seconds = 0.0  # restic signs with the real time
+        restic(f"s3:{site.source.url}/photos/repo", "check", "--read-data", "--no-lock")
