@@ -15,13 +15,16 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from zs3 import (
+    POLICY_ROLE,
     Credential,
     Request,
     Response,
     S3Error,
     Service,
     check_host,
+    find_user,
     key_allows,
+    policies_allow,
     shallow,
 )
 
@@ -72,22 +75,25 @@ def decode_segment(text: str) -> bytes:
     return base64.urlsafe_b64decode(f"{text}==")
 
 
+def known_user(request: Request, access: str) -> Credential | None:
+    """Return an access key's credential, unless a test made it up and it has no secret key."""
+    credential = find_user(request, access)
+    return credential if credential and credential.secret else None
+
+
 def token_credential(request: Request, token: str) -> Credential | None:
     """Return the credential that signed an unexpired JSON Web Token (RFC 7519) with HS512.
 
     Raises ValueError if the token is malformed.
     """
     header, payload, proof = token.split(".")
-    signed = f"{header}.{payload}".encode()
-    signature = decode_segment(proof)
-    for credential in list(request.settings.credentials.values()):  # SIGHUP can change the table
-        expected = hmac.digest(credential.secret.encode(), signed, "sha512")
-        if not hmac.compare_digest(expected, signature):
-            continue
-        claims = json.loads(shallow(decode_segment(payload).decode()))
-        if not isinstance(claims, dict) or not isinstance(claims.get("exp"), int | float):
-            raise ValueError("the token has no expiration time")
-        if claims.get("sub") == credential.access and claims["exp"] > time.time():
+    claims = json.loads(shallow(decode_segment(payload).decode()))
+    if not isinstance(claims, dict) or not isinstance(claims.get("exp"), int | float):
+        raise ValueError("the token has no expiration time")
+    credential = known_user(request, str(claims.get("sub")))
+    if credential and claims["exp"] > time.time():
+        expected = hmac.digest(credential.secret.encode(), f"{header}.{payload}".encode(), "sha512")
+        if hmac.compare_digest(expected, decode_segment(proof)):
             return credential
     return None
 
@@ -95,7 +101,7 @@ def token_credential(request: Request, token: str) -> Credential | None:
 def basic_credential(request: Request, encoded: str) -> Credential | None:
     """Return the credential for basic authentication. Raises ValueError if it is malformed."""
     access, _, secret = base64.b64decode(encoded, validate=True).decode().partition(":")
-    credential = request.settings.credentials.get(access)
+    credential = known_user(request, access)
     if credential and hmac.compare_digest(credential.secret.encode(), secret.encode()):
         return credential
     return None
@@ -119,6 +125,10 @@ def admit_scraper(service: Service, request: Request, is_public: bool = False) -
     if request.settings.only_local:
         check_host(service, request)
     request.credential = PUBLIC_READER if is_public else find_scraper(request)
+    if request.credential.role == POLICY_ROLE:
+        if not policies_allow(service.store, request, "admin:Prometheus"):
+            raise S3Error("AccessDenied", "This page requires the action admin:Prometheus.")
+        request.credential = PUBLIC_READER  # as in MinIO, that action covers all buckets
     if not key_allows(request.credential.role, "", "ListAllMyBuckets"):
         raise S3Error("AccessDenied", "This page requires the role reader, writer or admin.")
 
