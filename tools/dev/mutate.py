@@ -30,6 +30,7 @@ import pytest
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))
 
+from guarantees.table import Row
 from mutation import coverage, operators, rows, runner, sources
 
 FUNCTIONS = set(map(rows.place_of, rows.ROWS))
@@ -37,7 +38,7 @@ FILES = sorted({file for file, _ in FUNCTIONS})
 TIMEOUT_SECONDS = 120
 
 
-def check_row(row: rows.Row, tests: runner.Tests) -> str:
+def check_row(row: Row, tests: runner.Tests) -> str:
     """Return "caught" if a row's test fails with the row's bug, or else what is wrong."""
     if problem := rows.mismatch(row):
         return f"OUTDATED ({problem})"

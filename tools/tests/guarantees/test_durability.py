@@ -7,6 +7,7 @@ import errno
 import itertools
 import os
 import re
+import shutil
 import sys
 import types
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -131,6 +132,7 @@ def test_an_acknowledged_write_survives_a_power_failure(disk, monkeypatch, name,
         "delete",
         "delete many",
         "delete a noncurrent version",
+        "delete the current version",
     ],
 )
 def test_a_retry_does_not_rely_on_a_flush_that_failed(disk, name):
@@ -172,3 +174,34 @@ def test_a_write_does_not_share_a_flush_that_began_before_it(disk, monkeypatch):
         stored(store, b"early")
         late[0].result()
         assert list(disk.losses()) == []
+
+
+def test_delete_objects_flushes_the_deletion_of_an_encoded_key(disk):
+    s3 = disk.serve()
+    WRITES["put an encoded key"](s3)().ok()
+    s3.delete_objects(["a//k"]).ok()
+    assert list(disk.losses()) == []
+
+
+def test_what_a_removed_bucket_leaves_behind_is_set_aside_durably(disk):
+    s3 = disk.serve()
+    WRITES["put an encoded key"](s3)().ok()
+    shutil.rmtree(disk.root / "bucket")
+    s3.on_bucket("PUT").ok()
+    kept = {str(path) for path in disk.root.glob(".removed/bucket/*/*/bucket")}
+    assert kept and kept <= dict(disk.durable_files(str(disk.root), disk.root.stat().st_ino)).keys()
+
+
+def test_a_flush_is_skipped_only_if_its_directory_may_not_be_read(tmp_path, monkeypatch):
+    def deny(*_):
+        raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
+
+    with pytest.raises(FileNotFoundError):
+        zs3.sync(tmp_path / "missing")
+    with pytest.raises(PermissionError):
+        zs3.sync(tmp_path, flush=deny)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", deny)
+        patch.setattr(zs3, "warn_once", (warnings := []).append)
+        zs3.sync(tmp_path)
+    assert "power failure" in warnings[0]

@@ -38,6 +38,7 @@ CHANGES = {
     "put an encoded key": ("bucket", lambda store: stored(store, b"new", "a//b")),
     "create a bucket": ("bucket", lambda store: store.create_bucket("other")),
     "delete a bucket": ("bucket", lambda store: store.delete_bucket("empty")),
+    "note a removed bucket": ("bucket", lambda store: store.files.note_if_gone("bucket")),
     "end an upload": ("upload", end_upload),
 }
 
@@ -65,6 +66,7 @@ def kept_waiting(store, lock, change):
 @pytest.mark.parametrize("name", CHANGES)
 def test_a_change_waits_for_its_lock(store, name):
     store.create_bucket("empty")
+    stored(store, b"hidden state", "encoded/")
     store.put_object(zs3.UPLOADS, UPLOAD, body_of(b""), {}, ANY)
     if "version" in name:
         store.versions.set_state("bucket", zs3.ENABLED)

@@ -3,6 +3,7 @@
 import pytest
 
 import zs3
+from support.stores import raises
 
 
 @pytest.mark.parametrize("segment", ["", ".", "..", "a\0b"])
@@ -10,6 +11,14 @@ def test_a_key_with_a_special_segment_has_no_literal_path(tmp_path, segment):
     files = zs3.Files(str(tmp_path), zs3.sync)
     for key in segment, f"{segment}/a", f"a/{segment}", f"{'a' * 100}/{segment}/a":
         assert not zs3.is_path(key) and not files.paths("bucket", key)
+
+
+def test_an_object_key_has_1_to_1024_bytes():
+    zs3.check_key("é" * 512)
+    with raises("KeyTooLongError"):
+        zs3.check_key("é" * 512 + "a")
+    with raises("InvalidArgument"):
+        zs3.check_key("")
 
 
 def test_a_file_name_has_at_most_255_bytes_and_is_not_reserved():

@@ -8,6 +8,7 @@ import pytest
 import zs3
 from support.checksums import md5_base64
 from support.client import Client, tagging
+from support.forms import post_form
 from support.servers import ACL, BUCKET_NUMBERS
 from support.versions import id_of
 from support.writes import LOCKABLE, configure
@@ -51,7 +52,8 @@ NEEDS = [
 
 @pytest.fixture(scope="module")
 def server():
-    with zs3.start(acl=ACL.removeprefix("--acl="), extension="object-lock") as server:
+    acl = ACL.removeprefix("--acl=") + ",reader@other:OTHER:secret"  # so bucket names are secret
+    with zs3.start(acl=acl, extension="object-lock") as server:
         yield server
 
 
@@ -89,3 +91,32 @@ def test_a_policy_sees_the_tags_in_a_document(s3):
     deny(s3, "PutObjectTagging", "old", Condition={"StringEquals": {"s3:RequestObjectTag/a": "no"}})
     s3.on_key("PUT", "old", "tagging", tagging([("a", "yes")])).ok()
     assert s3.on_key("PUT", "old", "tagging", tagging([("a", "no")])).error == "AccessDenied"
+
+
+def test_a_policy_sees_a_private_acl_in_a_document(s3):
+    document = s3.get("old", "acl").ok().body
+    deny(s3, "PutObjectAcl", "old", Condition={"StringEquals": {"s3:x-amz-acl": "private"}})
+    assert s3.on_key("PUT", "old", "acl", document).error == "AccessDenied"
+
+
+def test_an_anonymous_form_is_denied_before_its_tags_are_parsed(s3):
+    assert post_form(s3, {"key": "k", "tagging": "<malformed"}).error == "AccessDenied"
+
+
+@pytest.mark.parametrize(("acl", "is_shown"), [("public-read", True), ("private", False)])
+def test_a_website_reveals_only_public_index_and_error_documents(s3, acl, is_shown):
+    for key in "docs/index", "error":
+        s3.put(key, b"content", x_amz_acl=acl).ok()
+    website = (
+        b"<WebsiteConfiguration><IndexDocument><Suffix>index</Suffix></IndexDocument>"
+        b"<ErrorDocument><Key>error</Key></ErrorDocument></WebsiteConfiguration>"
+    )
+    configure(s3, "website", website).ok()
+    assert (s3.unsigned("GET", f"/{s3.bucket}/docs").status == 302) == is_shown
+    assert (s3.unsigned("GET", f"/{s3.bucket}/missing").body == b"content") == is_shown
+
+
+def test_to_a_stranger_a_bucket_with_a_policy_looks_like_a_missing_bucket(s3):
+    deny(s3, "GetObject", "old")
+    denied, missing = (s3.unsigned("GET", f"/{name}/old") for name in (s3.bucket, "missing"))
+    assert (denied.error, denied.text("Message")) == (missing.error, missing.text("Message"))

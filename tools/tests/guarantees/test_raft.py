@@ -281,3 +281,27 @@ def test_with_no_fsync_a_power_failure_counts_as_amnesia(nodes):
 def test_a_node_remembers_that_it_has_acknowledged_a_write(nodes):
     [a] = nodes(1)
     assert next_process(a).log.is_confirmed
+
+
+def test_entries_are_flushed_again_after_a_fetch_has_failed_halfway(nodes):
+    a, b, _ = nodes(3)
+    b.log.is_full = True
+    with pytest.raises(zs3_dist.DISK_ERRORS):
+        b.log.commit_all(b.log.applied, [entry("8"), entry("9")])
+    b.log.is_full = False
+    assert put(a, "1", b) and next_process(b).log.applied == a.log.applied
+
+
+def test_a_leader_steps_down_when_it_learns_a_later_term(nodes):
+    a, b, c = nodes(3)
+    assert elect(b, c)
+    a.queued = {"1": write("1")}
+    do(a, a.replicate(), c)
+    assert not a.is_leader() and a.log.applied == b.log.applied
+
+
+def test_only_a_leader_sends_entries(nodes):
+    a, b, c = nodes(3)
+    b.queued = {"1": write("1")}
+    do(b, b.replicate(), a, c)
+    assert not b.log.pending and get(c, a, b) == "404"

@@ -27,3 +27,14 @@ def test_a_date_may_be_off_by_15_minutes_and_no_more(sign):
     zs3.check_skew("", 10_000 + sign * 900, now=10_000)
     with raises("RequestTimeTooSkewed"):
         zs3.check_skew("", 10_000 + sign * 901, now=10_000)
+
+
+@pytest.mark.parametrize("size", [0, 1, 7, 8, 9, 16, 17])
+def test_a_body_of_any_number_of_blocks_has_exactly_its_declared_length(size, monkeypatch):
+    monkeypatch.setattr(zs3, "BLOCK_BYTES", 8)
+    data = bytes(range(size))
+    for declared in size, None:
+        assert zs3.Body(io.BytesIO(data), declared).read_all() == data
+    for sent, declared in (data, size + 1), (data + b"x", size):
+        with raises("IncompleteBody"):
+            zs3.Body(io.BytesIO(sent), declared).read_all()

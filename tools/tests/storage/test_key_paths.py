@@ -5,7 +5,6 @@ The tests call the store directly, with generated names. .ci/run also runs them 
 from __future__ import annotations
 
 import contextlib
-import os
 import random
 import sys
 from pathlib import Path
@@ -151,30 +150,3 @@ def test_an_invalid_bucket_name_is_rejected(kind, tmp_path):
             ):
                 with pytest.raises(zs3.S3Error):
                     call(bucket, *arguments)
-
-
-# --- Planted bugs ---
-
-
-def decode_every_quoted_byte(directory: str, key: str) -> str:
-    raw = zs3.QUOTED.sub(lambda byte: chr(0xDC00 + int(byte[1], 16)), key)
-    return raw if os.path.lexists(directory + raw) else key
-
-
-def accept_dots(key: str) -> bool:
-    return "\0" not in key and "" not in key.split("/")
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="other disks get further checks")
-@pytest.mark.parametrize(
-    ("kind", "name", "bug"),
-    [
-        ("full", "file_name", decode_every_quoted_byte),
-        ("full", "_is_relative_path", accept_dots),
-        ("part 1", "_is_relative_path", accept_dots),
-    ],
-)
-def test_a_planted_bug_in_the_paths_of_keys_is_found(kind, name, bug, tmp_path, monkeypatch):
-    monkeypatch.setattr(zs3, name, bug)
-    with pytest.raises(AssertionError):
-        check_lookalikes(kind, 0, tmp_path / "room/to/escape")

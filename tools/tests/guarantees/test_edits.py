@@ -1,0 +1,41 @@
+"""A file's size and dates tell an intact object from an edited file and from a corrupted file."""
+
+from types import SimpleNamespace
+
+import pytest
+
+import zs3
+
+SECOND = 10**9
+COARSE = 1000 * SECOND  # as on FAT
+FINE = COARSE + 1
+
+
+def describe(record, size, mtime, ctime):
+    times = {"st_mtime": mtime / SECOND, "st_ctime": ctime / SECOND}
+    status = SimpleNamespace(st_size=size, st_mtime_ns=mtime, st_ctime_ns=ctime, **times)
+    info = zs3.parse_record("k", status, record)
+    return "corrupted" if info.is_damaged else "edited" if info.is_foreign else "intact"
+
+
+@pytest.mark.parametrize(
+    ("stored", "size", "mtime", "ctime", "expected"),
+    [
+        (FINE, 5, FINE, FINE, "intact"),
+        (FINE, 5, FINE + 1, FINE, "edited"),
+        (FINE, 4, FINE - 1, FINE, "edited"),
+        (FINE, 6, FINE, FINE, "edited"),
+        (FINE, 4, FINE, COARSE, "corrupted"),
+        (COARSE, 4, COARSE, FINE, "corrupted"),
+        (COARSE, 4, COARSE, COARSE + 2 * SECOND, "edited"),
+        (COARSE, 4, COARSE, COARSE + 3 * SECOND, "corrupted"),
+    ],
+)
+def test_a_file_that_shrank_without_a_new_date_is_corrupted(stored, size, mtime, ctime, expected):
+    record = zs3.record_text(zs3.ObjectInfo("k", 5, "0" * 32, 0.0), stored)
+    assert describe(record, size, mtime, ctime) == expected
+
+
+def test_malformed_metadata_is_corruption_but_missing_metadata_is_not():
+    assert describe(b"?", 5, FINE, FINE) == "corrupted"
+    assert describe(b"", 5, FINE, FINE) == "edited"
