@@ -1,4 +1,4 @@
-"""Keep two habits of MinIO's policies that no statement of zs3 can express."""
+"""Keep the habits of MinIO's policies that no statement of zs3 can express."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import re
 import zs3
 from zs3 import Request, Service, Store, Traits
 
+from ...extensions._users.decisions import TAG_ACTIONS, UPLOADS
 from .._import_minio.transfer import IMPORTED_POLICY, fingerprint
 
 # An action on versions -> the action that allowed it in MinIO. The import cannot add the former to
@@ -18,17 +19,32 @@ COVERING_ACTIONS = {
 }
 
 
+def imported_policy(request: Request) -> str:
+    """Return the bucket policy for an anonymous request, unless a client has since replaced it."""
+    if request.credential is not zs3.ANYONE or not request.bucket_info:
+        return ""
+    settings = request.bucket_info.settings
+    text = settings.get(zs3.POLICY, "")
+    is_unchanged = settings.get(IMPORTED_POLICY) == fingerprint(text)
+    return text if is_unchanged and zs3.BLOCK not in settings else ""
+
+
+def ignore_acl(service: Service, request: Request) -> None:
+    """Ignore the ACL of an upload that an imported policy allows, as MinIO did."""
+    if request.operation in UPLOADS and imported_policy(request):
+        request.headers.pop(zs3.ACL, None)
+
+
 def decide_with_versions(store: Store, request: Request, action: str) -> bool:
-    """Like zs3.decide, but until an imported policy is replaced, it also covers versions."""
+    """Like zs3.decide, but an imported policy also covers versions and the tags of uploads."""
+    earlier_check = request.check_found
     if zs3.decide(store, request, action):
         return True
-    if request.credential is not zs3.ANYONE or action not in COVERING_ACTIONS:
+    covering = COVERING_ACTIONS | (TAG_ACTIONS if request.operation in UPLOADS else {})
+    if action not in covering or not (text := imported_policy(request)):
         return False
-    settings = request.bucket_info.settings if request.bucket_info else {}
-    text = settings.get(zs3.POLICY, "")
-    if settings.get(IMPORTED_POLICY) != fingerprint(text) or zs3.BLOCK in settings:
-        return False
-    context = zs3.PolicyContext(store, request, COVERING_ACTIONS[action], settings)
+    request.check_found = earlier_check  # or the denial is repeated when the object is opened
+    context = zs3.PolicyContext(store, request, covering[action], {})
 
     def is_allowed() -> bool:
         return {each.effect for each in context.applicable(text, request.bucket)} == {"Allow"}
@@ -55,3 +71,4 @@ def decide_as_minio() -> None:
     decisions = zs3.API.decisions
     decisions[decisions.index(zs3.decide)] = decide_with_versions
     zs3.API.step(zs3.RECEIVED, has_other_address, first=True)(use_other_address)
+    zs3.API.step(zs3.ROUTED, lambda traits: zs3.ACL in traits.headers, first=True)(ignore_acl)

@@ -8,11 +8,11 @@ import os
 import shlex
 import shutil
 import signal
-import subprocess
 import time
 from types import SimpleNamespace
 from typing import NamedTuple
 
+import boto3
 import pytest
 
 import zs3
@@ -21,6 +21,7 @@ from support.boto import client, error_of
 from support.commands import clean_environment
 from support.containers import built_image, run
 from support.minio_volumes import Old
+from support.real_minio import running_minio
 from support.visits import visit
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # the first test builds the image
@@ -142,14 +143,19 @@ SETUPS = {
     ),
     "Bitnami in CI": Setup(volume=""),
     "Bitnami in CI with buckets": Setup("", f"{NEW} DEFAULT_BUCKETS=files", volume="", init="true"),
-    # These two start, but their applications need a feature that zs3 rejects.
-    "mc admin is rejected": Setup(
+    "mc admin": Setup(
         CONSOLE,
         f"{NEW} {OLD} REGION_NAME=eu-west-1 DOMAIN=minio",
         init=PUBLIC,
         check=f"{VIRTUAL_HOST}; mc share download s3/files/note;"
-        " mc admin user add s3 web web-password 2>&1 | grep 'not support'",
+        " mc admin user add s3 web web-password",
     ),
+    "the variables of MinIO's image": Setup(
+        "server /data",
+        f"{NEW} ACCESS_KEY_FILE=access_key SECRET_KEY_FILE=secret_key ROOT_USER_FILE=access_key"
+        " ROOT_PASSWORD_FILE=secret_key CONFIG_ENV_FILE=config.env",
+    ),
+    "no arguments, with /data": Setup(),
     "encryption is rejected": Setup(
         "server /data",
         f"{NEW} KMS_SECRET_KEY=name:value",
@@ -258,36 +264,102 @@ def test_a_container_stops_while_it_is_still_starting(podman):
 def test_a_container_is_not_healthy_before_its_import_has_finished(podman, tmp_path):
     old = Old(tmp_path)
     old.put("photos/cat", b"meow")
+    old.put_settings(
+        "photos",
+        ObjectLockConfigXML=b"<ObjectLockConfiguration/>",
+        QuotaConfigJSON=b'{"quota": 1000, "quotatype": "hard"}',
+    )
     options = [f"--volume={old.drives[0]}:/data", *environment()]
     with contextlib.ExitStack() as stack:
         with zs3.flocked(f"{old.drives[0]}/.zs3.lock"):
             server = stack.enter_context(podman.container(options, ["--public-read=photos"]))
             server.wait_for("zs3-healthcheck | grep importing")
+            server.wait_for(CURL)
             assert server.shell("zs3-healthcheck", check=False).returncode == 1
         server.wait_for()
         assert server.shell("curl -f localhost:9000/photos/cat").stdout == "meow"
         assert "1 intact" in server.shell("zs3 verify").stdout
 
 
+def test_bitnamis_anonymous_volume_is_served_if_it_has_data(podman, tmp_path):
+    old = Old(tmp_path)
+    old.put("photos/cat", b"meow")
+    (tmp_path / "data").mkdir()
+    with podman.container([f"--volume={tmp_path}/data:/data"], ["sleep", "600"]) as earlier:
+        podman("cp", f"{old.drives[0]}/.", f"{earlier.name}:{BITNAMI}")
+        with podman.container([f"--volumes-from={earlier.name}", *environment()]) as server:
+            server.wait_for()
+            assert server.shell("mc cat local/photos/cat").stdout == "meow"
+            assert f"{BITNAMI} is not on a named volume" in server.log
+
+
+def test_a_volume_that_the_anonymous_volume_hides_stops_the_server(podman, tmp_path):
+    with podman.container([f"--volume={tmp_path}:/bitnami"]) as server:
+        assert server.exit_status() == 2 and "MINIO_DATA_DIR=/mnt/minio/data" in server.log
+
+
+# --- Users ---
+
+ALIAS = "mc alias set s3 http://localhost:$PORT app app-password"
+# What the default hook of MinIO's Helm chart does at each installation and upgrade.
+HELM_HOOK = """
+    mc admin user info s3 console || printf 'console\\nconsole-secret\\n' | mc admin user add s3
+    mc admin policy attach s3 consoleAdmin --user=console
+"""
+USER_FOR_A_BUCKET = """
+    echo '{"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": ["s3:*"],
+           "Resource": ["arn:aws:s3:::wiki/*"]}]}' > /tmp/wiki.json
+    mc mb --ignore-existing s3/wiki s3/private
+    mc admin policy create s3 wiki /tmp/wiki.json
+    mc admin user add s3 wiki wiki-secret
+    mc admin policy attach s3 wiki --user wiki
+"""
+SERVICE_ACCOUNT = """
+    mc admin user svcacct info s3 {key} ||
+        mc admin user svcacct add s3 {parent} --access-key {key} --secret-key {key}-secret
+"""
+
+
+def test_setup_scripts_work_twice_and_a_removed_user_stays_removed(podman, tmp_path):
+    port = reserve_port()
+    options = [f"--volume={tmp_path}:/data", f"--env=PORT={port}", "--env=ZS3_WORKERS=2"]
+    start = ([*options, *environment()], ["server", "/data", f"--address=127.0.0.1:{port}"], "host")
+    keys = {name: (name, f"{name}-secret") for name in ("console", "backup", "wiki", "job")}
+
+    def connect(service, name):
+        return boto3.Session(*keys[name], region_name="us-east-1").client(
+            service, endpoint_url=f"http://127.0.0.1:{port}"
+        )
+
+    def writers(bucket):
+        errors = {x: error_of(connect("s3", x).put_object, Bucket=bucket, Key="a") for x in keys}
+        return {name for name, error in errors.items() if not error}
+
+    with podman.container(*start) as server:
+        server.wait_for()
+        for _ in range(2):
+            server.shell(ALIAS + HELM_HOOK + USER_FOR_A_BUCKET)
+            server.shell(SERVICE_ACCOUNT.format(key="backup", parent="app"))
+            server.shell(SERVICE_ACCOUNT.format(key="job", parent="wiki"))
+        role = {"RoleArn": "arn:aws:iam::123456789012:role/any", "RoleSessionName": "test"}
+        given = connect("sts", "wiki").assume_role(**role)["Credentials"]
+        keys["temporary"] = (given["AccessKeyId"], given["SecretAccessKey"], given["SessionToken"])
+        assert writers("wiki") == set(keys) and writers("private") == {"console", "backup"}
+        server.shell("mc admin user remove s3 wiki")
+        assert writers("wiki") == {"console", "backup"}
+        podman("kill", "--signal=KILL", server.name)
+        assert server.exit_status() == 137 and "-secret" not in server.log
+    with podman.container(*start) as server:
+        server.wait_for()
+        assert writers("wiki") == {"console", "backup"}
+
+
 # --- A volume that the real MinIO has filled ---
 
 
-@contextlib.contextmanager
 def minio(volume, address):
-    variables = clean_environment(MINIO_BROWSER="off", MINIO_UPDATE="off", HOME=str(volume.parent))
-    variables |= {"MINIO_ROOT_USER": "app", "MINIO_ROOT_PASSWORD": "app-password"}
-    command = ["minio", "server", "--quiet", f"--address=127.0.0.1:{address.port}", volume]
-    with subprocess.Popen(command, env=variables) as process:
-        try:
-            while True:
-                assert process.poll() is None
-                with contextlib.suppress(ConnectionError):
-                    if visit(address, "/minio/health/cluster").status == 200:
-                        break
-                time.sleep(0.1)
-            yield
-        finally:
-            process.terminate()
+    root = {"MINIO_ROOT_USER": "app", "MINIO_ROOT_PASSWORD": "app-password"}
+    return running_minio(volume, address.port, **root)
 
 
 def contents(s3):

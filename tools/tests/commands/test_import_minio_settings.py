@@ -88,6 +88,24 @@ def test_a_deny_that_zs3_cannot_evaluate_makes_the_bucket_private(old, capsys, c
     assert "the bucket stays private because of `Deny s3:GetObject" in capsys.readouterr().out
 
 
+def test_a_deny_also_covers_the_versions_and_the_folder_key_that_it_covered_in_minio(old):
+    deny = READ | {"Effect": "Deny", "Resource": [f"{ARN}photos/a/secret"]}
+    _, [stored] = imported_policy(old, deny)
+    assert {"s3:GetObject", "s3:GetObjectVersion"} <= {*stored["Action"]}
+    assert stored["Resource"] == [f"{ARN}photos/a/secret", f"{ARN}photos/a/secret/"]
+
+
+def test_a_wildcard_allows_no_acls(old):
+    _, [stored] = imported_policy(old, READ | {"Action": ["s3:*"]})
+    assert "s3:PutObject" in stored["Action"] and "Acl" not in str(stored)
+
+
+def test_a_missing_referer_counts_as_empty(old):
+    condition = {"StringLike": {"aws:Referer": ["*"]}}
+    _, stored = imported_policy(old, DENY | {"Condition": condition})
+    assert [each["Condition"] for each in stored] == [condition, {"Null": {"aws:Referer": "true"}}]
+
+
 def lifecycle(*rules):
     texts = [f"<Rule><ID>{name}</ID><Status>Enabled</Status>{text}</Rule>" for name, text in rules]
     return f"<LifecycleConfiguration>{''.join(texts)}</LifecycleConfiguration>".encode()

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import http.client
 import json
-import os
 import random
 import re
 import shlex
-import shutil
-import subprocess
 import zipfile
 
 import pytest
@@ -20,10 +16,12 @@ import zs3
 from commands import import_minio
 from ports import reserve_port
 from support.client import Client, tagging
+from support.minio_accounts import OldAccounts
+from support.minio_policies import policy_of
 from support.minio_volumes import Old
-from support.servers import Server, reachable, wait_until
+from support.real_minio import SECRET, needs_minio, running_minio
+from support.servers import Server
 
-SECRET = "hunter2-hunter2"
 BUCKETS = ("logs", "photos", "photos-old")
 READ = ["s3:Get*", "s3:List*"]
 PHOTOS = ["photos", "photos/*"]
@@ -39,10 +37,6 @@ def deny(actions, resources, **more):
     return allow(actions, resources, **more) | {"Effect": "Deny"}
 
 
-def policy_of(statements):
-    return {"Version": "2012-10-17", "Statement": statements}
-
-
 def suggested_roles(output):
     """Return the role of each access key in the suggested option, as the server reads it."""
     assert SECRET not in output
@@ -52,45 +46,16 @@ def suggested_roles(output):
     return {name: each.role for name, each in credentials.items() if name != "ROOT"}
 
 
-class Accounts:
+class Accounts(OldAccounts):
     """A volume with users in MinIO's format."""
 
     def __init__(self, tmp_path, capsys, form="1.3"):
-        self.old = Old(tmp_path, form)
+        super().__init__(Old(tmp_path, form))
         self.data = tmp_path / "data"
         self.capsys = capsys
         self.output = ""
         for bucket in BUCKETS:
             self.old.put(f"{bucket}/k", b"data")
-
-    def put(self, path, value):
-        data = value if isinstance(value, bytes) else json.dumps(value).encode()
-        self.old.put(f".minio.sys/config/iam/{path}", data)
-
-    def policy(self, name, *statements):
-        self.put(f"policies/{name}/policy.json", {"Version": 1, "Policy": policy_of(statements)})
-
-    def user(self, name, policies="", status="on"):
-        fields = {"secretKey": SECRET, "expiration": "0001-01-01T00:00:00Z", "status": status}
-        self.put(f"users/{name}/identity.json", {"version": 1, "credentials": fields})
-        if policies:
-            self.put(f"policydb/users/{name}.json", {"policy": policies})
-
-    def group(self, name, policies, *members, status="enabled"):
-        self.put(f"groups/{name}/members.json", {"status": status, "members": members})
-        self.put(f"policydb/groups/{name}.json", {"policy": policies})
-
-    def service_account(self, name, parent, *statements, **changes):
-        claims = {"sa-policy": "embedded-policy" if statements else "inherited-policy"}
-        if statements:
-            text = json.dumps(policy_of(statements))
-            claims["sessionPolicy"] = base64.b64encode(text.encode()).decode()
-        token = base64.urlsafe_b64encode(json.dumps(claims).encode()).decode().rstrip("=")
-        fields = {
-            "secretKey": SECRET, "sessionToken": f"e30.{token}.proof", "parentUser": parent,
-            "expiration": "1970-01-01T00:00:00Z", "status": "on",
-        }  # fmt: skip
-        self.put(f"service-accounts/{name}/identity.json", {"credentials": fields | changes})
 
     def roles(self):
         assert self.old.copy(self.data) == 0
@@ -101,6 +66,15 @@ class Accounts:
 @pytest.fixture
 def accounts(tmp_path, capsys):
     return Accounts(tmp_path, capsys)
+
+
+def test_the_suggested_option_is_rejected_until_it_has_secret_keys(accounts):
+    accounts.user("web", "readwrite")
+    accounts.roles()
+    [option] = shlex.split(re.search("To add them: (.*)", accounts.output)[1])
+    for text in option, option.replace("ROOT:", "root:own-secret"):
+        with pytest.raises(ValueError, match="--acl"):
+            zs3.read_arguments([text])
 
 
 @pytest.mark.parametrize("form", ["fs", "1.3"])
@@ -304,25 +278,6 @@ def write_iam_archive(path, rng):
     return [*users, *files["svcaccts"]]
 
 
-@contextlib.contextmanager
-def running_minio(directory, port):
-    """Run MinIO on directory/volume, and yield the environment in which mc knows it as `old`."""
-    environment = {
-        "PATH": os.environ["PATH"], "HOME": str(directory),
-        "MINIO_UPDATE": "off", "MINIO_BROWSER": "off",
-        "MINIO_ROOT_USER": "root", "MINIO_ROOT_PASSWORD": SECRET,
-        "MC_HOST_old": f"http://root:{SECRET}@127.0.0.1:{port}",
-    }  # fmt: skip
-    command = ["minio", "server", "--quiet", f"--address=127.0.0.1:{port}", directory / "volume"]
-    with subprocess.Popen(command, env=environment) as process:
-        try:
-            wait_until(lambda: reachable("127.0.0.1", port))
-            subprocess.run(["mc", "ready", "old"], env=environment, check=True)
-            yield environment
-        finally:
-            process.terminate()
-
-
 def send(port, user, method, path, query="", body=b""):
     """Return the status of a request. MinIO's repeated headers need a lenient client."""
     client = Client([port], credential=("", user, SECRET))
@@ -343,15 +298,13 @@ def permitted(port, users):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not (shutil.which("minio") and shutil.which("mc")), reason="needs minio and mc")
+@needs_minio
 def test_zs3_permits_no_request_that_minio_denied(tmp_path, folder, capsys):
     users = write_iam_archive(tmp_path / "iam.zip", random.Random(0))
     port = reserve_port()
-    with running_minio(tmp_path, port) as environment:
-        command = ["mc", "admin", "cluster", "iam", "import", "old", tmp_path / "iam.zip"]
-        subprocess.run(command, env=environment, check=True, capture_output=True)
-        command = ["mc", "admin", "group", "disable", "old", "closed"]
-        subprocess.run(command, env=environment, check=True, capture_output=True)
+    with running_minio(tmp_path / "volume", port) as old:
+        old.mc("admin", "cluster", "iam", "import", "old", tmp_path / "iam.zip")
+        old.mc("admin", "group", "disable", "old", "closed")
         for bucket in BUCKETS:
             for path in ("", "/a", "/k"):
                 assert send(port, "root", "PUT", f"/{bucket}{path}") == 200

@@ -72,6 +72,7 @@ def test_variables_and_their_files_are_read_as_the_server_reads_them(tmp_path):
     [
         ({"MINIO_CONFIG_ENV_FILE": "config.env"}, "MINIO_CONFIG_ENV_FILE cannot be read"),
         ({"MINIO_ROOT_USER": "a", "MINIO_SECRET_KEY": "b"}, "MINIO_ROOT_PASSWORD must be set"),
+        ({"MINIO_ROOT_PASSWORD_FILE": "secret_key"}, "MINIO_ROOT_PASSWORD_FILE must be"),
         ({"MINIO_ACCESS_KEY": "a"}, "MINIO_SECRET_KEY must be set"),
     ],
 )
@@ -125,6 +126,7 @@ def test_what_cannot_be_honored_is_rejected_by_name(arguments, message, tmp_path
     [
         (NEW, 200),
         ({"MINIO_ROOT_USER": "new", "MINIO_ROOT_PASSWORD": "minioadmin"}, 403),
+        (NEW | {"MINIO_API_CORS_ALLOW_ORIGIN": "not an origin,*.test"}, 200),
         (NEW | {"MINIO_API_CORS_ALLOW_ORIGIN": "not an origin"}, 403),
         (NEW | {"MINIO_API_CORS_ALLOW_ORIGIN": "*", "ZS3_CORS_ORIGIN": "http://other.test"}, 403),
     ],
@@ -191,3 +193,25 @@ def test_minios_own_requests_have_their_effect_or_fail(tmp_path):
             "Metadata": {"snowball-auto-extract": "true"},
         }
         assert error_of(s3.put_object, **snowball) == "NotImplemented"
+
+
+@pytest.mark.slow
+def test_a_preflight_does_not_reveal_a_private_bucket_whose_rules_still_apply(tmp_path):
+    rules = {"CORSRules": [{"AllowedOrigins": ["http://app.test"], "AllowedMethods": ["PUT"]}]}
+    acl = "admin:new:new-secret,reader@other:web:web-secret"
+    with started(*ZS3, "server", "--address=:0", str(tmp_path), ZS3_ACL=acl) as server:
+        s3 = client(server, ("admin", "new", "new-secret"))
+        s3.create_bucket(Bucket="photos")
+        s3.put_bucket_cors(Bucket="photos", CORSConfiguration=rules)
+        headers = {"Origin": "http://other.test", "Access-Control-Request-Method": "PUT"}
+        for method in "OPTIONS", "GET":
+            found = [visit(server, f"/{name}/a", method, headers) for name in ("photos", "absent")]
+            assert len({(x.status, x.getheader("Access-Control-Allow-Origin")) for x in found}) == 1
+        url = s3.generate_presigned_url("put_object", {"Bucket": "photos", "Key": "a"})
+        path = url.removeprefix(server.url)
+        for origin, status in (
+            ("http://other.test", 403),
+            ("http://app.test", 200),
+            (server.url, 200),
+        ):
+            assert visit(server, path, "PUT", {"Origin": origin}).status == status

@@ -8,6 +8,7 @@ import os
 import shutil
 import socket
 import sys
+from datetime import datetime, timezone
 from types import SimpleNamespace
 from unittest import mock
 
@@ -16,12 +17,16 @@ import pytest
 import zs3
 from support.boto import client, error_of
 from support.commands import ZS3, started
+from support.minio_accounts import OldAccounts
+from support.minio_policies import statement
 from support.minio_volumes import Old
+from support.real_minio import ROOT, SECRET, first_release_with_takeover, needs_minio, running_minio
 from support.servers import run_zs3
 from support.visits import visit
 from tools.commands._server import takeover
 from tools.commands._server.first_start import VolumeImport
 from tools.commands._server.options import EarlyOptions
+from tools.extensions._users.accounts import read_accounts
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="uses signals")
 LOCK = b"<ObjectLockConfiguration/>"
@@ -211,6 +216,7 @@ def test_a_leading_slash_names_the_same_object_and_evades_no_deny(old):
         s3.copy_object(Bucket="photos", Key="/copy", CopySource="photos//cat")
         assert (post("/card"), post("/secret")) == (204, 403)
         assert keys(server, Prefix="/c") == ["card", "cat", "copy"]
+        assert error_of(s3.get_object, Bucket="photos", Key="/") == "NoSuchKey"
         assert visit(server, "/photos//secret").status == 403
         copy = {"Bucket": "photos", "Key": "copy", "CopySource": "photos//secret"}
         assert error_of(s3.copy_object, **copy) == "AccessDenied"
@@ -218,6 +224,12 @@ def test_a_leading_slash_names_the_same_object_and_evades_no_deny(old):
             Bucket="photos", Delete={"Objects": [{"Key": "/cat"}, {"Key": "/secret"}]}
         )
         assert keys(server) == ["card", "copy", "secret"]
+        condition = {"StringEquals": {"s3:x-amz-copy-source": "photos/secret"}}
+        s3.put_bucket_policy(
+            Bucket="photos", Policy=policy({"Effect": "Deny", "Condition": condition})
+        )
+        assert error_of(s3.copy_object, **copy) == "AccessDenied"
+        assert error_of(s3.copy_object, **copy | {"CopySource": "photos//card"}) == ""
 
 
 @pytest.mark.slow
@@ -250,3 +262,184 @@ def test_a_buckets_event_rules_keep_calling_minios_webhook(old):
             server.s3.put_object(Bucket="videos", Key="cat")
             with listener.accept()[0] as connection:
                 assert connection.recv(8) == b"POST /a "
+
+
+# --- Accounts, locks and settings ---
+
+
+def test_accounts_keep_their_secret_keys_states_and_policies(old, capsys):
+    source = OldAccounts(old)
+    source.policy("photos", reading := statement("Allow", "GetObject", "photos/*"))
+    source.user("web", "photos,deleted")
+    source.user("former", "readwrite", status="off")
+    source.group("staff", "readonly", "web", status="disabled")
+    source.service_account("job", "web", reading, expiration="2030-01-01T01:00:00.123456789+01:00")
+    source.service_account("backup", "minioadmin", status="off")
+    import_volume(old)
+    found = read_accounts(f"{old.root}/.zs3")
+    assert (found.users["web"].secret, found.users["web"].policies) == (SECRET, ["photos"])
+    job, backup = map(found.service_accounts.get, ("job", "backup"))
+    assert (job.expires, job.policy["Statement"], backup.policy) == (1893456000, [reading], None)
+    assert not any(x.is_enabled for x in (found.users["former"], found.groups["staff"], backup))
+    assert SECRET not in str(capsys.readouterr())
+
+
+@pytest.mark.parametrize("path", ["policies/limits/policy.json", "groups/staff/members.json"])
+def test_an_account_is_left_out_if_its_limits_or_its_parent_are_unknown(old, path):
+    source = OldAccounts(old)
+    source.user("web", "readwrite,limits")
+    source.service_account("job", "web")
+    source.service_account("orphan", "uid=somebody")
+    source.service_account("backup", "minioadmin")
+    source.put(path, b"encrypted")
+    with pytest.raises(takeover.TakeoverError, match="key web, access key job, access key orphan"):
+        import_volume(old)
+    import_volume(old, {"accounts"})
+    found = read_accounts(f"{old.root}/.zs3")
+    assert [*found.users, *found.service_accounts] == ["backup"]
+
+
+def test_a_users_policy_that_tests_addresses_needs_a_trusted_proxy(old):
+    OldAccounts(old).policy("office", *json.loads(INTERNAL)["Statement"])
+    OldAccounts(old).user("web", "office")
+    with pytest.raises(takeover.TakeoverError, match=r"ZS3_TRUSTED_PROXY.*policy office"):
+        import_volume(old)
+    import_volume(old, has_trusted_proxy=True)
+
+
+@pytest.mark.parametrize("name", ["API_ROOT_ACCESS", "ROOT_PASSWORD_FILE", "POLICY_PLUGIN_URL"])
+def test_a_variable_that_denied_access_stops_the_import(old, monkeypatch, tmp_path, name):
+    OldAccounts(old).user("web", "readwrite")
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "off").write_text("another-password")
+    monkeypatch.setenv("MINIO_ROOT_PASSWORD", "minioadmin")
+    monkeypatch.setenv(f"MINIO_{name}", "off")
+    with pytest.raises(takeover.TakeoverError, match=f"MINIO_{name}"):
+        import_volume(old)
+
+
+@pytest.mark.parametrize(("first", "second"), [((), ("users", "locks")), (("users", "locks"), ())])
+def test_the_last_attempt_decides_whether_users_and_locks_are_imported(old, first, second):
+    OldAccounts(old).user("web", "readwrite")
+    old.put_settings("vault", ObjectLockConfigXML=LOCK)
+    old.put("vault/deed", b"text", **{"X-Amz-Object-Lock-Legal-Hold": "on"})
+    old.put("vault/bad", b"text", etag="0" * 32)
+    with pytest.raises(takeover.TakeoverError, match="vault/bad"):
+        import_volume(old, first)
+    import_volume(old, {"objects", *second})
+    assert bool(read_accounts(f"{old.root}/.zs3").users) == (not second)
+    with zs3.start(data_dir=f"{old.root}/.zs3", extension="object-lock") as server:
+        deed = {"Bucket": "vault", "Key": "deed", "VersionId": "null"}
+        assert error_of(server.client().delete_object, **deed) == ("" if second else "AccessDenied")
+
+
+def test_a_later_import_deletes_no_locked_copy(old):
+    old.put_settings("vault", ObjectLockConfigXML=LOCK)
+    old.put("vault/deed", b"text")
+    import_volume(old)
+    assert old.copy(old.root / ".zs3") == 0
+    old.remove("vault/deed")
+    assert old.copy(old.root / ".zs3", "--delete") == 1
+    assert (old.root / ".zs3/vault/deed").exists()
+
+
+def test_the_cleanup_advice_names_what_was_not_imported_and_spares_foreign_files(old, capsys):
+    old.put("web/page", b"text", **ENCRYPTED)
+    import_volume(old, {"objects"})
+    for name in "photos/holiday.jpg", "photos/cat/notes.txt", "photos/part.1":
+        (old.root / name).write_text("the only copy")
+    capsys.readouterr()
+    takeover.explain_cleanup(old.root)
+    advice, _, command = capsys.readouterr().err.partition("rm -r ")
+    assert all(name in advice for name in ("holiday.jpg", "notes.txt", "photos/part.1", "web/page"))
+    assert command.split() == [f"{old.root}/.minio.sys", f"{old.root}/web"]
+
+
+def locks(s3):
+    found = [s3.get_object_lock_configuration(Bucket="vault")["ObjectLockConfiguration"]]
+    for each in s3.list_object_versions(Bucket="vault")["Versions"]:
+        head = s3.head_object(Bucket="vault", Key=each["Key"], VersionId=each["VersionId"])
+        until = head.get("ObjectLockRetainUntilDate")
+        seconds = until and int(until.timestamp())
+        found.append((head.get("ObjectLockMode"), seconds, head.get("ObjectLockLegalHoldStatus")))
+    return found
+
+
+@pytest.mark.slow
+@needs_minio
+def test_the_locks_quotas_and_stored_settings_of_the_real_minio_are_enforced(tmp_path):
+    volume = tmp_path / "volume"
+    deed = {"Bucket": "vault", "Key": "deed"}
+    until = datetime(2099, 1, 1, tzinfo=timezone.utc)
+    with running_minio(volume) as old:
+        s3 = client(old, ("admin", "root", SECRET))
+        old.mc("mb", "--with-lock", "old/vault")
+        s3.put_object(**deed)
+        s3.put_object(**deed, ObjectLockLegalHoldStatus="ON")
+        s3.put_object(**deed)
+        s3.put_object_retention(**deed, Retention={"Mode": "COMPLIANCE", "RetainUntilDate": until})
+        old.mc("retention", "set", "--default", "governance", "30d", "old/vault")
+        s3.put_object(**deed)
+        s3.create_bucket(Bucket="small")
+        old.mc("quota", "set", "old/small", "--size", "1KiB")
+        old.mc("admin", "config", "set", "old", "api", "cors_allow_origin=http://app.test")
+        old.mc("admin", "user", "svcacct", "add", "old", "root")
+        expected = locks(s3)
+    with serving(volume, **ROOT, ZS3_QUOTA="vault=1G") as server:
+        s3 = client(server, ("admin", "root", SECRET))
+        assert locks(s3) == expected
+        versions = s3.list_object_versions(Bucket="vault")["Versions"]
+        errors = [error_of(s3.delete_object, **deed, VersionId=x["VersionId"]) for x in versions]
+        assert errors == ["AccessDenied", "AccessDenied", "AccessDenied", ""]
+        for size, error in (1025, "QuotaExceeded"), (1024, ""):
+            assert error_of(s3.put_object, Bucket="small", Key="a", Body=bytes(size)) == error
+    assert "WARNING" not in server.log and "1 service account" in server.log
+    with running_minio(volume):
+        pass  # going back without a change must not stop the next start
+    with serving(volume, **ROOT, ZS3_QUOTA="small=1M") as server:
+        client(server, ("admin", "root", SECRET)).put_object(Bucket="small", Key="b", Body=b"more")
+        for origin, status in ("http://app.test", 200), ("http://other.test", 403):
+            headers = {"Origin": origin, "Access-Control-Request-Method": "PUT"}
+            assert visit(server, "/small/a", "OPTIONS", headers).status == status
+
+
+# --- Public buckets, and volumes of 1.9.0 ---
+
+
+def test_default_buckets_publishes_only_new_buckets_and_their_owner_can_undo_that(old):
+    variables = {"MINIO_DEFAULT_BUCKETS": "photos:public,fresh:download,closed:download"}
+    for _ in range(2):
+        with serving(old.root, **variables) as server:
+            server.s3.delete_bucket_policy(Bucket="closed")
+            paths = ("/photos", "/fresh", "/closed")
+            assert [visit(server, path).status for path in paths] == [403, 200, 403]
+            assert visit(server, "/fresh/a", "PUT").status == 403
+
+
+@pytest.mark.slow
+def test_an_imported_policy_covers_versions_until_it_is_replaced(old):
+    text = policy(WEB | {"Action": "s3:ListBucket", "Resource": "arn:aws:s3:::web"})
+    old.put("web/page", b"text")
+    old.put_settings("web", PolicyConfigJSON=text.encode())
+    with serving(old.root) as server:
+        assert visit(server, "/web?versions").status == 200
+        server.s3.put_bucket_policy(Bucket="web", Policy=text)
+        assert visit(server, "/web?versions").status == 403
+
+
+@pytest.mark.slow
+def test_a_volume_of_1_9_0_keeps_its_access_gains_no_users_and_gets_advice(old, tmp_path):
+    OldAccounts(old).user("web", "readwrite")
+    old.put("web/page", b"text")
+    old.put_settings("web", PolicyConfigJSON=INTERNAL)
+    variables = {"MINIO_DEFAULT_BUCKETS": "photos:download,fresh:download"}
+    command = [*first_release_with_takeover(tmp_path), "server", "--address=:0", str(old.root)]
+    with started(*command, **variables, ZS3_IMPORT_WITHOUT="users") as server:
+        assert visit(server, "/fresh").status == 200
+    os.utime(old.root / "photos/cat/xl.meta")  # so that the content is compared
+    with serving(old.root, **variables) as server:
+        assert [visit(server, path).status for path in ("/photos", "/fresh")] == [200, 200]
+        assert error_of(server.s3.delete_bucket_policy, Bucket="fresh") == "InvalidRequest"
+        assert error_of(client(server, ("", "web", SECRET)).list_buckets) == "InvalidAccessKeyId"
+    for advice in "photos. It may have been private", "aws:SourceIp: web", "1.9.0 imported":
+        assert advice in server.log

@@ -23,6 +23,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 import zs3
 from support.boto import client
 from support.client import signed_get, signed_put
+from support.commands import ZS3, started
 from support.mirrors import report_of, setup_code
 from support.servers import ACL, CHANGED, HERE, Server, distributed, run_zs3, wait_until
 from support.signatures import WRITER
@@ -939,3 +940,43 @@ def test_events_wait_in_memory_while_their_queue_cannot_be_written(
         assert report["queued"] == 2 and "cannot write" in report["problems"][0]
         obstacle.unlink()
         assert receiver.seen(2) == [("ObjectCreated:Put", "a"), ("ObjectCreated:Put", "b")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("token", "header"), [("hidden,#1", "Bearer hidden,#1"), ("Token hidden", "Token hidden")]
+)
+def test_a_webhook_of_minio_gets_its_token_and_additional_fields(tmp_path, receiver, token, header):
+    hook = {"ENABLE": "on", "ENDPOINT": f"{receiver.url}/hook", "AUTH_TOKEN": token}
+    variables = {f"MINIO_NOTIFY_WEBHOOK_{name}_app": value for name, value in hook.items()}
+    rule = {"QueueArn": "arn:minio:sqs::app:webhook"}
+    rule["Events"] = ["s3:ObjectCreated:*", "s3:ObjectAccessed:*"]
+    with started(*ZS3, "server", "--address=:0", str(tmp_path), **variables) as server:
+        s3 = client(server, ("admin", "minioadmin", "minioadmin"))
+        s3.create_bucket(Bucket="photos")
+        s3.put_bucket_notification_configuration(
+            Bucket="photos", NotificationConfiguration={"QueueConfigurations": [rule]}
+        )
+        s3.put_object(
+            Bucket="photos", Key="a b", ContentType="image/png", Metadata={"user_id": "7"}
+        )
+        s3.head_object(Bucket="photos", Key="a b")
+        wait_until(lambda: len(receiver.paths) == 2)
+    assert (receiver.authorization, receiver.paths[0]) == (header, "/hook")
+    assert receiver.records[0]["eventName"] == "ObjectCreated:Put" and "hidden" not in server.log
+    for record in receiver.records:
+        item = record["s3"]["object"]
+        assert (item["key"], item["contentType"]) == ("a+b", "image/png")
+        assert item["userMetadata"] == {"content-type": "image/png", "X-Amz-Meta-User_id": "7"}
+        assert record["source"]["host"] == "127.0.0.1"
+
+
+def test_a_lambda_function_gets_no_test_event_and_none_of_minios_fields(receiver):
+    rule = {"LambdaFunctionArn": LAMBDA, "Events": ["s3:ObjectCreated:*"]}
+    with zs3.start(bucket="photos", extension="events", events=receiver.url) as server:
+        server.client().put_bucket_notification_configuration(
+            Bucket="photos", NotificationConfiguration={"LambdaFunctionConfigurations": [rule]}
+        )
+        server.client().put_object(Bucket="photos", Key="cat")
+    [message] = receiver.messages
+    assert "contentType" not in message["Records"][0]["s3"]["object"]
