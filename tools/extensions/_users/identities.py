@@ -128,10 +128,11 @@ class AccountCache:
         """Return the accounts that the file has now. An unusable file has none."""
         data_dir = settings.options["data_dir"]
         stamp = self.stamp(data_dir)
-        with self.lock:
-            if self.latest.stamp != stamp:
-                self.latest = self.read(data_dir)
-            return self.latest
+        if self.latest.stamp != stamp:
+            with self.lock:
+                if self.latest.stamp != stamp:  # or another thread has just read the file
+                    self.latest = self.read(data_dir)
+        return self.latest
 
     def read(self, data_dir: str) -> Snapshot:
         """Read the file, and log a new problem."""
