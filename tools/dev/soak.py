@@ -146,7 +146,8 @@ class User(Client):
             if number % 4 == 1:
                 self.multipart(path, completes=number % 8 == 1)
             elif number % 4 == 2:
-                copy = self.must("PUT", f"/versioned/{key}", headers={"x-amz-copy-source": path})
+                self.must("PUT", f"/versioned/{key}", headers={"x-amz-copy-source": path})
+                copy = self.must("HEAD", f"/versioned/{key}")  # a slow copy returns no version ID
                 version = {"versionId": copy.headers["x-amz-version-id"]}
                 self.must("DELETE", f"/versioned/{key}", query=version)
             else:
