@@ -205,3 +205,14 @@ def test_a_flush_is_skipped_only_if_its_directory_may_not_be_read(tmp_path, monk
         patch.setattr(zs3, "warn_once", (warnings := []).append)
         zs3.sync(tmp_path)
     assert "power failure" in warnings[0]
+
+
+@pytest.mark.parametrize(("name", "call"), [("delete", "unlink"), ("overwrite", "rename")])
+def test_a_change_that_the_disk_rejects_is_not_acknowledged(disk, monkeypatch, name, call):
+    def fail(*_, **_options):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    write = WRITES[name](disk.serve())
+    with monkeypatch.context() as patch:
+        patch.setattr(os, call, fail)
+        assert write().error == "InternalError"

@@ -17,9 +17,9 @@ def version(store):
     return store.versions.select("bucket", "k", "null")
 
 
-def end_upload(store):
-    with store.end_upload(UPLOAD):
-        pass
+def complete(store):
+    record = store.stat_object(zs3.UPLOADS, UPLOAD)
+    store.concatenate("bucket", [record], zs3.ObjectInfo("k", 0, record.etag, 0.0), ANY)
 
 
 LOCKS = {
@@ -39,7 +39,7 @@ CHANGES = {
     "create a bucket": ("bucket", lambda store: store.create_bucket("other")),
     "delete a bucket": ("bucket", lambda store: store.delete_bucket("empty")),
     "note a removed bucket": ("bucket", lambda store: store.files.note_if_gone("bucket")),
-    "end an upload": ("upload", end_upload),
+    "complete an upload": ("upload", complete),
 }
 
 

@@ -1,9 +1,11 @@
 """Which object keys may become paths. storage/test_key_paths.py generates further names."""
 
+import contextlib
+
 import pytest
 
 import zs3
-from support.stores import raises
+from support.stores import raises, stored
 
 
 @pytest.mark.parametrize("segment", ["", ".", "..", "a\0b"])
@@ -24,3 +26,12 @@ def test_an_object_key_has_1_to_1024_bytes():
 def test_a_file_name_has_at_most_255_bytes_and_is_not_reserved():
     assert zs3.is_path("a/" + "é" * 127 + "a") and zs3.is_path("a/.hidden")
     assert not zs3.is_path("a/" + "é" * 128) and not zs3.is_path("a/.zs3-tmp/b")
+
+
+def test_the_store_checks_names_whoever_calls_it(tmp_path):
+    with contextlib.closing(zs3.FileStore(str(tmp_path))) as store:
+        with raises("NoSuchBucket"):
+            store.delete_object("bucket", "k", zs3.NO_CONDITION)
+        store.create_bucket("bucket")
+        with raises("InvalidArgument"):
+            stored(store, b"", "a/../k")

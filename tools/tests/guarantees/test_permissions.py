@@ -120,3 +120,15 @@ def test_to_a_stranger_a_bucket_with_a_policy_looks_like_a_missing_bucket(s3):
     deny(s3, "GetObject", "old")
     denied, missing = (s3.unsigned("GET", f"/{name}/old") for name in (s3.bucket, "missing"))
     assert (denied.error, denied.text("Message")) == (missing.error, missing.text("Message"))
+
+
+def test_an_anonymous_write_to_an_unknown_subresource_is_not_the_plain_write(s3):
+    s3.on_bucket("PUT", "acl", headers={"x-amz-acl": "public-read-write"}).ok()
+    s3.unsigned("PUT", f"/{s3.bucket}/k", body=b"kept").ok()
+    assert s3.unsigned("PUT", f"/{s3.bucket}/k?unknown", body=b"other").error == "AccessDenied"
+    assert s3.unsigned("GET", f"/{s3.bucket}/k?unknown").body == b"kept"
+
+
+def test_the_error_for_an_unsupported_header_does_not_repeat_a_secret(s3):
+    response = s3.put("k", x_amz_server_side_encryption_customer_key="hunter2")
+    assert response.error == "NotImplemented" and b"hunter2" not in response.body

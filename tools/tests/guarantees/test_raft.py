@@ -305,3 +305,13 @@ def test_only_a_leader_sends_entries(nodes):
     b.queued = {"1": write("1")}
     do(b, b.replicate(), a, c)
     assert not b.log.pending and get(c, a, b) == "404"
+
+
+def test_a_candidate_whose_votes_are_lost_does_not_lead(nodes):
+    a, b, _ = nodes(3)
+    steps = b.campaign()
+    _, state = deliver(b, a, next(steps), ())
+    assert steps.send({a.own.node: state}).name == "vote"
+    with pytest.raises(StopIteration):
+        steps.send({})
+    assert b.log.term > a.log.term and not b.is_leader()
