@@ -275,7 +275,8 @@ class KeyJob:
         """Return whether a local file has this MD5, or else the bytes that the server sends."""
         with open(self.destination.file_of(self.bucket, local).path, "rb") as file:
             md5 = md5_of(iter(functools.partial(file.read, 2**20), b""))
-        return md5.hex() == etag or md5 == md5_of(self.source.content(remote))
+        blocks = self.source.client.download(self.bucket, self.key, remote.info.etag, remote.id)
+        return md5.hex() == etag or md5 == md5_of(blocks)
 
     def _has_metadata(self, local: zs3.Version, remote: zs3.Version) -> bool:
         return has_same_metadata(local.info, self.source.head(remote))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from urllib.parse import quote, urlencode
 
@@ -213,7 +213,3 @@ class SourceBucket:
             self._report.note("The server does not support tags, so none were restored.")
             return None
         return urlencode(tags, quote_via=quote)
-
-    def content(self, version: zs3.Version) -> Iterable[bytes]:
-        """Yield the content of a listed version, without verifying it."""
-        return self.client.download(self.name, version.key, version.info.etag, version.id)

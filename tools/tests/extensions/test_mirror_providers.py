@@ -374,16 +374,14 @@ def test_a_rejected_version_does_not_keep_back_the_latest(pair: Pair, provider: 
         error(400, "BadDigest") if asked.body == b"bad" else provider.forward(asked)
     )
     pair.start_first(url=provider.url, MAX_RETRY_SECONDS=0.1)
-    wait_until(lambda: provider.writes().count("PUT /photos/k") > 3)
-    assert history(pair.there, "k") == [b"good"]
-    provider.answer = provider.forward
     wait_until(lambda: pair.report()["caught_up"])
-    assert history(pair.there, "k") == [b"good", b"bad", b"good"]
+    assert history(pair.there, "k") == [b"good"]
+    assert "noncurrent versions were left out" in str(pair.report()["limitations"])
 
 
-def lose_an_old_copy(pair: Pair, url: str = "") -> None:
+def lose_an_old_copy(pair: Pair) -> None:
     """Replicate two versions, stop the source, and delete the older version on the target."""
-    pair.start_first(url=url)
+    pair.start_first()
     pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
     for body in (b"monday", b"tuesday"):
         pair.here.put("k", body).ok()
@@ -394,20 +392,13 @@ def lose_an_old_copy(pair: Pair, url: str = "") -> None:
 
 
 @pytest.mark.slow
-def test_a_restore_does_not_take_a_resent_old_version_for_the_latest(
-    pair: Pair, provider: Provider
-) -> None:
-    lose_an_old_copy(pair, provider.url)
-    provider.answer = lambda asked: (
-        error(400, "BadDigest") if asked.body == b"tuesday" else provider.forward(asked)
-    )
-    pair.start_first(url=provider.url, MAX_RETRY_SECONDS=0.1)
-    pair.first.wait_for_line("cannot replicate 'photos/k'")
+def test_a_restore_does_not_take_a_resent_old_version_for_the_latest(pair: Pair) -> None:
+    lose_an_old_copy(pair)
+    pair.there.put("k", b"monday", x_amz_meta_zs3_out_of_order="true").ok()  # as 1.9.0 did
     done = restore(pair.line.url, pair.folder / "new")
     assert done.returncode == 1 and "this is an old version" in done.stdout
     assert (pair.folder / "new/photos/k").read_bytes() == b"tuesday"
-    provider.answer = provider.forward
-    wait_until(lambda: pair.there.get("k").body == b"tuesday")
+    pair.there.put("k", b"tuesday").ok()
     assert restore(pair.line.url, pair.folder / "new").returncode == 0
     assert history(pair.serve("new")[1], "k") == [b"tuesday", b"monday", b"tuesday"]
 
