@@ -285,12 +285,11 @@ def test_bitnamis_anonymous_volume_is_served_if_it_has_data(podman, tmp_path):
     old = Old(tmp_path)
     old.put("photos/cat", b"meow")
     (tmp_path / "data").mkdir()
-    with podman.container([f"--volume={tmp_path}/data:/data"], ["sleep", "600"]) as earlier:
-        podman("cp", f"{old.drives[0]}/.", f"{earlier.name}:{BITNAMI}")
-        with podman.container([f"--volumes-from={earlier.name}", *environment()]) as server:
-            server.wait_for()
-            assert server.shell("mc cat local/photos/cat").stdout == "meow"
-            assert f"{BITNAMI} is not on a named volume" in server.log
+    options = [f"--volume={tmp_path}/data:/data", f"--volume={old.drives[0]}:/old", *environment()]
+    with podman.container(options, ["sh", "-ec", f"cp -r /old/. {BITNAMI}; exec minio"]) as server:
+        server.wait_for()
+        assert server.shell("mc cat local/photos/cat").stdout == "meow"
+        assert f"{BITNAMI} is not on a named volume" in server.log
 
 
 def test_a_volume_that_the_anonymous_volume_hides_stops_the_server(podman, tmp_path):
