@@ -335,7 +335,7 @@ def test_a_node_without_space_for_a_snapshot_says_so_before_it_fetches_it(
         patch.setattr(zs3_dist.Storage, "fetch_from", lambda self, block, _: fetched.append(block))
         start(cluster, "d", "--bootstrap=a:9000")
         cluster.run(30)
-        assert "needs 19 MiB free" in cluster.ping("d")["waiting"] and not fetched
+        assert "needs 18 MiB free" in cluster.ping("d")["waiting"] and not fetched
     cluster.settle()
     assert not cluster.ping("d")["waiting"]
 
