@@ -18,7 +18,7 @@ import zs3
 from support.boto import client, error_of
 from support.commands import ZS3, started
 from support.minio_accounts import OldAccounts
-from support.minio_policies import statement
+from support.minio_policies import VERSIONING, statement
 from support.minio_volumes import Old
 from support.real_minio import ROOT, SECRET, first_release_with_takeover, needs_minio, running_minio
 from support.servers import run_zs3
@@ -418,13 +418,15 @@ def test_default_buckets_publishes_only_new_buckets_and_their_owner_can_undo_tha
 
 @pytest.mark.slow
 def test_an_imported_policy_covers_versions_until_it_is_replaced(old):
-    text = policy(WEB | {"Action": "s3:ListBucket", "Resource": "arn:aws:s3:::web"})
+    listing = WEB | {"Action": "s3:ListBucket", "Resource": "arn:aws:s3:::web"}
+    text = policy(listing, WEB | {"Action": "s3:GetObject"})
+    paths = ("/web?versions", "/web/page?versionId=null")
     old.put("web/page", b"text")
-    old.put_settings("web", PolicyConfigJSON=text.encode())
+    old.put_settings("web", PolicyConfigJSON=text.encode(), VersioningConfigXML=VERSIONING)
     with serving(old.root) as server:
-        assert visit(server, "/web?versions").status == 200
+        assert [visit(server, path).status for path in paths] == [200, 200]
         server.s3.put_bucket_policy(Bucket="web", Policy=text)
-        assert visit(server, "/web?versions").status == 403
+        assert [visit(server, path).status for path in paths] == [403, 403]
 
 
 @pytest.mark.slow
