@@ -6,10 +6,12 @@ adds a state that every worker can read, and keeps working on a read-only disk."
 from __future__ import annotations
 
 import contextlib
+import copy
 import json
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextvars import ContextVar
 from typing import Any
 
 # On Windows, zs3 replaces `os` and `fcntl` with versions that behave as they do on POSIX systems.
@@ -26,6 +28,8 @@ from zs3 import (
     json_text,
     lock_file,
     os,
+    sync,
+    sync_together,
     unix_time,
     write_all,
 )
@@ -38,11 +42,22 @@ STATE_BYTES = 4096  # the state file is padded, so that an update needs no new b
 State = dict[str, Any]
 Entry = QueueEntry
 
+# See batches.py. While a thread rehearses a batch: the messages that it would have added.
+REHEARSED: ContextVar[list[tuple[DurableQueue, Any]] | None] = ContextVar("rehearsed", default=None)
+# While a thread runs a batch: the directories of the queues that have its messages in a plan.
+PLANNED: ContextVar[tuple[str, ...]] = ContextVar("planned", default=())
+
 
 def queued_at(name: str) -> float:
     """Return the time in a message's file name."""
     digits = name.partition("-")[0]
     return int(digits) / 1e9 if digits.isdecimal() else unix_time()
+
+
+def sync_unless_sent(path: str) -> None:
+    """Flush a message's file. Raises OSError."""
+    with contextlib.suppress(FileNotFoundError):  # the sender has already delivered it
+        sync(path)
 
 
 class SharedState:
@@ -115,6 +130,7 @@ class DurableQueue(Outbox):
 
     def __init__(self, settings: Settings, name: str) -> None:
         super().__init__(settings, name)
+        self.name = name
         self.state = SharedState(settings, f"{self.directory}.state")
         self._undeletable: set[str] = set()  # finished messages on a read-only disk
         self._length = 0
@@ -123,6 +139,47 @@ class DurableQueue(Outbox):
         self._cannot_lock = False
 
     # --- Adding messages ---
+
+    @contextlib.contextmanager
+    def adding(self, message: Any) -> Iterator[None]:
+        """Like Outbox.adding, but in a batch, leave the flushes to planning()."""
+        rehearsed = REHEARSED.get()
+        if rehearsed is not None:
+            rehearsed.append((self, message))
+            yield
+            return
+        queue = self
+        if self.directory in PLANNED.get():
+            queue = copy.copy(self)
+            queue.flush = lambda *paths: None
+        with Outbox.adding(queue, message):
+            yield
+
+    def _plans(self) -> Outbox:
+        return Outbox(self.settings, f"{self.name}/.plans")
+
+    @contextlib.contextmanager
+    def planning(self, messages: Sequence[Any]) -> Iterator[None]:
+        """Keep a batch's messages in one flushed file, until their own files are flushed.
+
+        Raises OSError."""
+        plans = self._plans()
+        name = self.new_name()
+        with contextlib.ExitStack() as stack:
+            plans._create(name, f"{json_text(messages)}\n", stack)
+            stack.callback(PLANNED.reset, PLANNED.set((*PLANNED.get(), self.directory)))
+            yield
+            added = {f"{self.directory}/{each}" for each in self.names() if each > name}
+            sync_together(added | {self.directory}, sync_unless_sent)
+            plans.remove(name)
+
+    def _requeue_plans(self) -> None:
+        """Queue the messages of each batch that did not finish, as unconfirmed. Raises OSError."""
+        plans = self._plans()
+        for plan in filter(None, map(plans.read, plans.names())):
+            for number, message in enumerate(plan.message):
+                self.save(Entry(f"{plan.name}{number:06}", message, is_confirmed=False))
+            plans.remove(plan.name)
 
     def save_unsaved(self) -> OSError | None:
         """Also record in the state how many messages this process still has in memory."""
@@ -150,6 +207,8 @@ class DurableQueue(Outbox):
 
     def count_loss(self, reason: str) -> None:
         """Log and count a message that could not be queued."""
+        if REHEARSED.get() is not None:
+            return
         super().count_loss(reason)
         self.state.update(lambda state: {"lost": state.get("lost", 0) + 1})
         self.state.set_error(f"lost a message: {reason}", last_loss_time=unix_time())
@@ -166,6 +225,11 @@ class DurableQueue(Outbox):
     def names(self) -> list[str]:
         """Return the names of the queued messages, oldest first."""
         return [name for name in super().names() if name not in self._undeletable]
+
+    def settled_names(self) -> list[str]:
+        with contextlib.suppress(OSError):  # the disk is full; sending other messages makes room
+            self._requeue_plans()
+        return super().settled_names()
 
     def remove(self, name: str) -> None:
         """Remove a finished message. On a read-only disk, it is hidden until tidy() succeeds."""

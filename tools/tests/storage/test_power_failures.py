@@ -14,10 +14,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+import zs3
 from support.client import tagging
 from support.loop_disks import FILE_SYSTEMS, loop_disk
 from support.servers import ACL, Server
-from support.versions import delete, id_of, versions
+from support.versions import delete, delete_versions, id_of, versions
 from support.writes import LARGE_PART, LOCKABLE, NO_FLUSHES, configure, set_legal_hold
 
 pytestmark = pytest.mark.slow
@@ -28,6 +29,7 @@ FLAGS = ACL, "--workers=2", "--extension=object-lock", "--min-part-size=1", "--f
 STEPS = {
     "put": 4, "copy": 2, "tag": 2, "delete": 2, "delete_many": 1, "continue_upload": 7,
     "put_version": 5, "add_marker": 2, "delete_version": 3, "change_hold": 2, "change_bucket": 3,
+    "continue_batch": 3,
 }  # fmt: skip
 MARKER = "a delete marker"
 
@@ -58,6 +60,10 @@ class Writer:
         # An object is (content, tag), the history is a list of (content, legal hold) that starts
         # with the oldest version, and the client's own bucket is its tag.
         self.state = dict.fromkeys([*self.keys, "bucket"]) | {"history": []}
+        # Enough keys that DeleteObjects flushes the whole file system. Each has a history of sizes.
+        self.batch = [f"batch/{name}/{number}" for number in range(zs3.FEW_FLUSHES + 1)]
+        self.state |= {key: [] for key in self.batch}
+        self.markers = {}  # the IDs of the latest delete markers of these keys
         self.pending = {}  # what the request in progress changes
         self.ids = []  # of the versions in the history
         self.upload = None  # its key and ID
@@ -116,6 +122,22 @@ class Writer:
     def delete_many(self, _key):
         self.pending = dict.fromkeys(self.dice.sample(self.keys, 2))
         assert not self.plain.delete_objects(self.pending).ok().texts("Error")
+
+    def continue_batch(self, _key):
+        """Upload the keys, or delete them in a batch, or bring them back in a batch."""
+        if self.markers:
+            self.pending = {key: [3] for key in self.batch}
+            assert not delete_versions(self.vault, self.markers.items()).texts("Error")
+            self.markers = {}
+            return
+        for key in self.batch:
+            if not self.state[key]:
+                self.pending = {key: [3]}
+                self.vault.put(key, b"old").ok()
+                self.state |= self.pending
+        self.pending = {key: [None, 3] for key in self.batch}
+        ids = self.vault.delete_objects(self.batch).ok().texts("Deleted/DeleteMarkerVersionId")
+        self.markers = dict(zip(self.batch, ids, strict=True))
 
     def continue_upload(self, key):
         if not self.upload:
@@ -197,6 +219,10 @@ class Writer:
         rows = versions(self.vault, prefix=f"new/{self.name}")[::-1]
         found = {key: self.read_object(key) for key in self.keys}
         found |= {"bucket": self.read_bucket(), "history": [*map(self.read_version, rows)]}
+        batch = versions(self.vault, prefix=f"batch/{self.name}/")
+        for key in self.batch:
+            found[key] = [row.size for row in batch if row.key == key]
+            self.require(key, self.vault.get(key).body == b"old", found[key] == [3])
         for name, value in self.state.items():
             self.require(name, found[name], value, self.pending.get(name, value))
         self.require("the IDs", [row.id for row in rows if row.id in self.ids], self.ids)

@@ -6,6 +6,8 @@ import urllib.parse
 from collections.abc import Iterator
 from typing import NamedTuple
 
+import zs3
+from support.checksums import md5_base64
 from support.client import Answer, Client
 
 
@@ -61,3 +63,10 @@ def version_pages(s3: Client, size: int = 1000, **parameters: object) -> Iterato
 
 def delete(s3: Client, key: str, version: str) -> Answer:
     return s3.on_key("DELETE", key, {"versionId": version})
+
+
+def delete_versions(s3: Client, pairs) -> Answer:
+    """Send DeleteObjects for pairs of a key and a version ID, which may be None."""
+    objects = [zs3.xml(Key=key, VersionId=version) for key, version in pairs]
+    body = zs3.xml(Delete=zs3.xml(Object=objects)).encode()
+    return s3.on_bucket("POST", "delete", body, {"content-md5": md5_base64(body)}).ok()

@@ -1,0 +1,167 @@
+"""A request's flushes don't multiply with its keys, and a batch flushes in the right order."""
+
+import contextlib
+import errno
+import http.client
+import json
+import sys
+
+import pytest
+
+import zs3
+from ports import reserve_port
+from support.client import tagging
+from support.flushes import WHOLE_DISK, Disk
+from support.versions import delete_versions, id_of, set_versioning, versions
+from support.writes import configure
+from tools.extensions._shared.durable_queue import DurableQueue
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+
+KEYS = [f"many/{number}" for number in range(zs3.FEW_FLUSHES + 4)]
+SETUPS = ["plain", "versioning", "mirror", "events", "all"]
+# The most flushes in each of the SETUPS. The other extensions add none.
+MOST_FLUSHES = {
+    "put":                 (2, 2, 2, 4, 4),
+    "overwrite":           (2, 4, 4, 4, 8),
+    "put a deep key":      (4, 4, 4, 6, 6),
+    "overwrite it":        (2, 5, 4, 4, 9),
+    "put an encoded key":  (6, 6, 6, 8, 8),
+    "copy":                (2, 3, 4, 4, 7),
+    "tag":                 (1, 1, 3, 3, 5),
+    "delete":              (1, 3, 3, 3, 7),
+    "create an upload":    (4, 4, 4, 4, 4),
+    "put a part":          (2, 2, 2, 2, 2),
+    "complete":            (3, 4, 3, 5, 6),
+    "abort":               (1, 1, 1, 1, 1),
+    "delete many":         (1, 3, 6, 6, 13),
+    "undelete many":       (2, 2, 6, 6, 10),
+    "delete all versions": (2, 2, 6, 6, 10),
+    "configure":           (2, 2, 2, 2, 2),
+    "create a bucket":     (4, 4, 6, 4, 6),
+    "delete a bucket":     (1, 1, 1, 1, 1),
+}  # fmt: skip
+
+
+@pytest.fixture
+def disk(folder):
+    with Disk(folder) as disk:
+        yield disk
+
+
+def start(disk, setup):
+    """Return a client of a bucket with KEYS. Nothing leaves the server's queues."""
+    closed = f"127.0.0.1:{reserve_port()}"
+    urls = {"mirror": f"http://a:b@{closed}", "events": f"http://{closed}"}
+    options = {name: url for name, url in urls.items() if setup in (name, "all")}
+    others = ["metrics", "object-lock", "temporary-keys", "usage", "users", "watch"]
+    extensions = [*options, *(others if setup == "all" else [])]
+    disk.start(fsync=True, bucket="bucket", extension=extensions, **options)
+    s3 = disk.client("bucket")
+    if setup in ("versioning", "all"):
+        set_versioning(s3, "Enabled")
+    for key in [KEYS[0], *KEYS]:
+        s3.put(key, b"old").ok()
+    for _ in range(3 if setup == "all" else 0):
+        listener = disk.enter_context(contextlib.closing(http.client.HTTPConnection(s3.host)))
+        query = "events=s3%3AObjectCreated%3A%2A&events=s3%3AObjectRemoved%3A%2A"
+        listener.request("GET", f"/bucket?{query}", headers=s3.signed_head("GET", "/bucket", query))
+        assert disk.enter_context(listener.getresponse()).status == 200
+    return s3
+
+
+def writes(s3):
+    """Yield a request for each row of MOST_FLUSHES."""
+    for key in "k", "k", "a/" * 40 + "k", "a/" * 40 + "k", "b//k":
+        yield lambda key=key: s3.put(key)
+    yield lambda: s3.copy("k", "copy")
+    yield lambda: s3.on_key("PUT", "k", "tagging", tagging([("a", "b")]))
+    yield lambda: s3.delete("k")
+    yield lambda: s3.on_key("POST", "parts", "uploads")
+    upload, other = s3.create_upload("parts"), s3.create_upload("parts")
+    yield lambda: s3.put_part("parts", upload, 1, b"")
+    yield lambda: s3.complete("parts", upload, [(1, zs3.EMPTY_MD5)])
+    yield lambda: s3.on_key("DELETE", "parts", {"uploadId": other})
+    yield lambda: s3.delete_objects(KEYS)
+    for is_marker in True, False:
+        rows = [row for row in versions(s3, prefix="many/") if (row.size is None) == is_marker]
+        pairs = [(row.key, row.id) for row in rows] or [(key, "null") for key in KEYS]
+        yield lambda pairs=pairs: delete_versions(s3, pairs)
+    yield lambda: configure(s3, "tagging", tagging([("a", "b")]))
+    yield lambda: s3.on_bucket("PUT", bucket="other")
+    yield lambda: s3.on_bucket("DELETE", bucket="other")
+
+
+@pytest.mark.parametrize("setup", SETUPS)
+def test_each_write_takes_few_flushes(disk, setup):
+    unexpected = {}
+    for (name, limits), write in zip(MOST_FLUSHES.items(), writes(start(disk, setup)), strict=True):
+        flushed = disk.flushes_of(write)
+        if not 0 < len(flushed) <= limits[SETUPS.index(setup)]:
+            unexpected[name] = flushed
+    assert not unexpected, json.dumps(unexpected, indent=1)
+
+
+@pytest.mark.parametrize("has_syncfs", [True, False])
+def test_a_batch_flushes_the_saved_versions_before_it_removes_a_file(disk, has_syncfs):
+    s3 = start(disk, "versioning")
+    remaining = {}
+    disk.on_flush = lambda path: remaining.update({path: len(remaining_files(disk))})
+    with pytest.MonkeyPatch.context() as patch:
+        if not has_syncfs:
+            patch.setattr(zs3, "_sync_disk", lambda directory: False)
+        s3.delete_objects(KEYS).ok()
+    saved = [str(path.relative_to(disk.data)) for path in disk.data.glob(".versions/**/*!!")]
+    assert {remaining[path] for path in ([WHOLE_DISK] if has_syncfs else saved)} == {len(KEYS)}
+    assert remaining["bucket"] == 0
+
+
+def remaining_files(disk):
+    return [*disk.data.glob("bucket/many/*")]
+
+
+def test_an_upload_between_the_steps_of_a_batch_is_saved_and_flushed_too(disk):
+    s3 = start(disk, "versioning")
+    key = KEYS[1]
+    written = []
+
+    def overwrite(path):
+        if path == WHOLE_DISK:
+            written.append(id_of(disk.client("bucket").put(key, b"newer")))
+        elif written and (disk.data / path / written[0]).exists():
+            written.append((disk.data / "bucket" / key).exists())
+
+    disk.on_flush = overwrite
+    s3.delete_objects(KEYS).ok()
+    assert [row.size for row in versions(s3) if row.key == key] == [None, 5, 3]
+    assert written[1] is True
+
+
+def test_a_batch_whose_first_flush_fails_changes_nothing(disk):
+    s3 = start(disk, "versioning")
+    before = versions(s3)
+    assert disk.with_failure(lambda: s3.delete_objects(KEYS), 2).error == "InternalError"
+    assert versions(s3) == before
+    s3.delete_objects(KEYS).ok()
+    assert len(versions(s3)) == len(before) + len(KEYS) and s3.keys() == []
+
+
+def test_a_batch_that_is_interrupted_loses_no_message(disk, tmp_path):
+    s3 = start(disk, "mirror")
+    survivors = tmp_path / "after the power failure"
+
+    def keep_flushed_files(path):
+        if not remaining_files(disk):
+            raise OSError(errno.EIO, "the power has failed")
+        if (disk.data / path).is_file():
+            (survivors / path).parent.mkdir(parents=True, exist_ok=True)
+            (survivors / path).write_bytes((disk.data / path).read_bytes())
+
+    disk.on_flush = keep_flushed_files
+    assert s3.delete_objects(KEYS).status == 500
+    disk.on_flush = lambda path: None
+    settings = zs3.Settings({}, options={"data_dir": str(survivors), "fsync": False})
+    queue = DurableQueue(settings, "mirror/notes")
+    found = [(message["key"], message["kind"], is_confirmed) for message, is_confirmed in queue]
+    assert found == [(key, "deletion", False) for key in KEYS]
+    assert [*queue] == []

@@ -1,0 +1,71 @@
+"""Record the flushes of a server in this process, and make them fail or wait."""
+
+import contextlib
+import errno
+import itertools
+import os
+
+import pytest
+
+import zs3
+from support.client import Client
+from support.servers import ACL
+
+WHOLE_DISK = "the whole disk"
+
+
+class Disk(contextlib.ExitStack):
+    """Takes the place of fsync and syncfs for a server in this process."""
+
+    def __init__(self, data):
+        super().__init__()
+        self.data = data
+        self.paths = []  # of the flushes so far, relative to the data directory
+        self.on_flush = lambda path: None
+        self.numbers = itertools.count()
+        patch = self.enter_context(pytest.MonkeyPatch.context())
+        patch.delenv("ZS3_FSYNC", raising=False)
+        patch.setattr(os, "fsync", self.fsync)
+        patch.setattr(zs3, "_sync_disk", self.syncfs)
+
+    def start(self, **options):
+        options = {"acl": ACL.removeprefix("--acl="), "extension": "object-lock"} | options
+        self.server = self.enter_context(zs3.start(data_dir=self.data, **options))
+
+    def client(self, bucket=""):
+        port = int(self.server.url.rpartition(":")[2])
+        client = Client([port], bucket or f"bucket-{next(self.numbers)}")
+        return self.enter_context(contextlib.closing(client))
+
+    def fsync(self, file):
+        path = os.path.relpath(os.readlink(f"/proc/self/fd/{file}"), self.data)
+        if not path.startswith(("..", ".locks")):
+            self.paths.append(path)
+            self.on_flush(path)
+
+    def syncfs(self, _directory):
+        self.paths.append(WHOLE_DISK)
+        self.on_flush(WHOLE_DISK)
+        return True
+
+    def flushes_of(self, write):
+        self.paths = []
+        assert is_success(write())
+        return [*self.paths]
+
+    def with_failure(self, write, number):
+        """Send a request, and fail only its flush with this number."""
+
+        def fail(_path):
+            if len(self.paths) == number:
+                raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+        self.paths = []
+        self.on_flush = fail
+        response = write()
+        self.on_flush = lambda path: None
+        return response
+
+
+def is_success(response):
+    return response.status < 300 and b"<Error>" not in response.body
