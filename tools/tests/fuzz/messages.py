@@ -31,6 +31,7 @@ from support import forms
 from support.checksums import checksum, md5_base64, sha256_hex
 from support.client import http_chunked
 from support.signatures import ADMIN, READER, Signer, amz_date, basic_authorization
+from support.users import admin_body
 
 Credential = tuple[str, str, str]  # a role or a session token, an access key and a secret key
 
@@ -199,8 +200,10 @@ def sign_in_chunks(rng: Random, call: Call) -> None:
 def authenticate(rng: Random, call: Call, scene: Scene) -> None:
     """Sign a request in one of the ways that the server knows, or leave it anonymous."""
     choice = rng.randrange(20)
-    if choice < 9:
+    if choice < 7:
         sign(call)
+    elif choice < 9:
+        sign(call, examples.USER)
     elif choice < 11:
         sign(call, scene.session or READER)
     elif choice == 11:
@@ -324,6 +327,27 @@ def sts_message(rng: Random, scene: Scene) -> Message:
         mutate_fields(rng, fields, {"PolicyArns.member.1.arn": "arn"})
     credential = rng.choice([ADMIN, READER, READER, scene.session, None])
     return finish(rng, sts_call(fields, credential), scene)
+
+
+def signed_by_admin(call: Call) -> Call:
+    call.body = admin_body(call.path, call.body, ADMIN[2])
+    sign(call)
+    return call
+
+
+def admin_message(rng: Random, scene: Scene) -> Message:
+    """Return a request of `mc admin`, which is changed before or after its body is encrypted."""
+    call = Call.of(rng.choice(examples.ADMIN_SETUP * 3 + examples.ADMIN_REQUESTS), scene)
+    if call.body and rng.random() < 0.8:
+        call.body = mutate_document(rng, call.body.decode())
+    elif call.query and rng.random() < 0.7:
+        mutate_fields(rng, call.query, {"accessKey": "job"})
+    signed_by_admin(call)
+    if rng.random() < 0.15:
+        del call.headers["authorization"]
+        call.body = call.body and mutate_bytes(rng, call.body)
+        authenticate(rng, call, scene)
+    return finish(rng, call, scene)
 
 
 def bearer_token(rng: Random) -> str:

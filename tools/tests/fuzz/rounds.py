@@ -34,7 +34,7 @@ MAX_FINDINGS = 3  # per round
 SCENE_REQUESTS = 150  # then the fuzzer takes a new bucket, because the old bucket is a mess
 CLUSTER_SECRET = "secret"
 
-EXTENSIONS = "events,https,metrics,object-lock,temporary-keys,usage,watch"
+EXTENSIONS = "events,https,metrics,object-lock,temporary-keys,usage,users,watch"
 # The cluster has no `aws`, so that it runs the built-in operations that this extension replaces.
 SERVERS = {
     "standalone": f"{EXTENSIONS},aws,mirror",
@@ -235,14 +235,18 @@ class Round:
         self.sender.uses_tls = rng.random() < 0.1
         optional = ["versioning", "object-lock", "policy", "cors", "website", "notification"]
         scene = new_scene(self.sender, bucket, [name for name in optional if rng.random() < 0.5])
+        for example in examples.ADMIN_SETUP:  # a cluster rejects them
+            self.sender.send(messages.signed_by_admin(Call.of(example, scene)).to_message())
         end = self.result.statuses.total() + SCENE_REQUESTS
         while self.result.statuses.total() < end and not self.is_over:
             self.step(scene)
 
     def step(self, scene: Scene) -> None:
         rng = self.rng
-        choice = rng.randrange(100)
-        if choice < 45:
+        choice = rng.randrange(112)
+        if choice >= 100:
+            self.check(messages.admin_message(rng, scene))
+        elif choice < 45:
             self.write_and_read(scene, rng.choice(examples.WRITES))
         elif choice < 53:
             self.write_and_read(scene, Example("PUT /BUCKET?policy", examples.BUCKET_POLICY))
