@@ -164,4 +164,5 @@ def main(arguments: list[str]) -> int:
         print(f"zs3: {error}", file=sys.stderr)
         return 1
     add_minio_steps()
+    zs3.API.names_variables = True
     return zs3.main(flags)

@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+import trustme
 
 import zs3
 from support.commands import ZS3, clean_environment, started
@@ -55,3 +56,27 @@ def test_the_banner_says_who_can_connect(flags, text):
 def test_the_script_runs_under_the_debugger():
     done = run(sys.executable, "-m", "pdb", HERE / "zs3.py", "--version", typed="continue\nquit\n")
     assert f"zs3 {zs3.VERSION}" in done.stdout and "The program exited" in done.stdout
+
+
+@pytest.mark.parametrize("path", ["./files", "new/files", "existing"])
+def test_a_path_as_the_first_argument_is_the_data_directory(tmp_path, path):
+    (tmp_path / "existing").mkdir()
+    with started(*ZS3, path, "--port=0", "--bucket=photos"):
+        pass
+    assert (tmp_path / path / "photos").is_dir()
+    assert run(*ZS3, path, "--data-dir=other").returncode == 2
+
+
+def test_a_certificate_turns_on_https_and_its_address_is_on_the_second_line():
+    trustme.CA().issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path("tls.pem")
+    with started(*ZS3, "--port=0", ZS3_CERTIFICATE="tls.pem") as server:
+        pass
+    first, second, *_ = server.log.splitlines()
+    assert first == f"zs3 {zs3.VERSION} at {server.url}"
+    assert second.startswith(f"HTTPS at https://127.0.0.1:{server.port}")
+
+
+def test_the_banner_of_zs3_server_names_variables_instead_of_options():
+    with started(*ZS3, "server", "--address=:0", "data") as server:
+        pass
+    assert "ZS3_ACL" in server.log and "ZS3_HOST" in server.log and " --" not in server.log

@@ -67,7 +67,7 @@ def test_a_session_token_is_not_logged(tmp_path):
 
 @pytest.mark.parametrize("name", ["ZS3_MIRROR_FILE", "ZS3_CERTIFICATE", "ZS3_QUOTA", "ZS3_EVENTS"])
 def test_a_variable_without_its_extension_stops_the_start(name, tmp_path):
-    done = run_zs3("--port=0", f"--data-dir={tmp_path}/data", **{name: "x"})
+    done = run_zs3("--port=0", f"--data-dir={tmp_path}/data", "--extension=", **{name: "x"})
     assert done.returncode == 2 and f"{name} is set, but it needs --extension=" in done.stderr
     assert not (tmp_path / "data").exists()
 
@@ -116,3 +116,8 @@ def test_mc_admin_is_rejected_with_the_equivalent_option(tmp_path):
         assert not s3.keys()
         s3.put("admin/v3/add-user", b"x").ok()  # other clients can still store this key
         s3.close()
+
+
+def test_an_option_loads_its_extension_but_a_variable_loads_none_into_a_test(monkeypatch):
+    monkeypatch.setenv("ZS3_MIRROR", "http://a:b@localhost:1")
+    assert zs3.read_arguments(["--quota", "photos=1G"]).api.extensions == {"usage"}
