@@ -7,7 +7,7 @@ import re
 import zs3
 from zs3 import Request, Service, Store, Traits
 
-from ...extensions._users.decisions import TAG_ACTIONS, UPLOADS
+from ...extensions._users.decisions import TAG_ACTIONS, TAGLESS_READS, UPLOADS
 from .._import_minio.transfer import IMPORTED_POLICY, fingerprint
 
 # An action on versions -> the action that allowed it in MinIO. The import cannot add the former to
@@ -54,6 +54,18 @@ def decide_with_versions(store: Store, request: Request, action: str) -> bool:
     return result
 
 
+def decide_without_tags(store: Store, request: Request, action: str) -> bool:
+    """Deny a read that an imported policy allows only because of tags that MinIO did not see."""
+    if action != "GetObject" or request.operation not in TAGLESS_READS:
+        return True
+    text = imported_policy(request)
+    if "ExistingObjectTag" not in text:
+        return True
+    context = zs3.PolicyContext(store, request, action, {})
+    context.stored = {}
+    return {each.effect for each in context.applicable(text, request.bucket)} == {"Allow"}
+
+
 def has_other_address(traits: Traits) -> bool:
     """Return whether a proxy has named its client, but not in X-Forwarded-For."""
     names = traits.headers
@@ -70,5 +82,6 @@ def decide_as_minio() -> None:
     """Add this file's functions to the server of this process."""
     decisions = zs3.API.decisions
     decisions[decisions.index(zs3.decide)] = decide_with_versions
+    decisions.append(decide_without_tags)
     zs3.API.step(zs3.RECEIVED, has_other_address, first=True)(use_other_address)
     zs3.API.step(zs3.ROUTED, lambda traits: zs3.ACL in traits.headers, first=True)(ignore_acl)

@@ -33,6 +33,8 @@ MINIO_ACTIONS = {
 # In an upload or a copy, tags need no permission of their own.
 UPLOADS = ("PutObject", "PostObject", "CopyObject", "CreateMultipartUpload")
 TAG_ACTIONS = {"PutObjectTagging": "PutObject", "GetObjectTagging": "GetObject"}
+# MinIO decides on GetObject for these operations as if the object had no tags.
+TAGLESS_READS = ("CopyObject", "GetObjectAttributes", "UploadPartCopy")
 # A condition key for tags -> the only action for which MinIO and the server test the same tags.
 TAG_KEYS = {"s3:existingobjecttag/": "s3:GetObject", "s3:requestobjecttag/": "s3:PutObject"}
 
@@ -213,6 +215,11 @@ class Permissions(NamedTuple):
             if TAG_KEYS.get(condition_key(key), action) != action:
                 return statement.effect == "Deny"
         context = UserContext(store, request, action.removeprefix("s3:"), {})
+        if action == "s3:GetObject" and request.operation in TAGLESS_READS:
+            context.stored = {}
+            if context.meets_conditions(statement) == (statement.effect == "Deny"):
+                return statement.effect == "Deny"
+            del context.stored  # the real tags have to allow it too
         is_met = context.meets_conditions(statement)
         context.check_again(lambda: context.meets_conditions(statement) == is_met)
         return is_met

@@ -20,7 +20,14 @@ from support.commands import ZS3, started
 from support.minio_accounts import OldAccounts
 from support.minio_policies import VERSIONING, statement
 from support.minio_volumes import Old
-from support.real_minio import ROOT, SECRET, first_release_with_takeover, needs_minio, running_minio
+from support.real_minio import (
+    ROOT,
+    SECRET,
+    Session,
+    first_release_with_takeover,
+    needs_minio,
+    running_minio,
+)
 from support.servers import run_zs3
 from support.visits import visit
 from tools.commands._server import takeover
@@ -445,3 +452,20 @@ def test_a_volume_of_1_9_0_keeps_its_access_gains_no_users_and_gets_advice(old, 
         assert error_of(client(server, ("", "web", SECRET)).list_buckets) == "InvalidAccessKeyId"
     for advice in "photos. It may have been private", "aws:SourceIp: web", "1.9.0 imported":
         assert advice in server.log
+
+
+@pytest.mark.slow
+def test_as_in_minio_a_tag_allows_a_download_but_no_copy_and_no_attributes(old):
+    condition = {"StringEquals": {"s3:ExistingObjectTag/open": "yes"}}
+    reading = statement("Allow", "GetObject", "web/*", Condition=condition)
+    others = statement("Allow", "PutObject GetObjectAttributes", "web/*")
+    OldAccounts(old).policy("tagged", reading, others)
+    OldAccounts(old).user("web", "tagged")
+    old.put("web/page", b"text", **{"X-Amz-Tagging": "open=yes"})
+    old.put_settings("web", PolicyConfigJSON=policy(reading, others).encode())
+    with serving(old.root) as server, contextlib.closing(Session(server.port)) as session:
+        for user in "", "web":
+            assert session.ask(user, "GET", "/web/page")[0] == 200
+            assert session.ask(user, "PUT", "/web/a", b"", {zs3.COPY: "web/page"})[0] == 403
+            headers = {"x-amz-object-attributes": "ETag"}
+            assert session.ask(user, "GET", "/web/page?attributes=", b"", headers)[0] == 403
