@@ -122,8 +122,7 @@ def admit_scraper(service: Service, request: Request, is_public: bool = False) -
     request.cors_rule = None  # browsers remember passwords, so no other origin may read the page
     if request.method not in ("GET", "HEAD"):
         raise S3Error("NoSuchKey", Key=request.path)
-    if request.settings.only_local:
-        check_host(service, request)
+    check_host(service, request)
     request.credential = PUBLIC_READER if is_public else find_scraper(request)
     if request.credential.role == POLICY_ROLE:
         if not policies_allow(service.store, request, "admin:Prometheus"):

@@ -87,8 +87,7 @@ ROUTES = {
 
 def admit_admin(route: AdminRoute, service: Service, request: Request) -> None:
     """Admit admins of all buckets, and users who have the route's action. See Api.own_routes."""
-    if request.settings.only_local:
-        check_host(service, request)
+    check_host(service, request)
     authenticate(request, unix_time())
     if not (request.credential.is_root() or policies_allow(service.store, request, route.action)):
         raise S3Error("AccessDenied", "Access Denied. Use the permanent credentials of an admin.")

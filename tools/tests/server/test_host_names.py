@@ -64,3 +64,12 @@ def test_minio_domain_is_the_server_for_routes_signatures_and_the_sandbox(tmp_pa
             s3.request("GET", "/_zs3/status", headers={"host": host}).ok()
         own = s3.unsigned("GET", url.removeprefix("/site"), {"host": "site.corp.test"}).ok()
         assert "content-security-policy" not in own.headers
+
+
+@pytest.mark.parametrize("path", ["/_zs3/status", "/_zs3/metrics", "/minio/admin/v3/info"])
+def test_on_all_addresses_the_servers_own_paths_are_guarded_too(folder, path):
+    args = zs3.read_arguments(["--host=0.0.0.0", "--extension=metrics,users"])
+    headers = {"host": "evil.example"} | SIGNED | BROWSER
+    request = zs3.Request("GET", path, "", headers, zs3.make_settings(args))
+    with contextlib.closing(zs3.FileStore(str(folder))) as store:
+        assert b"default credentials" in zs3.Service(store, request.settings).respond(request).body
