@@ -311,3 +311,7 @@ def test_assembly_lists_every_route_and_step() -> None:
 def test_the_titles_of_earlier_releases_still_name_sections(former: str) -> None:
     assert trim.parse_titles(f"CORS,{former}", PARTS) == {"CORS", trim.FORMER_TITLES[former]}
     assert trim.FORMER_TITLES[former] in PARTS.sections
+
+
+def test_the_assembly_lists_every_files_class_in_the_order_of_inheritance() -> None:
+    assert zs3.FileStore.kind.__mro__ == (*reversed(zs3.FILES), object)
