@@ -180,7 +180,7 @@ class RejoiningNode(Node):
 
     def enter(self) -> Any:
         other = self.leader_to_join()
-        if other is None or not (yield from self.propose(other, [new_command("none")])):
+        if other is None or not (yield from self.propose_to(other, [new_command("none")])):
             return
         if self.differs(other) or self.is_withdrawn:
             self.log.flush(rejoining="yes")
@@ -192,12 +192,12 @@ class RejoiningNode(Node):
             )
         else:
             node, address = self.own.as_json()
-            yield from self.propose(other, [new_command("join", node=node, address=address)])
+            yield from self.propose_to(other, [new_command("join", node=node, address=address)])
             yield from self.apply_missing(
                 (yield Ask("look", {other.own: {"after": self.log.applied}}))
             )
 
-    def propose(self, other: Node, commands: list[Message]) -> Any:
+    def propose_to(self, other: Node, commands: list[Message]) -> Any:
         leader = node_hex(other.own.node)
         fields = {"cluster": "c", "leader": leader, "after": NOWHERE, "commands": commands}
         for _ in range(3):
@@ -222,7 +222,7 @@ class RejoiningNode(Node):
                 return
             while commands:
                 count = self.pick.choice((1, 3, 100))
-                if not (yield from self.propose(other, commands[:count])):
+                if not (yield from self.propose_to(other, commands[:count])):
                     return
                 del commands[:count]
 
