@@ -15,7 +15,8 @@ This command produces the table and the chart of docs/performance.md:
 
 In each round, the servers take turns at each workload. cN means N concurrent connections.
 
-    objects SIZE cN    PUT new objects for a limited time, then GET them and DELETE them
+    objects SIZE cN    PUT new objects for a limited time, then GET them and DELETE them;
+                       with 1KB c50, also overwrite them
     list KEYS cN       list pages of up to 1,000 keys in a bucket with that many keys
     folders AxB c1     list pages of 1,000 common prefixes, from A folders of B keys each
     start              time to the first response with an empty directory, and idle memory

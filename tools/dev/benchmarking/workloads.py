@@ -275,7 +275,7 @@ class Runner:
             yield row, {"bytecodes": count}
 
     def run_objects(self, details: str) -> Iterator[tuple[str, Cell]]:
-        """PUT new objects, then GET and DELETE them."""
+        """PUT new objects, then GET and DELETE them. One workload also overwrites them."""
         server = self.server
         size_name, count, *options = details.split()
         size = SIZES[size_name]
@@ -303,6 +303,13 @@ class Runner:
             for number in range(self.request_count(row, connections, size))
         ]
         yield row, self.measure(row, gets, connections, self.seconds, size)[0]
+
+        if details == "1KB c50" and not server.is_cluster:
+            row = f"OVERWRITE {details}"
+            count_needed = self.request_count(row, connections)
+            again = itertools.islice(itertools.cycle(stored), count_needed)
+            puts = [request("PUT", target, size) for target in again]
+            yield row, self.measure(row, puts, connections, self.seconds, size)[0]
 
         if self.plan.measures_delete:
             row = f"DELETE {details}"
