@@ -62,12 +62,17 @@ def test_a_refill_continues_while_downloads_are_queued(lonely, clock):
 
 def test_a_refill_fills_a_distant_link_and_backs_off_on_a_busy_link(lonely, clock):
     lonely.peers.routes[PEER.address].round_trips.extend([0.2] * 4)
-    lane = refill(lonely, 200)
-    for seconds, expected in (0.49, zs3_dist.LANE_CALLS), (0.51, 1):
+    lane = refill(lonely, 400)
+    most = zs3_dist.LANE_CALLS
+    for seconds, size, expected in (
+        (0.49, BLOCK_BYTES, most),
+        (0.51, 9000, most),
+        (0.51, BLOCK_BYTES, 1),
+    ):
         for _ in range(5):
             clock.now += seconds
             for call in lane.running.copy():
-                lane.leave(call, 9000)
+                lane.leave(call, size)
         assert len(lane.running) == expected
 
 
