@@ -111,7 +111,10 @@ def translate_statement(
     principal = statement.get("Principal")
     is_public = "*" in as_list(principal.get("AWS") if isinstance(principal, dict) else principal)
     if statement.get("Effect") != "Allow":
-        changes.append(f"{describe(original)} now applies to signed requests too")
+        changes.append(
+            f"{describe(original)} now applies to signed requests too (on a volume that"
+            " `zs3 server` imported, only once you set the policy again)"
+        )
     elif not is_public or USER_KEYS.search(json.dumps(statement)):
         reason = "it is about users, and MinIO applies bucket policies only to anonymous requests"
         changes.append(f"left out {describe(original)}, because {reason}")

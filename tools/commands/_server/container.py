@@ -35,6 +35,7 @@ from .variables import extension_flags, take_variable, warn
 SERVER_FILE = Path("/dev/shm/zs3-server")
 DEFAULT_VOLUME = "/data"  # as in the Dockerfile
 BITNAMI_VOLUME = "/bitnami/minio/data"
+DIRECTORY_VARIABLES = ("MINIO_DATA_DIR", "MINIO_VOLUMES", "ZS3_DATA_DIR")
 ANONYMOUS_VOLUME = re.compile(r".*/[0-9a-f]{64}(/_data)?")  # of Docker, Podman and containerd
 QUESTIONS = {"--check", "--help", "-h", "--version", "-v"}  # with these, no server starts
 
@@ -99,23 +100,34 @@ def has_data(directory: str) -> bool:
         return not isinstance(error, FileNotFoundError)
 
 
+def is_bitnami_mounted() -> bool:
+    """Return whether Bitnami's directory is on a volume that the operator has mounted."""
+    point, source, _ = mount_of(BITNAMI_VOLUME)
+    return point != "/" and not ANONYMOUS_VOLUME.fullmatch(source)
+
+
+def check_not_hidden() -> None:
+    """Raise ValueError if the image's empty volume covers a part of the operator's volume."""
+    above = mount_of(os.path.dirname(BITNAMI_VOLUME))[0]
+    if above != "/" and not is_bitnami_mounted() and not has_data(BITNAMI_VOLUME):
+        raise ValueError(
+            f"an anonymous volume at {BITNAMI_VOLUME} hides that directory of your volume at"
+            f" {above}. Mount your volume at /mnt instead, and set"
+            f" MINIO_DATA_DIR=/mnt{BITNAMI_VOLUME.removeprefix(above)}, or use that path wherever"
+            " you name the data directory"
+        )
+
+
 def uses_bitnami_volume() -> bool:
     """Return whether Bitnami's volume has data, or the operator has mounted it for new data.
 
     The image declares that volume, so every other container has an empty, anonymous one."""
-    point, source, _ = mount_of(BITNAMI_VOLUME)
     if has_data(BITNAMI_VOLUME):
         if has_data(DEFAULT_VOLUME):
             warn(f"using {BITNAMI_VOLUME}, although {DEFAULT_VOLUME} has files: see MINIO_DATA_DIR")
         return True
-    is_mounted = point != "/" and not ANONYMOUS_VOLUME.fullmatch(source)
-    if not is_mounted and (above := mount_of(os.path.dirname(BITNAMI_VOLUME))[0]) != "/":
-        raise ValueError(
-            f"an anonymous volume at {BITNAMI_VOLUME} hides that directory of your volume at"
-            f" {above}. Mount your volume at /mnt instead, and set"
-            f" MINIO_DATA_DIR=/mnt{BITNAMI_VOLUME.removeprefix(above)}"
-        )
-    return is_mounted and not has_data(DEFAULT_VOLUME)
+    check_not_hidden()
+    return is_bitnami_mounted() and not has_data(DEFAULT_VOLUME)
 
 
 def default_volume() -> str:
@@ -190,6 +202,9 @@ def prepare(program: str, arguments: list[str]) -> list[str]:
         return arguments
     if not SERVER_FILE.exists():  # a second server that fails must not make the first unhealthy
         write_server_file("")
+    variables = (os.environ.get(name, "") for name in DIRECTORY_VARIABLES)
+    if any(each.split("=")[-1].startswith(BITNAMI_VOLUME) for each in (*arguments, *variables)):
+        check_not_hidden()
     is_bitnami = is_minio and not arguments
 
     def finish(service: zs3.Service) -> None:

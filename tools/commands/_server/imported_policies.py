@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 
 import zs3
-from zs3 import Request, Service, Store, Traits
+from zs3 import Request, S3Error, Service, Store, Traits
 
 from ...extensions._users.decisions import TAG_ACTIONS, TAGLESS_READS, UPLOADS
-from .._import_minio.transfer import IMPORTED_POLICY, fingerprint
+from .._import_minio.transfer import COPIED, IMPORTED_POLICY, OWN_ACCESS, fingerprint
 
 # An action on versions -> the action that allowed it in MinIO. The import cannot add the former to
 # a policy, because `mc anonymous set none` would leave them there.
@@ -19,26 +20,52 @@ COVERING_ACTIONS = {
 }
 
 
-def imported_policy(request: Request) -> str:
-    """Return the bucket policy for an anonymous request, unless a client has since replaced it."""
-    if request.credential is not zs3.ANYONE or not request.bucket_info:
-        return ""
-    settings = request.bucket_info.settings
+def bucket_settings(request: Request) -> Mapping[str, str]:
+    """Return the configuration that zs3.decide has read for a request."""
+    return request.bucket_info.settings if request.bucket_info else {}
+
+
+def unchanged_policy(request: Request) -> str:
+    """Return the imported bucket policy, unless a client has since replaced it."""
+    settings = bucket_settings(request)
     text = settings.get(zs3.POLICY, "")
-    is_unchanged = settings.get(IMPORTED_POLICY) == fingerprint(text)
-    return text if is_unchanged and zs3.BLOCK not in settings else ""
+    return text if settings.get(IMPORTED_POLICY) == fingerprint(text) else ""
+
+
+def imported_policy(request: Request) -> str:
+    """Return the imported bucket policy for an anonymous request, if the bucket may be public."""
+    if request.credential is not zs3.ANYONE or zs3.BLOCK in bucket_settings(request):
+        return ""
+    return unchanged_policy(request)
 
 
 def ignore_acl(service: Service, request: Request) -> None:
-    """Ignore the ACL of an upload that an imported policy allows, as MinIO did."""
-    if request.operation in UPLOADS and imported_policy(request):
+    """Ignore the ACL that an application sends along to an imported bucket, as MinIO did.
+
+    Buckets that 1.9.0 imported lack OWN_ACCESS, and their owners may rely on ACLs by now."""
+    is_imported = bucket_settings(request).keys() >= {COPIED, OWN_ACCESS}
+    if request.operation in (*UPLOADS, "CreateBucket") and (
+        is_imported or imported_policy(request)
+    ):
         request.headers.pop(zs3.ACL, None)
+
+
+def decide_for_accounts(store: Store, request: Request, action: str) -> bool:
+    """Like zs3.decide, but as in MinIO, an imported Deny does not limit admins and users."""
+    try:
+        return zs3.decide(store, request, action)
+    except S3Error as error:
+        if error.code != "AccessDenied" or not unchanged_policy(request):
+            raise
+        if request.credential.role != "admin" and not zs3.policies_allow(store, request, action):
+            raise
+        return True
 
 
 def decide_with_versions(store: Store, request: Request, action: str) -> bool:
     """Like zs3.decide, but an imported policy also covers versions and the tags of uploads."""
     earlier_check = request.check_found
-    if zs3.decide(store, request, action):
+    if decide_for_accounts(store, request, action):
         return True
     covering = COVERING_ACTIONS | (TAG_ACTIONS if request.operation in UPLOADS else {})
     if action not in covering or not (text := imported_policy(request)):

@@ -30,7 +30,7 @@ from support.real_minio import (
 )
 from support.servers import run_zs3
 from support.visits import visit
-from tools.commands._server import takeover
+from tools.commands._server import container, takeover
 from tools.commands._server.first_start import VolumeImport
 from tools.commands._server.options import EarlyOptions
 from tools.extensions._users.accounts import read_accounts
@@ -424,6 +424,35 @@ def test_default_buckets_publishes_only_new_buckets_and_their_owner_can_undo_tha
 
 
 @pytest.mark.slow
+def test_an_upload_to_an_imported_bucket_stays_private_despite_its_acl(old):
+    with serving(old.root) as server:
+        for bucket, status in ("photos", 403), ("new", 200):
+            server.s3.create_bucket(Bucket=bucket, ACL="public-read")
+            server.s3.put_object(Bucket=bucket, Key="dog", ACL="public-read")
+            assert {visit(server, f"/{bucket}/{key}").status for key in ("", "dog")} == {status}
+        server.s3.put_object_acl(Bucket="photos", Key="dog", ACL="public-read")
+        assert visit(server, "/photos/dog").status == 200
+
+
+@pytest.mark.slow
+def test_an_imported_deny_spares_the_accounts_that_have_the_permission(old):
+    text = policy(WEB, {"Effect": "Deny", "Resource": "arn:aws:s3:::web/c*"})
+    old.put("web/cat", b"meow")
+    old.put_settings("web", PolicyConfigJSON=text.encode())
+    OldAccounts(old).user("app", "readonly")
+    OldAccounts(old).user("uploader", "writeonly")
+    names = ("root", "app", "uploader", "other", "")
+    with (
+        serving(old.root, ZS3_ACL=f"admin:root:{SECRET},admin@other:other:{SECRET}") as server,
+        contextlib.closing(Session(server.port)) as session,
+    ):
+        readers = [x for x in names if session.ask(x, "GET", "/web/cat")[0] == 200]
+        assert readers == ["root", "app"]
+        session.as_root("PUT", "/web?policy", text.encode())
+        assert session.ask("app", "GET", "/web/cat")[0] == 403
+
+
+@pytest.mark.slow
 def test_an_imported_policy_covers_versions_until_it_is_replaced(old):
     listing = WEB | {"Action": "s3:ListBucket", "Resource": "arn:aws:s3:::web"}
     text = policy(listing, WEB | {"Action": "s3:GetObject"})
@@ -469,3 +498,26 @@ def test_as_in_minio_a_tag_allows_a_download_but_no_copy_and_no_attributes(old):
             assert session.ask(user, "PUT", "/web/a", b"", {zs3.COPY: "web/page"})[0] == 403
             headers = {"x-amz-object-attributes": "ETag"}
             assert session.ask(user, "GET", "/web/page?attributes=", b"", headers)[0] == 403
+
+
+@pytest.mark.parametrize(
+    ("arguments", "variables"),
+    [
+        (["server", container.BITNAMI_VOLUME], {}),
+        ([f"--data-dir={container.BITNAMI_VOLUME}"], {}),
+        ([], {"MINIO_DATA_DIR": container.BITNAMI_VOLUME}),
+        ([], {}),
+    ],
+)
+def test_a_hidden_volume_stops_the_container_however_it_is_named(tmp_path, arguments, variables):
+    mounts = {
+        container.BITNAMI_VOLUME: (container.BITNAMI_VOLUME, f"/{'a' * 64}/_data", "ext4"),
+        "/bitnami/minio": ("/bitnami", "/srv/storage", "ext4"),
+    }
+    fakes = {"mount_of": mounts.get, "once_started": mock.Mock(), "SERVER_FILE": tmp_path}
+    with (
+        mock.patch.multiple(container, **fakes),
+        mock.patch.dict(os.environ, variables),
+        pytest.raises(ValueError, match="/mnt/minio/data"),
+    ):
+        container.prepare("minio", arguments)
