@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import json
 import os
 import time
@@ -27,9 +26,6 @@ class Queues:
         self.waiting = DurableQueue(settings, "mirror/notes")
         self.rejected = DurableQueue(settings, "mirror/refused")
         self.state = self.waiting.state
-        # The same queue, for new keys: the resync after a power failure finds them anyway.
-        self.unflushed = copy.copy(self.waiting)
-        self.unflushed.flush = lambda *paths: None
 
     def leave_to_resync(self, began: float) -> None:
         """Record that a write has not been queued. `unqueued` is the first and last such time."""

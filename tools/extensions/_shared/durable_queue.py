@@ -60,6 +60,16 @@ def sync_unless_sent(path: str) -> None:
         sync(path)
 
 
+def is_locked(outbox: Outbox, name: str) -> bool:
+    """Return whether the request that has created a message's file is still running."""
+    try:
+        with open(f"{outbox.directory}/{name}", "rb", opener=os.open) as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
+
+
 class SharedState:
     """A small JSON object in a file, which all workers can read and update.
 
@@ -133,12 +143,19 @@ class DurableQueue(Outbox):
         self.name = name
         self.state = SharedState(settings, f"{self.directory}.state")
         self._undeletable: set[str] = set()  # finished messages on a read-only disk
+        self._running_plan = ""  # of the oldest batch that the last settled_names() found running
         self._length = 0
         self._counted = -COUNT_SECONDS
         self._sender_lock: int | None = None
         self._cannot_lock = False
 
     # --- Adding messages ---
+
+    def unflushed(self) -> DurableQueue:
+        """Return a view of this queue that does not flush the messages that it adds."""
+        view = copy.copy(self)
+        view.flush = lambda *paths: None
+        return view
 
     @contextlib.contextmanager
     def adding(self, message: Any) -> Iterator[None]:
@@ -148,10 +165,7 @@ class DurableQueue(Outbox):
             rehearsed.append((self, message))
             yield
             return
-        queue = self
-        if self.directory in PLANNED.get():
-            queue = copy.copy(self)
-            queue.flush = lambda *paths: None
+        queue = self.unflushed() if self.directory in PLANNED.get() else self
         with Outbox.adding(queue, message):
             yield
 
@@ -229,7 +243,16 @@ class DurableQueue(Outbox):
     def settled_names(self) -> list[str]:
         with contextlib.suppress(OSError):  # the disk is full; sending other messages makes room
             self._requeue_plans()
-        return super().settled_names()
+        names = super().settled_names()
+        plans = self._plans()
+        self._running_plan = next((name for name in plans.names() if is_locked(plans, name)), "")
+        return names
+
+    def read(self, name: str) -> Entry | None:
+        """Like Outbox.read, but a message counts as unfinished while an earlier batch is running.
+
+        A batch flushes its deletions at its end. Until then, a power failure can undo them."""
+        return None if self._running_plan and name > self._running_plan else super().read(name)
 
     def remove(self, name: str) -> None:
         """Remove a finished message. On a read-only disk, it is hidden until tidy() succeeds."""
@@ -249,7 +272,7 @@ class DurableQueue(Outbox):
 
     def _is_unfinished(self, name: str) -> bool:
         try:
-            return self.read(name) is None
+            return super().read(name) is None
         except OSError:
             return False
 

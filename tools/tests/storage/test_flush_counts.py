@@ -38,7 +38,7 @@ MOST_FLUSHES = {
     "undelete many":       (2, 2, 6, 6, 10),
     "delete all versions": (2, 2, 6, 6, 10),
     "configure":           (2, 2, 2, 2, 2),
-    "create a bucket":     (4, 4, 6, 4, 6),
+    "create a bucket":     (4, 4, 4, 4, 4),
     "delete a bucket":     (1, 1, 1, 1, 1),
 }  # fmt: skip
 
@@ -135,6 +135,17 @@ def test_an_upload_between_the_steps_of_a_batch_is_saved_and_flushed_too(disk):
     s3.delete_objects(KEYS).ok()
     assert [row.size for row in versions(s3) if row.key == key] == [None, 5, 3]
     assert written[1] is True
+
+
+def test_no_deletion_of_a_batch_is_sent_before_it_is_flushed(disk):
+    s3 = start(disk, "mirror")
+    settings = zs3.Settings({}, options={"data_dir": str(disk.data), "fsync": False})
+    queue = DurableQueue(settings, "mirror/notes")
+    sent = set()
+    disk.on_flush = lambda path: sent.update(message["kind"] for message, _ in queue)
+    s3.delete_objects(KEYS).ok()
+    assert sent == {"write"}
+    assert [message["kind"] for message, _ in queue] == ["deletion"] * len(KEYS)
 
 
 def test_a_batch_whose_first_flush_fails_changes_nothing(disk):
