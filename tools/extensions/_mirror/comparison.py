@@ -89,6 +89,7 @@ class Comparison:
         self.rejected = 0
         earlier = sides.queues.state.read()
         self.lost_buckets = set(earlier.get("lost_buckets", ()))  # the source lacks their objects
+        self._reported = frozenset(self.lost_buckets)
         self.unqueued = earlier.get("unqueued")  # see Queues.leave_to_resync
         self._other_buckets = set(earlier.get("other_buckets", ()))  # accepted, unless lost
         self._counts: dict[str, Counter[str]] = defaultdict(Counter)  # by bucket
@@ -129,6 +130,8 @@ class Comparison:
         checks_locks = saves_settings and self._checks_tags and has_object_lock(store, bucket)
         if saves_settings:
             yield from (SETTING + name for name in SAVED_NAMES)
+        # If --mirror-overwrite is always on, it must not hide that a volume is empty.
+        may_accept = bucket in self._reported or any(store.scan(bucket, "", "", ""))
         oldest_kept = math.inf  # these are dates on the target
         newest_missing = 0.0
         listing = scan_local(store, versions, bucket)
@@ -140,7 +143,7 @@ class Comparison:
             evidence = Evidence(self._sides, (bucket, key), stored)
             own = evidence.latest(local[0]) if local else None
             if not own:
-                if stored and self._count_missing(evidence, stored):
+                if stored and self._count_missing(evidence, stored, self._accepts and may_accept):
                     newest_missing = max(newest_missing, stored.modified)
                 continue
             oldest_kept = min(oldest_kept, stored.modified if stored else math.inf)
@@ -168,19 +171,21 @@ class Comparison:
         names = self._other_buckets | self.lost_buckets
         with tolerating():
             names = set(filter(is_bucket_name, target.client.list_buckets()))
-        accepted = names if self._accepts else self._other_buckets - self.lost_buckets
+        accepted = self._other_buckets - self.lost_buckets
+        if self._accepts:
+            accepted |= names if self.total("compared") else self._reported
         others = set()
         for bucket in sorted(names.difference(own)):
             if existing(self._sides.store.stat_bucket, bucket):  # a client has just created it
                 own = [*own, bucket]
                 continue
             target.versioned.pop(bucket, None)
-            count = int(bucket in self._other_buckets and not self._accepts)  # if listing is denied
+            count = int(bucket in self._other_buckets)  # if listing is denied
             with tolerating():
                 keys = (each.key for each in target.scan(bucket, False))
                 left = (key for key in keys if self._is_left((bucket, key)))
                 count = len([*itertools.islice(left, 1 if bucket in accepted else MAX_COUNTED)])
-            if count:
+            if count or bucket in self._other_buckets & accepted:  # it may be empty only for now
                 others.add(bucket)
             self._counts[bucket]["only_on_target"] = 0 if bucket in accepted else count
         self._other_buckets = others
@@ -195,7 +200,7 @@ class Comparison:
         key = place[1]
         return not (is_reserved(key) or PROBE_KEY.fullmatch(key) or place in self._backlog.lanes)
 
-    def _count_missing(self, evidence: Evidence, remote: ObjectInfo) -> bool:
+    def _count_missing(self, evidence: Evidence, remote: ObjectInfo, accepts: bool) -> bool:
         """Count an object that only the target lists. Return whether the owner may miss it."""
         store, _, target, _, receipts, _ = self._sides
         place = evidence.place
@@ -210,9 +215,9 @@ class Comparison:
                     return False
             self.lost_buckets.add(place[0])
         self._counts[place[0]]["only_on_target"] += 1
-        if self._accepts:
+        if accepts:
             receipts.set(place, Receipt(ACCEPTED, digest(remote.etag), self.began, False))
-        return not (self._accepts or (evidence.receipt and evidence.receipt.local == ACCEPTED))
+        return not (accepts or (evidence.receipt and evidence.receipt.local == ACCEPTED))
 
     def _may_differ(self, evidence: Evidence, local: Version, remote: Version) -> bool:
         """Return whether a key needs a closer look, given its current state on both sides."""

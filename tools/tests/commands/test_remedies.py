@@ -70,6 +70,29 @@ def test_only_a_restore_or_an_acceptance_ends_the_alarm_about_lost_objects(site,
     site.assert_well(a=b"1", b=b"2")
 
 
+@pytest.mark.parametrize("bucket", ["photos", "second"])
+def test_an_empty_volume_is_reported_before_it_can_be_accepted(site, bucket):
+    site.here.on_bucket("PUT", bucket=bucket).ok()
+    site.here.request("PUT", f"/{bucket}/lost").ok()
+    (site.top / "empty").mkdir()
+    site.switch_to(site.top / "empty", mirror_overwrite=True)
+    site.wait()
+    assert "lacks objects" in site.problems()
+    site.start(mirror_overwrite=True)
+    site.assert_well()
+
+
+def test_the_bucket_of_someone_else_stays_accepted_while_it_is_empty(site):
+    site.there.on_bucket("PUT", bucket="theirs").ok()
+    site.there.request("PUT", "/theirs/k").ok()
+    site.put(k=b"1")
+    site.start(mirror_overwrite=True)
+    site.start()
+    for method in ("DELETE", "PUT"):
+        site.there.request(method, "/theirs/k").ok()
+        site.assert_well(k=b"1")
+
+
 @pytest.mark.parametrize("remedy", ["`zs3 restore`", "upload them again", "--mirror-overwrite"])
 def test_differences(site, remedy):
     site.there.put("k", b"theirs").ok()
