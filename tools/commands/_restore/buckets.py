@@ -65,9 +65,7 @@ class Restore:
         source = SourceBucket(self.client, bucket, self.options, self.report)
         keys = source.keys()
         first = list(itertools.islice(keys, 1))  # fails before anything is created
-        configuration = None
-        if self.options.configuration:
-            configuration = Configuration(source, self.report, self.options)
+        configuration = Configuration(source) if self.options.configuration else None
         versioning = self._wanted_versioning(source, configuration)
         settings = self.destination.settings(bucket)
         is_new = settings is None
@@ -140,8 +138,6 @@ class Restore:
         return BucketJob(
             source,
             self.destination,
-            self.options,
-            self.report,
             configuration,
             on_error=functools.partial(self._report_error, source.name),
             versioning=state,

@@ -41,8 +41,6 @@ from ...extensions._shared.remote_server import (
 )
 from .destination import Destination
 from .download import Downloader
-from .options import Options
-from .report import Report
 from .source import SourceBucket
 
 Lock = dict[str, str]  # the stored headers RETENTION and LEGAL_HOLD, if a version has them
@@ -150,14 +148,14 @@ def needs_tags(statement: zs3.Statement) -> bool:
 class Configuration:
     """The configuration of one bucket on the server. Methods raise one of FAILURES."""
 
-    def __init__(self, source: SourceBucket, report: Report, options: Options) -> None:
+    def __init__(self, source: SourceBucket) -> None:
         self._source = source
-        self._report = report
+        self._report = source.report
         self.documents: dict[str, bytes] = {}  # by subresource; empty if it is not configured
-        self._is_saved = options.saved_configuration
-        self._is_as_of = options.as_of is not None
+        self._is_saved = source.options.saved_configuration
+        self._is_as_of = source.options.as_of is not None
         if self._is_as_of:
-            report.note(NOT_AS_OF)
+            self._report.note(NOT_AS_OF)
         self.has_local_objects = False  # the local bucket keeps objects that the server lacks
         self._labels: dict[str, str] = {}  # what the labels of saved documents say, by name
         self._settled: set[str] = set()  # the documents that the local bucket agrees with
@@ -165,7 +163,8 @@ class Configuration:
             try:
                 self.documents[name] = self._read_document(name)
             except FAILURES as error:
-                report.fail(f"{source.name}?{name}", f"cannot read it: {describe_error(error)}")
+                reason = f"cannot read it: {describe_error(error)}"
+                self._report.fail(f"{source.name}?{name}", reason)
         self.has_locks = bool(self.documents.get(LOCK_NAME))
 
     def versioning(self) -> str | None:
@@ -345,7 +344,7 @@ class Configuration:
         if not writes:
             self._report.say(f"would configure: '{bucket}?{name}'")
         elif body or name != LOCK_NAME:  # Object Lock cannot be turned off
-            destination.note_digests(bucket, name, f" {UNFINISHED}")
+            destination.update_journal(bucket, {name: f" {UNFINISHED}"})
             applied = ""
             try:
                 if body:
@@ -356,7 +355,7 @@ class Configuration:
                 applied = digest(body)
             finally:
                 stored = destination.store.stat_bucket(bucket).settings.get(name, "")
-                destination.note_digests(bucket, name, f"{applied} {digest(stored.encode())}")
+                destination.update_journal(bucket, {name: f"{applied} {digest(stored.encode())}"})
             self._report.say(f"{'configured' if body else 'removed'}: '{bucket}?{name}'")
 
 

@@ -15,7 +15,6 @@ from typing import Any, NamedTuple, cast
 import zs3
 
 from ...extensions._shared.origins import ORIGIN, origin_of, scan_local, stored_origin
-from ...extensions._shared.remote_server import EMPTY_MD5
 from ...extensions._shared.replaced_files import ReplacedFiles
 from .._verify.files import DataDirectory, ReadOnlyStore, StoredFile
 from .._verify.repair import open_for_repair
@@ -82,15 +81,11 @@ class Destination:
         text = (self.settings(bucket) or {}).get(JOURNAL)
         return Journal(**json.loads(text)) if text else None
 
-    def update_journal(self, bucket: str, **fields: Any) -> None:
-        """Change some fields of an existing journal."""
+    def update_journal(self, bucket: str, digests: Mapping[str, str] = {}, **fields: Any) -> None:
+        """Change some digests or other fields of an existing journal."""
         if journal := self.journal(bucket):
+            fields["digests"] = {**journal.digests, **digests}
             self.store.change(bucket, "", JOURNAL, journal._replace(**fields).text())
-
-    def note_digests(self, bucket: str, name: str, text: str) -> None:
-        """Record in an existing journal what a restore has done to one setting."""
-        if journal := self.journal(bucket):
-            self.update_journal(bucket, digests={**journal.digests, name: text})
 
     def scan(self, bucket: str) -> Iterator[zs3.Version]:
         """Yield all versions in a bucket, sorted by key and then newest first."""
@@ -184,7 +179,7 @@ class Destination:
 
     def add_noncurrent_marker(self, bucket: str, remote: zs3.Version, limit_ns: int) -> None:
         """Store a delete marker below a version that is already there."""
-        info = zs3.ObjectInfo(remote.key, 0, EMPTY_MD5, 0.0, {ORIGIN: origin_of(remote)})
+        info = zs3.ObjectInfo(remote.key, 0, zs3.EMPTY_MD5, 0.0, {ORIGIN: origin_of(remote)})
         self.add_noncurrent(bucket, remote, lambda _file: info, limit_ns)
 
     def add_marker(self, bucket: str, remote: zs3.Version, before: zs3.ObjectInfo | None) -> None:

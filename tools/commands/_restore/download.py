@@ -12,7 +12,6 @@ from typing import NamedTuple
 import zs3
 
 from ...extensions._shared.remote_server import (
-    EMPTY_MD5,
     RemoteError,
     RemoteServer,
     is_encrypted,
@@ -105,7 +104,7 @@ class Downloader:
 
     def _download(self) -> Iterable[bytes]:
         remote = self.remote
-        if remote.etag == EMPTY_MD5 and not remote.size:
+        if remote.etag == zs3.EMPTY_MD5 and not remote.size:
             return []
         return self.client.download(
             self.bucket, remote.key, remote.etag, self.version, is_gzip(remote)
@@ -194,14 +193,12 @@ class Downloader:
     def _verify(self, sizes: list[int], md5s: list[str]) -> Download:
         remote = self.remote
         etag = zs3.multipart_etag(md5s) if sizes else md5s[0]
-        if etag == remote.etag:
+        if etag == remote.etag or matches_multipart_etag(md5s, remote.etag):
             return Download(etag, sizes, is_verified=True)
         if is_encrypted(remote.headers):
             return Download(etag, sizes, self._check_checksum())
         if sizes or MD5_ETAG.fullmatch(remote.etag):
-            if not matches_multipart_etag(md5s, remote.etag):
-                raise MismatchError(f"its ETag is {remote.etag}, but its content has {etag}")
-            return Download(etag, sizes, is_verified=True)
+            raise MismatchError(f"its ETag is {remote.etag}, but its content has {etag}")
         if not self.part_count:  # the ETag is no digest
             return Download(etag, [], self._check_checksum())
         guessed = self._guess_part_sizes()

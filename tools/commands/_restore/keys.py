@@ -35,8 +35,7 @@ from .configuration import Configuration, Lock, digest, is_stronger
 from .destination import Destination
 from .download import Downloader
 from .history import Plan, find_copies, is_same, make_plan, with_exact_origins
-from .options import Options
-from .report import Count, Report
+from .report import Count
 from .source import SourceBucket
 
 # A stored header with digests of the tags that a restore has set. Other tags are a client's.
@@ -49,8 +48,6 @@ class BucketJob:
 
     source: SourceBucket
     destination: Destination
-    options: Options
-    report: Report
     configuration: Configuration | None
     on_error: Callable[[str, Exception], None]  # reports the name of what failed
     versioning: str  # the state of the local bucket while its keys are restored
@@ -68,8 +65,8 @@ class KeyJob:
         self.job = job
         self.source = job.source
         self.destination = job.destination
-        self.options = job.options
-        self.report = job.report
+        self.options = job.source.options
+        self.report = job.source.report
         self.bucket = job.source.name
         self.key = key
         self.name = f"{self.bucket}/{key}"

@@ -17,10 +17,10 @@ from ...extensions._mirror.reserved_keys import (
     is_reserved,
     unlisted_key,
 )
+from ...extensions._mirror.target import HISTORY_PAGE_ITEMS
 from ...extensions._mirror.unlisted import COMPLETE_LISTERS
 from ...extensions._shared.origins import latest_of
 from ...extensions._shared.remote_server import (
-    EMPTY_MD5,
     GENERATION,
     UNSUPPORTED,
     RemoteError,
@@ -32,7 +32,6 @@ from .history import with_distinct_dates
 from .options import Options
 from .report import Report
 
-HISTORY_PAGE_ITEMS = 50
 HAS_SAVED_CONFIGURATION = (
     "The configuration and locks that a mirror has saved under .zs3-mirror/ were left out."
     " --saved-configuration applies them."
@@ -76,8 +75,8 @@ class SourceBucket:
     def __init__(self, client: RemoteServer, name: str, options: Options, report: Report) -> None:
         self.client = client
         self.name = name
-        self._options = options
-        self._report = report
+        self.options = options
+        self.report = report
         self.has_tags = not options.no_tags
         self.versioning = ""  # ENABLED, SUSPENDED, or "" if only current objects are listed
         self.may_hide_versions = False  # the server did not allow listing versions
@@ -103,7 +102,7 @@ class SourceBucket:
             return zs3.ENABLED if any(each.id not in ("", "null") for each in listing) else ""
         self.may_hide_versions = True
         self.has_shown_version_id = bool(state)
-        self._report.note(
+        self.report.note(
             f"The server did not allow listing the versions in {self.name}, so any noncurrent"
             " versions were left out."
         )
@@ -115,22 +114,22 @@ class SourceBucket:
         unlisted = (zs3.Version(key, zs3.ObjectInfo(key, 0, "", 0.0)) for key in self._unlisted())
         for key, listed, _ in join(listing, unlisted):
             if is_reserved(key):
-                if not (self._options.saved_configuration or key.startswith(UNLISTED_PREFIX)):
-                    self._report.note(HAS_SAVED_CONFIGURATION)
+                if not (self.options.saved_configuration or key.startswith(UNLISTED_PREFIX)):
+                    self.report.note(HAS_SAVED_CONFIGURATION)
                 continue
-            versions = in_order(listed, self._options.as_of) if listed else self._find_unlisted(key)
+            versions = in_order(listed, self.options.as_of) if listed else self._find_unlisted(key)
             if PROBE_KEY.fullmatch(key) and not any(each.info.size for each in versions):
                 continue
             past = self._until_as_of(versions)
             is_folder = key.endswith("/")  # MinIO gives no folder marker a version ID
             if any(each.id in ("", "null") for each in versions[len(past) :]) and not is_folder:
                 self.overwritten.add(key)
-                self._report.fail(f"{self.name}/{key}", CHANGED_WITHOUT_VERSIONING)
+                self.report.fail(f"{self.name}/{key}", CHANGED_WITHOUT_VERSIONING)
             if past:
                 yield past
 
     def _until_as_of(self, versions: list[zs3.Version]) -> list[zs3.Version]:
-        as_of = math.inf if self._options.as_of is None else self._options.as_of
+        as_of = math.inf if self.options.as_of is None else self.options.as_of
         return with_distinct_dates([each for each in versions if each.info.modified <= as_of])
 
     def _unlisted(self) -> list[str]:
@@ -143,7 +142,7 @@ class SourceBucket:
                 if unlisted_key(key) == record.key:
                     keys.append(key)
                 else:
-                    self._report.fail(f"{self.name}/{record.key}", CORRUPTED_RECORD)
+                    self.report.fail(f"{self.name}/{record.key}", CORRUPTED_RECORD)
         return sorted(keys)
 
     def _find_unlisted(self, key: str) -> list[zs3.Version]:
@@ -155,19 +154,19 @@ class SourceBucket:
             versions.append(zs3.Version(key, info, id=version_id))
         except RemoteError as error:
             if error.status != 404:  # the other keys are still worth having
-                self._report.fail(f"{self.name}/{key}", str(error))
+                self.report.fail(f"{self.name}/{key}", str(error))
             if error.code != "DeleteMarker":
                 return []
         # Without --as-of, `versioning` is set only if all versions are wanted.
-        is_enough = self._options.as_of is not None and self._until_as_of(versions)
+        is_enough = self.options.as_of is not None and self._until_as_of(versions)
         if self.versioning and not is_enough:
-            self._report.fail(f"{self.name}/{key}", CANNOT_LIST_KEY)
+            self.report.fail(f"{self.name}/{key}", CANNOT_LIST_KEY)
         return versions
 
     def find_hidden(self, key: str) -> list[zs3.Version]:
         """Ask by name for a key that an earlier run has copied, if a listing could hide it."""
         lists_all = self.client.server_name.startswith(COMPLETE_LISTERS)
-        if lists_all or "/" not in key.strip("/") or self._options.as_of is not None:
+        if lists_all or "/" not in key.strip("/") or self.options.as_of is not None:
             return []
         return self._find_unlisted(key)
 
@@ -175,7 +174,7 @@ class SourceBucket:
         """List one key again. Raises ValueError if the server has it, but does not list it."""
         listing = self.client.scan(self.name, key, bool(self.versioning), HISTORY_PAGE_ITEMS)
         if listed := list(itertools.takewhile(lambda version: version.key == key, listing)):
-            return self._until_as_of(in_order(listed, self._options.as_of))
+            return self._until_as_of(in_order(listed, self.options.as_of))
         if self.client.head(self.name, key):
             raise ValueError("the server has this key, but leaves it out of its listings")
         return []
@@ -187,9 +186,9 @@ class SourceBucket:
             raise ValueError("it is in the server's listing, but the server cannot find it")
         if found.headers.get(zs3.VERSION_ID, "null") != "null":
             self.has_shown_version_id = True
-        if found.size == 0 and version.info.etag == EMPTY_MD5:
-            return replace(found, etag=EMPTY_MD5)  # it needs no download, whatever its ETag
-        is_empty = found.etag == EMPTY_MD5 and not version.info.size
+        if found.size == 0 and version.info.etag == zs3.EMPTY_MD5:
+            return replace(found, etag=zs3.EMPTY_MD5)  # it needs no download, whatever its ETag
+        is_empty = found.etag == zs3.EMPTY_MD5 and not version.info.size
         if version.info.etag and found.etag != version.info.etag and not is_empty:
             raise ValueError(
                 "the server returned another object than it listed; it may have changed"
@@ -210,6 +209,6 @@ class SourceBucket:
             raise ValueError(text) from None
         if tags is None:
             self.has_tags = False
-            self._report.note("The server does not support tags, so none were restored.")
+            self.report.note("The server does not support tags, so none were restored.")
             return None
         return urlencode(tags, quote_via=quote)

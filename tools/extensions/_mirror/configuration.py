@@ -52,8 +52,7 @@ def configuration_document(store: Store, bucket: str, name: str) -> bytes:
 
 def has_object_lock(store: Store, bucket: str) -> bool:
     """Return whether a bucket exists and uses Object Lock."""
-    info = existing(store.stat_bucket, bucket)
-    return info is not None and LOCK_NAME in info.settings
+    return bool(configuration_document(store, bucket, LOCK_NAME))
 
 
 def locks_document(store: Store, bucket: str, key: str) -> bytes | None:

@@ -264,8 +264,6 @@ class Target(Uploader):
         version: str = "",
     ) -> bool:
         """Return whether the target's object has this content. May download it to find out."""
-        if local.etag == remote.etag:
-            return True
         if local.size != remote.size:
             return False
         if self.has_md5_etag(bucket, remote):

@@ -7,7 +7,6 @@ into an object under UNLISTED_PREFIX. That object stays, because an outdated rec
 from __future__ import annotations
 
 import itertools
-import math
 import time
 from collections.abc import Iterator
 
@@ -36,7 +35,7 @@ class UnlistedKeys:
         self._target = target
         self._hides_keys: bool | None = None  # None until the target has both an `a` and an `a/b`
         self._parents: dict[tuple[str, str], list[bool]] = {}  # see _has_parent
-        self._cache_expiry = -math.inf
+        self._cache_expiry = 0.0
         self._recorded_parents: set[tuple[str, str]] = set()  # all keys below them are recorded
 
     def check(self, bucket: str, key: str, versions: Versions | None, is_new: bool) -> None:
