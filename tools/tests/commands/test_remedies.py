@@ -5,25 +5,45 @@ storage/test_disk_states.py does the same for the advice that needs real mounts.
 
 from __future__ import annotations
 
+import contextlib
+import json
 import os
 import shutil
+import signal
 import subprocess
+import sys
+import tempfile
 import time
+from pathlib import Path
 
 import pytest
 
 import zs3
 from support.backups import files_in
+from support.client import Client
 from support.corruption import flip_bit, keeping_times
 from support.docs import code_blocks
 from support.mirrors import error, history
 from support.owners import Owner
 from support.recovery import Site, contents, run_command
+from support.servers import ACL, Server
 from support.signatures import ADMIN
-from support.writes import deny_reading
+from support.writes import configure, deny_reading
 from tools.commands import restore, status, verify
+from tools.commands._shared import admin_client
 
 pytestmark = pytest.mark.slow
+
+# The imports come first, because Python may be in a directory that only root can read.
+AS_ROOT_AND_THEN_AS_OWNER = """
+import contextlib, encodings.idna, importlib, os, sys
+command = importlib.import_module(f"tools.commands.{sys.argv[1]}")
+with contextlib.suppress(SystemExit):
+    command.main(sys.argv[2:])
+os.setgid(4321)
+os.setuid(4321)
+sys.exit(command.main(sys.argv[2:]))
+"""
 
 
 @pytest.fixture
@@ -146,6 +166,40 @@ def test_a_fault_of_the_target(site, code, applies, advice):
     site.heal()
     site.assert_well(new=b"2")
     assert site.there.keys() == ["new"]
+
+
+def test_a_target_in_another_region(site):
+    def answer(asked):
+        is_creation = (asked.method, asked.target.rstrip("/")) == ("PUT", "/photos")
+        if is_creation and b"eu-north-1" not in asked.body:
+            return error(400, "IllegalLocationConstraintException")
+        return provider.forward(asked)
+
+    site.there.on_bucket("DELETE").ok()
+    with site.provider() as provider:
+        provider.answer = answer
+        site.start(mirror=provider.url)
+        site.put(k=b"1")
+        assert "add ?region=NAME" in site.problems()
+        site.start(mirror=f"{provider.url}?region=eu-north-1")
+        assert not site.problems() and contents(site.there) == {"k": b"1"}
+    site.start()
+    site.assert_well(k=b"1")
+
+
+def test_a_connection_to_the_target_that_stalls(site):
+    problems = []
+
+    def stall(request):
+        if is_upload(request) and not problems:
+            site.clock.seconds += 16 * 60
+            with contextlib.closing(Client(site.here.ports, "photos")) as s3:
+                problems.append(s3.request("GET", zs3.STATUS_PATH).body)
+
+    site.target.set_gate(stall)
+    site.put(k=b"1")
+    assert b"16 minutes behind" in problems[0]
+    site.assert_well(k=b"1")
 
 
 def test_wrong_credentials_for_the_target(site):
@@ -329,6 +383,59 @@ def test_status_with_the_wrong_credentials(site, monkeypatch):
     assert run_command(status, port)[0] == 0
 
 
+@pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="it pauses a process")
+def test_status_of_a_server_that_hangs(tmp_path, monkeypatch):
+    with Server(ACL, "--workers=1", data=tmp_path) as server:
+        arguments = ACL, f"--port={server.port}"
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(monkeypatch.context()).setattr(admin_client, "TIMEOUT_SECONDS", 0.1)
+            stack.callback(server.process.send_signal, signal.SIGCONT)
+            server.process.send_signal(signal.SIGSTOP)
+            os.waitpid(server.process.pid, os.WUNTRACED)
+            code, output = run_command(status, *arguments)
+        assert code == 1 and "did not respond" in output
+        assert run_command(status, *arguments)[0] == 0
+
+
+def test_status_of_a_server_with_a_private_certificate(tmp_path, monkeypatch):
+    issuer = pytest.importorskip("trustme").CA()
+    issuer.cert_pem.write_to_path(tmp_path / "ca.pem")
+    certificate = tmp_path / "server.pem"
+    issuer.issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path(certificate)
+    flags = ACL, "--workers=1", "--extension=https", f"--certificate={certificate}"
+    with Server(*flags, data=tmp_path / "data") as server:
+        arguments = ACL, f"--port={server.port}", "--https"
+        assert "SSL_CERT_FILE" in run_command(status, *arguments, "--host=localhost")[1]
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
+        assert "--host" in run_command(status, *arguments, "--host=127.0.0.1")[1]
+        assert run_command(status, *arguments, "--host=localhost")[0] == 0
+
+
+@pytest.mark.skipif(not hasattr(os, "geteuid") or os.geteuid() != 0, reason="it needs root")
+@pytest.mark.parametrize("command", [["restore"], ["verify", "--repair"]], ids=" ".join)
+def test_a_repair_as_the_owner_of_the_data_directory(command):
+    with tempfile.TemporaryDirectory() as top, Site(Path(top)) as site:  # tmp_path is only root's
+        site.clock.seconds = 0.0  # the command signs with the real time
+        site.put(k=b"1")
+        site.stop()
+        flip_bit(site.bucket / "k")
+        for path in (site.top, site.data, *site.data.rglob("*")):
+            os.chown(path, 4321, 4321)
+        arguments = *command, f"--data-dir={site.data}", f"--mirror={site.url}"
+        done = subprocess.run(
+            [sys.executable, "-c", AS_ROOT_AND_THEN_AS_OWNER, *arguments],
+            cwd=Path(zs3.__file__).parent,
+            capture_output=True,
+            text=True,
+            timeout=120,
+            check=False,
+        )
+        assert done.returncode == 0 and "sudo -u '#4321'" in done.stderr, done
+        assert {path.stat().st_uid for path in site.data.rglob("*")} == {4321}
+        site.start()
+        site.assert_well(k=b"1")
+
+
 @pytest.mark.parametrize(
     ("operation", "option"),
     [
@@ -399,4 +506,24 @@ def test_a_restore_that_leaves_out_the_saved_configuration(site):
     assert site.restore("--saved-configuration", into=new) == 0
     site.switch_to(new, mirror_configuration=True)
     assert b"Deny" in site.here.on_bucket("GET", "policy").body
+    site.assert_well(k=b"1")
+
+
+def test_a_restore_that_leaves_a_public_policy_to_the_owner(site):
+    site.put(k=b"1")
+    statement = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject"}
+    statement["Resource"] = "arn:aws:s3:::photos/www/*"
+    policy = json.dumps({"Statement": [statement]}).encode()
+    configure(site.there, "policy", policy).ok()
+    new = site.top / "restored"
+    assert site.restore(into=new) == 0
+    (new / "photos/www").mkdir()
+    (new / "photos/www/private").touch()
+    assert site.restore("--configuration", into=new) == 1
+    assert "configure the bucket yourself" in site.output
+    site.switch_to(new)
+    assert site.here.unsigned("GET", "/photos/www/private").status == 403
+    site.here.delete("www/private").ok()
+    configure(site.here, "policy", policy).ok()
+    assert site.restore("--configuration") == 0
     site.assert_well(k=b"1")

@@ -117,8 +117,13 @@ class Machine:
             self.home.put("k").ok()
             assert self.home.service().texts("Buckets/Bucket/Name") == ["home", "usb"]
 
+    def assert_private(self, key):
+        assert {self.usb.unsigned("GET", path).status for path in ("/usb", f"/usb/{key}")} == {403}
+
     def assert_healthy(self):
         wait_until(lambda: self.usb.get("monday").status == 200)
+        assert self.usb.get("monday").body == b"1"
+        self.assert_private("monday")
         self.usb.put("tuesday", b"2").ok()
         report = self.report()
         assert report["problems"] == [] and self.health() == 200
@@ -211,7 +216,8 @@ def test_a_different_disk_is_not_served_until_the_operator_accepts_it(new_machin
     machine.assert_needs_attention(".disks/usb")
     (machine.data / ".disks/usb").unlink()
     wait_until(lambda: machine.usb.on_bucket("GET").status == 200)
-    assert machine.usb.keys() == ["other"]
+    assert machine.usb.keys() == ["other"] and machine.report()["problems"] == []
+    machine.assert_private("other")
 
 
 def test_a_disk_that_is_mounted_later_is_guarded_before_any_request(new_machine):
@@ -237,6 +243,20 @@ def test_a_disk_in_fstab_is_expected_although_it_was_never_recorded(new_machine,
     assert machine.usb.on_bucket("GET").status == 503
     assert os.listdir(machine.point) == []
     machine.assert_needs_attention("/etc/fstab")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not os.path.exists("/etc/fstab"), reason="the test replaces this file")
+def test_deleting_its_line_in_fstab_and_its_record_gives_up_a_disk(new_machine, tmp_path):
+    machine = new_machine("mounted bucket")
+    machine.unmount()
+    machine.assert_needs_attention("delete its line in /etc/fstab")
+    (tmp_path / "fstab").write_text("")
+    (machine.data / ".disks/usb").unlink()
+    wait_until(lambda: machine.usb.put("tuesday", b"2").status == 200)
+    wait_until(lambda: machine.report()["problems"] == [])
+    machine.assert_private("tuesday")
+    assert machine.mounts.inside(machine.disk / "monday").read_bytes() == b"1"
 
 
 def test_a_marker_below_the_mount_point_does_not_replace_the_disk(new_machine):
