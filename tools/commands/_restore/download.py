@@ -19,6 +19,7 @@ from ...extensions._shared.remote_server import (
     md5_of,
     version_query,
 )
+from .._verify.files import part_md5s
 
 MD5_ETAG = re.compile(r"[0-9a-f]{32}")
 MULTIPART_ETAG = re.compile(r"[0-9a-f]{32}-([1-9]\d{0,4})")
@@ -46,39 +47,19 @@ class Download(NamedTuple):
     mismatch: str = ""  # what is wrong with content that is kept anyway
 
 
-def part_md5s(
-    blocks: Iterable[bytes | memoryview], sizes: list[int], write: Callable[[memoryview], object]
-) -> list[str]:
-    """Pass some content to write(), and return the MD5 of each part. Raises MismatchError."""
-    digests = [zs3.new_digest("MD5") for _ in sizes]
+def written(
+    blocks: Iterable[bytes], size: int, write: Callable[[memoryview], object]
+) -> Iterator[bytes]:
+    """Pass each block to write(), and yield it. Raises MismatchError if the size is wrong."""
     received = 0
-    for index, piece in split(blocks, sizes):
-        digests[index].update(piece)
-        write(piece)
-        received += len(piece)
-    if received != sum(sizes):
-        raise MismatchError(f"the server sent {received} of {sum(sizes)} bytes")
-    return [digest.digest().hex() for digest in digests]
-
-
-def split(
-    blocks: Iterable[bytes | memoryview], sizes: list[int]
-) -> Iterator[tuple[int, memoryview]]:
-    """Cut blocks at the ends of parts, and yield each piece with the index of its part."""
-    index = 0
-    room = sizes[0]
     for block in blocks:
-        rest = memoryview(block)
-        while rest:
-            while not room:
-                index += 1
-                if index == len(sizes):
-                    raise MismatchError("the server sent more bytes than the object has")
-                room = sizes[index]
-            piece = rest[:room]
-            rest = rest[room:]
-            room -= len(piece)
-            yield index, piece
+        received += len(block)
+        if received > size:
+            raise MismatchError("the server sent more bytes than the object has")
+        write(memoryview(block))
+        yield block
+    if received != size:
+        raise MismatchError(f"the server sent {received} of {size} bytes")
 
 
 def matches_multipart_etag(digests: list[str], etag: str) -> bool:
@@ -155,7 +136,7 @@ class Downloader:
         ]
         for part in candidates[:MAX_GUESSES]:
             sizes = [min(part, size - start) for start in range(0, size, part)]
-            if matches_multipart_etag(part_md5s(self._read_again(), sizes, len), self.remote.etag):
+            if matches_multipart_etag(part_md5s(self._read_again(), sizes), self.remote.etag):
                 return sizes
         return []
 
@@ -179,7 +160,8 @@ class Downloader:
 
         Some checks read the content again: from `file` if write() fills it, or from the server."""
         sizes = self._part_sizes()
-        md5s = part_md5s(self._download(), sizes or [self.remote.size], write)
+        blocks = written(self._download(), self.remote.size, write)
+        md5s = part_md5s(blocks, sizes or [self.remote.size])
         self._file = file
         try:
             return self._verify(sizes, md5s)
