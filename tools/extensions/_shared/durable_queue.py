@@ -244,6 +244,8 @@ class DurableQueue(Outbox):
         with contextlib.suppress(OSError):  # the disk is full; sending other messages makes room
             self._requeue_plans()
         names = super().settled_names()
+        if self.settings.is_for_tests:  # the batch's own request sends its events
+            return names
         plans = self._plans()
         self._running_plan = next((name for name in plans.names() if is_locked(plans, name)), "")
         return names
