@@ -93,7 +93,7 @@ def test_documented_options_and_variables_exist() -> None:
         "|--user=|--endpoint-url|--s3-|--overwrite|--force|xn--|--table-s3"
     )
     lines = [line for line in DOCS.splitlines() if not other_programs.search(line)]
-    commands = "\n".join(line for line in lines if "python3 zs3.py" in line)
+    commands = "\n".join(line for line in lines if re.match(r"[ $]*(python3 )?zs3\b", line))
     flags = {*re.findall("`--([a-z-]+)", "\n".join(lines)), *re.findall(" --([a-z-]+)", commands)}
     scripts = "".join((HERE / "tools" / name).read_text() for name in ("trim.py", "from_minio.py"))
     flags -= set(re.findall('"--([a-z-]+)"', scripts))

@@ -35,15 +35,20 @@ def test_the_readme_starts_the_server_first_and_has_the_test_command() -> None:
     assert "python3 tools/tests" in lines  # .ci/run takes its command from this line
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/guides/clients.md"])
-def test_the_boto3_example_runs_twice(page: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    (example,) = code_blocks(page, "python", "endpoint_url")
+def test_the_boto3_example_runs_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    (example,) = code_blocks("docs/guides/clients.md", "python", "endpoint_url")
     monkeypatch.chdir(HERE)
     with zs3.start(bucket="photos") as server:
         monkeypatch.setenv("NO_PROXY", "127.0.0.1")
         for _ in range(2):
             exec(example.replace("http://localhost:9000", server.url), {})
-        assert Path(server.data_dir, "photos/2026/cat.txt").read_bytes() in (b"meow\n", b"purr\n")
+        assert Path(server.data_dir, "photos/2026/cat.txt").read_bytes() == b"purr\n"
+
+
+def test_the_example_test_of_the_readme_needs_no_plugin() -> None:
+    """A reader may save it in the clone, whose configuration disables the plugin."""
+    (example,) = code_blocks("README.md", "python", "def test_")
+    exec(example + "test_upload()", {})
 
 
 def test_the_fixture_of_the_testing_guide_points_new_boto3_clients_at_zs3(tmp_path: Path) -> None:

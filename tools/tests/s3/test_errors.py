@@ -33,7 +33,8 @@ def test_each_error_has_the_status_of_the_s3_reference(statuses: dict[str, int])
 
 def test_each_error_is_in_a_test(errors) -> None:
     """The table of operations also counts: a test compares it with the responses."""
-    files = [HERE / "test_zs3.py", HERE / "docs/reference/s3-operations.md"]
-    files += HERE.glob("tools/tests/*/test_*.py")
-    words = {word for path in files for word in re.findall(r"\w+", path.read_text("utf-8"))}
+    files = [HERE / "test_zs3.py", *HERE.glob("tools/tests/*/test_*.py")]
+    page = (HERE / "docs/reference/s3-compatibility.md").read_text("utf-8")
+    texts = [page.partition("## S3 API operations")[2], *(f.read_text("utf-8") for f in files)]
+    words = {word for text in texts for word in re.findall(r"\w+", text)}
     assert set(errors) - words == set()

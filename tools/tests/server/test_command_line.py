@@ -680,7 +680,7 @@ def test_check_exits_with_0_only_for_a_healthy_server(folder: Path) -> None:
 
 def test_the_compose_health_check_passes_only_while_the_server_runs(folder: Path) -> None:
     """It runs rarely once the server is up, and does not compile zs3.py each time."""
-    compose = (HERE / "README.md").read_text()
+    compose = (HERE / "docs/guides/docker.md").read_text()
     assert re.search(r"interval: (\d+)s", compose)[1] == "60"
     words = re.search(r"test: \[CMD, python, (.*)\]", compose)[1].split(", ")
     with Server(ACL, data=folder) as server:

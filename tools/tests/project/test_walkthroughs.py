@@ -1,0 +1,85 @@
+"""The walkthroughs work from start to finish, and print what their pages show."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+
+import pytest
+
+from support.docs import read
+from support.walkthroughs import UNSHARE, follow
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+VARYING = (
+    r"(?<=zs3 )\d+\.\d+\.\d+",
+    r"\d{4}-\d\d-\d\d[-\d :]+",
+    r"[\d.]+ [KMGT]iB",
+    r"\d+(%| days| seconds?)",
+    r'"(?=Enabled)|(?<=Enabled)"',  # only some versions of rclone print these quotes
+)
+DENIED = "curl: (22)"  # the only failure that a page may show
+
+# What a page assumes of its reader, and what must hold at its end.
+A_CHECKOUT = """```console
+$ mkdir ~/bin && python3 zs3.py bundle --output=../bin/zs3 > /dev/null
+$ PATH=~/bin:$PATH
+$ git init --quiet --initial-branch=main ~/project && cd ~/project
+```
+"""
+NOTHING_IS_EXPOSED = """
+```console
+$ stat -c %U /proc/$MAINPID
+zs3
+$ runuser -u ann -- env -C / find /etc/zs3 /var/lib/zs3 /var/backups/zs3 -prune -readable
+$ cut -d: -f3 /etc/zs3/credentials | grep -f - /var/log/zs3 | wc -l
+0
+```
+"""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def namespaces():
+    for program in ("unshare", "ip", "pgrep", "rclone", "curl", "openssl", "git"):
+        if not shutil.which(program):
+            pytest.skip(f"{program} is not installed")
+    if subprocess.run([*UNSHARE, "true"], capture_output=True, check=False).returncode:
+        pytest.skip("only root can create namespaces")
+
+
+def masked(output):
+    return re.sub("|".join(VARYING), "", output)
+
+
+def surprises(steps):
+    """Return the steps that failed, or printed something other than the page shows."""
+    return [
+        step
+        for step in steps
+        if (step.status and not step.printed.startswith(DENIED))
+        or (step.shown is not None and masked(step.printed) != masked(step.shown))
+    ]
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/tutorial.md"])
+def test_a_newcomer_sees_what_the_page_shows(page, tmp_path):
+    steps = follow(read(page), "ann", tmp_path)
+    assert steps and surprises(steps) == []
+
+
+def test_the_server_guide_works_in_order_and_exposes_nothing(tmp_path):
+    page = read("docs/guides/deployment.md") + NOTHING_IS_EXPOSED
+    assert surprises(follow(page, "root", tmp_path)) == []
+
+
+def test_fixtures_are_served_from_a_git_checkout(tmp_path):
+    page = A_CHECKOUT + read("docs/guides/data-directory.md")
+    assert surprises(follow(page, "ann", tmp_path)) == []
+
+
+def test_wrong_output_and_silent_failures_are_noticed(tmp_path):
+    page = "```console\n$ echo 1 intact\n2 intact\n$ false\n$ echo a\na\n$ echo b\n```\n"
+    noticed = [step.command for step in surprises(follow(page, "ann", tmp_path))]
+    assert noticed == ["echo 1 intact\n", "false\n", "echo b\n"]
