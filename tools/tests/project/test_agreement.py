@@ -68,7 +68,9 @@ def test_reading_a_missing_configuration_has_the_documented_response(disk: Clien
 def test_the_documented_limits_match_the_code() -> None:
     modules = {"zs3": zs3, "zs3_dist": zs3_dist}
     names = set()
-    for _, value, name in table_rows("Limit", "Value", "Constant"):
+    for _, *cells in table_rows("Limit", "Value"):
+        # Pages for users name the constant in a comment, and the internals in a third column.
+        value, name = cells if cells[1:] else cells[0].removesuffix(" -->").split(" <!-- ")
         module, _, constant = name.strip("`").rpartition(".")
         number, _, unit = value.partition(" ")
         names.add(constant)
