@@ -10,6 +10,7 @@ import pytest
 
 import zs3
 from ports import reserve_port
+from support.checksums import md5_base64
 from support.client import tagging
 from support.flushes import WHOLE_DISK, Disk
 from support.versions import delete_versions, id_of, set_versioning, versions
@@ -176,3 +177,13 @@ def test_a_batch_that_is_interrupted_loses_no_message(disk, tmp_path):
     found = [(message["key"], message["kind"], is_confirmed) for message, is_confirmed in queue]
     assert found == [(key, "deletion", False) for key in KEYS]
     assert [*queue] == []
+
+
+def test_a_key_that_a_batch_does_not_delete_keeps_no_delete_marker(disk):
+    s3 = start(disk, "versioning")
+    key = KEYS[1]
+    body = f"<Delete><Object><Key>{key}</Key><ETag>00</ETag></Object></Delete>".encode()
+    response = s3.on_bucket("POST", "delete", body, {"content-md5": md5_base64(body)})
+    assert response.texts("Error/Code") == ["PreconditionFailed"]
+    (disk.data / "bucket" / key).unlink()
+    assert None not in [row.size for row in versions(s3)]
