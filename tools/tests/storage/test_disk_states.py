@@ -220,6 +220,20 @@ def test_a_different_disk_is_not_served_until_the_operator_accepts_it(new_machin
     machine.assert_private("other")
 
 
+@pytest.mark.slow
+def test_accepting_a_different_disk_does_not_publish_its_files(new_machine):
+    machine = new_machine("mounted bucket")
+    machine.usb.on_bucket("PUT", "acl", headers={"x-amz-acl": "public-read"}).ok()
+    machine.unmount()
+    machine.mounts.run("mount", "-t", "tmpfs", "tmpfs", machine.point)
+    machine.mounts.inside(machine.point / "other").touch()
+    machine.assert_needs_attention(".disks/usb")
+    (machine.data / ".disks/usb").unlink()
+    wait_until(lambda: machine.usb.get("other").status == 200)
+    assert machine.usb.unsigned("GET", "/usb/other").status == 403
+    machine.assert_needs_attention("was replaced")
+
+
 def test_a_disk_that_is_mounted_later_is_guarded_before_any_request(new_machine):
     machine = new_machine("mounted bucket")
     later = machine.data / "later"
