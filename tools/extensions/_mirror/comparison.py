@@ -75,6 +75,15 @@ def unreadable_paths(files: Files, bucket: str) -> Iterator[str]:
             yield error.filename
 
 
+def has_objects(sides: Sides) -> bool:
+    """Return whether the source has any object."""
+    for bucket in sides.store.list_buckets():
+        with contextlib.suppress(OSError, S3Error):  # the bucket's comparison reports the error
+            if any(sides.store.scan(bucket.name, "", "", "")):
+                return True
+    return False
+
+
 class Comparison:
     """One pass over all buckets, and its result so far. Methods raise one of FAILURES."""
 
@@ -82,14 +91,14 @@ class Comparison:
         self._sides = sides
         self._backlog = backlog
         self._checks_tags = checks_tags  # listings show no tags or locks, so this costs requests
-        self._accepts = accepts  # the owner does without the objects that only the target has
         self.doubts = sides.target.doubts
         self.began = time.time()
         self.errors: dict[str, str] = {}  # by bucket
         self.rejected = 0
         earlier = sides.queues.state.read()
         self.lost_buckets = set(earlier.get("lost_buckets", ()))  # the source lacks their objects
-        self._reported = frozenset(self.lost_buckets)
+        # The owner does without what only the target has. An empty volume is reported first.
+        self._accepts = accepts and (bool(self.lost_buckets) or has_objects(sides))
         self.unqueued = earlier.get("unqueued")  # see Queues.leave_to_resync
         self._other_buckets = set(earlier.get("other_buckets", ()))  # accepted, unless lost
         self._counts: dict[str, Counter[str]] = defaultdict(Counter)  # by bucket
@@ -130,8 +139,6 @@ class Comparison:
         checks_locks = saves_settings and self._checks_tags and has_object_lock(store, bucket)
         if saves_settings:
             yield from (SETTING + name for name in SAVED_NAMES)
-        # If --mirror-overwrite is always on, it must not hide that a volume is empty.
-        may_accept = bucket in self._reported or any(store.scan(bucket, "", "", ""))
         oldest_kept = math.inf  # these are dates on the target
         newest_missing = 0.0
         listing = scan_local(store, versions, bucket)
@@ -143,7 +150,7 @@ class Comparison:
             evidence = Evidence(self._sides, (bucket, key), stored)
             own = evidence.latest(local[0]) if local else None
             if not own:
-                if stored and self._count_missing(evidence, stored, self._accepts and may_accept):
+                if stored and self._count_missing(evidence, stored):
                     newest_missing = max(newest_missing, stored.modified)
                 continue
             oldest_kept = min(oldest_kept, stored.modified if stored else math.inf)
@@ -171,9 +178,7 @@ class Comparison:
         names = self._other_buckets | self.lost_buckets
         with tolerating():
             names = set(filter(is_bucket_name, target.client.list_buckets()))
-        accepted = self._other_buckets - self.lost_buckets
-        if self._accepts:
-            accepted |= names if self.total("compared") else self._reported
+        accepted = names if self._accepts else self._other_buckets - self.lost_buckets
         others = set()
         for bucket in sorted(names.difference(own)):
             if existing(self._sides.store.stat_bucket, bucket):  # a client has just created it
@@ -200,7 +205,7 @@ class Comparison:
         key = place[1]
         return not (is_reserved(key) or PROBE_KEY.fullmatch(key) or place in self._backlog.lanes)
 
-    def _count_missing(self, evidence: Evidence, remote: ObjectInfo, accepts: bool) -> bool:
+    def _count_missing(self, evidence: Evidence, remote: ObjectInfo) -> bool:
         """Count an object that only the target lists. Return whether the owner may miss it."""
         store, _, target, _, receipts, _ = self._sides
         place = evidence.place
@@ -215,9 +220,9 @@ class Comparison:
                     return False
             self.lost_buckets.add(place[0])
         self._counts[place[0]]["only_on_target"] += 1
-        if accepts:
+        if self._accepts:
             receipts.set(place, Receipt(ACCEPTED, digest(remote.etag), self.began, False))
-        return not (accepts or (evidence.receipt and evidence.receipt.local == ACCEPTED))
+        return not (self._accepts or (evidence.receipt and evidence.receipt.local == ACCEPTED))
 
     def _may_differ(self, evidence: Evidence, local: Version, remote: Version) -> bool:
         """Return whether a key needs a closer look, given its current state on both sides."""

@@ -196,6 +196,7 @@ def test_an_acceptance_does_not_cover_later_losses(site):
 def test_someone_elses_bucket_is_accepted_with_its_later_objects(site):
     site.there.on_bucket("PUT", bucket="theirs").ok()
     site.there.request("PUT", "/theirs/b").ok()
+    site.wait()
     site.start(mirror_overwrite=True)
     site.start()
     site.there.request("PUT", "/theirs/a").ok()
@@ -227,7 +228,8 @@ def test_only_a_file_that_keeps_changing_holds_no_deletions(site, is_busy):
     def is_upload(request):
         before = (site.bucket / "database").stat().st_ctime
         while is_busy and (site.bucket / "database").stat().st_ctime == before:
-            site.write("database", os.urandom(8))
+            with open(site.bucket / "database", "r+b") as file:  # truncation precedes its ctime
+                file.write(os.urandom(8))
         return request.method == "PUT" and request.key == "database"
 
     site.put(old=b"1")
