@@ -13,6 +13,7 @@ from support.walkthroughs import UNSHARE, follow
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
+PROGRAMS = ("unshare", "ip", "pgrep", "rclone", "curl", "openssl", "git", "/usr/bin/python3")
 VARYING = (
     r"(?<=zs3 )\d+\.\d+\.\d+",
     r"\d{4}-\d\d-\d\d[-\d :]+",
@@ -42,7 +43,7 @@ $ cut -d: -f3 /etc/zs3/credentials | grep -f - /var/log/zs3 | wc -l
 
 @pytest.fixture(scope="module", autouse=True)
 def namespaces():
-    for program in ("unshare", "ip", "pgrep", "rclone", "curl", "openssl", "git"):
+    for program in PROGRAMS:
         if not shutil.which(program):
             pytest.skip(f"{program} is not installed")
     if subprocess.run([*UNSHARE, "true"], capture_output=True, check=False).returncode:
