@@ -34,18 +34,18 @@ REQUESTS = {  # with a number: equal requests would have equal signatures, which
 # Version of Python -> the counts of this checkout. A test holds them within 2 %: if a change needs
 # more bytecodes, or saves some, it changes these numbers.
 COUNTS = {
-    (3, 10): {"PUT": 3518, "GET": 2417, "LIST": 16830},
-    (3, 11): {"PUT": 3920, "GET": 2639, "LIST": 17990},
-    (3, 12): {"PUT": 3437, "GET": 2375, "LIST": 16753},
-    (3, 13): {"PUT": 3468, "GET": 2373, "LIST": 16579},
-    (3, 14): {"PUT": 3654, "GET": 2484, "LIST": 17510},
+    (3, 10): {"PUT": 3693, "GET": 2479, "LIST": 16898},
+    (3, 11): {"PUT": 4022, "GET": 2707, "LIST": 18065},
+    (3, 12): {"PUT": 3610, "GET": 2438, "LIST": 16824},
+    (3, 13): {"PUT": 3645, "GET": 2437, "LIST": 16652},
+    (3, 14): {"PUT": 3844, "GET": 2551, "LIST": 17587},
 }
 CLUSTER_COUNTS = {
-    (3, 10): {"PUT": 7820, "GET": 3804, "LIST": 52697},
-    (3, 11): {"PUT": 8414, "GET": 4106, "LIST": 57786},
-    (3, 12): {"PUT": 7570, "GET": 3696, "LIST": 52488},
-    (3, 13): {"PUT": 7668, "GET": 3718, "LIST": 51816},
-    (3, 14): {"PUT": 8147, "GET": 3925, "LIST": 53531},
+    (3, 10): {"PUT": 8136, "GET": 3866, "LIST": 52759},
+    (3, 11): {"PUT": 8751, "GET": 4174, "LIST": 57854},
+    (3, 12): {"PUT": 7884, "GET": 3759, "LIST": 52551},
+    (3, 13): {"PUT": 7987, "GET": 3782, "LIST": 51880},
+    (3, 14): {"PUT": 8490, "GET": 3992, "LIST": 53598},
 }
 
 
