@@ -702,32 +702,47 @@ def test_a_peer_with_an_invalid_host_name_counts_as_unresponsive(host: str) -> N
 
 
 def test_another_peer_gets_the_block_while_a_peer_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With this timeout, a peer is slow after a second. The others respond much sooner."""
-    timeout = zs3_dist.CONNECT_SECONDS / zs3_dist.HEDGE_SECONDS
+    """The clock stands still until two peers have responded, and then skips a little."""
+    now = [time.monotonic()]
+
+    def clock() -> float:
+        assert time.monotonic() < now[0] + 60, "the call does not end"
+        return now[-1]
+
+    monkeypatch.setattr(zs3_dist, "time", types.SimpleNamespace(monotonic=clock, time=time.time))
+
+    def is_enough(answers: Mapping[int, Reply]) -> bool:
+        if good(answers) >= 2 and fakes[2].asked:
+            now.append(now[0] + 1.5)
+        return len(now) > 1
+
+    timeout = zs3_dist.CONNECT_SECONDS / zs3_dist.HEDGE_SECONDS  # a peer is slow after a second
     with fake_peers(6, silent=2) as (fakes, peers):
         monkeypatch.setattr(peers, "pulse", lambda _: None)  # a pulse would count as a question
-        began = time.monotonic()
-        answers = peers.ask(questions(fakes), lambda raw: good(raw) >= 2, 3, timeout, 5.0)
+        answers = peers.ask(questions(fakes), is_enough, 3, timeout, 5.0)
         assert good(answers) == 3 and [fake.asked for fake in fakes] == [1, 1, 1, 1, 0, 0]
-        assert time.monotonic() - began < 3
 
 
 def test_a_slow_name_lookup_does_not_delay_the_responses_of_other_peers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     resolve = socket.getaddrinfo
+    has_ended = threading.Event()
 
     def slowly(host: str, *rest: Any, **named: Any) -> Any:
-        time.sleep(3.0 if host == "dead.invalid" else 0.0)
+        if host == "dead.invalid":
+            has_ended.wait(60)
+            has_ended.set()
+            raise socket.gaierror("no answer")
         return resolve(host, *rest, **named)
 
     monkeypatch.setattr(socket, "getaddrinfo", slowly)
     with fake_peers(1) as (fakes, peers):
         dead = zs3_dist.Question(Contact(8, "dead.invalid:1"), "hello", b"{}")
-        began = time.monotonic()
         for _ in range(3):
-            assert good(peers.ask([dead, *questions(fakes)], lambda raw: good(raw) >= 1, 2, 10.0))
-        assert fakes[0].asked == 3 and time.monotonic() - began < 2
+            answers = peers.ask([dead, *questions(fakes)], good, 2, 60.0)
+            assert good(answers) and not has_ended.is_set()
+        has_ended.set()
 
 
 def test_a_name_lookup_that_hangs_counts_as_silence(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -740,16 +755,17 @@ def test_a_name_lookup_that_hangs_counts_as_silence(monkeypatch: pytest.MonkeyPa
         assert answers[0].status == 0 and peers.skipped(0)
 
 
-def test_an_unreachable_peer_is_skipped_and_the_next_one_asked_at_once() -> None:
+def test_an_unreachable_peer_is_skipped_and_the_next_one_asked_at_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with fake_peers(3) as (fakes, peers), socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))  # and does not listen
         dead = fakes[0].contact._replace(address=f"127.0.0.1:{nobody.getsockname()[1]}")
         unknown = fakes[1].contact._replace(address="no-such-host.invalid:1")
         asked = [zs3_dist.Question(contact, "hello", b"{}") for contact in (dead, unknown)]
-        began = time.monotonic()
+        monkeypatch.setattr(zs3_dist.Exchange, "_is_overdue", lambda _: False)  # no hedging
         answers = peers.ask([*asked, *questions(fakes[2:])], lambda raw: good(raw) >= 1, 1, 100.0)
         assert [answers[number].status for number in range(3)] == [0, 0, 200]
-        assert time.monotonic() - began < 2.4  # before one more would have been asked anyway
         assert peers.skipped(0) and peers.skipped(1) and not peers.skipped(2)
 
 

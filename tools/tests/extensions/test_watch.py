@@ -157,17 +157,19 @@ def test_listeners_delay_neither_other_clients_nor_shutdown(
 
 def test_a_listeners_lease_expires_after_a_crash(tmp_path: Path) -> None:
     path = str(HERE / "tools/extensions/watch.py")
-    short = CHANGED.format(f"zs3.load_extension({path!r}).update(LEASE_SECONDS=0.5, PING_LOOKS=1)")
+    eager = CHANGED.format(f"zs3.load_extension({path!r}).update(PING_LOOKS=1)")
     with (
-        serve(tmp_path, prelude=short) as server,
+        serve(tmp_path, prelude=eager) as server,
         contextlib.closing(server.client("photos")) as s3,
         listening(s3) as response,
     ):
-        time.sleep(0.6)  # it is renewed
+        [lease] = tmp_path.glob(f"data/.watch/**/photos/{response.headers['x-amz-request-id']}")
+        first_end = lease.stat().st_mtime
+        wait_until(lambda: lease.stat().st_mtime > first_end)  # it is renewed
         s3.put("k").ok()
         assert next_change(response)[1] == "k"
         server.kill()
-    time.sleep(0.5)
+    os.utime(lease, (lease.stat().st_mtime - 90,) * 2)  # LEASE_SECONDS pass
     with serve(tmp_path) as server, contextlib.closing(server.client("photos")) as s3:
         s3.put("later").ok()
     assert not any(b"later" in each.read_bytes() for each in tmp_path.glob("data/.watch/[!.]*/*"))

@@ -567,19 +567,21 @@ def test_slow_requests_and_slow_clients_do_not_delay_others(folder: Path) -> Non
 
 
 def test_requests_wait_for_a_slow_disk_concurrently(folder: Path) -> None:
-    slow = SLOW.replace("2.0 if", "0.03 if")
+    """The disk responds only once all 20 requests are waiting for it."""
+    slow = "import threading\nall_wait = threading.Barrier(20, timeout=60)" + SLOW.replace(
+        'time.sleep(2.0 if key == "slow" else 0.0)', "all_wait.wait()"
+    )
+    options = ACL, "--bucket=bucket", "--workers=1"
     with (
-        Server(ACL, "--bucket=bucket", data=folder, prelude=CHANGED.format(slow)) as server,
+        Server(*options, data=folder, prelude=CHANGED.format(slow)) as server,
         contextlib.ExitStack() as held,
     ):
         s3 = server.client("bucket")
         clients = [held.enter_context(s3.connect()) for _ in range(20)]
-        began = time.monotonic()
-        for _ in range(10):
+        for _ in range(3):
             for client in clients:
                 client.send(signed_get(s3, "slow", "HEAD"))
             assert [client.answer("HEAD").status for client in clients] == [404] * 20
-        assert time.monotonic() - began < 3, "one after another, they take 6 seconds"
         s3.close()
 
 
