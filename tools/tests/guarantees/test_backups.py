@@ -13,7 +13,7 @@ from support.stores import body_of
 from tools.extensions._mirror.backlog import Lane
 from tools.extensions._mirror.changes import ANY_OBJECT, TAGGING, Change
 from tools.extensions._mirror.evidence import Evidence
-from tools.extensions._mirror.gate import Cause, Copy
+from tools.extensions._mirror.gate import Cause, Copy, Verdict, decide
 from tools.extensions._mirror.records import Receipt, digest
 from tools.extensions._mirror.target import is_about_key
 from tools.extensions._shared.remote_server import RemoteError
@@ -128,3 +128,18 @@ def test_a_restore_keeps_a_newer_object_and_sets_an_older_one_aside(tmp_path):
             assert (tmp_path / "first/photos/newer").read_bytes() == b"newer"
             assert (tmp_path / "first/photos/older").read_bytes() == older
     assert list(files_in(tmp_path / "first", ".replaced").values()) == [b"older"]
+
+
+@pytest.mark.parametrize(
+    ("receipt", "date", "expected"),
+    [(RECEIPT, PAIRED - 1, Copy.GIVEN_UP), (None, PAIRED, Copy.GIVEN_UP), (None, 99, Copy.SENT)],
+)
+def test_a_cluster_gives_up_only_what_it_has_sent(receipt, date, expected):
+    known = evidence(ObjectInfo("k", 1, COPY.etag, date), receipt, is_cluster=True)
+    known.is_successor = lambda _: True
+    assert known.classify([], other(300), has_read_ahead=True) is expected
+
+
+def test_a_target_with_versions_needs_no_precautions():
+    verdicts = {decide(cause, copy, keeps_versions=True) for cause in Cause for copy in Copy}
+    assert verdicts == {Verdict.PASS, Verdict.LEAVE}

@@ -1,6 +1,7 @@
 """A node deletes a block only on evidence, and is healthy only if nothing speaks against it."""
 
 import contextlib
+import errno
 import os
 import sys
 import types
@@ -54,8 +55,9 @@ def test_a_new_use_restarts_the_grace_period(is_collected, node):
     assert not is_collected(101) and is_collected(101)
 
 
-def test_garbage_stays_until_the_metadata_has_been_verified_again(is_collected):
-    assert not is_collected(101, is_verified=False) and is_collected(0)
+def test_garbage_stays_until_the_metadata_has_been_verified_again(is_collected, node):
+    node.request_check = (requests := []).append
+    assert not is_collected(101, is_verified=False) and requests and is_collected(0)
 
 
 def test_the_block_of_a_running_request_is_not_garbage(is_collected, node):
@@ -90,6 +92,7 @@ def test_a_block_file_changes_only_under_its_lock(tmp_path, monkeypatch):
         blocks.put(BLOCK, DATA)
         blocks.path(BLOCK).write_bytes(b"corrupted")
         assert blocks.get(BLOCK) is None
+        blocks._take_back(BLOCK, len(DATA))
     assert set(locked) == {True}
 
 
@@ -98,6 +101,7 @@ FINDINGS = {
     "health.unavailable": {1},
     "health.lost": {BLOCK},
     "health.lacks_copies": True,
+    "joining.leaves": True,
     "blocks.doubted": 1.0,
     "log.failure": "the disk is full",
     "storage.needs_repair": lambda: True,
@@ -119,6 +123,7 @@ def test_a_block_with_one_copy_is_not_acknowledged(monkeypatch):
     with contextlib.closing(Cluster(monkeypatch)) as machines:
         storage = machines.stores["a"].cluster.storage
         machines.apart.add("c")
+        assert not storage.unneeded([BLOCK])  # an upload to that node may need it
         storage.store(BLOCK, DATA)
         assert all(machines.stores[name].cluster.blocks.get(BLOCK) for name in "ab")
         machines.apart.add("b")
@@ -156,3 +161,55 @@ def test_a_node_keeps_what_it_vouches_for_and_vouches_for_nothing_on_a_failing_d
         assert blocks.vouch(BLOCK) and not blocks.remove(BLOCK, touched=1)
         blocks.note_failure(OSError("a flush has failed"))
         assert not blocks.vouch(BLOCK)
+
+
+def test_the_block_of_a_pending_entry_is_not_garbage(node):
+    node.log.pending = node.log.term, f'["{BLOCK}"]'
+    assert not node.storage.unneeded([BLOCK])
+
+
+@pytest.mark.parametrize("number", [errno.EIO, errno.EACCES])
+def test_an_unreadable_block_is_no_copy_until_it_can_be_read_again(tmp_path, monkeypatch, number):
+    def fail(_):
+        assert blocks.disk.running, "a read that hangs would go unnoticed"
+        raise OSError(number, os.strerror(number))
+
+    with contextlib.closing(zs3_dist.Blocks(tmp_path)) as blocks:
+        blocks.put(BLOCK, DATA)
+        with monkeypatch.context() as patch:
+            patch.setattr(Path, "read_bytes", fail)
+            assert blocks.get(BLOCK) is None
+        assert (blocks.bad / BLOCK).exists() if number == errno.EIO else BLOCK in blocks.unusable
+        blocks.read_again()
+        assert blocks.vouch(BLOCK)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_a_failed_disk_is_tested_with_a_timed_write_and_a_flush(tmp_path, monkeypatch):
+    timed = []
+    with contextlib.closing(zs3_dist.Blocks(tmp_path)) as blocks:
+        blocks.note_failure(OSError("a flush has failed"))
+        paths = flushes(monkeypatch)
+        monkeypatch.setattr("zs3.write_all", lambda *_: timed.append(bool(blocks.disk.running)))
+        blocks.recover()
+        assert timed == [True] and str(tmp_path) in paths and not blocks.failure
+
+
+def test_blocks_are_counted_under_their_lock(tmp_path, monkeypatch):
+    with contextlib.closing(zs3_dist.Blocks(tmp_path)) as blocks:
+        blocks.put(BLOCK, DATA)
+        names = [blocks.path(BLOCK).name]
+        monkeypatch.setattr("zs3.sorted_names", lambda _: names * blocks._lock(BLOCK).locked())
+        assert blocks._list(BLOCK[:2]) == [(BLOCK, len(DATA))]
+
+
+def test_a_node_that_is_still_sending_a_copy_or_is_no_member_is_not_complete(node):
+    peer = zs3_dist.Contact(7, "b:9000")
+    node.others = lambda: [peer]
+    node.storage.needs_repair = lambda: False
+    node.peers.lane(peer, "store_small").busy_seconds = lambda: zs3_dist.SLOW_SECONDS + 1
+    assert not node.overview.is_complete()
+    node.peers.lane(peer, "store_small").busy_seconds = lambda: zs3_dist.SLOW_SECONDS
+    assert node.overview.is_complete()
+    node.is_member = lambda: False
+    assert not node.overview.is_complete()

@@ -11,13 +11,14 @@ import shutil
 import sys
 import types
 from concurrent.futures import ThreadPoolExecutor, wait
+from unittest.mock import Mock
 
 import pytest
 
 import zs3
 from support.client import Client
 from support.servers import ACL
-from support.stores import stored
+from support.stores import flushes, raises, stored
 from support.writes import WRITES
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
@@ -154,6 +155,8 @@ def test_a_retry_does_not_rely_on_a_flush_that_failed(disk, name):
 def test_the_store_of_part_1_flushes_too(disk):
     api = types.SimpleNamespace(files_class=zs3.Files)
     with contextlib.closing(zs3.FileStore(str(disk.root), fsync=True, api=api)) as store:
+        with raises("NoSuchBucket"):
+            store.delete_object("bucket", "k", zs3.NO_CONDITION)
         store.create_bucket("bucket")
         stored(store, b"new", "a/b/k")
         assert list(disk.losses()) == []
@@ -216,3 +219,142 @@ def test_a_change_that_the_disk_rejects_is_not_acknowledged(disk, monkeypatch, n
     with monkeypatch.context() as patch:
         patch.setattr(os, call, fail)
         assert write().error == "InternalError"
+
+
+@pytest.fixture
+def store(tmp_path):
+    with contextlib.closing(zs3.FileStore(str(tmp_path), fsync=True)) as store:
+        store.create_bucket("bucket")
+        yield store
+
+
+def test_a_write_returns_its_stored_date_and_leaves_no_file_open(store, monkeypatch):
+    opened = {}
+    monkeypatch.setattr(os, "fsync", lambda file: opened.setdefault(file, os.fstat(file)))
+    store.files.now = lambda: 10**18
+    assert stored(store, b"new").modified == store.stat_object("bucket", "k").modified == 10**9
+    zs3.sync(store.files.root)
+    for file, status in opened.items():
+        with contextlib.suppress(OSError):  # it is closed
+            assert not os.path.samestat(os.fstat(file), status)
+
+
+def test_a_write_uses_the_flush_of_its_caller(store):
+    info, calls = zs3.ObjectInfo("k", 0, "0" * 32, 0.0), []
+    store.write("bucket", "k", zs3.NO_CONDITION, lambda _: info, flush=lambda *_: calls.append(1))
+    assert calls
+
+
+def test_a_rename_says_whether_the_file_or_the_bucket_has_vanished(store, tmp_path):
+    files = zs3.Files(str(tmp_path), zs3.sync)
+    with pytest.raises(FileNotFoundError):
+        files.rename(f"{tmp_path}/missing", f"{tmp_path}/bucket/k", "bucket")
+    with raises("NoSuchBucket"):
+        files.rename(f"{tmp_path}/missing", f"{tmp_path}/gone/k", "gone")
+
+
+def test_tags_do_not_replace_corrupted_metadata(store):
+    stored(store, b"old", **{zs3.LOST_RECORD: "true"})
+    with raises("ObjectCorrupted"):
+        store.change("bucket", "k", zs3.TAGS, "a=b")
+
+
+def test_a_saved_file_gets_the_given_date(tmp_path):
+    zs3.save(f"{tmp_path}/file", "text", zs3.sync, mtime=1000)
+    assert (tmp_path / "file").stat().st_mtime == 1000
+
+
+def test_a_disks_marker_a_moved_file_and_a_health_probe_are_flushed(store, tmp_path, monkeypatch):
+    stored(store, b"old")
+    paths, bucket = flushes(monkeypatch), f"{tmp_path}/bucket"
+    zs3.BucketDisks(store.files)._mark(bucket, os.stat(bucket), None)
+    zs3._copy_flushed(f"{bucket}/k", f"{tmp_path}/copy")
+    assert paths == [f"{bucket}/.zs3-tmp", bucket, f"{tmp_path}/copy", str(tmp_path)]
+    failure = types.SimpleNamespace(bucket="bucket", key="k", is_part=False, size=1)
+    zs3.repeat_write(store.files, failure)
+    assert "probe" in paths[-1]
+
+
+def test_the_renewal_of_a_held_back_setting_is_flushed(store, monkeypatch):
+    store.files.held_back = lambda _: {zs3.ACL}
+    paths = flushes(monkeypatch)
+    store.change("bucket", "", zs3.ACL, "public-read")
+    assert store.files.gone_path("bucket") in paths
+
+
+def test_the_directory_for_a_buckets_stamp_is_flushed(store, tmp_path, monkeypatch):
+    shutil.rmtree(tmp_path / ".meta/bucket", ignore_errors=True)
+    (tmp_path / ".keys/bucket").mkdir(parents=True)
+    paths = flushes(monkeypatch)
+    store.files.stamp("bucket")
+    assert f"{tmp_path}/.meta" in paths
+
+
+def test_a_queued_message_is_flushed_and_unreadable_while_its_writer_holds_it(disk):
+    disk.root.mkdir()
+    outbox = zs3.Outbox(zs3.Settings({}, options={"data_dir": str(disk.root), "fsync": True}), "q")
+    outbox.add({"key": "k"})
+    [path] = disk.root.glob(".q/*")
+    assert list(disk.losses()) == [] and outbox.read(path.name)
+    with zs3.flocked(str(path)):
+        assert not outbox.read(path.name)
+
+
+def test_a_source_with_lost_metadata_or_a_concurrent_edit_is_not_copied(store, tmp_path):
+    stored(store, b"old")
+    info, content = store.open_object("bucket", "k")
+    with contextlib.closing(content):
+        (tmp_path / "bucket/k").write_bytes(b"new")
+        os.utime(tmp_path / "bucket/k", (1, 1))
+        with raises("SlowDown"):
+            zs3.verify_source(info, content)
+        info.headers = {zs3.LOST_RECORD: "true"}
+        with raises("ObjectCorrupted"):
+            zs3.verify_source(info, content)
+    zs3.verify_source(info, object())  # a cluster verifies its blocks itself
+
+
+def test_tags_need_a_bucket_but_no_intact_content(store, tmp_path):
+    with raises("NoSuchBucket"):
+        store.change("missing", "k", zs3.TAGS, "a=b")
+    info = stored(store, b"old")
+    info.size, info.wrong_size = 5, 3
+    assert store.files.unchanged(f"{tmp_path}/bucket/k", info).st_size == 3
+
+
+def test_a_copy_from_another_disk_keeps_its_metadata_and_leaves_nothing(
+    store, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(os, "setxattr", no_attributes)
+    (temp := tmp_path / "upload").touch()
+    arguments = str(temp), "encoded", "bucket", zs3.ObjectInfo("k", 0, "0" * 32, 0.0), ""
+    store.files.add_side = Mock()
+    store.files._rename_encoded = Mock(side_effect=[OSError("no space"), None])
+    with pytest.raises(OSError, match="no space"):
+        store.files._copy(*arguments)
+    assert temp.exists() and not (tmp_path / ".tmp/upload").exists()
+    assert store.files._copy(*arguments) and store.files.add_side.called and not temp.exists()
+
+
+def test_a_version_keeps_its_id_if_only_the_record_without_it_fits_an_attribute(store, monkeypatch):
+    def set_short(file, name, value, setxattr=os.setxattr):
+        if len(value) > 68:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        setxattr(file, name, value)
+
+    store.versions.set_state("bucket", zs3.ENABLED)
+    monkeypatch.setattr(os, "setxattr", set_short)
+    assert stored(store, b"new").headers == store.stat_object("bucket", "k").headers != {}
+
+
+def test_deleting_an_older_or_unknown_version_changes_nothing_else(store):
+    def delete(version):
+        return zs3.MARKER in store.files.delete_version("bucket", "k", version)
+
+    stored(store, b"null")
+    store.versions.set_state("bucket", zs3.ENABLED)
+    stored(store, b"old")
+    marker = store.delete_object("bucket", "k", zs3.NO_CONDITION)[zs3.VERSION_ID]
+    current = stored(store, b"current")
+    assert [delete(marker), delete("null"), delete("null")] == [True, False, False]
+    assert store.stat_object("bucket", "k").etag == current.etag

@@ -39,3 +39,8 @@ def test_a_file_that_shrank_without_a_new_date_is_corrupted(stored, size, mtime,
 def test_malformed_metadata_is_corruption_but_missing_metadata_is_not():
     assert describe(b"?", 5, FINE, FINE) == "corrupted"
     assert describe(b"", 5, FINE, FINE) == "edited"
+
+
+def test_an_edit_makes_an_object_with_lost_metadata_usable_again():
+    info = zs3.ObjectInfo("k", 5, "0" * 32, 0.0, {zs3.LOST_RECORD: "true"})
+    assert describe(zs3.record_text(info, FINE), 5, FINE + 1, FINE) == "edited"

@@ -1,8 +1,12 @@
 """Each change waits for the lock that makes it atomic, also against other processes."""
 
 import contextlib
+import os
 import queue
+import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import pytest
 
@@ -22,9 +26,20 @@ def complete(store):
     store.concatenate("bucket", [record], zs3.ObjectInfo("k", 0, record.etag, 0.0), ANY)
 
 
+def miss_once(store):
+    """Read a version that a writer has just moved."""
+    zs3._read_key(store, ("bucket", "k"), Mock(side_effect=[zs3.S3Error("NoSuchVersion"), None]))
+
+
+def note_disk(store):
+    zs3.BucketDisks(store.files)._remember("other", zs3.KnownDisk())
+
+
 LOCKS = {
     "key": lambda store: store.lock("bucket", "k"),
     "bucket": lambda store: store.files.lock("bucket"),
+    "clock": lambda store: store.files.lock("clock"),
+    "disks": lambda store: store.files.lock("disks"),
     "upload": lambda store: store.lock(zs3.UPLOADS, UPLOAD),
 }
 CHANGES = {
@@ -40,12 +55,16 @@ CHANGES = {
     "delete a bucket": ("bucket", lambda store: store.delete_bucket("empty")),
     "note a removed bucket": ("bucket", lambda store: store.files.note_if_gone("bucket")),
     "complete an upload": ("upload", complete),
+    "join parts": ("upload", lambda store: store._create_joined(UPLOAD, 1)),
+    "miss a key": ("key", miss_once),
+    "note the time": ("clock", lambda store: zs3.note_time(store, zs3.unix_time(), zs3.uptime())),
+    "note a disk": ("disks", note_disk),
 }
 
 
 @pytest.fixture
 def store(tmp_path):
-    with contextlib.closing(zs3.FileStore(str(tmp_path))) as store:
+    with contextlib.closing(zs3.JoiningStore(str(tmp_path))) as store:
         store.create_bucket("bucket")
         stored(store, b"old")
         yield store
@@ -100,3 +119,23 @@ def test_a_change_that_had_to_wait_holds_the_lock_afterward(store, tmp_path):
     with kept_waiting(store, "bucket", is_held) as change:
         pass
     assert change.result()
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="it has no forks")
+def test_a_lock_ends_even_if_a_forked_process_has_its_file_open(store, tmp_path):
+    with contextlib.ExitStack() as inherited:
+        with zs3.flocked(f"{tmp_path}/.locks/joined") as file:
+            inherited.callback(os.close, os.dup(file.fileno()))
+        assert zs3.is_locked(str(tmp_path), "joined") is False
+        with contextlib.closing(zs3.JoinedFile(f"{tmp_path}/.locks", zs3.fcntl.LOCK_SH)) as joined:
+            inherited.callback(os.close, os.dup(joined.file))
+        assert zs3.is_locked(str(tmp_path), "joined") is False
+
+
+def test_messages_wait_in_memory_under_a_lock(tmp_path):
+    options = {"data_dir": str(tmp_path), "fsync": False}
+    outbox, held = zs3.Outbox(zs3.Settings({}, options=options), "q"), []
+    outbox.waiting_lock = threading.Lock()
+    outbox.new_name = outbox.save = lambda *_: held.append(outbox.waiting_lock.locked())
+    outbox.add({})
+    assert held == [True, True]

@@ -1,6 +1,7 @@
 """Which object keys may become paths. storage/test_key_paths.py generates further names."""
 
 import contextlib
+import sys
 
 import pytest
 
@@ -35,3 +36,24 @@ def test_the_store_checks_names_whoever_calls_it(tmp_path):
         store.create_bucket("bucket")
         with raises("InvalidArgument"):
             stored(store, b"", "a/../k")
+
+
+@pytest.mark.parametrize("bucket", ["..", ".meta", ".keys/..", "a/b"])
+def test_an_invalid_bucket_name_has_no_directory(tmp_path, bucket):
+    with raises("NoSuchBucket"):
+        zs3.Files(str(tmp_path), zs3.sync).directory(bucket)
+
+
+def test_the_separator_of_windows_is_no_part_of_a_file_name(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("os.sep", "\\")
+        is_path = zs3._is_relative_path("..\\k")
+    assert not is_path
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs file names that are not UTF-8")
+def test_a_quoted_byte_means_the_raw_byte_only_if_just_that_file_exists(tmp_path):
+    quoted, raw = "\u201bFF", "\udcff"
+    for created, expected in ("other", quoted), (raw, raw), (quoted, quoted):
+        (tmp_path / created).touch()
+        assert zs3.file_name(f"{tmp_path}/", quoted) == expected

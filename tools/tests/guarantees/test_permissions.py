@@ -2,13 +2,14 @@
 
 import contextlib
 import json
+import os
 
 import pytest
 
 import zs3
 from support.checksums import md5_base64
 from support.client import Client, tagging
-from support.forms import post_form
+from support.forms import file_part, post_form
 from support.servers import ACL, BUCKET_NUMBERS
 from support.versions import id_of
 from support.writes import LOCKABLE, configure
@@ -132,3 +133,18 @@ def test_an_anonymous_write_to_an_unknown_subresource_is_not_the_plain_write(s3)
 def test_the_error_for_an_unsupported_header_does_not_repeat_a_secret(s3):
     response = s3.put("k", x_amz_server_side_encryption_customer_key="hunter2")
     assert response.error == "NotImplemented" and b"hunter2" not in response.body
+
+
+@pytest.mark.skipif(not hasattr(os, "setxattr"), reason="needs extended attributes")
+@pytest.mark.parametrize(("headers", "status"), [(LOCKABLE, 403), ({}, 204)])
+def test_a_version_with_corrupted_metadata_may_be_locked(server, s3, headers, status):
+    s3.on_bucket("PUT", headers=headers).ok()
+    os.setxattr(f"{server.data_dir}/{s3.bucket}/old", zs3.XATTR, b"?")
+    assert s3.on_key("DELETE", "old", {"versionId": "null"}).status == status
+
+
+def test_a_form_stores_only_its_file(s3):
+    s3.on_bucket("PUT", "acl", headers={"x-amz-acl": "public-read-write"}).ok()
+    post_form(s3, {"key": "k"}).ok()
+    content = s3.get("k").ok().body
+    assert content and file_part().endswith(b"\r\n\r\n" + content + b"\r\n")

@@ -3,6 +3,7 @@
 cluster/test_log_rules.py has the longer histories."""
 
 import itertools
+from unittest.mock import Mock
 
 import pytest
 
@@ -315,3 +316,237 @@ def test_a_candidate_whose_votes_are_lost_does_not_lead(nodes):
     with pytest.raises(StopIteration):
         steps.send({})
     assert b.log.term > a.log.term and not b.is_leader()
+
+
+# --- Amnesia, deadlines and locks ---
+
+
+def test_an_election_by_all_voters_ends_amnesia_for_good(nodes):
+    a, b, c = nodes(3)
+    b.log.set_amnesia(True)
+    b.is_new = True
+    assert elect(b, a, c) and not b.log.has_amnesia
+    b.greet(a.own, [a.log.cluster, a.log.last_index, b.log.last_index + 1])
+    assert not b.log.has_amnesia
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_only_a_new_process_can_learn_after_its_election_that_it_has_old_data(nodes, is_new):
+    a, b, c = nodes(3)
+    b.is_new = is_new
+    assert elect(b, a)
+    b.greet(c.own, [c.log.cluster, c.log.last_index, b.log.last_index + 1])
+    assert b.log.has_amnesia == is_new
+
+
+def test_each_leader_marks_its_first_entry(nodes):
+    a, b, _ = nodes(3)
+    _, before = b.log.mark(b.log.last_index)
+    assert elect(b, a) and put(b, "1", a)
+    assert b.log.mark(b.log.last_index)[1] != before
+
+
+def test_a_candidate_applies_the_entries_that_come_with_the_votes(nodes):
+    a, b, c = nodes(3)
+    do(b, delayed(b.campaign(), "look", lambda: put(a, "1", c)), c)
+    assert b.is_leader() and b.log.result("1")
+
+
+def test_an_idle_leader_checks_its_quorum_before_it_adds_an_entry(nodes):
+    a, b, c = nodes(3)
+    assert elect(b, c) and put(b, "1", c)
+    do(a, a.campaign(), c)
+    assert a.log.result("1")
+
+
+def test_a_follower_that_lacks_entries_fetches_them(nodes):
+    a, b, c = nodes(3)
+    c.begin = (begun := []).append
+    assert put(a, "1", b) and not append(a, c, "2")
+    do(c, begun[0], a)
+    assert c.log.applied == a.log.applied
+
+
+def test_the_follower_of_two_voters_leaves_the_commit_to_the_leader(nodes):
+    a, b = nodes(2)
+    assert append(a, b, "1") and b.log.applied == a.log.applied
+
+
+def test_an_applied_entry_is_not_pending_after_a_restart(nodes):
+    a, b, _ = nodes(3)
+    assert put(a, "1", b)
+    a.log.read()
+    assert not a.log.pending and a.log.stamp_of("a") < a.log.applied.position
+    assert a.log.stamp_of("a", "key", a.log.find("a", "key")[1]) == a.log.applied.position
+
+
+def test_a_read_outlasts_a_lost_message_and_a_slow_response(nodes):
+    a, b, c = nodes(3)
+    assert put(a, "1", b)
+    steps = c.catch_up()
+    next(steps)
+    steps.send({})
+    c.world.now += zs3_dist.SILENCE_SECONDS + 1
+    assert do(c, steps, a) is None and c.log.result("1")
+
+
+def test_a_read_settles_an_undecided_entry_before_its_deadline(nodes, monkeypatch):
+    monkeypatch.setattr(zs3_dist, "OPERATION_SECONDS", 0.5)
+    a, b, _ = nodes(3)
+    assert not put(a, "1")
+    proposals = []
+    b.propose = lambda _: proposals.append(b.world.now) or ()
+    began = b.world.now
+    assert get(b, a) == "503" and proposals[0] - began >= zs3_dist.HEDGE_SECONDS
+    del b.propose
+    assert get(b, a) == "1"
+
+
+def test_a_corrupted_setting_is_rewritten(nodes):
+    log = nodes(1)[0].log
+    log.rows("UPDATE meta SET value = 'corrupted' WHERE name = 'term'")
+    assert log.restore_settings() and log.setting("term") == (log.term, True)
+
+
+@pytest.mark.parametrize(
+    ("method", "arguments", "step"),
+    [
+        ("digest", [1], "_row"),
+        ("mark", [1], "verified"),
+        ("state", [zs3_dist.START], "has"),
+        ("restore_settings", [], "setting"),
+        ("flush", [], "syncing"),
+        ("close", [], "flush"),
+    ],
+)
+def test_the_log_holds_its_lock_across_the_steps_of_a_method(nodes, method, arguments, step):
+    log = nodes(1)[0].log
+    log.read()  # empties the caches
+    call, held = getattr(log, step), set()
+    setattr(log, step, lambda *args, **more: held.add(log.lock._is_owned()) or call(*args, **more))
+    getattr(log, method)(*arguments)
+    assert held == {True}
+
+
+# --- Other logs, and forwarded commands ---
+
+
+@pytest.mark.parametrize(
+    ("others", "gives_way", "has_amnesia"),
+    [
+        ("", False, True),
+        ("other other", True, True),
+        ("other same", False, False),
+        ("same same", False, True),
+        ("other silent", False, True),
+        ("other other same", False, True),
+    ],
+)
+def test_a_log_continues_only_if_a_known_minority_differs(nodes, others, gives_way, has_amnesia):
+    a, *rest = nodes(1 + len(others.split()))
+    same = a.log.state(a.log.applied)
+    states = {"same": same, "other": same | {"done": a.log.applied._replace(digest="other")}}
+    kinds = zip(rest, others.split(), strict=True)
+    a.log.set_amnesia(True)
+    a.is_new = True
+    a.choose_log({node.own.node: states[kind] for node, kind in kinds if kind in states})
+    assert bool(a.successors) == gives_way and a.log.has_amnesia == a.is_new == has_amnesia
+
+
+def test_a_follower_relays_a_command_to_the_leader(nodes):
+    a, b, c = nodes(3)
+    fields = {"leader": node_hex(a.own.node), "after": b.log.applied, "commands": [write("1")]}
+    assert list(next(c.serve(b.own, fields)).messages) == [a.own]
+
+
+def test_a_leader_takes_commands_from_a_former_member_only_as_a_newcomer(nodes):
+    a, b, c = nodes(3)
+    change(a, "leave", b, nodes=[node_hex(c.own.node)])
+    assert forward(c, a, "1") == {} and not a.log.pending
+    assert forward(c, a, "1", after=zs3_dist.NOWHERE)["term"] == a.log.term
+
+
+@pytest.mark.parametrize(
+    "obstacle", ["", "five", "non-voter", "busy", "idle", "deposed", "repeated"]
+)
+def test_only_a_free_leader_of_three_voters_returns_the_entry_to_a_voter(nodes, obstacle):
+    a, b, *others = nodes(5 if obstacle == "five" else 3)
+    sender = non_voter(a, b, *others) if obstacle == "non-voter" else b
+    assert put(a, "1", b, *others)
+    a.begin = (begun := []).append
+    a.is_busy = obstacle == "busy"
+    if obstacle == "idle":
+        a.world.now += zs3_dist.FOLLOWED_SECONDS + 1
+    if obstacle == "deposed":
+        a.update_term({b.own.node: {"term": zs3_dist.next_term(a.log.term, b.own.node)}})
+    response = forward(sender, a, "1" if obstacle == "repeated" else "2")
+    assert ("append" in response) == bool(begun) == (not obstacle)
+    assert zs3_dist.ABANDONED not in response.get("results", ())
+
+
+def test_one_of_two_voters_asks_the_other_before_it_reads_alone(nodes):
+    a, b = nodes(2)
+    b.catch_up_alone = lambda: pytest.fail("the other voter responds")
+    assert get(b, a) == "404"
+
+
+def test_a_leader_sends_an_entry_to_all_voters_that_respond(nodes):
+    a, *_ = nodes(3)
+    a.queued = {"1": write("1")}
+    assert next(a.replicate()).first == 2
+
+
+# --- Applying entries ---
+
+
+def test_an_entry_that_fails_leaves_no_members_or_buckets_in_memory(nodes):
+    log = nodes(1)[0].log
+    commands = [
+        {"do": "join", "id": "1", "node": node_hex(9), "address": "sim:9"},
+        {"do": "create", "id": "2", "bucket": "b", "record": RECORD},
+        write("3") | {"bucket": "b"},
+        {"do": "unknown", "id": "4"},
+    ]
+    with pytest.raises(zs3_dist.S3Error):
+        log.commit_all(log.applied, [pack(commands).decode()])
+    assert 9 not in log.member_ids and log.bucket("b") is None
+
+
+def test_an_applied_entry_ends_a_failure_wakes_waiters_and_leaves_a_fingerprint(nodes, monkeypatch):
+    log = nodes(1)[0].log
+    monkeypatch.setattr(zs3_dist, "KEPT_FINGERPRINTS", 2)
+    log.read()
+    log.failure = "the disk is full"
+    log.changed.notify_all = Mock()
+    log.commit_all(log.applied, [entry("1"), entry("2"), entry("3")])
+    assert not log.failure and log.changed.notify_all.called
+    assert len(log.fingerprints) == 2 and log.fingerprints[log.applied] == log.summary.fingerprint
+
+
+@pytest.mark.parametrize(("age", "is_applied"), [(1, True), (2, False)])
+def test_a_command_whose_result_may_have_been_compacted_is_not_applied(nodes, age, is_applied):
+    [a] = nodes(1)
+    a.log.first_index = a.log.applied.position
+    assert put(a, "1", after=a.log.first_index - age) == is_applied
+
+
+def test_a_state_has_a_mark_where_a_digest_may_have_been_compacted(nodes):
+    [a] = nodes(1)
+    log, old = a.log, a.log.applied
+    assert put(a, "1") and put(a, "2")
+    assert "entries" not in log.state(log.applied)
+    assert "mark" not in log.state(log.applied.after("next"))
+    assert "mark" in log.state(log.applied.after("next").after("next"))
+    log.first_index = old.position + 1
+    assert log.state(old)["entries"] == [] and log.state(old)["mark"] == log.mark(old.position)
+
+
+def test_a_snapshot_is_fetched_only_if_the_same_log_lacks_the_next_entry(nodes):
+    a, b, c = nodes(3)
+    assert put(a, "1", b)
+    c.fetch_snapshot = (fetched := []).append
+    state = a.log.state(c.log.applied) | {"entries": []}
+    for other in {"differs": True}, {"after": zs3_dist.START}, {"entries": None}:
+        do(c, c.apply_missing({b.own.node: state | other}))
+    do(c, c.apply_missing({a.own.node: state}))
+    assert fetched == [a.own.node]

@@ -1,0 +1,206 @@
+"""Each condition of an access decision and of a presigned URL, without a server."""
+
+import contextlib
+import json
+import math
+from types import SimpleNamespace
+from urllib.parse import parse_qsl
+
+import pytest
+
+import zs3
+from support.checksums import sha256_hex
+from support.signatures import ADMIN, presign
+from support.stores import raises, stored
+
+
+def policy(effect, *principals, action="*"):
+    resources = ["arn:aws:s3:::bucket", "arn:aws:s3:::bucket/*"]
+    statement = {"Effect": effect, "Action": f"s3:{action}", "Resource": resources}
+    statements = [statement | {"Principal": {"AWS": each}} for each in principals]
+    return {zs3.POLICY: json.dumps({"Statement": statements})}
+
+
+def block(name):
+    return {"publicAccessBlock": f"<{name}>true</{name}>"}
+
+
+USER = "arn:aws:iam::000000000000:user/KEY"
+OTHER = "arn:aws:iam::000000000000:user/OTHER"
+PUBLIC_ACL = {zs3.ACL: "public-read"}
+RESTRICTED = block("RestrictPublicBuckets")
+
+
+@pytest.fixture
+def store(tmp_path):
+    with contextlib.closing(zs3.FileStore(str(tmp_path))) as store:
+        store.create_bucket("bucket")
+        stored(store, b"")
+        stored(store, b"", "open", **{zs3.ACL: "public-read-write"})
+        yield store
+
+
+def outcome(store, role, action, path, **options):
+    """Return whether a role, or "" for an anonymous client, may do this, or else the error."""
+    request = zs3.Request("GET", "/", "", {}, zs3.Settings({}, **options), store=store)
+    path, _, query = path.partition("?")
+    request.bucket, _, request.key = path.partition("/")
+    request.query = dict(parse_qsl(query))
+    request.credential = zs3.Credential(role, "KEY", "secret") if role else zs3.ANYONE
+    try:
+        return zs3.decide(store, request, action)
+    except zs3.S3Error as error:
+        return error.code
+
+
+@pytest.mark.parametrize(
+    ("settings", "role", "action", "path", "expected"),
+    [
+        ({}, "reader", "DeleteObject", "bucket", True),
+        ({}, "reader", "DeleteObject", "bucket/k", False),
+        ({}, "reader", "DeleteBucket", "bucket", False),
+        ({}, "reader@other", "GetObject", "bucket/k", False),
+        ({}, "reader@bucket", "GetObject", "bucket/k", True),
+        ({}, "", "ListAllMyBuckets", "", False),
+        ({}, "reader", "CreateBucket", "missing", False),
+        ({}, "reader", "GetObject", "missing/k", True),
+        ({}, "reader", "PutObject", "missing/k", "NoSuchBucket"),
+        ({}, "reader@other", "GetObject", "missing/k", False),
+        ({}, "", "GetObject", "bucket/open", True),
+        ({}, "", "PutObject", "bucket/open", False),
+        ({zs3.NEEDS + "unknown": "1"}, "admin", "PutObject", "bucket/k", "NotImplemented"),
+        (PUBLIC_ACL, "", "GetObject", "bucket/k", True),
+        (PUBLIC_ACL | block("IgnorePublicAcls"), "", "GetObject", "bucket/k", False),
+        ({zs3.OWNERSHIP: zs3.BUCKET_OWNER_ENFORCED}, "", "GetObject", "bucket/open", False),
+        (RESTRICTED, "", "GetObject", "bucket/open", True),
+        (policy("Allow", "*"), "", "GetObject", "bucket/k", True),
+        (
+            policy("Allow", "*", action="GetObject"),
+            "",
+            "GetObject",
+            "bucket/k?versionId=null",
+            False,
+        ),
+        (policy("Allow", "*", USER) | RESTRICTED, "", "GetObject", "bucket/k", False),
+        (policy("Allow", "*", USER) | RESTRICTED, "reader", "PutObject", "bucket/k", True),
+        (policy("Allow", "*", OTHER) | RESTRICTED, "reader", "PutObject", "bucket/k", False),
+        (policy("Deny", "*"), "admin", "CreateBucket", "bucket", "AccessDenied"),
+        (policy("Deny", "*"), "admin", "PutBucketPolicy", "bucket", True),
+        (policy("Deny", "*"), "admin@bucket", "PutBucketPolicy", "bucket", "AccessDenied"),
+    ],
+)
+def test_roles_policies_and_acls_make_one_decision(store, settings, role, action, path, expected):
+    for name, value in settings.items():
+        store.change("bucket", "", name, value)
+    if "versionId" in path:
+        store.versions.set_state("bucket", zs3.ENABLED)
+    assert outcome(store, role, action, path) == expected
+
+
+def test_public_read_allows_only_reads(store):
+    assert outcome(store, "", "GetObject", "bucket/k", public_read={"bucket"}) is True
+    assert outcome(store, "", "PutObject", "bucket/k", public_read={"bucket"}) is False
+
+
+def test_an_object_whose_acl_is_lost_is_private():
+    assert not zs3.public_grants(PUBLIC_ACL, {zs3.LOST_RECORD: "true"})
+
+
+@pytest.mark.parametrize("is_granted", [False, True])
+def test_a_user_needs_the_grant_of_the_users_own_policies(store, monkeypatch, is_granted):
+    monkeypatch.setattr(zs3, "policies_allow", lambda *_: is_granted)
+    assert outcome(store, zs3.POLICY_ROLE, "GetObject", "bucket/k") is is_granted
+
+
+def test_a_cached_grant_admits_no_anonymous_client(store, monkeypatch):
+    store.change("bucket", "", zs3.ACL, "public-read")
+    cached = store.stat_bucket("bucket")
+    store.change("bucket", "", zs3.ACL, "")
+    monkeypatch.setattr(
+        zs3, "recent", lambda look, *args: cached if look is zs3.find_bucket else look(*args)
+    )
+    assert outcome(store, "", "GetObject", "bucket/k") is False
+
+
+def test_an_object_that_an_extension_denies_is_not_shown_as_public(store):
+    request = zs3.Request("GET", "/", "", {}, zs3.Settings({}), bucket="bucket", key="open")
+    assert zs3.public_access(store, request) == "yes"
+    request.steps = {zs3.DECIDED: [lambda *_: False]}
+    assert zs3.public_access(store, request) == "partly"
+
+
+def test_the_denial_of_a_stranger_forgets_the_bucket(store):
+    request = zs3.Request("GET", "/", "", {}, zs3.Settings({}), bucket="bucket", key="k")
+    assert not zs3.decide(store, request, "GetObject") and request.bucket_info
+    request.steps = {zs3.REVEALED: [lambda *_: False]}
+    with raises("AccessDenied"):
+        zs3.authorize(store, request, "GetObject")
+    assert not request.bucket_info
+
+
+SIGNED_AT = 1_700_000_000
+
+
+def presigned(query=None, **headers):
+    url = presign("PUT", "host", "/bucket/k", query, expires=60, when=SIGNED_AT, headers=headers)
+    path, _, text = url.partition("?")
+    settings = zs3.Settings({ADMIN[1]: zs3.Credential(*ADMIN)})
+    return zs3.Request(
+        "PUT", path, text, {"host": "host"} | headers, settings, query=dict(parse_qsl(text))
+    )
+
+
+@pytest.mark.parametrize(("valid", "invalid"), [(-900, -901), (60, 61)])
+def test_a_presigned_url_is_valid_from_15_minutes_early_until_it_expires(valid, invalid):
+    zs3.check_signature_v4(presigned(), SIGNED_AT + valid)
+    with raises("AccessDenied"):
+        zs3.check_signature_v4(presigned(), SIGNED_AT + invalid)
+
+
+def test_a_presigned_url_expires_when_a_test_skips_time(monkeypatch):
+    monkeypatch.setattr(zs3.Settings, "skipped", lambda *_: 61)
+    with raises("AccessDenied"):
+        zs3.check_signature_v4(presigned(), SIGNED_AT)
+
+
+def test_the_payload_hash_of_a_presigned_url_is_signed_and_well_formed():
+    with raises("SignatureDoesNotMatch"):  # presign() has signed UNSIGNED-PAYLOAD
+        zs3.check_signature_v4(presigned(**{"x-amz-content-sha256": sha256_hex(b"")}), SIGNED_AT)
+    with raises("InvalidArgument"):
+        zs3.check_signature_v4(presigned({"X-Amz-Content-Sha256": "malformed"}), SIGNED_AT)
+
+
+@pytest.mark.parametrize("name", ["X-Amz-Algorithm", "X-Amz-Signature"])
+def test_an_incomplete_presigned_url_is_AuthorizationQueryParametersError(name):
+    request = presigned()
+    del request.query[name]
+    with raises("AuthorizationQueryParametersError"):
+        zs3.authenticate_query(None, request)
+
+
+@pytest.mark.parametrize(("now", "code"), [(60, "SignatureDoesNotMatch"), (61, "AccessDenied")])
+def test_a_version_2_url_expires_after_its_last_second(monkeypatch, now, code):
+    monkeypatch.setattr(zs3.Settings, "now", lambda _: now)
+    request = presigned()
+    request.raw_query = ""
+    request.query = {"AWSAccessKeyId": ADMIN[1], "Expires": "60", "Signature": "wrong"}
+    with raises(code):
+        zs3.authenticate_query(None, request)
+
+
+@pytest.mark.parametrize(
+    ("noted", "is_for_tests"), [(math.inf, False), (math.inf, True), (0, False)]
+)
+def test_retention_ends_at_its_date_by_a_clock_that_was_checked(monkeypatch, noted, is_for_tests):
+    checks = []
+    [object_lock] = zs3.parse_arguments(["--extension=object-lock"]).api.modules.values()
+    clock = SimpleNamespace(noted=noted, offset=math.inf, delay=lambda _: 0)
+    monkeypatch.setitem(object_lock, "CLOCK", clock)
+    monkeypatch.setitem(object_lock, "unix_time", lambda: 1000)
+    monkeypatch.setitem(object_lock, "note_time", lambda *_: checks.append(True))
+    settings = SimpleNamespace(is_for_tests=is_for_tests, skipped=lambda: 0)
+    request = zs3.Request("DELETE", "/", "", {}, settings)
+    for until, is_retained in (1000, False), (1001, True):
+        headers = {object_lock["MODE"]: f"COMPLIANCE {zs3.iso_date(until)}"}
+        assert bool(object_lock["retention"](request, 0, headers)) == is_retained
+    assert bool(checks) == (noted == math.inf and not is_for_tests)
