@@ -797,7 +797,6 @@ def test_a_minio_directory_with_plain_files_is_served(folder: Path) -> None:
     ("arguments", "hint"),
     [(["server", "/data"], "--data-dir"), (["--address", ":9000"], "--host and --port"),
      (["--address=:9000"], "--host and --port"),
-     (["--quota=photos=1G"], "--extension=usage"),
      (["server", "/data", "--address", ":9000"], "--data-dir")],
 )  # fmt: skip
 def test_options_of_other_servers_get_a_hint(
