@@ -1,6 +1,7 @@
 """A file's size and dates tell an intact object from an edited file and from a corrupted file."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -44,3 +45,26 @@ def test_malformed_metadata_is_corruption_but_missing_metadata_is_not():
 def test_an_edit_makes_an_object_with_lost_metadata_usable_again():
     info = zs3.ObjectInfo("k", 5, "0" * 32, 0.0, {zs3.LOST_RECORD: "true"})
     assert describe(zs3.record_text(info, FINE), 5, FINE + 1, FINE) == "edited"
+
+
+@pytest.mark.parametrize(
+    ("listed", "current", "is_deleted"),
+    [(100, 100, True), (101, 100, False), (100, 101, False), (100, None, False)],
+)
+def test_an_object_expires_only_if_it_is_still_due(monkeypatch, listed, current, is_deleted):
+    """A number stands for an object that expires at that time."""
+
+    def due(time):
+        return time and zs3.ObjectInfo("k", 0, "etag", time)
+
+    def delete(_request, _change, condition):
+        condition.check(due(current))
+        deleted.append(True)
+
+    deleted = []
+    for name in "age_start", "swept_bucket", "request_for":
+        monkeypatch.setattr(zs3, name, Mock())
+    monkeypatch.setattr(zs3, "expiry", lambda _, info: (info.modified, "rule"))
+    monkeypatch.setattr(zs3, "make_change", delete)
+    zs3.expire_object(Mock(), Mock(), due(listed), now=100)
+    assert bool(deleted) == is_deleted

@@ -31,6 +31,12 @@ def miss_once(store):
     zs3._read_key(store, ("bucket", "k"), Mock(side_effect=[zs3.S3Error("NoSuchVersion"), None]))
 
 
+def note_time(store):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(zs3, "CLOCK", type(zs3.CLOCK)())
+        zs3.note_time(store, zs3.unix_time(), zs3.uptime())
+
+
 def note_disk(store):
     zs3.BucketDisks(store.files)._remember("other", zs3.KnownDisk())
 
@@ -57,7 +63,7 @@ CHANGES = {
     "complete an upload": ("upload", complete),
     "join parts": ("upload", lambda store: store._create_joined(UPLOAD, 1)),
     "miss a key": ("key", miss_once),
-    "note the time": ("clock", lambda store: zs3.note_time(store, zs3.unix_time(), zs3.uptime())),
+    "note the time": ("clock", note_time),
     "note a disk": ("disks", note_disk),
 }
 
@@ -139,3 +145,39 @@ def test_messages_wait_in_memory_under_a_lock(tmp_path):
     outbox.new_name = outbox.save = lambda *_: held.append(outbox.waiting_lock.locked())
     outbox.add({})
     assert held == [True, True]
+
+
+def test_a_lost_data_directory_is_examined_under_a_lock(tmp_path):
+    directory = Mock(path=tmp_path / "missing", _lock=threading.Lock(), _is_lost=False)
+    directory._is_usable = directory._lock.locked
+    zs3.DataDirectory.check(directory)
+    assert not directory._is_lost
+
+
+def test_log_lines_are_written_under_a_lock():
+    log, held = zs3.LogFile(), []
+    log._write_held = lambda: held.append(log._lock.locked())
+    log.write("line\n")
+    log.flush()
+    assert held == [True, True]
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="it does not join parts in place")
+def test_a_completion_that_copies_its_parts_keeps_a_shared_lock(store, tmp_path, monkeypatch):
+    """A failed attempt to get the exclusive lock releases the shared lock: see flock(2)."""
+    (tmp_path / ".locks/joined").touch()
+    store._directory_of = lambda _: f"{tmp_path}/.locks"
+    store._verify_slot = Mock()
+    store._has_exclusive_lock = lambda joined: zs3.fcntl.flock(joined.file, zs3.fcntl.LOCK_UN)
+    monkeypatch.setattr(zs3, "slot_of", Mock())
+    monkeypatch.setattr(zs3.FileStore, "concatenate", lambda *_: zs3.is_locked(tmp_path, "joined"))
+    assert store.concatenate("bucket", [Mock()], Mock(), ANY) is True
+
+
+@pytest.mark.parametrize(("method", "argument"), [("advance", 1), ("reset", "*"), ("call", "name")])
+def test_calls_to_an_embedded_server_take_turns(monkeypatch, method, argument):
+    server, held = Mock(_lock=threading.Lock(), _is_node=False, _methods={"name"}), []
+    setattr(server._server, method, lambda _: held.append(server._lock.locked()) or 0)
+    monkeypatch.setattr(zs3, "RUNNING", {server})
+    getattr(zs3.RunningServer, method)(server, argument)
+    assert held == [True]

@@ -57,3 +57,10 @@ def test_a_quoted_byte_means_the_raw_byte_only_if_just_that_file_exists(tmp_path
     for created, expected in ("other", quoted), (raw, raw), (quoted, quoted):
         (tmp_path / created).touch()
         assert zs3.file_name(f"{tmp_path}/", quoted) == expected
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_a_name_that_the_file_system_would_change_has_no_literal_path(tmp_path, is_kept):
+    with contextlib.closing(zs3.FileStore(str(tmp_path))) as store:
+        store.files.keeps = lambda *_: is_kept
+        assert bool(store.files._literal_path("bucket", "K")) == is_kept

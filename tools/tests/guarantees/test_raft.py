@@ -550,3 +550,22 @@ def test_a_snapshot_is_fetched_only_if_the_same_log_lacks_the_next_entry(nodes):
         do(c, c.apply_missing({b.own.node: state | other}))
     do(c, c.apply_missing({a.own.node: state}))
     assert fetched == [a.own.node]
+
+
+def test_a_member_changes_its_queue_and_its_busy_flag_under_the_lock(nodes, monkeypatch):
+    [a] = nodes(1)
+    queued, held = {}, set()
+
+    def note(*_):
+        held.add(a.log.lock._is_owned())
+
+    monkeypatch.setattr(type(a), "queued", property(lambda _: note() or queued), raising=False)
+    monkeypatch.setattr(type(a), "is_busy", property(note, note), raising=False)
+    assert put(a, "1") and a.next_commands() == [] and held == {True}
+
+
+def test_with_no_fsync_a_clean_stop_causes_no_amnesia(tmp_path):
+    for boot in "first", "second":
+        log = zs3_dist.Log(str(tmp_path / "records.db"), fsync=False, memory=f"{boot} directory")
+        log.close()
+        assert not log.has_amnesia

@@ -146,3 +146,10 @@ def test_a_trailer_has_a_size_limit():
     assert decode(zs3.MAX_TRAILER_BYTES) == []
     with raises("InvalidChunkSizeError"):
         decode(zs3.MAX_TRAILER_BYTES + 1)
+
+
+def test_a_signed_stream_rejects_a_chunk_without_a_signature():
+    request = request_for("PUT")
+    request.credential, request.wire = zs3.ANYONE, zs3.WireBody(io.BytesIO(b"0\r\n\r\n"), 5)
+    with raises("InvalidChunkSizeError"):
+        list(zs3.aws_chunks(request, None, SimpleNamespace(amz_date="20260101", region="r")))
