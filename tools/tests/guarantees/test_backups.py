@@ -3,18 +3,20 @@
 import contextlib
 import math
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 import zs3
 from support.backups import files_in
 from support.mirrors import Pair, restore
-from support.stores import body_of
+from support.stores import body_of, raises
 from tools.extensions._mirror.backlog import Lane
 from tools.extensions._mirror.changes import ANY_OBJECT, TAGGING, Change
 from tools.extensions._mirror.evidence import Evidence
 from tools.extensions._mirror.gate import Cause, Copy, Verdict, decide
 from tools.extensions._mirror.records import Receipt, digest
+from tools.extensions._mirror.sync import KeyJob
 from tools.extensions._mirror.target import is_about_key
 from tools.extensions._shared.remote_server import RemoteError
 from zs3 import ObjectInfo
@@ -143,3 +145,14 @@ def test_a_cluster_gives_up_only_what_it_has_sent(receipt, date, expected):
 def test_a_target_with_versions_needs_no_precautions():
     verdicts = {decide(cause, copy, keeps_versions=True) for cause in Cause for copy in Copy}
     assert verdicts == {Verdict.PASS, Verdict.LEAVE}
+
+
+def test_a_deletion_needs_the_sources_disk_looks_for_a_race_and_drops_the_receipt():
+    job = Mock()
+    job.sides.settings.guard.side_effect = [zs3.S3Error("ServiceUnavailable"), None]
+    with raises("ServiceUnavailable"):
+        KeyJob.delete(job)
+    job.target.delete.assert_not_called()
+    KeyJob.delete(job)
+    job._check_for_race.assert_called_once()
+    job.sides.receipts.set.assert_called_once_with(job.turn.place, None)
