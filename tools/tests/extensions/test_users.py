@@ -125,6 +125,30 @@ def test_a_user_cannot_change_access_with_acls(root, admin):
     alice.unsigned("GET", "/photos/a").ok()
 
 
+@pytest.mark.parametrize(
+    ("actions", "shown"),
+    [
+        ("GetObject", set()),
+        ("GetObject GetObjectRetention", {"ObjectLockMode", "ObjectLockRetainUntilDate"}),
+        ("GetObject GetObjectLegalHold", {"ObjectLockLegalHoldStatus"}),
+    ],
+)
+def test_object_lock_headers_need_their_own_actions(server, admin, actions, shown):
+    owner = server.client()
+    owner.create_bucket(Bucket="locked", ObjectLockEnabledForBucket=True)
+    place = {"Bucket": "locked", "Key": "a"}
+    version = owner.put_object(
+        **place,
+        ObjectLockMode="GOVERNANCE",
+        ObjectLockRetainUntilDate=zs3.iso_date(zs3.unix_time() + 3600),
+        ObjectLockLegalHoldStatus="ON",
+    )["VersionId"]
+    admin.add_user("alice", allow(actions))
+    s3 = server.client(aws_access_key_id="alice", aws_secret_access_key=keys_of("alice")[2])
+    for answer in (s3.get_object(**place), s3.head_object(**place, VersionId=version)):
+        assert {name for name in answer if name.startswith("ObjectLock")} == shown
+
+
 def test_a_group_adds_its_policies_and_a_disabled_group_removes_all(admin):
     alice = admin.add_user("alice", built_in="writeonly")
     admin.call("update-group-members", {"group": "staff", "members": ["alice"]}).ok()
