@@ -191,9 +191,18 @@ def with_volume(arguments: list[str]) -> list[str]:
     return [*others, f"--data-dir={directory}"]
 
 
+def begins_with_directory(arguments: list[str]) -> bool:
+    """Return whether zs3.main would take the first argument for the data directory."""
+    if not arguments or any(word.startswith("--data-dir") for word in arguments):
+        return False
+    return zs3._is_directory_argument(arguments[0]) and arguments[0] not in zs3.command_files()
+
+
 def prepare(program: str, arguments: list[str]) -> list[str]:
     """Prepare to run zs3 or minio, and return its arguments. Raises TakeoverError or ValueError."""
     is_minio = program == "minio" or arguments[:1] == ["server"]
+    if not is_minio and begins_with_directory(arguments):
+        arguments = [f"--data-dir={arguments[0]}", *arguments[1:]]
     is_command = bool(arguments) and not arguments[0].startswith("-") and not is_minio
     if is_command or QUESTIONS.intersection(arguments):
         find_server()

@@ -521,3 +521,15 @@ def test_a_hidden_volume_stops_the_container_however_it_is_named(tmp_path, argum
         pytest.raises(ValueError, match="/mnt/minio/data"),
     ):
         container.prepare("minio", arguments)
+
+
+def test_a_directory_argument_prepares_the_container_as_data_dir_does(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "verify").mkdir()
+    fakes = {name: mock.Mock() for name in ("find_server", "once_started", "with_volume")}
+    with mock.patch.multiple(container, SERVER_FILE=tmp_path, **fakes):
+        for others in (["verify"], ["mistyped"], ["/a", "--data-dir=/b"]):
+            assert container.prepare("zs3", others) == others
+        container.prepare("zs3", ["/data", "--port=1"])
+    fakes["with_volume"].assert_called_once_with(["--data-dir=/data", "--port=1"])
+    fakes["once_started"].assert_called_once()
