@@ -378,3 +378,13 @@ def test_a_marker_that_a_crash_has_left_does_not_hide_the_previous_version(store
         "bucket", "k", zs3.id_of(store.files.name_of("bucket", "k", current))
     )
     assert store.stat_object("bucket", "k").etag == old.etag
+
+
+def test_EBADF_is_tolerated_only_for_a_path_that_was_just_opened(tmp_path, monkeypatch):
+    refuse = Mock(side_effect=OSError(errno.EBADF, os.strerror(errno.EBADF)))
+    monkeypatch.setattr(zs3, "warn_once", Mock())
+    zs3.sync(tmp_path, flush=refuse)
+    with open(tmp_path / "file", "wb") as file:
+        with pytest.raises(OSError, match="descriptor"):
+            zs3.sync(file.fileno(), flush=refuse)
+        assert os.fstat(file.fileno())  # it is still open

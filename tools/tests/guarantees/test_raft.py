@@ -569,3 +569,14 @@ def test_with_no_fsync_a_clean_stop_causes_no_amnesia(tmp_path):
         log = zs3_dist.Log(str(tmp_path / "records.db"), fsync=False, memory=f"{boot} directory")
         log.close()
         assert not log.has_amnesia
+
+
+def test_an_entry_is_accepted_only_in_its_term_and_after_a_failed_flush_is_made_good(nodes):
+    log = nodes(1)[0].log
+    log.has_failed_flush = True
+    log.rewrite = Mock()
+    log.set_meta = lambda *_: log.rewrite.assert_called_once()
+    with log.lock:
+        log.accept(log.term, entry("1"))
+        with pytest.raises(zs3_dist.Corrupted):
+            log.accept("", entry("2"))
