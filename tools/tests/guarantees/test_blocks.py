@@ -213,3 +213,24 @@ def test_a_node_that_is_still_sending_a_copy_or_is_no_member_is_not_complete(nod
     assert node.overview.is_complete()
     node.is_member = lambda: False
     assert not node.overview.is_complete()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_a_nodes_id_and_the_files_of_a_repair_are_flushed(node, tmp_path, monkeypatch):
+    paths = flushes(monkeypatch)
+    zs3_dist.node_id(tmp_path, "a:9000")
+    aside = zs3_dist.new_aside_directory(tmp_path, "a reason")
+    assert zs3_dist.save_database(node, aside)
+    (tmp_path / "new").touch()
+    zs3_dist.swap_database(tmp_path / "new", str(tmp_path / "records.db"))
+    assert {tmp_path / ".node_id", tmp_path / "new", *aside.iterdir()} <= set(map(Path, paths))
+
+
+def test_each_obstacle_alone_makes_a_node_unready(node, monkeypatch):
+    for name in "disk_problem", "block_problem", "quorum_problem", "_is_behind":
+        assert not node.overview.unready_reason()
+        with monkeypatch.context() as patch:
+            patch.setattr(node.overview, name, lambda **_: "an obstacle")
+            assert node.overview.unready_reason(), name
+    node.may_serve = lambda: False
+    assert node.overview.unready_reason()
