@@ -339,6 +339,8 @@ def patterns(module: types.ModuleType) -> Iterator[re.Pattern[Any]]:
     for node in nodes:
         if not isinstance(node, ast.Call) or not re.fullmatch(r"re\.\w+", ast.unparse(node.func)):
             continue
+        if not node.args:  # re.purge()
+            continue
         given = ast.unparse(node.args[0])
         values = [node.args[0]] if not given.isidentifier() or given in vars(module) else [
             part for other in nodes if isinstance(other, ast.Assign)

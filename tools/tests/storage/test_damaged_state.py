@@ -153,9 +153,10 @@ def remove_protected_bucket(s3, data):
 
 
 def read_from_new_directory(s3, data):
+    s3.on_bucket("PUT", "acl", headers={"x-amz-acl": "public-read"}).ok()
     remove_protected_bucket(s3, data)
     (data / s3.bucket).mkdir()
-    return lambda s3: result_of(s3.get("k"))
+    return lambda s3: str(s3.unsigned("GET", f"/{s3.bucket}").status)
 
 
 def read_from_new_bucket(s3, data):
@@ -175,7 +176,7 @@ BUCKET_FILES = {
     ".keys/B/**/*k": (read_encoded_key, "500 S V", "changed V", "403 S V", "404"),
     ".meta/B": (read_denied_object, "intact", "intact", "503 S V", "intact"),
     ".meta/B/created": (read_denied_object, "503 S V", "503 S V", "503 S V", "intact"),
-    ".meta/B/gone": (read_from_new_directory, "403", "403", "403", "403"),
+    ".meta/B/gone": (read_from_new_directory, "403 S V", "403 S V", "403 S V", "200"),
     ".meta/B/??/*": (read_private_object_with_sidecar, "403 S V", "403 S V", "403 S V", "intact"),
     ".versions/B": (read_old_version, "404", "404", "403 S V", "404"),
     ".versions/B/!/k!!": (read_old_version, "404", "404", "403 V", "404"),
