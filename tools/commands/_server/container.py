@@ -74,7 +74,7 @@ def publish_server(service: zs3.Service) -> None:
     """Tell the container's other processes where the server is."""
     options = service.settings.options
     directory = os.path.abspath(options["data_dir"])
-    warn_without_volume(directory)
+    warn_without_volume(directory.removesuffix(f"/{IMPORTED}"))
     host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(options["host"], options["host"])
     write_server_file(f"{host}\n{options['port']}\n{directory}\n")
 
