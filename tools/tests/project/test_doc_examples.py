@@ -75,7 +75,7 @@ def test_the_example_tests_pass_in_an_empty_directory(page: str, tmp_path: Path)
 
 @pytest.mark.slow
 def test_a_client_created_at_import_time_uses_the_autostarted_server(tmp_path: Path) -> None:
-    (settings,) = code_blocks(TESTING_GUIDE, "toml", "zs3_autostart")
+    (settings,) = code_blocks(TESTING_GUIDE, "toml", "bucket=photos")
     (tmp_path / "pyproject.toml").write_text(settings)
     (tmp_path / "program.py").write_text("import boto3\ns3 = boto3.client('s3')\n")
     (tmp_path / "test_program.py").write_text("""
