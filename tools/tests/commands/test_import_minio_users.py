@@ -299,6 +299,7 @@ def permitted(port, users):
 
 @pytest.mark.slow
 @needs_minio
+@pytest.mark.timeout(600)
 def test_zs3_permits_no_request_that_minio_denied(tmp_path, folder, capsys):
     users = write_iam_archive(tmp_path / "iam.zip", random.Random(0))
     port = reserve_port()

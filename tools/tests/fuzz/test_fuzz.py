@@ -87,6 +87,7 @@ def test_the_fuzzer_finds_a_planted_bug(bug, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1])
+@pytest.mark.timeout(600)
 def test_a_bulky_request_takes_little_memory_and_leaves_little_behind(seed, tmp_path):
     assert measure_memory(seed, tmp_path).findings == []
 
