@@ -10,7 +10,7 @@
 This command produces the table and the chart of docs/performance.md:
 
     python benchmark.py zs3 zs3-no-fsync minio garage \\
-        zs3-cluster zs3-no-fsync-cluster garage-cluster --seconds 1 \\
+        zs3-cluster zs3-no-fsync-cluster garage-cluster --seconds 1 --rounds 3 \\
         --workloads comparison --markdown --picture docs/benchmark.svg
 
 In each round, the servers take turns at each workload. cN means N concurrent connections.
