@@ -123,6 +123,30 @@ def test_a_leftover_below_the_mount_point_does_not_receive_uploads(new_layout):
     assert os.listdir(layout.below) == [zs3.TEMP_DIRECTORY]
 
 
+def test_a_different_disk_is_served_as_soon_as_the_operator_accepts_it(new_layout):
+    layout = new_layout(0)
+    upload(layout.store)
+    layout.unmount()
+    zs3.forget_buckets()
+    assert_missing(layout.store)
+    os.unlink(f"{layout.store.files.root}/.disks/usb")
+    assert layout.store.stat_bucket("usb").name == "usb"
+
+
+def test_the_remedy_for_a_missing_disk_follows_the_current_mounts(
+    new_layout, tmp_path, monkeypatch
+):
+    fstab = tmp_path / "fstab"
+    monkeypatch.setattr(zs3, "FSTAB", str(fstab))
+    layout = new_layout(0)
+    upload(layout.store)
+    fstab.write_text(f"LABEL=usb {layout.below} ext4 nofail 0 2\n")
+    layout.unmount()
+    with pytest.raises(zs3.MissingDisk) as raised:
+        layout.store.stat_bucket("usb")
+    assert f"its line in {fstab}" in raised.value.advice
+
+
 def test_a_link_that_has_just_lost_its_target_is_a_missing_disk(tmp_path):
     layout = Layout(tmp_path, tmp_path / "directory on the same disk")
     layout.store.stat_bucket("usb")
