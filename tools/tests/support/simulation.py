@@ -168,7 +168,7 @@ class Node(Member):
             steps = (
                 self.give_way()
                 if self.successors
-                else zs3_dist.tend_vote(self)
+                else zs3_dist.tick_and_update_voters(self)
                 if is_member
                 else (self.enter())
             )

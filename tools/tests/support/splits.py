@@ -211,7 +211,10 @@ class RejoiningNode(Node):
             kept = Download(other.log)
             merge = Merge(self.log, kept, has_blocks)
             attempt = Attempt(
-                self.log.applied, kept.applied, merge.ours.is_whole, merge.theirs.is_whole
+                self.log.applied,
+                kept.applied,
+                merge.our_history.is_whole,
+                merge.their_history.is_whole,
             )
             commands = list(merge.commands())
             self.world.attempts |= {fields["id"]: attempt for fields in commands}
