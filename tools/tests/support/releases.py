@@ -32,6 +32,7 @@ EXTENSIONS = {
     "1.6.1": Extensions("c21fbaf", SINCE_1_6),
     "1.7.0": Extensions("9775a87", (*SINCE_1_6, "aws")),
     "1.8.0": Extensions("bd2a573", (*SINCE_1_6, "aws", "cluster_tls")),
+    "1.9.0": Extensions("68c0822", (*SINCE_1_6, "aws", "cluster_tls")),
 }
 
 
