@@ -44,6 +44,7 @@ def restored(pair: Pair, *options: str, url: str = "", status: int = 0) -> str:
     return done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_the_summary_uses_the_singular_for_one_of_a_kind(pair: Pair) -> None:
     pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
     pair.there.put("a", b"1").ok()

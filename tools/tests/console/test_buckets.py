@@ -39,6 +39,7 @@ def test_a_bucket_can_be_created_and_deleted(tab: Tab, s3: Any) -> None:
     assert [bucket["Name"] for bucket in s3.list_buckets()["Buckets"]] == ["photos"]
 
 
+@pytest.mark.slow
 def test_settings_turn_versioning_and_public_access_on_and_off(
     tab: Tab, s3: Any, server: zs3.RunningServer
 ) -> None:
@@ -118,6 +119,7 @@ def test_a_bucket_made_private_keeps_the_rest_of_its_policy(tab: Tab, s3: Any) -
         assert left == {"Statement": [deny]}
 
 
+@pytest.mark.slow
 def test_settings_report_that_the_option_public_read_keeps_a_bucket_public(
     browser: Browser,
 ) -> None:

@@ -125,6 +125,7 @@ def test_thumbnails_need_only_the_first_bytes_of_photos(
     assert "skipped" not in tab.text()
 
 
+@pytest.mark.slow
 def test_a_click_on_a_heading_sorts_and_another_click_reverses(tab: Tab, data: Path) -> None:
     for name, size, day in (("a", 2, 3), ("b", 3, 1), ("c", 1, 2)):
         (data / "photos" / name).write_bytes(bytes(size))
@@ -139,6 +140,7 @@ def test_a_click_on_a_heading_sorts_and_another_click_reverses(tab: Tab, data: P
     assert tab.text().count("1970") == 3
 
 
+@pytest.mark.slow
 def test_a_phone_shows_dates(phone: Tab, data: Path) -> None:
     (data / "photos/a").touch()
     os.utime(data / "photos/a", (86400, 86400))
@@ -147,6 +149,7 @@ def test_a_phone_shows_dates(phone: Tab, data: Path) -> None:
     assert phone.text().count("1970") == 1
 
 
+@pytest.mark.slow
 def test_a_click_anywhere_in_a_row_opens_it(tab: Tab, s3: Any) -> None:
     s3.put_object(Bucket="photos", Key="f/a", Body=b"text")
     for name in ("photos", "f", "a"):
@@ -156,6 +159,7 @@ def test_a_click_anywhere_in_a_row_opens_it(tab: Tab, s3: Any) -> None:
     tab.see("text")
 
 
+@pytest.mark.slow
 def test_a_file_can_be_opened_with_the_keyboard_alone(tab: Tab, s3: Any) -> None:
     s3.put_object(Bucket="photos", Key="a.txt", Body=b"hello")
     for name in ("photos", "a.txt"):
@@ -169,6 +173,7 @@ def test_a_file_can_be_opened_with_the_keyboard_alone(tab: Tab, s3: Any) -> None
     assert tab.run("document.activeElement.textContent") == "a.txt"
 
 
+@pytest.mark.slow
 def test_a_click_with_ctrl_or_shift_selects_a_row(tab: Tab, s3: Any) -> None:
     for name in ("a/1", "b", "c", "d", "e"):
         s3.put_object(Bucket="photos", Key=name)
@@ -223,6 +228,7 @@ def test_a_range_or_all_rows_can_be_selected(tab: Tab, data: Path) -> None:
     tab.see("4 selected")
 
 
+@pytest.mark.slow
 def test_a_list_has_column_headings_and_counts_its_entries(tab: Tab, s3: Any) -> None:
     headings = "[...$('entries').querySelectorAll('th')].map(cell => cell.innerText)"
     for key, size in (("f/a", 9), ("cat", 1024), ("dog", 512)):
@@ -241,6 +247,7 @@ def test_sizes_have_the_same_units_as_in_zs3_status(tab: Tab) -> None:
         assert tab.run(f"formatBytes({size})") == format_bytes(size)
 
 
+@pytest.mark.slow
 def test_on_a_phone_the_list_begins_in_the_top_third(phone: Tab, s3: Any) -> None:
     s3.put_bucket_versioning(Bucket="photos", VersioningConfiguration={"Status": "Enabled"})
     s3.put_object(Bucket="photos", Key="x" * 200)
@@ -250,6 +257,7 @@ def test_on_a_phone_the_list_begins_in_the_top_third(phone: Tab, s3: Any) -> Non
     assert phone.run("document.documentElement.scrollWidth") == 375
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 30], ids=["short list", "long list"])
 def test_progress_bars_do_not_move_the_buttons_of_the_selection(
     tab: Tab, s3: Any, count: int

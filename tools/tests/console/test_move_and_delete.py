@@ -88,6 +88,7 @@ def test_deleting_a_file_needs_a_confirmation(tab: Tab, s3: Any) -> None:
         assert object_keys(s3) == left
 
 
+@pytest.mark.slow
 def test_a_double_click_opens_one_dialog(tab: Tab, s3: Any) -> None:
     s3.put_object(Bucket="photos", Key="f/a", Body=b"x")
     tab.click("photos")
@@ -114,6 +115,7 @@ def test_a_row_that_a_search_hides_is_not_deleted(tab: Tab, s3: Any) -> None:
     wait_until(lambda: object_keys(s3) == ["dogs/a"])
 
 
+@pytest.mark.slow
 def test_a_renamed_file_keeps_the_cache_control_that_a_client_set(tab: Tab, s3: Any) -> None:
     s3.put_object(Bucket="photos", Key="a", CacheControl="max-age=60")
     tab.click("photos")

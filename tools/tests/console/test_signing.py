@@ -42,6 +42,7 @@ def test_each_step_of_a_signature_is_shown(tab: Tab, server: zs3.RunningServer) 
     tab.see("photos")
 
 
+@pytest.mark.slow
 def test_a_line_that_a_proxy_changed_is_marked(tab: Tab) -> None:
     """The test acts like a proxy that changes the query."""
     tab.run("""void (fetch = (fetch => (target, options) =>

@@ -79,6 +79,7 @@ def test_a_part_that_fails_is_sent_again(tab: Tab, s3: Any, tmp_path: Path) -> N
     assert stored["Body"].read() == body and stored["ETag"].endswith('-3"')
 
 
+@pytest.mark.slow
 def test_a_cancelled_upload_leaves_no_parts(tab: Tab, s3: Any) -> None:
     tab.click("photos")
     tab.see("Drop files")
@@ -125,6 +126,7 @@ def test_an_upload_does_not_replace_an_object_that_appeared_after_the_listing(
     assert s3.get_object(Bucket="photos", Key="a")["Body"].read() == b"old"
 
 
+@pytest.mark.slow
 def test_leaving_the_console_during_an_operation_needs_a_confirmation(tab: Tab) -> None:
     assert not tab.run("onbeforeunload()")
     tab.run("document.body.append(document.createElement('progress'))")
@@ -132,6 +134,7 @@ def test_leaving_the_console_during_an_operation_needs_a_confirmation(tab: Tab) 
     tab.reload()  # the next test starts like this, whatever the page is still doing
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 8 * 2**20 + 1], ids=["one request", "multipart"])
 def test_an_upload_stores_no_cache_control(tab: Tab, s3: Any, tmp_path: Path, size: int) -> None:
     """By default, Chromium adds Cache-Control: max-age=0 to a request with If-None-Match."""

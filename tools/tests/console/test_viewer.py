@@ -104,6 +104,7 @@ def test_the_viewer_shows_the_next_file_after_a_deletion(tab: Tab, s3: Any) -> N
     assert object_keys(s3) == ["a"]
 
 
+@pytest.mark.slow
 def test_a_file_that_was_replaced_within_a_second_shows_its_new_text(tab: Tab, s3: Any) -> None:
     """Both previews then have the same presigned URL, which the browser must not have cached."""
     tab.run("{ const date = amzDate(); amzDate = () => date; }")
@@ -117,6 +118,7 @@ def test_a_file_that_was_replaced_within_a_second_shows_its_new_text(tab: Tab, s
         tab.wait("!document.querySelector('dialog')")
 
 
+@pytest.mark.slow
 def test_back_closes_a_file_then_leaves_its_folder(tab: Tab, s3: Any) -> None:
     s3.put_object(Bucket="photos", Key="a", Body=b"text")
     tab.click("photos")
@@ -138,6 +140,7 @@ def details(tab: Tab, name: str) -> dict[str, list[str]]:
     return {label: text.splitlines() for label, text in facts}
 
 
+@pytest.mark.slow
 def test_details_show_tags_and_metadata_in_plain_words(tab: Tab, s3: Any) -> None:
     stored = s3.put_object(
         Bucket="photos",

@@ -35,9 +35,10 @@ LIBRARY = re.compile(
 
 
 def releases_with(name: str) -> pytest.MarkDecorator:
-    """Run a test with each release that has this extension."""
-    versions = [version for version, release in EXTENSIONS.items() if name in release.names]
-    return pytest.mark.parametrize("version", versions)
+    """Run a test with each release that has this extension. The quick run takes the latest."""
+    *older, latest = (version for version, release in EXTENSIONS.items() if name in release.names)
+    slow = [pytest.param(version, marks=pytest.mark.slow) for version in older]
+    return pytest.mark.parametrize("version", [*slow, latest])
 
 
 @contextlib.contextmanager
@@ -69,6 +70,7 @@ def webhook() -> Iterator[tuple[str, queue.Queue[dict]]]:
         receiver.shutdown()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", EXTENSIONS)
 def test_the_table_lists_all_files_of_a_release(version: str, tmp_path: Path) -> None:
     copied = {path.stem for path in copy_extensions(version, tmp_path).glob("*.py")}

@@ -119,6 +119,7 @@ def test_markdown_has_medians_and_puts_clusters_in_rows_of_their_own():
     assert lines[3] == "| Three nodes, GET 1 KB, 50 connections | requests/s | 60.0 |  |  |"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -14,6 +14,7 @@ import bytecodes
 import zs3
 
 
+@pytest.mark.slow
 def test_bytecode_counts_per_request_match_the_recorded_counts(tmp_path: Path) -> None:
     """If this fails, and the change is worth it, update the numbers in tools/dev/bytecodes.py."""
     if not (written := bytecodes.COUNTS.get(sys.version_info[:2])) or sys.platform != "linux":
@@ -26,6 +27,7 @@ def test_bytecode_counts_per_request_match_the_recorded_counts(tmp_path: Path) -
     assert found == pytest.approx(written, rel=0.02)
 
 
+@pytest.mark.slow
 def test_bytecodes_per_cluster_request_match_the_recorded_counts() -> None:
     written = bytecodes.CLUSTER_COUNTS.get(sys.version_info[:2])
     if not written or sys.platform != "linux":

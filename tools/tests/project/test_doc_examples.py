@@ -51,6 +51,7 @@ def test_the_example_test_of_the_readme_needs_no_plugin() -> None:
     exec(example + "test_upload()", {})
 
 
+@pytest.mark.slow
 def test_the_fixture_of_the_testing_guide_points_new_boto3_clients_at_zs3(tmp_path: Path) -> None:
     (example,) = code_blocks(TESTING_GUIDE, "python", "monkeypatch")
     check = """

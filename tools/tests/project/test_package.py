@@ -72,6 +72,7 @@ def test_the_sdist_has_the_documentation_the_tests_and_the_tools(source: Path) -
     assert names <= {str(path.relative_to(source)) for path in source.rglob("*")}
 
 
+@pytest.mark.slow
 def test_the_wheel_has_the_modules_their_stubs_and_the_licence(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         files = {name: archive.read(name) for name in archive.namelist()}

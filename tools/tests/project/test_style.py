@@ -65,6 +65,7 @@ def style(path: Path, source: str) -> list[str]:
     return [line.removeprefix(f"{path}:") for line in done.stdout.splitlines()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "old, new, expected",
     [

@@ -17,10 +17,10 @@ EXTENSIONS = "--extension=https,mirror,events,usage"
 OPTIONS = [option.name for option in zs3.read_arguments([EXTENSIONS]).api.options]
 
 
-def error_of(*flags):
+def error_of(*flags, extensions=(EXTENSIONS,)):
     """Return the error that the options cause, or the values that could appear in the banner."""
     try:
-        args = zs3.read_arguments([EXTENSIONS, *flags])
+        args = zs3.read_arguments([*extensions, *flags])
     except ValueError as error:
         return str(error)
     return str([args.host, args.data_dir, args.advertise, args.bootstrap, args.forget])
@@ -29,14 +29,16 @@ def error_of(*flags):
 @pytest.mark.parametrize("option", sorted(set(OPTIONS) - {"acl", "cluster-secret"}))
 def test_a_misplaced_secret_is_not_shown(option, tmp_path, monkeypatch):
     variable = zs3.variable_of(option)
+    is_built_in = any(each.name == option for each in zs3.API.options)
+    needed = [] if is_built_in else [EXTENSIONS]  # loading them takes most of the time
     for text in MISPLACED:
         (tmp_path / "file").write_text(text)
-        assert SECRET not in error_of(f"--{option}={text}")
-        assert SECRET not in error_of(f"--{option}x={text}")
+        assert SECRET not in error_of(f"--{option}={text}", extensions=needed)
+        assert SECRET not in error_of(f"--{option}x={text}", extensions=needed)
         for name, value in (("", text), ("_FILE", text), ("_FILE", str(tmp_path / "file"))):
             with monkeypatch.context() as patch:
                 patch.setenv(variable + name, value)
-                assert SECRET not in error_of()
+                assert SECRET not in error_of(extensions=needed)
 
 
 @pytest.mark.parametrize("name", ["ZS3_ACL", "ZS3_CLUSTER_SECRET", "MINIO_ROOT_PASSWORD"])

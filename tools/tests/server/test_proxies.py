@@ -140,6 +140,7 @@ def test_through_a_proxy_metadata_keeps_its_names(url: str) -> None:
     assert {name.lower(): value for name, value in found.items()} == metadata
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Unverified HTTPS request")
 def test_through_a_proxy_keys_are_unchanged(url: str) -> None:
     s3 = client(url)
