@@ -34,18 +34,18 @@ REQUESTS = {  # with a number: equal requests would have equal signatures, which
 # Version of Python -> the counts of this checkout. A test holds them within 2 %: if a change needs
 # more bytecodes, or saves some, it changes these numbers.
 COUNTS = {
-    (3, 10): {"PUT": 3693, "GET": 2479, "LIST": 16898},
-    (3, 11): {"PUT": 4022, "GET": 2707, "LIST": 18065},
-    (3, 12): {"PUT": 3610, "GET": 2438, "LIST": 16824},
-    (3, 13): {"PUT": 3645, "GET": 2437, "LIST": 16652},
-    (3, 14): {"PUT": 3844, "GET": 2551, "LIST": 17587},
+    (3, 10): {"PUT": 3745, "GET": 2513, "LIST": 16937},
+    (3, 11): {"PUT": 4074, "GET": 2739, "LIST": 18102},
+    (3, 12): {"PUT": 3662, "GET": 2472, "LIST": 16864},
+    (3, 13): {"PUT": 3694, "GET": 2467, "LIST": 16690},
+    (3, 14): {"PUT": 3898, "GET": 2582, "LIST": 17627},
 }
 CLUSTER_COUNTS = {
-    (3, 10): {"PUT": 8136, "GET": 3866, "LIST": 52759},
-    (3, 11): {"PUT": 8751, "GET": 4174, "LIST": 57854},
-    (3, 12): {"PUT": 7884, "GET": 3759, "LIST": 52551},
-    (3, 13): {"PUT": 7987, "GET": 3782, "LIST": 51880},
-    (3, 14): {"PUT": 8490, "GET": 3992, "LIST": 53598},
+    (3, 10): {"PUT": 8194, "GET": 3904, "LIST": 52797},
+    (3, 11): {"PUT": 8810, "GET": 4211, "LIST": 57891},
+    (3, 12): {"PUT": 7942, "GET": 3797, "LIST": 52589},
+    (3, 13): {"PUT": 8044, "GET": 3817, "LIST": 51915},
+    (3, 14): {"PUT": 8552, "GET": 4028, "LIST": 53634},
 }
 
 
