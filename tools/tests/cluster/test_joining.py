@@ -465,7 +465,7 @@ def test_new_nodes_that_discover_each_other_create_only_one_cluster(
             next_announcement[address] = machines.now + zs3_dist.DISCOVERY_SECONDS
             for store in machines.stores.values():
                 if self.cluster.own not in store.cluster.log.members:
-                    store.cluster.requests.foreign.add(address)
+                    store.cluster.requests.to_meet.add(address)
 
     monkeypatch.setattr(zs3_dist.Lookups, "discover", discover)
     caplog.set_level("INFO", "zs3")

@@ -840,13 +840,13 @@ def test_a_node_that_cannot_send_multicast_still_receives_it(
         job.start()
         deadline = time.monotonic() + 10
         while (
-            not lonely.cluster.requests.foreign and job.is_alive() and time.monotonic() < deadline
+            not lonely.cluster.requests.to_meet and job.is_alive() and time.monotonic() < deadline
         ):
             other.sendto(packet, zs3_dist.DISCOVERY_GROUP)
             time.sleep(0.05)
         lonely.store.closing.set()
         job.join()
-    assert lonely.cluster.requests.foreign == {"127.0.0.1:10"}
+    assert lonely.cluster.requests.to_meet == {"127.0.0.1:10"}
 
 
 def test_a_job_interval_may_exceed_the_longest_timeout(lonely: Lonely) -> None:
