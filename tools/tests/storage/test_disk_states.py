@@ -345,7 +345,8 @@ def test_random_mounts_restarts_and_requests_agree_with_a_model(new_machine, lay
             machine.start()
         elif step == "clean":  # as `rsync --delete` into the bucket does
             for path in machine.mounts.inside(machine.disk).rglob(".zs3-tmp"):
-                shutil.rmtree(path)
+                # After a restart, the server may be creating and deleting its test files in it.
+                shutil.rmtree(path, ignore_errors=True)
             time.sleep(1.1)  # the server looks for its temporary directory once a second
         elif step == "put":
             assert machine.usb.put(key, b"%d" % number).status in expected
