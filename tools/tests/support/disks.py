@@ -34,7 +34,6 @@ WRITES = ("INSERT", "UPDATE", "DELETE", "CREATE", "ALTER", "DROP")
 OPTIONS = zs3.parse_arguments(
     [
         "--distributed",
-        "--no-fsync",
         "--gossip-interval-ms=20000",
         "--gc-grace=4",
         "--scrub-interval=30s",
@@ -224,6 +223,7 @@ class FaultyMachines(Machines):
     job_errors = (S3Error, *zs3_dist.DISK_ERRORS)
     shortest_wait = 0.35  # so that a node without a quorum gives up after a few attempts
     wire = PlainWire
+    fsync = True
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
         super().__init__(monkeypatch, seed)
@@ -317,6 +317,7 @@ class FaultyMachines(Machines):
             "advertise": f"{name}:9000",
             "bootstrap": [f"{other}:9000" for other in bootstrap],
             "forget": forget,
+            "fsync": self.fsync,
             "zone": self.zones.get(name, ""),
             "stop_server": lambda: self.departed.add(name),
         }

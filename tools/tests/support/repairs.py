@@ -12,6 +12,7 @@ A history mixes clients' changes with the FAULTS below. These invariants hold af
 5. With zones, `complete` means that each block, and a majority of the voters, is outside any zone.
 
 A third of the histories also have the SITE_FAULTS. The disk of a node that has left is thrown away.
+A quarter use --no-fsync, so that a power failure can take a database back to an earlier state.
 
 At the end, all nodes run. The cluster must become complete by itself if every row is intact
 somewhere. Otherwise, an operator follows its advice literally, and it must become complete then.
@@ -319,7 +320,7 @@ class History(FaultyMachines):
             self.say(f"power failure at {name}: {kind}")
             if kind == "empty":
                 self.forget_holder(name, [])
-            if kind == "stale" and name in self.flushed:
+            if kind == "stale" and name in self.flushed and not self.fsync:
                 files, held = self.flushed[name]
                 self.restore(name, files)
                 self.forget_holder(name, held)
@@ -736,9 +737,10 @@ SITE_FAULTS = {History.leave: 3, History.lose_zone: 2, History.expire_certificat
 
 
 @functools.cache
-def founded(size: int) -> tuple[dict[str, bytes], dict[str, str]]:
+def founded(size: int, fsync: bool) -> tuple[dict[str, bytes], dict[str, str]]:
     """Return the files of a new cluster, and its objects. All histories of a size share them."""
     with pytest.MonkeyPatch.context() as patch, contextlib.closing(History(patch, -size)) as new:
+        new.fsync = fsync
         for name in NAMES[:size]:
             new.machines.append(name)
             new.run_node(name)
@@ -757,7 +759,7 @@ def founded(size: int) -> tuple[dict[str, bytes], dict[str, str]]:
 
 
 def play(history: History, size: int, only: Collection[str], has_sites: bool) -> None:
-    files, texts = founded(size)
+    files, texts = founded(size, history.fsync)
     for file, data in files.items():
         (history.folder / file).parent.mkdir(parents=True, exist_ok=True)
         (history.folder / file).write_bytes(data)
@@ -791,8 +793,10 @@ def check(seed: int, size: int = 0, only: Collection[str] = ()) -> str:
     has_sites = random.Random(f"sites {seed}").random() < 1 / 3
     sizes = (2, 3, 3, 4, 4, 5) if has_sites else (1, 1, 2, 2, 3, 3, 3, 3, 3, 4, 5)
     size = size or random.Random(seed).choice(sizes)
-    founded(size)  # before this history patches the module
+    fsync = seed % 4 != 3
+    founded(size, fsync)  # before this history patches the module
     with pytest.MonkeyPatch.context() as patch, contextlib.closing(History(patch, seed)) as history:
+        history.fsync = fsync
         if seed % 3 == 0:  # logs are compacted, so a replay cannot restore a row
             patch.setattr(zs3_dist, "KEPT_BYTES", 1000)
             patch.setattr(zs3_dist, "BATCH", 4)

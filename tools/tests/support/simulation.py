@@ -356,7 +356,7 @@ class World:
     node_class = Node
 
     def __init__(
-        self, seed: int, size: int, folder: str, fsync: bool = False, kinds: tuple[str, ...] = ()
+        self, seed: int, size: int, folder: str, fsync: bool = True, kinds: tuple[str, ...] = ()
     ) -> None:
         self.pick, self.now, self.fsync, self.folder = random.Random(seed), 0.0, fsync, folder
         self.kinds = kinds  # of faults
