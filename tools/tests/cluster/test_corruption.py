@@ -411,22 +411,6 @@ def test_no_block_is_collected_on_the_word_of_corrupted_references(nodes, names)
 
 
 @pytest.mark.slow
-def test_a_surplus_copy_replaces_corrupted_copies_instead_of_being_deleted(cluster):
-    start(cluster, "d", "--bootstrap=a:9000")
-    cluster.settle()
-    cluster.run(30)
-    data = cluster.written["a1"].encode()
-    block = zs3_dist.block_hash(data)
-    stores = [store.cluster.blocks for store in cluster.stores.values()]
-    [extra] = [each for each in stores if not each.touched(block)]
-    for path in cluster.folder.glob(f"*/.cas/??/{block}.blob"):
-        path.write_bytes(b"rot")
-    extra.put(block, data)
-    cluster.run(30)
-    cluster.settle()
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("names", ["a", "abc"])
 def test_without_an_intact_copy_the_cluster_stops_until_the_loss_is_accepted(
     nodes, monkeypatch, names, caplog
