@@ -5,9 +5,10 @@
     python tools/dev/mutate.py generate [PATTERN]  generated bugs; run `record` first
 
 PATTERN is a regular expression for "FILE:FUNCTION: DESCRIPTION". `generate` mutates the table's
-functions, and removes each flush, lock and permission check in their files. It skips the mutants
-that it has caught before, until you delete build/mutation. Run it in a container, because a server
-with an arbitrary bug may leave its data directory. See docs/internals/auditing.md."""
+functions, and removes each flush, lock and permission check in the two modules, the commands and
+the extensions. It skips the mutants that it has caught before, until you delete build/mutation. Run
+it in a container, because a server with an arbitrary bug may leave its data directory.
+See docs/internals/auditing.md."""
 
 from __future__ import annotations
 
@@ -34,7 +35,12 @@ from guarantees.table import Row
 from mutation import coverage, operators, rows, runner, sources
 
 FUNCTIONS = set(map(rows.place_of, rows.ROWS))
-FILES = sorted({file for file, _ in FUNCTIONS})
+SHIPPED = "zs3*.py", "tools/commands/**/[a-z]*.py", "tools/extensions/**/[a-z]*.py"
+FILES = [
+    path.relative_to(sources.ROOT).as_posix()
+    for pattern in SHIPPED
+    for path in sorted(sources.ROOT.glob(pattern))
+]
 TIMEOUT_SECONDS = 120
 
 
@@ -88,6 +94,12 @@ def all_mutants() -> Iterator[sources.Mutant]:
             yield from operators.mutants(file, name, only_safeguards=(file, name) not in FUNCTIONS)
 
 
+def source_checks(mutant: sources.Mutant, tests: runner.Tests) -> list[str]:
+    """Return the tests that read a mutant's class. No recording shows that they concern it."""
+    case = f"[{mutant.file}:{mutant.name.partition('.')[0]}."
+    return [name for name in tests if case in name]
+
+
 class Search:
     """Looks for a test that catches each generated mutant."""
 
@@ -118,9 +130,10 @@ class Search:
 
     def catch(self, mutant: sources.Mutant, tests: runner.Tests) -> str:
         """Return a test that fails with the mutant and passes without it, or ""."""
-        ranked = self.coverage.ranked(mutant, self.catchers[mutant.file, mutant.name])
+        ranked = source_checks(mutant, tests)
+        ranked += self.coverage.ranked(mutant, self.catchers[mutant.file, mutant.name])
         names = [name for name in ranked if name in tests and self.passes.get(name, True)]
-        durations = [self.coverage.seconds[name] for name in names]
+        durations = [self.coverage.seconds.get(name, 0) for name in names]
         count = 1 + sum(total < self.seconds for total in itertools.accumulate(durations))
         timeout = 20 + 5 * max(durations[:count], default=0)
         with sources.planted(mutant):

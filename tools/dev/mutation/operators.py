@@ -17,10 +17,55 @@ BOUNDARIES: dict[type[ast.cmpop], type[ast.cmpop]] = {
 }  # fmt: skip
 OPPOSITES = {"min": "max", "max": "min", "any": "all", "all": "any"}
 LOGGING = re.compile(r"LOG\.|warn_once\(")
-# The changes that remove a flush, a lock or a permission check.
-SAFEGUARD = re.compile(
-    r"without `([\w.]*[._])?(f?sync\w*|flush(ed)?|lock|lock_file|flock|flocked|authorize|may)[(`]"
+
+# The names of the safeguards: flushes, locks and permission checks.
+FLUSH = r"f?sync\w*|flush(ed)?|checkpoint"
+LOCK = (
+    r"(?<!cannot_)(?<!object_)lock|(?<=_)locks(?=\[)|lock_file|flock|flocked|log\.changed"
+    r"|draining|handing_over|making|publishing|CONFIGURING|DERIVING|RELOADING"
 )
+CHECK = (
+    r"may|authorize\w*|authenticate|guard|require_owner|check_signature\w*"
+    r"|check_(again|allowed|client|enforced|host|public_acl|read|skew|writable)"
+)
+DENIAL = r"AccessDenied|ExpiredToken|InvalidAccessKeyId|InvalidToken|SignatureDoesNotMatch"
+# The functions that return whether a client has a permission.
+PREDICATE = re.compile(
+    r"([\w.]*\.)?(may|may_(grant|know|list|listen|read|reveal|see_writers)|(\w+_)?allows?"
+    r"|allows_every\w+|allow_(batch|version)|is_(acl_admin|allowed|root)|accepts|compare_digest)"
+)
+# The changes by `variants` that remove a safeguard.
+SAFEGUARD = re.compile(
+    rf"without `(([\w.]*[._])?({FLUSH}|{LOCK}|{CHECK})[(\[`]|raise S3Error\('({DENIAL})')"
+)
+
+
+def expression(text: str) -> ast.expr:
+    return ast.parse(text, mode="eval").body
+
+
+def disarmed(node: ast.AST) -> Iterator[tuple[str, ast.AST]]:
+    """Like `variants`, for the safeguards that are only a part of a statement."""
+    match node:
+        case ast.Return(ast.Call(ast.Attribute(attr="_flush"), [path])):
+            yield f"no flush of `{headline(path)}`", ast.Return(path)
+        case ast.Call(function, arguments, keywords):
+            name = headline(function)
+            if PREDICATE.fullmatch(name):
+                yield f"granted `{headline(node)[:70]}`", ast.Constant(True)
+            if name.endswith("flocked"):
+                unlocked = [arguments[0], expression("__import__('fcntl').LOCK_UN")]
+                yield f"no lock on `{headline(arguments[0])}`", ast.Call(function, unlocked, [])
+            for at, argument in enumerate(arguments):
+                others = arguments[:at] + arguments[at + 1 :]
+                if others and re.fullmatch(r"(\w+\.)*(sync|flush)", name) and "disk" not in name:
+                    yield (
+                        f"no flush of `{headline(argument)}`",
+                        ast.Call(function, others, keywords),
+                    )
+                elif re.fullmatch(r"(\w+\.)*(sync|flush)", headline(argument)):
+                    others.insert(at, expression("lambda *_: None"))
+                    yield f"no flush in `{name}`", ast.Call(function, others, keywords)
 
 
 def variants(node: ast.AST) -> Iterator[tuple[str, ast.AST]]:
@@ -82,9 +127,8 @@ def mutants(file: str, name: str, only_safeguards: bool) -> Iterator[Mutant]:
     function.decorator_list = []
     seen = Counter[str]()
     for node, statement in walk(function, function):
-        for change, replacement in variants(node):
-            if only_safeguards and not SAFEGUARD.match(change):
-                continue
+        found = [each for each in variants(node) if not only_safeguards or SAFEGUARD.match(each[0])]
+        for change, replacement in (*found, *disarmed(node)):
             seen[change] += 1
             number = f" ({seen[change]})" if seen[change] > 1 else ""
             changed = ast.fix_missing_locations(copy.deepcopy(function, {id(node): replacement}))

@@ -1,7 +1,9 @@
 """The mirror and `zs3 restore` replace an object only on evidence that nothing is lost."""
 
 import contextlib
+import errno
 import math
+from collections import Counter
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -11,13 +13,19 @@ import zs3
 from support.backups import files_in
 from support.mirrors import Pair, restore
 from support.stores import body_of, raises
+from tools.commands._restore import keys
+from tools.commands._verify import files
+from tools.commands._verify.repair import Repairer
 from tools.extensions._mirror.backlog import Lane
 from tools.extensions._mirror.changes import ANY_OBJECT, TAGGING, Change
-from tools.extensions._mirror.evidence import Evidence
+from tools.extensions._mirror.comparison import ACCEPTED, Comparison
+from tools.extensions._mirror.configuration import CONFIGURATION_PREFIX, Outcome, SavedSettings
+from tools.extensions._mirror.evidence import TICK_SECONDS, Evidence, shows_change
 from tools.extensions._mirror.gate import Cause, Copy, Verdict, decide
 from tools.extensions._mirror.records import Receipt, digest
 from tools.extensions._mirror.sync import KeyJob
 from tools.extensions._mirror.target import is_about_key
+from tools.extensions._shared.origins import latest_of
 from tools.extensions._shared.remote_server import RemoteError
 from zs3 import ObjectInfo
 
@@ -156,3 +164,110 @@ def test_a_deletion_needs_the_sources_disk_looks_for_a_race_and_drops_the_receip
     KeyJob.delete(job)
     job._check_for_race.assert_called_once()
     job.sides.receipts.set.assert_called_once_with(job.turn.place, None)
+
+
+@pytest.mark.parametrize(
+    ("etag", "replaced", "date", "expected"),
+    [
+        ("new", "old", 0, True),
+        ("old", "old", 0, False),
+        ("old", "old", 200 - TICK_SECONDS, True),
+        (f"edited{zs3.NO_RECORD}", "old", 0, False),
+        (f"edited{zs3.NO_RECORD}", "", 0, True),
+    ],
+)
+def test_a_change_before_a_crash_counts_only_if_the_object_shows_it(etag, replaced, date, expected):
+    change = Change(*PLACE, began=200, replaced=replaced)
+    assert shows_change(ObjectInfo("k", 1, etag, date), change) == expected
+
+
+def test_mirror_overwrite_spares_a_newer_object_on_the_target():
+    known = evidence()
+    known.sides.overwrites = True
+    assert known.overrules(SENT, None) and known.overrules(SENT, other(SENT.modified))
+    assert not known.overrules(SENT, other(SENT.modified + 1))
+
+
+def test_a_key_with_only_noncurrent_versions_has_no_current_state():
+    assert latest_of([None, zs3.Version("k", SENT, is_latest=False)]) is None
+
+
+@pytest.mark.parametrize(
+    ("situation", "expected"),
+    [
+        ("never held", {"counted", "missed", "bucket lost"}),
+        ("being sent", set()),
+        ("just written", set()),
+        ("just deleted", set()),
+        ("sent", {"counted", "missed"}),
+        ("sent by a cluster", {"counted", "missed"}),
+        ("accepted now", {"counted", "bucket lost", "noted"}),
+        ("accepted earlier", {"counted"}),
+    ],
+)
+def test_an_object_that_only_the_target_has_is_missed_until_that_is_accepted(situation, expected):
+    store, target, receipts = Mock(local_files=situation != "sent by a cluster"), Mock(), Mock()
+    store.stat_object.return_value = situation == "just written"
+    target.client.head.return_value = situation != "just deleted"
+    job = Mock(
+        lost_buckets=set(), _counts={"photos": Counter()}, _accepts=situation == "accepted now"
+    )
+    job._sides = store, None, target, None, receipts, None
+    job._is_left.return_value = situation != "being sent"
+    receipt = {"sent": RECEIPT, "accepted earlier": RECEIPT._replace(local=ACCEPTED)}.get(situation)
+    results = {
+        "missed": Comparison._count_missing(job, Mock(place=PLACE, receipt=receipt), COPY),
+        "counted": job._counts["photos"],
+        "bucket lost": job.lost_buckets,
+        "noted": receipts.set.called,
+    }
+    assert set(filter(results.get, results)) == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "outcome"), [("policy", Outcome.HELD), ("cors", Outcome.UNCHANGED)]
+)
+def test_only_a_setting_that_may_grant_access_waits_for_earlier_changes(name, outcome):
+    saved = Mock(**{"_target.current.return_value": None})
+    turn = Mock(place=PLACE, changes=[], may_delete=False)
+    assert SavedSettings._save(saved, turn, CONFIGURATION_PREFIX + name, b"text") is outcome
+
+
+@pytest.mark.parametrize(
+    ("is_same", "is_marker", "overwrite_newer", "expected"),
+    [
+        (False, False, False, True),
+        (False, False, True, False),
+        (True, False, False, False),
+        (True, True, False, True),
+    ],
+)
+def test_half_a_second_makes_a_version_newer_unless_it_is_the_original(
+    monkeypatch, is_same, is_marker, overwrite_newer, expected
+):
+    monkeypatch.setattr(keys, "is_same", lambda *_: is_same)
+    job = Mock(local=[zs3.Version("k", other(200.5))])
+    job.source.client.clock_offset = 0
+    job.options.overwrite_newer = overwrite_newer
+    assert keys.KeyJob._is_newer(job, zs3.Version("k", SENT, is_marker=is_marker)) == expected
+
+
+def test_verify_reports_its_reads_and_takes_a_stale_file_handle_for_no_corruption():
+    def chunks(*_):
+        yield b"x"
+        raise OSError(errno.ESTALE, "stale")
+
+    info, sizes = ObjectInfo("k", 2, zs3.EMPTY_MD5, 0), []
+    content = Mock(chunks=chunks, status=Mock(st_size=2))
+    with pytest.raises(OSError, match="stale"):
+        files.compare(files.Snapshot(content, files.Record(info, 0), info), sizes.append)
+    assert sizes == [1]
+
+
+def test_a_repair_needs_no_version_id_and_stops_reading_a_copy_that_is_too_long(tmp_path):
+    (tmp_path / ".tmp").mkdir()
+    target, sizes = Mock(download=Mock(return_value=[b"x"] * 3)), []
+    repairer = Repairer(Mock(files=Mock(root=tmp_path)), target, None, sizes.append)
+    file = files.StoredFile(*PLACE, "", "", PLACE)
+    assert not repairer._try_copy(file, SENT, None, zs3.Version("k", COPY, "an ID"))
+    assert sizes == [1] and "an ID" not in target.download.call_args.args

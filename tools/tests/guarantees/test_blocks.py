@@ -215,17 +215,6 @@ def test_a_node_that_is_still_sending_a_copy_or_is_no_member_is_not_complete(nod
     assert not node.overview.is_complete()
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
-def test_a_nodes_id_and_the_files_of_a_repair_are_flushed(node, tmp_path, monkeypatch):
-    paths = flushes(monkeypatch)
-    zs3_dist.node_id(tmp_path, "a:9000")
-    aside = zs3_dist.new_aside_directory(tmp_path, "a reason")
-    assert zs3_dist.save_database(node, aside)
-    (tmp_path / "new").touch()
-    zs3_dist.swap_database(tmp_path / "new", str(tmp_path / "records.db"))
-    assert {tmp_path / ".node_id", tmp_path / "new", *aside.iterdir()} <= set(map(Path, paths))
-
-
 def test_each_obstacle_alone_makes_a_node_unready(node, monkeypatch):
     for name in "disk_problem", "block_problem", "quorum_problem", "_is_behind":
         assert not node.overview.unready_reason()
@@ -234,3 +223,48 @@ def test_each_obstacle_alone_makes_a_node_unready(node, monkeypatch):
             assert node.overview.unready_reason(), name
     node.may_serve = lambda: False
     assert node.overview.unready_reason()
+
+
+def test_each_fault_of_its_disk_makes_a_node_unready(node, monkeypatch):
+    for owner, name, value in (
+        (node.disk, "hangs", lambda: True),
+        (node.log, "failure", "full"),
+        (node.blocks, "failure", "full"),
+    ):
+        with monkeypatch.context() as patch:
+            patch.setattr(owner, name, value)
+            assert "The disk of" in node.overview.unready_reason()
+    for wanted, lacks_snapshot_at, is_ready in (
+        (1, None, True),
+        (0, node.log.applied, True),
+        (1, node.log.applied, False),
+    ):
+        monkeypatch.setattr(zs3_dist.Blocks, "wanted_bytes", wanted)
+        node.lacks_snapshot_at = lacks_snapshot_at
+        assert bool(node.overview.disk_problem()) != is_ready
+
+
+def test_jobs_and_reads_hold_the_logs_lock_across_their_steps(machines, node, monkeypatch):
+    def job(kind):
+        return next(
+            run.__self__ for run, _ in store.jobs if type(getattr(run, "__self__", 0)) is kind
+        )
+
+    def get(log, name):
+        if name == step:
+            held.append(lock._is_owned())
+        return object.__getattribute__(log, name)
+
+    store, lock = machines.stores["a"], node.log.lock
+    actions = {  # a field or method of the log -> what has to use it under the lock
+        "path": node.watch_disk,
+        "newer_name": lambda: store.versions.find("bucket", "a0", ""),
+        "changed_blocks": job(zs3_dist.Housekeeping)._take_unchecked,
+        "restore_settings": job(zs3_dist.Audit).check_metadata,
+        "summary": lambda: zs3_dist.write_anchor(node.log, machines.folder / "anchor"),
+    }
+    monkeypatch.setattr(type(node.log), "__getattribute__", get)
+    for step, action in actions.items():
+        held = []
+        action()
+        assert set(held) == {True}, step

@@ -57,6 +57,7 @@ def outcome(store, role, action, path, **options):
     ("settings", "role", "action", "path", "expected"),
     [
         ({}, "reader", "DeleteObject", "bucket", True),
+        ({}, "reader@other", "DeleteObject", "bucket", False),
         ({}, "reader", "DeleteObject", "bucket/k", False),
         ({}, "reader", "DeleteBucket", "bucket", False),
         ({}, "reader@other", "GetObject", "bucket/k", False),

@@ -388,3 +388,44 @@ def test_EBADF_is_tolerated_only_for_a_path_that_was_just_opened(tmp_path, monke
         with pytest.raises(OSError, match="descriptor"):
             zs3.sync(file.fileno(), flush=refuse)
         assert os.fstat(file.fileno())  # it is still open
+
+
+def test_a_leftover_null_marker_does_not_turn_the_current_object_into_a_marker(store):
+    store.versions.set_state("bucket", zs3.SUSPENDED)
+    stored(store, b"null")
+    store.files.add_marker("bucket", "k", zs3.SUSPENDED)  # and then the server crashed
+    assert zs3.MARKER not in store.files.delete_version("bucket", "k", "null")
+
+
+def test_deleting_a_version_of_a_lost_file_makes_no_other_version_current(store, tmp_path):
+    store.versions.set_state("bucket", zs3.ENABLED)
+    marker = store.delete_object("bucket", "k", zs3.NO_CONDITION)[zs3.VERSION_ID]
+    for content in b"first", b"second", b"lost":
+        stored(store, content)
+    (tmp_path / "bucket/k").unlink()
+    for version in marker, zs3.id_of(store.files.saved("bucket", "k")[0]):
+        store.files.delete_version("bucket", "k", version)
+        assert not (tmp_path / "bucket/k").exists()
+
+
+@pytest.mark.parametrize("change", ["another program replaces the file", "the marker is deleted"])
+def test_a_batch_does_not_rely_on_an_outdated_marker(store, tmp_path, monkeypatch, change):
+    monkeypatch.setattr(zs3, "PREPARE_SECONDS", 3600)
+    store.versions.set_state("bucket", zs3.ENABLED)
+    stored(store, b"old")
+    with store.files.deleting(store, "bucket", {"k"}) as view:
+        if "marker" in change:
+            store.files.forget("bucket", "k", store.files.saved("bucket", "k")[:1])
+        else:
+            (tmp_path / "new").write_bytes(b"replaced")
+            (tmp_path / "new").replace(tmp_path / "bucket/k")
+        size = store.stat_object("bucket", "k").size
+        view.delete_object("bucket", "k", zs3.NO_CONDITION)
+    latest, *older = store.versions.scan("bucket", "", "", "", "")
+    assert latest.is_marker and size in [version.info.size for version in older]
+
+
+def test_a_file_system_without_flushes_causes_only_a_warning(tmp_path, monkeypatch):
+    monkeypatch.setattr(zs3, "warn_once", (warnings := []).append)
+    zs3.sync(tmp_path, flush=Mock(side_effect=OSError(errno.ENOTSUP, "not supported")))
+    assert warnings

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 import zs3
+from support.stores import raises
 from tools.extensions._users import accounts
 from tools.extensions._users.accounts import Accounts, ServiceAccount, User
 from tools.extensions._users.decisions import Policy
@@ -67,3 +68,67 @@ def test_accounts_change_under_a_lock_and_are_whole_when_they_are_flushed(tmp_pa
     with accounts.changing_accounts(str(tmp_path)), pytest.raises(BlockingIOError):
         zs3.flocked(f"{os.path.dirname(path)}/lock", zs3.fcntl.LOCK_EX | zs3.fcntl.LOCK_NB)
     assert sizes[0] == os.path.getsize(path)
+
+
+def is_allowed(statements, action, tags="", new_tags=None, **fields):
+    """Return whether an admin's service account with this policy may do something to b/k."""
+    usual = {"Effect": "Allow", "Resource": "arn:aws:s3:::b/*"}
+    policy = {"Version": "2012-10-17", "Statement": [usual | each for each in statements]}
+    known = identity(parent="admin", policy=policy)
+    request = zs3.Request("GET", "/", "", {}, zs3.Settings({}), bucket="b", key="k")
+    for name, value in fields.items():
+        setattr(request, name, value)
+    request.credential = known.credential
+    store = SimpleNamespace(stat_object=lambda *_: SimpleNamespace(headers={zs3.TAGS: tags}))
+    result = known.permissions.allow(store, request, action)
+    if new_tags is not None:
+        request.check_found(SimpleNamespace(headers={zs3.TAGS: new_tags}))
+    return result
+
+
+ALL = {"Action": "s3:*"}
+NO_VERSIONS = {"Effect": "Deny", "Action": "s3:DeleteObjectVersion"}
+VERSION = {"query": {"versionId": "null"}}
+
+
+@pytest.mark.parametrize(
+    ("statements", "action", "fields", "expected"),
+    [
+        ([ALL, NO_VERSIONS], "DeleteObject", {}, True),
+        ([ALL, NO_VERSIONS], "DeleteObject", VERSION, False),
+        ([ALL], "DeleteObject", VERSION, True),
+        ([{"Action": "s3:GetObjectAttributes"}], "GetObjectAttributes", VERSION, False),
+        ([{"Action": "s3:PutObject"}], "PutObjectTagging", {"operation": "PutObject"}, True),
+        ([{"Action": "s3:PutObject"}], "PutObjectTagging", {}, False),
+        ([{"Action": "s3:PutObject"}], "DeleteObject", {"key": ""}, False),
+        ([{"Action": "s3:GetObjectVersion"}], "GetObject", {}, True),
+        ([{"Action": "s3:GetObjectVersion"}], "PutObject", {}, False),
+        ([{"NotAction": "s3:DeleteObject"}], "PutObject", {}, True),
+        ([{"NotAction": "s3:DeleteObject"}], "admin:ServerInfo", {}, False),
+        ([{"Action": "*"}, {"Effect": "Deny", "NotAction": "s3:*"}], "admin:ServerInfo", {}, False),
+    ],
+)
+def test_a_request_needs_the_actions_that_minio_requires(statements, action, fields, expected):
+    assert is_allowed(statements, action, **fields) == expected
+
+
+@pytest.mark.parametrize(
+    ("operator", "action", "operation", "tags", "expected"),
+    [
+        ("StringEquals", "GetObject", "GetObject", "a=b", True),
+        ("StringEquals", "GetObject", "GetObject", "", False),
+        ("StringEquals", "GetObject", "CopyObject", "a=b", False),
+        ("StringNotEquals", "GetObject", "CopyObject", "", True),
+        ("StringNotEquals", "GetObject", "CopyObject", "a=b", False),
+        ("StringNotEquals", "DeleteObject", "DeleteObject", "", False),
+    ],
+)
+def test_a_condition_on_tags_fails_closed(operator, action, operation, tags, expected):
+    statement = ALL | {"Condition": {operator: {"s3:ExistingObjectTag/a": "b"}}}
+    assert is_allowed([statement], action, tags, operation=operation) == expected
+
+
+def test_a_condition_on_tags_is_tested_again_for_the_object_that_gets_opened():
+    statement = ALL | {"Condition": {"StringEquals": {"s3:ExistingObjectTag/a": "b"}}}
+    with raises("AccessDenied"):
+        is_allowed([statement], "GetObject", "a=b", new_tags="a=c")

@@ -3,15 +3,26 @@
 import contextlib
 import os
 import queue
+import shutil
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from unittest.mock import Mock
+from pathlib import Path
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
 import zs3
 from support.stores import body_of, raises, stored
+from tools.commands._restore.destination import Destination
+from tools.commands._server import takeover
+from tools.commands._verify.files import DataDirectory, check_file
+from tools.commands._verify.repair import Repairer, RepairError
+from tools.extensions._metrics.requests import RequestCounters
+from tools.extensions._mirror.records import Receipts
+from tools.extensions._mirror.worker import Worker
+from tools.extensions._shared.durable_queue import DurableQueue, SharedState
+from tools.extensions._users import encryption
 
 ANY = zs3.NO_CONDITION
 UPLOAD = f"bucket/{'0' * 32}/00000"
@@ -41,7 +52,45 @@ def note_disk(store):
     zs3.BucketDisks(store.files)._remember("other", zs3.KnownDisk())
 
 
+def verify(store):
+    """Check a file that seems to differ from its metadata."""
+    directory = DataDirectory(store.files.root)
+    *_, file = directory.current_files("bucket")
+    Path(file.path).write_bytes(b"edited")
+    check_file(directory, file, Mock())
+
+
+def repair(store):
+    *_, file = DataDirectory(store.files.root).current_files("bucket")
+    copy = shutil.copy(file.path, f"{store.files.root}/.tmp/copy")
+    with contextlib.suppress(RepairError):  # only Linux copies extended attributes
+        Repairer(store, None, Mock(), None)._replace(
+            file, copy, store.stat_object("bucket", "k"), os.stat(file.path)
+        )
+
+
+def restore_marker(store):
+    """A client has written the key since the restore found it empty."""
+    with pytest.raises(ValueError, match="a client wrote"):
+        Destination.add_marker(
+            MagicMock(store=store, _files=store.files), "bucket", Mock(key="k"), None
+        )
+
+
+def import_volume(store):
+    with pytest.MonkeyPatch.context() as patch:
+        for name in "VolumeImport", "answering_probes", "explain_cleanup":
+            patch.setattr(takeover, name, MagicMock())
+        takeover.use_volume(Path(store.files.root), Mock(), set())
+
+
+def queue_state(store):
+    return SharedState(zs3.Settings({}), f"{store.files.root}/.state")
+
+
 LOCKS = {
+    "import": lambda store: zs3.flocked(f"{store.files.root}/{takeover.IMPORTED}.lock"),
+    "queue": lambda store: zs3.flocked(queue_state(store).path),
     "key": lambda store: store.lock("bucket", "k"),
     "bucket": lambda store: store.files.lock("bucket"),
     "clock": lambda store: store.files.lock("clock"),
@@ -65,6 +114,12 @@ CHANGES = {
     "miss a key": ("key", miss_once),
     "note the time": ("clock", note_time),
     "note a disk": ("disks", note_disk),
+    "verify": ("key", verify),
+    "repair": ("key", repair),
+    "restore a delete marker": ("key", restore_marker),
+    "import a volume": ("import", import_volume),
+    "read a queue's state": ("queue", lambda store: queue_state(store).read()),
+    "change a queue's state": ("queue", lambda store: queue_state(store).set(lost=1)),
 }
 
 
@@ -181,3 +236,75 @@ def test_calls_to_an_embedded_server_take_turns(monkeypatch, method, argument):
     monkeypatch.setattr(zs3, "RUNNING", {server})
     getattr(zs3.RunningServer, method)(server, argument)
     assert held == [True]
+
+
+def test_a_queue_has_one_sender_at_a_time(tmp_path):
+    settings = zs3.Settings({}, options={"data_dir": str(tmp_path), "fsync": False})
+    first, second = DurableQueue(settings, "q"), DurableQueue(settings, "q")
+    first.wait_to_become_sender("test")
+    with os.fdopen(first._sender_lock):
+        assert second.has_sender()
+        assert second._try_lock(os.O_RDWR, zs3.fcntl.LOCK_EX) is None
+
+
+def test_a_receipt_is_read_and_changed_under_its_lock(tmp_path):
+    receipts, held = Receipts(str(tmp_path), "target"), []
+    *_, lock = receipts._locate(("bucket", "k"))
+    receipts._read = lambda _: held.append(lock.locked()) or b""
+    receipts.set(("bucket", "k"), None)
+    assert receipts.get(("bucket", "k")) is None and held == [True, True]
+
+
+def test_the_mirror_publishes_its_state_under_a_lock():
+    worker, held = MagicMock(_publishing=threading.Lock()), []
+    worker._resyncs.findings.fields = worker._queues.state.read = dict
+    worker._queues.state.set = lambda **_: held.append(worker._publishing.locked())
+    Worker._publish(worker)
+    assert held == [True]
+
+
+def test_a_store_locks_the_name_of_its_temporary_files(store, tmp_path):
+    assert zs3.is_locked(str(tmp_path), store.token)
+
+
+def test_a_batch_adds_and_removes_its_delete_markers_under_the_keys_lock(store, monkeypatch):
+    monkeypatch.setattr(zs3, "PREPARE_SECONDS", 3600)
+    store.versions.set_state("bucket", zs3.ENABLED)
+    lock, held = threading.Lock(), []
+    store.lock = lambda *_: lock
+    store.files.add_marker = store.files.forget = lambda *_: held.append(lock.locked())
+    with store.files.deleting(store, "bucket", {"k"}):
+        assert held == [True]
+    assert held == [True, True]
+
+
+def test_an_outbox_sends_under_its_lock(tmp_path):
+    def send():
+        zs3.flocked(f"{tmp_path}/.q.lock", zs3.fcntl.LOCK_EX | zs3.fcntl.LOCK_NB).close()
+        pytest.fail("the lock is free")
+
+    settings = zs3.Settings({}, options={"data_dir": str(tmp_path), "fsync": False})
+    with pytest.raises(BlockingIOError):
+        zs3.Outbox(settings, "q").keep_sending(send)
+
+
+def test_a_worker_locks_its_slot_of_the_metrics(store, tmp_path):
+    counters = RequestCounters()
+    slot = counters._take_slot(zs3.Settings({}, options={"data_dir": tmp_path, "workers": 2}))
+    with counters._slot_lock:
+        assert zs3.is_locked(str(tmp_path), f"metrics-{slot}")
+
+
+def test_only_one_argon2_key_takes_memory_at_a_time(monkeypatch):
+    argon2, held = pytest.importorskip("cryptography.hazmat.primitives.kdf.argon2"), []
+    hasher = Mock(derive=lambda _: held.append(encryption.DERIVING.locked()) or bytes(32))
+    monkeypatch.setattr(argon2, "Argon2id", lambda **_: hasher)
+    encryption.new_cipher("secret", b"salt", encryption.ARGON2_AES)
+    assert held == [True]
+
+
+def test_a_thread_whose_lead_is_handed_over_at_the_last_moment_stops_leading():
+    server = Mock(_parallel_until=0, answer=lambda _: False)
+    server._idle.select.return_value = [(Mock(), 0)]
+    server._handing_over = MagicMock(__enter__=lambda _: setattr(server, "_served", None))
+    assert not zs3.Server._lead(server)

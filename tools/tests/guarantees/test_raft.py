@@ -2,7 +2,9 @@
 
 cluster/test_log_rules.py has the longer histories."""
 
+import contextlib
 import itertools
+import sqlite3
 from unittest.mock import Mock
 
 import pytest
@@ -580,3 +582,75 @@ def test_an_entry_is_accepted_only_in_its_term_and_after_a_failed_flush_is_made_
         log.accept(log.term, entry("1"))
         with pytest.raises(zs3_dist.Corrupted):
             log.accept("", entry("2"))
+
+
+# --- Corruption ---
+
+
+@pytest.mark.parametrize(
+    ("rows", "expected"),
+    [
+        ({"term": None, "copy of term": zs3_dist.second_row("term", "123")}, "123"),
+        ({"term": "124", "copy of tern": zs3_dist.second_row("term", "123")}, "123"),
+        ({"term": "123", "copy of term": "00000000 123"}, "123"),
+        ({"term": "123", "copy of term": "00000000 124"}, None),
+        ({"term": "", "copy of term": "00000000 "}, None),
+    ],
+)
+def test_two_of_a_settings_value_copy_and_checksum_have_to_agree(rows, expected):
+    with contextlib.closing(sqlite3.connect(":memory:")) as db:
+        db.execute("CREATE TABLE meta (name, value)")
+        db.executemany("INSERT INTO meta VALUES (?, ?)", rows.items())
+        assert zs3_dist.read_setting(db, "term") == (expected, False)
+
+
+@pytest.mark.parametrize("text", ["[]", b"[]"])
+def test_a_node_sends_no_corrupted_entry(nodes, text):
+    [a] = nodes(1)
+    before = a.log.applied
+    assert put(a, "1")
+    a.log.rows("UPDATE log SET entry = ?", text)
+    with pytest.raises(zs3_dist.Corrupted):
+        next(a.log.entries(before))
+
+
+@pytest.mark.parametrize("names_end", [True, False], ids=["today", "before 1.8"])
+@pytest.mark.parametrize("count", [1, 2])
+def test_fetched_entries_count_only_if_they_lead_to_a_digest_of_the_sender(nodes, names_end, count):
+    a, b, c = nodes(3)
+    assert put(a, "1", b) and put(a, "2", b)
+    c.known[a.own.node].address = a.own.address
+    start = c.log.applied
+    entries = [*a.log.entries(start)][:count]
+    state = {"after": start, "done": a.log.applied}
+    if names_end:
+        state["end"] = a.log.applied if count == 2 else start.after(entries[0])
+    reached = [a] if count == 1 and not names_end else []
+    for sent, expected in (entries, entries), ([*entries[:-1], "[]"], []):
+        assert (
+            do(c, c.verified_entries(a.own.node, state | {"entries": sent}), *reached) == expected
+        )
+    if names_end and count == 2:
+        assert do(c, c.verified_entries(a.own.node, state | {"entries": entries[:1]}), a) == []
+
+
+def test_a_corrupted_node_gives_its_last_entries_to_a_copy_that_is_behind(nodes):
+    a, b, c = nodes(3)
+    assert put(a, "1", b)
+    assert zs3_dist.Recovery._extend(Mock(log=a.log), c.log) and c.log.result("1")
+
+
+def test_silence_does_not_end_a_members_decision_to_give_way(nodes):
+    [a] = nodes(1)
+    a.log.given_up = set(a.log.voters)
+    a.successors = {9}
+    a.choose_log({})
+    assert a.successors
+
+
+def test_a_node_that_joins_again_can_repeat_the_changes_of_its_move(nodes):
+    [a] = nodes(1)
+    first, second = (write(value) | {"id": f"bring {node_hex(9)} change"} for value in "12")
+    join = {"do": "join", "id": "join", "node": node_hex(9), "address": "sim:9"}
+    a.log.commit_all(a.log.applied, [pack([first, join, second]).decode()])
+    assert get(a) == "2"
