@@ -53,6 +53,11 @@ def disarmed(node: ast.AST) -> Iterator[tuple[str, ast.AST]]:
             name = headline(function)
             if PREDICATE.fullmatch(name):
                 yield f"granted `{headline(node)[:70]}`", ast.Constant(True)
+            if name.endswith(".acquire"):
+                yield (
+                    f"no lock on `{name.removesuffix('.acquire')}`",
+                    expression(f"{name}(False) or True"),
+                )
             if name.endswith("flocked"):
                 unlocked = [arguments[0], expression("__import__('fcntl').LOCK_UN")]
                 yield f"no lock on `{headline(arguments[0])}`", ast.Call(function, unlocked, [])
@@ -119,12 +124,19 @@ def walk(parent: ast.AST, statement: ast.AST) -> Iterator[tuple[ast.AST, ast.AST
                 yield from walk(node, inner)
 
 
+def decides_access(function: ast.FunctionDef) -> bool:
+    """Return whether a function is a permission check, so that each of its conditions matters."""
+    errors = (headline(node) for node in ast.walk(function) if isinstance(node, ast.Raise))
+    return bool(PREDICATE.fullmatch(function.name) or re.search(DENIAL, " ".join(errors)))
+
+
 def mutants(file: str, name: str, only_safeguards: bool) -> Iterator[Mutant]:
     """Yield the mutants of a function."""
     function = copy.copy(definitions(original(file))[name])
     if not isinstance(function, ast.FunctionDef):
         return
     function.decorator_list = []
+    only_safeguards = only_safeguards and not decides_access(function)
     seen = Counter[str]()
     for node, statement in walk(function, function):
         found = [each for each in variants(node) if not only_safeguards or SAFEGUARD.match(each[0])]

@@ -19,7 +19,13 @@ from tools.commands._verify.repair import Repairer
 from tools.extensions._mirror.backlog import Lane
 from tools.extensions._mirror.changes import ANY_OBJECT, TAGGING, Change
 from tools.extensions._mirror.comparison import ACCEPTED, Comparison
-from tools.extensions._mirror.configuration import CONFIGURATION_PREFIX, Outcome, SavedSettings
+from tools.extensions._mirror.configuration import (
+    CONFIGURATION_PREFIX,
+    OUT_OF_ORDER,
+    Outcome,
+    SavedSettings,
+    may_grant,
+)
 from tools.extensions._mirror.evidence import TICK_SECONDS, Evidence, shows_change
 from tools.extensions._mirror.gate import Cause, Copy, Verdict, decide
 from tools.extensions._mirror.records import Receipt, digest
@@ -271,3 +277,11 @@ def test_a_repair_needs_no_version_id_and_stops_reading_a_copy_that_is_too_long(
     file = files.StoredFile(*PLACE, "", "", PLACE)
     assert not repairer._try_copy(file, SENT, None, zs3.Version("k", COPY, "an ID"))
     assert sizes == [1] and "an ID" not in target.download.call_args.args
+
+
+@pytest.mark.parametrize(("size", "headers"), [(0, {}), (1, {}), (0, {OUT_OF_ORDER: "true"})])
+def test_removing_a_policy_or_block_public_access_may_grant_access(size, headers):
+    saved = ObjectInfo("k", size, "etag", 0, headers)
+    for name in zs3.POLICY, zs3.BLOCK:
+        assert may_grant(CONFIGURATION_PREFIX + name, b"", saved) == bool(size or headers)
+    assert not may_grant(f"{CONFIGURATION_PREFIX}cors", b"", saved)

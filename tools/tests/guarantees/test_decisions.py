@@ -11,7 +11,7 @@ import pytest
 import zs3
 from support.checksums import sha256_hex
 from support.signatures import ADMIN, presign
-from support.stores import raises, stored
+from support.stores import body_of, raises, stored
 
 
 def policy(effect, *principals, action="*"):
@@ -32,12 +32,10 @@ RESTRICTED = block("RestrictPublicBuckets")
 
 
 @pytest.fixture
-def store(tmp_path):
-    with contextlib.closing(zs3.FileStore(str(tmp_path))) as store:
-        store.create_bucket("bucket")
-        stored(store, b"")
-        stored(store, b"", "open", **{zs3.ACL: "public-read-write"})
-        yield store
+def store(store):
+    stored(store, b"")
+    stored(store, b"", "open", **{zs3.ACL: "public-read-write"})
+    return store
 
 
 def outcome(store, role, action, path, **options):
@@ -205,3 +203,111 @@ def test_retention_ends_at_its_date_by_a_clock_that_was_checked(monkeypatch, not
         headers = {object_lock["MODE"]: f"COMPLIANCE {zs3.iso_date(until)}"}
         assert bool(object_lock["retention"](request, 0, headers)) == is_retained
     assert bool(checks) == (noted == math.inf and not is_for_tests)
+
+
+# --- The statements of a policy ---
+
+
+def context_of(store, action, key="k", settings=(), **fields):
+    request = zs3.Request("GET", "/", "", {}, zs3.Settings({}), bucket="bucket", key=key, **fields)
+    return zs3.PolicyContext(store, request, action, dict(settings))
+
+
+def applies(context, version="2012-10-17", **statement):
+    usual = {
+        "Effect": "Allow",
+        "Principal": "*",
+        "Action": "s3:GetObject",
+        "Resource": "arn:aws:s3:::bucket/*",
+    }
+    return bool(
+        context.applicable(
+            json.dumps({"Version": version, "Statement": usual | statement}), "bucket"
+        )
+    )
+
+
+@pytest.mark.parametrize(
+    ("effect", "action", "fields", "expected"),
+    [
+        ("Allow", "DeleteObject", {"key": ""}, True),
+        ("Allow", "DeleteObject", {}, False),
+        ("Deny", "DeleteObject", {}, True),
+        ("Deny", "DeleteObject", {"settings": {zs3.VERSIONING: zs3.ENABLED}}, False),
+        ("Deny", "GetObject", {}, False),
+        ("Deny", "GetObject", {"query": {"versionId": "null"}}, True),
+    ],
+)
+def test_a_statement_about_versions_applies_only_if_a_version_is_at_stake(
+    effect, action, fields, expected
+):
+    context = context_of(None, action, **fields)
+    assert applies(context, Effect=effect, Action=f"s3:{action}Version") == expected
+
+
+@pytest.mark.parametrize(
+    ("version", "key"), [("2012-10-17", "anonymous"), ("2008-10-17", "${aws:userid}")]
+)
+def test_a_variable_is_plain_text_in_the_old_policy_version(version, key):
+    statement = {
+        "Resource": "arn:aws:s3:::bucket/${aws:userid}",
+        "Condition": {"StringEquals": {"aws:Referer": "${aws:userid}"}},
+    }
+    for asked in key, "other":
+        context = context_of(None, "GetObject", asked)
+        context.request.headers["referer"] = key
+        assert applies(context, version, **statement) == (asked == key)
+
+
+def test_a_missing_value_meets_no_plain_condition_and_fills_no_variable():
+    context = context_of(None, "GetObject")
+    assert not applies(context, Condition={"StringLike": {"aws:Referer": "*"}})
+    assert context.resolve(["${unknown}", "${aws:username}"]) == []
+
+
+@pytest.mark.parametrize("effect", ["Allow", "Deny"])
+def test_unreadable_tags_meet_only_the_condition_of_a_deny(effect):
+    context = context_of(None, "GetObject")
+    context.stored = {zs3.LOST_RECORD: "true"}
+    condition = {"StringEquals": {"s3:ExistingObjectTag/a": "b"}}
+    assert applies(context, Effect=effect, Condition=condition) == (effect == "Deny")
+
+
+def test_conditions_compare_numbers_and_can_ignore_case():
+    assert zs3.compare("NumericEquals", "", "1000") and not zs3.compare("NumericLessThan", "1", "1")
+    assert zs3.compare("StringEqualsIgnoreCase", "A", "a")
+
+
+def test_every_decision_is_repeated_for_the_object_that_gets_opened():
+    context = context_of(None, "GetObject")
+    context.stored = {}
+    context.check_again(lambda: False)
+    context.check_again(lambda: True)
+    with raises("AccessDenied"):
+        context.request.check_found(SimpleNamespace(headers={}))
+
+
+def test_block_public_policy_rejects_a_policy_with_any_public_statement(store):
+    store.change("bucket", "", *block("BlockPublicPolicy").popitem())
+    request = context_of(store, "PutBucketPolicy", "").request
+    request.settings.credentials.update(zs3.parse_acl("reader:KEY:secret"))
+    request.body = body_of(policy("Allow", USER)[zs3.POLICY].encode())
+    assert zs3.requested_policy(store, request)
+    request.body = body_of(policy("Allow", USER, "*")[zs3.POLICY].encode())
+    with raises("AccessDenied"):
+        zs3.requested_policy(store, request)
+
+
+@pytest.mark.parametrize(
+    ("condition", "is_met"),
+    [
+        (["eq", "$key", "k"], True),
+        (["eq", "xkey", "k"], False),
+        (["eq", "1", "2"], False),
+        (["content-length-range", "1", ""], False),
+    ],
+)
+def test_a_malformed_condition_of_a_form_is_never_met(monkeypatch, condition, is_met):
+    monkeypatch.setattr(zs3, "parse_policy", lambda _: (100, [{"key": "k"}, condition]))
+    with contextlib.nullcontext() if is_met else raises("AccessDenied"):
+        zs3.check_policy({"policy": "", "key": "k"}, now=100)

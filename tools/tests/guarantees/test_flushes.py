@@ -245,6 +245,13 @@ def test_a_database_that_is_saved_before_a_loss_is_flushed_and_then_its_marker(s
     assert steps.has("flush set-aside/*/records.db, flush set-aside/*, flush set-aside/*")
 
 
+def test_a_marker_is_flushed_before_an_unreadable_database_is_moved(steps, tmp_path):
+    (tmp_path / "records.db").touch()
+    zs3_dist.set_unreadable_aside(tmp_path / "records.db", "id", [])
+    marker = f"set-aside/*/{zs3_dist.UNREADABLE}"
+    assert steps.has(f"flush {marker}, flush set-aside/*, name set-aside/*/records.db")
+
+
 def test_the_changes_that_a_rejoin_sets_aside_are_flushed(steps, tmp_path):
     (tmp_path / "aside").mkdir()
     change = zs3_dist.SetAside("bucket", "k", "an object", "a conflict", None)

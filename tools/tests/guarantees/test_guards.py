@@ -1,82 +1,25 @@
 """Each check that keeps a request away from a lost data directory, or from what it may not do."""
 
 import base64
-import contextlib
-import functools
 import hmac
 import io
 import json
 import shutil
-from types import FunctionType, SimpleNamespace
-from unittest.mock import MagicMock, Mock
-from urllib.parse import parse_qsl
+from unittest.mock import Mock
 
 import pytest
 
 import zs3
+from support.guards import denying, isolated, lost, request_by
 from support.stores import raises, stored
-from tools.commands._shared import admin_client
-from tools.extensions._aws import encryption, grants
 from tools.extensions._shared.durable_queue import SharedState
-from tools.extensions._shared.prometheus import admit_scraper
 from tools.extensions._usage.counts import counting_turn
-from tools.extensions._users import admin, operations
-
-
-@pytest.fixture
-def store(tmp_path):
-    with contextlib.closing(zs3.FileStore(str(tmp_path))) as store:
-        store.create_bucket("bucket")
-        yield store
-
-
-def request_by(role, query="", **fields):
-    """Return a request for the bucket by a role or, for "", by an anonymous client."""
-    usual = {
-        "method": "GET",
-        "path": "/",
-        "headers": {},
-        "settings": zs3.Settings({}),
-        "bucket": "bucket",
-    }
-    request = zs3.Request(raw_query=query, query=dict(parse_qsl(query)), **usual | fields)
-    request.credential = zs3.Credential(role, "KEY", "secret") if role else zs3.ANYONE
-    return request
-
-
-def denying(action):
-    """Return the steps of a request that may do anything else."""
-    return {zs3.DECIDED: [lambda _store, _request, asked: asked != action]}
-
+from tools.extensions._users import admin
 
 SECRET_NAMES = {zs3.REVEALED: [lambda *_: False]}
 
 
-@pytest.fixture
-def extension():
-    """A function that loads an extension, and returns its global names."""
-    with contextlib.ExitStack() as stack:
-
-        def load(name):
-            api = zs3.parse_arguments([f"--extension={name}"]).api
-            stack.callback(zs3.unload_extensions, api)
-            return next(
-                each for each in api.modules.values() if each["__file__"].endswith(f"{name}.py")
-            )
-
-        yield load
-
-
 # --- A data directory that was unmounted or replaced ---
-
-
-def lost():
-    raise zs3.S3Error("ServiceUnavailable")
-
-
-def isolated(function, **names):
-    """Return a function with other global names. A patch would reach other servers' threads."""
-    return FunctionType(function.__code__, function.__globals__ | names)
 
 
 USES = {
@@ -258,6 +201,8 @@ def test_signed_chunks_in_an_unsigned_request_are_AccessDenied():
     }
     with raises("AccessDenied"):
         zs3.decode_body(request_by("", headers=headers), Mock())
+    headers["x-amz-content-sha256"] = zs3.UNSIGNED_TRAILER
+    zs3.decode_body(request_by("", headers=headers), Mock())
 
 
 def test_a_malformed_address_or_number_in_a_condition_is_AccessDenied():
@@ -277,6 +222,48 @@ def test_a_deletion_without_a_body_gets_its_100_Continue(store):
     request = request_by("admin", method="DELETE", wire=wire, steps={zs3.ROUTED: []})
     zs3.Service.perform(Mock(store=store), request, Mock(action="DeleteBucket"))
     assert proceed.called
+
+
+def test_temporary_credentials_of_an_admin_are_not_root(extension):
+    assert not extension("temporary_keys")["Session"]("admin", "KEY", "secret").is_root()
+    assert zs3.Unverified("admin", "KEY", "").is_root()
+
+
+def test_an_extension_for_access_keys_gets_the_token_of_a_query_or_a_form():
+    steps = {zs3.KEY_WANTED: [lambda _, token: token]}
+    assert zs3.find_credential(request_by("", "X-Amz-Security-Token=t", steps=steps), "KEY") == "t"
+    assert zs3.find_credential(request_by("", steps=steps), "KEY", form_token="t") == "t"
+
+
+def test_one_objection_keeps_a_buckets_name_secret():
+    settings = zs3.Settings(zs3.parse_acl("reader@other:OTHER:secret"))
+    request = request_by(zs3.POLICY_ROLE, settings=settings, steps={zs3.REVEALED: [zs3.may_know]})
+    assert zs3.may_reveal(request, "bucket")
+    request.steps[zs3.REVEALED] += SECRET_NAMES[zs3.REVEALED]
+    assert not zs3.may_reveal(request, "bucket")
+
+
+def test_a_role_gets_nothing_from_the_policies_of_a_user_with_its_access_key():
+    request = request_by("reader", steps={zs3.GRANTED: [lambda *_: True]})
+    assert not zs3.policies_allow(None, request, "admin:*")
+
+
+def test_a_public_acl_for_a_bucket_needs_PutBucketAcl(store):
+    with raises("AccessDenied"):
+        zs3.check_public_acl(store, request_by("admin", steps=denying("PutBucketAcl")))
+
+
+def test_each_of_several_trusted_proxies_can_claim_https():
+    settings = zs3.Settings(
+        {}, options={"trusted_proxy": [*map(zs3.parse_network, ["192.0.2.1", "192.0.2.2"])]}
+    )
+    headers = {"x-forwarded-proto": "https"}
+    assert zs3.is_secure(request_by("", client="192.0.2.2", headers=headers, settings=settings))
+
+
+def test_even_an_admin_can_only_read_the_status():
+    with raises("AccessDenied"):
+        isolated(zs3._admit_root, authenticate=Mock())(Mock(), request_by("admin", method="PUT"))
 
 
 def test_the_server_of_part_1_enforces_roles(store):
@@ -303,124 +290,7 @@ def test_a_stranger_learns_nothing_about_a_buckets_website_or_cors_rules(store):
         zs3.find_origin(Mock(store=store), preflight)
 
 
-# --- Extensions and commands ---
-
-
-@pytest.mark.parametrize(
-    "admit", [admit_scraper, functools.partial(admin.admit_admin, Mock())], ids=["metrics", "admin"]
-)
-def test_the_default_credentials_open_no_own_path_at_a_public_host_name(admit):
-    request = request_by(
-        "admin", headers={"host": "example.com"}, settings=zs3.Settings({}, only_local=True)
-    )
-    with pytest.raises(zs3.S3Error, match="local host names"):
-        admit(Mock(), request)
-
-
-@pytest.mark.parametrize(
-    ("method", "is_cluster", "code"),
-    [("GET", False, ""), ("PUT", False, "MethodNotAllowed"), ("GET", True, "NotImplemented")],
-)
-def test_an_admin_request_needs_its_method_and_a_standalone_server(
-    monkeypatch, method, is_cluster, code
-):
-    monkeypatch.setattr(admin, "authenticate", Mock())
-    settings = zs3.Settings({}, options={"distributed": is_cluster})
-    headers = {"x-amz-content-sha256": "UNSIGNED-PAYLOAD"}
-    request = request_by("admin", method=method, headers=headers, settings=settings, auth=Mock())
-    with raises(code) if code else contextlib.nullcontext():
-        admin.admit_admin(Mock(method="GET"), Mock(), request)
-
-
-def test_a_service_account_manages_the_accounts_of_its_parent():
-    accounts = Mock(service_accounts={"KEY": SimpleNamespace(parent="user")})
-    assert operations.caller(accounts, Mock(request=request_by(zs3.POLICY_ROLE))) == "user"
-
-
-def test_a_cluster_accepts_no_users(extension):
-    users = extension("users")
-    users["CACHE"] = Mock()
-    with raises("InvalidAccessKeyId"):
-        users["find_account"](zs3.Settings({}, options={"distributed": True}), "user")
-
-
-def test_a_user_needs_the_permission_for_versioning_to_create_a_locked_bucket(store, extension):
-    steps = denying("PutBucketVersioning") | {zs3.GRANTED: [lambda *_: True]}
-    request = request_by(
-        zs3.POLICY_ROLE,
-        headers={"x-amz-bucket-object-lock-enabled": "true"},
-        steps=steps,
-        bucket="new",
-    )
-    with raises("AccessDenied"):
-        extension("users")["create_new_bucket"](Mock(), store, request)
-
-
-def test_a_session_belongs_to_its_parents_owner_and_ends_with_its_last_second(extension):
-    keys = extension("temporary_keys")
-    parent = SimpleNamespace(role="reader", access="KEY", secret="secret", owner="user")
-    keys["find_user"] = Mock(side_effect=[parent, parent, None])
-    request = Mock(settings=Mock(now=Mock(side_effect=[99, 100])))
-    token = keys["new_token"](parent, 100, [])
-    assert keys["find_session"](request, "ASIA", token).owner == "user"
-    for code in "ExpiredToken", "InvalidToken":
-        with raises(code):
-            keys["find_session"](request, "ASIA", token)
-
-
-def test_an_anonymous_client_does_not_see_a_quota(extension):
-    usage = extension("usage")
-    usage["quota_of"] = lambda *_: 1000
-    for role in "reader", "":
-        usage["show_quota"](None, request_by(role), response := zs3.Response(200))
-        assert bool(response.headers) == bool(role)
-
-
-@pytest.mark.parametrize("action", ["PutObject", "PutObjectAcl"])
-def test_an_upload_with_grants_is_authorized_with_its_acl(store, action):
-    headers = {"x-amz-grant-read": f'id="{"0" * 64}"'}
-    request = request_by(
-        "admin", key="k", operation="PutObject", headers=headers, steps=denying(action)
-    )
-    with raises("AccessDenied"):
-        grants.read_grant_headers(Mock(store=store), request)
-
-
-def test_the_encryption_of_an_object_is_checked_only_for_a_client_that_may_read_it(store):
-    with raises("AccessDenied"):
-        encryption.check_attributes(Mock(), store, request_by("", key="k"))
-
-
-def test_a_command_signs_only_as_an_admin_of_all_buckets():
-    assert admin_client.find_admin("admin@bucket:LIMITED:secret,admin:ROOT:secret").access == "ROOT"
-
-
-def test_a_listener_sees_only_the_buckets_keys_and_writers_that_it_may_see(store, extension):
-    def shown(role, denied=""):
-        place = {"bucket": {"name": "bucket"}, "object": {"key": "k"}}
-        record = {"s3": place, "eventName": "put", "userIdentity": {"principalId": "WRITER"}}
-        listener = Mock(request=request_by(role, store=store, steps=denying(denied)), events=["*"])
-        return [*(watch["Listener"].shown(listener, {"record": record, "headers": {}}) or ())]
-
-    watch = extension("watch")
-    watch["hide_writer"] = lambda record: record.pop("userIdentity")
-    assert "userIdentity" in shown("admin") and not shown("admin", "ListBucket")
-    assert shown("reader") == shown("admin", "PutBucketNotification") == ["s3", "eventName"]
-    stranger = Mock(request=request_by("reader@other", bucket="", store=store))
-    assert watch["Listener"].watched_buckets(stranger) == {"other"}
-    watch["may"] = lambda *_: True  # as with a bucket policy that allows everything
-    assert "userIdentity" not in shown("reader")
-
-
-def test_a_listener_ends_when_its_users_policy_no_longer_allows_it(extension):
-    watch = extension("watch")
-    watch["find_user"] = lambda request, _: request.credential
-    request = request_by("")
-    request.credential = SimpleNamespace(role=zs3.POLICY_ROLE, access="KEY")
-    assert watch["Listener"].has_ended(Mock(request=request))
-
-
-def test_an_event_that_another_thread_claims_first_is_not_sent_twice(extension):
-    events = extension("events")
-    events["claim_lock"] = MagicMock(__enter__=lambda _: events["claimed"].add("event"))
-    assert not [*events["unclaimed"](Mock(settled_names=lambda: ["event"]))]
+def test_a_file_is_closed_at_once_if_too_many_threads_are_closing_files():
+    system = Mock(acquire=Mock(return_value=False))
+    isolated(zs3.close_later, CLOSING=system, os=system, threading=system)(7)
+    assert system.close.called and not system.Thread.called

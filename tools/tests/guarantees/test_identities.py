@@ -10,7 +10,7 @@ import zs3
 from support.stores import raises
 from tools.extensions._users import accounts
 from tools.extensions._users.accounts import Accounts, ServiceAccount, User
-from tools.extensions._users.decisions import Policy
+from tools.extensions._users.decisions import Policy, Rule
 from tools.extensions._users.identities import make_identity
 
 
@@ -97,6 +97,10 @@ VERSION = {"query": {"versionId": "null"}}
         ([ALL, NO_VERSIONS], "DeleteObject", {}, True),
         ([ALL, NO_VERSIONS], "DeleteObject", VERSION, False),
         ([ALL], "DeleteObject", VERSION, True),
+        ([ALL, {"Effect": "Deny", "NotAction": "s3:PutObject"}], "PutObject", VERSION, True),
+        ([ALL | {"Effect": "Deny"}], "DeleteObject", {"key": ""}, False),
+        ([ALL], "DeleteObject", {"key": "", "bucket": "other"}, False),
+        ([{"Action": "s3:Get*Attributes"}], "GetObjectAttributes", VERSION, False),
         ([{"Action": "s3:GetObjectAttributes"}], "GetObjectAttributes", VERSION, False),
         ([{"Action": "s3:PutObject"}], "PutObjectTagging", {"operation": "PutObject"}, True),
         ([{"Action": "s3:PutObject"}], "PutObjectTagging", {}, False),
@@ -132,3 +136,13 @@ def test_a_condition_on_tags_is_tested_again_for_the_object_that_gets_opened():
     statement = ALL | {"Condition": {"StringEquals": {"s3:ExistingObjectTag/a": "b"}}}
     with raises("AccessDenied"):
         is_allowed([statement], "GetObject", "a=b", new_tags="a=c")
+
+
+@pytest.mark.parametrize("not_resource", [False, True])
+@pytest.mark.parametrize(
+    ("pattern", "resource", "is_named"),
+    [("b/*", "b/k", True), ("b", "b/", True), ("b/?", "b/k", True), ("b", "b/k", False)],
+)
+def test_NotResource_covers_what_Resource_does_not(pattern, resource, is_named, not_resource):
+    rule = Rule.of(SimpleNamespace(resources=[pattern], not_resource=not_resource))
+    assert rule.covers(resource) == (is_named != not_resource)

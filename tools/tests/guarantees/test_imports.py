@@ -8,7 +8,7 @@ import pytest
 
 import zs3
 from support.stores import raises, stored
-from tools.commands._import_minio import roles
+from tools.commands._import_minio import policies, roles
 from tools.commands._import_minio.transfer import (
     IMPORTED_POLICY,
     NULL,
@@ -115,15 +115,27 @@ def test_a_suggested_role_is_judged_by_its_own_actions():
     assert {"GetObject", "PutObject"}.intersection(roles.actions_of("reader")) == {"GetObject"}
 
 
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ({}, True),
+        ({"Effect": "Deny"}, False),
+        ({"NotResource": ["*"]}, False),
+        ({"Resource": ["arn:aws:s3:::other"]}, False),
+    ],
+)
+def test_only_a_plain_allow_counts_toward_a_role(change, expected):
+    statement = {"Effect": "Allow", "Action": ["s3:*"], "Resource": ["arn:aws:s3:::bucket"]}
+    assert policies.allows_everywhere(statement | change, "s3:ListBucket", "bucket") == expected
+
+
 # --- Imported policies ---
 
 
 @pytest.fixture
-def store(tmp_path):
-    with contextlib.closing(zs3.FileStore(str(tmp_path))) as store:
-        store.create_bucket("bucket")
-        stored(store, b"", **{zs3.TAGS: "a=b", "x-amz-meta-color": "red"})
-        yield store
+def store(store):
+    stored(store, b"", **{zs3.TAGS: "a=b", "x-amz-meta-color": "red"})
+    return store
 
 
 def under_policy(store, role, effect, action, **more):

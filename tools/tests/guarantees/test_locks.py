@@ -22,6 +22,7 @@ from tools.extensions._metrics.requests import RequestCounters
 from tools.extensions._mirror.records import Receipts
 from tools.extensions._mirror.worker import Worker
 from tools.extensions._shared.durable_queue import DurableQueue, SharedState
+from tools.extensions._usage.counts import counting_turn
 from tools.extensions._users import encryption
 
 ANY = zs3.NO_CONDITION
@@ -308,3 +309,9 @@ def test_a_thread_whose_lead_is_handed_over_at_the_last_moment_stops_leading():
     server._idle.select.return_value = [(Mock(), 0)]
     server._handing_over = MagicMock(__enter__=lambda _: setattr(server, "_served", None))
     assert not zs3.Server._lead(server)
+
+
+def test_one_thread_at_a_time_counts_a_bucket(store, tmp_path):
+    service = Mock(store=store, settings=zs3.Settings({}, options={"data_dir": str(tmp_path)}))
+    with counting_turn(service, "bucket") as first, counting_turn(service, "bucket") as second:
+        assert first and not second

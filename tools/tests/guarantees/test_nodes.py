@@ -76,3 +76,10 @@ def test_a_read_does_not_share_a_round_that_began_in_the_same_tick_of_the_clock(
 def test_a_pause_drops_no_change_of_a_background_job():
     node = Mock(disk=Mock(stalled=200, delayed=200))
     assert not Cluster._has_given_up(node, Writer(100, None), zs3_dist.OPERATION_SECONDS)
+
+
+def test_a_node_fetches_one_snapshot_at_a_time():
+    shared = Mock(_fetching=threading.Lock())
+    with shared._fetching:
+        assert not zs3_dist.SharedFile.fetch(shared, PEER, Mock())
+    assert not shared.cluster.call.called

@@ -66,6 +66,13 @@ def test_a_block_in_one_zone_is_not_acknowledged_while_another_zone_responds():
         Storage(failing=[3], zones="xxyy").store(BLOCK, b"data")
 
 
+def test_a_zone_that_gets_room_during_a_write_does_not_fail_the_write():
+    storage = Storage(full=[4], zones="xxxy")
+    storage.rooms = lambda: dict.fromkeys(storage.staying(), Room.PLENTY)
+    storage.store(BLOCK, b"data")
+    assert storage.blocks.suspect.called
+
+
 def test_one_copy_is_enough_if_the_other_nodes_have_just_begun_to_leave():
     storage = Storage(failing=[2, 3])
     storage.staying = lambda: {1} if storage.written else {1, 2, 3}

@@ -612,6 +612,8 @@ def test_a_node_sends_no_corrupted_entry(nodes, text):
     a.log.rows("UPDATE log SET entry = ?", text)
     with pytest.raises(zs3_dist.Corrupted):
         next(a.log.entries(before))
+    a.log.rows("UPDATE log SET entry = NULL")
+    assert not [*a.log.entries(before)]
 
 
 @pytest.mark.parametrize("names_end", [True, False], ids=["today", "before 1.8"])

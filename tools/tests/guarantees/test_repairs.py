@@ -123,3 +123,23 @@ def test_a_corrupted_frame_before_a_flushed_commit_is_no_interrupted_write(
     monkeypatch.setattr(zs3_dist, "apply_frames", lambda *_: "a page is corrupted")
     anchor = {"fsync": fsync, "memory": "earlier boot"}
     assert zs3_dist.rescue_frames(f"{tmp_path}/db", "copy", anchor, "this boot") == fsync
+
+
+@pytest.mark.parametrize(
+    ("copies", "is_spread", "keeps_zones", "is_deleted"),
+    [
+        (2, True, True, True),
+        (1, True, True, False),
+        (2, False, True, False),
+        (2, False, False, True),
+    ],
+)
+def test_a_full_node_deletes_only_a_block_that_is_safe_without_it(
+    copies, is_spread, keeps_zones, is_deleted
+):
+    job = Mock(_keeps_zones_spread=keeps_zones, _add_copies=lambda *_: range(copies))
+    job.cluster.storage.vouchers = lambda *_: dict.fromkeys(job.blocks.hidden)
+    job.cluster.storage.is_spread.return_value = is_spread
+    assert zs3_dist.Reclaim._hand_over(job, ["block"], [], needed=2) == ["block"] * is_deleted
+    assert job.blocks.remove.called == job.blocks.suspect.called == is_deleted
+    assert not job.blocks.hidden and bool(job._is_reported) != is_deleted
