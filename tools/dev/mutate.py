@@ -5,10 +5,10 @@
     python tools/dev/mutate.py generate [PATTERN]  generated bugs; run `record` first
 
 PATTERN is a regular expression for "FILE:FUNCTION: DESCRIPTION". `generate` mutates the table's
-functions, and removes each flush, lock and permission check in the two modules, the commands and
-the extensions. It skips the mutants that it has caught before, until you delete build/mutation. Run
-it in a container, because a server with an arbitrary bug may leave its data directory.
-See docs/internals/auditing.md."""
+functions and the permission checks, and removes each flush, lock and check in the two modules, the
+commands and the extensions. It skips the mutants that it has caught before, until you delete
+build/mutation. Run it in a container, because a server with an arbitrary bug may leave its data
+directory. See docs/internals/auditing.md."""
 
 from __future__ import annotations
 

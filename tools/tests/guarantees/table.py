@@ -462,7 +462,7 @@ TABLE = {
         Row("A surplus copy stays until every regular copy is verified",
             "zs3_dist.py:Housekeeping._replicate",
             "vouchers == ids(nodes)", "vouchers",
-            "cluster/test_safety_rules.py::test_a_surplus_copy_stays_until"),
+            "guarantees/test_placement.py::test_a_copy_is_surplus_only_beside_three_verified_regular_copies"),
         Row("A corrupted node does not copy a node that is behind",
             "zs3_dist.py:Recovery._extend",
             "donor.continues(log.applied)", "True",

@@ -1,6 +1,7 @@
 """Batches, queues, commands and a node's repairs flush what they write, in the right order."""
 
 import contextlib
+import io
 import os
 import re
 import shutil
@@ -205,7 +206,7 @@ def test_an_import_is_flushed_before_it_counts_as_finished(steps, tmp_path, monk
 
 def test_import_minio_flushes_its_copies_before_it_exits(steps, tmp_path, monkeypatch):
     transfer = Mock(copy=lambda: steps.append("copy"), counts={import_minio.NOT_COPIED: 0})
-    monkeypatch.setattr(sys, "stdout", Mock())
+    monkeypatch.setattr(sys, "stdout", io.StringIO())
     monkeypatch.setattr(import_minio, "Volume", Mock())
     monkeypatch.setattr(import_minio, "suggest_acl", lambda _: ())
     monkeypatch.setattr(import_minio, "Transfer", lambda *_: transfer)

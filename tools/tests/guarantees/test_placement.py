@@ -80,7 +80,9 @@ def test_one_copy_is_enough_if_the_other_nodes_have_just_begun_to_leave():
     assert storage.blocks.suspect.called
 
 
-def replicate(own=4, holders=(1, 2, 3, 4), copied=(), regular=3, vouchers=(1, 2, 3), cut_off=()):
+def replicate(
+    own=4, holders=(1, 2, 3, 4), copied=(), regular=3, vouchers=(1, 2, 3), cut_off=(), touched=1.0
+):
     """Let a node check the copies of a block, and return what it does."""
     storage = Storage(own)
     storage.have = lambda *_, **_options: {BLOCK: set(holders)}
@@ -89,7 +91,7 @@ def replicate(own=4, holders=(1, 2, 3, 4), copied=(), regular=3, vouchers=(1, 2,
     actions = []
     job = Mock(cluster=storage.cluster, _count=lambda *_: set())
     job._copy = lambda found: found[BLOCK].update(copied) or set()
-    job.blocks.touched = lambda _: float(own in holders)
+    job.blocks.touched = lambda _: touched
     job.blocks.remove = lambda *_: actions.append("delete")
     job.cluster.storage = storage
     job.cluster.broken_links = lambda: [(None, NODES[node - 1]) for node in cut_off]
@@ -105,7 +107,8 @@ def replicate(own=4, holders=(1, 2, 3, 4), copied=(), regular=3, vouchers=(1, 2,
         ({}, ["delete"]),
         ({"own": 1}, []),
         ({"own": 1, "cut_off": [2]}, []),
-        ({"holders": [1, 2, 3]}, []),
+        ({"holders": [1, 2, 3]}, ["delete"]),
+        ({"holders": [1, 2, 3], "touched": 0}, []),
         ({"holders": [1, 2, 4]}, []),
         ({"regular": 2}, []),
         ({"vouchers": [1, 2]}, ["retry"]),
