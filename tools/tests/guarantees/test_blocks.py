@@ -38,7 +38,7 @@ def is_collected(machines, node):
     def collect(seconds, is_verified=True):
         machines.now += seconds
         if is_verified:
-            node.verified = machines.now
+            node.verified_at = machines.now
         housekeeping.check_blocks()
         return not node.blocks.touched(BLOCK)
 

@@ -256,7 +256,7 @@ def test_a_marker_is_flushed_before_an_unreadable_database_is_moved(steps, tmp_p
 def test_the_changes_that_a_rejoin_sets_aside_are_flushed(steps, tmp_path):
     (tmp_path / "aside").mkdir()
     change = zs3_dist.SetAside("bucket", "k", "an object", "a conflict", None)
-    zs3_dist.Rejoin._save(Mock(_describe=lambda *_: {}), [change], "", tmp_path / "aside")
+    zs3_dist.Rejoin._save(Mock(_save_change=lambda *_: {}), [change], "", tmp_path / "aside")
     assert steps.has("flush aside/changes.jsonl, flush aside, flush .")
 
 

@@ -415,7 +415,7 @@ def test_a_corrupted_setting_is_rewritten(nodes):
     [
         ("digest", [1], "_row"),
         ("mark", [1], "verified"),
-        ("state", [zs3_dist.START], "has"),
+        ("state", [zs3_dist.START], "is_consistent_with"),
         ("restore_settings", [], "setting"),
         ("flush", [], "syncing"),
         ("close", [], "flush"),

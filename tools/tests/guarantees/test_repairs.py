@@ -22,7 +22,7 @@ def test_the_voters_keep_a_majority_without_any_one_zone(zones, count):
 def test_each_obstacle_alone_keeps_a_node_from_leaving():
     free = {
         "state.unsent": False,
-        "cluster.voters.return_value": True,
+        "cluster.other_voters.return_value": True,
         "cluster.absent.return_value": False,
         "cluster.broken_links.return_value": False,
         "_has_needed_blocks.return_value": False,
