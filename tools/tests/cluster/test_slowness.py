@@ -235,4 +235,4 @@ def test_the_audit_rests_after_long_checks_but_not_after_one_hang(
             audit()
     since = machines.now
     node.request_check(since)
-    assert machines.run(10, lambda: node.verified >= since) != rests
+    assert machines.run(10, lambda: node.verified_at >= since) != rests

@@ -1,6 +1,7 @@
 """The fixtures of the tests that call the functions behind a guarantee directly."""
 
 import contextlib
+from pathlib import Path
 
 import pytest
 
@@ -22,8 +23,7 @@ def extension():
         def load(name):
             api = zs3.parse_arguments([f"--extension={name}"]).api
             stack.callback(zs3.unload_extensions, api)
-            return next(
-                each for each in api.modules.values() if each["__file__"].endswith(f"{name}.py")
-            )
+            by_name = {Path(each["__file__"]).stem: each for each in reversed(api.modules.values())}
+            return by_name[Path(name).stem]
 
         yield load

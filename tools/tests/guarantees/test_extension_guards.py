@@ -10,8 +10,8 @@ import pytest
 import zs3
 from support.guards import denying, isolated, lost, request_by
 from support.stores import body_of, raises, stored
-from tools.commands._run.api import check_client
 from tools.commands._shared import admin_client
+from tools.commands.run import API_EXTENSION
 from tools.extensions._aws import encryption, grants, owner
 from tools.extensions._shared.prometheus import admit_scraper
 from tools.extensions._users import admin, operations
@@ -155,7 +155,10 @@ def test_listening_to_all_buckets_is_an_action_and_an_operation_of_its_own(exten
 
 
 @pytest.mark.parametrize(("client", "any_credentials"), [("127.0.0.1", False), ("192.0.2.1", True)])
-def test_the_api_of_zs3_run_needs_no_signature_locally_or_without_an_acl(client, any_credentials):
+def test_the_api_of_zs3_run_needs_no_signature_locally_or_without_an_acl(
+    client, any_credentials, extension
+):
+    check_client = extension(API_EXTENSION)["check_client"]
     settings = zs3.Settings({}, options={"any_credentials": any_credentials})
     request = request_by("", client=client, headers={"host": "localhost"}, settings=settings)
     check_client(request)

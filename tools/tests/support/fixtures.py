@@ -87,12 +87,15 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         metafunc.parametrize("service", stores, indirect=True, scope="session")
 
 
+# Taken before any test file is imported, because importing an extension changes zs3.API too.
+BUILT_IN_API = [*zs3.API.steps], [*zs3.API.options]
+
+
 @pytest.fixture(autouse=True)
 def unchanged_api() -> Iterator[None]:
     """Fail a test that changes zs3.API, because later tests would depend on their order."""
-    before = [*zs3.API.steps], [*zs3.API.options]
     yield
-    assert (zs3.API.steps, zs3.API.options) == before
+    assert (zs3.API.steps, zs3.API.options) == BUILT_IN_API
 
 
 @pytest.fixture(scope="session")
