@@ -36,6 +36,7 @@ def test_chaos_detects_whether_two_servers_share_a_directory(tmp_path: Path, fol
     assert not [path for path in tmp_path.glob("a/*") if path.name[0] != "."]
 
 
+@pytest.mark.slow
 def test_the_history_checker_finds_the_known_violations_only() -> None:
     assert linearizability.selftest() == []
 

@@ -126,6 +126,7 @@ def test_nodes_started_in_one_working_directory_get_separate_data_directories(
         assert (folder / ".node_id").read_text().strip() == node.ping()["node"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "flag",
     ["--bootstrap=here", "--bootstrap=a:1,b:0", "--advertise=here", "--advertise=a:65536",

@@ -282,6 +282,7 @@ def test_the_scrub_waits_for_its_interval_and_reports_what_it_repaired(cluster):
     assert path.read_text() == cluster.written["a1"] and scrub["last_finished"] > finished
 
 
+@pytest.mark.slow
 def test_the_scrub_resumes_after_a_restart(cluster, monkeypatch):
     write_blocks(cluster)
     monkeypatch.setattr(zs3_dist, "SCRUB_STEP_BYTES", 1)

@@ -306,6 +306,7 @@ def test_a_restored_cluster_continues_when_a_node_with_newer_metadata_starts(
     cluster.settle()
 
 
+@pytest.mark.slow
 def test_the_blocks_of_a_snapshot_are_not_replicated(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

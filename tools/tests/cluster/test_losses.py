@@ -198,6 +198,7 @@ def test_a_node_that_forgets_itself_leaves_without_downtime(cluster: Cluster) ->
     assert len(cluster.written) == 6 + 120
 
 
+@pytest.mark.slow
 def test_a_node_says_how_many_objects_it_has_copied_into_another_cluster(
     monkeypatch: pytest.MonkeyPatch, cluster: Cluster
 ) -> None:

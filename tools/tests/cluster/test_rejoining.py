@@ -241,6 +241,7 @@ def test_nodes_that_return_together_undo_nothing_that_the_survivor_did(cluster, 
     assert settings(cluster) == {}
 
 
+@pytest.mark.slow
 def test_a_node_from_an_unrelated_cluster_logs_the_settings_that_it_loses(cluster):
     start(cluster, "d")
     cluster.run(10)

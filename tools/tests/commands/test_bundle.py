@@ -82,6 +82,7 @@ def test_another_version_of_python_compiles_the_sources(bundle, tmp_path):
     assert run(tmp_path / "other.pyz", "--extension=mirror", "--version").returncode == 0
 
 
+@pytest.mark.slow
 def test_an_unknown_extension_writes_nothing(tmp_path):
     done = run(HERE / "zs3.py", "bundle", "--extension=prometheus", f"--output={tmp_path}/z")
     assert done.returncode == 2 and "prometheus" in done.stderr and not os.listdir(tmp_path)

@@ -63,6 +63,7 @@ def test_the_script_imports_a_versioned_bucket(tmp_path, folder, place):
     assert found == [("cat", False), ("cat", True), ("dog", True)]
 
 
+@pytest.mark.slow
 def test_the_script_says_what_to_do_without_a_suitable_zs3(tmp_path):
     (tmp_path / "copy").mkdir()
     script = shutil.copy(SCRIPT, tmp_path / "copy")

@@ -60,6 +60,7 @@ def test_a_bucket_without_a_notification_configuration_has_no_events(server, s3)
     assert get(server, "events") == []
 
 
+@pytest.mark.slow
 def test_a_reset_of_one_bucket_leaves_the_others_and_the_clock_alone(server, s3):
     advanced = post(server, "advance", days=2)["time"]
     for bucket in ("locked", "photos-2"):
@@ -83,6 +84,7 @@ def test_a_reset_of_one_bucket_leaves_the_others_and_the_clock_alone(server, s3)
     assert post(server, "advance")["time"] >= advanced
 
 
+@pytest.mark.slow
 def test_faults_and_requests_can_be_cleared_for_one_bucket(server, s3):
     s3.create_bucket(Bucket="other")
     for bucket, error in (("photos", "SlowDown"), ("other", "SlowDown"), ("*", "AccessDenied")):

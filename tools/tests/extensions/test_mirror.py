@@ -82,6 +82,7 @@ def test_each_kind_of_change_reaches_the_target(pair: Pair) -> None:
     assert not any(ADMIN[2] in line or "retrying" in line for line in pair.first.lines)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "parts"), [(11 * MIB, ""), (11 * MIB + 1, '-3"')])
 def test_an_object_too_large_for_a_PUT_is_sent_in_parts(pair: Pair, size: int, parts: str) -> None:
     (pair.folder / "first/photos").mkdir(parents=True)

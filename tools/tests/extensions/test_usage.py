@@ -342,6 +342,7 @@ def test_an_upload_waits_for_a_new_count_unless_the_last_count_was_slow(
         assert is_full(s3.put("k", b"1")) == is_rejected
 
 
+@pytest.mark.slow
 def test_a_small_bucket_is_recounted_soon_after_one_slow_count(tmp_path: Path) -> None:
     store_count(tmp_path, size=0, seconds=0.15)
     (tmp_path / "data/photos/k").write_bytes(b"1")

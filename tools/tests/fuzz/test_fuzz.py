@@ -28,6 +28,7 @@ def test_the_server_copes_with_changed_requests(kind, seed, tmp_path):
     assert {400, 403, 404} <= result.statuses.keys()
 
 
+@pytest.mark.slow
 def test_every_operation_with_a_body_has_an_example_that_succeeds(tmp_path):
     """An invalid example would test only the first check of its operation."""
     api = zs3.read_arguments([f"--extension={SERVERS['start']}"]).api

@@ -35,6 +35,7 @@ def test_a_bucket_whose_configuration_would_be_ignored_is_rejected(
         load(without(title), monkeypatch).FileStore(str(created.parents[2]))
 
 
+@pytest.mark.slow
 def test_encoded_keys_are_rejected_without_the_portable_files_section(tmp_path, monkeypatch):
     for name in ("photos", ".keys/photos"):
         (tmp_path / name).mkdir(parents=True)

@@ -360,6 +360,7 @@ def test_after_an_incomplete_chown_the_error_names_what_the_old_user_still_owns(
     assert f"{folder}/.tmp belongs to user 0, and the server runs as user 4321" in run.stderr
 
 
+@pytest.mark.slow
 def test_distributed_mode_without_zs3_dist_names_the_missing_file(tmp_path: Path) -> None:
     shutil.copy(HERE / "zs3.py", tmp_path / "zs3.py")
     # -S hides the installed packages, which may include zs3_dist.

@@ -149,6 +149,7 @@ def test_a_file_whose_name_is_not_UTF_8_can_be_replaced(s3: Client) -> None:
     assert s3.keys() == [] and s3.get(key).error == "NoSuchKey"
 
 
+@pytest.mark.slow
 def test_versions_with_the_same_content_and_date_can_be_deleted(s3: Client) -> None:
     """The second-newest version gets a different date when it takes the object's file name."""
     s3.on_bucket("PUT", "versioning", VERSIONED).ok()

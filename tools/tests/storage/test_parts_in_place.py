@@ -252,6 +252,7 @@ def test_a_server_without_slots_never_takes_a_stub_for_the_part(tmp_path):
         upload.s3.close()
 
 
+@pytest.mark.slow
 def test_an_upload_fits_on_a_disk_that_is_a_tenth_larger(tmp_path):
     (tmp_path / "data").mkdir()
     prelude = with_mounts(["-t", "tmpfs", "-o", "size=22m", "tmpfs", str(tmp_path / "data")])

@@ -52,6 +52,7 @@ def test_a_removed_data_directory_is_created_again_by_create_bucket(folder: Path
         s3.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["/dev/shm", ""])
 def test_a_listing_has_the_keys_that_are_overwritten_meanwhile(place: str, folder: Path) -> None:
     """On tmpfs, readdir() can miss a file that replaces another one."""
@@ -174,6 +175,7 @@ def test_files_whose_names_are_not_utf_8_are_objects(disk: Client) -> None:
     assert os.listdir(disk.folder) == []
 
 
+@pytest.mark.slow
 def test_the_log_names_files_that_cannot_be_objects(folder: Path) -> None:
     """Otherwise, a backup through S3 would silently lose them."""
     with Server(ACL, "--bucket=photos", data=folder) as server:
