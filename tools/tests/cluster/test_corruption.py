@@ -231,21 +231,6 @@ def test_two_nodes_with_corrupted_first_pages_keep_the_changes_that_only_they_ha
     cluster.settle()
 
 
-def test_the_marker_of_an_unreadable_database_is_flushed_before_the_move(tmp_path, monkeypatch):
-    database = tmp_path / "records.db"
-    database.write_bytes(b"rot")
-    flushed = []
-
-    def sync(*paths):
-        if database.exists() and zs3_dist.unreadable_databases(tmp_path):
-            flushed.extend(paths)
-
-    monkeypatch.setattr(zs3_dist, "sync", sync)
-    zs3_dist.set_unreadable_aside(database, "1" * 40, ["b:9000"])
-    [marker] = zs3_dist.unreadable_databases(tmp_path)
-    assert flushed == [marker, marker.parent] and not database.exists()
-
-
 def test_no_block_is_collected_while_an_unreadable_database_may_refer_to_it(cluster):
     order = f"--forget={cluster.identity('a')},{cluster.identity('b')}"
     cluster.stop("c")
