@@ -1,5 +1,6 @@
 """Record the flushes of a server in this process, and make them fail or wait."""
 
+import collections
 import contextlib
 import errno
 import itertools
@@ -27,6 +28,10 @@ class Disk(contextlib.ExitStack):
         patch.delenv("ZS3_FSYNC", raising=False)
         patch.setattr(os, "fsync", self.fsync)
         patch.setattr(zs3, "_sync_disk", self.syncfs)
+        # Two directories with the same hash can cost one more flush, so give each its own slot.
+        slots = collections.defaultdict(itertools.cycle(range(len(zs3.NEW_DIRECTORIES))).__next__)
+        patch.setattr(zs3, "_new_directory_slot", slots.__getitem__)
+        patch.setattr(zs3, "NEW_DIRECTORIES", bytearray(zs3.NO_NEW_DIRECTORIES))
 
     def start(self, **options):
         options = {"acl": ACL.removeprefix("--acl="), "extension": "object-lock"} | options
