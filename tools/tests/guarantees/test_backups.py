@@ -12,12 +12,14 @@ import pytest
 import zs3
 from support.backups import files_in
 from support.mirrors import Pair, restore
-from support.stores import body_of, raises
+from support.stores import body_of, raises, stored
 from tools.commands._restore import keys
+from tools.commands._restore.destination import unless_changed
+from tools.commands._restore.history import make_plan
 from tools.commands._verify import files
 from tools.commands._verify.repair import Repairer
-from tools.extensions._mirror.backlog import Lane
-from tools.extensions._mirror.changes import ANY_OBJECT, TAGGING, Change
+from tools.extensions._mirror.backlog import Backlog, Lane
+from tools.extensions._mirror.changes import ANY_OBJECT, DELETION, SETTING, TAGGING, Change
 from tools.extensions._mirror.comparison import ACCEPTED, Comparison
 from tools.extensions._mirror.configuration import (
     CONFIGURATION_PREFIX,
@@ -28,10 +30,10 @@ from tools.extensions._mirror.configuration import (
 )
 from tools.extensions._mirror.evidence import TICK_SECONDS, Evidence, shows_change
 from tools.extensions._mirror.gate import Cause, Copy, Verdict, decide
-from tools.extensions._mirror.records import Receipt, digest
+from tools.extensions._mirror.records import Receipt, Receipts, digest
 from tools.extensions._mirror.sync import KeyJob
 from tools.extensions._mirror.target import is_about_key
-from tools.extensions._shared.origins import latest_of
+from tools.extensions._shared.origins import ORIGIN, latest_of, origin_of
 from tools.extensions._shared.remote_server import RemoteError
 from zs3 import ObjectInfo
 
@@ -285,3 +287,41 @@ def test_removing_a_policy_or_block_public_access_may_grant_access(size, headers
     for name in zs3.POLICY, zs3.BLOCK:
         assert may_grant(CONFIGURATION_PREFIX + name, b"", saved) == bool(size or headers)
     assert not may_grant(f"{CONFIGURATION_PREFIX}cors", b"", saved)
+
+
+def test_a_receipt_belongs_to_one_target_bucket_and_key(tmp_path):
+    receipts = Receipts(str(tmp_path), "target")
+    receipts.set(PLACE, RECEIPT)
+    assert receipts.get(PLACE) == RECEIPT
+    assert not receipts.get(("other", "k")) and not receipts.get(("photos", "other"))
+    assert not Receipts(str(tmp_path), "other").get(PLACE)
+
+
+def test_a_saved_policy_waits_until_earlier_deletions_have_arrived():
+    backlog = Backlog()
+    policy = "photos", f"{SETTING}policy"
+    for change in Change(*PLACE, DELETION, name="1"), Change(*policy, name="2"):
+        backlog.add(change)
+        backlog.end(backlog.begin(backlog.ready.get_nowait()), Outcome.HELD)
+    for place in PLACE, policy:
+        backlog.wake_due(lambda _: True)
+        assert backlog.ready.get_nowait() == place and backlog.ready.empty()
+        backlog.end(backlog.begin(place), Outcome.SENT)
+
+
+def test_a_restore_spares_an_object_that_a_client_has_just_uploaded_again(store):
+    stored(store, b"same")
+    condition = unless_changed(store.stat_object("bucket", "k"))
+    condition.check(store.stat_object("bucket", "k"))
+    store.files.skipped_ns = 60 * 10**9
+    stored(store, b"same", **{"x-amz-meta-color": "red"})
+    with pytest.raises(ValueError, match="a client wrote"):
+        store.delete_object("bucket", "k", condition)
+
+
+def test_a_clients_version_on_top_of_a_restored_version_is_a_conflict():
+    headers = {ORIGIN: origin_of(zs3.Version("k", SENT))}
+    restored = zs3.Version("k", ObjectInfo("k", 1, SENT.etag, SENT.modified, headers))
+    remote = [zs3.Version("k", ObjectInfo("k", 1, "latest", 400))]
+    assert not make_plan([restored], remote).is_conflict
+    assert make_plan([restored, zs3.Version("k", other(300))], remote).is_conflict

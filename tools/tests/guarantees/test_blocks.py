@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import itertools
 import os
 import sys
 import types
@@ -268,3 +269,21 @@ def test_jobs_and_reads_hold_the_logs_lock_across_their_steps(machines, node, mo
         held = []
         action()
         assert set(held) == {True}, step
+
+
+def test_after_a_503_a_block_stays_while_its_command_may_still_arrive(machines, node):
+    machines.now += 1000
+    with raises("SlowDown"), zs3_dist.Pins(node.storage, [BLOCK]):
+        raise node.no_majority()
+    machines.now += zs3_dist.LATE_SECONDS - 1
+    assert not node.storage.unneeded([BLOCK])
+    machines.now += 2
+    assert node.storage.unneeded([BLOCK])
+
+
+def test_the_list_of_used_blocks_is_complete_and_in_order_across_pages():
+    blocks = [f"{number:064x}" for number in range(zs3_dist.BATCH + 1)]
+    with contextlib.closing(zs3_dist.Log(":memory:")) as log:
+        for block in blocks:
+            log.rows("INSERT INTO refs VALUES (?, 'bucket', 'k', 'null')", bytes.fromhex(block))
+        assert list(itertools.islice(log.used_blocks(), len(blocks) + 1)) == blocks

@@ -10,8 +10,9 @@ import zs3
 from support.stores import raises
 from tools.extensions._users import accounts
 from tools.extensions._users.accounts import Accounts, ServiceAccount, User
-from tools.extensions._users.decisions import Policy, Rule
+from tools.extensions._users.decisions import MINIO_ACTIONS, Policy, Rule
 from tools.extensions._users.identities import make_identity
+from tools.extensions._users.policies import S3_ACTIONS
 
 
 def identity(is_user_enabled=True, parent="user", **fields):
@@ -146,3 +147,10 @@ def test_a_condition_on_tags_is_tested_again_for_the_object_that_gets_opened():
 def test_NotResource_covers_what_Resource_does_not(pattern, resource, is_named, not_resource):
     rule = Rule.of(SimpleNamespace(resources=[pattern], not_resource=not_resource))
     assert rule.covers(resource) == (is_named != not_resource)
+
+
+def test_a_permission_to_read_allows_no_change():
+    reader = [{"Action": ["s3:Get*", "s3:List*"]}]
+    actions = {*MINIO_ACTIONS, "PutBucketAcl", *(name.removeprefix("s3:") for name in S3_ACTIONS)}
+    for action in actions:
+        assert is_allowed(reader, action) == action.startswith(("Get", "List")), action

@@ -1,5 +1,7 @@
 """Where the copies of a block go, when they suffice, and when a surplus copy may be deleted."""
 
+import contextlib
+import os
 from unittest.mock import Mock
 
 import pytest
@@ -119,3 +121,23 @@ def replicate(
 )
 def test_a_copy_is_surplus_only_beside_three_verified_regular_copies(situation, actions):
     assert replicate(**situation) == actions
+
+
+@pytest.mark.parametrize("has_vouched", [False, True])
+def test_a_surplus_copy_stays_if_another_node_has_just_relied_on_it(tmp_path, has_vouched):
+    def vouchers(_hashes, nodes):
+        if has_vouched:
+            assert blocks.vouch(BLOCK)
+        return {BLOCK: zs3_dist.ids(nodes)}
+
+    storage = Storage(own=4)
+    storage.have = lambda *_, **_options: {BLOCK: zs3_dist.ids(NODES)}
+    storage.targets = lambda *_: NODES[:3]
+    storage.vouchers = vouchers
+    cluster = Mock(own=storage.own, storage=storage, broken_links=list)
+    with contextlib.closing(zs3_dist.Blocks(tmp_path)) as blocks:
+        blocks.put(BLOCK, b"data")
+        os.utime(blocks.path(BLOCK), (1, 1))
+        job = Mock(cluster=cluster, blocks=blocks, _copy=lambda _: set(), _count=lambda *_: set())
+        zs3_dist.Housekeeping._replicate(job, [BLOCK])
+        assert blocks.path(BLOCK).exists() == has_vouched

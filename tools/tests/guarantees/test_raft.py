@@ -261,6 +261,15 @@ def test_an_entry_that_replaces_the_pending_entry_survives_a_power_failure(nodes
     assert get(next_process(a), c) == "2"
 
 
+def test_a_pending_entry_keeps_its_own_term_after_a_restart(nodes):
+    a, b, c, _, _ = nodes(5)
+    assert append(a, b, "1")
+    later = zs3_dist.next_term(a.log.term, c.own.node)
+    send(c, b, "vote", term=later, after=c.log.applied)
+    log = next_process(b).log
+    assert (log.term, log.pending) == (later, (a.log.term, entry("1")))
+
+
 def test_amnesia_survives_a_power_failure(nodes):
     [a] = nodes(1)
     a.log.set_amnesia(True)
