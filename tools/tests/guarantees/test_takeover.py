@@ -1,0 +1,57 @@
+"""`zs3 server` lets in nobody whom MinIO kept out, and leaves nothing behind unnoticed."""
+
+import os
+
+import pytest
+
+import zs3
+from support.minio_accounts import OldAccounts
+from support.minio_volumes import Old
+from tools.commands._import_minio.volume import Volume
+from tools.commands._server import inventory
+from tools.commands._server.accounts import AccountImport
+
+CREDENTIALS = zs3.parse_acl("admin:root:secret,admin:namesake:secret,reader:guest:secret")
+
+
+@pytest.fixture
+def minio(tmp_path):
+    return OldAccounts(Old(tmp_path))
+
+
+def volume_of(minio):
+    return Volume([*map(str, minio.old.drives)])
+
+
+def imported(minio):
+    job = AccountImport(volume_of(minio), CREDENTIALS)
+    job.read()
+    return job.accounts
+
+
+def test_a_service_account_keeps_its_limits_and_never_gets_another_parent(minio):
+    statement = {"Effect": "Allow", "Action": ["s3:GetObject"], "Resource": ["arn:aws:s3:::a/*"]}
+    minio.user("user")
+    minio.put("users/namesake/identity.json", b"corrupted")
+    for parent in "user", "root", "namesake", "guest", "deleted":
+        minio.service_account(f"of-{parent}", parent, statement, expiration="2001-09-09T01:46:40Z")
+    accounts = imported(minio).service_accounts.values()
+    assert {each.parent for each in accounts} == {"user", "root"}
+    for each in accounts:
+        assert (each.policy["Statement"], each.expires) == ([statement], 10**9)
+
+
+@pytest.mark.parametrize("area", ["photos", ".minio.sys/buckets", ".minio.sys/config/iam"])
+def test_a_new_name_size_or_date_of_a_file_shows_that_minio_may_have_written(minio, area):
+    directory = minio.old.drives[0] / area / "k"
+    directory.mkdir(parents=True)
+
+    def digest_with(name="xl.meta", content="old", date=1000):
+        (directory / name).write_text(content)
+        os.utime(directory / name, (date, date))
+        digest = inventory.files_digest(volume_of(minio))
+        (directory / name).unlink()
+        return digest
+
+    changed = digest_with(name="xl.json"), digest_with(content="longer"), digest_with(date=2000)
+    assert digest_with() == digest_with() not in changed

@@ -1,0 +1,58 @@
+"""`zs3 verify` draws no conclusion about what it has not checked."""
+
+import os
+from types import SimpleNamespace
+
+import pytest
+
+from tools.commands._verify import cluster
+from tools.commands._verify.files import State, StoredFile, identity
+from tools.commands._verify.report import Tally, fields_of
+
+IDLE = {"state": "online", "repair": {"running": False}, "scrub": None}
+LOST = {"bucket": "photos", "key": "k", "version_id": "null", "lost_blocks": 1}
+
+
+@pytest.mark.parametrize("objects", [[], [LOST]])
+@pytest.mark.parametrize(
+    "doubt",
+    [
+        {},
+        {"truncated": True},
+        {"unreachable_nodes": ["second"]},
+        {"unavailable_blocks": 1},
+        {"ready": False},
+        {"nodes": [IDLE, IDLE | {"repair": {"running": True}}, IDLE]},
+    ],
+)
+def test_any_doubt_makes_a_clusters_result_incomplete(monkeypatch, capsys, doubt, objects):
+    state = {"nodes": [IDLE], "ready": True, "unavailable_blocks": 0} | doubt
+    lost = {"objects": objects, "truncated": False, "unreachable_nodes": []} | doubt
+    monkeypatch.setattr(cluster, "check_blocks", lambda _: state)
+    status = cluster.verify_cluster(SimpleNamespace(lost_objects=lambda: lost))
+    output = capsys.readouterr().out
+    assert status == (1 if objects else 2 if doubt else 0)
+    assert ("incomplete" in output) == bool(doubt)
+    assert ("no lost objects" in output) == (status == 0)
+
+
+@pytest.mark.parametrize("state", State)
+def test_known_corruption_is_reported_until_the_file_has_been_read_again(state):
+    file = StoredFile("photos", "k", "", "", ("photos", "k"))
+    tally = Tally(0, [fields_of(file)])
+    tally.add_file(file._replace(version="older"), State.INTACT, "")
+    tally.add_file(file, state, "")
+    expected = [fields_of(file)] if state in (State.CORRUPTED, State.UNREADABLE) else []
+    result = tally.result("data")
+    assert (result["corrupted_objects"], result["corrupted"]) == (expected, len(expected))
+
+
+def test_a_file_with_another_inode_date_or_size_is_not_the_file_that_was_checked(tmp_path):
+    def written(name="a", content="old", date=1000):
+        (tmp_path / name).write_text(content)
+        os.utime(tmp_path / name, (date, date))
+        return identity(os.stat(tmp_path / name))
+
+    checked = written()
+    assert checked not in (written(name="b"), written(content="longer"), written(date=2000))
+    assert checked == written()
