@@ -1,0 +1,126 @@
+"""A restore removes, replaces and publishes only what it may, and reports what may be lost."""
+
+import contextlib
+import uuid
+
+import pytest
+
+import zs3
+from support.backups import files_in
+from support.stores import stored
+from tools.commands._restore.buckets import Restore
+from tools.commands._restore.destination import Destination
+from tools.commands._restore.options import Options
+from tools.commands._restore.report import Count, Report
+from tools.extensions._mirror.reserved_keys import LEGAL_HOLD, RETENTION
+from tools.extensions._shared.remote_server import RemoteServer
+
+
+class Backup:
+    """A new bucket on a server, and a data directory to restore it into."""
+
+    def __init__(self, client, directory):
+        self.client = client
+        defaults = Options(**dict.fromkeys(Options._fields, False))
+        self.options = defaults._replace(data_dir=str(directory), jobs=1, as_of=None)
+        self.destination = Destination(self.options)
+        self.store = self.destination.store
+        client.request("PUT", "bucket")
+
+    def set_versioning(self, state):
+        body = zs3.xml(VersioningConfiguration=zs3.xml(Status=state)).encode()
+        self.client.request("PUT", "bucket", query={"versioning": ""}, body=body)
+
+    def put(self, key):
+        return self.client.request("PUT", "bucket", key, body=b"backup").headers.get(zs3.VERSION_ID)
+
+    def restore(self, failures=0, **changes):
+        options = self.options._replace(**changes)
+        report = Report(options)
+        with contextlib.closing(Restore(self.client, self.destination, options, report)) as restore:
+            assert not restore.restore_buckets(["bucket"])
+        assert report.counts[Count.FAILED] == failures
+
+    def local_keys(self):
+        return {version.key for version in self.destination.scan("bucket")}
+
+
+@pytest.fixture(scope="module")
+def server():
+    with zs3.start(acl="admin:ROOT:secret") as server:
+        yield server
+
+
+@pytest.fixture
+def backup(server, tmp_path):
+    url = server.url.replace("//", "//ROOT:secret@") + f"/{uuid.uuid4().hex}-"
+    with contextlib.closing(RemoteServer(url)) as client:
+        backup = Backup(client, tmp_path)
+        with contextlib.closing(backup.store):
+            yield backup
+
+
+@pytest.mark.parametrize("doubt", ["", "empty bucket", "other server", "client", "mirror"])
+def test_any_single_doubt_keeps_a_copy_that_the_server_has_lost(backup, tmp_path, doubt):
+    backup.put("lost")
+    backup.restore()
+    backup.client.request("DELETE", "bucket", "lost")
+    if doubt != "empty bucket":
+        backup.put("other")
+    if doubt == "other server":
+        backup.destination.update_journal("bucket", source="another server")
+    elif doubt == "client":
+        stored(backup.store, b"own")
+    elif doubt == "mirror":
+        (tmp_path / ".mirror").mkdir()
+    backup.restore()
+    assert ("lost" in backup.local_keys()) == bool(doubt)
+
+
+def test_either_kind_of_lock_keeps_a_version_that_the_server_has_lost(backup):
+    backup.set_versioning(zs3.ENABLED)
+    versions = {key: backup.put(key) for key in ("held", "retained", "unlocked")}
+    backup.put("other")
+    backup.restore()
+    backup.store.change("bucket", "held", LEGAL_HOLD, "ON")
+    backup.store.change("bucket", "retained", RETENTION, "COMPLIANCE 2999-01-01T00:00:00Z")
+    for key, version in versions.items():
+        backup.client.request("DELETE", "bucket", key, {"versionId": version})
+    backup.restore()
+    assert backup.local_keys() == {"held", "retained", "other"}
+
+
+@pytest.mark.parametrize("state", ["", zs3.ENABLED, zs3.SUSPENDED])
+def test_a_replaced_object_survives_in_every_versioning_state(backup, tmp_path, state):
+    backup.put("k")
+    backup.store.create_bucket("bucket")
+    stored(backup.store, b"own")
+    if state:
+        backup.destination.versions.set_state("bucket", state)
+    backup.restore(overwrite=True, overwrite_newer=True)
+    assert (tmp_path / "bucket/k").read_bytes() == b"backup"
+    area = ".versions" if state == zs3.ENABLED else ".replaced"
+    assert b"own" in files_in(tmp_path, area).values()
+
+
+def test_a_restored_object_is_public_only_if_it_replaces_a_public_object(backup):
+    settings = {zs3.ACL: "public-read"}
+    backup.store.create_bucket("bucket", settings)
+    stored(backup.store, b"own", "inherited")
+    for acl in "private", "public-read":
+        stored(backup.store, b"own", acl, **{zs3.ACL: acl})
+    expected = {"new": False, "private": False, "public-read": True, "inherited": True}
+    for key in expected:
+        backup.put(key)
+    backup.restore(overwrite=True, overwrite_newer=True)
+    for key, is_public in expected.items():
+        headers = backup.store.stat_object("bucket", key).headers
+        assert bool(zs3.public_grants(settings, headers)) == is_public, key
+
+
+@pytest.mark.parametrize(("state", "failures"), [("", 2), (zs3.ENABLED, 0), (zs3.SUSPENDED, 1)])
+def test_as_of_fails_if_a_later_write_may_have_destroyed_an_object(backup, state, failures):
+    if state:
+        backup.set_versioning(state)
+    backup.put("k")
+    backup.restore(failures, as_of=1000.0)
