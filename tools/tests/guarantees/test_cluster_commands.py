@@ -6,7 +6,7 @@ import pytest
 
 import zs3
 import zs3_dist
-from guarantees.cluster_logs import NODES, commit, configure, content, erase, etags, new_log, write
+from support.cluster_logs import NODES, commit, configure, content, erase, etags, new_log, write
 
 
 @pytest.fixture

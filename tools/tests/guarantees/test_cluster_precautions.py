@@ -6,7 +6,7 @@ import math
 import pytest
 
 import zs3_dist
-from guarantees.cluster_logs import new_log
+from support.cluster_logs import new_log
 from support.machines import Machines
 
 

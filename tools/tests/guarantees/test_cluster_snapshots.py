@@ -1,7 +1,7 @@
 """Snapshots and compaction keep everything that later commands and merges rely on."""
 
 import zs3_dist
-from guarantees.cluster_logs import NODES, commit, content, new_log, write
+from support.cluster_logs import NODES, commit, content, new_log, write
 
 
 def test_a_snapshot_has_every_row_stamp_and_shared_setting(tmp_path):
