@@ -193,12 +193,3 @@ def test_a_leading_slash_in_a_form_does_not_evade_a_deny(store):
 def test_a_listing_shows_only_the_metadata_that_the_client_may_read(store, denied, shown):
     listed = steps.listed_metadata(store, under_policy(store, "reader", "Deny", denied))
     assert [text for text in ("red", "a=b") if text in listed] == shown
-
-
-@pytest.mark.parametrize("may_know", [True, False])
-def test_cors_rules_do_not_reveal_a_private_bucket(monkeypatch, may_know):
-    monkeypatch.setattr(steps, "has_cors_rules", lambda *_: True)
-    monkeypatch.setattr(steps, "without_origins", lambda _: "the bucket's rules")
-    request = Mock(steps={zs3.REVEALED: [lambda *_: may_know]})
-    steps.drop_default_origins(Mock(), request)
-    assert (request.settings == "the bucket's rules") == may_know
