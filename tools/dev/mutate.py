@@ -1,6 +1,6 @@
 """Plant bugs in a scratch copy of the project, and see whether the quick tests notice.
 
-    python tools/dev/mutate.py table [PATTERN]     the bugs in tools/tests/guarantees/table.py
+    python tools/dev/mutate.py table [PATTERN]     the bugs in tools/dev/planted_bugs/table.py
     python tools/dev/mutate.py record [PATH...]    note which statements each quick test runs
     python tools/dev/mutate.py generate [PATTERN]  generated bugs; run `record` first
 
@@ -31,8 +31,8 @@ import pytest
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))
 
-from guarantees.table import Row
-from mutation import coverage, operators, rows, runner, sources
+from planted_bugs import coverage, operators, rows, runner, sources
+from planted_bugs.table import Row
 
 FUNCTIONS = set(map(rows.place_of, rows.ROWS))
 SHIPPED = "zs3*.py", "tools/commands/**/[a-z]*.py", "tools/extensions/**/[a-z]*.py"

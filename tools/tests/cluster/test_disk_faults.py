@@ -32,7 +32,7 @@ def test_the_invariants_hold_in_rare_histories(seed):
 
 @pytest.mark.slow
 def test_the_simulation_can_fail(monkeypatch):
-    """This checks the simulation. For bugs in the rules of repair, see guarantees/table.py."""
+    """This checks the simulation. For bugs in the rules of repair, see planted_bugs/table.py."""
     monkeypatch.setattr(zs3_dist.Overview, "disk_problem", lambda _: "")
     violations = (repairs.check(seed, 3, ["write", "make_read_only"]) for seed in range(100))
     assert any("says that it is ready" in violation for violation in violations)

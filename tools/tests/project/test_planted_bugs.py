@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from guarantees.table import TABLE
-from mutation import rows
+from planted_bugs import rows
+from planted_bugs.table import TABLE
 from support.servers import HERE
 
 
@@ -19,7 +19,7 @@ def test_the_table_has_each_guarantee_of_the_readme():
 
 def test_each_row_fits_the_code():
     problems = [f"{row.rule}: {problem}" for row in rows.ROWS if (problem := rows.mismatch(row))]
-    assert not problems, "\n".join(["Update guarantees/table.py:", *problems])
+    assert not problems, "\n".join(["Update planted_bugs/table.py:", *problems])
 
 
 @pytest.mark.slow

@@ -9,8 +9,8 @@ import textwrap
 from collections import Counter
 from collections.abc import Iterator
 
-from mutation.coverage import headline
-from mutation.sources import Mutant, definitions, original
+from planted_bugs.coverage import headline
+from planted_bugs.sources import Mutant, definitions, original
 
 BOUNDARIES: dict[type[ast.cmpop], type[ast.cmpop]] = {
     ast.Lt: ast.LtE, ast.LtE: ast.Lt, ast.Gt: ast.GtE, ast.GtE: ast.Gt,

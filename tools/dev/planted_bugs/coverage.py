@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from mutation.sources import Mutant, named_statements, write_bytecode
+from planted_bugs.sources import Mutant, named_statements, write_bytecode
 
 MAX_PROBES = 1 << 16
 PROBES = "probes.json"  # the file, function and statement of each probe

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from guarantees.table import TABLE, Row
-from mutation.coverage import OTHER_STORE
-from mutation.runner import Tests
-from mutation.sources import ROOT, Mutant, definitions, original, split
+from planted_bugs.coverage import OTHER_STORE
+from planted_bugs.runner import Tests
+from planted_bugs.sources import ROOT, Mutant, definitions, original, split
+from planted_bugs.table import TABLE, Row
 
 ROWS = [row for rows in TABLE.values() for row in rows]
 
