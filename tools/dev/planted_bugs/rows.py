@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import difflib
+import re
+from collections.abc import Iterable
+
 import pytest
 
-from planted_bugs.coverage import OTHER_STORE
 from planted_bugs.runner import Tests
 from planted_bugs.sources import ROOT, Mutant, definitions, original, split
 from planted_bugs.table import TABLE, Row
 
 ROWS = [row for rows in TABLE.values() for row in rows]
+TABLE_FILE = "tools/dev/planted_bugs/table.py"
+# These cases repeat a test on shared servers, which each planted bug would have to start anew.
+OTHER_STORE = re.compile(r"\[(core|three nodes|cluster)\b")
 
 
 def place_of(row: Row) -> tuple[str, str]:
@@ -32,18 +38,56 @@ def cases_of(row: Row, tests: Tests) -> list[pytest.Item]:
 
 def mutant_of(row: Row) -> Mutant:
     text = split(*place_of(row))[1]
-    return Mutant(*place_of(row), text.replace(row.right, row.wrong), row.rule)
+    return Mutant(*place_of(row), text.replace(row.right, row.wrong))
 
 
-def mismatch(row: Row) -> str:
-    """Return why a row does not fit the code any more, or ""."""
+def outdated(chosen: Iterable[Row]) -> str:
+    """Return the place of each row that no longer fits, and how to update the row."""
+    table = original(TABLE_FILE)
+    reports = []
+    for row in chosen:
+        if problem := code_mismatch(row) or test_mismatch(row):
+            line = table.partition(row.rule)[0].count("\n") + 1
+            reports.append(f"{TABLE_FILE}:{line}: {row.rule}\n    {problem}")
+    return "\n".join(reports)
+
+
+def code_mismatch(row: Row) -> str:
+    """Return why a row does not fit its function any more, with a suggestion, or ""."""
     file, name = place_of(row)
-    if not (ROOT / file).exists() or name not in definitions(original(file)):
-        return f"{row.function} does not exist"
-    count = split(file, name)[1].count(row.right)
-    if count != 1:
-        return f"{row.function} contains {row.right!r} {count} times instead of once"
-    file, name = test_of(row)
-    if not (ROOT / file).exists() or name.partition("[")[0] not in original(file):
-        return f"{row.test} does not exist"
-    return ""
+    if not (ROOT / file).exists():
+        return f"{file} does not exist."
+    names = definitions(original(file))
+    text = split(file, name)[1] if name in names else ""
+    count = text.count(row.right)
+    if count == 1:
+        return ""
+    if count > 1:
+        return f"{name} contains {row.right!r} {count} times. Quote more of the line."
+    problem = f"{name} does not contain {row.right!r}." if text else f"{name} does not exist."
+    holders = [each for each in names if row.right in split(file, each)[1]]
+    return problem + (
+        suggestion("That text is in", name, holders)
+        or suggestion("The closest lines are", row.right, map(str.strip, text.splitlines()))
+        or suggestion("The closest names are", name, names)
+    )
+
+
+def test_mismatch(row: Row) -> str:
+    """Return why a row's test cannot be found, with a suggestion, or ""."""
+    file, case = test_of(row)
+    name = case.partition("[")[0]
+    if (ROOT / file).exists() and name in original(file):
+        return ""
+    tests = [
+        f"{path.relative_to(ROOT / 'tools/tests').as_posix()}::{each}"
+        for path in (ROOT / "tools/tests").rglob("test_*.py")
+        for each in re.findall(r"(?m)^def (test_\w+)", path.read_text(encoding="utf-8"))
+    ]
+    return f"{row.test} does not exist." + suggestion("The closest tests are", row.test, tests)
+
+
+def suggestion(heading: str, wanted: str, candidates: Iterable[str]) -> str:
+    """Return a heading and the candidates that most resemble `wanted`, or "" if there are none."""
+    closest = difflib.get_close_matches(wanted, list(candidates), n=3, cutoff=0)
+    return "\n        ".join([f" {heading}:", *closest]) if closest else ""

@@ -1,4 +1,4 @@
-"""Run tests in forks of one pytest session, so that a mutant costs no imports and no collection."""
+"""Run tests in forks of one pytest session, so that a bug costs no imports and no collection."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from _pytest.runner import runtestprotocol
 
 Tests = dict[str, pytest.Item]  # by ID
 QUICK = ["-qq", "-m", "not slow", "--tb=native", "-p", "no:cacheprovider"]
-HANGS = " (hangs)"
 
 
 def with_quick_tests(files: Iterable[str], work: Callable[[Tests], int]) -> int:
@@ -57,7 +56,7 @@ def run_tests(tests: Sequence[pytest.Item], timeout_seconds: float, result: Conn
         deadline = time.monotonic() + timeout_seconds
         signal.setitimer(signal.ITIMER_REAL, timeout_seconds, 15)  # its teardown may hang too
         if any(report.failed for report in runtestprotocol(test, log=False, nextitem=following)):
-            result.send(test.nodeid + (HANGS if time.monotonic() > deadline else ""))
+            result.send(test.nodeid + (" (hangs)" if time.monotonic() > deadline else ""))
             test.session._setupstate.teardown_exact(None)  # stops the shared servers
             return
     result.send("")

@@ -62,11 +62,6 @@ class Mutant(NamedTuple):
     file: str
     name: str
     text: str  # the whole changed definition
-    change: str  # describes the bug
-    statement: str = ""  # the headline of the changed statement
-
-    def __str__(self) -> str:
-        return f"{self.file}:{self.name}: {self.change}"
 
 
 @functools.cache
@@ -75,10 +70,15 @@ def original(file: str) -> str:
     return (ROOT / file).read_text(encoding="utf-8")
 
 
+@functools.cache
+def original_lines(file: str) -> list[str]:
+    return original(file).splitlines(keepends=True)
+
+
 def split(file: str, name: str) -> tuple[str, str, str]:
     """Return the text before a definition, the definition without decorators, and the rest."""
     node = definitions(original(file))[name]
-    lines = original(file).splitlines(keepends=True)
+    lines = original_lines(file)
     start, end = node.lineno - 1, node.end_lineno
     return "".join(lines[:start]), "".join(lines[start:end]), "".join(lines[end:])
 
