@@ -24,9 +24,9 @@ from pathlib import Path
 
 import zs3
 
-from ._import_minio.transfer import NOT_COPIED, Transfer
-from ._import_minio.users import suggest_acl
-from ._import_minio.volume import IMPORTED, Volume
+from .._minio.migration.transfer import NOT_COPIED, Transfer
+from .._minio.migration.users import suggest_acl
+from .._minio.volume.volume import IMPORTED, Volume
 
 
 def main(argv: Sequence[str] | None = None, program: str | None = "zs3 import-minio") -> int:

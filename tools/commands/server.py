@@ -22,12 +22,12 @@ from pathlib import Path
 
 import zs3
 
-from ._server.credentials import find_credentials
-from ._server.losses import TakeoverError
-from ._server.options import early_options
-from ._server.steps import add_minio_steps, reserve_host_name
-from ._server.takeover import take_over
-from ._server.variables import apply_variables, take_variable, warn
+from .._minio.migration.losses import TakeoverError
+from .._minio.migration.takeover import take_over
+from .._minio.server.credentials import find_credentials
+from .._minio.server.options import early_options
+from .._minio.server.steps import add_minio_steps, reserve_host_name
+from .._minio.server.variables import apply_variables, take_variable, warn
 
 DEFAULT_CERTS_DIR = "~/.minio/certs"
 CERTIFICATE_FILES = ("public.crt", "private.key")

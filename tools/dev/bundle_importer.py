@@ -18,7 +18,7 @@ BUNDLE = TOOLS / "from_minio.py"
 
 START = """\
 #!/usr/bin/env python3
-# This file is generated from tools/commands/import_minio.py and its package, by
+# This file is generated from tools/commands/import_minio.py and the files that it imports, by
 # tools/dev/bundle_importer.py. Read and change those files. This copy needs only zs3.py.
 {docstring}
 

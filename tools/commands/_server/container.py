@@ -13,22 +13,22 @@ from pathlib import Path
 
 import zs3
 
-from ...extensions._users.accounts import accounts_path
-from .._import_minio.locks import OBJECT_LOCK
-from .._import_minio.volume import IMPORTED
-from .credentials import (
+from ..._minio.accounts import accounts_path
+from ..._minio.migration.locks import OBJECT_LOCK
+from ..._minio.migration.losses import TakeoverError
+from ..._minio.migration.stored_variables import QUOTA
+from ..._minio.migration.takeover import take_over
+from ..._minio.server.credentials import (
     drop_image_defaults,
     find_credentials,
     server_credentials,
     use_default_secrets,
 )
-from .default_buckets import stored_settings
-from .losses import TakeoverError
-from .options import early_options
-from .steps import once_started
-from .stored_variables import QUOTA
-from .takeover import take_over
-from .variables import extension_flags, take_variable, warn
+from ..._minio.server.default_buckets import stored_settings
+from ..._minio.server.options import early_options
+from ..._minio.server.steps import once_started
+from ..._minio.server.variables import extension_flags, take_variable, warn
+from ..._minio.volume.volume import IMPORTED
 
 # The server's host, port and data directory, a line each, for the health check and for commands.
 # It is empty until the server is ready. Every user can write to /dev/shm, even on a read-only root.

@@ -26,8 +26,8 @@ from zs3 import (
     without_repetition,
 )
 
+from ..._minio.accounts import Accounts, UnreadableAccounts, changing_accounts
 from . import operations as ops
-from .accounts import Accounts, UnreadableAccounts, changing_accounts
 from .encryption import decrypt, encrypt
 from .identities import AccountCache
 from .server_info import server_info

@@ -11,9 +11,15 @@ from typing import NamedTuple
 
 from zs3 import LOG, POLICY_ROLE, Credential, Settings, file_state
 
-from .accounts import Accounts, UnreadableAccounts, accounts_path, read_accounts
-from .decisions import Permissions, Policy
-from .policies import BUILT_IN_POLICIES, VERSION, Document, parse_policy, statements_of
+from ..._minio.accounts import Accounts, UnreadableAccounts, accounts_path, read_accounts
+from ..._minio.policy.decisions import Permissions, Policy
+from ..._minio.policy.policies import (
+    BUILT_IN_POLICIES,
+    VERSION,
+    Document,
+    parse_policy,
+    statements_of,
+)
 
 
 class UserCredential(Credential):

@@ -6,7 +6,7 @@ import time
 
 from zs3 import status_report
 
-from .accounts import Accounts
+from ..._minio.accounts import Accounts
 from .operations import Call, Json
 
 START_TIME = time.monotonic()

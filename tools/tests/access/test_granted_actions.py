@@ -5,10 +5,10 @@ import pytest
 import zs3
 from support.guards import request_by
 from support.stores import stored
-from tools.extensions._users.accounts import Accounts, User
+from tools._minio.accounts import Accounts, User
+from tools._minio.policy.policies import S3_ACTIONS
 from tools.extensions._users.admin import ROUTES
 from tools.extensions._users.identities import make_identity
-from tools.extensions._users.policies import S3_ACTIONS
 
 # An action -> the action of the same request with a version ID.
 ON_VERSIONS = {

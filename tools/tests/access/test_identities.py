@@ -8,11 +8,11 @@ import pytest
 
 import zs3
 from support.stores import raises
-from tools.extensions._users import accounts
-from tools.extensions._users.accounts import Accounts, ServiceAccount, User
-from tools.extensions._users.decisions import MINIO_ACTIONS, Policy, Rule
+from tools._minio import accounts
+from tools._minio.accounts import Accounts, ServiceAccount, User
+from tools._minio.policy.decisions import MINIO_ACTIONS, Policy, Rule
+from tools._minio.policy.policies import S3_ACTIONS
 from tools.extensions._users.identities import make_identity
-from tools.extensions._users.policies import S3_ACTIONS
 
 
 def identity(is_user_enabled=True, parent="user", **fields):

@@ -18,7 +18,7 @@ from support.client import Client, delete_document, tagging
 from support.commands import clean_environment
 from support.servers import Server, reachable, wait_until
 from support.users import HOME_FOLDER, Admin, allow, deny, policy
-from tools.extensions._users.policies import BUILT_IN_POLICIES, S3_ACTIONS
+from tools._minio.policy.policies import BUILT_IN_POLICIES, S3_ACTIONS
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("minio"), reason="no MinIO")]
 

@@ -17,7 +17,7 @@ from support.client import race
 from support.servers import ACL, CHANGED, QUICK_KEY, Server, distributed, wait_until
 from support.signatures import READER
 from support.users import Admin, keys_of
-from tools.extensions._users.accounts import (
+from tools._minio.accounts import (
     ServiceAccount,
     UnreadableAccounts,
     User,

@@ -20,12 +20,12 @@ from typing import Any
 import pytest
 
 import zs3
-from commands import import_minio
-from commands._import_minio.transfer import Transfer
 from support.checksums import checksum, md5_hex, multipart_etag
 from support.client import Client
 from support.minio_volumes import DAY, FORMS, Old
 from support.servers import ACL, Server
+from tools._minio.migration.transfer import Transfer
+from tools.commands import import_minio
 
 CAT = {"content-type": "image/png", "X-Amz-Meta-Name": "Töm", "X-Amz-Tagging": "a=1&b=2"}
 TAGGING = b"<Tagging><TagSet><Tag><Key>a</Key><Value>%s</Value></Tag></TagSet></Tagging>"

@@ -13,7 +13,6 @@ import zipfile
 import pytest
 
 import zs3
-from commands import import_minio
 from ports import reserve_port
 from support.client import Client, tagging
 from support.minio_accounts import OldAccounts
@@ -21,6 +20,7 @@ from support.minio_policies import policy_of
 from support.minio_volumes import Old
 from support.real_minio import SECRET, needs_minio, running_minio
 from support.servers import Server
+from tools.commands import import_minio
 
 BUCKETS = ("logs", "photos", "photos-old")
 READ = ["s3:Get*", "s3:List*"]

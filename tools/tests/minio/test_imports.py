@@ -8,8 +8,8 @@ import pytest
 
 import zs3
 from support.stores import raises, stored
-from tools.commands._import_minio import policies, roles
-from tools.commands._import_minio.transfer import (
+from tools._minio.migration import first_start
+from tools._minio.migration.transfer import (
     IMPORTED_POLICY,
     NULL,
     OBJECTS,
@@ -18,7 +18,9 @@ from tools.commands._import_minio.transfer import (
     Transfer,
     fingerprint,
 )
-from tools.commands._server import default_buckets, first_start, imported_policies, slashes, steps
+from tools._minio.policy import imported_policies, roles
+from tools._minio.policy import statements as policies
+from tools._minio.server import default_buckets, slashes, steps
 
 # --- Versions ---
 

@@ -7,9 +7,9 @@ import pytest
 import zs3
 from support.minio_accounts import OldAccounts
 from support.minio_volumes import Old
-from tools.commands._import_minio.volume import Volume
-from tools.commands._server import inventory
-from tools.commands._server.accounts import AccountImport
+from tools._minio.migration import inventory
+from tools._minio.migration.accounts import AccountImport
+from tools._minio.volume.volume import Volume
 
 CREDENTIALS = zs3.parse_acl("admin:root:secret,admin:namesake:secret,reader:guest:secret")
 

@@ -5,7 +5,7 @@ import pytest
 import zs3
 from support.guards import request_by
 from support.stores import stored
-from tools.commands._import_minio.locks import LOCK_MODE, OBJECT_LOCK, lock_configuration
+from tools._minio.migration.locks import LOCK_MODE, OBJECT_LOCK, lock_configuration
 
 
 @pytest.mark.parametrize(("unit", "days"), [("Days", 2), ("Years", 2 * 366)])

@@ -14,8 +14,8 @@ import pytest
 import zs3
 import zs3_dist
 from support.stores import stored
+from tools._minio.migration import first_start, inventory, stored_variables
 from tools.commands import import_minio
-from tools.commands._server import first_start, inventory, stored_variables
 from tools.commands._verify import report
 from tools.commands._verify.files import DataDirectory
 from tools.commands._verify.repair import Repairer

@@ -12,9 +12,9 @@ from xml.etree.ElementTree import Element
 
 import zs3
 
-from .dialect import without_wider_access
-from .errors import Loss
-from .policies import as_list, covers_objects, describe, is_match
+from ..policy.dialect import without_wider_access
+from ..policy.statements import as_list, covers_objects, describe, is_match
+from ..volume.errors import Loss
 
 SETTINGS = {  # a field of .metadata.bin -> its file before May 2020, sub-resource, setting of zs3
     "VersioningConfigXML": ("", "versioning", zs3.VERSIONING),

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 import zs3
 from zs3 import Request, S3Error, Service, Store, Traits
 
-from ...extensions._users.decisions import TAG_ACTIONS, TAGLESS_READS, UPLOADS
-from .._import_minio.transfer import COPIED, IMPORTED_POLICY, OWN_ACCESS, fingerprint
+from ..migration.transfer import COPIED, IMPORTED_POLICY, OWN_ACCESS, fingerprint
+from .decisions import TAG_ACTIONS, TAGLESS_READS, UPLOADS
 
 # An action on versions -> the action that allowed it in MinIO. The import cannot add the former to
 # a policy, because `mc anonymous set none` would leave them there.

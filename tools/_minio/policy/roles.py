@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import zs3
 
-from .policies import (
+from .statements import (
     EVERY_BUCKET,
     Statement,
     describe,

@@ -7,10 +7,10 @@ from collections.abc import Iterator, Mapping
 
 import zs3
 
-from .._import_minio.errors import Loss
-from .._shared.formatting import printable
-from .credentials import secret_path
-from .variables import OFF_WORDS, take_variable
+from ...commands._shared.formatting import printable
+from ..server.credentials import secret_path
+from ..server.variables import OFF_WORDS, take_variable
+from ..volume.errors import Loss
 
 ACCEPT = "ZS3_IMPORT_WITHOUT"
 # The losses that stop the server unless ACCEPT names them -> their description.

@@ -9,11 +9,11 @@ import re
 import zs3
 
 from ...extensions._events.rules import check_configuration
-from .._import_minio.errors import NotCopied
-from .._import_minio.locks import OBJECT_LOCK, lock_configuration
-from .._import_minio.transfer import Transfer
-from .._import_minio.volume import Volume
-from .variables import ON_WORDS, WEBHOOK
+from ..server.variables import ON_WORDS, WEBHOOK
+from ..volume.errors import NotCopied
+from ..volume.volume import Volume
+from .locks import OBJECT_LOCK, lock_configuration
+from .transfer import Transfer
 
 MAX_QUOTA_BYTES = 10**15  # the limit of --quota
 

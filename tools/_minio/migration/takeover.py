@@ -19,11 +19,14 @@ from pathlib import Path
 
 import zs3
 
-from .._import_minio.transfer import COPIED, OWN_ACCESS
-from .._import_minio.volume import IMPORTED, Volume, systems_in
-from .default_buckets import apply_default_buckets, stored_settings
+from ..policy.imported_policies import decide_as_minio
+from ..server.default_buckets import apply_default_buckets, stored_settings
+from ..server.options import EarlyOptions
+from ..server.probes import answering_probes
+from ..server.slashes import drop_leading_slashes
+from ..server.variables import say, warn
+from ..volume.volume import IMPORTED, Volume, systems_in
 from .first_start import LEFT_OUT, UNFINISHED, VolumeImport
-from .imported_policies import decide_as_minio
 from .inventory import (
     PERMISSIONS,
     RECORD,
@@ -34,11 +37,8 @@ from .inventory import (
     write_record,
 )
 from .losses import ACCEPT, CHANGES, TakeoverError, accepted_losses, policies_with, shown
-from .options import EarlyOptions
-from .probes import answering_probes
-from .slashes import drop_leading_slashes
 from .stored_variables import use_stored_variables
-from .variables import say, warn
+from .transfer import COPIED, OWN_ACCESS
 
 # How long the port stays closed: for an import, and for the comparison at every later start.
 IMPORT_DELAY_SECONDS = 1.0

@@ -13,7 +13,7 @@ from typing import Any
 
 from zs3 import LOG, Settings, flocked, sha256_hex, sync
 
-from .policies import BUILT_IN_POLICIES, Document
+from .policy.policies import BUILT_IN_POLICIES, Document
 
 FORMAT = 1
 

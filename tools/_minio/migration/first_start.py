@@ -11,11 +11,12 @@ from pathlib import Path
 
 import zs3
 
-from ...extensions._users.accounts import Accounts, accounts_path, changing_accounts
-from .._import_minio.errors import Loss
-from .._import_minio.transfer import SKIPPED
-from .._import_minio.volume import IMPORTED, Volume
-from .._shared.formatting import format_bytes, plural, printable
+from ...commands._shared.formatting import format_bytes, plural, printable
+from ..accounts import Accounts, accounts_path, changing_accounts
+from ..server.options import EarlyOptions
+from ..server.variables import say, warn
+from ..volume.errors import Loss
+from ..volume.volume import IMPORTED, Volume
 from .accounts import AccountImport
 from .inventory import (
     DISK_BLOCK_BYTES,
@@ -27,10 +28,9 @@ from .inventory import (
     write_record,
 )
 from .losses import Losses, TakeoverError, check_losses, policies_with, shown, unenforced_variables
-from .options import EarlyOptions
 from .server_transfer import ServerTransfer
 from .stored_variables import QUOTA, configured_variables, use_as_defaults, write_variables
-from .variables import say, warn
+from .transfer import SKIPPED
 
 UNFINISHED = ".zs3-import"
 LEFT_OUT = ".minio.left-out"

@@ -13,11 +13,11 @@ from typing import NamedTuple
 
 import zs3
 
-from .._import_minio.errors import NotCopied
-from .._import_minio.settings import SETTINGS
-from .._import_minio.transfer import fingerprint, why_unreadable
-from .._import_minio.users import IAM, Accounts
-from .._import_minio.volume import SYSTEMS, Volume
+from ..volume.errors import NotCopied
+from ..volume.volume import SYSTEMS, Volume
+from .settings import SETTINGS
+from .transfer import fingerprint, why_unreadable
+from .users import IAM, Accounts
 
 USERS = "(users)"  # appears among the bucket names, and is not a valid one
 PERMISSIONS = "(permissions)"  # likewise; the records of 1.9.0 lack it

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import zs3
 
-from .errors import NotCopied
+from ..volume.errors import NotCopied
 
 OBJECT_LOCK = "object-lock"  # the name of the extension, its sub-resource and its bucket setting
 LOCK_MODE = "x-amz-object-lock-mode"

@@ -23,10 +23,10 @@ from typing import Any
 
 import zs3
 
-from .errors import NotCopied
-from .policies import Statement, as_list, resources_of
-from .roles import NO_ROLE, Permissions
-from .volume import SYSTEMS, Volume
+from ..policy.roles import NO_ROLE, Permissions
+from ..policy.statements import Statement, as_list, resources_of
+from ..volume.errors import NotCopied
+from ..volume.volume import SYSTEMS, Volume
 
 IAM = "config/iam"
 ACCOUNT_KINDS = ("users", "service-accounts")

@@ -14,15 +14,15 @@ from typing import Any, cast
 
 import zs3
 
-from .._shared.formatting import format_bytes, plural
-from .._shared.progress import ProgressLine
-from .compression import decompress
-from .errors import Loss, NotCopied
+from ...commands._shared.formatting import format_bytes, plural
+from ...commands._shared.progress import ProgressLine
+from ..volume.compression import decompress
+from ..volume.errors import Loss, NotCopied
+from ..volume.metadata import NULL, Stored, nanoseconds
+from ..volume.names import client_headers
+from ..volume.volume import Version, Volume, read_part
 from .locks import OBJECT_LOCK, lock_headers
-from .metadata import NULL, Stored, nanoseconds
-from .names import client_headers
 from .settings import AT_STAKE, NO_SETTING, SETTINGS, put_setting, translate
-from .volume import Version, Volume, read_part
 
 FOLDER_SUFFIX = "__XLDIR__"  # in place of the "/" at the end of a key
 PROGRESS_SECONDS = 10.0

@@ -9,13 +9,13 @@ from typing import Any
 
 import zs3
 
-from ...extensions._users.accounts import Accounts, Group, ServiceAccount, User
-from ...extensions._users.policies import Document, policy_problems
-from .._import_minio.errors import NotCopied
-from .._import_minio.policies import as_list
-from .._import_minio.users import Accounts as MinioAccounts
-from .._import_minio.users import expiration_of, is_enabled, own_policy, unknown_formats
-from .._import_minio.volume import Volume
+from ..accounts import Accounts, Group, ServiceAccount, User
+from ..policy.policies import Document, policy_problems
+from ..policy.statements import as_list
+from ..volume.errors import NotCopied
+from ..volume.volume import Volume
+from .users import Accounts as MinioAccounts
+from .users import expiration_of, is_enabled, own_policy, unknown_formats
 
 
 def secret_of(identity: dict[str, Any]) -> str:

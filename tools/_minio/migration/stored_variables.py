@@ -13,10 +13,10 @@ from pathlib import Path
 
 import zs3
 
-from .._import_minio.errors import NotCopied
-from .._import_minio.volume import Volume
-from .credentials import read_assignments
-from .variables import say
+from ..server.credentials import read_assignments
+from ..server.variables import say
+from ..volume.errors import NotCopied
+from ..volume.volume import Volume
 
 VARIABLES_FILE = ".minio.env"
 QUOTA = "ZS3_QUOTA"

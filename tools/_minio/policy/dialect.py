@@ -11,7 +11,7 @@ from typing import Any
 
 import zs3
 
-from .policies import as_list, is_match, resources_of
+from .statements import as_list, is_match, resources_of
 
 # A pattern for zs3's actions -> the actions that MinIO requires instead. The first match counts.
 # MinIO has no ACLs, websites and the like, so they take the permission for the bucket's policy.

@@ -1,0 +1,9 @@
+"""MinIO's dialect of the policy language.
+
+policies.py            parses the policies of users
+decisions.py           decides what those policies allow
+statements.py          what the statements of a policy on a volume apply to
+roles.py               the role that a user's policies cover
+dialect.py             rewrites statements that would allow more in zs3
+imported_policies.py   versions and client addresses, as MinIO's bucket policies saw them
+"""
