@@ -1,6 +1,8 @@
-"""Memory use does not depend on object size. server/test_memory.py measures whole processes."""
+"""Large objects are streamed. server/test_memory.py measures the memory of whole processes."""
 
 import contextlib
+import errno
+import os
 import tracemalloc
 
 import pytest
@@ -44,3 +46,19 @@ def test_a_large_object_passes_through_little_memory(s3):
     finally:
         tracemalloc.stop()
     assert peak < SIZE * 2 / 3
+
+
+@pytest.mark.skipif(not hasattr(os, "sendfile"), reason="needs sendfile")
+@pytest.mark.parametrize("code", [errno.EINVAL, errno.ENOSYS, errno.EPERM])
+@pytest.mark.parametrize("working_bytes", [0, 3000])
+def test_a_download_goes_on_where_sendfile_is_not_supported(s3, monkeypatch, code, working_bytes):
+    def sendfile(connection, file, start, count, send=os.sendfile):
+        if start >= working_bytes:
+            raise OSError(code, os.strerror(code))
+        return send(connection, file, start, min(count, 1000))
+
+    monkeypatch.setattr(os, "sendfile", sendfile)
+    body = os.urandom(700_000)
+    s3.put("k", body).ok()
+    assert s3.get("k").ok().body == body
+    assert s3.get("k", range="bytes=500-600000").body == body[500:600_001]

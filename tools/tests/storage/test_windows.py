@@ -1,6 +1,9 @@
 """The replacements for system calls on Windows."""
 
+import os
+import socket
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -38,3 +41,38 @@ def test_a_file_that_is_deleted_during_stat_is_missing(path, monkeypatch):
 def test_a_file_that_is_replaced_during_stat_has_the_new_size(path, monkeypatch):
     interrupt_stat(monkeypatch, path, lambda: path.write_bytes(b"longer"))
     assert zs3.os.stat(str(path)).st_size == len(b"longer")
+
+
+def test_threads_that_share_a_descriptor_each_read_their_own_range(path):
+    content = os.urandom(1 << 16)
+    path.write_bytes(content)
+    starts = range(0, len(content), 64)
+    with open(path, "rb", buffering=0) as file, ThreadPoolExecutor(8) as threads:
+        pieces = threads.map(lambda start: zs3.os.pread(file.fileno(), 64, start), starts)
+        assert b"".join(pieces) == content
+        assert file.tell() == 0
+
+
+def test_rmdir_keeps_a_file_that_has_replaced_the_directory(path):
+    with pytest.raises(NotADirectoryError):
+        zs3.os.rmdir(str(path))
+    assert path.read_bytes() == b"old"
+    path.unlink()
+    path.mkdir()
+    zs3.os.rmdir(str(path))
+    assert not path.exists()
+
+
+def test_asking_for_unread_bytes_neither_waits_nor_reads():
+    def unread():
+        count = bytearray(4)
+        zs3.fcntl.ioctl(receiver, zs3.termios.FIONREAD, count)
+        return int.from_bytes(count, "little")
+
+    sender, receiver = socket.socketpair()
+    with sender, receiver:
+        assert unread() == 0
+        sender.sendall(b"GET")
+        receiver.recv(1, socket.MSG_PEEK)
+        assert unread() == unread() == 3
+    assert unread() == 0
