@@ -26,6 +26,7 @@ from .._minio.migration.losses import TakeoverError
 from .._minio.migration.takeover import take_over
 from .._minio.server.credentials import find_credentials
 from .._minio.server.options import early_options
+from .._minio.server.startup_files import note_startup_file
 from .._minio.server.steps import add_minio_steps, reserve_host_name
 from .._minio.server.variables import apply_variables, take_variable, warn
 
@@ -123,6 +124,7 @@ def certificate_flags(certs_dir: str | None, config_dir: str | None) -> list[str
             if other.parent.name != "CAs" and not other.parent.name.startswith(".."):  # Kubernetes
                 raise ValueError(f"--certs-dir: several certificates are not supported: {other}")
     if not any(map(os.path.lexists, paths)):
+        note_startup_file(paths[0])
         if certs_dir:  # MinIO starts without HTTPS too
             warn(f"there is no HTTPS, because {paths[0]} is missing")
         return []

@@ -7,6 +7,7 @@ import re
 
 import zs3
 
+from .startup_files import note_startup_file
 from .variables import warn
 
 # The variables of MinIO's releases before 2021 -> their successors, which the server reads.
@@ -53,6 +54,7 @@ def drop_image_defaults() -> None:
 
 def read_assignments(path: str, source: str) -> dict[str, str]:
     """Return the variables in a file, which errors call `source`. Raises OSError or ValueError."""
+    note_startup_file(path)
     variables = {}
     for number, line in zs3.read_numbered_lines(path).items():
         if found := ASSIGNMENT.fullmatch(line):

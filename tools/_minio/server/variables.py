@@ -110,6 +110,14 @@ def allow_all_origins(credentials: zs3.Credentials) -> None:
         prefer_bucket_cors()
 
 
+def webhook_url(endpoint: str, token: str) -> str:
+    """Return the URL in --events for one of MinIO's webhooks."""
+    if words := token.split():
+        header = " ".join(words) if words[1:] else f"Bearer {words[0]}"
+        endpoint += f"#authorization={quote(header, '')}"  # see Receiver in the events extension
+    return endpoint.replace(",", "%2C")
+
+
 def webhooks() -> Iterator[str]:
     """Yield the entry of --events for each enabled webhook. Raises ValueError."""
     for name in sorted(os.environ):
@@ -117,16 +125,14 @@ def webhooks() -> Iterator[str]:
             continue
         suffix = found[1] or ""
         endpoint = f"{WEBHOOK}_ENDPOINT{suffix}"
-        url = zs3.clean_text(take_variable(endpoint))
-        if words := zs3.unquoted(take_variable(f"{WEBHOOK}_AUTH_TOKEN{suffix}")).split():
-            header = " ".join(words) if words[1:] else f"Bearer {words[0]}"
-            url += f"#authorization={quote(header, '')}"  # see Receiver in the events extension
+        token = zs3.unquoted(take_variable(f"{WEBHOOK}_AUTH_TOKEN{suffix}"))
+        url = webhook_url(zs3.clean_text(take_variable(endpoint)), token)
         try:
             if not is_on(take_variable(name) or "off"):
                 continue
             if not url.startswith(("http://", "https://")):
                 raise ValueError(f"{endpoint} must be a URL")
-            yield f"arn:minio:sqs:*:{suffix[1:] or '_'}:webhook={url.replace(',', '%2C')}"
+            yield f"arn:minio:sqs:*:{suffix[1:] or '_'}:webhook={url}"
         except ValueError as error:
             warn(f"{name} is ignored: {error}")
 

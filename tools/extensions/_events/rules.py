@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 from urllib.parse import unquote_plus
@@ -115,6 +115,14 @@ def parse_rule(node: Element) -> EventRule:
 def stored_rules(text: str) -> list[EventRule]:
     """Return the rules of a stored configuration. An earlier release may have stored it."""
     return [parse_rule(node) for node in parse_xml(f"<Rules>{text}</Rules>".encode(), "Rules")]
+
+
+def entry_for(arn: str, entries: Iterable[str]) -> str:
+    """Return the entry of --events for an ARN, or "" if there is none.
+
+    An entry that ends with the ARN's name comes first, then the longest."""
+    matching = [name for name in entries if fnmatchcase(arn, "arn:*" if name == "aws" else name)]
+    return max(matching, key=lambda name: (":" in name and name[-1] != "*", len(name)), default="")
 
 
 # --- Validation ---

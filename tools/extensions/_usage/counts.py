@@ -54,6 +54,7 @@ class Count(NamedTuple):
     at: float = 0.0  # when the count ended; 0 if the bucket has never been counted
     seconds: float = 0.0  # how long the count took
     claims: dict[str, int] = {}  # the bytes of each upload in progress, by its lock file's name
+    noncurrent: int = 0  # how many of the objects are noncurrent versions
 
     def is_older_than(self, seconds: float) -> bool:
         """Return whether the count has this age. A count from the future has any age."""
@@ -88,7 +89,7 @@ def count_name(bucket: str) -> str:
 
 def parse_count(value: object) -> Count:
     """Convert stored JSON to a Count. Any other format means that the bucket needs a count."""
-    if isinstance(value, dict) and value.keys() == set(Count._fields):
+    if isinstance(value, dict) and {*value, "noncurrent"} == set(Count._fields):  # new in 1.11.0
         return Count(**value)
     return Count()
 
@@ -132,12 +133,13 @@ def abandoned_claims(service: Service, claims: Iterable[str]) -> set[str]:
     return abandoned
 
 
-def stored_objects(store: Store, bucket: str) -> Iterator[ObjectInfo]:
-    """Yield a bucket's objects and noncurrent versions, without delete markers."""
+def stored_objects(store: Store, bucket: str) -> Iterator[tuple[ObjectInfo, bool]]:
+    """Yield a bucket's versions, without delete markers, and whether each is the current one."""
     versions = versions_in(store, bucket)
     if versions is None:
-        return store.scan(bucket, "", "", "")
-    return (each.info for each in versions.scan(bucket, "", "", "", "") if not each.is_marker)
+        return ((info, True) for info in store.scan(bucket, "", "", ""))
+    found = versions.scan(bucket, "", "", "", "")
+    return ((each.info, each.is_latest) for each in found if not each.is_marker)
 
 
 def measure_bucket(service: Service, bucket: str) -> Callable[[Count], Count]:
@@ -146,9 +148,11 @@ def measure_bucket(service: Service, bucket: str) -> Callable[[Count], Count]:
     before = read_count(service, bucket)
     abandoned = abandoned_claims(service, before.claims)
     objects = 0
+    noncurrent = 0
     size = sum(part.size for part in service.store.scan(UPLOADS, f"{bucket}/", "", ""))
-    for info in stored_objects(service.store, bucket):
+    for info, is_current in stored_objects(service.store, bucket):
         objects += 1
+        noncurrent += not is_current
         size += info.size
     return lambda stored: Count(
         objects=objects,
@@ -158,6 +162,7 @@ def measure_bucket(service: Service, bucket: str) -> Callable[[Count], Count]:
         at=time.time(),
         seconds=time.monotonic() - began,
         claims=without(stored.claims, abandoned),
+        noncurrent=noncurrent,
     )
 
 

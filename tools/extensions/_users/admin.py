@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -17,25 +18,30 @@ from zs3 import (
     check_data_directory,
     check_host,
     check_writable,
+    existing,
+    host_bucket,
     open_body,
+    parse_xml,
     payload_hash,
     policies_allow,
-    refuse_minio_admin,
     shallow,
     unix_time,
     without_repetition,
 )
 
 from ..._minio.accounts import Accounts, UnreadableAccounts, changing_accounts
+from . import configuration
 from . import operations as ops
-from .encryption import decrypt, encrypt
+from .encryption import ARGON2_AES, algorithms_of, decrypt, encrypt
 from .identities import AccountCache
-from .server_info import server_info
+from .server_info import data_usage, server_info
 
 ADMIN_PATH = "/minio/admin/v3/"
+NEWER_PATH = "/minio/admin/v4/"
 EVERYTHING = "admin:*"  # every change needs this, so that nobody can grant more than they have
 MAX_BODY_BYTES = 256 * 1024
 NO_CLUSTERS = "The extension users is not supported in a cluster. Define users with --acl."
+ERRORS["XMinioAdminVersionMismatch"] = (426, "zs3 supports version 3 of the admin API.")
 ERRORS["UnreadableUsers"] = (409, "The users cannot be read.")  # mc would retry a 500 or a 503
 
 
@@ -47,10 +53,22 @@ class AdminRoute(NamedTuple):
     action: str = EVERYTHING
     is_encrypted: bool = False  # applies to the bodies of both the request and the response
     status: int = 200
+    needs_accounts: bool = True  # or else the operation gets none, and nothing is stored
+    has_text: bool = False  # its request is not JSON, and becomes the body's field `text`
 
 
 ROUTES = {
-    "info": AdminRoute("GET", server_info, "admin:ServerInfo"),
+    # The server
+    "datausageinfo": AdminRoute("GET", data_usage, "admin:DataUsageInfo", needs_accounts=False),
+    "get-bucket-quota":
+        AdminRoute("GET", configuration.get_quota, "admin:GetBucketQuota", needs_accounts=False),
+    "info": AdminRoute("GET", server_info, "admin:ServerInfo", needs_accounts=False),
+    "service": AdminRoute("POST", configuration.restart_service, needs_accounts=False),
+    "set-bucket-quota": AdminRoute("PUT", configuration.set_quota, needs_accounts=False),
+    "set-config-kv": AdminRoute(
+        "PUT", configuration.set_configuration, is_encrypted=True, needs_accounts=False,
+        has_text=True,
+    ),
     # Users
     "add-user": AdminRoute("PUT", ops.add_user, is_encrypted=True),
     "list-users": AdminRoute("GET", ops.list_users, "admin:ListUsers", is_encrypted=True),
@@ -85,6 +103,21 @@ ROUTES = {
 }  # fmt: skip
 
 
+def has_admin_route(request: Request) -> bool:
+    """Return whether a request without parameters is for a route, instead of the bucket minio.
+
+    zs3.is_own_path recognizes all other admin requests. These requests look just like S3's, so a
+    stored object stays readable. A write always goes to the route, or it would seem to succeed.
+    """
+    found = re.fullmatch(r"/minio/(admin/v[34]/(.+))", request.path)
+    route = ROUTES.get(found[2]) if found else None
+    if not (found and route and route.method == request.method) or host_bucket(request):
+        return False
+    if request.query or not request.header("authorization"):
+        return False
+    return route.method != "GET" or not existing(request.store.stat_object, "minio", found[1])
+
+
 def admit_admin(route: AdminRoute, service: Service, request: Request) -> None:
     """Admit admins of all buckets, and users who have the route's action. See Api.own_routes."""
     check_host(service, request)
@@ -100,11 +133,13 @@ def admit_admin(route: AdminRoute, service: Service, request: Request) -> None:
         raise S3Error("MethodNotAllowed", Method=request.method, AllowedMethods=route.method)
 
 
-def read_body(route: AdminRoute, request: Request) -> ops.Json:
-    """Return the JSON object in a request, or {} without a body. Raises InvalidRequest."""
-    data = open_body(request).read_all(MAX_BODY_BYTES)
-    if route.is_encrypted:
-        data = decrypt(request.credential.secret, data)
+def parse_body(route: AdminRoute, data: bytes) -> ops.Json:
+    """Return the JSON object in a decrypted body, or {} if it is empty. Raises InvalidRequest."""
+    if route.has_text:
+        try:
+            return {"text": data.decode()}
+        except ValueError:
+            raise S3Error("InvalidRequest", "The body must be text in UTF-8.") from None
     try:
         text = shallow(data.decode("utf-8-sig")) or "{}"
         body = json.loads(text, object_pairs_hook=without_repetition)
@@ -134,34 +169,61 @@ def apply_change(route: AdminRoute, cache: AccountCache, call: ops.Call) -> obje
         cache.invalidate()
 
 
+def run_operation(route: AdminRoute, cache: AccountCache, call: ops.Call) -> object:
+    """Return the result of a route's operation, on the accounts that it needs."""
+    if not route.needs_accounts:
+        return route.operation(Accounts(), call)
+    if route.method != "GET":
+        return apply_change(route, cache, call)
+    snapshot = cache.current(call.request.settings)
+    check_data_directory(call.request.settings)
+    if snapshot.problem:
+        raise S3Error("UnreadableUsers", snapshot.problem)
+    return route.operation(snapshot.accounts, call)
+
+
 def answer_admin(
     route: AdminRoute, cache: AccountCache, service: Service, request: Request
 ) -> Response:
     """Respond to a request that admit_admin has admitted."""
-    if route.method == "GET":
-        snapshot = cache.current(request.settings)
-        if route.operation is not server_info:  # which needs no accounts
-            check_data_directory(request.settings)
-            if snapshot.problem:
-                raise S3Error("UnreadableUsers", snapshot.problem)
-        result = route.operation(snapshot.accounts, ops.Call(service, request, {}))
-    else:
-        result = apply_change(route, cache, ops.Call(service, request, read_body(route, request)))
+    secret = request.credential.secret
+    algorithms = ARGON2_AES
+    fields = {}
+    if route.method != "GET":
+        data = open_body(request).read_all(MAX_BODY_BYTES)
+        fields = parse_body(route, decrypt(secret, data) if route.is_encrypted else data)
+        if route.is_encrypted:
+            algorithms = algorithms_of(data)  # a client can read what it writes
+    result = run_operation(route, cache, ops.Call(service, request, fields))
     if result is None:
         return Response(route.status)
+    if isinstance(result, Response):
+        return result
     body = json.dumps(result).encode()
     if route.is_encrypted:
-        body = encrypt(request.credential.secret, body)
+        body = encrypt(secret, body, algorithms)
     headers = {"Content-Type": "application/json", "Cache-Control": "no-store"}
     return Response(route.status, headers, body)
 
 
 def refuse_others(service: Service, request: Request) -> None:
     """Reject a request that has no row in ROUTES, by its name."""
-    if "quota" in request.path:
-        refuse_minio_admin(service, request)  # it explains --quota
     raise S3Error(
         "NotImplemented",
         f"zs3 does not support {request.path.removeprefix(ADMIN_PATH)[:80]} of MinIO's admin API."
         " It supports `mc admin` user, group, policy, accesskey and info.",
     )
+
+
+def ask_for_version_3(service: Service, request: Request) -> None:
+    """Make madmin-go v4 repeat its request with version 3, which it does only after a 426."""
+    raise S3Error("XMinioAdminVersionMismatch")
+
+
+def error_as_json(service: Service, request: Request, response: Response) -> None:
+    """Convert an error of the admin API to JSON, with the same fields, as MinIO sends it."""
+    is_admin = request.path.startswith((ADMIN_PATH, NEWER_PATH))
+    if is_admin and response.error and isinstance(response.body, bytes):
+        fields = {child.tag: child.text or "" for child in parse_xml(response.body, "Error")}
+        response.body = json.dumps(fields).encode()
+        response.headers["Content-Type"] = "application/json"

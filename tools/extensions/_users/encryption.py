@@ -21,8 +21,9 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
 
 INSTALL_ADVICE = (
-    "This `mc admin` command needs the package cryptography on the server. Run"
-    " `pip install 'cryptography>=44'` there, and restart zs3."
+    "This admin request needs the package cryptography on the server. Install it in a virtual"
+    " environment: `python3 -m venv DIRECTORY && DIRECTORY/bin/pip install 'cryptography>=44'`."
+    " Then start zs3 with DIRECTORY/bin/python. If zs3 is already in one, add the package to it."
 )
 HEADER = struct.Struct("32sB8s")  # the salt, the algorithms and the nonce
 ARGON2_AES, ARGON2_CHACHA, PBKDF2_AES = ALGORITHMS = range(3)
@@ -60,13 +61,18 @@ def fragments(
         yield nonce + number.to_bytes(4, "little"), data[start : start + size], flag + tag
 
 
-def encrypt(secret: str, data: bytes) -> bytes:
-    """Return an encrypted body. Clients accept PBKDF2, which costs far less than Argon2id."""
+def encrypt(secret: str, data: bytes, algorithms: int = ARGON2_AES) -> bytes:
+    """Return an encrypted body. Every client can read the default, but only mc accepts PBKDF2."""
     salt = os.urandom(32)
     nonce = os.urandom(8)
-    cipher = new_cipher(secret, salt, PBKDF2_AES)
+    cipher = new_cipher(secret, salt, algorithms)
     pieces = [cipher.encrypt(*each) for each in fragments(cipher, nonce, data, FRAGMENT_BYTES)]
-    return HEADER.pack(salt, PBKDF2_AES, nonce) + b"".join(pieces)
+    return HEADER.pack(salt, algorithms, nonce) + b"".join(pieces)
+
+
+def algorithms_of(body: bytes) -> int:
+    """Return the algorithms of a body that decrypt() has accepted."""
+    return int(HEADER.unpack_from(body)[1])
 
 
 def decrypt(secret: str, body: bytes) -> bytes:

@@ -25,7 +25,7 @@ ANYONE = None
 SCRAPERS = {"root", "writer", "reader", "tenant"}  # with basic authentication
 METRICS = [f"/minio/v2/metrics/{name}" for name in ("bucket", "cluster", "node")]
 HEALTH = [f"/minio/health/{name}" for name in ("live", "ready", "cluster", "cluster/read")]
-UNSUPPORTED = ["/minio/admin/", "/minio/admin/v3/"]
+UNSUPPORTED = {"/minio/admin/": 501, "/minio/admin/v3/": 501, "/minio/admin/v4/": 426}
 ADMIN_PATHS = {sample.line.split()[1].partition("?")[0] for sample in ADMIN_REQUESTS}
 # Any other row of Api.own_routes or Api.health_paths -> who may use it.
 OWN_PATHS = {
@@ -84,7 +84,7 @@ def check_own_path(matrix, path: str, is_served: bool) -> None:
         if not is_served:
             assert answer.status in (403, 404), (path, user)
         elif admitted is ANYONE or user in admitted:
-            assert answer.status == (501 if path in UNSUPPORTED else 200), (path, user)
+            assert answer.status == UNSUPPORTED.get(path, 200), (path, user)
         else:
             assert is_denied(answer), (path, user)
         assert user not in OUTSIDERS or b"payroll" not in answer.body, (path, user)

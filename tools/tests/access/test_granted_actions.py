@@ -29,6 +29,8 @@ ON_VERSIONS = {
 }
 ACTIONS = {*zs3.API.actions, *ON_VERSIONS.values(), "PutBucketObjectLockConfiguration"}
 ADMIN_READS = {
+    "datausageinfo": "admin:DataUsageInfo",
+    "get-bucket-quota": "admin:GetBucketQuota",
     "group": "admin:GetGroup",
     "groups": "admin:ListGroups",
     "idp/builtin/policy-entities": "admin:ListUserPolicies",

@@ -345,7 +345,10 @@ ADMIN_REQUESTS = [
         "POST update-service-account?accessKey=job", newPolicy=USER_POLICY, newStatus="on",
         newSecretKey=USER[2], newName="c", newDescription="d", newExpiration=EXPIRATION,
     ),
+    admin("PUT set-bucket-quota?bucket=BUCKET", size=2**30, quotatype="hard"),
+    Example("PUT /minio/admin/v3/set-config-kv", 'site region="us-east-1"', MC_HEADERS),
     *map(admin, (
+        "GET datausageinfo", "GET get-bucket-quota?bucket=BUCKET", "POST service?action=restart",
         "GET group?group=staff", "GET groups", "GET info", "GET info-access-key?accessKey=job",
         "GET idp/builtin/policy-entities?user=app&group=staff&policy=own",
         "GET info-canned-policy?name=own&v=2", "GET info-service-account?accessKey=job",

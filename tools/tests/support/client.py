@@ -8,6 +8,7 @@ from __future__ import annotations
 import concurrent.futures
 import contextlib
 import itertools
+import json
 import re
 import socket
 import threading
@@ -90,7 +91,13 @@ class Answer(NamedTuple):
 
     @property
     def xml(self) -> ET.Element:
-        return parse_xml(self.body)
+        """The body's elements. The errors of MinIO's admin API have the same fields in JSON."""
+        if self.status < 300 or self.headers.get("content-type") != "application/json":
+            return parse_xml(self.body)
+        root = ET.Element("Error")
+        for name, text in json.loads(self.body).items():
+            ET.SubElement(root, name).text = text
+        return root
 
     @property
     def etag(self) -> str:
@@ -100,7 +107,8 @@ class Answer(NamedTuple):
     def error(self) -> str:
         """The error code. Asserts that the error document is complete and matches the status."""
         assert self.status >= 300, (self.status, self.body[:2000])
-        assert self.headers.get("content-type") == "application/xml", (self.status, self.headers)
+        if self.headers.get("content-type") != "application/xml":
+            assert b'"Resource": "/minio/admin/' in self.body, (self.status, self.headers)
         root = self.xml
         assert root.tag == "Error"
         code = root.findtext("Code", "")

@@ -6,7 +6,7 @@ import json
 
 from support.client import Answer, Client
 from tools.extensions._users.admin import ADMIN_PATH, ROUTES
-from tools.extensions._users.encryption import decrypt, encrypt
+from tools.extensions._users.encryption import PBKDF2_AES, decrypt, encrypt
 
 MC_HEADERS = {"user-agent": "MinIO (linux; amd64) madmin-go/3.0.70"}
 
@@ -48,9 +48,9 @@ def keys_of(name: str) -> tuple[str, str, str]:
 
 
 def admin_body(path: str, data: bytes, secret: str) -> bytes:
-    """Encrypt the body of a request, if its path needs that."""
+    """Encrypt the body of a request, if its path needs that. PBKDF2 is the quickest."""
     route = ROUTES.get(path.removeprefix(ADMIN_PATH))
-    return encrypt(secret, data) if data and route and route.is_encrypted else data
+    return encrypt(secret, data, PBKDF2_AES) if data and route and route.is_encrypted else data
 
 
 class Admin:
