@@ -8,7 +8,6 @@ from __future__ import annotations
 import enum
 import functools
 import io
-import json
 import math
 import re
 from collections.abc import Mapping, Sequence
@@ -16,6 +15,7 @@ from collections.abc import Mapping, Sequence
 import zs3
 
 from ...extensions._mirror.configuration import DIGEST
+from ...extensions._mirror.locks import match_rows, parse_rows
 from ...extensions._mirror.reserved_keys import (
     CONFIGURATION_NAMES,
     CONFIGURATION_PREFIX,
@@ -128,15 +128,6 @@ def make_lock(retention: str, legal_hold: str) -> Lock:
     return {name: value for name, value in headers.items() if value}
 
 
-def is_stronger(name: str, new: str, old: str) -> bool:
-    """Return whether a lock's header protects more with the new value, and in no way less."""
-    if name == LEGAL_HOLD or not old:
-        return new != old
-    new_mode, new_date = new.split(" ")
-    old_mode, old_date = old.split(" ")
-    return new != old and new_date >= old_date and new_mode in (old_mode, "COMPLIANCE")
-
-
 def needs_tags(statement: zs3.Statement) -> bool:
     """Return whether a statement uses an object's tags, as condition keys or as variables."""
     texts = list(statement.resources)
@@ -239,23 +230,11 @@ class Configuration:
     def _saved_locks(self, objects: list[zs3.Version]) -> dict[str, Lock]:
         """Match the saved locks with the versions, by their content and from the newest down."""
         body = self._read_saved(locks_key(objects[0].key))
-        locks = {}
-        unmatched = objects[::-1]
-        etags = {version.info.etag for version in objects}
-        try:
-            rows = json.loads(body)["versions"] if body else []
-            known = {row["etag"] for row in rows}
-            for row in rows:
-                if row["etag"] in etags:
-                    fitting = [each for each in unmatched if each.info.etag == row["etag"]]
-                else:  # the copy has another ETag, for example because of SSE-KMS
-                    others = (each for each in unmatched if each.info.etag not in known)
-                    fitting = [each for each in others if each.info.size == row["size"]]
-                if fitting:
-                    unmatched.remove(fitting[0])
-                    locks[fitting[0].id] = make_lock(row["retention"], row["legal_hold"])
-        except (KeyError, TypeError):
-            raise ValueError("the locks that the mirror has saved are invalid") from None
+        rows = parse_rows(body) if body else []
+        locks = {
+            version.id: make_lock(rows[at].retention, rows[at].legal_hold)
+            for at, version in match_rows(rows, objects[::-1]).items()
+        }
         if objects[-1].id not in locks:
             name = f"{self._source.name}/{objects[0].key}"
             self._report.fail(name, "the mirror has not saved the lock of its latest version")

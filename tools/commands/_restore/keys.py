@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 
 import zs3
 
+from ...extensions._mirror.locks import is_stronger
 from ...extensions._mirror.reserved_keys import LEGAL_HOLD, OUT_OF_ORDER, RETENTION
 from ...extensions._shared.origins import (
     NEWER_THAN,
@@ -31,7 +32,7 @@ from ...extensions._shared.remote_server import FAILURES, md5_of
 from ...extensions._shared.uploader import has_same_metadata, metadata_of, tags_of
 from .._verify.files import State, check_file
 from .._verify.repair import Repairer, RepairError
-from .configuration import Configuration, Lock, digest, is_stronger
+from .configuration import Configuration, Lock, digest
 from .destination import Destination
 from .download import Downloader
 from .history import Plan, find_copies, is_same, make_plan, with_exact_origins

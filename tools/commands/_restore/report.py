@@ -41,6 +41,7 @@ NO_CONFIGURATION = (
     "Bucket policies, CORS rules, lifecycle rules and Object Lock settings were not restored."
     " See --configuration and --saved-configuration."
 )
+NEVER_RESTORED = "A restore never copies ACLs, bucket tags, quotas, notification rules or users."
 
 
 class Report:
@@ -118,6 +119,8 @@ class Report:
             lines.append("Tags were left out.")
         if not (options.configuration or options.check):
             lines.append(NO_CONFIGURATION)
+        if not options.check:
+            lines.append(NEVER_RESTORED)
         lines += self._notes
         if failed := counts[Count.FAILED]:
             was = "was" if failed == 1 else "were"

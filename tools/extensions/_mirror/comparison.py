@@ -27,13 +27,12 @@ from .backlog import Backlog
 from .changes import SETTING, Outcome, Place
 from .configuration import has_object_lock
 from .evidence import Evidence, Sides
-from .records import Receipt, digest
+from .records import ACCEPTED, Receipt, digest
 from .replicator import prepare
 from .reserved_keys import CONFIGURATION_PREFIX, PROBE_KEY, RISKY_NAMES, SAVED_NAMES, is_reserved
 
 PROGRESS_SECONDS = 30.0
 MAX_COUNTED = 10_000  # objects of a bucket that may be someone else's, and of any size
-ACCEPTED = bytes(8)  # in a receipt, in place of a local object that the owner does without
 
 
 def join(

@@ -7,37 +7,43 @@ A client may delete private objects, and then add an Allow or remove a Deny. The
 just wait for these deletions, because it may also protect later uploads. So it is saved at once
 with the label OUT_OF_ORDER, and again without the label when the earlier changes have arrived.
 
-Only a client's change removes a saved setting. If a resync finds that a setting is gone, the disk
-may have lost it, so the document stays. A policy or lifecycle rules then get the label too, with
-the value GONE: a client may have removed them, and uploaded objects to keep or to hide."""
+Only a client's change removes a saved setting or lock, even with --mirror-overwrite. If a resync
+finds that a setting is gone, the disk may have lost it or a restore may have withheld it, so the
+document stays. A policy or lifecycle rules then get the label too, with the value GONE: a client
+may have removed them, and uploaded objects to keep or to hide."""
 
 from __future__ import annotations
 
-import itertools
-import json
+import contextlib
 import threading
 from collections import defaultdict
 
-from zs3 import BLOCK, NO_RECORD, POLICY, VERSIONING, ObjectInfo, Store, existing, versions_in
+from zs3 import BLOCK, POLICY, VERSIONING, ObjectInfo, Store, existing, versions_in
 
 from .._shared.origins import object_of
-from .._shared.remote_server import md5_of, tolerating
-from .changes import SETTING, Outcome, Turn
+from .._shared.remote_server import ARCHIVED, md5_of, tolerating
+from .changes import SETTING, TAGGING, Change, Outcome, Turn
 from .evidence import Sides
+from .locks import (
+    LockRow,
+    adds_locks,
+    local_rows,
+    locks_document,
+    merge_rows,
+    objects_of,
+    parse_rows,
+)
+from .records import ACCEPTED, Receipt, digest
 from .reserved_keys import (
     CONFIGURATION_PREFIX,
     GONE,
-    LEGAL_HOLD,
     LOCK_NAME,
-    LOCKS_PREFIX,
     OUT_OF_ORDER,
-    RETENTION,
     RISKY_NAMES,
     UNSAVED,
     VERSIONING_NAME,
     locks_key,
 )
-from .target import Target
 
 DIGEST = "x-amz-meta-md5"  # with SSE-KMS, the ETag would not show whether a document is current
 
@@ -55,25 +61,9 @@ def has_object_lock(store: Store, bucket: str) -> bool:
     return bool(configuration_document(store, bucket, LOCK_NAME))
 
 
-def locks_document(store: Store, bucket: str, key: str) -> bytes | None:
-    """Return the locks of a key's versions, or None if the bucket or the key cannot have any.
-
-    Versions have other IDs on the target, so their order and content identify them."""
-    versions = versions_in(store, bucket) if has_object_lock(store, bucket) else None
-    if versions is None:
-        return None
-    listing = versions.scan(bucket, key, "", "", "")
-    rows = [
-        {
-            "etag": version.info.etag,
-            "size": version.info.size,
-            "retention": version.info.headers.get(RETENTION, ""),
-            "legal_hold": version.info.headers.get(LEGAL_HOLD, ""),
-        }
-        for version in itertools.takewhile(lambda version: version.key == key, listing)
-        if not version.is_marker
-    ]
-    return json.dumps({"key": key, "versions": rows}).encode() if rows else None
+def has_body(stored: ObjectInfo | None, body: bytes) -> bool:
+    """Return whether a saved document has this content."""
+    return stored is not None and stored.headers.get(DIGEST) == md5_of([body]).hex()
 
 
 def may_grant(key: str, body: bytes, stored: ObjectInfo | None) -> bool:
@@ -82,20 +72,6 @@ def may_grant(key: str, body: bytes, stored: ObjectInfo | None) -> bool:
     if key == CONFIGURATION_PREFIX + POLICY:
         return bool(body) or may_lift_limit
     return key == CONFIGURATION_PREFIX + BLOCK and may_lift_limit
-
-
-def may_be_loss(target: Target, bucket: str, stored: ObjectInfo, body: bytes) -> bool:
-    """Return whether a document lacks something that a fault of the disk could have removed."""
-    if not stored.key.startswith(LOCKS_PREFIX):
-        return stored.size > 0 and not body
-    rows = json.loads(body)["versions"]
-    if not any(row["etag"].endswith(NO_RECORD) for row in rows):  # no file has lost its metadata
-        return False
-    saved_rows = json.loads(b"".join(target.download(bucket, stored)))["versions"]
-    return any(
-        sum(bool(row[name]) for row in rows) < sum(bool(row[name]) for row in saved_rows)
-        for name in ("retention", "legal_hold")
-    )
 
 
 class SavedSettings:
@@ -120,10 +96,41 @@ class SavedSettings:
         with self._locks[bucket]:
             return self._save(turn, CONFIGURATION_PREFIX + name, body)
 
-    def save_locks(self, turn: Turn) -> Outcome:
-        """Save the locks of a key's versions."""
-        body = locks_document(self._sides.store, *turn.place) if self._is_enabled else None
-        return self._save(turn, locks_key(turn.place[1]), body) if body else Outcome.UNCHANGED
+    def save_locks(self, turn: Turn, has_versions: bool) -> Outcome:
+        """Save the locks of a key's versions. `has_versions` says that the target keeps them."""
+        bucket, key = turn.place
+        store = self._sides.store
+        has_locks = self._is_enabled and has_object_lock(store, bucket)
+        versions = versions_in(store, bucket) if has_locks else None
+        own = local_rows(versions, bucket, key) if versions else []
+        if not own:
+            return Outcome.UNCHANGED
+        stored = object_of(self._target.current(bucket, locks_key(key)))
+        if has_body(stored, locks_document(key, own)):
+            self._forget_acceptance(bucket, locks_key(key))
+            return Outcome.UNCHANGED
+        saved = self._saved_rows(bucket, stored) if stored else []
+        if stored and adds_locks(own, saved) and not self._may_replace(turn, stored):
+            return Outcome.DIFFERENT
+        rows, lost = merge_rows(
+            own,
+            saved,
+            lambda: objects_of(self._target.scan(bucket, has_versions, key), key),
+            # A change of tags names its version, and a change of a lock does not.
+            any(each.kind == TAGGING and not each.version for each in self._requests(turn)),
+        )
+        if rows != saved:
+            self._put(bucket, locks_key(key), locks_document(key, rows), "")
+        return self._report_lack(bucket, locks_key(key), repr(lost)) if lost else Outcome.UNCHANGED
+
+    def _saved_rows(self, bucket: str, stored: ObjectInfo) -> list[LockRow]:
+        """Return a document's rows. If no restore could read it, it must not block new locks."""
+        body = b""
+        with tolerating(ARCHIVED, "ObjectCorrupted"):
+            body = b"".join(self._target.download(bucket, stored))
+        with contextlib.suppress(ValueError):
+            return parse_rows(body)
+        return []
 
     def label_outdated(self, bucket: str) -> None:
         """Before a bucket's first object is sent, label the risky settings that are not its own."""
@@ -138,7 +145,7 @@ class SavedSettings:
                     self._label(bucket, stored, UNSAVED)
                 elif stored and not self._sides.pairing.covers(stored.modified):
                     body = configuration_document(self._sides.store, bucket, name)
-                    if md5_of([body]).hex() != stored.headers.get(DIGEST):
+                    if not has_body(stored, body):
                         self._label(bucket, stored, GONE)
             self._checked.add(bucket)
 
@@ -147,31 +154,56 @@ class SavedSettings:
         is_risky = stored.key.removeprefix(CONFIGURATION_PREFIX) in RISKY_NAMES
         if is_risky and OUT_OF_ORDER not in stored.headers:
             body = b"".join(self._target.download(bucket, stored))
-            if md5_of([body]).hex() == stored.headers.get(DIGEST):
+            if has_body(stored, body):
                 self._put(bucket, stored.key, body, label)
 
     def _put(self, bucket: str, key: str, body: bytes, label: str) -> None:
         headers = {DIGEST: md5_of([body]).hex()} | ({OUT_OF_ORDER: label} if label else {})
         self._target.client.request("PUT", bucket, key, headers=headers, body=body)
 
-    def _save(self, turn: Turn, key: str, body: bytes) -> Outcome:
-        """Store a document. Only a client's change replaces one that may be the only copy."""
-        bucket = turn.place[0]
+    def _requests(self, turn: Turn) -> list[Change]:
+        """Return the changes that clients have made in this directory, and not in its original."""
         pairing = self._sides.pairing
+        return [
+            each for each in turn.changes if each.began and not pairing.is_from_backup(each.queued)
+        ]
+
+    def _may_replace(self, turn: Turn, stored: ObjectInfo) -> bool:
+        """Return whether the source is known to be more recent than a saved document."""
+        if self._requests(turn) or self._sides.overwrites:
+            return True
+        is_gone = stored.headers.get(OUT_OF_ORDER) == GONE
+        return not is_gone and self._sides.pairing.covers(stored.modified)
+
+    def _report_lack(self, bucket: str, key: str, lacking: str) -> Outcome:
+        """Report that only the target has a setting or lock, until the owner accepts that."""
+        place = bucket, SETTING + key
+        acceptance = Receipt(ACCEPTED, digest(lacking), 0.0, False)
+        if self._sides.overwrites:
+            self._sides.receipts.set(place, acceptance)
+        is_accepted = self._sides.overwrites or self._sides.receipts.get(place) == acceptance
+        return Outcome.UNCHANGED if is_accepted else Outcome.DIFFERENT
+
+    def _forget_acceptance(self, bucket: str, key: str) -> None:
+        """Make sure that a later loss of a setting or lock is reported again."""
+        if self._sides.receipts.get((bucket, SETTING + key)):
+            self._sides.receipts.set((bucket, SETTING + key), None)
+
+    def _save(self, turn: Turn, key: str, body: bytes) -> Outcome:
+        """Store a setting. Only a client's change removes a document that may be the only copy."""
+        bucket = turn.place[0]
         stored = object_of(self._target.current(bucket, key))
-        label = stored.headers.get(OUT_OF_ORDER) if stored else None
-        is_same = stored is not None and stored.headers.get(DIGEST) == md5_of([body]).hex()
-        if is_same and not label:
+        is_same = has_body(stored, body)
+        if body:
+            self._forget_acceptance(bucket, key)
+        if stored and is_same and OUT_OF_ORDER not in stored.headers:
             return Outcome.UNCHANGED
-        is_wanted = any(
-            each.began and not pairing.is_from_backup(each.queued) for each in turn.changes
-        )
-        if stored and not (is_same or is_wanted or self._sides.overwrites):
-            if label == GONE or not pairing.covers(stored.modified):
-                return Outcome.DIFFERENT
-            if may_be_loss(self._target, bucket, stored, body):
+        if stored and stored.size and not (body or self._requests(turn)):
+            if self._may_replace(turn, stored):  # an old backup must not put it in doubt
                 self._label(bucket, stored, GONE)
-                return Outcome.DIFFERENT
+            return self._report_lack(bucket, key, stored.headers.get(DIGEST, ""))
+        if stored and not (is_same or self._may_replace(turn, stored)):
+            return Outcome.DIFFERENT
         is_early = not turn.may_delete and may_grant(key, body, stored)
         if not (is_same and is_early):
             self._put(bucket, key, body, "true" if is_early else "")

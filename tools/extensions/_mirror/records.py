@@ -18,6 +18,7 @@ from .changes import Place
 
 RECEIPT_FILES = 1024  # with a million keys, a lookup reads 40 KB
 RECEIPT = struct.Struct("<15s8s8sd?")  # a digest of the key, and the fields of a Receipt
+ACCEPTED = bytes(8)  # in a receipt, in place of a local object that the owner does without
 
 
 class Found(enum.Enum):

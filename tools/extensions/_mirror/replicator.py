@@ -83,6 +83,6 @@ class Replicator:
             outcome = job.send_current(self._sides.store)
         self._unlisted.check(bucket, key, versions, is_new=job.current is None)
         is_there = outcome in (Outcome.SENT, Outcome.UNCHANGED)
-        if is_there and self._settings.save_locks(turn) is Outcome.DIFFERENT:
+        if is_there and self._settings.save_locks(turn, bool(versions)) is Outcome.DIFFERENT:
             return Outcome.DIFFERENT
         return outcome

@@ -82,6 +82,7 @@ CREDENTIAL_CODES = {
     "Unauthorized",
 }
 UNSUPPORTED = (405, 501, "NotImplemented", "NotSupported")
+UNEXPLAINED = (400, 401, 403, 500)  # after HEAD, these statuses don't say what is wrong
 ARCHIVED = "InvalidObjectState"
 GARAGE_CREDENTIAL_MESSAGE = re.compile("Invalid signature|No such key:")  # its code is AccessDenied
 
@@ -642,7 +643,7 @@ class RemoteServer:
             self.request("GET", bucket, query={"location": ""} if bucket else {}, attempts=1)
 
     def request_head(self, bucket: str, key: str, query: Mapping[str, str]) -> dict[str, str]:
-        """Send a HEAD request for an object or bucket, and return the response's headers."""
+        """Send a HEAD request for an object, and return the response's headers."""
         try:
             headers = self.request("HEAD", bucket, key, query).headers
             if may_be_decompressed(headers):
@@ -650,15 +651,26 @@ class RemoteServer:
                 return stored if "content-length" in stored else headers
             return headers
         except RemoteError as error:
-            if error.status not in (400, 401, 403, 500):
+            if error.status not in UNEXPLAINED:
                 raise
         # The response to HEAD has no body. The same GET fails with the server's explanation, or
         # learns the bucket's region.
-        if key:
-            self.request("GET", bucket, key, query, {"range": "bytes=0-0"}, attempts=1)
-        else:
-            self.request("GET", bucket, query={"list-type": "2", "max-keys": "1"})
+        self.request("GET", bucket, key, query, {"range": "bytes=0-0"}, attempts=1)
         return self.request("HEAD", bucket, key, query).headers
+
+    def has_bucket(self, bucket: str) -> bool:
+        """Return whether a bucket exists."""
+        with tolerating(404):
+            try:
+                self.request("HEAD", bucket)
+            except RemoteError as error:
+                if not (error.status in UNEXPLAINED or error.is_unsupported):
+                    raise
+                # Some servers refuse HeadBucket to credentials that are limited to one bucket. A
+                # listing then works, or fails with an explanation, or learns the bucket's region.
+                self.request("GET", bucket, query={"list-type": "2", "max-keys": "1"})
+            return True
+        return False
 
     def head(self, bucket: str, key: str, version: str = "") -> ObjectInfo | None:
         """Return the metadata of an object or version, or None if it does not exist."""

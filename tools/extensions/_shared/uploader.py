@@ -144,8 +144,7 @@ class Uploader:
 
     def create_bucket(self, bucket: str) -> bool:
         """Create a bucket unless it exists, and return whether it is new."""
-        with tolerating(404):
-            self.client.request_head(bucket, "", {})
+        if self.client.has_bucket(bucket):
             return False
         region = self.client.region(bucket)
         location = xml(CreateBucketConfiguration=xml(LocationConstraint=region)).encode()

@@ -20,7 +20,7 @@ from tools.commands._verify import files
 from tools.commands._verify.repair import Repairer
 from tools.extensions._mirror.backlog import Backlog, Lane
 from tools.extensions._mirror.changes import ANY_OBJECT, DELETION, SETTING, TAGGING, Change
-from tools.extensions._mirror.comparison import ACCEPTED, Comparison
+from tools.extensions._mirror.comparison import Comparison
 from tools.extensions._mirror.configuration import (
     CONFIGURATION_PREFIX,
     OUT_OF_ORDER,
@@ -30,7 +30,7 @@ from tools.extensions._mirror.configuration import (
 )
 from tools.extensions._mirror.evidence import TICK_SECONDS, Evidence, shows_change
 from tools.extensions._mirror.gate import Cause, Copy, Verdict, decide
-from tools.extensions._mirror.records import Receipt, Receipts, digest
+from tools.extensions._mirror.records import ACCEPTED, Receipt, Receipts, digest
 from tools.extensions._mirror.sync import KeyJob
 from tools.extensions._mirror.target import is_about_key
 from tools.extensions._shared.origins import ORIGIN, latest_of, origin_of

@@ -562,3 +562,19 @@ def test_the_status_gives_the_advice_that_fits_the_error(
     pair.start_first(url=provider.url)
     wait_until(lambda: advice in str(pair.report()["problems"]))
     assert "secret" not in str(pair.report()["problems"])
+
+
+@pytest.mark.parametrize("status", [403, 501])
+def test_a_target_that_refuses_HeadBucket_gets_new_buckets_and_objects(
+    pair: Pair, status: int
+) -> None:
+    provider = pair.provider()
+    provider.answer = lambda asked: (
+        error(status, "")
+        if (asked.method, asked.target.rstrip("/")) == ("HEAD", "/photos")
+        else provider.forward(asked)
+    )
+    pair.start_first(url=provider.url)
+    pair.here.put("k").ok()
+    wait_until(lambda: pair.report()["caught_up"])
+    assert pair.there.keys() == ["k"]

@@ -42,8 +42,10 @@ def contents(s3):
 class Site(contextlib.ExitStack):
     """`here` is a client of the source, and `there` of the target."""
 
-    def __init__(self, top):
+    def __init__(self, top, **options):
+        """The options apply to each start of the source."""
         super().__init__()
+        self.options = {"bucket": BUCKET, "extension": "mirror"} | options
         self.top = top
         self.data = top / "data"
         self.bucket = self.data / BUCKET
@@ -63,7 +65,7 @@ class Site(contextlib.ExitStack):
 
     def start(self, **options):
         self.stop()
-        options = {"bucket": BUCKET, "extension": "mirror", "mirror": self.url} | options
+        options = {"mirror": self.url} | self.options | options
         self.source, self.here = serve(self.running, self.data, **options)
         self.wait(0)
 

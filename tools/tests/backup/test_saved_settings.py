@@ -1,0 +1,195 @@
+"""The mirror forgets a saved setting or lock only when a client removes it."""
+
+import itertools
+import json
+import re
+import shutil
+import time
+
+import pytest
+
+from support.checksums import md5_base64
+from support.mirrors import EXPIRED
+from support.recovery import Site
+from support.writes import configure, deny_reading, set_legal_hold
+from tools.extensions._mirror.locks import is_stronger
+from tools.extensions._mirror.reserved_keys import LEGAL_HOLD, RETENTION, locks_key
+
+SAVING = {"extension": "mirror,object-lock", "mirror_configuration": True}
+LOCKING = b"<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled></ObjectLockConfiguration>"  # noqa: E501
+HELD = {LEGAL_HOLD: "ON"}
+RETAINED = {RETENTION: "COMPLIANCE", "x-amz-object-lock-retain-until-date": "2099-01-01T00:00:00Z"}
+POLICY = ".zs3-mirror/configuration/policy"
+# A retention -> who cannot delete the version, and in which year.
+PROTECTION = {
+    f"{mode} {end}-01-01T00:00:00.000Z": set(itertools.product(clients, range(2090, end)))
+    for mode, clients in [("GOVERNANCE", ["writer"]), ("COMPLIANCE", ["writer", "admin"])]
+    for end in (2091, 2092)
+}
+
+
+@pytest.fixture
+def site(tmp_path):
+    with Site(tmp_path, **SAVING) as site:
+        site.enable_versioning()
+        configure(site.here, "object-lock", LOCKING).ok()
+        yield site
+
+
+def upload(site, body, lock=None):
+    """Add a version of the key k, and return its ID."""
+    headers = {"content-md5": md5_base64(body)} | (lock or {})
+    answer = site.here.on_key("PUT", "k", "", body, headers).ok()
+    site.clock.seconds += 20
+    return answer.headers["x-amz-version-id"]
+
+
+def locks(site):
+    """Return the content, retention mode and legal hold of each version of k, oldest first."""
+    versions = site.here.on_bucket("GET", "versions").ok().texts("Version/VersionId")
+    answers = [site.here.get("k", {"versionId": version}).ok() for version in versions[::-1]]
+    return [
+        (each.body, each.headers.get(RETENTION), each.headers.get(LEGAL_HOLD) == "ON")
+        for each in answers
+    ]
+
+
+def recover(site, *options, status=0, **start_options):
+    new = site.top / "restored"
+    assert site.restore("--saved-configuration", *options, into=new) == status, site.output
+    site.switch_to(new, **start_options)
+
+
+def roll_back(site, status=0):
+    """Follow the backup guide after a mistake."""
+    moment = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time()))
+    site.clock.seconds += 20
+    upload(site, b"ruined", HELD)
+    recover(site, f"--as-of={moment}", status=status, mirror_overwrite=True)
+    site.start()
+    assert site.problems() == ""
+
+
+def test_a_retention_is_stronger_only_if_it_keeps_all_protection_and_adds_more():
+    for new, old in itertools.product(PROTECTION, ["", *PROTECTION]):
+        expected = PROTECTION[new] > PROTECTION.get(old, set())
+        assert is_stronger(RETENTION, new, old) == expected, (new, old)
+
+
+def test_a_rollback_and_later_uploads_keep_the_locks_that_only_the_target_has(site):
+    upload(site, b"first", RETAINED)
+    upload(site, b"second")
+    roll_back(site)
+    upload(site, b"first")
+    recover(site)
+    assert locks(site) == [
+        (b"first", "COMPLIANCE", False),
+        (b"second", None, False),
+        (b"ruined", None, True),
+        (b"second", None, False),
+        (b"first", None, False),
+    ]
+    assert site.problems() == ""
+
+
+def test_a_rollback_keeps_the_settings_that_it_withholds_until_a_client_deletes_them(site):
+    statement = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject"}
+    policy = json.dumps({"Statement": [statement | {"Resource": "arn:aws:s3:::photos/www/*"}]})
+    configure(site.here, "policy", policy.encode()).ok()
+    configure(site.here, "lifecycle", EXPIRED.replace(b"2020", b"2099")).ok()
+    upload(site, b"good")
+    roll_back(site, status=1)
+    assert site.there.get(POLICY).body == policy.encode()
+    assert site.restore("--saved-configuration", into=site.top / "later") == 1
+    assert "photos?policy" in site.output and "photos?lifecycle" in site.output
+    for name in "policy", "lifecycle":
+        site.here.on_bucket("DELETE", name).ok()
+    recover(site)
+    assert site.here.on_bucket("GET", "policy").status == 404
+
+
+def test_an_old_backup_is_reported_and_removes_no_lock_or_setting(site):
+    version = upload(site, b"ledger")
+    backup = shutil.copytree(site.data, site.top / "backup")
+    set_legal_hold(site.here, "k", version).ok()
+    deny_reading(site.here, "other").ok()
+    site.switch_to(backup)
+    assert site.status()["mirror"]["different_keys"] == [f"photos/{POLICY}", "photos/k"]
+    site.start(mirror_overwrite=True)
+    site.start()
+    assert site.problems() == ""
+    upload(site, b"later")
+    assert b"Deny" in site.there.get(POLICY).body
+    recover(site, status=1)  # the policy needs a check
+    assert locks(site) == [(b"ledger", None, True), (b"later", None, False)]
+
+
+def test_an_old_backup_does_not_bring_back_what_a_client_has_changed(site):
+    version = upload(site, b"ledger", HELD)
+    deny_reading(site.here, "old").ok()
+    backup = shutil.copytree(site.data, site.top / "backup")
+    set_legal_hold(site.here, "k", version, "OFF").ok()
+    deny_reading(site.here, "new").ok()
+    saved = site.there.get(locks_key("k")).ok().body
+    site.switch_to(backup)
+    assert site.status()["mirror"]["differences"] == 2
+    assert site.there.get(locks_key("k")).body == saved and b"new" in site.there.get(POLICY).body
+
+
+def test_an_acceptance_does_not_cover_a_later_loss_of_the_same_setting(site):
+    path = site.data / ".meta/photos/created"
+    without_policy = path.read_bytes()
+    for _ in range(2):
+        deny_reading(site.here, "other").ok()
+        site.stop()
+        path.write_bytes(without_policy)
+        site.start()
+        assert POLICY in site.problems()
+        site.start(mirror_overwrite=True)
+
+
+def test_a_fresh_restore_raises_no_alarm_and_says_what_it_leaves_out(site):
+    draft = upload(site, b"draft")
+    upload(site, b"final", HELD)
+    marker = site.here.delete("k").ok().headers["x-amz-version-id"]
+    for version in marker, draft:
+        site.here.on_key("DELETE", "k", {"versionId": version}).ok()
+    recover(site)
+    assert "never copies ACLs, bucket tags" in site.output
+    assert site.problems() == "" and site.status()["mirror"]["caught_up"]
+    assert locks(site)[-1] == (b"final", None, True)
+
+
+def test_a_released_hold_is_forgotten_although_the_target_has_a_second_copy(site):
+    version = upload(site, b"final", HELD)
+    marker = site.here.delete("k").ok().headers["x-amz-version-id"]
+    site.here.on_key("DELETE", "k", {"versionId": marker}).ok()
+    set_legal_hold(site.here, "k", version, "OFF").ok()
+    recover(site)
+    assert locks(site) == [(b"final", None, False)] * 2
+
+
+def test_a_damaged_document_is_reported_by_a_restore_and_replaced_by_the_next_upload(site):
+    upload(site, b"first", HELD)
+    site.there.put(locks_key("k"), b'{"versions": [{"etag": 1}]}').ok()
+    assert site.restore("--saved-configuration", into=site.top / "failed") == 1
+    assert "are invalid" in site.output
+    upload(site, b"second")
+    recover(site)
+    assert locks(site) == [(b"first", None, True), (b"second", None, False)]
+
+
+@pytest.mark.parametrize("has_other_etags", [False, True])
+def test_versions_with_the_same_content_get_their_own_locks(site, has_other_etags):
+    for lock in HELD, RETAINED, None, HELD | RETAINED:
+        upload(site, b"same", lock)
+    expected = locks(site)
+    expired = site.there.on_bucket("GET", {"versions": "", "prefix": "k"}).texts(
+        "Version/VersionId"
+    )
+    site.there.on_key("DELETE", "k", {"versionId": expired[-1]}).ok()
+    if has_other_etags:  # as with SSE-KMS
+        saved = site.there.get(locks_key("k")).ok().body
+        site.there.put(locks_key("k"), re.sub(rb"[0-9a-f]{32}", b"other", saved)).ok()
+    recover(site)
+    assert locks(site) == expected[1:] and site.problems() == ""
