@@ -15,6 +15,7 @@ from support.docs import code_blocks
 pytest.importorskip("boto3", reason="the objects are written and compared with boto3")
 
 GUIDE = "docs/guides/backup.md"
+COMMANDS = {"tar": ("tar --create", "tar --extract"), "rsync": ("rsync --archive", "cp --archive")}
 KEYS = ("a", "a/b", "dir/", ".tmp/x", "é & b")
 
 
@@ -30,10 +31,8 @@ def contents(client):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the guide uses GNU tar and rsync 3")
-@pytest.mark.parametrize(("program", "copy"), [("tar", "restored"), ("rsync", "backup")])
-def test_a_backup_includes_versions_metadata_and_buckets_that_are_symbolic_links(
-    tmp_path, program, copy
-):
+@pytest.mark.parametrize("program", COMMANDS)
+def test_a_backup_includes_versions_metadata_and_buckets_that_are_symbolic_links(tmp_path, program):
     if not shutil.which(program):
         pytest.skip(f"{program} is not installed")
     data, other_disk = tmp_path / "data", tmp_path / "other-disk"
@@ -50,13 +49,14 @@ def test_a_backup_includes_versions_metadata_and_buckets_that_are_symbolic_links
                 for body in (b"old", b"new"):
                     client.put_object(Bucket=bucket, Key=key, Body=body, Metadata={"by": "ann"})
         expected = contents(client)
-        for command in code_blocks(GUIDE, "sh", f"{program} --"):
+        for text in COMMANDS[program]:
+            [command] = code_blocks(GUIDE, "sh", text)
             subprocess.run(["sh", "-ec", command], cwd=tmp_path, check=True)
     shutil.rmtree(data)
     shutil.rmtree(other_disk)
 
     assert len(expected) == 2 * len(KEYS) * 2
-    with zs3.start(data_dir=tmp_path / copy) as server:
+    with zs3.start(data_dir=tmp_path / "restored") as server:
         assert contents(server.client()) == expected
 
 
@@ -72,3 +72,12 @@ def test_tar_does_not_take_files_with_the_same_inode_number_for_the_same_object(
     with tarfile.open(tmp_path / "backup.tar") as archive:
         files = {member.name for member in archive if member.isfile()}
     assert files == {"./photos/a", "./photos/b"}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the guide uses GNU tar")
+def test_one_file_comes_back_from_an_archive(tmp_path):
+    (tmp_path / "data/photos").mkdir(parents=True)
+    (tmp_path / "data/photos/ledger").write_bytes(b"Monday")
+    commands = code_blocks(GUIDE, "sh", "tar --create") + code_blocks(GUIDE, "sh", "--to-stdout")
+    subprocess.run(["sh", "-ec", "".join(commands)], cwd=tmp_path, check=True)
+    assert (tmp_path / "ledger").read_bytes() == b"Monday"

@@ -309,8 +309,8 @@ def test_a_lost_source_is_restored_and_the_target_does_not_change(
 
 def documented_actions() -> list[str]:
     """Return the permissions that the manual lists, except the two that MinIO lacks."""
-    text = (HERE / "docs/guides/replication.md").read_text(encoding="utf-8")
-    table = text.partition("### Permissions")[2].partition("\n## ")[0]
+    text = (HERE / "docs/reference/replication.md").read_text(encoding="utf-8")
+    table = text.partition("## Permissions")[2].partition("\n## ")[0]
     names = re.findall(r"`([A-Z]\w+)`", table)
     return [f"s3:{name}" for name in names if not re.search("Website|PublicAccessBlock", name)]
 

@@ -46,6 +46,7 @@ LOSSES = {
     "bucket": "rm -r data/photos",
     "disk": 'rm -r "$(readlink data/photos)"',
     "volume": "rm -r data && mkdir data",
+    "directory": "rm -r data",
     "rollback": "rm -r data && mv monday data",
 }
 
@@ -75,8 +76,12 @@ def follow(commands):
     """Run shell commands. Those of zs3 run in this process, which has the test's clock."""
     for line in commands.splitlines():
         if "zs3 " in line:
-            name, *arguments = shlex.split(line.partition("zs3 ")[2])
-            code, output = run_command({"restore": restore, "verify": verify}[name], *arguments)
+            variables, _, command = line.partition("zs3 ")
+            name, *arguments = shlex.split(command)
+            with pytest.MonkeyPatch.context() as patch:
+                for variable in variables.split():
+                    patch.setenv(*variable.split("="))
+                code, output = run_command({"restore": restore, "verify": verify}[name], *arguments)
             assert code == 0, output
         else:
             subprocess.run(["sh", "-ec", line], check=True)
@@ -88,9 +93,11 @@ def test_the_newest_backup_is_served_after_a_loss(tmp_path, monkeypatch, days, b
     back_up, bring_back = BACKUPS[backup]
     options = {} if "mirror" in backup else {"mirror": ""}
     monday, friday = days
+    drill = from_guide("restored.old") + bring_back + from_guide("zs3 verify")
     monkeypatch.chdir(tmp_path)
     with tempfile.TemporaryDirectory(dir=MEMORY) as disk, Site(tmp_path) as site:
         site.stop()
+        (tmp_path / "mirror-url").write_text(site.url)
         if loss == "disk":
             follow(f"mv data/photos {disk} && ln -s {disk}/photos data")
         site.start(**options)
@@ -98,6 +105,7 @@ def test_the_newest_backup_is_served_after_a_loss(tmp_path, monkeypatch, days, b
             site.enable_versioning()
         site.put(**monday)
         follow(f"{back_up}\ncp -a data monday")
+        follow(drill)  # nobody deletes Monday's `restored`
         site.put(**friday, **dict.fromkeys(monday.keys() - friday.keys()))
         site.write("shared", b"from another application")
         site.wait()
@@ -105,20 +113,19 @@ def test_the_newest_backup_is_served_after_a_loss(tmp_path, monkeypatch, days, b
 
         site.stop()
         follow(LOSSES[loss])
-        site.start(bucket="", **options)  # nobody has noticed yet
-        if "mirror" in backup and loss != "file":
-            assert site.problems()
-        site.stop()
+        if loss != "directory":
+            site.start(bucket="", **options)  # nobody has noticed yet
+            if "mirror" in backup and loss != "file":
+                assert site.problems()
 
-        (tmp_path / "mirror-url").write_text(site.url)
-        with monkeypatch.context() as patch:
-            patch.setenv("ZS3_MIRROR_FILE", "mirror-url")
-            follow(bring_back + from_guide("zs3 verify") + from_guide("mv restored"))
-        site.start(**options)
         expected = friday | {"shared": b"from another application"}
         if (backup, loss) == ("mirror", "rollback"):  # the target does not remember deletions
             expected = monday | expected
-        assert contents(site.here) == expected and not site.status()["problems"]
+        for _ in range(2):
+            site.stop()
+            follow(drill + from_guide("restored data"))
+            site.start(**options)
+            assert contents(site.here) == expected and not site.status()["problems"]
         if "mirror" in backup:
             site.assert_well(**expected)
         site.clock.seconds = 0.0  # restic signs with the real time
