@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 import os
 import signal
@@ -10,7 +9,6 @@ import socket
 import sys
 import threading
 import time
-import types
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -19,7 +17,6 @@ import zs3
 import zs3_dist
 from cluster import Client, Cluster, wait_until
 from procedures import wait_complete
-from support.stores import raises, stored
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the proxies need Linux")
 MiB = 1 << 20
@@ -133,66 +130,6 @@ def test_a_silent_peer_gets_a_bounded_number_of_connections(lonely):
         for path in ["append", "look", f"store/{'0' * 64}"] * 100:
             lonely.peers.ask([zs3_dist.Question(peer, path, b"")], lambda _: True, 1, 60)
         assert threading.active_count() - before < 2 * zs3_dist.LANE_CALLS
-
-
-@pytest.mark.parametrize("has_watched", [False, True])
-@pytest.mark.parametrize(
-    ("pause", "is_closed", "is_stored"),
-    [(2.9, True, True), (3.1, True, False), (11.9, False, True), (12.1, False, False)],
-)
-def test_a_write_is_dropped_after_a_long_pause_or_after_a_short_pause_without_its_client(
-    lonely, monkeypatch, pause, is_closed, is_stored, has_watched
-):
-    lonely.store.create_bucket("bucket")
-    now = time.monotonic() + 1000  # later than any real stall
-    monkeypatch.setattr(lonely.cluster, "clock", lambda: now)
-    clock = types.SimpleNamespace(**vars(time) | {"monotonic": lambda: now})
-    monkeypatch.setattr(zs3_dist, "time", clock)
-    lonely.cluster.watch_disk()
-    now += pause
-    if has_watched:
-        lonely.cluster.watch_disk()
-    server, client = socket.socketpair()
-    with server, client:
-        if is_closed:
-            client.shutdown(socket.SHUT_WR)
-        monkeypatch.setattr(zs3_dist.SERVING, "writer", zs3_dist.Writer(now, server, True))
-        with contextlib.nullcontext() if is_stored else raises("SlowDown"):
-            stored(lonely.store, b"x")
-        assert lonely.cluster.log.summary.objects == is_stored
-        lonely.cluster.watch_disk()
-        now += zs3_dist.PROBE_SECONDS
-        zs3_dist.SERVING.writer = zs3_dist.Writer(now, server, True)
-        stored(lonely.store, b"a write that begins later")
-
-
-@pytest.mark.parametrize(
-    ("is_client", "queued", "is_abandoned"),
-    [(True, 11.9, False), (True, 12.1, True), (False, 0.4, False), (False, 0.6, True)],
-)
-def test_a_half_closed_client_waits_until_the_deadline_and_a_peer_does_not(
-    lonely, monkeypatch, is_client, queued, is_abandoned
-):
-    now = time.monotonic() + 1000
-    monkeypatch.setattr(lonely.cluster, "clock", lambda: now)
-    server, client = socket.socketpair()
-    with server, client:
-        client.shutdown(socket.SHUT_WR)
-        lonely.cluster.writers["id"] = now - queued, zs3_dist.Writer(now - 100, server, is_client)
-        assert bool(lonely.cluster.abandoned()) == is_abandoned
-
-
-def test_a_write_that_the_disk_has_held_beyond_its_deadline_is_dropped(lonely, monkeypatch):
-    """Behind a proxy, the connection may stay open."""
-    lonely.store.create_bucket("bucket")
-    began = time.monotonic() - zs3_dist.OPERATION_SECONDS - 1
-    monkeypatch.setattr(zs3_dist.SERVING, "writer", zs3_dist.Writer(began, None, True))
-    with lonely.cluster.disk:
-        lonely.cluster.disk.running[threading.get_ident()] = began
-    with raises("SlowDown"):
-        stored(lonely.store, b"old")
-    assert not lonely.cluster.log.summary.objects
-    stored(lonely.store, b"new")
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ import socket
 import tempfile
 import threading
 import types
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +27,17 @@ from support.servers import MEMORY
 from zs3 import S3Error
 
 STEP_SECONDS = 0.1  # between two looks at the jobs that are due
+
+
+@contextlib.contextmanager
+def as_another_thread() -> Iterator[None]:
+    """Hide whose request this thread serves, because all simulated nodes share the thread."""
+    writer = zs3_dist.SERVING.writer
+    zs3_dist.SERVING.writer = None
+    try:
+        yield
+    finally:
+        zs3_dist.SERVING.writer = writer
 
 
 class Wire(zs3_dist.Peers):
@@ -65,7 +76,8 @@ class Wire(zs3_dist.Peers):
             readinto=body.readinto, source=source, declared=len(question.body)
         )
         request = zs3.Request(method, path, query, headers, zs3.Settings({}), wire=wire)  # type: ignore[arg-type]
-        answer = store.internal(request)
+        with as_another_thread():
+            answer = store.internal(request)
         data = bytes(answer.body)  # type: ignore[arg-type]
         is_block = question.path.startswith("fetch/") and answer.status == 200
         proof = "" if is_block else self.seal.proof(mac, answer.status, data)

@@ -1,0 +1,185 @@
+"""A write whose client has given up undoes no newer change, and a client that waits is served."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import socket
+
+import pytest
+
+import zs3
+import zs3_dist
+from signing import sign_request
+from support.machines import Cluster, as_another_thread
+
+STATEMENT = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject"}
+PUBLIC = json.dumps({"Statement": [STATEMENT | {"Resource": "arn:aws:s3:::bucket/*"}]}).encode()
+KEY = "/bucket/key"
+POLICY = "/bucket?policy"
+# The late request, the newer request, and what a GET of the newer request's target must return.
+CONFLICTS = {
+    "upload": (("PUT", KEY, b"old"), ("PUT", KEY, b"new"), b"new"),
+    "blocks": (("PUT", KEY, b"old" * 3000), ("PUT", KEY, b"new"), b"new"),
+    "deletion": (("DELETE", KEY), ("PUT", KEY, b"new"), b"new"),
+    "deleted key": (("PUT", "/bucket/absent", b"old"), ("DELETE", "/bucket/absent"), None),
+    "policy": (("PUT", POLICY, PUBLIC), ("DELETE", POLICY), None),
+    "new bucket": (("PUT", "/absent"), ("DELETE", "/absent"), None),
+}
+OLD, NEW, _ = CONFLICTS["upload"]
+UNRELATED = "PUT", "/bucket/other", b"unrelated"
+
+
+class Scene:
+    """Three nodes, of which the *victim* is held up while it has a client's request."""
+
+    def __init__(self, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, leads: bool) -> None:
+        self.cluster = cluster
+        self.monkeypatch = monkeypatch
+        self.server_end, self.client_end = socket.socketpair()  # of the victim's client
+        self.victim = ""
+        assert self.send("a", "PUT", KEY, b"first").status == 200
+        term = cluster.stores["a"].cluster.log.term
+        roles = sorted("abc", key=lambda name: term.endswith(cluster.identity(name)) != leads)
+        self.victim, self.other, _ = roles
+
+    def send(self, name, method, target, body=b""):
+        path, _, query = target.partition("?")
+        headers = {"host": "localhost", "content-length": str(len(body))}
+        headers = sign_request(method, path, query, headers, body, ("minioadmin", "minioadmin"))
+        connection = type("Connection", (io.BytesIO,), {})(body)
+        connection.socket = self.server_end if name == self.victim else None
+        settings = zs3.make_settings(self.cluster.arguments[name])
+        request = zs3.Request(method, path, query, headers, settings, client="127.0.0.1")
+        request.wire = zs3.WireBody(connection, len(body))
+        return zs3.Service(self.cluster.stores[name], settings).respond(request)
+
+    def read(self, target):
+        """Return the body of a GET, or None for 404."""
+        if target == KEY:
+            return self.cluster.objects(self.other)["key"].encode()
+        assert self.send(self.other, "GET", target).status == 404
+        return None
+
+    def stand_still(self, seconds, request, closes):
+        """Let time pass without the victim, while another node gets a request."""
+        cluster = self.cluster
+        cluster.apart = {self.victim}
+        cluster.sleep(seconds)
+        if closes:
+            self.client_end.shutdown(socket.SHUT_WR)
+        with as_another_thread():
+            assert self.send(self.other, *request).status < 500
+        cluster.apart = set()
+
+    def delay(self, name, request, closes=True, seconds=0.8):
+        """Hold the victim's next message of this name on its link."""
+        peers = self.cluster.stores[self.victim].cluster.peers
+        deliver = peers.deliver
+        self.has_delayed = False
+
+        def deliver_late(question, to):
+            if question.path.startswith(name) and not self.has_delayed:
+                self.has_delayed = True
+                self.stand_still(seconds, request, closes)
+            return deliver(question, to)
+
+        self.monkeypatch.setattr(peers, "deliver", deliver_late)
+
+
+@pytest.fixture(params=["follower", "leader"])
+def scene(request, cluster, monkeypatch):
+    found = Scene(cluster, monkeypatch, leads=request.param == "leader")
+    with found.server_end, found.client_end:
+        yield found
+
+
+def commit_message(scene):
+    """Return the name of the message with which the victim gets a command committed."""
+    return "append" if scene.cluster.stores[scene.victim].cluster.is_leader() else "propose"
+
+
+@pytest.mark.parametrize("conflict", CONFLICTS)
+def test_a_write_that_has_waited_for_a_paused_node_undoes_no_newer_change(scene, conflict):
+    late, newer, expected = CONFLICTS[conflict]
+    scene.stand_still(2.2, newer, closes=True)
+    assert scene.send(scene.victim, *late).status == 503
+    assert scene.read(newer[1]) == expected
+
+
+@pytest.mark.parametrize("conflict", CONFLICTS)
+def test_a_write_that_a_link_delivers_late_undoes_no_newer_change(scene, conflict):
+    late, newer, expected = CONFLICTS[conflict]
+    scene.delay(commit_message(scene), newer)
+    assert scene.send(scene.victim, *late).status == 503
+    assert scene.read(newer[1]) == expected
+
+
+@pytest.mark.parametrize("message", ["look", "store"])
+def test_an_upload_that_a_link_holds_before_its_commit_undoes_no_newer_change(scene, message):
+    zs3.forget_buckets()  # so that even the permission check needs a quorum read
+    scene.delay(message, NEW)
+    assert scene.send(scene.victim, "PUT", KEY, b"old" * 3000).status == 503
+    assert scene.read(KEY) == b"new"
+
+
+def test_a_node_that_catches_up_before_it_reads_the_request_still_knows_the_newer_change(scene):
+    scene.stand_still(2.2, NEW, closes=True)
+    assert scene.cluster.objects(scene.victim)["key"] == "new"
+    assert scene.send(scene.victim, *OLD).status == 503
+
+
+@pytest.mark.parametrize(("seconds", "content"), [(10, b"old"), (13, b"new")])
+def test_an_open_connection_counts_as_a_waiting_client_for_12_seconds(scene, seconds, content):
+    """A proxy may keep the connection of a client that has gone."""
+    scene.stand_still(seconds, NEW, closes=False)
+    scene.send(scene.victim, *OLD)
+    assert scene.read(KEY) == content
+
+
+@pytest.mark.parametrize("late", [OLD, ("DELETE", KEY), ("PUT", POLICY, PUBLIC)])
+def test_after_a_long_pause_a_write_to_an_untouched_key_succeeds(scene, late):
+    scene.stand_still(60, UNRELATED, closes=True)
+    assert scene.send(scene.victim, *late).status in (200, 204)
+
+
+@pytest.mark.parametrize(("newer", "closes"), [(NEW, False), (UNRELATED, True)])
+def test_a_slow_link_costs_no_write_unless_both_its_client_and_its_key_have_moved_on(
+    scene, newer, closes
+):
+    scene.delay(commit_message(scene), newer, closes)
+    assert scene.send(scene.victim, *OLD).status == 200
+    assert scene.has_delayed and scene.read(KEY) == b"old"
+
+
+def test_a_late_upload_does_not_land_in_a_bucket_that_was_created_again(scene):
+    assert scene.send(scene.other, "PUT", "/again").status == 200
+    scene.cluster.run(2)
+    scene.stand_still(3, ("DELETE", "/again"), closes=True)
+    scene.stand_still(0, ("PUT", "/again"), closes=False)
+    assert scene.send(scene.victim, "PUT", "/again/key", b"old").status == 503
+
+
+def test_a_late_write_is_dropped_if_the_log_no_longer_shows_what_has_changed(scene, monkeypatch):
+    monkeypatch.setattr(zs3_dist, "BATCH", 2)
+    monkeypatch.setattr(zs3_dist, "KEPT_BYTES", 1)
+    scene.stand_still(3, NEW, closes=True)
+    for _ in range(6):
+        assert scene.send(scene.other, *UNRELATED).status == 200
+    with contextlib.suppress(zs3.S3Error):
+        scene.cluster.objects(scene.victim)
+    assert scene.send(scene.victim, *OLD).status == 503
+    assert scene.read(KEY) == b"new"
+
+
+def test_a_command_that_has_missed_its_deadline_is_not_sent_again(scene):
+    scene.delay(commit_message(scene), NEW, closes=False, seconds=zs3_dist.OPERATION_SECONDS + 1)
+    assert scene.send(scene.victim, *OLD).status == 503
+    assert scene.read(KEY) == b"new"
+
+
+def test_a_write_that_arrives_after_a_pause_is_not_doubted(scene):
+    scene.stand_still(60, NEW, closes=False)
+    scene.cluster.run(3)
+    assert scene.send(scene.victim, *OLD).status == 200
