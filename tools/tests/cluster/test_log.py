@@ -8,6 +8,20 @@ import zs3_dist
 from support import simulation, splits
 
 
+@pytest.mark.parametrize("size", [3, 5])
+@pytest.mark.parametrize("idle_seconds", [0, 3])
+def test_a_leader_that_cannot_connect_costs_no_more_than_twice_a_silent_leader(
+    tmp_path, size, idle_seconds
+):
+    world = simulation.World(size, size, str(tmp_path))
+    world.run(lambda: False, 2)
+    leader, *others = sorted(world.nodes.values(), key=lambda node: not node.is_leader())
+    assert leader.is_leader() and simulation.write_seconds(leader) < 1
+    world.block(leader, others)
+    world.run(lambda: False, idle_seconds)
+    assert sum(map(simulation.write_seconds, others)) < simulation.PROGRESS_SECONDS
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("start", [0, 20, 40])
 def test_simulated_histories_are_linearizable(start, tmp_path):

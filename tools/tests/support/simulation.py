@@ -6,7 +6,8 @@ seeds.
 Disks lose power, and go back to snapshots, at any moment. In each history, all members have the
 same metadata in the end, except for `World.is_split`, and no snapshot replaces entries that it
 lacks. The responses are linearizable, and no position has two entries, unless a quorum had
-forgotten an entry: see `World.count`."""
+forgotten an entry: see `World.count`. While only the network has faults, every voter of a connected
+majority commits writes: see `lack_of_progress`."""
 
 from __future__ import annotations
 
@@ -52,6 +53,8 @@ from zs3_dist import (
 )
 
 TICK_SECONDS = 0.3
+# A silent leader costs two timeouts: of the message to it, and of the message through a relay.
+PROGRESS_SECONDS = 2 * (2 * CONNECT_SECONDS)
 FULL = 2  # a value of PRAGMA synchronous
 
 
@@ -367,6 +370,7 @@ class World:
         self.before: dict[Place, Place] = {}  # the place before each one
         self.apart: set[int] = set()  # nodes that do not reach the others
         self.broken: set[int] = set()  # two nodes that do not reach each other
+        self.blocked: set[tuple[int, int]] = set()  # the first node cannot connect to the second
         self.leaving: list[Contact] = []
         self.saved: dict[int, list[tuple[bytes, str]]] = {}  # backups of the nodes
         self.highest: dict[int, tuple[int, str]] = {}  # position and term in all former processes
@@ -452,7 +456,9 @@ class World:
         return self.pick.uniform(0.0002, 0.003) if not late else self.pick.uniform(0.01, 4)
 
     def is_cut(self, one: int, other: int) -> bool:
-        return (one in self.apart) != (other in self.apart) or {one, other} == self.broken
+        """Whether the requests of one node to another, and their responses, are lost."""
+        is_apart = (one in self.apart) != (other in self.apart)
+        return is_apart or {one, other} == self.broken or (one, other) in self.blocked
 
     def send(
         self,
@@ -463,14 +469,23 @@ class World:
         receive: Callable[[Any], object],
     ) -> None:
         """Deliver a message, and its response. None after the timeout, or at once if the process
-        has ended."""
+        has ended. As with `Peers.pulse`, a proposal that is being handled does not time out."""
         state = {"open": True}
+        handlers: list[Node] = []  # that are handling the proposal
+
+        def time_out() -> None:
+            is_alive = any(not node.is_dead and node.hangs_until <= self.now for node in handlers)
+            if is_alive and not self.loss and not self.is_cut(sender.own.node, to.node):
+                self.after(CONNECT_SECONDS, time_out, sender)
+            else:
+                close(None)
 
         def close(answer: Any) -> None:
             if state.pop("open", False):
                 receive(answer)
 
         def answer(node: Node, result: Any) -> None:
+            handlers.clear()
             result = {} if isinstance(result, Exception) else result
             if self.is_unaware(to.node):
                 self.unaware[to.node] = self.now + CONNECT_SECONDS
@@ -496,11 +511,12 @@ class World:
                 if name in OF_CLUSTER and greeting[0] not in ("", node.log.cluster):
                     return
                 if name == "propose":
+                    handlers.append(node)
                     Process(node, node.serve(sender.own, fields), lambda got: answer(node, got))
                     return
                 answer(node, HANDLERS[name](node, sender.own, fields))  # type: ignore[arg-type]
 
-        self.after(CONNECT_SECONDS, close, sender, None)
+        self.after(CONNECT_SECONDS, time_out, sender)
         for _ in range(1 + (self.pick.random() < self.loss)):  # some arrive twice
             if self.pick.random() >= self.loss:
                 self.after(self.delay(), arrive)
@@ -608,6 +624,11 @@ class World:
             ),
         )
 
+    def block(self, node: Node, others: Collection[Node], is_outgoing: bool = True) -> None:
+        """A firewall keeps a node from connecting to others, or them from connecting to it."""
+        pairs = {(node.own.node, other.own.node) for other in others if other is not node}
+        self.blocked = pairs if is_outgoing else {(callee, caller) for caller, callee in pairs}
+
     def fault(self) -> None:
         """One fault, then the next one."""
         pick, nodes = self.pick, [node for node in self.nodes.values() if not node.is_dead]
@@ -637,6 +658,8 @@ class World:
             self.apart = {node.own.node, other.own.node}
         elif kind == "link":
             self.broken = {node.own.node, other.own.node}
+        elif kind == "one-way":
+            self.block(node, pick.sample(nodes, pick.randint(1, len(nodes))), pick.random() < 0.7)
         elif kind == "loss":
             self.loss = pick.choice((0.05, 0.3))
         elif kind == "disk":
@@ -677,6 +700,7 @@ class World:
 
     def heal(self) -> None:
         self.apart, self.broken, self.loss = set(), set(), 0.0
+        self.blocked = set()
         for node in self.nodes.values():
             node.disk_seconds = 0.0
             node.log.is_full = False
@@ -699,6 +723,7 @@ KINDS = (
     "hang",
     "cut",
     "link",
+    "one-way",
     "loss",
     "heal",
     "disk",
@@ -725,7 +750,7 @@ def check(seed: int, folder: str = "/tmp", kinds: tuple[str, ...] = KINDS, size:
             kinds = (*KINDS, "outage", "outage")
         world = World(seed, size, folder, fsync=pick.random() < 0.5, kinds=kinds)
         try:
-            return history(world)
+            return history(world) or lack_of_progress(World(seed, max(3, size), folder))
         except AssertionError as violation:
             return str(violation)
         finally:
@@ -801,6 +826,47 @@ def history(world: World) -> str:
         if stuck:
             return f"not linearizable{story(operations, stuck[0].invoked, stuck)}"
     return compare_metadata(members)
+
+
+def write_seconds(node: Node, limit: float = 30.0) -> float:
+    """How long a client that retries needs to commit a command, or infinity after `limit`."""
+    world = node.world
+    began = world.now
+    while world.now < began + limit:
+        results: list[Any] = []
+        Process(node, node.propose([new_command("none")]), results.append)
+        if world.run(results.__len__, limit) and not isinstance(results[0], Exception):
+            return world.now - began
+    return math.inf
+
+
+def connected_majority(world: World) -> list[Node]:
+    """A majority of the voters that can all connect to each other, or []."""
+    voters = sorted(world.newest().log.voters)
+    for group in itertools.combinations(
+        world.pick.sample(voters, len(voters)), len(voters) // 2 + 1
+    ):
+        if not any(itertools.starmap(world.is_cut, itertools.permutations(group, 2))):
+            return [world.nodes[node] for node in group]
+    return []
+
+
+def lack_of_progress(world: World) -> str:
+    """Break links, mostly the leader's. Describe a write that a connected majority is slow with."""
+    pick = world.pick
+    nodes = list(world.nodes.values())
+    world.run(lambda: False, 2)  # each new process appends an entry
+    for _ in range(3):
+        leaders = [node for node in nodes if node.is_leader()]
+        node = pick.choice([*leaders, *leaders, pick.choice(nodes)])
+        others = pick.choice((nodes, pick.sample(nodes, pick.randint(1, len(nodes)))))
+        world.block(node, others, is_outgoing=pick.random() < 0.7)
+        world.run(lambda: False, pick.choice((0.0, 3.0)))
+        for writer in connected_majority(world):
+            Process(node, node.propose([new_command("none")]))  # that node has clients too
+            if (seconds := write_seconds(writer)) > PROGRESS_SECONDS:
+                return f"{writer.own.address} is in a connected majority, and needs {seconds:.1f} s"
+    return ""
 
 
 def compare_metadata(nodes: Collection[Node]) -> str:

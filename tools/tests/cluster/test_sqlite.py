@@ -1,0 +1,92 @@
+"""A node uses SQLite as its documentation requires, and claims a saved copy only if it exists."""
+
+import contextlib
+import functools
+import os
+import sqlite3
+import threading
+import types
+from pathlib import Path
+
+import pytest
+
+import zs3_dist
+
+
+def watch_connections(monkeypatch, on_execute):
+    """Call on_execute(connection, query) before each statement of every new connection."""
+
+    class Watched(sqlite3.Connection):
+        def execute(self, query, *values):
+            on_execute(self, query)
+            return super().execute(query, *values)
+
+    monkeypatch.setattr(sqlite3, "connect", functools.partial(sqlite3.connect, factory=Watched))
+
+
+@pytest.mark.parametrize("mode", ["PASSIVE", "TRUNCATE"])
+def test_no_checkpoint_copies_pages_of_a_log_that_has_just_started_over(lonely, monkeypatch, mode):
+    """That is the race in which SQLite before 3.51.3 loses pages."""
+    log = lonely.cluster.log
+    database = Path(log.path)
+    change = threading.Thread(target=lonely.store.create_bucket, args=["bucket"])
+    seen = []
+
+    def state():
+        salts = Path(f"{log.path}-wal").read_bytes()[16:24]  # they change at each new start
+        return salts, database.read_bytes()
+
+    def commit_meanwhile(_, query):
+        if "wal_checkpoint" in query:
+            change.start()
+            change.join(0.2)
+            seen.append(state())
+
+    log.checkpoint()  # so that the next commit starts the write-ahead log over
+    old_salts, _ = state()
+    watch_connections(monkeypatch, commit_meanwhile)
+    log.checkpoint(mode)
+    change.join()
+    [(salts, pages)] = seen
+    assert salts == old_salts or pages == database.read_bytes()
+    assert [bucket.name for bucket in lonely.store.list_buckets()] == ["bucket"]
+
+
+def test_every_connection_flushes_fully_and_needs_no_temporary_directory(machines, monkeypatch):
+    settings = set()
+
+    def note_settings(db, query):
+        if not query.startswith("PRAGMA") or "checkpoint" in query:
+            names = "fullfsync", "temp_store"
+            settings.add(tuple(db.execute(f"PRAGMA {name}").fetchone()[0] for name in names))
+
+    watch_connections(monkeypatch, note_settings)
+    machines.start("a")
+    assert machines.run(30, lambda: machines.put("a", "key", "x"))
+    machines.run(3)
+    machines.stop("a")
+    machines.start("a")
+    assert settings == {(1, 2)}  # on, and MEMORY
+
+
+def test_a_removed_database_is_saved_once_there_is_room_and_not_called_saved_before(
+    machines, monkeypatch
+):
+    machines.start("a")
+    assert machines.run(30, lambda: machines.put("a", "the-only-photo", "x"))
+    index = machines.folder / "a" / ".index"
+    with monkeypatch.context() as patch:
+        space = types.SimpleNamespace(f_bavail=12 << 20, f_blocks=64 << 20, f_frsize=1)
+        patch.setattr(os, "statvfs", lambda _: space)
+        for path in index.glob("records.db*"):
+            path.unlink()
+        machines.run(12)
+        status = str(machines.ping("a"))
+        assert "Keep the node running" in status and "17 MiB free" in status
+        assert "Stop the node" not in status and "Keep this copy" not in status
+    machines.run(20)
+    status = str(machines.ping("a"))
+    assert "Stop the node" in status and "Keep this copy" in status
+    [directory] = index.glob("set-aside/*")
+    with contextlib.closing(zs3_dist.Log(str(directory / "records.db"))) as copy:
+        assert copy.find("bucket", "the-only-photo")
