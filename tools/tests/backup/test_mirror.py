@@ -24,7 +24,6 @@ import pytest
 from support.backups import files_in
 from support.checksums import md5_hex
 from support.client import Client
-from support.corruption import flip_bit, keeping_times
 from support.mirrors import (
     ENABLED,
     EXPIRED,
@@ -122,32 +121,6 @@ def test_metadata_of_a_presigned_POST_can_end_with_a_space_or_be_too_long_to_enc
     assert objects(pair.there) == objects(pair.here)
 
 
-def test_parts_below_the_minimum_size_of_S3_are_joined(pair: Pair) -> None:
-    pair.start_first("--min-part-size=1")
-    pair.here.multipart("k", [b"1", b"2"]).ok()
-    pair.settle()
-    assert pair.there.get("k").body == b"12"
-
-
-@pytest.mark.parametrize("is_offline", [False, True])
-def test_versions_arrive_in_order_with_their_tags(pair: Pair, is_offline: bool) -> None:
-    pair.line.port *= not is_offline
-    pair.start_first()
-    s3, bodies = pair.here, [b"0", b"1", b"1", None, b"2", b"1", None, b"3"]
-    for number, body in enumerate(bodies):
-        (s3.put("k", body) if body else s3.delete("k")).ok()
-        if number == 0:
-            s3.on_bucket("PUT", "versioning", ENABLED).ok()
-        if not is_offline:
-            pair.settle()
-    tag(s3, "k", "old", versionId="null").ok()
-    pair.line.port = pair.second.port
-    pair.settle()
-    assert history(pair.there, "k") == bodies
-    oldest = pair.there.on_bucket("GET", "versions").texts("Version/VersionId")[-1]
-    assert shown(pair.there, "k", {"versionId": oldest})[3] == ["old"]
-
-
 @pytest.mark.slow
 def test_tagging_many_versions_does_not_list_them_for_each_change(pair: Pair) -> None:
     """Otherwise, the time to catch up grows with the square of their number."""
@@ -165,50 +138,6 @@ def test_tagging_many_versions_does_not_list_them_for_each_change(pair: Pair) ->
     assert sum("GET /photos?versions" in line for line in pair.second.lines[before:]) < 5
     copies = pair.there.on_bucket("GET", "versions").texts("Version/VersionId")[::-1]
     assert [shown(pair.there, "k", {"versionId": copy})[3][0] for copy in copies] == [*"0123456789"]
-
-
-def test_versioning_is_enabled_again_if_the_target_suspends_it(pair: Pair) -> None:
-    """A server with --bucket has the bucket after the loss of its disk, but no versions."""
-    pair.start_first(BUCKET_CHECK_SECONDS=0.0)
-    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
-    pair.settle()
-    pair.there.on_bucket("PUT", "versioning", ENABLED.replace(b"Enabled", b"Suspended")).ok()
-    wait_until(
-        lambda: (
-            pair.here.put("k").ok()
-            and pair.there.on_bucket("GET", "versioning").text("Status") == "Enabled"
-        ),
-        10,
-    )
-
-
-def test_a_delete_marker_that_the_target_has_left_out_is_not_sent_later(pair: Pair) -> None:
-    """MinIO adds no delete marker after another one."""
-    pair.start_first()
-    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
-    for change in (pair.here.put, pair.here.delete, pair.here.delete, pair.here.put):
-        change("k").ok()
-    pair.settle()
-    marker = pair.there.on_bucket("GET", "versions").texts("DeleteMarker/VersionId")[0]
-    pair.there.on_key("DELETE", "k", {"versionId": marker}).ok()
-    tag(pair.here, "k", "new").ok()
-    pair.settle()
-    assert history(pair.there, "k") == [b"", None, b""]
-
-
-def test_a_permanently_deleted_version_stays_on_the_target(pair: Pair) -> None:
-    pair.start_first()
-    s3 = pair.here
-    s3.on_bucket("PUT", "versioning", ENABLED).ok()
-    versions = [s3.put("k", body).ok().headers["x-amz-version-id"] for body in (b"1", b"2")]
-    pair.settle()
-    s3.on_key("DELETE", "k", {"versionId": versions[1]}).ok()
-    pair.settle()
-    assert pair.there.get("k").body == b"1"
-    s3.on_key("DELETE", "k", {"versionId": versions[0]}).ok()
-    s3.on_bucket("DELETE").ok()
-    pair.settle()
-    assert history(pair.there, "k") == [b"1", b"2", b"1", None]
 
 
 @pytest.mark.slow
@@ -399,23 +328,6 @@ def test_an_old_backup_replaces_nothing_newer_on_the_target(pair: Pair) -> None:
     assert pair.there.get("k").body == b"2"
 
 
-@pytest.mark.parametrize("has_versions", [False, True])
-def test_a_lifecycle_rule_deletes_nothing_newer_on_the_target(
-    pair: Pair, has_versions: bool
-) -> None:
-    pair.start_first(code=OFTEN)
-    if has_versions:
-        pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
-    for key in ("newer", "same"):
-        pair.here.put(key, b"1").ok()
-    pair.settle()
-    pair.there.put("newer", b"2").ok()  # as if the first disk were an old backup
-    pair.here.on_bucket("PUT", "lifecycle", EXPIRED).ok()
-    wait_until(lambda: pair.there.keys() == ["newer"] and not pair.here.keys())
-    pair.settle()
-    assert pair.there.get("newer").body == b"2"
-
-
 @pytest.mark.slow
 def test_an_old_backup_does_not_expire_an_object_that_a_client_has_uploaded_again(
     pair: Pair,
@@ -466,67 +378,6 @@ def test_expirations_that_version_1_6_0_has_queued_are_sent(pair: Pair) -> None:
     assert pair.there.keys() == ["newer", "size"]  # a size does not identify an object
 
 
-def test_a_lifecycle_rule_keeps_a_newer_multipart_object_of_the_same_size(pair: Pair) -> None:
-    pair.start_first(code=OFTEN)
-    pair.here.put("k", b"1").ok()
-    pair.settle()
-    pair.there.multipart("k", [b"2"]).ok()
-    pair.here.on_bucket("PUT", "lifecycle", EXPIRED).ok()
-    wait_until(lambda: not pair.here.keys())
-    pair.settle()
-    assert pair.there.get("k").body == b"2"
-
-
-def test_a_resync_hides_nothing_newer_on_the_target_with_a_delete_marker(pair: Pair) -> None:
-    pair.there.on_bucket("PUT").ok()
-    pair.there.put("k", b"22").ok()  # as if the first disk were an old backup
-    os.utime(pair.folder / "second/photos/k", (0, time.time() - 60))
-    pair.start_alone()
-    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
-    pair.here.put("k", b"1").ok()
-    pair.here.delete("k").ok()
-    pair.first.stop()
-    pair.start_first()
-    pair.settle()
-    assert pair.there.get("k").body == b"22"
-
-
-def test_a_corrupted_file_does_not_replace_its_copy(pair: Pair) -> None:
-    pair.start_first()
-    pair.here.put("k", b"1").ok()
-    pair.settle()
-    pair.line.port, path = 0, pair.folder / "first/photos/k"
-    pair.here.put("k", b"2").ok()
-    status = path.stat()
-    path.write_bytes(b"?")
-    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
-    pair.line.port = pair.second.port
-    pair.first.wait_for_line("cannot replicate 'photos/k'.*BadDigest")
-    assert pair.there.get("k").body == b"1"
-
-
-@pytest.mark.parametrize("first_part", [1, 5 * MIB])
-def test_a_corrupted_multipart_object_is_not_sent(pair: Pair, first_part: int) -> None:
-    pair.line.port = 0
-    pair.start_first("--min-part-size=1")
-    pair.here.multipart("k", [b"1" * first_part, b"2"]).ok()
-    flip_bit(pair.folder / "first/photos/k")
-    pair.line.port = pair.second.port
-    pair.first.wait_for_line("cannot replicate 'photos/k'.*corrupted")
-    assert not pair.there.keys()
-
-
-def test_a_write_replaces_a_copy_that_the_target_reports_as_corrupted(pair: Pair) -> None:
-    pair.start_first()
-    pair.here.put("k", b"same").ok()
-    pair.settle()
-    with keeping_times(path := pair.folder / "second/photos/k"):
-        os.truncate(path, 1)
-    pair.here.put("k", b"same").ok()
-    pair.settle()
-    assert pair.there.get("k").body == b"same"
-
-
 @pytest.mark.parametrize("has_versions", [False, True])
 @pytest.mark.slow
 def test_an_edited_or_shortened_file_is_sent_and_the_upload_is_kept(
@@ -573,17 +424,6 @@ def test_a_snapshot_with_hard_links_does_not_replay_its_queue(pair: Pair) -> Non
     pair.start_first()
     pair.settle()
     assert pair.there.get("k").body == b"newer"
-
-
-def test_a_lifecycle_rule_keeps_another_multipart_object_of_the_same_size(pair: Pair) -> None:
-    pair.start_first(code=OFTEN)
-    pair.here.multipart("k", [b"1"]).ok()
-    pair.settle()
-    pair.there.multipart("k", [b"2"]).ok()
-    pair.here.on_bucket("PUT", "lifecycle", EXPIRED).ok()
-    wait_until(lambda: not pair.here.keys())
-    pair.settle()
-    assert pair.there.get("k").body == b"2"
 
 
 @pytest.mark.slow

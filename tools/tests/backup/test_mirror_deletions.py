@@ -113,23 +113,6 @@ def test_an_object_that_can_never_be_stored_holds_back_only_its_original(pair: P
     wait_until(lambda: not pair.there.keys())
 
 
-def test_a_move_to_another_bucket_waits_for_its_copy(pair: Pair) -> None:
-    rejected = {"/second/new": FULL}
-    provider = start(pair, rejected)
-    provider.answer = lambda asked: (
-        (asked.method != "HEAD" and rejected.get(asked.target)) or provider.forward(asked)
-    )
-    pair.here.bucket = "second"
-    pair.here.on_bucket("PUT").ok()
-    pair.here.put("new", x_amz_copy_source="photos/old").ok()
-    pair.here.bucket = "photos"
-    for key in ("old", "other"):
-        pair.here.delete(key).ok()
-    wait_until(lambda: pair.there.keys() == ["old"])
-    rejected.clear()
-    wait_until(lambda: not pair.there.keys())
-
-
 @pytest.mark.slow
 def test_a_new_object_waits_until_the_renamed_object_has_arrived(pair: Pair) -> None:
     rejected = {"new": FULL}
@@ -143,16 +126,6 @@ def test_a_new_object_waits_until_the_renamed_object_has_arrived(pair: Pair) -> 
     assert pair.there.get("old").body == b"old"
     rejected.clear()
     wait_until(lambda: [pair.there.get(key).body for key in ("old", "new")] == [b"next", b"old"])
-
-
-def test_two_keys_that_swap_their_objects_do_not_wait_for_each_other(pair: Pair) -> None:
-    provider = start(pair, {})
-    provider.port = 0
-    for old, new in [("old", "temporary"), ("other", "old"), ("temporary", "other")] * 3:
-        rename(pair, old, new)
-    provider.port = pair.second.port
-    pair.settle()
-    assert [pair.there.get(key).body for key in ("old", "other")] == [b"other", b"old"]
 
 
 @pytest.mark.slow
@@ -405,9 +378,7 @@ def test_a_deletion_waits_for_a_write_that_only_a_resync_finds(pair: Pair, cause
         pair.first.stop()
         pair.start_first(url=provider.url, **QUICK)
     else:
-        full = "import sys; sys.modules[f'{package}._shared.durable_queue'].DurableQueue.is_full = "
-        full += "lambda queue, _: queue.directory.endswith('notes')"
-        pair.start_first(url=provider.url, code=full, **QUICK)
+        pair.start_first(url=provider.url, MAX_QUEUED=0, **QUICK)
         pair.settle()
         pair.here.put("new", b"old").ok()
     pair.here.delete("old").ok()

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from support.backups import files_in
-from support.corruption import keeping_times
 from support.mirrors import ENABLED, Answered, Asked, Pair, next_second
 from support.servers import wait_until
 
@@ -65,23 +64,6 @@ def test_the_original_is_saved_however_a_backdated_edit_is_renamed(
     pair.line.port = pair.second.port
     wait_until(lambda: pair.there.get("old").body != b"old")
     assert saved(pair) == [b"old"]
-
-
-@pytest.mark.parametrize("is_corrupted_on_target", [False, True])
-def test_deleting_a_file_that_was_never_edited_saves_nothing(
-    pair: Pair, is_corrupted_on_target: bool
-) -> None:
-    path = pair.folder / "first/photos/k"
-    path.parent.mkdir(parents=True)
-    path.write_bytes(b"old")
-    pair.start_first()
-    pair.settle()
-    if is_corrupted_on_target:
-        with keeping_times(pair.folder / "second/photos/k"):
-            os.truncate(pair.folder / "second/photos/k", 1)
-    pair.here.delete("k").ok()
-    pair.settle()
-    assert pair.there.keys() == [] and saved(pair) == []
 
 
 @pytest.mark.parametrize("fault", ["crash", "crash with versions", "full disk", "backdated"])

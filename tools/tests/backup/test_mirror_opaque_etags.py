@@ -13,11 +13,6 @@ from support.mirrors import ENABLED, Answered, Asked, Pair, Provider, error, his
 from support.servers import wait_until
 
 QUOTED_MD5 = r'(?:(?<=")|(?<=&quot;))[0-9a-f]{32}(?="|&quot;)'
-# In a larger bucket, the mirror would have learned this from an earlier key.
-KNOWS_OPAQUE_ETAGS = """
-target = importlib.import_module(f"{package}._mirror.target")
-target.Target.can_compare_etags = lambda *_: False
-"""
 
 
 @pytest.fixture
@@ -66,7 +61,8 @@ def test_an_object_written_while_its_predecessor_was_sent_is_not_taken_for_it(
         assert pair.report()["different_keys"] == ["photos/k"]
     else:
         shutil.rmtree(pair.folder / "first/.mirror")
-        pair.start_first("--mirror-overwrite", url=provider.url, code=KNOWS_OPAQUE_ETAGS)
+        (pair.folder / "first/photos/earlier").touch()  # it shows that the ETags are opaque
+        pair.start_first("--mirror-overwrite", url=provider.url)
         wait_until(lambda: pair.report()["caught_up"])
         assert pair.there.get("k").body == b"new"
 

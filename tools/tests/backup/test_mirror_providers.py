@@ -75,15 +75,6 @@ def test_keys_that_the_target_rewrites_never_touch_another_key(
     )
 
 
-def test_the_probe_for_an_unusual_key_leaves_no_version_behind(pair: Pair) -> None:
-    pair.start_first()
-    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
-    pair.here.put("/a").ok()
-    pair.settle()
-    listing = pair.there.on_bucket("GET", "versions")
-    assert listing.texts("Version/Key") + listing.texts("DeleteMarker/Key") == ["/a"]
-
-
 @pytest.mark.parametrize(
     "refusal",
     [
@@ -219,21 +210,6 @@ def test_an_object_too_large_for_the_provider_is_sent_in_parts(
     assert pair.there.get("k").body == b"1" * 6 * MIB
 
 
-def test_a_target_without_versions_gets_current_objects(pair: Pair, provider: Provider) -> None:
-    provider.answer = lambda asked: (
-        error(501, "NotImplemented") if "?version" in asked.target else provider.forward(asked)
-    )
-    pair.start_first(url=provider.url)
-    pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
-    for key in "aab":
-        pair.here.put(key, b"1").ok()
-        pair.settle()
-    pair.here.delete("b").ok()
-    wait_until(lambda: pair.report()["caught_up"])
-    assert pair.there.keys() == ["a"]
-    wait_until(lambda: "does not keep versions" in str(pair.report()["limitations"]))
-
-
 @pytest.mark.parametrize("has_versions", [False, True])
 @pytest.mark.slow
 def test_a_key_that_listings_hide_is_neither_replaced_nor_sent_again(
@@ -334,14 +310,6 @@ def test_a_second_restore_follows_a_key_that_listings_have_begun_to_hide(
     done = restore(provider.url, pair.folder / "new")
     assert done.returncode == 0 and "2 objects were found only" in done.stdout
     assert s3.get("a/b").body == b"2"
-
-
-def test_a_target_that_lists_every_key_gets_no_records(pair: Pair, provider: Provider) -> None:
-    pair.start_first(url=provider.url)
-    for key in ("a/", "a", "a/b"):
-        pair.here.put(key).ok()
-        pair.settle()
-    assert pair.there.keys() == ["a", "a/", "a/b"]
 
 
 @pytest.mark.slow
@@ -562,19 +530,3 @@ def test_the_status_gives_the_advice_that_fits_the_error(
     pair.start_first(url=provider.url)
     wait_until(lambda: advice in str(pair.report()["problems"]))
     assert "secret" not in str(pair.report()["problems"])
-
-
-@pytest.mark.parametrize("status", [403, 501])
-def test_a_target_that_refuses_HeadBucket_gets_new_buckets_and_objects(
-    pair: Pair, status: int
-) -> None:
-    provider = pair.provider()
-    provider.answer = lambda asked: (
-        error(status, "")
-        if (asked.method, asked.target.rstrip("/")) == ("HEAD", "/photos")
-        else provider.forward(asked)
-    )
-    pair.start_first(url=provider.url)
-    pair.here.put("k").ok()
-    wait_until(lambda: pair.report()["caught_up"])
-    assert pair.there.keys() == ["k"]

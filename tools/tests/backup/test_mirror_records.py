@@ -9,7 +9,7 @@ import pytest
 import zs3
 from tools.extensions._mirror import reserved_keys
 from tools.extensions._mirror.changes import ANY_OBJECT, DELETION, RESYNC, Change, parse_entry
-from tools.extensions._mirror.records import Pairing
+from tools.extensions._mirror.records import Pairing, Receipt, Receipts, digest
 from tools.extensions._shared.origins import ORIGIN, origin_of, stored_origin
 
 
@@ -75,3 +75,12 @@ def test_an_object_counts_as_restored_only_until_it_is_copied_or_edited(etag, da
     origin = origin_of(zs3.Version("k", zs3.ObjectInfo("k", 1, "etag", 100)))
     local = zs3.Version("k", zs3.ObjectInfo("k", 1, etag, date, {ORIGIN: origin}))
     assert stored_origin(local) == (origin if etag == "etag" and date in (98, 102) else "")
+
+
+def test_a_receipt_belongs_to_one_target_bucket_and_key(tmp_path):
+    receipt = Receipt(digest("local"), digest("remote"), 200, is_edit=False)
+    receipts = Receipts(str(tmp_path), "target")
+    receipts.set(("photos", "k"), receipt)
+    assert receipts.get(("photos", "k")) == receipt
+    assert not receipts.get(("other", "k")) and not receipts.get(("photos", "other"))
+    assert not Receipts(str(tmp_path), "other").get(("photos", "k"))

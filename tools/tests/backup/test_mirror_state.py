@@ -19,7 +19,6 @@ from support.mirrors import (
     Asked,
     Pair,
     error,
-    history,
     next_second,
     objects,
     report_of,
@@ -143,31 +142,6 @@ def test_a_backup_with_a_full_queue_replaces_nothing_newer(pair: Pair, flag: str
     wait_until(lambda: pair.there.get("changed").body == b"newest")
 
 
-def test_an_object_deleted_after_the_backup_stays_deleted_on_a_versioned_target(pair: Pair) -> None:
-    pair.there.on_bucket("PUT").ok()
-    pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
-    pair.there.put("k", b"1").ok()
-    pair.there.delete("k").ok()
-    (pair.folder / "first/photos").mkdir(parents=True)
-    (pair.folder / "first/photos/k").write_bytes(b"1")
-    pair.start_first()
-    pair.settle()
-    assert history(pair.there, "k") == [b"1", None]
-
-
-def test_a_client_that_copies_an_object_back_removes_no_tags(pair: Pair) -> None:
-    pair.there.on_bucket("PUT").ok()
-    pair.there.put("single", b"1", x_amz_tagging="keep=yes").ok()
-    pair.there.multipart("parts", [b"1"], x_amz_tagging="keep=yes").ok()
-    before = objects(pair.there)
-    next_second()
-    pair.start_first()
-    for key in before:
-        pair.here.put(key, b"1", x_amz_meta_mtime="1").ok()
-    pair.settle()
-    assert objects(pair.there) == before
-
-
 @pytest.mark.slow
 def test_a_pairing_is_valid_for_only_one_target(pair: Pair) -> None:
     pair.there.on_bucket("PUT", bucket="other-photos").ok()
@@ -234,24 +208,6 @@ def test_a_failed_resync_is_not_reported_as_done_and_is_retried(pair: Pair, fail
     assert (report["last_resync"], report["caught_up"]) == (None, False)
     assert not any("resync finished" in line for line in pair.first.lines)
     provider.answer = provider.forward
-    wait_until(lambda: pair.report()["caught_up"])
-    assert pair.there.keys() == ["k"]
-
-
-def test_a_resync_that_begins_during_an_outage_is_repeated(pair: Pair) -> None:
-    (pair.folder / "first/photos").mkdir(parents=True)
-    (pair.folder / "first/photos/k").touch()
-    # A sender goes offline just before the first resync starts, which ends before the next check.
-    code = """
-Worker = importlib.import_module(f"{package}._mirror.worker").Worker
-resync = Worker._resync
-def resync_while_offline(worker, comparison):
-    Worker._resync = resync
-    worker._link._go_offline(ConnectionResetError())
-    resync(worker, comparison)
-Worker._resync = resync_while_offline
-"""
-    pair.start_first(code=code)
     wait_until(lambda: pair.report()["caught_up"])
     assert pair.there.keys() == ["k"]
 

@@ -6,27 +6,17 @@ import itertools
 import pytest
 
 import zs3
-from support.stores import stored
-from tools.extensions._mirror.target import KEY_QUIRKS, Target
+from support.mirrors import error
+from support.recovery import Site, contents
+from tools.extensions._mirror.target import KEY_QUIRKS, Target, is_about_key
 from tools.extensions._shared.remote_server import RemoteError, RemoteServer
-
-
-class Interruptible(RemoteServer):
-    """A client that can fail at the end of a multipart upload."""
-
-    can_complete = True
-
-    def request(self, method, bucket, key="", query=None, *others, **named):
-        if method == "POST" and "uploadId" in query and not self.can_complete:
-            raise RemoteError(503, "ServiceUnavailable")
-        return super().request(method, bucket, key, query, *others, **named)
 
 
 @pytest.fixture(scope="module")
 def target():
     with zs3.start(acl="admin:ROOT:secret", bucket="bucket") as server:
         url = server.url.replace("//", "//ROOT:secret@")
-        with contextlib.closing(Interruptible(url)) as client:
+        with contextlib.closing(RemoteServer(url)) as client:
             yield Target(client, "probe", 0)
 
 
@@ -56,24 +46,73 @@ def test_each_key_that_a_target_may_rewrite_gets_a_probe_of_its_own_kind():
         assert quirk.applies(quirk.probe.format("a")) and not quirk.applies(quirk.alias.format("a"))
 
 
-@pytest.mark.parametrize("body", [b"old", b"new"])
-@pytest.mark.parametrize("color", ["old", "new"])
-def test_a_resumed_upload_keeps_nothing_of_a_replaced_object(target, store, body, color):
-    def upload(body, color, can_complete):
-        target.client.can_complete = can_complete
-        stored(store, body)
-        info, content = store.open_object("bucket", "k")
-        with contextlib.closing(content):
-            target._upload_parts("bucket", info, content, {"x-amz-meta-color": color}, [len(body)])
+def test_a_resumed_upload_keeps_nothing_of_a_replaced_object(tmp_path):
+    def is_completion(request):
+        return request.method == "POST" and "uploadId" in request.query
 
-    with pytest.raises(RemoteError, match="ServiceUnavailable"):
-        upload(b"old", "old", can_complete=False)
-    upload(body, color, can_complete=True)
-    reply = target.client.request("GET", "bucket", "k")
-    assert (reply.body, reply.headers["x-amz-meta-color"]) == (body, color)
+    with Site(tmp_path) as site:
+        for body, color in (b"new", "old"), (b"old", "new"):
+            site.reject("SlowDown", is_completion)
+            site.here.multipart("k", [b"old"], x_amz_meta_color="old").ok()
+            site.here.multipart("k", [body], x_amz_meta_color=color).ok()
+            site.heal()
+            site.wait(61)
+            answer = site.there.get("k").ok()
+            assert (answer.body, answer.headers["x-amz-meta-color"]) == (body, color)
+        assert site.there.on_bucket("GET", "uploads").ok().texts("Upload/Key") == []
+
+
+def test_a_key_that_the_target_would_rewrite_replaces_no_other_key(tmp_path):
+    with Site(tmp_path) as site, site.provider() as provider:
+        provider.answer = lambda asked: provider.forward(
+            asked._replace(target=asked.target.replace("//", "/"))
+        )
+        site.start(mirror=provider.url)
+        site.put(**{"a/b": b"right", "a//b": b"other"})
+        assert contents(site.there) == {"a/b": b"right"} and "rewrites keys" in site.problems()
+
+
+@pytest.mark.parametrize("status", [403, 501])
+def test_a_target_that_refuses_HeadBucket_gets_new_buckets_and_objects(tmp_path, status):
+    with Site(tmp_path) as site, site.provider() as provider:
+        provider.answer = lambda asked: (
+            error(status, "")
+            if (asked.method, asked.target.rstrip("/")) == ("HEAD", "/photos")
+            else provider.forward(asked)
+        )
+        site.there.on_bucket("DELETE").ok()
+        site.start(mirror=provider.url)
+        site.put(k=b"1")
+        assert contents(site.there) == {"k": b"1"} and site.problems() == ""
 
 
 def test_outdated_tags_go_even_if_the_target_rejects_the_new_tags(target):
     target.client.request("PUT", "bucket", "k", headers={zs3.TAGS: "kept=1&changed=1&removed=1"})
     target.set_tags("bucket", "k", {"kept": "1", "changed": "too long" * 100})
     assert target.get_tags("bucket", "k") == {"kept": "1"}
+
+
+def test_a_full_or_unreachable_target_is_no_error_about_one_key():
+    assert is_about_key(RemoteError(414, "")) and is_about_key(RemoteError(400, "KeyTooLong"))
+    assert not is_about_key(RemoteError(403, "QuotaExceeded")) and not is_about_key(OSError())
+
+
+def test_parts_below_the_minimum_size_of_S3_are_joined(tmp_path):
+    with Site(tmp_path, min_part_size=1) as site:
+        site.here.multipart("k", [b"1", b"2"]).ok()
+        assert contents(site.there) == {"k": b"12"}
+
+
+def test_the_probe_for_an_unusual_key_leaves_no_version_behind(tmp_path):
+    with Site(tmp_path) as site:
+        site.enable_versioning()
+        site.here.put("/a").ok()
+        listing = site.there.on_bucket("GET", "versions")
+        assert listing.texts("Version/Key") + listing.texts("DeleteMarker/Key") == ["/a"]
+
+
+def test_a_target_that_lists_every_key_gets_no_records(tmp_path):
+    with Site(tmp_path) as site, site.provider() as provider:
+        site.start(mirror=provider.url)
+        site.put(**dict.fromkeys(["a/", "a", "a/b"], b""))
+        assert site.there.keys() == ["a", "a/", "a/b"]

@@ -1,33 +1,35 @@
 """The mirror records a key only if the target leaves it out of its listings."""
 
-import importlib
-from unittest import mock
+import contextlib
+import re
 
 import pytest
 
-import zs3
-from support.servers import HERE
+from support.mirrors import Provider
+from support.recovery import contents, serve
+from tools.extensions._mirror.reserved_keys import UNLISTED_PREFIX
+from tools.extensions._mirror.target import Target
+from tools.extensions._mirror.unlisted import UnlistedKeys
+from tools.extensions._shared.remote_server import RemoteServer
 
 
 @pytest.mark.parametrize("hides_keys", [False, True])
-def test_a_check_follows_what_another_check_has_just_learned_about_the_target(hides_keys):
-    package = zs3.package_for(str(HERE / "tools/extensions/mirror.py"))
-    module = importlib.import_module(f"{package}._mirror.unlisted")
-    stored = zs3.Version("b/x", zs3.ObjectInfo("b/x", 1, "etag", 0.0))
-    store = mock.Mock()
-    store.scan.return_value = []
-    target = mock.Mock()
-    target.client.server_name = "Other"
-    target.client.scan.return_value = [] if hides_keys else [stored]
-    target.client.head.return_value = None
-    unlisted = module.UnlistedKeys(store, target)
+def test_a_check_follows_what_another_check_has_just_learned(store, tmp_path, hides_keys):
+    def answer(asked):
+        if (asked.method, asked.target) == ("HEAD", "/photos/a/x"):
+            unlisted.check("photos", "b/x", None, is_new=True)
+        answered = provider.forward(asked)
+        without_keys = re.sub(rb"<Contents>.*</Contents>", b"", answered.body)
+        return answered._replace(body=without_keys) if hides_keys else answered
 
-    def current(bucket, key):
-        if key == "a/x":  # as if another thread ran during this request
-            unlisted.check(bucket, "b/x", None, is_new=True)
-        return stored
-
-    target.current = current
-    unlisted.check("photos", "a/x", None, is_new=True)
-    recorded = [call.kwargs["body"] for call in target.client.request.call_args_list]
-    assert recorded == ([b"b/x", b"a/x"] if hides_keys else [])
+    with contextlib.ExitStack() as stack:
+        _, there = serve(stack, tmp_path / "target", bucket="photos")
+        for key in "a", "a/x", "b", "b/x":
+            there.put(key).ok()
+        provider = stack.enter_context(Provider(there.ports[0]))
+        provider.answer = answer
+        client = stack.enter_context(contextlib.closing(RemoteServer(provider.url)))
+        unlisted = UnlistedKeys(store, Target(client, "probe", 0))
+        unlisted.check("photos", "a/x", None, is_new=True)
+        records = {body for key, body in contents(there).items() if key.startswith(UNLISTED_PREFIX)}
+    assert records == ({b"a/x", b"b/x"} if hides_keys else set())

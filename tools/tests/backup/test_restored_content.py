@@ -1,19 +1,28 @@
 """A restore rejects content that it can prove wrong, and vouches only for what it has checked."""
 
 import base64
+import contextlib
 import hashlib
-from types import SimpleNamespace
 
 import pytest
 
 import zs3
+from support.mirrors import Answered, Provider
 from tools.commands._restore.download import Downloader, MismatchError
+from tools.extensions._shared.remote_server import RemoteServer
 
 MD5 = hashlib.md5(b"abcd").hexdigest()
 TWO_PARTS = zs3.multipart_etag([hashlib.md5(part).hexdigest() for part in (b"ab", b"cd")])
 PART_SIZE = {"content-length": "2"}
 KMS = {"x-amz-server-side-encryption": "aws:kms"}
 CHECKSUM = {"x-amz-checksum-sha256": base64.b64encode(hashlib.sha256(b"abcd").digest()).decode()}
+
+
+@pytest.fixture(scope="module")
+def remote():
+    """A server that only gives the test's answers, and its client."""
+    with Provider(0) as provider, contextlib.closing(RemoteServer(provider.url)) as client:
+        yield provider, client
 
 
 @pytest.mark.parametrize(
@@ -31,11 +40,12 @@ CHECKSUM = {"x-amz-checksum-sha256": base64.b64encode(hashlib.sha256(b"abcd").di
         ("opaque", CHECKSUM, True),
     ],
 )
-def test_a_download_is_checked_as_far_as_the_server_allows(etag, headers, can_be_checked):
+def test_a_download_is_checked_as_far_as_the_server_allows(remote, etag, headers, can_be_checked):
+    provider, client = remote
+
     def read(content, keeps_mismatch=False):
-        response = SimpleNamespace(headers=headers)
-        server = SimpleNamespace(download=lambda *_: [content], request=lambda *_: response)
-        downloader = Downloader(server, "photos", zs3.ObjectInfo("k", 4, etag, 0, headers), "")
+        provider.answer = lambda _: Answered(200, headers | {"etag": etag}, content)
+        downloader = Downloader(client, "photos", zs3.ObjectInfo("k", 4, etag, 0, headers), "")
         return downloader.read(bytearray().extend, None, keeps_mismatch)
 
     assert read(b"abcd").is_verified == can_be_checked

@@ -8,12 +8,20 @@ import time
 
 import pytest
 
+import zs3
 from support.checksums import md5_base64
 from support.mirrors import EXPIRED
 from support.recovery import Site
 from support.writes import configure, deny_reading, set_legal_hold
+from tools.extensions._mirror.configuration import may_grant
 from tools.extensions._mirror.locks import is_stronger
-from tools.extensions._mirror.reserved_keys import LEGAL_HOLD, RETENTION, locks_key
+from tools.extensions._mirror.reserved_keys import (
+    CONFIGURATION_PREFIX,
+    LEGAL_HOLD,
+    OUT_OF_ORDER,
+    RETENTION,
+    locks_key,
+)
 
 SAVING = {"extension": "mirror,object-lock", "mirror_configuration": True}
 LOCKING = b"<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled></ObjectLockConfiguration>"  # noqa: E501
@@ -154,6 +162,7 @@ def test_a_fresh_restore_raises_no_alarm_and_says_what_it_leaves_out(site):
     marker = site.here.delete("k").ok().headers["x-amz-version-id"]
     for version in marker, draft:
         site.here.on_key("DELETE", "k", {"versionId": version}).ok()
+    deny_reading(site.here, "other").ok()
     recover(site)
     assert "never copies ACLs, bucket tags" in site.output
     assert site.problems() == "" and site.status()["mirror"]["caught_up"]
@@ -193,3 +202,46 @@ def test_versions_with_the_same_content_get_their_own_locks(site, has_other_etag
         site.there.put(locks_key("k"), re.sub(rb"[0-9a-f]{32}", b"other", saved)).ok()
     recover(site)
     assert locks(site) == expected[1:] and site.problems() == ""
+
+
+@pytest.mark.parametrize(("size", "headers"), [(0, {}), (1, {}), (0, {OUT_OF_ORDER: "true"})])
+def test_removing_a_policy_or_block_public_access_may_grant_access(size, headers):
+    saved = zs3.ObjectInfo("k", size, "etag", 0, headers)
+    for name in zs3.POLICY, zs3.BLOCK:
+        assert may_grant(CONFIGURATION_PREFIX + name, b"", saved) == bool(size or headers)
+    assert not may_grant(f"{CONFIGURATION_PREFIX}cors", b"", saved)
+
+
+def test_a_policy_that_overtakes_a_deletion_is_not_restored_without_a_warning(site):
+    site.put(secret=b"1")
+    site.reject("AccessDenied", lambda request: request.method == "DELETE")
+    site.put(secret=None)
+    deny_reading(site.here, "other").ok()
+    assert site.restore("--saved-configuration", into=site.top / "early") == 1
+    assert "had not sent all earlier changes" in site.output
+    site.heal()
+    site.wait()
+    recover(site)
+
+
+def test_a_second_restore_weakens_no_lock_and_changes_no_setting_of_the_owner(site):
+    upload(site, b"ledger", RETAINED | {RETENTION: "GOVERNANCE"})
+    deny_reading(site.here, "saved").ok()
+    recover(site, mirror="")
+    retention = zs3.xml(Mode="COMPLIANCE", RetainUntilDate="2099-01-01T00:00:00Z")
+    body = zs3.xml(Retention=retention).encode()
+    headers = {"content-md5": md5_base64(body), "x-amz-bypass-governance-retention": "true"}
+    site.here.on_key("PUT", "k", "retention", body, headers).ok()
+    deny_reading(site.here, "own").ok()
+    assert site.restore("--saved-configuration", "--overwrite-newer") == 1
+    assert locks(site) == [(b"ledger", "COMPLIANCE", False)]
+    assert b"photos/own" in site.here.on_bucket("GET", "policy").body
+
+
+def test_a_file_that_has_lost_its_metadata_keeps_its_saved_lock(site):
+    upload(site, b"ledger", HELD)
+    (site.bucket / "k").unlink()
+    site.write("k", b"ledger")
+    site.start(mirror_overwrite=True)
+    recover(site)
+    assert locks(site) == [(b"ledger", None, True)]

@@ -459,6 +459,7 @@ def test_a_repair_restores_the_content_and_changes_nothing_else(
         os.truncate(data / "photos/plain", 2)
     run = verify("--repair", option)
     assert (run.status, run.count("repaired")) == (0, 4), run.text
+    assert [path.read_bytes() for path in data.glob(".replaced/*/photos/plain")] == [b"pl"]
     assert verify().count("intact") == 5
     assert versions(photos) == listed
     repaired = photos.get("plain").ok()

@@ -1,16 +1,30 @@
 """`zs3 verify` draws no conclusion about what it has not checked."""
 
+import errno
+import json
 import os
-from types import SimpleNamespace
 
 import pytest
 
+import zs3
+from support.mirrors import Answered, Provider
+from support.recovery import run_command
+from support.servers import ACL
+from support.stores import stored
+from tools.commands import verify
 from tools.commands._verify import cluster
 from tools.commands._verify.files import State, StoredFile, identity
 from tools.commands._verify.report import Tally, fields_of
 
 IDLE = {"state": "online", "repair": {"running": False}, "scrub": None}
 LOST = {"bucket": "photos", "key": "k", "version_id": "null", "lost_blocks": 1}
+
+
+@pytest.fixture(scope="module")
+def node():
+    """A server that only gives the test's answers."""
+    with Provider(0) as provider:
+        yield provider
 
 
 @pytest.mark.parametrize("objects", [[], [LOST]])
@@ -25,12 +39,15 @@ LOST = {"bucket": "photos", "key": "k", "version_id": "null", "lost_blocks": 1}
         {"nodes": [IDLE, IDLE | {"repair": {"running": True}}, IDLE]},
     ],
 )
-def test_any_doubt_makes_a_clusters_result_incomplete(monkeypatch, capsys, doubt, objects):
+def test_any_doubt_makes_a_clusters_result_incomplete(node, monkeypatch, doubt, objects):
     state = {"nodes": [IDLE], "ready": True, "unavailable_blocks": 0} | doubt
     lost = {"objects": objects, "truncated": False, "unreachable_nodes": []} | doubt
-    monkeypatch.setattr(cluster, "check_blocks", lambda _: state)
-    status = cluster.verify_cluster(SimpleNamespace(lost_objects=lambda: lost))
-    output = capsys.readouterr().out
+    report = {"version": zs3.VERSION, "ready": True, "problems": [], "cluster": state}
+    node.answer = lambda asked: Answered(
+        200, {}, json.dumps(lost if "lost" in asked.target else report).encode()
+    )
+    monkeypatch.setattr(cluster, "MAX_WAIT_SECONDS", -1.0)
+    status, output = run_command(verify, ACL, "--host=127.0.0.1", f"--port={node.server_port}")
     assert status == (1 if objects else 2 if doubt else 0)
     assert ("incomplete" in output) == bool(doubt)
     assert ("no lost objects" in output) == (status == 0)
@@ -56,3 +73,16 @@ def test_a_file_with_another_inode_date_or_size_is_not_the_file_that_was_checked
     checked = written()
     assert checked not in (written(name="b"), written(content="longer"), written(date=2000))
     assert checked == written()
+
+
+def test_a_stale_file_handle_is_no_corruption(store, monkeypatch):
+    def read(*arguments, pread=zs3.os.pread):
+        if errors:
+            raise errors.pop()
+        return pread(*arguments)
+
+    errors = [OSError(errno.ESTALE, "Stale file handle")]
+    stored(store, b"intact")
+    monkeypatch.setattr(zs3.os, "pread", read)
+    status, output = run_command(verify, f"--data-dir={store.files.root}")
+    assert not errors and status == 0 and "1 intact" in output, output
