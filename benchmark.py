@@ -19,6 +19,8 @@ In each round, the servers take turns at each workload. cN means N concurrent co
                        with 1KB c50, also overwrite them
     list KEYS cN       list pages of up to 1,000 keys in a bucket with that many keys
     folders AxB c1     list pages of 1,000 common prefixes, from A folders of B keys each
+    listing KEYS       list all pages of a bucket, idle and while a client adds two keys a second;
+                       its objects are files that were copied in, or with -uploads, uploaded
     start              time to the first response with an empty directory, and idle memory
     start installed    the same for the installed zs3 command, which imports cached bytecode
     bytecodes          the bytecodes that zs3 runs for a PUT, a GET and a LIST

@@ -22,10 +22,12 @@ TITLES = {
     "startup": "Startup time, ms",
     "idle": "Idle memory, MB",
     "bytecodes": "Bytecodes",
-    "seconds": "Time with mc, s",
+    "seconds": "Time, s",
 }
 CHECKS = [  # a row and its value, another row and its value, and the limit of their ratio
     ("LIST 100K c1", "median", "LIST 2K c1", "median", 1.3),
+    ("LISTING 1M idle", "seconds", "LISTING 100K idle", "seconds", 12),
+    ("LISTING 1M in use", "seconds", "LISTING 100K in use", "seconds", 12),
     ("FOLDERS 1000x100 c1", "median", "FOLDERS 1000x10 c1", "median", 3),
     ("GET 1KB c50", "p99", "GET 1KB c50", "median", 5),
     ("PUT 1KB c50", "p99", "PUT 1KB c50", "median", 5),

@@ -6,6 +6,7 @@ import fnmatch
 import functools
 import itertools
 import json
+import math
 import os
 import secrets
 import subprocess
@@ -16,6 +17,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from .full_listing import run_listings
 from .load import GENERATORS, KB, MB, TIMEOUT_SECONDS, Request, send_with_python
 from .real_client import run_session
 from .servers import EXTERNAL, REPOSITORY, Server
@@ -25,6 +27,9 @@ LISTED_BUCKETS = {  # (prefixes, keys in each); with one prefix, the keys are at
     "100": (1, 100),
     "2K": (1, 2000),
     "100K": (1, 100_000),
+    "1M": (1, 1_000_000),
+    "2K-uploads": (1, 2000),
+    "100K-uploads": (1, 100_000),
     "1000x10": (1000, 10),
     "1000x100": (1000, 100),
 }
@@ -42,13 +47,18 @@ WORKLOADS = [
     "list 100K c1 cold",
     "folders 1000x10 c1",
     "folders 1000x100 c1",
+    "listing 2K-uploads",
+    "listing 100K-uploads",
+    "listing 100K",
+    "listing 1M",
     "bytecodes",
     "mc 1GB",
     "mc 64MB",
 ]
 DEFAULT_WORKLOADS = "start,objects 1KB c1,objects 1KB c50,objects *MB c1,list 2K c1,bytecodes"
 PAGE_KEYS = 1000
-MAX_UPLOADED_KEYS = 10_000  # to fill a bucket for listing
+MAX_UPLOADED_KEYS = 10_000  # to fill a bucket that other servers get as files
+FILL_SECONDS = 1800
 IDLE_SECONDS = 0.5  # from the first response until idle memory is measured
 
 # Requests are signed in advance. The first turn assumes these rates, and later turns go by the
@@ -138,14 +148,19 @@ def listed_keys(name: str) -> list[str]:
     return [f"d{prefix:04}/k{number:04}" for prefix in range(prefixes) for number in range(each)]
 
 
+def is_uploaded(name: str) -> bool:
+    """Return whether every server gets a bucket in LISTED_BUCKETS through PUT requests."""
+    return name == "100" or name.endswith("-uploads")
+
+
 def listed_bucket(server: Server, name: str) -> str:
     """Return the name of the bucket to list.
 
-    Servers that store objects as files share the large buckets. Every server gets the bucket of
-    100 keys through PUT requests, so it has the metadata that the server itself writes.
+    Servers that store objects as files share a bucket, unless it is uploaded. An uploaded bucket
+    has the metadata that the server itself writes.
     """
-    if name == "100" and server.has_files:
-        return f"list-100-{server.name.encode().hex()[:48]}"
+    if is_uploaded(name) and server.has_files:
+        return f"list-{name.lower()}-{server.name.encode().hex()[:44]}"
     return f"list-{name.lower()}"
 
 
@@ -161,7 +176,7 @@ def create_files(plan: Plan, servers: list[Server]) -> None:
             if bucket.exists():
                 continue
             bucket.mkdir()
-            paths = [] if name == "100" else [bucket / key for key in listed_keys(name)]
+            paths = [] if is_uploaded(name) else [bucket / key for key in listed_keys(name)]
             for directory in {path.parent for path in paths}:
                 directory.mkdir(exist_ok=True)
             for path in paths:
@@ -174,11 +189,11 @@ def fill_bucket(server: Server, name: str) -> None:
     keys = listed_keys(name)
     if server.ask("HEAD", f"/{bucket}/{keys[-1]}")[0] == 200:
         return
-    if len(keys) > MAX_UPLOADED_KEYS:
+    if len(keys) > MAX_UPLOADED_KEYS and not is_uploaded(name):
         raise RuntimeError("this bucket is too large to upload; it needs a server that uses files")
     server.create_bucket(bucket)
     puts = [signed_request(server, "PUT", f"/{bucket}/{key}") for key in keys]
-    outcome = send_with_python(server.addresses, puts, 8, TIMEOUT_SECONDS)
+    outcome = send_with_python(server.addresses, puts, 8, FILL_SECONDS)
     if outcome.successes < len(keys):
         raise RuntimeError(f"could not fill the bucket {bucket}: {outcome.first_error}")
 
@@ -206,6 +221,8 @@ class Runner:
         elif operation == "mc":
             for row, seconds in run_session(self.server, details):
                 yield row, {"seconds": seconds}
+        elif operation == "listing":
+            yield from self.run_listing(details)
         elif operation == "objects":
             yield from self.run_objects(details)
         else:
@@ -315,6 +332,22 @@ class Runner:
             row = f"DELETE {details}"
             deletes = [request("DELETE", target) for target in stored]
             yield row, self.measure(row, deletes, connections, TIMEOUT_SECONDS)[0]
+
+    def run_listing(self, name: str) -> Iterator[tuple[str, Cell]]:
+        """List all pages of a bucket, idle and in use."""
+        server = self.server
+        fill_bucket(server, name)
+        os.sync()  # otherwise the kernel may write the new objects during this turn
+        keys = math.prod(LISTED_BUCKETS[name])
+        before = server.usage(reset_peak=True)
+        for state, seconds in run_listings(server, listed_bucket(server, name), keys):
+            cell = {"seconds": seconds}
+            after = server.usage(reset_peak=True)
+            if server.kind is not EXTERNAL:
+                cell["cpu"] = (after.cpu_seconds - before.cpu_seconds) * 1000 / (keys / PAGE_KEYS)
+                cell["peak"] = after.peak_mb
+            before = after
+            yield f"LISTING {name} {state}", cell
 
     def run_list(self, operation: str, details: str) -> Iterator[tuple[str, Cell]]:
         """Request pages that begin at different keys, or with "cold" one page after a restart."""

@@ -192,3 +192,10 @@ def test_benchmark_times_a_session_with_a_real_client():
     for row in ("UPLOAD 64MB", "COPY 64MB", "DOWNLOAD 64MB", "UPLOAD 125 x", "DELETE 127 objects"):
         assert re.search(rf"\n{row}.* [\d.]+ ±0%\n", output)
     assert "flushes each write" in output
+
+
+@pytest.mark.slow
+def test_benchmark_times_a_full_listing_in_both_states():
+    output = output_of("zs3-no-fsync", "--workloads=listing 2K-uploads")
+    for state in ("idle", "in use"):
+        assert re.search(rf"\nLISTING 2K-uploads {state} +[\d.]+ ±0%\n", output)

@@ -41,7 +41,8 @@ def test_a_directory_larger_than_the_window_is_listed_in_order(
             assert keys(store, prefix, start) == keys(store, prefix, start, "/") == wanted
 
 
-def test_a_page_of_a_changing_directory_does_not_hold_all_names(store, tmp_path, monkeypatch):
+def test_a_page_of_an_unwatched_directory_does_not_hold_all_names(store, tmp_path, monkeypatch):
+    monkeypatch.setattr(zs3, "find_mount", lambda directory: ("nfs4", "/", ""))
     monkeypatch.setattr(zs3, "WINDOW_NAMES", 50)
     monkeypatch.setattr(zs3, "RACY_SECONDS", 1e9)
     for number in range(3000):
