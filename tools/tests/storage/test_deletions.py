@@ -64,3 +64,32 @@ def test_DeleteObjects_flushes_each_directory_once_before_it_responds(tmp_path, 
         assert sorted(flushed) == [f"{tmp_path}/bucket", f"{tmp_path}/bucket/a"]  # b/ is gone
         assert s3.keys() == ["a/kept"]
         s3.close()
+
+
+@pytest.mark.parametrize(
+    ("free", "share", "deferred"),
+    [(zs3.AMPLE_SPACE_BYTES, 1, 5), (zs3.AMPLE_SPACE_BYTES - 1, 1, 0), (2**60, 1e-9, 1)],
+)
+def test_a_batch_is_freed_later_while_space_and_descriptors_last(
+    tmp_path, monkeypatch, free, share, deferred
+):
+    def recording_close(file, close=os.close):
+        if "/bucket/k" in os.readlink(f"/proc/self/fd/{file}"):
+            remaining.append(os.listdir(tmp_path / "bucket"))
+        close(file)
+
+    if not zs3.is_on_local_disk(str(tmp_path)):
+        pytest.skip("this file system frees all files at once")
+    usage = shutil.disk_usage(tmp_path)._replace(free=free)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    monkeypatch.setattr(zs3, "HELD_SHARE", share)
+    remaining = []
+    options = {"data_dir": tmp_path, "acl": ACL.removeprefix("--acl="), "fsync": True}
+    with zs3.start(bucket="bucket", **options) as server:
+        keys = [f"k{number}" for number in range(5)]
+        for key in keys:
+            (tmp_path / "bucket" / key).write_bytes(bytes(5000))
+        monkeypatch.setattr(os, "close", recording_close)
+        with contextlib.closing(Client([int(server.url.rpartition(":")[2])], "bucket")) as s3:
+            assert s3.delete_objects(keys).ok().texts("Deleted/Key") == keys
+        wait_until(lambda: remaining == [[]] * deferred)
