@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import zs3_dist
+from support.block_copies import Copies
 from support.machines import Cluster, Machines
 from support.nodes import NODES
 from support.peers import Lonely
@@ -58,6 +59,13 @@ def sites(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Sites]]:
     """A function that returns simulated machines in zones. It takes a layout and flags."""
     with contextlib.ExitStack() as stack:
         yield lambda *given: stack.enter_context(contextlib.closing(Sites(monkeypatch, *given)))
+
+
+@pytest.fixture
+def copies(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Copies]]:
+    """Like `sites`, but the cluster is empty, and quicker to start."""
+    with contextlib.ExitStack() as stack:
+        yield lambda *given: stack.enter_context(contextlib.closing(Copies(monkeypatch, *given)))
 
 
 @pytest.fixture

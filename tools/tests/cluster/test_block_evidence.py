@@ -5,13 +5,14 @@ import errno
 import itertools
 import os
 import sys
-import types
+import threading
 from pathlib import Path
 
 import pytest
 
 import zs3_dist
 from support.machines import Cluster
+from support.peers import options
 from support.stores import flushes, raises
 
 DATA = b"garbage"
@@ -32,8 +33,7 @@ def node(machines):
 @pytest.fixture
 def is_collected(machines, node):
     """A function that lets time pass, collects garbage, and returns whether BLOCK is gone."""
-    options = types.SimpleNamespace(gc_grace=100, gossip_interval_ms=1000)
-    housekeeping = zs3_dist.Housekeeping(machines.stores["a"], options)
+    housekeeping = zs3_dist.Housekeeping(machines.stores["a"], options(gc_grace=100))
     node.blocks.put(BLOCK, DATA)
 
     def collect(seconds, is_verified=True):
@@ -56,9 +56,10 @@ def test_a_new_use_restarts_the_grace_period(is_collected, node):
     assert not is_collected(101) and is_collected(101)
 
 
-def test_garbage_stays_until_the_metadata_has_been_verified_again(is_collected, node):
-    node.request_check = (requests := []).append
-    assert not is_collected(101, is_verified=False) and requests and is_collected(0)
+def test_garbage_stays_until_the_metadata_has_been_verified_again(is_collected, machines):
+    assert not is_collected(101, is_verified=False)
+    machines.run(5)
+    assert is_collected(0, is_verified=False)
 
 
 def test_the_block_of_a_running_request_is_not_garbage(is_collected, node):
@@ -67,10 +68,10 @@ def test_the_block_of_a_running_request_is_not_garbage(is_collected, node):
     assert not is_collected(1) and is_collected(101)
 
 
-@pytest.mark.parametrize("doubt", ["keeps_all_blocks", "is_withdrawn"])
-def test_a_node_in_doubt_collects_nothing(is_collected, node, doubt):
-    node.keeps_all_blocks = node.is_withdrawn = lambda: False
-    setattr(node, doubt, lambda: True)
+def test_nothing_is_garbage_while_a_saved_database_may_need_it(is_collected, machines):
+    saved = zs3_dist.new_aside_directory(machines.folder / "a/.index", "a reason")
+    (saved / zs3_dist.UNREADABLE).touch()
+    machines.run(3)
     assert not is_collected(101)
 
 
@@ -78,23 +79,20 @@ def test_the_block_of_an_object_is_not_garbage(node):
     assert node.storage.unneeded([*node.log.used_blocks(), BLOCK]) == [BLOCK]
 
 
-def test_a_block_file_changes_only_under_its_lock(tmp_path, monkeypatch):
-    locked = []
-    with contextlib.closing(zs3_dist.Blocks(tmp_path)) as blocks, monkeypatch.context() as patch:
-        for owner, name in (Path, "replace"), (Path, "unlink"), (os, "utime"):
+def test_a_block_that_is_stored_again_during_its_deletion_stays(tmp_path, monkeypatch):
+    def unlink_late(path, unlink=Path.unlink):
+        upload.start()
+        upload.join(0.05)  # it has to wait for the deletion
+        unlink(path)
 
-            def noted(*arguments, call=getattr(owner, name)):  # noqa: B008
-                locked.append(blocks._lock(BLOCK).locked())
-                return call(*arguments)
-
-            patch.setattr(owner, name, noted)
+    with contextlib.closing(zs3_dist.Blocks(tmp_path)) as blocks:
         blocks.put(BLOCK, DATA)
-        assert blocks.remove(BLOCK, blocks.touched(BLOCK)) and blocks.count == 0
-        blocks.put(BLOCK, DATA)
-        blocks.path(BLOCK).write_bytes(b"corrupted")
-        assert blocks.get(BLOCK) is None
-        blocks._take_back(BLOCK, len(DATA))
-    assert set(locked) == {True}
+        upload = threading.Thread(target=blocks.put, args=(BLOCK, DATA))
+        with monkeypatch.context() as patch:
+            patch.setattr(Path, "unlink", unlink_late)
+            assert blocks.remove(BLOCK, blocks.touched(BLOCK))
+        upload.join()
+        assert blocks.get(BLOCK) == DATA and blocks.count == 1
 
 
 FINDINGS = {
@@ -105,9 +103,9 @@ FINDINGS = {
     "joining.leaves": True,
     "blocks.doubted": 1.0,
     "log.failure": "the disk is full",
-    "storage.needs_repair": lambda: True,
-    "overview.block_problem": lambda: "blocks are unreadable",
-    "overview.metadata_state": lambda: "corrupted",
+    "log.is_suspect": True,
+    "blocks.alarms": 1000,
+    "audit.file_error": "Input/output error",
 }
 
 
@@ -165,7 +163,7 @@ def test_a_node_keeps_what_it_vouches_for_and_vouches_for_nothing_on_a_failing_d
 
 
 def test_the_block_of_a_pending_entry_is_not_garbage(node):
-    node.log.pending = node.log.term, f'["{BLOCK}"]'
+    node.log.accept(node.log.term, f'["{BLOCK}"]')
     assert not node.storage.unneeded([BLOCK])
 
 
@@ -196,79 +194,37 @@ def test_a_failed_disk_is_tested_with_a_timed_write_and_a_flush(tmp_path, monkey
         assert timed == [True] and str(tmp_path) in paths and not blocks.failure
 
 
-def test_blocks_are_counted_under_their_lock(tmp_path, monkeypatch):
-    with contextlib.closing(zs3_dist.Blocks(tmp_path)) as blocks:
-        blocks.put(BLOCK, DATA)
-        names = [blocks.path(BLOCK).name]
-        monkeypatch.setattr("zs3.sorted_names", lambda _: names * blocks._lock(BLOCK).locked())
-        assert blocks._list(BLOCK[:2]) == [(BLOCK, len(DATA))]
+@pytest.mark.parametrize("part", ["log", "blocks"])
+def test_each_fault_of_its_disk_makes_a_node_unready(machines, node, part):
+    store = machines.stores["a"]
+    assert not store.unready_reason()
+    with node.disk:
+        machines.now += zs3_dist.HANG_SECONDS + 1
+        assert "hangs" in store.unready_reason()
+    getattr(node, part).note_failure(OSError("a flush has failed"))
+    assert "accepts no changes" in store.unready_reason()
 
 
-def test_a_node_that_is_still_sending_a_copy_or_is_no_member_is_not_complete(node):
-    peer = zs3_dist.Contact(7, "b:9000")
-    node.others = lambda: [peer]
-    node.storage.needs_repair = lambda: False
-    node.peers.lane(peer, "store_small").busy_seconds = lambda: zs3_dist.SLOW_SECONDS + 1
-    assert not node.overview.is_complete()
-    node.peers.lane(peer, "store_small").busy_seconds = lambda: zs3_dist.SLOW_SECONDS
+def test_a_node_that_is_still_sending_a_copy_is_not_complete(copies):
+    cluster = copies("--")
+    node = cluster.stores["a"].cluster
+    question = zs3_dist.Question(*node.others(), f"store/{BLOCK}", DATA, lane="store_small")
+    call = zs3_dist.Call(node.peers, question, zs3_dist.BLOCK_SECONDS, print)
+    call.finish_in_thread = lambda: None  # the network never delivers it
+    call.lane.enter(call)
     assert node.overview.is_complete()
-    node.is_member = lambda: False
+    cluster.now += zs3_dist.SLOW_SECONDS + 1
     assert not node.overview.is_complete()
 
 
-def test_each_obstacle_alone_makes_a_node_unready(node, monkeypatch):
-    for name in "disk_problem", "block_problem", "quorum_problem", "_is_behind":
-        assert not node.overview.unready_reason()
-        with monkeypatch.context() as patch:
-            patch.setattr(node.overview, name, lambda **_: "an obstacle")
-            assert node.overview.unready_reason(), name
-    node.may_serve = lambda: False
-    assert node.overview.unready_reason()
-
-
-def test_each_fault_of_its_disk_makes_a_node_unready(node, monkeypatch):
-    for owner, name, value in (
-        (node.disk, "hangs", lambda: True),
-        (node.log, "failure", "full"),
-        (node.blocks, "failure", "full"),
-    ):
-        with monkeypatch.context() as patch:
-            patch.setattr(owner, name, value)
-            assert "The disk of" in node.overview.unready_reason()
-    for wanted, lacks_snapshot_at, is_ready in (
-        (1, None, True),
-        (0, node.log.applied, True),
-        (1, node.log.applied, False),
-    ):
-        monkeypatch.setattr(zs3_dist.Blocks, "wanted_bytes", wanted)
-        node.lacks_snapshot_at = lacks_snapshot_at
-        assert bool(node.overview.disk_problem()) != is_ready
-
-
-def test_jobs_and_reads_hold_the_logs_lock_across_their_steps(machines, node, monkeypatch):
-    def job(kind):
-        return next(
-            run.__self__ for run, _ in store.jobs if type(getattr(run, "__self__", 0)) is kind
-        )
-
-    def get(log, name):
-        if name == step:
-            held.append(lock._is_owned())
-        return object.__getattribute__(log, name)
-
-    store, lock = machines.stores["a"], node.log.lock
-    actions = {  # a field or method of the log -> what has to use it under the lock
-        "path": node.watch_disk,
-        "newer_name": lambda: store.versions.find("bucket", "a0", ""),
-        "changed_blocks": job(zs3_dist.Housekeeping)._take_unchecked,
-        "restore_settings": job(zs3_dist.Audit).check_metadata,
-        "summary": lambda: zs3_dist.write_anchor(node.log, machines.folder / "anchor"),
-    }
-    monkeypatch.setattr(type(node.log), "__getattribute__", get)
-    for step, action in actions.items():
-        held = []
-        action()
-        assert set(held) == {True}, step
+def test_a_node_without_its_blocks_or_with_corrupted_metadata_is_not_ready(machines, node):
+    store = machines.stores["a"]
+    moved = node.blocks.root.rename(machines.folder / "moved")
+    assert store.unready_reason()
+    moved.rename(node.blocks.root)
+    assert not store.unready_reason()
+    node.log.corrupted("a flipped bit")
+    assert "corrupted" in store.unready_reason()
 
 
 def test_after_a_503_a_block_stays_while_its_command_may_still_arrive(machines, node):

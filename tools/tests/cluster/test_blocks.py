@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 import zs3_dist
+from support.cluster_logs import connection_of
 from support.machines import Machines
 from support.stores import flushes
 
@@ -235,4 +236,4 @@ def test_the_write_ahead_log_shrinks_after_a_large_change(tmp_path: Path) -> Non
         records.rows("PRAGMA wal_checkpoint(PASSIVE)")
         records.rows("INSERT INTO large VALUES (1)")
     assert journal.stat().st_size < len(text)
-    records._db.close()
+    connection_of(records).close()

@@ -542,22 +542,22 @@ def test_the_cluster_is_not_complete_while_a_long_upload_lacks_copies(cluster, m
     assert is_copied or cluster.ping("a")["under_replicated_blocks"] == 1
 
 
-def test_a_long_upload_fails_if_the_disks_with_its_blocks_were_replaced(cluster, monkeypatch):
-    store = cluster.stores["a"]
-    store_body = store._store_body
+def test_a_long_upload_fails_if_the_disks_with_its_blocks_were_replaced(cluster):
+    storage = cluster.stores["a"].cluster.storage
+    store = storage.store
 
-    def store_slowly(body, pins):
+    def store_slowly(block, data):
+        del storage.store
         leave_free(cluster, "a", zs3_dist.RESERVED_BYTES)
-        stored = store_body(body, pins)
+        store(block, data)
         leave_free(cluster, "a", 1 << 30)
         for name in "bc":
             cluster.stop(name)
             cluster.replace(name)
             cluster.start(name)
             assert cluster.run(60, cluster.whole)
-        return stored
 
-    monkeypatch.setattr(store, "_store_body", store_slowly)
+    storage.store = store_slowly
     with raises("SlowDown"):
         cluster.upload("a", "long", "long" * 5000)
     assert cluster.objects("a") == cluster.written

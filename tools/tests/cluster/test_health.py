@@ -8,6 +8,7 @@ import sqlite3
 import subprocess
 import sys
 from collections import Counter
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -286,8 +287,14 @@ def test_the_scrub_waits_for_its_interval_and_reports_what_it_repaired(cluster):
 def test_the_scrub_resumes_after_a_restart(cluster, monkeypatch):
     write_blocks(cluster)
     monkeypatch.setattr(zs3_dist, "SCRUB_STEP_BYTES", 1)
-    verify, verified = zs3_dist.Scrub._verify, []
-    monkeypatch.setattr(zs3_dist.Scrub, "_verify", lambda *a: verified.append(a[1]) or verify(*a))
+    verified = []
+
+    def read_bytes(path, read=Path.read_bytes):
+        if path.match("c/.cas/??/*.blob"):
+            verified.append(path.stem)
+        return read(path)
+
+    monkeypatch.setattr(Path, "read_bytes", read_bytes)
     cluster.restart("c", "--scrub-interval=1s")
     assert cluster.run(30, lambda: len(verified) >= 8)
     cluster.restart("c")

@@ -108,11 +108,12 @@ def test_a_node_with_a_full_disk_makes_no_snapshot(
     room = zs3_dist.RESERVED_BYTES + 3 * node.log.file_bytes()
     disk = SimpleNamespace(f_bavail=room, f_blocks=room, f_frsize=1)
     monkeypatch.setattr(os, "statvfs", lambda folder: disk)
+    count = node.blocks.count
     node.snapshot.make()
-    assert not node.snapshot._made[2] and "cannot make a snapshot" in caplog.text
+    assert node.blocks.count == count and "cannot make a snapshot" in caplog.text
     disk.f_bavail += 1
     node.snapshot.make()
-    assert node.snapshot._made[2] and not [*cluster.folder.glob("a/.index/records.db.*")]
+    assert node.blocks.count > count and not [*cluster.folder.glob("a/.index/records.db.*")]
 
 
 @pytest.mark.slow
@@ -150,20 +151,20 @@ def test_a_write_that_ends_while_the_node_joins_is_kept(
     alone(cluster)
     cluster.stop("d")
     start(cluster, "d", "--bootstrap=a:9000")
-    copied, late = zs3_dist.Rejoin._merge, ["late"]
+    copied, late = zs3_dist.Merge.commands, ["late"]
 
-    def copied_before_a_write(self: Any, answer: Any) -> Any:
-        set_aside = copied(self, answer)
-        if late:
+    def copied_before_a_write(merge: Any) -> Any:
+        commands = list(copied(merge))
+        yield from commands
+        if late and not commands:  # this is the last round of the merge
             node, key = cluster.stores["d"].cluster, late.pop()
             monkeypatch.setattr(node, "may_serve", lambda: True)  # it has passed this check
             assert cluster.put("d", key, "x")
             cluster.written[key] = "x"
             monkeypatch.undo()
-        return set_aside
 
     with monkeypatch.context() as patch:
-        patch.setattr(zs3_dist.Rejoin, "_merge", copied_before_a_write)
+        patch.setattr(zs3_dist.Merge, "commands", copied_before_a_write)
         cluster.settle()
 
 
@@ -314,8 +315,10 @@ def test_the_blocks_of_a_snapshot_are_not_replicated(
     forget_long_log(cluster, monkeypatch)
     node = cluster.stores["a"].cluster
     node.snapshot.make()
+    hashes = node.snapshot.offer(node.log.has_all_after)["hashes"]
+    assert hashes
     cluster.run(60)
-    for block in node.snapshot._made[2]:
+    for block in hashes:
         assert [name for name in "abc" if cluster.stores[name].cluster.blocks.touched(block)] == [
             "a"
         ]

@@ -100,20 +100,17 @@ def test_it_does_not_leave_while_its_only_copies_are_out_of_sight(sites):
 def test_a_disk_that_hangs_for_an_hour_does_not_delay_it_any_longer(sites, monkeypatch):
     cluster = sites("---")
     hangs = [3600]
-    count = zs3_dist.Departure._others_have_all_copies
-
-    def have_nothing(blocks, touch):
-        cluster.now += hangs.pop()
-        return {block: set() for block in blocks}
-
-    def count_after_hang(departure):
-        with monkeypatch.context() as patch:
-            if hangs:
-                patch.setattr(departure.cluster.storage, "have", have_nothing)
-            return count(departure)
-
-    monkeypatch.setattr(zs3_dist.Departure, "_others_have_all_copies", count_after_hang)
     begin_leaving(cluster, "n1")
+    node = cluster.stores["n1"].cluster
+    have = node.storage.have
+
+    def hang_in_the_last_count(blocks, touch):
+        if hangs and len(blocks) == len(cluster.written) and not any(node.blocks.walk()):
+            cluster.now += hangs.pop()
+            return {block: set() for block in blocks}
+        return have(blocks, touch)
+
+    monkeypatch.setattr(node.storage, "have", hang_in_the_last_count)
     assert cluster.run(300, lambda: not hangs)
     finish_leaving(cluster, "n1")
 

@@ -12,6 +12,7 @@ import pytest
 
 import zs3
 import zs3_dist
+from support.cluster_logs import connection_of
 from support.releases import released
 from support.stores import body_of, stored
 from zs3_dist import ConvertedLog as Log
@@ -128,7 +129,7 @@ def test_the_status_counts_objects_without_reading_them(store):
     store.delete_object("bucket", "k", zs3.NO_CONDITION, versions[0])
     store.put_object(zs3.UPLOADS, "part", body_of(b"x"), {}, zs3.NO_CONDITION)
     statements = []
-    store.cluster.log._db.set_trace_callback(statements.append)
+    connection_of(store.cluster.log).set_trace_callback(statements.append)
     assert json.loads(pack(store.status()))["objects"] == 2
     assert not any("versions" in statement for statement in statements)
 
@@ -141,7 +142,7 @@ def test_a_listing_does_not_read_block_hashes(store):
         columns.add((table, column))
         return sqlite3.SQLITE_OK
 
-    store.cluster.log._db.set_authorizer(note)
+    connection_of(store.cluster.log).set_authorizer(note)
     assert [info.size for info in store.scan("bucket", "", "", "")] == [5000]
     assert len(list(store.versions.scan("bucket", "", "", "", ""))) == 1
     assert ("versions", "head") in columns and ("versions", "tail") not in columns

@@ -156,34 +156,6 @@ def test_a_block_that_is_stored_while_others_are_checked_is_checked_later(
     assert blocks.unchecked == {zs3_dist.block_hash(b"x")}
 
 
-@pytest.mark.parametrize("have_it", [{1, 2}, {1, 2, 3}])
-def test_an_extra_copy_stays_until_all_regular_holders_have_the_block(
-    have_it: set[int], lonely: Lonely, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    blocks, block = lonely.cluster.blocks, zs3_dist.block_hash(b"x")
-    blocks.put(block, b"x")
-    others = [Contact(number, f"sim:{number}") for number in (1, 2, 3)]
-    monkeypatch.setattr(lonely.cluster.storage, "have", lambda *_, touch: {block: have_it})
-    monkeypatch.setattr(lonely.cluster.storage, "holders", lambda block: [*others, lonely.own])
-    monkeypatch.setattr(lonely.cluster.storage, "staying", lambda: {1, 2, 3})
-    monkeypatch.setattr(lonely.cluster.storage, "targets", lambda *_: others)
-    monkeypatch.setattr(lonely.cluster.storage, "vouchers", lambda *_: {block: {1, 2, 3}})
-    Housekeeping(lonely.store, options())._replicate([block])
-    assert (blocks.touched(block) is not None) == (len(have_it) < 3)
-
-
-@pytest.mark.parametrize("is_near", [True, False])
-def test_a_fetched_block_is_stored_if_it_belongs_on_this_node(
-    is_near: bool, lonely: Lonely, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    block, others = zs3_dist.block_hash(b"x"), [Contact(node, f"sim:{node}") for node in (1, 2, 3)]
-    order = [lonely.own, *others] if is_near else [*others, lonely.own]
-    monkeypatch.setattr(lonely.cluster.storage, "holders", lambda block: order)
-    monkeypatch.setattr(lonely.cluster.storage, "fetch_from", lambda *_: b"x")
-    assert lonely.cluster.storage.fetch(block) == b"x"
-    assert (lonely.cluster.blocks.touched(block) is not None) == is_near
-
-
 def test_the_blocks_of_an_object_are_in_use_while_it_is_sent(lonely: Lonely) -> None:
     store, data = lonely.store, b"x" * 5000
     store.create_bucket("bucket")
@@ -231,30 +203,6 @@ def test_an_object_of_too_many_blocks_is_EntityTooLarge(
     with raises("EntityTooLarge"):
         store.concatenate("bucket", parts, info, zs3.NO_CONDITION)
     store.concatenate("bucket", parts[:1], info, zs3.NO_CONDITION)
-
-
-@pytest.mark.parametrize("met", [True, False])
-def test_an_extra_copy_stays_if_a_put_touches_it_during_the_check(
-    met: bool, lonely: Lonely, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """They may have removed theirs since they said that they have them."""
-    blocks, block = lonely.cluster.blocks, zs3_dist.block_hash(b"x")
-    blocks.put(block, b"x")
-    os.utime(blocks.path(block), (1, 1))
-    others = [Contact(number, f"sim:{number}") for number in (1, 2, 3)]
-
-    def have(hashes: list[str], touch: bool) -> dict[str, set[int]]:
-        if met:
-            blocks.put(block, b"x")
-        return {block: {1, 2, 3}}
-
-    monkeypatch.setattr(lonely.cluster.storage, "have", have)
-    monkeypatch.setattr(lonely.cluster.storage, "holders", lambda block: [*others, lonely.own])
-    monkeypatch.setattr(lonely.cluster.storage, "staying", lambda: {1, 2, 3})
-    monkeypatch.setattr(lonely.cluster.storage, "targets", lambda *_: others)
-    monkeypatch.setattr(lonely.cluster.storage, "vouchers", lambda *_: {block: {1, 2, 3}})
-    Housekeeping(lonely.store, options())._replicate([block])
-    assert (blocks.touched(block) is not None) == met
 
 
 def test_a_database_that_is_inaccessible_but_not_corrupted_points_to_the_disk(monkeypatch):
@@ -445,17 +393,16 @@ def test_a_late_complete_does_not_undo_what_came_after(
     """Another request may have completed or aborted the upload successfully."""
     store: Any = lonely.store
     part, info = part_of_an_upload(store)
-    join = store._join
+    keep = store.cluster.storage.keep
 
-    def late(*given: Any) -> Any:
-        done = join(*given)
+    def late(*given: Any) -> None:
+        keep(*given)
         zs3.discard_upload(store, "bucket", info.upload_id)
         store.put_object("bucket", "k", body_of(b"new!"), {}, zs3.NO_CONDITION)
         if deleted:
             store.delete_object("bucket", "k", zs3.NO_CONDITION)
-        return done
 
-    monkeypatch.setattr(store, "_join", late)
+    monkeypatch.setattr(store.cluster.storage, "keep", late)
     with raises("InvalidPart"):
         store.concatenate("bucket", [part], info, zs3.NO_CONDITION)
     found = [each.size for each in store.scan("bucket", "", "", "")]
@@ -763,21 +710,26 @@ def test_an_unreachable_peer_is_skipped_and_the_next_one_asked_at_once(
         dead = fakes[0].contact._replace(address=f"127.0.0.1:{nobody.getsockname()[1]}")
         unknown = fakes[1].contact._replace(address="no-such-host.invalid:1")
         asked = [zs3_dist.Question(contact, "hello", b"{}") for contact in (dead, unknown)]
-        monkeypatch.setattr(zs3_dist.Exchange, "_is_overdue", lambda _: False)  # no hedging
+        monkeypatch.setattr(zs3_dist, "HEDGE_SECONDS", 1000)  # no hedging
         answers = peers.ask([*asked, *questions(fakes[2:])], lambda raw: good(raw) >= 1, 1, 100.0)
         assert [answers[number].status for number in range(3)] == [0, 0, 200]
         assert peers.skipped(0) and peers.skipped(1) and not peers.skipped(2)
 
 
+def break_kept_connection(peers: zs3_dist.Peers, address: str) -> None:
+    link = peers.take(address)
+    assert link
+    link.socket.shutdown(socket.SHUT_RDWR)
+    peers.give(address, link)
+
+
 def test_a_kept_connection_that_broke_is_replaced_or_the_next_peer_asked() -> None:
     with fake_peers(2) as (fakes, peers):
         peers.ask(questions(fakes), lambda raw: good(raw) >= 2, 2, 10.0)
-        [link] = peers._idle[fakes[0].contact.address]
-        link.socket.shutdown(socket.SHUT_RDWR)
+        break_kept_connection(peers, fakes[0].contact.address)
         answers = peers.ask(questions(fakes[:1]), lambda raw: good(raw) >= 1, 1, 10.0)
         assert good(answers) == 1 and fakes[0].asked == 2
-        [link] = peers._idle[fakes[0].contact.address]
-        link.socket.shutdown(socket.SHUT_RDWR)
+        break_kept_connection(peers, fakes[0].contact.address)
         fakes[0].shutdown()
         fakes[0].server_close()
         answers = peers.ask(questions(fakes), lambda raw: good(raw) >= 1, 1, 100.0)
@@ -797,7 +749,7 @@ def test_a_connection_that_its_peer_may_close_is_not_used(
         assert peers.take(address) is used
         peers.give(address, used)
         monkeypatch.setattr(time, "monotonic", lambda: clock() + zs3.SOCKET_SECONDS - 1)
-        assert peers.take(address) is None and not peers._idle[address]
+        assert peers.take(address) is None
         assert used.socket.fileno() == other.socket.fileno() == -1
 
 

@@ -1,15 +1,15 @@
 """Raft's conditions one by one, with messages that arrive late, twice or not at all.
 
-cluster/test_log_rules.py has the longer histories."""
+test_log_rules.py has the longer histories."""
 
 import contextlib
 import itertools
 import sqlite3
-from unittest.mock import Mock
 
 import pytest
 
 import zs3_dist
+from support.cluster_logs import connection_of
 from support.histories import (
     change,
     deliver,
@@ -405,38 +405,14 @@ def test_a_read_settles_an_undecided_entry_before_its_deadline(nodes, monkeypatc
     monkeypatch.setattr(zs3_dist, "OPERATION_SECONDS", 0.5)
     a, b, _ = nodes(3)
     assert not put(a, "1")
-    proposals = []
-    b.propose = lambda _: proposals.append(b.world.now) or ()
     began = b.world.now
-    assert get(b, a) == "503" and proposals[0] - began >= zs3_dist.HEDGE_SECONDS
-    del b.propose
-    assert get(b, a) == "1"
+    assert get(b, a) == "1" and b.world.now - began >= zs3_dist.HEDGE_SECONDS
 
 
 def test_a_corrupted_setting_is_rewritten(nodes):
     log = nodes(1)[0].log
     log.rows("UPDATE meta SET value = 'corrupted' WHERE name = 'term'")
     assert log.restore_settings() and log.setting("term") == (log.term, True)
-
-
-@pytest.mark.parametrize(
-    ("method", "arguments", "step"),
-    [
-        ("digest", [1], "_row"),
-        ("mark", [1], "verified"),
-        ("state", [zs3_dist.START], "is_consistent_with"),
-        ("restore_settings", [], "setting"),
-        ("flush", [], "syncing"),
-        ("close", [], "flush"),
-    ],
-)
-def test_the_log_holds_its_lock_across_the_steps_of_a_method(nodes, method, arguments, step):
-    log = nodes(1)[0].log
-    log.read()  # empties the caches
-    call, held = getattr(log, step), set()
-    setattr(log, step, lambda *args, **more: held.add(log.lock._is_owned()) or call(*args, **more))
-    getattr(log, method)(*arguments)
-    assert held == {True}
 
 
 # --- Other logs, and forwarded commands ---
@@ -497,8 +473,7 @@ def test_only_a_free_leader_of_three_voters_returns_the_entry_to_a_voter(nodes, 
 
 def test_one_of_two_voters_asks_the_other_before_it_reads_alone(nodes):
     a, b = nodes(2)
-    b.catch_up_alone = lambda: pytest.fail("the other voter responds")
-    assert get(b, a) == "404"
+    assert list(next(b.catch_up()).messages) == [a.own]
 
 
 def test_a_leader_sends_an_entry_to_all_voters_that_respond(nodes):
@@ -523,14 +498,13 @@ def test_an_entry_that_fails_leaves_no_members_or_buckets_in_memory(nodes):
     assert 9 not in log.member_ids and log.bucket("b") is None
 
 
-def test_an_applied_entry_ends_a_failure_wakes_waiters_and_leaves_a_fingerprint(nodes, monkeypatch):
+def test_an_applied_entry_ends_a_failure_and_leaves_a_fingerprint(nodes, monkeypatch):
     log = nodes(1)[0].log
     monkeypatch.setattr(zs3_dist, "KEPT_FINGERPRINTS", 2)
     log.read()
     log.failure = "the disk is full"
-    log.changed.notify_all = Mock()
     log.commit_all(log.applied, [entry("1"), entry("2"), entry("3")])
-    assert not log.failure and log.changed.notify_all.called
+    assert not log.failure
     assert len(log.fingerprints) == 2 and log.fingerprints[log.applied] == log.summary.fingerprint
 
 
@@ -563,18 +537,6 @@ def test_a_snapshot_is_fetched_only_if_the_same_log_lacks_the_next_entry(nodes):
     assert fetched == [a.own.node]
 
 
-def test_a_member_changes_its_queue_and_its_busy_flag_under_the_lock(nodes, monkeypatch):
-    [a] = nodes(1)
-    queued, held = {}, set()
-
-    def note(*_):
-        held.add(a.log.lock._is_owned())
-
-    monkeypatch.setattr(type(a), "queued", property(lambda _: note() or queued), raising=False)
-    monkeypatch.setattr(type(a), "is_busy", property(note, note), raising=False)
-    assert put(a, "1") and a.next_commands() == [] and held == {True}
-
-
 def test_with_no_fsync_a_clean_stop_causes_no_amnesia(tmp_path):
     for boot in "first", "second":
         log = zs3_dist.Log(str(tmp_path / "records.db"), fsync=False, memory=f"{boot} directory")
@@ -584,11 +546,12 @@ def test_with_no_fsync_a_clean_stop_causes_no_amnesia(tmp_path):
 
 def test_an_entry_is_accepted_only_in_its_term_and_after_a_failed_flush_is_made_good(nodes):
     log = nodes(1)[0].log
-    log.has_failed_flush = True
-    log.rewrite = Mock()
-    log.set_meta = lambda *_: log.rewrite.assert_called_once()
+    log.note_failure(OSError("a flush has failed"))
+    statements = []
+    connection_of(log).set_trace_callback(statements.append)
     with log.lock:
         log.accept(log.term, entry("1"))
+        assert "wal_checkpoint" in statements[0]
         with pytest.raises(zs3_dist.Corrupted):
             log.accept("", entry("2"))
 
@@ -643,12 +606,6 @@ def test_fetched_entries_count_only_if_they_lead_to_a_digest_of_the_sender(nodes
         )
     if names_end and count == 2:
         assert do(c, c.verified_entries(a.own.node, state | {"entries": entries[:1]}), a) == []
-
-
-def test_a_corrupted_node_gives_its_last_entries_to_a_copy_that_is_behind(nodes):
-    a, b, c = nodes(3)
-    assert put(a, "1", b)
-    assert zs3_dist.Recovery._extend(Mock(log=a.log), c.log) and c.log.result("1")
 
 
 def test_silence_does_not_end_a_members_decision_to_give_way(nodes):

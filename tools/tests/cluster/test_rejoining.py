@@ -175,7 +175,7 @@ def test_a_rejoining_node_neither_serves_nor_votes_even_after_a_restart(cluster,
     split_off(cluster)
     assert cluster.put("c", "new", "c") and cluster.put("a", "a0", "newer")
     with monkeypatch.context() as patch:
-        patch.setattr(zs3_dist.Rejoin, "_merge", lambda *_: zs3_dist.require(False))
+        patch.setattr(zs3_dist.Merge, "commands", lambda *_: zs3_dist.require(False))
         cluster.apart = set()
         assert cluster.run(60, lambda: "catching up" in cluster.ping("c")["waiting"])
         a, c = cluster.stores["a"].cluster, cluster.stores["c"].cluster
@@ -195,7 +195,7 @@ def test_forget_lets_a_node_continue_whose_cluster_was_lost_while_it_rejoined(cl
     order = f"--forget={cluster.identity('a')}"
     split_off(cluster)
     assert cluster.put("a", "lost", "x")
-    monkeypatch.setattr(zs3_dist.Rejoin, "_merge", lambda *_: zs3_dist.require(False))
+    monkeypatch.setattr(zs3_dist.Merge, "commands", lambda *_: zs3_dist.require(False))
     cluster.apart = set()
     assert cluster.run(60, lambda: "catching up" in cluster.ping("c")["waiting"])
     for name in "ab":

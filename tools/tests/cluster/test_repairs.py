@@ -1,102 +1,127 @@
-"""Each condition under which a node may leave, give up blocks, or replace its metadata."""
+"""When a node may leave, give up blocks, or replace its metadata."""
 
+import contextlib
+import shutil
 from collections import Counter
-from unittest.mock import Mock
 
 import pytest
 
 import zs3_dist
-
-PEER = zs3_dist.Contact(1, "a:9000")
+from support.cluster_logs import content, new_log, write
+from support.corruption import flip_bit
 
 
 @pytest.mark.parametrize(
     ("zones", "count"), [("xxy", 3), ("xyz", 3), ("xxyz", 3), ("xxxyz", 3), ("xxyyz", 5)]
 )
 def test_the_voters_keep_a_majority_without_any_one_zone(zones, count):
-    log = Mock(member_ids=range(len(zones)), voters=(), zones=dict(enumerate(zones)))
-    voters = Counter(zones[node] for node in zs3_dist.wanted_voters(log))
+    nodes = [zs3_dist.node_hex(number) for number in range(1, len(zones) + 1)]
+    record = {
+        "members": {node: f"node{node[-1]}:9000" for node in nodes},
+        "zones": dict(zip(nodes, zones, strict=True)),
+    }
+    with contextlib.closing(zs3_dist.Log(":memory:")) as log:
+        log.bootstrap("c", record)
+        voters = Counter(log.zones[node] for node in zs3_dist.wanted_voters(log))
     assert voters.total() == count and voters.keys() == set(zones)
 
 
-def test_each_obstacle_alone_keeps_a_node_from_leaving():
-    free = {
-        "state.unsent": False,
-        "cluster.other_voters.return_value": True,
-        "cluster.absent.return_value": False,
-        "cluster.broken_links.return_value": False,
-        "_has_needed_blocks.return_value": False,
-        "_others_have_all_copies.return_value": True,
-    }
-    assert not zs3_dist.Departure._must_wait(Mock(**free))
-    for name, value in free.items():
-        assert zs3_dist.Departure._must_wait(Mock(**free | {name: not value})), name
+# --- Leaving ---
 
 
-def test_a_node_flushes_each_step_of_leaving_and_returning(tmp_path):
-    job = Mock(args=Mock(data_dir=str(tmp_path), forget="id"), _obstacle=str, _must_wait=bool)
-    job.log.member_ids = {1}
-    job.cluster.configure_mock(
-        own=PEER, is_withdrawn=bool, **{"requests.to_forget": (), "audit.saved": ()}
-    )
-    zs3_dist.Departure.depart(job)
-    job.log.flush.assert_called_with(forget=f"id{zs3_dist.HANDED_OVER}")
-    job.state.unsent = ["a queue"]
-    zs3_dist.Departure._stop_or_return(job)
-    job.log.flush.assert_called_with(forget="")
+def begin_leaving(cluster, name):
+    cluster.launch(name, f"--forget={cluster.ping(name)['id']}")
 
 
-@pytest.mark.parametrize(
-    ("position", "digest", "mark", "is_member", "expected"),
-    [
-        (5, "same", "other", True, True),
-        (5, "other", "same", True, False),
-        (4, None, "same", True, False),
-        (5, None, "same", True, True),
-        (9, None, "other", True, False),
-        (9, None, zs3_dist.Corrupted("a mark"), True, True),
-        (9, None, zs3_dist.Corrupted("a mark"), False, False),
-    ],
-)
+def has_left(cluster, seconds):
+    return cluster.run(seconds, lambda: cluster.stopped)
+
+
+def test_a_node_does_not_leave_while_the_only_copy_of_a_block_is_out_of_sight(copies):
+    cluster = copies("--", "--replicas=1")
+    text = cluster.new_text("b")
+    cluster.upload("a", "key", text)
+    hidden = cluster.path("b", text).rename(cluster.folder / "hidden")
+    begin_leaving(cluster, "b")
+    assert not has_left(cluster, 20)
+    hidden.rename(cluster.path("b", text))
+    begin_leaving(cluster, "b")
+    assert has_left(cluster, 120) and cluster.holders(text) == "a"
+
+
+def test_a_node_does_not_leave_while_it_has_queued_messages_or_a_member_is_offline(copies):
+    cluster = copies("---")
+    queue = cluster.folder / "c/.events/target"
+    queue.mkdir(parents=True)
+    (queue / f"{1:020}-message").write_text("unsent")
+    begin_leaving(cluster, "c")
+    assert not has_left(cluster, 15)
+    cluster.stop("b")
+    shutil.rmtree(queue)
+    assert not has_left(cluster, 15)
+    cluster.launch("b")
+    assert has_left(cluster, 120)
+
+
+# --- Full disks ---
+
+
+def test_a_full_node_gives_up_a_block_only_for_two_verified_copies(copies):
+    cluster = copies("---")
+    safe, at_risk = cluster.new_text(), cluster.new_text()
+    cluster.upload("a", "safe", safe)
+    cluster.upload("a", "at risk", at_risk)
+    cluster.stop("c")
+    cluster.free_bytes["a"] = 0
+    cluster.run(10)
+    assert cluster.holders(safe) == cluster.holders(at_risk) == "abc"
+    flip_bit(cluster.path("c", at_risk))
+    cluster.garbled = {"c"}  # so the corrupted copy cannot be replaced
+    cluster.free_bytes["c"] = zs3_dist.RESERVED_BYTES
+    cluster.launch("c")
+    cluster.run(10)
+    assert (cluster.holders(safe), cluster.holders(at_risk)) == ("bc", "ab")
+
+
+def test_a_full_node_gives_up_the_only_copy_in_its_zone_last(copies):
+    cluster = copies("xyy")
+    text = cluster.new_text()
+    cluster.upload("a", "key", text)
+    verified = []
+    cluster.tap = lambda _, question: verified.append(b'"verify"' in bytes(question.body))
+    cluster.free_bytes["a"] = 0
+    assert cluster.run(10, lambda: cluster.holders(text) == "bc")
+    assert verified.count(True) == 2 * 2, "it asks both nodes in each of two passes"
+
+
+# --- Corrupted metadata ---
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
 def test_a_corrupted_node_copies_only_a_log_that_continues_its_own(
-    position, digest, mark, is_member, expected
+    copies, monkeypatch, is_compacted
 ):
-    log = Mock(applied=Mock(position=5), continues=lambda _: False, mark=Mock(side_effect=[mark]))
-    donor = Mock(applied=Mock(position=position), member_ids=[PEER.node] * is_member)
-    donor.digest.return_value = digest
-    donor.continues.return_value = digest == "same"
-    donor.mark.return_value = "same"
-    assert zs3_dist.Recovery._extend(Mock(log=log, cluster=Mock(own=PEER)), donor) == expected
-
-
-def full_node(others=2, reachable=2):
-    """Return the job of a node that has the blocks a, b and c, of one byte each."""
-    job = Mock(_after="", log=Mock(replicas=3))
-    job.cluster.others.return_value = [PEER] * others
-    job._possible_holders.return_value = [PEER] * reachable
-    job.blocks.walk = lambda after: ((block, 1) for block in "abc" if block > after)
-    job._hand_over.side_effect = lambda blocks, *_: blocks
-    return job
-
-
-@pytest.mark.parametrize(
-    ("others", "reachable", "copies"), [(3, 2, [2]), (2, 1, []), (1, 1, [1]), (0, 0, [])]
-)
-def test_a_full_node_gives_up_blocks_only_for_two_other_copies_if_possible(
-    others, reachable, copies
-):
-    job = full_node(others, reachable)
-    zs3_dist.Reclaim._give_up(job, 1)
-    assert [call.args[-1] for call in job._hand_over.mock_calls] == copies
-
-
-@pytest.mark.parametrize(("missing", "last", "keeps_zones"), [(2, "b", True), (4, "", False)])
-def test_a_full_node_stops_when_it_has_room_and_gives_up_zones_only_after_a_pass(
-    monkeypatch, missing, last, keeps_zones
-):
-    monkeypatch.setattr(zs3_dist, "VERIFIED_AT_ONCE", 2)
-    zs3_dist.Reclaim._give_up(job := full_node(), missing)
-    assert (job._after, job._keeps_zones_spread) == (last, keeps_zones)
+    cluster = copies("--")
+    first, second = (cluster.ping(name)["id"] for name in "ab")
+    cluster.apart = {"b"}
+    cluster.launch("a", f"--forget={second}")
+    cluster.launch("b", f"--forget={first}")
+    assert cluster.run(60, lambda: all(cluster.ping(name)["members"] == 1 for name in "ab"))
+    corrupted, other = sorted("ab", key=lambda name: cluster.ping(name)["id"], reverse=True)
+    cluster.upload(corrupted, "ours", "1")
+    with monkeypatch.context() as patch:
+        if is_compacted:
+            patch.setattr(zs3_dist, "BATCH", 1)
+            patch.setattr(zs3_dist, "KEPT_BYTES", 0)
+        for _ in range(10):
+            cluster.upload(other, "theirs", "2")
+    node = cluster.stores[corrupted].cluster
+    node.log.rows("UPDATE versions SET head = head || ' '")
+    node.log.corrupted("a row does not match its checksum")
+    node.meet(f"{other}:9000")
+    cluster.apart = set()
+    assert cluster.run(120, cluster.whole), cluster.describe()
+    assert cluster.objects("a") == {"ours": "1", "theirs": "2"}
 
 
 @pytest.mark.parametrize(
@@ -106,40 +131,22 @@ def test_a_full_node_stops_when_it_has_room_and_gives_up_zones_only_after_a_pass
 def test_flushed_entries_that_a_power_failure_has_removed_count_as_corruption(
     fsync, memory, is_corrupted
 ):
-    log = Mock(cluster="c", incarnation="now here", directory="here", last_index=4)
-    zs3_dist.check_end(
-        log, {"members": '{"cluster": "c"}', "done": [5, ""], "fsync": fsync, "memory": memory}
-    )
-    assert log.corrupted.called == is_corrupted
+    anchor = {"members": '{"cluster": "c"}', "done": [2, ""], "fsync": fsync, "memory": memory}
+    with contextlib.closing(zs3_dist.Log(":memory:", memory="now here")) as log:
+        log.bootstrap("c", {"cluster": "c"})
+        zs3_dist.check_end(log, anchor)
+        assert bool(log.damage) == is_corrupted
 
 
 @pytest.mark.parametrize("fsync", [True, False])
-def test_a_corrupted_frame_before_a_flushed_commit_is_no_interrupted_write(
-    tmp_path, monkeypatch, fsync
-):
-    (tmp_path / "db-wal").touch()
-    frames = [zs3_dist.Frame(1, 1, 0, is_intact) for is_intact in (False, True)]
-    monkeypatch.setattr(zs3_dist, "read_frames", lambda _: (frames, True))
-    monkeypatch.setattr(zs3_dist, "apply_frames", lambda *_: "a page is corrupted")
+def test_a_corrupted_frame_before_a_flushed_commit_is_no_interrupted_write(tmp_path, fsync):
+    with new_log(tmp_path / "running") as log:
+        write(log, content("a", {"x-amz-meta-long": "x" * 20_000}))
+        write(log, content("b"), "later")
+        for suffix in "", "-wal":  # as a power failure leaves them
+            shutil.copy(tmp_path / f"running{suffix}", tmp_path / f"db{suffix}")
+    journal = tmp_path / "db-wal"
+    flip_bit(journal, journal.read_bytes().index(b"x" * 4000))
     anchor = {"fsync": fsync, "memory": "earlier boot"}
-    assert zs3_dist.rescue_frames(f"{tmp_path}/db", "copy", anchor, "this boot") == fsync
-
-
-@pytest.mark.parametrize(
-    ("copies", "is_spread", "keeps_zones", "is_deleted"),
-    [
-        (2, True, True, True),
-        (1, True, True, False),
-        (2, False, True, False),
-        (2, False, False, True),
-    ],
-)
-def test_a_full_node_deletes_only_a_block_that_is_safe_without_it(
-    copies, is_spread, keeps_zones, is_deleted
-):
-    job = Mock(_keeps_zones_spread=keeps_zones, _add_copies=lambda *_: range(copies))
-    job.cluster.storage.vouchers = lambda *_: dict.fromkeys(job.blocks.hidden)
-    job.cluster.storage.is_spread.return_value = is_spread
-    assert zs3_dist.Reclaim._hand_over(job, ["block"], [], needed=2) == ["block"] * is_deleted
-    assert job.blocks.remove.called == job.blocks.suspect.called == is_deleted
-    assert not job.blocks.hidden and bool(job._is_reported) != is_deleted
+    is_rescued = zs3_dist.rescue_frames(f"{tmp_path}/db", f"{tmp_path}/copy", anchor, "this boot")
+    assert is_rescued == fsync

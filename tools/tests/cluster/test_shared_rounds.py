@@ -147,7 +147,21 @@ def test_the_server_vouches_only_for_a_read_that_was_waiting(store, monkeypatch,
     assert min(arrivals) >= before
 
 
-def test_changes_that_wait_together_share_a_round_and_get_their_own_results():
+@pytest.fixture
+def begun(monkeypatch):
+    """The rounds that threads have begun to join."""
+    rounds = []
+
+    class NotedRound(zs3_dist.Round):
+        def __init__(self):
+            super().__init__()
+            rounds.append(self)
+
+    monkeypatch.setattr(zs3_dist, "Round", NotedRound)
+    return rounds
+
+
+def test_changes_that_wait_together_share_a_round_and_get_their_own_results(begun):
     batches = []
     may_end = threading.Event()
 
@@ -161,20 +175,22 @@ def test_changes_that_wait_together_share_a_round_and_get_their_own_results():
         first = pool.submit(rounds.join, {"id": "first"})
         wait_until(lambda: batches)
         others = [pool.submit(rounds.join, {"id": number}) for number in range(10)]
-        wait_until(lambda: rounds._next and len(rounds._next.commands) == 10)
+        wait_until(lambda: len(begun[-1].commands) == 10)
         may_end.set()
     assert first.result() == [{"result": "first"}]
     assert [each.result() for each in others] == [[{"result": number}] for number in range(10)]
     assert batches == [1, 10]
 
 
-def test_the_time_limit_of_a_change_includes_its_wait_for_the_previous_round(store, monkeypatch):
+def test_the_time_limit_of_a_change_includes_its_wait_for_the_previous_round(
+    store, monkeypatch, begun
+):
     limits = []
 
     def propose(commands, seconds):
         limits.append(seconds)
         if len(limits) == 1:
-            wait_until(lambda: store.cluster.changes._next)
+            wait_until(lambda: len(begun) == 2)
             yield zs3_dist.Pause(0.2)
         return [{} for _ in commands]
 

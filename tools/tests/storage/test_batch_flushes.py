@@ -3,16 +3,14 @@
 import contextlib
 import io
 import os
-import re
 import shutil
 import sys
-from pathlib import Path
 from unittest.mock import MagicMock, Mock
 
 import pytest
 
 import zs3
-import zs3_dist
+from support.steps import record_steps
 from support.stores import stored
 from tools._minio.migration import first_start, inventory, stored_variables
 from tools.commands import import_minio
@@ -26,43 +24,9 @@ from tools.extensions._shared.replaced_files import ReplacedFiles
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
 
-class Steps(list):
-    """The flushes and renames below a directory, such as "flush a.new" and "name a"."""
-
-    def __init__(self, root):
-        self.root = root
-        self.sizes = []  # of the files, when they were flushed
-
-    def note(self, verb, path):
-        if Path(path).is_relative_to(self.root):  # or it is the work of a background thread
-            name = os.path.relpath(path, self.root)
-            self.append(f"{verb} " + re.sub(r"\d{8}T[^/]*|[0-9a-f]{16}[^/]*|\b\d+$", "*", name))
-            if verb == "flush" and os.path.isfile(path):
-                self.sizes.append(os.path.getsize(path))
-
-    def fsync(self, file):
-        self.note("flush", os.readlink(f"/proc/self/fd/{file}"))
-
-    def rename(self, source, target, rename=os.rename):
-        rename(source, target)
-        self.note("name", target)
-
-    def has(self, expected):
-        """Return whether these steps were taken in this order, with any others between them."""
-        rest = iter(self)
-        return all(step in rest for step in expected.split(", "))
-
-
 @pytest.fixture
 def steps(tmp_path, monkeypatch):
-    steps = Steps(tmp_path)
-    monkeypatch.setattr(os, "fsync", steps.fsync)
-    monkeypatch.setattr(os, "sync", lambda: steps.append("flush everything"))
-    monkeypatch.setattr(os, "rename", steps.rename)
-    monkeypatch.setattr(os, "replace", steps.rename)
-    for name in "rename", "replace":  # in Python 3.10, they would keep the original functions
-        monkeypatch.setattr(Path, name, lambda source, target: os.rename(source, target))  # noqa: PLW0108
-    return steps
+    return record_steps(tmp_path, monkeypatch)
 
 
 @pytest.fixture
@@ -212,124 +176,3 @@ def test_import_minio_flushes_its_copies_before_it_exits(steps, tmp_path, monkey
     monkeypatch.setattr(import_minio, "Transfer", lambda *_: transfer)
     assert import_minio.main([f"{tmp_path}/volume", f"{tmp_path}/data"]) == 0
     assert steps.has("copy, flush everything")
-
-
-# --- A node's files ---
-
-
-@pytest.fixture
-def log(tmp_path):
-    log = zs3_dist.ReplaceableLog(f"{tmp_path}/records.db", memory="boot directory")
-    with contextlib.closing(log):
-        yield log
-
-
-def test_each_step_of_swapping_a_database_is_flushed(steps, tmp_path):
-    (tmp_path / "new").touch()
-    zs3_dist.swap_database(tmp_path / "new", f"{tmp_path}/db")
-    assert steps.has("flush new, name db.next, flush ., flush ., name db, flush .")
-
-
-def test_the_original_is_flushed_before_a_mended_copy_replaces_it(steps, tmp_path, monkeypatch):
-    (tmp_path / "db").touch()
-    monkeypatch.setattr(os, "link", Mock(side_effect=OSError))
-    assert zs3_dist.mend(tmp_path / "db", "a page", lambda copy: Path(copy).write_bytes(b"mended"))
-    assert steps.has(
-        "flush set-aside/*/reason.txt, flush set-aside/*, flush set-aside, flush ., "
-        "flush set-aside/*/db, flush set-aside/*, name db.next"
-    )
-
-
-def test_a_database_that_is_saved_before_a_loss_is_flushed_and_then_its_marker(steps, log):
-    log.is_confirmed = True
-    zs3_dist.save_before_loss(Mock(log=log), "7")
-    assert steps.has("flush set-aside/*/records.db, flush set-aside/*, flush set-aside/*")
-
-
-def test_a_marker_is_flushed_before_an_unreadable_database_is_moved(steps, tmp_path):
-    (tmp_path / "records.db").touch()
-    zs3_dist.set_unreadable_aside(tmp_path / "records.db", "id", [])
-    marker = f"set-aside/*/{zs3_dist.UNREADABLE}"
-    assert steps.has(f"flush {marker}, flush set-aside/*, name set-aside/*/records.db")
-
-
-def test_the_changes_that_a_rejoin_sets_aside_are_flushed(steps, tmp_path):
-    (tmp_path / "aside").mkdir()
-    change = zs3_dist.SetAside("bucket", "k", "an object", "a conflict", None)
-    zs3_dist.Rejoin._save(Mock(_save_change=lambda *_: {}), [change], "", tmp_path / "aside")
-    assert steps.has("flush aside/changes.jsonl, flush aside, flush .")
-
-
-def test_a_nodes_id_and_its_anchor_are_flushed(steps, log, tmp_path):
-    zs3_dist.node_id(tmp_path, "a:9000")
-    zs3_dist.write_anchor(log, tmp_path / "anchor")
-    assert steps.has("flush .node_id, flush ., flush anchor.tmp, name anchor")
-
-
-def test_the_removal_of_an_anchor_is_flushed_before_a_shorter_log_is_adopted(steps, log):
-    log.anchored_index = 7
-    log.replace_with = lambda *_, **_settings: steps.append(f"locked: {log.lock._is_owned()}")
-    cluster = Mock(log=log, own=zs3_dist.Contact(1, "a:9000"), known={})
-    occasion = Mock(was_intact=False, keeps_vote=False)
-    zs3_dist.adopt(cluster, Mock(applied=log.applied), occasion, log.applied)
-    assert steps.has("flush ., locked: True")
-
-
-def test_without_syncfs_a_node_flushes_everything(steps, monkeypatch):
-    monkeypatch.setattr(zs3_dist, "LIBC", None)
-    zs3_dist.syncfs(0)
-    assert steps.has("flush everything")
-
-
-def test_with_no_fsync_blocks_are_flushed_before_the_metadata():
-    store = Mock()
-    zs3_dist.DistributedStore.flush(store)
-    calls = [name for name, *_ in store.cluster.mock_calls]
-    assert calls[:3] == ["blocks.flush", "blocks.flush", "log.checkpoint"]
-
-
-@pytest.mark.parametrize("succeeds", [True, False])
-def test_a_stop_is_clean_only_if_it_has_flushed_the_blocks(succeeds):
-    store = MagicMock(at_close=[])
-    blocks = store.cluster.blocks = Mock(is_flushed=False, doubted=0)
-    store.flush = lambda: setattr(blocks, "is_flushed", succeeds)
-    zs3_dist.DistributedStore.close(store)
-    store.cluster.log.close.assert_called_once_with(succeeds)
-
-
-def test_forgetting_a_log_is_flushed_even_with_no_fsync(log):
-    log._db.set_trace_callback((statements := []).append)
-    log.forget_all()
-    assert statements.index("PRAGMA synchronous=FULL") < statements.index("COMMIT")
-
-
-def test_a_replaced_database_keeps_the_nodes_term(log, tmp_path):
-    with log.lock:
-        log.advance_term(term := zs3_dist.next_term(log.term, 1))
-    with contextlib.closing(zs3_dist.ReplaceableLog(f"{tmp_path}/other.db")) as other:
-        log.replace_with(other, lost="yes")
-    assert log.term == term and log.has_amnesia
-
-
-def test_the_flush_of_a_transaction_is_timed(log):
-    log.fsync = True
-    log.disk.flushes.clear()
-    with log.transaction():
-        assert not log.disk.flushes
-    assert log.disk.flushes
-
-
-def test_the_start_and_the_end_of_a_rejoin_are_flushed():
-    cluster = Mock()
-    zs3_dist.ManagedCluster.begin_rejoining(cluster, ["b:9000"])
-    cluster.log.flush.assert_called_with(rejoining="b:9000")
-    zs3_dist.ManagedCluster.end_rejoining(cluster)
-    cluster.log.flush.assert_called_with(rejoining="")
-
-
-def test_a_full_disk_counts_as_failing_until_a_flush_succeeds(tmp_path):
-    job = Mock(index=tmp_path, _expects_entry=bool, cluster=Mock(own=Mock(node=1)))
-    job.log.flush.side_effect = OSError("full")
-    with pytest.raises(OSError, match="full"):
-        zs3_dist.Reclaim.reclaim(job)
-    assert job.log.failure and job.log.checkpoint.called

@@ -1,6 +1,7 @@
 """Real logs without a network, and the commands that tests commit to them."""
 
 import contextlib
+import sqlite3
 
 import zs3_dist
 
@@ -16,6 +17,11 @@ def new_log(path=":memory:"):
         log.confirm()
         commit(log, "create", bucket="bucket", record={"created": 1, "settings": {}})
         yield log
+
+
+def connection_of(log):
+    """Return the SQLite connection through which a log reaches its disk."""
+    return next(each for each in vars(log).values() if isinstance(each, sqlite3.Connection))
 
 
 def commit(log, do, **fields):

@@ -8,6 +8,7 @@ from typing import Any
 
 import zs3
 import zs3_dist
+from support.cluster_logs import connection_of
 from zs3_dist import Contact, pack
 
 DEFAULTS = zs3.parse_arguments(["--distributed"])
@@ -42,6 +43,6 @@ class Lonely:
 
     def state(self) -> str:
         """All that a request could change."""
-        dump = "\n".join(self.cluster.log._db.iterdump())
+        dump = "\n".join(connection_of(self.cluster.log).iterdump())
         blocks = sorted(block for block, _ in self.cluster.blocks.walk())
         return f"{dump}{blocks}{self.cluster.contacts()}"

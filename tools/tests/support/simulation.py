@@ -30,6 +30,7 @@ import pytest
 import zs3_dist
 from linearizability import ANY, KEEP, Operation, possible, story, unexplained
 from support.changes import random_change
+from support.cluster_logs import connection_of
 from zs3 import LOG, S3Error
 from zs3_dist import (
     CONNECT_SECONDS,
@@ -68,22 +69,25 @@ class Disk(zs3_dist.ReplaceableLog):
 
     def open(self) -> None:
         super().open()
+        self.connection = connection_of(self)
         if self.image:
             mode = self.one("PRAGMA synchronous")
-            self._db.deserialize(self.image)  # this resets the mode
+            self.connection.deserialize(self.image)  # this resets the mode
             self.rows(f"PRAGMA synchronous={mode}")
 
     def second_connection(self) -> Any:
-        return contextlib.nullcontext(self._db)
+        return contextlib.nullcontext(self.connection)
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[None]:
         """Flush when SQLite does: at the end of a transaction with changes, in the mode FULL."""
-        before = self._db.total_changes
+        before = self.connection.total_changes
         yield
-        has_committed = self._db.total_changes > before and not self._db.in_transaction
+        has_committed = (
+            self.connection.total_changes > before and not self.connection.in_transaction
+        )
         if has_committed and self.one("PRAGMA synchronous") == FULL:
-            self.flushed = self._db.serialize()
+            self.flushed = self.connection.serialize()
 
     def set_meta(self, name: str, value: object) -> None:
         with self.writing():
@@ -99,7 +103,7 @@ class Disk(zs3_dist.ReplaceableLog):
     def written(self) -> None:
         """With --no-fsync, a background job flushes from time to time."""
         if not self.fsync and self.world.pick.random() < 0.1:
-            self.flushed = self._db.serialize()
+            self.flushed = self.connection.serialize()
 
     def accept(self, term: str, entry: str) -> None:
         if self.is_full:
@@ -590,7 +594,7 @@ class World:
             node.is_dead = True
             last, term = self.highest.get(node.own.node, (0, ""))
             self.highest[node.own.node] = max(last, node.log.last_index), max(term, node.log.term)
-            image, memory = image or node.log._db.serialize(), memory or node.log.boot
+            image, memory = image or connection_of(node.log).serialize(), memory or node.log.boot
             self.after(self.pick.choice((0.0, 0.5, 2.0)), self.add, None, node.own, image, memory)
 
     def lose_power(self, node: Node) -> None:
@@ -599,7 +603,7 @@ class World:
     def save(self, node: Node) -> None:
         """Take a snapshot of the disk of a node. One that was alone would go on alone."""
         if len(node.log.voters) > 1:
-            copy = node.log._db.serialize(), node.log.boot
+            copy = connection_of(node.log).serialize(), node.log.boot
             self.saved.setdefault(node.own.node, []).append(copy)
 
     def revert(self, node: Node) -> None:

@@ -21,11 +21,13 @@ import zlib
 from collections import Counter
 from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple
+from unittest import mock
 
 import pytest
 
 import zs3
 import zs3_dist
+from support.cluster_logs import connection_of
 from support.simulation import Disk, Node, Process, World, compare_metadata
 from zs3_dist import (
     LEGAL_HOLD,
@@ -87,40 +89,46 @@ class RecordingDisk(Disk):
         place = self.applied.after(entry)
         self.effects = None if place in self.world.effects else []
         self.facts = self.world.facts[self.applied]
+        self.commands = {fields["id"]: fields for fields in reversed(zs3_dist.parse_json(entry))}
         super().commit(entry)
         if self.effects is not None:
             self.world.effects[place] = self.effects
             self.world.facts[place] = self.facts
 
-    def _apply(self, fields: Message, position: int) -> Message:
-        result = super()._apply(fields, position)
-        if self.effects is not None and fields["do"] != "none":
+    def insert(self, table: str, *columns: Any) -> None:
+        """A log stores the result of each command as soon as it has applied the command."""
+        super().insert(table, *columns)
+        fields = self.commands.get(columns[0])
+        if self.effects is not None and fields and fields["do"] != "none":
             before, self.facts = self.facts, facts_of(self)
             asserted = None
             if fields["do"] == "set" and fields["key"] and self.result(fields["id"]) == {}:
                 row = self.find(fields["bucket"], fields["key"], fields["version"])
                 asserted = row and (fields["bucket"], row[0], row[1], fields["name"])
             self.effects.append(Effect(fields["id"], asserted, before, self.facts))
-        return result
 
-    def _swap_file(self, other: Log, _: object) -> None:
-        other._db.backup(self._db)
+    def replace_with(self, other: Download, **settings: str) -> None:
+        def swap_images(*_files: object) -> None:
+            self.image = connection_of(other).serialize()
 
-    def replace_with(self, other: Log, **settings: str) -> None:
-        super().replace_with(other, **settings)
-        self.flushed = self._db.serialize()
+        with mock.patch.object(zs3_dist, "swap_database", swap_images):
+            super().replace_with(other, **settings)
+        self.flushed = connection_of(self).serialize()
 
 
 class Download(zs3_dist.ReplaceableLog):
     """A private copy of another node's log."""
 
     def __init__(self, source: Log) -> None:
-        self.image = source._db.serialize()
+        self.image = connection_of(source).serialize()
         super().__init__(":memory:")
 
     def open(self) -> None:
-        self._db = zs3_dist.connect(":memory:")
-        self._db.deserialize(self.image)
+        super().open()
+        connection_of(self).deserialize(self.image)
+
+    def save_as(self, _path: object) -> None:
+        """Write no file, because `RecordingDisk` takes the image."""
 
 
 class Attempt(NamedTuple):

@@ -1,0 +1,105 @@
+"""Whatever deletes a node's data deletes only what it should."""
+
+import pytest
+
+import zs3
+import zs3_dist
+from support.cluster_logs import NODES, commit, content, erase, etags, new_log, write
+from support.stores import raises, stored
+
+
+@pytest.fixture
+def store(lonely):
+    lonely.store.create_bucket("bucket")
+    return lonely.store
+
+
+@pytest.fixture
+def fsync():
+    return False
+
+
+def sizes(store):
+    return [version.info.size for version in store.versions.scan("bucket", "", "", "", "")]
+
+
+def test_a_deletion_spares_other_versions_and_an_object_that_fails_its_condition(store):
+    store.versions.set_state("bucket", zs3.ENABLED)
+    old, _ = stored(store, b"1"), stored(store, b"22")
+    with raises("PreconditionFailed"):
+        store.delete_object("bucket", "k", zs3.Condition(if_match=old.etag))
+    store.delete_object("bucket", "k", zs3.NO_CONDITION, old.headers[zs3.VERSION_ID])
+    assert sizes(store) == [2]
+
+
+def test_a_sweep_removes_only_the_chosen_version_and_only_if_the_key_is_unchanged(store):
+    def choose_and_upload(versions):
+        stored(store, b"4444")
+        return {versions[-1].mark}
+
+    store.versions.set_state("bucket", zs3.ENABLED)
+    for body in b"1", b"22", b"333":
+        stored(store, body)
+    store.versions.prune("bucket", lambda versions: {versions[-1].mark})
+    assert sizes(store) == [3, 2]
+    store.versions.prune("bucket", choose_and_upload)
+    assert sizes(store) == [4, 3, 2]
+
+
+def test_a_block_stays_in_use_until_its_last_object_is_deleted():
+    with new_log() as log:
+        for key in "key", "copy":
+            write(log, content("a"), key)
+        erase(log, "null")
+        assert list(log.used_blocks()) == ["a" * 64]
+
+
+def test_an_older_snapshot_replaces_nothing(tmp_path):
+    with new_log(tmp_path / "log") as log:
+        log.export(f"{tmp_path}/snapshot")
+        write(log, content("a"))
+        log.install(f"{tmp_path}/snapshot")
+        assert etags(log) == ["a"]
+
+
+def test_a_running_node_ignores_an_older_snapshot(lonely, tmp_path):
+    lonely.cluster.log.export(f"{tmp_path}/snapshot")
+    lonely.store.create_bucket("bucket")
+    lonely.cluster.install_snapshot(f"{tmp_path}/snapshot")
+    assert lonely.cluster.log.bucket_names() == ["bucket"]
+
+
+def test_a_non_voter_whose_voters_have_lost_their_disks_keeps_its_buckets(copies):
+    cluster = copies("--")
+    cluster.upload("a", "key", "text")
+    log = cluster.stores["b"].cluster.log
+    assert cluster.objects("b")
+    cluster.stop("a")
+    commit(log, "retire", node=cluster.ping("b")["id"], epoch=log.epoch)
+    assert len(log.voters) == 1
+    cluster.replace("a")
+    cluster.launch("a")
+    cluster.run(30)
+    assert log.find("bucket", "key")
+
+
+def test_an_object_that_a_merge_brings_replaces_no_other_object():
+    with new_log() as log:
+        write(log, content("a"))
+        newer = zs3.new_name(10**9, "null")
+        commit(log, "bring", bucket="bucket", key="key", name=newer, value=content("b"))
+        assert etags(log) == ["a", "b"]
+
+
+def test_an_import_from_release_1_4_keeps_the_object_with_the_highest_ballot():
+    with new_log() as log:
+        commit(log, "found", unread=NODES, spare=0)
+        for node, (ballot, etag) in zip(NODES, ["1a", "3b", "2c"], strict=True):
+            commit(log, "import", node=node, rows=[["bucket", "key", ballot, content(etag)]])
+        assert etags(log) == ["b"]
+
+
+def test_a_swap_that_was_never_begun_leaves_the_write_ahead_log_alone(tmp_path):
+    (tmp_path / "db-wal").write_text("the latest changes")
+    zs3_dist.finish_swap(f"{tmp_path}/db")
+    assert (tmp_path / "db-wal").exists()
