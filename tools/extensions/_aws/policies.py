@@ -29,9 +29,8 @@ from zs3 import (
     S3Error,
     Store,
     as_patterns,
+    check_public_policy,
     compare,
-    is_blocked,
-    is_public,
     make_change,
     parse_bucket_policy,
     shallow,
@@ -207,11 +206,8 @@ def put_policy(operation: Operation, store: Store, request: Request) -> Response
     text = strict_text(peek_body(request, MAX_POLICY_BYTES), "MalformedPolicy").strip()
     if (translation := translated_policy(request, text)) is None:
         return operation(store, request)
-    settings = store.stat_bucket(request.bucket).settings
     policy = parse_bucket_policy(translation, request.bucket, served=request.settings.api.actions)
-    if is_blocked(settings, "BlockPublicPolicy") and any(map(is_public, policy)):
-        text = "Block Public Access (BlockPublicPolicy) forbids this policy."
-        raise S3Error("AccessDenied", text)
+    check_public_policy(store, request.bucket, policy)
     make_change(request, store.change, POLICY, translation)
     return Response(204)
 
