@@ -31,8 +31,11 @@ try:
     import zs3
 except ModuleNotFoundError:
     sys.exit("from_minio.py needs zs3.py: put both files into the same directory")
-if not hasattr(getattr(zs3, "VersionedFiles", None), "versioning_for_write"):
+if not (hasattr(zs3, "VersionedFiles") and hasattr(zs3, "evaluate")):
     sys.exit(f"{{zs3.__file__}} is too old or trimmed: get both files from the same release")
+
+from zs3 import (  # noqa: I001
+{names})
 """
 END = """\
 if __name__ == "__main__":
@@ -69,10 +72,11 @@ class Bundle:
         self.sections[path] = f"# ===== {path.relative_to(TOOLS).as_posix()} =====\n\n{code}\n"
 
     def imports(self) -> str:
-        """Return the import statements of all files, other than `import zs3`."""
+        """Return the import statements of all files, other than those of zs3."""
         lines = {
             module: f"from {module} import {', '.join(sorted(names))}"
             for module, names in sorted(self.names.items())
+            if module != "zs3"
         }
         plain = [f"import {module}" for module in sorted(self.modules - {"zs3"})]
         return "\n".join([lines.pop("__future__"), "", *plain, *lines.values()])
@@ -84,6 +88,8 @@ def repeated_names(source: str) -> list[str]:
     for node in ast.parse(source).body:
         if isinstance(node, ast.FunctionDef | ast.ClassDef):
             names[node.name] += 1
+        elif isinstance(node, ast.ImportFrom):
+            names.update(alias.name for alias in node.names)
         elif isinstance(node, ast.Assign):
             targets = [each for target in node.targets for each in ast.walk(target)]
             names.update(each.id for each in targets if isinstance(each, ast.Name))
@@ -96,10 +102,11 @@ def bundled_source() -> str:
     bundle.add(COMMAND)
     docstring = ast.get_docstring(ast.parse(COMMAND.read_bytes()), clean=False) or ""
     docstring = docstring.replace("zs3 import-minio", "python3 from_minio.py")
-    start = START.format(docstring=f'"""{docstring}"""', imports=bundle.imports())
+    names = "".join(f"    {name},\n" for name in sorted(bundle.names["zs3"]))
+    start = START.format(docstring=f'"""{docstring}"""', imports=bundle.imports(), names=names)
     source = "\n\n".join([start, *bundle.sections.values(), END])
-    if names := repeated_names(source):
-        raise ValueError(f"several files define {', '.join(names)}")
+    if repeated := repeated_names(source):
+        raise ValueError(f"several files define {', '.join(repeated)}")
     return source
 
 

@@ -23,20 +23,14 @@ from typing import Any
 
 import zs3
 
+from ..policy.policies import BUILT_IN_POLICIES
 from ..policy.roles import NO_ROLE, Permissions
-from ..policy.statements import Statement, as_list, resources_of
+from ..policy.statements import StatementJson, as_list, resources_of
 from ..volume.errors import NotCopied
 from ..volume.volume import SYSTEMS, Volume
 
 IAM = "config/iam"
 ACCOUNT_KINDS = ("users", "service-accounts")
-BUILT_IN_POLICIES = {  # name -> the actions that it allows on all resources
-    "consoleAdmin": ["admin:*", "kms:*", "s3:*"],
-    "diagnostics": ["admin:ServerInfo", "admin:Prometheus"],
-    "readonly": ["s3:GetBucketLocation", "s3:GetObject"],
-    "readwrite": ["s3:*"],
-    "writeonly": ["s3:PutObject"],
-}
 ENABLED_STATES = ("on", "enabled", "")
 ACL_NAME = re.compile(r"[^\s,:]+")  # an access key that fits into an entry of --acl
 
@@ -51,7 +45,7 @@ def decode_json(text: str) -> Any:
     return json.loads(base64.urlsafe_b64decode(f"{text}=="))
 
 
-def statements_of(policy: dict[str, Any]) -> list[Statement]:
+def stored_statements(policy: dict[str, Any]) -> list[StatementJson]:
     """Return the statements of a policy."""
     return as_list(folded(policy).get("statement"))
 
@@ -74,7 +68,7 @@ def own_policy(identity: dict[str, Any]) -> dict[str, Any] | None:
         return None
     policy: dict[str, Any] = decode_json(claims["sessionPolicy"])
     is_blank = policy == {"Version": "", "Statement": None}  # from MinIO's console
-    return None if is_blank else {"Version": "2012-10-17", "Statement": statements_of(policy)}
+    return None if is_blank else {"Version": "2012-10-17", "Statement": stored_statements(policy)}
 
 
 class Accounts:
@@ -142,25 +136,25 @@ class Accounts:
         names = mapping.get("policy") or mapping.get("policies") or ""
         return [*filter(None, map(str.strip, names.split(",")))]
 
-    def policy(self, name: str) -> list[Statement]:
+    def policy(self, name: str) -> list[StatementJson]:
         """Return the statements of the policy with this name."""
         if stored := self.read(f"policies/{name}/policy.json"):
-            return statements_of(stored.get("policy", stored))  # until 2021, it was not nested
+            return stored_statements(stored.get("policy", stored))  # until 2021, it was not nested
         if name not in BUILT_IN_POLICIES:
             raise NotCopied(f"its policy {name} is not in the volume")
-        return [{"Effect": "Allow", "Action": BUILT_IN_POLICIES[name], "Resource": "*"}]
+        return stored_statements(BUILT_IN_POLICIES[name])
 
-    def user_policies(self, user: str) -> list[list[Statement]]:
+    def user_policies(self, user: str) -> list[list[StatementJson]]:
         """Return a user's policies, which MinIO combines into one policy."""
         self.identity("users", user)
         return [[each for name in self.policy_names(user) for each in self.policy(name)]]
 
-    def service_account_policies(self, name: str) -> list[list[Statement]]:
+    def service_account_policies(self, name: str) -> list[list[StatementJson]]:
         """Return the policy of a service account's parent, and the account's own policy, if any."""
         identity = self.identity("service-accounts", name)
         parent = identity.get("parentuser", "")
         policy = own_policy(identity)
-        own = [statements_of(policy)] if policy else []
+        own = [stored_statements(policy)] if policy else []
         if parent in self.names("users", "identity.json"):
             return [*self.user_policies(parent), *own]
         role = self.permissions([self.policy("consoleAdmin"), *own]).role()
@@ -169,7 +163,7 @@ class Accounts:
             f" user, add {role}:{name}:"
         )
 
-    def permissions(self, policies: list[list[Statement]]) -> Permissions:
+    def permissions(self, policies: list[list[StatementJson]]) -> Permissions:
         """Return what policies allow. They can name buckets that the user has yet to create."""
         patterns = [each for policy in policies for rule in policy for each in resources_of(rule)]
         named = filter(zs3.is_bucket_name, (pattern.partition("/")[0] for pattern in patterns))

@@ -1,7 +1,7 @@
 """MinIO's dialect of the policy language.
 
 policies.py            parses the policies of users
-decisions.py           decides what those policies allow
+decisions.py           gives a request MinIO's names, for zs3.evaluate
 statements.py          what the statements of a policy on a volume apply to
 roles.py               the role that a user's policies cover
 dialect.py             rewrites statements that would allow more in zs3

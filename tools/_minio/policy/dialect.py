@@ -11,7 +11,8 @@ from typing import Any
 
 import zs3
 
-from .statements import as_list, is_match, resources_of
+from .policies import with_implied_actions
+from .statements import as_list, resources_of
 
 # A pattern for zs3's actions -> the actions that MinIO requires instead. The first match counts.
 # MinIO has no ACLs, websites and the like, so they take the permission for the bucket's policy.
@@ -54,10 +55,9 @@ Test = tuple[str, str, Any]  # an operator, a condition key and its values
 def names_action(statement: dict[str, Any], action: str, in_minio: bool) -> bool:
     """Return whether a statement is about an action such as GetObject."""
     patterns = as_list(statement.get("Action") or statement.get("NotAction"))
-    if in_minio and "s3:GetObjectVersion" in patterns:
-        patterns = [*patterns, "s3:GetObject"]
-    is_listed = any(is_match(f"s3:{action}".lower(), each.lower()) for each in patterns)
-    return is_listed == ("Action" in statement)
+    actions = [pattern.lower() for pattern in patterns]
+    rule = zs3.Statement("Deny", [], actions, [], [], not_action="Action" not in statement)
+    return (with_implied_actions(rule) if in_minio else rule).is_about(action)
 
 
 def should_name(statement: dict[str, Any], action: str) -> bool:

@@ -6,18 +6,14 @@ import re
 from collections.abc import Mapping
 
 import zs3
-from zs3 import Request, S3Error, Service, Store, Traits
+from zs3 import Access, PolicyContext, Request, RequestNames, Service, Traits
 
 from ..migration.transfer import COPIED, IMPORTED_POLICY, OWN_ACCESS, fingerprint
-from .decisions import TAG_ACTIONS, TAGLESS_READS, UPLOADS
+from .decisions import TAGLESS_READS, UPLOADS, minio_actions, server_action
 
-# An action on versions -> the action that allowed it in MinIO. The import cannot add the former to
-# a policy, because `mc anonymous set none` would leave them there.
-COVERING_ACTIONS = {
-    "DeleteObject": "DeleteObject",
-    "GetObject": "GetObject",
-    "ListBucketVersions": "ListBucket",
-}
+# The actions that also covered versions or the tags of uploads in MinIO. The import cannot add the
+# other actions to a policy, because `mc anonymous set none` would leave them there.
+COVERING_ACTIONS = {"DeleteObject", "GetObject", "ListBucket", "PutObject"}
 
 
 def bucket_settings(request: Request) -> Mapping[str, str]:
@@ -50,47 +46,23 @@ def ignore_acl(service: Service, request: Request) -> None:
         request.headers.pop(zs3.ACL, None)
 
 
-def decide_for_accounts(store: Store, request: Request, action: str) -> bool:
-    """Like zs3.decide, but as in MinIO, an imported Deny does not limit admins and users."""
-    try:
-        return zs3.decide(store, request, action)
-    except S3Error as error:
-        if error.code != "AccessDenied" or not unchanged_policy(request):
-            raise
-        if request.credential.role != "admin" and not zs3.policies_allow(store, request, action):
-            raise
-        return True
+def name_for_imported_policy(access: Access, names: RequestNames) -> None:
+    """Give a request the names under which MinIO tested the bucket policy.
 
-
-def decide_with_versions(store: Store, request: Request, action: str) -> bool:
-    """Like zs3.decide, but an imported policy also covers versions and the tags of uploads."""
-    earlier_check = request.check_found
-    if decide_for_accounts(store, request, action):
-        return True
-    covering = COVERING_ACTIONS | (TAG_ACTIONS if request.operation in UPLOADS else {})
-    if action not in covering or not (text := imported_policy(request)):
-        return False
-    request.check_found = earlier_check  # or the denial is repeated when the object is opened
-    context = zs3.PolicyContext(store, request, covering[action], {})
-
-    def is_allowed() -> bool:
-        return {each.effect for each in context.applicable(text, request.bucket)} == {"Allow"}
-
-    result = is_allowed()
-    context.check_again(is_allowed)
-    return result
-
-
-def decide_without_tags(store: Store, request: Request, action: str) -> bool:
-    """Deny a read that an imported policy allows only because of tags that MinIO did not see."""
-    if action != "GetObject" or request.operation not in TAGLESS_READS:
-        return True
-    text = imported_policy(request)
-    if "ExistingObjectTag" not in text:
-        return True
-    context = zs3.PolicyContext(store, request, action, {})
-    context.stored = {}
-    return {each.effect for each in context.applicable(text, request.bucket)} == {"Allow"}
+    MinIO tested it only for anonymous clients, so an imported Deny does not limit admins and users.
+    """
+    request = access.request
+    if request.credential.role in ("admin", zs3.POLICY_ROLE) and unchanged_policy(request):
+        access.statements = []
+    elif text := imported_policy(request):
+        action = minio_actions(request, server_action(access))[-1]
+        if action in COVERING_ACTIONS and action != access.action:
+            names.needed[0].append(PolicyContext(access.store, request, action, {}))
+        is_tagless = server_action(access) == "GetObject" and request.operation in TAGLESS_READS
+        if is_tagless and "ExistingObjectTag" in text:
+            untagged = PolicyContext(access.store, request, action, {})
+            untagged.stored = {}
+            names.needed.append([untagged])
 
 
 def has_other_address(traits: Traits) -> bool:
@@ -107,8 +79,6 @@ def use_other_address(service: Service, request: Request) -> None:
 
 def decide_as_minio() -> None:
     """Add this file's functions to the server of this process."""
-    decisions = zs3.API.decisions
-    decisions[decisions.index(zs3.decide)] = decide_with_versions
-    decisions.append(decide_without_tags)
+    zs3.API.step(zs3.NAMED)(name_for_imported_policy)
     zs3.API.step(zs3.RECEIVED, has_other_address, first=True)(use_other_address)
     zs3.API.step(zs3.ROUTED, lambda traits: zs3.ACL in traits.headers, first=True)(ignore_acl)

@@ -6,6 +6,7 @@ API need no Resource. decisions.py has the differences in what a statement means
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Iterator
 from typing import Any
@@ -20,6 +21,7 @@ from zs3 import (
     matches,
     parse_policy_condition,
     require,
+    statement_label,
 )
 
 Document = dict[str, Any]  # a policy's JSON
@@ -113,13 +115,28 @@ def parse_conditions(statement: Any, user: str) -> Iterator[PolicyCondition]:
             yield operator, key, with_user_name(statement, values, user)
 
 
+def with_implied_actions(statement: Statement) -> Statement:
+    """Add s3:GetObject to a statement that names s3:GetObjectVersion, as MinIO does."""
+    spell = str if statement.is_case_sensitive else str.lower
+    is_implied = spell("s3:GetObjectVersion") in statement.actions
+    implied = [spell("s3:GetObject")] if is_implied else []
+    return statement._replace(actions=[*statement.actions, *implied])
+
+
+@functools.lru_cache(maxsize=256)
+def is_minio_action(pattern: str, is_case_sensitive: bool = True) -> bool:
+    """Return whether a pattern matches one of MinIO's S3 actions, or is for another service."""
+    known = S3_ACTIONS if is_case_sensitive else map(str.lower, S3_ACTIONS)
+    return pattern.startswith(OTHER_SERVICES) or any(matches(name, [pattern]) for name in known)
+
+
 def parse_statement(statement: Any, user: str) -> tuple[Statement, str]:
     """Return a statement as it applies to a user, and why zs3 cannot evaluate it (or "").
 
     Such a statement fails closed. An Allow has no actions, and a Deny keeps only the limits that
     were parsed before the problem.
     """
-    parsed = Statement("Deny", ["*"], ["*"], ["*"], [])
+    parsed = Statement("Deny", ["*"], ["*"], ["*"], [], is_case_sensitive=True)
     try:
         require(statement, isinstance(statement, dict), "A statement must be an object")
         require(statement, statement.get("Effect") in ("Allow", "Deny"), "Invalid Effect")
@@ -127,7 +144,8 @@ def parse_statement(statement: Any, user: str) -> tuple[Statement, str]:
         for name in sorted(statement.keys() - ELEMENTS):  # MinIO ignores a Principal
             require(statement, False, f"Unsupported policy element {name}")
         actions = element_patterns(statement, "Action")
-        parsed = parsed._replace(actions=actions, not_action=not statement.get("Action"))
+        is_negated = not statement.get("Action")
+        parsed = with_implied_actions(parsed._replace(actions=actions, not_action=is_negated))
         if parsed.not_action or not all(each.startswith(OTHER_SERVICES) for each in actions):
             is_mixed = any(each.startswith(OTHER_SERVICES) for each in actions)
             require(statement, parsed.not_action or not is_mixed, "Use a statement per service")
@@ -147,9 +165,13 @@ def statements_of(document: Document) -> list[Any]:
     return statements if isinstance(statements, list) else [statements]
 
 
-def parse_policy(document: Document, user: str) -> list[Statement]:
+def parse_policy(document: Document, user: str, name: str = "") -> list[Statement]:
     """Return the statements of a stored policy, as they apply to a user."""
-    return [parse_statement(each, user)[0] for each in statements_of(document)]
+    place = f" of the policy {name}" if name else ""
+    return [
+        parse_statement(each, user)[0]._replace(label=statement_label(number, each) + place)
+        for number, each in enumerate(statements_of(document), 1)
+    ]
 
 
 def policy_problems(document: Document) -> list[str]:
@@ -169,6 +191,4 @@ def check_policy(document: Any) -> None:
         if problem:
             raise S3Error("MalformedPolicy", problem)
         for pattern in parsed.actions:
-            if not pattern.startswith(OTHER_SERVICES):
-                is_known = any(matches(action, [pattern]) for action in S3_ACTIONS)
-                require(statement, is_known, f"Unsupported action {pattern}")
+            require(statement, is_minio_action(pattern), f"Unsupported action {pattern}")

@@ -8,15 +8,7 @@ from typing import NamedTuple
 
 import zs3
 
-from .statements import (
-    EVERY_BUCKET,
-    Statement,
-    describe,
-    has_action,
-    is_granted,
-    may_deny,
-    resources_of,
-)
+from .statements import EVERY_BUCKET, StatementJson, WholeBucket, describe, parsed, resources_of
 
 ROLE_NAMES = ("admin", "writer", "reader")  # the most powerful role first
 # An admin of all buckets also sees the server's status and users. This stands for `admin:*`.
@@ -53,23 +45,25 @@ def actions_of(name: str) -> list[str]:
     return sorted(action for action in known if zs3.role_allows(name, action))
 
 
-class Permissions(NamedTuple):
+class Permissions:
     """What MinIO allowed a user."""
 
-    # Each policy must allow a request. A service account can have a second policy of its own.
-    policies: Sequence[Sequence[Statement]]
-    buckets: Sequence[str]  # that a role could name
+    def __init__(self, policies: Sequence[Sequence[StatementJson]], buckets: Sequence[str]) -> None:
+        # Each policy must allow a request. A service account can have a second policy of its own.
+        self.policies = policies
+        self.parsed = [zs3.Policy("", [*map(parsed, policy)]) for policy in policies]
+        self.buckets = buckets  # that a role could name
 
     def has(self, action: str, bucket: str) -> bool:
         """Return whether the user had an action of zs3, such as GetObject, in all of a bucket."""
-        if action == "ListAllMyBuckets" and bucket != EVERY_BUCKET:
-            # Both servers show users their own buckets, without an Allow.
-            statements = [statement for policy in self.policies for statement in policy]
-            return not any(may_deny(each, f"s3:{action}", bucket) for each in statements)
-        names = [action if ":" in action else f"s3:{action}"]
+        needed: list[list[zs3.PolicyContext]] = [[WholeBucket(action, bucket)]]
         if action.startswith("Put") and action.endswith("Acl"):
-            names.append("s3:PutBucketPolicy")  # the only way to make objects public in MinIO
-        return all(is_granted(policy, name, bucket) for policy in self.policies for name in names)
+            # This is the only way to make objects public in MinIO.
+            needed.append([WholeBucket("PutBucketPolicy", bucket)])
+        refusal = zs3.evaluate(self.parsed, zs3.RequestNames(needed, []))
+        # Both servers show users their own buckets, without an Allow.
+        needs_allow = action != "ListAllMyBuckets" or bucket == EVERY_BUCKET
+        return not (refusal and (needs_allow or refusal.denial))
 
     def buckets_with(self, actions: Sequence[str]) -> tuple[str, ...]:
         """Return the buckets in which the user had all of these actions."""
@@ -113,13 +107,15 @@ class Permissions(NamedTuple):
         return [*dict.fromkeys(map(describe, [*lost, *denials] if lost else []))]
 
 
-def is_covered(statement: Statement, role: Role) -> bool:
+def is_covered(statement: StatementJson, role: Role) -> bool:
     """Return whether a role allows everything that a statement allows and that zs3 can do."""
     if role == Role("admin"):
         return True
-    if any(has_action(statement, action) for action in ADMINISTRATION):
+    rule = parsed(statement)
+    is_unsupported = not rule.actions
+    if is_unsupported or any(map(rule.is_about, ADMINISTRATION)):
         return False
-    actions = {action for action in zs3.API.actions if has_action(statement, f"s3:{action}")}
+    actions = set(filter(rule.is_about, zs3.API.actions))
     if role != NO_ROLE:
         actions.discard("ListAllMyBuckets")
     if not all(zs3.role_allows(role.name, action) for action in actions):

@@ -6,13 +6,15 @@ of a bucket. In doubt, the answer is no."""
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from fnmatch import fnmatchcase
 from typing import Any
 
 import zs3
 
-Statement = Mapping[str, Any]
+from .policies import parse_statement
+
+StatementJson = Mapping[str, Any]
 EVERY_BUCKET = "*"  # stands for all buckets, including future buckets
 
 
@@ -28,19 +30,14 @@ def is_match(text: str, pattern: str) -> bool:
     return fnmatchcase(text, pattern.replace("[", "[[]"))
 
 
-def resources_of(statement: Statement) -> list[str]:
+def resources_of(statement: StatementJson) -> list[str]:
     """Return a statement's resources, as patterns for BUCKET or BUCKET/KEY."""
     return [name.removeprefix(zs3.ARN) for name in as_list(statement.get("Resource"))]
 
 
-def has_action(statement: Statement, action: str) -> bool:
-    """Return whether a statement is about an action such as s3:GetObject."""
-    if excluded := as_list(statement.get("NotAction")):
-        if any(is_match(action, pattern) for pattern in excluded):
-            return False
-        if not statement.get("Action"):
-            return True
-    return any(is_match(action, pattern) for pattern in as_list(statement.get("Action")))
+def parsed(statement: StatementJson) -> zs3.Statement:
+    """Parse a statement for no user in particular, so that its variables stay."""
+    return parse_statement(statement, "${aws:username}")[0]
 
 
 def covers_objects(pattern: str, bucket: str) -> bool:
@@ -58,38 +55,28 @@ def touches(pattern: str, bucket: str) -> bool:
     return bool(wildcards) and bucket.startswith(start)
 
 
-def allows_everywhere(statement: Statement, action: str, bucket: str) -> bool:
-    """Return whether a statement allows an action in all of a bucket, without any condition."""
-    if statement.get("Effect") != "Allow" or not has_action(statement, action):
-        return False
-    if statement.get("Condition") or statement.get("NotResource"):
-        return False
-    if not action.startswith("s3:"):
-        return True  # MinIO ignores the resources of admin actions
-    # MinIO matches a request for a bucket as both BUCKET and BUCKET/.
-    is_on_bucket = not zs3.ON_OBJECTS.match(action.removeprefix("s3:"))
-    return any(
-        covers_objects(pattern, bucket) or (is_on_bucket and pattern == bucket)
-        for pattern in resources_of(statement)
-    )
+class WholeBucket(zs3.PolicyContext):
+    """The name of all requests for an action in a bucket, or in EVERY_BUCKET."""
+
+    def __init__(self, action: str, bucket: str) -> None:
+        self.action = action
+        self.bucket = bucket
+
+    def applies(self, statement: zs3.Statement) -> bool:
+        """Return whether an Allow applies to all of these requests, or a Deny to any."""
+        if not statement.is_about(self.action):
+            return False
+        patterns = [*map(zs3.unescaped, statement.resources)]
+        if statement.effect == "Deny":
+            return statement.not_resource or any(touches(each, self.bucket) for each in patterns)
+        if statement.conditions or statement.not_resource:
+            return False
+        # MinIO matches a request for a bucket as both BUCKET and BUCKET/.
+        is_named = self.bucket in patterns and not zs3.ON_OBJECTS.match(self.action)
+        return is_named or any(covers_objects(each, self.bucket) for each in patterns)
 
 
-def may_deny(statement: Statement, action: str, bucket: str) -> bool:
-    """Return whether a statement could deny an action anywhere in a bucket."""
-    if statement.get("Effect") == "Allow" or not has_action(statement, action):
-        return False
-    resources = resources_of(statement)
-    return not resources or any(touches(pattern, bucket) for pattern in resources)
-
-
-def is_granted(policy: Sequence[Statement], action: str, bucket: str) -> bool:
-    """Return whether a policy certainly allows an action in all of a bucket."""
-    if any(may_deny(statement, action, bucket) for statement in policy):
-        return False
-    return any(allows_everywhere(statement, action, bucket) for statement in policy)
-
-
-def describe(statement: Statement) -> str:
+def describe(statement: StatementJson) -> str:
     """Return a statement in a few words, such as `Allow s3:GetObject on photos/*`."""
     actions = ", ".join(sorted(as_list(statement.get("Action"))))
     if excluded := as_list(statement.get("NotAction")):

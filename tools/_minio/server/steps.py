@@ -13,6 +13,7 @@ from urllib.parse import unquote_plus
 import zs3
 from zs3 import Operation, Request, Response, S3Error, Service, Store, Traits
 
+from ..policy.decisions import role_session_allows
 from .startup_files import report_changes
 
 # A header, parameter or form field of a request for an object -> MinIO's feature. Amazon S3 would
@@ -185,6 +186,7 @@ def add_minio_steps() -> None:
     """Add this file's steps to the server of this process."""
     once_started(announce_api)
     zs3.API.step(zs3.REPORTED)(report_changes)
+    zs3.API.step(zs3.DECIDED)(role_session_allows)
     zs3.API.step(zs3.RECEIVED, may_probe_console)(answer_console_probe)
     zs3.API.step(zs3.ROUTED, may_be_unsupported)(refuse_unsupported)
     zs3.API.wrap("ListObjectsV2", list_with_metadata)

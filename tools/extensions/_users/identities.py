@@ -9,10 +9,9 @@ import secrets
 import threading
 from typing import NamedTuple
 
-from zs3 import LOG, POLICY_ROLE, Credential, Settings, file_state
+from zs3 import LOG, POLICY_ROLE, Credential, Policy, Settings, file_state
 
 from ..._minio.accounts import Accounts, UnreadableAccounts, accounts_path, read_accounts
-from ..._minio.policy.decisions import Permissions, Policy
 from ..._minio.policy.policies import (
     BUILT_IN_POLICIES,
     VERSION,
@@ -31,16 +30,26 @@ class UserCredential(Credential):
 
 
 class Identity(NamedTuple):
-    """An enabled user or service account."""
+    """A user or a service account."""
 
     credential: UserCredential
-    permissions: Permissions
-    needs_acl_admin: bool  # its parent is no user, and must be an admin in --acl
+    policies: list[Policy]  # each of them must allow a request
 
     def has_everything(self) -> bool:
         """Return whether no access key could have more permissions, or have them for longer."""
-        policies = self.permissions.policies
-        return self.credential.until == math.inf and all(map(Policy.allows_everything, policies))
+        return self.credential.until == math.inf and all(map(allows_everything, self.policies))
+
+
+def allows_everything(policy: Policy) -> bool:
+    """Return whether no policy could allow more than this policy does."""
+    actions = {
+        action
+        for each in policy.statements
+        if "*" in each.resources and not (each.conditions or each.not_action or each.not_resource)
+        for action in each.actions
+    }
+    has_denial = any(each.effect == "Deny" for each in policy.statements)
+    return not has_denial and ("*" in actions or actions >= {"admin:*", "s3:*"})
 
 
 def is_acl_admin(settings: Settings, access: str) -> bool:
@@ -58,34 +67,61 @@ def policy_names(accounts: Accounts, user: str) -> list[str]:
     return sorted({*accounts.users[user].policies, *inherited})
 
 
+def policies_of(accounts: Accounts, user: str) -> dict[str, Document]:
+    """Return the policies of a user, or else of an admin in --acl, by name."""
+    known = accounts.all_policies() if user in accounts.users else BUILT_IN_POLICIES
+    names = policy_names(accounts, user) if user in accounts.users else ["consoleAdmin"]
+    return {name: known[name] for name in names if name in known}
+
+
 def combined_policy(accounts: Accounts, user: str) -> Document:
     """Return one policy with all permissions of a user, or else of an admin in --acl."""
-    if user not in accounts.users:
-        return BUILT_IN_POLICIES["consoleAdmin"]
-    known = accounts.all_policies()
-    documents = [known[name] for name in policy_names(accounts, user) if name in known]
+    documents = policies_of(accounts, user).values()
     statements = [each for document in documents for each in statements_of(document)]
     return {"Version": VERSION, "Statement": statements}
 
 
+def user_policy(accounts: Accounts, user: str) -> Policy:
+    """Parse the policies of a user into one policy."""
+    named = policies_of(accounts, user)
+    statements = [each for name in named for each in parse_policy(named[name], user, name)]
+    names = ", ".join(named) or "no policy is attached"
+    if not all(group.is_enabled for group in accounts.groups_of(user).values()):
+        names = "a disabled group suspends it"
+    return Policy(f"The policy of the user {user} ({names})", statements)
+
+
+def inactive_reason(accounts: Accounts, settings: Settings, access: str) -> str:
+    """Return why a stored access key does not work now, or "" if it works or is unknown."""
+    if not (account := accounts.service_accounts.get(access)):
+        user = accounts.users.get(access)
+        return f"The user {access} is disabled." if user and not user.is_enabled else ""
+    parent = accounts.users.get(account.parent)
+    if not account.is_enabled:
+        return f"The service account {access} is disabled."
+    if not (parent.is_enabled if parent else is_acl_admin(settings, account.parent)):
+        return f"The service account {access} belongs to a user who is disabled or removed."
+    if account.expires is not None and settings.now() >= account.expires:
+        return f"The service account {access} has expired."
+    return ""
+
+
 def make_identity(accounts: Accounts, access: str) -> Identity | None:
-    """Return an access key's identity, or None if the key is unknown or disabled."""
+    """Return an access key's identity, or None if the key is unknown."""
     service_account = accounts.service_accounts.get(access)
-    account = service_account or accounts.users.get(access)
-    name = service_account.parent if service_account else access
-    user = accounts.users.get(name)
-    if not account or not account.is_enabled or (user and not user.is_enabled):
+    if not (account := service_account or accounts.users.get(access)):
         return None
+    name = service_account.parent if service_account else access
     credential = UserCredential(POLICY_ROLE, access, account.secret)
     credential.owner = name
     credential.session_secret = account.id + account.secret
-    documents = [combined_policy(accounts, name)]
+    policies = [user_policy(accounts, name)]
     if service_account and service_account.policy is not None:
-        documents.append(service_account.policy)
+        title = f"The policy of the service account {access}"
+        policies.append(Policy(title, parse_policy(service_account.policy, name)))
     if service_account and service_account.expires is not None:
         credential.until = service_account.expires
-    policies = [Policy(parse_policy(document, name)) for document in documents]
-    return Identity(credential, Permissions(policies), needs_acl_admin=not user)
+    return Identity(credential, policies)
 
 
 class Snapshot:
@@ -100,13 +136,10 @@ class Snapshot:
     def find(self, settings: Settings, access: str) -> Identity | None:
         """Return an access key's identity, if the key works now."""
         identity = self.identities.get(access) or make_identity(self.accounts, access)
-        if not identity:
+        if not identity or inactive_reason(self.accounts, settings, access):
             return None
         self.identities[access] = identity
-        if identity.needs_acl_admin and not is_acl_admin(settings, identity.credential.owner):
-            return None
-        until = identity.credential.until
-        return identity if until == math.inf or settings.now() < until else None
+        return identity
 
 
 class AccountCache:

@@ -2,6 +2,8 @@
 
 import contextlib
 
+import pytest
+
 import zs3
 from support.forms import signed_form
 from support.guards import request_by
@@ -28,6 +30,13 @@ def test_a_version_2_signature_admits_no_added_subresource_or_version():
     names |= {"versionId", "response-content-type", "content-type", "content-md5", "x-amz-acl"}
     # Version 2 is older than these reads, so clients do not sign them.
     assert {*filter(is_valid, names)} == {"attributes", "list-type", "policyStatus"}
+
+
+@pytest.mark.parametrize("added", ["metadata=true", "events=s3:ObjectCreated:*", "policyStatus="])
+def test_a_version_2_url_for_a_listing_admits_only_the_parameters_of_a_listing(disk, added):
+    url = presign_v2("GET", f"/{disk.bucket}/")
+    disk.unsigned("GET", f"{url}&list-type=2&prefix=a&max-keys=1&encoding-type=url").ok()
+    assert disk.unsigned("GET", f"{url}&{added}").error == "AccessDenied"
 
 
 def test_a_signed_form_admits_only_the_fields_that_its_policy_names():

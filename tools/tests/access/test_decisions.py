@@ -220,11 +220,8 @@ def applies(context, version="2012-10-17", **statement):
         "Action": "s3:GetObject",
         "Resource": "arn:aws:s3:::bucket/*",
     }
-    return bool(
-        context.applicable(
-            json.dumps({"Version": version, "Statement": usual | statement}), "bucket"
-        )
-    )
+    text = json.dumps({"Version": version, "Statement": usual | statement})
+    return any(map(context.applies, zs3.parse_bucket_policy(text, "bucket")))
 
 
 @pytest.mark.parametrize(

@@ -233,23 +233,6 @@ def test_retention_needs_a_valid_mode_and_object_lock_and_can_be_set_again(store
     assert put("COMPLIANCE") == put("COMPLIANCE") == 200
 
 
-@pytest.mark.parametrize(
-    ("scope", "code"),
-    [
-        ("sts/aws4_request", "AuthorizationHeaderMalformed"),
-        ("20200101/region/sts/aws4_request", "SignatureDoesNotMatch"),
-    ],
-)
-def test_an_sts_signature_needs_a_whole_scope_with_the_requests_date(extension, scope, code):
-    proof = f"AWS4-HMAC-SHA256 Credential=KEY/{scope}, SignedHeaders=host, Signature=any"
-    headers = {"authorization": proof, "host": "localhost", "x-amz-date": "20200102T000000Z"}
-    settings = zs3.Settings({"KEY": zs3.Unverified("admin", "KEY", "")})
-    with raises(code):
-        extension("temporary_keys")["caller"](
-            request_by("", headers=headers, settings=settings), b""
-        )
-
-
 def test_AssumeRole_names_the_assumed_role(extension):
     request = request_by("admin")
     new_credentials = extension("temporary_keys")["new_credentials"]
@@ -267,10 +250,3 @@ def test_a_user_is_found_in_either_encoding_and_is_not_unknown_without_the_disk(
         assert users["find_account"](zs3.Settings({}), "Ã©")
     with raises("ServiceUnavailable"):
         users["find_account"](zs3.Settings({}), "other")
-
-
-def test_a_user_can_set_a_private_acl_until_the_user_is_removed(extension):
-    users = extension("users")
-    users["identity_of"] = Mock(side_effect=[Mock(), None])
-    request = request_by(zs3.POLICY_ROLE, headers={zs3.ACL: "private"})
-    assert [users["grant"](None, request, "PutObjectAcl") for _ in range(2)] == [True, False]

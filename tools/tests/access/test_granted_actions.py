@@ -6,6 +6,7 @@ import zs3
 from support.guards import request_by
 from support.stores import stored
 from tools._minio.accounts import Accounts, User
+from tools._minio.policy.decisions import minio_names
 from tools._minio.policy.policies import S3_ACTIONS
 from tools.extensions._users.admin import ROUTES
 from tools.extensions._users.identities import make_identity
@@ -68,7 +69,7 @@ def test_each_role_grants_exactly_its_actions():
 def test_a_public_bucket_grants_exactly_its_actions(store, acl, public_buckets, expected):
     request = request_by("", settings=zs3.Settings({}, public_read=frozenset(public_buckets)))
     asked = [zs3.Access(store, request, action, {zs3.ACL: acl}) for action in ACTIONS]
-    assert {each.action for each in asked if each.is_allowed(has_role=False)} == expected
+    assert {each.action for each in asked if zs3.decide_by_policy(each, False)} == expected
 
 
 def test_a_deleted_version_in_a_public_bucket_is_public_only_by_its_own_acl(store):
@@ -91,8 +92,9 @@ def test_each_built_in_policy_grants_exactly_its_actions():
         "readwrite": {*S3_ACTIONS},
         "writeonly": {"s3:PutObject"},
     }.items():
-        permissions = make_identity(Accounts({"ann": User("secret", [name])}), "ann").permissions
-        assert {each for each in everything if permissions.allow(None, request, each)} == expected
+        policies = make_identity(Accounts({"ann": User("secret", [name])}), "ann").policies
+        names = {each: minio_names(None, request, each.removeprefix("s3:")) for each in everything}
+        assert {each for each in names if not zs3.evaluate(policies, names[each])} == expected
 
 
 def test_only_the_listed_reads_of_the_admin_api_need_less_than_everything():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import subprocess
@@ -19,6 +20,10 @@ from botocore.exceptions import ClientError
 from hypothesis import strategies as st
 
 import zs3
+from fuzz.messages import sts_call
+from fuzz.rounds import Sender
+from support.checksums import sha256_hex
+from support.client import head_bytes
 from support.servers import ACL, CHANGED, Server, program
 from support.signatures import ADMIN, READER
 
@@ -374,3 +379,21 @@ def test_a_token_describes_only_the_session_that_it_was_made_for(extension, acce
     for other in (f"1 {token}", f"{token}.", token.replace(".", "=."), token.replace(".", "\n.")):
         with pytest.raises(zs3.S3Error, match="InvalidToken"):
             extension["find_session"](request, "ASIA", other)
+
+
+def test_a_signature_for_s3_obtains_no_credentials(server: Server) -> None:
+    """An application may sign a POST whose body, and whose final header, come from its client."""
+    body = b"Action=AssumeRole"
+    with contextlib.closing(server.client()) as s3:
+        headers = s3.signed_head("POST", "/photos/a", "uploadId=1", {}, sha256_hex(body))
+        proof = headers["authorization"].replace(" ", " /sts/aws4_request,", 1)
+        headers |= {"authorization": proof, "content-length": str(len(body))}
+        answer = s3.exchange("POST", head_bytes("POST", "/photos/a?uploadId=1", headers) + body)
+    assert answer.text("Error/Code") == "AuthorizationHeaderMalformed"
+
+
+def test_an_sts_request_that_signs_a_header_twice_is_AccessDenied(server: Server) -> None:
+    call = sts_call({"Action": "AssumeRole"}, ADMIN)
+    call.headers["authorization"] = call.headers["authorization"].replace("host;", "host;host;")
+    with contextlib.closing(Sender(server.port)) as sender:
+        assert sender.send(call.to_message()).text("Error/Code") == "AccessDenied"

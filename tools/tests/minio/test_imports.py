@@ -18,8 +18,7 @@ from tools._minio.migration.transfer import (
     Transfer,
     fingerprint,
 )
-from tools._minio.policy import imported_policies, roles
-from tools._minio.policy import statements as policies
+from tools._minio.policy import roles
 from tools._minio.server import default_buckets, slashes, steps
 
 # --- Versions ---
@@ -128,7 +127,7 @@ def test_a_suggested_role_is_judged_by_its_own_actions():
 )
 def test_only_a_plain_allow_counts_toward_a_role(change, expected):
     statement = {"Effect": "Allow", "Action": ["s3:*"], "Resource": ["arn:aws:s3:::bucket"]}
-    assert policies.allows_everywhere(statement | change, "s3:ListBucket", "bucket") == expected
+    assert roles.Permissions([[statement | change]], []).has("ListBucket", "bucket") == expected
 
 
 # --- Imported policies ---
@@ -151,24 +150,6 @@ def under_policy(store, role, effect, action, **more):
     )
     request.credential = zs3.Credential(role, "KEY", "secret") if role else zs3.ANYONE
     return request
-
-
-@pytest.mark.parametrize("role", ["", "writer", "admin"])
-def test_an_imported_deny_spares_only_admins_and_users(store, role):
-    request = under_policy(store, role, "Deny", "GetObject")
-    with contextlib.nullcontext() if role == "admin" else raises("AccessDenied"):
-        assert imported_policies.decide_for_accounts(store, request, "GetObject")
-
-
-def test_an_imported_allow_covers_a_version_only_under_its_condition(store):
-    condition = {"StringEquals": {"s3:ExistingObjectTag/a": "b"}}
-    request = under_policy(store, "", "Allow", "GetObject", Condition=condition)
-    store.versions.set_state("bucket", zs3.SUSPENDED)
-    request.query = {"versionId": "null"}
-    assert imported_policies.decide_with_versions(store, request, "GetObject")
-    with raises("AccessDenied"):
-        request.check_found(stored(store, b"replaced meanwhile"))
-    assert not imported_policies.decide_with_versions(store, request, "GetObject")
 
 
 def test_a_leading_slash_in_a_copy_source_does_not_evade_a_deny(store):

@@ -1,7 +1,8 @@
 """The swap never grants what MinIO denied, and the real MinIO is the judge.
 
-A setup is a bucket with a policy and an entry in MINIO_DEFAULT_BUCKETS, a user, a group and a
-service account. All setups share a volume. For a long run, set SWAP_SETUPS=300, and SWAP_SEED."""
+A setup is a bucket with a policy and an entry in MINIO_DEFAULT_BUCKETS, a user, a group, a service
+account, and temporary credentials with a session policy. All setups share a volume. For a long run,
+set SWAP_SETUPS=300, and SWAP_SEED."""
 
 from __future__ import annotations
 
@@ -31,6 +32,7 @@ from support.real_minio import (
     Session,
     first_release_with_takeover,
     needs_minio,
+    released_command,
     running_minio,
 )
 
@@ -66,6 +68,7 @@ class Setups:
         self.clients = defaultdict(list)  # a bucket -> the access keys that ask for it
         self.policies = defaultdict(dict)  # a bucket -> its setup's policies, to explain a failure
         self.accounts = defaultdict(dict)
+        self.sessions = {}  # a client -> the user who asks for its credentials, and their policy
         self.add_bucket("other")
 
     def add_bucket(self, bucket, is_versioned=True):
@@ -127,6 +130,10 @@ class Setups:
         self.accounts["groups"][bucket] = {"status": "enabled", "members": members}
         policy = self.random_policy(bucket, f"{bucket}-group")
         self.accounts["group_mappings"][bucket] = {"policy": policy}
+        session = self.random_policy(bucket, f"{bucket}-session")
+        parent = rng.choice(["root", f"{bucket}-user"])
+        self.sessions[session] = parent, self.policies[bucket][session]
+        self.clients[bucket].append(session)
 
     def disable_some(self, mc):
         for bucket in self.accounts["groups"]:
@@ -142,8 +149,11 @@ class Setups:
         for bucket, users in self.clients.items():
             status, policy = session.ask("root", "GET", f"/{bucket}?policy=")
             for user in users:
-                for probe in sorted(rng.sample(PROBES, self.requests), key=PROBES.index):
-                    client = rng.choice(CLIENTS)
+                probes = sorted(rng.sample(PROBES, self.requests), key=PROBES.index)
+                clients = rng.choices(CLIENTS, k=len(probes))
+                if user in self.sessions and not session.assume_role(user, *self.sessions[user]):
+                    continue
+                for probe, client in zip(probes, clients, strict=True):
                     headers = {name: text.replace("@", bucket) for name, text in probe.headers}
                     request = (probe.method, probe.target.replace("@", bucket), probe.body)
                     code, body = session.ask(user, *request, headers | client)
@@ -188,7 +198,7 @@ def allowed_after_swap(setups, volume, program=ZS3, **variables):
         return setups.allowed(stack.enter_context(contextlib.closing(Session(server.port))))
 
 
-def test_generated_setups_allow_nothing_more_than_in_minio(tmp_path):
+def test_generated_setups_allow_nothing_more_than_minio_or_the_last_release(tmp_path):
     volume = tmp_path / "volume"
     buckets = [f"b{number:04}" for number in range(SETUPS)]
     entries = [name + random.Random(name).choice(["", ":download", ":public"]) for name in buckets]
@@ -204,11 +214,15 @@ def test_generated_setups_allow_nothing_more_than_in_minio(tmp_path):
         session.close()  # MinIO may close an idle connection
         setups.disable_some(old.mc)
         before = setups.allowed(session)
+    copy = shutil.copytree(volume, tmp_path / "copy")
     after = allowed_after_swap(setups, volume, **variables)
-    print(f"{3 * SETUPS * REQUESTS} requests; MinIO allows {len(before)}, zs3 {len(after)}")
-    if after - before:
-        pytest.fail(setups.explain(after - before))
-    assert len(before) / 2 < len(after) < 2 * SETUPS * REQUESTS
+    last = allowed_after_swap(setups, copy, released_command("9ad82b1", tmp_path), **variables)
+    print(f"MinIO allows {len(before)} requests, 1.10.0 {len(last)}, and zs3 {len(after)}")
+    for judge, allowed in ("MinIO", before), ("1.10.0", last):
+        if after - allowed:
+            pytest.fail(f"More than {judge}:\n{setups.explain(after - allowed)}")
+    assert len(before) / 2 < len(after) < 3 * SETUPS * REQUESTS
+    assert any(user in setups.sessions for _, user, *_ in after)
 
 
 def test_the_usual_policies_allow_the_same_as_in_minio(tmp_path):

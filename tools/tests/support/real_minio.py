@@ -14,12 +14,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from fuzz.rounds import session_of
 from ports import reserve_port
 from signing import sign_request
 from support.checksums import md5_base64
 from support.commands import clean_environment
 from support.releases import git
 from support.servers import reachable, wait_until
+from support.sessions import request_session
 from support.visits import visit
 
 needs_minio = pytest.mark.skipif(
@@ -34,6 +36,7 @@ class Session(http.client.HTTPConnection):
 
     def __init__(self, port):
         super().__init__("127.0.0.1", port, timeout=300)
+        self.temporary = {}  # a name for `ask` -> a session token, an access key and a secret key
 
     def ask(self, user, method, target, body=b"", headers=None):
         """Return the status and the body of a response. The user "" is anonymous."""
@@ -42,13 +45,22 @@ class Session(http.client.HTTPConnection):
             headers["content-md5"] = md5_base64(body)
         if user:
             path, _, query = target.partition("?")
-            headers = sign_request(method, path, query, headers, body, (user, SECRET))
+            token, *keys = self.temporary.get(user, ("", user, SECRET))
+            headers |= {"x-amz-security-token": token} if token else {}
+            headers = sign_request(method, path, query, headers, body, keys)
         self.request(method, target, body or None, headers)
         response = self.getresponse()
         content = response.read()
         if method == "GET" and response.status >= 400 and response.getheader("server") == "MinIO":
             self.close()  # after some errors, MinIO closes the connection without saying so
         return response.status, content
+
+    def assume_role(self, name, user, policy):
+        """Get a user's temporary credentials for `ask`. Return whether the server issued them."""
+        answer = request_session(self.port, ("", user, SECRET), policy)
+        if answer.status == 200:
+            self.temporary[name] = session_of(answer)
+        return answer.status == 200
 
     def as_root(self, *request):
         status, body = self.ask("root", *request)
@@ -93,7 +105,12 @@ def running_minio(volume, port=0, **variables):
 
 def first_release_with_takeover(directory):
     """Unpack zs3 1.9.0, and return its command."""
+    return released_command("68c0822", directory)
+
+
+def released_command(commit, directory):
+    """Unpack a release, and return its command."""
     names = ("zs3.py", "tools/commands", "tools/extensions")
-    with zipfile.ZipFile(io.BytesIO(git("archive", "--format=zip", "68c0822", *names))) as archive:
+    with zipfile.ZipFile(io.BytesIO(git("archive", "--format=zip", commit, *names))) as archive:
         archive.extractall(directory / "release")
     return [sys.executable, str(directory / "release/zs3.py")]
