@@ -87,6 +87,7 @@ REQUEST_SECONDS = (1.0, 6.0)  # range of the timeouts of clients
 THINK_SECONDS = 0.02  # average pause of a client between two requests
 ROUND_SECONDS = 20.0
 SETTLE_SECONDS = 60.0  # after the last fault, the cluster must be complete within this time
+PROGRESS_SECONDS = 30.0  # a node of a connected majority must commit a write within this time
 FAULTS_AT_ONCE = 2
 FAULT_SECONDS = (0.5, 5.0)  # range of durations
 PAUSE_SECONDS = (0.2, 1.5)  # between the starts of two faults
@@ -537,6 +538,31 @@ def one_way(injector: Injector, node: Node) -> End:
     )
 
 
+def firewall(injector: Injector, node: Node) -> End:
+    """The leader, or else this node, can open no connections, or accepts none.
+
+    The other nodes are a connected majority, so each of them must still commit writes."""
+    cluster = injector.cluster
+    is_outgoing = injector.rng.random() < 0.7
+    is_steady = not cluster.unsettled() and all(each.ping().get("joined") for each in cluster.nodes)
+    if len(cluster.nodes) < REPLICAS or not is_steady:
+        return nothing  # without one node, the others may be no majority
+    node = next(filter(Node.leads, cluster.nodes), node)
+    pairs = [(node.index, other) for other in injector.others(node)]
+    end = injector.hold(pairs if is_outgoing else [pair[::-1] for pair in pairs], "requests")
+    for other in cluster.nodes:
+        if other is not node and not wait_until(partial(commits, other), PROGRESS_SECONDS):
+            cluster.violations.append(
+                f"n{other.index} is in a connected majority, but cannot write"
+            )
+    return end
+
+
+def commits(node: Node) -> bool:
+    """Whether a node gets an entry into the log. The entry changes nothing."""
+    return Client(node).call("DELETE", f"/{BUCKETS[0]}/absent").status == 204
+
+
 def half_way(injector: Injector, node: Node) -> End:
     """The others elect this node, but receive its entries of the log much later. Until then, a
     minority has accepted the last one."""
@@ -842,6 +868,7 @@ FAULTS = {
     "pause": Fault(pause),
     "partition": Fault(partition, needs_linux=True),
     "one-way": Fault(one_way, needs_linux=True),
+    "firewall": Fault(firewall, needs_linux=True, is_exclusive=True),
     "half-way": Fault(half_way, needs_linux=True),
     "slow": Fault(slow, needs_linux=True),
     "narrow": Fault(narrow, needs_linux=True, seconds=LONG),

@@ -541,6 +541,11 @@ class Node:
         with closing(sqlite3.connect(uri, uri=True, timeout=10)) as database:
             return sorted(database.execute(query, [value]))
 
+    def leads(self) -> bool:
+        """Whether the node has begun the latest term that it knows."""
+        terms = self.query_records("SELECT value FROM meta WHERE name = ?", "term")
+        return any(term.endswith(self.id()) for [term] in terms)
+
     def blocks(self) -> list[Path]:
         return sorted((self.data / ".cas").rglob("*.blob"))
 

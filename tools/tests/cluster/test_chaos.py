@@ -27,6 +27,14 @@ def test_responses_are_consistent_during_a_short_fault_injection(
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.skipif(sys.platform != "linux", reason="the proxies need Linux")
+def test_a_connected_majority_commits_writes_while_a_firewall_blocks_the_leader() -> None:
+    report = chaos.chaos(1, 0.1, 3, ["firewall"], collects_garbage=False)
+    assert report.faults and report.violations == []
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("folders", ["aa", "ab"])
 def test_chaos_detects_whether_two_servers_share_a_directory(tmp_path: Path, folders: str) -> None:
     with Server(data=tmp_path / folders[0]) as one, Server(data=tmp_path / folders[1]) as other:

@@ -15,7 +15,7 @@ import pytest
 
 import zs3
 import zs3_dist
-from cluster import Client, Cluster, wait_until
+from cluster import Client, Cluster, Node, wait_until
 from procedures import wait_complete
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the proxies need Linux")
@@ -40,11 +40,6 @@ def nodes(running):
 
 def put(node, key, body, seconds=120):
     return Client(node, seconds).call("PUT", f"/bucket/{key}", body)
-
-
-def leads(node):
-    [[term]] = node.query_records("SELECT value FROM meta WHERE name = ?", "term")
-    return term.endswith(node.id())
 
 
 @pytest.mark.slow
@@ -96,17 +91,17 @@ def test_a_leader_with_a_slow_disk_is_named_and_replaced(nodes):
 
     for node in nodes:
         assert put(node, "key", b"").status == 200
-    [leader] = filter(leads, nodes)
+    [leader] = filter(Node.leads, nodes)
     other = next(node for node in nodes if node is not leader)
     leader.slow_down(flush_seconds=0.6)
-    assert wait_until(lambda: put(other, "key", b"").status == 200 and leads(other), 60)
+    assert wait_until(lambda: put(other, "key", b"").status == 200 and other.leads(), 60)
     assert f"Node {leader.address} has a slow disk" in str(other.ping()["problems"])
 
 
 @pytest.mark.slow
 def test_requests_do_not_wait_for_a_distant_third_node(nodes):
     assert put(nodes[0], "near", b"").status == 200
-    distant, _, leader = sorted(nodes, key=leads)
+    distant, _, leader = sorted(nodes, key=Node.leads)
     distant.slow_down(delay=1.5)
     client = Client(leader, 60)
 
