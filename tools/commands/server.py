@@ -119,6 +119,7 @@ def certificate_flags(certs_dir: str | None, config_dir: str | None) -> list[str
     if certs_dir and os.path.exists(directory) and not os.access(f"{directory}/", os.X_OK):
         raise ValueError(f"--certs-dir: {directory} is not a directory that zs3 can read")
     paths = [directory / name for name in CERTIFICATE_FILES]
+    zs3.API.trusted_paths += [str(directory.absolute() / name) for name in ("CAs", "public.crt")]
     if os.access(directory, os.R_OK):
         for other in directory.glob("*/public.crt"):
             if other.parent.name != "CAs" and not other.parent.name.startswith(".."):  # Kubernetes

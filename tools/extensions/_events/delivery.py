@@ -8,10 +8,15 @@ import base64
 import contextlib
 import http.client
 import json
+import os
 import re
+import ssl
 import time
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote, unquote_plus, urljoin
+
+from zs3 import warn_once
 
 from .._shared.remote_server import printable, retry_after_seconds
 
@@ -74,10 +79,29 @@ def object_path(record: dict[str, Any]) -> str:
     return unquote_plus(f"{record['s3']['bucket']['name']}/{record['s3']['object']['key']}")
 
 
+def tls_context(trusted_paths: Iterable[str]) -> ssl.SSLContext:
+    """Return a context that trusts the system's authorities, and those in files or directories.
+
+    It verifies as MinIO does, on every version of Python. From 3.13, the default rejects an
+    authority that a plain `openssl req -x509` has made. Before, it accepted only root authorities.
+    """
+    context = ssl.create_default_context()
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    for top in trusted_paths:
+        below = (f"{parent}/{name}" for parent, _, names in os.walk(top) for name in names)
+        for path in filter(os.path.isfile, (top, *below)):
+            try:
+                context.load_verify_locations(path)
+            except OSError:  # the other files still count
+                warn_once(f"events: {path} is ignored: it is unreadable, or has no certificate")
+    return context
+
+
 class Receiver:
     """A connection to one URL of --events. Only its host may be shown: the rest can be a secret."""
 
-    def __init__(self, url: str, is_emulator: bool) -> None:
+    def __init__(self, url: str, is_emulator: bool, trusted_paths: Iterable[str] = ()) -> None:
         url, _, authorization = url.partition("#authorization=")  # a token from MinIO's variables
         found = URL.fullmatch(url)
         if not found:
@@ -96,9 +120,11 @@ class Receiver:
             self._headers["Authorization"] = " ".join(header)
             words.append(header[-1])
         self._secrets = {form for word in words for form in (word, unquote(word)) if len(form) > 3}
-        is_secure = found["scheme"] == "https"
-        kind = http.client.HTTPSConnection if is_secure else http.client.HTTPConnection
-        self._connection = kind(self.host, timeout=TIMEOUT_SECONDS)
+        self._connection = http.client.HTTPConnection(self.host, timeout=TIMEOUT_SECONDS)
+        if found["scheme"] == "https":
+            self._connection = http.client.HTTPSConnection(
+                self.host, timeout=TIMEOUT_SECONDS, context=tls_context(trusted_paths)
+            )
 
     def close(self) -> None:
         """Close the connection."""

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from urllib.parse import unquote_plus
 from xml.etree.ElementTree import Element
 
-from zs3 import S3Error, _document_cache, parse_xml
+from zs3 import S3Error, _document_cache, matches, parse_xml
 
 MAX_RULES = 100  # S3 "Amazon Simple Storage Service endpoints and quotas"
 MAX_FILTER_CHARS = 1024  # S3 "FilterRule"
@@ -50,6 +50,14 @@ def event_names(groups: Mapping[str, Sequence[str]]) -> set[str]:
 
 SENT_EVENTS = event_names(S3_EVENTS) | {"s3:ObjectAcl:Put", "s3:ObjectRetention:Put"}
 MINIO_EVENTS = event_names({"ObjectAccessed": ("Get", "Head")})
+# S3's name for an event -> MinIO's, by which a rule for MinIO selects it too.
+MINIO_NAMES = {
+    "LifecycleExpiration:Delete": "ObjectRemoved:Delete",
+    "LifecycleExpiration:DeleteMarkerCreated": "ObjectRemoved:DeleteMarkerCreated",
+    "ObjectRetention:Put": "ObjectCreated:PutRetention",
+    "ObjectTagging:Delete": "ObjectCreated:DeleteTagging",
+    "ObjectTagging:Put": "ObjectCreated:PutTagging",
+}
 # These are about features that only a server for tests pretends to have.
 CLOUD_EVENTS = event_names(EMULATED_EVENTS) | {
     "s3:IntelligentTiering",
@@ -72,10 +80,23 @@ class EventRule(NamedTuple):
         """Whether the rule was written for MinIO, which allows more than S3."""
         return self.arn.startswith("arn:minio:")
 
+    def name_of(self, event: str) -> str:
+        """Return the name by which the rule selects one of S3's events, or "" if it does not."""
+        names = (event, MINIO_NAMES.get(event, event)) if self.is_for_minio else (event,)
+        for name in names:
+            if any(fnmatchcase(f"s3:{name}", pattern) for pattern in self.events):
+                return name
+        return ""
+
     def selects(self, event: str, key: str) -> bool:
-        """Return whether the rule applies to an event. Filters may be URL-encoded, as in S3."""
-        if not any(fnmatchcase(f"s3:{event}", pattern) for pattern in self.events):
+        """Return whether the rule applies to an event.
+
+        Filters may be URL-encoded, as in S3. In a rule for MinIO, they may have * and ?."""
+        if not self.name_of(event):
             return False
+        pattern = f"{self.prefix}*{self.suffix}".replace("[", "[[]")
+        if self.is_for_minio and matches(key, [pattern]):
+            return True
         return any(
             key.startswith(decode(self.prefix)) and key.endswith(decode(self.suffix))
             for decode in (str, unquote_plus)
@@ -185,7 +206,8 @@ def check_rule(node: Element, emulates_cloud: bool) -> EventRule:
         if event in CLOUD_EVENTS and not emulates_cloud:
             text = f"The event {event} is not supported: zs3 lacks the feature that causes it."
             raise S3Error("NotImplemented", text)
-        if event not in SENT_EVENTS | MINIO_EVENTS | CLOUD_EVENTS:
+        is_minios = rule.is_for_minio and event in {f"s3:{name}" for name in MINIO_NAMES.values()}
+        if not is_minios and event not in SENT_EVENTS | MINIO_EVENTS | CLOUD_EVENTS:
             raise invalid_argument("The event is not supported for notifications", "Event", event)
     if not rule.arn.startswith("arn:") or rule.arn.count(":") < 5:
         raise invalid_argument("The ARN could not be parsed", destination, rule.arn)
