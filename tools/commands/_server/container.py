@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -29,37 +28,20 @@ from ..._minio.server.options import early_options
 from ..._minio.server.steps import once_started
 from ..._minio.server.variables import extension_flags, take_variable, warn
 from ..._minio.volume.volume import IMPORTED
+from .volumes import (
+    BITNAMI_VOLUME,
+    DEFAULT_VOLUME,
+    announce_volume,
+    check_not_hidden,
+    default_volume,
+    warn_without_volume,
+)
 
 # The server's host, port and data directory, a line each, for the health check and for commands.
 # It is empty until the server is ready. Every user can write to /dev/shm, even on a read-only root.
 SERVER_FILE = Path("/dev/shm/zs3-server")
-DEFAULT_VOLUME = "/data"  # as in the Dockerfile
-BITNAMI_VOLUME = "/bitnami/minio/data"
 DIRECTORY_VARIABLES = ("MINIO_DATA_DIR", "MINIO_VOLUMES", "ZS3_DATA_DIR")
-ANONYMOUS_VOLUME = re.compile(r".*/[0-9a-f]{64}(/_data)?")  # of Docker, Podman and containerd
 QUESTIONS = {"--check", "--help", "-h", "--version", "-v"}  # with these, no server starts
-
-
-def mount_of(directory: str) -> tuple[str, str, str]:
-    """Return the mount point, the source directory and the file system type of a directory."""
-    path = Path(directory).resolve()
-    found = ("/", "", "")
-    for line in os.fsdecode(Path("/proc/self/mountinfo").read_bytes()).splitlines():
-        fields = line.split(" ")  # see proc_pid_mountinfo(5)
-        point = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), fields[4])
-        if path.is_relative_to(point) and len(point) >= len(found[0]):
-            found = (point, fields[3], fields[fields.index("-") + 1])
-    return found
-
-
-def warn_without_volume(directory: str) -> None:
-    """Warn if the objects in a directory would not outlast the container."""
-    point, source, kind = mount_of(directory)
-    if point == "/" or kind == "tmpfs" or ANONYMOUS_VOLUME.fullmatch(source):
-        warn(
-            f"{directory} is not on a named volume or a directory of the host, so its objects"
-            " can be lost when the container is removed. Mount a volume there."
-        )
 
 
 def write_server_file(text: str) -> None:
@@ -74,7 +56,9 @@ def publish_server(service: zs3.Service) -> None:
     """Tell the container's other processes where the server is."""
     options = service.settings.options
     directory = os.path.abspath(options["data_dir"])
-    warn_without_volume(directory.removesuffix(f"/{IMPORTED}"))
+    volume = directory.removesuffix(f"/{IMPORTED}")
+    announce_volume(volume)
+    warn_without_volume(volume)
     host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(options["host"], options["host"])
     write_server_file(f"{host}\n{options['port']}\n{directory}\n")
 
@@ -92,50 +76,11 @@ def find_server() -> None:
         os.environ["ZS3_DATA_DIR"] = directory
 
 
-def has_data(directory: str) -> bool:
-    """Return whether a directory has any files. If it is unreadable, the server will say so."""
-    try:
-        return bool(set(os.listdir(directory)) - {"lost+found"})
-    except OSError as error:
-        return not isinstance(error, FileNotFoundError)
-
-
-def is_bitnami_mounted() -> bool:
-    """Return whether Bitnami's directory is on a volume that the operator has mounted."""
-    point, source, _ = mount_of(BITNAMI_VOLUME)
-    return point != "/" and not ANONYMOUS_VOLUME.fullmatch(source)
-
-
-def check_not_hidden() -> None:
-    """Raise ValueError if the image's empty volume covers a part of the operator's volume."""
-    above = mount_of(os.path.dirname(BITNAMI_VOLUME))[0]
-    if above != "/" and not is_bitnami_mounted() and not has_data(BITNAMI_VOLUME):
-        raise ValueError(
-            f"an anonymous volume at {BITNAMI_VOLUME} hides that directory of your volume at"
-            f" {above}. Mount your volume at /mnt instead, and set"
-            f" MINIO_DATA_DIR=/mnt{BITNAMI_VOLUME.removeprefix(above)}, or use that path wherever"
-            " you name the data directory"
-        )
-
-
-def uses_bitnami_volume() -> bool:
-    """Return whether Bitnami's volume has data, or the operator has mounted it for new data.
-
-    The image declares that volume, so every other container has an empty, anonymous one."""
-    if has_data(BITNAMI_VOLUME):
-        if has_data(DEFAULT_VOLUME):
-            warn(f"using {BITNAMI_VOLUME}, although {DEFAULT_VOLUME} has files: see MINIO_DATA_DIR")
-        return True
-    check_not_hidden()
-    return is_bitnami_mounted() and not has_data(DEFAULT_VOLUME)
-
-
-def default_volume() -> str:
-    """Return the directory for a container whose arguments name none."""
-    own = os.environ.get("ZS3_DATA_DIR") or DEFAULT_VOLUME
-    if named := take_variable("MINIO_DATA_DIR"):
-        return named
-    return BITNAMI_VOLUME if own == DEFAULT_VOLUME and uses_bitnami_volume() else own
+def chosen_volume() -> str:
+    """Return the default volume for a server that is about to start, and say which it is."""
+    volume = default_volume()
+    announce_volume(os.path.abspath(zs3.parse_path(volume)))
+    return volume
 
 
 def add_local_alias(service: zs3.Service) -> None:
@@ -153,14 +98,17 @@ def bitnami_arguments() -> list[str]:
     """Return MinIO's arguments for a container without any, from Bitnami's variables."""
     if zs3.clean_text(take_variable("MINIO_DISTRIBUTED_MODE_ENABLED")).lower() in ("yes", "true"):
         raise ValueError("MINIO_DISTRIBUTED_MODE_ENABLED is not supported: use a zs3 cluster")
-    os.environ.setdefault("MINIO_VOLUMES", default_volume())
+    if "MINIO_VOLUMES" not in os.environ:
+        os.environ["MINIO_VOLUMES"] = chosen_volume()
     if port := take_variable("MINIO_API_PORT_NUMBER"):
         os.environ.setdefault("MINIO_ADDRESS", f":{port}")
     console = take_variable("MINIO_CONSOLE_PORT_NUMBER") or "9001"
     if "ZS3_PAGE_PORT" not in os.environ and console != (port or os.environ.get("ZS3_PORT")):
         os.environ.setdefault("MINIO_CONSOLE_ADDRESS", f":{console}")
+    certs_dir = take_variable("MINIO_CERTS_DIR") or "/certs"
     if take_variable("MINIO_SCHEME") == "https":
-        return ["server", f"--certs-dir={take_variable('MINIO_CERTS_DIR') or '/certs'}"]
+        return ["server", f"--certs-dir={certs_dir}"]
+    zs3.API.trusted_paths.append(f"{certs_dir}/CAs")
     return ["server"]
 
 
@@ -184,7 +132,7 @@ def with_volume(arguments: list[str]) -> list[str]:
     drop_image_defaults()
     if acl is None:
         use_default_secrets()
-    volume = default_volume() if options.data_dir is None else options.data_dir
+    volume = chosen_volume() if options.data_dir is None else options.data_dir
     directory = take_over(volume, early_options(others, server_credentials(acl)))
     if directory != volume:
         others += extension_flags(list(needed_extensions(directory)))

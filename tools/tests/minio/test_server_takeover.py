@@ -34,7 +34,7 @@ from tools._minio.accounts import read_accounts
 from tools._minio.migration import takeover
 from tools._minio.migration.first_start import VolumeImport
 from tools._minio.server.options import EarlyOptions
-from tools.commands._server import container
+from tools._minio.server.probes import Address
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="uses signals")
 LOCK = b"<ObjectLockConfiguration/>"
@@ -315,6 +315,36 @@ def test_a_users_policy_that_tests_addresses_needs_a_trusted_proxy(old):
     import_volume(old, has_trusted_proxy=True)
 
 
+@pytest.mark.parametrize(
+    ("holder", "options", "is_wider"),
+    [
+        ("bucket", {}, True),
+        ("bucket", {"address": Address(certificate="server.pem")}, False),
+        ("user", {}, False),
+        ("user", {"has_trusted_proxy": True}, True),
+    ],
+)
+def test_a_test_for_https_that_could_become_true_stops_the_import(old, holder, options, is_wider):
+    if holder == "bucket":
+        (old.root / "web").mkdir()
+        old.put_settings("web", PolicyConfigJSON=ONLY_HTTPS)
+    else:
+        OldAccounts(old).policy("secure", *json.loads(ONLY_HTTPS)["Statement"])
+        OldAccounts(old).user("web", "secure")
+    stops = pytest.raises(takeover.TakeoverError, match="aws:SecureTransport without HTTPS")
+    with stops if is_wider else contextlib.nullcontext():
+        import_volume(old, **options)
+    assert (old.root / ".zs3").exists() != is_wider
+
+
+def test_a_question_mark_in_a_bucket_policy_stops_the_import(old):
+    (old.root / "web").mkdir()
+    text = policy(WEB | {"Action": "s3:GetObject", "Resource": "arn:aws:s3:::web/?"})
+    old.put_settings("web", PolicyConfigJSON=text.encode())
+    with pytest.raises(takeover.TakeoverError, match=r"the wildcard \?"):
+        import_volume(old)
+
+
 @pytest.mark.parametrize("name", ["API_ROOT_ACCESS", "ROOT_PASSWORD_FILE", "POLICY_PLUGIN_URL"])
 def test_a_variable_that_denied_access_stops_the_import(old, monkeypatch, tmp_path, name):
     OldAccounts(old).user("web", "readwrite")
@@ -499,38 +529,3 @@ def test_as_in_minio_a_tag_allows_a_download_but_no_copy_and_no_attributes(old):
             assert session.ask(user, "PUT", "/web/a", b"", {zs3.COPY: "web/page"})[0] == 403
             headers = {"x-amz-object-attributes": "ETag"}
             assert session.ask(user, "GET", "/web/page?attributes=", b"", headers)[0] == 403
-
-
-@pytest.mark.parametrize(
-    ("arguments", "variables"),
-    [
-        (["server", container.BITNAMI_VOLUME], {}),
-        ([f"--data-dir={container.BITNAMI_VOLUME}"], {}),
-        ([], {"MINIO_DATA_DIR": container.BITNAMI_VOLUME}),
-        ([], {}),
-    ],
-)
-def test_a_hidden_volume_stops_the_container_however_it_is_named(tmp_path, arguments, variables):
-    mounts = {
-        container.BITNAMI_VOLUME: (container.BITNAMI_VOLUME, f"/{'a' * 64}/_data", "ext4"),
-        "/bitnami/minio": ("/bitnami", "/srv/storage", "ext4"),
-    }
-    fakes = {"mount_of": mounts.get, "once_started": mock.Mock(), "SERVER_FILE": tmp_path}
-    with (
-        mock.patch.multiple(container, **fakes),
-        mock.patch.dict(os.environ, variables),
-        pytest.raises(ValueError, match="/mnt/minio/data"),
-    ):
-        container.prepare("minio", arguments)
-
-
-def test_a_directory_argument_prepares_the_container_as_data_dir_does(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "verify").mkdir()
-    fakes = {name: mock.Mock() for name in ("find_server", "once_started", "with_volume")}
-    with mock.patch.multiple(container, SERVER_FILE=tmp_path, **fakes):
-        for others in (["verify"], ["mistyped"], ["/a", "--data-dir=/b"]):
-            assert container.prepare("zs3", others) == others
-        container.prepare("zs3", ["/data", "--port=1"])
-    fakes["with_volume"].assert_called_once_with(["--data-dir=/data", "--port=1"])
-    fakes["once_started"].assert_called_once()

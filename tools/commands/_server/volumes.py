@@ -1,0 +1,131 @@
+"""Choose between the image's two volumes, and warn about a choice that may be a mistake."""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+from pathlib import Path
+from typing import NamedTuple
+
+import zs3
+
+from ..._minio.migration.takeover import has_own_data
+from ..._minio.server.variables import say, take_variable, warn
+from ..._minio.volume.volume import IMPORTED, SYSTEMS
+
+DEFAULT_VOLUME = "/data"  # as in the Dockerfile
+BITNAMI_VOLUME = "/bitnami/minio/data"
+ANONYMOUS_VOLUME = re.compile(r".*/[0-9a-f]{64}(/_data)?")  # of Docker, Podman and containerd
+
+
+def mount_of(directory: str) -> tuple[str, str, str]:
+    """Return the mount point, the source directory and the file system type of a directory."""
+    path = Path(directory).resolve()
+    found = ("/", "", "")
+    for line in os.fsdecode(Path("/proc/self/mountinfo").read_bytes()).splitlines():
+        fields = line.split(" ")  # see proc_pid_mountinfo(5)
+        point = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), fields[4])
+        if path.is_relative_to(point) and len(point) >= len(found[0]):
+            found = (point, fields[3], fields[fields.index("-") + 1])
+    return found
+
+
+def is_mounted(directory: str) -> bool:
+    """Return whether a directory is on a volume that the operator has mounted."""
+    point, source, _ = mount_of(directory)
+    return point != "/" and not ANONYMOUS_VOLUME.fullmatch(source)
+
+
+def has_files(directory: str) -> bool:
+    """Return whether a directory has any entries. If it is unreadable, the server will say so."""
+    try:
+        with os.scandir(directory) as entries:
+            return any(entry.name != "lost+found" for entry in entries)
+    except OSError as error:
+        return not isinstance(error, FileNotFoundError | NotADirectoryError)
+
+
+def buckets_in(directory: str) -> list[str]:
+    """Return the paths of the directories that a server would take for buckets. Raises OSError."""
+    names = os.listdir(directory) if os.path.isdir(directory) else []
+    paths = [f"{directory}/{name}" for name in names if zs3.is_bucket_name(name)]
+    return list(filter(os.path.isdir, paths))
+
+
+class Claim(NamedTuple):
+    """The reasons to serve a volume. The strongest comes first, so that claims can be compared."""
+
+    has_objects: bool
+    is_used: bool
+    is_new_mount: bool  # once servers have used both volumes, it is too late to prefer a mount
+
+
+def claim_of(volume: str) -> Claim:
+    """Examine a volume. Files in /data are objects only if a server has used that directory.
+
+    Setups for Bitnami's image keep other things there, such as the files that a script uploads."""
+    imported = f"{volume}/{IMPORTED}"
+    try:
+        is_used = any(os.path.isdir(f"{volume}/{name}") for name in (*SYSTEMS, IMPORTED))
+        is_used |= has_own_data(Path(volume))
+        buckets = buckets_in(volume)
+        is_used |= volume == BITNAMI_VOLUME and bool(buckets)
+        for directory in imported, f"{volume}/.versions", f"{imported}/.versions":
+            buckets += buckets_in(directory)
+    except OSError:  # it may have objects, and the server will say that it is unreadable
+        return Claim(has_objects=True, is_used=True, is_new_mount=False)
+    has_objects = is_used and any(map(has_files, buckets))
+    return Claim(has_objects, is_used, is_new_mount=not is_used and is_mounted(volume))
+
+
+def check_not_hidden() -> None:
+    """Raise ValueError if the image's empty volume covers a part of the operator's volume."""
+    above = mount_of(os.path.dirname(BITNAMI_VOLUME))[0]
+    if above != "/" and not any(claim_of(BITNAMI_VOLUME)):
+        raise ValueError(
+            f"an anonymous volume at {BITNAMI_VOLUME} hides that directory of your volume at"
+            f" {above}. Mount your volume at /mnt instead, and set"
+            f" MINIO_DATA_DIR=/mnt{BITNAMI_VOLUME.removeprefix(above)}, or use that path wherever"
+            " you name the data directory"
+        )
+
+
+def best_volume() -> str:
+    """Return the volume with the stronger claim. In a tie, any claim favors Bitnami's."""
+    check_not_hidden()
+    bitnami = claim_of(BITNAMI_VOLUME)
+    is_bitnami = any(bitnami) and bitnami >= claim_of(DEFAULT_VOLUME)
+    return BITNAMI_VOLUME if is_bitnami else DEFAULT_VOLUME
+
+
+def default_volume() -> str:
+    """Return the directory for a container whose arguments name none. Raises ValueError."""
+    named = take_variable("MINIO_DATA_DIR")
+    own = os.environ.get("ZS3_DATA_DIR") or DEFAULT_VOLUME
+    return named or (best_volume() if own == DEFAULT_VOLUME else own)
+
+
+@functools.cache  # it is called before an import if possible, and again once the server is ready
+def announce_volume(directory: str) -> None:
+    """Say which directory is served, and warn about the volumes whose files are not."""
+    say(f"using the directory {directory}")
+    for volume in DEFAULT_VOLUME, BITNAMI_VOLUME:
+        if Path(directory).is_relative_to(volume) or Path(volume).is_relative_to(directory):
+            continue
+        if claim_of(volume).has_objects:
+            warn(
+                f"using {directory}, although {volume} has objects. To serve those instead, name"
+                f" that directory in the command, or set MINIO_DATA_DIR={volume} without a command."
+            )
+        elif has_files(volume):
+            warn(f"using {directory}, although {volume} has files: see MINIO_DATA_DIR")
+
+
+def warn_without_volume(directory: str) -> None:
+    """Warn if the objects in a directory would not outlast the container."""
+    if not is_mounted(directory) or mount_of(directory)[2] == "tmpfs":
+        warn(
+            f"{directory} is not on a named volume or a directory of the host, so its objects"
+            " can be lost when the container is removed. Mount a volume there."
+        )
