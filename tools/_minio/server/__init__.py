@@ -2,6 +2,7 @@
 
 credentials.py       finds the root user where MinIO would
 variables.py         the table that translates MinIO's other variables
+cors.py              MinIO's default for CORS, which a bucket's rules replace
 default_buckets.py   the public buckets of MINIO_DEFAULT_BUCKETS
 startup_files.py     tells whether files of variables have changed since the start
 options.py           the server's options that matter before it starts

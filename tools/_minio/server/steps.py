@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import os
 import re
 from collections.abc import Callable
@@ -81,64 +80,6 @@ def reserve_host_name(data_dir: str) -> None:
     """Make minio.DOMAIN a name of the server, as in MinIO, unless there is a bucket minio."""
     if not os.path.isdir(f"{zs3.parse_path(data_dir)}/minio"):
         zs3.API.server_label = "minio"
-
-
-def needs_cors_rules(traits: Traits) -> bool:
-    """Return whether a request comes from a web page, or may ask for the rules that apply."""
-    return "origin" in traits.headers or "cors" in traits.parameters
-
-
-@functools.lru_cache(maxsize=8)  # the server selects its steps anew for each Settings object
-def without_origins(settings: zs3.Settings) -> zs3.Settings:
-    """Return a copy of the settings that allows no origins."""
-    return replace(settings, cors_origins=())
-
-
-def has_cors_rules(store: Store, bucket: str) -> bool:
-    """Return whether a bucket has its own CORS rules."""
-    try:
-        return zs3.is_bucket_name(bucket) and "cors" in store.stat_bucket(bucket).settings
-    except S3Error:  # the operation will raise the same error
-        return False
-
-
-def drop_default_origins(service: Service, request: Request) -> None:
-    """Apply only a bucket's own CORS rules, unless that would reveal a private bucket."""
-    if not has_cors_rules(service.store, request.bucket):
-        return
-    settings = without_origins(request.settings)
-    if zs3.may_reveal(request, request.bucket) or any(
-        zs3.allows(rule["AllowedOrigin"], request.header("origin"))
-        for rule in zs3.cors_rules(service.store, replace(request, settings=settings))
-    ):
-        request.settings = settings
-
-
-def enforce_hidden_rules(service: Service, request: Request) -> None:
-    """Apply a private bucket's CORS rules once a request is authorized. Raises AccessForbidden.
-
-    Its preflight has passed, as for a missing bucket, so the browser did not hold back a write."""
-    if not (request.settings.cors_origins and has_cors_rules(service.store, request.bucket)):
-        return
-    request.settings = without_origins(request.settings)
-    zs3.find_origin(service, request)
-    origin = request.header("origin")
-    is_foreign = origin and origin.partition("://")[2] != request.header("host")
-    had_preflight = request.method not in ("GET", "HEAD") and request.form is None
-    if is_foreign and had_preflight and request.cors_rule is None:
-        raise S3Error("AccessForbidden")
-
-
-def position_of(step: Callable[..., object]) -> int:
-    """Return the index of one of the server's steps."""
-    return [run for _, _, run in zs3.API.steps].index(step)
-
-
-def prefer_bucket_cors() -> None:
-    """Make the server's origins a default, which a bucket's own CORS rules replace."""
-    step = (zs3.RECEIVED, needs_cors_rules, drop_default_origins)
-    zs3.API.steps.insert(position_of(zs3.find_origin), step)
-    zs3.API.step(zs3.ROUTED, needs_cors_rules, first=True)(enforce_hidden_rules)
 
 
 def listed_metadata(store: Store, request: Request) -> str:

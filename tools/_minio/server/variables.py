@@ -13,7 +13,7 @@ from urllib.parse import quote
 import zs3
 
 from ...commands._shared.formatting import printable
-from .steps import prefer_bucket_cors
+from .cors import prefer_bucket_cors
 
 # The extensions for the features that every MinIO server has. The metrics extension reads
 # MINIO_PROMETHEUS_AUTH_TYPE itself.
