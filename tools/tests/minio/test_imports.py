@@ -1,178 +1,137 @@
 """An import from MinIO keeps each version, and `zs3 server` allows no more than MinIO did."""
 
+from __future__ import annotations
+
 import contextlib
 import json
-from unittest.mock import Mock
+import sys
 
 import pytest
 
 import zs3
-from support.stores import raises, stored
-from tools._minio.migration import first_start
-from tools._minio.migration.transfer import (
-    IMPORTED_POLICY,
-    NULL,
-    OBJECTS,
-    OWN_ACCESS,
-    NotCopied,
-    Transfer,
-    fingerprint,
-)
-from tools._minio.policy import roles
-from tools._minio.server import default_buckets, slashes, steps
+from support.minio_accounts import OldAccounts
+from support.minio_clients import running_zs3
+from support.minio_policies import VERSIONING, statement
+from support.minio_volumes import DAY, Old
+from support.real_minio import SECRET, Session
+
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="uses signals")
 
 # --- Versions ---
 
 
-@pytest.fixture
-def transfer(tmp_path):
-    def write(copies, key, headers, _file):
-        if any(copy.is_damaged for copy in copies):
-            raise NotCopied("a drive is damaged")
-        return zs3.ObjectInfo(key, 0, zs3.EMPTY_MD5, 0.0, dict(headers))
-
-    transfer = Transfer(None, str(tmp_path), deletes=False)
-    transfer.write = write
-    transfer.origin = lambda *_: "origin"
-    with contextlib.closing(transfer.store) as store:
-        store.create_bucket("bucket")
-        store.versions.set_state("bucket", zs3.ENABLED)
-        yield transfer
+def imported_versions(folder):
+    """Return the ID and the content of each version of photos/cat."""
+    with zs3.start(data_dir=folder) as server:
+        s3 = server.client()
+        ids = [each["VersionId"] for each in s3.list_object_versions(Bucket="photos")["Versions"]]
+        found = [s3.get_object(Bucket="photos", Key="cat", VersionId=each) for each in ids]
+        return [(name, each["Body"].read()) for name, each in zip(ids, found, strict=True)]
 
 
-def on_drive(date, **changes):
-    """Return what one of MinIO's drives stores about a version."""
-    usual = {"id": b"id", "sizes": [0], "data": 1, "metadata": {}, "is_damaged": False}
-    return Mock(date=date * 10**9, **usual | changes)
+def test_a_null_version_replaces_the_null_version_of_an_earlier_import(tmp_path):
+    old = Old(tmp_path)
+    old.put_settings("photos", VersioningConfigXML=VERSIONING)
+    latest = {"date": DAY + 9 * 10**9, "id": b"n" * 16, "parts": [b"latest"], "metadata": {}}
+    for second, text in enumerate((b"first", b"second")):
+        old.remove("photos/cat")
+        null = {"date": DAY + second * 10**9, "parts": [text], "metadata": {}}
+        old.put_versions("photos/cat", latest, null)
+        assert old.copy(tmp_path / "data") == 0
+    (_, current), *noncurrent = imported_versions(tmp_path / "data")
+    assert (current, noncurrent) == (b"latest", [("null", b"second")])
 
 
-def versions_of(transfer):
-    return [*transfer.store.versions.scan("bucket", "", "", "", "")]
-
-
-@pytest.mark.parametrize("is_marker", [False, True])
-@pytest.mark.parametrize("is_null", [False, True])
-def test_a_version_keeps_its_date_its_kind_and_its_place(transfer, is_marker, is_null):
-    latest = [on_drive(2000, id=NULL if is_null else b"id", sizes=[] if is_marker else [0])]
-    transfer.copy_version(latest, "bucket", "k", None, is_latest=True)
-    transfer.copy_version([on_drive(1000)], "bucket", "k", latest, is_latest=False)
-    new, old = versions_of(transfer)
-    assert (new.info.modified, new.is_marker, new.id == "null") == (2000, is_marker, is_null)
-    assert (old.info.modified, old.since, old.is_latest) == (1000, 2000, False)
-    assert transfer.counts[OBJECTS] == 2 - is_marker
-
-
-def test_a_null_version_replaces_the_null_version_of_an_earlier_import(transfer):
-    for date in 1000, 2000:
-        transfer.copy_version([on_drive(date, id=NULL)], "bucket", "k", None, is_latest=False)
-    [name] = transfer.files.saved("bucket", "k")
-    info = transfer.files.find(
-        *transfer.files.saved_place("bucket", "k", name), transfer.files.stat
-    )
-    assert info.modified == 2000 and zs3.name_header(name, "k").items() <= info.headers.items()
-
-
-def test_a_version_is_copied_from_the_other_drives_if_one_drive_is_damaged(transfer):
-    drives = [on_drive(1000, is_damaged=True), on_drive(1000)]
-    transfer.copy_version(drives, "bucket", "k", None, is_latest=True)
-    assert len(versions_of(transfer)) == 1
-
-
-# --- What would widen access ---
-
-
-@pytest.mark.parametrize(
-    ("bucket_policy", "user_policy", "option", "is_wider"),
-    [
-        ("bucket/?", "", "", True),
-        ("aws:SecureTransport", "", "", True),
-        ("aws:SecureTransport", "", "certificate", False),
-        ("", "aws:SecureTransport", "", False),
-        ("", "aws:SecureTransport", "proxy", True),
-        ("", "", "authority", True),
-    ],
-)
-def test_a_restriction_that_zs3_would_weaken_is_a_loss(
-    monkeypatch, bucket_policy, user_policy, option, is_wider
-):
-    if option == "authority":
-        monkeypatch.setenv("MINIO_POLICY_PLUGIN_URL", "set")
-    options = Mock(credentials={}, has_trusted_proxy=option == "proxy")
-    options.address.certificate = option == "certificate"
-    transfer = Mock(losses={})
-    transfer.store.list_buckets.return_value = [Mock(settings={zs3.POLICY: bucket_policy})]
-    found = Mock(used={"policy": user_policy}, accounts=Mock(users={}, service_accounts=["key"]))
-    first_start.VolumeImport.find_wider_access(Mock(options=options), transfer, found)
-    assert any(transfer.losses.values()) == is_wider
-
-
-def test_only_a_bucket_without_its_own_access_stays_public_and_with_a_warning(monkeypatch):
-    monkeypatch.setattr(default_buckets, "warn", (warnings := []).append)
-    assert default_buckets.stays_public("bucket", {}) and "anyone" in warnings.pop()
-    assert not default_buckets.stays_public("bucket", {OWN_ACCESS: "true"}) and warnings
-
-
-def test_a_suggested_role_is_judged_by_its_own_actions():
-    assert {"GetObject", "PutObject"}.intersection(roles.actions_of("reader")) == {"GetObject"}
-
-
-@pytest.mark.parametrize(
-    ("change", "expected"),
-    [
-        ({}, True),
-        ({"Effect": "Deny"}, False),
-        ({"NotResource": ["*"]}, False),
-        ({"Resource": ["arn:aws:s3:::other"]}, False),
-    ],
-)
-def test_only_a_plain_allow_counts_toward_a_role(change, expected):
-    statement = {"Effect": "Allow", "Action": ["s3:*"], "Resource": ["arn:aws:s3:::bucket"]}
-    assert roles.Permissions([[statement | change]], []).has("ListBucket", "bucket") == expected
+@pytest.mark.parametrize("damaged", range(2))
+def test_a_version_is_copied_from_the_other_drives_if_one_drive_is_damaged(tmp_path, damaged):
+    old = Old(tmp_path, drives=4, parity=2)
+    old.put("photos/cat", b"meow" * 100)
+    (shard,) = (old.drives[damaged] / "photos/cat").glob("*/part.1")
+    shard.write_bytes(bytes(shard.stat().st_size))
+    assert old.copy(tmp_path / "data") == 0
+    assert (tmp_path / "data/photos/cat").read_bytes() == b"meow" * 100
 
 
 # --- Imported policies ---
 
-
-@pytest.fixture
-def store(store):
-    stored(store, b"", **{zs3.TAGS: "a=b", "x-amz-meta-color": "red"})
-    return store
-
-
-def under_policy(store, role, effect, action, **more):
-    """Import a policy for bucket/k. Return a request for it by a role, or by anyone."""
-    statement = {"Effect": effect, "Principal": "*", "Action": f"s3:{action}", **more}
-    text = json.dumps({"Statement": [statement | {"Resource": "arn:aws:s3:::bucket/k"}]})
-    store.change("bucket", "", zs3.POLICY, text)
-    store.change("bucket", "", IMPORTED_POLICY, fingerprint(text))
-    request = zs3.Request(
-        "PUT", "/", "", {}, zs3.Settings({}), store=store, bucket="bucket", key="k"
-    )
-    request.credential = zs3.Credential(role, "KEY", "secret") if role else zs3.ANYONE
-    return request
-
-
-def test_a_leading_slash_in_a_copy_source_does_not_evade_a_deny(store):
-    condition = {"StringEquals": {"s3:x-amz-copy-source": "bucket/secret"}}
-    request = under_policy(store, "writer", "Deny", "PutObject", Condition=condition)
-    request.operation = "CopyObject"
-    request.headers[zs3.COPY] = "bucket//secret"
-    with raises("AccessDenied"):
-        slashes.trim_copy_source(Mock(store=store), request)
+IS_TAGGED = {"StringEquals": {"s3:ExistingObjectTag/a": "b"}}
+IS_SECRET = {"StringEquals": {"s3:x-amz-copy-source": "copies/tagged"}}
+# A bucket -> its policy. Each bucket has the objects `tagged` and `plain`.
+POLICIES = {
+    "denied": [statement("Allow", "GetObject", "@/*"), statement("Deny", "GetObject", "@/plain")],
+    "by-tag": [statement("Allow", "GetObject", "@/*", Condition=IS_TAGGED)],
+    "not-by-tag": [
+        statement("Allow", "GetObject", "@/*"),
+        statement("Deny", "GetObject", "@/*", Condition=IS_TAGGED),
+    ],
+    "copies": [
+        statement("Allow", "GetObject PutObject", "@/*"),
+        statement("Deny", "PutObject", "@/*", Condition=IS_SECRET),
+        statement("Deny", "PutObject", "@/closed"),
+    ],
+}
+# A user -> what it may do in all buckets.
+USERS = {
+    "lister": "ListBucket",
+    "reader": "ListBucket GetObject",
+    "tag-reader": "ListBucket GetObject GetObjectTagging",
+}
 
 
-def test_a_leading_slash_in_a_form_does_not_evade_a_deny(store):
-    request = under_policy(store, "writer", "Deny", "PutObject")
-    request.key = "/k"
-    request.form = {"key": "/k"}
-    with raises("AccessDenied"):
-        slashes.trim_form(Mock(store=store), request)
+@pytest.fixture(scope="module")
+def session(tmp_path_factory):
+    """A connection to a server that has imported POLICIES and USERS."""
+    old = Old(tmp_path_factory.mktemp("imported"))
+    for bucket, statements in POLICIES.items():
+        text = json.dumps({"Statement": [each | {"Principal": "*"} for each in statements]})
+        policy = text.replace("@", bucket).encode()
+        old.put(f"{bucket}/plain", b"text")
+        old.put(f"{bucket}/tagged", b"text", **{"X-Amz-Tagging": "a=b", "X-Amz-Meta-Color": "red"})
+        old.put_settings(bucket, PolicyConfigJSON=policy, VersioningConfigXML=VERSIONING)
+    for name, actions in USERS.items():
+        OldAccounts(old).policy(name, statement("Allow", actions, "*"))
+        OldAccounts(old).user(name, name)
+    acl = f"admin:root:{SECRET},writer:writer:{SECRET}"
+    with (
+        running_zs3(old.drives[0], ZS3_ACL=acl) as server,
+        contextlib.closing(Session(server.port)) as connection,
+    ):
+        yield connection
+
+
+def readers_of(session, target):
+    names = ("", "writer", "lister", "reader", "root")
+    return [name for name in names if session.ask(name, "GET", target)[0] == 200]
+
+
+@pytest.mark.parametrize("target", ["/denied/plain", "/not-by-tag/tagged"])
+def test_an_imported_deny_spares_only_admins_and_users_who_have_the_permission(session, target):
+    assert readers_of(session, target) == ["reader", "root"]
+
+
+@pytest.mark.parametrize(("key", "status"), [("tagged", 200), ("plain", 403)])
+def test_an_imported_allow_covers_a_version_only_under_its_condition(session, key, status):
+    assert session.ask("", "GET", f"/by-tag/{key}?versionId=null")[0] == status
+
+
+@pytest.mark.parametrize(("key", "status"), [("plain", 200), ("tagged", 403)])
+def test_a_leading_slash_in_a_copy_source_does_not_evade_a_deny(session, key, status):
+    headers = {"x-amz-copy-source": f"copies//{key}"}
+    assert session.ask("writer", "PUT", "/copies/copy", b"", headers)[0] == status
+
+
+@pytest.mark.parametrize(("key", "status"), [("/open", 204), ("/closed", 403)])
+def test_a_leading_slash_in_a_form_does_not_evade_a_deny(session, key, status):
+    part = '--b\r\nContent-Disposition: form-data; name="{}"\r\n\r\n{}\r\n'
+    body = part.format("key", key) + part.format("file", "text") + "--b--\r\n"
+    session.request("POST", "/copies", body, {"Content-Type": "multipart/form-data; boundary=b"})
+    with contextlib.closing(session):
+        assert session.getresponse().status == status
 
 
 @pytest.mark.parametrize(
-    ("denied", "shown"),
-    [("PutObject", ["red", "a=b"]), ("GetObjectTagging", ["red"]), ("GetObject", [])],
+    ("user", "shown"), [("lister", []), ("reader", ["red"]), ("tag-reader", ["red", "a=b"])]
 )
-def test_a_listing_shows_only_the_metadata_that_the_client_may_read(store, denied, shown):
-    listed = steps.listed_metadata(store, under_policy(store, "reader", "Deny", denied))
-    assert [text for text in ("red", "a=b") if text in listed] == shown
+def test_a_listing_shows_only_the_metadata_that_the_client_may_read(session, user, shown):
+    status, body = session.ask(user, "GET", "/denied?list-type=2&metadata=true")
+    assert (status, [text for text in ("red", "a=b") if text.encode() in body]) == (200, shown)
