@@ -33,13 +33,15 @@ def not_in_effect(advice: str) -> S3Error:
 # --- mc admin service ---
 
 
-def restart_service(accounts: Accounts, call: Call) -> Json:
+def restart_service(accounts: Accounts, call: Call) -> Json | None:
     """Succeed if a restart would change nothing. Credentials and certificates reload themselves."""
     if call.parameter("action") != "restart":
         raise S3Error("NotImplemented", "Of `mc admin service`, zs3 supports only restart.")
     if paths := status_report(call.service).get("startup_files", {}).get("changed"):
         raise not_in_effect(f"To apply {', '.join(paths)}, restart its process or container.")
     LOG.info("mc admin service restart: no restart is needed, since no setting is pending")
+    if call.request.query.get("type") != "2":  # the earlier form of the request
+        return None
     is_dry_run = call.request.query.get("dry-run") == "true"
     results = [{"host": call.request.header("host")}]
     return {"action": "restart", "dryRun": is_dry_run, "results": results}

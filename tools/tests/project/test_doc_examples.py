@@ -119,7 +119,7 @@ def test_the_migration_script_copies_policies_and_tags() -> None:
 
 
 def test_the_server_accepts_the_arguments_of_the_kubernetes_manifest() -> None:
-    (manifest,) = code_blocks("docs/guides/docker.md", "yaml", "StatefulSet")
+    manifest = read("tools/image/kubernetes.yaml")
     (arguments,) = re.findall(r"args: \[(.*)\]", manifest)
     (mount,) = re.findall(r"name: data, mountPath: (.*)\}", manifest)
     assert zs3.read_arguments(arguments.split(", ")).data_dir.startswith(f"{mount}/")
