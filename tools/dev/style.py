@@ -85,14 +85,15 @@ def check_sections(modules: list[Module]) -> Findings:
 
 
 def check_order(modules: list[Module]) -> Findings:
-    """A section uses only itself and those above it, except in annotations."""
+    """A section uses only itself and those above it, except for hooks and in annotations."""
     for module in modules:
+        hooks = {"API", *re.findall(r"(?m)^(\w+): Stage\[", module.text.partition("\n# Part 2")[0])}
         for node in module.tree.body:
             for part in node.body if isinstance(node, ast.ClassDef) else [node]:
                 for name, place in names_read(part):
                     section = module.section(module.definitions.get(name, node))
                     if section > module.section(place) and not (
-                        name in ALLOWED or place in module.types
+                        name in ALLOWED or name in hooks or place in module.types
                     ):
                         message = f"{name} is defined below, in section {section}"
                         yield module.path, place.lineno, message

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
-import subprocess
 import urllib.request
 from pathlib import Path
 
@@ -19,14 +17,6 @@ from support.servers import HERE
 pytest.importorskip("boto3", reason="the examples use boto3")
 
 TESTING_GUIDE = "docs/guides/testing.md"
-
-
-def curl_prints_headers() -> bool:
-    """Whether there is a shell, and a curl that knows --write-out %header{NAME}."""
-    if not (shutil.which("sh") and shutil.which("curl")):
-        return False
-    version = subprocess.check_output(["curl", "--version"], text=True).split()[1]
-    return [int(number) for number in version.split(".")[:2]] >= [7, 84]
 
 
 def test_the_readme_starts_the_server_first_and_has_the_test_command() -> None:
@@ -123,24 +113,3 @@ def test_the_server_accepts_the_arguments_of_the_kubernetes_manifest() -> None:
     (arguments,) = re.findall(r"args: \[(.*)\]", manifest)
     (mount,) = re.findall(r"name: data, mountPath: (.*)\}", manifest)
     assert zs3.read_arguments(arguments.split(", ")).data_dir.startswith(f"{mount}/")
-
-
-@pytest.mark.skipif(not curl_prints_headers(), reason="the tour needs sh and curl 7.84")
-def test_the_requests_of_the_code_tour_get_the_responses_that_it_describes(tmp_path: Path) -> None:
-    script = "".join(code_blocks("docs/reading.md", "sh", "localhost:9000"))
-    with zs3.start(acl="admin:access:secret", bucket="notes") as server:
-        script = script.replace("localhost:9000", server.url.removeprefix("http://"))
-        script = f"export no_proxy=127.0.0.1\n{script}"
-        output = subprocess.check_output(["sh", "-ec", script], cwd=tmp_path, text=True)
-        assert Path(server.data_dir, "photos/big.bin").read_bytes() == bytes(5 << 20) + b"meow\n"
-    errors = re.findall("<Code>(.*?)</Code>", output)
-    assert errors == ["SignatureDoesNotMatch", "NoSuchKey", "NoSuchKey"]
-    pages = re.findall("<ListBucketResult.*?</ListBucketResult>", output)
-    assert [re.findall("<(?:Key|CommonPrefixes><Prefix)>(.*?)<", page) for page in pages] == [
-        ["2026/cat.txt", "2026/dog.txt", "2026/may/owl.txt", "index.txt"],
-        ["index.txt", "2026/"],
-        ["2026/cat.txt", "2026/dog.txt", "2026/may/"],
-        ["2026/cat.txt", "2026/dog.txt"],
-        ["2026/may/owl.txt", "index.txt"],
-    ]
-    assert output.rstrip().endswith("onetwo")

@@ -1,0 +1,172 @@
+"""What docs/reading.md and the docstrings of Part 1 teach is what the server does."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import hashlib
+import hmac
+import http.client
+import random
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+import zs3
+from planted_bugs.sources import definitions
+from support.boto import raw_client
+from support.docs import code_blocks, read
+from support.sections import PARTS, SOURCE, load, serving
+from support.signatures import ADMIN, Signer, query_string
+
+TOUR = "docs/reading.md"
+SECRET = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY"
+# The operations of Part 1, in the order in which their examples build on each other.
+STORY = """create_bucket head_bucket list_buckets put_object head_object get_object list_objects
+    list_objects_v2 create_multipart_upload upload_part complete_multipart_upload
+    create_multipart_upload abort_multipart_upload delete_object delete_bucket"""
+
+
+def marked_lines(docstring, mark):
+    """Return the first line, the headers and the body of an example's request or response."""
+    first, *lines = re.findall(rf"(?m)^ *{mark} +(.*)", docstring)
+    headers = dict(line.split(": ") for line in lines if re.match(r"[\w-]+: ", line))
+    return first, headers, "".join(lines[len(headers) :])
+
+
+def replay(s3, docstring, upload_id):
+    """Send the request in a docstring, and compare the response. Returns its body."""
+    line, headers, body = marked_lines(docstring.replace("UPLOAD_ID", upload_id), ">")
+    method, target = line.split()
+    path, _, query = target.partition("?")
+    answer = s3.request(method, path, query, body.encode(), headers)
+    line, headers, body = marked_lines(docstring, "<")
+    assert f"{answer.status} {http.client.responses[answer.status]}" == line
+    assert {name: answer.headers.get(name.lower()) for name in headers} == headers
+    text = answer.body.removeprefix(zs3.XML_DECLARATION).decode()
+    assert re.fullmatch(re.sub(r"(\\\.){3}|UPLOAD_ID", ".*", re.escape(body)), text), text
+    return text
+
+
+@pytest.fixture(params=["Part 1", "full server"])
+def s3(request, tmp_path, monkeypatch):
+    if request.param == "Part 1":
+        with serving(PARTS.core, tmp_path, monkeypatch) as s3:
+            s3.on_bucket("DELETE").ok()
+            yield s3
+    else:
+        with zs3.start() as server, contextlib.closing(raw_client(server)) as s3:
+            yield s3
+
+
+def test_each_operation_responds_as_its_docstring_shows(s3):
+    upload_id = ""
+    for name in STORY.split():
+        if name == "list_objects":
+            s3.put("2026/dog.txt").ok()
+        if name == "delete_bucket":
+            s3.delete("2026/dog.txt").ok()
+            s3.delete("film.mp4").ok()
+        text = replay(s3, getattr(zs3, name).__doc__, upload_id)
+        upload_id = "".join(re.findall("<UploadId>(.*)</UploadId>", text)) or upload_id
+
+
+def test_each_operation_of_part_1_has_an_example(monkeypatch):
+    routes = load(PARTS.core, monkeypatch).API.routes.values()
+    assert {route.operation.__name__ for route in routes} == set(STORY.split())
+
+
+def test_the_route_has_about_700_lines():
+    table = read(TOUR).partition("| Stop | Read |")[2].partition("\n\n")[0]
+    nodes = [definitions(SOURCE)[name] for name in re.findall(r"`([\w.]+)`", table)]
+    assert all(isinstance(node, ast.FunctionDef) for node in nodes)
+    assert 600 < sum(node.end_lineno - node.lineno + 1 for node in nodes) < 800
+
+
+def test_the_worked_signatures_are_right_to_the_last_digit():
+    [request] = code_blocks(TOUR, "http")
+    canonical, text, header, chunk_text, chunks = [
+        block.rstrip("\n") for block in code_blocks(TOUR, "text")
+    ]
+    head = request.replace("\n", "\r\n").encode() + b"\r\n"
+    method, path, query, _, headers = zs3.parse_head(head)
+    payload = headers["x-amz-content-sha256"]
+    names = ";".join(headers)
+    assert zs3.canonical_request(method, path, query, headers, names, payload) == canonical
+    assert text.endswith(hashlib.sha256(canonical.encode()).hexdigest())
+    key = b"AWS4" + SECRET.encode()
+    for message, result in re.findall(r"\| `([\w-]+)` \| `([0-9a-f]{64})` \|", read(TOUR)):
+        key = hmac.digest(key, message.encode(), "sha256")
+        assert key.hex() == result
+    assert header.endswith(zs3.signature(key, text))
+    *start, previous, empty, _ = chunk_text.split("\n")
+    assert chunk_text.endswith(hashlib.sha256(b"a" * 65536).hexdigest())
+    for size, proof in re.findall(r"(\w+);chunk-signature=(\w+)", chunks):
+        digest = hashlib.sha256(b"a" * int(size, 16)).hexdigest()
+        previous = zs3.signature(key, "\n".join([*start, previous, empty, digest]))
+        assert proof == previous
+
+
+def test_the_short_verifier_agrees_with_the_real_verifier():
+    [source] = code_blocks(TOUR, "python", "def verify")
+    assert len(source.splitlines()) == 25
+    names = {}
+    exec(source, names)
+    rng = random.Random(0)
+    settings = zs3.Settings({ADMIN[1]: zs3.Credential(*ADMIN)})
+    verdicts = []
+
+    def word(letters="aZ09 +%&=/~é?"):
+        return "".join(rng.choices(letters, k=rng.randint(1, 5)))
+
+    for _ in range(300):
+        signer = Signer()
+        path = "/photos/" + query_string({word(): ""}).rstrip("=")
+        query = query_string({word(): word() for _ in range(rng.randint(0, 3))})
+        headers = {"host": "localhost", "x-amz-meta-a": f"a{word('b  ')}c"}
+        headers |= {"x-amz-date": signer.date, "x-amz-content-sha256": "UNSIGNED-PAYLOAD"}
+        proof = signer.signature("GET", path, query, headers, "UNSIGNED-PAYLOAD")
+        headers["authorization"] = signer.authorization(headers, proof)
+        method = rng.choice(["GET", "GET", "GET", "PUT"])
+        path += rng.choice(["", "", "", "x"])
+        query += rng.choice(["", "", "", "&x"])
+        headers["x-amz-meta-a"] += rng.choice(["", "", "", "x"])
+        request = zs3.Request(method, path, query, headers, settings)
+        with contextlib.suppress(zs3.S3Error):
+            zs3.authenticate(request, zs3.unix_time())
+        verdicts.append(names["verify"](method, f"{path}?{query}", headers, ADMIN[2]))
+        assert verdicts[-1] == (request.credential is not zs3.ANYONE), (path, query, headers)
+    assert 50 < sum(verdicts) < 250
+
+
+def curl_prints_headers() -> bool:
+    """Whether there is a shell, and a curl that knows --write-out %header{NAME}."""
+    if not (shutil.which("sh") and shutil.which("curl")):
+        return False
+    version = subprocess.check_output(["curl", "--version"], text=True).split()[1]
+    return [int(number) for number in version.split(".")[:2]] >= [7, 84]
+
+
+@pytest.mark.skipif(not curl_prints_headers(), reason="the tour needs sh and curl 7.84")
+def test_the_requests_of_the_code_tour_get_the_responses_that_it_describes(tmp_path: Path) -> None:
+    script = "".join(code_blocks(TOUR, "sh", "localhost:9000"))
+    with zs3.start(acl="admin:access:secret", bucket="notes") as server:
+        script = script.replace("localhost:9000", server.url.removeprefix("http://"))
+        script = f"export no_proxy=127.0.0.1\n{script}"
+        output = subprocess.check_output(["sh", "-ec", script], cwd=tmp_path, text=True)
+        assert Path(server.data_dir, "photos/big.bin").read_bytes() == bytes(5 << 20) + b"meow\n"
+    errors = re.findall("<Code>(.*?)</Code>", output)
+    assert errors == ["SignatureDoesNotMatch", "NoSuchKey", "NoSuchKey"]
+    pages = re.findall("<ListBucketResult.*?</ListBucketResult>", output)
+    assert [re.findall("<(?:Key|CommonPrefixes><Prefix)>(.*?)<", page) for page in pages] == [
+        ["2026/cat.txt", "2026/dog.txt", "2026/may/owl.txt", "index.txt"],
+        ["index.txt", "2026/"],
+        ["2026/cat.txt", "2026/dog.txt", "2026/may/"],
+        ["2026/cat.txt", "2026/dog.txt"],
+        ["2026/may/owl.txt", "index.txt"],
+    ]
+    assert "meow" in output.rpartition("</CompleteMultipartUploadResult>")[2]
+    assert output.rstrip().endswith("onetwo")
