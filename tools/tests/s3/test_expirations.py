@@ -5,10 +5,19 @@ import itertools
 import pytest
 
 import zs3
-from support.guards import isolated, request_by
+from support.guards import request_by
 from support.stores import stored
 
 DAY = zs3.DAY_SECONDS
+
+
+class JumpedClock(zs3.Clock):
+    def __init__(self):
+        super().__init__()
+        self.leaps = ((111 * DAY, 100 * DAY),)  # from day 11 to day 111
+
+    def note(self, *_):
+        """Ignore the time that other tests' servers see."""
 
 
 def lifecycle(**elements):
@@ -48,12 +57,12 @@ def test_a_transition_is_no_expiration(transition):
 
 
 @pytest.mark.parametrize("kept", [0, 2])
-def test_neither_delete_markers_nor_a_clock_jump_make_a_version_expire_sooner(store, kept):
+def test_neither_delete_markers_nor_a_clock_jump_make_a_version_expire_sooner(
+    store, monkeypatch, kept
+):
     expiration = zs3.xml(NoncurrentDays=3, NewerNoncurrentVersions=kept or None)
     store.change("bucket", "", "lifecycle", lifecycle(NoncurrentVersionExpiration=expiration))
-    clock = zs3.Clock()
-    clock.leaps = ((111 * DAY, 100 * DAY),)  # from day 11 to day 111
-    expired = isolated(zs3.expired_versions, CLOCK=clock)
+    monkeypatch.setattr(zs3, "CLOCK", JumpedClock())
     sweep = request_by("", store=store)
     info = zs3.ObjectInfo("k", 1, "", 0)
     for markers in itertools.product([False, True], repeat=5):
@@ -62,8 +71,8 @@ def test_neither_delete_markers_nor_a_clock_jump_make_a_version_expire_sooner(st
             for place, is_marker in enumerate(markers)
         ]
         due = {str(place) for place in range(1, 5) if markers[1:place].count(False) >= kept}
-        assert expired(sweep, 114 * DAY - 1, versions) == set(), markers
-        assert expired(sweep, 114 * DAY, versions) == due, markers
+        assert zs3.expired_versions(sweep, 114 * DAY - 1, versions) == set(), markers
+        assert zs3.expired_versions(sweep, 114 * DAY, versions) == due, markers
 
 
 @pytest.mark.parametrize("current", ["present", "deleted", "lost"])

@@ -970,8 +970,8 @@ def test_an_upload_whose_head_was_just_received_at_sigterm_is_finished(
     """
     pause = tmp_path / "pause"
     change = f"""
-import time
-recv = zs3.Connection._recv
+import socket, time
+recv = socket.socket.recv
 def paused(*arguments):
     data = recv(*arguments)
     if isinstance(data, bytes) and data.startswith(b"PUT"):
@@ -979,7 +979,7 @@ def paused(*arguments):
         while os.path.exists({str(pause)!r}):
             time.sleep(0.01)
     return data
-zs3.Connection._recv = paused
+socket.socket.recv = paused
 """
     pause.touch()
     run = CHANGED.format(change)

@@ -1,16 +1,18 @@
 """Once a write is acknowledged, a disk that keeps only what was flushed has all of it.
 
-The slow tests storage/test_flush_order.py and test_power_failures.py ask the kernel instead."""
+The slow tests test_flush_order.py and test_power_failures.py ask the kernel instead."""
 
 import contextlib
+import dataclasses
 import errno
 import itertools
 import os
 import re
 import shutil
 import sys
-import types
+import tempfile
 from concurrent.futures import ThreadPoolExecutor, wait
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -18,7 +20,7 @@ import pytest
 import zs3
 from support.client import Client
 from support.servers import ACL
-from support.stores import flushes, raises, stored
+from support.stores import body_of, flushes, raises, stored
 from support.writes import WRITES
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
@@ -153,7 +155,7 @@ def test_a_retry_does_not_rely_on_a_flush_that_failed(disk, name):
 
 
 def test_the_store_of_part_1_flushes_too(disk):
-    api = types.SimpleNamespace(files_class=zs3.Files)
+    api = dataclasses.replace(zs3.API, files_class=zs3.Files)
     with contextlib.closing(zs3.FileStore(str(disk.root), fsync=True, api=api)) as store:
         with raises("NoSuchBucket"):
             store.delete_object("bucket", "k", zs3.NO_CONDITION)
@@ -183,6 +185,7 @@ def test_delete_objects_flushes_the_deletion_of_an_encoded_key(disk):
     s3 = disk.serve()
     WRITES["put an encoded key"](s3)().ok()
     s3.delete_objects(["a//k"]).ok()
+    assert s3.head("a//k").status == 404
     assert list(disk.losses()) == []
 
 
@@ -228,6 +231,14 @@ def store(tmp_path):
         yield store
 
 
+@pytest.fixture
+def other_disk(tmp_path):
+    if not os.path.isdir("/dev/shm") or os.stat("/dev/shm").st_dev == tmp_path.stat().st_dev:
+        pytest.skip("needs two file systems")
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+        yield Path(directory)
+
+
 def test_a_write_returns_its_stored_date_and_leaves_no_file_open(store, monkeypatch):
     opened = {}
     monkeypatch.setattr(os, "fsync", lambda file: opened.setdefault(file, os.fstat(file)))
@@ -239,12 +250,6 @@ def test_a_write_returns_its_stored_date_and_leaves_no_file_open(store, monkeypa
             assert not os.path.samestat(os.fstat(file), status)
 
 
-def test_a_write_uses_the_flush_of_its_caller(store):
-    info, calls = zs3.ObjectInfo("k", 0, "0" * 32, 0.0), []
-    store.write("bucket", "k", zs3.NO_CONDITION, lambda _: info, flush=lambda *_: calls.append(1))
-    assert calls
-
-
 def test_a_rename_says_whether_the_file_or_the_bucket_has_vanished(store, tmp_path):
     files = zs3.Files(str(tmp_path), zs3.sync)
     with pytest.raises(FileNotFoundError):
@@ -253,30 +258,38 @@ def test_a_rename_says_whether_the_file_or_the_bucket_has_vanished(store, tmp_pa
         files.rename(f"{tmp_path}/missing", f"{tmp_path}/gone/k", "gone")
 
 
-def test_tags_do_not_replace_corrupted_metadata(store):
-    stored(store, b"old", **{zs3.LOST_RECORD: "true"})
-    with raises("ObjectCorrupted"):
-        store.change("bucket", "k", zs3.TAGS, "a=b")
-
-
 def test_a_saved_file_gets_the_given_date(tmp_path):
     zs3.save(f"{tmp_path}/file", "text", zs3.sync, mtime=1000)
     assert (tmp_path / "file").stat().st_mtime == 1000
 
 
-def test_a_disks_marker_a_moved_file_and_a_health_probe_are_flushed(store, tmp_path, monkeypatch):
-    stored(store, b"old")
-    paths, bucket = flushes(monkeypatch), f"{tmp_path}/bucket"
-    zs3.BucketDisks(store.files)._mark(bucket, os.stat(bucket), None)
-    zs3._copy_flushed(f"{bucket}/k", f"{tmp_path}/copy")
-    assert {f"{bucket}/.zs3-tmp", bucket, f"{tmp_path}/copy", str(tmp_path)} <= set(paths)
-    failure = types.SimpleNamespace(bucket="bucket", key="k", is_part=False, size=1)
-    zs3.repeat_write(store.files, failure)
+def test_a_health_probe_is_flushed(store, monkeypatch):
+    paths = flushes(monkeypatch)
+    zs3.repeat_write(store.files, zs3.Failure(store.files.root, "bucket", "k", True, 1, "", False))
     assert any("/probe-" in path or "-probe-" in path for path in paths)
 
 
-def test_the_renewal_of_a_held_back_setting_is_flushed(store, monkeypatch):
-    store.files.held_back = lambda _: {zs3.ACL}
+def test_state_that_is_set_aside_on_another_disk_is_flushed_before_its_original_is_deleted(
+    store, tmp_path, monkeypatch
+):
+    def cross_disks(*_):
+        raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
+
+    stored(store, b"old", "encoded/")
+    shutil.rmtree(tmp_path / "bucket")
+    paths = flushes(monkeypatch)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "rename", cross_disks)
+        store.files.set_aside("bucket")
+    [kept] = (path for path in tmp_path.glob(".removed/bucket/*/.keys/**/*") if path.is_file())
+    assert {str(kept), str(kept.parent)} <= set(paths)
+
+
+def test_the_renewal_of_a_held_back_setting_is_flushed(store, tmp_path, monkeypatch):
+    store.change("bucket", "", zs3.ACL, "public-read")
+    shutil.rmtree(tmp_path / "bucket")
+    store.files.note_if_gone("bucket")
+    (tmp_path / "bucket").mkdir()
     paths = flushes(monkeypatch)
     store.change("bucket", "", zs3.ACL, "public-read")
     assert store.files.gone_path("bucket") in paths
@@ -300,129 +313,26 @@ def test_a_queued_message_is_flushed_and_unreadable_while_its_writer_holds_it(di
         assert not outbox.read(path.name)
 
 
-def test_a_source_with_lost_metadata_or_a_concurrent_edit_is_not_copied(store, tmp_path):
-    stored(store, b"old")
-    info, content = store.open_object("bucket", "k")
-    with contextlib.closing(content):
-        (tmp_path / "bucket/k").write_bytes(b"new")
-        os.utime(tmp_path / "bucket/k", (1, 1))
-        with raises("SlowDown"):
-            zs3.verify_source(info, content)
-        info.headers = {zs3.LOST_RECORD: "true"}
-        with raises("ObjectCorrupted"):
-            zs3.verify_source(info, content)
-    zs3.verify_source(info, object())  # a cluster verifies its blocks itself
-
-
-def test_tags_need_a_bucket_but_no_intact_content(store, tmp_path):
-    with raises("NoSuchBucket"):
-        store.change("missing", "k", zs3.TAGS, "a=b")
-    info = stored(store, b"old")
-    info.size, info.wrong_size = 5, 3
-    assert store.files.unchanged(f"{tmp_path}/bucket/k", info).st_size == 3
-
-
-def test_a_copy_from_another_disk_keeps_its_metadata_and_leaves_nothing(
-    store, tmp_path, monkeypatch
+def test_an_encoded_key_in_a_bucket_on_another_disk_keeps_its_metadata_and_leaves_nothing(
+    store, tmp_path, other_disk, monkeypatch
 ):
+    (tmp_path / "linked").symlink_to(other_disk)
     monkeypatch.setattr(os, "setxattr", no_attributes)
-    (temp := tmp_path / "upload").touch()
-    arguments = str(temp), "encoded", "bucket", zs3.ObjectInfo("k", 0, "0" * 32, 0.0), ""
-    store.files.add_side = Mock()
-    store.files._rename_encoded = Mock(side_effect=[OSError("no space"), None])
-    with pytest.raises(OSError, match="no space"):
-        store.files._copy(*arguments)
-    assert temp.exists() and not (tmp_path / ".tmp/upload").exists()
-    assert store.files._copy(*arguments) and store.files.add_side.called and not temp.exists()
-
-
-def test_a_version_keeps_its_id_if_only_the_record_without_it_fits_an_attribute(store, monkeypatch):
-    def set_short(file, name, value, setxattr=os.setxattr):
-        if len(value) > 68:
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        setxattr(file, name, value)
-
-    store.versions.set_state("bucket", zs3.ENABLED)
-    monkeypatch.setattr(os, "setxattr", set_short)
-    assert stored(store, b"new").headers == store.stat_object("bucket", "k").headers != {}
-
-
-def test_deleting_an_older_or_unknown_version_changes_nothing_else(store):
-    def delete(version):
-        return zs3.MARKER in store.files.delete_version("bucket", "k", version)
-
-    stored(store, b"null")
-    store.versions.set_state("bucket", zs3.ENABLED)
-    stored(store, b"old")
-    marker = store.delete_object("bucket", "k", zs3.NO_CONDITION)[zs3.VERSION_ID]
-    current = stored(store, b"current")
-    assert [delete(marker), delete("null"), delete("null")] == [True, False, False]
-    assert store.stat_object("bucket", "k").etag == current.etag
-
-
-def test_a_write_while_versioning_is_suspended_replaces_the_saved_null_version(store):
-    stored(store, b"null")
-    for state in zs3.ENABLED, zs3.SUSPENDED:
-        store.versions.set_state("bucket", state)
-        stored(store, state.encode())
-    assert not store.files.named("bucket", "k", "null")
-
-
-def test_a_marker_that_a_crash_has_left_does_not_hide_the_previous_version(store, tmp_path):
-    store.versions.set_state("bucket", zs3.ENABLED)
-    old, current = stored(store, b"old"), stored(store, b"current")
-    os.link(tmp_path / "bucket/k", tmp_path / "kept")
-    store.delete_object("bucket", "k", zs3.NO_CONDITION)
-    os.rename(tmp_path / "kept", tmp_path / "bucket/k")
-    store.files.delete_version(
-        "bucket", "k", zs3.id_of(store.files.name_of("bucket", "k", current))
-    )
-    assert store.stat_object("bucket", "k").etag == old.etag
+    paths = flushes(monkeypatch)
+    headers = {"x-amz-meta-color": "red"}
+    store.put_object("linked", "a//b", body_of(b"new"), headers, zs3.NO_CONDITION)
+    assert store.stat_object("linked", "a//b").headers == headers
+    assert not [*tmp_path.glob(".tmp/temp-*"), *other_disk.glob(".zs3-tmp/temp-*")]
+    assert {f"{other_disk}/.zs3-tmp", str(other_disk), f"{tmp_path}/.disks"} <= set(paths)
 
 
 def test_EBADF_is_tolerated_only_for_a_path_that_was_just_opened(tmp_path, monkeypatch):
     refuse = Mock(side_effect=OSError(errno.EBADF, os.strerror(errno.EBADF)))
-    monkeypatch.setattr(zs3, "warn_once", Mock())
     zs3.sync(tmp_path, flush=refuse)
     with open(tmp_path / "file", "wb") as file:
         with pytest.raises(OSError, match="descriptor"):
             zs3.sync(file.fileno(), flush=refuse)
         assert os.fstat(file.fileno())  # it is still open
-
-
-def test_a_leftover_null_marker_does_not_turn_the_current_object_into_a_marker(store):
-    store.versions.set_state("bucket", zs3.SUSPENDED)
-    stored(store, b"null")
-    store.files.add_marker("bucket", "k", zs3.SUSPENDED)  # and then the server crashed
-    assert zs3.MARKER not in store.files.delete_version("bucket", "k", "null")
-
-
-def test_deleting_a_version_of_a_lost_file_makes_no_other_version_current(store, tmp_path):
-    store.versions.set_state("bucket", zs3.ENABLED)
-    marker = store.delete_object("bucket", "k", zs3.NO_CONDITION)[zs3.VERSION_ID]
-    for content in b"first", b"second", b"lost":
-        stored(store, content)
-    (tmp_path / "bucket/k").unlink()
-    for version in marker, zs3.id_of(store.files.saved("bucket", "k")[0]):
-        store.files.delete_version("bucket", "k", version)
-        assert not (tmp_path / "bucket/k").exists()
-
-
-@pytest.mark.parametrize("change", ["another program replaces the file", "the marker is deleted"])
-def test_a_batch_does_not_rely_on_an_outdated_marker(store, tmp_path, monkeypatch, change):
-    monkeypatch.setattr(zs3, "PREPARE_SECONDS", 3600)
-    store.versions.set_state("bucket", zs3.ENABLED)
-    stored(store, b"old")
-    with store.files.deleting(store, "bucket", {"k"}) as view:
-        if "marker" in change:
-            store.files.forget("bucket", "k", store.files.saved("bucket", "k")[:1])
-        else:
-            (tmp_path / "new").write_bytes(b"replaced")
-            (tmp_path / "new").replace(tmp_path / "bucket/k")
-        size = store.stat_object("bucket", "k").size
-        view.delete_object("bucket", "k", zs3.NO_CONDITION)
-    latest, *older = store.versions.scan("bucket", "", "", "", "")
-    assert latest.is_marker and size in [version.info.size for version in older]
 
 
 def test_a_file_system_without_flushes_causes_only_a_warning(tmp_path, monkeypatch):

@@ -1,11 +1,13 @@
 """A file's size and dates tell an intact object from an edited file and from a corrupted file."""
 
+import contextlib
+import os
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 
 import zs3
+from support.stores import raises, stored
 
 SECOND = 10**9
 COARSE = 1000 * SECOND  # as on FAT
@@ -20,7 +22,7 @@ def describe(record, size, mtime, ctime):
 
 
 @pytest.mark.parametrize(
-    ("stored", "size", "mtime", "ctime", "expected"),
+    ("recorded", "size", "mtime", "ctime", "expected"),
     [
         (FINE, 5, FINE, FINE, "intact"),
         (FINE, 5, FINE + 1, FINE, "edited"),
@@ -32,8 +34,8 @@ def describe(record, size, mtime, ctime):
         (COARSE, 4, COARSE, COARSE + 3 * SECOND, "corrupted"),
     ],
 )
-def test_a_file_that_shrank_without_a_new_date_is_corrupted(stored, size, mtime, ctime, expected):
-    record = zs3.record_text(zs3.ObjectInfo("k", 5, "0" * 32, 0.0), stored)
+def test_a_file_that_shrank_without_a_new_date_is_corrupted(recorded, size, mtime, ctime, expected):
+    record = zs3.record_text(zs3.ObjectInfo("k", 5, "0" * 32, 0.0), recorded)
     assert describe(record, size, mtime, ctime) == expected
 
 
@@ -47,24 +49,28 @@ def test_an_edit_makes_an_object_with_lost_metadata_usable_again():
     assert describe(zs3.record_text(info, FINE), 5, FINE + 1, FINE) == "edited"
 
 
-@pytest.mark.parametrize(
-    ("listed", "current", "is_deleted"),
-    [(100, 100, True), (101, 100, False), (100, 101, False), (100, None, False)],
-)
-def test_an_object_expires_only_if_it_is_still_due(monkeypatch, listed, current, is_deleted):
-    """A number stands for an object that expires at that time."""
+def test_tags_do_not_replace_corrupted_metadata(store):
+    stored(store, b"old", **{zs3.LOST_RECORD: "true"})
+    with raises("ObjectCorrupted"):
+        store.change("bucket", "k", zs3.TAGS, "a=b")
 
-    def due(time):
-        return time and zs3.ObjectInfo("k", 0, "etag", time)
 
-    def delete(_request, _change, condition):
-        condition.check(due(current))
-        deleted.append(True)
+def test_a_source_with_lost_metadata_or_a_concurrent_edit_is_not_copied(store, tmp_path):
+    stored(store, b"old")
+    info, content = store.open_object("bucket", "k")
+    with contextlib.closing(content):
+        (tmp_path / "bucket/k").write_bytes(b"new")
+        os.utime(tmp_path / "bucket/k", (1, 1))
+        with raises("SlowDown"):
+            zs3.verify_source(info, content)
+        info.headers = {zs3.LOST_RECORD: "true"}
+        with raises("ObjectCorrupted"):
+            zs3.verify_source(info, content)
 
-    deleted = []
-    for name in "age_start", "swept_bucket", "request_for":
-        monkeypatch.setattr(zs3, name, Mock())
-    monkeypatch.setattr(zs3, "expiry", lambda _, info: (info.modified, "rule"))
-    monkeypatch.setattr(zs3, "make_change", delete)
-    zs3.expire_object(Mock(), Mock(), due(listed), now=100)
-    assert bool(deleted) == is_deleted
+
+def test_tags_need_a_bucket_but_no_intact_content(store, tmp_path):
+    with raises("NoSuchBucket"):
+        store.change("missing", "k", zs3.TAGS, "a=b")
+    info = stored(store, b"old")
+    info.size, info.wrong_size = 5, 3
+    assert store.files.unchanged(f"{tmp_path}/bucket/k", info).st_size == 3

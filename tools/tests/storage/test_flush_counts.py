@@ -12,7 +12,7 @@ import zs3
 from ports import reserve_port
 from support.checksums import md5_base64
 from support.client import tagging
-from support.flushes import WHOLE_DISK, Disk
+from support.flushes import WHOLE_DISK, Disk, replace_syncfs
 from support.versions import delete_versions, id_of, set_versioning, versions
 from support.writes import configure
 from tools.extensions._shared.durable_queue import DurableQueue
@@ -110,7 +110,7 @@ def test_a_batch_flushes_the_saved_versions_before_it_removes_a_file(disk, has_s
     disk.on_flush = lambda path: remaining.update({path: len(remaining_files(disk))})
     with pytest.MonkeyPatch.context() as patch:
         if not has_syncfs:
-            patch.setattr(zs3, "_sync_disk", lambda directory: False)
+            replace_syncfs(patch, lambda _: False)
         s3.delete_objects(KEYS).ok()
     saved = [str(path.relative_to(disk.data)) for path in disk.data.glob(".versions/**/*!!")]
     assert {remaining[path] for path in ([WHOLE_DISK] if has_syncfs else saved)} == {len(KEYS)}

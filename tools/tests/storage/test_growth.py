@@ -113,16 +113,18 @@ def test_a_cached_listing_shows_each_change_at_once(monkeypatch):
 
 
 def test_a_page_of_buckets_or_uploads_reads_only_its_own_entries(monkeypatch):
-    def calls_of(method, operation, **parameters):
+    def calls_of(owner, method, operation, **parameters):
         calls = []
-        original = getattr(zs3.FileStore, method)
+        original = getattr(owner, method)
         with monkeypatch.context() as patch:
-            patch.setattr(zs3.FileStore, method, lambda *given: calls.append(1) or original(*given))
+            patch.setattr(owner, method, lambda *given: calls.append(1) or original(*given))
             return operation(**parameters), len(calls)
 
     with zs3.start(bucket=[f"bucket-{number:02}" for number in range(30)]) as server:
         s3 = server.client()
-        page, calls = calls_of("_listed_bucket", s3.list_buckets, Prefix="bucket-1", MaxBuckets=2)
+        page, calls = calls_of(
+            zs3.Files, "bucket_status", s3.list_buckets, Prefix="bucket-1", MaxBuckets=2
+        )
         assert [each["Name"] for each in page["Buckets"]] == ["bucket-10", "bucket-11"]
         assert calls == 3
         for number in range(30):
@@ -130,6 +132,10 @@ def test_a_page_of_buckets_or_uploads_reads_only_its_own_entries(monkeypatch):
         first, second, *_ = s3.list_multipart_uploads(Bucket="bucket-00")["Uploads"]
         s3.abort_multipart_upload(Bucket="bucket-00", Key="00", UploadId=first["UploadId"])
         page, calls = calls_of(
-            "stat_object", s3.list_multipart_uploads, Bucket="bucket-00", MaxUploads=1
+            zs3.FileStore,
+            "stat_object",
+            s3.list_multipart_uploads,
+            Bucket="bucket-00",
+            MaxUploads=1,
         )
         assert page["Uploads"] == [second] and calls == 2

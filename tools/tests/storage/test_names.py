@@ -1,4 +1,4 @@
-"""Which object keys may become paths. storage/test_key_paths.py generates further names."""
+"""Which object keys may become paths. test_key_paths.py generates further names."""
 
 import contextlib
 import sys
@@ -47,7 +47,7 @@ def test_an_invalid_bucket_name_has_no_directory(tmp_path, bucket):
 def test_the_separator_of_windows_is_no_part_of_a_file_name(monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr("os.sep", "\\")
-        is_path = zs3._is_relative_path("..\\k")
+        is_path = zs3.is_path("..\\" + "k" * 100)
     assert not is_path
 
 
@@ -57,10 +57,3 @@ def test_a_quoted_byte_means_the_raw_byte_only_if_just_that_file_exists(tmp_path
     for created, expected in ("other", quoted), (raw, raw), (quoted, quoted):
         (tmp_path / created).touch()
         assert zs3.file_name(f"{tmp_path}/", quoted) == expected
-
-
-@pytest.mark.parametrize("is_kept", [False, True])
-def test_a_name_that_the_file_system_would_change_has_no_literal_path(tmp_path, is_kept):
-    with contextlib.closing(zs3.FileStore(str(tmp_path))) as store:
-        store.files.keeps = lambda *_: is_kept
-        assert bool(store.files._literal_path("bucket", "K")) == is_kept

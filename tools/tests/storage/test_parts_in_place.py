@@ -422,7 +422,8 @@ def test_random_uploads_with_crashes_agree_with_a_model(tmp_path):
 @pytest.mark.parametrize(
     "bug",
     [
-        "zs3.JoiningStore._is_in_place = lambda *_: True",
+        "zs3.part_offsets = lambda parts, old=zs3.part_offsets:"
+        " ((part, (zs3.slot_of(part) or [offset])[0]) for part, offset in old(parts))",
         "zs3.fallocate = lambda file, mode, start, size, old=zs3.fallocate:"
         " old(file, mode, 0, start + size)",
     ],

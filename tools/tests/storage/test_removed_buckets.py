@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+import zs3
 from support.mirrors import EXPIRED
 from support.owners import Owner
 from support.servers import ACL, BUCKET_NUMBERS, Server
@@ -235,3 +236,29 @@ def test_a_bucket_made_with_mkdir_keeps_its_encoded_keys_when_it_is_moved_back(o
     s3.put("folder/").ok()
     replace_directory(owner, s3, "mv $old $new")
     assert s3.keys("") == ["folder/"]
+
+
+ALLOW = {"Effect": "Allow"}
+DENY = {"Effect": "Deny"}
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "kept"),
+    [
+        ("policy", json.dumps({"Statement": ALLOW}), ""),
+        ("policy", json.dumps({"Statement": [ALLOW, DENY]}), zs3.json_text({"Statement": [DENY]})),
+        ("policy", json.dumps({"Statement": DENY}), json.dumps({"Statement": DENY})),
+        ("lifecycle", "<Expiration>", ""),
+        ("lifecycle", "<AbortIncompleteMultipartUpload>", "<AbortIncompleteMultipartUpload>"),
+        (zs3.ACL, "private", "private"),
+        (zs3.TAGS, "public=Expiration>", "public=Expiration>"),
+    ],
+)
+def test_an_unknown_directory_gets_only_what_neither_publishes_nor_deletes(
+    store, tmp_path, name, text, kept
+):
+    store.change("bucket", "", name, text)
+    (tmp_path / "bucket").rename(tmp_path / ".moved")
+    store.files.note_if_gone("bucket")
+    (tmp_path / "bucket").mkdir()
+    assert store.stat_bucket("bucket").settings.get(name, "") == kept

@@ -9,7 +9,6 @@ import argparse
 import contextlib
 import errno
 import functools
-import io
 import os
 import random
 import shutil
@@ -80,22 +79,16 @@ class InlineThreads:
 
 
 class PlainWire(Wire):
-    """Delivers messages without HTTP and signatures, which would take half of the time."""
+    """Delivers small messages without HTTP and signatures, which would take half of the time."""
 
     def deliver(self, question: zs3_dist.Question, to: zs3_dist.Contact) -> zs3_dist.Reply:
         sender = self.seal.own
         store = self.machines.reached(sender.address, to.address)
         if store is None:
             return zs3_dist.Reply(0)
-        if to.node not in (0, store.cluster.own.node):
-            return super().deliver(question, to)
         name, _, block = question.path.partition("/")
-        if block:
-            body = io.BytesIO(bytes(question.body))
-            wire = types.SimpleNamespace(readinto=body.readinto, declared=len(question.body))
-            return zs3_dist.Reply(
-                *store._answer(name, block, zs3_dist.PeerRequest(sender, wire, "-"))
-            )
+        if block or to.node not in (0, store.cluster.own.node):
+            return super().deliver(question, to)
         greeting, fields = zs3_dist.parse_message(name, question.body)
         answer = store.cluster.reply(name, fields, sender, greeting)
         body = zs3_dist.pack([store.cluster.greeting(sender.node), answer])

@@ -2,6 +2,7 @@
 
 import collections
 import contextlib
+import ctypes
 import errno
 import itertools
 import os
@@ -13,6 +14,17 @@ from support.client import Client
 from support.servers import ACL
 
 WHOLE_DISK = "the whole disk"
+
+
+def replace_syncfs(patch, syncfs):
+    """Let syncfs(file), which returns whether it has succeeded, replace the system call."""
+
+    class Library(ctypes.CDLL):
+        def syncfs(self, file):
+            return 0 if syncfs(file) else -1
+
+    patch.setattr(ctypes, "CDLL", Library)
+    patch.setattr(zs3, "is_on_local_disk", lambda _: True)
 
 
 class Disk(contextlib.ExitStack):
@@ -27,10 +39,10 @@ class Disk(contextlib.ExitStack):
         patch = self.enter_context(pytest.MonkeyPatch.context())
         patch.delenv("ZS3_FSYNC", raising=False)
         patch.setattr(os, "fsync", self.fsync)
-        patch.setattr(zs3, "_sync_disk", self.syncfs)
+        replace_syncfs(patch, self.syncfs)
         # Two directories with the same hash can cost one more flush, so give each its own slot.
         slots = collections.defaultdict(itertools.cycle(range(len(zs3.NEW_DIRECTORIES))).__next__)
-        patch.setattr(zs3, "_new_directory_slot", slots.__getitem__)
+        patch.setattr(zs3, "hash", slots.__getitem__, raising=False)
         patch.setattr(zs3, "NEW_DIRECTORIES", bytearray(zs3.NO_NEW_DIRECTORIES))
 
     def start(self, **options):
@@ -48,7 +60,7 @@ class Disk(contextlib.ExitStack):
             self.paths.append(path)
             self.on_flush(path)
 
-    def syncfs(self, _directory):
+    def syncfs(self, _file):
         self.paths.append(WHOLE_DISK)
         self.on_flush(WHOLE_DISK)
         return True

@@ -1,0 +1,46 @@
+"""An import flushes its copies before it counts as finished."""
+
+import os
+import sys
+from unittest import mock
+
+import pytest
+
+import zs3
+from support.minio_volumes import Old
+from support.steps import record_steps
+from tools._minio.migration import first_start, inventory, stored_variables
+from tools._minio.migration.first_start import EarlyOptions
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+
+
+@pytest.fixture
+def old(tmp_path):
+    old = Old(tmp_path)
+    old.put_settings("photos")
+    old.put("photos/cat", b"meow")
+    return old
+
+
+def test_the_first_start_flushes_everything_before_the_import_gets_its_name(old, monkeypatch):
+    [root] = old.drives
+    steps = record_steps(root, monkeypatch)
+    credentials = {"minioadmin": zs3.Credential("admin", "minioadmin", "minioadmin")}
+    with mock.patch.dict(os.environ):
+        first_start.VolumeImport(root, EarlyOptions(credentials), set()).run()
+    record = f"{first_start.UNFINISHED}/{inventory.RECORD}"
+    assert steps.has(f"flush {record}.new, name {record}, flush {first_start.UNFINISHED}")
+    assert steps.has(f"flush everything, name {first_start.IMPORTED}, flush .")
+
+
+def test_the_stored_variables_are_flushed(tmp_path, monkeypatch):
+    steps = record_steps(tmp_path, monkeypatch)
+    stored_variables.write_variables(tmp_path, {})
+    assert steps.has(f"flush {stored_variables.VARIABLES_FILE}, flush .")
+
+
+def test_import_minio_flushes_its_copies_before_it_exits(old, tmp_path, monkeypatch):
+    steps = record_steps(tmp_path, monkeypatch)
+    assert old.copy(tmp_path / "data") == 0
+    assert steps.has("name data/photos/cat, flush everything")

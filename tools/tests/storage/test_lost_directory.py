@@ -1,0 +1,107 @@
+"""Nothing changes a data directory that is read-only, or that has replaced the server's own."""
+
+import contextlib
+import os
+import signal
+import sys
+import threading
+import time
+from pathlib import Path
+
+import pytest
+
+import zs3
+from support.boto import raw_client
+from support.servers import ACL, Server
+from support.stores import raises
+from tools.extensions._shared.durable_queue import SharedState
+from tools.extensions._usage.counts import counting_turn
+
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="it cannot move an open directory")
+
+CRASHED = f"temp-{0:016}"  # the name of a server's temporary files
+
+
+def replace(folder):
+    folder.rename(folder.with_name("unmounted"))
+    folder.mkdir()
+
+
+@pytest.fixture
+def running(folder):
+    """A server that runs no background jobs, and whose data directory has been replaced."""
+    args = zs3.parse_arguments([f"--data-dir={folder}"])
+    zs3.prepare_folder(args)
+    with contextlib.closing(zs3.open_store(args)) as store:
+        running = zs3.Service(store, zs3.make_settings(args))
+        store.create_bucket("bucket")
+        replace(folder)
+        yield running
+
+
+def test_each_request_is_ServiceUnavailable(folder):
+    with zs3.start(data_dir=folder, bucket="photos") as server:
+        replace(folder)
+        (folder / "photos").mkdir()
+        with contextlib.closing(raw_client(server)) as s3:
+            responses = (
+                s3.service(),
+                s3.on_bucket("PUT"),
+                s3.on_bucket("GET"),
+                s3.put("k"),
+                s3.delete("k"),
+            )
+        assert {response.error for response in responses} == {"ServiceUnavailable"}
+    assert list(folder.rglob("*")) == [folder / "photos"]
+
+
+def test_the_store_and_background_jobs_change_nothing(running, folder):
+    store = running.store
+    with raises("ServiceUnavailable"):
+        list(store.scan_buckets("other", ""))
+    for use in store.create_bucket, store.stat_bucket:
+        with raises("ServiceUnavailable"):
+            use("bucket")
+    SharedState(running.settings, f"{folder}/.state").set(lost=1)
+    with counting_turn(running, "bucket"):
+        assert not os.listdir(folder)
+
+
+def test_leftovers_are_not_swept(running, folder, monkeypatch):
+    def stop_after_one_sweep(seconds, sleep=time.sleep):
+        if threading.current_thread() is tester:
+            raise InterruptedError
+        sleep(seconds)
+
+    tester = threading.current_thread()
+    leftovers = [folder / ".locks" / CRASHED, folder / ".tmp" / f"{CRASHED}-1"]
+    for path in leftovers:
+        path.parent.mkdir()
+        path.touch()
+    with monkeypatch.context() as patch, pytest.raises(InterruptedError):
+        patch.setattr(time, "sleep", stop_after_one_sweep)
+        zs3.sweep_leftovers(running)
+    assert all(path.exists() for path in leftovers)
+    zs3.delete_leftovers(str(folder))
+    assert not any(path.exists() for path in leftovers)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_no_new_worker_starts(folder):
+    with Server(ACL, "--workers=2", data=folder) as server:
+        pid = server.process.pid
+        worker = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[0]
+        replace(folder)
+        os.kill(int(worker), signal.SIGKILL)
+        server.wait_for_line("cannot start a worker")
+        assert not os.listdir(folder)
+
+
+def test_a_read_only_server_writes_no_values_or_queues(tmp_path):
+    settings = zs3.Settings({}, read_only=True, options={"data_dir": str(tmp_path), "fsync": False})
+    with pytest.raises(OSError, match="--read-only"):
+        zs3.shared_value(settings, "value", str)
+    with pytest.raises(OSError, match="--read-only"):
+        zs3.Outbox(settings, "queue").make_directory()
+    assert not os.listdir(tmp_path)

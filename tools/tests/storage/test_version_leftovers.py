@@ -1,0 +1,91 @@
+"""Deleting and replacing versions works whatever a crash or another application has left."""
+
+import errno
+import os
+import sys
+
+import pytest
+
+import zs3
+from support.stores import stored
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs extended attributes")
+
+
+def test_a_version_keeps_its_id_if_only_the_record_without_it_fits_an_attribute(store, monkeypatch):
+    def set_short(file, name, value, setxattr=os.setxattr):
+        if len(value) > 68:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        setxattr(file, name, value)
+
+    store.versions.set_state("bucket", zs3.ENABLED)
+    monkeypatch.setattr(os, "setxattr", set_short)
+    assert stored(store, b"new").headers == store.stat_object("bucket", "k").headers != {}
+
+
+def test_deleting_an_older_or_unknown_version_changes_nothing_else(store):
+    def delete(version):
+        return zs3.MARKER in store.files.delete_version("bucket", "k", version)
+
+    stored(store, b"null")
+    store.versions.set_state("bucket", zs3.ENABLED)
+    stored(store, b"old")
+    marker = store.delete_object("bucket", "k", zs3.NO_CONDITION)[zs3.VERSION_ID]
+    current = stored(store, b"current")
+    assert [delete(marker), delete("null"), delete("null")] == [True, False, False]
+    assert store.stat_object("bucket", "k").etag == current.etag
+
+
+def test_a_write_while_versioning_is_suspended_replaces_the_saved_null_version(store):
+    stored(store, b"null")
+    for state in zs3.ENABLED, zs3.SUSPENDED:
+        store.versions.set_state("bucket", state)
+        stored(store, state.encode())
+    assert not store.files.named("bucket", "k", "null")
+
+
+def test_a_marker_that_a_crash_has_left_does_not_hide_the_previous_version(store, tmp_path):
+    store.versions.set_state("bucket", zs3.ENABLED)
+    old, current = stored(store, b"old"), stored(store, b"current")
+    os.link(tmp_path / "bucket/k", tmp_path / "kept")
+    store.delete_object("bucket", "k", zs3.NO_CONDITION)
+    os.rename(tmp_path / "kept", tmp_path / "bucket/k")
+    store.files.delete_version(
+        "bucket", "k", zs3.id_of(store.files.name_of("bucket", "k", current))
+    )
+    assert store.stat_object("bucket", "k").etag == old.etag
+
+
+def test_a_leftover_null_marker_does_not_turn_the_current_object_into_a_marker(store):
+    store.versions.set_state("bucket", zs3.SUSPENDED)
+    stored(store, b"null")
+    store.files.add_marker("bucket", "k", zs3.SUSPENDED)  # and then the server crashed
+    assert zs3.MARKER not in store.files.delete_version("bucket", "k", "null")
+
+
+def test_deleting_a_version_of_a_lost_file_makes_no_other_version_current(store, tmp_path):
+    store.versions.set_state("bucket", zs3.ENABLED)
+    marker = store.delete_object("bucket", "k", zs3.NO_CONDITION)[zs3.VERSION_ID]
+    for content in b"first", b"second", b"lost":
+        stored(store, content)
+    (tmp_path / "bucket/k").unlink()
+    for version in marker, zs3.id_of(store.files.saved("bucket", "k")[0]):
+        store.files.delete_version("bucket", "k", version)
+        assert not (tmp_path / "bucket/k").exists()
+
+
+@pytest.mark.parametrize("change", ["another program replaces the file", "the marker is deleted"])
+def test_a_batch_does_not_rely_on_an_outdated_marker(store, tmp_path, monkeypatch, change):
+    monkeypatch.setattr(zs3, "PREPARE_SECONDS", 3600)
+    store.versions.set_state("bucket", zs3.ENABLED)
+    stored(store, b"old")
+    with store.files.deleting(store, "bucket", {"k"}) as view:
+        if "marker" in change:
+            store.files.forget("bucket", "k", store.files.saved("bucket", "k")[:1])
+        else:
+            (tmp_path / "new").write_bytes(b"replaced")
+            (tmp_path / "new").replace(tmp_path / "bucket/k")
+        size = store.stat_object("bucket", "k").size
+        view.delete_object("bucket", "k", zs3.NO_CONDITION)
+    latest, *older = store.versions.scan("bucket", "", "", "", "")
+    assert latest.is_marker and size in [version.info.size for version in older]
