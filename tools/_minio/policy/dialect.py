@@ -11,7 +11,7 @@ from typing import Any
 
 import zs3
 
-from .policies import with_implied_actions
+from .policies import passes_in_minio, with_implied_actions
 from .statements import as_list, resources_of
 
 # A pattern for zs3's actions -> the actions that MinIO requires instead. The first match counts.
@@ -94,24 +94,15 @@ def with_folder_keys(statement: dict[str, Any]) -> dict[str, Any]:
     return statement | {element: [*dict.fromkeys(resources + added)]} if added else statement
 
 
-def holds_for(test: Test, value: str | None) -> bool:
-    """Return whether a value passes a test. Raises S3Error."""
-    operator, _, patterns = zs3.parse_policy_condition(*test)
-    if operator == "Null":
-        return patterns == ["true" if value is None else "false"]
-    if value is None:  # MinIO's NumericNotEquals needs a value too
-        return "StringNot" in operator or "IfExists" in operator
-    return any(zs3.compare(operator, value, each) for each in patterns) != ("Not" in operator)
-
-
 def equivalent_tests(test: Test) -> list[list[Test]]:
     """Return the lists of tests of which a request passes one in zs3 if it passed in MinIO."""
     operator, key, _ = test
     if key.lower() not in UNSENT_VALUES:
         return [[test]]
     in_minio, in_zs3 = UNSENT_VALUES[key.lower()]
-    passed = holds_for(test, in_minio)
-    if passed == holds_for(test, None if operator == "Null" else in_zs3):
+    _, _, patterns = zs3.parse_policy_condition(*test)
+    passed = passes_in_minio(operator, in_minio, patterns)
+    if passed == zs3.passes(operator, None if operator == "Null" else in_zs3, patterns):
         return [[test]]
     if passed:
         return [[test], [("Null", key, "true")]]

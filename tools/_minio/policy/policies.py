@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from zs3 import (
@@ -20,6 +20,7 @@ from zs3 import (
     as_patterns,
     matches,
     parse_policy_condition,
+    passes,
     require,
     statement_label,
 )
@@ -128,6 +129,13 @@ def is_minio_action(pattern: str, is_case_sensitive: bool = True) -> bool:
     """Return whether a pattern matches one of MinIO's S3 actions, or is for another service."""
     known = S3_ACTIONS if is_case_sensitive else map(str.lower, S3_ACTIONS)
     return pattern.startswith(OTHER_SERVICES) or any(matches(name, [pattern]) for name in known)
+
+
+def passes_in_minio(operator: str, found: str | None, values: Sequence[str]) -> bool:
+    """Like zs3.passes, but even NumericNotEquals needs a number."""
+    if operator.startswith("Numeric") and not found:
+        return operator.endswith("IfExists")
+    return passes(operator, found, values)
 
 
 def parse_statement(statement: Any, user: str) -> tuple[Statement, str]:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from fnmatch import fnmatchcase
 from typing import Any
 
 import zs3
@@ -27,7 +26,7 @@ def as_list(value: Any) -> list[Any]:
 
 def is_match(text: str, pattern: str) -> bool:
     """Return whether a text matches a pattern with the wildcards * and ?."""
-    return fnmatchcase(text, pattern.replace("[", "[[]"))
+    return zs3.matches(text, zs3.as_patterns(pattern))
 
 
 def resources_of(statement: StatementJson) -> list[str]:
@@ -69,11 +68,10 @@ class WholeBucket(zs3.PolicyContext):
         patterns = [*map(zs3.unescaped, statement.resources)]
         if statement.effect == "Deny":
             return statement.not_resource or any(touches(each, self.bucket) for each in patterns)
-        if statement.conditions or statement.not_resource:
-            return False
         # MinIO matches a request for a bucket as both BUCKET and BUCKET/.
         is_named = self.bucket in patterns and not zs3.ON_OBJECTS.match(self.action)
-        return is_named or any(covers_objects(each, self.bucket) for each in patterns)
+        is_covered = is_named or any(covers_objects(each, self.bucket) for each in patterns)
+        return is_covered and not (statement.conditions or statement.not_resource)
 
 
 def describe(statement: StatementJson) -> str:

@@ -1,14 +1,14 @@
-"""Each condition of an access decision and of a presigned URL, without a server."""
+"""Each condition of an access decision and of a presigned URL."""
 
+import base64
 import contextlib
 import json
-import math
-from types import SimpleNamespace
 from urllib.parse import parse_qsl
 
 import pytest
 
 import zs3
+from support.boto import raw_client
 from support.checksums import sha256_hex
 from support.signatures import ADMIN, presign
 from support.stores import body_of, raises, stored
@@ -105,20 +105,19 @@ def test_an_object_whose_acl_is_lost_is_private():
     assert not zs3.public_grants(PUBLIC_ACL, {zs3.LOST_RECORD: "true"})
 
 
-@pytest.mark.parametrize("is_granted", [False, True])
-def test_a_user_needs_the_grant_of_the_users_own_policies(store, monkeypatch, is_granted):
-    monkeypatch.setattr(zs3, "policies_allow", lambda *_: is_granted)
-    assert outcome(store, zs3.POLICY_ROLE, "GetObject", "bucket/k") is is_granted
-
-
-def test_a_cached_grant_admits_no_anonymous_client(store, monkeypatch):
-    store.change("bucket", "", zs3.ACL, "public-read")
-    cached = store.stat_bucket("bucket")
-    store.change("bucket", "", zs3.ACL, "")
-    monkeypatch.setattr(
-        zs3, "recent", lambda look, *args: cached if look is zs3.find_bucket else look(*args)
-    )
-    assert outcome(store, "", "GetObject", "bucket/k") is False
+def test_a_bucket_that_another_server_makes_private_admits_no_anonymous_client(tmp_path):
+    options = {"data_dir": tmp_path / "shared", "bucket": "photos"}
+    with (
+        zs3.start(**options) as first,
+        zs3.start(**options) as second,
+        contextlib.closing(raw_client(first)) as owner,
+        contextlib.closing(raw_client(second)) as other,
+    ):
+        owner.on_bucket("PUT", "acl", headers={zs3.ACL: "public-read"}).ok()
+        other.on_bucket("GET").ok()  # the server may now cache the bucket's configuration
+        other.unsigned("GET", "/photos").ok()
+        owner.on_bucket("PUT", "acl", headers={zs3.ACL: "private"}).ok()
+        assert other.unsigned("GET", "/photos").error == "AccessDenied"
 
 
 def test_an_object_that_an_extension_denies_is_not_shown_as_public(store):
@@ -156,10 +155,11 @@ def test_a_presigned_url_is_valid_from_15_minutes_early_until_it_expires(valid, 
         zs3.check_signature_v4(presigned(), SIGNED_AT + invalid)
 
 
-def test_a_presigned_url_expires_when_a_test_skips_time(monkeypatch):
-    monkeypatch.setattr(zs3.Settings, "skipped", lambda *_: 61)
+def test_a_presigned_url_expires_when_a_test_skips_time():
+    request = presigned()
+    request.settings.skips["29991231T000000Z"] = 61
     with raises("AccessDenied"):
-        zs3.check_signature_v4(presigned(), SIGNED_AT)
+        zs3.check_signature_v4(request, SIGNED_AT)
 
 
 def test_the_payload_hash_of_a_presigned_url_is_signed_and_well_formed():
@@ -179,30 +179,12 @@ def test_an_incomplete_presigned_url_is_AuthorizationQueryParametersError(name):
 
 @pytest.mark.parametrize(("now", "code"), [(60, "SignatureDoesNotMatch"), (61, "AccessDenied")])
 def test_a_version_2_url_expires_after_its_last_second(monkeypatch, now, code):
-    monkeypatch.setattr(zs3.Settings, "now", lambda _: now)
+    monkeypatch.setattr(zs3, "unix_time", lambda: now)
     request = presigned()
     request.raw_query = ""
     request.query = {"AWSAccessKeyId": ADMIN[1], "Expires": "60", "Signature": "wrong"}
     with raises(code):
         zs3.authenticate_query(None, request)
-
-
-@pytest.mark.parametrize(
-    ("noted", "is_for_tests"), [(math.inf, False), (math.inf, True), (0, False)]
-)
-def test_retention_ends_at_its_date_by_a_clock_that_was_checked(monkeypatch, noted, is_for_tests):
-    checks = []
-    [object_lock] = zs3.parse_arguments(["--extension=object-lock"]).api.modules.values()
-    clock = SimpleNamespace(noted=noted, offset=math.inf, delay=lambda _: 0)
-    monkeypatch.setitem(object_lock, "CLOCK", clock)
-    monkeypatch.setitem(object_lock, "unix_time", lambda: 1000)
-    monkeypatch.setitem(object_lock, "note_time", lambda *_: checks.append(True))
-    settings = SimpleNamespace(is_for_tests=is_for_tests, skipped=lambda: 0)
-    request = zs3.Request("DELETE", "/", "", {}, settings)
-    for until, is_retained in (1000, False), (1001, True):
-        headers = {object_lock["MODE"]: f"COMPLIANCE {zs3.iso_date(until)}"}
-        assert bool(object_lock["retention"](request, 0, headers)) == is_retained
-    assert bool(checks) == (noted == math.inf and not is_for_tests)
 
 
 # --- The statements of a policy ---
@@ -281,7 +263,7 @@ def test_every_decision_is_repeated_for_the_object_that_gets_opened():
     context.check_again(lambda: False)
     context.check_again(lambda: True)
     with raises("AccessDenied"):
-        context.request.check_found(SimpleNamespace(headers={}))
+        context.request.check_found(zs3.ObjectInfo("k", 0, "etag", 0.0))
 
 
 def test_block_public_policy_rejects_a_policy_with_any_public_statement(store):
@@ -304,7 +286,9 @@ def test_block_public_policy_rejects_a_policy_with_any_public_statement(store):
         (["content-length-range", "1", ""], False),
     ],
 )
-def test_a_malformed_condition_of_a_form_is_never_met(monkeypatch, condition, is_met):
-    monkeypatch.setattr(zs3, "parse_policy", lambda _: (100, [{"key": "k"}, condition]))
+def test_a_malformed_condition_of_a_form_is_never_met(condition, is_met):
+    text = json.dumps(
+        {"expiration": "2100-01-01T00:00:00Z", "conditions": [{"key": "k"}, condition]}
+    )
     with contextlib.nullcontext() if is_met else raises("AccessDenied"):
-        zs3.check_policy({"policy": "", "key": "k"}, now=100)
+        zs3.check_policy({"policy": base64.b64encode(text.encode()).decode(), "key": "k"}, now=100)

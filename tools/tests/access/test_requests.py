@@ -1,13 +1,17 @@
 """The checks of a request, each on its own and at its boundary."""
 
+import contextlib
 import hashlib
 import io
-from types import SimpleNamespace
+import json
 
 import pytest
 
 import zs3
+from support.boto import raw_client
+from support.checksums import md5_base64
 from support.stores import raises
+from support.users import deny, policy
 
 
 def upload(data, headers):
@@ -43,7 +47,7 @@ def test_a_body_of_any_number_of_blocks_has_exactly_its_declared_length(size, mo
 
 def request_for(method, key="k", headers=None, **query):
     request = zs3.Request(method, "/", "", headers or {}, zs3.Settings({}), bucket="bucket")
-    request.key, request.query, request.credential = key, query, object()
+    request.key, request.query, request.credential = key, query, zs3.Credential("admin", "KEY", "")
     return request
 
 
@@ -81,35 +85,30 @@ def test_a_stranger_learns_only_that_a_decision_can_be_retried(code, may_know, s
         raise zs3.S3Error(code)
 
     request = request_for("GET")
-    request.settings = SimpleNamespace(api=SimpleNamespace(decisions=[fail]))
+    request.settings = zs3.Settings({}, api=zs3.Api(decisions=[fail]))
     request.steps = {zs3.REVEALED: [lambda *_: may_know]}
     with raises(shown):
         zs3.authorize(None, request, "GetObject")
 
 
 @pytest.mark.parametrize(
-    ("number", "checksums", "code"),
-    [(1, {}, "InvalidRequest"), (2, {"CRC32": "a"}, "InvalidPartOrder")],
+    ("number", "has_checksum", "code"),
+    [(1, False, "InvalidRequest"), (2, True, "InvalidPartOrder")],
 )
-def test_only_as_s3_needs_consecutive_parts_with_checksums(monkeypatch, number, checksums, code):
-    part = zs3.ObjectInfo("k", 1, "etag", 0.0, checksums={"CRC32": "a"})
-    monkeypatch.setattr(zs3, "stored_parts", lambda *_: {1: part, 2: part})
-    composite = SimpleNamespace(checksum_type=zs3.COMPOSITE, algorithm="CRC32")
-    request = request_for("POST", uploadId="id")
-    assert zs3.match_parts(None, request, composite, [(number, "etag", checksums)]) == [part]
-    request.settings = SimpleNamespace(as_s3=True, min_part_bytes=1)
-    assert zs3.match_parts(None, request, composite, [(1, "etag", part.checksums)]) == [part]
-    with raises(code):
-        zs3.match_parts(None, request, composite, [(number, "etag", checksums)])
+def test_a_test_server_needs_consecutive_parts_with_checksums(number, has_checksum, code):
+    with zs3.start(bucket="photos") as server, contextlib.closing(raw_client(server)) as s3:
+        upload = s3.create_upload("k", x_amz_checksum_algorithm="CRC32")
+        etag = s3.put_part("k", upload, number, x_amz_checksum_crc32="AAAAAA==").ok().etag
+        part = zs3.xml(
+            PartNumber=number, ETag=etag, ChecksumCRC32="AAAAAA==" if has_checksum else None
+        )
+        body = zs3.xml(CompleteMultipartUpload=zs3.xml(Part=part)).encode()
+        assert s3.on_key("POST", "k", {"uploadId": upload}, body).error == code
 
 
-def test_a_server_is_ready_only_with_its_quorum_and_its_buckets():
-    store = SimpleNamespace(unready_reason=lambda: "no quorum")
-    service = SimpleNamespace(settings=zs3.Settings({}), store=store, ready=False)
-    with raises("ServiceUnavailable"):
-        zs3.check_ready(service)
+def test_a_server_is_not_ready_before_it_has_created_its_buckets(store):
     with raises("SlowDown"):
-        zs3.check_ready(service, with_quorum=False)
+        zs3.check_ready(zs3.Service(store, zs3.Settings({})))
 
 
 def test_an_upload_without_a_checksum_type_counts_as_FULL_OBJECT():
@@ -123,18 +122,25 @@ def test_an_upload_without_a_checksum_type_counts_as_FULL_OBJECT():
         )
 
 
-def test_delete_objects_checks_the_condition_and_the_version_of_each_object(monkeypatch):
-    def deletion(**fields):
-        return zs3.deletion(None, request, {"Key": "k"} | fields, has_versions=False)
-
-    request, seen = request_for("POST", "", {"if-match": "of the request"}), set()
-    monkeypatch.setattr(
-        zs3, "authorize", lambda _, asked, _action: seen.add(asked.header("if-match"))
+@pytest.mark.parametrize(
+    ("fields", "code"),
+    [
+        ("<ETag>*</ETag>", None),
+        ("", "AccessDenied"),
+        ("<ETag>*</ETag><Size>0</Size>", "NotImplemented"),
+    ],
+)
+def test_a_policy_sees_the_condition_of_each_object_in_a_batch(disk, fields, code):
+    disk.put("k").ok()
+    needs_condition = deny("DeleteObject", f"{disk.bucket}/*", Null={"s3:if-match": "true"})
+    text = json.dumps(policy(needs_condition | {"Principal": "*"}))
+    disk.on_bucket("PUT", "policy", text.encode()).ok()
+    body = f"<Delete><Object><Key>k</Key>{fields}</Object></Delete>".encode()
+    answer = disk.on_bucket(
+        "POST", "delete", body, {"content-md5": md5_base64(body), "if-match": "*"}
     )
-    assert deletion(ETag="etag", VersionId="null") == ("k", "", zs3.Condition(if_match="etag"))
-    assert seen == {"etag"}
-    assert deletion(Size="1").code == "NotImplemented"
-    assert deletion(VersionId=zs3.id_of(zs3.new_name(1, ""))).code == "NoSuchVersion"
+    disk.on_bucket("DELETE", "policy").ok()
+    assert answer.ok().text("Error/Code") == code
 
 
 def test_a_trailer_has_a_size_limit():
@@ -152,4 +158,4 @@ def test_a_signed_stream_rejects_a_chunk_without_a_signature():
     request = request_for("PUT")
     request.credential, request.wire = zs3.ANYONE, zs3.WireBody(io.BytesIO(b"0\r\n\r\n"), 5)
     with raises("InvalidChunkSizeError"):
-        list(zs3.aws_chunks(request, None, SimpleNamespace(amz_date="20260101", region="r")))
+        list(zs3.aws_chunks(request, None, zs3.Authorization("", "r", "20260101", "", "")))

@@ -397,3 +397,10 @@ def test_an_sts_request_that_signs_a_header_twice_is_AccessDenied(server: Server
     call.headers["authorization"] = call.headers["authorization"].replace("host;", "host;host;")
     with contextlib.closing(Sender(server.port)) as sender:
         assert sender.send(call.to_message()).text("Error/Code") == "AccessDenied"
+
+
+def test_a_signature_for_sts_covers_the_body(server: Server) -> None:
+    call = sts_call({"Action": "GetCallerIdentity"}, ADMIN)
+    call.body = b"Action=AssumeRole"
+    with contextlib.closing(Sender(server.port)) as sender:
+        assert sender.send(call.to_message()).text("Error/Code") == "SignatureDoesNotMatch"

@@ -132,8 +132,10 @@ class Setups:
         self.accounts["group_mappings"][bucket] = {"policy": policy}
         session = self.random_policy(bucket, f"{bucket}-session")
         parent = rng.choice(["root", f"{bucket}-user"])
-        self.sessions[session] = parent, self.policies[bucket][session]
-        self.clients[bucket].append(session)
+        policy = self.policies[bucket][session]
+        if "NotAction" not in str(policy):  # MinIO denies such a session every request
+            self.sessions[session] = parent, policy
+            self.clients[bucket].append(session)
 
     def disable_some(self, mc):
         for bucket in self.accounts["groups"]:

@@ -114,6 +114,11 @@ def test_a_post_is_stored_only_if_all_conditions_of_its_policy_hold(
     assert outcome(s3, post_form(s3, form)) == code, sentence
 
 
+def test_a_form_for_another_bucket_is_AccessDenied_even_with_a_bucket_field(s3: Client) -> None:
+    form = signed_form("other", {"key": "user/a"}) | {"bucket": "other"}
+    assert outcome(s3, post_form(s3, form)) == "AccessDenied"
+
+
 DATES = (
     '"2133-09-13T07:52:58+02:00"', '"2133-10-17 03:15:59 UTC"', '"0000-01-01T00:00:00Z"',
     '"2133-02-30T00:00:00Z"', '"9999-12-31T24:00:00Z"', '"soon"', "4102444800", "null", "{}",
