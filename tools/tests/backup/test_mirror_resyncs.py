@@ -52,6 +52,14 @@ def test_an_old_backup_replaces_nothing_newer_even_with_mirror_overwrite(site, h
     assert site.status()["mirror"]["different_keys"] == ["photos/k"]
 
 
+def test_an_old_backup_does_not_bring_back_a_deleted_tag(site):
+    site.here.put("k", b"1", x_amz_tagging="expire=yes").ok()
+    backup = shutil.copytree(site.data, site.top / "backup")
+    site.here.on_key("DELETE", "k", "tagging").ok()
+    site.switch_to(backup)
+    assert tags(site.there) == {}
+
+
 def test_a_file_that_is_lost_before_it_is_sent_deletes_nothing(site):
     site.put(k=b"old")
     site.reject("ServiceUnavailable")

@@ -38,6 +38,9 @@ def test_of_many_edits_the_first_and_the_latest_copy_of_each_key_are_saved(site)
         site.wait()
     assert contents(site.there) == {"a": b"a3", "b": b"b3"}
     assert saved(site) == [b"a0", b"a2", b"b0", b"b2"]
+    site.write("a", b"unsent edit")
+    site.put(a=None)
+    assert saved(site) == [b"a0", b"a2", b"a3", b"b0", b"b2"]
 
 
 def test_a_client_gives_up_only_the_object_that_it_has_seen(site):
@@ -59,14 +62,27 @@ def test_a_new_key_does_not_replace_an_object_that_the_source_never_had(site):
 
 
 def test_the_original_is_saved_if_its_new_name_is_lost_during_an_outage(site):
-    site.put(old=b"only copy")
-    site.reject("ServiceUnavailable")
-    site.here.copy("old", "new").ok()
-    site.put(old=None)
-    (site.bucket / "new").unlink()
-    site.heal()
-    site.wait()
-    assert contents(site.there) == {} and saved(site) == [b"only copy"]
+    site.put(old=b"first")
+    for successor in b"second", b"third":
+        site.reject("ServiceUnavailable")
+        site.here.copy("old", "new").ok()
+        site.put(old=None)
+        site.put(old=successor)
+        (site.bucket / "new").unlink()
+        site.heal()
+        site.wait()
+    assert contents(site.there) == {"old": b"third"} and saved(site) == [b"first", b"second"]
+
+
+def test_nothing_is_deleted_once_the_data_directory_is_gone(site):
+    def unmount(request):
+        if (request.method, request.key) == ("HEAD", "k") and site.data.exists():
+            site.data.rename(site.top / "unmounted")
+
+    site.put(k=b"1")
+    site.target.set_gate(unmount)
+    site.here.delete("k")
+    assert not site.data.exists() and contents(site.there) == {"k": b"1"}
 
 
 @pytest.mark.parametrize("code", ["AccessDenied", "InvalidObjectState"])

@@ -1,6 +1,7 @@
 """A restore removes, replaces and publishes only what it may, and reports what may be lost."""
 
 import contextlib
+import json
 import uuid
 
 import pytest
@@ -75,6 +76,46 @@ def test_any_single_doubt_keeps_a_copy_that_the_server_has_lost(backup, tmp_path
         (tmp_path / ".mirror").mkdir()
     backup.restore()
     assert ("lost" in backup.local_keys()) == bool(doubt)
+
+
+def test_a_second_run_removes_only_the_copy_whose_original_is_gone(backup, tmp_path):
+    backup.set_versioning(zs3.ENABLED)
+    first = backup.put("k")
+    backup.put("k")
+    backup.restore()
+    backup.client.request("DELETE", "bucket", "k", {"versionId": first})
+    backup.restore()
+    assert len(backup.destination.versions_of("bucket", "k")) == 1
+    assert len(files_in(tmp_path, ".replaced")) == 1
+
+
+def test_a_second_run_leaves_an_unchanged_copy_alone(backup, tmp_path):
+    backup.put("k")
+    backup.restore()
+    backup.restore()
+    assert not files_in(tmp_path, ".replaced")
+
+
+def test_a_run_that_lists_no_versions_removes_no_version(backup):
+    backup.set_versioning(zs3.ENABLED)
+    for _ in range(2):
+        backup.put("k")
+    backup.restore()
+    backup.restore(current_only=True)
+    assert len(backup.destination.versions_of("bucket", "k")) == 2
+
+
+def test_a_public_policy_is_not_applied_to_objects_that_the_server_lacks(backup):
+    backup.put("k")
+    backup.restore()
+    stored(backup.store, b"private", "own")
+    statement = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject"}
+    statement["Resource"] = f"arn:aws:s3:::{backup.client.endpoint.prefix}bucket/*"
+    body = json.dumps({"Statement": [statement]}).encode()
+    backup.client.request("DELETE", "bucket", query={zs3.BLOCK: ""})
+    backup.client.request("PUT", "bucket", query={"policy": ""}, body=body)
+    backup.restore(1, configuration=True)
+    assert zs3.POLICY not in backup.destination.settings("bucket")
 
 
 def test_either_kind_of_lock_keeps_a_version_that_the_server_has_lost(backup):

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import time
 
 import pytest
 
@@ -11,6 +12,7 @@ from support.corruption import flip_bit
 from support.mirrors import ENABLED, shown, tag
 from support.recovery import Site, contents, run_command
 from support.stores import stored
+from support.writes import deny_reading
 from tools.commands import restore
 from tools.commands._restore.destination import unless_changed
 from tools.commands._restore.history import make_plan
@@ -86,6 +88,26 @@ def test_files_that_are_set_aside_in_one_second_are_all_kept(tmp_path, monkeypat
         (tmp_path / "k").write_bytes(body)
         files.keep_file(str(tmp_path / "k"), "photos", "k")
     assert sorted(files_in(tmp_path, ".replaced").values()) == [b"first", b"second"]
+
+
+def test_as_of_keeps_the_last_copy_of_an_object_that_the_server_has_overwritten(site):
+    site.enable_versioning(only_on_target=True)
+    site.there.put("k", b"Monday").ok()
+    site.there.on_bucket("PUT", "versioning", SUSPENDED).ok()
+    site.clock.seconds += 20
+    site.there.put("k", b"Tuesday").ok()
+    assert site.restore("--current-only") == 0
+    site.clock.seconds += 20
+    moment = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time()))
+    site.clock.seconds += 20
+    site.there.put("k", b"ruined").ok()
+    assert site.restore(f"--as-of={moment}") == 1 and contents(site.here) == {"k": b"Tuesday"}
+
+
+def test_a_policy_that_only_the_data_directory_has_is_kept_and_reported(site):
+    deny_reading(site.here, "k").ok()
+    assert site.restore("--configuration") == 1 and "only the data directory" in site.output
+    assert b"Deny" in site.here.on_bucket("GET", "policy").body
 
 
 def test_a_corrupted_download_replaces_nothing_even_with_keep_mismatched(site):

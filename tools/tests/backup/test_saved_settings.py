@@ -10,7 +10,7 @@ import pytest
 
 import zs3
 from support.checksums import md5_base64
-from support.mirrors import EXPIRED
+from support.mirrors import EXPIRED, tag
 from support.recovery import Site
 from support.writes import configure, deny_reading, set_legal_hold
 from tools.extensions._mirror.configuration import may_grant
@@ -72,7 +72,7 @@ def roll_back(site, status=0):
     """Follow the backup guide after a mistake."""
     moment = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time()))
     site.clock.seconds += 20
-    upload(site, b"ruined", HELD)
+    upload(site, b"ruined", RETAINED)
     recover(site, f"--as-of={moment}", status=status, mirror_overwrite=True)
     site.start()
     assert site.problems() == ""
@@ -93,7 +93,7 @@ def test_a_rollback_and_later_uploads_keep_the_locks_that_only_the_target_has(si
     assert locks(site) == [
         (b"first", "COMPLIANCE", False),
         (b"second", None, False),
-        (b"ruined", None, True),
+        (b"ruined", "COMPLIANCE", False),
         (b"second", None, False),
         (b"first", None, False),
     ]
@@ -110,6 +110,7 @@ def test_a_rollback_keeps_the_settings_that_it_withholds_until_a_client_deletes_
     assert site.there.get(POLICY).body == policy.encode()
     assert site.restore("--saved-configuration", into=site.top / "later") == 1
     assert "photos?policy" in site.output and "photos?lifecycle" in site.output
+    assert "configured: 'photos?lifecycle'" not in site.output
     for name in "policy", "lifecycle":
         site.here.on_bucket("DELETE", name).ok()
     recover(site)
@@ -126,6 +127,7 @@ def test_an_old_backup_is_reported_and_removes_no_lock_or_setting(site):
     site.start(mirror_overwrite=True)
     site.start()
     assert site.problems() == ""
+    tag(site.here, "k", "new").ok()
     upload(site, b"later")
     assert b"Deny" in site.there.get(POLICY).body
     recover(site, status=1)  # the policy needs a check
@@ -142,6 +144,25 @@ def test_an_old_backup_does_not_bring_back_what_a_client_has_changed(site):
     site.switch_to(backup)
     assert site.status()["mirror"]["differences"] == 2
     assert site.there.get(locks_key("k")).body == saved and b"new" in site.there.get(POLICY).body
+
+
+def test_a_deletion_in_the_queue_of_an_old_backup_removes_no_setting(site):
+    site.reject("ServiceUnavailable")
+    site.here.on_bucket("DELETE", "policy").ok()
+    backup = shutil.copytree(site.data, site.top / "backup")
+    site.heal()
+    site.wait(61)
+    deny_reading(site.here, "other").ok()
+    site.switch_to(backup)
+    assert b"Deny" in site.there.get(POLICY).body
+
+
+def test_a_lock_that_was_added_while_the_mirror_was_off_is_saved(site):
+    version = upload(site, b"ledger", RETAINED)
+    site.start(mirror="")
+    set_legal_hold(site.here, "k", version).ok()
+    site.start()
+    assert site.problems() == "" and b'"ON"' in site.there.get(locks_key("k")).body
 
 
 def test_an_acceptance_does_not_cover_a_later_loss_of_the_same_setting(site):
@@ -242,6 +263,8 @@ def test_a_file_that_has_lost_its_metadata_keeps_its_saved_lock(site):
     upload(site, b"ledger", HELD)
     (site.bucket / "k").unlink()
     site.write("k", b"ledger")
+    site.start()
+    assert site.status()["mirror"]["different_keys"] == ["photos/k"]
     site.start(mirror_overwrite=True)
     recover(site)
     assert locks(site) == [(b"ledger", None, True)]
