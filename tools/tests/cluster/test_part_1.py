@@ -15,7 +15,7 @@ from support.servers import wait_until
 
 def leads(server):
     with contextlib.closing(sqlite3.connect(server.data / ".index" / "records.db")) as db:
-        term = zs3_dist.read_setting(db, "term")[0]
+        term = zs3_dist.read_setting(db, "term").value
     return term.endswith(zs3_dist.block_hash(f"127.0.0.1:{server.port}".encode())[:40])
 
 
