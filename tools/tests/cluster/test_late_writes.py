@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import io
 import json
 import socket
@@ -73,7 +72,7 @@ class Scene:
             assert self.send(self.other, *request).status < 500
         cluster.apart = set()
 
-    def delay(self, name, request, closes=True, seconds=0.8):
+    def delay(self, name, request, closes=True, seconds=0.8, is_lost=False):
         """Hold the victim's next message of this name on its link."""
         peers = self.cluster.stores[self.victim].cluster.peers
         deliver = peers.deliver
@@ -83,6 +82,8 @@ class Scene:
             if question.path.startswith(name) and not self.has_delayed:
                 self.has_delayed = True
                 self.stand_still(seconds, request, closes)
+                if is_lost:
+                    return zs3_dist.Reply(0)
             return deliver(question, to)
 
         self.monkeypatch.setattr(peers, "deliver", deliver_late)
@@ -167,16 +168,41 @@ def test_a_late_write_is_dropped_if_the_log_no_longer_shows_what_has_changed(sce
     scene.stand_still(3, NEW, closes=True)
     for _ in range(6):
         assert scene.send(scene.other, *UNRELATED).status == 200
-    with contextlib.suppress(zs3.S3Error):
-        scene.cluster.objects(scene.victim)
     assert scene.send(scene.victim, *OLD).status == 503
     assert scene.read(KEY) == b"new"
 
 
-def test_a_command_that_has_missed_its_deadline_is_not_sent_again(scene):
-    scene.delay(commit_message(scene), NEW, closes=False, seconds=zs3_dist.OPERATION_SECONDS + 1)
-    assert scene.send(scene.victim, *OLD).status == 503
-    assert scene.read(KEY) == b"new"
+@pytest.mark.parametrize("scene", ["follower"], indirect=True)
+@pytest.mark.parametrize(("seconds", "content"), [(11, b"old"), (13, b"first")])
+def test_a_command_that_has_missed_its_deadline_is_not_sent_again(scene, seconds, content):
+    scene.delay("propose", UNRELATED, closes=False, seconds=seconds, is_lost=True)
+    scene.send(scene.victim, *OLD)
+    assert scene.read(KEY) == content
+
+
+@pytest.mark.parametrize("scene", ["leader"], indirect=True)
+@pytest.mark.parametrize(("seconds", "is_committed"), [(0.4, True), (0.6, False)])
+def test_a_leader_drops_a_waiting_command_whose_sender_has_gone(
+    scene, monkeypatch, seconds, is_committed
+):
+    """Unlike a client, a node never closes just the sending side of its connection."""
+    machines = scene.cluster
+    leader, sender = (machines.stores[name].cluster for name in (scene.victim, scene.other))
+    deliver = leader.peers.deliver
+
+    def deliver_slowly(question, to):
+        monkeypatch.setattr(leader.peers, "deliver", deliver)
+        machines.sleep(seconds)
+        machines.open_socket.shutdown(socket.SHUT_RD)
+        return deliver(question, to)
+
+    command = zs3_dist.new_command("none")
+    fields = {"cluster": leader.log.cluster, "leader": machines.identity(scene.victim)}
+    fields |= {"after": sender.log.applied, "commands": [command]}
+    machines.sleep(3)  # so that the leader first checks its quorum
+    monkeypatch.setattr(leader.peers, "deliver", deliver_slowly)
+    sender.call("propose", fields, leader.own)
+    assert (leader.log.result(command["id"]) is not None) == is_committed
 
 
 def test_a_write_that_arrives_after_a_pause_is_not_doubted(scene):
