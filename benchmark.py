@@ -218,9 +218,10 @@ def main() -> None:
         create_files(plan, servers)
         descriptions = start_servers(servers)
         results = run_rounds(list(descriptions), plan, options)
-    if not results:
-        sys.exit("Nothing was measured.")
-    print_results(results, descriptions, options)
+        if not results:
+            sys.exit("Nothing was measured.")
+        print_results(results, descriptions, options)
+        sys.stdout.flush()  # removing a large bucket can take minutes
     note(f"The benchmark took {time.perf_counter() - began:.0f} seconds.")
 
 
