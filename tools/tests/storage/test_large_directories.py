@@ -265,6 +265,12 @@ def test_a_link_to_a_directory_does_not_hide_the_key_with_its_name(bucket, store
     assert keys(store) == ["link"]
 
 
+def test_a_link_to_an_empty_directory_makes_no_prefix_in_a_listing_of_versions(bucket, store):
+    (bucket / "folder").mkdir()
+    (bucket / "folder/link").symlink_to(bucket.parent / ".tmp")
+    assert not [*store.versions.scan("bucket", "", "", "", "/")]
+
+
 def libc_with(monkeypatch, **functions):
     libc = ctypes.CDLL(None)
     real = {name: getattr(libc, name) for name in ("inotify_init1", "inotify_add_watch")}
