@@ -58,7 +58,7 @@ WORKLOADS = [
 DEFAULT_WORKLOADS = "start,objects 1KB c1,objects 1KB c50,objects *MB c1,list 2K c1,bytecodes"
 PAGE_KEYS = 1000
 MAX_UPLOADED_KEYS = 10_000  # to fill a bucket that other servers get as files
-FILL_SECONDS = 1800
+FILL_SECONDS = 840  # the requests are signed in advance, and expire after 15 minutes
 IDLE_SECONDS = 0.5  # from the first response until idle memory is measured
 
 # Requests are signed in advance. The first turn assumes these rates, and later turns go by the
