@@ -16,7 +16,7 @@ jobs:
   everything:
     name: All checks on Linux
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v5
         with:

@@ -1,8 +1,6 @@
-"""The table of guarantees fits the README and the code, and its tests catch its bugs."""
+"""The table of guarantees fits the README and the code. .ci/run also plants its bugs."""
 
 import re
-import subprocess
-import sys
 
 import pytest
 
@@ -30,10 +28,3 @@ def test_an_outdated_row_is_reported_with_its_line_and_the_closest_text():
     assert row.test in report
     file, line = report.split(":")[:2]
     assert row.rule in (HERE / file).read_text(encoding="utf-8").splitlines()[int(line) - 1]
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(1800)
-@pytest.mark.skipif(sys.platform != "linux", reason="some of the table's tests need Linux")
-def test_a_quick_test_catches_each_planted_bug():
-    assert subprocess.call([sys.executable, HERE / "tools/dev/mutate.py", "table"]) == 0
