@@ -213,7 +213,6 @@ def http_chunked(body: bytes, size: int = 1000) -> bytes:
 class Client:
     """An S3 client for one bucket. Given several ports, it sends requests to them in turn."""
 
-
     def __init__(
         self, ports: list[int], bucket: str = "", credential: tuple[str, str, str] = ADMIN
     ) -> None:
