@@ -1,13 +1,15 @@
 """Whoever holds a presigned URL or a signed form cannot add to what it does."""
 
 import contextlib
+import json
 
 import pytest
 
 import zs3
-from support.forms import signed_form
+from support.forms import post_form, signed_form
 from support.guards import request_by
 from support.signatures import ADMIN, presign_v2
+from support.users import allow, policy
 
 
 def is_accepted(check, *arguments):
@@ -48,6 +50,15 @@ def test_a_signed_form_admits_only_the_fields_that_its_policy_names():
     }  # fmt: skip
     for name in names:
         for signed in {}, {name: "val"}, {name: "value"}:
-            policy = signed_form("bucket", signed)["policy"]
-            fields = {"bucket": "bucket", "policy": policy, name: "value"}
+            encoded = signed_form("bucket", signed)["policy"]
+            fields = {"bucket": "bucket", "policy": encoded, name: "value"}
             assert is_accepted(zs3.check_policy, fields, 0) == (signed == {name: "value"}), name
+
+
+def test_a_field_of_a_form_does_not_meet_a_condition_on_its_client(disk):
+    referred = allow(
+        "PutObject", f"{disk.bucket}/*", StringEquals={"aws:Referer": "https://a.test"}
+    )
+    disk.on_bucket("PUT", "policy", json.dumps(policy(referred | {"Principal": "*"})).encode()).ok()
+    assert post_form(disk, {"key": "k", "referer": "https://a.test"}).error == "AccessDenied"
+    post_form(disk, {"key": "k"}, referer="https://a.test").ok()
