@@ -1,4 +1,4 @@
-"""Ask a running zs3 server about its state."""
+"""Ask a running zs3 server about its state, and manage its users."""
 
 from __future__ import annotations
 
@@ -9,12 +9,15 @@ import json
 import re
 import ssl
 from typing import Any
+from urllib.parse import quote, urlencode
 
 import zs3
 
 TIMEOUT_SECONDS = 30.0
 MAX_RESPONSE_BYTES = 64 * 2**20
 LOCAL_ADDRESSES = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}  # for wildcard addresses
+USERS_PATH = "/_zs3/users"
+USERS_CODES = ("InvalidArgument", "InvalidRequest", "UnreadableUsers")  # these explain themselves
 CREDENTIAL_CODES = ("InvalidAccessKeyId", "SignatureDoesNotMatch")
 CREDENTIAL_ADVICE = (
     "Pass an admin's credentials as you do for the server: with ZS3_ACL_FILE, ZS3_ACL, --acl, or"
@@ -24,7 +27,7 @@ CREDENTIAL_ADVICE = (
 
 
 class ServerError(Exception):
-    """The server's state is unknown. The message says why, and what to do."""
+    """A request has failed. The message says why, and what to do."""
 
 
 def parse_options(parser: argparse.ArgumentParser, arguments: list[str]) -> argparse.Namespace:
@@ -91,40 +94,46 @@ class AdminClient:
 
     def status(self) -> dict[str, Any]:
         """Return the server's status report. Raises ServerError."""
-        report = self._get("/_zs3/status")
+        report = self._call("GET", "/_zs3/status")
         if not {"version", "ready", "problems"} <= report.keys():
             raise self._other_server()
         if report.get("cluster"):
             # The report came from the node's memory. A ping makes the node contact the others.
             with contextlib.suppress(ServerError):  # the first report is still true for its age
-                self._get("/_zs3/ping")
-                report = self._get("/_zs3/status")
+                self._call("GET", "/_zs3/ping")
+                report = self._call("GET", "/_zs3/status")
         return report
 
     def lost_objects(self) -> dict[str, Any]:
         """Return a cluster's list of the objects that have lost blocks. Raises ServerError."""
-        return self._get("/_zs3/lost")
+        return self._call("GET", "/_zs3/lost")
 
     def request_block_check(self) -> None:
         """Ask all nodes to look for missing blocks now. Raises ServerError."""
-        self._get("/_zs3/lost?check=true")
+        self._call("GET", "/_zs3/lost?check=true")
 
-    def _get(self, target: str) -> dict[str, Any]:
-        status, body = self._send(target)
+    def users(self, method: str, fields: object = None, **query: str) -> dict[str, Any]:
+        """Send a request to the extension users, and return its result. Raises ServerError."""
+        target = f"{USERS_PATH}?{urlencode(query, quote_via=quote)}" if query else USERS_PATH
+        return self._call(method, target, json.dumps(fields).encode() if fields else b"")
+
+    def _call(self, method: str, target: str, content: bytes = b"") -> dict[str, Any]:
+        status, body = self._send(method, target, content)
         if status != 200:
-            raise self._explain(status, body)
+            raise self._explain(target, status, body)
         with contextlib.suppress(ValueError, RecursionError):  # not JSON
             document = json.loads(body)
             if isinstance(document, dict):
                 return document
         raise self._other_server()
 
-    def _send(self, target: str) -> tuple[int, bytes]:
-        """Send a signed GET request, and return the response's status and body."""
+    def _send(self, method: str, target: str, content: bytes) -> tuple[int, bytes]:
+        """Send a signed request, and return the response's status and body."""
         kind = http.client.HTTPSConnection if self._uses_https else http.client.HTTPConnection
         try:
             with contextlib.closing(kind(self.host, self.port, timeout=TIMEOUT_SECONDS)) as server:
-                server.request("GET", target, headers=self._signed_headers(target))
+                headers = self._signed_headers(method, target, content)
+                server.request(method, target, content or None, headers)
                 response = server.getresponse()
                 return response.status, response.read(MAX_RESPONSE_BYTES)
         except ssl.SSLCertVerificationError as error:
@@ -144,15 +153,15 @@ class AdminClient:
                 " and --https."
             ) from None
 
-    def _signed_headers(self, target: str) -> dict[str, str]:
-        """Return the headers of a GET request, with a Signature Version 4."""
+    def _signed_headers(self, method: str, target: str, content: bytes) -> dict[str, str]:
+        """Return the headers of a request, with a Signature Version 4."""
         path, _, query = target.partition("?")
         headers = {"host": self.address.encode("idna").decode()}
         return zs3.sign_request(
-            "GET", path, query, headers, self._admin, zs3.REGION, zs3.EMPTY_SHA256
+            method, path, query, headers, self._admin, zs3.REGION, zs3.sha256_hex(content)
         )
 
-    def _explain(self, status: int, body: bytes) -> ServerError:
+    def _explain(self, target: str, status: int, body: bytes) -> ServerError:
         """Return the error for a response that is not 200."""
         try:
             fields = zs3.child_texts(zs3.parse_xml(body, "Error"))
@@ -169,6 +178,13 @@ class AdminClient:
             return ServerError(f"{self.url} requires HTTPS. Add --https.")
         if code == "AccessDenied":
             return ServerError(f"{self.url} denied access: {message}. {CREDENTIAL_ADVICE}")
+        if target.startswith(USERS_PATH) and code in USERS_CODES:
+            return ServerError(fields.get("Message", code))
+        if target.startswith(USERS_PATH) and status in (400, 404):
+            return ServerError(
+                f"{self.url} does not support `zs3 users`. Upgrade the server, and any copy of the"
+                " extension users, to zs3 1.11.0 or later."
+            )
         if status in (400, 404) and code in ("", "NoSuchKey", "NoSuchBucket", "InvalidBucketName"):
             return self._other_server()
         reason = f"{status} {code}: {message}" if code else status

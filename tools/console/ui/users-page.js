@@ -1,4 +1,4 @@
-// The page "Users", for admins of all buckets. The server never sends a secret key.
+// The page "Users", for admins of all buckets. Its lists never contain a secret key.
 
 /** Split a role such as "writer@photos+docs" into its name and a text that lists its buckets. */
 function parseRole(role) {
@@ -23,23 +23,53 @@ function userRow(user) {
   );
 }
 
-function describePolicies({ parent, own_policy, policies, groups }) {
-  if (!policies) {
-    return `Service account of ${parent}${own_policy ? ", limited by its own policy" : ""}`;
+function describeState({ enabled, active, expires }) {
+  if (!active) {
+    return enabled ? "Inactive" : "Disabled";
   }
-  const membership = groups.length > 0 ? ` (member of ${groups.join(", ")})` : "";
-  return (policies.join(", ") || "None") + membership;
+  return expires ? `Enabled until ${formatTime(new Date(1000 * expires))}` : "Enabled";
 }
 
-/** Return the row of a user or a service account that `mc admin` manages. */
+function showPolicy(account) {
+  const facts = factList([
+    ["Permissions", account.permissions],
+    ["Policies", account.policies?.join(", ")],
+    ["Groups", account.groups?.join(", ")],
+    ["Service account of", account.parent],
+  ]);
+  const text = element("pre", { className: "policy" }, JSON.stringify(account.policy, null, 2));
+  return ask(`Policy of ${account.access_key}`, [facts, text], ["Close"]);
+}
+
+function toggleAccount(account) {
+  return setKeyEnabled(account.access_key, !account.enabled).finally(loadUsersPage);
+}
+
+async function confirmRemoval({ access_key, parent }) {
+  const affected = parent ? "This access key" : "This access key and any service accounts it has";
+  const text = `${affected} will stop working at once. Its files stay. You cannot undo this.`;
+  if (await ask(`Remove ${access_key}?`, [text], ["Remove user", "Cancel"])) {
+    await removeKey(access_key).finally(loadUsersPage);
+  }
+}
+
+/** Return the row of a stored user or a service account. */
 function accountRow(account) {
-  const until = account.expires ? ` until ${formatTime(new Date(1000 * account.expires))}` : "";
+  const actions = {
+    Policy: showPolicy,
+    [account.enabled ? "Disable" : "Enable"]: toggleAccount,
+    Remove: confirmRemoval,
+  };
+  const buttons = Object.entries(actions).map(([name, act]) =>
+    element("button", { onclick: () => act(account) }, name),
+  );
   return element(
     "tr",
     {},
     accessKeyCell(account),
-    element("td", {}, describePolicies(account)),
-    element("td", {}, account.active ? `Active${until}` : "Inactive"),
+    element("td", {}, account.permissions),
+    element("td", { className: "state" }, describeState(account)),
+    element("td", {}, element("div", { className: "row" }, ...buttons)),
   );
 }
 
@@ -47,19 +77,33 @@ function byAccessKey(a, b) {
   return collator.compare(a.access_key, b.access_key);
 }
 
+/** Return the problems in a status report that concern users. */
+function userProblems(report) {
+  const lockouts = report.problems.filter((text) => text.includes("--extension=users"));
+  return [...lockouts, ...(report.accounts?.problems ?? [])];
+}
+
 async function loadUsersPage() {
   $("user-table").hidden = true; // an old list must not look current
   $("account-table").hidden = true;
   $("user-count").textContent = "Asking the server...";
   try {
-    const { users, accounts } = await getStatus();
-    const { keys = [], problems = [] } = accounts ?? {};
-    $("user-list").replaceChildren(...users.sort(byAccessKey).map(userRow));
+    const report = await getStatus();
+    const canStore = report.extensions.includes("users") && !report.cluster;
+    const keys = canStore && report.accounts?.keys.length > 0 ? await listKeys() : [];
+    const problems = userProblems(report).map((text) =>
+      element("p", { className: "card bad" }, text),
+    );
+    $("user-problems").replaceChildren(...problems);
+    $("user-list").replaceChildren(...report.users.sort(byAccessKey).map(userRow));
     $("account-list").replaceChildren(...keys.sort(byAccessKey).map(accountRow));
-    $("user-count").textContent = problems[0] ?? plural(users.length + keys.length, "user");
+    $("user-count").textContent = plural(report.users.length + keys.length, "user");
     $("user-table").hidden = false;
     $("account-table").hidden = keys.length === 0;
-    $("account-help").hidden = !accounts;
+    $("add-user").hidden = !canStore;
+    $("add-user").onclick = () => addUser(report.buckets ?? []).finally(loadUsersPage);
+    $("extension-help").hidden = canStore || Boolean(report.cluster);
+    $("cluster-help").hidden = !report.cluster;
   } catch (error) {
     $("user-count").textContent = `The users cannot be listed. ${error.message}`;
   }

@@ -1,4 +1,4 @@
-"""The routes of MinIO's admin API: who may use them, and how their bodies are encoded."""
+"""The routes of `mc admin` and `zs3 users`: who may use them, and how their bodies are encoded."""
 
 from __future__ import annotations
 
@@ -14,23 +14,20 @@ from zs3 import (
     Response,
     S3Error,
     Service,
-    authenticate,
     check_data_directory,
-    check_host,
     check_writable,
     existing,
     host_bucket,
+    is_from_admin,
     open_body,
     parse_xml,
     payload_hash,
-    policies_allow,
     shallow,
-    unix_time,
     without_repetition,
 )
 
 from ..._minio.accounts import Accounts, UnreadableAccounts, changing_accounts
-from . import configuration
+from . import configuration, keys
 from . import operations as ops
 from .encryption import ARGON2_AES, algorithms_of, decrypt, encrypt
 from .identities import AccountCache
@@ -102,6 +99,15 @@ ROUTES = {
         AdminRoute("POST", ops.update_service_account, is_encrypted=True, status=204),
 }  # fmt: skip
 
+# `zs3 users` and the web console use one path, whose routes differ by their method.
+USERS_PATH = "/_zs3/users"
+USERS_ROUTES = {
+    "DELETE": AdminRoute("DELETE", keys.remove_key),
+    "GET": AdminRoute("GET", keys.list_keys),
+    "POST": AdminRoute("POST", keys.add_key),
+    "PUT": AdminRoute("PUT", keys.set_key_status),
+}
+
 
 def has_admin_route(request: Request) -> bool:
     """Return whether a request without parameters is for a route, instead of the bucket minio.
@@ -120,9 +126,7 @@ def has_admin_route(request: Request) -> bool:
 
 def admit_admin(route: AdminRoute, service: Service, request: Request) -> None:
     """Admit admins of all buckets, and users who have the route's action. See Api.own_routes."""
-    check_host(service, request)
-    authenticate(request, unix_time())
-    if not (request.credential.is_root() or policies_allow(service.store, request, route.action)):
+    if not is_from_admin(service, request, route.action):
         raise S3Error("AccessDenied", "Access Denied. Use the permanent credentials of an admin.")
     # Signature Version 2 covers neither the query nor the body.
     if not request.auth or (request.wire.declared != 0 and payload_hash(request) in PAYLOADS):
@@ -204,6 +208,19 @@ def answer_admin(
         body = encrypt(secret, body, algorithms)
     headers = {"Content-Type": "application/json", "Cache-Control": "no-store"}
     return Response(route.status, headers, body)
+
+
+def admit_to_users(service: Service, request: Request) -> None:
+    """Admit admins to USERS_PATH."""
+    if request.method not in USERS_ROUTES:
+        methods = ", ".join(USERS_ROUTES)
+        raise S3Error("MethodNotAllowed", Method=request.method, AllowedMethods=methods)
+    admit_admin(USERS_ROUTES[request.method], service, request)
+
+
+def answer_users(cache: AccountCache, service: Service, request: Request) -> Response:
+    """Respond to a request that admit_to_users has admitted."""
+    return answer_admin(USERS_ROUTES[request.method], cache, service, request)
 
 
 def refuse_others(service: Service, request: Request) -> None:

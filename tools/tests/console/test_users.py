@@ -206,7 +206,7 @@ def test_users_with_policies_are_listed_and_get_the_buttons_that_work(browser: B
         tab.sign_in(*keys_of("boss")[1:])
         tab.see("other")
         tab.click("Users")
-        for text in ("4 users", "consoleAdmin", "<b>job", "Service account of alice", "2133"):
+        for text in ("4 users", "do everything", "<b>job", "act for alice", "2133"):
             tab.see(text)
         assert "secret-key" not in tab.run("getStatus().then(JSON.stringify)")
         tab = Tab(browser, server.url)

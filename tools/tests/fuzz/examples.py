@@ -336,6 +336,13 @@ ADMIN_SETUP = [
         policy=USER_POLICY, name="a", description="b", expiration=EXPIRATION,
     ),
 ]  # fmt: skip
+NEW_KEY = {"access_key": "laptop", "buckets": ["BUCKET"], "prefix": "a/b", "preset": "append-only"}
+USERS_REQUESTS = [  # of `zs3 users` and the web console
+    Example("POST /_zs3/users", json.dumps(NEW_KEY)),
+    Example("GET /_zs3/users"),
+    Example("PUT /_zs3/users?accessKey=laptop&status=disabled"),
+    Example("DELETE /_zs3/users?accessKey=laptop"),
+]
 # In this order, they all succeed. test_access_matrix.py checks that they cover every route.
 ADMIN_REQUESTS = [
     *ADMIN_SETUP,
@@ -360,6 +367,7 @@ ADMIN_REQUESTS = [
         "DELETE delete-service-account?accessKey=job", "DELETE remove-user?accessKey=app",
         "DELETE remove-canned-policy?name=own",
     )),
+    *USERS_REQUESTS,
 ]  # fmt: skip
 
 # The fields of a presigned POST, other than its policy and signature.

@@ -1,0 +1,24 @@
+// The route of the extension users, which `zs3 users` calls too. Only admins may use it.
+
+/** The page "How requests are signed" must not keep these responses: one has a secret key. */
+async function callUsers(method, options = {}) {
+  const { text } = await send(method, "_zs3/users", { ...options, isLogged: false });
+  return JSON.parse(text);
+}
+
+async function listKeys() {
+  return (await callUsers("GET")).keys;
+}
+
+/** Create a user from {access_key, buckets, prefix, preset}, and return it with its secret_key. */
+function addKey(fields) {
+  return callUsers("POST", { body: JSON.stringify(fields) });
+}
+
+function setKeyEnabled(accessKey, isEnabled) {
+  return callUsers("PUT", { query: { accessKey, status: isEnabled ? "enabled" : "disabled" } });
+}
+
+function removeKey(accessKey) {
+  return callUsers("DELETE", { query: { accessKey } });
+}

@@ -1,0 +1,210 @@
+"""What each request of `zs3 users` and the web console does, and what the status says about keys.
+
+As in operations.py, an operation returns the JSON of its response. If it raises an S3Error, the
+accounts stay as they are.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Iterator
+
+from zs3 import ENABLED, UNAVAILABLE, VERSIONING, S3Error, Settings, Store, find_bucket
+
+from ..._minio.accounts import Accounts, ServiceAccount, User
+from .identities import combined_policy, inactive_reason, policies_of, policy_names
+from .operations import (
+    Call,
+    Json,
+    check,
+    check_new_key,
+    checked_policy,
+    forget_user,
+    parse_status,
+    policy_holders,
+)
+from .presets import APPEND_ONLY, Scope, checked_scope, scope_of
+
+# Shells, env files and the configuration files of clients take such a name without quotes.
+NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{2,63}")
+NAME_RULE = (
+    "A name needs 3 to 64 letters, digits, periods, hyphens, underscores or @, and must begin with"
+    " a letter or a digit."
+)
+NEW_KEY_FIELDS = {"access_key", "buckets", "prefix", "preset"}
+BUILT_IN_WORDS = {
+    "consoleAdmin": "do everything",
+    "diagnostics": "read metrics and `mc admin info`",
+    "readonly": "read all buckets, without listing them",
+    "readwrite": "read, write, configure and delete all buckets",
+    "writeonly": "upload to all buckets",
+}
+
+# --- Describing ---
+
+
+def describe_policies(accounts: Accounts, user: str) -> str:
+    """Say what the policies of a user, or of an admin in --acl, allow."""
+    parts = []
+    for name, document in policies_of(accounts, user).items():
+        if scope := scope_of(document):
+            parts.append(scope.describe())
+        elif name not in accounts.policies:
+            parts.append(BUILT_IN_WORDS[name])
+        else:
+            parts.append(f"do what the policy {name} allows")
+    return "; ".join(parts) or "do nothing"
+
+
+def describe_permissions(accounts: Accounts, access: str) -> str:
+    """Say what a stored access key may do while it is active, in words that follow "may"."""
+    if not (account := accounts.service_accounts.get(access)):
+        return describe_policies(accounts, access)
+    limit = "" if account.policy is None else ", within its own policy"
+    return f"act for {account.parent}{limit}"
+
+
+def summarize_key(accounts: Accounts, settings: Settings, access: str) -> Json:
+    """Return what the status report says about a user or a service account."""
+    is_active = not (access in settings.credentials or inactive_reason(accounts, settings, access))
+    row = {"access_key": access, "active": is_active}
+    if account := accounts.service_accounts.get(access):
+        has_policy = account.policy is not None
+        return row | {
+            "parent": account.parent,
+            "own_policy": has_policy,
+            "expires": account.expires,
+        }
+    groups = sorted(accounts.groups_of(access))
+    return row | {"policies": policy_names(accounts, access), "groups": groups}
+
+
+def describe_key(accounts: Accounts, settings: Settings, access: str) -> Json:
+    """Return a stored access key's state and permissions, without its secret key."""
+    account = accounts.service_accounts.get(access)
+    policy = account.policy if account else None
+    if policy is None:
+        policy = combined_policy(accounts, account.parent if account else access)
+    return summarize_key(accounts, settings, access) | {
+        "enabled": (account or accounts.users[access]).is_enabled,
+        "permissions": describe_permissions(accounts, access),
+        "policy": policy,
+    }
+
+
+def list_keys(accounts: Accounts, call: Call) -> Json:
+    """Describe all stored access keys."""
+    settings = call.request.settings
+    keys = sorted(accounts.access_keys())
+    return {"keys": [describe_key(accounts, settings, access) for access in keys]}
+
+
+def unprotected_buckets(accounts: Accounts, store: Store) -> Iterator[str]:
+    """Yield a problem for each bucket in which an append-only key can destroy objects."""
+    writers: dict[str, list[str]] = {}  # by bucket
+    for name, document in accounts.policies.items():
+        if (scope := scope_of(document)) and scope.preset == APPEND_ONLY:
+            holders = policy_holders(accounts, name)
+            members = [
+                each for group in holders["groups"] for each in accounts.groups[group].members
+            ]
+            for bucket in scope.buckets:
+                writers.setdefault(bucket, []).extend([*holders["users"], *members])
+    enabled = {name for name, user in accounts.users.items() if user.is_enabled}
+    for info in store.list_buckets() if writers else ():
+        names = sorted(enabled.intersection(writers.get(info.name, ())))
+        if names and info.settings.get(VERSIONING) != ENABLED and UNAVAILABLE not in info.settings:
+            yield (
+                f"Versioning is not enabled in the bucket {info.name}, so append-only keys can"
+                f" destroy objects in it: {', '.join(names)}. Enable versioning, or disable those"
+                " keys."
+            )
+
+
+# --- Adding ---
+
+
+def prepare_buckets(store: Store, scope: Scope) -> Json:
+    """Create missing buckets, enable versioning if the preset needs it, and say what changed."""
+    found = {bucket: find_bucket(store, bucket) for bucket in scope.buckets}
+    versions = store.versions
+    needs_versions = scope.preset == APPEND_ONLY
+    check(versions or not needs_versions, "Append-only needs versioning, which this server lacks.")
+    created = []
+    versioned = []
+    for bucket, info in found.items():
+        if not info and store.create_bucket(bucket):
+            created.append(bucket)
+        if versions and needs_versions and not (info and info.settings.get(VERSIONING) == ENABLED):
+            versions.set_state(bucket, ENABLED)
+            versioned.append(bucket)
+    return {"created_buckets": created, "versioned_buckets": versioned}
+
+
+def free_policy_name(accounts: Accounts, wanted: str) -> str:
+    """Return a name that no policy has, and that no user or group refers to."""
+    name = wanted
+    number = 1
+    while name in accounts.all_policies() or any(policy_holders(accounts, name).values()):
+        number += 1
+        name = f"{wanted}-{number}"
+    return name
+
+
+def add_key(accounts: Accounts, call: Call) -> Json:
+    """Create a user with a preset's policy, and return its secret key this one time."""
+    is_known = call.body.keys() <= NEW_KEY_FIELDS  # a mistyped field could grant too much
+    check(is_known, f"The fields are {', '.join(sorted(NEW_KEY_FIELDS))}.")
+    name = call.field("access_key", "")
+    check(NAME.fullmatch(name), NAME_RULE)
+    check(name not in accounts.users, f"The user {name} already exists. Choose another name.")
+    check_new_key(accounts, call, name)
+    prefix = None if call.body.get("prefix") is None else call.field("prefix", "")
+    scope = checked_scope(call.field("preset", ""), call.names("buckets"), prefix)
+    policy = checked_policy(scope.policy())
+    changes = prepare_buckets(call.service.store, scope)
+
+    forget_user(accounts, name)  # a former admin of this name may have left service accounts
+    policy_name = free_policy_name(accounts, f"{name}-{scope.preset}")
+    accounts.policies[policy_name] = policy
+    accounts.users[name] = User(secrets.token_hex(20), [policy_name])
+    description = describe_key(accounts, call.request.settings, name)
+    return description | changes | {"secret_key": accounts.users[name].secret}
+
+
+# --- Disabling and removing ---
+
+
+def requested_key(accounts: Accounts, call: Call) -> tuple[str, User | ServiceAccount]:
+    """Return the access key that the query names, and its account. Raises InvalidArgument."""
+    access = call.parameter("accessKey")
+    check(
+        access not in call.request.settings.credentials,  # that entry would keep working
+        f"{access} is defined by the credentials file, --acl or MINIO_ROOT_USER. Change it there.",
+    )
+    if not (account := accounts.service_accounts.get(access) or accounts.users.get(access)):
+        raise S3Error("InvalidArgument", "There is no such user. `zs3 users list` shows them all.")
+    return access, account
+
+
+def set_key_status(accounts: Accounts, call: Call) -> Json:
+    """Enable or disable a user or a service account."""
+    access, account = requested_key(accounts, call)
+    account.is_enabled = parse_status(call.parameter("status"))
+    return describe_key(accounts, call.request.settings, access)
+
+
+def remove_key(accounts: Accounts, call: Call) -> Json:
+    """Remove a service account, or a user with its service accounts and its preset's policy."""
+    access, account = requested_key(accounts, call)
+    if isinstance(account, ServiceAccount):
+        del accounts.service_accounts[access]
+        return {"removed": [access]}
+    removed = [access, *accounts.service_accounts_of(access)]
+    forget_user(accounts, access)
+    for name in account.policies:
+        is_own = name.startswith(f"{access}-") and scope_of(accounts.policies.get(name, {}))
+        if is_own and not any(policy_holders(accounts, name).values()):
+            del accounts.policies[name]
+    return {"removed": removed}

@@ -1,0 +1,179 @@
+"""`zs3 users`, and what a server says about stored users."""
+
+from __future__ import annotations
+
+import json
+import socket
+import urllib.parse
+
+import pytest
+
+import zs3
+from support.boto import raw_client
+from support.commands import ZS3, started
+from support.presets import add_key
+from support.servers import Server, distributed
+from support.signatures import ADMIN
+from support.users import Admin
+
+ROLES = "admin:root:root-secret,reader@photos+docs:bob:bob-secret"
+
+
+@pytest.fixture
+def users(capsys):
+    """Return a function that runs the command, and returns its exit status and its two outputs."""
+
+    def run(server, *arguments, acl=ROLES):
+        port = getattr(server, "port", None) or urllib.parse.urlsplit(server.url).port
+        try:
+            status = zs3.main(["users", *arguments, f"--port={port}", f"--acl={acl}"])
+        except SystemExit as error:
+            status = error.code
+        return status, *capsys.readouterr()
+
+    return run
+
+
+@pytest.fixture
+def server():
+    with zs3.start(extension="users", acl=ROLES) as running:
+        yield running
+
+
+def test_add_prints_an_env_file_whose_key_works(server, users):
+    status, output, messages = users(server, "add", "photo-app", "--bucket=photos", "--bucket=docs")
+    variables = dict(line.split("=") for line in output.splitlines())
+    assert status == 0
+    assert [*variables] == ["AWS_ENDPOINT_URL", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"]
+    assert variables["AWS_ENDPOINT_URL"] == server.url.replace("127.0.0.1", "localhost")
+    secret = variables["AWS_SECRET_ACCESS_KEY"]
+    for bucket in ("photos", "docs"):
+        raw_client(server, bucket, ("user", "photo-app", secret)).put("cat").ok()
+    assert "Created the bucket docs." in messages
+    assert "WARNING" not in messages and secret not in messages + users(server, "list", "--json")[1]
+
+
+def test_disable_enable_and_remove_take_effect_at_once(server, users):
+    key = json.loads(users(server, "add", "app", "--bucket=photos", "--json")[1])
+    app = raw_client(server, "photos", ("user", key["access_key"], key["secret_key"]))
+    for subcommand, expected in (("disable", 403), ("enable", 200), ("remove", 403)):
+        assert users(server, subcommand, "app")[:2] == (0, f"{subcommand.title()}d app.\n")
+        assert app.put("k").status == expected
+
+
+def test_list_says_what_each_key_may_do(server, users):
+    users(server, "add", "laptop", "--bucket=backups", "--prefix=laptop", "--append-only")
+    users(server, "add", "viewer", "--bucket=photos,docs", "--read-only")
+    users(server, "disable", "viewer")
+    admin = Admin(raw_client(server))
+    admin.add_user("idle")
+    admin.add_service_account("job", "laptop")
+    assert users(server, "list")[1].splitlines() == [
+        "ACCESS KEY  STATUS          PERMISSIONS",
+        "root        enabled (role)  do everything",
+        "bob         enabled (role)  read photos, docs",
+        "idle        enabled         do nothing",
+        "job         enabled         act for laptop",
+        "laptop      enabled         read and append to backups/laptop/",
+        "viewer      disabled        read docs, photos",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("line", "expected", "text"),
+    [
+        ("add app --bucket=other", 1, "already exists"),
+        ("add bob --bucket=other", 1, "--acl"),
+        ("add new --bucket=Other", 1, "not a bucket name"),
+        ("add new --bucket=other --prefix=", 1, "The prefix is empty"),
+        ("add new --bucket=other --prefix=\udcff", 1, "UTF-8"),
+        ("add new --bucket=other --prefix=a --prefix=b", 2, "only once"),
+        ("add new --bucket=other --read-only --append-only", 2, "not allowed"),
+        ("add new", 2, "--bucket"),
+        ("remove bob", 1, "credentials file"),
+        ("remove \udcff", 2, "UTF-8"),
+        ("disable nobody", 1, "no such user"),
+        ("--acl admin:root:root-secret list", 2, "begin with one of the subcommands"),
+    ],
+    ids=ascii,
+)
+def test_a_mistake_is_explained_and_changes_nothing(server, users, line, expected, text):
+    app = add_key(raw_client(server), "app")
+    status, output, messages = users(server, *line.split())
+    assert (status, output) == (expected, "")
+    assert text in messages and "root-secret" not in messages
+    assert raw_client(server).service().texts("Buckets/Bucket/Name") == ["photos"]
+    app.put("k").ok()
+
+
+def test_plain_http_to_another_machine_gets_a_warning(server, users, monkeypatch):
+    resolve = socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", lambda _, *more: resolve("127.0.0.1", *more))
+    status, output, messages = users(server, "add", "app", "--bucket=photos", "--host=nas.test")
+    assert status == 0 and "AWS_ENDPOINT_URL=http://nas.test:" in output
+    assert "not encrypted" in messages
+
+
+def test_a_read_only_server_adds_no_user(users, tmp_path):
+    with zs3.start(extension="users", acl=ROLES, data_dir=tmp_path, read_only=True) as server:
+        status, _, messages = users(server, "add", "app", "--bucket=photos")
+    assert status == 1 and "read-only" in messages
+
+
+def test_without_the_extension_the_command_says_how_to_load_it(users):
+    with zs3.start(acl=ROLES) as server:
+        status, _, messages = users(server, "add", "app", "--bucket=photos")
+        assert status == 1 and "--extension=users" in messages
+        assert "read photos, docs" in users(server, "list")[1]
+
+
+@pytest.mark.parametrize("change", ["none", "remove", "corrupt"])
+def test_the_status_warns_only_if_stored_users_are_locked_out(users, tmp_path, change):
+    with zs3.start(extension="users", acl=ROLES, data_dir=tmp_path) as server:
+        add_key(raw_client(server), "app")
+        if change == "remove":
+            users(server, "remove", "app")
+    if change == "corrupt":
+        (tmp_path / ".users" / "accounts.json").write_text("{")
+    with zs3.start(acl=ROLES, data_dir=tmp_path) as server:
+        report = json.loads(raw_client(server).request("GET", "/_zs3/status").ok().body)
+        for text in (str(report["problems"]), users(server, "list")[2]):
+            assert ("--extension=users" in text) == (change != "remove")
+
+
+@pytest.mark.slow
+def test_the_banner_and_the_log_mention_stored_users_but_no_secret_key(tmp_path):
+    data = tmp_path / "data"
+    with Server("--extension=users", f"--acl={':'.join(ADMIN)}", data=data) as first:
+        credential = add_key(first.client(), "app").credential
+        first.wait_for_line("POST /_zs3/users")
+    with Server("--extension=users", data=data) as second:
+        second.wait_for_line("stored access keys: 1")
+    with Server(data=data) as third:
+        third.wait_for_line("WARNING: .* --extension=users")
+        answer = third.client("photos", credential).get("k")
+        assert answer.error == "InvalidAccessKeyId" and b"extension" not in answer.body
+        third.wait_for_line("app is a stored user.* --extension=users")
+    assert credential[2] not in str([first.lines, second.lines, third.lines])
+
+
+@pytest.mark.slow
+def test_in_a_cluster_the_command_names_the_line_for_the_credentials_file(users, tmp_path):
+    with Server(*distributed([]), f"--acl={ROLES}", data=tmp_path / "data") as node:
+        for options, line in (
+            ("--bucket=photos --bucket=docs", " writer@photos+docs:app:SECRET_KEY "),
+            ("--bucket=photos --read-only", " reader@photos:app:SECRET_KEY "),
+            ("--bucket=photos --prefix=team", " anyone:app:SECRET_KEY "),
+        ):
+            status, output, messages = users(node, "add", "app", *options.split())
+            assert (status, output) == (1, "") and line in messages
+        assert "bob" in users(node, "list")[1]
+
+
+@pytest.mark.slow
+def test_without_a_subcommand_a_directory_named_users_is_served(users, tmp_path, monkeypatch):
+    (tmp_path / "users" / "photos").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path)
+    with started(*ZS3, "users", "--port=0", "--extension=users", f"--acl={ROLES}") as server:
+        status, _, messages = users(server, "add", "app", "--bucket=photos")
+    assert status == 0 and "Created" not in messages
