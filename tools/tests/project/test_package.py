@@ -81,7 +81,7 @@ def test_the_wheel_has_the_modules_their_stubs_and_the_licence(wheel: Path) -> N
         text = (HERE / f"{module}.py").read_bytes()
         assert files.pop(f"{module}.py") == files.pop(f"{module}-stubs/__init__.pyi") == text
     tools = HERE / "tools"
-    packages = ("commands/**/*.py", "extensions/**/*.py", "testing/**/*.py")
+    packages = ("_minio/**/*.py", "commands/**/*.py", "extensions/**/*.py", "testing/**/*.py")
     for pattern in (*packages, "extensions/alerts.yml", "from_minio.py"):
         for path in tools.glob(pattern):
             name = path.relative_to(tools).as_posix()
