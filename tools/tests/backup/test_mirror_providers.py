@@ -505,28 +505,3 @@ def test_a_restore_reads_the_version_listing_of_Google(pair: Pair, provider: Pro
     assert restore(provider.url, pair.folder / "first").returncode == 0
     pair.start_alone()
     assert [history(pair.here, key) for key in ("deleted", "k")] == [[b"0", None], [b"1", b"2"]]
-
-
-def test_a_redirect_to_another_host_is_followed(pair: Pair, provider: Provider) -> None:
-    other = f"http://127.0.0.1:{pair.second.port}"
-    provider.answer = lambda asked: error(307, "TemporaryRedirect", location=other + asked.target)
-    pair.start_first(url=provider.url)
-    pair.here.put("a b+c", b"1").ok()
-    pair.settle()
-    assert pair.there.get("a b+c").body == b"1"
-
-
-@pytest.mark.parametrize(
-    ("answered", "advice"),
-    [
-        (error(403, "RequestTimeTooSkewed"), "Set the clock"),
-        (error(400, "LocationConstraintConflict"), "?region="),
-    ],
-)
-def test_the_status_gives_the_advice_that_fits_the_error(
-    pair: Pair, provider: Provider, answered: Answered, advice: str
-) -> None:
-    provider.answer = lambda asked: error(404, "NotFound") if asked.method == "HEAD" else answered
-    pair.start_first(url=provider.url)
-    wait_until(lambda: advice in str(pair.report()["problems"]))
-    assert "secret" not in str(pair.report()["problems"])

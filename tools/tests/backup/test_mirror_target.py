@@ -116,3 +116,27 @@ def test_a_target_that_lists_every_key_gets_no_records(tmp_path):
         site.start(mirror=provider.url)
         site.put(**dict.fromkeys(["a/", "a", "a/b"], b""))
         assert site.there.keys() == ["a", "a/", "a/b"]
+
+
+def test_a_redirect_to_another_host_is_followed(tmp_path):
+    with Site(tmp_path) as site, site.provider() as provider:
+        provider.answer = lambda asked: error(
+            307, "TemporaryRedirect", location=site.target.url + asked.target
+        )
+        site.start(mirror=provider.url)
+        site.here.put("a b+c", b"1").ok()
+        assert contents(site.there) == {"a b+c": b"1"}
+
+
+@pytest.mark.parametrize(
+    ("answered", "advice"),
+    [
+        (error(403, "RequestTimeTooSkewed"), "Set the clock"),
+        (error(400, "LocationConstraintConflict"), "?region="),
+    ],
+)
+def test_the_status_gives_the_advice_that_fits_the_error(tmp_path, answered, advice):
+    with Site(tmp_path) as site, site.provider() as provider:
+        provider.answer = lambda asked: error(404, "") if asked.method == "HEAD" else answered
+        site.start(mirror=provider.url)
+        assert advice in site.problems() and "secret" not in site.problems()

@@ -11,8 +11,9 @@ import pytest
 import zs3
 from support.checksums import md5_base64
 from support.mirrors import EXPIRED, tag
-from support.recovery import Site
+from support.recovery import Site, run_command
 from support.writes import configure, deny_reading, set_legal_hold
+from tools.commands import restore
 from tools.extensions._mirror.configuration import may_grant
 from tools.extensions._mirror.locks import is_stronger
 from tools.extensions._mirror.reserved_keys import (
@@ -64,7 +65,9 @@ def locks(site):
 
 def recover(site, *options, status=0, **start_options):
     new = site.top / "restored"
-    assert site.restore("--saved-configuration", *options, into=new) == status, site.output
+    arguments = site.url, f"--data-dir={new}", "--jobs=1", "--saved-configuration", *options
+    found, output = run_command(restore, *arguments)
+    assert found == status, output
     site.switch_to(new, **start_options)
 
 
@@ -184,8 +187,9 @@ def test_a_fresh_restore_raises_no_alarm_and_says_what_it_leaves_out(site):
     for version in marker, draft:
         site.here.on_key("DELETE", "k", {"versionId": version}).ok()
     deny_reading(site.here, "other").ok()
-    recover(site)
+    assert site.restore("--saved-configuration", into=site.top / "restored") == 0
     assert "never copies ACLs, bucket tags" in site.output
+    site.switch_to(site.top / "restored")
     assert site.problems() == "" and site.status()["mirror"]["caught_up"]
     assert locks(site)[-1] == (b"final", None, True)
 
