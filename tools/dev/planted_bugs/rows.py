@@ -9,7 +9,7 @@ from collections.abc import Iterable
 import pytest
 
 from planted_bugs.runner import Tests
-from planted_bugs.sources import ROOT, Mutant, definitions, original, split
+from planted_bugs.sources import ROOT, Mutant, definitions, original, text_of
 from planted_bugs.table import TABLE, Row
 
 ROWS = [row for rows in TABLE.values() for row in rows]
@@ -37,7 +37,7 @@ def cases_of(row: Row, tests: Tests) -> list[pytest.Item]:
 
 
 def mutant_of(row: Row) -> Mutant:
-    text = split(*place_of(row))[1]
+    text = text_of(*place_of(row))
     return Mutant(*place_of(row), text.replace(row.right, row.wrong))
 
 
@@ -58,14 +58,14 @@ def code_mismatch(row: Row) -> str:
     if not (ROOT / file).exists():
         return f"{file} does not exist."
     names = definitions(original(file))
-    text = split(file, name)[1] if name in names else ""
+    text = text_of(file, name) if name in names else ""
     count = text.count(row.right)
     if count == 1:
         return ""
     if count > 1:
         return f"{name} contains {row.right!r} {count} times. Quote more of the line."
     problem = f"{name} does not contain {row.right!r}." if text else f"{name} does not exist."
-    holders = [each for each in names if row.right in split(file, each)[1]]
+    holders = [each for each in names if row.right in text_of(file, each)]
     return problem + (
         suggestion("That text is in", name, holders)
         or suggestion("The closest lines are", row.right, map(str.strip, text.splitlines()))
@@ -84,7 +84,9 @@ def test_mismatch(row: Row) -> str:
         for path in (ROOT / "tools/tests").rglob("test_*.py")
         for each in re.findall(r"(?m)^def (test_\w+)", path.read_text(encoding="utf-8"))
     ]
-    return f"{row.test} does not exist." + suggestion("The closest tests are", row.test, tests)
+    moved = [test for test in tests if name in test]
+    closest = suggestion("The closest tests are", row.test, moved or tests)
+    return f"{row.test} does not exist.{closest}"
 
 
 def suggestion(heading: str, wanted: str, candidates: Iterable[str]) -> str:

@@ -75,12 +75,17 @@ def original_lines(file: str) -> list[str]:
     return original(file).splitlines(keepends=True)
 
 
-def split(file: str, name: str) -> tuple[str, str, str]:
-    """Return the text before a definition, the definition without decorators, and the rest."""
+def text_of(file: str, name: str) -> str:
+    """Return a definition's text, without decorators."""
     node = definitions(original(file))[name]
-    lines = original_lines(file)
-    start, end = node.lineno - 1, node.end_lineno
-    return "".join(lines[:start]), "".join(lines[start:end]), "".join(lines[end:])
+    return "".join(original_lines(file)[node.lineno - 1 : node.end_lineno])
+
+
+def with_mutant(mutant: Mutant) -> str:
+    """Return the text of a mutant's whole file."""
+    node = definitions(original(mutant.file))[mutant.name]
+    lines = original_lines(mutant.file)
+    return "".join([*lines[: node.lineno - 1], mutant.text, *lines[node.end_lineno :]])
 
 
 def compiled(file: str, text: str) -> CodeType:
@@ -132,8 +137,7 @@ def planted(mutant: Mutant) -> Iterator[None]:
     """Plant a bug in this process, and in the files from which servers start."""
     assert not (ROOT / ".git").exists(), "bugs belong in a scratch copy"
     path = ROOT / mutant.file
-    before, _, after = split(mutant.file, mutant.name)
-    text = before + mutant.text + after
+    text = with_mutant(mutant)
     with pytest.MonkeyPatch.context() as patch:
         if mutant.name.isupper():
             code = compiled(mutant.file, text)

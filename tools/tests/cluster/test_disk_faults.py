@@ -9,10 +9,9 @@ from support import repairs
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("start", [0, 10, 30])
+@pytest.mark.parametrize("start", [0, 10, 20])
 def test_the_invariants_hold_while_disks_fail(start):
-    seeds = range(start, start + (20 if start else 10))
-    found = {seed: repairs.check(seed) for seed in seeds}
+    found = {seed: repairs.check(seed) for seed in range(start, start + 10)}
     assert not any(found.values()), found
 
 

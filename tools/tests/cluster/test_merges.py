@@ -185,23 +185,25 @@ def test_a_setting_is_contested_if_the_cluster_has_changed_it_or_replaced_its_bu
 # --- Versions ---
 
 
-@pytest.mark.parametrize("has_stamps", [True, False])
+@pytest.mark.parametrize("stamped", ["always", "since the fork", "never"])
 @pytest.mark.parametrize("compacted", ["neither", "ours", "theirs", "both"])
 def test_a_version_is_new_only_if_it_is_known_to_be_from_after_the_fork(
-    ours, theirs, compacted, has_stamps
+    ours, theirs, compacted, stamped
 ):
     for log in ours, theirs:
         write(log, content("a"))
+    fork = ours.applied.position
     split(ours, theirs)
     erase(theirs, "null")
+    configure(ours, "tags", "new", "key")
     write(ours, content("b"), "new")
-    if not has_stamps:  # as in the database of an old release
-        ours.set_meta("unstamped", ours.applied.position)
+    if stamped != "always":  # as in the database of an old release
+        ours.set_meta("unstamped", ours.applied.position if stamped == "never" else fork)
     for name, log in ("ours", ours), ("theirs", theirs):
         if compacted in (name, "both"):
             compact(log)
     merge(ours, theirs)
-    is_known = has_stamps or compacted != "both"
+    is_known = stamped != "never" or compacted != "both"
     assert objects(theirs) == ({"new": "b"} if is_known else {})
 
 

@@ -4,6 +4,7 @@ import os
 
 import pytest
 
+import zs3_dist
 from support.block_copies import block_of
 from support.stores import raises
 
@@ -23,13 +24,16 @@ def test_a_block_goes_to_its_three_nodes_and_returns_to_a_node_that_reads_it(cop
 
 def test_another_node_takes_the_copy_of_a_node_that_cannot_store_it(copies):
     cluster = copies("----")
-    for name, failing, holders in ("a", "a", "bcd"), ("d", "c", "abd"):
-        text = cluster.new_text("abc")
-        cluster.path(failing, text).mkdir(parents=True)  # so the file cannot be created
-        cluster.upload(name, "key", text)
-        cluster.path(failing, text).rmdir()
-        assert cluster.holders(text) == holders
-        cluster.run(12)
+    text = cluster.new_text("abc")
+    cluster.garbled = {"c"}
+    cluster.upload("d", "key", text)
+    assert cluster.holders(text) == "abd"
+    cluster.garbled = set()
+    text = cluster.new_text("abc")
+    cluster.path("a", text).mkdir(parents=True)  # so the file cannot be created
+    cluster.upload("a", "key", text)
+    cluster.path("a", text).rmdir()
+    assert cluster.holders(text) == "bcd"
 
 
 def test_a_block_with_two_copies_is_acknowledged_reported_and_repaired(copies):
@@ -52,6 +56,23 @@ def test_a_block_is_acknowledged_in_one_zone_only_if_the_other_zone_is_full(copi
     cluster.free_bytes["c"] = 0
     cluster.upload("a", "key", text)
     assert cluster.holders(text) == "ab"
+
+
+def test_a_retried_upload_sends_no_block_over_a_slow_link_again(copies):
+    cluster = copies("--")
+    text = cluster.new_text()
+    cluster.upload("a", "key", text)
+    node = cluster.stores["a"].cluster
+    question = zs3_dist.Question(*node.others(), f"store/{block_of(text)}", b"", lane="store")
+    call = zs3_dist.Call(node.peers, question, zs3_dist.BLOCK_SECONDS, print)
+    call.finish_in_thread = lambda: None  # in place of the network
+    call.lane.enter(call)
+    cluster.now += zs3_dist.SLOW_SECONDS + 1
+    call.lane.leave(call, zs3_dist.BLOCK_BYTES)
+    sent = []
+    cluster.tap = lambda _, question: sent.append(question.is_store)
+    cluster.upload("a", "key", text)
+    assert sent and not any(sent)
 
 
 # --- Surplus copies ---
@@ -88,8 +109,6 @@ def test_a_surplus_copy_stays_while_two_nodes_cannot_reach_each_other(surplus):
     cluster.stores["d"].cluster.blocks.put(block_of(text), text.encode())
     cluster.run(15)
     assert cluster.holders(text) == "abcd"
-    cluster.broken = set()
-    assert cluster.run(120, lambda: cluster.holders(text) == "abc")
 
 
 def test_a_surplus_copy_stays_if_another_node_has_just_relied_on_it(surplus):

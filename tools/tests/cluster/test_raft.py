@@ -409,6 +409,13 @@ def test_a_read_settles_an_undecided_entry_before_its_deadline(nodes, monkeypatc
     assert get(b, a) == "1" and b.world.now - began >= zs3_dist.HEDGE_SECONDS
 
 
+def test_a_read_fails_at_its_deadline_while_an_entry_stays_undecided(nodes, monkeypatch):
+    a, b, _ = nodes(3)
+    assert not put(a, "1")
+    monkeypatch.setattr(zs3_dist, "OPERATION_SECONDS", zs3_dist.HEDGE_SECONDS / 2)
+    assert get(b, a) == "503"
+
+
 def test_a_corrupted_setting_is_rewritten(nodes):
     log = nodes(1)[0].log
     log.rows("UPDATE meta SET value = 'corrupted' WHERE name = 'term'")

@@ -94,13 +94,25 @@ def test_a_full_node_gives_up_the_only_copy_in_its_zone_last(copies):
     assert verified.count(True) == 2 * 2, "it asks both nodes in each of two passes"
 
 
+def test_a_node_gives_up_blocks_only_until_its_metadata_has_room(copies):
+    cluster = copies("--")
+    texts = [cluster.new_text() for _ in range(zs3_dist.VERIFIED_AT_ONCE + 1)]
+    for number, text in enumerate(texts):
+        cluster.upload("a", f"key{number}", text)
+    store = cluster.stores["a"]
+    cluster.free_bytes["a"] = zs3_dist.RESERVED_BYTES
+    assert not store.cluster.blocks.ask_for_room(1)
+    store.cluster.log.note_failure(OSError("the disk is full"))
+    [reclaim] = (job for job, _ in store.jobs if job.__name__ == "reclaim")
+    store.run_job(reclaim)
+    assert Counter(map(cluster.holders, texts)) == {"b": zs3_dist.VERIFIED_AT_ONCE, "ab": 1}
+
+
 # --- Corrupted metadata ---
 
 
-@pytest.mark.parametrize("is_compacted", [False, True])
-def test_a_corrupted_node_copies_only_a_log_that_continues_its_own(
-    copies, monkeypatch, is_compacted
-):
+@pytest.mark.parametrize("evidence", ["digests", "marks", "members"])
+def test_a_corrupted_node_copies_only_a_log_that_continues_its_own(copies, monkeypatch, evidence):
     cluster = copies("--")
     first, second = (cluster.ping(name)["id"] for name in "ab")
     cluster.apart = {"b"}
@@ -110,12 +122,16 @@ def test_a_corrupted_node_copies_only_a_log_that_continues_its_own(
     corrupted, other = sorted("ab", key=lambda name: cluster.ping(name)["id"], reverse=True)
     cluster.upload(corrupted, "ours", "1")
     with monkeypatch.context() as patch:
-        if is_compacted:
+        if evidence != "digests":  # the other node compacts its log
             patch.setattr(zs3_dist, "BATCH", 1)
             patch.setattr(zs3_dist, "KEPT_BYTES", 0)
         for _ in range(10):
             cluster.upload(other, "theirs", "2")
+    cluster.stores[other].cluster.snapshot.make()
     node = cluster.stores[corrupted].cluster
+    if evidence == "members":
+        node.log.rows("UPDATE results SET checksum = 0 WHERE id GLOB ?", f"{zs3_dist.MARK}*")
+        node.log.read()
     node.log.rows("UPDATE versions SET head = head || ' '")
     node.log.corrupted("a row does not match its checksum")
     node.meet(f"{other}:9000")

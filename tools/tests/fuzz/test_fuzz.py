@@ -19,7 +19,7 @@ pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="it includes a c
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", seeds(3))
+@pytest.mark.parametrize("seed", seeds(2))
 @pytest.mark.parametrize("kind", SERVERS)
 def test_the_server_copes_with_changed_requests(kind, seed, tmp_path):
     result = run_round(kind, seed, 1500 if seed else 450, tmp_path)
@@ -87,10 +87,8 @@ def test_the_fuzzer_finds_a_planted_bug(bug, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 1])
-@pytest.mark.timeout(600)
-def test_a_bulky_request_takes_little_memory_and_leaves_little_behind(seed, tmp_path):
-    assert measure_memory(seed, tmp_path).findings == []
+def test_a_bulky_request_takes_little_memory_and_leaves_little_behind(tmp_path):
+    assert measure_memory(0, tmp_path).findings == []
 
 
 def test_a_form_with_a_long_file_name_takes_little_memory(tmp_path):

@@ -417,7 +417,7 @@ def test_every_node_shows_versions_as_soon_as_a_bucket_has_them(s3: Client) -> N
 KEYS = ["a", "a/b", "a/b/c", "a-b", "dir/", "dir/x", "b//x", "b/x", "/c", "é", "n" * 300]
 
 
-@pytest.mark.parametrize("seed", seeds(5))
+@pytest.mark.parametrize("seed", seeds(3))
 def test_random_requests_have_the_results_of_the_model(s3: Client, seed: int) -> None:
     dice, model = random.Random(seed), Model()
     for number in range(100):

@@ -1,6 +1,5 @@
 """Helpers for tests that call a permission check or a guard directly, without a server."""
 
-from types import FunctionType
 from urllib.parse import parse_qsl
 
 import zs3
@@ -23,13 +22,3 @@ def request_by(role, query="", **fields):
 def denying(action):
     """Return the steps of a request that may do anything else."""
     return {zs3.DECIDED: [lambda _store, _request, asked: asked != action]}
-
-
-def lost():
-    """Act as the guard of a data directory that was unmounted or replaced."""
-    raise zs3.S3Error("ServiceUnavailable")
-
-
-def isolated(function, **names):
-    """Return a function with other global names. A patch would reach other servers' threads."""
-    return FunctionType(function.__code__, function.__globals__ | names)
