@@ -9,8 +9,19 @@ from __future__ import annotations
 import re
 import secrets
 from collections.abc import Iterator
+from dataclasses import replace
 
-from zs3 import ENABLED, UNAVAILABLE, VERSIONING, S3Error, Settings, Store, find_bucket
+from zs3 import (
+    ENABLED,
+    SERVED,
+    UNAVAILABLE,
+    VERSIONING,
+    Response,
+    S3Error,
+    Settings,
+    Store,
+    find_bucket,
+)
 
 from ..._minio.accounts import Accounts, ServiceAccount, User
 from .identities import combined_policy, inactive_reason, policies_of, policy_names
@@ -125,8 +136,16 @@ def unprotected_buckets(accounts: Accounts, store: Store) -> Iterator[str]:
 # --- Adding ---
 
 
-def prepare_buckets(store: Store, scope: Scope) -> Json:
+def announce(call: Call, operation: str, bucket: str, query: dict[str, str]) -> None:
+    """Tell the SERVED steps about a change to a bucket, so that caches and the mirror notice it."""
+    request = replace(call.request, method="PUT", operation=operation, bucket=bucket, query=query)
+    for run in request.steps[SERVED]:
+        run(call.service, request, Response(200))
+
+
+def prepare_buckets(call: Call, scope: Scope) -> Json:
     """Create missing buckets, enable versioning if the preset needs it, and say what changed."""
+    store = call.service.store
     found = {bucket: find_bucket(store, bucket) for bucket in scope.buckets}
     versions = store.versions
     needs_versions = scope.preset == APPEND_ONLY
@@ -135,9 +154,11 @@ def prepare_buckets(store: Store, scope: Scope) -> Json:
     versioned = []
     for bucket, info in found.items():
         if not info and store.create_bucket(bucket):
+            announce(call, "CreateBucket", bucket, {})
             created.append(bucket)
         if versions and needs_versions and not (info and info.settings.get(VERSIONING) == ENABLED):
             versions.set_state(bucket, ENABLED)
+            announce(call, "PutBucketVersioning", bucket, {"versioning": ""})
             versioned.append(bucket)
     return {"created_buckets": created, "versioned_buckets": versioned}
 
@@ -163,7 +184,7 @@ def add_key(accounts: Accounts, call: Call) -> Json:
     prefix = None if call.body.get("prefix") is None else call.field("prefix", "")
     scope = checked_scope(call.field("preset", ""), call.names("buckets"), prefix)
     policy = checked_policy(scope.policy())
-    changes = prepare_buckets(call.service.store, scope)
+    changes = prepare_buckets(call, scope)
 
     forget_user(accounts, name)  # a former admin of this name may have left service accounts
     policy_name = free_policy_name(accounts, f"{name}-{scope.preset}")

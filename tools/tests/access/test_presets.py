@@ -295,3 +295,11 @@ def test_append_only_enables_versioning_and_the_status_warns_while_it_is_suspend
     assert "the bucket photos" in problem and ": laptop." in problem
     root.request("PUT", USERS_PATH, {"accessKey": "laptop", "status": "disabled"}).ok()
     assert problems(root) == []
+
+
+def test_the_mirror_gets_a_new_bucket_and_its_versioning():
+    with zs3.start(acl="admin:target:target-secret") as target:
+        url = target.url.replace("//", "//target:target-secret@")
+        with zs3.start(extension="users,mirror", mirror=url, mirror_configuration=True) as source:
+            add_key(raw_client(source), "laptop", preset="append-only")
+            assert any("versioning" in key for key in raw_client(target).keys())
