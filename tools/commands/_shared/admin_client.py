@@ -176,15 +176,16 @@ class AdminClient:
             )
         if "HTTPS" in message and not self._uses_https:
             return ServerError(f"{self.url} requires HTTPS. Add --https.")
-        if code == "AccessDenied":
-            return ServerError(f"{self.url} denied access: {message}. {CREDENTIAL_ADVICE}")
         if target.startswith(USERS_PATH) and code in USERS_CODES:
             return ServerError(fields.get("Message", code))
-        if target.startswith(USERS_PATH) and status in (400, 404):
+        is_unknown_path = status == 404 or message == "Access Denied"  # the route adds a reason
+        if target.startswith(USERS_PATH) and is_unknown_path:
             return ServerError(
                 f"{self.url} does not support `zs3 users`. Upgrade the server, and any copy of the"
                 " extension users, to zs3 1.11.0 or later."
             )
+        if code == "AccessDenied":
+            return ServerError(f"{self.url} denied access: {message}. {CREDENTIAL_ADVICE}")
         if status in (400, 404) and code in ("", "NoSuchKey", "NoSuchBucket", "InvalidBucketName"):
             return self._other_server()
         reason = f"{status} {code}: {message}" if code else status

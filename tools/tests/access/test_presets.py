@@ -302,4 +302,4 @@ def test_the_mirror_gets_a_new_bucket_and_its_versioning():
         url = target.url.replace("//", "//target:target-secret@")
         with zs3.start(extension="users,mirror", mirror=url, mirror_configuration=True) as source:
             add_key(raw_client(source), "laptop", preset="append-only")
-            assert any("versioning" in key for key in raw_client(target).keys())
+            assert "versioning" in str(raw_client(target).keys())

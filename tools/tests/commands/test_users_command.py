@@ -177,3 +177,12 @@ def test_without_a_subcommand_a_directory_named_users_is_served(users, tmp_path,
     with started(*ZS3, "users", "--port=0", "--extension=users", f"--acl={ROLES}") as server:
         status, _, messages = users(server, "add", "app", "--bucket=photos")
     assert status == 0 and "Created" not in messages
+
+
+def test_a_server_without_the_route_is_told_apart_from_wrong_credentials(users, tmp_path):
+    (tmp_path / "users.py").write_text('"""Stands for a copy of the extension from 1.10.0."""\n')
+    with zs3.start(extension=str(tmp_path / "users.py"), acl=ROLES) as server:
+        for line in ("list", "add app --bucket=photos", "remove app"):
+            status, _, messages = users(server, *line.split())
+            assert status == 1 and "Upgrade the server" in messages
+        assert "denied access" in users(server, "list", acl="admin:bob:bob-secret")[2]
