@@ -6,6 +6,7 @@ import itertools
 import pytest
 
 import zs3
+from support.corruption import flip_bit
 from support.mirrors import error
 from support.recovery import Site, contents
 from tools.extensions._mirror.target import KEY_QUIRKS, Target, is_about_key
@@ -140,3 +141,26 @@ def test_the_status_gives_the_advice_that_fits_the_error(tmp_path, answered, adv
         provider.answer = lambda asked: error(404, "") if asked.method == "HEAD" else answered
         site.start(mirror=provider.url)
         assert advice in site.problems() and "secret" not in site.problems()
+
+
+def test_an_object_that_only_an_outdated_listing_shows_is_no_loss(tmp_path):
+    with Site(tmp_path) as site, site.provider() as provider:
+        provider.answer = lambda asked: (
+            error(404, "") if asked.target == "/photos/deleted" else provider.forward(asked)
+        )
+        site.there.put("deleted").ok()
+        site.start(mirror=provider.url)
+        assert site.problems() == "" and site.status()["mirror"]["only_on_target"] == 0
+
+
+def test_a_repair_rejects_a_download_that_is_longer_than_the_object(tmp_path):
+    def answer(asked):
+        answered = provider.forward(asked)
+        return answered._replace(body=b"right, but longer") if "/k" in asked.target else answered
+
+    with Site(tmp_path) as site, site.provider() as provider:
+        site.here.put("k", b"right").ok()
+        flip_bit(site.bucket / "k")
+        provider.answer = answer
+        assert site.verify("--repair", f"--mirror={provider.url}") == 1
+        assert "no copy on the mirror's target matches" in site.output

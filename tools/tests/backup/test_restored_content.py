@@ -32,6 +32,7 @@ def remote():
         (zs3.multipart_etag([MD5]), {}, True),
         (TWO_PARTS, PART_SIZE, True),
         (TWO_PARTS, {}, False),
+        (TWO_PARTS, {"content-length": "4"}, False),  # the server ignores partNumber
         (TWO_PARTS, CHECKSUM | {"x-amz-checksum-type": "COMPOSITE"}, False),
         (TWO_PARTS, CHECKSUM | {"x-amz-checksum-type": "FULL_OBJECT"}, True),
         ("0" * 32, KMS, False),
