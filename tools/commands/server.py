@@ -86,7 +86,7 @@ def data_directory(words: list[str]) -> str:
         raise ValueError(
             f"several drives are not supported: {shown}. Name one local directory, and copy the"
             " drives' data there with `zs3 import-minio DRIVE... DIRECTORY`. For redundancy,"
-            " use RAID or a cluster (docs/guides/cluster.md)"
+            " use RAID or a cluster (docs/cluster/guide.md)"
         )
     return drives[0]
 

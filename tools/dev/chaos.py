@@ -467,7 +467,7 @@ class Injector:
         """Whether a node is one of only two voters, and the other voter has had a fault.
 
         Each of two voters reads alone if the other fails. If both fail in turn, a write that was
-        never acknowledged can appear and disappear, as docs/guides/cluster.md says."""
+        never acknowledged can appear and disappear, as docs/cluster/guide.md says."""
         with suppress(sqlite3.DatabaseError, OSError, ValueError, KeyError):  # it is new or damaged
             [[members]] = node.query_records("SELECT value FROM meta WHERE name = ?", "members")
             voters = json.loads(members)["voters"]

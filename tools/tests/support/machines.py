@@ -261,7 +261,7 @@ QUICK = "--gossip-interval-ms=3000"
 
 
 class Cluster(Machines):
-    """Three nodes that were started as docs/guides/cluster.md says, and their clients."""
+    """Three nodes that were started as docs/cluster/guide.md says, and their clients."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, count: int = 3) -> None:
         super().__init__(monkeypatch, seed=count)
