@@ -290,7 +290,7 @@ def test_a_cluster_turns_encryption_on_one_node_at_a_time_under_load():
 
 
 def test_the_commands_of_the_guide_make_usable_certificates(tmp_path):
-    guide = (ROOT / "docs/cluster/guide.md").read_text()
+    guide = (ROOT / "docs/cluster/reference.md").read_text()
     [commands] = re.findall(r"```sh\n(openssl req.*?)```", guide, re.DOTALL)
     subprocess.run(["sh", "-ec", commands], cwd=tmp_path, check=True, capture_output=True)
     files = [f"--cluster-certificate={tmp_path}/node.pem,{tmp_path}/node.key"]
