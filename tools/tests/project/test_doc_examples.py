@@ -42,14 +42,17 @@ def test_the_example_test_of_the_readme_needs_no_plugin() -> None:
 
 
 @pytest.mark.slow
-def test_the_fixture_of_the_testing_guide_points_new_boto3_clients_at_zs3(tmp_path: Path) -> None:
-    (example,) = code_blocks(TESTING_GUIDE, "python", "monkeypatch")
-    check = """
-def test_endpoint(s3):
-    assert boto3.client("s3").meta.endpoint_url == s3.meta.endpoint_url
+def test_the_conftest_of_the_testing_guide_points_new_boto3_clients_at_zs3(tmp_path: Path) -> None:
+    (example,) = code_blocks(TESTING_GUIDE, "python", "os.environ.update")
+    (tmp_path / "conftest.py").write_text(example)
+    (tmp_path / "test_example.py").write_text("""
+import boto3
+s3 = boto3.client("s3")
+
+def test_endpoint():
     assert s3.meta.endpoint_url.startswith("http://127.0.0.1:")
-"""
-    (tmp_path / "test_example.py").write_text(example + check)
+    assert s3.list_objects_v2(Bucket="photos")["KeyCount"] == 0
+""")
     assert re.search(r"(?m)^1 passed", run_pytest(tmp_path, "-k", "test_endpoint"))
 
 
