@@ -13,6 +13,12 @@ from support.servers import HERE
 DOCS = "\n".join(read(page) for page in PAGES if page != "CHANGELOG.md")
 UNITS = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 UNITS |= dict.fromkeys(("", "bytes", "characters", "second", "seconds"), 1)
+# Every other MAX_ or MIN_ constant is a limit that users meet, and needs a row in the manual.
+INTERNAL_BOUNDS = {
+    "MAX_EMPTY_SLOTS", "MAX_EVENT_READS", "MAX_FOLDERS", "MAX_JSON_DEPTH", "MAX_LEAPS",
+    "MAX_NEW_DIRECTORIES", "MAX_POLL_SECONDS", "MAX_REASON_CHARS", "MAX_SHOWN_CHARS",
+    "MAX_SID_CHARS", "MAX_STOP_SECONDS", "MAX_SWEEP_SECONDS", "MAX_UNSAVED", "MAX_VARIABLE_CHARS",
+}  # fmt: skip
 
 
 def table_rows(*titles: str) -> list[list[str]]:
@@ -36,6 +42,16 @@ def test_the_documented_operations_match_the_code() -> None:
         # S3 has two names for these operations. The docs use the SDKs' name, the routes the other.
         name = re.sub(r"(Lifecycle|Notification)Configuration`", r"\1`", operation)
         documented.append((name, method, resource, sorted(names), action))
+    unsupported = {
+        (method, resource, frozenset({subresource.strip("`?")}))
+        for subresource, resource, _, accepted in table_rows("Subresource", "Resource")
+        for method in ("GET", *accepted.split()[:1])
+    }
+    routes = {
+        (route.method, route.resource, frozenset(route.subresources)): route
+        for route in zs3.ROUTES.values()
+    }
+    assert unsupported <= routes.keys()
     assert sorted(documented) == sorted(
         (
             f"`{route.name}`",
@@ -44,16 +60,15 @@ def test_the_documented_operations_match_the_code() -> None:
             sorted(route.subresources),
             f"`s3:{route.action}`",
         )
-        for route in zs3.ROUTES.values()
+        for request, route in routes.items()
+        if request not in unsupported
     )
 
 
 def test_reading_a_missing_configuration_has_the_documented_response(disk: Client) -> None:
     disk.put("k", b"x").ok()
-    for _, _, resource, narrowed, _, response in table_rows(
-        "Operation", "Method", "Resource", "Subresource", "Permission", "Response"
-    ):
-        name = narrowed.strip("`?")
+    for subresource, resource, response, _ in table_rows("Subresource", "Resource"):
+        name = subresource.strip("`?")
         answer = (
             disk.on_bucket("GET", name) if resource == "bucket" else disk.on_key("GET", "k", name)
         )
@@ -68,14 +83,13 @@ def test_reading_a_missing_configuration_has_the_documented_response(disk: Clien
 def test_the_documented_limits_match_the_code() -> None:
     modules = {"zs3": zs3, "zs3_dist": zs3_dist}
     names = set()
-    for _, *cells in table_rows("Limit", "Value"):
-        # Pages for users name the constant in a comment, and the internals in a third column.
-        value, name = cells if cells[1:] else cells[0].removesuffix(" -->").split(" <!-- ")
-        module, _, constant = name.strip("`").rpartition(".")
+    for _, cell in table_rows("Limit", "Value"):
+        value, name = cell.removesuffix(" -->").split(" <!-- ")  # the comment names the constant
+        module, _, constant = name.rpartition(".")
         number, _, unit = value.partition(" ")
         names.add(constant)
         assert getattr(modules[module or "zs3"], constant) == int(number) * UNITS[unit], name
-    assert {name for name in vars(zs3) if re.match("(MAX|MIN)_", name)} - names == set()
+    assert {name for name in vars(zs3) if re.match("(MAX|MIN)_", name)} - names == INTERNAL_BOUNDS
 
 
 def options_in(directory: str) -> set[str]:

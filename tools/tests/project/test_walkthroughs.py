@@ -17,7 +17,7 @@ PROGRAMS = ("unshare", "ip", "pgrep", "rclone", "curl", "openssl", "git", "/usr/
 VARYING = (
     r"(?<=zs3 )\d+\.\d+\.\d+",
     r"\d{4}-\d\d-\d\d[-\d :]+",
-    r"[\d.]+ [KMGT]iB",
+    r"[\d.]+ [KMGT]iB",  # also "... KiB"
     r"\d+(%| days| seconds?)",
     r'"(?=Enabled)|(?<=Enabled)"',  # only some versions of rclone print these quotes
 )
