@@ -58,7 +58,6 @@ WORKLOADS = [
 DEFAULT_WORKLOADS = "start,objects 1KB c1,objects 1KB c50,objects *MB c1,list 2K c1,bytecodes"
 PAGE_KEYS = 1000
 MAX_UPLOADED_KEYS = 10_000  # to fill a bucket that other servers get as files
-FILL_SECONDS = 840  # the requests are signed in advance, and expire after 15 minutes
 IDLE_SECONDS = 0.5  # from the first response until idle memory is measured
 
 # Requests are signed in advance. The first turn assumes these rates, and later turns go by the
@@ -192,10 +191,12 @@ def fill_bucket(server: Server, name: str) -> None:
     if len(keys) > MAX_UPLOADED_KEYS and not is_uploaded(name):
         raise RuntimeError("this bucket is too large to upload; it needs a server that uses files")
     server.create_bucket(bucket)
-    puts = [signed_request(server, "PUT", f"/{bucket}/{key}") for key in keys]
-    outcome = send_with_python(server.addresses, puts, 8, FILL_SECONDS)
-    if outcome.successes < len(keys):
-        raise RuntimeError(f"could not fill the bucket {bucket}: {outcome.first_error}")
+    for first in range(0, len(keys), PAGE_KEYS):  # a signal takes effect between two batches
+        batch = keys[first : first + PAGE_KEYS]
+        puts = [signed_request(server, "PUT", f"/{bucket}/{key}") for key in batch]
+        outcome = send_with_python(server.addresses, puts, 8, TIMEOUT_SECONDS)
+        if outcome.successes < len(batch):
+            raise RuntimeError(f"could not fill the bucket {bucket}: {outcome.first_error}")
 
 
 # ===== Measurements =====
