@@ -6,7 +6,6 @@ import os
 import stat
 import struct
 import sys
-import types
 
 import pytest
 
@@ -193,7 +192,7 @@ def test_the_first_read_of_a_bucket_writes_nothing(tmp_path):
     (tmp_path / "photos").mkdir()
     (tmp_path / "photos/cat").touch()
     with contextlib.closing(zs3.FileStore(str(tmp_path))) as store:
-        zs3.probe_disks(types.SimpleNamespace(store=store))
+        zs3.probe_disks(zs3.Service(store, zs3.Settings({})))
         before = state_of(tmp_path)
         assert store.stat_object("photos", "cat").size == 0
         assert state_of(tmp_path) == before
