@@ -96,6 +96,7 @@ def test_an_import_from_release_1_4_keeps_the_object_with_the_highest_ballot():
         commit(log, "found", unread=NODES, spare=0)
         for node, (ballot, etag) in zip(NODES, ["1a", "3b", "2c"], strict=True):
             commit(log, "import", node=node, rows=[["bucket", "key", ballot, content(etag)]])
+            commit(log, "imported", node=node, is_lost=False)
         assert etags(log) == ["b"]
 
 
@@ -103,3 +104,21 @@ def test_a_swap_that_was_never_begun_leaves_the_write_ahead_log_alone(tmp_path):
     (tmp_path / "db-wal").write_text("the latest changes")
     zs3_dist.finish_swap(f"{tmp_path}/db")
     assert (tmp_path / "db-wal").exists()
+
+
+def changes_members(cluster, seconds):
+    """A node that was removed would join again at once, so count the changes."""
+    log = cluster.stores["a"].cluster.log
+    return cluster.run(seconds, lambda before=log.epoch: log.epoch != before)
+
+
+def test_forget_removes_no_node_that_responds(copies):
+    cluster = copies("--")
+    cluster.launch("a", f"--forget={cluster.ping('b')['id']}")
+    assert not changes_members(cluster, 20)
+
+
+def test_a_node_that_a_majority_still_reaches_is_not_dropped(copies):
+    cluster = copies("---", "--tombstone-grace=10")
+    cluster.broken = {("a", "c"), ("c", "a")}
+    assert not changes_members(cluster, 25)
