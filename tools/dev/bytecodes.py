@@ -34,18 +34,18 @@ REQUESTS = {  # with a number: equal requests would have equal signatures, which
 # Version of Python -> the counts of this checkout. A test holds them within 2 %: if a change needs
 # more bytecodes, or saves some, it changes these numbers.
 COUNTS = {
-    (3, 10): {"PUT": 3745, "GET": 2513, "LIST": 16937},
-    (3, 11): {"PUT": 4074, "GET": 2739, "LIST": 18102},
-    (3, 12): {"PUT": 3662, "GET": 2472, "LIST": 16864},
-    (3, 13): {"PUT": 3694, "GET": 2467, "LIST": 16690},
-    (3, 14): {"PUT": 3898, "GET": 2582, "LIST": 17627},
+    (3, 10): {"PUT": 3798, "GET": 2555, "LIST": 17053},
+    (3, 11): {"PUT": 4130, "GET": 2784, "LIST": 18225},
+    (3, 12): {"PUT": 3721, "GET": 2522, "LIST": 16983},
+    (3, 13): {"PUT": 3758, "GET": 2520, "LIST": 16812},
+    (3, 14): {"PUT": 3965, "GET": 2638, "LIST": 17756},
 }
 CLUSTER_COUNTS = {
-    (3, 10): {"PUT": 8194, "GET": 3904, "LIST": 52797},
-    (3, 11): {"PUT": 8810, "GET": 4211, "LIST": 57891},
-    (3, 12): {"PUT": 7942, "GET": 3797, "LIST": 52589},
-    (3, 13): {"PUT": 8044, "GET": 3817, "LIST": 51915},
-    (3, 14): {"PUT": 8552, "GET": 4028, "LIST": 53634},
+    (3, 10): {"PUT": 8406, "GET": 3999, "LIST": 54159},
+    (3, 11): {"PUT": 9041, "GET": 4316, "LIST": 59555},
+    (3, 12): {"PUT": 8151, "GET": 3900, "LIST": 53957},
+    (3, 13): {"PUT": 8248, "GET": 3923, "LIST": 53182},
+    (3, 14): {"PUT": 8764, "GET": 4139, "LIST": 54906},
 }
 
 
