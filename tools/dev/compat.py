@@ -3,6 +3,7 @@
     python -m pytest tools/dev/compat.py                    all clients and checks
     python -m pytest tools/dev/compat.py -k "rclone or s3cmd" -n 2
     COMPAT_ENDPOINT=http://127.0.0.1:9000 python -m pytest tools/dev/compat.py
+    COMPAT_SCRIPT=small/zs3.py python -m pytest tools/dev/compat.py      a trimmed build
 
 Each test is a check with a client, in a new bucket. The server is a new zs3.py process with a
 temporary data directory, or the running server that COMPAT_ENDPOINT names, with credentials in
@@ -1203,9 +1204,10 @@ def server() -> Iterator[Server]:
         access = os.environ.get("AWS_ACCESS_KEY_ID", "minioadmin")
         yield Server(url, access, os.environ.get("AWS_SECRET_ACCESS_KEY", "minioadmin"))
         return
+    script = Path(os.environ["COMPAT_SCRIPT"]).resolve() if "COMPAT_SCRIPT" in os.environ else None
     with (
         tempfile.TemporaryDirectory(prefix="zs3-compat-") as directory,
-        servers.Server(data=Path(directory, "data")) as process,
+        servers.Server(data=Path(directory, "data"), script=script, ready=not script) as process,
     ):
         yield Server(f"http://127.0.0.1:{process.port}", "minioadmin", "minioadmin", (process,))
 
