@@ -12,13 +12,14 @@ import pytest
 
 import zs3
 import zs3_dist
+from releases import RELEASES
 from support.cluster_logs import connection_of
 from support.releases import released
 from support.stores import body_of, stored
 from zs3_dist import ConvertedLog as Log
 from zs3_dist import pack
 
-PREVIOUS = "c21fbaf"  # release 1.6.1
+PREVIOUS = RELEASES["1.6.1"]
 VALUES = (
     {"inline": ""},
     {"inline": "eHl6" * 300},

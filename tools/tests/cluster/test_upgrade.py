@@ -10,7 +10,6 @@ import contextlib
 import functools
 import itertools
 import os
-import re
 import shutil
 import sqlite3
 import threading
@@ -25,30 +24,18 @@ import pytest
 import zs3
 import zs3_dist
 from ports import reserve_port
+from releases import RELEASES
 from support.checksums import checksum, md5_base64
 from support.client import Answer, Client, complete_document
 from support.nodes import BIG, Process, start_cluster
 from support.releases import released
-from support.servers import ACL, CHANGED, HERE, QUICK_KEY, Server, program, wait_until
+from support.servers import ACL, CHANGED, QUICK_KEY, Server, program, wait_until
 from support.signatures import query_string
 
 pytestmark = pytest.mark.usefixtures("no_process_stays")
 
-NEWEST = "ffdd06f"  # the commit of the newest release
-RELEASE = "4f490e7"  # that of the last one with registers instead of a log
+RELEASE = RELEASES["1.4.0"]  # the last release with registers instead of a log
 OBJECTS = int(os.environ.get("ZS3_OBJECTS", "20"))  # and versions, in the old cluster
-
-
-def versions(pattern: str, text: str) -> list[list[int]]:
-    return [[*map(int, found.split("."))] for found in re.findall(f"(?m){pattern}", text)]
-
-
-def test_the_version_is_higher_than_the_newest_release() -> None:
-    """Otherwise, `pip install --upgrade` keeps the old modules."""
-    listed = versions(r"^## \[([0-9.]+)\]", (HERE / "CHANGELOG.md").read_text())
-    assert listed == sorted(listed, reverse=True)
-    assert listed[:1] == versions(r"([0-9.]+)", zs3.VERSION)
-    assert listed[:1] > versions('^VERSION = "(.*)"', released("zs3.py", NEWEST).decode())
 
 
 @pytest.mark.slow
@@ -435,7 +422,7 @@ def test_an_upgrade_after_a_power_failure_waits_for_the_last_values(tmp_path: Pa
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize(("count", "commit"), [(1, RELEASE), (2, "8b04eaf")])
+@pytest.mark.parametrize(("count", "commit"), [(1, RELEASE), (2, RELEASES["1.3.0"])])
 def test_a_small_cluster_keeps_its_objects_in_an_upgrade(
     count: int, commit: str, tmp_path: Path
 ) -> None:

@@ -27,6 +27,7 @@ from support.client import Client
 from support.releases import EXTENSIONS, copy_extensions
 from support.servers import ACL, Server, wait_until
 from support.signatures import ADMIN, basic_authorization
+from support.users import Admin, allow, deny
 
 # Until 1.7.0, the libraries of the extensions were in the same directory.
 LIBRARY = re.compile(
@@ -36,7 +37,7 @@ LIBRARY = re.compile(
 
 def releases_with(name: str) -> pytest.MarkDecorator:
     """Run a test with each release that has this extension. The quick run takes the latest."""
-    *older, latest = (version for version, release in EXTENSIONS.items() if name in release.names)
+    *older, latest = (version for version, names in EXTENSIONS.items() if name in names)
     slow = [pytest.param(version, marks=pytest.mark.slow) for version in older]
     return pytest.mark.parametrize("version", [*slow, latest])
 
@@ -75,7 +76,7 @@ def webhook() -> Iterator[tuple[str, queue.Queue[dict]]]:
 def test_the_table_lists_all_files_of_a_release(version: str, tmp_path: Path) -> None:
     copied = {path.stem for path in copy_extensions(version, tmp_path).glob("*.py")}
     extensions = {name for name in copied if not LIBRARY.fullmatch(name)}
-    assert extensions == set(EXTENSIONS[version].names)
+    assert extensions == set(EXTENSIONS[version])
 
 
 @releases_with("object_lock")
@@ -206,3 +207,13 @@ def test_the_mirror_receives_writes_and_deletes(version: str, tmp_path: Path) ->
             wait_until(lambda: mirror.get("cat").body == b"meow")
             s3.delete("cat").ok()
             wait_until(lambda: mirror.get("cat").status == 404)
+
+
+@releases_with("users")
+def test_a_users_policy_decides(version: str, tmp_path: Path) -> None:
+    untagged = {"Null": {"s3:RequestObjectTag/a": "true"}}
+    with serving(version, "users", tmp_path) as s3:
+        user = Admin(s3).add_user("app", allow("PutObject", **untagged), deny("*", "photos/b"))
+        with contextlib.closing(user):
+            answers = user.put("a"), user.put("a", x_amz_tagging="a=1"), user.put("b")
+    assert [answer.status for answer in answers] == [200, 403, 403]

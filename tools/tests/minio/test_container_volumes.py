@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from releases import RELEASES
 from support.boto import client
 from support.commands import clean_environment, started
 from support.minio_volumes import Old
@@ -116,13 +117,13 @@ def test_the_image_chooses_as_the_table_says(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("column", "commit"), [(0, "68c0822"), (1, "9ad82b1")])
+@pytest.mark.parametrize(("column", "commit"), [(0, RELEASES["1.9.0"]), (1, RELEASES["1.10.0"])])
 def test_earlier_images_chose_as_the_table_says(tmp_path, column, commit):
     names = ("zs3.py", "tools/commands", "tools/extensions")
     with zipfile.ZipFile(io.BytesIO(git("archive", "--format=zip", commit, *names))) as archive:
         archive.extractall(tmp_path / "release")
     (tmp_path / "release/tools/__init__.py").touch()  # or an installed copy would be merged in
-    found = choices(tmp_path / "release", tmp_path, declares_bitnami=commit != "68c0822")
+    found = choices(tmp_path / "release", tmp_path, declares_bitnami=commit != RELEASES["1.9.0"])
     assert found == {states: letters[column] for states, letters in TABLE.items()}
 
 

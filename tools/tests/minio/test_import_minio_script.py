@@ -10,12 +10,13 @@ import pytest
 
 import bundle_importer
 import zs3
+from releases import RELEASES
 from support.checksums import md5_hex
 from support.minio_volumes import DAY, Old
 from support.releases import released
 from support.servers import HERE
 
-RELEASE = "9775a87"  # 1.7.0
+RELEASE = RELEASES["1.7.0"]
 SCRIPT = HERE / "tools/from_minio.py"
 
 

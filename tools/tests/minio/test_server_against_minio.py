@@ -16,6 +16,7 @@ from collections import defaultdict
 
 import pytest
 
+from releases import RELEASES
 from support.commands import ZS3, started
 from support.minio_policies import (
     CLIENTS,
@@ -218,7 +219,9 @@ def test_generated_setups_allow_nothing_more_than_minio_or_the_last_release(tmp_
         before = setups.allowed(session)
     copy = shutil.copytree(volume, tmp_path / "copy")
     after = allowed_after_swap(setups, volume, **variables)
-    last = allowed_after_swap(setups, copy, released_command("9ad82b1", tmp_path), **variables)
+    last = allowed_after_swap(
+        setups, copy, released_command(RELEASES["1.10.0"], tmp_path), **variables
+    )
     print(f"MinIO allows {len(before)} requests, 1.10.0 {len(last)}, and zs3 {len(after)}")
     for judge, allowed in ("MinIO", before), ("1.10.0", last):
         if after - allowed:

@@ -16,6 +16,7 @@ import pytest
 
 from fuzz.rounds import session_of
 from ports import reserve_port
+from releases import RELEASES
 from signing import sign_request
 from support.checksums import md5_base64
 from support.commands import clean_environment
@@ -105,7 +106,7 @@ def running_minio(volume, port=0, **variables):
 
 def first_release_with_takeover(directory):
     """Unpack zs3 1.9.0, and return its command."""
-    return released_command("68c0822", directory)
+    return released_command(RELEASES["1.9.0"], directory)
 
 
 def released_command(commit, directory):

@@ -7,32 +7,26 @@ from __future__ import annotations
 import functools
 import subprocess
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 
+from releases import RELEASES
 from support.servers import HERE
-
-
-class Extensions(NamedTuple):
-    """The commit of a release, and the extensions that it has."""
-
-    commit: str
-    names: tuple[str, ...]
-
 
 SINCE_1_4 = ("events", "object_lock", "temporary_keys", "usage")
 SINCE_1_6 = (*SINCE_1_4, "https", "metrics", "mirror", "watch")
+SINCE_1_8 = (*SINCE_1_6, "aws", "cluster_tls")
 
-# Add a row after each release.
+# The extensions of each release. Add a row after each release.
 EXTENSIONS = {
-    "1.4.0": Extensions("4f490e7", SINCE_1_4),
-    "1.5.0": Extensions("31eeaca", SINCE_1_4),
-    "1.6.0": Extensions("ffdd06f", SINCE_1_6),
-    "1.6.1": Extensions("c21fbaf", SINCE_1_6),
-    "1.7.0": Extensions("9775a87", (*SINCE_1_6, "aws")),
-    "1.8.0": Extensions("bd2a573", (*SINCE_1_6, "aws", "cluster_tls")),
-    "1.9.0": Extensions("68c0822", (*SINCE_1_6, "aws", "cluster_tls")),
+    "1.4.0": SINCE_1_4,
+    "1.5.0": SINCE_1_4,
+    "1.6.0": SINCE_1_6,
+    "1.6.1": SINCE_1_6,
+    "1.7.0": (*SINCE_1_6, "aws"),
+    "1.8.0": SINCE_1_8,
+    "1.9.0": SINCE_1_8,
+    "1.10.0": (*SINCE_1_8, "users"),
 }
 
 
@@ -55,7 +49,7 @@ def released(name: str, commit: str) -> bytes:
 
 def copy_extensions(version: str, directory: Path) -> Path:
     """Write the extension files of a release into a directory, and return the directory."""
-    commit = EXTENSIONS[version].commit
+    commit = RELEASES[version]
     for name in git("ls-tree", "-r", "--name-only", f"{commit}:tools/extensions").decode().split():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_bytes(released(f"tools/extensions/{name}", commit))

@@ -1,0 +1,20 @@
+"""The earlier releases. After a release, add its commit at the top.
+
+release.py checks this list against the changelog, and tests read these commits from the history.
+"""
+
+RELEASES = {
+    "1.10.0": "9ad82b1",
+    "1.9.0": "68c0822",
+    "1.8.0": "bd2a573",
+    "1.7.0": "9775a87",
+    "1.6.1": "c21fbaf",
+    "1.6.0": "ffdd06f",
+    "1.5.0": "31eeaca",
+    "1.4.0": "4f490e7",
+    "1.3.0": "8b04eaf",
+    "1.2.0": "9454cc6",
+    "1.1.0": "0bc1428",
+    "1.0.0": "d6d2eca",
+}
+MISLABELED = ("1.1.0", "1.2.0")  # these releases report their version as 1.0.0

@@ -1,0 +1,90 @@
+"""tools/dev/release.py builds the same files twice, and refuses what does not fit together."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+import release
+import zs3
+from releases import RELEASES
+from support.releases import git
+from support.servers import HERE
+
+CHANGELOG = (HERE / "CHANGELOG.md").read_text("utf-8")
+NEWEST = next(iter(RELEASES))
+AUTHOR = ("-c", "user.name=Test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false")
+
+
+def test_the_version_the_changelog_and_the_earlier_releases_agree():
+    """Otherwise, `pip install --upgrade` could keep the old modules."""
+    release.check_changelog(zs3.VERSION, CHANGELOG)
+
+
+@pytest.mark.parametrize(
+    ("version", "changelog", "reason"),
+    [
+        (NEWEST, CHANGELOG, "does not begin with it"),
+        ("99.0.0", f"## [99.0.0] - 2099-01-01\n{CHANGELOG}", f"disagree about {zs3.VERSION}"),
+        (NEWEST, CHANGELOG.replace(f"## [{zs3.VERSION}]", f"## [{NEWEST}]"), "must be higher"),
+    ],
+    ids=["version not raised", "release not listed", "version repeated"],
+)
+def test_a_disagreement_is_refused(version, changelog, reason):
+    with pytest.raises(release.Refused, match=reason):
+        release.check_changelog(version, changelog)
+
+
+@pytest.fixture
+def clone(tmp_path):
+    """A clone whose last commit has the files of this work tree, with a dated changelog."""
+    git("show", "--no-patch", RELEASES["1.0.0"])  # skips the test without the history
+    clone = tmp_path / "clone"
+    subprocess.run(["git", "clone", "--quiet", "--shared", HERE, clone], check=True)
+    for name in git("ls-files", "--cached", "--others", "--exclude-standard").decode().splitlines():
+        if (HERE / name).exists():
+            (clone / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(HERE / name, clone / name)
+    dated = CHANGELOG.replace("] - unreleased", "] - 2099-01-01")
+    (clone / "CHANGELOG.md").write_text(dated, "utf-8")
+    for command in ["add", "--all"], [*AUTHOR, "commit", "--quiet", "--allow-empty", "-m", "Test"]:
+        subprocess.run(["git", *command], cwd=clone, check=True)
+    return clone
+
+
+def run_release(clone, *options, umask=0o022):
+    command = [sys.executable, clone / "tools/dev/release.py", *options]
+    return subprocess.run(command, capture_output=True, text=True, umask=umask, check=False)
+
+
+@pytest.mark.slow
+def test_two_builds_have_the_same_checksums_and_each_server_works(clone, tmp_path):
+    for name, umask in ("first", 0o022), ("second", 0o077):
+        done = run_release(
+            clone, f"--output={tmp_path / name}", f"--tag=v{zs3.VERSION}", umask=umask
+        )
+        assert done.returncode == 0, done.stderr
+        assert done.stdout.count("stores and returns an object") == 6
+    sums = (tmp_path / "first/SHA256SUMS").read_text()
+    assert sums == (tmp_path / "second/SHA256SUMS").read_text()
+    assert {line.split()[1] for line in sums.splitlines()} == {
+        "zs3.py", "zs3_dist.py", "zs3_small.py", "zs3.pyz", f"zs3-{zs3.VERSION}.tar.gz",
+        f"zs3-{zs3.VERSION}-py3-none-any.whl",
+    }  # fmt: skip
+    subprocess.run(["sha256sum", "--quiet", "-c", "SHA256SUMS"], cwd=tmp_path / "first", check=True)
+
+
+@pytest.mark.slow
+def test_a_wrong_tag_a_missing_date_or_an_uncommitted_change_builds_nothing(clone):
+    assert "does not fit the version" in run_release(clone, "--tag=v0.1").stderr
+    (clone / "README.md").write_text("changed")
+    assert "Commit them first" in run_release(clone).stderr
+    undated = re.sub(r"\] - .*", "] - unreleased", CHANGELOG, count=1)
+    (clone / "CHANGELOG.md").write_text(undated, "utf-8")
+    done = run_release(clone)
+    assert done.returncode == 1 and "has no date" in done.stderr
+    assert not (clone / "dist").exists()
