@@ -26,7 +26,7 @@ import pytest
 
 import zs3
 import zs3_dist
-from support.machines import Machines
+from support.machines import Machines, received_body
 from support.peers import Lonely, options
 from support.servers import program
 from support.stores import body_of, part_of_an_upload, raises, stored
@@ -39,25 +39,11 @@ zs3_dist.KEY_ROUNDS = 1  # the key of a cluster takes 0.1 s
 CONNECTION = socket.socketpair()  # of each request
 
 
-class Wire:
-    """A request's body as the server gives it."""
-
-    source = types.SimpleNamespace(socket=CONNECTION[0])
-
-    def __init__(self, data: bytes) -> None:
-        self.data, self.declared = data, len(data)
-
-    def readinto(self, view: memoryview) -> int:
-        count = min(len(view), len(self.data))
-        view[:count], self.data = self.data[:count], self.data[count:]
-        return count
-
-
 def peer_request(path: str, headers: dict[str, str], body: bytes) -> zs3.Request:
     settings = zs3.Settings(credentials={})
     headers = {**headers, "content-length": str(len(body))}
     request = zs3.Request("POST", path, "", headers, settings)
-    request.wire = Wire(body)  # type: ignore[assignment]
+    request.wire = received_body(body, CONNECTION[0])
     return request
 
 
@@ -525,7 +511,7 @@ def test_a_command_whose_sender_has_given_up_is_not_applied(lonely: Lonely) -> N
     for status, bucket in (400, None), (200, command["record"]):
         request = signed(lonely.peer, lonely.own, "propose", body)
         if bucket is None:
-            request.wire.source = types.SimpleNamespace(socket=ends[0])  # type: ignore[assignment]
+            request.wire = received_body(body, ends[0])
             ends[1].close()
         assert lonely.store.internal(request).status == status
         assert lonely.cluster.log.bucket("late") == bucket

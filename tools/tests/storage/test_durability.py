@@ -198,7 +198,7 @@ def test_what_a_removed_bucket_leaves_behind_is_set_aside_durably(disk):
     assert kept and kept <= dict(disk.durable_files(str(disk.root), disk.root.stat().st_ino)).keys()
 
 
-def test_a_flush_is_skipped_only_if_its_directory_may_not_be_read(tmp_path, monkeypatch):
+def test_a_flush_is_skipped_only_if_its_directory_may_not_be_read(tmp_path, monkeypatch, caplog):
     def deny(*_):
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
 
@@ -208,9 +208,9 @@ def test_a_flush_is_skipped_only_if_its_directory_may_not_be_read(tmp_path, monk
         zs3.sync(tmp_path, flush=deny)
     with monkeypatch.context() as patch:
         patch.setattr(os, "open", deny)
-        patch.setattr(zs3, "warn_once", (warnings := []).append)
+        zs3.warn_once.cache_clear()
         zs3.sync(tmp_path)
-    assert "power failure" in warnings[0]
+    assert "power failure" in caplog.text
 
 
 @pytest.mark.parametrize(("name", "call"), [("delete", "unlink"), ("overwrite", "rename")])
@@ -335,7 +335,7 @@ def test_EBADF_is_tolerated_only_for_a_path_that_was_just_opened(tmp_path, monke
         assert os.fstat(file.fileno())  # it is still open
 
 
-def test_a_file_system_without_flushes_causes_only_a_warning(tmp_path, monkeypatch):
-    monkeypatch.setattr(zs3, "warn_once", (warnings := []).append)
+def test_a_file_system_without_flushes_causes_only_a_warning(tmp_path, caplog):
+    zs3.warn_once.cache_clear()
     zs3.sync(tmp_path, flush=Mock(side_effect=OSError(errno.ENOTSUP, "not supported")))
-    assert warnings
+    assert [record.levelname for record in caplog.records] == ["WARNING"]

@@ -29,6 +29,19 @@ from zs3 import S3Error
 STEP_SECONDS = 0.1  # between two looks at the jobs that are due
 
 
+class Received(io.BytesIO):
+    """Bytes that have arrived on a socket."""
+
+    socket: socket.socket
+
+
+def received_body(data: bytes, connection: socket.socket) -> zs3.WireBody:
+    """Return the body of a request that has arrived on this connection."""
+    stream = Received(data)
+    stream.socket = connection
+    return zs3.WireBody(stream, len(data))
+
+
 @contextlib.contextmanager
 def as_another_thread() -> Iterator[None]:
     """Hide whose request this thread serves, because all simulated nodes share the thread."""
@@ -70,12 +83,8 @@ class Wire(zs3_dist.Peers):
             return zs3_dist.Reply(0)
         head, mac = self.seal.request(question)
         method, path, query, _, headers = zs3.parse_head(head)
-        body = io.BytesIO(bytes(question.body))
-        source = types.SimpleNamespace(socket=self.machines.open_socket)
-        wire = types.SimpleNamespace(
-            readinto=body.readinto, source=source, declared=len(question.body)
-        )
-        request = zs3.Request(method, path, query, headers, zs3.Settings({}), wire=wire)  # type: ignore[arg-type]
+        wire = received_body(bytes(question.body), self.machines.open_socket)
+        request = zs3.Request(method, path, query, headers, zs3.Settings({}), wire=wire)
         with as_another_thread():
             answer = store.internal(request)
         data = bytes(answer.body)  # type: ignore[arg-type]
