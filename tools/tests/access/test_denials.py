@@ -279,3 +279,20 @@ def test_both_laws_hold_for_an_imported_policy(program, tmp_path):
             assert allowed["denied"] <= allowed["allow"], policies
             has_effect |= allowed["allow"] > allowed["none"]
     assert has_effect
+
+
+@pytest.mark.parametrize(
+    ("statements", "status"),
+    [
+        ([statement("Allow", "*", "@/a/*")], 200),
+        ([statement("Allow", "PutObject", "@/a/*")], 403),
+        ([statement("Allow", "*", "@/a/*"), statement("Deny", "PutObjectAcl", "@/*")], 403),
+    ],
+)
+def test_an_upload_with_an_acl_needs_no_session_policy_for_the_bucket(subject, statements, status):
+    answer = request_session(subject.root.ports[0], ROOT, document(statements, "plain")).ok()
+    subject.root.request("DELETE", "/plain", "policy").ok()
+    with contextlib.closing(SessionClient(subject.root.ports, "plain", session_of(answer))) as s3:
+        assert s3.put("a/avatar", x_amz_acl="public-read").status == status
+        assert s3.put("b/avatar", x_amz_acl="public-read").status == 403
+    subject.root.request("DELETE", "/plain/a/avatar").ok()
