@@ -44,7 +44,7 @@ OWN_SAMPLES = {
 CLUSTER_PATHS = {"/_zs3/", "/_zs3/lost", "/_zs3/peers", "/_zs3/ping", "/_zs3/providers/"}
 # These steps run before authentication. A new step could serve a path that is in no table.
 EARLY_STEPS = {
-    "_answer_own_path", "answer_control", "answer_form", "answer_health", "answer_sts",
+    "answer_control", "answer_form", "answer_health", "answer_sts",
     "authenticate_query", "check_host", "find_index", "find_origin", "require_signed_headers",
     "show_page", "use_host", "accept_empty_parameters",
 }  # fmt: skip
@@ -54,7 +54,8 @@ def test_every_route_and_own_path_has_a_sample():
     api = tables_of(*EXTENSIONS)
     assert {route for route, _ in samples_of(api)} == set(api.routes.values())
     assert {*api.own_routes, *api.health_paths} == OWN_PATHS.keys() | ADMIN_PATHS
-    assert {step.__name__ for step in api.steps_of(zs3.RECEIVED)} <= EARLY_STEPS
+    others = {step.__name__ for step in api.steps_of(zs3.RECEIVED)} - EARLY_STEPS
+    assert len(others) == 1, "only the step that serves `own_routes` has a private name"
 
 
 def test_a_new_route_without_a_sample_fails():
