@@ -12,6 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 import zs3
+from support.boto import raw_client
 from support.client import head_bytes
 from support.servers import Server
 from support.sessions import assume_role
@@ -243,6 +244,12 @@ def test_only_a_client_that_may_know_the_bucket_gets_the_reason(site):
         site.root.unsigned("GET", "/photos/cat"),
     ):
         assert answer.text("Message") == "Access Denied"
+
+
+def test_only_a_test_server_gives_anonymous_clients_no_reason(disk):
+    assert "The request is anonymous" in disk.unsigned("GET", f"/{disk.bucket}").text("Message")
+    with zs3.start(bucket="photos") as server, contextlib.closing(raw_client(server)) as s3:
+        assert s3.unsigned("GET", "/photos").text("Message") == "Access Denied"
 
 
 def test_a_client_does_not_learn_what_would_have_been_allowed(site):

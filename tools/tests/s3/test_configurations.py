@@ -301,7 +301,6 @@ MESSAGES = {  # that clients search in messages, since some errors share a code 
     "MethodNotAllowed": "The specified method is not allowed against this resource.",
     "InvalidBucketName": "The specified bucket is not valid.",
     "InvalidAccessKeyId": "The AWS Access Key Id you provided does not exist in our records.",
-    "AccessDenied": "Access Denied",
     "KeyTooLongError": "Your key is too long",
     "BadDigest": "The Content-MD5 you specified did not match what we received.",
 }  # fmt: skip
@@ -314,8 +313,7 @@ def test_errors_have_the_messages_of_s3(s3: Client) -> None:
         s3.get("k", if_match=OTHER), s3.get("none"), s3.on_bucket("GET", bucket="no-such-bucket"),
         s3.on_bucket("DELETE"), s3.get("k", range="bytes=9-"), s3.put_part("k", "none", 1, b"x"),
         s3.on_key("POST", "k"), s3.on_bucket("PUT", bucket="NO"), s3.using(STRANGER).get("k"),
-        s3.unsigned("GET", f"/{s3.bucket}/k"), s3.put("k" * 1025),
-        s3.put("k", b"x", content_md5=md5_base64(b"y")),
+        s3.put("k" * 1025), s3.put("k", b"x", content_md5=md5_base64(b"y")),
     ):  # fmt: skip
         assert answer.text("Message") == MESSAGES[answer.error]
 

@@ -955,7 +955,7 @@ def test_the_text_access_log_has_a_line_for_each_request_except_health_checks(fo
         assert get and get["request"] == "GET /bucket/a%20b HTTP/1.1"
         assert get["status"] == "200" and get["size"] == "5" and get["user"] == ADMIN[1]
         assert not re.search(r"[a-z]$", server.wait_for_line(r'"GET /bucket/a%20b'))
-        refused = TEXT_LINE.search(server.wait_for_line(r"GET /bucket/secret.* AccessDenied$"))
+        refused = TEXT_LINE.search(server.wait_for_line(r'GET /bucket/secret.* AccessDenied "'))
         assert refused and refused["status"] == "403" and refused["user"] == "-"
         server.wait_for_line("%22quote")
         server.wait_for_line("GET /_zs3 HTTP/1.1.*InvalidBucketName")
