@@ -11,6 +11,8 @@ import pytest
 import zs3
 import zs3_dist
 from signing import sign_request
+from support.checksums import md5_base64
+from support.client import delete_document
 from support.machines import Cluster, as_another_thread
 
 STATEMENT = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject"}
@@ -46,6 +48,7 @@ class Scene:
     def send(self, name, method, target, body=b""):
         path, _, query = target.partition("?")
         headers = {"host": "localhost", "content-length": str(len(body))}
+        headers["content-md5"] = md5_base64(body)
         headers = sign_request(method, path, query, headers, body, ("minioadmin", "minioadmin"))
         connection = type("Connection", (io.BytesIO,), {})(body)
         connection.socket = self.server_end if name == self.victim else None
@@ -115,6 +118,19 @@ def test_a_write_that_a_link_delivers_late_undoes_no_newer_change(scene, conflic
     scene.delay(commit_message(scene), newer)
     assert scene.send(scene.victim, *late).status == 503
     assert scene.read(newer[1]) == expected
+
+
+@pytest.mark.parametrize("scene", ["follower"], indirect=True)
+@pytest.mark.parametrize("flags", [[], ["--extension=object_lock"]])
+@pytest.mark.parametrize("keys", [["key", "other"], ["key", "key"]])
+def test_a_late_batch_deletes_no_newer_upload(scene, keys, flags):
+    """With some extensions, each key of a batch gets its own command."""
+    api = scene.cluster.arguments[scene.victim].api = zs3.parse_arguments(flags).api
+    zs3_dist.add_steps(api)
+    scene.stand_still(2.2, NEW, closes=True)
+    answer = scene.send(scene.victim, "POST", "/bucket?delete", delete_document(keys))
+    assert answer.status in (200, 503)
+    assert scene.cluster.objects(scene.other).get("key") == "new"
 
 
 @pytest.mark.parametrize("message", ["look", "store"])
