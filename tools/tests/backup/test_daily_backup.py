@@ -61,6 +61,11 @@ def test_no_archive_is_replaced_while_the_data_is_incomplete(tmp_path):
         # The data directory is an empty mount point.
         "mount -t tmpfs tmpfs /var/lib/zs3/data",
         fails,
+        # The server has started there.
+        "chown zs3 /var/lib/zs3/data && systemctl start zs3",
+        "curl -fs --retry 6 --retry-all-errors -o /dev/null http://localhost:9000/_zs3/ready",
+        fails,
+        "grep 'no objects' /var/mail && systemctl stop zs3",
         "umount /var/lib/zs3/data",
         # An object is corrupted.
         f"touch -r {BUCKET}/invoice.txt /var/date && echo 'Invoice 9999' > {BUCKET}/invoice.txt",
