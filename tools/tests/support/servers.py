@@ -34,9 +34,11 @@ MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else ""
 
 # A program that starts the server. The braces take Python source that modifies zs3 first, for
 # example to lower a limit. The import makes no garbage, so it is quicker without the collector.
-CHANGED = (
-    "import gc, os; gc.disable(); import zs3; gc.freeze(); gc.enable()\n{}\nos._exit(zs3.main())"
-)
+CHANGED = """import gc, os; gc.disable(); import zs3; gc.freeze(); gc.enable()
+{}
+status = zs3.main()
+print(end="", flush=True)
+os._exit(status)"""
 
 
 def program(text: str = CHANGED.format(""), folder: Path = HERE) -> list[str]:
