@@ -87,8 +87,13 @@ def find_copies(local: list[Version], remote: list[Version]) -> dict[int, int]:
         candidates = [] if version.is_marker else by_etag.get(version.info.etag, [])
         if origin_of(version) in by_origin:
             copies[at] = by_origin[origin_of(version)]
-        elif candidates and is_same(local[candidates[0]], version):
-            copies[at] = candidates.pop(0)
+            continue
+        # Copies are matched in order. But a listing without versions skips to the latest version.
+        for own in candidates if version is remote[-1] else candidates[:1]:
+            if is_same(local[own], version):
+                copies[at] = own
+                candidates.remove(own)
+                break
     return copies
 
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import time
 import uuid
 
 import pytest
@@ -96,10 +97,12 @@ def test_a_second_run_leaves_an_unchanged_copy_alone(backup, tmp_path):
     assert not files_in(tmp_path, ".replaced")
 
 
-def test_a_run_that_lists_no_versions_removes_no_version(backup):
+@pytest.mark.parametrize("seconds_apart", [0, 1.1])  # a listing has dates in whole seconds
+def test_a_run_that_lists_no_versions_removes_and_adds_no_version(backup, seconds_apart):
     backup.set_versioning(zs3.ENABLED)
-    for _ in range(2):
-        backup.put("k")
+    backup.put("k")
+    time.sleep(seconds_apart)
+    backup.put("k")
     backup.restore()
     backup.restore(current_only=True)
     assert len(backup.destination.versions_of("bucket", "k")) == 2
