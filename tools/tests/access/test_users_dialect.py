@@ -4,25 +4,22 @@ By default, this tries a sample of the policies. Set ALL_POLICIES=1 to try them 
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import shutil
-import subprocess
 
 import pytest
 
-from ports import reserve_port
 from support.checksums import md5_base64
 from support.client import Client, delete_document, tagging
-from support.commands import clean_environment
-from support.servers import Server, reachable, wait_until
+from support.real_minio import SECRET, running_minio
+from support.servers import Server
 from support.users import HOME_FOLDER, Admin, allow, deny, policy
 from tools._minio.policy.policies import BUILT_IN_POLICIES, S3_ACTIONS
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("minio"), reason="no MinIO")]
 
-ROOT = ("admin", "root-user", "root-secret")
+ROOT = ("admin", "root", SECRET)
 ALL = allow("*")
 KEYS = ("a", "A", "%C3%A9", "alice/a", "bob/a", "%5Ba%5D", "tagged", "dir/")
 VERSIONING = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
@@ -142,19 +139,12 @@ class Subject:
 @pytest.fixture(scope="module")
 def subjects(tmp_path_factory):
     folder = tmp_path_factory.mktemp("dialect")
-    port = reserve_port()
-    variables = clean_environment(
-        MINIO_ROOT_USER=ROOT[1], MINIO_ROOT_PASSWORD=ROOT[2], MINIO_UPDATE="off",
-        MINIO_BROWSER="off", HOME=str(folder),
-    )  # fmt: skip
-    command = ["minio", "server", "--quiet", f"--address=127.0.0.1:{port}", folder / "minio"]
     flags = f"--acl={':'.join(ROOT)}", "--extension=users,object-lock", "--host=127.0.0.1"
-    with contextlib.ExitStack() as stack:
-        stack.callback(stack.enter_context(subprocess.Popen(command, env=variables)).kill)
-        server = stack.enter_context(Server(*flags, "--quiet", data=folder / "zs3"))
-        wait_until(lambda: reachable("127.0.0.1", port))
-        wait_until(lambda: Client([port]).unsigned("GET", "/minio/health/cluster").status == 200)
-        yield Subject(port), Subject(server.port)
+    with (
+        running_minio(folder / "minio") as minio,
+        Server(*flags, "--quiet", data=folder / "zs3") as server,
+    ):
+        yield Subject(minio.port), Subject(server.port)
 
 
 @pytest.mark.parametrize("statements", [*COMMON, *(SAME + NO_MORE)[::STEP]])

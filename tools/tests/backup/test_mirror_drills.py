@@ -31,7 +31,8 @@ from botocore.exceptions import ClientError
 
 from ports import reserve_port
 from support.mirrors import MIB, Line, report_of, restore, setup_code
-from support.servers import CHANGED, HERE, Server, reachable, wait_until
+from support.real_minio import SECRET, running_minio
+from support.servers import CHANGED, HERE, Server, reachable, running_program, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -65,43 +66,21 @@ class Remote(NamedTuple):
         )
 
 
-@contextlib.contextmanager
-def running(command: list[str], port: int, **variables: str) -> Iterator[None]:
-    if not shutil.which(command[0]):
-        pytest.skip(f"{command[0]} is not installed")
-    quiet = subprocess.DEVNULL
-    with subprocess.Popen(
-        command, env=os.environ | variables, stdout=quiet, stderr=quiet
-    ) as process:
-        try:
-            wait_until(lambda: reachable("127.0.0.1", port))
-            yield
-        finally:
-            process.kill()
+def skip_without(program: str) -> None:
+    if not shutil.which(program):
+        pytest.skip(f"{program} is not installed")
 
 
 @contextlib.contextmanager
 def minio(folder: Path, **variables: str) -> Iterator[Remote]:
-    remote = Remote(reserve_port())
-    command = [
-        "minio",
-        "server",
-        f"--certs-dir={folder}/certs",
-        f"--address=127.0.0.1:{remote.port}",
-    ]
-    with running(
-        [*command, f"{folder}/minio"],
-        remote.port,
-        MINIO_UPDATE="off",
-        MINIO_BROWSER="off",
-        **variables,
-    ):
-        remote.client().list_buckets()  # boto3 retries until the server has initialized
-        yield remote
+    skip_without("minio")
+    with running_minio(folder / "minio", **variables) as server:
+        yield Remote(server.port, "root", SECRET)
 
 
 @contextlib.contextmanager
 def garage(folder: Path) -> Iterator[Remote]:
+    skip_without("garage")
     remote = Remote(reserve_port(), "GK" + "1" * 24, "2" * 64, "garage")
     address = f"127.0.0.1:{reserve_port()}"
     (folder / "garage.toml").write_text(f"""
@@ -122,7 +101,8 @@ api_bind_addr = "127.0.0.1:{remote.port}"
             [*command, *arguments], check=True, capture_output=True
         ).stdout.decode()
 
-    with running([*command, "server"], remote.port):
+    with running_program([*command, "server"], stderr=subprocess.DEVNULL):
+        wait_until(lambda: reachable("127.0.0.1", remote.port))
         run("layout", "assign", "-z", "a", "-c", "1G", run("node", "id", "-q")[:16])
         run("layout", "apply", "--version", "1")
         run("key", "import", "--yes", remote.access, remote.secret)
@@ -333,8 +313,7 @@ def assert_protected(s3: Any, bucket: str, until: Any) -> None:
 
 
 def test_locks_and_policies_come_back_from_a_locked_and_encrypted_MinIO(tmp_path: Path) -> None:
-    if not shutil.which("mc"):
-        pytest.skip("mc is not installed")
+    skip_without("mc")
     kms_key = "key:" + base64.b64encode(bytes(32)).decode()
     options = ("--extension=object-lock", "--mirror-configuration")
     keys = {"vault": ["locked", "dir/", "e\u0301", "parts"]}

@@ -14,7 +14,7 @@ import pytest
 
 from ports import reserve_port
 from support.client import Client, signed_put
-from support.servers import ACL, HERE, Server, reachable, wait_until
+from support.servers import ACL, HERE, Server, reachable, running_program, wait_until
 from support.signatures import ADMIN
 
 boto3 = pytest.importorskip("boto3", reason="boto3 is not installed")
@@ -87,18 +87,12 @@ def url(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]
     port = reserve_port()
     homes = dict.fromkeys(("HOME", "XDG_DATA_HOME", "XDG_CONFIG_HOME"), str(folder))
     with Server(ACL, "--bucket=photos", data=folder / "data") as server:
-        process = subprocess.Popen(
-            request.param(folder, port, server.port),
-            stderr=subprocess.DEVNULL,
-            env=os.environ | homes | {"PATH": search},
-        )
-        try:
+        command = request.param(folder, port, server.port)
+        environment = os.environ | homes | {"PATH": search}
+        with running_program(command, stderr=subprocess.DEVNULL, env=environment) as process:
             wait_until(lambda: process.poll() is not None or reachable("127.0.0.1", port))
             assert process.poll() is None
             yield f"https://localhost:{port}"
-        finally:
-            process.terminate()
-            process.wait()
     shutil.rmtree(folder)
 
 

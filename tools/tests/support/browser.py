@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from support.servers import wait_until
+from support.servers import stop_program, wait_until
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 FLAGS = (
@@ -83,7 +83,7 @@ class Browser:
     def close(self) -> None:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGTERM)
-        self._process.wait()
+        stop_program(self._process)
         os.close(self._to)
         os.close(self._from)
 

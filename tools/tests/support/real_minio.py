@@ -21,7 +21,7 @@ from signing import sign_request
 from support.checksums import md5_base64
 from support.commands import clean_environment
 from support.releases import git
-from support.servers import reachable, wait_until
+from support.servers import reachable, running_program, wait_until
 from support.sessions import request_session
 from support.visits import visit
 
@@ -96,12 +96,9 @@ def running_minio(volume, port=0, **variables):
 
     server = SimpleNamespace(port=port, url=f"http://127.0.0.1:{port}", mc=mc)
     command = ["minio", "server", "--quiet", f"--address=127.0.0.1:{port}", volume]
-    with subprocess.Popen(command, env=environment) as process:
-        try:
-            wait_until(is_ready, 120)
-            yield server
-        finally:
-            process.terminate()
+    with running_program(command, env=environment) as process:
+        wait_until(is_ready, 120)
+        yield server
 
 
 def first_release_with_takeover(directory):

@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -199,6 +199,28 @@ def wait_until(condition: Callable[[], object], seconds: float = 30) -> None:
     while not condition():
         assert time.monotonic() < deadline, f"still false after {seconds} s"
         time.sleep(0.01)
+
+
+def stop_program(process: subprocess.Popen) -> None:
+    """End another project's program, with SIGKILL if it does not exit soon after SIGTERM.
+
+    A program can miss SIGTERM. MinIO does while it restarts itself for `mc admin service restart`.
+    """
+    process.terminate()
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        process.wait(10)
+    process.kill()
+    process.wait()
+
+
+@contextlib.contextmanager
+def running_program(command: Sequence[object], **options: Any) -> Iterator[subprocess.Popen]:
+    """Run another project's program during the block. The options are for Popen."""
+    with subprocess.Popen(command, **options) as process:
+        try:
+            yield process
+        finally:
+            stop_program(process)
 
 
 def reachable(address: str, port: int) -> bool:
