@@ -20,7 +20,6 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -30,14 +29,26 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 
 from ports import reserve_port
-from support.mirrors import MIB, Line, report_of, restore, setup_code
+from support.client import Client
+from support.mirrors import ENABLED, MIB, Line, report_of, restore, setup_code
 from support.real_minio import SECRET, running_minio
 from support.servers import CHANGED, HERE, Server, reachable, running_program, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
 DEFAULT = "minioadmin"
-BUCKETS = ("plain", "versioned")
+BUCKETS = {"plain": 1600, "versioned": 400}  # with the number of keys
+HEADERS = [
+    {},
+    {"x_amz_tagging": "project=a&path=x%2Fy%20z"},
+    {"x_amz_meta_a": "b", "x_amz_meta_spaces": "two  spaces", "content_type": "text/plain"},
+    {"cache_control": "no-cache", "content_encoding": "gzip", "content_language": "de"},
+    {
+        "expires": "Fri, 01 Jan 2100 00:00:00 GMT",
+        "content_disposition": "inline",
+        "x_amz_tagging": "a=1",
+    },
+]
 ODD_KEYS = [
     "dir/", "dir/sub/", "a b+c%20&=?#.txt", "日本語/キー", "e\u0301", "\u00e9", "back\\slash",
     " space ",
@@ -121,93 +132,72 @@ def start_source(data: Path, url: str, *others: str) -> Server:
     return Server(*options, data=data, prelude=CHANGED.format(setup_code()))
 
 
-def write_objects(s3: Any, wait_for_mirror: Callable[[], None]) -> dict[str, list[str]]:
-    """Write 2,000 varied objects. Returns the keys by bucket."""
+def client_of(server: Server, bucket: str) -> contextlib.closing[Client]:
+    """Return a client for the thousands of requests that boto3 would take minutes to send."""
+    return contextlib.closing(server.client(bucket, ("admin", DEFAULT, DEFAULT)))
+
+
+def write_objects(s3: Client, count: int, wait_for_mirror: Callable[[], None]) -> list[str]:
+    """Create the client's bucket, and fill it with varied objects. Returns their keys."""
     dice = random.Random(1)
-    for bucket in BUCKETS:
-        s3.create_bucket(Bucket=bucket)
-    s3.put_bucket_versioning(Bucket="versioned", VersioningConfiguration={"Status": "Enabled"})
-    keys = {
-        bucket: ODD_KEYS
-        + [f"d{number % 7}/{number}.bin" for number in range(count - len(ODD_KEYS))]
-        for bucket, count in zip(BUCKETS, (1600, 400), strict=True)
-    }
-    extras = [
-        {},
-        {"Tagging": "project=a&path=x%2Fy%20z"},
-        {"Metadata": {"a": "b", "spaces": "two  spaces"}, "ContentType": "text/plain"},
-        {"CacheControl": "no-cache", "ContentEncoding": "gzip", "ContentLanguage": "de"},
-        {"Expires": "2100-01-01", "ContentDisposition": "inline", "Tagging": "a=1"},
-    ]
-    for bucket, names in keys.items():
-        for number, key in enumerate(names):
-            place = {"Bucket": bucket, "Key": key}
-            if number % 400 == 399:
-                upload = s3.create_multipart_upload(**place, **extras[1] | extras[2])["UploadId"]
-                parts = []
-                for at, size in enumerate((5 * MIB, dice.choice((5, 6)) * MIB, 7), 1):
-                    body = dice.randbytes(size)
-                    part = s3.upload_part(**place, UploadId=upload, PartNumber=at, Body=body)
-                    parts.append({"PartNumber": at, "ETag": part["ETag"]})
-                s3.complete_multipart_upload(
-                    **place, UploadId=upload, MultipartUpload={"Parts": parts}
-                )
+    s3.on_bucket("PUT").ok()
+    if s3.bucket == "versioned":
+        s3.on_bucket("PUT", "versioning", ENABLED).ok()
+    keys = ODD_KEYS + [f"d{number % 7}/{number}.bin" for number in range(count - len(ODD_KEYS))]
+    for number, key in enumerate(keys):
+        if number % 400 == 399:
+            parts = map(dice.randbytes, (5 * MIB, dice.choice((5, 6)) * MIB, 7))
+            s3.multipart(key, parts, **HEADERS[1] | HEADERS[2]).ok()
+            continue
+        steps = ["put"]
+        if s3.bucket == "versioned" and key not in ODD_KEYS:
+            steps += dice.choice(([], ["put"], ["delete"], ["delete", "put"], ["put", "put"]))
+        for step in steps:
+            if step == "delete":
+                s3.delete(key).ok()
                 continue
-            steps = ["put"]
-            if bucket == "versioned" and key not in ODD_KEYS:
-                steps += dice.choice(([], ["put"], ["delete"], ["delete", "put"], ["put", "put"]))
-            for step in steps:
-                if step == "delete":
-                    s3.delete_object(**place)
-                    continue
-                size = 0 if key.endswith("/") else dice.choice((0, 1, 100, 5000, 100_000))
-                s3.put_object(**place, Body=dice.randbytes(size), **dice.choice(extras))
-            if key == "logo.png":  # /logo.png is most dangerous once this object has arrived
-                wait_for_mirror()
+            size = 0 if key.endswith("/") else dice.choice((0, 1, 100, 5000, 100_000))
+            s3.put(key, dice.randbytes(size), **dice.choice(HEADERS)).ok()
+        if key == "logo.png":  # /logo.png is most dangerous once this object has arrived
+            wait_for_mirror()
     return keys
 
 
-def describe(s3: Any, has_tags: bool, **place: str) -> dict[str, Any] | None:
+def describe(s3: Client, key: str, has_tags: bool, **query: str) -> dict[str, Any] | None:
     """Everything that a client can see of an object or version, except its date and ID."""
-    try:
-        found = s3.get_object(**place)
-    except ClientError:
+    found = s3.get(key, query)
+    if found.status == 404:
         return None
-    names = (
-        "ETag",
-        "Metadata",
-        "ContentType",
-        "CacheControl",
-        "ContentEncoding",
-        "ContentLanguage",
-    )
-    fields = {name: found.get(name) for name in (*names, "ContentDisposition", "ExpiresString")}
-    fields["content"] = hashlib.sha256(found["Body"].read()).hexdigest()
-    if has_tags and found.get("TagCount"):
-        fields["tags"] = {
-            tag["Key"]: tag["Value"] for tag in s3.get_object_tagging(**place)["TagSet"]
-        }
+    fields: dict[str, Any] = {
+        name: text
+        for name, text in found.ok().headers.items()
+        if name.startswith(("cache-", "content-", "etag", "expires", "x-amz-meta-"))
+    }
+    fields["content"] = hashlib.sha256(found.body).hexdigest()
+    if has_tags and "x-amz-tagging-count" in found.headers:
+        tags = s3.get(key, query | {"tagging": ""}).ok().xml.iter("Tag")
+        fields["tags"] = {tag.findtext("Key"): tag.findtext("Value") for tag in tags}
     return fields
 
 
-def snapshot(s3: Any, keys: dict[str, list[str]], is_complete: bool) -> dict[tuple[str, str], Any]:
-    """Each key's object. Where the server `is_complete`, also its tags, versions and markers."""
+def describe_key(s3: Client, key: str, is_complete: bool) -> list[Any]:
+    """A key's object. Where the server `is_complete`, also its tags, versions and markers."""
+    found: list[Any] = [describe(s3, key, is_complete)]
+    if is_complete and s3.bucket == "versioned" and key not in ODD_KEYS:
+        page = s3.on_bucket("GET", {"versions": "", "prefix": key}).ok()
+        found.append(len(page.texts("DeleteMarker")))
+        for version in page.texts("Version/VersionId"):
+            found.append(describe(s3, key, True, versionId=version))
+    return found
 
-    def describe_key(place: tuple[str, str]) -> Any:
-        bucket, key = place
-        found: list[Any] = [describe(s3, is_complete, Bucket=bucket, Key=key)]
-        if is_complete and bucket == "versioned" and key not in ODD_KEYS:
-            page = s3.list_object_versions(Bucket=bucket, Prefix=key)
-            found.append(len(page.get("DeleteMarkers", [])))
-            for version in page["Versions"]:
-                found.append(
-                    describe(s3, True, Bucket=bucket, Key=key, VersionId=version["VersionId"])
-                )
-        return found
 
-    places = [(bucket, key) for bucket, names in keys.items() for key in names]
-    with ThreadPoolExecutor(2) as pool:
-        return dict(zip(places, pool.map(describe_key, places), strict=True))
+def snapshot(server: Server, keys: dict[str, list[str]], is_complete: bool) -> dict[str, list[Any]]:
+    """Describe the keys of each bucket."""
+    found = {}
+    for bucket, names in keys.items():
+        with client_of(server, bucket) as s3:
+            found |= {f"{bucket}/{key}": describe_key(s3, key, is_complete) for key in names}
+    return found
 
 
 class WatchedLine(Line):
@@ -246,7 +236,10 @@ def test_a_lost_source_is_restored_and_the_target_does_not_change(
             def wait_for_mirror() -> None:
                 wait_until(lambda: not report_of(source)["queued"], 300)
 
-            keys = write_objects(Remote(source.port).client(), wait_for_mirror)
+            keys = {}
+            for bucket, count in BUCKETS.items():
+                with client_of(source, bucket) as s3:
+                    keys[bucket] = write_objects(s3, count, wait_for_mirror)
             wait_for_mirror()
             report = report_of(source)
             assert report["rejected"] == len(unstorable) * len(BUCKETS), source.lines
@@ -262,7 +255,7 @@ def test_a_lost_source_is_restored_and_the_target_does_not_change(
                 bucket: [key for key in keys[bucket] if key not in unstorable | hidden]
                 for bucket in keys
             }
-            original = snapshot(Remote(source.port).client(), keys, is_complete)
+            original = snapshot(source, keys, is_complete)
         shutil.rmtree(data)
 
         line = WatchedLine(remote.port)
@@ -275,11 +268,11 @@ def test_a_lost_source_is_restored_and_the_target_does_not_change(
             )
             # Only the noncurrent versions of a hidden key cannot be found.
             missing = re.findall("not restored: '(.*?)'", done.stdout)
-            assert missing == [f"{BUCKETS[1]}/{key}" for key in hidden], done
+            assert missing == [f"versioned/{key}" for key in hidden], done
             assert done.returncode == bool(hidden) and "only be checked" not in done.stdout, done
             with start_source(data, url) as source:
                 print(source.wait_for_line("mirror: resync (finished|incomplete)", 300))
-                assert snapshot(Remote(source.port).client(), keys, is_complete) == original
+                assert snapshot(source, keys, is_complete) == original
                 s3 = Remote(source.port).client()
                 for (bucket, key), content in hidden_contents.items():
                     assert s3.get_object(Bucket=bucket, Key=key)["Body"].read() == content
@@ -342,7 +335,7 @@ def test_locks_and_policies_come_back_from_a_locked_and_encrypted_MinIO(tmp_path
                 s3.put_object(Bucket="vault", Key=key, Body=b"1" * (key != "dir/"), **lock)
             s3.upload_fileobj(io.BytesIO(random.randbytes(9 * MIB)), "vault", "parts")
             until = s3.head_object(Bucket="vault", Key="locked")["ObjectLockRetainUntilDate"]
-            original = snapshot(s3, keys, is_complete=True)
+            original = snapshot(source, keys, is_complete=True)
             wait_until(lambda: report_of(source)["caught_up"], 120)
 
         for option in ("--check", "--saved-configuration"):
@@ -351,7 +344,7 @@ def test_locks_and_policies_come_back_from_a_locked_and_encrypted_MinIO(tmp_path
         with start_source(tmp_path / "restored", url, *options) as source:
             s3 = Remote(source.port).client()
             source.wait_for_line("resync finished.* sent 0, 0 differ, 0 only", 60)
-            assert snapshot(s3, keys, is_complete=True) == original
+            assert snapshot(source, keys, is_complete=True) == original
             assert len(s3.list_objects_v2(Bucket="vault")["Contents"]) == len(keys["vault"])
             assert_protected(s3, "vault", until)
 
@@ -393,7 +386,7 @@ def test_a_first_sync_needs_two_round_trips_for_sixteen_objects(tmp_path: Path) 
     data = tmp_path / "source"
     with (
         Server("--quiet", "--bucket=photos", data=data) as source,
-        contextlib.closing(source.client("photos", ("admin", DEFAULT, DEFAULT))) as s3,
+        client_of(source, "photos") as s3,
     ):
         for number in range(count):
             s3.put(f"{number % 10}/{number}", random.randbytes(1024)).ok()
