@@ -66,6 +66,7 @@ ONLY_LOCAL = (
     " start a server: it may expose or expire the restored objects"
 )
 EXPOSES_LOCAL = "it could expose or expire the objects that only the data directory has"
+UNCONFIRMED = "For now, the bucket gets the server's setting, which may be the wrong one."
 CHECK_YOURSELF = "Check the objects, and then configure the bucket yourself"
 
 
@@ -262,7 +263,7 @@ class Configuration:
                 raise ValueError(f"{danger}. {CHECK_YOURSELF}")
             self._store(destination, name, body, writes)
         if doubt:
-            raise ValueError(f"{doubt}. {CHECK_YOURSELF}")
+            raise ValueError(f"{doubt}. {UNCONFIRMED} {CHECK_YOURSELF}")
         self._settled.add(name)
 
     def _compare(self, destination: Destination, name: str, stored: bytes, is_new: bool) -> Local:

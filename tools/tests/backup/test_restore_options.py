@@ -641,6 +641,7 @@ def test_as_of_does_not_apply_a_public_policy_to_past_objects(pair: Pair) -> Non
     pair.there.on_bucket("PUT", "policy", DOCUMENTS["policy"].encode()).ok()
     output = restored(pair, *options, status=1)
     assert "configured: 'photos?policy'" in output and "are today's, not those" in output
+    assert "the bucket gets the server's setting, which may be the wrong one" in output
     assert "today's" not in restored(pair, "--configuration", into="now")
 
 
