@@ -53,9 +53,8 @@ def drop_default_origins(service: Service, request: Request) -> None:
 
 def needed_preflight(request: Request) -> bool:
     """Return whether a request is a write that a browser sends only after a preflight."""
-    origin = request.header("origin")
-    is_cross_origin = bool(origin) and origin.partition("://")[2] != request.header("host")
-    return is_cross_origin and request.method not in ("GET", "HEAD") and request.form is None
+    is_write = request.method not in ("GET", "HEAD")
+    return is_write and request.form is None and zs3.is_cross_origin(request)
 
 
 def enforce_hidden_rules(service: Service, request: Request) -> None:
