@@ -9,7 +9,7 @@ import zs3
 from zs3 import Access, PolicyContext, Request, RequestNames, Service, Traits
 
 from ..migration.transfer import COPIED, IMPORTED_POLICY, OWN_ACCESS, fingerprint
-from .decisions import TAGLESS_READS, UPLOADS, minio_actions, server_action
+from .decisions import TAGLESS_READS, UPLOADS, minio_actions, server_action, without_tags
 
 # The actions that also covered versions or the tags of uploads in MinIO. The import cannot add the
 # other actions to a policy, because `mc anonymous set none` would leave them there.
@@ -60,9 +60,7 @@ def name_for_imported_policy(access: Access, names: RequestNames) -> None:
             names.needed[0].append(PolicyContext(access.store, request, action, {}))
         is_tagless = server_action(access) == "GetObject" and request.operation in TAGLESS_READS
         if is_tagless and "ExistingObjectTag" in text:
-            untagged = PolicyContext(access.store, request, action, {})
-            untagged.stored = {}
-            names.needed.append([untagged])
+            names.needed.append([without_tags(PolicyContext(access.store, request, action, {}))])
 
 
 def has_other_address(traits: Traits) -> bool:
