@@ -15,7 +15,7 @@ from typing import NamedTuple
 from urllib.parse import unquote_plus
 from xml.etree.ElementTree import Element
 
-from zs3 import S3Error, _document_cache, matches, parse_xml
+from zs3 import S3Error, _document_cache, as_patterns, matches, parse_xml
 
 MAX_RULES = 100  # S3 "Amazon Simple Storage Service endpoints and quotas"
 MAX_FILTER_CHARS = 1024  # S3 "FilterRule"
@@ -94,8 +94,7 @@ class EventRule(NamedTuple):
         Filters may be URL-encoded, as in S3. In a rule for MinIO, they may have * and ?."""
         if not self.name_of(event):
             return False
-        pattern = f"{self.prefix}*{self.suffix}".replace("[", "[[]")
-        if self.is_for_minio and matches(key, [pattern]):
+        if self.is_for_minio and matches(key, as_patterns(f"{self.prefix}*{self.suffix}")):
             return True
         return any(
             key.startswith(decode(self.prefix)) and key.endswith(decode(self.suffix))
