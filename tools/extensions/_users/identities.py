@@ -135,10 +135,10 @@ class Snapshot:
 
     def find(self, settings: Settings, access: str) -> Identity | None:
         """Return an access key's identity, if the key works now."""
-        identity = self.identities.get(access) or make_identity(self.accounts, access)
-        if not identity or inactive_reason(self.accounts, settings, access):
+        if inactive_reason(self.accounts, settings, access):
             return None
-        self.identities[access] = identity
+        if identity := self.identities.get(access) or make_identity(self.accounts, access):
+            self.identities[access] = identity
         return identity
 
 
