@@ -36,17 +36,17 @@ def small_disk(data: Path, kind: str, options: str, change: str = "") -> Server:
     return Server(ACL, "--bucket=bucket", f"--min-part-size={MIN_PART}", data=data, prelude=prelude)
 
 
-# Both ways to copy take so long that the server sends the status and keep-alive bytes first.
+# A copy takes so long that the server sends the status and keep-alive bytes first. The server
+# checks the space before it copies, and needs time for that too on a busy machine.
 SLOW = """
 import time
-zs3.BLANK_SECONDS = 0.1
 append, chunks = zs3.append, zs3.FileContent.chunks
 def slow_append(*given):
-    time.sleep(0.2)
+    time.sleep(zs3.BLANK_SECONDS)
     append(*given)
-def slow_chunks(*given):
-    time.sleep(0.2)
-    yield from chunks(*given)
+def slow_chunks(content, start, size):
+    time.sleep(zs3.BLANK_SECONDS if size else 0)
+    yield from chunks(content, start, size)
 zs3.append, zs3.FileContent.chunks = slow_append, slow_chunks
 """
 
@@ -77,12 +77,23 @@ def test_a_slow_copy_to_a_full_disk_has_the_status_507(
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(not hasattr(os, "copy_file_range"), reason="this Python has no kernel copy")
 def test_a_copy_with_shared_blocks_needs_no_free_space(folder: Path) -> None:
     with small_disk(folder, "btrfs", str(150 << 20)) as server:
         s3 = server.client("bucket")
         s3.put("k", os.urandom(1 << 20) * 50).ok()
         for number in range(3):
             s3.copy("k", f"copy-{number}").ok()
+        s3.close()
+
+
+@pytest.mark.slow
+def test_without_a_kernel_copy_a_slow_copy_to_a_full_btrfs_has_the_status_507(folder: Path) -> None:
+    change = f"{SLOW}\nvars(os).pop('copy_file_range', None)"
+    with small_disk(folder, "btrfs", str(150 << 20), change) as server:
+        s3 = server.client("bucket")
+        s3.put("k", os.urandom(1 << 20) * 50).ok()
+        assert s3.copy("k", "copy").error == "InsufficientStorage"
         s3.close()
 
 
