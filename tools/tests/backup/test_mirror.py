@@ -29,6 +29,8 @@ from support.mirrors import (
     EXPIRED,
     MIB,
     OFTEN,
+    Answered,
+    Asked,
     Pair,
     history,
     next_second,
@@ -555,22 +557,48 @@ def test_a_server_for_tests_sends_a_change_before_it_responds() -> None:
     )
 
 
-@pytest.mark.slow
-def test_the_nodes_of_a_cluster_end_with_the_last_change(pair: Pair) -> None:
+def start_nodes(pair: Pair, url: str) -> list[Server]:
+    """Start a cluster of two nodes that mirror to this URL."""
     pytest.importorskip("blake3", reason="blake3 is not installed")
+    options = "--extension=mirror", f"--mirror={url}", "--bucket=photos", "--gossip-interval-ms=100"
     nodes: list[Server] = []
     for name in ("first", "other"):
-        nodes.append(
-            pair.serve(
-                name,
-                "--extension=mirror",
-                f"--mirror={pair.line.url}",
-                "--bucket=photos",
-                "--gossip-interval-ms=100",
-                *distributed(nodes),
-            )[0]
-        )
+        nodes.append(pair.serve(name, *options, *distributed(nodes))[0])
     wait_for_peers(nodes)
+    return nodes
+
+
+@pytest.mark.slow
+def test_an_upload_that_another_node_overtakes_does_not_stay_on_the_target(pair: Pair) -> None:
+    provider = pair.provider()
+    is_held, is_overtaken, has_arrived = (threading.Event() for _ in range(3))
+
+    def hold_the_old_upload(asked: Asked) -> Answered:
+        if asked.body != b"old":
+            return provider.forward(asked)
+        is_held.set()
+        is_overtaken.wait(60)
+        answered = provider.forward(asked)
+        has_arrived.set()
+        return answered
+
+    provider.answer = hold_the_old_upload
+    nodes = start_nodes(pair, provider.url)
+    for node in nodes:  # a resync would repair the target too
+        node.wait_for_line("mirror: resync finished")
+    first, other = (pair.enter_context(contextlib.closing(each.client("photos"))) for each in nodes)
+    first.put("k", b"old").ok()
+    assert is_held.wait(30)
+    other.put("k", b"new").ok()
+    wait_until(lambda: pair.there.get("k").body == b"new")
+    is_overtaken.set()
+    assert has_arrived.wait(30)
+    wait_until(lambda: pair.there.get("k").body == b"new")
+
+
+@pytest.mark.slow
+def test_the_nodes_of_a_cluster_end_with_the_last_change(pair: Pair) -> None:
+    nodes = start_nodes(pair, pair.line.url)
     s3 = Client([node.port for node in nodes], "photos")
     for number in range(40):  # the large one takes longer than the next one, of the other node
         s3.put(f"{number % 8 // 2}", bytes([number]) * (1 if number % 2 else MIB)).ok()

@@ -116,6 +116,15 @@ def test_a_rejoin_is_durable_and_flushes_what_it_sets_aside_before_it_ends(copie
     assert [path.read_text() for path in index.glob("set-aside/*/object-1")] == ["only here"]
 
 
+def test_a_node_that_starts_over_saves_its_metadata_first(machines, node, node_steps):
+    machines.upload("a", "key", "only here")
+    zs3_dist.Rejoin(node).start_over()
+    assert not node.log.members
+    assert node_steps.has("flush set-aside/*, name records.db")
+    [saved] = machines.folder.glob("a/.index/set-aside/*/records.db")
+    assert b"only here" in saved.read_bytes()
+
+
 def test_a_nodes_id_and_its_anchor_are_flushed(steps, log, tmp_path):
     zs3_dist.node_id(tmp_path, "a:9000")
     zs3_dist.write_anchor(log, tmp_path / "anchor")

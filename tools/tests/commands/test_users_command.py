@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 import urllib.parse
 
@@ -10,6 +11,8 @@ import pytest
 
 import zs3
 from support.boto import raw_client
+from support.checksums import md5_base64
+from support.client import delete_document, head_bytes
 from support.commands import ZS3, started
 from support.presets import add_key
 from support.servers import Server, distributed
@@ -59,6 +62,35 @@ def test_disable_enable_and_remove_take_effect_at_once(server, users):
     for subcommand, expected in (("disable", 403), ("enable", 200), ("remove", 403)):
         assert users(server, subcommand, "app")[:2] == (0, f"{subcommand.title()}d app.\n")
         assert app.put("k").status == expected
+
+
+def test_once_a_removed_key_is_rejected_its_pending_batch_deletes_nothing(server, users):
+    app = add_key(raw_client(server), "app")
+    app.put("k").ok()
+    body = delete_document(["k"])
+    headers = {"content-length": str(len(body)), "content-md5": md5_base64(body)}
+    signed = app.signed_head("POST", "/photos", "delete", headers | {"expect": "100-continue"})
+    with app.connect() as connection:
+        connection.send(head_bytes("POST", "/photos?delete", signed))
+        assert connection.file.peek().startswith(b"HTTP/1.1 100")
+        assert users(server, "remove", "app")[0] == 0
+        assert app.get("k").error == "InvalidAccessKeyId"
+        connection.send(body)
+        assert b"AccessDenied" in connection.answer("POST").body
+    assert raw_client(server, "photos").keys() == ["k"]
+
+
+def test_a_service_account_follows_its_user_and_is_removed_alone(server, users):
+    app = add_key(raw_client(server), "app")
+    job = Admin(raw_client(server, "photos")).add_service_account("job", "app")
+    users(server, "disable", "app")
+    assert "WARNING: job does not work" in users(server, "enable", "job")[2]
+    assert re.search(r"job +inactive", users(server, "list")[1])
+    users(server, "enable", "app")
+    job.put("k").ok()
+    assert users(server, "remove", "job")[:2] == (0, "Removed job.\n")
+    assert job.put("k").error == "InvalidAccessKeyId"
+    app.put("k").ok()
 
 
 def test_list_says_what_each_key_may_do(server, users):
@@ -164,9 +196,12 @@ def test_in_a_cluster_the_command_names_the_line_for_the_credentials_file(users,
             ("--bucket=photos --bucket=docs", " writer@photos+docs:app:SECRET_KEY "),
             ("--bucket=photos --read-only", " reader@photos:app:SECRET_KEY "),
             ("--bucket=photos --prefix=team", " anyone:app:SECRET_KEY "),
+            ("--bucket=photos --append-only", "enable their versioning"),
+            ("--bucket=Photos", "Check the user's name and the buckets' names"),
         ):
             status, output, messages = users(node, "add", "app", *options.split())
             assert (status, output) == (1, "") and line in messages
+        assert "Delete the line for bob" in users(node, "remove", "bob")[2]
         assert "bob" in users(node, "list")[1]
 
 

@@ -174,6 +174,12 @@ def test_data_usage_without_the_extension_names_it(server):
     assert "ZS3_EXTENSION=usage" in admin_error(admin_of(server).get_data_usage_info)[2]
 
 
+def test_the_newer_form_of_a_restart_gets_a_result_for_the_host(s3):
+    answer = Admin(s3).call("service", action="restart", type="2").ok()
+    expected = {"action": "restart", "dryRun": False, "results": [{"host": s3.host}]}
+    assert json.loads(answer.body) == expected
+
+
 def test_a_restart_succeeds_unless_a_file_of_variables_has_changed(tmp_path):
     (path := tmp_path / "config.env").write_text("MINIO_BROWSER=on\n")
     with running_zs3(tmp_path / "data", MINIO_CONFIG_ENV_FILE=str(path)) as server:

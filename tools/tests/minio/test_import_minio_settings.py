@@ -106,6 +106,12 @@ def test_a_missing_referer_counts_as_empty(old):
     assert [each["Condition"] for each in stored] == [condition, {"Null": {"aws:Referer": "true"}}]
 
 
+def test_an_allow_for_any_other_referer_does_not_cover_a_missing_referer(old):
+    condition = {"StringNotLike": {"aws:Referer": ["*"]}}
+    _, [stored] = imported_policy(old, READ | {"Condition": condition})
+    assert stored["Condition"] == condition | {"Null": {"aws:Referer": "false"}}
+
+
 def lifecycle(*rules):
     texts = [f"<Rule><ID>{name}</ID><Status>Enabled</Status>{text}</Rule>" for name, text in rules]
     return f"<LifecycleConfiguration>{''.join(texts)}</LifecycleConfiguration>".encode()

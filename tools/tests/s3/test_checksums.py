@@ -188,8 +188,11 @@ def test_x_amz_sdk_checksum_algorithm_is_ignored_with_a_checksum(s3: Client, nam
         assert s3.on_bucket("POST", "delete", document, right).ok().texts("Deleted/Key") == ["k"]
 
 
-def test_an_unknown_x_amz_sdk_checksum_algorithm_is_InvalidRequest(s3: Client) -> None:
-    answer = s3.put("k", b"x", x_amz_sdk_checksum_algorithm="MD4")
+@pytest.mark.parametrize("named", ["CRC32", "MD4"])
+def test_an_sdk_checksum_algorithm_without_a_checksum_is_InvalidRequest(
+    s3: Client, named: str
+) -> None:
+    answer = s3.put("k", b"x", x_amz_sdk_checksum_algorithm=named)
     assert answer.error == "InvalidRequest" and s3.keys() == []
 
 

@@ -404,6 +404,17 @@ def test_versions_after_a_marker_before_the_prefix(s3: Client) -> None:
     assert page.texts("Version/VersionId") == [found[2], found[1], found[3]]
 
 
+def test_a_listing_continues_after_the_null_version(s3: Client) -> None:
+    set_versioning(s3, zs3.ENABLED)
+    oldest = id_of(s3.put("k", b"1"))
+    set_versioning(s3, zs3.SUSPENDED)
+    s3.put("k", b"2").ok()
+    set_versioning(s3, zs3.ENABLED)
+    s3.put("k", b"3").ok()
+    page = s3.on_bucket("GET", {"versions": "", "key-marker": "k", "version-id-marker": "null"})
+    assert page.ok().texts("Version/VersionId") == [oldest]
+
+
 def test_every_node_shows_versions_as_soon_as_a_bucket_has_them(s3: Client) -> None:
     s3.put("key", b"old").ok()
     for _ in s3.ports:  # each node has looked at the bucket

@@ -386,6 +386,16 @@ def test_watches_are_bounded_and_end_with_the_store(bucket, store):
     assert open_watches() == 0
 
 
+@pytest.mark.parametrize("limit", [{"MAX_CACHED_NAMES": 40}, {"max_packed_bytes": lambda: 10}])
+def test_unchanged_directories_are_listed_although_their_names_do_not_fit_in_memory(
+    bucket, store, monkeypatch, limit
+):
+    for name, value in {"RACY_SECONDS": -1, **limit}.items():  # the directories count as settled
+        monkeypatch.setattr(zs3, name, value)
+    expected = [f"{folder}/{name}" for folder in "abc" for name in fill(bucket / folder)]
+    assert keys(store) == keys(store) == expected
+
+
 def test_a_watch_ends_soon_after_the_last_listing(bucket, store, monkeypatch):
     monkeypatch.setattr(zs3, "IDLE_WATCH_SECONDS", 0.05)
     names = fill(bucket)
