@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import itertools
 import json
 import socket
 
@@ -17,6 +18,7 @@ from support.machines import Cluster, as_another_thread
 
 STATEMENT = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject"}
 PUBLIC = json.dumps({"Statement": [STATEMENT | {"Resource": "arn:aws:s3:::bucket/*"}]}).encode()
+VERSIONING = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
 KEY = "/bucket/key"
 POLICY = "/bucket?policy"
 # The late request, the newer request, and what a GET of the newer request's target must return.
@@ -57,6 +59,12 @@ class Scene:
         request.wire = zs3.WireBody(connection, len(body))
         return zs3.Service(self.cluster.stores[name], settings).respond(request)
 
+    def load(self, *flags):
+        """Give each node the extensions of these options."""
+        for arguments in self.cluster.arguments.values():
+            arguments.api = zs3.parse_arguments(flags).api
+            zs3_dist.add_steps(arguments.api)
+
     def read(self, target):
         """Return the body of a GET, or None for 404."""
         if target == KEY:
@@ -75,14 +83,15 @@ class Scene:
             assert self.send(self.other, *request).status < 500
         cluster.apart = set()
 
-    def delay(self, name, request, closes=True, seconds=0.8, is_lost=False):
-        """Hold the victim's next message of this name on its link."""
+    def delay(self, name, request, closes=True, seconds=0.8, is_lost=False, skips=0):
+        """Hold the victim's next message of this name on its link, after skipping `skips`."""
         peers = self.cluster.stores[self.victim].cluster.peers
         deliver = peers.deliver
         self.has_delayed = False
+        numbers = itertools.count()
 
         def deliver_late(question, to):
-            if question.path.startswith(name) and not self.has_delayed:
+            if question.path.startswith(name) and next(numbers) == skips:
                 self.has_delayed = True
                 self.stand_still(seconds, request, closes)
                 if is_lost:
@@ -125,12 +134,39 @@ def test_a_write_that_a_link_delivers_late_undoes_no_newer_change(scene, conflic
 @pytest.mark.parametrize("keys", [["key", "other"], ["key", "key"]])
 def test_a_late_batch_deletes_no_newer_upload(scene, keys, flags):
     """With some extensions, each key of a batch gets its own command."""
-    api = scene.cluster.arguments[scene.victim].api = zs3.parse_arguments(flags).api
-    zs3_dist.add_steps(api)
+    scene.load(*flags)
     scene.stand_still(2.2, NEW, closes=True)
     answer = scene.send(scene.victim, "POST", "/bucket?delete", delete_document(keys))
     assert answer.status in (200, 503)
     assert scene.cluster.objects(scene.other).get("key") == "new"
+
+
+@pytest.mark.parametrize("scene", ["follower"], indirect=True)
+def test_a_late_batch_is_not_overtaken_by_its_own_deletions(scene):
+    scene.load("--extension=object_lock")
+    scene.stand_still(13, UNRELATED, closes=False)
+    answer = scene.send(scene.victim, "POST", "/bucket?delete", delete_document(["key", "key"]))
+    assert answer.status == 200 and b"SlowDown" not in answer.body
+    assert "key" not in scene.cluster.objects(scene.other)
+
+
+def lock_configuration(mode):
+    retention = f"<DefaultRetention><Mode>{mode}</Mode><Days>1</Days></DefaultRetention>"
+    content = f"<ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule>{retention}</Rule>"
+    document = f"<ObjectLockConfiguration>{content}</ObjectLockConfiguration>"
+    return "PUT", "/bucket?object-lock", document.encode()
+
+
+@pytest.mark.parametrize("scene", ["follower"], indirect=True)
+@pytest.mark.parametrize(
+    ("newer", "mode"), [(lock_configuration("COMPLIANCE"), b"COMPLIANCE"), (NEW, b"GOVERNANCE")]
+)
+def test_a_write_that_stops_between_its_commands_undoes_no_newer_change(scene, newer, mode):
+    scene.load("--extension=object_lock")
+    assert scene.send(scene.other, "PUT", "/bucket?versioning", VERSIONING).status == 200
+    scene.delay(commit_message(scene), newer, skips=1)
+    scene.send(scene.victim, *lock_configuration("GOVERNANCE"))
+    assert scene.has_delayed and mode in scene.send(scene.other, "GET", "/bucket?object-lock").body
 
 
 @pytest.mark.parametrize("message", ["look", "store"])
