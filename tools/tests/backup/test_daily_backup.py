@@ -65,8 +65,15 @@ def test_no_archive_is_replaced_while_the_data_is_incomplete(tmp_path):
         "chown zs3 /var/lib/zs3/data && systemctl start zs3",
         "curl -fs --retry 6 --retry-all-errors -o /dev/null http://localhost:9000/_zs3/ready",
         fails,
-        "grep 'no objects' /var/mail && systemctl stop zs3",
+        # The application has written there.
+        "echo new | rclone rcat app:uploads/new",
+        fails,
+        "grep 'is missing' /var/mail && systemctl stop zs3",
         "umount /var/lib/zs3/data",
+        # All objects have been removed.
+        f"mv {BUCKET}/invoice.txt /var/away",
+        fails,
+        f"grep 'no objects' /var/mail && mv /var/away {BUCKET}/invoice.txt",
         # An object is corrupted.
         f"touch -r {BUCKET}/invoice.txt /var/date && echo 'Invoice 9999' > {BUCKET}/invoice.txt",
         f"touch -r /var/date {BUCKET}/invoice.txt",
