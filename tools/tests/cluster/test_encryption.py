@@ -20,6 +20,7 @@ import trustme
 import zs3
 from certificates import NODE_NAME, Authority
 from cluster import ROOT, Client, Cluster, wait_until
+from support.commands import ZS3
 
 pytestmark = pytest.mark.slow
 
@@ -45,7 +46,7 @@ def restart(node):
 
 
 def status(node):
-    command = [sys.executable, ROOT / "zs3.py", "status", f"--port={node.port}"]
+    command = [*ZS3, "status", f"--port={node.port}"]
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
@@ -327,7 +328,7 @@ def test_a_node_does_not_start_with_a_zs3_dist_that_would_ignore_the_option(tmp_
 )
 def test_a_node_does_not_start_with_a_wrong_option(tmp_path, flag, message):
     Authority(tmp_path / "ca.pem").issue(tmp_path / "node.pem")
-    command = [sys.executable, ROOT / "zs3.py", "--distributed", "--port=0"]
+    command = [*ZS3, "--distributed", "--port=0"]
     command += ["--extension=cluster-tls", "--cluster-certificate=node.pem", "--cluster-ca=ca.pem"]
     done = subprocess.run(
         [*command, flag], cwd=tmp_path, capture_output=True, text=True, check=False, timeout=SECONDS

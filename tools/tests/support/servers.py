@@ -194,11 +194,14 @@ for arguments in {[["--make-rprivate", "/"], *map(list, mounts)]!r}:
 
 
 def wait_until(condition: Callable[[], object], seconds: float = 30) -> None:
-    """Wait until the condition is true. Fails after `seconds`."""
-    deadline = time.monotonic() + seconds
+    """Wait until the condition is true. Fails after `seconds`.
+
+    The pauses grow, because many conditions send a request or start a program."""
+    began = time.monotonic()
     while not condition():
-        assert time.monotonic() < deadline, f"still false after {seconds} s"
-        time.sleep(0.01)
+        waited = time.monotonic() - began
+        assert waited < seconds, f"still false after {seconds} s"
+        time.sleep(min(0.01 + waited / 10, 0.1))
 
 
 def stop_program(process: subprocess.Popen) -> None:
