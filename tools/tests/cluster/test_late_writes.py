@@ -15,10 +15,10 @@ from signing import sign_request
 from support.checksums import md5_base64
 from support.client import delete_document
 from support.machines import Cluster, as_another_thread
+from support.writes import VERSIONING
 
 STATEMENT = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject"}
 PUBLIC = json.dumps({"Statement": [STATEMENT | {"Resource": "arn:aws:s3:::bucket/*"}]}).encode()
-VERSIONING = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
 KEY = "/bucket/key"
 POLICY = "/bucket?policy"
 # The late request, the newer request, and what a GET of the newer request's target must return.
