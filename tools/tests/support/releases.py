@@ -27,6 +27,7 @@ EXTENSIONS = {
     "1.8.0": SINCE_1_8,
     "1.9.0": SINCE_1_8,
     "1.10.0": (*SINCE_1_8, "users"),
+    "1.11.0": (*SINCE_1_8, "users"),
 }
 
 
