@@ -18,7 +18,7 @@ from datetime import datetime, timezone
 
 import zs3
 
-from ..extensions._shared.remote_server import FAILURES, MIRROR, RemoteError, describe_error
+from .._shared.remote_server import FAILURES, MIRROR, RemoteError, describe_error
 from ._restore.buckets import Restore
 from ._restore.destination import Destination
 from ._restore.options import Options

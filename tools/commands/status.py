@@ -17,14 +17,14 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from ._shared.admin_client import AdminClient, ServerError, add_server_options, parse_options
-from ._shared.formatting import (
+from .._shared.formatting import (
     format_bytes,
     format_table,
     format_time,
     plural,
     printable,
 )
+from ._shared.admin_client import AdminClient, ServerError, add_server_options, parse_options
 from ._status.cluster import (
     block_lines,
     encryption_lines,

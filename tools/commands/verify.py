@@ -19,9 +19,10 @@ from collections.abc import Iterator
 
 import zs3
 
-from ..extensions._shared.connections import parse_rate
-from ..extensions._shared.remote_server import MIRROR
-from ..extensions._shared.replaced_files import ReplacedFiles
+from .._shared.connections import parse_rate
+from .._shared.formatting import printable
+from .._shared.remote_server import MIRROR
+from .._shared.replaced_files import ReplacedFiles
 from ._shared.admin_client import (
     AdminClient,
     ServerError,
@@ -29,7 +30,6 @@ from ._shared.admin_client import (
     parse_options,
 )
 from ._shared.data_directory import find_data_directory
-from ._shared.formatting import printable
 from ._verify.cluster import check_node_id, verify_cluster
 from ._verify.files import DataDirectory, Result, State, StoredFile, check_file, identity
 from ._verify.repair import Repairer, RepairError, open_for_repair, require_owner

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import zs3
 
-from ...commands._shared.formatting import format_bytes, plural, printable
+from ..._shared.formatting import format_bytes, plural, printable
 from ..accounts import Accounts, accounts_path, changing_accounts
 from ..server.options import EarlyOptions
 from ..server.variables import say, warn

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 
 import zs3
 
-from ...commands._shared.formatting import printable
+from ..._shared.formatting import printable
 from ..server.credentials import secret_path
 from ..server.variables import OFF_WORDS, take_variable
 from ..volume.errors import Loss

@@ -8,7 +8,7 @@ import re
 
 import zs3
 
-from ...extensions._events.rules import check_configuration
+from ..._shared.event_rules import check_configuration
 from ..server.variables import ON_WORDS, WEBHOOK
 from ..volume.errors import NotCopied
 from ..volume.volume import Volume

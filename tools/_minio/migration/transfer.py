@@ -14,8 +14,8 @@ from typing import Any, cast
 
 import zs3
 
-from ...commands._shared.formatting import format_bytes, plural
-from ...commands._shared.progress import ProgressLine
+from ..._shared.formatting import format_bytes, plural
+from ..._shared.progress import ProgressLine
 from ..volume.compression import decompress
 from ..volume.errors import Loss, NotCopied
 from ..volume.metadata import NULL, Stored, nanoseconds

@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 import zs3
 
-from ...commands._shared.formatting import printable
+from ..._shared.formatting import printable
 from .cors import prefer_bucket_cors
 
 # The extensions for the features that every MinIO server has. The metrics extension reads

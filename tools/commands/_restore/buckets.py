@@ -15,9 +15,9 @@ from collections.abc import Iterator, Mapping
 
 import zs3
 
-from ...extensions._mirror.comparison import join
-from ...extensions._mirror.reserved_keys import CONFIGURATION_NAMES, LOCK_NAME
-from ...extensions._shared.remote_server import FAILURES, RemoteServer, describe_error
+from ..._shared.listings import join
+from ..._shared.remote_server import FAILURES, RemoteServer, describe_error
+from ..._shared.reserved_keys import CONFIGURATION_NAMES, LOCK_NAME
 from .configuration import Configuration, unconfirmed_settings
 from .destination import JOURNAL, Destination, Journal
 from .keys import BucketJob, KeyJob

@@ -14,11 +14,19 @@ from collections.abc import Mapping, Sequence
 
 import zs3
 
-from ...extensions._mirror.configuration import DIGEST
-from ...extensions._mirror.locks import match_rows, parse_rows
-from ...extensions._mirror.reserved_keys import (
+from ..._shared.remote_server import (
+    FAILURES,
+    RemoteError,
+    describe_error,
+    md5_of,
+    parse_date,
+    tolerating,
+    version_query,
+)
+from ..._shared.reserved_keys import (
     CONFIGURATION_NAMES,
     CONFIGURATION_PREFIX,
+    DIGEST,
     GONE,
     LEGAL_HOLD,
     LOCK_NAME,
@@ -30,15 +38,7 @@ from ...extensions._mirror.reserved_keys import (
     VERSIONING_NAME,
     locks_key,
 )
-from ...extensions._shared.remote_server import (
-    FAILURES,
-    RemoteError,
-    describe_error,
-    md5_of,
-    parse_date,
-    tolerating,
-    version_query,
-)
+from ..._shared.saved_locks import match_rows, parse_rows
 from .destination import Destination
 from .download import Downloader
 from .source import SourceBucket

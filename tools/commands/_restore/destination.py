@@ -14,8 +14,8 @@ from typing import Any, NamedTuple, cast
 
 import zs3
 
-from ...extensions._shared.origins import ORIGIN, origin_of, scan_local, stored_origin
-from ...extensions._shared.replaced_files import ReplacedFiles
+from ..._shared.origins import ORIGIN, origin_of, scan_local, stored_origin
+from ..._shared.replaced_files import ReplacedFiles
 from .._verify.files import DataDirectory, ReadOnlyStore, StoredFile
 from .._verify.repair import open_for_repair
 from .options import Options

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import zs3
 
-from ...extensions._shared.remote_server import (
+from ..._shared.remote_server import (
     RemoteError,
     RemoteServer,
     is_encrypted,

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from zs3 import LAST_NS, NAME_FORM, Version, time_of
 
-from ...extensions._shared.origins import ORIGIN, origin_of, stored_origin
+from ..._shared.origins import ORIGIN, origin_of, stored_origin
 
 TICK_SECONDS = 1e-5  # separates versions with the same date
 

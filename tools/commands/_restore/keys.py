@@ -17,9 +17,7 @@ from dataclasses import dataclass, replace
 
 import zs3
 
-from ...extensions._mirror.locks import is_stronger
-from ...extensions._mirror.reserved_keys import LEGAL_HOLD, OUT_OF_ORDER, RETENTION
-from ...extensions._shared.origins import (
+from ..._shared.origins import (
     NEWER_THAN,
     ORIGIN,
     comparable_date,
@@ -28,8 +26,10 @@ from ...extensions._shared.origins import (
     origin_of,
     stored_origin,
 )
-from ...extensions._shared.remote_server import FAILURES, md5_of
-from ...extensions._shared.uploader import has_same_metadata, metadata_of, tags_of
+from ..._shared.remote_server import FAILURES, md5_of
+from ..._shared.reserved_keys import LEGAL_HOLD, OUT_OF_ORDER, RETENTION
+from ..._shared.saved_locks import is_stronger
+from ..._shared.uploader import has_same_metadata, metadata_of, tags_of
 from .._verify.files import State, check_file
 from .._verify.repair import Repairer, RepairError
 from .configuration import Configuration, Lock, digest

@@ -6,8 +6,8 @@ import enum
 import threading
 from collections import Counter
 
-from .._shared.formatting import plural
-from .._shared.progress import ProgressLine
+from ..._shared.formatting import plural
+from ..._shared.progress import ProgressLine
 from .options import Options
 
 LOG_PROGRESS_SECONDS = 10.0

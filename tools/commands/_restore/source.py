@@ -10,23 +10,21 @@ from urllib.parse import quote, urlencode
 
 import zs3
 
-from ...extensions._mirror.comparison import join
-from ...extensions._mirror.reserved_keys import (
-    PROBE_KEY,
-    UNLISTED_PREFIX,
-    is_reserved,
-    unlisted_key,
-)
-from ...extensions._mirror.target import HISTORY_PAGE_ITEMS
-from ...extensions._mirror.unlisted import COMPLETE_LISTERS
-from ...extensions._shared.origins import latest_of
-from ...extensions._shared.remote_server import (
+from ..._shared.listings import COMPLETE_LISTERS, HISTORY_PAGE_ITEMS, join
+from ..._shared.origins import latest_of
+from ..._shared.remote_server import (
     GENERATION,
     UNSUPPORTED,
     RemoteError,
     RemoteServer,
     object_info,
     tolerating,
+)
+from ..._shared.reserved_keys import (
+    PROBE_KEY,
+    UNLISTED_PREFIX,
+    is_reserved,
+    unlisted_key,
 )
 from .history import with_distinct_dates
 from .options import Options

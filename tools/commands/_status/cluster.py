@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from .._shared.formatting import (
+from ..._shared.formatting import (
     format_bytes,
     format_duration,
     format_table,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from .._shared.formatting import format_duration, format_time, plural
+from ..._shared.formatting import format_duration, format_time, plural
 
 MAX_NAMES = 8
 COMPARISON = {

@@ -17,14 +17,14 @@ from collections.abc import Callable, Iterator
 import zs3
 from zs3 import os  # on Windows, this variant can rename a file that is open
 
-from ...extensions._shared.remote_server import (
+from ..._shared.remote_server import (
     FAILURES,
     RemoteError,
     RemoteServer,
     describe_error,
     is_gzip,
 )
-from ...extensions._shared.replaced_files import ReplacedFiles
+from ..._shared.replaced_files import ReplacedFiles
 from .files import Result, StoredFile, identity, matches
 
 MAX_CANDIDATES = 20  # how many of the target's versions to download for one file

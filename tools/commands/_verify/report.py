@@ -12,9 +12,9 @@ from typing import Any
 
 import zs3
 
-from ...extensions._shared.connections import RateLimit
-from .._shared.formatting import format_bytes, format_duration, object_name, plural
-from .._shared.progress import ProgressLine
+from ..._shared.connections import RateLimit
+from ..._shared.formatting import format_bytes, format_duration, object_name, plural
+from ..._shared.progress import ProgressLine
 from .files import State, StoredFile
 
 MAX_STORED_NAMES = 100  # of corrupted objects, in .verify/last.json

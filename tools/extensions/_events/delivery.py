@@ -18,7 +18,7 @@ from urllib.parse import quote, unquote, unquote_plus, urljoin
 
 from zs3 import warn_once
 
-from .._shared.remote_server import printable, retry_after_seconds
+from ..._shared.remote_server import printable, retry_after_seconds
 
 TIMEOUT_SECONDS = 30.0
 MAX_RESPONSE_BYTES = 64 * 2**10

@@ -10,7 +10,6 @@ earlier objects is left. It stays lost until each missing object is back, or has
 from __future__ import annotations
 
 import contextlib
-import heapq
 import itertools
 import math
 import os
@@ -21,36 +20,25 @@ from typing import Any
 
 from zs3 import LOG, TAGS, Files, LoopCheck, ObjectInfo, S3Error, Version, existing, is_bucket_name
 
-from .._shared.origins import latest_of, object_of, scan_local
-from .._shared.remote_server import RemoteError, tolerating
+from ..._shared.listings import join
+from ..._shared.origins import latest_of, object_of, scan_local
+from ..._shared.remote_server import RemoteError, tolerating
+from ..._shared.reserved_keys import (
+    CONFIGURATION_PREFIX,
+    PROBE_KEY,
+    RISKY_NAMES,
+    SAVED_NAMES,
+    is_reserved,
+)
 from .backlog import Backlog
 from .changes import SETTING, Outcome, Place
 from .configuration import has_object_lock
 from .evidence import Evidence, Sides
 from .records import ACCEPTED, Receipt, digest
 from .replicator import prepare
-from .reserved_keys import CONFIGURATION_PREFIX, PROBE_KEY, RISKY_NAMES, SAVED_NAMES, is_reserved
 
 PROGRESS_SECONDS = 30.0
 MAX_COUNTED = 10_000  # objects of a bucket that may be someone else's, and of any size
-
-
-def join(
-    local: Iterator[Version], remote: Iterator[Version]
-) -> Iterator[tuple[str, list[Version], list[Version]]]:
-    """Yield each key of two sorted listings, with its versions in the first and in the second."""
-    labelled = heapq.merge(
-        ((version, True) for version in local),
-        ((version, False) for version in remote),
-        key=lambda pair: pair[0].key,
-    )
-    for key, group in itertools.groupby(labelled, lambda pair: pair[0].key):
-        pairs = list(group)
-        yield (
-            key,
-            [version for version, is_local in pairs if is_local],
-            [version for version, is_local in pairs if not is_local],
-        )
 
 
 def unreadable_paths(files: Files, bucket: str) -> Iterator[str]:

@@ -20,22 +20,11 @@ from collections import defaultdict
 
 from zs3 import BLOCK, POLICY, VERSIONING, ObjectInfo, Store, existing, versions_in
 
-from .._shared.origins import object_of
-from .._shared.remote_server import ARCHIVED, md5_of, tolerating
-from .changes import SETTING, TAGGING, Change, Outcome, Turn
-from .evidence import Sides
-from .locks import (
-    LockRow,
-    adds_locks,
-    local_rows,
-    locks_document,
-    merge_rows,
-    objects_of,
-    parse_rows,
-)
-from .records import ACCEPTED, Receipt, digest
-from .reserved_keys import (
+from ..._shared.origins import object_of
+from ..._shared.remote_server import ARCHIVED, md5_of, tolerating
+from ..._shared.reserved_keys import (
     CONFIGURATION_PREFIX,
+    DIGEST,
     GONE,
     LOCK_NAME,
     OUT_OF_ORDER,
@@ -44,8 +33,18 @@ from .reserved_keys import (
     VERSIONING_NAME,
     locks_key,
 )
-
-DIGEST = "x-amz-meta-md5"  # with SSE-KMS, the ETag would not show whether a document is current
+from ..._shared.saved_locks import (
+    LockRow,
+    adds_locks,
+    local_rows,
+    locks_document,
+    merge_rows,
+    objects_of,
+    parse_rows,
+)
+from .changes import SETTING, TAGGING, Change, Outcome, Turn
+from .evidence import Sides
+from .records import ACCEPTED, Receipt, digest
 
 
 def configuration_document(store: Store, bucket: str, name: str) -> bytes:

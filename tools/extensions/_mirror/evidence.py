@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from zs3 import Content, ObjectInfo, Settings, Store, Version
 
-from .._shared.origins import comparable_date, latest_of, stored_origin
+from ..._shared.origins import comparable_date, latest_of, stored_origin
 from .changes import ANY_OBJECT, DELETION, WRITE, Change, Place
 from .gate import Cause, Copy
 from .queues import Queues

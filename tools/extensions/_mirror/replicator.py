@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from zs3 import NO_RECORD, ObjectInfo, Versions, existing, versions_in
 
-from .._shared.origins import latest_of
+from ..._shared.origins import latest_of
 from .changes import DELETION, RESYNC, SETTING, WRITE, Outcome, Turn
 from .configuration import SavedSettings
 from .evidence import Sides

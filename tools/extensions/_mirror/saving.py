@@ -8,9 +8,9 @@ from collections import deque
 
 from zs3 import LOG, LOW_SPACE_BYTES, LOW_SPACE_SHARE, ObjectInfo, existing
 
-from .._shared.origins import object_of
-from .._shared.remote_server import ARCHIVED, RemoteError
-from .._shared.replaced_files import ReplacedFiles
+from ..._shared.origins import object_of
+from ..._shared.remote_server import ARCHIVED, RemoteError
+from ..._shared.replaced_files import ReplacedFiles
 from .changes import Place, shown
 from .evidence import Evidence, Sides
 from .target import UnsafeKeyError

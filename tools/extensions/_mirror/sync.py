@@ -12,13 +12,13 @@ from urllib.parse import quote, urlencode
 
 from zs3 import TAGS, Content, ObjectInfo, S3Error, Store, check_data_directory, existing
 
-from .._shared.origins import NEWER_THAN, object_of
-from .._shared.remote_server import RemoteError
-from .._shared.uploader import has_same_metadata, tags_of
+from ..._shared.origins import NEWER_THAN, object_of
+from ..._shared.remote_server import RemoteError
+from ..._shared.reserved_keys import OUT_OF_ORDER
+from ..._shared.uploader import has_same_metadata, tags_of
 from .changes import DELETION, TAGGING, Change, Outcome, Turn
 from .evidence import RENEWAL_SECONDS, Evidence, Sides
 from .gate import Cause, Copy, Verdict, decide
-from .reserved_keys import OUT_OF_ORDER
 from .saving import Saver
 from .target import DIGEST_ERRORS, FileChangedError
 

@@ -16,8 +16,9 @@ from typing import NamedTuple
 
 from zs3 import ENABLED, VERSION_ID, Content, ObjectInfo, Version, multipart_etag
 
-from .._shared.origins import stored_origin
-from .._shared.remote_server import (
+from ..._shared.listings import HISTORY_PAGE_ITEMS
+from ..._shared.origins import stored_origin
+from ..._shared.remote_server import (
     ARCHIVED,
     PAGE_ITEMS,
     RemoteError,
@@ -29,12 +30,11 @@ from .._shared.remote_server import (
     tolerating,
     version_query,
 )
-from .._shared.uploader import Uploader, equal_parts, hashed_parts
-from .reserved_keys import is_reserved
+from ..._shared.reserved_keys import is_reserved
+from ..._shared.uploader import Uploader, equal_parts, hashed_parts
 
 BUCKET_CHECK_SECONDS = 60.0  # a bucket is checked again after this time: it may have been replaced
 OFFSET_ERROR_SECONDS = 2.0  # the target's clock is read from Date headers, which have whole seconds
-HISTORY_PAGE_ITEMS = 50  # the newest versions of a key are usually enough
 NULL_IDS = ("null", "00000000-0000-0000-0000-000000000000")  # the latter in older RustFS releases
 DIGEST_ERRORS = {"BadDigest", "InvalidDigest"}
 KEY_ERRORS = {

@@ -12,12 +12,12 @@ from collections.abc import Iterator
 
 from zs3 import Store, Versions, existing
 
-from .._shared.origins import scan_local
-from .._shared.remote_server import tolerating
-from .reserved_keys import unlisted_key
+from ..._shared.listings import COMPLETE_LISTERS
+from ..._shared.origins import scan_local
+from ..._shared.remote_server import tolerating
+from ..._shared.reserved_keys import unlisted_key
 from .target import Target
 
-COMPLETE_LISTERS = ("AmazonS3", "zs3")  # the Server headers of targets that list every key
 MAX_CACHED_PARENTS = 100_000
 CACHE_SECONDS = 600.0  # another node of a cluster may have written a parent
 

@@ -10,9 +10,9 @@ from collections.abc import Iterable
 
 from zs3 import S3Error, Version, Versions, existing
 
-from .._shared.origins import latest_of
-from .._shared.remote_server import RemoteError
-from .._shared.uploader import tags_of
+from ..._shared.origins import latest_of
+from ..._shared.remote_server import RemoteError
+from ..._shared.uploader import tags_of
 from .changes import RESYNC, Outcome
 from .evidence import TICK_SECONDS
 from .gate import Cause

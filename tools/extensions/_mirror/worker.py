@@ -13,7 +13,8 @@ from typing import Any
 
 from zs3 import LOG, Settings, Store, check_data_directory, existing
 
-from .._shared.remote_server import FAILURES, describe_error, may_pass, tolerating
+from ..._shared.remote_server import FAILURES, describe_error, may_pass, tolerating
+from ..._shared.reserved_keys import PROBE_PREFIX
 from .backlog import READ_AHEAD_PASSES, Backlog
 from .changes import DELETION, FINAL, RESYNC, SETTING, WRITE, Outcome, Place, Turn, shown
 from .comparison import Comparison
@@ -22,7 +23,6 @@ from .link import Link
 from .queues import QueueReader, Queues
 from .records import Found, Pairing, Receipts
 from .replicator import Replicator
-from .reserved_keys import PROBE_PREFIX
 from .resync import Resyncs, RoutineResyncs
 from .target import Target, is_about_key
 

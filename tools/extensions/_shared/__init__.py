@@ -1,1 +1,1 @@
-"""Code that several extensions and commands use. This package is private."""
+"""Code that several extensions use. This package is private."""

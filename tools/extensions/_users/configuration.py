@@ -13,7 +13,7 @@ from zs3 import LOG, Response, S3Error, Settings, parse_names, status_report, un
 
 from ..._minio.accounts import Accounts
 from ..._minio.server.variables import OFF_WORDS, ON_WORDS, WEBHOOK, webhook_url
-from .._events.rules import entry_for
+from ..._shared.event_rules import entry_for
 from .._usage.quota import quota_of
 from .operations import Call, Json, check
 

@@ -6,14 +6,14 @@ import pytest
 
 import zs3
 from support.peers import Lonely
+from tools._shared.origins import latest_of
+from tools._shared.remote_server import RemoteServer
 from tools.extensions._mirror.changes import ANY_OBJECT, Change
 from tools.extensions._mirror.evidence import TICK_SECONDS, Evidence, shows_change
 from tools.extensions._mirror.gate import Cause, Copy
 from tools.extensions._mirror.queues import Queues
 from tools.extensions._mirror.records import Pairing, Receipt, digest
 from tools.extensions._mirror.worker import open_sides
-from tools.extensions._shared.origins import latest_of
-from tools.extensions._shared.remote_server import RemoteServer
 from zs3 import ObjectInfo
 
 PLACE = ("bucket", "k")

@@ -7,10 +7,10 @@ import shutil
 import pytest
 
 import zs3
-from tools.extensions._mirror import reserved_keys
+from tools._shared import reserved_keys
+from tools._shared.origins import ORIGIN, origin_of, stored_origin
 from tools.extensions._mirror.changes import ANY_OBJECT, DELETION, RESYNC, Change, parse_entry
 from tools.extensions._mirror.records import Pairing, Receipt, Receipts, digest
-from tools.extensions._shared.origins import ORIGIN, origin_of, stored_origin
 
 
 @pytest.mark.parametrize("is_confirmed", [True, False])

@@ -9,8 +9,8 @@ import zs3
 from support.corruption import flip_bit
 from support.mirrors import error
 from support.recovery import Site, contents
+from tools._shared.remote_server import RemoteError, RemoteServer
 from tools.extensions._mirror.target import KEY_QUIRKS, Target, is_about_key
-from tools.extensions._shared.remote_server import RemoteError, RemoteServer
 
 
 @pytest.fixture(scope="module")

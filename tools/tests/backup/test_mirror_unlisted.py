@@ -7,10 +7,10 @@ import pytest
 
 from support.mirrors import Provider
 from support.recovery import contents, serve
-from tools.extensions._mirror.reserved_keys import UNLISTED_PREFIX
+from tools._shared.remote_server import RemoteServer
+from tools._shared.reserved_keys import UNLISTED_PREFIX
 from tools.extensions._mirror.target import Target
 from tools.extensions._mirror.unlisted import UnlistedKeys
-from tools.extensions._shared.remote_server import RemoteServer
 
 
 @pytest.mark.parametrize("hides_keys", [False, True])

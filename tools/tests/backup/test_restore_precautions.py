@@ -10,12 +10,12 @@ import pytest
 import zs3
 from support.backups import files_in
 from support.stores import stored
+from tools._shared.remote_server import RemoteServer
+from tools._shared.reserved_keys import LEGAL_HOLD, RETENTION
 from tools.commands._restore.buckets import Restore
 from tools.commands._restore.destination import Destination
 from tools.commands._restore.options import Options
 from tools.commands._restore.report import Count, Report
-from tools.extensions._mirror.reserved_keys import LEGAL_HOLD, RETENTION
-from tools.extensions._shared.remote_server import RemoteServer
 
 
 class Backup:

@@ -13,16 +13,16 @@ from support.checksums import md5_base64
 from support.mirrors import EXPIRED, tag
 from support.recovery import Site, run_command
 from support.writes import configure, deny_reading, set_legal_hold
-from tools.commands import restore
-from tools.extensions._mirror.configuration import may_grant
-from tools.extensions._mirror.locks import is_stronger
-from tools.extensions._mirror.reserved_keys import (
+from tools._shared.reserved_keys import (
     CONFIGURATION_PREFIX,
     LEGAL_HOLD,
     OUT_OF_ORDER,
     RETENTION,
     locks_key,
 )
+from tools._shared.saved_locks import is_stronger
+from tools.commands import restore
+from tools.extensions._mirror.configuration import may_grant
 
 SAVING = {"extension": "mirror,object-lock", "mirror_configuration": True}
 LOCKING = b"<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled></ObjectLockConfiguration>"  # noqa: E501

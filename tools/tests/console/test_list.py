@@ -12,7 +12,7 @@ import pytest
 
 from support.browser import Browser, Tab, named
 from support.console import object_keys, rows
-from tools.commands._shared.formatting import format_bytes
+from tools._shared.formatting import format_bytes
 
 SMALL_JPEG = (  # 4 x 2 pixels
     "/9j/2wBDAFA3PEY8MlBGQUZaVVBfeMiCeG5uePWvuZHI////////////////////////////////////////////"

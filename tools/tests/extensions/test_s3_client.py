@@ -18,8 +18,8 @@ import zs3
 from support.mirrors import CREDENTIALS, Answered, Asked, Line, Provider, error
 from support.servers import ACL, HERE, Server
 from support.signatures import ADMIN
-from tools.extensions._shared import remote_server
-from tools.extensions._shared.remote_server import RemoteError, RemoteServer, parse_url
+from tools._shared import remote_server
+from tools._shared.remote_server import RemoteError, RemoteServer, parse_url
 
 KEYS = ["a +b", "c%2F", "d", "e/é"]
 

@@ -81,8 +81,12 @@ def test_the_wheel_has_the_modules_their_stubs_and_the_licence(wheel: Path) -> N
         text = (HERE / f"{module}.py").read_bytes()
         assert files.pop(f"{module}.py") == files.pop(f"{module}-stubs/__init__.pyi") == text
     tools = HERE / "tools"
-    packages = ("_minio/**/*.py", "commands/**/*.py", "extensions/**/*.py", "testing/**/*.py")
-    for pattern in (*packages, "extensions/alerts.yml", "from_minio.py"):
+    packages = ("_minio", "_shared", "commands", "extensions", "testing")
+    for pattern in (
+        *(f"{name}/**/*.py" for name in packages),
+        "extensions/alerts.yml",
+        "from_minio.py",
+    ):
         for path in tools.glob(pattern):
             name = path.relative_to(tools).as_posix()
             assert files.pop(f"zs3_tools/{name}") == path.read_bytes()
@@ -114,7 +118,7 @@ def test_extensions_are_found_by_name(
 ) -> None:
     """After pip install, in a clone, and next to a copy of zs3.py."""
     shutil.copy(source / "zs3.py", tmp_path)
-    shutil.copytree(source / "tools/extensions", tmp_path, dirs_exist_ok=True)
+    shutil.copytree(source / "tools", tmp_path / "tools")
     for start in (
         [commands / "zs3"],
         [sys.executable, source / "zs3.py"],

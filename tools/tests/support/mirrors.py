@@ -53,8 +53,9 @@ import importlib
 package = zs3.package_for(os.path.dirname(zs3.__file__) + "/tools/extensions/mirror.py")
 modules = [importlib.import_module(f"{{package}}.{{name}}") for name in (
     "_mirror.backlog", "_mirror.link", "_mirror.queues", "_mirror.resync", "_mirror.target",
-    "_mirror.worker", "_shared.connections", "_shared.durable_queue", "_shared.remote_server",
-    "_shared.uploader")]
+    "_mirror.worker", "_shared.durable_queue")]
+modules += [importlib.import_module(f".._shared.{{name}}", package) for name in (
+    "connections", "remote_server", "uploader")]
 for name, value in {constants!r}.items():
     [module] = [module for module in modules if hasattr(module, name)]
     setattr(module, name, value)

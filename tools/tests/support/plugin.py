@@ -19,7 +19,7 @@ def run_pytest(directory: Path, *options: str) -> str:
         shutil.copytree(
             HERE / "__pycache__", directory / "__pycache__", ignore=others, dirs_exist_ok=True
         )
-    for name in ("_minio", "extensions", "testing"):
+    for name in ("_minio", "_shared", "extensions", "testing"):
         shutil.copytree(HERE / "tools" / name, directory / "zs3_tools" / name, dirs_exist_ok=True)
     (directory / "zs3_tools/__init__.py").touch()  # takes precedence over an installed copy
     environment = {name: value for name, value in os.environ.items() if name[:4] != "AWS_"}

@@ -1,8 +1,7 @@
 """Notification configurations: which events of which keys go to which ARN.
 
-This is a library for events.py, not an extension. It follows "Event notification types and
-destinations" and "Configuring event notifications using object key name filtering" in the S3 user
-guide."""
+This follows "Event notification types and destinations" and "Configuring event notifications using
+object key name filtering" in the S3 user guide."""
 
 from __future__ import annotations
 

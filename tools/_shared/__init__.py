@@ -1,0 +1,1 @@
+"""Code that both commands and extensions use. This package is private."""
