@@ -2,7 +2,8 @@
 """Check the structure of the two modules: python tools/dev/style.py [FILE ...]
 
 Prints `file:line: message` for each finding, and exits with status 1 if there are any. zs3.py and
-zs3_dist.py are checked together: a name that one defines may be used in the other.
+zs3_dist.py are checked together: a name that one defines may be used in the other. Without FILE,
+it also checks that the imports between the packages in tools/ run one way.
 """
 
 from __future__ import annotations
@@ -39,6 +40,14 @@ ALLOWED = {  # a name -> the reason why it may be unused, or used above its sect
         ),
         "for extensions",
     ),
+}
+
+IMPORTABLE = {  # a package that the wheel ships -> the other packages that it may import
+    "_shared": (),
+    "_minio": ("_shared",),
+    "extensions": ("_shared", "_minio"),
+    "testing": ("_shared",),
+    "commands": ("_shared", "_minio", "testing"),
 }
 
 Findings = Iterator[tuple[str, int, str]]  # path, line, message
@@ -195,6 +204,18 @@ def check_errors(modules: list[Module]) -> Findings:
                 yield module.path, line_number, f"{code} is not in ERRORS"
 
 
+def check_imports(tools: Path) -> Findings:
+    """A package in tools/ imports only itself, and the packages in its row of IMPORTABLE."""
+    for package, importable in IMPORTABLE.items():
+        for path in (tools / package).rglob("*.py"):
+            depth = len(path.relative_to(tools).parts)
+            for node in ast.walk(ast.parse(path.read_bytes())):
+                if isinstance(node, ast.ImportFrom) and node.level >= depth:
+                    imported = (node.module or node.names[0].name).partition(".")[0]
+                    if imported not in (package, *importable):
+                        yield str(path), node.lineno, f"{package} may not import {imported}"
+
+
 def main() -> int:
     every = [ROOT / name for name in MODULES]
     paths = [Path(name) for name in sys.argv[1:]] or every
@@ -208,6 +229,8 @@ def main() -> int:
         check_errors,
     )
     found = set(chain(*(check(modules) for check in checks)))
+    if not sys.argv[1:]:
+        found.update(check_imports(ROOT / "tools"))
     for path, line, message in sorted(found):
         print(f"{path}:{line}: {message}")
     return 1 if found else 0

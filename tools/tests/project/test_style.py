@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from style import check_imports
 from support.servers import HERE
 
 GOOD_MODULE = '''\
@@ -95,3 +96,19 @@ def test_style_reports_each_violation(tmp_path, old, new, expected):
     found = style(tmp_path / "zs3.py", GOOD_MODULE.replace(old, new, 1))
     starts = [line[: len(start)] for line, start in zip(found, expected, strict=False)]
     assert (starts, len(found)) == (expected, len(expected)), found
+
+
+@pytest.mark.parametrize(
+    ("path", "line", "is_allowed"),
+    [
+        ("commands/_restore/keys.py", "from ..._shared.origins import ORIGIN", True),
+        ("commands/_restore/keys.py", "from .._verify.files import State", True),
+        ("commands/_restore/keys.py", "from ...extensions._mirror.target import Target", False),
+        ("commands/restore.py", "from .. import extensions", False),
+        ("_minio/accounts.py", "from ..commands._shared.admin_client import AdminClient", False),
+    ],
+)
+def test_imports_between_the_tools_run_one_way(tmp_path, path, line, is_allowed):
+    (tmp_path / path).parent.mkdir(parents=True)
+    (tmp_path / path).write_text(line)
+    assert len(list(check_imports(tmp_path))) == (0 if is_allowed else 1)
