@@ -45,7 +45,7 @@ def releases_with(name: str) -> pytest.MarkDecorator:
 @contextlib.contextmanager
 def serving(version: str, name: str, directory: Path, *options: str) -> Iterator[Client]:
     """Start today's server with an extension file of a release. Yields a client of `photos`."""
-    path = copy_extensions(version, directory / "extensions") / f"{name}.py"
+    path = copy_extensions(version, directory / "tools") / f"{name}.py"
     arguments = (ACL, "--bucket=photos", f"--extension={path}", *options)
     with (
         Server(*arguments, data=directory / "data") as server,

@@ -49,9 +49,11 @@ def released(name: str, commit: str) -> bytes:
 
 
 def copy_extensions(version: str, directory: Path) -> Path:
-    """Write the extension files of a release into a directory, and return the directory."""
+    """Write the extensions of a release and their libraries, and return the extensions' path."""
     commit = RELEASES[version]
-    for name in git("ls-tree", "-r", "--name-only", f"{commit}:tools/extensions").decode().split():
+    names = ("extensions", "_minio", "_shared", "commands/_shared")
+    listing = git("ls-tree", "-r", "--name-only", f"{commit}:tools", *names)
+    for name in listing.decode().split():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
-        (directory / name).write_bytes(released(f"tools/extensions/{name}", commit))
-    return directory
+        (directory / name).write_bytes(released(f"tools/{name}", commit))
+    return directory / "extensions"
