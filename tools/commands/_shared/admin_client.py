@@ -18,6 +18,7 @@ MAX_RESPONSE_BYTES = 64 * 2**20
 LOCAL_ADDRESSES = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}  # for wildcard addresses
 USERS_PATH = "/_zs3/users"
 USERS_CODES = ("InvalidArgument", "InvalidRequest", "UnreadableUsers")  # these explain themselves
+OLDER_USERS_MESSAGES = ("The fields are", "The preset must be")  # for what a later release added
 CREDENTIAL_CODES = ("InvalidAccessKeyId", "SignatureDoesNotMatch")
 CREDENTIAL_ADVICE = (
     "Pass an admin's credentials as you do for the server: with ZS3_ACL_FILE, ZS3_ACL, --acl, or"
@@ -28,6 +29,10 @@ CREDENTIAL_ADVICE = (
 
 class ServerError(Exception):
     """A request has failed. The message says why, and what to do."""
+
+
+class Rejected(ServerError):
+    """The server has rejected a request, so the request has had no effect."""
 
 
 def parse_options(parser: argparse.ArgumentParser, arguments: list[str]) -> argparse.Namespace:
@@ -120,7 +125,8 @@ class AdminClient:
     def _call(self, method: str, target: str, content: bytes = b"") -> dict[str, Any]:
         status, body = self._send(method, target, content)
         if status != 200:
-            raise self._explain(target, status, body)
+            error = self._explain(target, status, body)
+            raise Rejected(*error.args) if 400 <= status < 500 else error
         with contextlib.suppress(ValueError, RecursionError):  # not JSON
             document = json.loads(body)
             if isinstance(document, dict):
@@ -176,6 +182,8 @@ class AdminClient:
             )
         if "HTTPS" in message and not self._uses_https:
             return ServerError(f"{self.url} requires HTTPS. Add --https.")
+        if target.startswith(USERS_PATH) and message.startswith(OLDER_USERS_MESSAGES):
+            return ServerError(f"{self.url} does not support this option. Upgrade the server.")
         if target.startswith(USERS_PATH) and code in USERS_CODES:
             return ServerError(fields.get("Message", code))
         is_unknown_path = status == 404 or message == "Access Denied"  # the route adds a reason

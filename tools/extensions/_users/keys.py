@@ -6,6 +6,7 @@ accounts stay as they are.
 
 from __future__ import annotations
 
+import hmac
 import re
 import secrets
 from collections.abc import Iterator
@@ -43,7 +44,7 @@ NAME_RULE = (
     "A name needs 3 to 64 letters, digits, periods, hyphens, underscores or @, and must begin with"
     " a letter or a digit."
 )
-NEW_KEY_FIELDS = {"access_key", "buckets", "prefix", "preset"}
+NEW_KEY_FIELDS = {"access_key", "buckets", "prefix", "preset", "secret_key"}
 BUILT_IN_WORDS = {
     "consoleAdmin": "do everything",
     "diagnostics": "read metrics and `mc admin info`",
@@ -173,25 +174,59 @@ def free_policy_name(accounts: Accounts, wanted: str) -> str:
     return name
 
 
+def chosen_secret(call: Call) -> str:
+    """Return the secret key that the client has chosen, or "". Raises InvalidArgument."""
+    if call.body.get("secret_key") is None:
+        return ""
+    secret = call.secret("secret_key")
+    check(secret.isprintable(), "A secret key cannot contain control characters.")
+    return secret
+
+
+def check_same_key(accounts: Accounts, name: str, secret: str, scope: Scope) -> None:
+    """Raise InvalidArgument unless a user has exactly this secret key and this scope."""
+    check(secret, f"The user {name} already exists. Choose another name.")
+    advice = "Nothing was changed. Choose another name, or remove that user first."
+    check(
+        hmac.compare_digest(accounts.users[name].secret.encode(), secret.encode()),
+        f"The user {name} already exists, with a different secret key. {advice}",
+    )
+    check(
+        [*map(scope_of, policies_of(accounts, name).values())] == [scope],
+        f"The user {name} already exists, with different permissions: it may"
+        f" {describe_policies(accounts, name)}. {advice}",
+    )
+
+
 def add_key(accounts: Accounts, call: Call) -> Json:
-    """Create a user with a preset's policy, and return its secret key this one time."""
+    """Create a user with a preset's policy. Return a generated secret key this one time.
+
+    A request with a chosen secret key can be repeated: it then only prepares the buckets again.
+    """
     is_known = call.body.keys() <= NEW_KEY_FIELDS  # a mistyped field could grant too much
     check(is_known, f"The fields are {', '.join(sorted(NEW_KEY_FIELDS))}.")
     name = call.field("access_key", "")
     check(NAME.fullmatch(name), NAME_RULE)
-    check(name not in accounts.users, f"The user {name} already exists. Choose another name.")
-    check_new_key(accounts, call, name)
+    secret = chosen_secret(call)
     prefix = None if call.body.get("prefix") is None else call.field("prefix", "")
     scope = checked_scope(call.field("preset", ""), call.names("buckets"), prefix)
     policy = checked_policy(scope.policy())
-    changes = prepare_buckets(call, scope)
+    settings = call.request.settings
+    is_new = name not in accounts.users or name in settings.credentials  # that entry would win
+    if is_new:
+        check_new_key(accounts, call, name)
+    else:
+        check_same_key(accounts, name, secret, scope)
+    result = prepare_buckets(call, scope) | {"created": is_new}
 
-    forget_user(accounts, name)  # a former admin of this name may have left service accounts
-    policy_name = free_policy_name(accounts, f"{name}-{scope.preset}")
-    accounts.policies[policy_name] = policy
-    accounts.users[name] = User(secrets.token_hex(20), [policy_name])
-    description = describe_key(accounts, call.request.settings, name)
-    return description | changes | {"secret_key": accounts.users[name].secret}
+    if is_new:
+        forget_user(accounts, name)  # a former admin of this name may have left service accounts
+        policy_name = free_policy_name(accounts, f"{name}-{scope.preset}")
+        accounts.policies[policy_name] = policy
+        accounts.users[name] = User(secret or secrets.token_hex(20), [policy_name])
+    if not secret:
+        result["secret_key"] = accounts.users[name].secret
+    return describe_key(accounts, settings, name) | result
 
 
 # --- Disabling and removing ---

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import socket
 import urllib.parse
@@ -14,7 +15,7 @@ from support.boto import raw_client
 from support.checksums import md5_base64
 from support.client import delete_document, head_bytes
 from support.commands import ZS3, started
-from support.presets import add_key
+from support.presets import add_key, request_key, stored_keys
 from support.servers import Server, distributed
 from support.signatures import ADMIN
 from support.users import Admin
@@ -47,13 +48,149 @@ def test_add_prints_an_env_file_whose_key_works(server, users):
     status, output, messages = users(server, "add", "photo-app", "--bucket=photos", "--bucket=docs")
     variables = dict(line.split("=") for line in output.splitlines())
     assert status == 0
-    assert [*variables] == ["AWS_ENDPOINT_URL", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"]
-    assert variables["AWS_ENDPOINT_URL"] == server.url.replace("127.0.0.1", "localhost")
-    secret = variables["AWS_SECRET_ACCESS_KEY"]
+    secret = variables.pop("AWS_SECRET_ACCESS_KEY")
+    assert variables == {
+        "AWS_ENDPOINT_URL": server.url,
+        "AWS_REGION": "us-east-1",
+        "AWS_DEFAULT_REGION": "us-east-1",
+        "AWS_ACCESS_KEY_ID": "photo-app",
+    }
     for bucket in ("photos", "docs"):
         raw_client(server, bucket, ("user", "photo-app", secret)).put("cat").ok()
     assert "Created the bucket docs." in messages
     assert "WARNING" not in messages and secret not in messages + users(server, "list", "--json")[1]
+
+
+# --- --env-file ---
+
+CHOSEN = "AWS_ACCESS_KEY_ID=app\nAWS_SECRET_ACCESS_KEY=chosen-secret\n"
+
+
+@pytest.fixture
+def env_file(tmp_path):
+    return tmp_path / "app.env"
+
+
+def client_of(server, env_file):
+    variables = dict(line.split("=", 1) for line in env_file.read_text().splitlines())
+    keys = variables["AWS_ACCESS_KEY_ID"], variables["AWS_SECRET_ACCESS_KEY"]
+    return raw_client(server, "photos", ("user", *keys))
+
+
+def test_an_env_file_is_private_and_the_command_can_be_repeated(server, users, env_file):
+    line = ("add", "app", "--bucket=photos", f"--env-file={env_file}")
+    status, output, messages = users(server, *line)
+    assert (status, output) == (0, "")
+    assert os.listdir(env_file.parent) == ["app.env"]
+    assert os.name != "posix" or env_file.stat().st_mode & 0o777 == 0o600
+    content = env_file.read_bytes()
+    app = client_of(server, env_file)
+    app.put("k").ok()
+    status, output, more = users(server, *line, "--json")
+    assert status == 0 and json.loads(output)["created"] is False and "already exists" in more
+    assert env_file.read_bytes() == content
+    assert app.credential[2] not in messages + output + more
+    app.get("k").ok()
+
+
+def test_an_env_file_rebuilds_the_key_and_its_bucket(server, users, env_file):
+    line = ("add", "app", "--bucket=photos", "--append-only", f"--env-file={env_file}")
+    users(server, *line)
+    with zs3.start(extension="users", acl=ROLES) as rebuilt:
+        for _ in range(2):
+            assert "Created the bucket photos" in users(rebuilt, *line)[2]
+            versioning = client_of(rebuilt, env_file).on_bucket("GET", "versioning")
+            assert versioning.text("Status") == "Enabled"
+            raw_client(rebuilt, "photos").on_bucket("DELETE").ok()
+
+
+@pytest.mark.parametrize(
+    ("text", "secret"),
+    [
+        (CHOSEN, "chosen-secret"),
+        ("\ufeff" + CHOSEN.replace("\n", "\r\n"), "chosen-secret"),
+        (
+            "# A\nA=$B\nexport AWS_ACCESS_KEY_ID='app'\nAWS_SECRET_ACCESS_KEY='$a b\"cde'",
+            '$a b"cde',
+        ),
+        (CHOSEN + 'AWS_SECRET_ACCESS_KEY="a/b+c=#8"\n', "a/b+c=#8"),
+    ],
+    ids=["plain", "windows", "shell", "last"],
+)
+def test_a_read_only_env_file_chooses_the_secret_key(server, users, env_file, text, secret):
+    env_file.write_bytes(text.encode())
+    env_file.chmod(0o400)
+    assert users(server, "add", "app", "--bucket=photos", f"--env-file={env_file}")[0] == 0
+    raw_client(server, "photos", ("user", "app", secret)).put("k").ok()
+    assert env_file.read_bytes() == text.encode()
+
+
+@pytest.mark.parametrize(
+    ("text", "line", "explanation"),
+    [
+        (None, "app --bucket=photos", "different secret key"),
+        (None, "new --bucket=Other", "not a bucket name"),
+        (None, "bob --bucket=other", "--acl"),
+        (CHOSEN.replace("chosen", "other"), "app --bucket=photos", "different secret key"),
+        (CHOSEN, "app --bucket=photos,other", "it may read and write photos."),
+        (CHOSEN, "app --bucket=photos --prefix=a", "different permissions"),
+        (CHOSEN, "app --bucket=photos --append-only", "different permissions"),
+        (CHOSEN, "new --bucket=other", "is not new"),
+        ("", "new --bucket=other", "does not set AWS_ACCESS_KEY_ID"),
+        ("AWS_ACCESS_KEY_ID=new", "new --bucket=other", "does not set AWS_SECRET_ACCESS_KEY"),
+        (CHOSEN.replace("chosen-secret", "7-chars"), "app --bucket=other", "at least 8"),
+        (CHOSEN.replace("chosen", "$chosen"), "app --bucket=other", "single quotes"),
+        (CHOSEN.replace("secret", "secret # new"), "app --bucket=other", "single quotes"),
+    ],
+    ids=range(13),
+)
+def test_an_env_file_that_does_not_fit_changes_nothing(
+    server, users, env_file, text, line, explanation
+):
+    root = raw_client(server)
+    request_key(root, "app", secret_key="chosen-secret").ok()
+    before = stored_keys(root)
+    if text is not None:
+        env_file.write_text(text)
+    status, output, messages = users(server, "add", *line.split(), f"--env-file={env_file}")
+    assert (status, output) == (1, "")
+    assert explanation in messages and "-secret" not in messages
+    assert [path.read_text() for path in env_file.parent.iterdir()] == [text] * (text is not None)
+    assert stored_keys(root) == before
+    assert root.service().texts("Buckets/Bucket/Name") == ["photos"]
+    assert "x-amz-version-id" not in raw_client(server, "photos").put("k").ok().headers
+
+
+def test_no_key_is_created_if_its_env_file_cannot_be_written(server, users, tmp_path):
+    for path in (tmp_path / "missing" / "app.env", tmp_path):
+        status, _, messages = users(server, "add", "app", "--bucket=photos", f"--env-file={path}")
+        assert status == 1 and f"{path} cannot be" in messages
+    assert stored_keys(raw_client(server)) == {}
+
+
+def test_after_a_failure_of_the_server_the_env_file_stays_for_the_next_attempt(users, tmp_path):
+    env_file = tmp_path / "app.env"
+    line = ("add", "app", "--bucket=photos", f"--env-file={env_file}")
+    with zs3.start(extension="users", acl=ROLES, data_dir=tmp_path / "data") as server:
+        obstacle = tmp_path / "data" / ".users" / "accounts.json.new"
+        obstacle.mkdir(parents=True)
+        status, _, messages = users(server, *line)
+        assert status == 1 and f"keep {env_file}" in messages
+        app = client_of(server, env_file)
+        obstacle.rmdir()
+        assert users(server, *line)[0] == 0
+        app.put("k").ok()
+
+
+def test_repeating_the_command_does_not_enable_a_disabled_key(server, users, env_file):
+    line = ("add", "app", "--bucket=photos", f"--env-file={env_file}")
+    users(server, *line)
+    users(server, "disable", "app")
+    assert "WARNING: app is disabled" in users(server, *line)[2]
+    assert client_of(server, env_file).put("k").error == "InvalidAccessKeyId"
+
+
+# --- The other subcommands, and mistakes ---
 
 
 def test_disable_enable_and_remove_take_effect_at_once(server, users):
