@@ -315,7 +315,7 @@ def test_every_node_knows_the_state_of_all_nodes_without_asking(cluster, monkeyp
         status = store.cluster_status()
         assert status["complete"] and status["ready"] and not status["problems"]
         assert (status["objects"], len(status["nodes"])) == (6, 3)
-        assert not store.unready_reason() and not store.maintenance_reason()
+        assert not store.unready_reason() and not store.unreplicated_reason()
         for node in status["nodes"]:
             assert (node["state"], node["version"], node["blocks"]) == ("online", zs3.VERSION, 3)
             assert node["last_contact_seconds"] <= 4 and node["metadata"] == "ok"

@@ -13,7 +13,13 @@ import zs3
 from support.servers import ACL, Server, wait_until
 from support.signatures import ADMIN, READER
 
-CHECKS = ["/_zs3/health", "/_zs3/ready", "/minio/health/ready", "/minio/health/cluster"]
+CHECKS = [
+    "/_zs3/health",
+    "/_zs3/ready",
+    "/_zs3/ready?replicated=true",
+    "/minio/health/ready",
+    "/minio/health/cluster",
+]
 
 
 @pytest.fixture

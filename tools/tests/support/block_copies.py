@@ -13,8 +13,12 @@ PLENTY_BYTES = 1 << 30
 
 class TappedWire(Wire):
     def deliver(self, question, to):
-        self.machines.tap(self.seal.own.address.partition(":")[0], question)
-        if question.is_store and to.address.partition(":")[0] in self.machines.garbled:
+        sender = self.seal.own.address.partition(":")[0]
+        self.machines.tap(sender, question)
+        if question.path.startswith("fetch/") and sender in self.machines.starved:
+            return zs3_dist.Reply(500)
+        unreceptive = self.machines.garbled | self.machines.starved
+        if question.is_store and to.address.partition(":")[0] in unreceptive:
             question = question._replace(body=bytes(len(question.body)))
         return super().deliver(question, to)
 
@@ -30,6 +34,7 @@ class Copies(Machines):
         super().__init__(monkeypatch, seed=0)
         self.tap = lambda sender, question: None  # called before each message is delivered
         self.garbled = set()  # the nodes at which new blocks arrive corrupted
+        self.starved = set()  # the nodes that can neither fetch nor receive blocks
         self.free_bytes = {}  # by node
         self.stopped = []  # the nodes that have asked their server to stop
         self.zones = dict(zip("abcdefg", layout, strict=False))
