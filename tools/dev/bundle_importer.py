@@ -31,7 +31,7 @@ try:
     import zs3
 except ModuleNotFoundError:
     sys.exit("from_minio.py needs zs3.py: put both files into the same directory")
-if not (hasattr(zs3, "VersionedFiles") and hasattr(zs3, "evaluate")):
+if not (hasattr(zs3, "VersionedFiles") and hasattr(zs3, "ConditionKey")):
     sys.exit(f"{{zs3.__file__}} is too old or trimmed: get both files from the same release")
 
 from zs3 import (  # noqa: I001

@@ -1,6 +1,7 @@
 """MinIO's dialect of the policy language.
 
 policies.py            parses the policies of users
+differences.py         the tables of MinIO's actions and condition values
 decisions.py           gives a request MinIO's names, for zs3.evaluate
 statements.py          what the statements of a policy on a volume apply to
 roles.py               the role that a user's policies cover

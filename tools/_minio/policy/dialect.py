@@ -11,44 +11,16 @@ from typing import Any
 
 import zs3
 
+from .differences import MINIO_ACTIONS, MINIO_TAGS, UNSENT_VALUES, is_unknown_to_minio, minio_action
 from .policies import passes_in_minio, with_implied_actions
 from .statements import as_list, resources_of
 
-# A pattern for zs3's actions -> the actions that MinIO requires instead. The first match counts.
-# MinIO has no ACLs, websites and the like, so they take the permission for the bucket's policy.
-OTHER_SETTINGS = (
-    "(Bucket(Acl|Logging|OwnershipControls|PublicAccessBlock|RequestPayment|Website)"
-    "|(Accelerate|Analytics|IntelligentTiering|Inventory|Metrics)Configuration)"
-)
-MINIO_ACTIONS = {
-    "(GetObject(?:Version)?)Attributes": r"\1Attributes \1",
-    "(Get|Put|Delete)ObjectVersion(Tagging|)": r"\1Object\2",
-    f"Get{OTHER_SETTINGS}": "GetBucketPolicy",
-    f"(Put|Delete){OTHER_SETTINGS}": "PutBucketPolicy",
-    "PutBucketCORS": "PutBucketCors DeleteBucketCors",
-    ".*": r"\g<0>",
-}
-OBJECT_ACL = re.compile(".*Object(Version)?Acl")  # no statement about objects allowed it in MinIO
-# The actions that extensions and version IDs add to the server's own.
-FURTHER_ACTIONS = {
-    "BypassGovernanceRetention", "DeleteObjectVersion", "DeleteObjectVersionTagging",
-    "GetObjectVersion", "GetObjectVersionAcl", "GetObjectVersionAttributes",
-    "GetObjectVersionTagging", "PutBucketObjectLockConfiguration", "PutObjectLegalHold",
-    "PutObjectRetention", "PutObjectVersionAcl", "PutObjectVersionTagging",
+OBJECT_ACLS = ("GetObjectAcl", "PutObjectAcl")  # no statement about objects allowed them in MinIO
+# The actions that the extension object-lock adds to the server's own.
+LOCK_ACTIONS = {
+    "BypassGovernanceRetention", "PutBucketObjectLockConfiguration", "PutObjectLegalHold",
+    "PutObjectRetention",
 }  # fmt: skip
-# MinIO gives both keys the same tags. A key -> the actions for which they are not zs3's tags.
-OTHER_TAGS = {
-    "s3:existingobjecttag/": ("PutObject", "PutObjectTagging", "GetObjectAttributes"),
-    "s3:requestobjecttag/": ("GetObject", "GetObjectTagging", "DeleteObjectTagging"),
-}
-# A condition key -> its value in MinIO and in zs3 if the request lacks it.
-UNSENT_VALUES = {
-    "aws:referer": ("", None),
-    "aws:useragent": ("", None),
-    "s3:delimiter": (None, ""),
-    "s3:max-keys": (None, ""),
-    "s3:prefix": (None, ""),
-}
 Test = tuple[str, str, Any]  # an operator, a condition key and its values
 
 
@@ -60,25 +32,30 @@ def names_action(statement: dict[str, Any], action: str, in_minio: bool) -> bool
     return (with_implied_actions(rule) if in_minio else rule).is_about(action)
 
 
+def required_in_minio(action: str) -> list[str]:
+    """Return the actions that a statement had to name in MinIO, to cover an action of zs3."""
+    if zs3.is_on_object(action) and is_unknown_to_minio(action):
+        return [action]  # a statement about objects cannot name the bucket policy's actions
+    is_listed = action in MINIO_ACTIONS
+    row = minio_action(action if is_listed else zs3.PLAIN_ACTIONS.get(action, action))
+    return [row.choices[0], *row.also, *row.on_delete]
+
+
 def should_name(statement: dict[str, Any], action: str) -> bool:
     """Return whether the rewritten statement is about one of zs3's actions."""
-    required = next(
-        found.expand(names).split()
-        for pattern, names in MINIO_ACTIONS.items()
-        if (found := re.fullmatch(pattern, action))
-    )
+    required = required_in_minio(action)
     answers = [names_action(statement, name, in_minio=True) for name in required]
     answers.append(names_action(statement, action, in_minio=False))
     if statement.get("Effect") == "Allow":
-        return all(answers) and not OBJECT_ACL.fullmatch(action)
+        return all(answers) and zs3.PLAIN_ACTIONS.get(action, action) not in OBJECT_ACLS
     return any(answers)
 
 
 def with_minio_actions(statement: dict[str, Any]) -> dict[str, Any]:
     """List a statement's actions, if its own list would allow more or deny less in zs3."""
     on_objects = {"/" in name for name in resources_of(statement)} or {True, False}
-    known = sorted(zs3.API.actions | FURTHER_ACTIONS)
-    possible = [name for name in known if bool(zs3.ON_OBJECTS.match(name)) in on_objects]
+    known = sorted({*zs3.API.actions, *LOCK_ACTIONS, *zs3.PLAIN_ACTIONS})
+    possible = [name for name in known if zs3.is_on_object(name) in on_objects]
     wanted = [name for name in possible if should_name(statement, name)]
     if wanted == [name for name in possible if names_action(statement, name, in_minio=False)]:
         return statement
@@ -125,7 +102,11 @@ def check_translatable(statement: dict[str, Any], tests: list[Test]) -> None:
         raise zs3.S3Error("NotImplemented", "MinIO gives this policy variable another value.")
     for _, key, _ in tests:
         row = zs3.condition_key(key)
-        has_other_tags = any(names_action(statement, x, True) for x in OTHER_TAGS.get(row, ()))
+        has_other_tags = row in MINIO_TAGS.values() and any(
+            names_action(statement, action, in_minio=True)
+            for action, tag_key in MINIO_TAGS.items()
+            if tag_key != row
+        )
         if has_other_tags or row in ("aws:userid", "aws:username"):
             raise zs3.S3Error("NotImplemented", f"MinIO gives {key} another value.")
 

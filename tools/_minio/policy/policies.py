@@ -13,6 +13,7 @@ from typing import Any
 
 from zs3 import (
     ARN,
+    CONDITION_KEYS,
     ELEMENTS,
     PolicyCondition,
     S3Error,
@@ -47,14 +48,13 @@ S3_ACTIONS = {f"s3:{name}" for name in (
     "ReplicateTags", "ResetBucketReplicationState", "RestoreObject",
 )}  # fmt: skip
 OTHER_SERVICES = ("admin:", "kms:", "sts:")  # their actions have no resource
-# The condition keys that zs3 can evaluate as MinIO does. A tag's name follows a slash.
-CONDITION_KEYS = {
-    "aws:CurrentTime", "aws:EpochTime", "aws:Referer", "aws:SecureTransport", "aws:SourceIp",
-    "aws:UserAgent", "aws:userid", "aws:username", "s3:ExistingObjectTag", "s3:RequestObjectTag",
-    "s3:delimiter", "s3:max-keys", "s3:prefix", "s3:signatureAge", "s3:x-amz-metadata-directive",
-    "s3:x-amz-server-side-encryption", "s3:x-amz-server-side-encryption-aws-kms-key-id",
-    "s3:x-amz-server-side-encryption-customer-algorithm", "s3:x-amz-storage-class",
+# The condition keys of zs3 that MinIO lacks, or that have other values in MinIO.
+AMAZON_KEYS = {
+    "aws:principalarn", "s3:if-match", "s3:if-none-match", "s3:objectcreationoperation",
+    "s3:x-amz-acl", "s3:x-amz-copy-source",
 }  # fmt: skip
+# The others, in their exact spelling. A tag's name follows a slash.
+MINIO_KEYS = {row.key.rstrip("/") for key, row in CONDITION_KEYS.items() if key not in AMAZON_KEYS}
 USER_NAME = re.compile(r"\$\{aws:(?:username|userid)\}")
 SINGLE_SIGN_ON = re.compile(r"\$\{(?:jwt|ldap):\w+\}")  # these variables never have a value here
 
@@ -110,7 +110,7 @@ def parse_conditions(statement: Any, user: str) -> Iterator[PolicyCondition]:
     for operator, tests in conditions.items():
         require(statement, tests and isinstance(tests, dict), "An operator needs a condition key")
         for name, value in tests.items():
-            is_known = name.partition("/")[0] in CONDITION_KEYS
+            is_known = name.partition("/")[0] in MINIO_KEYS
             require(statement, is_known, f"Unsupported condition key {name}")
             _, key, values = parse_policy_condition(operator, name, value)
             yield operator, key, with_user_name(statement, values, user)

@@ -69,7 +69,7 @@ class WholeBucket(zs3.PolicyContext):
         if statement.effect == "Deny":
             return statement.not_resource or any(touches(each, self.bucket) for each in patterns)
         # MinIO matches a request for a bucket as both BUCKET and BUCKET/.
-        is_named = self.bucket in patterns and not zs3.ON_OBJECTS.match(self.action)
+        is_named = self.bucket in patterns and not zs3.is_on_object(self.action)
         is_covered = is_named or any(covers_objects(each, self.bucket) for each in patterns)
         return is_covered and not (statement.conditions or statement.not_resource)
 

@@ -1337,7 +1337,7 @@ TABLE = {
             " != statement.not_resource", "",
             "access/test_identities.py::test_a_request_needs_the_actions_that_minio_requires"),
         Row("A permission to read allows no change",
-            "tools/_minio/policy/decisions.py:minio_actions",
+            "tools/_minio/policy/differences.py:minio_action",
             'action.startswith(("Get", "List"))', "True",
             "access/test_identities.py::test_a_request_needs_the_actions_that_minio_requires"),
         Row("NotAction does not grant the admin API",
