@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import sys
 from collections.abc import Mapping
@@ -10,6 +11,13 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 import zs3
+
+
+def checksum_header(algorithm: str, body: bytes | memoryview) -> dict[str, str]:
+    """The header that declares a body's checksum."""
+    digest = zs3.new_digest(algorithm)
+    digest.update(body)
+    return {zs3.checksum_header(algorithm): base64.b64encode(digest.digest()).decode()}
 
 
 def sign_headers(

@@ -170,6 +170,7 @@ def describe(row: str) -> str:
     """Spell out the name of a row: "GET 1KB c50" becomes "GET 1 KB, 50 connections"."""
     row = re.sub(r"(\d)([KM]B)", r"\1 \2", row)
     row = re.sub(r"^LIST (\w+)", r"LIST of \1 keys", row)
+    row = re.sub(r"^VERSIONS (\w+)", r"LIST of \1 versions", row)
     row = re.sub(r" c1\b", ", 1 connection", row)
     row = re.sub(r" c(\d+)", r", \1 connections", row)
     return re.sub(r" (close|cold)$", r" (\1)", row)

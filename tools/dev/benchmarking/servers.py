@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ports import reserve_port
-from signing import sign_request
+from signing import checksum_header, sign_headers, sign_request
 
 from .load import KB, TIMEOUT_SECONDS, Address
 
@@ -319,7 +319,9 @@ class Server:
                     pass  # the group has ended, or gets the next signal
         self.processes = []
 
-    def sign(self, method: str, target: str, body: bytes | memoryview = b"") -> dict[str, str]:
+    def sign(
+        self, method: str, target: str, body: bytes | memoryview = b"", checksum: str = ""
+    ) -> dict[str, str]:
         """Return the headers of a request. `target` must be in canonical form.
 
         Like the AWS SDKs, this gives each request an ID. The ID is signed, so no two requests have
@@ -330,13 +332,18 @@ class Server:
             "host": "{}:{}".format(*self.addresses[0]),
             "amz-sdk-invocation-id": secrets.token_hex(16),
         }
+        if checksum:
+            headers |= checksum_header(checksum, body)
+            return sign_headers(method, path, query, headers, "UNSIGNED-PAYLOAD", self.credential)
         return sign_request(method, path, query, headers, body, self.credential)
 
-    def ask(self, method: str, target: str, address: Address | None = None) -> tuple[int, bytes]:
+    def ask(
+        self, method: str, target: str, address: Address | None = None, body: bytes = b""
+    ) -> tuple[int, bytes]:
         """Send a request that is not measured, and return the status and the body."""
         host, port = address or self.addresses[0]
         with closing(http.client.HTTPConnection(host, port, TIMEOUT_SECONDS)) as connection:
-            connection.request(method, target, headers=self.sign(method, target))
+            connection.request(method, target, body or None, self.sign(method, target, body))
             response = connection.getresponse()
             return response.status, response.read()
 

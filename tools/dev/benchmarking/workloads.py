@@ -22,7 +22,7 @@ from .load import GENERATORS, KB, MB, TIMEOUT_SECONDS, Request, send_with_python
 from .real_client import run_session
 from .servers import EXTERNAL, REPOSITORY, Server
 
-SIZES = {"1KB": KB, "64KB": 64 * KB, "1MB": MB, "64MB": 64 * MB}
+SIZES = {"1KB": KB, "16KB": 16 * KB, "64KB": 64 * KB, "1MB": MB, "8MB": 8 * MB, "64MB": 64 * MB}
 LISTED_BUCKETS = {  # (prefixes, keys in each); with one prefix, the keys are at the top level
     "100": (1, 100),
     "2K": (1, 2000),
@@ -37,9 +37,12 @@ WORKLOADS = [
     "start",
     "start installed",
     *(f"objects {size} c{count}" for size in ("1KB", "64KB", "1MB") for count in (1, 8, 50)),
+    "objects 16KB c16",
     "objects 64MB c1",
     "objects 64MB c8",  # 50 bodies of this size would need 3 GB of memory
     "objects 1KB c8 close",
+    "checksums 8MB c2",  # the AWS CLI's part size
+    "versions 600 c1",
     "list 100 c8",
     "list 2K c1",
     "list 2K c50",
@@ -57,6 +60,8 @@ WORKLOADS = [
 ]
 DEFAULT_WORKLOADS = "start,objects 1KB c1,objects 1KB c50,objects *MB c1,list 2K c1,bytecodes"
 PAGE_KEYS = 1000
+CHECKSUMS = ("CRC64NVME", "CRC32C")  # the first is the AWS CLI's default
+VERSIONING = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
 MAX_UPLOADED_KEYS = 10_000  # to fill a bucket that other servers get as files
 IDLE_SECONDS = 0.5  # from the first response until idle memory is measured
 
@@ -77,14 +82,21 @@ class Plan:
     cluster_workloads: list[str]
     measures_delete: bool = True
 
+    @property
+    def all_workloads(self) -> list[str]:
+        return list(dict.fromkeys(self.workloads + self.cluster_workloads))
+
     def includes(self, workload: str, server: Server) -> bool:
         return workload in (self.cluster_workloads if server.is_cluster else self.workloads)
 
 
 NAMED_PLANS = {
     "comparison": Plan(
-        ["objects 1KB c50", "list 100 c8", "objects 1MB c8", "start", "start installed"],
-        cluster_workloads=["objects 1KB c50"],
+        [
+            *("objects 1KB c50", "list 100 c8", "versions 600 c1", "objects 1MB c8"),
+            *("checksums 8MB c2", "start", "start installed"),
+        ],
+        cluster_workloads=["objects 1KB c50", "objects 16KB c16"],
         measures_delete=False,
     ),
 }
@@ -126,11 +138,14 @@ def new_body(size: int) -> memoryview:
 
 
 def signed_request(
-    server: Server, method: str, target: str, size: int = 0, close: bool = False
+    server: Server, method: str, target: str, size: int = 0, close: bool = False, checksum: str = ""
 ) -> Request:
-    """Return a request with a body of `size` bytes. With `close`, it ends its connection."""
+    """Return a request with a body of `size` bytes. With `close`, it ends its connection.
+
+    With the name of a `checksum`, that checksum protects the body instead of its signed hash.
+    """
     body = new_body(size) if size else b""
-    headers = server.sign(method, target, body)
+    headers = server.sign(method, target, body, checksum)
     headers["connection"] = "close" if close else "keep-alive"
     if method == "PUT":
         headers["content-length"] = str(len(body))
@@ -199,6 +214,19 @@ def fill_bucket(server: Server, name: str) -> None:
             raise RuntimeError(f"could not fill the bucket {bucket}: {outcome.first_error}")
 
 
+def fill_versioned_bucket(server: Server, versions: int) -> str:
+    """Upload two versions of each key, unless the server has them. Returns the bucket's name."""
+    bucket = f"list-versions-{server.name.encode().hex()[:44]}"
+    keys = [f"photos/{number:024}.jpg" for number in range(versions // 2)]
+    if server.ask("HEAD", f"/{bucket}/{keys[-1]}")[0] != 200:
+        server.create_bucket(bucket)
+        if server.ask("PUT", f"/{bucket}?versioning=", body=VERSIONING)[0] != 200:
+            raise RuntimeError("this server does not support versioning")
+        puts = [signed_request(server, "PUT", f"/{bucket}/{key}", 1) for key in keys * 2]
+        send_with_python(server.addresses, puts, 4, TIMEOUT_SECONDS)
+    return bucket
+
+
 # ===== Measurements =====
 
 
@@ -226,6 +254,10 @@ class Runner:
             yield from self.run_listing(details)
         elif operation == "objects":
             yield from self.run_objects(details)
+        elif operation == "checksums":
+            yield from self.run_checksums(details)
+        elif operation == "versions":
+            yield from self.run_versions(details)
         else:
             yield from self.run_list(operation, details)
 
@@ -333,6 +365,36 @@ class Runner:
             row = f"DELETE {details}"
             deletes = [request("DELETE", target) for target in stored]
             yield row, self.measure(row, deletes, connections, TIMEOUT_SECONDS)[0]
+
+    def run_checksums(self, details: str) -> Iterator[tuple[str, Cell]]:
+        """PUT objects with each checksum that the standard library cannot compute."""
+        size_name, count = details.split()
+        size = SIZES[size_name]
+        connections = int(count.removeprefix("c"))
+        for checksum in CHECKSUMS:
+            row = f"PUT {size_name} with {checksum} {count}"
+            targets = [
+                f"/bench/{self.server.name}/checksums/{secrets.token_hex(8)}"
+                for _ in range(self.request_count(row, connections, size))
+            ]
+            puts = [
+                signed_request(self.server, "PUT", target, size, checksum=checksum)
+                for target in targets
+            ]
+            yield row, self.measure(row, puts, connections, self.seconds, size)[0]
+
+    def run_versions(self, details: str) -> Iterator[tuple[str, Cell]]:
+        """Request the page that has all versions of a bucket."""
+        server = self.server
+        row = f"VERSIONS {details}"
+        versions, count = details.split()
+        connections = int(count.removeprefix("c"))
+        target = f"/{fill_versioned_bucket(server, int(versions))}?versions="
+        if (entries := server.ask("GET", target)[1].count(b"<Version>")) != int(versions):
+            raise RuntimeError(f"the page has {entries} versions instead of {versions}")
+        total = self.request_count(row, connections)
+        pages = [signed_request(server, "GET", target) for _ in range(total)]
+        yield row, self.measure(row, pages, connections, self.seconds)[0]
 
     def run_listing(self, name: str) -> Iterator[tuple[str, Cell]]:
         """List all pages of a bucket, idle and in use."""

@@ -160,13 +160,18 @@ def test_the_comparison_has_the_same_rows_in_its_table_and_its_chart(tmp_path):
         "GET 1 KB, 50 connections",
         "OVERWRITE 1 KB, 50 connections",
         "LIST of 100 keys, 8 connections",
+        "LIST of 600 versions, 1 connection",
         "PUT 1 MB, 8 connections",
         "GET 1 MB, 8 connections",
+        "PUT 8 MB with CRC64NVME, 2 connections",
+        "PUT 8 MB with CRC32C, 2 connections",
         "Startup",
         "Startup of the installed command",
         "Idle memory",
         "Three nodes, PUT 1 KB, 50 connections",
         "Three nodes, GET 1 KB, 50 connections",
+        "Three nodes, PUT 16 KB, 16 connections",
+        "Three nodes, GET 16 KB, 16 connections",
     ]
     assert [text.text for text in ElementTree.parse(chart).findall("*[@class='title']")] == labels
     assert re.search(r"\n- zs3 \(zs3 [\d.]+\): flushes each write", output)
