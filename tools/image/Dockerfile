@@ -16,7 +16,7 @@ FROM $BASE
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends curl minio-client tini \
     && rm -r /var/lib/apt/lists/* \
-    && python -m pip install --no-cache-dir --only-binary=:all: blake3 "cryptography>=44"
+    && python -m pip install --no-cache-dir --only-binary=:all: awscrt blake3 "cryptography>=44"
 
 COPY --from=bundle /source/zs3.pyz /
 COPY tools/image/bin/ /usr/bin/

@@ -197,7 +197,7 @@ SETUPS = {
     "zs3's own options": Setup(
         "--bucket=files --port=9100",
         port=9100,
-        health="zs3 --check && zs3 verify && python -c 'import blake3'",
+        health="zs3 --check && zs3 verify && python -c 'import awscrt, blake3'",
         init="true",
     ),
 }
