@@ -173,6 +173,13 @@ def verification_lines(report: Report) -> Iterator[str]:
     yield f"{format_time(result['finished'])}: {', '.join(counts)}"
 
 
+def backup_lines(report: Report) -> Iterator[str]:
+    for each in (report.get("backup") or {}).get("destinations", ()):
+        last = format_time(each["finished"]) if each["finished"] else "no complete backup"
+        failure = "; THE LAST RUN FAILED" if each["failure"] else ""
+        yield f"{each['directory']}: {last}{failure}"
+
+
 SECTIONS = {
     "Server": server_lines,
     "Disk": disk_lines,
@@ -182,6 +189,7 @@ SECTIONS = {
     "Events": event_lines,
     "Certificate": certificate_lines,
     "Verification": verification_lines,
+    "Backup": backup_lines,
     "Nodes": node_lines,
     "Zones": zone_lines,
     "Encryption": encryption_lines,

@@ -117,6 +117,8 @@ class Verification:
 def find_buckets(directory: DataDirectory, wanted: list[str]) -> list[str]:
     """Return the buckets to check. Raises ValueError if this is not zs3's data, or OSError."""
     buckets = directory.bucket_names()
+    if os.path.exists(f"{directory.root}/{zs3.UNFINISHED_RESTORE}"):
+        raise ValueError(f"the restore into {directory.root} is unfinished. Repeat it")
     if not os.path.isdir(f"{directory.root}/.locks") and not os.path.isdir(
         f"{directory.root}/.meta"
     ):

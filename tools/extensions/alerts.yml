@@ -129,3 +129,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has not been verified for 35 days. Run zs3 verify."
+
+      # Backups. This metric exists once `zs3 backup` has run.
+
+      - alert: Zs3BackupFailing
+        expr: zs3_problems{section="backup"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Backups of {{ $labels.instance }} have failed or stopped. Run zs3 status."

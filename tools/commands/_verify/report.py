@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 import shlex
 import time
@@ -29,7 +30,9 @@ def fields_of(file: StoredFile) -> dict[str, str]:
 class Tally:
     """The running totals of one verification."""
 
-    def __init__(self, max_bytes_per_second: int, known: list[dict[str, str]]) -> None:
+    def __init__(
+        self, max_bytes_per_second: int, known: list[dict[str, str]], log_seconds: float = math.inf
+    ) -> None:
         """`known` has the objects that the last verification found corrupted."""
         self._not_rechecked = known
         self.counts: Counter[State] = Counter()
@@ -38,7 +41,7 @@ class Tally:
         self._started = time.time()
         self._began = time.monotonic()
         self._rate_limit = RateLimit(max_bytes_per_second)
-        self.progress = ProgressLine(self._describe_progress)
+        self.progress = ProgressLine(self._describe_progress, log_seconds)
 
     def add_bytes(self, length: int) -> None:
         """Count a block that has been read, and wait if that was too fast."""

@@ -80,6 +80,10 @@ VERIFICATION_METRICS: Table = (
     ("zs3_verify_unchecked_objects", "unchecked", "Files that have no checksum"),
     ("zs3_verify_unreadable_paths", "unreadable", "Files and directories that were not readable"),
 )
+BACKUP_METRICS: Table = (
+    ("zs3_backup_last_success_timestamp_seconds", "finished", "Time of the last complete backup"),
+    ("zs3_backup_failed", "failed", "Whether the last run of zs3 backup failed or was incomplete"),
+)
 CERTIFICATE_METRICS: Table = (
     ("zs3_certificate_expiry_timestamp_seconds", "expires", "When the TLS certificate expires"),
 )
@@ -179,6 +183,11 @@ def state_families(report: Report, with_errors: bool) -> Iterator[Family]:
     if report["cluster"]:
         yield from cluster_families(report["cluster"])
     yield from from_section(VERIFICATION_METRICS, report.get("verification"))
+    destinations = [
+        ({"destination": each["directory"]}, each | {"failed": bool(each["failure"])})
+        for each in (report.get("backup") or {}).get("destinations", ())
+    ]
+    yield from from_rows(BACKUP_METRICS, destinations)
     yield from from_section(CERTIFICATE_METRICS, report.get("certificate"))
     mirror = report.get("mirror") or {}
     yield from from_section(MIRROR_METRICS, mirror)

@@ -50,6 +50,7 @@ CASES = {
         NOW - 35 * DAY - 1,
         {},
     ),
+    "Zs3BackupFailing": ("zs3_problems", 0, 1, {}),
 }
 
 
@@ -57,7 +58,7 @@ def scenario(values: dict[str, object], firing: list[str]) -> dict[str, object]:
     """Return a promtool test in which exactly these alerts fire. "A+B" grows by B each minute."""
     series = [
         {
-            "series": f'{name}{{job="zs3",instance="server:9000"}}',
+            "series": f'{name}{{job="zs3",instance="server:9000",section="backup"}}',
             "values": f"{value}x{MINUTES}" if "+" in str(value) else f"{value}+0x{MINUTES}",
         }
         for name, value in values.items()

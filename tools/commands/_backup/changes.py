@@ -1,0 +1,153 @@
+"""Choose the access keys for a restored directory, and say what else has gone back in time."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import zs3
+
+from ..._minio.accounts import UnreadableAccounts, accounts_path, read_accounts
+from ..._shared.formatting import plural
+from . import records
+from .catalog import Manifest, list_backups
+from .copier import Summary
+from .extras import ACCOUNTS, INCLUDED
+
+# The settings that protect or expose objects, and their names for readers.
+SETTINGS = {
+    zs3.POLICY: "policy",
+    zs3.ACL: "ACL",
+    zs3.BLOCK: "Block Public Access",
+    "lifecycle": "lifecycle rules",
+    "object-lock": "Object Lock",
+    zs3.VERSIONING: "versioning",
+}
+
+
+def old_directories(backup: str, manifest: Manifest, root: str) -> list[str]:
+    """Return what is left of the data directory that `root` replaces, the most recent first.
+
+    That directory may have been renamed, or may itself have replaced the backup's directory.
+    """
+    paths = [manifest.data_dir]
+    with contextlib.suppress(OSError):  # the backup has been copied elsewhere on its own
+        backups = list_backups(os.path.dirname(backup))
+        paths += [each.manifest.data_dir for each in backups if each.manifest]
+    for path in (manifest.data_dir, root):
+        volume = path.removesuffix("/.zs3")
+        parent = os.path.dirname(volume)
+        suffix = path.removeprefix(volume)
+        paths += [f"{parent}/{name[:-1]}{suffix}" for name in zs3.sorted_names(parent)]
+    found = []
+    for path in sorted({*map(os.path.realpath, paths)} - {os.path.realpath(root)}):
+        identity = records.read_identity(path)
+        is_unfinished = os.path.exists(f"{path}/{zs3.UNFINISHED_RESTORE}")
+        if identity and identity.lineage == manifest.lineage and not is_unfinished:
+            found.append(path)
+    return sorted(found, key=lambda path: -last_use(path))
+
+
+def last_use(root: str) -> float:
+    """Return when a server last started or stopped in a directory, or 0 if none ever has."""
+    with contextlib.suppress(OSError):
+        if set(os.listdir(f"{root}/.locks")) - {"time", "disks"}:
+            return float("inf") if records.is_served(root) else os.stat(f"{root}/.locks").st_mtime
+    return 0.0
+
+
+class Keys(NamedTuple):
+    """The stored access keys of a data directory."""
+
+    root: str
+    names: list[str]
+    changed: int  # the file's date in nanoseconds
+
+
+def read_keys(root: str) -> Keys | None:
+    """Return a directory's access keys, or None if their file is missing or unusable."""
+    with contextlib.suppress(OSError, UnreadableAccounts):
+        changed = os.stat(accounts_path(root)).st_mtime_ns
+        return Keys(root, sorted(read_accounts(root).access_keys()), changed)
+    return None
+
+
+def newest_keys(old: list[str], saved: Keys | None, manifest: Manifest) -> Keys | None:
+    """Return the most recent keys of the old directories, or None if the backup's are better.
+
+    The copy from a rehearsal looks like an old directory too, but its keys can be outdated.
+    """
+
+    def is_recent(keys: Keys) -> bool:
+        is_original = records.read_identity(keys.root) == (manifest.lineage, manifest.instance)
+        return is_original or not saved or keys.changed > saved.changed
+
+    recent = [keys for keys in map(read_keys, old) if keys and is_recent(keys)]
+    return max(recent, key=lambda keys: (records.is_served(keys.root), keys.changed), default=None)
+
+
+def key_lines(backup: str, root: str, saved: Keys | None, current: Keys | None) -> Iterator[str]:
+    """Say which access keys the restored directory has."""
+    if current:
+        names = ", ".join(current.names) or "none"
+        yield f"Access keys, as they are now in {current.root}: {names}"
+        if saved and (removed := sorted({*saved.names} - {*current.names})):
+            files = shlex.join([f"{backup}/{ACCOUNTS}", f"{root}/{ACCOUNTS}"])
+            yield f"  Not restored: {', '.join(removed)}. For the backup's keys, run `cp {files}`."
+    elif saved and saved.names:
+        yield f"Access keys that come back from the backup: {', '.join(saved.names)}"
+        yield "  Remove any that you have revoked since, and add newer keys again: see `zs3 users`."
+    elif not saved and os.path.exists(f"{backup}/{ACCOUNTS}"):
+        yield "Access keys: none, because the backup's file is corrupted. Create them again."
+
+
+def allows_anyone(policy: str, bucket: str) -> bool:
+    """Return whether a bucket policy grants something to anonymous clients."""
+    with contextlib.suppress(zs3.S3Error):  # a malformed policy grants nothing
+        statements = zs3.parse_bucket_policy(policy, bucket) if policy else []
+        return any(each.effect == "Allow" and "*" in each.principals for each in statements)
+    return False
+
+
+def bucket_lines(root: str, bucket: str, summary: Summary, old: str | None) -> Iterator[str]:
+    """Say how a restored bucket exposes, expires or locks its objects."""
+    try:
+        settings = zs3.read_settings(f"{root}/.meta/{bucket}/created")
+    except zs3.BucketUnavailable as error:
+        yield error.advice
+        return
+    if zs3.public_grants(settings, {}):
+        yield "is public through its ACL"
+    if allows_anyone(settings.get(zs3.POLICY, ""), bucket):
+        yield "has a policy that allows anonymous access"
+    if summary.public and zs3.public_grants(settings, {zs3.ACL: "public-read"}):
+        yield f"has {plural(summary.public, 'object')} with a public ACL"
+    if "Expiration>" in settings.get("lifecycle", ""):
+        yield "has expiration rules, which delete whatever is due once the server starts"
+    if "object-lock" in settings:
+        yield "has Object Lock: retention and legal holds that were set after the backup are gone"
+    if not old:
+        return
+    if not os.path.lexists(f"{old}/{bucket}"):
+        yield f"no longer exists in {old}"
+    elif os.path.exists(path := f"{old}/.meta/{bucket}/created"):
+        with contextlib.suppress(zs3.BucketUnavailable):  # the old configuration is damaged
+            newer = zs3.read_settings(path)
+            names = [
+                text for name, text in SETTINGS.items() if newer.get(name) != settings.get(name)
+            ]
+            if names:
+                yield f"differs from {old} in: {', '.join(names)}"
+
+
+def credential_lines(backup: str, manifest: Manifest) -> Iterator[str]:
+    """Say where the files of --include are."""
+    for path in manifest.included:
+        yield f"Not restored: {path}. Its copy is {backup}/{INCLUDED}{path}."
+    if manifest.included:
+        yield "  If you copy credentials back, remove any that you have revoked since."
+    else:
+        yield "The backup has no credentials file or certificates, because it had no --include."

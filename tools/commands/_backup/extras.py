@@ -1,0 +1,92 @@
+"""Copy the files that are not objects: the buckets' configuration, the keys, and --include."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import stat
+from collections.abc import Callable, Iterator
+
+import zs3
+
+from .copier import ReadError, write_error
+
+ACCOUNTS = ".users/accounts.json"
+INCLUDED = ".included"  # in a backup; below it, the files of --include have their absolute paths
+# What belongs to no bucket. Queues, caches and uploads in progress are left out.
+SERVER_FILES = (
+    ACCOUNTS,
+    ".mirror/pairing",  # a copy of it tells the mirror that the objects may be outdated
+    f"{zs3.AS_S3}/keep",
+    ".locks/time",
+    ".minio.json",
+    ".minio.env",
+    ".minio.left-out",
+)
+
+
+def read_blocks(path: str) -> Iterator[bytes]:
+    """Yield the content of a file. Raises ReadError."""
+    try:
+        with open(path, "rb") as file:
+            while block := file.read(zs3.BLOCK_BYTES):
+                yield block
+    except OSError as error:
+        raise ReadError(f"cannot read {path}: {error.strerror}") from None
+
+
+def file_digest(path: str) -> str:
+    """Return the SHA-256 of a file. Raises ReadError."""
+    digest = hashlib.sha256()
+    for block in read_blocks(path):
+        digest.update(block)
+    return digest.hexdigest()
+
+
+def copy_file(source: str, target: str) -> str:
+    """Copy a file with its date and mode, and return its SHA-256.
+
+    New directories are private. Raises ReadError or WriteError.
+    """
+    try:
+        status = zs3.file_status(source)
+    except OSError as error:
+        raise ReadError(f"cannot read {source}: {error.strerror}") from None
+    digest = hashlib.sha256()
+    try:
+        os.makedirs(os.path.dirname(target), 0o700, exist_ok=True)
+        with open(target, "wb") as copy:
+            os.chmod(target, status.st_mode & 0o777 | stat.S_IRUSR | stat.S_IWUSR)
+            for block in read_blocks(source):
+                digest.update(block)
+                copy.write(block)
+        os.utime(target, ns=(status.st_mtime_ns,) * 2)
+    except ReadError:
+        os.unlink(target)
+        raise
+    except OSError as error:
+        raise write_error(error, target) from None
+    return digest.hexdigest()
+
+
+def is_present(path: str) -> bool:
+    """Like os.path.exists, but true if an error hides the answer."""
+    try:
+        os.stat(path)
+    except OSError as error:
+        return error.errno not in zs3.NO_FILE
+    return True
+
+
+def files_below(path: str, on_error: Callable[[str], None]) -> Iterator[str]:
+    """Yield a file, or the files in a directory, following links. Report what is unreadable."""
+    try:
+        mode = os.stat(path).st_mode
+        names = sorted(os.listdir(path)) if stat.S_ISDIR(mode) else []
+    except OSError as error:
+        on_error(f"cannot read {path}: {error.strerror}")
+        return
+    if stat.S_ISREG(mode):
+        yield path
+    for name in names:
+        yield from files_below(f"{path}/{name}", on_error)

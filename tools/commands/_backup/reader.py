@@ -1,0 +1,201 @@
+"""Find the object keys of a data directory, and open each key's files as of one moment.
+
+The server never changes a file's content, so an open file stays whole. But a key with versions or
+sidecar files has several files, which a write changes one after another. Those are opened, and
+then looked at again. Only a key that keeps changing is locked, so writers rarely wait for a backup.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+import zs3
+
+from .._verify.files import DataDirectory, ReadOnlyStore, Record, Snapshot, StoredFile
+
+MAX_OPEN_FILES = 100  # of one key's versions; older versions are opened afterwards
+UNLOCKED_TRIES = 5
+
+
+class OpenFile(NamedTuple):
+    """An open file of an object, a noncurrent version or a delete marker."""
+
+    file: StoredFile
+    snapshot: Snapshot
+    record_text: bytes  # the metadata as it is stored, or b""
+
+
+class Unreadable(NamedTuple):
+    """A file that exists, but cannot be opened."""
+
+    file: StoredFile
+    reason: str
+
+
+def open_file(directory: DataDirectory, file: StoredFile) -> OpenFile:
+    """Open a file and read its metadata. The caller closes its content. Raises OSError."""
+    descriptor = os.open(file.path, os.O_RDONLY | os.O_NONBLOCK)  # opening a FIFO would block
+    try:
+        status = zs3.file_status(descriptor)
+        text = directory.read(descriptor, status, *file.place)
+    except OSError:
+        os.close(descriptor)
+        raise
+    served = zs3.parse_record(file.key, status, text)
+    record = None
+    if not served.is_foreign:
+        record = Record(served, status.st_mtime_ns)
+    else:
+        with contextlib.suppress(ValueError):  # the record is absent or malformed
+            record = Record(*zs3.decode_record(file.key, text))
+    snapshot = Snapshot(zs3.FileContent(descriptor, status), record, served)
+    return OpenFile(file, snapshot, b"" if text == b"{}" else text)
+
+
+def close_all(files: list[OpenFile | Unreadable]) -> None:
+    for each in files:
+        if isinstance(each, OpenFile):
+            each.snapshot.content.close()
+
+
+def is_mount_point(path: str) -> bool:
+    """Like os.path.ismount, but also for bind mounts, and for links to mount points."""
+    path = os.path.realpath(path)
+    return os.path.ismount(path) or path in zs3.mount_points()
+
+
+class ExactDirectory(DataDirectory):
+    """A data directory on a disk that keeps all names exactly."""
+
+    def is_exact(self, bucket: str) -> bool:
+        return True
+
+    def current_path(self, bucket: str, key: str) -> str:
+        """Return the path of a key's current version, or ""."""
+        return next(filter(os.path.isfile, self.paths(bucket, key)), "")
+
+
+class SinglePass(zs3.DirectoryCache):
+    """Reads directories without remembering them, and reports those that it may not read."""
+
+    def __init__(self, on_denied: Callable[[str, str], None]) -> None:
+        super().__init__()
+        self._on_denied = on_denied
+
+    def names(self, directory: str, may_watch: Callable[[], bool] = lambda: False) -> zs3.Names:
+        path = os.path.normpath(zs3.file_name("", directory))
+        if os.access(path, os.R_OK | os.X_OK) or not os.path.isdir(path):
+            return zs3.DirectoryCache().names(directory)
+        parent, name = os.path.split(path)
+        if not (name == "lost+found" and is_mount_point(parent)):
+            self._on_denied(path, os.strerror(errno.EACCES))
+        return []
+
+
+class Reader:
+    """Reads a data directory. on_denied(path, reason) is called for each unreadable directory."""
+
+    def __init__(self, root: str, on_denied: Callable[[str, str], None]) -> None:
+        self.directory = DataDirectory(root)
+        self.directory.directories = SinglePass(on_denied)
+        self._exact = ExactDirectory(root)
+
+    def keys(self, bucket: str, is_done: Callable[[str], bool]) -> Iterator[tuple[str, str]]:
+        """Yield each key that is not done, and its current version's path if that is known.
+
+        Noncurrent versions are listed before and after the current versions, because a client can
+        delete or undelete a key meanwhile. Raises OSError or BucketUnavailable.
+        """
+        has_deleted_keys = False
+        for key, _ in self.directory.saved_keys(bucket, "")(""):
+            if not self._exact.current_path(bucket, key):
+                has_deleted_keys = True
+                yield key, ""
+        for file in self.directory.current_files(bucket):
+            if not (has_deleted_keys and is_done(file.key)):
+                yield file.key, file.path
+        for key, _ in self.directory.saved_keys(bucket, "")(""):
+            if not is_done(key):
+                yield key, ""
+
+    def files(self, bucket: str, key: str, listed: str) -> Iterator[OpenFile | Unreadable]:
+        """Yield the files of a key, newest first. Raises OSError."""
+        opened, older = self._open_newest(bucket, key, listed)
+        while opened or older:
+            try:
+                yield from opened
+            finally:
+                close_all(opened)
+            opened = self._open(older[:MAX_OPEN_FILES])
+            del older[:MAX_OPEN_FILES]
+
+    def _open_newest(
+        self, bucket: str, key: str, listed: str
+    ) -> tuple[list[OpenFile | Unreadable], list[StoredFile]]:
+        """Return the newest files of a key, open and as of one moment, and its other files."""
+        if listed and not self._has_versions(bucket):  # the usual case: one file with its metadata
+            opened = self._open([StoredFile(bucket, key, "", listed, (bucket, key))])
+            first = opened[0] if opened else None
+            if isinstance(first, OpenFile) and not first.snapshot.served.is_foreign:
+                return opened, []
+            close_all(opened)
+        for _ in range(UNLOCKED_TRIES):
+            files = self._list(bucket, key, listed)
+            opened = self._open(files[:MAX_OPEN_FILES])
+            is_same = files == self._list(bucket, key, listed)
+            if is_same and sum(map(is_in_place, opened)) == len(files[:MAX_OPEN_FILES]):
+                return opened, files[MAX_OPEN_FILES:]
+            close_all(opened)
+        with ReadOnlyStore(self.directory).lock(bucket, key):
+            files = self._list(bucket, key, listed)
+            return self._open(files[:MAX_OPEN_FILES]), files[MAX_OPEN_FILES:]
+
+    def _has_versions(self, bucket: str) -> bool:
+        return bool(os.access(self.directory.directory(bucket, ".versions"), os.F_OK))
+
+    def _list(self, bucket: str, key: str, listed: str) -> list[StoredFile]:
+        """Return the files of a key's versions and delete markers, newest first."""
+        directory = self.directory
+        path = listed if listed and may_be_file(listed) else ""
+        # Only `directory` can tell the key A from the file a, but it reads directories for that.
+        if not path and self._exact.current_path(bucket, key):
+            path = next(filter(os.path.isfile, directory.paths(bucket, key)), "")
+        files = [StoredFile(bucket, key, "", path, (bucket, key))] if path else []
+        for name in directory.saved(bucket, key) if self._has_versions(bucket) else ():
+            place = directory.saved_place(bucket, key, name)
+            path = f"{directory.directory(place[0])}/{place[1]}"
+            files.append(StoredFile(bucket, key, zs3.id_of(name), path, place))
+        return files
+
+    def _open(self, files: list[StoredFile]) -> list[OpenFile | Unreadable]:
+        """Open files, and leave out those that no longer exist."""
+        opened: list[OpenFile | Unreadable] = []
+        for file in files:
+            try:
+                opened.append(open_file(self.directory, file))
+            except OSError as error:
+                if error.errno not in zs3.NO_FILE:
+                    opened.append(Unreadable(file, error.strerror or str(error)))
+        return opened
+
+
+def may_be_file(path: str) -> bool:
+    """Like os.path.isfile, but true if an error hides the answer."""
+    try:
+        zs3.file_status(path)
+    except OSError as error:
+        return error.errno not in zs3.NO_FILE
+    return True
+
+
+def is_in_place(opened: OpenFile | Unreadable) -> bool:
+    """Return whether a file is unchanged since it was opened, and still has its name."""
+    if isinstance(opened, OpenFile):
+        with contextlib.suppress(OSError):  # it has been deleted
+            now = os.stat(opened.file.path)
+            return zs3.file_state(now) == zs3.file_state(opened.snapshot.content.status)
+    return False

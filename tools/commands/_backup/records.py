@@ -1,0 +1,135 @@
+"""What a data directory remembers about its backups, in its directory .backups.
+
+id         the directory's Identity
+HASH.json  a Record for each destination, which the server adds to its status report
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import itertools
+import json
+import os
+import secrets
+import shlex
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import zs3
+
+DIRECTORY = ".backups"
+DAY_SECONDS = 86400
+ONE_OFF_SECONDS = 7 * DAY_SECONDS  # after this time, a single backup causes no warning
+MAX_RUNS = 8  # enough to include the gap of a weekend
+
+
+class Identity(NamedTuple):
+    """Tells a data directory from an emptied directory, and from other servers' directories."""
+
+    lineage: str  # a restored directory inherits it
+    instance: str  # a restored directory gets a new value
+
+
+def read_identity(root: str) -> Identity | None:
+    """Return a directory's identity, or None if that is missing or unreadable."""
+    path = f"{root}/{DIRECTORY}/id"
+    with contextlib.suppress(OSError, ValueError, TypeError), open(path, encoding="ascii") as file:
+        return Identity(*file.read().split())
+    return None
+
+
+def new_identity(root: str, lineage: str = "") -> Identity:
+    """Give a directory an identity. Raises OSError."""
+    identity = Identity(lineage or secrets.token_hex(16), secrets.token_hex(8))
+    zs3.save(f"{root}/{DIRECTORY}/id", " ".join(identity) + "\n", zs3.sync)
+    return identity
+
+
+def is_served(root: str) -> bool:
+    """Return whether a server that may write is using a data directory."""
+    for name in zs3.sorted_names(f"{root}/.locks"):
+        if name.startswith("temp-"):
+            try:
+                with open(f"{root}/.locks/{name}", "rb") as file:
+                    zs3.fcntl.flock(file, zs3.fcntl.LOCK_SH | zs3.fcntl.LOCK_NB)
+            except OSError as error:
+                if isinstance(error, BlockingIOError):
+                    return True
+    return False
+
+
+@dataclass
+class Record:
+    """The latest results for one destination."""
+
+    directory: str
+    attempted: float = 0.0  # when the last run ended
+    finished: float | None = None  # when the last complete backup was taken
+    failure: str = ""  # what the last run reported, unless it was faultless
+    runs: list[float] = field(default_factory=list)  # a backup's time for each of the last days
+
+    def with_run(self, moment: float) -> list[float]:
+        """Return `runs` after a backup at this time, whether or not that backup is complete."""
+        earlier = [each for each in self.runs if each < moment]  # the clock may have been wrong
+        if not earlier or moment - earlier[-1] > DAY_SECONDS / 2:
+            earlier.append(moment)
+        return earlier[-MAX_RUNS:]
+
+    @property
+    def is_regular(self) -> bool:
+        return len(self.runs) > 1
+
+    def patience_seconds(self) -> float:
+        """Return how long it takes until backups count as stopped: twice their usual interval."""
+        gaps = sorted(later - earlier for earlier, later in itertools.pairwise(self.runs))
+        if not gaps:
+            return 2 * DAY_SECONDS
+        usual = gaps[(len(gaps) - 1) // 2]
+        weekend = max((gap for gap in gaps if gap < 4 * DAY_SECONDS), default=0)
+        return max(2 * usual, weekend + DAY_SECONDS, 2 * DAY_SECONDS)
+
+
+def record_path(root: str, destination: str) -> str:
+    return f"{root}/{DIRECTORY}/{zs3.sha256_hex(os.fsencode(destination))[:16]}.json"
+
+
+def read_records(root: str) -> dict[str, Record]:
+    """Return the readable records by their destinations."""
+    records = {}
+    for name in zs3.sorted_names(f"{root}/{DIRECTORY}"):
+        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):  # the status reports it
+            with open(f"{root}/{DIRECTORY}/{name}", "rb") as file:
+                stored = json.load(file)
+            del stored["warnings"]
+            records[stored["directory"]] = Record(**stored)
+    return records
+
+
+def warnings_for(record: Record, path: str, is_only: bool) -> Iterator[dict[str, object]]:
+    """Yield each warning of `zs3 status`, with the times between which it applies."""
+    place = record.directory
+    retire = f"If you no longer back up there, run `rm {shlex.quote(path)}`."
+    end = None if record.is_regular else record.attempted + ONE_OFF_SECONDS
+    if record.failure:
+        yield {"from": 0, "until": end, "text": f"{record.failure} {retire}"}
+    elif record.is_regular or is_only:
+        date = time.strftime("%Y-%m-%d", time.gmtime(record.finished or record.runs[-1]))
+        text = f"Backups to {place} have stopped: the last is from {date}. Check the job that runs"
+        due = record.attempted + record.patience_seconds()
+        yield {"from": due, "until": end, "text": f"{text} `zs3 backup`. {retire}"}
+    text = f"The last backup to {place} is dated in the future. Check the clock, and back up again."
+    yield {"from": 0, "until": record.attempted - DAY_SECONDS, "text": text}
+
+
+def save_record(root: str, record: Record) -> None:
+    """Store a record for `zs3 status`. Raises OSError."""
+    others = [each for each in read_records(root).values() if each.directory != record.directory]
+    path = record_path(root, record.directory)
+    warnings = [*warnings_for(record, path, is_only=not any(each.runs for each in others))]
+    zs3.save(path, zs3.json_text(dataclasses.asdict(record) | {"warnings": warnings}), zs3.sync)
+    for other in others if record.runs else ():
+        if not other.runs:  # it has never worked, so it was probably mistyped
+            zs3.discard(record_path(root, other.directory))

@@ -1,0 +1,229 @@
+"""The directory that a restore fills. It must have no data, apart from an unfinished restore.
+
+While the restore is unfinished, the directory has the file zs3.UNFINISHED_RESTORE, which keeps
+servers out, and holds a random token. Each bucket's directory has a mark with that token. A
+repeated restore deletes only what has the mark, because a disk with data may have been mounted or
+linked in the meantime. The methods raise ValueError or OSError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import secrets
+import shlex
+from collections.abc import Iterator
+
+import zs3
+
+from ..._minio.volume.volume import IMPORTED
+from . import disks
+from .catalog import Manifest
+from .reader import is_mount_point
+
+# What a restore creates beside the buckets.
+OWN_NAMES = (
+    ".backups", ".disks", ".keys", ".locks", ".meta", ".minio.env", ".minio.json",
+    ".minio.left-out", ".mirror", ".tmp", ".uploads", ".users", ".versions",
+)  # fmt: skip
+
+
+def entries(directory: str) -> list[str]:
+    """Return the names in a directory that a blank disk would not have."""
+    names = set(os.listdir(directory)) - {zs3.TEMP_DIRECTORY}
+    lost = f"{directory}/lost+found"
+    if os.path.isdir(lost) and not (os.access(lost, os.R_OK) and os.listdir(lost)):
+        names.remove("lost+found")
+    return sorted(names)
+
+
+def not_empty(path: str) -> ValueError:
+    return ValueError(
+        f"{path} is not empty, and a restore never changes existing data. Choose a new or empty"
+        " directory"
+    )
+
+
+class Target:
+    """`path` is the value for --data-dir, and `root` is the data directory."""
+
+    def __init__(self, path: str, backup: str, manifest: Manifest) -> None:
+        self.path = path
+        # `zs3 server` treats a volume as MinIO did if the data is in this subdirectory.
+        is_volume = os.path.basename(manifest.data_dir) == IMPORTED != os.path.basename(path)
+        self.root = f"{path}/{IMPORTED}" if is_volume else path
+        self._backup = backup
+        self._manifest = manifest
+        self._marker = f"{self.root}/{zs3.UNFINISHED_RESTORE}"
+        self._token = ""
+
+    @contextlib.contextmanager
+    def filling(self) -> Iterator[None]:
+        """Prepare the directory. It can be served only after the `with` block has succeeded."""
+        self._check()
+        os.makedirs(self.root, exist_ok=True)
+        with disks.exclusively(self._marker):
+            try:
+                self._check()  # another restore may have finished since the first check
+            except ValueError:
+                if not self._token:
+                    os.unlink(self._marker)
+                raise
+            self._begin()
+            yield
+            self._finish()
+
+    def _mark_of(self, bucket: str) -> str:
+        return f"{self.root}/{bucket}/{zs3.TEMP_DIRECTORY}/restore-{self._token}"
+
+    def _buckets(self) -> list[str]:
+        """Return the buckets that are in place."""
+        names = os.listdir(self.root) if os.path.isdir(self.root) else []
+        return sorted(filter(zs3.is_bucket_name, names))
+
+    # --- Checks, which change nothing ---
+
+    def _check(self) -> None:
+        disks.check_apart(self.path, self._backup)
+        disks.check_mounted(self.root)
+        with contextlib.suppress(FileNotFoundError), open(self._marker, encoding="ascii") as file:
+            self._token = file.read()
+        for directory in dict.fromkeys([self.path, self.root]):
+            self._check_owner(directory)
+        is_volume = self.root != self.path and os.path.isdir(self.path)
+        if is_volume and set(entries(self.path)) - {IMPORTED}:
+            raise not_empty(self.path)
+        if os.path.isdir(self.root):
+            allowed = {
+                zs3.UNFINISHED_RESTORE,
+                *self._buckets(),
+                *(OWN_NAMES if self._token else ()),
+            }
+            if set(entries(self.root)) - allowed:
+                raise not_empty(self.root)
+        buckets = sorted({*self._buckets(), *self._manifest.buckets})
+        for bucket in buckets:
+            self._check_bucket(bucket)
+        self._check_disks(buckets)
+
+    def _check_owner(self, directory: str) -> None:
+        """Check that this user can create the directory, or has it already."""
+        user = disks.user_name(os.geteuid())
+        if os.path.lexists(directory) and not os.path.isdir(directory):
+            raise ValueError(f"{directory} is no directory. Mount its disk, or choose another path")
+        place, status = zs3.closest_directory(directory)
+        if place == directory and status.st_uid not in (0, os.geteuid()):
+            raise ValueError(
+                f"{directory} belongs to the user {disks.user_name(status.st_uid)}. If that is the"
+                f" server's user, {disks.run_as(status.st_uid)}. Otherwise, change its owner"
+            )
+        if not os.access(place, os.R_OK | os.W_OK | os.X_OK):
+            raise ValueError(
+                f"the user {user} cannot write to {place}. As root, run `install -d -m 700 -o"
+                f" {user} {shlex.quote(directory)}`, and try again"
+            )
+
+    def _check_bucket(self, bucket: str) -> None:
+        path = f"{self.root}/{bucket}"
+        disks.check_mounted(path)
+        was_mounted = self._manifest.own_disks.get(bucket) == "mount"
+        is_old_place = os.path.realpath(self.root) == self._manifest.data_dir
+        if was_mounted and is_old_place and not self.has_own_disk(bucket):
+            raise ValueError(
+                f"a disk was mounted at {path}, and would hide the restored objects. Mount an empty"
+                " disk there, or restore into a directory with another name"
+            )
+        if not os.path.lexists(path):
+            return
+        self._check_owner(path)
+        if not (self._token and os.path.isdir(self._mark_of(bucket))) and entries(path):
+            raise not_empty(path)
+        lost = f"{path}/lost+found"
+        is_closed = os.path.exists(lost) and not os.access(lost, os.R_OK | os.W_OK | os.X_OK)
+        if is_closed and os.path.exists(f"{self._backup}/{bucket}/lost+found"):
+            raise ValueError(f"the backup has objects for {lost}. As root, remove that directory")
+
+    def _check_disks(self, buckets: list[str]) -> None:
+        """Check that no link or mount leads to a place that is in use."""
+        paths = [f"{self.root}/{bucket}" for bucket in buckets]
+        for link in filter(os.path.islink, paths):
+            disks.check_apart(link, self._backup)
+            disks.check_apart(link, self.root)
+        separate = [f"{self.root}/{bucket}" for bucket in buckets if self.has_own_disk(bucket)]
+        for first, second in itertools.combinations(separate, 2):
+            disks.check_apart(first, second)
+            if os.path.samefile(first, second):
+                raise ValueError(f"{first} and {second} are one directory. Give each its own")
+        allowed = {os.path.realpath(path) for path in (self.root, *separate)}
+        for point in zs3.mount_points().keys() - allowed:
+            if any(point.startswith(f"{directory}/") for directory in allowed):
+                raise ValueError(f"only a bucket can have its own disk. Unmount {point}")
+
+    def has_own_disk(self, bucket: str) -> bool:
+        path = f"{self.root}/{bucket}"
+        return os.path.islink(path) or is_mount_point(path)
+
+    # --- Changes ---
+
+    def _begin(self) -> None:
+        """Remove what an interrupted restore has left, and mark the buckets' directories."""
+        if self._token:
+            self._remove_leftovers()
+        else:
+            self._token = secrets.token_hex(8)
+            with open(self._marker, "w", encoding="ascii") as file:
+                file.write(self._token)
+            zs3.sync(self._marker, self.root)
+        open(f"{self.root}/.tmp", "wb").close()  # for earlier releases, which ignore the marker
+        restrict(self.root, self._manifest.mode)
+        for name in (".locks", ".meta"):
+            os.mkdir(f"{self.root}/{name}")
+        disks.check_disk(f"{self.root}/.meta", needs_links=False)
+        for bucket in self._manifest.buckets:
+            path = f"{self.root}/{bucket}"
+            os.makedirs(self._mark_of(bucket), exist_ok=True)
+            zs3.sync(os.path.dirname(self._mark_of(bucket)), path, self.root)
+            with contextlib.suppress(FileNotFoundError):  # the copier reports that it is missing
+                restrict(path, os.stat(f"{self._backup}/{bucket}").st_mode)
+            if self.has_own_disk(bucket):
+                disks.check_disk(self._mark_of(bucket), needs_links=False)
+
+    def _remove_leftovers(self) -> None:
+        for bucket in self._buckets():
+            if os.path.isdir(self._mark_of(bucket)):
+                for name in entries(f"{self.root}/{bucket}"):
+                    disks.remove(f"{self.root}/{bucket}/{name}")
+                self._unmark(bucket)
+                if bucket not in self._manifest.buckets and not self.has_own_disk(bucket):
+                    os.rmdir(f"{self.root}/{bucket}")  # it is from another backup
+        for name in OWN_NAMES:
+            if name != ".tmp" or os.path.isdir(f"{self.root}/.tmp"):
+                disks.remove(f"{self.root}/{name}")
+
+    def _unmark(self, bucket: str) -> None:
+        disks.remove(self._mark_of(bucket))
+        with contextlib.suppress(OSError):  # it has the marker of the bucket's disk
+            os.rmdir(os.path.dirname(self._mark_of(bucket)))
+
+    def _finish(self) -> None:
+        """Flush every disk, and only then let servers in."""
+        files = zs3.VersionedFiles(self.root, zs3.sync)
+        for bucket in filter(self.has_own_disk, self._manifest.buckets):
+            if not os.path.isdir(self._mark_of(bucket)):
+                raise ValueError(f"the disk of the bucket {bucket} has gone. Mount it, and repeat")
+            files.disks.check(bucket, is_cached=False)  # from now on, a missing disk is noticed
+            disks.flush_tree(f"{self.root}/{bucket}")
+        disks.flush_tree(self.root)
+        os.unlink(f"{self.root}/.tmp")
+        zs3.make_own_folders(self.root, zs3.sync)
+        os.unlink(self._marker)
+        zs3.sync(self.root, os.path.dirname(self.root), os.path.dirname(self.path))
+        for bucket in self._manifest.buckets:
+            self._unmark(bucket)
+
+
+def restrict(directory: str, mode: int) -> None:
+    """Take the permissions from a directory that its original did not have."""
+    with contextlib.suppress(PermissionError):  # it is a volume that belongs to root
+        os.chmod(directory, os.stat(directory).st_mode & (mode | 0o7700))
