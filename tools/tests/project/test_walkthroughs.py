@@ -32,10 +32,10 @@ $ git init --quiet --initial-branch=main ~/project && cd ~/project
 """
 NOTHING_IS_EXPOSED = """
 ```console
-$ stat -c %U /proc/$MAINPID
+$ stat -c %U /proc/$(systemctl show --value --property=MainPID zs3)
 zs3
 $ runuser -u ann -- env -C / find /etc/zs3 /var/lib/zs3 /var/backups/zs3 -prune -readable
-$ cut -d: -f3 /etc/zs3/credentials | grep -f - /var/log/zs3 | wc -l
+$ journalctl | grep -f <(cut -d: -f3 /etc/zs3/credentials) | wc -l
 0
 ```
 """

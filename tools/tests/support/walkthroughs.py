@@ -1,7 +1,7 @@
 """Type a page's commands into one shell, as its reader would.
 
 The shell has its own network, processes and system directories, so the commands run unchanged,
-with port 9000 and /etc, and leave nothing behind. Only systemctl is an imitation."""
+with port 9000 and /etc, and leave nothing behind. For root, it also has a real systemd."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ import shlex
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
+
+import pytest
 
 from support.docs import CODE_BLOCK
 from support.servers import HERE
@@ -32,38 +34,62 @@ mount -t overlay -o lowerdir=/etc,upperdir=upper,workdir=work overlay /etc
 mount --bind bin /usr/local/bin
 mount --bind home /home
 mount -t tmpfs -o mode=755 tmpfs /var
-mkdir -p /var/{lib,log} /etc/systemd/system /etc/cron.daily
+mkdir -p /var/{lib,log} /etc/cron.daily
 export HOME=/home/ann PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 ip link set lo up
 useradd --no-create-home ann
 chown -R ann /home/ann
+"""
+
+AS_ANN = r"""
 cd /home/ann/zs3
-exec runuser --preserve-environment -u "$READER" -- bash -c "PATH=$PATH; $1"
+exec runuser --preserve-environment -u ann -- bash -c "PATH=$PATH; $1"
+"""
+
+# systemd knows only the journal and the reader's units, and cannot change the real machine.
+AS_ROOT_WITH_SYSTEMD = r"""
+for place in /run /tmp /dev/shm /etc/systemd; do mount -n -t tmpfs tmpfs $place; done
+chmod 755 /run /etc/systemd
+for place in /sys /proc/sys; do mount -n --bind -o ro $place $place; done
+for device in /dev/{console,kmsg,tty0}; do [ ! -e $device ] || mount -n --bind /dev/null $device; done
+mkdir -p /etc/systemd/system /run/{cgroup,units} /var/tmp
+cp /lib/systemd/system/systemd-journald.{service,socket} /run/units
+for name in sysinit timers multi-user; do echo [Unit] > /run/units/$name.target; done
+echo Wants=systemd-journald.service timers.target >> /run/units/multi-user.target
+rm -f /etc/machine-id && systemd-id128 new > /etc/machine-id
+
+mount -n -t cgroup2 cgroup2 /run/cgroup
+group=$(mktemp -d "/run/cgroup$(sed -n 's/^0:://p' /proc/self/cgroup)/zs3-test-XXXXXX")
+chmod 755 "$group"
+(
+    echo 0 > "$group/cgroup.procs"
+    exec unshare --cgroup --ipc --uts --mount --pid --fork sh -ec '
+        umount /run/cgroup
+        mount -t proc proc /proc
+        mount --bind -o ro /proc/sys /proc/sys
+        mount -t cgroup2 cgroup2 /sys/fs/cgroup
+        exec env -i container=other SYSTEMD_UNIT_PATH=/etc/systemd/system:/run/units \
+            /lib/systemd/systemd --unit=multi-user.target'
+) 2> /run/boot.log &
+until [ -S /run/systemd/journal/stdout ]; do kill -0 $! || ! cat /run/boot.log || exit; sleep 0.1; done
+systemd=$(pgrep --parent $!)
+trap 'kill -KILL $systemd; wait; find "$group" -depth -type d -delete' EXIT
+timeout --signal=KILL 230 nsenter --target=$systemd --all bash -c "cd /home/ann/zs3; $1"
 """
 
 FUNCTIONS = r"""
-setting() { sed -n "s/^$1=//p" /etc/systemd/system/zs3.service; }
 has_reloaded() {  # whether the process's latest reload has found all lines of the file
-    grep "process $1 reloaded" /var/log/zs3 | tail -1 |
+    journalctl --unit=zs3 | grep "process $1 reloaded" | tail -1 |
         grep -q ": $(wc -l < /etc/zs3/credentials) in force"
 }
 systemctl() {
-    case $1 in
-    enable | start)
-        local user=$(setting User)
-        install -d -o $user -m $(setting StateDirectoryMode) /var/lib/$(setting StateDirectory)
-        env -i -C / PATH=$PATH $(setting Environment) setpriv --reuid=$user --regid=$user \
-            --init-groups --no-new-privs $(setting ExecStart) &>> /var/log/zs3 &
-        MAINPID=$! ;;
-    reload)
-        eval "$(setting ExecReload)" || return
-        # A reader types more slowly than the workers reload.
-        for process in $(pgrep --parent $MAINPID || echo $MAINPID); do
+    command systemctl "$@" || return
+    if [ "$1" = reload ]; then  # a reader types more slowly than the workers reload
+        local main=$(command systemctl show --value --property=MainPID zs3)
+        for process in $(pgrep --parent $main || echo $main); do
             until has_reloaded $process; do sleep 0.1; done
-        done ;;
-    stop) kill $MAINPID && wait $MAINPID ;;
-    *) return 1 ;;
-    esac
+        done
+    fi
 }
 in_another_terminal() {
     "$@" &> ~/terminal &
@@ -103,9 +129,12 @@ def follow(text: str, reader: str, scratch: Path) -> list[Step]:
     for step in steps:
         script += "in_another_terminal " if SERVER.match(step.command) else ""
         script += step.command + "printf '\\036%d\\n' $?\n"
-    variables = {"CLONE": str(HERE), "SCRATCH": str(scratch), "READER": reader}
+    if reader == "root" and not os.path.exists("/lib/systemd/systemd"):
+        pytest.skip("systemd is not installed")
+    machine = MACHINE + {"ann": AS_ANN, "root": AS_ROOT_WITH_SYSTEMD}[reader]
+    variables = {"CLONE": str(HERE), "SCRATCH": str(scratch)}
     output = subprocess.run(
-        ["timeout", "--signal=KILL", "240", *UNSHARE, "bash", "-c", MACHINE, "bash", script],
+        ["timeout", "--signal=KILL", "240", *UNSHARE, "bash", "-c", machine, "bash", script],
         env=variables | {"PATH": os.environ["PATH"], "LANG": "C.UTF-8"},
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
