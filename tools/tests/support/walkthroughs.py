@@ -51,7 +51,9 @@ AS_ROOT_WITH_SYSTEMD = r"""
 for place in /run /tmp /dev/shm /etc/systemd; do mount -n -t tmpfs tmpfs $place; done
 chmod 755 /run /etc/systemd
 for place in /sys /proc/sys; do mount -n --bind -o ro $place $place; done
-for device in /dev/{console,kmsg,tty0}; do [ ! -e $device ] || mount -n --bind /dev/null $device; done
+for device in /dev/{console,kmsg,tty0}; do
+    [ ! -e $device ] || mount -n --bind /dev/null $device
+done
 mkdir -p /etc/systemd/system /run/{cgroup,units} /var/tmp
 cp /lib/systemd/system/systemd-journald.{service,socket} /run/units
 for name in sysinit timers multi-user; do echo [Unit] > /run/units/$name.target; done
@@ -71,7 +73,10 @@ chmod 755 "$group"
         exec env -i container=other SYSTEMD_UNIT_PATH=/etc/systemd/system:/run/units \
             /lib/systemd/systemd --unit=multi-user.target'
 ) 2> /run/boot.log &
-until [ -S /run/systemd/journal/stdout ]; do kill -0 $! || ! cat /run/boot.log || exit; sleep 0.1; done
+until [ -S /run/systemd/journal/stdout ]; do
+    kill -0 $! || { cat /run/boot.log; exit 1; }
+    sleep 0.1
+done
 systemd=$(pgrep --parent $!)
 trap 'kill -KILL $systemd; wait; find "$group" -depth -type d -delete' EXIT
 timeout --signal=KILL 230 nsenter --target=$systemd --all bash -c "cd /home/ann/zs3; $1"
