@@ -44,9 +44,7 @@ class SkippedDirectories(logging.Handler):
         self._tally = tally
 
     def emit(self, record: logging.LogRecord) -> None:
-        # A path that is too long is no object, and a missing disk also raises an error.
-        is_skipped = record.levelno == logging.WARNING and record.msg != zs3.TOO_LONG
-        if is_skipped and isinstance(record.args, tuple):
+        if record.msg == zs3.UNREADABLE_DIRECTORY and isinstance(record.args, tuple):
             self._tally.add_unreadable_directory(str(record.args[0]), str(record.args[-1]))
 
 

@@ -294,6 +294,50 @@ def test_what_cannot_be_read_is_never_reported_as_fine(data: Path, denied: str) 
     assert stored_result(data)["problems"]
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="no symbolic links")
+@pytest.mark.parametrize(
+    ("denied", "is_mounted", "status"),
+    [("lost+found", True, 0), ("lost+found", False, 2), ("a/lost+found", True, 2), ("a", True, 2)],
+)
+def test_only_the_lost_and_found_of_a_disk_may_be_unreadable(
+    data: Path,
+    verify: Verify,
+    monkeypatch: pytest.MonkeyPatch,
+    denied: str,
+    is_mounted: bool,
+    status: int,
+) -> None:
+    disk = data.with_name("disk").resolve()
+    (disk / denied).mkdir(parents=True)
+    data.mkdir()
+    (data / "photos").symlink_to(disk)
+    with serving(data) as (_, photos):
+        photos.put("k", b"1").ok()
+
+    def scandir(path: str, scandir: Any = os.scandir) -> Any:
+        if Path(path).resolve() == disk / denied:
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return scandir(path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", scandir)
+        patch.setattr(os.path, "ismount", lambda path: is_mounted and path == str(disk))
+        assert verify().status == status
+
+
+def test_a_directory_whose_listings_are_slow_is_not_unreadable(
+    data: Path, verify: Verify, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    with serving(data) as (_, photos):
+        for number in range(10):
+            photos.put(str(number), b"1").ok()
+    for name, value in ("WINDOW_NAMES", 4), ("MAX_PACKED_BYTES", 10), ("RACY_SECONDS", -1.0):
+        monkeypatch.setattr(zs3, name, value)
+    run = verify()
+    assert "are slow" in caplog.text + run.text
+    assert (run.status, run.count("intact")) == (0, 10), run.text
+
+
 @pytest.mark.parametrize("damage", [b'{"policy": "{', b"\0\0\0\0", b"[]"])
 def test_malformed_bucket_settings_are_reported(
     photos: Client, data: Path, verify: Verify, damage: bytes

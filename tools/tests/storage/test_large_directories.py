@@ -2,6 +2,7 @@
 
 import contextlib
 import ctypes
+import functools
 import itertools
 import os
 import random
@@ -16,6 +17,7 @@ from types import SimpleNamespace
 import pytest
 
 import zs3
+from support.loop_disks import loop_disk
 from support.servers import ACL, CHANGED, Server, wait_until
 from support.stores import stored
 
@@ -271,6 +273,40 @@ def test_a_link_to_an_empty_directory_makes_no_prefix_in_a_listing_of_versions(b
     assert not [*store.versions.scan("bucket", "", "", "", "/")]
 
 
+@pytest.mark.slow
+def test_a_listing_has_the_objects_that_a_btrfs_rollback_brought_back(tmp_path):
+    data = tmp_path / "data"
+    with loop_disk("btrfs", tmp_path) as disk:
+        subvolume = functools.partial(disk.mounts.run, "btrfs", "--quiet", "subvolume")
+        disk.mounts.inside(data).mkdir()
+        subvolume("create", data / "bucket")
+        names = fill(disk.mounts.inside(data / "bucket"))
+        subvolume("snapshot", data / "bucket", tmp_path / "snapshot")
+        prelude = disk.mounts.prelude(f"vars(zs3).update({SMALL})")
+        with (
+            Server(ACL, "--workers=1", data=data, prelude=prelude) as server,
+            contextlib.closing(server.client("bucket")) as s3,
+        ):
+            for _ in range(3):  # the new subvolume does not always get the old device number
+                s3.delete("001").ok()
+                assert s3.keys() == names[:1] + names[2:]
+                s3.delete("002").ok()
+                subvolume("delete", data / "bucket")
+                subvolume("snapshot", tmp_path / "snapshot", data / "bucket")
+                assert s3.keys() == names
+
+
+def test_a_replaced_directory_is_read_again_although_it_looks_the_same(bucket, store, monkeypatch):
+    """As in a btrfs rollback, the old watch has an event, but is not told that it has ended."""
+    fill(bucket)
+    keys(store)
+    (bucket / "000").unlink()
+    bucket.rename(bucket.with_name("old"))
+    names = fill(bucket, 40)
+    monkeypatch.setattr(os.path, "samestat", lambda *_: True)
+    assert keys(store) == names
+
+
 def libc_with(monkeypatch, **functions):
     libc = ctypes.CDLL(None)
     real = {name: getattr(libc, name) for name in ("inotify_init1", "inotify_add_watch")}
@@ -282,6 +318,7 @@ OBSTACLES = {
     "no watch": lambda patch: libc_with(patch, inotify_add_watch=lambda *_: -1),
     "no events": lambda patch: libc_with(patch, inotify_add_watch=lambda *_: 1),
     "no memory": lambda patch: patch.setattr(zs3, "MAX_PACKED_BYTES", 100),
+    "ZFS": lambda patch: patch.setattr(zs3, "find_mount", lambda _: ("zfs", "/", "")),
     "NFS": lambda patch: patch.setattr(zs3, "find_mount", lambda _: ("nfs4", "/", "")),
 }
 

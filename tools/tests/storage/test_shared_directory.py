@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
+import shutil
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -94,6 +96,16 @@ def test_an_upload_survives_the_start_of_a_server_that_cannot_see_its_lock(folde
                 slow.send(bytes(500_000))
                 slow.answer().ok()
         s3.close()
+
+
+@linux
+def test_a_copy_of_a_running_server_reports_no_crash(folder, tmp_path, caplog):
+    with contextlib.closing(zs3.FileStore(str(folder))):
+        copy = shutil.copytree(folder, tmp_path / "copy")
+    assert zs3.server_names(str(copy))
+    with caplog.at_level("INFO", "zs3"):
+        zs3.delete_leftovers(str(copy))
+    assert not zs3.server_names(str(copy)) and not caplog.text
 
 
 def test_on_a_network_file_system_leftovers_are_deleted_by_their_age(folder, monkeypatch):
