@@ -3,7 +3,7 @@
 The address and the credentials come from the same options and environment variables as the
 server's, so in the server's container, `zs3 status` needs no arguments.
 
-Exit status: 0 if nothing needs attention, 1 if something does or if the server cannot be asked,
+Exit status: 0 if nothing needs attention, 1 if something does or if the server gives no report,
 2 for invalid arguments."""
 
 from __future__ import annotations

@@ -87,7 +87,7 @@ def test_the_route_has_about_700_lines():
 
 
 def test_the_worked_signatures_are_right_to_the_last_digit():
-    [request] = code_blocks(TOUR, "http")
+    [request] = code_blocks(TOUR, "http", "x-amz-date")
     canonical, text, header, chunk_text, chunks = [
         block.rstrip("\n") for block in code_blocks(TOUR, "text")
     ]
