@@ -98,6 +98,12 @@ def options_in(directory: str) -> set[str]:
     return set(re.findall(r'(?:Option\(\s*"|"--)([a-z-]+)"', source))
 
 
+def server_options() -> set[str]:
+    """The names of the options of the server and its extensions."""
+    own = {option.name for option in zs3.OPTIONS}
+    return own | options_in("tools/extensions") | options_in("tools/_shared")
+
+
 def test_documented_errors_exist() -> None:
     words = set(re.findall("`([A-Z][A-Za-z0-9]+)`", DOCS))
     assert words & set(STATUS) <= set(zs3.ERRORS)
@@ -115,7 +121,7 @@ def test_documented_options_and_variables_exist() -> None:
     flags -= set(re.findall('"--([a-z-]+)"', scripts))
     flags -= options_in("tools/commands") | options_in("tools/testing")
     flags -= {"endpoint", "prefix", "root-ca-pem-path", "storage"}  # from Kopia and Prometheus
-    options = options_in("tools/extensions") | {option.name for option in zs3.OPTIONS}
+    options = server_options()
     aliases = {name.lstrip("-") for names in zs3.ALIASES.values() for name in names}
     assert flags - options - aliases - {"help", "version"} == set()
     variables = {"ZS3_" + name.upper().replace("-", "_") for name in options}
@@ -124,6 +130,6 @@ def test_documented_options_and_variables_exist() -> None:
 
 
 def test_every_option_is_in_the_configuration_reference() -> None:
-    options = options_in("tools/extensions") | {option.name for option in zs3.OPTIONS}
+    options = server_options()
     documented = re.findall(r"(?m)^\| `--([a-z-]+)`", read("docs/reference/configuration.md"))
     assert options - set(documented) == set()
