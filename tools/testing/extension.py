@@ -266,6 +266,7 @@ class RecordingConnection(BaseConnection):  # type: ignore[misc]
             record.fields |= describe(request)
         if not record.disconnect or has_body(request, response):
             record.fields |= {"status": response.status, "error": response.error}
+            record.fields["reason"] = response.reason
         return response
 
     def send(self, request: Request, response: Response, keep: bool) -> int:

@@ -23,6 +23,11 @@ AWS_EXTENSIONS = {
 }
 
 
+def printable(text: str) -> str:
+    """Return a client's text in a form that stays on one line."""
+    return text if text.isprintable() else ascii(text)
+
+
 @dataclass(frozen=True)
 class ReceivedRequest:
     """A request that the server has received, and its outcome."""
@@ -36,16 +41,18 @@ class ReceivedRequest:
     injected: str  # what a fault did to the request: "delay", "error", "disconnect" or ""
     query: Mapping[str, str] = field(repr=False)
     headers: Mapping[str, str] = field(repr=False)  # with lower-case names; secrets are hidden
+    reason: str = ""  # why the request was refused, as in the server's log
 
     def __str__(self) -> str:
         path = f"/{self.bucket}/{self.key}" if self.key else f"/{self.bucket}"
         words = [
             self.operation or self.method,
-            path if path.isprintable() else ascii(path),
+            printable(path),
             "->",
             str(self.status or "no response"),
             self.error,
             f"(injected {self.injected})" if self.injected else "",
+            f"({printable(self.reason)})" if self.reason and not self.injected else "",
         ]
         return " ".join(filter(None, words))
 

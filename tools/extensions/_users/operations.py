@@ -24,7 +24,10 @@ ERRORS.update(
     XMinioAdminNoSuchPolicy=(404, "The canned policy does not exist."),
     XMinioAdminNoSuchUser=(404, "The specified user does not exist."),
     XMinioIAMPolicyInUse=(400, "The policy is in use. Detach it from all users and groups first."),
-    XMinioInvalidIAMCredentials=(404, "The specified service account is not found."),
+    XMinioInvalidIAMCredentials=(
+        404,
+        "The specified service account is not found (Specified service account does not exist)",
+    ),
 )
 MAX_NAME_CHARS = 128
 MAX_TEXT_CHARS = 256  # of a secret key or a description

@@ -7,6 +7,7 @@ import json
 import re
 import ssl
 import time
+import xml.etree.ElementTree as ET
 from types import SimpleNamespace
 
 import pytest
@@ -17,6 +18,7 @@ from support.client import head_bytes
 from support.servers import Server
 from support.sessions import assume_role
 from support.signatures import ADMIN, presign, presign_v2
+from support.uploads import CHUNK_SIGNED, upload
 from support.users import Admin, allow, deny, policy
 
 READER = ("reader", "frame", "frame-secret")
@@ -299,3 +301,137 @@ def test_the_json_log_has_the_reason_of_an_extensions_boolean_decision(tmp_path)
         refused = json.loads(line_of(server, s3.put("dog")))
     assert refused["error"] == "AccessDenied"
     assert re.search("s3:PutObject on photos/dog. An extension", refused["reason"])
+
+
+def with_host(site, url, host):
+    return site.root.unsigned("GET", url, {"host": host})
+
+
+def presigned(site, method, **headers):
+    return presign(method, site.root.host, "/photos/cat", headers=headers)
+
+
+# A request whose secret key is right -> the request, and a pattern for the reason.
+CHANGED_REQUESTS = {
+    "another method": (
+        lambda site: site.root.unsigned("HEAD", presign_v2("GET", "/photos/cat")),
+        "made for the method GET, but the request arrived as HEAD",
+    ),
+    "a cache turns HEAD into GET": (
+        lambda site: site.root.exchange(
+            "GET", head_bytes("GET", "/photos/cat", site.root.signed_head("HEAD", "/photos/cat"))
+        ),
+        "cache may have turned HEAD into GET",
+    ),
+    "an unsigned Content-Type": (
+        lambda site: site.root.unsigned(
+            "PUT", presign_v2("PUT", "/photos/cat"), {"content-type": "image/png"}
+        ),
+        "without this request's Content-Type",
+    ),
+    "a cache asks for gzip": (
+        lambda site: site.root.unsigned(
+            "GET",
+            presigned(site, "GET", **{"accept-encoding": "identity"}),
+            {"accept-encoding": "gzip"},
+        ),
+        "has changed Accept-Encoding",
+    ),
+    "a bucket in the endpoint's path": (
+        lambda site: site.root.unsigned("GET", "/photos" + presign_v2("GET", "/photos/cat")),
+        "endpoint includes the bucket photos",
+    ),
+    "a bucket in the endpoint's host": (
+        lambda site: with_host(site, presign_v2("GET", "/photos/cat"), "photos.localhost"),
+        "endpoint includes the bucket photos",
+    ),
+}
+
+
+@pytest.mark.parametrize("change", CHANGED_REQUESTS)
+def test_a_right_secret_key_is_not_blamed_for_a_changed_request(server, site, change):
+    send, pattern = CHANGED_REQUESTS[change]
+    _, status, code, reason = logged(server, send(site))
+    assert (status, code) == ("403", "SignatureDoesNotMatch")
+    assert pattern in reason and "secret key" not in reason, reason
+
+
+def test_a_cause_that_cannot_be_proven_includes_the_signed_headers(server, site):
+    url = presigned(site, "PUT", **{"content-type": "image/png"})
+    reason = logged(server, site.root.unsigned("PUT", url, {"content-type": "text/plain"}))[-1]
+    assert re.search("wrong secret key.*not as signed: Content-Type", reason), reason
+
+
+def test_a_changed_chunk_is_not_blamed_on_the_secret_key(server, site):
+    answer = upload(site.root, "dog", b"woof", CHUNK_SIGNED, wrong="a flipped bit in chunk 0")
+    assert "The secret key is right, but a chunk" in logged(server, answer)[-1]
+
+
+def test_a_deny_does_not_reveal_a_hidden_object_or_its_tag(server, site):
+    site.root.put("plan", x_amz_tagging="kind=layoffs").ok()
+    hidden = {"StringEquals": {"s3:ExistingObjectTag/kind": "layoffs"}}
+    statements = [allow("GetObject", "photos/*"), deny("GetObject", "photos/*", **hidden)]
+    statements[1]["Sid"] = "HideLayoffs"
+    session = site.session(*statements)
+    assert session.get("plan").text("Message") == session.get("missing").text("Message")
+    assert "HideLayoffs" in logged(server, session.get("plan"))[-1]
+    # The bucket policy refuses the hidden object, and the session policy the missing object.
+    site.with_policy(statements[1])
+    session = site.session(allow("PutObject"))
+    assert session.get("plan").text("Message") == session.get("missing").text("Message")
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "query", "action"),
+    [
+        ("GET", "/photos/cat", "acl", "GetObjectAcl"),
+        ("PUT", "/photos/cat", "acl", "PutObjectAcl"),
+        ("PUT", "/photos", "website", "PutBucketWebsite"),
+    ],
+)
+def test_a_refusal_never_suggests_the_bucket_policys_actions(
+    server, site, method, path, query, action
+):
+    narrow = site.user("uploader", allow("GetObject PutObject ListBucket", "photos/*"))
+    denied = site.user("no-policies", allow("*"), deny("*BucketPolicy"))
+    session = assume_role(site.user("owner", allow("*")), policy(allow("*Object*")))
+    with contextlib.closing(session):
+        for client in narrow, denied, session:
+            answer = client.request(method, path, query)
+            for text in answer.text("Message"), logged(server, answer)[-1]:
+                assert f"s3:{action} on" in text and "BucketPolicy" not in text, text
+
+
+def test_a_refused_listing_names_the_clients_own_prefixes(server, site):
+    home = allow("ListBucket", "photos", StringLike={"s3:prefix": ["${aws:username}/*", "all/"]})
+    user = site.user("ann", home, allow("GetBucketLocation", "photos"))
+    for query in "prefix=ann", "versions":
+        message = user.on_bucket("GET", query).text("Message")
+        assert message.endswith('needs a prefix that matches "ann/*", "all/".'), message
+    assert "prefix" not in user.get("cat").text("Message")
+    assert '"all/"' in site.session(home).on_bucket("GET").text("Message")
+
+
+def test_only_the_log_names_a_prefix_that_is_open_to_everyone(tmp_path):
+    unlisted = allow("ListBucket", "photos", StringLike={"s3:prefix": "8f3a61/*"})
+    text = json.dumps(policy(unlisted | {"Principal": "*"}))
+    with (
+        Server("--bucket=photos", "--workers=1", data=tmp_path / "data") as server,
+        contextlib.closing(server.client("photos", ("", "minioadmin", "minioadmin"))) as s3,
+    ):
+        s3.on_bucket("PUT", "policy", text.encode()).ok()
+        answer = s3.unsigned("GET", "/photos")
+        assert "does not allow" in answer.text("Message") and b"8f3a61" not in answer.body
+        assert "8f3a61/*" in logged(server, answer)[-1]
+
+
+def test_an_error_that_quotes_a_control_character_is_valid_xml(site):
+    site.with_policy(deny("DeleteObject", "photos/*") | {"Sid": "bell\a"})
+    for answer, code in (
+        (site.client(READER).put("escape\x1b"), "AccessDenied"),
+        (site.root.get("escape\x1b\uffff"), "NoSuchKey"),
+        (site.root.delete("cat"), "AccessDenied"),
+        (site.root.delete_objects(["cat"]), "AccessDenied"),
+    ):
+        assert ET.fromstring(answer.body).findtext(".//{*}Code") == code
+        assert re.search(rb"\\x1b|\\x07", answer.body)

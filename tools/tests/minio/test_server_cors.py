@@ -76,3 +76,13 @@ def test_the_origin_that_the_rules_name_gets_their_answer_to_its_preflight(serve
 def test_other_origins_cannot_tell_a_private_bucket_from_a_missing_bucket(server, method):
     paths = ("/photos/cat", "/plain/cat", "/absent/cat")
     assert len({outcome(server, path, method, OTHER) for path in paths}) == 1
+
+
+@pytest.mark.parametrize(
+    ("site", "status"), [("same-origin", 200), ("same-site", 403), ("cross-site", 403)]
+)
+def test_a_page_can_upload_to_its_own_origin_through_a_proxy_that_replaces_the_host(
+    server, site, status
+):
+    path = presigned(server, "put_object", "photos", "cat")
+    assert visit(server, path, "PUT", {"Origin": OTHER, "Sec-Fetch-Site": site}).status == status

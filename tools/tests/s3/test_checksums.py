@@ -313,3 +313,33 @@ def test_an_upload_whose_client_disconnects_is_not_stored(
                 answer = connection.answer()
                 assert answer.error in FRAMING_ERRORS
     assert unchanged(s3, "k", b"old")
+
+
+def test_the_javascript_sdk_can_choose_md5(s3: Client) -> None:
+    sdk = {"x_amz_sdk_checksum_algorithm": "MD5"}
+    assert s3.put("k", DATA, **sdk).error == "InvalidRequest"
+    assert s3.put("k", DATA, content_md5=md5_base64(b"other"), **sdk).error == "BadDigest"
+    assert s3.keys() == []
+    s3.put("k", DATA, content_md5=md5_base64(DATA), **sdk).ok()
+    s3.copy("k", "copy", x_amz_checksum_algorithm="MD5").ok()
+    s3.multipart("parts", [DATA], x_amz_checksum_algorithm="MD5").ok()
+    assert s3.delete_objects(["k"], **sdk).texts("Deleted/Key") == ["k"]
+    assert [s3.get(key).body for key in ("copy", "parts")] == [DATA, DATA]
+
+
+def test_content_md5_in_a_trailer_is_verified(s3: Client) -> None:
+    """The JavaScript SDK sends it for a stream."""
+
+    def put(hashed: bytes, **more: str):
+        trailer = f"content-md5:{md5_base64(hashed)}"
+        body = aws_chunked(TRAILER_UNSIGNED, Signer(s3.credential), [DATA], trailer)
+        return s3.put(
+            "k", body, x_amz_content_sha256=TRAILER_UNSIGNED, x_amz_trailer="content-md5",
+            x_amz_decoded_content_length=str(len(DATA)), x_amz_sdk_checksum_algorithm="MD5", **more,
+        )  # fmt: skip
+
+    assert put(b"other").error == "BadDigest"
+    assert put(DATA, content_md5=md5_base64(b"other")).error == "InvalidRequest"
+    assert s3.keys() == []
+    put(DATA).ok()
+    assert s3.get("k").body == DATA

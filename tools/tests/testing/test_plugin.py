@@ -55,8 +55,13 @@ def test_other_tests_are_left_alone():
     assert "AWS_ENDPOINT_URL_S3" not in os.environ and "AWS_ACCESS_KEY_ID" not in os.environ
 
 def test_report(zs3_client):
-    for _ in range(51):
+    for _ in range(50):
         zs3_client.head_bucket(Bucket="from-ini")
+    import http.client
+    connection = http.client.HTTPConnection(zs3_client.meta.endpoint_url.removeprefix("http://"))
+    connection.request("GET", "/from-ini/private")
+    connection.getresponse().close()
+    connection.close()
     zs3_client.get_object(Bucket="from-ini", Key="missing")
 
 @pytest.mark.zs3(buckets="typo")
@@ -79,6 +84,7 @@ def test_fixtures_markers_and_the_report(tmp_path, workers):
     assert re.search(r"(?m)^1 failed, 8 passed, 1 error in", output), output
     assert "(2 earlier requests are not shown)\nHeadBucket /from-ini -> 200\n" in output
     assert "\nGetObject /from-ini/missing -> 404 NoSuchKey\n" in output
+    assert re.search(r"/private -> 403 AccessDenied \(.*The request is anonymous", output)
     assert "ValueError: unrecognized arguments: --buckets" in output
 
 
