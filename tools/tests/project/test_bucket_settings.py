@@ -1,0 +1,105 @@
+"""Each bucket setting is in every list that it belongs in.
+
+A new setting fails these tests until it has a row. docs/internals/contributing.md has the steps."""
+
+from __future__ import annotations
+
+import json
+from typing import NamedTuple
+
+import pytest
+
+import zs3
+import zs3_dist
+from support.access_matrix import EXTENSIONS, tables_of
+from support.boto import raw_client
+from tools._shared.reserved_keys import RISKY_NAMES, SAVED_NAMES
+
+
+class Setting(NamedTuple):
+    """The decisions about a setting. No column has a default, so each needs a thought."""
+
+    stored_as: str  # its name in BucketInfo.settings
+    is_enforced: bool  # a build without its section must refuse to serve the bucket
+    is_parsed: bool  # `zs3 status` reports a stored document that is malformed
+    is_for_access: bool  # a returning cluster node changes all of these settings, or none
+    is_risky: bool  # once restored, it can expose or expire objects
+    why_not_mirrored: str  # or "", if --mirror-configuration saves it
+
+
+NO_EFFECT = "zs3 only stores it, for tests of AWS applications"
+ONLY_OPENS = "without it, a restored bucket is private"
+# fmt: off
+SETTINGS = {
+    # sub-resource                 stored as          enforced parsed access risky
+    "acl":                 Setting("x-amz-acl",         False, False, True,  False, ONLY_OPENS),
+    "cors":                Setting("cors",              True,  True,  False, False, ""),
+    "lifecycle":           Setting("lifecycle",         True,  True,  False, True,  ""),
+    "object-lock":         Setting("object-lock",       False, False, False, False, ""),
+    "ownershipControls":   Setting("ownershipControls", False, False, True,  False,
+                                   "it only disables ACLs, which are not saved"),
+    "policy":              Setting("policy",            True,  True,  True,  True,  ""),
+    "publicAccessBlock":   Setting("publicAccessBlock", False, False, True,  False, ""),
+    "versioning":          Setting("zs3-versioning",    True,  False, False, False, ""),
+    "website":             Setting("website",           True,  False, False, False, ""),
+    "notification":        Setting("notification",      False, False, False, False,
+                                   "it names the webhooks of one server"),
+    "tagging":             Setting("x-amz-tagging",     False, False, False, False,
+                                   "a bucket's tags have no effect on its objects"),
+    **{
+        name: Setting(name, False, False, False, False, NO_EFFECT)
+        for name in (
+            "accelerate", "analytics", "encryption", "intelligent-tiering", "inventory", "logging",
+            "metrics", "replication", "requestPayment",
+        )
+    },
+}
+# fmt: on
+
+
+@pytest.fixture(scope="module")
+def api():
+    return tables_of(*EXTENSIONS)
+
+
+def stored_names(column: str) -> set[str]:
+    return {row.stored_as for row in SETTINGS.values() if getattr(row, column)}
+
+
+def test_every_setting_that_a_client_can_put_has_a_row(api):
+    puts = (key for key in api.routes if key[:2] == ("PUT", zs3.BUCKET))
+    assert {name for _, _, names in puts for name in names} == SETTINGS.keys()
+    assert SETTINGS.keys() <= zs3.CONFIGURATIONS
+
+
+def test_every_routes_action_has_a_row_with_the_routes_kind_of_resource(api):
+    for route in api.routes.values():
+        is_on_object = route.resource in (zs3.OBJECT, zs3.FORM) or route.name == "DeleteObjects"
+        assert zs3.ACTIONS.get(route.action) == (zs3.OBJECT if is_on_object else zs3.BUCKET), route
+
+
+def test_a_smaller_build_knows_which_settings_it_must_not_ignore():
+    assert {*zs3.ENFORCED_SETTINGS} == stored_names("is_enforced") <= zs3.API.enforcers.keys()
+
+
+def test_a_cluster_keeps_the_settings_for_access_together():
+    assert {*zs3_dist.ACCESS_SETTINGS} == stored_names("is_for_access")
+
+
+def test_the_mirror_saves_every_setting_that_has_no_excuse():
+    assert {*SAVED_NAMES} == {name for name, row in SETTINGS.items() if not row.why_not_mirrored}
+    assert {*RISKY_NAMES} == {name for name, row in SETTINGS.items() if row.is_risky}
+
+
+def test_the_status_reports_exactly_the_parsed_settings_as_damaged(tmp_path):
+    store = zs3.FileStore(str(tmp_path))
+    store.create_bucket("photos")
+    names = {row.stored_as for row in SETTINGS.values()} - {zs3.VERSIONING}  # it is no document
+    for name in names:
+        store.change("photos", "", name, "garbled")
+    with zs3.start(data_dir=tmp_path) as server:
+        s3 = raw_client(server)
+        report = json.dumps(json.loads(s3.request("GET", "/_zs3/status").ok().body))
+        s3.close()
+    damaged = {name for name in names if f"The {name} configuration of the bucket" in report}
+    assert damaged == stored_names("is_parsed")
