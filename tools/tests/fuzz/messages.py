@@ -143,32 +143,38 @@ def sign(call: Call, credential: Credential = ADMIN, payload: str = "", service:
     return signature
 
 
-def presign(call: Call) -> None:
+def presign(call: Call, credential: Credential = ADMIN) -> None:
+    token, access, secret = credential
+    if access.startswith("ASIA"):
+        call.query["X-Amz-Security-Token"] = token
     date = amz_date()
     scope = f"{date[:8]}/us-east-1/s3/aws4_request"
     call.query |= {
         "X-Amz-Algorithm": zs3.ALGORITHM,
-        "X-Amz-Credential": f"{ADMIN[1]}/{scope}",
+        "X-Amz-Credential": f"{access}/{scope}",
         "X-Amz-Date": date,
         "X-Amz-Expires": "900",
         "X-Amz-SignedHeaders": signed_headers(call),
     }
-    call.query["X-Amz-Signature"] = signature_v4(call, ADMIN[2], date, scope, "UNSIGNED-PAYLOAD")
+    call.query["X-Amz-Signature"] = signature_v4(call, secret, date, scope, "UNSIGNED-PAYLOAD")
 
 
-def sign_v2(call: Call, in_query: bool) -> None:
+def sign_v2(call: Call, in_query: bool, credential: Credential = ADMIN) -> None:
     """Sign with Signature Version 2, in the query or in the Authorization header."""
+    token, access, secret = credential
+    if access.startswith("ASIA"):
+        call.headers["x-amz-security-token"] = token
     date = "4000000000" if in_query else zs3.http_date(int(time.time()))
     headers = {name: latin1(text) for name, text in call.headers.items()}
     request = zs3.Request(call.method, call.path, "", headers, zs3.Settings({}), query=call.query)
     text = ""
     with contextlib.suppress(zs3.S3Error):  # the server will reject the request
         text = zs3.string_to_sign_v2(request, call.encoded_path, encode_query(call.query), date)
-    signature = base64.b64encode(hmac.digest(ADMIN[2].encode(), to_bytes(text), "sha1")).decode()
+    signature = base64.b64encode(hmac.digest(secret.encode(), to_bytes(text), "sha1")).decode()
     if in_query:
-        call.query |= {"AWSAccessKeyId": ADMIN[1], "Expires": date, "Signature": signature}
+        call.query |= {"AWSAccessKeyId": access, "Expires": date, "Signature": signature}
     else:
-        call.headers |= {"date": date, "authorization": f"AWS {ADMIN[1]}:{signature}"}
+        call.headers |= {"date": date, "authorization": f"AWS {access}:{signature}"}
 
 
 def sign_in_chunks(rng: Random, call: Call) -> None:

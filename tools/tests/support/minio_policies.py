@@ -49,14 +49,14 @@ def policy_of(statements):
     return {"Version": "2012-10-17", "Statement": statements}
 
 
-def random_statement(rng, effect):
+def random_statement(rng, effect, conditions=CONDITIONS):
     def some(words):
         return " ".join(rng.sample(words.split(), min(rng.randint(1, 3), len(words.split()))))
 
     actions = some(rng.choice([OBJECT_ACTIONS, BUCKET_ACTIONS, WILDCARD_ACTIONS]))
     condition = {}
-    for key in rng.sample(sorted(CONDITIONS), rng.choice([0, 0, 1, 1, 2])):
-        operators, values, own_actions = CONDITIONS[key]
+    for key in rng.sample(sorted(conditions), rng.choice([0, 0, 1, 1, 2])):
+        operators, values, own_actions = conditions[key]
         operator = rng.choice((operators or TEXT_OPERATORS).split())
         value = rng.choice([True, False] if operator == "Null" else values)
         condition.setdefault(operator, {})[key] = [value]
@@ -69,12 +69,12 @@ def random_statement(rng, effect):
     return result | ({"Condition": condition} if condition else {})
 
 
-def random_statements(rng):
+def random_statements(rng, conditions=CONDITIONS):
     """Return statements. A Deny shows its effect best next to a generous Allow."""
     if rng.random() < 0.4:
-        return [statement("Allow", "*", "@ @/*"), random_statement(rng, "Deny")]
+        return [statement("Allow", "*", "@ @/*"), random_statement(rng, "Deny", conditions)]
     effects = ["Allow", *rng.choices(["Allow", "Allow", "Deny"], k=rng.randint(0, 2))]
-    return [random_statement(rng, effect) for effect in effects]
+    return [random_statement(rng, effect, conditions) for effect in effects]
 
 
 class Probe(NamedTuple):

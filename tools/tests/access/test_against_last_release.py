@@ -1,0 +1,135 @@
+"""This checkout allows and refuses what the last release did, apart from the rows of INTENDED.
+
+support/comparison.py describes the rounds. These variables change a run:
+
+    COMPARE_ROUNDS  how many rounds each command gets; .ci/platforms sets it
+    COMPARE_SEED    the seed of the first round
+    COMPARE_OLD     a commit to use in place of the last release
+    COMPARE_NEW     a commit to use in place of this checkout
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import sys
+from collections import Counter, defaultdict
+
+import pytest
+
+from releases import RELEASES
+from support.commands import ZS3
+from support.comparison import Difference, compare
+from support.real_minio import released_command
+
+ROUNDS = int(os.environ.get("COMPARE_ROUNDS", "1"))
+SEED = int(os.environ.get("COMPARE_SEED", "0"))
+OLD = os.environ.get("COMPARE_OLD", next(iter(RELEASES.values())))
+NEW = os.environ.get("COMPARE_NEW")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(300 + 120 * ROUNDS),
+    pytest.mark.skipif(sys.platform == "win32", reason="it stops servers with signals"),
+]
+
+
+def has(pattern: str, value: object) -> bool:
+    return re.search(pattern, str(value)) is not None
+
+
+def is_gained(found: Difference) -> bool:
+    """Return whether only the old release denied a request."""
+    return found.old.is_denied and not found.new.is_denied
+
+
+def became_readable(found: Difference) -> bool:
+    """Return whether boto3 could read an error's code only from the new release."""
+    return found.old.status == found.new.status and found.old.code == str(found.old.status)
+
+
+PRESET_GAINS = ("CreateBucket", "GetObjectAcl", "GetObjectAttributes", "HeadBucket", "PutObjectAcl")
+# The last release -> the reason for each intended difference -> a test that recognizes it.
+INTENDED = {
+    RELEASES["1.11.0"]: {
+        "An error that quotes a control character is valid XML": became_readable,
+        "A session policy's conditions on tags and on an upload's headers are tested": lambda d: (
+            d.step.client.endswith("session")
+            and has("ObjectTag|x-amz-acl", d.policies[d.step.client])
+            and is_gained(d)
+        ),
+        "A statement about versions can have the conditions of the plain action": lambda d: (
+            has("Version(Tagging|Acl|Attributes)?\\b.*Condition", d.step.example.body)
+            and d.old.code.startswith("MalformedPolicy")
+            and d.new.status < 300
+        ),
+        "A version ID no longer renames an action that has no form for versions": lambda d: (
+            "versionId" in d.step.example.line
+            and has("object-lock|PUT [^?]+\\?(versionId|partNumber|uploadId)", d.step.example.line)
+            and d.old.is_denied != d.new.is_denied
+        ),
+        "A bucket's hidden CORS rules don't apply to a page of the same origin": lambda d: (
+            d.step.example.headers.get("sec-fetch-site") == "same-origin"
+            and d.old.code == "AccessForbidden"
+        ),
+        "The JavaScript SDK can choose MD5": lambda d: (
+            has("checksum-algorithm': 'MD5", d.step.example.headers)
+            and d.old.code == "InvalidRequest"
+        ),
+        "A preset allows what grants nothing and reveals nothing new": lambda d: (
+            d.step.client == "preset key" and d.step.operation in PRESET_GAINS and is_gained(d)
+        ),
+    },
+}
+
+
+def report(differences: list[Difference]) -> str:
+    """Return each kind of difference, with its operations and an example."""
+    kinds = defaultdict(list)
+    for found in differences:
+        kinds[found.kind()].append(found)
+    return "\n\n".join(
+        f"{len(found)} times {kind}, in {' '.join(sorted({d.step.operation for d in found}))}"
+        f"\n{found[0]}"
+        for kind, found in sorted(kinds.items())
+    )
+
+
+@pytest.mark.parametrize("command", ["zs3", "zs3 server"])
+def test_only_the_intended_differences_are_found(command, tmp_path):
+    old = released_command(OLD, tmp_path / "old")
+    new = released_command(NEW, tmp_path / "new") if NEW else ZS3
+    rows = INTENDED.get(OLD, {})
+    reasons = Counter()
+    counts = Counter()
+    unexplained = []
+    for seed in range(SEED, SEED + ROUNDS):
+        comparison = compare(old, new, command, seed, tmp_path / "data")
+        shutil.rmtree(tmp_path / "data")
+        counts += comparison.counts
+        for found in comparison.differences:
+            if reason := next((reason for reason, fits in rows.items() if fits(found)), None):
+                reasons[reason] += 1
+            else:
+                unexplained.append(found)
+    print(f"\n{command}: {counts.total()} requests", *reasons.most_common(), sep="\n")
+    if unexplained:
+        pytest.fail(report(unexplained), pytrace=False)
+    operations = {operation for _, operation, _ in counts}
+    assert operations >= {route.name for route in comparison.generator.api.routes.values()}
+    for client in comparison.clients:  # each kind of credentials both works and has limits
+        assert {is_allowed for name, _, is_allowed in counts if name == client} == {True, False}
+
+
+def test_the_comparison_finds_the_regressions_of_1_11_0(tmp_path):
+    old, new = (released_command(RELEASES[name], tmp_path / name) for name in ("1.10.0", "1.11.0"))
+    lost = compare(old, new, "zs3 server", 0, tmp_path / "data").differences
+    assert any((d.old.code, d.new.code) == ("AccessDenied", "403") for d in lost)
+    assert any(
+        has("ObjectTag", d.policies.get(d.step.client))
+        and d.step.client.endswith("session")
+        and d.step.operation in ("DeleteObject", "ListObjects", "ListObjectsV2", "PutObject")
+        and d.old.status < 300
+        and d.new.is_denied
+        for d in lost
+    )
