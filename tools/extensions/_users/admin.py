@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from zs3 import (
     ERRORS,
+    LOG,
     PAYLOADS,
     Request,
     Response,
@@ -157,6 +158,13 @@ def parse_body(route: AdminRoute, data: bytes) -> ops.Json:
     return body
 
 
+def log_changed_keys(admin: str, earlier: set[str], now: set[str]) -> None:
+    """Name each access key that a request has created or removed."""
+    for verb, keys_changed in (("created", now - earlier), ("removed", earlier - now)):
+        for access in sorted(keys_changed):
+            LOG.info("users: %r %s the access key %r", admin, verb, access)
+
+
 def apply_change(route: AdminRoute, cache: AccountCache, call: ops.Call) -> object:
     """Run an operation that changes the accounts, and return its result once they are stored."""
     settings = call.request.settings
@@ -166,11 +174,14 @@ def apply_change(route: AdminRoute, cache: AccountCache, call: ops.Call) -> obje
         with changing_accounts(settings.options["data_dir"]) as accounts:
             # The client may have lost its permissions while it was sending the body.
             admit_admin(route, call.service, call.request)
-            return route.operation(accounts, call)
+            earlier = set(accounts.access_keys())
+            result = route.operation(accounts, call)
     except UnreadableAccounts as error:
         raise S3Error("UnreadableUsers", str(error)) from None
     finally:  # the last flush can fail after the file was replaced
         cache.invalidate()
+    log_changed_keys(call.request.credential.access, earlier, set(accounts.access_keys()))
+    return result
 
 
 def run_operation(route: AdminRoute, cache: AccountCache, call: ops.Call) -> object:

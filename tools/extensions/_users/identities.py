@@ -19,6 +19,7 @@ from ..._minio.policy.policies import (
     parse_policy,
     statements_of,
 )
+from .presets import scope_of
 
 
 class UserCredential(Credential):
@@ -33,7 +34,8 @@ class Identity(NamedTuple):
     """A user or a service account."""
 
     credential: UserCredential
-    policies: list[Policy]  # each of them must allow a request
+    policies: list[Policy]  # each of them must allow a request; the first is the user's
+    presets: Policy  # the part of the user's policy that comes from `zs3 users add`
 
     def has_everything(self) -> bool:
         """Return whether no access key could have more permissions, or have them for longer."""
@@ -91,6 +93,13 @@ def user_policy(accounts: Accounts, user: str) -> Policy:
     return Policy(f"The policy of the user {user} ({names})", statements)
 
 
+def preset_policy(accounts: Accounts, user: str) -> Policy:
+    """Parse only those policies of a user that are presets."""
+    documents = filter(scope_of, policies_of(accounts, user).values())
+    statements = [each for document in documents for each in parse_policy(document, user)]
+    return Policy(f"The preset of the user {user}", statements)
+
+
 def inactive_reason(accounts: Accounts, settings: Settings, access: str) -> str:
     """Return why a stored access key does not work now, or "" if it works or is unknown."""
     if not (account := accounts.service_accounts.get(access)):
@@ -121,7 +130,7 @@ def make_identity(accounts: Accounts, access: str) -> Identity | None:
         policies.append(Policy(title, parse_policy(service_account.policy, name)))
     if service_account and service_account.expires is not None:
         credential.until = service_account.expires
-    return Identity(credential, policies)
+    return Identity(credential, policies, preset_policy(accounts, name))
 
 
 class Snapshot:

@@ -7,21 +7,27 @@ accounts stay as they are.
 from __future__ import annotations
 
 import hmac
+import io
 import re
 import secrets
 from collections.abc import Iterator
 from dataclasses import replace
 
 from zs3 import (
+    BUCKET,
+    BUCKET_RULE,
     ENABLED,
+    MAX_KEY_BYTES,
     SERVED,
     UNAVAILABLE,
     VERSIONING,
+    Body,
     Response,
     S3Error,
     Settings,
     Store,
     find_bucket,
+    is_bucket_name,
 )
 
 from ..._minio.accounts import Accounts, ServiceAccount, User
@@ -36,7 +42,7 @@ from .operations import (
     parse_status,
     policy_holders,
 )
-from .presets import APPEND_ONLY, Scope, checked_scope, scope_of
+from .presets import PRESETS, Scope, has_wildcard, scope_of
 
 # Shells, env files and the configuration files of clients take such a name without quotes.
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{2,63}")
@@ -45,6 +51,15 @@ NAME_RULE = (
     " a letter or a digit."
 )
 NEW_KEY_FIELDS = {"access_key", "buckets", "prefix", "preset", "secret_key"}
+OBJECT_LOCK = "object-lock"  # the name of the extension, its sub-resource and its bucket setting
+ENABLE_LOCK = (
+    b"<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>"
+    b"</ObjectLockConfiguration>"
+)
+NO_OBJECT_LOCK = (
+    "The server was started without the extension object-lock. Restart it with"
+    " --extension=users,object-lock, or add object-lock to ZS3_EXTENSION."
+)
 BUILT_IN_WORDS = {
     "consoleAdmin": "do everything",
     "diagnostics": "read metrics and `mc admin info`",
@@ -67,6 +82,13 @@ def describe_policies(accounts: Accounts, user: str) -> str:
         else:
             parts.append(f"do what the policy {name} allows")
     return "; ".join(parts) or "do nothing"
+
+
+def home_folders(accounts: Accounts, user: str) -> list[str]:
+    """Return BUCKET/PREFIX for each bucket, if a user has nothing but a preset with a prefix."""
+    scopes = [*map(scope_of, policies_of(accounts, user).values())]
+    scope = scopes[0] if len(scopes) == 1 else None
+    return scope.places() if scope and scope.prefix else []
 
 
 def describe_permissions(accounts: Accounts, access: str) -> str:
@@ -116,7 +138,7 @@ def unprotected_buckets(accounts: Accounts, store: Store) -> Iterator[str]:
     """Yield a problem for each bucket in which an append-only key can destroy objects."""
     writers: dict[str, list[str]] = {}  # by bucket
     for name, document in accounts.policies.items():
-        if (scope := scope_of(document)) and scope.preset == APPEND_ONLY:
+        if (scope := scope_of(document)) and PRESETS[scope.preset].needs_versioning:
             holders = policy_holders(accounts, name)
             members = [
                 each for group in holders["groups"] for each in accounts.groups[group].members
@@ -137,6 +159,33 @@ def unprotected_buckets(accounts: Accounts, store: Store) -> Iterator[str]:
 # --- Adding ---
 
 
+def checked_prefix(text: str) -> str:
+    """Return a prefix with a slash at its end, so that `team` does not cover `team-b`."""
+    prefix = text if text.endswith("/") else f"{text}/"
+    check(text, "The prefix is empty. To give access to whole buckets, leave it out.")
+    check(
+        not has_wildcard(prefix),
+        "A prefix cannot contain *, ? or ${. Name a folder, such as photos/2026/.",
+    )
+    check(prefix.isprintable(), "A prefix cannot contain control characters.")
+    check(
+        {"", ".", ".."}.isdisjoint(prefix.split("/")[:-1]),
+        "A prefix cannot begin with a slash, or contain // or the folders . and ..",
+    )
+    is_short = len(prefix.encode()) < MAX_KEY_BYTES
+    check(is_short, f"A prefix must be shorter than {MAX_KEY_BYTES} bytes.")
+    return prefix
+
+
+def checked_scope(preset: str, buckets: set[str], prefix: str | None) -> Scope:
+    """Return the scope that a request asks for. Raises InvalidArgument."""
+    check(preset in PRESETS, f"The preset must be one of {', '.join(PRESETS)}.")
+    check(buckets, "Name at least one bucket.")
+    for bucket in sorted(buckets):
+        check(is_bucket_name(bucket), f"{bucket[:80]!r} is not a bucket name: use {BUCKET_RULE}.")
+    return Scope(preset, sorted(buckets), "" if prefix is None else checked_prefix(prefix))
+
+
 def announce(call: Call, operation: str, bucket: str, query: dict[str, str]) -> None:
     """Tell the SERVED steps about a change to a bucket, so that caches and the mirror notice it."""
     request = replace(call.request, method="PUT", operation=operation, bucket=bucket, query=query)
@@ -144,24 +193,41 @@ def announce(call: Call, operation: str, bucket: str, query: dict[str, str]) -> 
         run(call.service, request, Response(200))
 
 
+def enable_object_lock(call: Call, bucket: str) -> None:
+    """Have the extension object-lock run its PutObjectLockConfiguration, without a default rule."""
+    route = call.request.settings.api.routes["PUT", BUCKET, frozenset([OBJECT_LOCK])]
+    request = replace(call.request, bucket=bucket)
+    request.body = Body(io.BytesIO(ENABLE_LOCK), len(ENABLE_LOCK))
+    route.operation(call.service.store, request)
+    announce(call, route.name, bucket, {OBJECT_LOCK: ""})
+
+
 def prepare_buckets(call: Call, scope: Scope) -> Json:
-    """Create missing buckets, enable versioning if the preset needs it, and say what changed."""
+    """Create missing buckets, enable what the preset needs in them, and say what changed."""
     store = call.service.store
     found = {bucket: find_bucket(store, bucket) for bucket in scope.buckets}
+    preset = PRESETS[scope.preset]
     versions = store.versions
-    needs_versions = scope.preset == APPEND_ONLY
-    check(versions or not needs_versions, "Append-only needs versioning, which this server lacks.")
+    if preset.needs_versioning:
+        check(versions, "Append-only needs versioning, which this server lacks.")
+    if preset.needs_object_lock:
+        check("PutObjectRetention" in call.request.settings.api.actions, NO_OBJECT_LOCK)
     created = []
     versioned = []
+    locked = []
     for bucket, info in found.items():
+        settings = info.settings if info else {}
         if not info and store.create_bucket(bucket):
             announce(call, "CreateBucket", bucket, {})
             created.append(bucket)
-        if versions and needs_versions and not (info and info.settings.get(VERSIONING) == ENABLED):
+        if versions and preset.needs_versioning and settings.get(VERSIONING) != ENABLED:
             versions.set_state(bucket, ENABLED)
             announce(call, "PutBucketVersioning", bucket, {"versioning": ""})
             versioned.append(bucket)
-    return {"created_buckets": created, "versioned_buckets": versioned}
+        if preset.needs_object_lock and OBJECT_LOCK not in settings:
+            enable_object_lock(call, bucket)
+            locked.append(bucket)
+    return {"created_buckets": created, "versioned_buckets": versioned, "locked_buckets": locked}
 
 
 def free_policy_name(accounts: Accounts, wanted: str) -> str:

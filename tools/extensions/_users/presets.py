@@ -1,13 +1,18 @@
-"""The presets of `zs3 users add`, and the ordinary policies that they stand for."""
+"""The presets of `zs3 users add`, and the ordinary policies that they stand for.
+
+A stored policy counts as a preset only while it equals that preset's policy, so never change a
+preset's actions. implied.py has the rights that every preset gets in addition.
+"""
 
 from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from zs3 import ARN, BUCKET_RULE, MAX_KEY_BYTES, is_bucket_name
+from zs3 import ARN, is_bucket_name
 
 from ..._minio.policy.policies import VERSION, Document, statements_of
-from .operations import check
+
+BUCKET_ACTIONS = ("GetBucketLocation", "GetBucketVersioning")
 
 
 class Preset(NamedTuple):
@@ -16,23 +21,34 @@ class Preset(NamedTuple):
     words: str
     object_actions: tuple[str, ...]
     list_actions: tuple[str, ...]
+    bucket_actions: tuple[str, ...] = BUCKET_ACTIONS
+    needs_versioning: bool = False
+    needs_object_lock: bool = False
 
 
-BUCKET_ACTIONS = ("GetBucketLocation", "GetBucketVersioning")
 READS = ("GetObject", "GetObjectAttributes", "GetObjectTagging")
 # In a versioned bucket, DeleteObject only adds a delete marker. restic needs it for its lock files.
 WRITES = ("PutObject", "DeleteObject", "AbortMultipartUpload", "ListMultipartUploadParts")
 # A new tag could make a lifecycle rule expire a backup, so an append-only key cannot change tags.
 TAGGING = ("PutObjectTagging", "DeleteObjectTagging")
+# Shortening a retention period would also take BypassGovernanceRetention.
+RETENTION = ("GetObjectRetention", "PutObjectRetention")
 LISTS = ("ListBucket", "ListBucketMultipartUploads")
 # For MinIO, an Allow for objects includes their versions.
 VERSION_CHANGES = ("DeleteObjectVersion", "PutObjectVersionTagging", "DeleteObjectVersionTagging")
 
-APPEND_ONLY = "append-only"
 PRESETS = {
     "read-write": Preset("read and write", READS + WRITES + TAGGING, LISTS),
     "read-only": Preset("read", READS, ("ListBucket",)),
-    APPEND_ONLY: Preset("read and append to", READS + WRITES, LISTS),
+    "append-only": Preset("read and append to", READS + WRITES, LISTS, needs_versioning=True),
+    "append-only-object-lock": Preset(
+        "read, append to and lock",
+        READS + WRITES + RETENTION,
+        LISTS,
+        (*BUCKET_ACTIONS, "GetBucketObjectLockConfiguration"),
+        needs_versioning=True,
+        needs_object_lock=True,
+    ),
 }
 
 
@@ -52,10 +68,13 @@ class Scope(NamedTuple):
     buckets: list[str]
     prefix: str = ""  # it ends with a slash
 
+    def places(self) -> list[str]:
+        """Return each bucket, or BUCKET/PREFIX if there is a prefix."""
+        return [f"{bucket}/{self.prefix}" if self.prefix else bucket for bucket in self.buckets]
+
     def describe(self) -> str:
         """Say what an access key may do, such as "read and write photos/2026/"."""
-        places = [f"{bucket}/{self.prefix}" if self.prefix else bucket for bucket in self.buckets]
-        return f"{PRESETS[self.preset].words} {', '.join(places)}"
+        return f"{PRESETS[self.preset].words} {', '.join(self.places())}"
 
     def policy(self) -> Document:
         """Return the policy. Stored policies are recognized by being equal to it."""
@@ -67,7 +86,7 @@ class Scope(NamedTuple):
         statements = [
             statement("Allow", preset.object_actions, objects),
             listing,
-            statement("Allow", BUCKET_ACTIONS, self.buckets),
+            statement("Allow", preset.bucket_actions, self.buckets),
         ]
         if "DeleteObject" in preset.object_actions:
             statements.append(statement("Deny", VERSION_CHANGES, objects))
@@ -92,30 +111,3 @@ def scope_of(document: Document) -> Scope | None:
 def has_wildcard(text: str) -> bool:
     """Return whether a policy would read part of a text as a wildcard or a variable."""
     return any(special in text for special in ("*", "?", "${"))
-
-
-def checked_prefix(text: str) -> str:
-    """Return a prefix with a slash at its end, so that `team` does not cover `team-b`."""
-    prefix = text if text.endswith("/") else f"{text}/"
-    check(text, "The prefix is empty. To give access to whole buckets, leave it out.")
-    check(
-        not has_wildcard(prefix),
-        "A prefix cannot contain *, ? or ${. Name a folder, such as photos/2026/.",
-    )
-    check(prefix.isprintable(), "A prefix cannot contain control characters.")
-    check(
-        {"", ".", ".."}.isdisjoint(prefix.split("/")[:-1]),
-        "A prefix cannot begin with a slash, or contain // or the folders . and ..",
-    )
-    is_short = len(prefix.encode()) < MAX_KEY_BYTES
-    check(is_short, f"A prefix must be shorter than {MAX_KEY_BYTES} bytes.")
-    return prefix
-
-
-def checked_scope(preset: str, buckets: set[str], prefix: str | None) -> Scope:
-    """Return the scope that a request asks for. Raises InvalidArgument."""
-    check(preset in PRESETS, f"The preset must be one of {', '.join(PRESETS)}.")
-    check(buckets, "Name at least one bucket.")
-    for bucket in sorted(buckets):
-        check(is_bucket_name(bucket), f"{bucket[:80]!r} is not a bucket name: use {BUCKET_RULE}.")
-    return Scope(preset, sorted(buckets), "" if prefix is None else checked_prefix(prefix))

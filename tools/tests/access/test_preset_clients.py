@@ -114,9 +114,44 @@ def test_rclone(server, preset, folder, tmp_path):
     (tmp_path / "dog").write_text("woof")
     (tmp_path / "rclone.conf").write_text(
         f"[app]\ntype = s3\nprovider = Other\nendpoint = {server.url}\naccess_key_id = {access}\n"
-        f"secret_access_key = {secret}\nno_check_bucket = true\n"
+        f"secret_access_key = {secret}\n"
     )
     use_command(server, run, f"app:photos/{folder}", preset, folder, "copyto", "deletefile")
+
+
+def printed_settings(server, folder, capsys):
+    """Run `zs3 users add`, and return the variables that it prints."""
+    options = [f"--port={server.url.rpartition(':')[2]}", *[f"--prefix={folder}"] * bool(folder)]
+    assert zs3.main(["users", "add", "app", "--bucket=photos", *options]) == 0
+    return dict(line.split("=") for line in capsys.readouterr().out.splitlines())
+
+
+@pytest.mark.parametrize("folder", ["", "team/"])
+def test_rclone_with_the_printed_settings(server, folder, tmp_path, capsys):
+    settings = printed_settings(server, folder, capsys)
+    run = runner(tmp_path, "rclone", "--retries=1", **settings)
+    (tmp_path / "dog").write_text("woof")
+    endpoint = settings["AWS_ENDPOINT_URL"]
+    assert run(f"config create app s3 provider=Other env_auth=true endpoint={endpoint}")
+    place = f"app:photos/{folder}"
+    for line in (f"copy dog {place}", f"copyto {place}dog {place}a", f"moveto {place}a {place}b"):
+        assert run(line) is not None
+    assert run(f"cat {place}b") == "woof"
+    assert raw_client(server).keys() == [f"{folder}b", f"{folder}dog"]
+
+
+@pytest.mark.parametrize("folder", ["", "team/"])
+def test_s3cmd_with_the_printed_settings(server, folder, tmp_path, capsys):
+    settings = printed_settings(server, folder, capsys)
+    host = settings["AWS_ENDPOINT_URL"].removeprefix("http://")
+    options = (f"--host={host}", f"--host-bucket={host}", "--no-ssl")  # it has no variable for them
+    run = runner(tmp_path, "s3cmd", *options, **settings)
+    (tmp_path / "dog").write_text("woof")
+    place = f"s3://photos/{folder}"
+    for line in (f"put dog {place}", f"cp {place}dog {place}a", f"mv {place}a {place}b"):
+        assert run(line) is not None
+    assert run(f"get {place}b -") == "woof"
+    assert raw_client(server).keys() == [f"{folder}b", f"{folder}dog"]
 
 
 @pytest.mark.parametrize("folder", ["", "team/"])

@@ -10,6 +10,7 @@ import pytest
 import zs3
 from fuzz.messages import Scene, sign
 from fuzz.rounds import Sender
+from releases import RELEASES
 from support.access_matrix import (
     WITHOUT_MIRROR,
     EncodedCall,
@@ -23,10 +24,13 @@ from support.boto import raw_client
 from support.checksums import md5_base64
 from support.client import Client, tagging
 from support.presets import USERS_PATH, add_key, request_key, stored_keys
+from support.releases import copy_extensions, released
+from support.servers import Server
 from support.sessions import assume_role
-from support.users import Admin, allow, policy
+from support.signatures import ADMIN
+from support.users import Admin, allow, deny, policy
 
-PRESETS = ("read-write", "read-only", "append-only")
+PRESETS = ("read-write", "read-only", "append-only", "append-only-object-lock")
 VERSIONING = "<VersioningConfiguration><Status>{}</Status></VersioningConfiguration>"
 ROLES = "admin:root:root-secret,writer:wim:wim-secret"
 
@@ -57,19 +61,29 @@ def everything_of(root):
 
 # --- Every operation ---
 
-IN_BUCKET = {"GetBucketLocation", "GetBucketVersioning"}
-READS = {"GetObject", "HeadObject", "GetObjectAttributes", "GetObjectTagging"}
-LISTS = {"HeadBucket", "ListObjects", "ListObjectsV2", "ListObjectVersions"}
+IN_BUCKET = {"GetBucketLocation", "GetBucketVersioning", "HeadBucket", "CreateBucket"}
+READS = {"GetObject", "HeadObject", "GetObjectAttributes", "GetObjectTagging", "GetObjectAcl"}
+LISTS = {"ListObjects", "ListObjectsV2", "ListObjectVersions"}
 WRITES = {  # the sample of DeleteObjects names a version, so it counts as denied
     "PutObject", "PostObject", "CopyObject", "DeleteObject", "ListParts",
     "CreateMultipartUpload", "UploadPart", "UploadPartCopy", "CompleteMultipartUpload",
-    "AbortMultipartUpload", "ListMultipartUploads",
+    "AbortMultipartUpload", "ListMultipartUploads", "PutObjectAcl",
 }  # fmt: skip
+LOCKS = {"GetObjectLockConfiguration", "GetObjectRetention", "PutObjectRetention"}
 OPERATIONS = {
     "read-only": IN_BUCKET | READS | LISTS,
     "append-only": IN_BUCKET | READS | LISTS | WRITES,
+    "append-only-object-lock": IN_BUCKET | READS | LISTS | WRITES | LOCKS,
     "read-write": IN_BUCKET | READS | LISTS | WRITES | {"PutObjectTagging", "DeleteObjectTagging"},
 }
+
+
+def protected_state(s3, version):
+    """Return the bucket's configuration, and the ACL of a version."""
+    names = ("acl", "object-lock", "ownershipControls", "policy", "tagging", "versioning")
+    answers = [s3.on_bucket("GET", name) for name in names]
+    answers.append(s3.on_key("GET", "k", {"acl": "", "versionId": version}).ok())
+    return [answer.body if answer.status == 200 else answer.error for answer in answers]
 
 
 def allowed_operations(root, credential, bucket):
@@ -78,6 +92,7 @@ def allowed_operations(root, credential, bucket):
     version = s3.put("k", b"k").ok().headers["x-amz-version-id"]
     names = {"BUCKET": bucket, "VERSION": version, "UPLOAD": s3.create_upload("parts"), "ETAG": "0"}
     allowed = set()
+    before = protected_state(s3, version)
     with contextlib.closing(Sender(root.ports[0])) as sender:
         for route, sample in samples_of(tables_of(*WITHOUT_MIRROR)):
             has_versions = route.resource == zs3.OBJECT and "versionId" not in sample.line
@@ -95,6 +110,9 @@ def allowed_operations(root, credential, bucket):
                 if route.resource != zs3.SERVICE and not (is_denied(answer) or is_malformed):
                     allowed.add(route.name)
     assert s3.get("k", {"versionId": version}).ok().body == b"k"
+    assert protected_state(s3, version) == before
+    for key in s3.keys(""):
+        assert s3.unsigned("GET", f"/{bucket}/{key}").status == 403
     return allowed
 
 
@@ -110,7 +128,8 @@ def test_a_key_and_its_sessions_get_exactly_the_operations_of_their_preset(prese
         for key in (app, assume_role(app, policy(allow("*")))):
             assert allowed_operations(root, key.credential, "photos") == OPERATIONS[preset]
             assert allowed_operations(root, key.credential, "photos-2") == set()
-        assert allowed_operations(root, narrow.credential, "photos") == IN_BUCKET
+        on_bucket = OPERATIONS[preset] & (IN_BUCKET | {"GetObjectLockConfiguration"})
+        assert allowed_operations(root, narrow.credential, "photos") == on_bucket
         assert app.service().texts("Buckets/Bucket/Name") == ["photos"]
 
 
@@ -148,6 +167,34 @@ def test_a_key_deletes_objects_in_a_bucket_without_versioning(root):
     assert root.keys() == []
 
 
+def acl_with(client, key, group, permission):
+    """Return an object's ACL with one more grant."""
+    grantee = zs3.xml(URI=f"http://acs.amazonaws.com/groups/global/{group}")
+    grant = zs3.GRANT.format("Group", grantee, permission).encode()
+    end = b"</AccessControlList>"
+    return client.on_key("GET", key, "acl").ok().body.replace(end, grant + end)
+
+
+def test_with_the_aws_extension_a_key_stores_no_grant():
+    with zs3.start(extension="users,aws", acl=ROLES) as server:
+        root = raw_client(server)
+        app = add_key(root, "app")
+        root.on_bucket("DELETE", "ownershipControls").ok()
+        root.on_bucket("DELETE", "publicAccessBlock").ok()
+        app.put("k").ok()
+        private = app.on_key("GET", "k", "acl").ok().body
+        app.on_key("PUT", "k", "acl", private).ok()
+        for group, permission in (("AllUsers", "WRITE_ACP"), ("AuthenticatedUsers", "READ")):
+            document = acl_with(app, "k", group, permission)
+            assert app.on_key("PUT", "k", "acl", document).status == 400
+        everyone = 'uri="http://acs.amazonaws.com/groups/global/AllUsers"'
+        for headers in ({"x-amz-acl": "authenticated-read"}, {"x-amz-grant-read-acp": everyone}):
+            assert app.on_key("PUT", "k", "acl", headers=headers).status == 403
+            assert app.on_key("PUT", "k", headers=headers).status == 403
+        assert root.on_key("GET", "k", "acl").body == private
+        root.on_key("PUT", "k", "acl", document).ok()
+
+
 def test_a_key_cannot_publish_an_object(root):
     app = add_key(root, "app")
     public = {"x_amz_acl": "public-read"}
@@ -156,6 +203,7 @@ def test_a_key_cannot_publish_an_object(root):
     app.multipart("parts", [b"a"], **public).ok()
     app.put("grant", x_amz_grant_read='uri="http://acs.amazonaws.com/groups/global/AllUsers"')
     assert app.on_key("PUT", "put", "acl", headers={"x-amz-acl": "public-read"}).status == 403
+    assert app.on_key("PUT", "put", "acl", acl_with(app, "put", "AllUsers", "READ")).status == 403
     for key in ("put", "copy", "parts", "grant"):
         assert app.unsigned("GET", f"/photos/{key}").status == 403
 
@@ -169,6 +217,142 @@ def test_a_key_cannot_lock_an_object(root):
         headers = {f"x_amz_object_lock_{name}": value for name, value in lock.items()}
         assert app.put("k", **digest, **headers).error == "AccessDenied"
     app.put("k", **digest).ok()
+
+
+def retention(mode, year):
+    fields = zs3.xml(Mode=mode, RetainUntilDate=f"{year}-01-01T00:00:00Z") if mode else ""
+    return f"<Retention>{fields}</Retention>".encode()
+
+
+@pytest.mark.parametrize("mode", ["GOVERNANCE", "COMPLIANCE"])
+def test_with_object_lock_a_key_extends_retention_but_never_shortens_it(root, mode):
+    laptop = add_key(root, "laptop", preset="append-only-object-lock")
+    assert laptop.on_bucket("GET", "object-lock").text("ObjectLockEnabled") == "Enabled"
+    lock = {"x_amz_object_lock_mode": mode, "content_md5": md5_base64(b"")}
+    answer = laptop.put("k", x_amz_object_lock_retain_until_date="2133-01-01T00:00:00Z", **lock)
+    version = {"versionId": answer.ok().headers["x-amz-version-id"]}
+
+    def set_retention(body, **headers):
+        headers["content-md5"] = md5_base64(body)
+        return laptop.on_key("PUT", "k", version | {"retention": ""}, body, headers)
+
+    set_retention(retention(mode, 2134)).ok()
+    for bypass in ({}, {"x-amz-bypass-governance-retention": "true"}):
+        for body in (retention(mode, 2133), retention("", 0)):
+            assert set_retention(body, **bypass).error == "AccessDenied"
+        assert laptop.on_key("DELETE", "k", version, headers=bypass).error == "AccessDenied"
+    assert laptop.on_key("GET", "k", "retention").text("RetainUntilDate").startswith("2134")
+
+
+def test_object_lock_reaches_an_existing_bucket_and_keeps_a_default_retention(root):
+    root.on_bucket("PUT").ok()
+    answer = request_key(root, "first", preset="append-only-object-lock").ok()
+    assert json.loads(answer.body)["locked_buckets"] == ["photos"]
+    rule = zs3.xml(DefaultRetention=zs3.xml(Mode="GOVERNANCE", Days=3))
+    fields = zs3.xml(ObjectLockEnabled="Enabled", Rule=rule)
+    body = f"<ObjectLockConfiguration>{fields}</ObjectLockConfiguration>".encode()
+    root.on_bucket("PUT", "object-lock", body, {"content-md5": md5_base64(body)}).ok()
+    second = add_key(root, "second", preset="append-only-object-lock")
+    assert second.on_bucket("GET", "object-lock").text("Rule/DefaultRetention/Days") == "3"
+
+
+# --- The rights that a preset implies ---
+
+EVERY_IMPLIED_RIGHT = {"read ACL", "set ACL", "version attributes", "head", "create"}
+
+
+def implied_rights(root, client, key="team/cat"):
+    """Return which of the requests that no preset's policy allows get through."""
+    set_versioning(root, "Enabled")
+    version = {"versionId": root.put(key).ok().headers["x-amz-version-id"]}
+    size = {"x-amz-object-attributes": "ObjectSize"}
+    answers = {
+        "read ACL": client.on_key("GET", key, "acl"),
+        "set ACL": client.on_key("PUT", key, "acl", root.on_key("GET", key, "acl").body),
+        "version attributes": client.on_key("GET", key, version | {"attributes": ""}, b"", size),
+        "head": client.on_bucket("HEAD"),
+        "create": client.on_bucket("PUT"),
+    }
+    assert {answer.status for answer in answers.values()} <= {200, 403, 409}
+    return {name for name, answer in answers.items() if answer.status != 403}
+
+
+def test_implied_rights_reach_as_far_as_the_preset(root):
+    app = add_key(root, "app", prefix="team")
+    assert implied_rights(root, app) == EVERY_IMPLIED_RIGHT
+    assert implied_rights(root, app, "other/cat") == {"head", "create"}
+    viewer = add_key(root, "viewer", preset="read-only", prefix="team")
+    assert implied_rights(root, viewer) == EVERY_IMPLIED_RIGHT - {"set ACL"}
+    assert implied_rights(root, add_key(root, "stranger", buckets=["videos"])) == set()
+    assert (
+        implied_rights(root, Admin(root).add_service_account("job", "app")) == EVERY_IMPLIED_RIGHT
+    )
+
+
+def test_a_policy_that_somebody_wrote_implies_nothing(root):
+    app = add_key(root, "app", prefix="team")
+    admin = Admin(root)
+    statements = [allow("GetObject PutObject", "photos/*"), allow("GetBucketLocation", "photos")]
+    written = admin.add_user("written", *statements)
+    job = admin.add_service_account("job", "app", policy=policy(*statements))
+    for client in (written, job, assume_role(app, policy(*statements))):
+        assert implied_rights(root, client) == set()
+    both = add_key(root, "both", buckets=["videos"])
+    admin.attach("both-read-write,written", user="both")
+    assert implied_rights(root, both) == set()
+
+
+@pytest.mark.parametrize(
+    ("action", "lost"),
+    [
+        ("GetObject", {"read ACL", "version attributes"}),
+        ("PutObject", {"set ACL"}),
+        ("GetBucketPolicy", {"read ACL"}),
+        ("GetObjectVersionAttributes", {"version attributes"}),
+        ("ListBucket", {"head"}),
+        ("CreateBucket", {"create"}),
+    ],
+)
+def test_a_deny_cancels_an_implied_right(root, action, lost):
+    app = add_key(root, "app", prefix="team")
+    Admin(root).call("add-canned-policy", policy(deny(action)), name="limit").ok()
+    Admin(root).attach("app-read-write,limit", user="app")
+    assert implied_rights(root, app) == EVERY_IMPLIED_RIGHT - lost
+
+
+@pytest.mark.slow
+def test_this_release_and_1_11_read_each_others_keys(tmp_path):
+    copy_extensions("1.11.0", tmp_path / "tools")
+    script = tmp_path / "zs3.py"
+    script.write_bytes(released("zs3.py", RELEASES["1.11.0"]))
+    options = ("--extension=users,object-lock", f"--acl={':'.join(ADMIN)}")
+    data = tmp_path / "data"
+    with Server(*options, data=data, script=script) as earlier:
+        credentials = [
+            add_key(earlier.client(), each, preset=each).credential for each in PRESETS[:3]
+        ]
+        described = stored_keys(earlier.client())
+        assert implied_rights(
+            earlier.client("photos"), earlier.client("photos", credentials[0])
+        ) == {"head"}
+    with Server(*options, data=data) as current:
+        root = current.client("photos")
+        assert stored_keys(root) == described
+        for credential in credentials:
+            assert implied_rights(root, root.using(credential)) >= EVERY_IMPLIED_RIGHT - {"set ACL"}
+        laptop = add_key(root, "laptop", preset="append-only-object-lock")
+    with Server(*options, data=data, script=script) as earlier:
+        earlier.client("photos", laptop.credential).put("k").ok()
+
+
+def test_a_key_neither_resets_its_bucket_nor_creates_it_again(root):
+    app = add_key(root, "app")
+    root.on_bucket("PUT", "acl", headers={"x-amz-acl": "public-read"}).ok()
+    assert app.on_bucket("PUT", headers={"x-amz-acl": "private"}).error == "BucketAlreadyOwnedByYou"
+    assert app.unsigned("GET", "/photos").status == 200
+    root.on_bucket("DELETE").ok()
+    assert app.on_bucket("PUT").error == "AccessDenied"
+    assert root.service().texts("Buckets/Bucket/Name") == []
 
 
 # --- Prefixes ---
@@ -218,6 +402,7 @@ def test_copies_uploads_and_batches_stay_within_the_prefix(root):
         *({"access_key": name} for name in ("root", "wim", "taken", "job")),
         {"preset": "admin"},
         {"preset": None},
+        *({"secret_key": text} for text in ("", "7-chars", "a" * 257, "new\nline", 12345678)),
         {"prefixes": ["a"]},
         {"buckets": [f"bucket-{number}" for number in range(1000)]},
     ],

@@ -13,10 +13,10 @@ import pytest
 import zs3
 from support.boto import raw_client
 from support.checksums import md5_base64
-from support.client import delete_document, head_bytes
+from support.client import delete_document, head_bytes, tagging
 from support.commands import ZS3, started
 from support.presets import add_key, request_key, stored_keys
-from support.servers import Server, distributed
+from support.servers import HERE, Server, distributed
 from support.signatures import ADMIN
 from support.users import Admin
 
@@ -258,6 +258,9 @@ def test_list_says_what_each_key_may_do(server, users):
         ("add new --bucket=other --prefix=\udcff", 1, "UTF-8"),
         ("add new --bucket=other --prefix=a --prefix=b", 2, "only once"),
         ("add new --bucket=other --read-only --append-only", 2, "not allowed"),
+        ("add new --bucket=other --object-lock", 2, "needs --append-only"),
+        ("add new --bucket=other --append-only --object-lock", 1, "extension object-lock"),
+        ("add new --bucket=other --env-file=", 2, "name of a file"),
         ("add new", 2, "--bucket"),
         ("remove bob", 1, "credentials file"),
         ("remove \udcff", 2, "UTF-8"),
@@ -315,7 +318,10 @@ def test_the_banner_and_the_log_mention_stored_users_but_no_secret_key(tmp_path)
     data = tmp_path / "data"
     with Server("--extension=users", f"--acl={':'.join(ADMIN)}", data=data) as first:
         credential = add_key(first.client(), "app").credential
-        first.wait_for_line("POST /_zs3/users")
+        first.wait_for_line("created the access key 'app'")
+        add_key(first.client(), "old")
+        first.client().request("DELETE", "/_zs3/users", {"accessKey": "old"}).ok()
+        first.wait_for_line("removed the access key 'old'")
     with Server("--extension=users", data=data) as second:
         second.wait_for_line("stored access keys: 1")
     with Server(data=data) as third:
@@ -333,13 +339,55 @@ def test_in_a_cluster_the_command_names_the_line_for_the_credentials_file(users,
             ("--bucket=photos --bucket=docs", " writer@photos+docs:app:SECRET_KEY "),
             ("--bucket=photos --read-only", " reader@photos:app:SECRET_KEY "),
             ("--bucket=photos --prefix=team", " anyone:app:SECRET_KEY "),
-            ("--bucket=photos --append-only", "enable their versioning"),
+            ("--bucket=photos --append-only", "enable versioning"),
+            ("--bucket=photos --append-only --object-lock", "enable Object Lock"),
             ("--bucket=Photos", "Check the user's name and the buckets' names"),
         ):
             status, output, messages = users(node, "add", "app", *options.split())
             assert (status, output) == (1, "") and line in messages
         assert "Delete the line for bob" in users(node, "remove", "bob")[2]
         assert "bob" in users(node, "list")[1]
+
+
+@pytest.mark.slow
+def test_with_the_advised_policy_a_clusters_writer_is_append_only(users, tmp_path):
+    roles = f"{ROLES},writer@backups:laptop:laptop-secret"
+    with Server(*distributed([]), f"--acl={roles}", data=tmp_path / "data") as node:
+        advice = users(node, "add", "laptop", "--bucket=backups", "--append-only")[2]
+        policy = advice[advice.index("{") :]
+        guide = (HERE / "docs/guides/versioning.md").read_text(encoding="utf-8")
+        in_guide = json.JSONDecoder().raw_decode(guide[guide.index('{"Version"') :])[0]
+        assert json.loads(policy) == in_guide
+        root = node.client("backups", ("admin", "root", "root-secret"))
+        root.on_bucket("PUT").ok()
+        enabled = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
+        root.on_bucket("PUT", "versioning", enabled).ok()
+        root.on_bucket("PUT", "policy", policy.encode()).ok()
+        laptop = root.using(("writer", "laptop", "laptop-secret"))
+        version = {"versionId": laptop.put("db").ok().headers["x-amz-version-id"]}
+        public = {"x-amz-acl": "public-read"}
+        for query in ({}, version):
+            tags = query | {"tagging": ""}
+            assert laptop.on_key("PUT", "db", tags, tagging([("kind", "scratch")])).status == 403
+            assert laptop.on_key("DELETE", "db", tags).status == 403
+            assert laptop.on_key("PUT", "db", query | {"acl": ""}, headers=public).status == 403
+        assert laptop.on_key("PUT", "new", headers=public).status == 403
+        assert laptop.on_key("DELETE", "db", version).status == 403
+        laptop.delete("db").ok()
+        laptop.get("db", version).ok()
+
+
+@pytest.mark.slow
+def test_the_log_mentions_an_ignored_acl_once_for_each_key_across_workers(tmp_path):
+    options = ("--extension=users", "--workers=3", f"--acl={':'.join(ADMIN)}")
+    with Server(*options, data=tmp_path) as server:
+        for name in ("blog", "shop"):
+            app = add_key(server.client(), name)
+            app.put("private", x_amz_acl="private").ok()
+            for _ in range(12):
+                app.using(app.credential).put("k", x_amz_acl="public-read").ok()
+        server.wait_for_line("ignoring the ACL public-read from 'shop'")
+    assert re.findall(r"ignoring the ACL \S+ from '(\w+)'", str(server.lines)) == ["blog", "shop"]
 
 
 @pytest.mark.slow
