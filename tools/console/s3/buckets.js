@@ -15,6 +15,8 @@ function permissionsOf({ headers }) {
  *   versioning    "Enabled" or "Suspended", or undefined if the bucket has never had versioning
  *   publicAccess  "yes", "no" or "partly", or null if that is unknown
  *   quota         the bucket's quota in bytes, as a string, or null
+ *   s3Port        the S3 port, if the console has a port of its own, or else null
+ *   homeFolders   for the list of buckets: the folders to which the user is limited, if any
  */
 async function getAccess(folder, options) {
   const bucket = bucketOf(folder);
@@ -26,6 +28,8 @@ async function getAccess(folder, options) {
     versioning: textOf(response.xml, "Status"),
     publicAccess: response.headers.get("x-zs3-public"),
     quota: response.headers.get("x-zs3-quota"),
+    s3Port: response.headers.get("x-zs3-port"),
+    homeFolders: response.headers.get("x-zs3-folders")?.split(",").map(decodeURIComponent),
   };
 }
 

@@ -4,6 +4,7 @@ const PRESET_NAMES = {
   "read-write": "Read and write",
   "read-only": "Read only",
   "append-only": "Append only, for backups (enables versioning)",
+  "append-only-object-lock": "Append only, with Object Lock (permanent)",
 };
 
 /** Return a warning if a secret key would cross the network unencrypted, or else "". */
@@ -45,8 +46,14 @@ function newUserForm(bucketNames) {
 
 /** Return the settings that make clients use a new key, by the name of their format. */
 function clientSettings({ access_key, secret_key }) {
+  const endpoint = s3Endpoint();
+  if (endpoint.protocol === "http:" && endpoint.hostname === "localhost") {
+    endpoint.hostname = "127.0.0.1"; // or the JavaScript SDK would look up BUCKET.localhost
+  }
   const variables = [
-    `AWS_ENDPOINT_URL=${location.origin}`,
+    `AWS_ENDPOINT_URL=${endpoint.origin}`,
+    `AWS_REGION=${REGION}`,
+    `AWS_DEFAULT_REGION=${REGION}`,
     `AWS_ACCESS_KEY_ID=${access_key}`,
     `AWS_SECRET_ACCESS_KEY=${secret_key}`,
   ];
@@ -56,39 +63,66 @@ function clientSettings({ access_key, secret_key }) {
       `[${access_key}]`,
       "type = s3",
       "provider = Other",
-      `endpoint = ${location.origin}`,
+      `endpoint = ${endpoint.origin}`,
       `access_key_id = ${access_key}`,
       `secret_access_key = ${secret_key}`,
-      "no_check_bucket = true", // otherwise, rclone tries to create the bucket
     ],
     "Env file (Docker, systemd)": variables,
   };
 }
 
-function showNewKey(key) {
+/** Return the secret key with its own Copy button. */
+function secretField(secretKey) {
+  const text = element("textarea", { readOnly: true, rows: 1, value: secretKey });
+  text.ariaLabel = "Secret key";
+  return element("div", { className: "secret" }, text, copyButton(text));
+}
+
+/** Return a menu with the settings for each kind of client, and the button that copies them. */
+function settingsField(key) {
   const settings = clientSettings(key);
   const menu = element("select", {}, ...Object.keys(settings).map((name) => new Option(name)));
   const text = element("textarea", { readOnly: true, rows: 7 });
-  const copy = copyButton(text);
+  const copy = copyButton(text, "Copy settings");
   menu.onchange = () => {
     text.value = `${settings[menu.value].join("\n")}\n`;
-    copy.textContent = "Copy";
+    copy.textContent = "Copy settings";
   };
   menu.onchange();
+  return { field: element("label", {}, "Settings for", menu, text), copy };
+}
+
+function confirmDiscarding() {
+  const text = "It cannot be shown again. If you have not copied it, go back.";
+  return askToDestroy("Discard the secret key?", text, ["Discard", "Go back"]);
+}
+
+/** Show a new key until the admin clicks Close. Escape and the browser's Back button ask first. */
+async function showNewKey(key) {
+  const settings = settingsField(key);
   const facts = factList([
     ["Access key", key.access_key],
-    ["Secret key", key.secret_key],
     ["Permissions", key.permissions],
     ["Created buckets", key.created_buckets.join(", ")],
     ["Enabled versioning in", key.versioned_buckets.join(", ")],
+    ["Enabled Object Lock in", key.locked_buckets?.join(", ")],
   ]);
   const content = [
     element("strong", {}, "Copy the secret key now. It is shown only this once."),
+    secretField(key.secret_key),
     facts,
-    element("label", {}, "Settings for", menu, text),
+    settings.field,
     plainHttpWarning(),
   ];
-  return openDialog(`Added ${key.access_key}`, content, [copy, answerButton("Close")]).answer;
+  let isDone = false;
+  const close = answerButton("Close");
+  close.onclick = () => {
+    isDone = true;
+  };
+  while (!isDone) {
+    await openDialog(`Added ${key.access_key}`, content, [settings.copy, close]).answer;
+    isDone ||= Boolean(await confirmDiscarding());
+  }
 }
 
 /** Ask for a new user until the server accepts it, or the admin cancels. */

@@ -5,6 +5,12 @@ function answerButton(name) {
   return element("button", { value: name }, name);
 }
 
+/** Ask whether to do something that cannot be undone, and return the answer as ask() does. */
+function askToDestroy(title, text, [action, cancel]) {
+  const button = Object.assign(answerButton(action), { className: "destructive" });
+  return openDialog(title, [text], [button, answerButton(cancel)]).answer;
+}
+
 /**
  * Open a dialog, and return {dialog, answer}. The first button is the main button, and the last
  * button cancels. `answer` resolves to the name of the clicked button, or to "" on canceling.

@@ -112,7 +112,7 @@ function renderConnectionHelp() {
   const isPlain = /^[\w.@-]+$/.test(accessKey);
   const quoted = isPlain ? accessKey : `'${accessKey.replaceAll("'", "'\\''")}'`;
   $("connect-commands").textContent = [
-    `export AWS_ENDPOINT_URL_S3=${location.origin}`,
+    `export AWS_ENDPOINT_URL_S3=${s3Endpoint().origin}`,
     `export AWS_ACCESS_KEY_ID=${quoted}`,
     "export AWS_SECRET_ACCESS_KEY=YOUR_SECRET_KEY",
     may("admin") ? "aws s3 mb s3://my-bucket" : "aws s3 ls",

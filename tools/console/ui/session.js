@@ -21,6 +21,20 @@ async function startSession() {
   }
 }
 
+/** Return the URL at which applications reach the server. */
+function s3Endpoint() {
+  const url = new URL(location.origin);
+  url.port = session?.access.s3Port ?? url.port;
+  return url;
+}
+
+/** Return the user's only folder inside the place that a URL fragment names, or else "". */
+function homeFolderBelow(hash) {
+  const place = newView(hash).folder;
+  const folders = (session.access.homeFolders ?? []).filter((name) => name.startsWith(place));
+  return folders.length === 1 && folders[0] !== place ? folders[0] : "";
+}
+
 function renderAccount() {
   const role = parseRole(session.access.role ?? "");
   $("user-name").textContent = credentials.accessKey;
@@ -64,6 +78,10 @@ function signOut() {
 }
 
 async function showFolderPage() {
+  const home = homeFolderBelow(location.hash);
+  if (home) {
+    history.replaceState(null, "", hashOf(home)); // the user may not list the folders above it
+  }
   const hash = location.hash || "#/";
   showPage("folder");
   if (hash !== view.hash) {

@@ -52,12 +52,12 @@ function lifetimeMenu(publicAccess) {
   return menu;
 }
 
-function copyButton(textarea) {
-  const button = element("button", { type: "button" }, "Copy");
+function copyButton(textarea, name = "Copy") {
+  const button = element("button", { type: "button" }, name);
   button.onclick = () => {
     textarea.select();
     // Unlike navigator.clipboard, execCommand also works over HTTP.
-    button.textContent = document.execCommand("copy") ? "Copied" : "Copy";
+    button.textContent = document.execCommand("copy") ? "Copied" : name;
   };
   return button;
 }

@@ -1,5 +1,13 @@
 // The page "Users", for admins of all buckets. Its lists never contain a secret key.
 
+// `zs3 users list` has the same words.
+const ROLE_WORDS = new Map([
+  ["admin", "read, write, publish, configure and delete {}"],
+  ["writer", "read, write and publish {}"],
+  ["reader", "read {}"],
+  ["anyone", "do what anonymous clients can, and what bucket policies grant it"],
+]);
+
 /** Split a role such as "writer@photos+docs" into its name and a text that lists its buckets. */
 function parseRole(role) {
   const [name, buckets] = role.split("@");
@@ -12,15 +20,32 @@ function accessKeyCell(user) {
   return element("td", {}, user.access_key, mark);
 }
 
-function userRow(user) {
-  const role = parseRole(user.role);
+function describeRole(role) {
+  const { name, buckets = "all buckets" } = parseRole(role);
+  const words = ROLE_WORDS.get(name) ?? `do what the role ${name} allows in {}`;
+  return role === "admin" ? "do everything" : words.replace("{}", buckets);
+}
+
+/** Return a row of the table. A key that does not work now is grayed out. */
+function userRow(user, { isActive, state, permissions, buttons }) {
   return element(
     "tr",
-    {},
+    { className: isActive ? "" : "disabled" },
     accessKeyCell(user),
-    element("td", { className: "role" }, role.name),
-    element("td", {}, role.buckets ?? "All buckets"),
+    element(
+      "td",
+      { className: "state" },
+      element("span", { className: isActive ? "" : "badge" }, state),
+    ),
+    element("td", { className: "permissions" }, permissions),
+    element("td", {}, buttons ? element("div", { className: "row" }, ...buttons) : ""),
   );
+}
+
+/** Return the row of a user from the credentials file, which the console cannot change. */
+function roleRow(user) {
+  const permissions = describeRole(user.role);
+  return userRow(user, { isActive: true, state: "Enabled (role)", permissions });
 }
 
 function describeState({ enabled, active, expires }) {
@@ -48,29 +73,25 @@ function toggleAccount(account) {
 async function confirmRemoval({ access_key, parent }) {
   const affected = parent ? "This access key" : "This access key and any service accounts it has";
   const text = `${affected} will stop working at once. Its files stay. You cannot undo this.`;
-  if (await ask(`Remove ${access_key}?`, [text], ["Remove user", "Cancel"])) {
+  if (await askToDestroy(`Remove ${access_key}?`, text, ["Remove user", "Cancel"])) {
     await removeKey(access_key).finally(loadUsersPage);
   }
 }
 
 /** Return the row of a stored user or a service account. */
 function accountRow(account) {
-  const actions = {
-    Policy: showPolicy,
-    [account.enabled ? "Disable" : "Enable"]: toggleAccount,
-    Remove: confirmRemoval,
-  };
-  const buttons = Object.entries(actions).map(([name, act]) =>
-    element("button", { onclick: () => act(account) }, name),
-  );
-  return element(
-    "tr",
-    {},
-    accessKeyCell(account),
-    element("td", {}, account.permissions),
-    element("td", { className: "state" }, describeState(account)),
-    element("td", {}, element("div", { className: "row" }, ...buttons)),
-  );
+  const button = (name, act, className = "") =>
+    element("button", { className, onclick: () => act(account) }, name);
+  return userRow(account, {
+    isActive: account.active,
+    state: describeState(account),
+    permissions: account.permissions,
+    buttons: [
+      button("Policy", showPolicy),
+      button(account.enabled ? "Disable" : "Enable", toggleAccount),
+      button("Remove", confirmRemoval, "destructive"),
+    ],
+  });
 }
 
 function byAccessKey(a, b) {
@@ -85,7 +106,6 @@ function userProblems(report) {
 
 async function loadUsersPage() {
   $("user-table").hidden = true; // an old list must not look current
-  $("account-table").hidden = true;
   $("user-count").textContent = "Asking the server...";
   try {
     const report = await getStatus();
@@ -95,11 +115,12 @@ async function loadUsersPage() {
       element("p", { className: "card bad" }, text),
     );
     $("user-problems").replaceChildren(...problems);
-    $("user-list").replaceChildren(...report.users.sort(byAccessKey).map(userRow));
-    $("account-list").replaceChildren(...keys.sort(byAccessKey).map(accountRow));
+    $("user-list").replaceChildren(
+      ...report.users.sort(byAccessKey).map(roleRow),
+      ...keys.sort(byAccessKey).map(accountRow),
+    );
     $("user-count").textContent = plural(report.users.length + keys.length, "user");
     $("user-table").hidden = false;
-    $("account-table").hidden = keys.length === 0;
     $("add-user").hidden = !canStore;
     $("add-user").onclick = () => addUser(report.buckets ?? []).finally(loadUsersPage);
     $("extension-help").hidden = canStore || Boolean(report.cluster);
