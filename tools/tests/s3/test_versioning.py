@@ -13,7 +13,7 @@ import zs3
 from support.checksums import md5_base64
 from support.client import Answer, Client, race
 from support.forms import BOUNDARY, post_form, signed_form
-from support.marks import seeds
+from support.marks import quick_on_cluster, seeds
 from support.samples import AWKWARD_KEYS
 from support.signatures import ADMIN, READER, WRITER
 from support.versions import Row, delete, id_of, set_versioning, state_of, version_pages, versions
@@ -96,6 +96,7 @@ def test_an_unversioned_bucket_has_no_version_ids(s3: Client) -> None:
     assert state_of(s3) == ""
 
 
+@quick_on_cluster
 def test_a_deletion_leaves_a_delete_marker(vs3: Client) -> None:
     """If suspended, the marker replaces the version null. The key need not exist."""
     for key in ("k", "missing"):
@@ -122,6 +123,7 @@ def test_aborting_an_upload_with_a_version_id_is_InvalidArgument(vs3: Client) ->
     vs3.get("k", {"versionId": version}).ok()
 
 
+@quick_on_cluster
 def test_a_delete_marker_is_deleted_once(vs3: Client) -> None:
     marker = vs3.delete("k").ok().headers["x-amz-version-id"]
     for is_marker in ("true", None):
@@ -130,6 +132,7 @@ def test_a_delete_marker_is_deleted_once(vs3: Client) -> None:
         assert headers.get("x-amz-delete-marker") == is_marker
 
 
+@quick_on_cluster
 def test_a_deletion_with_a_version_id_deletes_that_version(vs3: Client) -> None:
     """If it was the latest one, the previous version is the current one again."""
     set_versioning(vs3, zs3.ENABLED)
@@ -178,12 +181,14 @@ def test_an_empty_version_id_is_InvalidArgument(vs3: Client) -> None:
     assert vs3.get("k").ok().body == b"old"
 
 
+@quick_on_cluster
 def test_a_delete_marker_is_not_copied(vs3: Client) -> None:
     marker = vs3.delete("k").ok().headers["x-amz-version-id"]
     source = {"x-amz-copy-source": f"{vs3.bucket}/k?versionId={marker}"}
     assert vs3.on_key("PUT", "k", headers=source).error == "InvalidRequest"
 
 
+@quick_on_cluster
 def test_delete_objects_deletes_versions_and_adds_delete_markers(vs3: Client) -> None:
     set_versioning(vs3, zs3.ENABLED)
     version = id_of(vs3.put("v", b"x"))
@@ -214,6 +219,7 @@ def test_delete_objects_deletes_versions_and_adds_delete_markers(vs3: Client) ->
     ]
 
 
+@quick_on_cluster
 def test_write_conditions_are_checked_against_the_current_version(vs3: Client) -> None:
     """A delete marker counts as no object."""
     etag = vs3.head("k").etag

@@ -79,8 +79,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         if "core" in marks and hasattr(os, "setxattr"):
             stores.insert(0, "core")
         if "one_store" not in marks and sys.platform != "win32":
-            # The quick run checks only the core tests against a cluster.
-            speed = () if "core" in marks else pytest.mark.slow
+            speed = () if marks & {"core", "quick_on_cluster"} else pytest.mark.slow
             stores.append(pytest.param("three nodes", marks=speed))
             if "core" in marks:
                 stores.append(pytest.param("core nodes", marks=pytest.mark.slow))

@@ -12,6 +12,9 @@ one_store = pytest.mark.one_store
 # The test also runs against part 1 of zs3.py alone.
 core = pytest.mark.core
 
+# The run against three nodes is not marked slow. Use it where a cluster has code of its own.
+quick_on_cluster = pytest.mark.quick_on_cluster
+
 long_keys = pytest.mark.skipif(
     not is_possible("k" * 1024), reason="paths are too short on this system"
 )
