@@ -10,7 +10,7 @@ import contextlib
 import itertools
 import json
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from zs3 import NO_RECORD, Version, Versions
@@ -34,6 +34,19 @@ class LockRow(NamedTuple):
         """Return whether a saved row may describe the same version."""
         has_lost_metadata = self.etag.endswith(NO_RECORD)
         return self.etag == saved.etag or (has_lost_metadata and self.size == saved.size)
+
+    def protects_as_much_as(self, other: LockRow) -> bool:
+        """Return whether each of this row's locks is at least as strong as the other row's lock."""
+        is_retained = self.retention == other.retention
+        is_retained |= is_stronger(RETENTION, self.retention, other.retention)
+        return is_retained and (self.legal_hold == "ON" or other.legal_hold != "ON")
+
+    def after_requests(self, own: LockRow, named: Collection[str]) -> LockRow:
+        """Return this saved row with those of the source's locks that requests have named."""
+        return self._replace(
+            retention=own.retention if "retention" in named else self.retention,
+            legal_hold=own.legal_hold if "legal-hold" in named else self.legal_hold,
+        )
 
     def with_locks_of(self, other: LockRow) -> LockRow:
         """Return this row with the other row's locks, where they protect more."""
@@ -59,15 +72,15 @@ def objects_of(listing: Iterable[Version], key: str) -> list[Version]:
     return [version for version in versions if not version.is_marker]
 
 
-def local_rows(versions: Versions, bucket: str, key: str) -> list[LockRow]:
-    """Return the rows of the source's versions."""
-    infos = (each.info for each in objects_of(versions.scan(bucket, key, "", "", ""), key))
-    return [
-        LockRow(
+def local_rows(versions: Versions, bucket: str, key: str) -> dict[str, LockRow]:
+    """Return the rows of the source's versions, by version ID."""
+    infos = {each.id: each.info for each in objects_of(versions.scan(bucket, key, "", "", ""), key)}
+    return {
+        version: LockRow(
             info.etag, info.size, info.headers.get(RETENTION, ""), info.headers.get(LEGAL_HOLD, "")
         )
-        for info in infos
-    ]
+        for version, info in infos.items()
+    }
 
 
 def locks_document(key: str, rows: Sequence[LockRow]) -> bytes:
@@ -124,28 +137,35 @@ def merge_rows(
     own: Sequence[LockRow],
     saved: Sequence[LockRow],
     list_copies: Callable[[], list[Version]],
-    may_release: bool,
+    named: Sequence[Collection[str]],
 ) -> tuple[list[LockRow], list[LockRow]]:
     """Return the rows to save, and the saved locks that the source's own versions have lost.
 
-    `may_release` says that a client has changed a lock, so a weaker lock is intended."""
+    `named` has, for each of the `own` rows, the subresources with which clients have changed its
+    locks. Only those locks may become weaker."""
     changed = unpaired(own, saved)
     missing: list[tuple[LockRow, int | None]] = []  # with the position of a look-alike in `own`
-    for row in unpaired(saved, own).values():
-        at = next((at for at, each in changed.items() if each.may_be(row)), None)
-        twin = None if at is None else changed.pop(at)
-        is_superseded = twin and (may_release or twin.with_locks_of(row) == twin)
-        if not is_superseded:
-            missing.append((row, at))
+    # Begin with the oldest: of several versions with one content, an old backup lacks the newest.
+    for row in reversed(unpaired(saved, own).values()):
+        at = next((at for at in reversed(changed) if changed[at].may_be(row)), None)
+        if at is None:
+            missing.insert(0, (row, None))
+            continue
+        remaining = row.after_requests(own[at], named[at])
+        if not changed.pop(at).protects_as_much_as(remaining):
+            missing.insert(0, (remaining, at))
     rows = list(own)
     lost: list[LockRow] = []
-    if not any(row.is_locked for row, _ in missing):
+    if not missing:
         return rows, lost
-    matched = match_rows([*own, *(row for row, _ in missing)], list_copies())
+    copies = list_copies()
+    matched = match_rows([*own, *(row for row, _ in missing)], copies)
+    has_locks = any(row.is_locked for row, _ in missing)
     for position, (row, at) in enumerate(missing, len(own)):
         if at is not None and not (at in matched and position in matched):  # it is one version
             rows[at] = row.with_locks_of(own[at])
             lost.append(row)
-        elif position in matched:
+        # A restore needs a row for the target's latest version, or its lock could be unsaved.
+        elif position in matched and (has_locks or matched[position] is copies[0]):
             rows.append(row)
     return rows, lost

@@ -19,7 +19,17 @@ RESYNC = "resync"
 
 SETTING = "./"  # a change of a bucket's setting has the key ./NAME, which no object can have
 ANY_OBJECT = "*"  # up to version 1.8, an entry did not say which object the client had replaced
-STORED_FIELDS = ("bucket", "key", "kind", "began", "version", "replaced", "expired", "copied_from")
+STORED_FIELDS = (
+    "bucket",
+    "key",
+    "kind",
+    "began",
+    "version",
+    "replaced",
+    "expired",
+    "copied_from",
+    "lock",
+)
 
 Place = tuple[str, str]  # a bucket and a key
 
@@ -35,6 +45,7 @@ class Change(NamedTuple):
     replaced: str = ""  # the ETag of the object that was replaced or deleted, if there was one
     expired: bool = False  # by a lifecycle rule
     copied_from: str = ""  # the BUCKET/KEY that CopyObject read
+    lock: str = ""  # "SUBRESOURCE VERSION_ID" of the lock that a client has set or released
     name: str = ""  # of the queue entry; what a resync finds has none
     is_confirmed: bool = True  # otherwise, the server crashed, perhaps before it made the change
     position: int = 0  # in the backlog

@@ -7,10 +7,12 @@ A client may delete private objects, and then add an Allow or remove a Deny. The
 just wait for these deletions, because it may also protect later uploads. So it is saved at once
 with the label OUT_OF_ORDER, and again without the label when the earlier changes have arrived.
 
-Only a client's change removes a saved setting or lock, even with --mirror-overwrite. If a resync
-finds that a setting is gone, the disk may have lost it or a restore may have withheld it, so the
-document stays. A policy or lifecycle rules then get the label too, with the value GONE: a client
-may have removed them, and uploaded objects to keep or to hide."""
+Only a client's change removes a saved setting or lock, even with --mirror-overwrite, and only the
+one that it names. If a resync finds that a setting is gone, the disk may have lost it or a restore
+may have withheld it. If the source has another setting, and never had the saved setting, it may be
+an old backup. In both cases, the document stays. A policy or lifecycle rules then get the label
+too, with the value GONE: a client may have removed them, and uploaded objects to keep or to hide.
+"""
 
 from __future__ import annotations
 
@@ -42,9 +44,11 @@ from ..._shared.saved_locks import (
     objects_of,
     parse_rows,
 )
-from .changes import SETTING, TAGGING, Change, Outcome, Turn
+from .changes import SETTING, Change, Outcome, Turn
 from .evidence import Sides
 from .records import ACCEPTED, Receipt, digest
+
+EMPTY_MD5 = md5_of([]).hex()
 
 
 def configuration_document(store: Store, bucket: str, name: str) -> bytes:
@@ -101,7 +105,8 @@ class SavedSettings:
         store = self._sides.store
         has_locks = self._is_enabled and has_object_lock(store, bucket)
         versions = versions_in(store, bucket) if has_locks else None
-        own = local_rows(versions, bucket, key) if versions else []
+        by_version = local_rows(versions, bucket, key) if versions else {}
+        own = list(by_version.values())
         if not own:
             return Outcome.UNCHANGED
         stored = object_of(self._target.current(bucket, locks_key(key)))
@@ -111,12 +116,12 @@ class SavedSettings:
         saved = self._saved_rows(bucket, stored) if stored else []
         if stored and adds_locks(own, saved) and not self._may_replace(turn, stored):
             return Outcome.DIFFERENT
+        requested = [change.lock.partition(" ") for change in self._requests(turn)]
         rows, lost = merge_rows(
             own,
             saved,
             lambda: objects_of(self._target.scan(bucket, has_versions, key), key),
-            # A change of tags names its version, and a change of a lock does not.
-            any(each.kind == TAGGING and not each.version for each in self._requests(turn)),
+            [{name for name, _, named in requested if named == version} for version in by_version],
         )
         if rows != saved:
             self._put(bucket, locks_key(key), locks_document(key, rows), "")
@@ -175,7 +180,7 @@ class SavedSettings:
         return not is_gone and self._sides.pairing.covers(stored.modified)
 
     def _report_lack(self, bucket: str, key: str, lacking: str) -> Outcome:
-        """Report that only the target has a setting or lock, until the owner accepts that."""
+        """Report that the source lacks a saved setting or lock, until the owner accepts that."""
         place = bucket, SETTING + key
         acceptance = Receipt(ACCEPTED, digest(lacking), 0.0, False)
         if self._sides.overwrites:
@@ -184,26 +189,53 @@ class SavedSettings:
         return Outcome.UNCHANGED if is_accepted else Outcome.DIFFERENT
 
     def _forget_acceptance(self, bucket: str, key: str) -> None:
-        """Make sure that a later loss of a setting or lock is reported again."""
+        """Make sure that a later loss of a lock is reported again."""
         if self._sides.receipts.get((bucket, SETTING + key)):
             self._sides.receipts.set((bucket, SETTING + key), None)
 
+    def _receipt(self, bucket: str, md5: str) -> Receipt:
+        """Return the record that this very directory has had a saved setting."""
+        # A new bucket may take the place of a lost bucket, whose settings it has never had.
+        info = None if md5 == EMPTY_MD5 else existing(self._sides.store.stat_bucket, bucket)
+        holder = f"{self._sides.pairing.since} {int(info.created) if info else ''}"
+        return Receipt(digest(holder), digest(md5), 0.0, False)
+
+    def _is_successor(self, turn: Turn, stored: ObjectInfo) -> bool:
+        """Return whether the source's setting came after a saved setting, without a queued change.
+
+        A client may have changed the setting while the mirror was off."""
+        bucket = turn.place[0]
+        pairing = self._sides.pairing
+        md5 = stored.headers.get(DIGEST)
+        is_risky = stored.key.removeprefix(CONFIGURATION_PREFIX) in RISKY_NAMES
+        if not md5 or not (stored.size or is_risky):  # there is nothing to lose
+            return self._may_replace(turn, stored)
+        if stored.headers.get(OUT_OF_ORDER) == GONE:
+            return False
+        if not self._sides.store.local_files:  # only the node that saved it has a receipt
+            return pairing.covers(stored.modified)
+        if receipt := self._sides.receipts.get((bucket, SETTING + stored.key)):
+            return receipt == self._receipt(bucket, md5)
+        # An old backup must not bring back a policy or lifecycle rules that a client has deleted.
+        return not (stored.size or pairing.is_backup) and self._may_replace(turn, stored)
+
     def _save(self, turn: Turn, key: str, body: bytes) -> Outcome:
-        """Store a setting. Only a client's change removes a document that may be the only copy."""
+        """Store a setting. A document that may be the only copy, or the newer one, stays."""
         bucket = turn.place[0]
         stored = object_of(self._target.current(bucket, key))
         is_same = has_body(stored, body)
-        if body:
-            self._forget_acceptance(bucket, key)
-        if stored and is_same and OUT_OF_ORDER not in stored.headers:
-            return Outcome.UNCHANGED
-        if stored and stored.size and not (body or self._requests(turn)):
+        md5 = md5_of([body]).hex()
+        is_unasked = not (is_same or self._requests(turn))
+        if stored and is_unasked and not (body and self._is_successor(turn, stored)):
             if self._may_replace(turn, stored):  # an old backup must not put it in doubt
                 self._label(bucket, stored, GONE)
-            return self._report_lack(bucket, key, stored.headers.get(DIGEST, ""))
-        if stored and not (is_same or self._may_replace(turn, stored)):
-            return Outcome.DIFFERENT
-        is_early = not turn.may_delete and may_grant(key, body, stored)
-        if not (is_same and is_early):
+            difference = stored.headers.get(DIGEST, "") + (md5 if body else "")
+            return self._report_lack(bucket, key, difference)
+        is_current = stored and is_same and OUT_OF_ORDER not in stored.headers
+        is_early = not (is_current or turn.may_delete) and may_grant(key, body, stored)
+        if not (is_current or (is_same and is_early)):
             self._put(bucket, key, body, "true" if is_early else "")
+        receipt = self._receipt(bucket, md5)  # it also ends an acceptance
+        if self._sides.receipts.get((bucket, SETTING + key)) != receipt:
+            self._sides.receipts.set((bucket, SETTING + key), receipt)
         return Outcome.HELD if is_early else Outcome.UNCHANGED

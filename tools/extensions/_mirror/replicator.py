@@ -83,6 +83,8 @@ class Replicator:
             outcome = job.send_current(self._sides.store)
         self._unlisted.check(bucket, key, versions, is_new=job.current is None)
         is_there = outcome in (Outcome.SENT, Outcome.UNCHANGED)
-        if is_there and self._settings.save_locks(turn, bool(versions)) is Outcome.DIFFERENT:
+        # An old backup's latest version may differ, but a client can still lock its versions.
+        must_save = is_there or (outcome is Outcome.DIFFERENT and any(c.lock for c in turn.changes))
+        if must_save and self._settings.save_locks(turn, bool(versions)) is Outcome.DIFFERENT:
             return Outcome.DIFFERENT
         return outcome

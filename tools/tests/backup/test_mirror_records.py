@@ -15,7 +15,19 @@ from tools.extensions._mirror.records import Pairing, Receipt, Receipts, digest
 
 @pytest.mark.parametrize("is_confirmed", [True, False])
 def test_the_queue_keeps_every_field_of_a_change(is_confirmed):
-    change = Change("photos", "k", DELETION, 5.0, "id", "etag", True, "logs/a", "1", is_confirmed)
+    change = Change(
+        "photos",
+        "k",
+        DELETION,
+        5.0,
+        "id",
+        "etag",
+        True,
+        "logs/a",
+        "retention v1",
+        "1",
+        is_confirmed,
+    )
     message = json.loads(json.dumps(change.message()))
     assert parse_entry(zs3.QueueEntry("1", message, is_confirmed)) == change
 

@@ -12,7 +12,7 @@ import zs3
 from support.checksums import md5_base64
 from support.mirrors import EXPIRED, tag
 from support.recovery import Site, run_command
-from support.writes import configure, deny_reading, set_legal_hold
+from support.writes import LOCKABLE, configure, deny_reading, set_legal_hold
 from tools._shared.reserved_keys import (
     CONFIGURATION_PREFIX,
     LEGAL_HOLD,
@@ -147,6 +147,72 @@ def test_an_old_backup_does_not_bring_back_what_a_client_has_changed(site):
     site.switch_to(backup)
     assert site.status()["mirror"]["differences"] == 2
     assert site.there.get(locks_key("k")).body == saved and b"new" in site.there.get(POLICY).body
+
+
+def test_setting_a_lost_lock_again_keeps_the_other_saved_locks(site):
+    first, second = upload(site, b"first"), upload(site, b"second")
+    backup = shutil.copytree(site.data, site.top / "backup")
+    retention = zs3.xml(Mode="COMPLIANCE", RetainUntilDate="2099-01-01T00:00:00Z")
+    body = zs3.xml(Retention=retention).encode()
+    query = {"retention": "", "versionId": second}
+    site.here.on_key("PUT", "k", query, body, {"content-md5": md5_base64(body)}).ok()
+    for version in first, second:
+        set_legal_hold(site.here, "k", version).ok()
+    upload(site, b"third")
+    site.switch_to(backup)
+    set_legal_hold(site.here, "k", second, "OFF").ok()
+    recover(site)
+    assert locks(site) == [
+        (b"first", None, True),
+        (b"second", "COMPLIANCE", False),
+        (b"third", None, False),
+    ]
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_overwriting_from_an_old_backup_keeps_the_newer_policy(site, is_deleted):
+    deny_reading(site.here, "old").ok()
+    backup = shutil.copytree(site.data, site.top / "backup")
+    (site.here.on_bucket("DELETE", "policy") if is_deleted else deny_reading(site.here, "new")).ok()
+    newer = site.there.get(POLICY).ok().body
+    site.switch_to(backup, mirror_overwrite=True)
+    site.start()
+    assert site.there.get(POLICY).body == newer and site.problems() == ""
+    assert site.restore("--saved-configuration", into=site.top / "later") == 1
+    assert "not restored: 'photos?policy'" in site.output
+    deny_reading(site.here, "old").ok()
+    recover(site)
+
+
+def test_a_setting_that_was_changed_while_the_mirror_was_off_is_saved(site):
+    for key in "first", "second":
+        site.start(mirror="")
+        deny_reading(site.here, key).ok()
+        site.start()
+        assert site.problems() == "" and key.encode() in site.there.get(POLICY).body
+
+
+def test_a_new_bucket_in_the_place_of_a_lost_bucket_keeps_its_saved_default_retention(site):
+    rule = (
+        b"<Rule><DefaultRetention><Mode>COMPLIANCE</Mode><Days>9</Days></DefaultRetention></Rule>"
+    )
+    configure(site.here, "object-lock", LOCKING.replace(b"Enabled></", b"Enabled>%s</" % rule)).ok()
+    site.clock.seconds += 20
+    for path in site.bucket, site.data / ".meta/photos":
+        shutil.rmtree(path)
+    zs3.forget_buckets()
+    site.here.on_bucket("PUT", headers=LOCKABLE).ok()
+    site.wait()
+    assert rule in site.there.get(f"{CONFIGURATION_PREFIX}object-lock").body
+
+
+def test_a_version_that_was_removed_from_a_deleted_key_fails_no_restore(site):
+    upload(site, b"kept", HELD)
+    site.here.delete("k").ok()
+    site.here.on_key("DELETE", "k", {"versionId": upload(site, b"removed")}).ok()
+    site.wait()
+    recover(site)
+    assert locks(site)[0] == (b"kept", None, True)
 
 
 def test_a_deletion_in_the_queue_of_an_old_backup_removes_no_setting(site):

@@ -1,5 +1,8 @@
 """Each command of the log changes only what it names, and only if its conditions hold."""
 
+import contextlib
+import dataclasses
+import functools
 import random
 
 import pytest
@@ -7,6 +10,7 @@ import pytest
 import zs3
 import zs3_dist
 from support.cluster_logs import NODES, commit, configure, content, erase, etags, new_log, write
+from support.stores import raises
 
 
 @pytest.fixture
@@ -30,6 +34,15 @@ def test_versions_and_their_blocks_match_a_model_whatever_the_clocks_say(log):
                 erase(log, model.pop(pick.randrange(len(model)))[0])
             assert etags(log) == [etag for _, etag in model]
             assert set(log.used_blocks()) == {etag * 64 for _, etag in model if etag}
+
+
+def test_a_copy_whose_condition_is_false_replaces_no_object(cluster):
+    store = cluster.stores["a"]
+    info, source = store.open_object("bucket", "a1")
+    describe = functools.partial(dataclasses.replace, info, key="a0")
+    with contextlib.closing(source), raises("PreconditionFailed"):
+        store.copy_object("bucket", "a0", source, describe, zs3.Condition(if_none_match="*"))
+    assert cluster.objects("b") == cluster.written
 
 
 def test_any_version_under_any_key_keeps_its_bucket_from_being_deleted(log):
