@@ -136,6 +136,8 @@ class Target:
             )
         if not os.path.lexists(path):
             return
+        if os.path.isfile(path):
+            raise not_empty(self.root)
         self._check_owner(path)
         if not (self._token and os.path.isdir(self._mark_of(bucket))) and entries(path):
             raise not_empty(path)

@@ -2,20 +2,30 @@
 
 from __future__ import annotations
 
+import os
+import re
+import shlex
 import shutil
 import subprocess
 import sys
 import tarfile
+from pathlib import Path
 
 import pytest
 
 import zs3
-from support.docs import code_blocks
+from support.backed_up import served_by, served_from
+from support.commands import ZS3, started
+from support.docs import code_blocks, read
+from support.owners import need
+from support.signatures import ADMIN
+from support.users import Admin
+from support.walkthroughs import steps_of
 
 pytest.importorskip("boto3", reason="the objects are written and compared with boto3")
 
 GUIDE = "docs/guides/backup.md"
-COMMANDS = {"tar": ("tar --create", "tar --extract"), "rsync": ("rsync --archive", "cp --archive")}
+COMMANDS = {"tar": ("tar --create", "tar --extract"), "rsync": ("rsync --archive",)}
 KEYS = ("a", "a/b", "dir/", ".tmp/x", "é & b")
 
 
@@ -51,12 +61,12 @@ def test_a_backup_includes_versions_metadata_and_buckets_that_are_symbolic_links
         expected = contents(client)
         for text in COMMANDS[program]:
             [command] = code_blocks(GUIDE, "sh", text)
-            subprocess.run(["sh", "-ec", command], cwd=tmp_path, check=True)
+            subprocess.run(["sh", "-ec", command.splitlines()[0]], cwd=tmp_path, check=True)
     shutil.rmtree(data)
     shutil.rmtree(other_disk)
 
     assert len(expected) == 2 * len(KEYS) * 2
-    with zs3.start(data_dir=tmp_path / "restored") as server:
+    with zs3.start(data_dir=tmp_path / "data-2") as server:
         assert contents(server.client()) == expected
 
 
@@ -74,10 +84,63 @@ def test_tar_does_not_take_files_with_the_same_inode_number_for_the_same_object(
     assert files == {"./photos/a", "./photos/b"}
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="the guide uses GNU tar")
-def test_one_file_comes_back_from_an_archive(tmp_path):
-    (tmp_path / "data/photos").mkdir(parents=True)
-    (tmp_path / "data/photos/ledger").write_bytes(b"Monday")
-    commands = code_blocks(GUIDE, "sh", "tar --create") + code_blocks(GUIDE, "sh", "--to-stdout")
-    subprocess.run(["sh", "-ec", "".join(commands)], cwd=tmp_path, check=True)
-    assert (tmp_path / "ledger").read_bytes() == b"Monday"
+def masked(text):
+    return re.sub(r"\d{4}-\d\d-\d\d[-\d :T]+|\(.* ago\)", "", text)
+
+
+@pytest.mark.slow
+def test_the_guide_backs_up_copies_off_the_machine_and_brings_everything_back(home):
+    need("rclone", "restic")
+    home.patch.undo()  # the commands are other processes, with the real time
+    home.data = home.top / "data"
+    home.lose_data()
+    home.start(bucket="photos")
+    home.s3.put("cat.txt", b"meow\n", x_amz_meta_a="b", content_type="text/cat").ok()
+    home.s3.put("dog.txt", b"woof\n", x_amz_acl="public-read").ok()
+    Admin(home.s3).add_user("photo-app")
+    expected = served_by(home.s3)
+    (home.top / "etc").mkdir()
+    (home.top / "etc/credentials").write_text(":".join(ADMIN))
+    remote = {"TYPE": "s3", "PROVIDER": "Other", "ENDPOINT": home.server.url}
+    remote |= {"ACCESS_KEY_ID": ADMIN[1], "SECRET_ACCESS_KEY": ADMIN[2]}
+    variables = {f"RCLONE_CONFIG_ZS3_{name}": value for name, value in remote.items()}
+    variables |= {"RESTIC_REPOSITORY": "repository", "RESTIC_PASSWORD": "drill"}
+    variables |= {"PATH": os.environ["PATH"], "HOME": str(home.top)}
+
+    def local(text):
+        for path, own in ("/mnt/backups", "/backups"), ("/etc/zs3", "/etc"), ("/home/ann", ""):
+            text = text.replace(path, f"{home.top}{own}")
+        return re.sub(
+            r"000001-\w+-\w+-\w+", lambda old: (home.backups() or [Path(old[0])])[0].name, text
+        )
+
+    def shell(command):
+        script = f'zs3() {{ {shlex.join(ZS3)} "$@"; }}\n{local(command)}'
+        return subprocess.check_output(
+            ["sh", "-ec", script], cwd=home.top, env=variables, text=True
+        )
+
+    back_up, restore = steps_of(read(GUIDE).replace("\n   ", "\n"))
+    for step in (back_up, restore):
+        assert masked(shell(step.command)) == masked(local(step.shown))
+    assert served_from(home.top / "data-2") == expected
+
+    [serve] = code_blocks(GUIDE, "sh", "--read-only")
+    variable, _, *arguments = local(serve).replace("9001", "0").split()
+    with started(*ZS3, *arguments, **dict([variable.split("=")])) as server:
+        [copies] = code_blocks(GUIDE, "sh", "rclone copyto")
+        for command, keys in zip(
+            copies.splitlines(), (["cat.txt"], ["cat.txt", "dog.txt"]), strict=True
+        ):
+            home.s3.delete_objects(["cat.txt", "dog.txt"]).ok()
+            shell(command.replace("9001", str(server.port)))
+            got = home.s3.get("cat.txt")
+            assert (got.body, got.headers["x-amz-meta-a"]) == (b"meow\n", "b")
+            assert got.headers["content-type"] == "text/cat" and home.s3.keys() == keys
+
+    shell("restic init\n" + code_blocks(GUIDE, "sh", "restic backup")[0])
+    shutil.rmtree(home.destination)
+    shell(code_blocks(GUIDE, "sh", "restic restore")[0])
+    [recovered] = (home.top / f"recovered{home.destination}").iterdir()
+    assert home.restore(source=recovered, into=home.top / "data-3") == 0
+    assert served_from(home.restored) == expected

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import shlex
 import shutil
@@ -15,7 +16,8 @@ from support.docs import code_blocks
 from support.recovery import Site, contents, run_command
 from support.servers import MEMORY
 from support.signatures import ADMIN
-from tools.commands import restore, verify
+from tools.commands import backup as backup_command
+from tools.commands import restore, restore_backup, verify
 
 pytestmark = [
     pytest.mark.slow,
@@ -26,6 +28,12 @@ pytestmark = [
 ]
 
 GUIDE = "docs/guides/backup.md"
+COMMANDS = {
+    "backup": backup_command,
+    "restore": restore,
+    "restore-backup": restore_backup,
+    "verify": verify,
+}
 
 
 def from_guide(text):
@@ -35,9 +43,12 @@ def from_guide(text):
 
 # What is run each night, and what fills the new directory.
 BACKUPS = {
+    "zs3 backup": (
+        "mkdir -p backups\nzs3 backup backups --data-dir=data",
+        "zs3 restore-backup NEWEST --data-dir=data-2",
+    ),
     "tar": (from_guide("tar --create"), from_guide("tar --extract")),
-    "rsync": (from_guide("rsync --archive"), from_guide("cp --archive")),
-    "rsync -a": ("rsync -a --copy-links --delete data/ backup/", from_guide("cp --archive")),
+    "rsync -a": ("rsync -a --copy-links --delete data/ backup/", "cp --archive backup data-2"),
     "mirror": ("", from_guide("zs3 restore")),
     "mirror with versioning": ("", from_guide("zs3 restore")),
 }
@@ -77,11 +88,12 @@ def follow(commands):
     for line in commands.splitlines():
         if "zs3 " in line:
             variables, _, command = line.partition("zs3 ")
-            name, *arguments = shlex.split(command)
+            newest = max(glob.glob("backups/*Z"), default="")
+            name, *arguments = shlex.split(command.replace("NEWEST", newest))
             with pytest.MonkeyPatch.context() as patch:
                 for variable in variables.split():
                     patch.setenv(*variable.split("="))
-                code, output = run_command({"restore": restore, "verify": verify}[name], *arguments)
+                code, output = run_command(COMMANDS[name], *arguments)
             assert code == 0, output
         else:
             subprocess.run(["sh", "-ec", line], check=True)
@@ -93,7 +105,6 @@ def test_the_newest_backup_is_served_after_a_loss(tmp_path, monkeypatch, days, b
     back_up, bring_back = BACKUPS[backup]
     options = {} if "mirror" in backup else {"mirror": ""}
     monday, friday = days
-    drill = from_guide("restored.old") + bring_back + from_guide("zs3 verify")
     monkeypatch.chdir(tmp_path)
     with tempfile.TemporaryDirectory(dir=MEMORY) as disk, Site(tmp_path) as site:
         site.stop()
@@ -105,7 +116,7 @@ def test_the_newest_backup_is_served_after_a_loss(tmp_path, monkeypatch, days, b
             site.enable_versioning()
         site.put(**monday)
         follow(f"{back_up}\ncp -a data monday")
-        follow(drill)  # nobody deletes Monday's `restored`
+        follow(bring_back.replace("data-2", "rehearsal"))  # which nobody deletes
         site.put(**friday, **dict.fromkeys(monday.keys() - friday.keys()))
         site.write("shared", b"from another application")
         site.wait()
@@ -121,9 +132,10 @@ def test_the_newest_backup_is_served_after_a_loss(tmp_path, monkeypatch, days, b
         expected = friday | {"shared": b"from another application"}
         if (backup, loss) == ("mirror", "rollback"):  # the target does not remember deletions
             expected = monday | expected
-        for _ in range(2):
+        for name in ("data-2", "data-3"):
             site.stop()
-            follow(drill + from_guide("restored data"))
+            follow(bring_back.replace("data-2", name))
+            site.data = tmp_path / name
             site.start(**options)
             assert contents(site.here) == expected and not site.status()["problems"]
         if "mirror" in backup:

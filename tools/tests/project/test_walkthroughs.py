@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 PROGRAMS = ("unshare", "ip", "pgrep", "rclone", "curl", "openssl", "git", "/usr/bin/python3")
 VARYING = (
     r"(?<=zs3 )\d+\.\d+\.\d+",
-    r"\d{4}-\d\d-\d\d[-\d :]+",
+    r"\d{4}-\d\d-\d\d[-\d :T]+",
     r"[\d.]+ [KMGT]iB",  # also "... KiB"
     r"\d+(%| days| seconds?)",
     r'"(?=Enabled)|(?<=Enabled)"',  # only some versions of rclone print these quotes

@@ -44,10 +44,11 @@ def from_manual(text):
     return docs.code_blocks("docs/guides/backup.md", "sh", text)[0]
 
 
+UNPACK = from_manual("tar --extract").splitlines()[0]
 # Ways to make the data directory `restored`, and whether they keep the metadata.
 RESTORES = {
-    "tar": (from_manual("tar --create") + from_manual("tar --extract"), True),
-    "rsync": (from_manual("rsync --archive") + "mv backup restored", True),
+    "tar": (from_manual("tar --create") + UNPACK + "; mv data-2 restored", True),
+    "rsync": (from_manual("rsync --archive") + "mv data-2 restored", True),
     "cp --link": ("cp --archive --link data restored", True),
     "cp -a": ("cp -a data restored", True),
     "cp -r": ("cp -r data restored", False),
