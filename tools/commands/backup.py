@@ -199,12 +199,12 @@ def make_parser() -> argparse.ArgumentParser:
         help="also copy a file or directory, such as /etc/zs3; can be repeated",
     )
     for name, default, text in (
-        ("daily", 7, "all backups of the last N days that have a complete backup"),
-        ("weekly", 4, "the first complete backup of each of the last N weeks"),
-        ("monthly", 6, "the first complete backup of each of the last N months"),
+        ("--keep-daily", 7, "all backups of the last N days that have a complete backup"),
+        ("--keep-weekly", 4, "the first complete backup of each of the last N weeks"),
+        ("--keep-monthly", 6, "the first complete backup of each of the last N months"),
     ):
         parser.add_argument(
-            f"--keep-{name}",
+            name,
             metavar="N",
             type=int,
             default=default,
