@@ -1,4 +1,4 @@
-# A standalone server with a persistent volume. docs/guides/docker.md has the steps to use it.
+# A standalone server with a persistent volume. docs/guides/kubernetes.md has the steps to use it.
 apiVersion: v1
 kind: Service
 metadata:
@@ -36,18 +36,22 @@ spec:
       containers:
         - name: zs3
           image: registry.example.com/zs3:1.12.0
-          args: [--host=0.0.0.0, --data-dir=/data/s3, --workers=2, --bucket=photos]
+          args: [--host=0.0.0.0, --data-dir=/data/s3, --workers=2, --bucket=photos, --extension=users]
           env:
             - name: ZS3_ACL_FILE
               value: /credentials/acl
           ports:
             - name: s3
               containerPort: 9000
+          startupProbe:
+            httpGet: {path: /minio/health/live, port: s3}
+            periodSeconds: 1
+            timeoutSeconds: 5
+            failureThreshold: 600
           readinessProbe:
             httpGet: {path: /_zs3/ready, port: s3}
           livenessProbe:
             httpGet: {path: /minio/health/live, port: s3}
-            initialDelaySeconds: 10
             timeoutSeconds: 5
           resources:
             requests: {cpu: 100m, memory: 128Mi}

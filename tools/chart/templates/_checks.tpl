@@ -1,0 +1,154 @@
+{{/*
+Refuse what would lose data, the quorum or the credentials, before Helm changes anything.
+`lookup` reads the cluster. It finds nothing in `helm template`, so only the values are checked there.
+*/}}
+{{- define "zs3.check" -}}
+{{- include "zs3.checkValues" . }}
+{{- include "zs3.checkMinio" . }}
+{{- include "zs3.checkUpgrade" . }}
+{{- include "zs3.checkVolumes" . }}
+{{- include "zs3.checkSecrets" . }}
+{{- end }}
+
+{{- define "zs3.checkValues" -}}
+{{- $replicas := int .Values.replicas }}
+{{- if not .Values.image.repository }}
+  {{- fail "Set image.repository. See \"Build your own image\" in docs/guides/docker.md." }}
+{{- else if eq $replicas 2 }}
+  {{- fail "Two nodes can't survive a failure. Set replicas to 1 for a standalone server, or to 3 or more for a cluster." }}
+{{- else if and (gt $replicas 1) (or .Values.persistence.existingClaim (not .Values.persistence.enabled)) }}
+  {{- fail "Each node of a cluster needs its own volume. Set persistence.enabled, and remove persistence.existingClaim." }}
+{{- end }}
+{{- $own := "^(ZS3_(ACL|ADVERTISE|BOOTSTRAP|BUCKET|CLUSTER_SECRET|DATA_DIR|DISTRIBUTED|HOST|PORT)|MINIO_ROOT_.*)(_FILE)?$" }}
+{{- range $variable, $_ := .Values.env }}
+  {{- if regexMatch $own $variable }}
+    {{- fail (printf "Remove env.%s, which conflicts with the chart's own settings. See its values.yaml." $variable) }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Helm deletes what a replaced subchart owned, and only after it has started the new server. */}}
+{{- define "zs3.checkMinio" -}}
+{{- $name := include "zs3.name" . }}
+{{- $namespace := .Release.Namespace }}
+{{- $existingClaim := .Values.persistence.existingClaim }}
+{{- /* Both MinIO charts give the Deployment, the claim and the Secret the same name. */}}
+{{- range $old := list $name $existingClaim | compact | uniq }}
+  {{- $claim := lookup "v1" "PersistentVolumeClaim" $namespace $old }}
+  {{- $server := lookup "apps/v1" "Deployment" $namespace $old }}
+  {{- if not (contains "minio" (dig "metadata" "labels" dict $server | toJson)) }}
+    {{- $server = dict }}
+  {{- end }}
+  {{- $isReplaced := or (eq $old $name) (contains "minio" (dig "metadata" "labels" dict $claim | toJson)) }}
+  {{- if and $isReplaced (include "zs3.isManaged" (list $ $claim)) }}
+    {{- fail (printf "Helm would delete the old volume. First run: kubectl annotate -n %s pvc %s helm.sh/resource-policy=keep" $namespace $old) }}
+  {{- else if and $claim $server (not $existingClaim) }}
+    {{- fail (printf "zs3 would start without MinIO's objects. Set persistence.existingClaim to %s, with one replica." $old) }}
+  {{- else if and $existingClaim (or (dig "spec" "replicas" 0 $server) (dig "status" "replicas" 0 $server)) }}
+    {{- fail (printf "MinIO could still write to the volume. First run: kubectl scale -n %s deployment %s --replicas=0" $namespace $old) }}
+  {{- end }}
+{{- end }}
+{{- if and .Values.auth.existingSecret (eq (include "zs3.secretName" .) $name) }}
+  {{- if include "zs3.isManaged" (list $ (lookup "v1" "Secret" $namespace $name)) }}
+    {{- fail (printf "Helm would delete the Secret in auth.existingSecret. Remove that value, or first run: kubectl annotate -n %s secret %s helm.sh/resource-policy=keep" $namespace $name) }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Not empty if this upgrade can change or delete a resource. Takes (list $ RESOURCE). */}}
+{{- define "zs3.isManaged" -}}
+{{- $annotations := dig "metadata" "annotations" dict (last .) }}
+{{- if eq (get $annotations "meta.helm.sh/release-name") (first .).Release.Name }}
+  {{- if ne (get $annotations "helm.sh/resource-policy") "keep" }}yes{{ end }}
+{{- end }}
+{{- end }}
+
+{{/* Compare with the installed StatefulSet, whose annotations describe it. */}}
+{{- define "zs3.checkUpgrade" -}}
+{{- $name := include "zs3.name" . }}
+{{- $replicas := int .Values.replicas }}
+{{- $storage := include "zs3.storage" . }}
+{{- range $old := (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
+  {{- $before := $old.metadata.annotations | default dict }}
+  {{- $isOurs := eq (get $before "zs3/chart") (print $.Release.Name "/" $.Chart.Name) }}
+  {{- $nodes := int $old.spec.replicas }}
+  {{- if ne $old.metadata.name $name }}
+    {{- if $isOurs }}
+      {{- fail (printf "With a new name, zs3 would start with empty volumes. Set fullnameOverride to %s." $old.metadata.name) }}
+    {{- end }}
+  {{- else if not (hasKey $before "zs3/chart") }}
+    {{- fail (printf "The StatefulSet %s is not from this chart. Install zs3 under another name, and copy the objects: see docs/guides/migrate-from-minio.md." $name) }}
+  {{- else if ne (gt $replicas 1) (hasKey $before "zs3/cluster-secret") }}
+    {{- fail "A standalone server and a cluster have different formats. Install a second release, and copy the objects: see docs/cluster/guide.md." }}
+  {{- else if and (gt $replicas 1) (lt $replicas $nodes) }}
+    {{- fail "A node has to hand over its blocks before it goes. See \"Remove a node\" in docs/guides/kubernetes.md." }}
+  {{- else if ne $storage (get $before "zs3/storage") }}
+    {{- fail (printf "The data is in %s, and would not move to %s. Restore the values of persistence, or see \"Change the volumes\" in docs/guides/kubernetes.md." (get $before "zs3/storage") $storage) }}
+  {{- else if gt $replicas 1 }}
+    {{- $current := include "zs3.stored" (list $ (get $before "zs3/cluster-secret") "cluster-secret") }}
+    {{- $next := include "zs3.stored" (list $ (include "zs3.secretName" $) "cluster-secret") }}
+    {{- if or (not $next) (and $current (ne $current $next)) }}
+      {{- fail (printf "With another cluster secret, restarted nodes could not join the others. Give the Secret %s the key cluster-secret, with the pods' value of ZS3_CLUSTER_SECRET." (include "zs3.secretName" $)) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Claims outlive their pods and the release, so they show how many nodes the data needs. */}}
+{{- define "zs3.checkVolumes" -}}
+{{- $claim := printf "data-%s-%d" (include "zs3.name" .) (int .Values.replicas) }}
+{{- if lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim }}
+  {{- fail (printf "The claim %s belongs to a node that would not run. Raise replicas, or see \"Remove a node\" in docs/guides/kubernetes.md." $claim) }}
+{{- end }}
+{{- end }}
+
+{{- define "zs3.checkSecrets" -}}
+{{- $auth := .Values.auth }}
+{{- $name := include "zs3.secretName" . }}
+{{- $given := dict $auth.rootUserSecretKey $auth.rootUser $auth.rootPasswordSecretKey $auth.rootPassword }}
+{{- $secret := lookup "v1" "Secret" .Release.Namespace $name }}
+{{- /* A parent chart may be about to change its own Secret. */}}
+{{- $isKnown := and $secret (not (and $auth.existingSecret (include "zs3.isManaged" (list $ $secret)))) }}
+{{- if and $auth.existingSecret (or $auth.rootUser $auth.rootPassword) }}
+  {{- fail "auth.existingSecret would override auth.rootUser and auth.rootPassword. Remove it or them." }}
+{{- end }}
+{{- range $key, $value := $given }}
+  {{- $value = $value | default (include "zs3.stored" (list $ $name $key)) }}
+  {{- if and $isKnown (not $value) }}
+    {{- fail (printf "The Secret %s has no key %s. Set auth.rootUserSecretKey and auth.rootPasswordSecretKey to its keys: %s." $name $key (dig "data" dict $secret | keys | sortAlpha | join ", ")) }}
+  {{- else if and $value (or $isKnown (not $auth.existingSecret)) }}
+    {{- include "zs3.checkCharacters" (list $name $key $value) }}
+  {{- end }}
+{{- end }}
+{{- if and $isKnown $auth.existingSecret (gt (int .Values.replicas) 1) (not (dig "data" "cluster-secret" "" $secret)) }}
+  {{- fail (printf "For a cluster, add the key cluster-secret to the Secret %s, with a long random value." $name) }}
+{{- end }}
+{{- $user := $auth.rootUser | default (include "zs3.stored" (list $ $name $auth.rootUserSecretKey)) | default "admin" }}
+{{- if not (regexMatch "^[A-Za-z0-9._@+-]+$" $user) }}
+  {{- fail "The admin's name can have only letters, digits and the characters . _ @ + -" }}
+{{- end }}
+{{- range $key, $options := .Values.keys }}
+  {{- if and $options (eq $key $user) }}
+    {{- fail (printf "keys.%s has the admin's name. Choose another name." $key) }}
+  {{- else if $options }}
+    {{- include "zs3.checkKeySecret" (list $ $key) }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Takes (list $ KEY). */}}
+{{- define "zs3.checkKeySecret" -}}
+{{- $name := include "zs3.keySecretName" . }}
+{{- $secret := lookup "v1" "Secret" (first .).Release.Namespace $name }}
+{{- if and $secret (not (include "zs3.isManaged" (list (first .) $secret))) }}
+  {{- $value := dig "data" "AWS_SECRET_ACCESS_KEY" "" $secret | b64dec }}
+  {{- include "zs3.checkCharacters" (list $name "AWS_SECRET_ACCESS_KEY" $value) }}
+{{- end }}
+{{- end }}
+
+{{/* The value becomes part of ZS3_ACL, which has separators. Takes (list SECRET KEY VALUE). */}}
+{{- define "zs3.checkCharacters" -}}
+{{- if regexMatch `^$|[,:\pC\p{Zl}\p{Zp}]|^\pZ|\pZ$` (last .) }}
+  {{- fail (printf "Choose another value for %s in the Secret %s. It can't be empty, have commas, colons or control characters such as a line break, or begin or end with a space." (index . 1) (first .)) }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,34 @@
+{{- $name := include "zs3.name" . }}
+{{- with .Values.auth }}
+{{- if not .existingSecret }}
+{{- $user := .rootUser | default (include "zs3.stored" (list $ $name .rootUserSecretKey)) }}
+{{- $password := .rootPassword | default (include "zs3.stored" (list $ $name .rootPasswordSecretKey)) }}
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $name }}
+  labels: {{ include "zs3.labels" $ }}
+  annotations: {helm.sh/resource-policy: keep} # The volumes outlive the release too.
+data:
+  {{ quote .rootUserSecretKey }}: {{ $user | default "admin" | b64enc | quote }}
+  {{ quote .rootPasswordSecretKey }}: {{ $password | default (randAlphaNum 40) | b64enc | quote }}
+  cluster-secret: {{ include "zs3.stored" (list $ $name "cluster-secret") | default (randAlphaNum 40) | b64enc | quote }}
+{{- end }}
+{{- end }}
+{{- range $key, $options := .Values.keys }}
+{{- if and $options (not $options.existingSecret) }}
+{{- $secret := include "zs3.keySecretName" (list $ $key) }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $secret }}
+  labels: {{ include "zs3.labels" $ }}
+data:
+  AWS_ENDPOINT_URL: {{ include "zs3.endpoint" $ | b64enc | quote }}
+  AWS_REGION: {{ b64enc "us-east-1" | quote }}
+  AWS_DEFAULT_REGION: {{ b64enc "us-east-1" | quote }}
+  AWS_ACCESS_KEY_ID: {{ b64enc $key | quote }}
+  AWS_SECRET_ACCESS_KEY: {{ include "zs3.stored" (list $ $secret "AWS_SECRET_ACCESS_KEY") | default (randAlphaNum 40) | b64enc | quote }}
+{{- end }}
+{{- end }}

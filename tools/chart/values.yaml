@@ -1,0 +1,74 @@
+# The settings of zs3's chart. docs/guides/kubernetes.md has the procedures.
+
+image:
+  # The chart of a release names that release's image. In a clone, build your own image.
+  repository: ""
+  tag: "" # The default is the chart's version.
+  pullSecrets: [] # such as [{name: my-registry}]
+
+# 1 is a standalone server, which stores plain files. 3 or more is a cluster, which keeps serving
+# when a node fails. Their formats differ, so you can't switch between them later.
+replicas: 1
+
+# The admin's credentials, in the Secret RELEASE-zs3. The names are those of Bitnami's MinIO chart.
+# If a value is empty, the Secret keeps what it has. A new Secret gets "admin" and a random password.
+auth:
+  rootUser: ""
+  rootPassword: "" # It can't have commas, colons or control characters, or begin or end with a space.
+  # The name of your own Secret, which can be a template. For a cluster, it also needs the key
+  # cluster-secret, with a long random value that never changes. After you change a password in it,
+  # run `kubectl rollout restart`.
+  #
+  # Argo CD and `helm template` can't read the cluster, so they would generate new secrets each
+  # time, and skip the checks of an upgrade. With them, name your own Secret here and for each key.
+  existingSecret: ""
+  rootUserSecretKey: root-user # MinIO's own chart has rootUser
+  rootPasswordSecretKey: root-password # and rootPassword.
+
+buckets: [] # They are created if they are missing, and never deleted.
+
+# Access keys for applications, which can use only their own buckets. Those buckets are created too.
+# Each key gets a Secret RELEASE-zs3-key-NAME with AWS_ variables, for your pod's envFrom.
+# Removing a key here revokes it. Each change restarts the pods.
+keys: {}
+#  photo-app:
+#    buckets: [photos]
+#    role: writer       # or reader, or admin, which can also configure the buckets
+#    existingSecret: "" # your own Secret, with the key AWS_SECRET_ACCESS_KEY
+
+persistence:
+  enabled: true # Otherwise, each restart of the pod deletes all objects. Standalone only.
+  size: 10Gi # for each pod
+  storageClass: "" # A cluster needs local or block storage, not NFS.
+  existingClaim: "" # Standalone only. If MinIO has used this claim, its data is imported.
+
+# Other options, as the variables of docs/reference/configuration.md.
+env: {}
+#  ZS3_EXTENSION: usage
+#  ZS3_MIRROR: {secretKeyRef: {name: my-mirror, key: url}}
+
+resources:
+  requests: {cpu: 100m, memory: 128Mi}
+
+ingress:
+  host: "" # Set this to create an Ingress.
+  className: ""
+  tlsSecret: ""
+  annotations: {} # Lift the controller's limit on the size of uploads here.
+
+# These meet the "restricted" Pod Security Standard. On OpenShift, set the three IDs to null.
+podSecurityContext:
+  runAsUser: 1000
+  runAsGroup: 1000
+  fsGroup: 1000
+  fsGroupChangePolicy: OnRootMismatch
+  runAsNonRoot: true
+  seccompProfile: {type: RuntimeDefault}
+podAnnotations: {}
+nodeSelector: {}
+tolerations: []
+affinity: {} # By default, a cluster's pods prefer different machines.
+
+# The volumes are named after these, so you can't change them later.
+nameOverride: ""
+fullnameOverride: ""

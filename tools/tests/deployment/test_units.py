@@ -1,0 +1,115 @@
+"""The units of tools/systemd under a real systemd, installed as the server guide says."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import subprocess
+
+import pytest
+
+from releases import RELEASES
+from support.docs import CODE_BLOCK, code_blocks, read
+from support.releases import released
+from support.walkthroughs import UNSHARE, follow
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+GUIDE = "docs/guides/deployment.md"
+INSTALLATION = read(GUIDE).partition("If the server doesn't start")[0]
+PROGRAMS = ("unshare", "ip", "pgrep", "rclone", "curl", "openssl", "/usr/bin/python3")
+FUNCTIONS = (
+    "ready() { curl -fso /dev/null --retry 6 --retry-all-errors localhost:${1-9000}/_zs3/ready; }",
+    "login=$(grep ^admin /etc/zs3/credentials | cut -d: -f2-)",
+    "signed='--aws-sigv4 aws:amz:us-east-1:s3 --header x-amz-content-sha256:UNSIGNED-PAYLOAD'",
+    's3() { curl -fsS $signed --user "$login" "localhost:9000/$1" "${@:2}"; }',
+    "s3 photos -X PUT && s3 photos/cat -X PUT -d meow",
+    "install -d -m 700 -o zs3 -g zs3 /var/backups/zs3",
+)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def namespaces():
+    if not all(map(shutil.which, PROGRAMS)):
+        pytest.skip(f"it needs {', '.join(PROGRAMS)}")
+    if subprocess.run([*UNSHARE, "true"], capture_output=True, check=False).returncode:
+        pytest.skip("only root can create namespaces")
+
+
+@pytest.fixture
+def typed(tmp_path):
+    """Install and start the server, run commands that must all succeed, and return their output."""
+
+    def run(*commands):
+        lines = "".join(f"$ {command}\n" for command in (*FUNCTIONS, *commands))
+        steps = follow(f"{INSTALLATION}\n```console\n{lines}```\n", "root", tmp_path)
+        assert [step for step in steps if step.status] == []
+        return "".join(step.printed for step in steps[-len(commands) :])
+
+    return run
+
+
+def saved(name, text):
+    """Return a command that writes a unit or a drop-in, as `systemctl edit` would."""
+    content = shlex.quote(text.replace("\\", "\\\\").replace("\n", "\\n"))
+    path = f"/etc/systemd/system/{name}"
+    return f"printf %b {content} | install -D -m 644 /dev/stdin {path} && systemctl daemon-reload"
+
+
+def test_the_server_survives_a_reload_right_after_its_start(typed):
+    at_once = "command systemctl restart zs3 && command systemctl reload zs3 && ready"
+    assert typed(at_once, at_once, at_once, "s3 photos/cat") == "meow"
+
+
+def test_the_timer_makes_a_backup_that_the_server_cannot_change(typed):
+    server = "$(systemctl show --value --property=MainPID zs3)"
+    as_server = f"nsenter --mount --target={server} runuser -u zs3 --"
+    printed = typed(
+        saved("zs3-backup.timer.d/now.conf", "[Timer]\nOnActiveSec=0\nAccuracySec=1ms\n"),
+        "systemctl enable --quiet --now zs3-backup.timer",
+        "until [ -e /var/backups/zs3/000001-* ]; do sleep 0.1; done",
+        "cat /var/backups/zs3/000001-*Z/photos/cat",
+        f"! {as_server} rm /var/backups/zs3/000001-*Z/photos/cat",
+    )
+    assert printed.startswith("meow") and "Read-only file system" in printed
+
+
+def test_on_another_disk_the_server_asks_for_ReadWritePaths_and_the_backup_follows(typed):
+    [drop_in] = code_blocks(GUIDE, "ini", "ReadWritePaths")
+    [move] = code_blocks(GUIDE, "sh", "cp -a /var/lib/zs3")
+    warning = "journalctl --sync && journalctl -u zs3 | grep -c 'WARNING.*ReadWritePaths'"
+    printed = typed(
+        "mount -t tmpfs disk /mnt && mkdir /mnt/disk",
+        *move.splitlines(),
+        f"ready && {warning}",
+        saved("zs3.service.d/override.conf", drop_in),
+        f"systemctl restart zs3 && ready && {warning}",
+        "s3 photos/dog -X PUT -d woof",
+        "systemctl start zs3-backup",
+        "cat /var/backups/zs3/000001-*Z/photos/{cat,dog}",
+    )
+    assert printed == "1\n1\nmeowwoof"
+
+
+def test_a_new_directory_outside_the_sandbox_is_refused_with_the_remedy(typed):
+    typed(
+        "echo ZS3_DATA_DIR=/home/ann/data >> /etc/zs3/environment && chown zs3 /home/ann",
+        "systemctl restart zs3",
+        "until journalctl -u zs3 | grep -q 'cannot use the data directory'; do sleep 0.1; done",
+        "journalctl -u zs3 | grep -q 'Read-only file system.*ReadWritePaths'",
+    )
+
+
+def test_a_drop_in_allows_port_443(typed):
+    typed(
+        "echo ZS3_PORT=443 >> /etc/zs3/environment",
+        saved("zs3.service.d/port.conf", "[Service]\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n"),
+        "systemctl restart zs3 && ready 443",
+    )
+
+
+def test_the_unit_from_the_guide_of_1_11_keeps_working(typed):
+    blocks = CODE_BLOCK.findall(released(GUIDE, RELEASES["1.11.0"]).decode())
+    [unit] = [code for language, code in blocks if language == "ini"]
+    commands = saved("zs3.service", unit), "systemctl restart zs3 && ready"
+    assert typed(*commands, "s3 photos/dog -X PUT -d woof", "s3 photos/cat") == "meow"
