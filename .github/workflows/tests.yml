@@ -1,3 +1,4 @@
+# This workflow has not run yet.
 name: Tests
 
 on:
@@ -16,7 +17,7 @@ jobs:
   everything:
     name: All checks on Linux
     runs-on: ubuntu-latest
-    timeout-minutes: 45
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
         with:
@@ -27,7 +28,33 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: bash .ci/run
+      # The tests of the image, the guides and disks need root. They also switch to other users,
+      # who must be able to reach the clone. As root, Chromium runs without its sandbox.
+      - name: Prepare to run as root
+        run: |
+          sudo git config --system --add safe.directory '*'
+          chmod o+x "$HOME"
+          sudo apt-get update -qq
+          sudo apt-get install -qq debian-archive-keyring  # for the base of the image
+      - run: sudo env CI=true "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" bash .ci/run
+
+  chart:
+    name: The Helm chart in Kubernetes
+    runs-on: ubuntu-latest  # which has Docker, kind, kubectl and Helm
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+          environment-name: chart
+          create-args: --channel=conda-forge boto3 minio-server
+      - name: Start Kubernetes, with the image
+        run: |
+          docker build --file=tools/image/Dockerfile --tag=zs3:test .
+          kind create cluster --wait=5m
+          kind load docker-image zs3:test
+      - run: micromamba run --name=chart python tools/dev/check_chart.py --context=kind-kind --image=zs3:test
 
   systems:
     name: Python ${{ matrix.python }} on ${{ matrix.system }}
@@ -49,7 +76,9 @@ jobs:
           python-version: ${{ matrix.python }}
       - name: Run the quick tests
         if: runner.os == 'Linux'
-        run: python tools/tests
+        run: |
+          sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0  # for Chromium's sandbox
+          python tools/tests
       # Many tests of the other subjects use /proc, mounts or other features of Linux.
       - name: Run the tests of the S3 API
         if: runner.os != 'Linux'

@@ -1,25 +1,29 @@
 #!/usr/bin/env python3
 """Build the files of a release from the current commit, and try each server in them.
 
-    python3 tools/dev/release.py [--output=dist] [--tag=vVERSION]
+    python3 tools/dev/release.py [--output=dist] [--tag=vVERSION] [--image=REPOSITORY]
 
-It writes zs3.py, zs3_dist.py, zs3_small.py, zs3.pyz, the wheel, the sdist and SHA256SUMS. The same
-commit, Python and hatchling give the same bytes. It refuses if the work tree has changes, or if the
-version, the changelog, the tag and the list in releases.py disagree.
+It writes zs3.py, zs3_dist.py, zs3_small.py, zs3.pyz, the wheel, the sdist, the systemd units, the
+Helm chart and SHA256SUMS. The same commit, options, Python and hatchling give the same bytes. It
+refuses if the work tree has changes, or if the version, the changelog, the chart, the tag and the
+list in releases.py disagree.
 See docs/internals/contributing.md for the whole procedure."""
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import gzip
 import hashlib
 import http.client
 import importlib.util
+import io
 import os
 import re
 import shutil
 import subprocess
 import sys
+import tarfile
 import tempfile
 import time
 from collections.abc import Sequence
@@ -34,6 +38,8 @@ from signing import sign_request  # noqa: E402
 NEEDED_PACKAGES = ("blake3", "hatchling", "pip")
 CREDENTIAL = ("release", "release-check-secret")
 START_SECONDS = 120  # for a server to store its first object
+IMAGE_REPOSITORY = re.compile(r"([a-z0-9.-]+:[0-9]+/)?[a-z0-9][a-z0-9._/-]*")  # without a tag
+CHART_TIME = 1_580_601_600  # the date that hatchling gives the files of the sdist
 
 Command = Sequence[str | Path]
 
@@ -81,11 +87,18 @@ def check_changelog(version: str, changelog: str) -> None:
         raise Refused(f"the version {version} must be higher than all earlier versions")
 
 
+def check_chart(version: str, chart: str) -> None:
+    """Raise Refused unless a text of Chart.yaml has this version, for itself and for its image."""
+    if re.findall(r"(?m)^(?:version|appVersion): (.*)", chart) != [version, version]:
+        raise Refused(f"tools/chart/Chart.yaml needs {version} as its version and its appVersion")
+
+
 def check_commit(tag: str | None) -> str:
     """Return the version to release. Raises Refused."""
     version = version_in((ROOT / "zs3.py").read_text("utf-8"))
     changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
     check_changelog(version, changelog)
+    check_chart(version, (ROOT / "tools/chart/Chart.yaml").read_text("utf-8"))
     if undated := re.search(r"(?m)^## \[(.*?)\] - (?!\d{4}-\d\d-\d\d$)", changelog):
         raise Refused(f"{undated[1]} has no date in CHANGELOG.md")
     if tag not in (None, f"v{version}"):
@@ -108,7 +121,22 @@ def build_package(kind: str, source: Path, output: Path) -> None:
     run(sys.executable, "-c", code, directory=source)
 
 
-def build(version: str, scratch: Path, output: Path) -> None:
+def package_chart(chart: Path, image: str) -> bytes:
+    """Return the chart's archive, with a default image. `helm package` would record the time."""
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as archive:
+        for path in sorted(filter(Path.is_file, chart.rglob("*"))):
+            content = path.read_bytes()
+            if path == chart / "values.yaml":
+                content = content.replace(b'repository: ""', f'repository: "{image}"'.encode())
+            member = tarfile.TarInfo(f"zs3/{path.relative_to(chart).as_posix()}")
+            member.size = len(content)
+            member.mtime = CHART_TIME
+            archive.addfile(member, io.BytesIO(content))
+    return gzip.compress(buffer.getvalue(), mtime=0)
+
+
+def build(version: str, image: str, scratch: Path, output: Path) -> None:
     """Write the files. Everything but the sdist is built from the sdist, so it lacks nothing."""
     run("git", "checkout-index", "--all", f"--prefix={scratch}/commit/")
     build_package("sdist", scratch / "commit", output)
@@ -117,6 +145,9 @@ def build(version: str, scratch: Path, output: Path) -> None:
     build_package("wheel", source, output)
     for name in ("zs3.py", "zs3_dist.py"):
         shutil.copy(source / name, output)
+    for unit in (source / "tools/systemd").iterdir():
+        shutil.copy(unit, output)
+    (output / f"zs3-{version}.tgz").write_bytes(package_chart(source / "tools/chart", image))
     small = run(sys.executable, "-X", "utf8", source / "tools/trim.py", "--small")
     (output / "zs3_small.py").write_bytes(small)
     run(sys.executable, source / "zs3.py", "bundle", f"--output={output}/zs3.pyz")
@@ -199,13 +230,13 @@ def try_servers(version: str, scratch: Path, output: Path) -> None:
 # --- The command ---
 
 
-def release(output: Path, version: str) -> None:
+def release(output: Path, version: str, image: str) -> None:
     """Create the output directory, but only once all of its servers have worked."""
     with tempfile.TemporaryDirectory(prefix="zs3-release-") as name:
         scratch = Path(name)
         files = scratch / "files"
         files.mkdir()
-        build(version, scratch, files)
+        build(version, image, scratch, files)
         try_servers(version, scratch, files)
         shutil.copytree(files, output, dirs_exist_ok=True)
     print(f"Wrote zs3 {version} to {output}:\n{(output / 'SHA256SUMS').read_text('utf-8')}", end="")
@@ -228,14 +259,17 @@ def main() -> int:
     )
     parser.add_argument("--output", type=Path, default=ROOT / "dist", help="an empty directory")
     parser.add_argument("--tag", help="the Git tag that must fit the version")
+    parser.add_argument("--image", default="", help="the chart's image, such as ghcr.io/ann/zs3")
     options = parser.parse_args()
+    if options.image and not IMAGE_REPOSITORY.fullmatch(options.image):
+        parser.error("--image needs a repository in lowercase, without a tag")
     try:
         version = check_commit(options.tag)
         if options.output.exists() and any(options.output.iterdir()):
             raise Refused(f"{options.output} is not empty. Delete it, or use --output")
         if not all(map(importlib.util.find_spec, NEEDED_PACKAGES)):
             return repeat_with_packages()
-        release(options.output, version)
+        release(options.output, version, options.image)
     except (OSError, Refused) as error:
         print(f"No release: {error}", file=sys.stderr)
         return 1

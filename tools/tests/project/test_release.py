@@ -6,6 +6,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tarfile
 
 import pytest
 
@@ -17,12 +18,20 @@ from support.servers import HERE
 
 CHANGELOG = (HERE / "CHANGELOG.md").read_text("utf-8")
 NEWEST = next(iter(RELEASES))
+IMAGE = "registry.example.com/ann/zs3"
 AUTHOR = ("-c", "user.name=Test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false")
 
 
 def test_the_version_the_changelog_and_the_earlier_releases_agree():
     """Otherwise, `pip install --upgrade` could keep the old modules."""
     release.check_changelog(zs3.VERSION, CHANGELOG)
+
+
+def test_the_chart_has_this_version_and_no_other():
+    chart = (HERE / "tools/chart/Chart.yaml").read_text("utf-8")
+    release.check_chart(zs3.VERSION, chart)
+    with pytest.raises(release.Refused, match="appVersion"):
+        release.check_chart(zs3.VERSION, re.sub("appVersion: .*", f"appVersion: {NEWEST}", chart))
 
 
 @pytest.mark.parametrize(
@@ -64,23 +73,26 @@ def run_release(clone, *options, umask=0o022):
 @pytest.mark.slow
 def test_two_builds_have_the_same_checksums_and_each_server_works(clone, tmp_path):
     for name, umask in ("first", 0o022), ("second", 0o077):
-        done = run_release(
-            clone, f"--output={tmp_path / name}", f"--tag=v{zs3.VERSION}", umask=umask
-        )
+        options = f"--output={tmp_path / name}", f"--tag=v{zs3.VERSION}", f"--image={IMAGE}"
+        done = run_release(clone, *options, umask=umask)
         assert done.returncode == 0, done.stderr
         assert done.stdout.count("stores and returns an object") == 6
     sums = (tmp_path / "first/SHA256SUMS").read_text()
     assert sums == (tmp_path / "second/SHA256SUMS").read_text()
     assert {line.split()[1] for line in sums.splitlines()} == {
         "zs3.py", "zs3_dist.py", "zs3_small.py", "zs3.pyz", f"zs3-{zs3.VERSION}.tar.gz",
-        f"zs3-{zs3.VERSION}-py3-none-any.whl",
+        f"zs3-{zs3.VERSION}-py3-none-any.whl", f"zs3-{zs3.VERSION}.tgz",
+        "zs3.service", "zs3-backup.service", "zs3-backup.timer",
     }  # fmt: skip
     subprocess.run(["sha256sum", "--quiet", "-c", "SHA256SUMS"], cwd=tmp_path / "first", check=True)
+    with tarfile.open(tmp_path / f"first/zs3-{zs3.VERSION}.tgz") as chart:
+        assert f'repository: "{IMAGE}"' in chart.extractfile("zs3/values.yaml").read().decode()
 
 
 @pytest.mark.slow
 def test_a_wrong_tag_a_missing_date_or_an_uncommitted_change_builds_nothing(clone):
     assert "does not fit the version" in run_release(clone, "--tag=v0.1").stderr
+    assert "without a tag" in run_release(clone, f"--image={IMAGE}:1").stderr
     (clone / "README.md").write_text("changed")
     assert "Commit them first" in run_release(clone).stderr
     undated = re.sub(r"\] - .*", "] - unreleased", CHANGELOG, count=1)
