@@ -107,7 +107,7 @@ def test_the_bundled_extensions_use_only_the_supported_interface() -> None:
     section = (HERE / "docs/internals/supported-interface.md").read_text()
     supported = set(re.findall(r"`(\w+)`", section.partition("\nExtensions for")[0])) - {"zs3"}
     assert supported <= vars(zs3).keys()
-    for path in (HERE / "tools/extensions").rglob("*.py"):
+    for path in (*HERE.glob("tools/extensions/**/*.py"), *HERE.glob("tools/_shared/*.py")):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(node, ast.ImportFrom) and node.module == "zs3":
                 assert {each.name for each in node.names} <= supported, path.name
