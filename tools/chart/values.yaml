@@ -29,7 +29,8 @@ buckets: [] # They are created if they are missing, and never deleted.
 
 # Access keys for applications, which can use only their own buckets. Those buckets are created too.
 # Each key gets a Secret RELEASE-zs3-key-NAME with AWS_ variables, for your pod's envFrom.
-# Removing a key here revokes it. Each change restarts the pods.
+# Each change restarts the pods. To revoke a key, remove it from your values, and upgrade without
+# --reuse-values, which can keep even a key that you set to null.
 keys: {}
 #  photo-app:
 #    buckets: [photos]

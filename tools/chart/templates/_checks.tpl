@@ -42,9 +42,13 @@ Refuse what would lose data, the quorum or the credentials, before Helm changes 
   {{- $isReplaced := or (eq $old $name) (contains "minio" (dig "metadata" "labels" dict $claim | toJson)) }}
   {{- if and $isReplaced (include "zs3.isManaged" (list $ $claim)) }}
     {{- fail (printf "Helm would delete the old volume. First run: kubectl annotate -n %s pvc %s helm.sh/resource-policy=keep" $namespace $old) }}
-  {{- else if and $claim $server (not $existingClaim) }}
-    {{- fail (printf "zs3 would start without MinIO's objects. Set persistence.existingClaim to %s, with one replica." $old) }}
-  {{- else if and $existingClaim (or (dig "spec" "replicas" 0 $server) (dig "status" "replicas" 0 $server)) }}
+  {{- end }}
+  {{- range $volume := dig "spec" "template" "spec" "volumes" list $server }}
+    {{- if and $volume.persistentVolumeClaim (not $existingClaim) }}
+      {{- fail (printf "zs3 would start without MinIO's objects. Set persistence.existingClaim to %s, with one replica." $volume.persistentVolumeClaim.claimName) }}
+    {{- end }}
+  {{- end }}
+  {{- if and $existingClaim (or (dig "spec" "replicas" 0 $server) (dig "status" "replicas" 0 $server)) }}
     {{- fail (printf "MinIO could still write to the volume. First run: kubectl scale -n %s deployment %s --replicas=0" $namespace $old) }}
   {{- end }}
 {{- end }}
@@ -83,7 +87,7 @@ Refuse what would lose data, the quorum or the credentials, before Helm changes 
   {{- else if and (gt $replicas 1) (lt $replicas $nodes) }}
     {{- fail "A node has to hand over its blocks before it goes. See \"Remove a node\" in docs/guides/kubernetes.md." }}
   {{- else if ne $storage (get $before "zs3/storage") }}
-    {{- fail (printf "The data is in %s, and would not move to %s. Restore the values of persistence, or see \"Change the volumes\" in docs/guides/kubernetes.md." (get $before "zs3/storage") $storage) }}
+    {{- fail (printf "The data is in %s, and an upgrade can't change that to %s. Restore the values of persistence, or see \"Change the volumes\" in docs/guides/kubernetes.md." (get $before "zs3/storage") $storage) }}
   {{- else if gt $replicas 1 }}
     {{- $current := include "zs3.stored" (list $ (get $before "zs3/cluster-secret") "cluster-secret") }}
     {{- $next := include "zs3.stored" (list $ (include "zs3.secretName" $) "cluster-secret") }}
