@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import os
 import re
 import sys
 from datetime import datetime, timezone
@@ -103,6 +104,8 @@ def parse_arguments(parser: argparse.ArgumentParser, arguments: list[str]) -> ar
         name = unknown[0].partition("=")[0]
         is_option = name.startswith("-") and "@" not in name
         raise ValueError(f"unknown option {name}" if is_option else "too many arguments")
+    if options.url and os.path.isdir(options.url):
+        raise ValueError("this command needs a URL. For a backup, use `zs3 restore-backup`")
     if options.url and options.mirror:
         raise ValueError("give the URL only once")
     options.client = zs3.read_option(MIRROR, options.url or options.mirror or None)

@@ -116,9 +116,11 @@ class Restore:
                 restored = self._copy_buckets()
                 self._copy_keys()
                 self._continue_backups()
+                for line in self._changes(restored):  # before a server can use the directory
+                    self._say(line)
         finally:
             self._tally.progress.clear()
-        for line in self._report(restored):
+        for line in self._conclusion():
             self._say(line)
         return 1 if self._is_damaged else 0
 
@@ -179,7 +181,7 @@ class Restore:
         record = records.Record(manifest.destination, time.time(), finished, "", manifest.schedule)
         records.save_record(self._root, record)
 
-    def _report(self, restored: dict[str, Summary]) -> Iterator[str]:
+    def _changes(self, restored: dict[str, Summary]) -> Iterator[str]:
         manifest = self._manifest
         old = self._old[0] if self._old else None
         for bucket, summary in restored.items():
@@ -190,12 +192,13 @@ class Restore:
             for line in changes.bucket_lines(self._root, bucket, summary, old):
                 yield f"  {line}"
             if bucket in manifest.own_disks and not self._target.has_own_disk(bucket):
-                yield "  no longer has its own disk. Don't mount a disk over it, or rename this"
-                yield f"  directory to {manifest.data_dir} while a disk is set to be mounted there."
+                yield "  no longer has its own disk; a disk that is mounted over it would hide it"
         yield from changes.key_lines(self._backup, self._root, self._saved_keys, self._current_keys)
         yield from changes.credential_lines(self._backup, manifest)
+
+    def _conclusion(self) -> Iterator[str]:
         outcome = "Restored what is left of" if self._is_damaged else "Restored and verified"
-        yield f"{outcome} the data of {format_time(manifest.started)}."
+        yield f"{outcome} the data of {format_time(self._manifest.started)}."
         path = shlex.quote(self._target.path)
         if self._target.path != self._root:
             yield f"Point `zs3 server` and `zs3 backup` at the volume {path}."

@@ -58,6 +58,9 @@ def read_manifest(backup: str) -> Manifest | None:
         checksum = zs3.sha256_hex(json.dumps(fields).encode())
         if (stored["format"], stored["sha256"]) != (FORMAT, checksum):
             return None
+        is_inside = all(".." not in name.split("/") for name in fields["files"])
+        if not (is_inside and all(map(zs3.is_bucket_name, fields["buckets"]))):
+            return None
         buckets = {name: Summary(**each) for name, each in fields["buckets"].items()}
         return Manifest(**fields | {"buckets": buckets})
     except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import hashlib
-import itertools
+import json
 import os
 import stat
 from collections.abc import Iterator, Sequence
@@ -70,8 +71,8 @@ def looks_identical(original: Snapshot, copy: Snapshot) -> bool:
     """Return whether two files have the same date, permissions and metadata."""
     return (
         original.content.status.st_mtime_ns == copy.content.status.st_mtime_ns
-        and mode_of(original) == mode_of(copy)
-        and original.served == copy.served
+        and mode_of(original) == copy.content.status.st_mode & 0o7777
+        and (original.served is copy.served or original.served == copy.served)
     )
 
 
@@ -82,23 +83,28 @@ def has_changed(snapshot: Snapshot) -> bool:
     return (now.st_mtime_ns, now.st_size) != (then.st_mtime_ns, then.st_size)
 
 
-def has_attribute(descriptor: int) -> bool:
-    """Return whether a file has its metadata in an extended attribute, not in a sidecar file."""
-    with contextlib.suppress(OSError):  # the disk has no attributes
-        return zs3.XATTR in os.listxattr(descriptor)
-    return False
-
-
-def fingerprint(info: zs3.ObjectInfo) -> tuple[object, ...]:
-    """Return what clients see of an object's metadata. Manifests depend on this format."""
-    parts = [tuple(part) for part in info.parts]
-    headers = sorted(info.headers.items())
-    return info.size, info.etag, info.modified, headers, sorted(info.checksums.items()), parts
+def fingerprint(snapshot: Snapshot, name: str) -> bytes:
+    """Return what clients see of a version, except its content. Manifests depend on this format."""
+    info = snapshot.served
+    text = f"{info.key}\0{name} {snapshot.content.status.st_mtime_ns} {info.size} {info.etag}"
+    if info.headers or info.checksums or info.parts:
+        text += json.dumps([info.headers, info.checksums, info.parts], sort_keys=True)
+    return text.encode()
 
 
 def served_record(snapshot: Snapshot) -> dict[str, object]:
     """Return the metadata with which a file is served, in the format of a sidecar file."""
     return snapshot.served.record() | {"mtime": snapshot.content.status.st_mtime_ns}
+
+
+def open_copy(backup: ExactDirectory, original: OpenFile, name: str) -> OpenFile | None:
+    """Open a file's copy in an earlier backup. Return None if that is missing or unreadable."""
+    bucket, key, version, _, place = original.file
+    copy = StoredFile(bucket, key, version, f"{backup.root}/{name}", place)
+    try:
+        return open_file(backup, copy, like=original)
+    except OSError:
+        return None
 
 
 class Copier:
@@ -131,16 +137,16 @@ class Copier:
             self._make_directory(bucket)
         except OSError as error:
             raise write_error(error, self._target.root) from None
-        for key, listed in self._reader.keys(bucket, is_done):
+        add = functools.partial(self._add, summary)
+        for current in self._reader.keys(bucket, is_done):
             try:
-                for each in self._reader.files(bucket, key, listed):
-                    self._add(each, summary)
+                self._reader.visit(current, add)
             except OSError as error:  # the key's versions cannot be listed
                 self._tally.add_unreadable_directory(str(error.filename), error.strerror or "")
         # If the disk has gone meanwhile, its files have looked deleted.
         self.source.disks.check(bucket, is_cached=False)
 
-    def _add(self, original: OpenFile | Unreadable, summary: Summary) -> None:
+    def _add(self, summary: Summary, original: OpenFile | Unreadable) -> None:
         """Copy, verify and count a file. Raises WriteError."""
         file = original.file
         if isinstance(original, Unreadable):
@@ -151,8 +157,10 @@ class Copier:
             self._look_for_metadata(original, name)
         try:
             copy = self._link(original, name) or self._write(original, name)
-            with contextlib.closing(copy.snapshot.content):
+            try:
                 self._verify(original, copy, summary)
+            finally:
+                copy.snapshot.content.close()
         except ReadError as error:
             self._tally.add_file(file, State.UNREADABLE, str(error))
         except OSError as error:
@@ -162,12 +170,12 @@ class Copier:
         """Compare a copy with its checksum, and count it. Raises ReadError or WriteError."""
         file = original.file
         served = copy.snapshot.served
-        state, reason, *_ = compare(copy.snapshot, self._tally.add_bytes)
+        state, reason, _, _ = compare(copy.snapshot, self._tally.add_bytes)
         is_suspect = state is State.CORRUPTED and not has_changed(original.snapshot)
         if is_suspect and compare(original.snapshot, self._tally.add_bytes).state is State.INTACT:
             raise WriteError(f"the copy {copy.file.path} is corrupted. Check its disk")
         name = os.path.basename(file.path) if file.version else ""
-        digest = hashlib.sha256(ascii((file.key, name, fingerprint(served))).encode())
+        digest = hashlib.sha256(fingerprint(copy.snapshot, name))
         if state is not State.INTACT:  # or else the checksum in the metadata covers the content
             for block in blocks(copy.snapshot):
                 digest.update(block)
@@ -178,65 +186,70 @@ class Copier:
             return
         summary.versions += bool(name)
         summary.objects += not name
-        summary.public += served.headers.get(zs3.ACL, "").startswith("public")
+        if zs3.ACL in served.headers:
+            summary.public += served.headers[zs3.ACL].startswith("public")
         self._tally.add_file(file, state, "" if state is State.EDITED else reason)
-
-    def _earlier_copies(self, file: StoredFile, name: str) -> Iterator[OpenFile]:
-        """Yield the copies of a file in the earlier backups. The caller closes them."""
-        for backup in self._earlier:
-            path = f"{backup.root}/{name}"
-            try:
-                old = open_file(backup, StoredFile(*file[:3], path, file.place))
-            except OSError:  # the file is new, or its copy is unreadable
-                continue
-            yield old
 
     def _look_for_metadata(self, original: OpenFile, name: str) -> None:
         """Report a file without metadata if an earlier backup has metadata for the same content."""
-        file = original.file
-        for old in self._earlier_copies(file, name):
+        for backup in self._earlier:
+            if not (old := open_copy(backup, original, name)):
+                continue
             with contextlib.closing(old.snapshot.content):
                 if old.snapshot.record and self._has_same_content(original, old):
                     self.stripped += 1
                     if self.stripped <= MAX_PRINTED_LOSSES:
-                        shown = object_name(file.bucket, file.key, file.version)
+                        shown = object_name(*original.file[:3])
                         self._tally.progress.say(f"lost its metadata: {shown}")
                     return
 
     def _has_same_content(self, original: OpenFile, old: OpenFile) -> bool:
         """Compare two files byte by byte. An unreadable file differs from every file."""
-        if original.snapshot.content.status.st_size != old.snapshot.content.status.st_size:
+        first = original.snapshot.content
+        second = old.snapshot.content
+        size = first.status.st_size
+        if size != second.status.st_size:
             return False
-        with contextlib.suppress(ReadError):
-            for block, other in itertools.zip_longest(
-                blocks(original.snapshot), blocks(old.snapshot)
-            ):
-                if block != other:
+        try:
+            for start in range(0, size, zs3.BLOCK_BYTES):
+                length = min(size - start, zs3.BLOCK_BYTES)
+                block = os.pread(first.file, length, start)
+                if len(block) != length or block != os.pread(second.file, length, start):
                     return False
-                self._tally.progress.update()
-            return True
-        return False
+                if start:
+                    self._tally.progress.update()
+        except OSError:
+            return False
+        return True
 
     def _link(self, original: OpenFile, name: str) -> OpenFile | None:
         """Link to an earlier backup's identical file, and return that file open, or else None."""
-        for old in self._earlier_copies(original.file, name):
-            is_identical = looks_identical(original.snapshot, old.snapshot)
-            if is_identical and self._has_same_content(original, old):
-                # If the link fails, as it does if the file has too many links, the file is copied.
-                with contextlib.suppress(OSError):
-                    self._make_directory(name.rpartition("/")[0])
-                    os.link(old.file.path, f"{self._target.root}/{name}")
-                    break
+        for backup in self._earlier:
+            if not (old := open_copy(backup, original, name)):
+                continue
+            is_alike = looks_identical(original.snapshot, old.snapshot)
+            if is_alike and self._has_same_content(original, old):
+                if self._add_link(old, name):
+                    return old
+            elif is_alike and compare(old.snapshot, self._tally.add_bytes).state is State.CORRUPTED:
+                self._tally.progress.say(f"corrupted in an earlier backup: {old.file.path}")
             old.snapshot.content.close()
-        else:
-            return None
-        if old.record_text and not has_attribute(old.snapshot.content.file):
-            self._write_sidecar(original)
-        return old
+        return None
+
+    def _add_link(self, old: OpenFile, name: str) -> bool:
+        """Return false if the link fails, as for a file with too many links. Raises OSError."""
+        try:
+            self._make_directory(name.rpartition("/")[0])
+            os.link(old.file.path, f"{self._target.root}/{name}")
+        except OSError:
+            return False
+        if old.record_text and not old.has_attribute:
+            self._write_sidecar(old)
+        return True
 
     def _write(self, original: OpenFile, name: str) -> OpenFile:
         """Copy a file, and return the copy open. Raises ReadError, WriteError or OSError."""
-        file, snapshot, text = original
+        file, snapshot, text, _ = original
         path, descriptor = self._create(file, name)
         try:
             for block in blocks(snapshot):

@@ -27,6 +27,7 @@ class OpenFile(NamedTuple):
     file: StoredFile
     snapshot: Snapshot
     record_text: bytes  # the metadata as it is stored, or b""
+    has_attribute: bool  # or else any metadata is in a sidecar file
 
 
 class Unreadable(NamedTuple):
@@ -36,15 +37,28 @@ class Unreadable(NamedTuple):
     reason: str
 
 
-def open_file(directory: DataDirectory, file: StoredFile) -> OpenFile:
-    """Open a file and read its metadata. The caller closes its content. Raises OSError."""
+def open_file(directory: DataDirectory, file: StoredFile, like: OpenFile | None = None) -> OpenFile:
+    """Open a file and read its metadata. The caller closes its content. Raises OSError.
+
+    If the file has the same valid metadata as the file `like`, that is not parsed again.
+    """
     descriptor = os.open(file.path, os.O_RDONLY | os.O_NONBLOCK)  # opening a FIFO would block
     try:
         status = zs3.file_status(descriptor)
-        text = directory.read(descriptor, status, *file.place)
+        try:
+            text = os.getxattr(descriptor, zs3.XATTR) or zs3.DAMAGED_RECORD
+            has_attribute = True
+        except OSError:
+            text = directory.read(descriptor, status, *file.place)
+            has_attribute = False
     except OSError:
         os.close(descriptor)
         raise
+    content = zs3.FileContent(descriptor, status)
+    if like and like.record_text == text and zs3.has_valid_record(like.snapshot.served):
+        other, record, served = like.snapshot
+        if (status.st_mtime_ns, status.st_size) == (other.status.st_mtime_ns, served.size):
+            return OpenFile(file, Snapshot(content, record, served), text, has_attribute)
     served = zs3.parse_record(file.key, status, text)
     record = None
     if not served.is_foreign:
@@ -52,8 +66,9 @@ def open_file(directory: DataDirectory, file: StoredFile) -> OpenFile:
     else:
         with contextlib.suppress(ValueError):  # the record is absent or malformed
             record = Record(*zs3.decode_record(file.key, text))
-    snapshot = Snapshot(zs3.FileContent(descriptor, status), record, served)
-    return OpenFile(file, snapshot, b"" if text == b"{}" else text)
+    return OpenFile(
+        file, Snapshot(content, record, served), b"" if text == b"{}" else text, has_attribute
+    )
 
 
 def close_all(files: list[OpenFile | Unreadable]) -> None:
@@ -103,46 +118,65 @@ class Reader:
         self.directory = DataDirectory(root)
         self.directory.directories = SinglePass(on_denied)
         self._exact = ExactDirectory(root)
+        self._versioned: set[str] = set()  # the buckets that had versions when keys() began
+        self._cached = DataDirectory(root)  # for the few lookups that read a directory
 
-    def keys(self, bucket: str, is_done: Callable[[str], bool]) -> Iterator[tuple[str, str]]:
-        """Yield each key that is not done, and its current version's path if that is known.
+    def keys(self, bucket: str, is_done: Callable[[str], bool]) -> Iterator[StoredFile]:
+        """Yield the current file of each key that is not done. Its path is "" if none was listed.
 
         Noncurrent versions are listed before and after the current versions, because a client can
         delete or undelete a key meanwhile. Raises OSError or BucketUnavailable.
         """
+        if self._has_versions(bucket):
+            self._versioned.add(bucket)
         has_deleted_keys = False
         for key, _ in self.directory.saved_keys(bucket, "")(""):
             if not self._exact.current_path(bucket, key):
                 has_deleted_keys = True
-                yield key, ""
+                yield StoredFile(bucket, key, "", "", (bucket, key))
         for file in self.directory.current_files(bucket):
             if not (has_deleted_keys and is_done(file.key)):
-                yield file.key, file.path
+                yield file
         for key, _ in self.directory.saved_keys(bucket, "")(""):
             if not is_done(key):
-                yield key, ""
+                yield StoredFile(bucket, key, "", "", (bucket, key))
 
-    def files(self, bucket: str, key: str, listed: str) -> Iterator[OpenFile | Unreadable]:
-        """Yield the files of a key, newest first. Raises OSError."""
-        opened, older = self._open_newest(bucket, key, listed)
+    def visit(self, current: StoredFile, visitor: Callable[[OpenFile | Unreadable], None]) -> None:
+        """Call visitor() for each file of a key, newest first. Raises OSError."""
+        if only := self._open_only_file(current):
+            try:
+                return visitor(only)
+            finally:
+                only.snapshot.content.close()
+        opened, older = self._open_newest(current.bucket, current.key, current.path)
         while opened or older:
             try:
-                yield from opened
+                for each in opened:
+                    visitor(each)
             finally:
                 close_all(opened)
             opened = self._open(older[:MAX_OPEN_FILES])
             del older[:MAX_OPEN_FILES]
 
+    def _open_only_file(self, current: StoredFile) -> OpenFile | None:
+        """Open a file if it is all that its key has, as is usual without versioning."""
+        if current.bucket in self._versioned or not current.path:
+            return None
+        try:
+            opened = open_file(self.directory, current)
+        except OSError:
+            return None
+        # If a client has enabled versioning meanwhile, a file with older versions has a NAME.
+        headers = opened.snapshot.served.headers
+        if opened.has_attribute and zs3.VERSION_ID not in headers and zs3.NULL_NAME not in headers:
+            return opened
+        opened.snapshot.content.close()
+        return None
+
     def _open_newest(
         self, bucket: str, key: str, listed: str
     ) -> tuple[list[OpenFile | Unreadable], list[StoredFile]]:
         """Return the newest files of a key, open and as of one moment, and its other files."""
-        if listed and not self._has_versions(bucket):  # the usual case: one file with its metadata
-            opened = self._open([StoredFile(bucket, key, "", listed, (bucket, key))])
-            first = opened[0] if opened else None
-            if isinstance(first, OpenFile) and not first.snapshot.served.is_foreign:
-                return opened, []
-            close_all(opened)
         for _ in range(UNLOCKED_TRIES):
             files = self._list(bucket, key, listed)
             opened = self._open(files[:MAX_OPEN_FILES])
@@ -159,7 +193,7 @@ class Reader:
 
     def _list(self, bucket: str, key: str, listed: str) -> list[StoredFile]:
         """Return the files of a key's versions and delete markers, newest first."""
-        directory = self.directory
+        directory = self._cached
         path = listed if listed and may_be_file(listed) else ""
         # Only `directory` can tell the key A from the file a, but it reads directories for that.
         if not path and self._exact.current_path(bucket, key):

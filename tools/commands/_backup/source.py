@@ -21,7 +21,14 @@ LOCK = ".lock"  # in a destination; it stays there, and shows that the disk is m
 
 def server_user(root: str) -> int:
     """Return the user ID of a data directory's server. Reject every other kind of directory."""
-    names = os.listdir(root) if os.path.exists(root) else []
+    try:
+        names = os.listdir(root)
+    except FileNotFoundError:
+        names = []
+    except PermissionError:
+        raise ValueError(
+            f"you may not read {root}. Run this command as the server's user"
+        ) from None
     if ".node_id" in names:
         raise ValueError(
             f"{root} belongs to a cluster, which has its own procedure. See"
@@ -107,14 +114,29 @@ def check_is_successor(root: str, destination: str, last: Manifest) -> None:
 
 
 def check_not_emptied(root: str, backup: str, last: Manifest) -> None:
-    """Reject a directory without buckets, unless clients have deleted them all."""
-    if DataDirectory(root).bucket_names():
-        return
-    for bucket in last.buckets:
-        # DeleteBucket removes the bucket's configuration, but `rm -r data/*` leaves it.
-        settings = f".meta/{bucket}/created"
-        if settings not in last.files or os.path.exists(f"{root}/{settings}"):
-            raise ValueError(
-                f"{root} was emptied: it has none of the buckets in {backup}. Run `zs3"
-                " restore-backup`. If you removed them on purpose, create a bucket and try again"
-            )
+    """Reject a directory that has lost all its objects, unless clients have deleted them."""
+    filled = [name for name, summary in last.buckets.items() if summary.objects + summary.versions]
+    if any(was_removed(root, backup, bucket) for bucket in filled) and not may_have_objects(root):
+        raise ValueError(
+            f"{root} was emptied: it has none of the objects in {backup}. Run `zs3 restore-backup`."
+            " If you removed them on purpose, upload an object and try again"
+        )
+
+
+def was_removed(root: str, backup: str, bucket: str) -> bool:
+    """Return whether a bucket's directory seems to have been removed, as by `rm -r data/*`."""
+    paths = [f"{top}/.meta/{bucket}/created" for top in (backup, root)]
+    then, now = (os.stat(path).st_mtime if os.path.exists(path) else None for path in paths)
+    if not os.path.lexists(f"{root}/{bucket}"):
+        return now is not None or then is None  # DeleteBucket would have removed that file
+    # --bucket creates a missing bucket again. A change of configuration can round its date.
+    return then is not None and now is not None and abs(now - then) > 0.001
+
+
+def may_have_objects(root: str) -> bool:
+    """Return whether a directory has any current object, or a bucket that cannot be read."""
+    directory = DataDirectory(root)
+    try:
+        return any(any(directory.current_files(bucket)) for bucket in directory.bucket_names())
+    except (OSError, zs3.BucketUnavailable):
+        return True

@@ -99,6 +99,7 @@ def test_only_files_that_are_identical_in_every_respect_are_linked(home, change)
     make(home)
     before = tree(home.backups()[0])
     assert home.back_up() == 0
+    assert ("corrupted in an earlier backup" in home.output) == (change == "old copy")
     first, second = home.backups()
     for name in ("cat", "plain", "pets/dog"):
         assert (first / "photos" / name).samefile(second / "photos" / name) == (name != key)
@@ -197,6 +198,11 @@ def test_deletions_by_clients_are_printed_and_raise_no_alarm(home):
     home.s3.delete("cat").ok()
     assert home.next_night() == 0 and "photos: 1 object, down from 2" in home.output
     home.s3.delete("pets/dog").ok()
+    home.s3.on_bucket("PUT", "acl", headers={"x-amz-acl": "public-read"}).ok()
+    assert home.next_night() == 0 and "photos: 0 objects, down from 1" in home.output
+    home.s3.put("cat", b"purr").ok()
+    assert home.next_night() == 0
+    home.s3.delete("cat").ok()
     home.s3.on_bucket("DELETE").ok()
     assert home.next_night() == 0 and "photos: not in this backup" in home.output
     assert home.problems() == ""
@@ -208,6 +214,12 @@ def replace_directory(home):
     home.s3.put("new", b"after the loss").ok()
 
 
+def remove_buckets_and_restart(home):
+    shutil.rmtree(home.data / "photos")
+    home.days += 0.5
+    home.start(bucket="photos")
+
+
 def unmount(home):
     home.destination.rename(home.top / "away")
     home.destination.mkdir()
@@ -216,6 +228,7 @@ def unmount(home):
 REFUSALS = {
     "emptied or replaced": replace_directory,
     "was emptied: ": lambda home: shutil.rmtree(home.data / "photos"),
+    "none of the objects": remove_buckets_and_restart,
     "Mount their disk": unmount,
     "Mount its disk": lambda home: home.destination.rename(home.top / "away"),
 }

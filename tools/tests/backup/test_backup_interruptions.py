@@ -246,3 +246,11 @@ def test_a_new_ext4_disk_takes_a_restored_bucket_and_is_backed_up_by_the_servers
         disk.unmount()
         code, output = in_child(backup, home.destination, target, prepare=inside(disk, NOBODY))
         assert code == 1 and "The disk of the bucket photos is missing" in output
+
+        # The directory is lost too. In its old place, the disk would hide a restored bucket.
+        shutil.rmtree(home.top / "new")
+        os.chown(home.top, NOBODY, NOBODY)
+        code, output = in_child(
+            restore_backup, home.backups()[1], target, prepare=inside(disk, NOBODY)
+        )
+        assert code == 2 and "would hide the restored objects" in output
