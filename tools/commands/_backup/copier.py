@@ -18,7 +18,7 @@ from dataclasses import dataclass
 import zs3
 
 from ..._shared.formatting import object_name
-from .._verify.files import Snapshot, State, StoredFile, compare
+from .._verify.files import Snapshot, State, StoredFile, compare, new_md5
 from .._verify.report import Tally
 from .reader import ExactDirectory, OpenFile, Reader, Unreadable, open_file
 
@@ -170,7 +170,7 @@ class Copier:
         """Compare a copy with its checksum, and count it. Raises ReadError or WriteError."""
         file = original.file
         served = copy.snapshot.served
-        state, reason, _, _ = compare(copy.snapshot, self._tally.add_bytes)
+        state, reason = self._check(copy.snapshot)
         is_suspect = state is State.CORRUPTED and not has_changed(original.snapshot)
         if is_suspect and compare(original.snapshot, self._tally.add_bytes).state is State.INTACT:
             raise WriteError(f"the copy {copy.file.path} is corrupted. Check its disk")
@@ -189,6 +189,20 @@ class Copier:
         if zs3.ACL in served.headers:
             summary.public += served.headers[zs3.ACL].startswith("public")
         self._tally.add_file(file, state, "" if state is State.EDITED else reason)
+
+    def _check(self, snapshot: Snapshot) -> tuple[State, str]:
+        """Like compare(), but quicker for a small file that has the MD5 in its ETag."""
+        content, _, served = snapshot
+        size = content.status.st_size
+        if size == served.size <= zs3.BLOCK_BYTES and zs3.LOST_RECORD not in served.headers:
+            try:
+                if new_md5(os.pread(content.file, size, 0)).hexdigest() == served.etag:
+                    self._tally.add_bytes(size)
+                    return State.INTACT, ""
+            except OSError:
+                pass  # compare() reports the error
+        state, reason, _, _ = compare(snapshot, self._tally.add_bytes)
+        return state, reason
 
     def _look_for_metadata(self, original: OpenFile, name: str) -> None:
         """Report a file without metadata if an earlier backup has metadata for the same content."""

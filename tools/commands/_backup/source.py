@@ -129,8 +129,8 @@ def was_removed(root: str, backup: str, bucket: str) -> bool:
     then, now = (os.stat(path).st_mtime if os.path.exists(path) else None for path in paths)
     if not os.path.lexists(f"{root}/{bucket}"):
         return now is not None or then is None  # DeleteBucket would have removed that file
-    # --bucket creates a missing bucket again. A change of configuration can round its date.
-    return then is not None and now is not None and abs(now - then) > 0.001
+    # --bucket creates a missing bucket again. A change of configuration keeps the date's second.
+    return then is not None and now is not None and int(now) != int(then)
 
 
 def may_have_objects(root: str) -> bool:
