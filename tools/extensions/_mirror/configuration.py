@@ -216,8 +216,8 @@ class SavedSettings:
             return pairing.covers(stored.modified)
         if receipt := self._sides.receipts.get((bucket, SETTING + stored.key)):
             return receipt == self._receipt(bucket, md5)
-        # An old backup must not bring back a policy or lifecycle rules that a client has deleted.
-        return not (stored.size or pairing.is_backup) and self._may_replace(turn, stored)
+        # An old copy must not bring back a policy or lifecycle rules that a client has deleted.
+        return not stored.size and pairing.covers(stored.modified)
 
     def _save(self, turn: Turn, key: str, body: bytes) -> Outcome:
         """Store a setting. A document that may be the only copy, or the newer one, stays."""
