@@ -20,7 +20,7 @@ import pytest
 
 from releases import RELEASES
 from support.commands import ZS3
-from support.comparison import Difference, compare
+from support.comparison import SCENARIOS, Difference, compare
 from support.real_minio import released_command
 
 ROUNDS = int(os.environ.get("COMPARE_ROUNDS", "1"))
@@ -48,6 +48,10 @@ def became_readable(found: Difference) -> bool:
     return found.old.status == found.new.status and found.old.code == str(found.old.status)
 
 
+WITHOUT_VERSIONS = (
+    "CompleteMultipartUpload", "CopyObject", "CreateMultipartUpload", "GetObjectLockConfiguration",
+    "PutObject", "PutObjectLockConfiguration", "UploadPart", "UploadPartCopy",
+)  # fmt: skip
 PRESET_GAINS = ("CreateBucket", "GetObjectAcl", "GetObjectAttributes", "HeadBucket", "PutObjectAcl")
 # The last release -> the reason for each intended difference -> a test that recognizes it.
 INTENDED = {
@@ -65,7 +69,7 @@ INTENDED = {
         ),
         "A version ID no longer renames an action that has no form for versions": lambda d: (
             "versionId" in d.step.example.line
-            and has("object-lock|PUT [^?]+\\?(versionId|partNumber|uploadId)", d.step.example.line)
+            and d.step.operation in WITHOUT_VERSIONS
             and d.old.is_denied != d.new.is_denied
         ),
         "A bucket's hidden CORS rules don't apply to a page of the same origin": lambda d: (
@@ -112,24 +116,34 @@ def test_only_the_intended_differences_are_found(command, tmp_path):
                 reasons[reason] += 1
             else:
                 unexplained.append(found)
-    print(f"\n{command}: {counts.total()} requests", *reasons.most_common(), sep="\n")
+    print(f"\n{command}: {counts.total()} requests, {counts['root', 'state', True]} buckets")
+    print(*(f"{count:6} {reason}" for reason, count in reasons.most_common()), sep="\n")
     if unexplained:
         pytest.fail(report(unexplained), pytrace=False)
     operations = {operation for _, operation, _ in counts}
     assert operations >= {route.name for route in comparison.generator.api.routes.values()}
+    assert counts["root", "state", True] >= ROUNDS * SCENARIOS / 4, "most scenarios ended early"
     for client in comparison.clients:  # each kind of credentials both works and has limits
         assert {is_allowed for name, _, is_allowed in counts if name == client} == {True, False}
 
 
+def is_lost_by_a_session(found: Difference) -> bool:
+    """Return whether a condition on tags newly denies a request that reads no object's tags."""
+    return (
+        found.step.client.endswith("session")
+        and has("ObjectTag", found.policies[found.step.client])
+        and found.step.operation in ("DeleteObject", "ListObjects", "ListObjectsV2", "HeadBucket")
+        and found.new.is_denied
+        and not found.old.is_denied
+    )
+
+
 def test_the_comparison_finds_the_regressions_of_1_11_0(tmp_path):
     old, new = (released_command(RELEASES[name], tmp_path / name) for name in ("1.10.0", "1.11.0"))
-    lost = compare(old, new, "zs3 server", 0, tmp_path / "data").differences
-    assert any((d.old.code, d.new.code) == ("AccessDenied", "403") for d in lost)
-    assert any(
-        has("ObjectTag", d.policies.get(d.step.client))
-        and d.step.client.endswith("session")
-        and d.step.operation in ("DeleteObject", "ListObjects", "ListObjectsV2", "PutObject")
-        and d.old.status < 300
-        and d.new.is_denied
-        for d in lost
-    )
+    found = []
+    for seed in range(4):  # a new route changes what each seed generates
+        found += compare(old, new, "zs3 server", seed, tmp_path / str(seed)).differences
+        has_invalid_xml = any((d.old.code, d.new.code) == ("AccessDenied", "403") for d in found)
+        if has_invalid_xml and any(map(is_lost_by_a_session, found)):
+            return
+    pytest.fail(f"It found only:\n{report(found)}")

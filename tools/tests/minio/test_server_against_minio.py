@@ -226,6 +226,10 @@ def test_generated_setups_allow_nothing_more_than_minio_or_the_last_release(tmp_
     for judge, allowed in ("MinIO", before), ("1.10.0", last):
         if after - allowed:
             pytest.fail(f"More than {judge}:\n{setups.explain(after - allowed)}")
+    # In zs3, a Deny of s3:ListBucket covers versions, because an Allow of that action does.
+    lost = {each for each in (before & last) - after if "?versions" not in each[3]}
+    if lost := {each for each in lost if each[1] in setups.sessions}:
+        pytest.fail(f"Sessions get less than from both:\n{setups.explain(lost)}")
     assert len(before) / 2 < len(after) < 3 * SETUPS * REQUESTS
     assert any(user in setups.sessions for _, user, *_ in after)
 

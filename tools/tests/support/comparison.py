@@ -33,7 +33,8 @@ from support.scenarios import EXTENSIONS, OBJECTS, Generator, Step
 from support.users import admin_body
 
 SCENARIOS = 16  # in a round
-REQUESTS = 150  # in a scenario
+SESSIONS = 5  # how often a scenario gets new temporary credentials, with new policies
+REQUESTS = 30  # after each of those times
 SECRET = "hunter2-hunter2"
 BUCKETS = [f"bucket-{number:02}" for number in range(SCENARIOS)]
 ROLES = {"root": "admin", "reader": "reader", "writer": "writer"}
@@ -193,7 +194,7 @@ class Comparison:
     def add_client(self, name: str, credentials: list[messages.Credential]) -> None:
         for side, credential in zip(self.sides, credentials, strict=True):
             side.clients[name] = credential
-        self.clients.append(name)
+        self.clients = sorted({*self.clients, name})
 
     def add_users(self) -> None:
         """Add a user, its service account, and an access key of `zs3 users add`."""
@@ -258,6 +259,7 @@ class Comparison:
         return answers
 
     def compare_state(self) -> None:
+        self.counts["root", "state", True] += 1
         self.read("GET /BUCKET?policy")
         self.send(Step("root", "DeleteBucketPolicy", Example("DELETE /BUCKET?policy")))
         for name in (*SETTINGS, "versions", "uploads"):
@@ -275,14 +277,15 @@ class Comparison:
         self.fill_bucket()
         if has_users:
             self.add_users()
-        for parent in ("root", "writer", "user") if has_users else ("root", "writer"):
-            self.add_session(parent)
         if self.generator.chance(0.6):
             self.add_bucket_policy()
-        # Clients with generated policies have the most to show, and root soon undoes the setup.
-        clients = [*self.permanent, "anonymous", *self.clients * 3]
-        for _ in range(REQUESTS):
-            self.change(self.generator.step(self.generator.rng.choice(clients)))
+        for _ in range(SESSIONS):
+            for parent in ("root", "writer", "user") if has_users else ("root", "writer"):
+                self.add_session(parent)
+            # Clients with generated policies have the most to show, and root undoes the setup.
+            clients = [*self.permanent, "anonymous", *self.clients * 3]
+            for client in self.generator.rng.choices(clients, k=REQUESTS):
+                self.change(self.generator.step(client))
         self.compare_state()
 
 

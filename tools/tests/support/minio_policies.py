@@ -49,6 +49,13 @@ def policy_of(statements):
     return {"Version": "2012-10-17", "Statement": statements}
 
 
+def random_test(rng, row):
+    """Return an operator and a value for a row of CONDITIONS."""
+    operators, values, _ = row
+    operator = rng.choice((operators or TEXT_OPERATORS).split())
+    return operator, rng.choice([True, False] if operator == "Null" else values)
+
+
 def random_statement(rng, effect, conditions=CONDITIONS):
     def some(words):
         return " ".join(rng.sample(words.split(), min(rng.randint(1, 3), len(words.split()))))
@@ -56,11 +63,9 @@ def random_statement(rng, effect, conditions=CONDITIONS):
     actions = some(rng.choice([OBJECT_ACTIONS, BUCKET_ACTIONS, WILDCARD_ACTIONS]))
     condition = {}
     for key in rng.sample(sorted(conditions), rng.choice([0, 0, 1, 1, 2])):
-        operators, values, own_actions = conditions[key]
-        operator = rng.choice((operators or TEXT_OPERATORS).split())
-        value = rng.choice([True, False] if operator == "Null" else values)
+        operator, value = random_test(rng, conditions[key])
         condition.setdefault(operator, {})[key] = [value]
-        if own_actions:
+        if own_actions := conditions[key][2]:
             actions = some(own_actions) if rng.random() < 0.8 else "*"
     result = statement(effect, actions, rng.choice(["@ @/*", some(RESOURCES)]))
     for name in ("Action", "Resource"):

@@ -96,16 +96,24 @@ class Generator:
     def chance(self, share: float) -> bool:
         return self.rng.random() < share
 
+    def one_condition(self, conditions: dict) -> list[dict]:
+        """Return statements in which one condition decides every action."""
+        key = self.rng.choice(sorted(conditions))
+        operator, value = minio_policies.random_test(self.rng, conditions[key])
+        everything = minio_policies.statement("Allow", "*", "@ @/*")
+        limited = everything | {"Condition": {operator: {key: [value]}}}
+        return self.rng.choice([[limited], [everything, limited | {"Effect": "Deny"}]])
+
     def policy(self, *principals: object) -> dict:
         """Return a policy. With principals to choose from, it is a bucket policy."""
         conditions = self.rng.choice([CONDITIONS, CONDITIONS, S3_CONDITIONS])
         statements = minio_policies.random_statements(self.rng, conditions)
+        if self.chance(0.4):
+            statements = self.one_condition(conditions)
         for statement in statements:
             if "Action" in statement and "Condition" not in statement and self.chance(0.3):
                 actions = self.rng.sample(sorted(self.api.actions), 8)
                 statement["Action"] = [f"s3:{name}" for name in actions]
-            if "Action" in statement and "Condition" in statement and self.chance(0.3):
-                statement["Action"] = ["s3:*"]  # including the actions that lack the condition key
             if self.chance(0.2):
                 statement["Sid"] = self.rng.choice(["Name", *ODD_KEYS])
             if principals:
