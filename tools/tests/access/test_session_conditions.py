@@ -52,6 +52,13 @@ def test_a_deny_of_everything_with_a_tag_denies_only_objects_with_that_tag(sessi
     assert s3.delete_objects(["copy"]).texts("Deleted/Key") == ["copy"]
 
 
+def test_a_deny_of_objects_without_a_tag_spares_the_versions_that_have_it(session):
+    s3 = session(allow("*"), deny("*", "photos/*", StringNotEquals=SECRET_TAG["StringEquals"]))
+    for query in "versionId=null", "tagging&versionId=null":
+        s3.get("yes", query).ok()
+        assert s3.get("no", query).error == "AccessDenied"
+
+
 def test_as_in_minio_a_deny_for_an_existing_tag_also_denies_setting_that_tag(session):
     s3 = session(allow("*"), deny("*", "photos/*", **SECRET_TAG))
     assert s3.put("new", x_amz_tagging="secret=yes").error == "AccessDenied"
