@@ -321,7 +321,7 @@ CHANGED_REQUESTS = {
         lambda site: site.root.exchange(
             "GET", head_bytes("GET", "/photos/cat", site.root.signed_head("HEAD", "/photos/cat"))
         ),
-        "cache may have turned HEAD into GET",
+        "Caches turn HEAD into GET",
     ),
     "an unsigned Content-Type": (
         lambda site: site.root.unsigned(
