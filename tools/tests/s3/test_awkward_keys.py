@@ -130,7 +130,7 @@ def test_characters_that_xml_excludes_are_written_as_references(s3: Client) -> N
     answer = s3.list()
     assert b"<Key>&#x1;</Key>" in answer.body and b"<Key>&#xd;</Key>" in answer.body
     assert sorted(answer.texts("Contents/Key")) == sorted(keys)
-    assert s3.get("a\x00c").text("Key") == "a\x00c"
+    assert s3.get("a\x00c").text("Key") == r"a\x00c"  # or no SDK could read the error's code
 
 
 @pytest.mark.parametrize("target", ["/{}/a//b", "/{}//a", "/{}/a/"])
