@@ -60,8 +60,9 @@ for name in sysinit timers multi-user; do echo [Unit] > /run/units/$name.target;
 echo Wants=systemd-journald.service timers.target >> /run/units/multi-user.target
 rm -f /etc/machine-id && systemd-id128 new > /etc/machine-id
 
-mount -n -t cgroup2 cgroup2 /run/cgroup
-group=$(mktemp -d "/run/cgroup$(sed -n 's/^0:://p' /proc/self/cgroup)/zs3-test-XXXXXX")
+# In the machine's own cgroup namespace, a mount would reset the options of all cgroups.
+unshare --cgroup mount -n -t cgroup2 cgroup2 /run/cgroup
+group=$(mktemp -d /run/cgroup/zs3-test-XXXXXX)
 chmod 755 "$group"
 (
     echo 0 > "$group/cgroup.procs"
@@ -71,7 +72,7 @@ chmod 755 "$group"
         mount --bind -o ro /proc/sys /proc/sys
         mount -t cgroup2 cgroup2 /sys/fs/cgroup
         exec env -i container=other SYSTEMD_UNIT_PATH=/etc/systemd/system:/run/units \
-            /lib/systemd/systemd --unit=multi-user.target'
+            SYSTEMD_GENERATOR_PATH=/run/none /lib/systemd/systemd --unit=multi-user.target'
 ) 2> /run/boot.log &
 until [ -S /run/systemd/journal/stdout ]; do
     kill -0 $! || { cat /run/boot.log; exit 1; }
