@@ -378,6 +378,29 @@ def test_with_the_advised_policy_a_clusters_writer_is_append_only(users, tmp_pat
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("options", "may_lock"), [((), False), (("--object-lock",), True)])
+def test_the_advised_policy_leaves_locks_to_the_admin(users, tmp_path, options, may_lock):
+    roles = f"--acl={ROLES},writer@backups:laptop:laptop-secret"
+    with Server(*distributed([]), roles, "--extension=object-lock", data=tmp_path / "data") as node:
+        advice = users(node, "add", "laptop", "--bucket=backups", "--append-only", *options)[2]
+        root = node.client("backups", ("admin", "root", "root-secret"))
+        root.on_bucket("PUT", headers={"x-amz-bucket-object-lock-enabled": "true"}).ok()
+        root.on_bucket("PUT", "policy", advice[advice.index("{") :].encode()).ok()
+        laptop = root.using(("writer", "laptop", "laptop-secret"))
+        version = {"versionId": laptop.put("db").ok().headers["x-amz-version-id"]}
+        release = b"<LegalHold><Status>OFF</Status></LegalHold>"
+        until = "<RetainUntilDate>2133-01-01T00:00:00Z</RetainUntilDate>"
+        lock = f"<Retention><Mode>COMPLIANCE</Mode>{until}</Retention>".encode()
+
+        def status(query, body):
+            return laptop.on_key("PUT", "db", query, body, {"content-md5": md5_base64(body)}).status
+
+        for query in ({}, version):
+            assert status(query | {"legal-hold": ""}, release) == 403
+            assert status(query | {"retention": ""}, lock) == (200 if may_lock else 403)
+
+
+@pytest.mark.slow
 def test_the_log_mentions_an_ignored_acl_once_for_each_key_across_workers(tmp_path):
     options = ("--extension=users", "--workers=3", f"--acl={':'.join(ADMIN)}")
     with Server(*options, data=tmp_path) as server:
