@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from .lifetimes import Lifetimes
-from .server import S3Server
+from .server import ReceivedRequest, S3Server, printable
 from .shared import SHARED, current_server
 
 SHOWN_REQUESTS = 50  # in the report of a failed test
@@ -157,13 +157,19 @@ def pytest_unconfigure(config: pytest.Config) -> None:
             stack.close()
 
 
+def report_line(request: ReceivedRequest) -> str:
+    """Describe a request, with the reason if the server has refused it."""
+    has_reason = request.reason and not request.injected
+    return f"{request} ({printable(request.reason)})" if has_reason else str(request)
+
+
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
     """Add the S3 requests of a failed test to its report."""
     report = (yield).get_result()
     server = SHARED.server
     if report.failed and item in IN_USE and server and not server.is_stopped:
-        lines = [str(request) for request in server.requests()]
+        lines = [report_line(request) for request in server.requests()]
         if len(lines) > SHOWN_REQUESTS:
             omitted = len(lines) - SHOWN_REQUESTS
             lines[:omitted] = [f"({omitted} earlier requests are not shown)"]

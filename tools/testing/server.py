@@ -52,7 +52,6 @@ class ReceivedRequest:
             str(self.status or "no response"),
             self.error,
             f"(injected {self.injected})" if self.injected else "",
-            f"({printable(self.reason)})" if self.reason and not self.injected else "",
         ]
         return " ".join(filter(None, words))
 
