@@ -176,7 +176,7 @@ class Copier:
             raise WriteError(f"the copy {copy.file.path} is corrupted. Check its disk")
         name = os.path.basename(file.path) if file.version else ""
         digest = hashlib.sha256(fingerprint(copy.snapshot, name))
-        if state is not State.INTACT:  # or else the checksum in the metadata covers the content
+        if state is not State.INTACT or served.is_foreign:  # or else its ETag covers the content
             for block in blocks(copy.snapshot):
                 digest.update(block)
                 self._tally.add_bytes(len(block))
@@ -294,6 +294,8 @@ class Copier:
             self._make_directory(name.rpartition("/")[0])
             return path, os.open(path, flags, 0o600)
         except (FileExistsError, NotADirectoryError):  # the key a has made way for a/b meanwhile
+            if file.version:
+                raise
             place = f".keys/{file.bucket}"
             path = f"{self._target.directory(place)}/{self._target.encoded(place, file.key)}"
             os.makedirs(os.path.dirname(path), 0o700, exist_ok=True)

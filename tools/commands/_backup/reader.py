@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import itertools
 import os
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
@@ -19,6 +20,7 @@ from .._verify.files import DataDirectory, ReadOnlyStore, Record, Snapshot, Stor
 
 MAX_OPEN_FILES = 100  # of one key's versions; older versions are opened afterwards
 UNLOCKED_TRIES = 5
+CACHED_DIRECTORIES = 64  # a new cache has to examine the disk again
 
 
 class OpenFile(NamedTuple):
@@ -95,16 +97,20 @@ class ExactDirectory(DataDirectory):
 
 
 class SinglePass(zs3.DirectoryCache):
-    """Reads directories without remembering them, and reports those that it may not read."""
+    """Remembers only the last few directories, and reports those that it may not read."""
 
     def __init__(self, on_denied: Callable[[str, str], None]) -> None:
         super().__init__()
         self._on_denied = on_denied
+        self._cache = zs3.DirectoryCache()
+        self._readings = itertools.count(1)
 
     def names(self, directory: str, may_watch: Callable[[], bool] = lambda: False) -> zs3.Names:
         path = os.path.normpath(zs3.file_name("", directory))
         if os.access(path, os.R_OK | os.X_OK) or not os.path.isdir(path):
-            return zs3.DirectoryCache().names(directory)
+            if next(self._readings) % CACHED_DIRECTORIES == 0:
+                self._cache = zs3.DirectoryCache()
+            return self._cache.names(directory)
         parent, name = os.path.split(path)
         if not (name == "lost+found" and is_mount_point(parent)):
             self._on_denied(path, os.strerror(errno.EACCES))
@@ -131,7 +137,7 @@ class Reader:
             self._versioned.add(bucket)
         has_deleted_keys = False
         for key, _ in self.directory.saved_keys(bucket, "")(""):
-            if not self._exact.current_path(bucket, key):
+            if not (self._exact.current_path(bucket, key) or is_done(key)):
                 has_deleted_keys = True
                 yield StoredFile(bucket, key, "", "", (bucket, key))
         for file in self.directory.current_files(bucket):

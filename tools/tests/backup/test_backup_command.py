@@ -24,7 +24,7 @@ from support.signatures import ADMIN
 from support.users import Admin
 from tools.commands import backup, status, verify
 
-KEYS = ("a", "a/b", "dir/", "x//y", ".tmp/x", "é & b", "lost+found/a", "n" * 300)
+KEYS = ("a", "a/b", "dir/", "x//y", ".tmp/x", "é & b", "lost+found/a", "n" * 300, "d/" * 511 + "x")
 TAGS = b"<Tagging><TagSet><Tag><Key>a</Key><Value>b</Value></Tag></TagSet></Tagging>"
 ONE_DAY = "--keep-daily=1", "--keep-weekly=0", "--keep-monthly=0"
 as_root = pytest.mark.skipif(sys.platform != "linux" or os.geteuid(), reason="needs root")
@@ -34,6 +34,7 @@ def dates(home):
     return [path.name[7:17] for path in home.backups()]
 
 
+@pytest.mark.slow
 def test_a_backup_is_a_data_directory_that_can_be_served_and_verified_but_not_written(home):
     (home.data / "linked").symlink_to(home.other_disk())
     (home.data / "photos/copied-in").write_bytes(b"without metadata")
@@ -44,16 +45,19 @@ def test_a_backup_is_a_data_directory_that_can_be_served_and_verified_but_not_wr
         s3.put(key, b"old").ok()
         s3.put(key, b"new", x_amz_meta_a="b").ok()
     s3.delete("a/b").ok()
+    s3.multipart("parts", [b"the only part"]).ok()
     assert home.back_up() == 0
     [path] = home.backups()
     assert served_from(path, read_only=True) == served_by(home.s3)
-    assert not any(each.is_symlink() for each in path.rglob("*"))
+    assert subprocess.check_output(["find", path, "-type", "l"]) == b""
     assert path.stat().st_mode & 0o77 == 0
     assert run_command(verify, f"--data-dir={path}")[0] == 0
     with pytest.raises(OSError, match="it is a backup"):
         served_from(path)
+    assert home.next_night(*ONE_DAY) == 0 and not path.exists() and home.restore() == 0
 
 
+@pytest.mark.slow
 def test_a_key_with_more_versions_than_are_opened_at_once_is_complete(home):
     s3 = home.client("many", is_versioned=True)
     for number in range(130):
@@ -62,10 +66,11 @@ def test_a_key_with_more_versions_than_are_opened_at_once_is_complete(home):
     assert "many: 1 object, 129 noncurrent versions" in home.output
 
 
-def test_a_destination_without_extended_attributes_keeps_the_metadata(home):
-    def unsupported(*_):
-        raise OSError(errno.ENOTSUP, "not supported")
+def unsupported(*_):
+    raise OSError(errno.ENOTSUP, "not supported")
 
+
+def test_a_destination_without_extended_attributes_keeps_the_metadata(home):
     home.client("photos", is_versioned=True).put("cat", b"purr", x_amz_meta_a="c").ok()
     with (home.data / "photos/cat").open("ab") as file:
         file.write(b", edited")
@@ -74,6 +79,15 @@ def test_a_destination_without_extended_attributes_keeps_the_metadata(home):
         assert home.back_up() == 0 and home.back_up() == 0
     assert "(0 bytes new)" in home.output
     assert home.restore() == 0
+    assert served_from(home.restored) == served_by(home.s3)
+
+
+def test_a_touched_file_can_be_restored_to_a_disk_without_extended_attributes(home):
+    os.utime(home.data / "photos/cat", (5, 5))
+    assert home.back_up() == 0
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "setxattr", unsupported)
+        assert home.restore() == 0
     assert served_from(home.restored) == served_by(home.s3)
 
 
@@ -289,9 +303,6 @@ def test_overlapping_directories_clusters_and_backups_are_rejected(home):
 
 
 def test_a_disk_without_hard_links_is_rejected(home):
-    def unsupported(*_):
-        raise OSError(errno.EPERM, "not permitted")
-
     home.patch.setattr(os, "link", unsupported)
     assert home.back_up() == 2 and "hard links" in home.output and "tar" in home.output
     assert home.backups() == []
