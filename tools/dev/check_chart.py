@@ -66,7 +66,11 @@ def install(space: Namespace, values: Values) -> Application:
 
 
 def expect_healthy(space: Namespace, pod: str = "s3-zs3-0") -> None:
-    once_possible(lambda: space.shell(pod, "zs3 status >&2"))
+    def check() -> None:
+        report = space.shell(pod, "zs3 status || true")
+        expect("Nothing needs attention" in report, report)
+
+    once_possible(check)
 
 
 # --- Scenarios ---

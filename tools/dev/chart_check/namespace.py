@@ -19,6 +19,7 @@ from typing import Any
 
 WAIT_SECONDS = 600
 TIMEOUT = f"--timeout={WAIT_SECONDS}s"
+MIN_UPLOADS = 10  # before and after each step
 CLIENT_PACKAGES = ("boto3", "botocore", "dateutil", "jmespath", "s3transfer", "six", "urllib3")
 UNNEEDED = re.compile(r"__pycache__|^botocore/data/(?!s3/)[^/]+/")  # the models of other services
 
@@ -165,11 +166,14 @@ class Application:
         """
         return int(self.space.shell("application", script, f"{login}\n".encode()))
 
+    def count_uploads(self) -> int:
+        script = "touch /work/acknowledged; wc --lines < /work/acknowledged"
+        return int(self.space.shell("application", script))
+
     def wait_for_uploads(self) -> None:
-        """Wait until ten more uploads have been acknowledged."""
-        count = "$(touch /work/acknowledged; wc --lines < /work/acknowledged)"
-        wanted = int(self.space.shell("application", f"echo {count}")) + 10
-        once_possible(lambda: self.space.shell("application", f"[ {count} -ge {wanted} ]"))
+        """Wait until some more uploads have been acknowledged."""
+        wanted = self.count_uploads() + MIN_UPLOADS
+        once_possible(lambda: expect(self.count_uploads() >= wanted, "uploads have stopped"))
 
     @contextlib.contextmanager
     def uploading(self, step: str, has_downtime: bool = False) -> Iterator[None]:
@@ -189,12 +193,14 @@ class Application:
             output, _ = uploader.communicate()
         expect(not uploader.returncode, "the uploader has failed")
         result = json.loads(output)
+        uploads = result["acknowledged"] - self.acknowledged
+        self.acknowledged = result["acknowledged"]
         print(
-            f"{step}: {result['acknowledged'] - self.acknowledged} uploads,"
-            f" {len(result['errors'])} failed; {len(result['lost'])} of {result['acknowledged']}"
-            f" objects lost ({time.monotonic() - began:.0f} s)",
+            f"{step}: {uploads} uploads, {len(result['errors'])} failed;"
+            f" {len(result['lost'])} of {self.acknowledged} objects lost"
+            f" ({time.monotonic() - began:.0f} s)",
             flush=True,
         )
-        self.acknowledged = result["acknowledged"]
+        expect(uploads >= MIN_UPLOADS, "the uploader has stopped early")
         expect(not result["lost"], "acknowledged objects are lost")
         expect(has_downtime or not result["errors"], f"uploads failed: {result['errors']}")
