@@ -1,1 +1,1 @@
-"""The code behind the extension users.py. docs/internals/users.md has its design."""
+"""The code behind the extension users.py. README.md has its design."""
