@@ -8,9 +8,11 @@ import pytest
 
 from support.client import Client, tagging
 from support.minio_clients import running_zs3
+from support.minio_policies import VERSIONING
 from support.real_minio import SECRET
 from support.sessions import assume_role
 from support.users import Admin, allow, deny, policy
+from zs3 import TAGS, VERSION_ID
 
 SECRET_TAG = {"StringEquals": {"s3:ExistingObjectTag/secret": "yes"}}
 TEAM_TAG = {"StringEquals": {"s3:RequestObjectTag/team": "cats"}}
@@ -85,3 +87,19 @@ def test_a_users_own_deny_with_a_tag_says_why_it_denies_other_actions(root):
     statements = allow("*"), deny("*", "photos/*", **SECRET_TAG)
     with contextlib.closing(Admin(root).add_user("careful", *statements)) as s3:
         assert "tags works only for s3:GetObject" in s3.put("new").text("Message")
+
+
+def test_a_version_id_gets_no_request_past_a_deny_for_a_tag(root, session):
+    s3 = session(allow("*"), deny("GetObject PutObjectTagging", "history/*", **SECRET_TAG))
+    root.request("PUT", "/history")  # it may exist already
+    root.request("PUT", "/history", "versioning", VERSIONING).ok()
+    for value, status in ("yes", 403), ("no", 200):
+        path = f"/history/{value}"
+        version = root.request("PUT", path, headers={TAGS: f"secret={value}"}).headers[VERSION_ID]
+        query = {"tagging": "", "versionId": version}
+        statuses = (
+            s3.request("GET", path, {"versionId": version}).status,
+            s3.put("copy", b"", x_amz_copy_source=f"{path}?versionId={version}").status,
+            s3.request("PUT", path, query, tagging([("secret", "never")])).status,
+        )
+        assert statuses == (status,) * 3
