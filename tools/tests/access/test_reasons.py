@@ -412,6 +412,20 @@ def test_a_refused_listing_names_the_clients_own_prefixes(server, site):
     assert '"all/"' in site.session(home).on_bucket("GET").text("Message")
 
 
+def test_narrowed_credentials_do_not_learn_the_prefixes_of_their_parent(server, site):
+    def listing(*prefixes):
+        limited = allow("ListBucket", "photos", StringLike={"s3:prefix": prefixes})
+        return limited, allow("GetBucketLocation", "photos")
+
+    backend = site.user("backend", *listing("acme/*", "rival/*"))
+    narrow = policy(*listing("acme/*"))
+    with contextlib.closing(assume_role(backend, narrow)) as session:
+        for client in session, site.account("acme", targetUser="backend", policy=narrow):
+            answer = client.on_bucket("GET")
+            assert "does not allow" in answer.text("Message") and b"rival" not in answer.body
+            assert "rival/*" in logged(server, answer)[-1]
+
+
 def test_only_the_log_names_a_prefix_that_is_open_to_everyone(tmp_path):
     unlisted = allow("ListBucket", "photos", StringLike={"s3:prefix": "8f3a61/*"})
     text = json.dumps(policy(unlisted | {"Principal": "*"}))
