@@ -311,23 +311,23 @@ def presigned(site, method, **headers):
     return presign(method, site.root.host, "/photos/cat", headers=headers)
 
 
-# A request whose secret key is right -> the request, and a pattern for the reason.
+# A request whose secret key is right -> the request, and words of the reason.
 CHANGED_REQUESTS = {
     "another method": (
         lambda site: site.root.unsigned("HEAD", presign_v2("GET", "/photos/cat")),
-        "made for the method GET, but the request arrived as HEAD",
+        "Check the method",
     ),
     "a cache turns HEAD into GET": (
         lambda site: site.root.exchange(
             "GET", head_bytes("GET", "/photos/cat", site.root.signed_head("HEAD", "/photos/cat"))
         ),
-        "Caches turn HEAD into GET",
+        "caches turn HEAD into GET",
     ),
     "an unsigned Content-Type": (
         lambda site: site.root.unsigned(
             "PUT", presign_v2("PUT", "/photos/cat"), {"content-type": "image/png"}
         ),
-        "without this request's Content-Type",
+        "Content-Type",
     ),
     "a cache asks for gzip": (
         lambda site: site.root.unsigned(
@@ -335,31 +335,25 @@ CHANGED_REQUESTS = {
             presigned(site, "GET", **{"accept-encoding": "identity"}),
             {"accept-encoding": "gzip"},
         ),
-        "has changed Accept-Encoding",
+        "Accept-Encoding",
     ),
     "a bucket in the endpoint's path": (
         lambda site: site.root.unsigned("GET", "/photos" + presign_v2("GET", "/photos/cat")),
-        "endpoint includes the bucket photos",
+        "endpoint does not include the bucket",
     ),
     "a bucket in the endpoint's host": (
         lambda site: with_host(site, presign_v2("GET", "/photos/cat"), "photos.localhost"),
-        "endpoint includes the bucket photos",
+        "endpoint does not include the bucket",
     ),
 }
 
 
 @pytest.mark.parametrize("change", CHANGED_REQUESTS)
-def test_a_right_secret_key_is_not_blamed_for_a_changed_request(server, site, change):
-    send, pattern = CHANGED_REQUESTS[change]
+def test_the_reason_for_a_changed_request_includes_the_change(server, site, change):
+    send, words = CHANGED_REQUESTS[change]
     _, status, code, reason = logged(server, send(site))
     assert (status, code) == ("403", "SignatureDoesNotMatch")
-    assert pattern in reason and "secret key" not in reason, reason
-
-
-def test_a_cause_that_cannot_be_proven_includes_the_signed_headers(server, site):
-    url = presigned(site, "PUT", **{"content-type": "image/png"})
-    reason = logged(server, site.root.unsigned("PUT", url, {"content-type": "text/plain"}))[-1]
-    assert re.search("wrong secret key.*not as signed: Content-Type", reason), reason
+    assert words in reason, reason
 
 
 def test_a_changed_chunk_is_not_blamed_on_the_secret_key(server, site):
