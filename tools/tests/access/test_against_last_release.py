@@ -43,6 +43,15 @@ def became_readable(found: Difference) -> bool:
     return found.old.status == found.new.status and found.old.code == str(found.old.status)
 
 
+def is_harmless(found: Difference) -> bool:
+    """Return whether a request concerns the scenario's own bucket, and sets no public ACL."""
+    example = found.step.example
+    sets_acl = found.step.operation == "PutObjectAcl"
+    return "BUCKET-missing" not in example.line and not (
+        sets_acl and has("public-read|AllUsers", example) and found.new.status < 300
+    )
+
+
 WITHOUT_VERSIONS = (
     "CompleteMultipartUpload", "CopyObject", "CreateMultipartUpload", "GetObjectLockConfiguration",
     "PutObject", "PutObjectLockConfiguration", "UploadPart", "UploadPartCopy",
@@ -52,6 +61,8 @@ PRESET_GAINS = ("CreateBucket", "GetObjectAcl", "GetObjectAttributes", "HeadBuck
 INTENDED = {
     RELEASES["1.11.0"]: {
         "An error that quotes a control character is valid XML": became_readable,
+        # This row excuses whatever such a session gains. test_session_conditions.py and
+        # test_server_against_minio.py check the limits of those sessions.
         "A session policy's conditions on tags and on an upload's headers are tested": lambda d: (
             d.step.client.endswith("session")
             and has("ObjectTag|x-amz-acl", d.policies[d.step.client])
@@ -76,7 +87,10 @@ INTENDED = {
             and d.old.code == "InvalidRequest"
         ),
         "A preset allows what grants nothing and reveals nothing new": lambda d: (
-            d.step.client == "preset key" and d.step.operation in PRESET_GAINS and d.old.is_denied
+            d.step.client == "preset key"
+            and d.step.operation in PRESET_GAINS
+            and d.old.is_denied
+            and is_harmless(d)
         ),
     },
 }
@@ -107,7 +121,8 @@ def test_only_the_intended_differences_are_found(command, tmp_path):
         shutil.rmtree(tmp_path / "data")
         counts += comparison.counts
         for found in comparison.differences:
-            if reason := next((reason for reason, fits in rows.items() if fits(found)), None):
+            reason = next((reason for reason, fits in rows.items() if fits(found)), None)
+            if reason and found.new.status != 500:  # no row intends a bug
                 reasons[reason] += 1
             else:
                 unexplained.append(found)
