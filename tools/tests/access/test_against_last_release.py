@@ -44,7 +44,7 @@ def became_readable(found: Difference) -> bool:
 
 
 def is_harmless(found: Difference) -> bool:
-    """Return whether a request concerns the scenario's own bucket, and sets no public ACL."""
+    """Return whether a request neither reveals that a bucket is missing nor sets a public ACL."""
     example = found.step.example
     sets_acl = found.step.operation == "PutObjectAcl"
     return "BUCKET-missing" not in example.line and not (

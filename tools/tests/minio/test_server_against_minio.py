@@ -228,6 +228,13 @@ def test_generated_setups_allow_nothing_more_than_minio_or_the_last_release(tmp_
             pytest.fail(f"More than {judge}:\n{setups.explain(after - allowed)}")
     # In zs3, a Deny of s3:ListBucket covers versions, because an Allow of that action does.
     lost = {each for each in (before & last) - after if "?versions" not in each[3]}
+    # Nor does a version ID take a session past a Deny for a stored tag.
+    tagged = {
+        name
+        for name, (_, policy) in setups.sessions.items()
+        if any(s["Effect"] == "Deny" and "ExistingObjectTag" in str(s) for s in policy["Statement"])
+    }
+    lost = {each for each in lost if not (each[1] in tagged and "versionId" in each[3])}
     if lost := {each for each in lost if each[1] in setups.sessions}:
         pytest.fail(f"Sessions get less than from both:\n{setups.explain(lost)}")
     assert len(before) / 2 < len(after) < 3 * SETUPS * REQUESTS
