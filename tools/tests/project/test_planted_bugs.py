@@ -1,4 +1,4 @@
-"""The table of guarantees fits the README and the code. .ci/run also plants its bugs."""
+"""The table of guarantees fits the manual and the code. .ci/run also plants its bugs."""
 
 import re
 
@@ -6,11 +6,11 @@ import pytest
 
 from planted_bugs import rows
 from planted_bugs.table import TABLE
-from support.servers import HERE
+from support.docs import read
 
 
-def test_the_table_has_each_guarantee_of_the_readme():
-    section = (HERE / "README.md").read_text(encoding="utf-8").split("## Guarantees")[1]
+def test_the_table_has_each_guarantee_of_the_manual():
+    section = read("docs/reference/guarantees.md")
     promised = re.findall(r"(?m)^(\d+\. )\*\*(.+?)[.,]\*\*", section.split("\n#")[0])
     assert list(map("".join, promised)) == [title for title in TABLE if title[0].isdigit()]
 
