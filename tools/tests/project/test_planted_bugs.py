@@ -7,6 +7,7 @@ import pytest
 from planted_bugs import rows
 from planted_bugs.table import TABLE
 from support.docs import read
+from support.servers import HERE
 
 
 def test_the_table_has_each_guarantee_of_the_manual():

@@ -598,5 +598,5 @@ def test_a_wrong_option_is_a_ValueError(options, message, tmp_path, monkeypatch,
 
 
 def test_an_unknown_option_is_named_without_the_secret_in_its_url():
-    with pytest.raises(ValueError, match=r"--backup=\.\.\.$"):
-        zs3.start(backup="http://key:secret@host")
+    with pytest.raises(ValueError, match=r"--offsite=\.\.\.$"):
+        zs3.start(offsite="http://key:secret@host")
