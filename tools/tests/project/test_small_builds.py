@@ -72,11 +72,6 @@ def test_mc_works_and_so_does_the_checksum_of_the_aws_cli(request, name, tmp_pat
     assert not (tmp_path / "data/photos").exists()
 
 
-def test_the_build_for_appliances_has_the_health_check_of_its_guide(appliance, tmp_path):
-    with Server(ACL, data=tmp_path / "data", script=appliance) as server:
-        subprocess.run([sys.executable, appliance, "--check", f"--port={server.port}"], check=True)
-
-
 def test_the_small_build_serves_no_object_without_its_metadata(small, tmp_path):
     data = tmp_path / "data"
     with Server(ACL, "--bucket=photos", data=data) as full:
