@@ -29,6 +29,19 @@ http://{{ include "zs3.name" . }}.{{ .Release.Namespace }}.svc:9000
 {{- lookup "v1" "Secret" (first .).Release.Namespace (index . 1) | dig "data" (last .) "" | b64dec -}}
 {{- end }}
 
+{{/*
+The value that a Secret has now, or a new random value. Takes (list $ SECRET KEY).
+The new value is remembered, so that the pods' checksum sees the same value as the Secret.
+*/}}
+{{- define "zs3.storedOrRandom" -}}
+{{- $values := (first .).Values -}}
+{{- $place := rest . | join "/" -}}
+{{- if not (hasKey $values $place) -}}
+{{- $_ := set $values $place (include "zs3.stored" . | default (randAlphaNum 40)) -}}
+{{- end -}}
+{{- get $values $place -}}
+{{- end }}
+
 {{/* Where the data is, in words. An upgrade must not change it. */}}
 {{- define "zs3.storage" -}}
 {{- with .Values.persistence -}}

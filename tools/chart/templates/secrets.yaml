@@ -2,7 +2,7 @@
 {{- with .Values.auth }}
 {{- if not .existingSecret }}
 {{- $user := .rootUser | default (include "zs3.stored" (list $ $name .rootUserSecretKey)) }}
-{{- $password := .rootPassword | default (include "zs3.stored" (list $ $name .rootPasswordSecretKey)) }}
+{{- $password := .rootPassword | default (include "zs3.storedOrRandom" (list $ $name .rootPasswordSecretKey)) }}
 apiVersion: v1
 kind: Secret
 metadata:
@@ -11,8 +11,8 @@ metadata:
   annotations: {helm.sh/resource-policy: keep} # The volumes outlive the release too.
 data:
   {{ quote .rootUserSecretKey }}: {{ $user | default "admin" | b64enc | quote }}
-  {{ quote .rootPasswordSecretKey }}: {{ $password | default (randAlphaNum 40) | b64enc | quote }}
-  cluster-secret: {{ include "zs3.stored" (list $ $name "cluster-secret") | default (randAlphaNum 40) | b64enc | quote }}
+  {{ quote .rootPasswordSecretKey }}: {{ $password | b64enc | quote }}
+  cluster-secret: {{ include "zs3.storedOrRandom" (list $ $name "cluster-secret") | b64enc | quote }}
 {{- end }}
 {{- end }}
 {{- range $key, $options := .Values.keys }}
@@ -29,6 +29,6 @@ data:
   AWS_REGION: {{ b64enc "us-east-1" | quote }}
   AWS_DEFAULT_REGION: {{ b64enc "us-east-1" | quote }}
   AWS_ACCESS_KEY_ID: {{ b64enc $key | quote }}
-  AWS_SECRET_ACCESS_KEY: {{ include "zs3.stored" (list $ $secret "AWS_SECRET_ACCESS_KEY") | default (randAlphaNum 40) | b64enc | quote }}
+  AWS_SECRET_ACCESS_KEY: {{ include "zs3.storedOrRandom" (list $ $secret "AWS_SECRET_ACCESS_KEY") | b64enc | quote }}
 {{- end }}
 {{- end }}

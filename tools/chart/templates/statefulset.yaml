@@ -22,7 +22,8 @@ spec:
     metadata:
       labels: {{ include "zs3.labels" . }}
       annotations:
-        checksum/auth: {{ toJson .Values.auth | sha256sum | quote }} # A new password restarts the pods.
+        # A new password or secret key restarts the pods, so that the old value stops working.
+        checksum/secrets: {{ include (print .Template.BasePath "/secrets.yaml") . | sha256sum | quote }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}

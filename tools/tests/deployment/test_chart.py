@@ -39,6 +39,10 @@ def render(values, chart=CHART):
     return {(each["kind"], each["metadata"]["name"]): each for each in resources}
 
 
+def pod_of(values):
+    return render(values)["StatefulSet", "s3-zs3"]["spec"]["template"]
+
+
 def container_of(resources, name="s3-zs3"):
     return resources["StatefulSet", name]["spec"]["template"]["spec"]["containers"][0]
 
@@ -94,8 +98,17 @@ def test_the_default_is_one_server_and_three_replicas_are_a_cluster(node_options
 
 
 def test_adding_a_node_restarts_no_other_node():
-    three, five = (render(IMAGE | {"replicas": n})["StatefulSet", "s3-zs3"] for n in (3, 5))
-    assert three["spec"]["template"] == five["spec"]["template"]
+    values = IMAGE | {"auth": {"existingSecret": "own"}}
+    assert pod_of(values | {"replicas": 3}) == pod_of(values | {"replicas": 5})
+
+
+@pytest.mark.parametrize(
+    "values",
+    [{}, {"auth": {"existingSecret": "own"}, "keys": {"app": {"buckets": ["photos"]}}}],
+    ids=["admin", "key"],
+)
+def test_a_newly_generated_secret_restarts_the_pods(values):
+    assert pod_of(IMAGE | values) != pod_of(IMAGE | values)
 
 
 def test_the_server_gets_the_buckets_keys_and_variables(node_options):
