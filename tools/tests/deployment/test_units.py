@@ -18,6 +18,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 GUIDE = "docs/guides/deployment.md"
 INSTALLATION = read(GUIDE).partition("If the server doesn't start")[0]
 PROGRAMS = ("unshare", "ip", "pgrep", "rclone", "curl", "openssl", "/usr/bin/python3")
+SERVER = "$(systemctl show --value --property=MainPID zs3)"
+AS_SERVER = f"nsenter --mount --target={SERVER} runuser -u zs3 --"
 FUNCTIONS = (
     "ready() { curl -fso /dev/null --retry 6 --retry-all-errors localhost:${1-9000}/_zs3/ready; }",
     "login=$(grep ^admin /etc/zs3/credentials | cut -d: -f2-)",
@@ -62,16 +64,30 @@ def test_the_server_survives_a_reload_right_after_its_start(typed):
 
 
 def test_the_timer_makes_a_backup_that_the_server_cannot_change(typed):
-    server = "$(systemctl show --value --property=MainPID zs3)"
-    as_server = f"nsenter --mount --target={server} runuser -u zs3 --"
     printed = typed(
         saved("zs3-backup.timer.d/now.conf", "[Timer]\nOnActiveSec=0\nAccuracySec=1ms\n"),
         "systemctl enable --quiet --now zs3-backup.timer",
         "until [ -e /var/backups/zs3/000001-* ]; do sleep 0.1; done",
         "cat /var/backups/zs3/000001-*Z/photos/cat",
-        f"! {as_server} rm /var/backups/zs3/000001-*Z/photos/cat",
+        f"! {AS_SERVER} rm /var/backups/zs3/000001-*Z/photos/cat",
     )
     assert printed.startswith("meow") and "Read-only file system" in printed
+
+
+def test_a_drop_in_protects_a_backup_disk_that_is_mounted_later(typed):
+    [drop_in] = code_blocks(GUIDE, "ini", "InaccessiblePaths")
+    printed = typed(
+        "mount -t tmpfs mnt /mnt && mkdir /mnt/backups",
+        "mount --make-rshared /",  # as on a real machine
+        saved("zs3.service.d/override.conf", drop_in),
+        "systemctl restart zs3 && ready",
+        "mount -t tmpfs -o uid=zs3 disk /mnt/backups",
+        "echo BACKUP_DIRECTORY=/mnt/backups >> /etc/zs3/environment",
+        "systemctl start zs3-backup",
+        f"! {AS_SERVER} rm /mnt/backups/000001-*Z/photos/cat 2> /dev/null",
+        "cat /mnt/backups/000001-*Z/photos/cat",
+    )
+    assert printed == "meow"
 
 
 def test_on_another_disk_the_server_asks_for_ReadWritePaths_and_the_backup_follows(typed):
