@@ -29,13 +29,17 @@ buckets: [] # They are created if they are missing, and never deleted.
 
 # Access keys for applications, which can use only their own buckets. Those buckets are created too.
 # Each key gets a Secret RELEASE-zs3-key-NAME with AWS_ variables, for your pod's envFrom.
-# Each change restarts the pods. To revoke a key, remove it from your values, and upgrade without
-# --reuse-values, which can keep even a key that you set to null.
+# Each change restarts the pods. To give a key a new secret, delete its Secret, and upgrade.
+# To revoke a key, remove it, and upgrade with --reset-values and all of your other values.
+# Otherwise, Helm can keep the key. `helm rollback` brings back old keys and passwords too.
 keys: {}
 #  photo-app:
 #    buckets: [photos]
-#    role: writer       # or reader, or admin, which can also configure the buckets
-#    existingSecret: "" # your own Secret, with the key AWS_SECRET_ACCESS_KEY
+#    # A writer can read, overwrite and delete objects, and make them public. With versioning, it
+#    # can't delete versions. A reader can only read. An admin can also configure and delete the buckets.
+#    role: writer
+#    # Your own Secret, with the key AWS_SECRET_ACCESS_KEY. After a change, run `kubectl rollout restart`.
+#    existingSecret: ""
 
 persistence:
   enabled: true # Otherwise, each restart of the pod deletes all objects. Standalone only.
