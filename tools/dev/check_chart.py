@@ -54,12 +54,21 @@ def wait_for_rollout(space: Namespace) -> None:
     space.kubectl("rollout", "status", "statefulset/s3-zs3", TIMEOUT)
 
 
+def revision(space: Namespace) -> str:
+    """Return a name that changes whenever the pods have to restart."""
+    return space.kubectl("get", "statefulset/s3-zs3", "--output=jsonpath={.status.updateRevision}")
+
+
 def install(space: Namespace, values: Values) -> Application:
     """Install the chart, with an application that uploads from the start."""
     space.apply(CHART, values)
     application = Application(space, "s3-zs3-key-app")
     with application.uploading("install", has_downtime=True):
         wait_for_rollout(space)
+    before = revision(space)
+    space.apply(CHART, values)
+    wait_for_rollout(space)
+    expect(revision(space) == before, "an upgrade that changes nothing has restarted the pods")
     space.helm("test", "s3", TIMEOUT)
     expect(application.status_of("PUT", "/other") == 403, "the key is not limited to its bucket")
     return application
@@ -147,26 +156,25 @@ def check_cluster(space: Namespace) -> None:
 
     with application.uploading("remove a node"):
         remove_fourth_node(space, values)
+        wait_for_rollout(space)
+        expect_healthy(space)
+    with application.uploading("add a node again"):
+        space.apply(CHART, values | {"replicas": 4})
+        wait_for_rollout(space)
         expect_healthy(space)
 
 
 def remove_fourth_node(space: Namespace, values: Values) -> None:
     """Follow "Remove a node" in the guide."""
-
-    def restart_from(number: int) -> None:
-        patch = {"spec": {"updateStrategy": {"rollingUpdate": {"partition": number}}}}
-        space.kubectl("patch", "statefulset/s3-zs3", f"--patch={json.dumps(patch)}")
-
     node = json.loads(space.shell("s3-zs3-3", "curl -s localhost:9000/_zs3/ping"))["id"]
-    restart_from(3)
+    patch = {"spec": {"updateStrategy": {"rollingUpdate": {"partition": 3}}}}
+    space.kubectl("patch", "statefulset/s3-zs3", f"--patch={json.dumps(patch)}")
     space.kubectl("set", "env", "statefulset/s3-zs3", f"ZS3_FORGET={node}")
     exited = "--for=jsonpath={.status.containerStatuses[0].lastState.terminated.exitCode}=0"
     once_possible(lambda: space.kubectl("wait", exited, "pod/s3-zs3-3", "--timeout=5s"))
-    space.kubectl("scale", "statefulset/s3-zs3", "--replicas=3")
-    space.kubectl("set", "env", "statefulset/s3-zs3", "ZS3_FORGET-")
-    restart_from(0)
+    space.kubectl("delete", "statefulset/s3-zs3", "--cascade=orphan")
     expect_refusal(space, values, "data-s3-zs3-3 belongs to a node")
-    space.kubectl("delete", "persistentvolumeclaim/data-s3-zs3-3")
+    space.kubectl("delete", "pod/s3-zs3-3", "pvc/data-s3-zs3-3")
     space.apply(CHART, values)
 
 
