@@ -40,11 +40,14 @@ def earlier_backups(backups: list[Backup]) -> list[Backup]:
 
 def falling_counts(before: Manifest, now: Manifest) -> Iterator[str]:
     """Yield a line for everything of which there is less than before."""
+    gone = before.files.keys() - now.files.keys()
     for bucket, old in before.buckets.items():
         new = now.buckets.get(bucket)
         if not new:
             yield f"{bucket}: not in this backup; it had {plural(old.objects, 'object')}"
             continue
+        if f".meta/{bucket}/created" in gone:
+            yield f"{bucket}: its configuration file is gone, with any policy and Object Lock"
         if new.objects < old.objects:
             yield f"{bucket}: {plural(new.objects, 'object')}, down from {old.objects:,}"
         if new.versions < old.versions:

@@ -104,7 +104,9 @@ class Restore:
             self._old = [os.path.abspath(find_data_directory(options.old_data_dir))]
             self._current_keys = changes.read_keys(self._old[0])
             if not self._current_keys:
-                raise ValueError(f"{self._old[0]} has no usable keys. Check --old-data-dir")
+                raise ValueError(
+                    f"{self._old[0]} has no usable keys. Correct --old-data-dir, or leave it out"
+                )
 
     def run(self) -> int:
         """Restore the backup, and return the exit status."""

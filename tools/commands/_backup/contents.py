@@ -123,7 +123,7 @@ class Contents:
 
     def _include(self, path: str) -> None:
         self.manifest.included.append(path)
-        for file in extras.files_below(path, self._note_unreadable):
+        for file in extras.files_below(path, self.manifest.destination, self._note_unreadable):
             self._copy(file, f"{extras.INCLUDED}{file}")
 
     def _copy(self, path: str, name: str) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 import zs3
 
 from .copier import ReadError, write_error
+from .disks import is_inside
 
 ACCOUNTS = ".users/accounts.json"
 INCLUDED = ".included"  # in a backup; below it, the files of --include have their absolute paths
@@ -78,8 +79,16 @@ def is_present(path: str) -> bool:
     return True
 
 
-def files_below(path: str, on_error: Callable[[str], None]) -> Iterator[str]:
-    """Yield a file, or the files in a directory, following links. Report what is unreadable."""
+def files_below(
+    path: str, destination: str, on_error: Callable[[str], None], above: tuple[str, ...] = ()
+) -> Iterator[str]:
+    """Yield a file, or the files in a directory, and report what is unreadable.
+
+    Links are followed, unless they lead to the backups, or back to a directory `above` the path.
+    """
+    place = os.path.realpath(path)
+    if place in above or is_inside(place, destination):
+        return
     try:
         mode = os.stat(path).st_mode
         names = sorted(os.listdir(path)) if stat.S_ISDIR(mode) else []
@@ -89,4 +98,4 @@ def files_below(path: str, on_error: Callable[[str], None]) -> Iterator[str]:
     if stat.S_ISREG(mode):
         yield path
     for name in names:
-        yield from files_below(f"{path}/{name}", on_error)
+        yield from files_below(f"{path}/{name}", destination, on_error, (*above, place))

@@ -15,6 +15,7 @@ import zs3
 from .._verify.files import DataDirectory
 from . import disks, records
 from .catalog import MANIFEST, Backup, Manifest, list_backups
+from .changes import old_directories
 
 LOCK = ".lock"  # in a destination; it stays there, and shows that the disk is mounted
 
@@ -96,6 +97,7 @@ def check_source(root: str, destination: str, backups: Sequence[Backup]) -> reco
             " Otherwise, back up to a new directory"
         )
     check_is_successor(root, destination, manifest)
+    check_not_replaced(root, path, manifest)
     check_not_emptied(root, path, manifest)
     return identity
 
@@ -110,6 +112,17 @@ def check_is_successor(root: str, destination: str, last: Manifest) -> None:
             f"{destination} has the backups of {last.data_dir}, and {root} is only another copy of"
             " that data. Check --data-dir. If this copy replaces the other, stop any server there,"
             " start the server here, and try again"
+        )
+
+
+def check_not_replaced(root: str, backup: str, last: Manifest) -> None:
+    """Reject a directory whose server has moved to a restored or copied directory."""
+    if records.is_served(root):
+        return
+    for other in filter(records.is_served, old_directories(backup, last, root)):
+        raise ValueError(
+            f"no server uses {root}, but a server uses its copy. If that copy has replaced it, use"
+            f" --data-dir={shlex.quote(other)}. Otherwise, stop that server, and try again"
         )
 
 

@@ -283,6 +283,39 @@ def test_a_rehearsal_cannot_take_over_the_destination_but_a_real_restore_can(hom
     assert home.next_night() == 2
 
 
+def test_a_job_that_still_names_the_old_directory_after_a_restore_fails(home):
+    assert home.back_up() == 0 and home.restore() == 0
+    old = home.data
+    with zs3.start(data_dir=home.restored):
+        assert home.next_night() == 0  # a rehearsal
+    home.stop()
+    assert home.next_night() == 0  # no server is running
+    home.start(home.restored)
+    home.data = old
+    assert home.next_night() == 2 and f"--data-dir={home.restored}" in home.output
+    assert len(home.backups()) == 3
+
+
+def test_included_links_are_followed_but_not_in_circles_or_to_the_backups(home):
+    etc = home.top / "etc"
+    etc.mkdir()
+    (home.top / "certificates").mkdir()
+    (home.top / "certificates/key").write_text("secret")
+    for name, place in ("tls", "../certificates"), ("self", "."), ("backups", home.destination):
+        (etc / name).symlink_to(place)
+    for _ in range(2):
+        assert home.back_up(f"--include={etc}") == 0
+    included = home.backups()[-1] / ".included"
+    assert list(tree(included)) == [included / etc.relative_to("/") / "tls/key"]
+
+
+def test_a_vanished_configuration_file_is_printed(home):
+    home.client("photos", is_versioned=True)
+    assert home.back_up() == 0
+    (home.data / ".meta/photos/created").unlink()
+    assert home.back_up() == 0 and "photos: its configuration file is gone" in home.output
+
+
 def test_overlapping_directories_clusters_and_backups_are_rejected(home):
     assert home.back_up() == 0
     (home.top / "node").mkdir()
