@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Sequence
 
@@ -74,7 +75,15 @@ class Contents:
         self.manifest.buckets[bucket] = summary
         if os.path.islink(path) or is_mount_point(path):
             self.manifest.own_disks[bucket] = "link" if os.path.islink(path) else "mount"
+            self._remember_disk(bucket)
         self._add_settings(bucket)
+
+    def _remember_disk(self, bucket: str) -> None:
+        """Record a disk that no server has seen yet, or its absence would look like deletions."""
+        files = zs3.VersionedFiles(self._root, zs3.sync)
+        with contextlib.suppress(OSError, zs3.S3Error):  # it has gone since it was copied
+            if not files.disks.known(bucket):
+                files.disks.check(bucket, is_cached=False)
 
     def _add_settings(self, bucket: str) -> None:
         """Copy a bucket's configuration. If it is damaged, the copy must not look unconfigured."""

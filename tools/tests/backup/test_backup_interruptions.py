@@ -254,3 +254,15 @@ def test_a_new_ext4_disk_takes_a_restored_bucket_and_is_backed_up_by_the_servers
             restore_backup, home.backups()[1], target, prepare=inside(disk, NOBODY)
         )
         assert code == 2 and "would hide the restored objects" in output
+
+
+@pytest.mark.slow
+def test_a_missing_disk_is_a_fault_even_if_no_server_has_seen_that_disk():
+    with BackedUp() as home, loop_disk("ext4", home.data / "mounted") as disk:
+        home.stop()
+        (disk.mounts.inside(home.data / "mounted") / "file").write_bytes(b"copied in")
+        arguments = backup, home.destination, f"--data-dir={home.data}"
+        assert in_child(*arguments, prepare=inside(disk))[0] == 0
+        disk.unmount()
+        code, output = in_child(*arguments, prepare=inside(disk))
+        assert code == 1 and "The disk of the bucket mounted is missing" in output
