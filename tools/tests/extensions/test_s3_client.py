@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import http.server
 import re
+import shutil
 import socket
 import threading
 import time
@@ -256,6 +257,18 @@ API.methods["push"] = push
         first.client().put_object(Bucket="photos", Key="k", Body=b"1", Tagging="a=b")
         found = first.call("push", second.url.replace("//", "//minioadmin:minioadmin@"))
     assert found == [True, True, {}, "a", 409, "BucketNotEmpty"]
+
+
+@pytest.mark.parametrize("name", ["mine", "extensions"])
+def test_a_copy_of_the_client_finds_its_libraries(tmp_path: Path, name: str) -> None:
+    directory = tmp_path / name
+    directory.mkdir()
+    shutil.copy(HERE / "tools/extensions/s3_client.py", directory)
+    (directory / "own.py").write_text(
+        "from .s3_client import S3Client\nAPI.methods['name'] = lambda _: S3Client.__name__\n"
+    )
+    with zs3.start(extension=str(directory / "own.py")) as server:
+        assert server.call("name") == "S3Client"
 
 
 def test_the_region_of_Hetzner_is_taken_from_the_host() -> None:
