@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import importlib
 import json
+import math
 import os
 import runpy
 import socket
@@ -41,11 +42,11 @@ COUNTS = {
     (3, 14): {"PUT": 3965, "GET": 2638, "LIST": 17756},
 }
 CLUSTER_COUNTS = {
-    (3, 10): {"PUT": 8406, "GET": 3999, "LIST": 54159},
-    (3, 11): {"PUT": 9041, "GET": 4316, "LIST": 59555},
-    (3, 12): {"PUT": 8151, "GET": 3900, "LIST": 53957},
-    (3, 13): {"PUT": 8248, "GET": 3923, "LIST": 53182},
-    (3, 14): {"PUT": 8764, "GET": 4139, "LIST": 54906},
+    (3, 10): {"PUT": 8586, "GET": 4003, "LIST": 54163},
+    (3, 11): {"PUT": 9240, "GET": 4321, "LIST": 59560},
+    (3, 12): {"PUT": 8332, "GET": 3904, "LIST": 53961},
+    (3, 13): {"PUT": 8434, "GET": 3927, "LIST": 53186},
+    (3, 14): {"PUT": 8959, "GET": 4143, "LIST": 54910},
 }
 
 
@@ -93,6 +94,7 @@ def found(cluster: Any) -> None:
     now = cluster.clock()
     cluster.clock = lambda: now
     cluster.awake = now
+    cluster.disk.delayed = -math.inf  # as long after the start, when no request has had to wait
 
 
 def measure(zs3: Any, directory: str, is_node: bool = False) -> dict[str, int]:

@@ -242,7 +242,8 @@ def test_help_lists_the_commands_and_import_minio_runs(tmp_path: Path) -> None:
         return subprocess.run(command, check=False, capture_output=True, text=True, cwd=tmp_path)
 
     text = run("--help").stdout
-    assert " restore " in text and " import-minio " in text and "restore-" not in text
+    assert " restore " in text and " import-minio " in text
+    assert "restore-" not in text.replace("restore-backup", "")  # its libraries are no commands
     system = tmp_path / "volume/.minio.sys"
     system.mkdir(parents=True)
     (system / "format.json").write_text('{"version":"1","format":"fs","id":"1"}')

@@ -276,6 +276,7 @@ def test_an_idle_cluster_is_quiet_however_many_nodes_and_blocks_it_has(
             assert cluster.run(60, lambda name=name: cluster.ping(name)["joined"])
         assert all(cluster.put("a", f"{number}", f"{number}" * 5000) for number in range(50))
         assert cluster.run(600, cluster.whole)
+        cluster.run(60)  # a new disk asks for fresh reports until one round after it is filled
         sent, reached = [], cluster.reached
         monkeypatch.setattr(cluster, "reached", lambda *ends: sent.append(ends) or reached(*ends))
         cluster.run(300)

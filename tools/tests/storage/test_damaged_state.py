@@ -250,15 +250,16 @@ SERVER_FILES = (
     ".meta/.as-s3", ".replaced/*/bucket/k", ".tmp/*", ".locks/key-*", ".locks/time", ".events/*/*",
     ".events/*.state", ".watch/0/*", ".watch/.listeners/bucket/*", ".mirror/notes/*",
     ".mirror/refused/*", ".mirror/pairing", ".mirror/notes.state", ".usage/*", ".verify/last.json",
+    ".backups/*",
 )  # fmt: skip
 LEFTOVERS = """
 cd data
-mkdir -p .replaced/0/bucket .watch/0 .watch/.listeners/bucket .mirror/refused
+mkdir -p .backups .replaced/0/bucket .watch/0 .watch/.listeners/bucket .mirror/refused
 cp bucket/k .replaced/0/bucket
 cp bucket/k .tmp/temp-0-0
 cp .events/*/* .watch/0
 cp .mirror/notes/* .mirror/refused
-touch .watch/.listeners/bucket/0 .locks/time
+touch .watch/.listeners/bucket/0 .locks/time .backups/id .backups/0.json
 """
 
 
@@ -300,6 +301,8 @@ def test_damage_to_the_servers_own_files_costs_no_object(tmp_path, damage):
         s3 = owner.client("bucket")
         assert {key: s3.get(key).body for key in s3.keys("")} == {"k": BODY, "queued": BODY}
         assert ("last.json" in str(owner.problems())) == (damage != "missing")
+        report = owner.client().request("GET", "/_zs3/status").ok().body
+        assert (b"`zs3 backup` is unreadable" in report) == (damage != "missing")
         assert owner.verify()[0] == 0
         assert s3.put("k", BODY).status == (403 if damage == "unreadable" else 200)  # its lock file
         s3.put("new", BODY).ok()
