@@ -44,7 +44,9 @@ class SkippedDirectories(logging.Handler):
         self._tally = tally
 
     def emit(self, record: logging.LogRecord) -> None:
-        if record.msg == zs3.UNREADABLE_DIRECTORY and isinstance(record.args, tuple):
+        # A path that is too long is no object, and a missing disk also raises an error.
+        is_harmless = record.msg in (zs3.TOO_LONG, zs3.SLOW_LISTINGS)
+        if record.levelno == logging.WARNING and not is_harmless and isinstance(record.args, tuple):
             self._tally.add_unreadable_directory(str(record.args[0]), str(record.args[-1]))
 
 

@@ -127,8 +127,8 @@ def make_identity(accounts: Accounts, access: str) -> Identity | None:
     policies = [user_policy(accounts, name)]
     if service_account and service_account.policy is not None:
         title = f"The policy of the service account {access}"
-        own = Policy(title, parse_policy(service_account.policy, name))
-        policies = [policies[0]._replace(is_inherited=True), own]
+        policies.append(Policy(title, parse_policy(service_account.policy, name)))
+    policies[-1] = policies[-1]._replace(is_own=True)
     if service_account and service_account.expires is not None:
         credential.until = service_account.expires
     return Identity(credential, policies, preset_policy(accounts, name))

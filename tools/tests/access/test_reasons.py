@@ -15,6 +15,7 @@ import pytest
 import zs3
 from support.boto import raw_client
 from support.client import head_bytes
+from support.presets import add_key
 from support.servers import Server
 from support.sessions import assume_role
 from support.signatures import ADMIN, presign, presign_v2
@@ -403,7 +404,7 @@ def test_a_refused_listing_names_the_clients_own_prefixes(server, site):
         message = user.on_bucket("GET", query).text("Message")
         assert message.endswith('needs a prefix that matches "ann/*", "all/".'), message
     assert "prefix" not in user.get("cat").text("Message")
-    assert '"all/"' in site.session(home).on_bucket("GET").text("Message")
+    assert '"all/' in logged(server, site.session(home).on_bucket("GET"))[-1]
 
 
 def test_narrowed_credentials_do_not_learn_the_prefixes_of_their_parent(server, site):
@@ -413,11 +414,28 @@ def test_narrowed_credentials_do_not_learn_the_prefixes_of_their_parent(server, 
 
     backend = site.user("backend", *listing("acme/*", "rival/*"))
     narrow = policy(*listing("acme/*"))
-    with contextlib.closing(assume_role(backend, narrow)) as session:
-        for client in session, site.account("acme", targetUser="backend", policy=narrow):
+    wide = policy(*listing("acme/*", "rival/*"))
+    with (
+        contextlib.closing(assume_role(backend, narrow)) as session,
+        contextlib.closing(assume_role(backend, wide)) as parent,
+        contextlib.closing(assume_role(parent, narrow)) as chained,
+    ):
+        for client in session, chained, site.account("acme", targetUser="backend", policy=narrow):
             answer = client.on_bucket("GET")
             assert "does not allow" in answer.text("Message") and b"rival" not in answer.body
             assert "rival/*" in logged(server, answer)[-1]
+
+
+def test_the_console_of_a_service_account_does_not_learn_its_users_folders(server, site):
+    with contextlib.closing(server.client()) as root:
+        user = add_key(root, "team", buckets=["payroll", "photos"], prefix="x")
+    account = site.account("job", targetUser="team", policy=policy(allow("*", "photos")))
+    with contextlib.closing(user):
+        answers = [
+            client.request("GET", "/", headers={"x-zs3-permissions": ""}).ok()
+            for client in (user, account)
+        ]
+    assert [each.headers.get("x-zs3-folders") for each in answers] == ["payroll/x/,photos/x/", None]
 
 
 def test_only_the_log_names_a_prefix_that_is_open_to_everyone(tmp_path):
