@@ -429,7 +429,7 @@ def test_narrowed_credentials_do_not_learn_the_prefixes_of_their_parent(server, 
 def test_the_console_of_a_service_account_does_not_learn_its_users_folders(server, site):
     with contextlib.closing(server.client()) as root:
         user = add_key(root, "team", buckets=["payroll", "photos"], prefix="x")
-    account = site.account("job", targetUser="team", policy=policy(allow("*", "photos")))
+    account = site.account("team-job", targetUser="team", policy=policy(allow("*", "photos")))
     with contextlib.closing(user):
         answers = [
             client.request("GET", "/", headers={"x-zs3-permissions": ""}).ok()
