@@ -35,7 +35,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: zs3
-          image: registry.example.com/zs3:1.12.0
+          image: registry.example.com/zs3:1.13.0
           args: [--host=0.0.0.0, --data-dir=/data/s3, --workers=2, --bucket=photos, --extension=users]
           env:
             - name: ZS3_ACL_FILE

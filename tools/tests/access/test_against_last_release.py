@@ -38,61 +38,9 @@ def has(pattern: str, value: object) -> bool:
     return re.search(pattern, str(value)) is not None
 
 
-def became_readable(found: Difference) -> bool:
-    """Return whether boto3 could read an error's code only from the new release."""
-    return found.old.status == found.new.status and found.old.code == str(found.old.status)
-
-
-def is_harmless(found: Difference) -> bool:
-    """Return whether a request neither reveals that a bucket is missing nor sets a public ACL."""
-    example = found.step.example
-    sets_acl = found.step.operation == "PutObjectAcl"
-    return "BUCKET-missing" not in example.line and not (
-        sets_acl and has("public-read|AllUsers", example) and found.new.status < 300
-    )
-
-
-WITHOUT_VERSIONS = (
-    "CompleteMultipartUpload", "CopyObject", "CreateMultipartUpload", "GetObjectLockConfiguration",
-    "PutObject", "PutObjectLockConfiguration", "UploadPart", "UploadPartCopy",
-)  # fmt: skip
-PRESET_GAINS = ("CreateBucket", "GetObjectAcl", "GetObjectAttributes", "HeadBucket", "PutObjectAcl")
 # The last release -> the reason for each intended difference -> a test that recognizes it.
 INTENDED = {
-    RELEASES["1.11.0"]: {
-        "An error that quotes a control character is valid XML": became_readable,
-        # This row excuses whatever such a session gains. test_session_conditions.py and
-        # test_server_against_minio.py check the limits of those sessions.
-        "A session policy's conditions on tags and on an upload's headers are tested": lambda d: (
-            d.step.client.endswith("session")
-            and has("ObjectTag|x-amz-acl", d.policies[d.step.client])
-            and d.old.is_denied
-        ),
-        "A statement about versions can have the conditions of the plain action": lambda d: (
-            has("Version(Tagging|Acl|Attributes)?\\b.*Condition", d.step.example.body)
-            and d.old.code.startswith("MalformedPolicy")
-            and d.new.status < 300
-        ),
-        "A version ID no longer renames an action that has no form for versions": lambda d: (
-            "versionId" in d.step.example.line
-            and d.step.operation in WITHOUT_VERSIONS
-            and d.old.is_denied != d.new.is_denied
-        ),
-        "A bucket's hidden CORS rules don't apply to a page of the same origin": lambda d: (
-            d.step.example.headers.get("sec-fetch-site") == "same-origin"
-            and d.old.code == "AccessForbidden"
-        ),
-        "The JavaScript SDK can choose MD5": lambda d: (
-            has("checksum-algorithm': 'MD5", d.step.example.headers)
-            and d.old.code == "InvalidRequest"
-        ),
-        "A preset allows what grants nothing and reveals nothing new": lambda d: (
-            d.step.client == "preset key"
-            and d.step.operation in PRESET_GAINS
-            and d.old.is_denied
-            and is_harmless(d)
-        ),
-    },
+    RELEASES["1.12.0"]: {},
 }
 
 
