@@ -30,8 +30,8 @@ from ._shared.admin_client import (
     parse_options,
 )
 from ._shared.data_directory import find_data_directory
+from ._shared.stored_files import DataDirectory, Result, State, StoredFile, check_file, identity
 from ._verify.cluster import check_node_id, verify_cluster
-from ._verify.files import DataDirectory, Result, State, StoredFile, check_file, identity
 from ._verify.repair import Repairer, RepairError, open_for_repair, require_owner
 from ._verify.report import Tally, known_corruption, store_result
 

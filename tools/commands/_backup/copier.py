@@ -18,9 +18,17 @@ from dataclasses import dataclass
 import zs3
 
 from ..._shared.formatting import object_name
-from .._verify.files import Snapshot, State, StoredFile, compare, new_md5
+from .._shared.stored_files import (
+    OpenFile,
+    Snapshot,
+    State,
+    StoredFile,
+    compare,
+    new_md5,
+    open_file,
+)
 from .._verify.report import Tally
-from .reader import ExactDirectory, OpenFile, Reader, Unreadable, open_file
+from .reader import ExactDirectory, Reader, Unreadable
 
 MAX_PRINTED_LOSSES = 20
 

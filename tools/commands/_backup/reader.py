@@ -16,20 +16,11 @@ from typing import NamedTuple
 
 import zs3
 
-from .._verify.files import DataDirectory, ReadOnlyStore, Record, Snapshot, StoredFile
+from .._shared.stored_files import DataDirectory, OpenFile, ReadOnlyStore, StoredFile, open_file
 
 MAX_OPEN_FILES = 100  # of one key's versions; older versions are opened afterwards
 UNLOCKED_TRIES = 5
 CACHED_DIRECTORIES = 64  # a new cache has to examine the disk again
-
-
-class OpenFile(NamedTuple):
-    """An open file of an object, a noncurrent version or a delete marker."""
-
-    file: StoredFile
-    snapshot: Snapshot
-    record_text: bytes  # the metadata as it is stored, or b""
-    has_attribute: bool  # or else any metadata is in a sidecar file
 
 
 class Unreadable(NamedTuple):
@@ -37,40 +28,6 @@ class Unreadable(NamedTuple):
 
     file: StoredFile
     reason: str
-
-
-def open_file(directory: DataDirectory, file: StoredFile, like: OpenFile | None = None) -> OpenFile:
-    """Open a file and read its metadata. The caller closes its content. Raises OSError.
-
-    If the file has the same valid metadata as the file `like`, that is not parsed again.
-    """
-    descriptor = os.open(file.path, os.O_RDONLY | os.O_NONBLOCK)  # opening a FIFO would block
-    try:
-        status = zs3.file_status(descriptor)
-        try:
-            text = os.getxattr(descriptor, zs3.XATTR) or zs3.DAMAGED_RECORD
-            has_attribute = True
-        except OSError:
-            text = directory.read(descriptor, status, *file.place)
-            has_attribute = False
-    except OSError:
-        os.close(descriptor)
-        raise
-    content = zs3.FileContent(descriptor, status)
-    if like and like.record_text == text and zs3.has_valid_record(like.snapshot.served):
-        other, record, served = like.snapshot
-        if (status.st_mtime_ns, status.st_size) == (other.status.st_mtime_ns, served.size):
-            return OpenFile(file, Snapshot(content, record, served), text, has_attribute)
-    served = zs3.parse_record(file.key, status, text)
-    record = None
-    if not served.is_foreign:
-        record = Record(served, status.st_mtime_ns)
-    else:
-        with contextlib.suppress(ValueError):  # the record is absent or malformed
-            record = Record(*zs3.decode_record(file.key, text))
-    return OpenFile(
-        file, Snapshot(content, record, served), b"" if text == b"{}" else text, has_attribute
-    )
 
 
 def close_all(files: list[OpenFile | Unreadable]) -> None:

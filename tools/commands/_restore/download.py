@@ -19,7 +19,7 @@ from ..._shared.remote_server import (
     md5_of,
     version_query,
 )
-from .._verify.files import part_md5s
+from .._shared.stored_files import part_md5s
 
 MD5_ETAG = re.compile(r"[0-9a-f]{32}")
 MULTIPART_ETAG = re.compile(r"[0-9a-f]{32}-([1-9]\d{0,4})")

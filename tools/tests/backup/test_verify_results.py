@@ -12,8 +12,8 @@ from support.recovery import run_command
 from support.servers import ACL
 from support.stores import stored
 from tools.commands import verify
+from tools.commands._shared.stored_files import State, StoredFile, identity
 from tools.commands._verify import cluster
-from tools.commands._verify.files import State, StoredFile, identity
 from tools.commands._verify.report import Tally, fields_of
 
 IDLE = {"state": "online", "repair": {"running": False}, "scrub": None}

@@ -1,4 +1,4 @@
-"""Find the files of a data directory and compare them with their checksums, for `zs3 verify`.
+"""Find the files of a data directory and compare them with their checksums.
 
 Nothing here writes, and no lock is held while content is read, so a server can keep running. That
 works because the server never changes a file's content: it renames a new file into place.
@@ -197,19 +197,55 @@ class ReadOnlyStore(zs3.FileStore):
         self.versions = directory.versions_for(self)
 
 
-@contextlib.contextmanager
-def opened(directory: DataDirectory, file: StoredFile) -> Iterator[Snapshot]:
-    """Open a file and read its metadata. Raises OSError."""
+class OpenFile(NamedTuple):
+    """An open file of an object, a noncurrent version or a delete marker."""
+
+    file: StoredFile
+    snapshot: Snapshot
+    record_text: bytes  # the metadata as it is stored, or b""
+    has_attribute: bool  # or else any metadata is in a sidecar file
+
+
+def open_file(directory: DataDirectory, file: StoredFile, like: OpenFile | None = None) -> OpenFile:
+    """Open a file and read its metadata. The caller closes its content. Raises OSError.
+
+    If the file has the same valid metadata as the file `like`, that is not parsed again.
+    """
     descriptor = os.open(file.path, os.O_RDONLY | os.O_NONBLOCK)  # opening a FIFO would block
     try:
-        content = zs3.FileContent(descriptor, zs3.file_status(descriptor))
-        text = directory.read(descriptor, content.status, *file.place)
-        record = None
-        with contextlib.suppress(ValueError):  # parse_record tells absent from malformed
-            record = Record(*zs3.decode_record(file.key, text))
-        yield Snapshot(content, record, zs3.parse_record(file.key, content.status, text))
-    finally:
+        status = zs3.file_status(descriptor)
+        try:
+            text = os.getxattr(descriptor, zs3.XATTR) or zs3.DAMAGED_RECORD
+            has_attribute = True
+        except (AttributeError, OSError):  # Python has no getxattr on macOS and Windows
+            text = directory.read(descriptor, status, *file.place)
+            has_attribute = False
+    except OSError:
         os.close(descriptor)
+        raise
+    content = zs3.FileContent(descriptor, status)
+    if like and like.record_text == text and zs3.has_valid_record(like.snapshot.served):
+        other, record, served = like.snapshot
+        if (status.st_mtime_ns, status.st_size) == (other.status.st_mtime_ns, served.size):
+            return OpenFile(file, Snapshot(content, record, served), text, has_attribute)
+    served = zs3.parse_record(file.key, status, text)
+    record = None
+    if not served.is_foreign:
+        record = Record(served, status.st_mtime_ns)
+    else:
+        with contextlib.suppress(ValueError):  # the record is absent or malformed
+            record = Record(*zs3.decode_record(file.key, text))
+    return OpenFile(
+        file, Snapshot(content, record, served), b"" if text == b"{}" else text, has_attribute
+    )
+
+
+@contextlib.contextmanager
+def opened(directory: DataDirectory, file: StoredFile) -> Iterator[Snapshot]:
+    """Like open_file, for the time of a `with` block."""
+    snapshot = open_file(directory, file).snapshot
+    with contextlib.closing(snapshot.content):
+        yield snapshot
 
 
 def essence(snapshot: Snapshot) -> tuple[object, ...]:
