@@ -4,7 +4,8 @@ image:
   # The chart of a release names that release's image. In a clone, build your own image.
   repository: ""
   tag: "" # The default is the chart's version.
-  pullSecrets: [] # such as [{name: my-registry}]
+  pullPolicy: "" # The default is Kubernetes's.
+  pullSecrets: [] # such as [{name: my-registry}]. The pods also get global.imagePullSecrets.
 
 # 1 is a standalone server, which stores plain files. 3 or more is a cluster, which keeps serving
 # when a node fails. Their formats differ, so you can't switch between them later.
@@ -15,12 +16,12 @@ replicas: 1
 auth:
   rootUser: ""
   rootPassword: "" # It can't have commas, colons or control characters, or begin or end with a space.
-  # The name of your own Secret, which can be a template. For a cluster, it also needs the key
-  # cluster-secret, with a long random value that never changes. After you change a password in it,
-  # run `kubectl rollout restart`.
+  # The name of your own Secret, which can be a template. It needs the two keys below, and for a
+  # cluster also cluster-secret, with a long random value that only a restore may change. After you
+  # change a password in it, run `kubectl rollout restart`.
   #
   # Argo CD and `helm template` can't read the cluster, so they would generate new secrets each
-  # time, and skip the checks of an upgrade. With them, name your own Secret here and for each key.
+  # time, and skip the checks of an upgrade. With them, set each existingSecret in this file.
   existingSecret: ""
   rootUserSecretKey: root-user # MinIO's own chart has rootUser
   rootPasswordSecretKey: root-password # and rootPassword.
@@ -30,15 +31,16 @@ buckets: [] # They are created if they are missing, and never deleted.
 # Access keys for applications, which can use only their own buckets. Those buckets are created too.
 # Each key gets a Secret RELEASE-zs3-key-NAME with AWS_ variables, for your pod's envFrom.
 # Each change restarts the pods. To give a key a new secret, delete its Secret, and upgrade.
-# To revoke a key, remove it, and upgrade with --reset-values and all of your other values.
-# Otherwise, Helm can keep the key. `helm rollback` brings back old keys and passwords too.
+# To revoke a key, set keys.NAME to false. With --reuse-values, Helm ignores null, and keeps the key.
+# `helm rollback` brings back old keys and passwords too.
 keys: {}
 #  photo-app:
 #    buckets: [photos]
 #    # A writer can read, overwrite and delete objects, and make them public. With versioning, it
 #    # can't delete versions. A reader can only read. An admin can also configure and delete the buckets.
 #    role: writer
-#    # Your own Secret, with the key AWS_SECRET_ACCESS_KEY. After a change, run `kubectl rollout restart`.
+#    # Your own Secret, with the key AWS_SECRET_ACCESS_KEY. The access key is still NAME.
+#    # After a change, run `kubectl rollout restart`.
 #    existingSecret: ""
 
 persistence:
@@ -54,12 +56,29 @@ env: {}
 
 resources:
   requests: {cpu: 100m, memory: 128Mi}
+  # limits: {memory: 256Mi} # With less, commands such as `zs3 status` can be killed in the pod.
+
+service:
+  type: ClusterIP # or NodePort or LoadBalancer
+  annotations: {}
 
 ingress:
   host: "" # Set this to create an Ingress.
+  # enabled: false # creates no Ingress, even with a host
   className: ""
   tlsSecret: ""
   annotations: {} # Lift the controller's limit on the size of uploads here.
+
+metrics:
+  # For the Prometheus Operator. It scrapes each pod, with credentials that can read no objects.
+  serviceMonitor:
+    enabled: false
+    labels: {} # which your Prometheus selects, such as {release: prometheus}
+    existingSecret: "" # Your own Secret, with the keys username and password.
+
+# More volumes for the server, in Kubernetes's format, for example for a private certificate authority.
+extraVolumes: []
+extraVolumeMounts: []
 
 # These meet the "restricted" Pod Security Standard. On OpenShift, set the three IDs to null.
 podSecurityContext:
@@ -70,6 +89,8 @@ podSecurityContext:
   runAsNonRoot: true
   seccompProfile: {type: RuntimeDefault}
 podAnnotations: {}
+podLabels: {}
+priorityClassName: ""
 nodeSelector: {}
 tolerations: []
 affinity: {} # By default, a cluster's pods prefer different machines.

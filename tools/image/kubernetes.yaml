@@ -6,6 +6,7 @@ metadata:
 spec:
   selector:
     app: zs3
+    statefulset.kubernetes.io/pod-name: zs3-0 # Each further replica would be a separate server.
   ports:
     - name: s3
       port: 9000
@@ -36,10 +37,12 @@ spec:
       containers:
         - name: zs3
           image: registry.example.com/zs3:1.13.0
-          args: [--host=0.0.0.0, --data-dir=/data/s3, --workers=2, --bucket=photos, --extension=users]
+          args: [--data-dir=/data/s3, --workers=2, --bucket=photos, --extension=users]
           env:
             - name: ZS3_ACL_FILE
               value: /credentials/acl
+            - name: POD_IPS # If the pod has an IPv6 address, the server listens on IPv6 too.
+              valueFrom: {fieldRef: {fieldPath: status.podIPs}}
           ports:
             - name: s3
               containerPort: 9000

@@ -18,8 +18,15 @@ Refuse what would lose data, the quorum or the credentials, before Helm changes 
   {{- fail "Two nodes can't survive a failure. Set replicas to 1 for a standalone server, or to 3 or more for a cluster." }}
 {{- else if and (gt $replicas 1) (or .Values.persistence.existingClaim (not .Values.persistence.enabled)) }}
   {{- fail "Each node of a cluster needs its own volume. Set persistence.enabled, and remove persistence.existingClaim." }}
+{{- else if and (.Values.ingress).enabled (not .Values.ingress.host) }}
+  {{- fail "Set ingress.host, or remove ingress.enabled." }}
 {{- end }}
-{{- $own := "^(ZS3_(ACL|ADVERTISE|BOOTSTRAP|BUCKET|CLUSTER_SECRET|DATA_DIR|DISTRIBUTED|HOST|PORT)|MINIO_ROOT_.*)(_FILE)?$" }}
+{{- range $label, $_ := include "zs3.labels" . | fromYaml }}
+  {{- if hasKey ($.Values.podLabels | default dict) $label }}
+    {{- fail (printf "Remove %s from podLabels. The chart selects its pods with that label." $label) }}
+  {{- end }}
+{{- end }}
+{{- $own := "^(ZS3_(ACL|ADVERTISE|BOOTSTRAP|BUCKET|CLUSTER_SECRET|DATA_DIR|DISTRIBUTED|PORT)|MINIO_ROOT_.*)(_FILE)?$" }}
 {{- range $variable, $_ := .Values.env }}
   {{- if regexMatch $own $variable }}
     {{- fail (printf "Remove env.%s, which conflicts with the chart's own settings. See its values.yaml." $variable) }}
@@ -94,15 +101,66 @@ Refuse what would lose data, the quorum or the credentials, before Helm changes 
     {{- if or (not $next) (and $current (ne $current $next)) }}
       {{- fail (printf "With another cluster secret, restarted nodes could not join the others. Give the Secret %s the key cluster-secret, with the pods' value of ZS3_CLUSTER_SECRET." (include "zs3.secretName" $)) }}
     {{- end }}
+    {{- if ne (include "zs3.serverPod" $ | sha256sum) (get $before "zs3/pod-checksum") }}
+      {{- include "zs3.checkRestart" (list $ $nodes) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/*
+Kubernetes restarts the last pod, waits until it is ready, and continues with the pod before it. It
+doesn't look at the earlier pods, so none of them may be down when it stops a working pod. A broken
+upgrade leaves only the last pod down, so its repair passes. Takes (list $ NODES).
+*/}}
+{{- define "zs3.checkRestart" -}}
+{{- $namespace := (first .).Release.Namespace }}
+{{- $down := list }}
+{{- $victim := dict }}
+{{- range $number := until (last .) }}
+  {{- $name := printf "%s-%d" (include "zs3.name" (first $)) $number }}
+  {{- $pod := lookup "v1" "Pod" $namespace $name }}
+  {{- if not (include "zs3.isReady" $pod) }}
+    {{- $down = append $down $name }}
+  {{- else if $down }}
+    {{- $victim = $pod }}
+  {{- end }}
+{{- end }}
+{{- /* The annotation goes away with its pod, so it permits only one upgrade. */}}
+{{- if and $victim (ne (dig "metadata" "annotations" "zs3/restart-anyway" "" $victim) "true") }}
+  {{- $name := $victim.metadata.name }}
+  {{- fail (printf "This upgrade would stop %s while another node is down, which can stop the cluster. Wait for these pods, or repair them: %s. To upgrade anyway, for example to repair them, run `kubectl annotate -n %s pod %s zs3/restart-anyway=true`, upgrade, and then delete those pods." $name (join ", " $down) $namespace $name) }}
+{{- end }}
+{{- end }}
+
+{{/* Not empty if a pod is ready, and is not being stopped. Takes the pod, or an empty dict. */}}
+{{- define "zs3.isReady" -}}
+{{- if not (dig "metadata" "deletionTimestamp" "" .) }}
+  {{- range dig "status" "conditions" list . }}
+    {{- if and (eq .type "Ready") (eq .status "True") }}yes{{ end }}
   {{- end }}
 {{- end }}
 {{- end }}
 
 {{/* Claims outlive their pods and the release, so they show how many nodes the data needs. */}}
 {{- define "zs3.checkVolumes" -}}
-{{- $claim := printf "data-%s-%d" (include "zs3.name" .) (int .Values.replicas) }}
-{{- if lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim }}
-  {{- fail (printf "The claim %s belongs to a node that would not run. Raise replicas, or see \"Remove a node\" in docs/guides/kubernetes.md." $claim) }}
+{{- $namespace := .Release.Namespace }}
+{{- $replicas := int .Values.replicas }}
+{{- $prefix := printf "data-%s-" (include "zs3.name" .) }}
+{{- $surplus := print $prefix $replicas }}
+{{- if lookup "v1" "PersistentVolumeClaim" $namespace $surplus }}
+  {{- if gt $replicas 1 }}
+    {{- fail (printf "The claim %s belongs to a node that would not run. Raise replicas, or see \"Remove a node\" in docs/guides/kubernetes.md." $surplus) }}
+  {{- end }}
+  {{- fail (printf "The claim %s belongs to a pod that would not run. If it is a cluster's, raise replicas. If you have scaled a standalone server, that pod was a separate server: copy any objects that it has, scale back to 1, and delete the claim." $surplus) }}
+{{- end }}
+{{- $first := lookup "v1" "PersistentVolumeClaim" $namespace (print $prefix 0) }}
+{{- $hasNodes := lookup "apps/v1" "StatefulSet" $namespace (include "zs3.name" .) }}
+{{- range $number := untilStep 1 $replicas 1 }}
+  {{- $hasNodes = or $hasNodes (lookup "v1" "PersistentVolumeClaim" $namespace (print $prefix $number)) }}
+{{- end }}
+{{- if and (gt $replicas 1) $first (not $hasNodes) (ne (dig "metadata" "annotations" "zs3/mode" "" $first) "cluster") }}
+  {{- fail (printf "The claim %s0 is alone, so it seems to have a standalone server's data, which a cluster can't use. Install the cluster under another name, or delete that claim with its objects. If it does have a node's data, run: kubectl annotate -n %s pvc %s0 zs3/mode=cluster" $prefix $namespace $prefix) }}
 {{- end }}
 {{- end }}
 
@@ -135,18 +193,20 @@ Refuse what would lose data, the quorum or the credentials, before Helm changes 
   {{- if and $options (eq $key $user) }}
     {{- fail (printf "keys.%s has the admin's name. Choose another name." $key) }}
   {{- else if $options }}
-    {{- include "zs3.checkKeySecret" (list $ $key) }}
+    {{- include "zs3.checkOwnSecret" (list $ (include "zs3.keySecretName" (list $ $key)) "AWS_SECRET_ACCESS_KEY") }}
   {{- end }}
+{{- end }}
+{{- with include "zs3.monitorSecretName" . }}
+  {{- include "zs3.checkOwnSecret" (list $ . "username") }}
+  {{- include "zs3.checkOwnSecret" (list $ . "password") }}
 {{- end }}
 {{- end }}
 
-{{/* Takes (list $ KEY). */}}
-{{- define "zs3.checkKeySecret" -}}
-{{- $name := include "zs3.keySecretName" . }}
-{{- $secret := lookup "v1" "Secret" (first .).Release.Namespace $name }}
+{{/* Check a Secret that this upgrade doesn't write. Takes (list $ SECRET KEY). */}}
+{{- define "zs3.checkOwnSecret" -}}
+{{- $secret := lookup "v1" "Secret" (first .).Release.Namespace (index . 1) }}
 {{- if and $secret (not (include "zs3.isManaged" (list (first .) $secret))) }}
-  {{- $value := dig "data" "AWS_SECRET_ACCESS_KEY" "" $secret | b64dec }}
-  {{- include "zs3.checkCharacters" (list $name "AWS_SECRET_ACCESS_KEY" $value) }}
+  {{- include "zs3.checkCharacters" (append (rest .) (include "zs3.stored" .)) }}
 {{- end }}
 {{- end }}
 

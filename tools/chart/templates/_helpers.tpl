@@ -1,3 +1,8 @@
+{{/*
+`helm upgrade --reuse-values` keeps the installed chart's defaults, so a value that an earlier release
+lacked can be missing. That is why the templates say (.Values.service).type.
+*/}}
+
 {{/* The name of the StatefulSet, the Service and the Secret. As a subchart, .Chart.Name is the alias. */}}
 {{- define "zs3.name" -}}
 {{- $name := .Values.nameOverride | default .Chart.Name -}}
@@ -9,8 +14,27 @@
 http://{{ include "zs3.name" . }}.{{ .Release.Namespace }}.svc:9000
 {{- end }}
 
+{{/*
+By convention, the instance would be the release's name. But these labels are the StatefulSet's
+selector, which can't change, and Argo CD gives a chart no way to look up the installed selector.
+*/}}
 {{- define "zs3.labels" -}}
 {app.kubernetes.io/name: zs3, app.kubernetes.io/instance: {{ include "zs3.name" . | quote }}}
+{{- end }}
+
+{{/* They tell the clients' Service from the nodes' Service, so that Prometheus scrapes each pod once. */}}
+{{- define "zs3.serviceLabels" -}}
+{{ set (include "zs3.labels" . | fromYaml) "app.kubernetes.io/component" "s3" | toJson }}
+{{- end }}
+
+{{- define "zs3.firstPodLabels" -}}
+{{ set (include "zs3.labels" . | fromYaml) "statefulset.kubernetes.io/pod-name" (print (include "zs3.name" .) "-0") | toJson }}
+{{- end }}
+
+{{/* Takes (list $ NAME). Only pods with the name zs3 get requests, and count as nodes. */}}
+{{- define "zs3.podLabels" -}}
+{{- $labels := set (include "zs3.labels" (first .) | fromYaml) "app.kubernetes.io/name" (last .) -}}
+{{ merge $labels ((first .).Values.podLabels | default dict) | toJson }}
 {{- end }}
 
 {{- define "zs3.secretName" -}}
@@ -22,6 +46,14 @@ http://{{ include "zs3.name" . }}.{{ .Release.Namespace }}.svc:9000
 {{- $top := first . -}}
 {{- $own := get (get $top.Values.keys (last .)) "existingSecret" -}}
 {{ tpl $own $top | default (print (include "zs3.name" $top) "-key-" (last .)) }}
+{{- end }}
+
+{{/* The Secret with Prometheus's credentials, or "" if there is no ServiceMonitor. */}}
+{{- define "zs3.monitorSecretName" -}}
+{{- $monitor := (.Values.metrics).serviceMonitor | default dict -}}
+{{- if $monitor.enabled -}}
+{{ tpl ($monitor.existingSecret | default "") . | default (print (include "zs3.name" .) "-monitor") }}
+{{- end -}}
 {{- end }}
 
 {{/* The value that a Secret has now, or "". Takes (list $ SECRET KEY). */}}
@@ -55,65 +87,49 @@ a temporary directory
 {{- end -}}
 {{- end }}
 
-{{/* What the server's pods and the test's pod share. */}}
+{{- define "zs3.claimSpec" -}}
+accessModes: [ReadWriteOnce]
+resources: {requests: {storage: {{ .Values.persistence.size }}}}
+{{- with .Values.persistence.storageClass }}
+storageClassName: {{ quote . }}
+{{- end }}
+{{- end }}
+
+{{/* What all pods share. */}}
 {{- define "zs3.pod" -}}
+{{- $pullSecrets := list }}
+{{- range concat (.Values.image.pullSecrets | default list) ((.Values.global).imagePullSecrets | default list) }}
+{{- $pullSecrets = append $pullSecrets (kindIs "string" . | ternary (dict "name" .) .) }}
+{{- end -}}
 enableServiceLinks: false
 automountServiceAccountToken: false
 securityContext: {{ toJson .Values.podSecurityContext }}
-imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+imagePullSecrets: {{ uniq $pullSecrets | toJson }}
 nodeSelector: {{ toJson .Values.nodeSelector }}
 tolerations: {{ toJson .Values.tolerations }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
 {{- end }}
 
-{{/* What their containers share. It ends with the list of variables, which the caller can extend. */}}
+{{/* What their containers share. */}}
 {{- define "zs3.container" -}}
 image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+{{- with .Values.image.pullPolicy }}
+imagePullPolicy: {{ . }}
+{{- end }}
 resources: {{ toJson .Values.resources }}
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
-env:
-  - name: ROOT_USER
-    valueFrom:
-      secretKeyRef: {name: {{ include "zs3.secretName" . | quote }}, key: {{ quote .Values.auth.rootUserSecretKey }}}
-  - name: ROOT_PASSWORD
-    valueFrom:
-      secretKeyRef: {name: {{ include "zs3.secretName" . | quote }}, key: {{ quote .Values.auth.rootPasswordSecretKey }}}
 {{- end }}
 
-{{/* The server's other variables. Kubernetes replaces each $(NAME) with an earlier variable. */}}
-{{- define "zs3.variables" -}}
-{{- $acl := list "admin:$(ROOT_USER):$(ROOT_PASSWORD)" }}
-{{- $buckets := .Values.buckets | default list }}
-{{- range $key, $options := .Values.keys }}
-{{- if $options }}
-{{- $variable := print "KEY_" (len $acl) }}
-{{- $role := printf "%s@%s" ($options.role | default "writer") (join "+" $options.buckets) }}
-{{- $acl = append $acl (printf "%s:%s:$(%s)" $role $key $variable) }}
-{{- $buckets = concat $buckets $options.buckets }}
-- name: {{ $variable }}
+{{- define "zs3.adminVariables" -}}
+- name: ROOT_USER
   valueFrom:
-    secretKeyRef: {name: {{ include "zs3.keySecretName" (list $ $key) | quote }}, key: AWS_SECRET_ACCESS_KEY}
-{{- end }}
-{{- end }}
-- {name: ZS3_ACL, value: {{ join "," $acl | quote }}}
-{{- with $buckets }}
-- {name: ZS3_BUCKET, value: {{ uniq . | join "," | quote }}}
-{{- end }}
-{{- if gt (int .Values.replicas) 1 }}
-- name: POD
-  valueFrom: {fieldRef: {fieldPath: metadata.name}}
-- name: ZS3_CLUSTER_SECRET
-  valueFrom: {secretKeyRef: {name: {{ include "zs3.secretName" . | quote }}, key: cluster-secret}}
-{{- end }}
-{{- range $variable, $value := .Values.env }}
-{{- if kindIs "map" $value }}
-- {name: {{ quote $variable }}, valueFrom: {{ toJson $value }}}
-{{- else if kindIs "string" $value }}
-- {name: {{ quote $variable }}, value: {{ replace "$" "$$" $value | toJson }}}
-{{- else if not (kindIs "invalid" $value) }}
-- {name: {{ quote $variable }}, value: {{ toJson $value | quote }}}
-{{- end }}
-{{- end }}
+    secretKeyRef: {name: {{ include "zs3.secretName" . | quote }}, key: {{ quote .Values.auth.rootUserSecretKey }}}
+- name: ROOT_PASSWORD
+  valueFrom:
+    secretKeyRef: {name: {{ include "zs3.secretName" . | quote }}, key: {{ quote .Values.auth.rootPasswordSecretKey }}}
 {{- end }}

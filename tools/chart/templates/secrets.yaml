@@ -32,3 +32,17 @@ data:
   AWS_SECRET_ACCESS_KEY: {{ include "zs3.storedOrRandom" (list $ $secret "AWS_SECRET_ACCESS_KEY") | b64enc | quote }}
 {{- end }}
 {{- end }}
+{{- with include "zs3.monitorSecretName" . }}
+{{- if not $.Values.metrics.serviceMonitor.existingSecret }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ . }}
+  labels: {{ include "zs3.labels" $ }}
+data:
+  {{- /* No name in `keys` can have a dot. */}}
+  username: {{ b64enc "zs3.monitor" | quote }}
+  password: {{ include "zs3.storedOrRandom" (list $ . "password") | b64enc | quote }}
+{{- end }}
+{{- end }}

@@ -2,7 +2,16 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "zs3.name" . }}
-  labels: {{ include "zs3.labels" . }}
+  labels: {{ include "zs3.serviceLabels" . }}
+  annotations: {{ (.Values.service).annotations | default dict | toJson }}
 spec:
+  {{- with (.Values.service).type }}
+  type: {{ . }}
+  {{- end }}
+  {{- if gt (int .Values.replicas) 1 }}
   selector: {{ include "zs3.labels" . }}
+  {{- else }}
+  # After `kubectl scale`, each further pod would be a separate server.
+  selector: {{ include "zs3.firstPodLabels" . }}
+  {{- end }}
   ports: [{name: s3, port: 9000, targetPort: s3}]

@@ -3,6 +3,7 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: {{ include "zs3.name" . }}-test
+  labels: {{ include "zs3.podLabels" (list $ "zs3-test") }}
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -12,6 +13,8 @@ spec:
   containers:
     - name: test
       {{- include "zs3.container" . | nindent 6 }}
+      env:
+        {{- include "zs3.adminVariables" . | nindent 8 }}
       command: [bash, -euo, pipefail, -c]
       args:
         - |

@@ -4,6 +4,9 @@
 # Process 1 ignores signals until it has installed a handler, so let tini be that process.
 (($$ == 1)) && exec tini -- "$0" "$@"
 
+# Kubernetes probes a pod's own address. "::" can't be the default, because some kernels lack IPv6.
+[[ $POD_IPS == *:* && $ZS3_HOST == 0.0.0.0 ]] && export ZS3_HOST=::
+
 MC_COMMANDS=" admin alias anonymous batch cat config cors cp diff du encrypt event find get head ilm
  legalhold ls mb mirror mv od ping pipe policy put quota rb ready replicate retention rm share sql
  stat tag tree undo version watch "

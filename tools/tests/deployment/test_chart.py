@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import base64
 import json
 import os
 import random
-import re
 import shutil
 import subprocess
 
@@ -15,59 +13,26 @@ import yaml
 
 import release
 import zs3
+from support.charts import (
+    CHART,
+    IMAGE,
+    NEEDS_HELM,
+    Refused,
+    container_of,
+    expanded,
+    render,
+    secret_of,
+    selects,
+    variables_of,
+)
 from support.docs import code_blocks
 from support.servers import HERE
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("helm"), reason="needs Helm")]
-
-CHART = HERE / "tools/chart"
-IMAGE = {"image": {"repository": "zs3"}}
-
-
-class Refused(Exception):
-    pass
-
-
-def render(values, chart=CHART):
-    """Return the resources of the release s3, by kind and name."""
-    command = ["helm", "template", "s3", chart, "--namespace=default", "--values=-"]
-    text = json.dumps(values)
-    done = subprocess.run(command, input=text, capture_output=True, encoding="utf-8", check=False)
-    if done.returncode:
-        raise Refused(done.stderr)
-    resources = filter(None, yaml.safe_load_all(done.stdout))
-    return {(each["kind"], each["metadata"]["name"]): each for each in resources}
+pytestmark = NEEDS_HELM
 
 
 def pod_of(values):
     return render(values)["StatefulSet", "s3-zs3"]["spec"]["template"]
-
-
-def container_of(resources, name="s3-zs3"):
-    return resources["StatefulSet", name]["spec"]["template"]["spec"]["containers"][0]
-
-
-def secret_of(resources, name):
-    data = resources["Secret", name]["data"]
-    return {key: base64.b64decode(value).decode() for key, value in data.items()}
-
-
-def expanded(text, variables):
-    """Replace $(NAME) and $$, as Kubernetes does."""
-    return re.sub(r"\$\$|\$\((\w+)\)", lambda f: variables[f[1]] if f[1] else "$", text)
-
-
-def variables_of(resources):
-    variables = {}
-    for entry in container_of(resources)["env"]:
-        if "value" in entry:
-            value = expanded(entry["value"], variables)
-        elif source := entry["valueFrom"].get("secretKeyRef"):
-            value = secret_of(resources, source["name"])[source["key"]]
-        else:
-            value = "s3-zs3-0"
-        variables[entry["name"]] = value
-    return variables
 
 
 @pytest.fixture
@@ -124,6 +89,97 @@ def test_the_server_gets_the_buckets_keys_and_variables(node_options):
     assert variables_of(resources)["TEXT"] == variables["TEXT"]
 
 
+def test_a_key_that_is_false_is_revoked(node_options):
+    keys = {"old": False, "new": {"buckets": ["photos"]}}
+    resources = render(IMAGE | {"replicas": 3, "keys": keys})
+    assert node_options(resources).credentials.keys() == {"admin", "new"}
+    assert ("Secret", "s3-zs3-key-old") not in resources
+
+
+@pytest.mark.parametrize(("replicas", "expected"), [(1, [0]), (3, [0, 1, 2, 3])])
+def test_after_scaling_clients_reach_every_node_but_no_second_standalone_server(replicas, expected):
+    resources = render(IMAGE | {"replicas": replicas})
+    selector = resources["Service", "s3-zs3"]["spec"]["selector"]
+    labels = resources["StatefulSet", "s3-zs3"]["spec"]["template"]["metadata"]["labels"]
+    pods = [labels | {"statefulset.kubernetes.io/pod-name": f"s3-zs3-{n}"} for n in range(4)]
+    assert [number for number, pod in enumerate(pods) if selects(selector, pod)] == expected
+    assert not selects(selector, resources["Pod", "s3-zs3-test"]["metadata"]["labels"])
+
+
+def test_the_usual_values_reach_the_service_and_the_pods():
+    volume = {"name": "ca", "secret": {"secretName": "ca"}}
+    mount = {"name": "ca", "mountPath": "/ca"}
+    values = {
+        "image": {"repository": "zs3", "pullPolicy": "Never", "pullSecrets": [{"name": "a"}]},
+        "global": {"imagePullSecrets": ["b", {"name": "c"}, "a"]},
+        "service": {"type": "LoadBalancer", "annotations": {"internal": "true"}},
+        "extraVolumes": [volume],
+        "extraVolumeMounts": [mount],
+        "podLabels": {"team": "007"},
+        "priorityClassName": "high",
+    }
+    resources = render(values)
+    service = resources["Service", "s3-zs3"]
+    assert service["spec"]["type"] == "LoadBalancer"
+    assert service["metadata"]["annotations"] == {"internal": "true"}
+    server = resources["StatefulSet", "s3-zs3"]["spec"]["template"]
+    assert volume in server["spec"]["volumes"] and mount in container_of(resources)["volumeMounts"]
+    for pod in server, resources["Pod", "s3-zs3-test"]:
+        assert pod["metadata"]["labels"]["team"] == "007"
+        assert pod["spec"]["priorityClassName"] == "high"
+        assert [each["name"] for each in pod["spec"]["imagePullSecrets"]] == ["a", "b", "c"]
+        assert pod["spec"]["containers"][0]["imagePullPolicy"] == "Never"
+
+
+@pytest.mark.parametrize("switch", [{}, {"enabled": True}, {"enabled": False}], ids=str)
+def test_a_host_creates_an_ingress_unless_that_is_disabled(switch):
+    resources = render(IMAGE | {"ingress": {"host": "s3.example.com"} | switch})
+    assert (("Ingress", "s3-zs3") in resources) == switch.get("enabled", True)
+
+
+def test_prometheus_finds_each_node_once_and_gets_credentials_for_no_bucket(node_options):
+    metrics = {"serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}}}
+    resources = render(IMAGE | {"replicas": 3, "buckets": ["photos"], "metrics": metrics})
+    monitor = resources["ServiceMonitor", "s3-zs3"]
+    assert monitor["metadata"]["labels"]["release"] == "prometheus"
+    services = [each["metadata"] for (kind, _), each in resources.items() if kind == "Service"]
+    selector = monitor["spec"]["selector"]["matchLabels"]
+    (service,) = [each for each in services if selects(selector, each["labels"])]
+    assert service["labels"][monitor["spec"]["jobLabel"]] == "zs3"
+    login = monitor["spec"]["endpoints"][0]["basicAuth"]
+    user, password = (
+        secret_of(resources, login[field]["name"])[login[field]["key"]]
+        for field in ("username", "password")
+    )
+    container = container_of(resources)
+    container["args"].remove("--extension=metrics")  # it would be loaded into this process
+    options = node_options(resources)
+    assert options.credentials[user] == zs3.Credential("reader@no-such-bucket", user, password)
+    assert options.bucket == ["photos"]
+
+
+@pytest.mark.parametrize(
+    ("addresses", "variables", "expected"),
+    [
+        ("10.0.0.1", {}, "0.0.0.0"),
+        ("fd00::1", {}, "::"),
+        ("10.0.0.1,fd00::1", {}, "::"),
+        ("10.0.0.1,fd00::1", {"ZS3_HOST": "0.0.0.0"}, "0.0.0.0"),
+        ("10.0.0.1", {"ZS3_HOST": "::"}, "::"),
+    ],
+)
+def test_a_pod_with_an_ipv6_address_listens_on_ipv6(addresses, variables, expected):
+    given = variables_of(render(IMAGE | {"env": variables}))
+    if "POD_IPS" in given:
+        given["POD_IPS"] = addresses
+    environment = {
+        "PATH": os.environ["PATH"],
+        "ZS3_HOST": "0.0.0.0",
+    } | given  # as in the Dockerfile
+    command = ["bash", HERE / "tools/image/bin/docker-entrypoint.sh", "printenv", "ZS3_HOST"]
+    assert subprocess.check_output(command, env=environment, text=True).strip() == expected
+
+
 def test_an_odd_password_reaches_the_server_unchanged_or_is_refused(node_options):
     generator = random.Random(0)
     pieces = [*"\"'`\\#;$%{}é ", "$(POD)", "admin", "secret", "//"]
@@ -155,6 +211,11 @@ def test_an_odd_password_reaches_the_server_unchanged_or_is_refused(node_options
         ({"keys": {"admin": {"buckets": ["photos"]}}}, "the admin's name"),
         ({"keys": {"app": {"buckets": []}}}, "buckets"),
         ({"buckets": ["Photos"]}, "buckets"),
+        ({"keys": {"app": True}}, "keys"),
+        ({"ingress": {"enabled": True}}, "Set ingress.host"),
+        ({"podLabels": {"app.kubernetes.io/name": "other"}}, "from podLabels"),
+        ({"service": {"type": "Headless"}}, "type"),
+        ({"service": {"ports": {"api": 9000}}}, "ports"),
         ({"defaultBuckets": "photos"}, "defaultBuckets"),
     ],
     ids=lambda value: json.dumps(value) if isinstance(value, dict) else "",
