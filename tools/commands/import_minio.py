@@ -12,7 +12,7 @@ The volume is only read. After an interruption, run the same command again: it c
 that the data directory lacks. It also picks up changes made in the volume since an earlier run, but
 deletions only with --delete.
 
-Exit status: 0 if everything was copied, 1 if not, 2 for an unusable directory."""
+Exit status: 0 if everything is on the disk, 1 if not, 2 for an unusable directory."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from pathlib import Path
 
 import zs3
 
-from .._minio.migration.transfer import NOT_COPIED, Transfer
+from .._minio.migration.transfer import NOT_COPIED, Transfer, flush_names
 from .._minio.migration.users import suggest_acl
 from .._minio.volume.volume import IMPORTED, Volume
 
@@ -63,13 +63,12 @@ def main(argv: Sequence[str] | None = None, program: str | None = "zs3 import-mi
         print(f"{volume.missing} more drives belong to this server")
     try:
         transfer.copy()
+        flush_names(args.data)
     except (KeyboardInterrupt, OSError) as error:
         transfer.progress.say(
             f"stopped: {str(error) or 'interrupted'}. The same command continues."
         )
         return 1
-    if sys.platform != "win32":
-        os.sync()
     for text, count in transfer.counts.items():
         print(f"{text}: {count}")
     for line in suggest_acl(volume):

@@ -6,7 +6,6 @@ import contextlib
 import json
 import os
 import shutil
-import sys
 from pathlib import Path
 
 import zs3
@@ -30,7 +29,7 @@ from .inventory import (
 from .losses import Losses, TakeoverError, check_losses, policies_with, shown, unenforced_variables
 from .server_transfer import ServerTransfer
 from .stored_variables import QUOTA, configured_variables, use_as_defaults, write_variables
-from .transfer import SKIPPED
+from .transfer import SKIPPED, flush_names
 
 UNFINISHED = ".zs3-import"
 LEFT_OUT = ".minio.left-out"
@@ -97,8 +96,7 @@ class VolumeImport:
             raise TakeoverError(f"{root} changed during the import. Stop MinIO, and restart zs3.")
         check_losses(transfer.losses, self.accepted)
         self.record_losses(transfer.losses)
-        if sys.platform != "win32":
-            os.sync()  # a killed run may not have flushed its last copy
+        flush_names(self.target)
         self.target.rename(root / IMPORTED)
         zs3.sync(root)
         say("the import has finished")
@@ -185,3 +183,4 @@ class VolumeImport:
                 lines += [f"{printable(name)}\n" for name in names]
         if lines:
             (self.target / LEFT_OUT).write_text("".join(lines), "utf-8")
+            zs3.sync(self.target / LEFT_OUT)

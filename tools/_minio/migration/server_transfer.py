@@ -32,8 +32,7 @@ class ServerTransfer(Transfer):
     """The transfer of a first start, which can copy all settings before any object."""
 
     def __init__(self, volume: Volume, folder: str, keeps_locks: bool) -> None:
-        # Each copy is flushed, because a run after a power failure trusts the copies that it finds.
-        super().__init__(volume, folder, deletes=False, fsync=True)
+        super().__init__(volume, folder, deletes=False)
         self.keeps_locks = keeps_locks
         self.quotas: dict[str, int] = {}  # in bytes
         self.configured: set[str] = set()

@@ -7,6 +7,8 @@ import contextlib
 import errno
 import functools
 import itertools
+import os
+import sys
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -63,6 +65,13 @@ def shown_name(bucket: str, key: str, date: float, is_null: bool) -> str:
     return f"{bucket}/{key}" + f" of {zs3.iso_date(date)}" * (not is_null)
 
 
+def flush_names(directory: str | os.PathLike[str]) -> None:
+    """Flush the last name that a killed run gave to a copy. Raises OSError."""
+    if sys.platform != "win32":
+        os.sync()
+    zs3.sync(directory)  # sync(2) "is always successful", even if the file system has failed
+
+
 class ImportedFiles(zs3.VersionedFiles):
     """Files that write each version with the date and the versioning state of its original.
 
@@ -81,14 +90,15 @@ class ImportedFiles(zs3.VersionedFiles):
 class Transfer:
     """Copies a volume to a data directory. Prints and counts what it does."""
 
-    def __init__(self, volume: Volume, folder: str, deletes: bool, fsync: bool = False) -> None:
+    def __init__(self, volume: Volume, folder: str, deletes: bool) -> None:
         api = zs3.API.copy()
         api.files_class = ImportedFiles
         api.extensions = {OBJECT_LOCK, *api.extensions}  # see `is_locked`
         self.is_locked = False  # the current bucket has Object Lock, so no version may be removed
         self.volume = volume
         self.deletes = deletes
-        self.store = zs3.FileStore(folder, fsync, api)
+        # Each copy is flushed before it gets its name, because a later run trusts what it finds.
+        self.store = zs3.FileStore(folder, fsync=True, api=api)
         self.files = cast(ImportedFiles, self.store.files)
         self.versions: Any = self.store.versions
         self.counts: Counter[str] = Counter(buckets=0)

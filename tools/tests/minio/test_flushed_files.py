@@ -1,4 +1,4 @@
-"""An import flushes its copies before it counts as finished."""
+"""The order of an import's flushes. ../storage/test_copying_commands.py has tests on real disks."""
 
 import os
 import sys
@@ -14,6 +14,8 @@ from tools._minio.migration.first_start import EarlyOptions
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
+CREDENTIALS = {"minioadmin": zs3.Credential("admin", "minioadmin", "minioadmin")}
+
 
 @pytest.fixture
 def old(tmp_path):
@@ -26,9 +28,8 @@ def old(tmp_path):
 def test_the_first_start_flushes_everything_before_the_import_gets_its_name(old, monkeypatch):
     [root] = old.drives
     steps = record_steps(root, monkeypatch)
-    credentials = {"minioadmin": zs3.Credential("admin", "minioadmin", "minioadmin")}
     with mock.patch.dict(os.environ):
-        first_start.VolumeImport(root, EarlyOptions(credentials), set()).run()
+        first_start.VolumeImport(root, EarlyOptions(CREDENTIALS), set()).run()
     record = f"{first_start.UNFINISHED}/{inventory.RECORD}"
     assert steps.has(f"flush {record}.new, name {record}, flush {first_start.UNFINISHED}")
     assert steps.has(f"flush everything, name {first_start.IMPORTED}, flush .")
@@ -40,7 +41,11 @@ def test_the_stored_variables_are_flushed(tmp_path, monkeypatch):
     assert steps.has(f"flush {stored_variables.VARIABLES_FILE}, flush .")
 
 
-def test_import_minio_flushes_its_copies_before_it_exits(old, tmp_path, monkeypatch):
-    steps = record_steps(tmp_path, monkeypatch)
-    assert old.copy(tmp_path / "data") == 0
-    assert steps.has("name data/photos/cat, flush everything")
+def test_the_list_of_what_was_left_out_is_flushed(old, monkeypatch):
+    [root] = old.drives
+    old.put("photos/corrupted", b"meow", etag="0" * 32)
+    steps = record_steps(root, monkeypatch)
+    with mock.patch.dict(os.environ):
+        first_start.VolumeImport(root, EarlyOptions(CREDENTIALS), {"objects"}).run()
+    left_out = f"{first_start.UNFINISHED}/{first_start.LEFT_OUT}"
+    assert steps.has(f"flush {left_out}, name {first_start.IMPORTED}")

@@ -18,7 +18,7 @@ from support.servers import MEMORY, wait_until
 FILE_SYSTEMS = ("ext4", "xfs", "btrfs")
 IMAGE_BYTES = 320 << 20  # XFS needs 300 MB
 FAILING_IMAGE_BYTES = 64 << 20
-GROUP_BYTES = 8 << 20  # of a failing disk. ext4 keeps the first block group for directories
+GROUP_BYTES = 12 << 20  # a failing disk's first block group has its journal, inodes and directories
 
 
 class LoopDisk:
@@ -65,8 +65,10 @@ class FailingDisk(LoopDisk):
 
     def fail(self, after_bytes: int = 0) -> None:
         """Reject writes to the disk's free space, once it has accepted about `after_bytes`."""
-        self.mounts.run("fallocate", f"--length={FAILING_IMAGE_BYTES}", self.image)
-        self.mounts.run("sync", "--file-system", self.point)
+        self.repair()
+        self.mounts.run("fallocate", f"--length={GROUP_BYTES}", self.image)
+        with contextlib.suppress(subprocess.CalledProcessError):  # it reports an earlier failure
+            self.mounts.run("sync", "--file-system", self.point)
         self.mounts.run("fstrim", f"--offset={GROUP_BYTES}", self.point)
         used_bytes = shutil.disk_usage(self.mounts.inside(self.image.parent)).used
         self._resize_pool(used_bytes + after_bytes)
@@ -113,7 +115,8 @@ def failing_disk(point: Path) -> Iterator[FailingDisk]:
         mounts.run("truncate", f"--size={FAILING_IMAGE_BYTES}", image)
         blocks = ["-b", 4096, "-g", GROUP_BYTES // 4096]
         inodes = ["-I", 1024, "-N", 2048]  # with room for an object's metadata
-        mounts.run("mkfs.ext4", "-q", *blocks, *inodes, "-E", "lazy_itable_init=0", image)
+        journal = ["-J", "size=4,location=4M"]
+        mounts.run("mkfs.ext4", "-q", *blocks, *inodes, *journal, "-E", "lazy_itable_init=0", image)
         point.mkdir(parents=True, exist_ok=True)
         disk = FailingDisk(mounts, image, point)
         disk.mount()
