@@ -27,6 +27,7 @@ import zs3
 from .._minio.migration.transfer import NOT_COPIED, Transfer, flush_names
 from .._minio.migration.users import suggest_acl
 from .._minio.volume.volume import IMPORTED, Volume
+from ._shared.data_directory import check_new_data_directory
 
 
 def main(argv: Sequence[str] | None = None, program: str | None = "zs3 import-minio") -> int:
@@ -54,6 +55,7 @@ def main(argv: Sequence[str] | None = None, program: str | None = "zs3 import-mi
         is_inside = any(Path(drive).resolve() in data.parents for drive in args.volume)
         if is_inside and not (data.name == IMPORTED and data.is_dir()):
             raise ValueError("the data directory is in the volume, which must not change")
+        check_new_data_directory(args.data)
         os.makedirs(args.data, exist_ok=True)
         zs3.check_owner(args.data, distributed=False)
         transfer = Transfer(volume, args.data, args.delete)

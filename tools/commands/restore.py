@@ -24,7 +24,7 @@ from ._restore.buckets import Restore
 from ._restore.destination import Destination
 from ._restore.options import Options
 from ._restore.report import Count, Report
-from ._shared.data_directory import find_data_directory
+from ._shared.data_directory import check_new_data_directory, find_data_directory
 
 DEFAULT_JOBS = 16
 MAX_JOBS = 256
@@ -151,7 +151,11 @@ def main(arguments: list[str]) -> int:
             print(f"zs3 restore: {client.endpoint}: {describe_error(error)}{hint}", file=sys.stderr)
             return 1
         try:
+            if options.writes:
+                check_new_data_directory(options.data_dir)
             destination = Destination(options)
+        except ValueError as error:
+            parser.error(str(error))
         except OSError as error:
             parser.error(f"cannot use the data directory {options.data_dir}: {error.strerror}")
         restore = Restore(client, destination, options, Report(options))

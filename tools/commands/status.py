@@ -174,7 +174,10 @@ def verification_lines(report: Report) -> Iterator[str]:
 
 
 def backup_lines(report: Report) -> Iterator[str]:
-    for each in (report.get("backup") or {}).get("destinations", ()):
+    destinations = (report.get("backup") or {}).get("destinations")
+    if not destinations:
+        yield "none recorded; `zs3 backup` makes one"
+    for each in destinations or ():
         last = format_time(each["finished"]) if each["finished"] else "no complete backup"
         failure = "; THE LAST RUN FAILED" if each["failure"] else ""
         yield f"{each['directory']}: {last}{failure}"

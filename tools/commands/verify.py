@@ -2,6 +2,7 @@
 
 Reads every object and noncurrent version in a data directory, and compares it with its ETag or
 checksum. The server can keep running. `zs3 status` and the metrics show the latest result.
+A backup of `zs3 backup` is also compared with its manifest, which reveals missing files.
 
 For a cluster, pass a running node's --port instead, to list the objects that the cluster has lost.
 
@@ -31,6 +32,7 @@ from ._shared.admin_client import (
 )
 from ._shared.data_directory import find_data_directory
 from ._shared.stored_files import DataDirectory, Result, State, StoredFile, check_file, identity
+from ._verify.backups import is_backup, verify_backup
 from ._verify.cluster import check_node_id, verify_cluster
 from ._verify.repair import Repairer, RepairError, open_for_repair, require_owner
 from ._verify.report import Tally, known_corruption, store_result
@@ -196,6 +198,10 @@ def verify(options: argparse.Namespace) -> int:
     if options.data_dir is None and (options.port or options.host):
         return verify_server(None, options)
     root = os.path.abspath(find_data_directory(options.data_dir))
+    if is_backup(root):
+        if options.repair:
+            raise ValueError(f"{root} is a backup, whose files must not change. Leave out --repair")
+        return verify_backup(root, options.bucket, Tally(options.max_rate, []))
     if os.path.exists(f"{root}/.node_id"):
         return verify_server(root, options)
     return verify_directory(root, options)

@@ -6,14 +6,11 @@ No existing file is ever changed, because several backups can share that file.
 from __future__ import annotations
 
 import contextlib
-import errno
 import functools
-import hashlib
-import json
 import os
 import stat
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Sequence
 
 import zs3
 
@@ -24,50 +21,15 @@ from .._shared.stored_files import (
     State,
     StoredFile,
     compare,
-    new_md5,
     open_file,
 )
 from .._verify.report import Tally
-from .reader import ExactDirectory, Reader, Unreadable
+from . import disks
+from .errors import ReadError, WriteError, write_error
+from .reader import ExactDirectory, Reader, Unreadable, is_in_place
+from .summaries import Summary, blocks, check_content, count_file
 
 MAX_PRINTED_LOSSES = 20
-
-
-@dataclass
-class Summary:
-    """What a copy of a bucket contains."""
-
-    objects: int = 0  # current versions
-    versions: int = 0  # noncurrent versions
-    with_metadata: int = 0  # the files that have a metadata record
-    public: int = 0  # the objects and versions that have a public ACL of their own
-    # The sum of a hash of each file's key, version, metadata and content. It doesn't depend on the
-    # files' order, their paths, or where their metadata is stored.
-    digest: int = 0
-
-
-class ReadError(Exception):
-    """The content of a file cannot be read. The other files are still copied."""
-
-
-class WriteError(Exception):
-    """The copy cannot be written, which ends the command."""
-
-
-def write_error(error: OSError, directory: str) -> WriteError:
-    """Return the error for a failed write to a directory."""
-    advice = "Check its disk and its permissions"
-    if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        advice = "Make room, or use a larger disk"
-    return WriteError(f"cannot write to {error.filename or directory}: {error.strerror}. {advice}")
-
-
-def blocks(snapshot: Snapshot) -> Iterator[bytes | memoryview]:
-    """Yield a file's content. Raises ReadError."""
-    try:
-        yield from snapshot.content.chunks(0, snapshot.content.status.st_size)
-    except OSError as error:
-        raise ReadError(error.strerror) from None
 
 
 def mode_of(snapshot: Snapshot) -> int:
@@ -84,20 +46,28 @@ def looks_identical(original: Snapshot, copy: Snapshot) -> bool:
     )
 
 
+def latest_status(snapshot: Snapshot) -> os.stat_result:
+    """Return an open file's status. NFS and FUSE have none once another machine has replaced it."""
+    try:
+        return os.fstat(snapshot.content.file)
+    except OSError:
+        return snapshot.content.status
+
+
 def has_changed(snapshot: Snapshot) -> bool:
     """Return whether another application has edited a file since it was opened."""
     then = snapshot.content.status
-    now = os.fstat(snapshot.content.file)
+    now = latest_status(snapshot)
     return (now.st_mtime_ns, now.st_size) != (then.st_mtime_ns, then.st_size)
 
 
-def fingerprint(snapshot: Snapshot, name: str) -> bytes:
-    """Return what clients see of a version, except its content. Manifests depend on this format."""
-    info = snapshot.served
-    text = f"{info.key}\0{name} {snapshot.content.status.st_mtime_ns} {info.size} {info.etag}"
-    if info.headers or info.checksums or info.parts:
-        text += json.dumps([info.headers, info.checksums, info.parts], sort_keys=True)
-    return text.encode()
+def other_attributes(snapshot: Snapshot) -> list[str]:
+    """Return the names of the extended attributes that other applications have given a file."""
+    try:
+        names = os.listxattr(snapshot.content.file)
+    except OSError:  # the disk has no attributes
+        return []
+    return [name for name in names if name.startswith("user.") and name != zs3.XATTR]
 
 
 def served_record(snapshot: Snapshot) -> dict[str, object]:
@@ -118,7 +88,8 @@ def open_copy(backup: ExactDirectory, original: OpenFile, name: str) -> OpenFile
 class Copier:
     """Fills the new directory `target` from `source`, and counts every file in `tally`.
 
-    A file that is identical in one of the `earlier` backups becomes a hard link to that file."""
+    A file that is identical in one of the `earlier` backups becomes a hard link to that file. The
+    last of those backups is complete, if any is."""
 
     def __init__(self, source: str, target: str, earlier: Sequence[str], tally: Tally) -> None:
         self._reader = Reader(source, tally.add_unreadable_directory)
@@ -129,6 +100,8 @@ class Copier:
         self._last_directory = ""  # it is known to exist
         self.written_bytes = 0
         self.stripped = 0  # the files that have lost their metadata since an earlier backup
+        self.corrupted_earlier = 0  # the files that are corrupted in an earlier backup
+        self.other_attributes = Counter[str]()  # how many files have each; they are not copied
 
     def copy_objects(self, bucket: str, summary: Summary) -> None:
         """Copy a bucket's objects and versions, and add them to `summary`.
@@ -154,7 +127,7 @@ class Copier:
         # If the disk has gone meanwhile, its files have looked deleted.
         self.source.disks.check(bucket, is_cached=False)
 
-    def _add(self, summary: Summary, original: OpenFile | Unreadable) -> None:
+    def _add(self, summary: Summary, original: OpenFile | Unreadable, tries: int = 3) -> None:
         """Copy, verify and count a file. Raises WriteError."""
         file = original.file
         if isinstance(original, Unreadable):
@@ -170,47 +143,21 @@ class Copier:
             finally:
                 copy.snapshot.content.close()
         except ReadError as error:
-            self._tally.add_file(file, State.UNREADABLE, str(error))
+            if tries == 1 or is_in_place(original):
+                self._tally.add_file(file, State.UNREADABLE, str(error))
+            else:  # on a shared disk, another machine's overwrite can take the content away
+                self._reader.visit_again(file, lambda new: self._add(summary, new, tries - 1))
         except OSError as error:
             raise write_error(error, self._target.root) from None
 
     def _verify(self, original: OpenFile, copy: OpenFile, summary: Summary) -> None:
         """Compare a copy with its checksum, and count it. Raises ReadError or WriteError."""
-        file = original.file
-        served = copy.snapshot.served
-        state, reason = self._check(copy.snapshot)
+        state, reason = check_content(copy.snapshot, self._tally)
         is_suspect = state is State.CORRUPTED and not has_changed(original.snapshot)
         if is_suspect and compare(original.snapshot, self._tally.add_bytes).state is State.INTACT:
             raise WriteError(f"the copy {copy.file.path} is corrupted. Check its disk")
-        name = os.path.basename(file.path) if file.version else ""
-        digest = hashlib.sha256(fingerprint(copy.snapshot, name))
-        if state is not State.INTACT or served.is_foreign:  # or else its ETag covers the content
-            for block in blocks(copy.snapshot):
-                digest.update(block)
-                self._tally.add_bytes(len(block))
-        summary.digest = (summary.digest + int.from_bytes(digest.digest(), "big")) % 2**256
-        summary.with_metadata += bool(copy.record_text)
-        if name.endswith("m"):  # a delete marker
-            return
-        summary.versions += bool(name)
-        summary.objects += not name
-        if zs3.ACL in served.headers:
-            summary.public += served.headers[zs3.ACL].startswith("public")
-        self._tally.add_file(file, state, "" if state is State.EDITED else reason)
-
-    def _check(self, snapshot: Snapshot) -> tuple[State, str]:
-        """Like compare(), but quicker for a small file that has the MD5 in its ETag."""
-        content, _, served = snapshot
-        size = content.status.st_size
-        if size == served.size <= zs3.BLOCK_BYTES and zs3.LOST_RECORD not in served.headers:
-            try:
-                if new_md5(os.pread(content.file, size, 0)).hexdigest() == served.etag:
-                    self._tally.add_bytes(size)
-                    return State.INTACT, ""
-            except OSError:
-                pass  # compare() reports the error
-        state, reason, _, _ = compare(snapshot, self._tally.add_bytes)
-        return state, reason
+        count_file(copy, state, reason, summary, self._tally)
+        self.other_attributes.update(other_attributes(original.snapshot))
 
     def _look_for_metadata(self, original: OpenFile, name: str) -> None:
         """Report a file without metadata if an earlier backup has metadata for the same content."""
@@ -249,14 +196,20 @@ class Copier:
         for backup in self._earlier:
             if not (old := open_copy(backup, original, name)):
                 continue
-            is_alike = looks_identical(original.snapshot, old.snapshot)
-            if is_alike and self._has_same_content(original, old):
-                if self._add_link(old, name):
-                    return old
-            elif is_alike and compare(old.snapshot, self._tally.add_bytes).state is State.CORRUPTED:
-                self._tally.progress.say(f"corrupted in an earlier backup: {old.file.path}")
+            if looks_identical(original.snapshot, old.snapshot):
+                if self._has_same_content(original, old):
+                    if self._add_link(old, name):
+                        return old
+                elif backup is self._earlier[-1]:  # another backup may have copied a corrupted file
+                    self._look_for_corruption(old)
             old.snapshot.content.close()
         return None
+
+    def _look_for_corruption(self, old: OpenFile) -> None:
+        """Report a file that was intact when it was backed up, and is corrupted now."""
+        if compare(old.snapshot, self._tally.add_bytes).state is State.CORRUPTED:
+            self._tally.progress.say(f"corrupted in an earlier backup: {old.file.path}")
+            self.corrupted_earlier += 1
 
     def _add_link(self, old: OpenFile, name: str) -> bool:
         """Return false if the link fails, as for a file with too many links. Raises OSError."""
@@ -282,7 +235,7 @@ class Copier:
                 self._write_metadata(original, descriptor)
             os.chmod(descriptor, mode_of(snapshot))
             # A file that was edited meanwhile gets its new date, so that it doesn't look corrupted.
-            os.utime(descriptor, ns=(os.fstat(snapshot.content.file).st_mtime_ns,) * 2)
+            os.utime(descriptor, ns=(latest_status(snapshot).st_mtime_ns,) * 2)
         except ReadError:
             os.unlink(path)
             raise
@@ -306,7 +259,7 @@ class Copier:
                 raise
             place = f".keys/{file.bucket}"
             path = f"{self._target.directory(place)}/{self._target.encoded(place, file.key)}"
-            os.makedirs(os.path.dirname(path), 0o700, exist_ok=True)
+            self._make_parents(path)
             return path, os.open(path, flags, 0o600)
 
     def _write_metadata(self, original: OpenFile, descriptor: int) -> None:
@@ -323,9 +276,13 @@ class Copier:
 
     def _write_sidecar(self, original: OpenFile) -> None:
         path = self._target.sidecar_path(*original.file.place)
-        os.makedirs(os.path.dirname(path), 0o700, exist_ok=True)
+        self._make_parents(path)
         with open(path, "w", encoding="utf-8") as sidecar:
             sidecar.write(zs3.json_text([served_record(original.snapshot)]))
+
+    def _make_parents(self, path: str) -> None:
+        root = self._target.root
+        disks.make_directories(root, os.path.dirname(path).removeprefix(f"{root}/"))
 
     def _make_directory(self, name: str) -> None:
         """Create a directory and its parents, each as private as in the source. Raises OSError."""

@@ -104,6 +104,15 @@ class Reader:
             if not is_done(key):
                 yield StoredFile(bucket, key, "", "", (bucket, key))
 
+    def keys_at_rest(self, bucket: str) -> Iterator[StoredFile]:
+        """Like keys(), for a directory that does not change."""
+        if self._has_versions(bucket):
+            self._versioned.add(bucket)
+        yield from self.directory.current_files(bucket)
+        for key, _ in self.directory.saved_keys(bucket, "")(""):
+            if not self._exact.current_path(bucket, key):
+                yield StoredFile(bucket, key, "", "", (bucket, key))
+
     def visit(self, current: StoredFile, visitor: Callable[[OpenFile | Unreadable], None]) -> None:
         """Call visitor() for each file of a key, newest first. Raises OSError."""
         if only := self._open_only_file(current):
@@ -120,6 +129,17 @@ class Reader:
                 close_all(opened)
             opened = self._open(older[:MAX_OPEN_FILES])
             del older[:MAX_OPEN_FILES]
+
+    def visit_again(
+        self, file: StoredFile, visitor: Callable[[OpenFile | Unreadable], None]
+    ) -> None:
+        """Call visitor() for the file that has replaced another file, unless that was deleted."""
+        opened = self._open([file])
+        try:
+            for each in opened:
+                visitor(each)
+        finally:
+            close_all(opened)
 
     def _open_only_file(self, current: StoredFile) -> OpenFile | None:
         """Open a file if it is all that its key has, as is usual without versioning."""
@@ -180,15 +200,6 @@ class Reader:
         return opened
 
 
-def may_be_file(path: str) -> bool:
-    """Like os.path.isfile, but true if an error hides the answer."""
-    try:
-        zs3.file_status(path)
-    except OSError as error:
-        return error.errno not in zs3.NO_FILE
-    return True
-
-
 def is_in_place(opened: OpenFile | Unreadable) -> bool:
     """Return whether a file is unchanged since it was opened, and still has its name."""
     if isinstance(opened, OpenFile):
@@ -196,3 +207,12 @@ def is_in_place(opened: OpenFile | Unreadable) -> bool:
             now = os.stat(opened.file.path)
             return zs3.file_state(now) == zs3.file_state(opened.snapshot.content.status)
     return False
+
+
+def may_be_file(path: str) -> bool:
+    """Like os.path.isfile, but true if an error hides the answer."""
+    try:
+        zs3.file_status(path)
+    except OSError as error:
+        return error.errno not in zs3.NO_FILE
+    return True

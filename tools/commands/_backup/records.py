@@ -22,7 +22,7 @@ import zs3
 
 DIRECTORY = ".backups"
 DAY_SECONDS = 86400
-ONE_OFF_SECONDS = 7 * DAY_SECONDS  # after this time, a single backup causes no warning
+ONE_OFF_SECONDS = 7 * DAY_SECONDS  # after this time, nobody expects a single backup to be repeated
 MAX_RUNS = 8  # enough to include the gap of a weekend
 
 
@@ -48,17 +48,38 @@ def new_identity(root: str, lineage: str = "") -> Identity:
     return identity
 
 
-def is_served(root: str) -> bool:
-    """Return whether a server that may write is using a data directory."""
-    for name in zs3.sorted_names(f"{root}/.locks"):
-        if name.startswith("temp-"):
-            try:
-                with open(f"{root}/.locks/{name}", "rb") as file:
-                    zs3.fcntl.flock(file, zs3.fcntl.LOCK_SH | zs3.fcntl.LOCK_NB)
-            except OSError as error:
-                if isinstance(error, BlockingIOError):
-                    return True
+def identity_of_place(root: str) -> Identity:
+    """Return the identity of a directory on a disk that is read-only or full. Raises OSError."""
+    place = os.statvfs(root).f_fsid, os.stat(f"{root}/.locks").st_ino, root
+    digest = zs3.sha256_hex(ascii(place).encode())
+    return Identity(digest[:32], digest[32:48])
+
+
+def is_locked_by_others(path: str) -> bool:
+    """Like zs3.is_locked, but also for a directory, and for a file that this user may only read."""
+    try:
+        descriptor = os.open(path, os.O_RDONLY)
+    except OSError:  # its server has just stopped
+        return False
+    try:
+        # On NFS, an exclusive lock on a file needs the permission to write.
+        kind = zs3.fcntl.LOCK_EX if os.path.isdir(path) else zs3.fcntl.LOCK_SH
+        zs3.fcntl.flock(descriptor, kind | zs3.fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    finally:
+        os.close(descriptor)
     return False
+
+
+def server_locks(root: str) -> list[str]:
+    """Return the files that are locked by the servers that may write to a data directory."""
+    names = (name for name in zs3.sorted_names(f"{root}/.locks") if name.startswith("temp-"))
+    return list(filter(is_locked_by_others, (f"{root}/.locks/{name}" for name in names)))
+
+
+def is_served(root: str) -> bool:
+    return bool(server_locks(root))
 
 
 @dataclass
@@ -70,6 +91,9 @@ class Record:
     finished: float | None = None  # when the last complete backup was taken
     failure: str = ""  # what the last run reported, unless it was faultless
     runs: list[float] = field(default_factory=list)  # a backup's time for each of the last days
+    saved: float | None = None  # when the last backup was taken, even if it is incomplete
+    mount: list[str] = field(default_factory=list)  # the file system that received that backup
+    unfinished: str = ""  # during a run: the failure that the server reports if the run is killed
 
     def with_run(self, moment: float) -> list[float]:
         """Return `runs` after a backup at this time, whether or not that backup is complete."""
@@ -103,22 +127,33 @@ def read_records(root: str) -> dict[str, Record]:
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError):  # the status reports it
             with open(f"{root}/{DIRECTORY}/{name}", "rb") as file:
                 stored = json.load(file)
-            del stored["warnings"]
-            records[stored["directory"]] = Record(**stored)
+            if name.endswith(".json"):
+                del stored["warnings"]
+                records[stored["directory"]] = Record(**stored)
     return records
+
+
+def read_record(root: str, destination: str) -> Record:
+    return read_records(root).get(destination) or Record(destination)
 
 
 def warnings_for(record: Record, path: str, is_only: bool) -> Iterator[dict[str, object]]:
     """Yield each warning of `zs3 status`, with the times between which it applies."""
     place = record.directory
     retire = f"If you no longer back up there, run `rm {shlex.quote(path)}`."
-    end = None if record.is_regular else record.attempted + ONE_OFF_SECONDS
+    due = record.attempted + record.patience_seconds()
     if record.failure:
-        yield {"from": 0, "until": end, "text": f"{record.failure} {retire}"}
+        yield {"from": 0, "until": None, "text": f"{record.failure} {retire}"}
+    elif record.unfinished and not record.is_regular:
+        yield {
+            "from": due,
+            "until": None,
+            "text": f"A backup to {place} has not finished. {retire}",
+        }
     elif record.is_regular or is_only:
         date = time.strftime("%Y-%m-%d", time.gmtime(record.finished or record.runs[-1]))
         text = f"Backups to {place} have stopped: the last is from {date}. Check the job that runs"
-        due = record.attempted + record.patience_seconds()
+        end = None if record.is_regular else record.attempted + ONE_OFF_SECONDS
         yield {"from": due, "until": end, "text": f"{text} `zs3 backup`. {retire}"}
     text = f"The last backup to {place} is dated in the future. Check the clock, and back up again."
     yield {"from": 0, "until": record.attempted - DAY_SECONDS, "text": text}
@@ -130,6 +165,3 @@ def save_record(root: str, record: Record) -> None:
     path = record_path(root, record.directory)
     warnings = [*warnings_for(record, path, is_only=not any(each.runs for each in others))]
     zs3.save(path, zs3.json_text(dataclasses.asdict(record) | {"warnings": warnings}), zs3.sync)
-    for other in others if record.runs else ():
-        if not other.runs:  # it has never worked, so it was probably mistyped
-            zs3.discard(record_path(root, other.directory))

@@ -20,6 +20,7 @@ from .._shared.stored_files import State, StoredFile
 
 MAX_STORED_NAMES = 100  # of corrupted objects, in .verify/last.json
 MAX_PRINTED_EDITS = 20
+PROGRESS_SECONDS = 60  # between two lines of progress in the log of a backup or a restore
 
 
 def fields_of(file: StoredFile) -> dict[str, str]:

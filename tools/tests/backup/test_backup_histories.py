@@ -2,8 +2,8 @@
 
 - A run exits with 0 if and only if no fault is present.
 - Every complete backup restores exactly what the server had, for as long as it exists.
-- A run deletes backups only if it is faultless, and only backups outside the retention period. So
-  whatever a backup of that period had can still be restored.
+- Whatever a complete backup of the retention period had can still be restored.
+  test_backup_year.py checks the retention in both directions.
 
 BACKUP_HISTORIES=1000 runs that many histories in the long test."""
 
@@ -88,8 +88,6 @@ class History:
         if is_faultless:
             today = datetime.date(*time.gmtime(time.time())[:3])
             self.complete[new] = today, served_by(home.s3)
-        else:
-            assert before < set(home.backups())
         assert self.promised() <= set(home.backups())
 
     def promised(self):

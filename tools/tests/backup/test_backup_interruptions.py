@@ -3,34 +3,35 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
+import errno
 import itertools
 import os
 import random
 import shutil
 import subprocess
+import sys
 import threading
 
 import pytest
 
+import zs3
 from support.backed_up import (
     KILLED,
     NOBODY,
+    ONE_DAY,
     BackedUp,
-    become,
     in_child,
+    inside,
     killed_at,
     served_by,
     served_from,
     tree,
 )
 from support.client import Client
-from support.loop_disks import loop_disk
+from support.loop_disks import failing_disk, loop_disk
 from support.mirrors import ENABLED
 from support.servers import ACL, Server
 from tools.commands import backup, restore_backup
-
-ONE_DAY = "--keep-daily=1", "--keep-weekly=0", "--keep-monthly=0"
 
 
 @pytest.mark.slow
@@ -125,6 +126,32 @@ def test_a_copy_that_arrives_corrupted_fails_the_backup(home):
     assert home.back_up() == 2 and "is corrupted" in home.output and home.backups() == []
 
 
+@pytest.mark.parametrize("lost", ["status", "content"])
+def test_an_object_that_another_machine_replaces_during_its_copy_is_backed_up(home, lost):
+    """On NFS, a replaced file has no status any more. On JuiceFS, it can lose its content too."""
+    name = {"status": "fstat", "content": "pread"}[lost]
+    real, fstat, write = getattr(os, name), os.fstat, os.write
+    uploads = [b"new" * zs3.BLOCK_BYTES]
+
+    def stale_if_replaced(file, *rest):
+        status = fstat(file)
+        if not status.st_nlink and status.st_size > zs3.BLOCK_BYTES:
+            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+        return real(file, *rest)
+
+    def replace_first(file, data):
+        if bytes(data[:3]) == b"old" and uploads:
+            home.s3.put("dump", uploads.pop()).ok()
+        return write(file, data)
+
+    home.s3.put("dump", b"old" * zs3.BLOCK_BYTES).ok()
+    home.patch.setattr(os, name, stale_if_replaced)
+    home.patch.setattr(os, "write", replace_first)
+    assert home.back_up() == 0 and uploads == []
+    expected = {"status": b"old", "content": b"new"}[lost] * zs3.BLOCK_BYTES
+    assert (home.backups()[0] / "photos/dump").read_bytes() == expected
+
+
 def keep_writing(port, bucket, seed, stop, errors):
     """Change keys of which each always has an object or a version, and metadata to match."""
     pick = random.Random(seed)
@@ -186,24 +213,13 @@ def test_with_busy_writers_every_backup_has_each_key_as_of_one_moment(home):
         )
 
 
-def inside(disk, uid=0):
-    """Return a function that moves its process to the namespace of a disk."""
-
-    def enter():
-        namespace = os.open(f"/proc/{disk.mounts.pid}/ns/mnt", os.O_RDONLY)
-        assert ctypes.CDLL(None).setns(namespace, 0) == 0
-        become(uid)
-
-    return enter
-
-
 @pytest.mark.slow
 def test_a_backup_survives_a_power_failure_and_a_full_disk():
     with BackedUp(flushes=True) as home, loop_disk("ext4", home.destination) as disk:
         home.s3.put("cat", b"meow").ok()
         expected = served_by(home.s3)
         arguments = backup, home.destination, f"--data-dir={home.data}", *ONE_DAY
-        assert in_child(*arguments, prepare=inside(disk))[0] == 0
+        assert in_child(*arguments, prepare=inside(disk.mounts))[0] == 0
         disk.lose_power()
 
         mounted = disk.mounts.inside(home.destination)
@@ -214,15 +230,55 @@ def test_a_backup_survives_a_power_failure_and_a_full_disk():
             ["fallocate", f"--length={room + (30 << 20)}", mounted / "filler"], check=False
         )
         home.days += 1
-        code, output = in_child(*arguments, prepare=inside(disk))
+        code, output = in_child(*arguments, prepare=inside(disk.mounts))
         assert code == 2 and "No space left" in output and "No space left" in home.problems()
         (mounted / "filler").unlink()
         assert tree(mounted) == before
 
         [name] = [path.name for path in mounted.glob("0*")]
         arguments = home.destination / name, f"--data-dir={home.top}/new"
-        assert in_child(restore_backup, *arguments, prepare=inside(disk))[0] == 0
+        assert in_child(restore_backup, *arguments, prepare=inside(disk.mounts))[0] == 0
         assert served_from(home.top / "new") == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_flushed_by_another", [False, True])
+@pytest.mark.parametrize("command", [backup, restore_backup])
+def test_a_disk_that_rejects_writes_fails_the_command_and_repeating_it_repairs_the_result(
+    command, is_flushed_by_another
+):
+    with BackedUp(flushes=True) as home, failing_disk(home.top / "disk") as disk:
+        for key in "abc":
+            home.s3.put(key, os.urandom(1 << 20)).ok()
+        expected = served_by(home.s3)
+        mounted = disk.mounts.inside(disk.point)
+        arguments = backup, disk.point, f"--data-dir={home.data}"
+        if command is restore_backup:
+            assert home.back_up() == 0
+            arguments = restore_backup, home.backups()[0], f"--data-dir={disk.point}/new"
+
+        def prepare():
+            def flush_first(event, details):  # the first flush is told of the failed writes
+                if event == "open" and str(details[0]).endswith("photos/c"):
+                    subprocess.run(["sync", "-f", disk.point], capture_output=True, check=False)
+
+            inside(disk.mounts)()
+            if is_flushed_by_another:
+                sys.addaudithook(flush_first)
+
+        disk.fail(after_bytes=1 << 20)
+        code, output = in_child(*arguments, prepare=prepare)
+        assert code == 2 and "cannot write" in output, output
+        assert not list(mounted.glob("0*"))
+        assert command is backup or (mounted / "new" / zs3.UNFINISHED_RESTORE).exists()
+        disk.repair()
+        disk.remount()
+        code, output = in_child(*arguments, prepare=inside(disk.mounts))
+        assert code == 0, output
+        disk.lose_power()
+        [copy] = mounted.glob("[0n]*")
+        subprocess.run(["cp", "-a", copy, home.top / "copy"], check=True)
+        assert served_from(home.top / "copy", read_only=True) == expected
 
 
 @pytest.mark.slow
@@ -236,22 +292,26 @@ def test_a_new_ext4_disk_takes_a_restored_bucket_and_is_backed_up_by_the_servers
         os.chown(mounted, NOBODY, NOBODY)  # but not its lost+found
         target = f"--data-dir={home.top}/new"
         code, output = in_child(
-            restore_backup, home.backups()[0], target, prepare=inside(disk, NOBODY)
+            restore_backup, home.backups()[0], target, prepare=inside(disk.mounts, NOBODY)
         )
         assert code == 0, output
         disk.lose_power()
         assert (mounted / "cat").read_bytes() == b"meow"
-        code, output = in_child(backup, home.destination, target, prepare=inside(disk, NOBODY))
+        code, output = in_child(
+            backup, home.destination, target, prepare=inside(disk.mounts, NOBODY)
+        )
         assert code == 0, output
         disk.unmount()
-        code, output = in_child(backup, home.destination, target, prepare=inside(disk, NOBODY))
+        code, output = in_child(
+            backup, home.destination, target, prepare=inside(disk.mounts, NOBODY)
+        )
         assert code == 1 and "The disk of the bucket photos is missing" in output
 
         # The directory is lost too. In its old place, the disk would hide a restored bucket.
         shutil.rmtree(home.top / "new")
         os.chown(home.top, NOBODY, NOBODY)
         code, output = in_child(
-            restore_backup, home.backups()[1], target, prepare=inside(disk, NOBODY)
+            restore_backup, home.backups()[1], target, prepare=inside(disk.mounts, NOBODY)
         )
         assert code == 2 and "would hide the restored objects" in output
 
@@ -262,7 +322,7 @@ def test_a_missing_disk_is_a_fault_even_if_no_server_has_seen_that_disk():
         home.stop()
         (disk.mounts.inside(home.data / "mounted") / "file").write_bytes(b"copied in")
         arguments = backup, home.destination, f"--data-dir={home.data}"
-        assert in_child(*arguments, prepare=inside(disk))[0] == 0
+        assert in_child(*arguments, prepare=inside(disk.mounts))[0] == 0
         disk.unmount()
-        code, output = in_child(*arguments, prepare=inside(disk))
+        code, output = in_child(*arguments, prepare=inside(disk.mounts))
         assert code == 1 and "The disk of the bucket mounted is missing" in output

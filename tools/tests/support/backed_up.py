@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import itertools
-import json
 import os
 import shutil
 import sys
@@ -25,6 +25,7 @@ from tools.commands import backup, restore_backup
 DAY = 86400
 NOBODY = 65534
 KILLED = 99  # the exit status of a child that killed_at() has stopped
+ONE_DAY = "--keep-daily=1", "--keep-weekly=0", "--keep-monthly=0"
 SETTINGS = ("versioning", "policy", "tagging", "lifecycle", "object-lock", "acl")
 CHANGING_EVENTS = {
     f"os.{name}" for name in ("rename", "link", "mkdir", "remove", "rmdir", "setxattr", "utime")
@@ -94,6 +95,17 @@ def become(uid):
     os.setgroups([])
     os.setgid(uid)
     os.setuid(uid)
+
+
+def inside(mounts, uid=0):
+    """Return a function that moves its process to a mount namespace."""
+
+    def enter():
+        namespace = os.open(f"/proc/{mounts.pid}/ns/mnt", os.O_RDONLY)
+        assert ctypes.CDLL(None).setns(namespace, 0) == 0
+        become(uid)
+
+    return enter
 
 
 def killed_at(step):
@@ -180,5 +192,7 @@ class BackedUp(contextlib.ExitStack):
         shutil.rmtree(self.data)
 
     def problems(self):
-        report = json.loads(self.s3.request("GET", zs3.STATUS_PATH).ok().body)
+        """Return what `zs3 status` says about the backups of `data`, or would with a server."""
+        report = {"data_dir": str(self.data), "problems": []}
+        zs3.report_disk(report)
         return " ".join((report["backup"] or {}).get("problems", ()))

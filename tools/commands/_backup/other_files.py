@@ -9,21 +9,8 @@ from collections.abc import Callable, Iterator
 
 import zs3
 
-from .copier import ReadError, write_error
-from .disks import is_inside
-
-ACCOUNTS = ".users/accounts.json"
-INCLUDED = ".included"  # in a backup; below it, the files of --include have their absolute paths
-# What belongs to no bucket. Queues, caches and uploads in progress are left out.
-SERVER_FILES = (
-    ACCOUNTS,
-    ".mirror/pairing",  # a copy of it tells the mirror that the objects may be outdated
-    f"{zs3.AS_S3}/keep",
-    ".locks/time",
-    ".minio.json",
-    ".minio.env",
-    ".minio.left-out",
-)
+from .disks import is_inside, make_directories
+from .errors import ReadError, write_error
 
 
 def read_blocks(path: str) -> Iterator[bytes]:
@@ -44,8 +31,8 @@ def file_digest(path: str) -> str:
     return digest.hexdigest()
 
 
-def copy_file(source: str, target: str) -> str:
-    """Copy a file with its date and mode, and return its SHA-256.
+def copy_file(source: str, root: str, name: str) -> str:
+    """Copy a file with its date and mode to `name` below `root`, and return its SHA-256.
 
     New directories are private. Raises ReadError or WriteError.
     """
@@ -53,9 +40,10 @@ def copy_file(source: str, target: str) -> str:
         status = zs3.file_status(source)
     except OSError as error:
         raise ReadError(f"cannot read {source}: {error.strerror}") from None
+    target = f"{root}/{name}"
     digest = hashlib.sha256()
     try:
-        os.makedirs(os.path.dirname(target), 0o700, exist_ok=True)
+        make_directories(root, os.path.dirname(name))
         with open(target, "wb") as copy:
             os.chmod(target, status.st_mode & 0o777 | stat.S_IRUSR | stat.S_IWUSR)
             for block in read_blocks(source):

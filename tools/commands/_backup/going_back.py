@@ -13,9 +13,9 @@ import zs3
 from ..._minio.accounts import UnreadableAccounts, accounts_path, read_accounts
 from ..._shared.formatting import plural
 from . import records
-from .catalog import Manifest, list_backups
-from .copier import Summary
-from .extras import ACCOUNTS, INCLUDED
+from .catalog import INCLUDED, Manifest, list_backups
+from .layout import ACCOUNTS
+from .summaries import Summary
 
 # The settings that protect or expose objects, and their names for readers.
 SETTINGS = {
@@ -54,7 +54,7 @@ def old_directories(backup: str, manifest: Manifest, root: str) -> list[str]:
 def last_use(root: str) -> float:
     """Return when a server last started or stopped in a directory, or 0 if none ever has."""
     with contextlib.suppress(OSError):
-        if set(os.listdir(f"{root}/.locks")) - {"time", "disks"}:
+        if set(os.listdir(f"{root}/.locks")) - {"time", "disks", zs3.BACKUP_LOCK}:
             return float("inf") if records.is_served(root) else os.stat(f"{root}/.locks").st_mtime
     return 0.0
 
@@ -143,8 +143,10 @@ def bucket_lines(root: str, bucket: str, summary: Summary, old: str | None) -> I
                 yield f"differs from {old} in: {', '.join(names)}"
 
 
-def credential_lines(backup: str, manifest: Manifest) -> Iterator[str]:
-    """Say where the files of --include are."""
+def outside_lines(backup: str, manifest: Manifest) -> Iterator[str]:
+    """Say what a restored directory lacks, and where the files of --include are."""
+    for name in manifest.omitted:
+        yield f"Not in the backup: {name}"
     for path in manifest.included:
         yield f"Not restored: {path}. Its copy is {backup}/{INCLUDED}{path}."
     if manifest.included:

@@ -18,15 +18,12 @@ from collections.abc import Iterator
 import zs3
 
 from ..._minio.volume.volume import IMPORTED
+from .._shared.data_directory import check_not_served
 from . import disks
 from .catalog import Manifest
+from .errors import run_as, user_name
+from .layout import RESTORED_NAMES
 from .reader import is_mount_point
-
-# What a restore creates beside the buckets.
-OWN_NAMES = (
-    ".backups", ".disks", ".keys", ".locks", ".meta", ".minio.env", ".minio.json",
-    ".minio.left-out", ".mirror", ".tmp", ".uploads", ".users", ".versions",
-)  # fmt: skip
 
 
 def entries(directory: str) -> list[str]:
@@ -45,7 +42,7 @@ def not_empty(path: str) -> ValueError:
     )
 
 
-class Target:
+class NewDirectory:
     """`path` is the value for --data-dir, and `root` is the data directory."""
 
     def __init__(self, path: str, backup: str, manifest: Manifest) -> None:
@@ -53,6 +50,7 @@ class Target:
         # `zs3 server` treats a volume as MinIO did if the data is in this subdirectory.
         is_volume = os.path.basename(manifest.data_dir) == IMPORTED != os.path.basename(path)
         self.root = f"{path}/{IMPORTED}" if is_volume else path
+        self.neighbors = [manifest.data_dir]  # data directories that servers may still use
         self._backup = backup
         self._manifest = manifest
         self._marker = f"{self.root}/{zs3.UNFINISHED_RESTORE}"
@@ -71,7 +69,11 @@ class Target:
                     os.unlink(self._marker)
                 raise
             self._begin()
-            yield
+            with contextlib.ExitStack() as stack:
+                for name in ("", *filter(self.has_own_disk, self._manifest.buckets)):
+                    stack.enter_context(disks.flushing(os.path.join(self.root, name)))
+                yield
+                self._record_disks()
             self._finish()
 
     def _mark_of(self, bucket: str) -> str:
@@ -98,7 +100,7 @@ class Target:
             allowed = {
                 zs3.UNFINISHED_RESTORE,
                 *self._buckets(),
-                *(OWN_NAMES if self._token else ()),
+                *(RESTORED_NAMES if self._token else ()),
             }
             if set(entries(self.root)) - allowed:
                 raise not_empty(self.root)
@@ -106,17 +108,20 @@ class Target:
         for bucket in buckets:
             self._check_bucket(bucket)
         self._check_disks(buckets)
+        check_not_served(self.root, self.neighbors)
+        for link in filter(os.path.islink, (f"{self.root}/{bucket}" for bucket in buckets)):
+            check_not_served(os.path.realpath(link), self.neighbors, is_bucket=True)
 
     def _check_owner(self, directory: str) -> None:
         """Check that this user can create the directory, or has it already."""
-        user = disks.user_name(os.geteuid())
+        user = user_name(os.geteuid())
         if os.path.lexists(directory) and not os.path.isdir(directory):
             raise ValueError(f"{directory} is no directory. Mount its disk, or choose another path")
         place, status = zs3.closest_directory(directory)
-        if place == directory and status.st_uid not in (0, os.geteuid()):
+        if place == directory and status.st_uid and not disks.is_own_user(status.st_uid, place):
             raise ValueError(
-                f"{directory} belongs to the user {disks.user_name(status.st_uid)}. If that is the"
-                f" server's user, {disks.run_as(status.st_uid)}. Otherwise, change its owner"
+                f"{directory} belongs to the user {user_name(status.st_uid)}. If that is the"
+                f" server's user, {run_as(status.st_uid)}. Otherwise, change its owner"
             )
         if not os.access(place, os.R_OK | os.W_OK | os.X_OK):
             raise ValueError(
@@ -199,7 +204,7 @@ class Target:
                 self._unmark(bucket)
                 if bucket not in self._manifest.buckets and not self.has_own_disk(bucket):
                     os.rmdir(f"{self.root}/{bucket}")  # it is from another backup
-        for name in OWN_NAMES:
+        for name in RESTORED_NAMES:
             if name != ".tmp" or os.path.isdir(f"{self.root}/.tmp"):
                 disks.remove(f"{self.root}/{name}")
 
@@ -208,15 +213,15 @@ class Target:
         with contextlib.suppress(OSError):  # it has the marker of the bucket's disk
             os.rmdir(os.path.dirname(self._mark_of(bucket)))
 
-    def _finish(self) -> None:
-        """Flush every disk, and only then let servers in."""
+    def _record_disks(self) -> None:
         files = zs3.VersionedFiles(self.root, zs3.sync)
         for bucket in filter(self.has_own_disk, self._manifest.buckets):
             if not os.path.isdir(self._mark_of(bucket)):
                 raise ValueError(f"the disk of the bucket {bucket} has gone. Mount it, and repeat")
             files.disks.check(bucket, is_cached=False)  # from now on, a missing disk is noticed
-            disks.flush_tree(f"{self.root}/{bucket}")
-        disks.flush_tree(self.root)
+
+    def _finish(self) -> None:
+        """Let servers in."""
         os.unlink(f"{self.root}/.tmp")
         zs3.make_own_folders(self.root, zs3.sync)
         os.unlink(self._marker)

@@ -1,0 +1,111 @@
+"""The directory that holds the backups. The methods raise ValueError, OSError or WriteError."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+from collections.abc import Iterator, Sequence
+
+import zs3
+
+from .._shared.data_directory import check_not_served
+from . import disks, records
+from .catalog import UNFINISHED, Backup, Manifest, list_backups, next_backup
+from .errors import user_name
+from .retention import Retention, expired
+
+LOCK = ".lock"  # it stays there, and shows that the disk is mounted
+
+
+class Destination:
+    """`backups` has the finished backups, oldest first, while the destination is locked."""
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self.backups: list[Backup] = []
+        self._unfinished = f"{path}/{UNFINISHED}"
+
+    # --- Checks, which change nothing ---
+
+    def check_place(self, root: str, includes: Sequence[str]) -> None:
+        """Check that this user can keep backups here, apart from the files that they copy."""
+        for name in ("", *filter(zs3.is_bucket_name, os.listdir(root))):
+            disks.check_apart(os.path.join(root, name), self.path)
+        for path in includes:
+            disks.check_apart(path, self.path)
+            if disks.is_inside(root, path):
+                raise ValueError(f"--include={path} contains the data directory. Name fewer files")
+        disks.check_mounted(self.path)
+        user = user_name(os.geteuid())
+        quoted = shlex.quote(self.path)
+        if not os.path.isdir(self.path):
+            raise ValueError(
+                f"the user {user} finds no directory {self.path}. Mount its disk, or create it with"
+                f" `install -d -m 700 -o {user} {quoted}`, or on the NAS that has it"
+            )
+        if not os.access(self.path, os.R_OK | os.W_OK | os.X_OK):
+            raise ValueError(
+                f"the user {user} cannot write to {self.path}. Check that its disk is mounted and"
+                f" writable, and run `chown {user} {quoted}`, or change the owner on the NAS"
+            )
+        if os.path.isdir(f"{self.path}/.locks"):
+            raise ValueError(
+                f"{self.path} is a data directory or a backup. Choose another directory"
+            )
+        check_not_served(self.path)
+
+    def mount(self) -> list[str]:
+        """Return the type and the mount point of the destination's file system."""
+        kind, point, _ = zs3.find_mount(self.path)
+        return [kind, point]
+
+    def check_disk(self, root: str, record: records.Record) -> None:
+        """Check that this is the disk that received the earlier backups."""
+        backups = list_backups(self.path)
+        is_unused = not backups and not os.path.exists(f"{self.path}/{LOCK}")
+        # A mount point can have older backups below it, from before the disk was first mounted.
+        has_last = any(each.manifest and each.manifest.started == record.saved for each in backups)
+        is_other_disk = record.mount not in ([], self.mount()) and not has_last
+        if record.runs and (is_unused or is_other_disk):
+            raise ValueError(
+                f"the earlier backups are not in {self.path}. Mount their disk. To start again on a"
+                f" new disk, run `rm {shlex.quote(records.record_path(root, self.path))}`"
+            )
+
+    # --- Changes ---
+
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[None]:
+        """Keep other runs out during a `with` block."""
+        with disks.exclusively(f"{self.path}/{LOCK}"):
+            self.backups = list_backups(self.path)
+            yield
+
+    @contextlib.contextmanager
+    def adding(self, manifest: Manifest) -> Iterator[str]:
+        """Provide a directory to fill. It gets a backup's name only after it has been flushed."""
+        disks.remove(self._unfinished)
+        disks.make_directories(self.path, UNFINISHED)
+        try:
+            with disks.flushing(self._unfinished):
+                disks.check_disk(self._unfinished, needs_links=True)
+                yield self._unfinished
+            backup = next_backup(self.path, self.backups, manifest)
+            os.rename(self._unfinished, backup.path)
+            zs3.sync(self.path)
+            self.backups.append(backup)
+        finally:
+            with contextlib.suppress(OSError):  # the next run tries again
+                disks.remove(self._unfinished)
+
+    def prune(self, retention: Retention) -> int:
+        """Delete the expired backups, and return their number."""
+        disks.remove(self._unfinished)
+        backups = expired(self.backups, retention)
+        for backup in backups:
+            os.rename(backup.path, self._unfinished)  # half a backup must not have a backup's name
+            self.backups.remove(backup)
+            zs3.sync(self.path)
+            disks.remove(self._unfinished)
+        return len(backups)

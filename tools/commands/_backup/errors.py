@@ -1,0 +1,78 @@
+"""The failures of a backup or a restore, and their messages."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import sys
+from collections.abc import Callable
+
+import zs3
+
+from ..._shared.formatting import printable
+
+NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
+
+
+class ReadError(Exception):
+    """The content of a file cannot be read. The other files are still copied."""
+
+
+class WriteError(Exception):
+    """The copy cannot be written, which ends the command."""
+
+
+def write_error(error: OSError, directory: str) -> WriteError:
+    """Return the error for a failed write to a directory."""
+    advice = "Check that its disk is mounted and works, and check its permissions"
+    if error.errno in NO_ROOM:
+        advice = "Use a larger disk, or make room. It is safe to delete a whole backup"
+    return WriteError(f"cannot write to {error.filename or directory}: {error.strerror}. {advice}")
+
+
+def user_name(uid: int) -> str:
+    """Return a user's name, or else the number. A container's user often has no name."""
+    import pwd  # noqa: PLC0415 - Windows lacks it
+
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return str(uid)
+
+
+def run_as(uid: int) -> str:
+    """Return the advice to run a command as another user."""
+    name = user_name(uid)
+    prefix = f"setpriv --reuid={uid} --regid={uid} --clear-groups"
+    return f"put `{prefix if name.isdigit() else f'runuser -u {name} --'}` before the command"
+
+
+def describe(error: Exception) -> str:
+    """Return what went wrong and what to do next, without a final period."""
+    if isinstance(error, OSError) and error.errno in NO_ROOM:
+        return str(write_error(error, "a file"))
+    if isinstance(error, OSError):
+        return (
+            f"cannot use {error.filename or 'a file'}: {error.strerror or error}. Check that its"
+            f" disk is mounted, and that the user {user_name(os.geteuid())} may use it"
+        )
+    text = error.advice if isinstance(error, zs3.BucketUnavailable) else str(error)
+    return text.removesuffix(".")
+
+
+def exit_status(command: str, action: Callable[[], int]) -> int:
+    """Return the exit status of a command's action, or print its error and return 2."""
+    quiet = logging.NullHandler()  # the commands report missing disks in their own words
+    zs3.LOG.addHandler(quiet)
+    try:
+        if sys.platform != "linux":
+            raise ValueError("this command needs Linux. Copy the directory of a stopped server")
+        return action()
+    except BrokenPipeError:
+        raise  # the output was closed, which says nothing about the disks
+    except (OSError, ValueError, WriteError, zs3.S3Error) as error:
+        print(f"zs3 {command}: {printable(describe(error))}.", file=sys.stderr)
+        return 2
+    finally:
+        zs3.LOG.removeHandler(quiet)

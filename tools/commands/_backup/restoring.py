@@ -1,0 +1,102 @@
+"""The steps of a restore, which are the same for a standalone server and for a cluster."""
+
+from __future__ import annotations
+
+import abc
+import argparse
+import contextlib
+import os
+from collections.abc import Iterator
+
+from ..._shared.formatting import format_time, plural
+from .._verify.report import PROGRESS_SECONDS, Tally
+from . import damage, going_back, other_files
+from .catalog import Manifest
+from .errors import ReadError
+from .new_directory import NewDirectory
+from .summaries import Summary
+
+
+class Restoring(abc.ABC):
+    """One run of `zs3 restore-backup`. Its methods raise ValueError, OSError or WriteError."""
+
+    def __init__(self, options: argparse.Namespace, manifest: Manifest) -> None:
+        self.backup = os.path.realpath(options.backup)
+        self.manifest = manifest
+        self.directory = NewDirectory(os.path.abspath(options.data_dir), self.backup, manifest)
+        self.root = self.directory.root
+        self.tally = Tally(0, [], PROGRESS_SECONDS)
+        self._accepts_damage = options.accept_damage
+        self._is_damaged = False
+
+    @abc.abstractmethod
+    def copy(self) -> None:
+        """Copy the backup into `root`, and verify the copy."""
+
+    @abc.abstractmethod
+    def change_lines(self) -> Iterator[str]:
+        """Say what has been restored, and what goes back in time."""
+
+    @abc.abstractmethod
+    def next_steps(self) -> Iterator[str]:
+        """Say how to use the restored directory."""
+
+    def run(self) -> int:
+        """Restore the backup, and return the exit status."""
+        say = self.tally.progress.say
+        if self.manifest.faults:
+            self.note_damage(f"This backup is incomplete. {' '.join(self.manifest.faults)}")
+        try:
+            with self.directory.filling():
+                self.copy()
+                outside = going_back.outside_lines(self.backup, self.manifest)
+                for line in (*self.change_lines(), *outside):  # before a server can use the data
+                    say(line)
+        finally:
+            self.tally.progress.clear()
+        outcome = "Restored what is left of" if self._is_damaged else "Restored and verified"
+        say(f"{outcome} the data of {format_time(self.manifest.started)}.")
+        for line in self.next_steps():
+            say(line)
+        return 1 if self._is_damaged else 0
+
+    def note_damage(self, problem: str, advice: str = "Choose another backup, or add") -> None:
+        """Report that the backup lacks something, and stop unless that has been accepted."""
+        if not self._accepts_damage:
+            raise ValueError(f"{problem} {advice} --accept-damage to restore what this backup has")
+        self._is_damaged = True
+        self.tally.progress.say(problem)
+
+    @contextlib.contextmanager
+    def noting_outage(self) -> Iterator[None]:
+        """Like note_damage, if the `with` block finds that files cannot be read."""
+        try:
+            yield
+        except damage.Outage as outage:
+            self.note_damage(str(outage), "If that doesn't help, choose another backup, or add")
+
+    def check_file(self, name: str) -> None:
+        """Check a file that stays in the backup."""
+        with self.noting_outage():
+            if problem := damage.file_damage(self.backup, self.manifest, name):
+                self.note_damage(problem)
+
+    def copy_file(self, name: str) -> bool:
+        """Copy a file that is no object, and return whether the copy is intact."""
+        with contextlib.suppress(ReadError):  # check_file() finds out why
+            other_files.copy_file(f"{self.backup}/{name}", self.root, name)
+            if other_files.file_digest(f"{self.root}/{name}") == self.manifest.files[name]:
+                return True
+        with self.noting_outage():
+            problem = damage.file_damage(self.backup, self.manifest, name)
+            if not problem:  # it is intact at the second reading
+                raise damage.Outage(f"{self.backup}/{name}")
+            self.note_damage(problem)
+        return False
+
+
+def count_line(bucket: str, summary: Summary) -> str:
+    counts = [plural(summary.objects, "object")]
+    if summary.versions:
+        counts.append(plural(summary.versions, "noncurrent version"))
+    return f"{bucket}: {', '.join(counts)}"

@@ -1,0 +1,72 @@
+"""Decide which backups have expired.
+
+One rule is applied twice: to all backups, so that a lasting fault doesn't fill the disk, and to the
+complete backups alone, so that only a complete backup expires another complete backup.
+"""
+
+from __future__ import annotations
+
+import datetime
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from .catalog import Backup
+
+# Formats for strftime, whose results sort like the periods.
+DAY = "%Y-%m-%d"
+WEEK = "%G-%V"
+MONTH = "%Y-%m"
+LONGEST_STEP = datetime.timedelta(days=32)  # a longer jump of the clock counts from the second run
+
+
+class Retention(NamedTuple):
+    """How many days, weeks and months to keep. Only periods that have a backup count."""
+
+    days: int
+    weeks: int
+    months: int
+
+
+def expired(backups: Sequence[Backup], retention: Retention) -> list[Backup]:
+    """Return the backups that may be deleted. `backups` is in the order in which they were made."""
+    complete = [backup for backup in backups if backup.is_complete]
+    kept = {backup.path for series in (backups, complete) for backup in retained(series, retention)}
+    return [backup for backup in backups if backup.path not in kept]
+
+
+def retained(series: Sequence[Backup], retention: Retention) -> list[Backup]:
+    """Return the backups of a series that the rule keeps."""
+    kept = []
+    for backups in last_periods(series, DAY, retention.days):
+        kept += backups
+    for backups in last_periods(series, WEEK, retention.weeks):
+        kept.append(backups[0])
+    for backups in last_periods(series, MONTH, retention.months):
+        kept.append(backups[0])
+    # After a restore, only the last backup of the old directory may have its newest objects.
+    oldest = min((backup.number for backup in kept), default=0)
+    last_of_each = {backup.directory: backup for backup in series if backup.directory}
+    return kept + [backup for backup in last_of_each.values() if backup.number > oldest]
+
+
+def last_periods(series: Sequence[Backup], period: str, count: int) -> Iterator[list[Backup]]:
+    """Yield the backups of each of a series' last `count` periods.
+
+    A period after today comes from a wrong clock. It is yielded too, but doesn't count.
+    """
+    periods = defaultdict(list)
+    for backup in series:
+        periods[backup.date.strftime(period)].append(backup)
+    current = today(series).strftime(period) if series else ""
+    last = sorted((name for name in periods if name <= current), reverse=True)[:count]
+    for name, backups in periods.items():
+        if name in last or name > current:
+            yield backups
+
+
+def today(series: Sequence[Backup]) -> datetime.date:
+    """Return the date of a series' newest backup, unless the clock has just jumped forwards."""
+    *earlier, newest = (backup.date for backup in series)
+    previous = max((date for date in earlier if date <= newest), default=newest)
+    return previous + min(newest - previous, LONGEST_STEP)

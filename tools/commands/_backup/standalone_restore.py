@@ -1,0 +1,100 @@
+"""Restore the backup of a standalone server."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import shlex
+import time
+from collections.abc import Iterator
+
+import zs3
+
+from ..._shared.formatting import plural
+from .._shared.data_directory import find_data_directory
+from .._shared.stored_files import State
+from . import damage, going_back, other_files, records
+from .catalog import INCLUDED, Manifest
+from .copier import Copier
+from .errors import ReadError
+from .layout import ACCOUNTS
+from .restoring import Restoring, count_line
+from .summaries import Summary
+
+
+class StandaloneRestore(Restoring):
+    """Copies the objects like a backup, and takes the access keys from the old data directory."""
+
+    def __init__(self, options: argparse.Namespace, manifest: Manifest) -> None:
+        super().__init__(options, manifest)
+        self._restored: dict[str, Summary] = {}
+        self._saved_keys = going_back.read_keys(self.backup)
+        self._old = going_back.old_directories(self.backup, manifest, self.root)
+        self._current_keys = going_back.newest_keys(self._old, self._saved_keys, manifest)
+        if options.old_data_dir:
+            self._old = [os.path.abspath(find_data_directory(options.old_data_dir))]
+            self._current_keys = going_back.read_keys(self._old[0])
+            if not self._current_keys:
+                raise ValueError(
+                    f"{self._old[0]} has no usable keys. Correct --old-data-dir, or leave it out"
+                )
+        self.directory.neighbors += self._old
+
+    def copy(self) -> None:
+        for name in self.manifest.files:
+            if name.startswith(f"{INCLUDED}/") or name == ACCOUNTS:
+                self.check_file(name)
+            elif not self.copy_file(name) and name.endswith("/created"):
+                # It may have had a Deny or Object Lock, so the bucket must not be served.
+                zs3.save(f"{self.root}/{name}", "?", zs3.sync)
+        self._copy_buckets()
+        self._copy_keys()
+        self._continue_backups()
+
+    def _copy_buckets(self) -> None:
+        copier = Copier(self.backup, self.root, [], self.tally)
+        for bucket in self.manifest.buckets:
+            found = Summary()
+            with contextlib.suppress(OSError):  # it is incomplete, and bucket_damage() says why
+                copier.copy_objects(bucket, found)
+            with self.noting_outage():
+                if problem := damage.bucket_damage(self.backup, self.manifest, bucket, found):
+                    self.note_damage(problem)
+            self._restored[bucket] = found
+        if corrupted := self.tally.counts[State.CORRUPTED]:
+            self.note_damage(f"The backup has {plural(corrupted, 'corrupted object')}.")
+
+    def _copy_keys(self) -> None:
+        if keys := self._current_keys or self._saved_keys:
+            try:
+                other_files.copy_file(f"{keys.root}/{ACCOUNTS}", self.root, ACCOUNTS)
+            except ReadError as error:
+                raise ValueError(f"{error}. Check its disk, and repeat the command") from None
+
+    def _continue_backups(self) -> None:
+        """Let the directory use the same destination, and warn if its backups never begin."""
+        manifest = self.manifest
+        records.new_identity(self.root, manifest.lineage)
+        finished = None if manifest.faults else manifest.started
+        record = records.Record(manifest.destination, time.time(), finished, "", manifest.schedule)
+        records.save_record(self.root, record)
+
+    def change_lines(self) -> Iterator[str]:
+        old = self._old[0] if self._old else None
+        for bucket, summary in self._restored.items():
+            yield count_line(bucket, summary)
+            for line in going_back.bucket_lines(self.root, bucket, summary, old):
+                yield f"  {line}"
+            if bucket in self.manifest.own_disks and not self.directory.has_own_disk(bucket):
+                yield "  no longer has its own disk; a disk that is mounted over it would hide it"
+        yield from going_back.key_lines(
+            self.backup, self.root, self._saved_keys, self._current_keys
+        )
+
+    def next_steps(self) -> Iterator[str]:
+        path = shlex.quote(self.directory.path)
+        if self.directory.path != self.root:
+            yield f"Point `zs3 server` and `zs3 backup` at the volume {path}."
+        else:
+            yield f"Point the server and `zs3 backup` at it: --data-dir={path}"

@@ -1,0 +1,127 @@
+"""What `zs3 status` and the metrics say about backups."""
+
+from __future__ import annotations
+
+import base64
+import os
+import signal
+import subprocess
+import sys
+import time
+
+import pytest
+
+from support.backed_up import in_child
+from support.corruption import flip_bit
+from support.recovery import run_command
+from support.servers import ACL
+from support.signatures import ADMIN
+from tools.commands import backup, status
+
+
+def test_the_status_and_the_metrics_show_the_last_backup(home):
+    def show():
+        return run_command(status, f"--port={home.s3.ports[0]}", ACL)
+
+    def metrics():
+        basic = base64.b64encode(":".join(ADMIN[1:]).encode()).decode()
+        answer = home.s3.unsigned("GET", "/_zs3/metrics", {"authorization": f"Basic {basic}"})
+        text = answer.ok().body.decode()
+        lines = [line for line in text.splitlines() if "backup" in line and line[0] != "#"]
+        return {line.partition("{")[0]: float(line.split()[-1]) for line in lines}
+
+    assert "Backup        none recorded" in show()[1] and metrics() == {}
+    assert home.back_up() == 0
+    finished = pytest.approx(time.time(), abs=600)
+    assert show()[0] == 0 and f"{home.destination}: 2030-01-05 12:0" in show()[1]
+    expected = {"zs3_backup_last_success_timestamp_seconds": finished}
+    assert metrics() == expected | {"zs3_backup_failed": 0, "zs3_problems": 0}
+    flip_bit(home.data / "photos/cat")
+    assert home.next_night() == 1
+    assert show()[0] == 1 and "THE LAST RUN FAILED" in show()[1]
+    assert metrics() == expected | {"zs3_backup_failed": 1, "zs3_problems": 1}
+    [record] = home.data.glob(".backups/*.json")
+    record.write_text("[")
+    assert f"Delete {record}" in home.problems()
+
+
+@pytest.mark.parametrize(
+    ("days", "quiet", "warned"),
+    [
+        ((0, 1, 2), 3.9, (4.1, 400)),
+        ((0, 7, 14), 27.9, (28.1, 400)),
+        ((0, 1, 4, 5, 6, 7, 8), 11.9, (12.1,)),  # weekdays
+        ((0, 0.01), 1.9, (2.1, 6.9)),
+    ],
+)
+def test_the_status_warns_once_backups_have_stopped(home, days, quiet, warned):
+    for home.days in days:
+        assert home.back_up() == 0
+    home.days = quiet
+    assert home.problems() == ""
+    for home.days in warned:
+        assert "have stopped" in home.problems()
+    subprocess.run(home.problems().split("`")[-2], shell=True, check=True)
+    assert home.problems() == ""
+
+
+def test_nobody_expects_a_single_backup_to_be_repeated_forever(home):
+    assert home.back_up() == 0
+    home.days = 7.1
+    assert home.problems() == ""
+    assert home.back_up() == 0
+    (home.top / "usb").mkdir()
+    assert run_command(backup, f"{home.top}/usb", f"--data-dir={home.data}")[0] == 0
+    for _ in range(3):
+        assert home.next_night() == 0 and home.problems() == ""
+
+
+def test_a_backup_from_the_future_is_reported(home):
+    home.days = 4000
+    assert home.back_up() == 0
+    home.days = 0
+    assert "dated in the future" in home.problems()
+    assert home.back_up() == 0 and home.problems() == ""
+
+
+@pytest.mark.parametrize("remedy", ["repair", "retire"])
+def test_a_failure_at_a_second_destination_stays_visible_beside_a_job_that_works(home, remedy):
+    second = str(home.top / "nas"), f"--data-dir={home.data}"
+    assert home.back_up() == 0 and run_command(backup, *second)[0] == 2
+    for home.days in (1, 8, 400):
+        assert home.back_up() == 0 and f"{second[0]} failed" in home.problems()
+    if remedy == "repair":
+        os.mkdir(second[0])
+        assert run_command(backup, *second)[0] == 0
+    else:
+        subprocess.run(home.problems().split("`")[-2], shell=True, check=True)
+    assert home.problems() == ""
+
+
+@pytest.mark.parametrize("option", ["--keep-daily=0", "--keep-weekly=-1", "--include="])
+def test_a_job_with_an_invalid_value_is_a_failure(home, option):
+    assert home.back_up(option) == 2 and "failed" in home.problems() and home.backups() == []
+
+
+def test_a_run_that_is_killed_counts_as_failed_but_a_run_in_progress_does_not(home):
+    def at_the_first_copy(action):
+        return lambda: sys.addaudithook(lambda event, _: event == "os.setxattr" and action())
+
+    def exit_with_status():
+        os._exit(10 + bool(home.problems()))
+
+    arguments = backup, home.destination, f"--data-dir={home.data}"
+    assert in_child(*arguments, prepare=at_the_first_copy(exit_with_status))[0] == 10
+    assert "was killed" in home.problems()
+    assert in_child(*arguments, prepare=at_the_first_copy(exit_with_status))[0] == 11
+    assert home.back_up() == 0 and home.problems() == ""
+
+
+def test_a_run_that_is_terminated_counts_as_failed(home):
+    def terminate():
+        sys.addaudithook(
+            lambda event, _: event == "os.setxattr" and os.kill(os.getpid(), signal.SIGTERM)
+        )
+
+    in_child(backup, home.destination, f"--data-dir={home.data}", prepare=terminate)
+    assert "interrupted" in home.problems() and os.listdir(home.destination) == [".lock"]

@@ -1,0 +1,84 @@
+"""No command creates a data directory where a server would serve its files, such as the keys."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+
+import pytest
+
+from support.backed_up import tree
+from support.minio_volumes import Old
+from support.recovery import run_command, serve
+from support.signatures import ADMIN
+from tools.commands import backup, import_minio, restore, restore_backup
+
+# Where the new directory is, below the top. The server of `other` has nothing to do with the data.
+PLACES = {
+    "other/restored": True,
+    "other/site/deep/restored": True,
+    "other/linked/restored": True,
+    "disk/restored": True,  # the disk of the bucket `linked`
+    "link-to-other/restored": True,
+    "other/.hidden": False,
+    "other/No_Bucket": False,
+    "other-2": False,
+}
+
+
+def arguments_of(command, home, path):
+    if command is backup:
+        path.mkdir(parents=True)
+        return path, f"--data-dir={home.data}"
+    if command is restore_backup:
+        assert home.back_up() == 0
+        return home.backups()[0], f"--data-dir={path}"
+    if command is restore:
+        url = home.server.url.replace("//", f"//{ADMIN[1]}:{ADMIN[2]}@")
+        return url, f"--data-dir={path}"
+    old = Old(home.top)
+    old.put("photos/cat", b"meow")
+    return old.drives[0], path
+
+
+def exit_status(command, arguments):
+    try:
+        return run_command(command, *map(str, arguments))[0]
+    except SystemExit as exit_:
+        return exit_.code
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("command", [backup, restore_backup, restore, import_minio])
+def test_a_place_is_rejected_exactly_if_another_server_would_serve_it(home, command, place):
+    disk = home.other_disk()
+    (home.top / "other").mkdir()
+    for name, target in ("other/linked", disk), ("disk", disk), ("link-to-other", "other"):
+        (home.top / name).symlink_to(target)
+    with contextlib.ExitStack() as stack:
+        _, s3 = serve(stack, home.top / "other", bucket="site")
+        s3.on_bucket("HEAD", bucket="linked").ok()
+    path = home.top / place
+    code = exit_status(command, arguments_of(command, home, path))
+    assert code == (2 if PLACES[place] else 0)
+    assert bool(tree(path)) != PLACES[place]
+
+
+@pytest.mark.parametrize("is_configured", [False, True])
+def test_a_bucket_that_is_a_link_within_one_disk_gets_no_restore(home, is_configured):
+    (home.top / "pictures").mkdir()
+    (home.data / "linked").symlink_to(home.top / "pictures")
+    home.client("linked", is_versioned=is_configured)
+    assert home.back_up() == 0
+    if is_configured:  # so nothing but its own mark tells
+        home.lose_data()
+    assert home.restore(into=home.top / "pictures/new") == 2 and "secret keys" in home.output
+    assert os.listdir(home.top / "pictures") == []
+
+
+def test_a_restored_bucket_is_not_linked_into_a_served_bucket(home):
+    assert home.back_up() == 0
+    for name in ("data/photos/private", "new"):
+        (home.top / name).mkdir()
+    (home.top / "new/photos").symlink_to(home.data / "photos/private")
+    assert home.restore(into=home.top / "new") == 2 and "would serve" in home.output
