@@ -176,7 +176,8 @@ def verification_lines(report: Report) -> Iterator[str]:
 def backup_lines(report: Report) -> Iterator[str]:
     destinations = (report.get("backup") or {}).get("destinations")
     if not destinations:
-        yield "none recorded; `zs3 backup` makes one"
+        place = " on this node" if report["cluster"] else ""
+        yield f"none recorded{place}; see `zs3 backup --help`"
     for each in destinations or ():
         last = format_time(each["finished"]) if each["finished"] else "no complete backup"
         failure = "; THE LAST RUN FAILED" if each["failure"] else ""

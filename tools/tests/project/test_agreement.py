@@ -112,7 +112,7 @@ def test_documented_errors_exist() -> None:
 def test_documented_options_and_variables_exist() -> None:
     other_programs = re.compile(
         "aws|CLI|benchmark|curl|docker|container|`init: |--workloads|entryPoints|`mc |rclone|rsync"
-        "|--user=|--endpoint-url|--s3-|--overwrite|--force|xn--|--table-s3"
+        "|--user=|--endpoint-url|--s3-|--overwrite|--force|xn--|--table-s3|--reuse-values"
     )
     lines = [line for line in DOCS.splitlines() if not other_programs.search(line)]
     commands = "\n".join(line for line in lines if re.match(r"[ $]*(python3 )?zs3\b", line))
