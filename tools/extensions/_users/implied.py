@@ -3,14 +3,18 @@
 Ordinary clients send these requests on their way to something else. A policy in MinIO's dialect
 cannot allow them alone: reading an object's ACL, for example, takes s3:GetBucketPolicy. So stored
 policies stay as they are, and only the policies that scope_of() recognizes get these rights.
+
+Each right has a source: an action of the preset. The right exists only where the server would allow
+that action, so whatever takes the source away, such as a bucket policy, takes the right away too.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import NamedTuple
 
-from zs3 import ACL, Policy, Request, Statement, evaluate, find_bucket
+from zs3 import ACL, Policy, Request, S3Error, Statement, authorize, evaluate, find_bucket
 
 from ..._minio.policy.decisions import minio_names
 from .identities import Identity
@@ -22,14 +26,20 @@ ALLOW = Statement("Allow", ["*"], ["*"], ["*"], [])
 class ImpliedRight(NamedTuple):
     """When a preset allows an action that its policy lacks."""
 
-    source: str  # the action that the preset must allow on the same bucket or object
+    source: str  # the action that the client must have on the same bucket or object
     applies: Callable[[Request], bool] = lambda request: True
+    limit: str = ""  # the refusal if it does not apply, where the usual reason would mislead
+
+
+class UnchangedAcl(str):
+    """An ACL that the object already has, and that will not be stored. No client can send this."""
 
 
 def is_private(request: Request) -> bool:
     """Return whether the request's headers grant nothing. See also users.check_acl_document."""
     has_grants = any(name.startswith("x-amz-grant-") for name in request.headers)
-    return request.header(ACL) in PRIVATE_ACLS and not has_grants
+    acl = request.header(ACL)
+    return (acl in PRIVATE_ACLS or isinstance(acl, UnchangedAcl)) and not has_grants
 
 
 def is_head_bucket(request: Request) -> bool:
@@ -45,9 +55,13 @@ def bucket_exists(request: Request) -> bool:
 IMPLIED_RIGHTS = {
     # s3cmd and Flysystem read an object's ACL, to give the same ACL to its copy.
     "GetObjectAcl": ImpliedRight("GetObject"),
-    "PutObjectAcl": ImpliedRight("PutObject", is_private),
+    "PutObjectAcl": ImpliedRight("PutObject", is_private, "This user can set only a private ACL."),
     # With a version ID, MinIO requires further actions.
     "GetObjectAttributes": ImpliedRight("GetObject"),
+    # The AWS CLI gives an object's annotations to its copy. The list is always empty.
+    "ListObjectAnnotations": ImpliedRight("GetObject"),
+    # `s3cmd info` shows the CORS rules with each object. Anyone can probe them with OPTIONS.
+    "GetBucketCORS": ImpliedRight("GetBucketLocation"),
     # Gitea and PyArrow check their bucket, which a key with a prefix may not list.
     "ListBucket": ImpliedRight("GetBucketLocation", is_head_bucket),
     # rclone creates its bucket before it uploads.
@@ -55,16 +69,56 @@ IMPLIED_RIGHTS = {
 }
 
 
+def allows(policies: list[Policy], request: Request, action: str) -> bool:
+    """Return whether these policies alone would allow an action."""
+    return not evaluate(policies, minio_names(request.store, request, action))
+
+
 def policies_for(identity: Identity, request: Request, action: str) -> list[Policy]:
     """Return an identity's policies, with an Allow for this request if a preset implies it.
 
-    Every Deny still counts, and a service account's own policy still has to allow the action.
+    Raises the source action's AccessDenied. A Deny of the action itself still counts too, and the
+    policy of a service account or a session still has to allow it.
     """
     right = IMPLIED_RIGHTS.get(action)
     if not (right and identity.presets.statements):
         return identity.policies
-    source = minio_names(request.store, request, right.source)
-    if evaluate([identity.presets, *identity.policies], source) or not right.applies(request):
-        return identity.policies
     of_user, *others = identity.policies
+    applies = right.applies(request)
+    if not (applies or right.limit) or allows([of_user], request, action):
+        return identity.policies
+    authorize(request.store, request, right.source)
+    if not allows([identity.presets], request, right.source):  # it comes from another policy
+        return identity.policies
+    if not applies:
+        raise S3Error("AccessDenied", right.limit)
     return [of_user._replace(statements=[*of_user.statements, ALLOW]), *others]
+
+
+# --- A preset's folder, named without its final slash ---
+
+
+def lacks_only_slash(identity: Identity, request: Request, inside: Request, action: str) -> bool:
+    """Return whether the user has no Allow for a request, but a preset has one for `inside`."""
+    refusal = evaluate(identity.policies[:1], minio_names(request.store, request, action))
+    return bool(refusal and not refusal.denial and allows([identity.presets], inside, action))
+
+
+def answer_for_folder(identity: Identity, request: Request, action: str) -> None:
+    """Let a client find its own folder by the name `team`, which is outside the prefix `team/`.
+
+    Raises NoSuchKey for a HEAD of that name, and narrows a listing of uploads to the folder.
+    """
+    if not identity.presets.statements:
+        return
+    if action == "GetObject" and request.method == "HEAD":
+        # PyArrow, fsspec and rclone ask whether the name is a file, and go on only after a 404.
+        inside = replace(request, key=f"{request.key}/")
+        if lacks_only_slash(identity, request, inside, action):
+            authorize(request.store, inside, action)
+            raise S3Error("NoSuchKey")  # even if such an object exists, so this reveals nothing
+    elif action == "ListBucketMultipartUploads" and not request.query.get("delimiter"):
+        # `rclone cleanup` sends this. The decision that follows is about the narrower listing.
+        query = request.query | {"prefix": request.query.get("prefix", "") + "/"}
+        if lacks_only_slash(identity, request, replace(request, query=query), action):
+            request.query = query

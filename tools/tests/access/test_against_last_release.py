@@ -38,9 +38,33 @@ def has(pattern: str, value: object) -> bool:
     return re.search(pattern, str(value)) is not None
 
 
+def is_by_preset(found: Difference, *operations: str) -> bool:
+    return found.step.client == "preset key" and found.step.operation in operations
+
+
+IMPLIED = ("CreateBucket", "GetObjectAcl", "GetObjectAttributes", "HeadBucket", "PutObjectAcl")
 # The last release -> the reason for each intended difference -> a test that recognizes it.
 INTENDED = {
-    RELEASES["1.12.0"]: {},
+    RELEASES["1.12.0"]: {
+        "A preset may read its bucket's CORS rules and its objects' annotations": lambda d: (
+            is_by_preset(d, "GetBucketCors", "ListObjectAnnotations")
+            and "BUCKET-missing" not in d.step.example.line
+            and d.old.is_denied
+        ),
+        # test_implied_rights.py checks that the Deny is about the source action.
+        "A bucket policy's Deny of a source action refuses its implied rights": lambda d: (
+            is_by_preset(d, *IMPLIED)
+            and has("Deny", d.policies.get("bucket"))
+            and d.new.is_denied
+            and not d.old.is_denied
+        ),
+        "A preset may repeat the public ACL that an object has": lambda d: (
+            is_by_preset(d, "PutObjectAcl")
+            and has("AllUsers", d.step.example.body)
+            and d.old.is_denied
+            and d.new.status in (200, 404)
+        ),
+    },
 }
 
 

@@ -137,6 +137,10 @@ def test_rclone_with_the_printed_settings(server, folder, tmp_path, capsys):
     for line in (f"copy dog {place}", f"copyto {place}dog {place}a", f"moveto {place}a {place}b"):
         assert run(line) is not None
     assert run(f"cat {place}b") == "woof"
+    assert run(f"lsf {place.rstrip('/')}") == "b\ndog\n"
+    raw_client(server).create_upload(f"{folder}film")
+    assert run(f"backend cleanup -o max-age=0s {place}") is not None
+    assert raw_client(server).on_bucket("GET", "uploads").ok().texts("Upload/Key") == []
     assert raw_client(server).keys() == [f"{folder}b", f"{folder}dog"]
 
 
@@ -147,10 +151,12 @@ def test_s3cmd_with_the_printed_settings(server, folder, tmp_path, capsys):
     options = (f"--host={host}", f"--host-bucket={host}", "--no-ssl")  # it has no variable for them
     run = runner(tmp_path, "s3cmd", *options, **settings)
     (tmp_path / "dog").write_text("woof")
+    raw_client(server).on_bucket("PUT", "acl", headers={"x-amz-acl": "public-read"}).ok()
     place = f"s3://photos/{folder}"
     for line in (f"put dog {place}", f"cp {place}dog {place}a", f"mv {place}a {place}b"):
         assert run(line) is not None
     assert run(f"get {place}b -") == "woof"
+    assert "*anon*: READ" in run(f"info {place}b")
     assert raw_client(server).keys() == [f"{folder}b", f"{folder}dog"]
 
 

@@ -61,8 +61,13 @@ def everything_of(root):
 
 # --- Every operation ---
 
-IN_BUCKET = {"GetBucketLocation", "GetBucketVersioning", "HeadBucket", "CreateBucket"}
-READS = {"GetObject", "HeadObject", "GetObjectAttributes", "GetObjectTagging", "GetObjectAcl"}
+IN_BUCKET = {
+    "GetBucketCors", "GetBucketLocation", "GetBucketVersioning", "HeadBucket", "CreateBucket",
+}  # fmt: skip
+READS = {
+    "GetObject", "HeadObject", "GetObjectAttributes", "GetObjectTagging", "GetObjectAcl",
+    "ListObjectAnnotations",
+}  # fmt: skip
 LISTS = {"ListObjects", "ListObjectsV2", "ListObjectVersions"}
 WRITES = {  # the sample of DeleteObjects names a version, so it counts as denied
     "PutObject", "PostObject", "CopyObject", "DeleteObject", "ListParts",
@@ -367,7 +372,7 @@ def test_a_prefix_covers_exactly_its_folder(root, folder):
     for key in (folder, f"{folder}-2/cat", f"/{folder}/*", f"x/{folder}/cat", "b/cat"):
         assert app.put(key).error == "AccessDenied", key
     for query in ({}, {"prefix": ""}, {"prefix": folder}, {"prefix": "b/"}):
-        for kind in ({}, {"list-type": 2}, {"versions": ""}, {"uploads": ""}):
+        for kind in ({}, {"list-type": 2}, {"versions": ""}, {"uploads": "", "delimiter": "/"}):
             assert app.on_bucket("GET", query | kind).error == "AccessDenied"
 
 
