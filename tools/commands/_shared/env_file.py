@@ -11,9 +11,21 @@ import zs3
 ACCESS_KEY = "AWS_ACCESS_KEY_ID"
 SECRET_KEY = "AWS_SECRET_ACCESS_KEY"
 MAX_FILE_BYTES = 2**20
-ASSIGNMENT = re.compile(rf"(?:export\s+)?({ACCESS_KEY}|{SECRET_KEY})=(.*)")
-# Shells, systemd and dotenv libraries disagree about escapes, variables and trailing comments.
-VALUE = re.compile(r"""'([^']+)'|"([^"$`\\]+)"|([^\s'"$`\\]+)""")
+# Any line that some program would take for one of the two variables.
+MENTION = re.compile(rf"[\s\ufeff]*(?:export\s+)?({ACCESS_KEY}|{SECRET_KEY})\b")
+# What sh, Docker, systemd and dotenv libraries disagree about -> its name in the error message.
+# Each is removed from the line before the next is looked for.
+AMBIGUITIES = {
+    "^\ufeff": "a byte order mark",
+    r"^export\s+": "the word export",  # Docker rejects it, and systemd skips the line
+    r"\r$": "a Windows line ending",  # sh keeps the carriage return
+    r"\s+#.*": "a comment",  # Docker and systemd keep it
+    r"\s": "a space",
+    "['\"]": "quotes",  # Docker keeps them
+    ";": "a semicolon",
+    r"[$`\\#&|<>()]": "one of the characters $ ` \\ # & | < > ( )",
+    "(?<=[=:])~": "a ~ that a shell would expand",
+}
 
 
 class EnvFileError(Exception):
@@ -38,8 +50,10 @@ def read_text(path: str) -> str | None:
             content = file.read(MAX_FILE_BYTES + 1)
         if len(content) > MAX_FILE_BYTES:
             raise EnvFileError(f"{path} is too large for an env file.")
-        return content.decode("utf-8-sig")
+        return content.decode("utf-8")
     except FileNotFoundError:
+        if os.path.islink(path):
+            raise EnvFileError(f"{path} is a symbolic link to a missing file.") from None
         return None
     except OSError as error:
         raise EnvFileError(f"{path} cannot be read: {error.strerror}.") from None
@@ -47,30 +61,45 @@ def read_text(path: str) -> str | None:
         raise EnvFileError(f"{path} must be text in UTF-8.") from None
 
 
+def ambiguities_in(line: str) -> list[str]:
+    """Return the names of whatever would make programs read a line differently."""
+    found = []
+    for pattern, name in AMBIGUITIES.items():
+        line, count = re.subn(pattern, "", line)
+        if count:
+            found.append(name)
+    return found
+
+
 def read_secret(path: str, access: str) -> str | None:
     """Return an access key's secret key, or None if the file is missing. Raises EnvFileError."""
     text = read_text(path)
     if text is None:
         return None
-    assignments = (ASSIGNMENT.fullmatch(line.strip()) for line in text.split("\n"))
-    written = {found[1]: found[2] for found in assignments if found}
     values = {}
-    for name in (ACCESS_KEY, SECRET_KEY):
-        if not written.get(name):
-            raise EnvFileError(f"{path} does not set {name}. Add that line, or name a new file.")
-        if not (found := VALUE.fullmatch(written[name])):
+    for number, line in enumerate(text.replace(os.linesep, "\n").split("\n"), 1):
+        if not (mention := MENTION.match(line)):
+            continue
+        name = mention[1]
+        assignment = line.lstrip(" \t")
+        causes = ambiguities_in(assignment)
+        if causes or not assignment.startswith(f"{name}="):
             raise EnvFileError(
-                f"Programs would disagree about the value of {name} in {path}. Remove any spaces,"
-                " quotes, backslashes, $ and ` from it, or put it in single quotes."
+                f"Shells, Docker, systemd and dotenv libraries would disagree about line {number}"
+                f" of {path}, because it has {' and '.join(causes) or 'no = after the name'}. Write"
+                f" only {name}=VALUE on that line. A value of letters and digits always works."
             )
-        values[name] = "".join(found.groups(""))
+        values[name] = assignment.partition("=")[2]  # the last line counts, for every program
+    for name in (ACCESS_KEY, SECRET_KEY):
+        if not values.get(name):
+            raise EnvFileError(f"{path} does not set {name}. Add that line, or name a new file.")
     if values[ACCESS_KEY] != access:
         raise EnvFileError(f"{ACCESS_KEY} in {path} is not {access}. Name another file.")
     return values[SECRET_KEY]
 
 
-def create(path: str, lines: list[str]) -> None:
-    """Write a new private file durably, and never replace a file. Raises EnvFileError."""
+def create(path: str, lines: list[str]) -> bool:
+    """Write a new private file durably. Return False if it exists. Raises EnvFileError."""
     directory = os.path.dirname(os.path.abspath(path))
     try:
         descriptor, draft = tempfile.mkstemp(prefix=".zs3-", dir=directory)  # has the mode 0600
@@ -83,8 +112,11 @@ def create(path: str, lines: list[str]) -> None:
         finally:
             zs3.discard(draft)
         zs3.sync(directory)
+    except FileExistsError:
+        return False
     except OSError as error:
         raise EnvFileError(f"{path} cannot be created: {error.strerror}.") from None
+    return True
 
 
 def put_in_place(draft: str, path: str) -> None:
@@ -93,5 +125,5 @@ def put_in_place(draft: str, path: str) -> None:
         os.link(draft, path)
     except OSError:
         if os.path.lexists(path):
-            raise
+            raise FileExistsError(path) from None
         os.rename(draft, path)  # the file system has no hard links

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
+import http.client
+import http.server
 import json
 import os
 import re
 import socket
+import string
+import subprocess
+import threading
 import urllib.parse
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
@@ -19,6 +26,7 @@ from support.presets import add_key, request_key, stored_keys
 from support.servers import HERE, Server, distributed
 from support.signatures import ADMIN
 from support.users import Admin
+from tools.commands._shared.env_file import SECRET_KEY, EnvFileError, read_secret
 
 ROLES = "admin:root:root-secret,reader@photos+docs:bob:bob-secret"
 
@@ -108,14 +116,10 @@ def test_an_env_file_rebuilds_the_key_and_its_bucket(server, users, env_file):
     ("text", "secret"),
     [
         (CHOSEN, "chosen-secret"),
-        ("\ufeff" + CHOSEN.replace("\n", "\r\n"), "chosen-secret"),
-        (
-            "# A\nA=$B\nexport AWS_ACCESS_KEY_ID='app'\nAWS_SECRET_ACCESS_KEY='$a b\"cde'",
-            '$a b"cde',
-        ),
-        (CHOSEN + 'AWS_SECRET_ACCESS_KEY="a/b+c=#8"\n', "a/b+c=#8"),
+        (f"# AWS_SECRET_ACCESS_KEY = old\r\nexport A='$B'\n  {CHOSEN}", "chosen-secret"),
+        (CHOSEN + "AWS_SECRET_ACCESS_KEY=a/b+c=x~8\nAWS_SECRET_ACCESS_KEY_2=''", "a/b+c=x~8"),
     ],
-    ids=["plain", "windows", "shell", "last"],
+    ids=["plain", "other lines", "last"],
 )
 def test_a_read_only_env_file_chooses_the_secret_key(server, users, env_file, text, secret):
     env_file.write_bytes(text.encode())
@@ -139,10 +143,9 @@ def test_a_read_only_env_file_chooses_the_secret_key(server, users, env_file, te
         ("", "new --bucket=other", "does not set AWS_ACCESS_KEY_ID"),
         ("AWS_ACCESS_KEY_ID=new", "new --bucket=other", "does not set AWS_SECRET_ACCESS_KEY"),
         (CHOSEN.replace("chosen-secret", "7-chars"), "app --bucket=other", "at least 8"),
-        (CHOSEN.replace("chosen", "$chosen"), "app --bucket=other", "single quotes"),
-        (CHOSEN.replace("secret", "secret # new"), "app --bucket=other", "single quotes"),
+        (CHOSEN.replace("chosen", "$chosen"), "app --bucket=other", "line 2"),
     ],
-    ids=range(13),
+    ids=range(12),
 )
 def test_an_env_file_that_does_not_fit_changes_nothing(
     server, users, env_file, text, line, explanation
@@ -159,6 +162,123 @@ def test_an_env_file_that_does_not_fit_changes_nothing(
     assert stored_keys(root) == before
     assert root.service().texts("Buckets/Bucket/Name") == ["photos"]
     assert "x-amz-version-id" not in raw_client(server, "photos").put("k").ok().headers
+
+
+@pytest.mark.parametrize(
+    ("line", "causes"),
+    [
+        ("NAME='chosen-secret'", "quotes"),
+        ('NAME="chosen-secret"', "quotes"),
+        ("export NAME=chosen-secret;", "the word export and a semicolon"),
+        ("NAME = chosen-secret", "a space"),
+        ("NAME=chosen-secret ", "a space"),
+        ("NAME=chosen-secret # it's new", "a comment"),
+        ("NAME=chosen#secret", "one of the characters $ ` \\ # & | < > ( )"),
+        ("NAME=~/chosen-secret", "a ~ that a shell would expand"),
+        ("NAME", "no = after the name"),
+        ("\ufeffNAME=chosen-secret", "a byte order mark"),
+        *[("NAME=chosen-secret\r", "a Windows line ending")] * (os.name != "nt"),
+    ],
+)
+def test_a_line_that_programs_read_differently_is_rejected_for_its_cause(env_file, line, causes):
+    env_file.write_bytes(f"{CHOSEN}{line}\n".replace("NAME", SECRET_KEY).encode())
+    with pytest.raises(EnvFileError) as failure:
+        read_secret(str(env_file), "app")
+    assert f"line 3 of {env_file}, because it has {causes}. " in str(failure.value)
+    assert "chosen" not in str(failure.value).replace(str(env_file), "")
+
+
+@pytest.mark.skipif(os.name != "posix", reason="it needs sh")
+def test_sh_reads_every_accepted_secret_key_as_docker_does(env_file):
+    accepted = []
+    for mark in string.punctuation + " \t\r\xa0é":
+        for secret in (f"{mark}/abc", f"abc{mark}def", f"abc{mark}", f"a:{mark}", f"{mark}a{mark}"):
+            env_file.write_bytes(CHOSEN.replace("chosen-secret", secret).encode())
+            with contextlib.suppress(EnvFileError):
+                assert read_secret(str(env_file), "app") == secret  # Docker takes the text as it is
+                accepted.append(secret)
+    script = "".join(f'VALUE={secret}\nprintf "%s\\n" "$VALUE"\n' for secret in accepted)
+    printed = subprocess.run(["sh"], input=script.encode(), capture_output=True, check=True).stdout
+    assert printed.decode().splitlines() == accepted
+    assert {f"abc{mark}def" for mark in "+/=-_.,:@%~!*^"} <= {*accepted}
+
+
+def test_the_command_says_when_it_revives_a_removed_secret_key(server, users, env_file):
+    line = ("add", "app", "--bucket=photos", f"--env-file={env_file}")
+    assert "Reused" not in users(server, *line)[2]
+    leaked = client_of(server, env_file)
+    repeated = users(server, *line)[2]
+    assert "Reused the secret key" in repeated and "leaked" not in repeated
+    users(server, "remove", "app")
+    revived = users(server, *line)[2]
+    assert "Reused the secret key" in revived and f"delete {env_file}" in revived
+    users(server, "remove", "app")
+    env_file.unlink()
+    assert "Reused" not in users(server, *line)[2]
+    assert leaked.put("k").error == "SignatureDoesNotMatch"
+
+
+class Gate(http.server.ThreadingHTTPServer):
+    """A proxy that holds a run's request for a key until the test lets it pass."""
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            body = self.rfile.read(int(self.headers.get("content-length", 0)))
+            if self.command == "POST":
+                self.server.arrived.set()
+                self.server.opened.wait(60)
+            with contextlib.closing(http.client.HTTPConnection(self.server.target)) as connection:
+                connection.request(self.command, self.path, body, dict(self.headers))
+                answer = connection.getresponse()
+                content = answer.read()
+            self.send_response_only(answer.status)
+            self.send_header("Content-Length", str(len(content)))
+            self.end_headers()
+            self.wfile.write(content)
+
+        do_POST = do_GET
+
+    def __init__(self, server):
+        super().__init__(("127.0.0.1", 0), self.Handler)
+        self.target = server.url.removeprefix("http://")
+        self.arrived = threading.Event()
+        self.opened = threading.Event()
+
+
+@contextlib.contextmanager
+def held_run(server, *options):
+    """Start `users add` up to its request. Yield a function that returns its exit status."""
+    with Gate(server) as gate, ThreadPoolExecutor() as pool:
+        pool.submit(gate.serve_forever, 0.01)
+        address = ("--host=127.0.0.1", f"--port={gate.server_port}", f"--acl={ROLES}")
+        run = pool.submit(zs3.main, ["users", "add", "app", *options, *address])
+
+        def finish():
+            gate.opened.set()
+            return run.result()
+
+        try:
+            assert gate.arrived.wait(60)
+            yield finish
+        finally:
+            gate.opened.set()
+            wait([run])
+            gate.shutdown()
+
+
+@pytest.mark.parametrize("is_reader_first", [True, False])
+def test_a_rejected_run_keeps_the_secret_key_that_a_racing_run_uses(
+    server, env_file, is_reader_first
+):
+    with (
+        held_run(server, "--bucket=Invalid", f"--env-file={env_file}") as writer,
+        held_run(server, "--bucket=photos", f"--env-file={env_file}") as reader,
+    ):
+        if is_reader_first:
+            assert (reader(), writer()) == (0, 1)
+        else:
+            assert (writer(), reader()) == (1, 0)
+    client_of(server, env_file).put("k").ok()
 
 
 def test_no_key_is_created_if_its_env_file_cannot_be_written(server, users, tmp_path):
