@@ -62,11 +62,12 @@ def upload_part(operation: Operation, store: Store, request: Request) -> Respons
 def check_listed_checksums(upload: Upload, listed: list[ListedPart]) -> None:
     """Raise InvalidPart or BadDigest for the checksum of a part that the upload does not keep."""
     for number, etag, checksums in listed:
-        if checksums and not upload.algorithm:
+        algorithms = checksums.keys() - {"MD5"}  # every part has its MD5, as its ETag
+        if algorithms and not upload.algorithm:
             hint = "To list the checksums of parts, create the upload with a checksum algorithm."
             names = {"UploadId": upload.id, "PartNumber": number, "ETag": etag}
             raise S3Error("InvalidPart", **names, Hint=hint)
-        if upload.checksum_type == COMPOSITE and (others := checksums.keys() - {upload.algorithm}):
+        if upload.checksum_type == COMPOSITE and (others := algorithms - {upload.algorithm}):
             name = min(others).lower()
             text = f"The {name} you specified for part {number} did not match what we received."
             raise S3Error("BadDigest", text)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import random
 import socket
@@ -343,3 +344,52 @@ def test_content_md5_in_a_trailer_is_verified(s3: Client) -> None:
     assert s3.keys() == []
     put(DATA).ok()
     assert s3.get("k").body == DATA
+
+
+def test_x_amz_checksum_md5_is_verified_like_content_md5(s3: Client) -> None:
+    right, wrong = md5_base64(DATA), md5_base64(b"other")
+    for checksum_md5, content_md5 in ((wrong, None), (wrong, right), (right, wrong)):
+        more = {"content_md5": content_md5} if content_md5 else {}
+        assert s3.put("k", DATA, x_amz_checksum_md5=checksum_md5, **more).error == "BadDigest"
+    assert s3.keys() == []
+    s3.put("k", DATA, x_amz_checksum_md5=right, content_md5=right).ok()
+    document = delete_document(["k"])
+    headers = {"x-amz-checksum-md5": md5_base64(document), "x-amz-sdk-checksum-algorithm": "MD5"}
+    assert s3.on_bucket("POST", "delete", document, headers).ok().texts("Deleted/Key") == ["k"]
+
+
+def test_x_amz_checksum_md5_in_a_trailer_is_verified(s3: Client) -> None:
+    for hashed, status in ((b"other", 400), (DATA, 200)):
+        trailer = f"x-amz-checksum-md5:{md5_base64(hashed)}"
+        body = aws_chunked(TRAILER_UNSIGNED, Signer(s3.credential), [DATA], trailer)
+        answer = s3.put(
+            "k", body, x_amz_content_sha256=TRAILER_UNSIGNED, x_amz_trailer="x-amz-checksum-md5",
+            x_amz_decoded_content_length=str(len(DATA)),
+        )  # fmt: skip
+        assert answer.status == status
+    assert s3.get("k").body == DATA
+
+
+def test_a_multipart_upload_with_md5_verifies_its_parts_its_list_and_the_whole(s3: Client) -> None:
+    right, wrong = md5_base64(DATA), md5_base64(b"other")
+    composite = md5_base64(base64.b64decode(right))
+    upload = s3.create_upload("k", x_amz_checksum_algorithm="MD5")
+    assert s3.put_part("k", upload, 1, DATA, x_amz_checksum_md5=wrong).error == "BadDigest"
+    etag = s3.put_part("k", upload, 1, DATA, x_amz_checksum_md5=right).ok().headers["etag"]
+
+    def complete(listed: str, whole: str):
+        part = f"<PartNumber>1</PartNumber><ETag>{etag}</ETag><ChecksumMD5>{listed}</ChecksumMD5>"
+        body = f"<CompleteMultipartUpload><Part>{part}</Part></CompleteMultipartUpload>".encode()
+        return s3.on_key("POST", "k", {"uploadId": upload}, body, {"x-amz-checksum-md5": whole})
+
+    assert complete(wrong, f"{composite}-1").error == "InvalidPart"
+    assert complete(right, f"{wrong}-1").error == "BadDigest"
+    assert s3.keys() == []
+    complete(right, f"{composite}-1").ok()
+    assert s3.get("k").body == DATA
+
+
+@pytest.mark.parametrize("name", ["xxhash3", "xxhash64", "xxhash128"])
+def test_an_xxhash_checksum_is_rejected(s3: Client, name: str) -> None:
+    assert s3.put("k", DATA, **{f"x_amz_checksum_{name}": "AAAAAAAAAAA="}).error == "InvalidRequest"
+    assert s3.keys() == []
