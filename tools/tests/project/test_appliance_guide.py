@@ -1,19 +1,22 @@
-"""The commands of the appliance guide work with both builds that it offers."""
+"""The commands of the appliance guide work with each build that it offers."""
 
 from __future__ import annotations
 
 import contextlib
 import os
+import py_compile
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 from ports import reserve_port
 from support.client import Client
 from support.docs import code_blocks
-from support.servers import HERE, running_program, wait_until
+from support.mounts import private_mounts
+from support.servers import ACL, HERE, Server, running_program, wait_until
 from support.signatures import ADMIN
 
 GUIDE = "docs/guides/appliances.md"
@@ -61,3 +64,28 @@ def test_a_build_starts_passes_the_check_and_stores_an_object(build, tmp_path):
             s3.on_bucket("PUT").ok()
             s3.put("cat.txt", b"meow").ok()
     assert (tmp_path / "data/photos/cat.txt").read_bytes() == b"meow"
+
+
+@pytest.mark.parametrize(("flags", "script"), [([], "zs3.pyc"), (["-m"], "zs3")])
+def test_bytecode_alone_serves_with_workers_and_an_extension(flags, script, tmp_path):
+    py_compile.compile(HERE / "zs3.py", tmp_path / "zs3.pyc", doraise=True)
+    shutil.copy(HERE / "tools/extensions/object_lock.py", tmp_path)
+    options = ACL, "--workers=2", "--extension=object-lock"
+    with (
+        Server(*options, data=tmp_path / "data", script=Path(script), flags=flags) as server,
+        contextlib.closing(server.client("photos")) as s3,
+    ):
+        s3.on_bucket("PUT", headers={"x-amz-bucket-object-lock-enabled": "true"}).ok()
+        s3.put("cat.txt", b"meow").ok()
+        assert s3.get("cat.txt").body == b"meow"
+
+
+@pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="needs root on Linux")
+def test_the_smallest_image_stores_100_mib_in_half_as_much_memory(tmp_path):
+    from benchmarking import small_image  # noqa: PLC0415  # it needs Linux
+
+    with private_mounts():  # skips the test if the image could not get its /proc
+        small_image.build_image(tmp_path, has_openssl=False)
+    assert not [*tmp_path.rglob("*.py"), *tmp_path.rglob("_ssl*")]
+    _, idle_mib, peak_mib = small_image.measure(tmp_path, "/zs3")
+    assert 0 < idle_mib <= peak_mib < 50
