@@ -3,7 +3,7 @@
     python tools/dev/mutate.py table [PATTERN]
 
 PATTERN is a regular expression that selects rows by "FILE:FUNCTION: RULE (TEST)". The bugs are
-planted in a scratch copy of the project. See docs/internals/auditing.md."""
+planted in a scratch copy of the project. See docs/internals/security.md."""
 
 from __future__ import annotations
 
