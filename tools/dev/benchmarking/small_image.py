@@ -71,7 +71,7 @@ def build_image(root: Path, has_openssl: bool) -> None:
             py_compile.compile(str(source), str(target), doraise=True, optimize=2)
     for name in ("data", "proc"):
         (root / name).mkdir()
-    bundle = [PYTHON, REPOSITORY / "zs3.py", "bundle", f"--output={root}/zs3"]
+    bundle = [str(PYTHON), f"{REPOSITORY}/zs3.py", "bundle", f"--output={root}/zs3"]
     subprocess.run(bundle, check=True, stdout=subprocess.DEVNULL)
 
 
