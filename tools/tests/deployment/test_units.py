@@ -129,3 +129,26 @@ def test_the_unit_from_the_guide_of_1_11_keeps_working(typed):
     [unit] = [code for language, code in blocks if language == "ini"]
     commands = saved("zs3.service", unit), "systemctl restart zs3 && ready"
     assert typed(*commands, "s3 photos/dog -X PUT -d woof", "s3 photos/cat") == "meow"
+
+
+def test_the_upgrade_steps_keep_https_and_back_up_data_that_was_moved(typed):
+    blocks = CODE_BLOCK.findall(released(GUIDE, RELEASES["1.11.0"]).decode())
+    [unit] = [code for language, code in blocks if language == "ini"]
+    [drop_in] = code_blocks(GUIDE, "ini", "ReadWritePaths")
+    [variables] = code_blocks("docs/upgrading.md", "sh", "ZS3_CERTIFICATE")
+    [upgrade] = code_blocks("docs/upgrading.md", "sh", "tools/systemd")
+    moved = "ZS3_DATA_DIR=/mnt/disk/zs3/data"
+    printed = typed(
+        "rm /etc/zs3/environment && mount -t tmpfs disk /mnt && mkdir /mnt/disk",
+        "systemctl stop zs3 && cp -a /var/lib/zs3 /mnt/disk/",
+        saved("zs3.service", unit.replace("--data-dir=/var/lib", "--data-dir=/mnt/disk")),
+        saved("zs3.service.d/override.conf", drop_in),
+        "systemctl restart zs3 && ready && s3 photos/dog -X PUT -d woof",
+        *(f"echo {line} >> /etc/zs3/environment" for line in (*variables.split(), moved)),
+        "cd - > /dev/null",  # to the clone
+        *(f"{command} > /dev/null" for command in upgrade.splitlines()),
+        "ready && systemctl start zs3-backup",
+        "curl -fso /dev/null --cacert /etc/zs3/fullchain.pem https://localhost:9000/_zs3/ready",
+        "cat /var/backups/zs3/000001-*Z/photos/{cat,dog}",
+    )
+    assert printed == "meowwoof"
