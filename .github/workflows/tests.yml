@@ -41,20 +41,24 @@ jobs:
   chart:
     name: The Helm chart in Kubernetes
     runs-on: ubuntu-latest  # which has Docker, kind, kubectl and Helm
-    timeout-minutes: 45
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0  # for the last release's chart and image
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
           environment-name: chart
           create-args: --channel=conda-forge boto3 minio-server
-      - name: Start Kubernetes, with the image
+      - name: Start Kubernetes, with the images
         run: |
           docker build --file=tools/image/Dockerfile --tag=zs3:test .
+          last=$(cd tools/dev && python3 -c 'import releases; print(next(iter(releases.RELEASES.values())))')
+          git archive "$last" | docker build --file=tools/image/Dockerfile --tag=zs3:last -
           kind create cluster --wait=5m
-          kind load docker-image zs3:test
-      - run: micromamba run --name=chart python tools/dev/check_chart.py --context=kind-kind --image=zs3:test
+          kind load docker-image zs3:test zs3:last
+      - run: micromamba run --name=chart python tools/dev/check_chart.py --context=kind-kind --image=zs3:test --old-image=zs3:last
 
   systems:
     name: Python ${{ matrix.python }} on ${{ matrix.system }}

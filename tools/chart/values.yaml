@@ -49,9 +49,19 @@ persistence:
   storageClass: "" # A cluster needs local or block storage, not NFS.
   existingClaim: "" # Standalone only. If MinIO has used this claim, its data is imported.
 
+# Set both values to run `zs3 backup` in a CronJob. Its pod runs on the first server's machine, and gets
+# the same `resources` and extra volumes. A run fails after a day, unless you raise activeDeadlineSeconds
+# in its Job.
+backup:
+  existingClaim: "" # on other storage than the data. It needs hard links, as on ext4, XFS or NFS.
+  schedule: "" # such as "0 3 * * *"
+
+# The claim with your backups. While this is set, a pod for `zs3 restore-backup` replaces the servers.
+restoreFrom: ""
+
 # Other options, as the variables of docs/reference/configuration.md.
 env: {}
-#  ZS3_EXTENSION: usage
+#  ZS3_EXTENSION: object-lock # Only a cluster needs this for Object Lock.
 #  ZS3_MIRROR: {secretKeyRef: {name: my-mirror, key: url}}
 
 resources:

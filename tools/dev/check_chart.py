@@ -5,7 +5,7 @@
 
 The cluster must be able to run the image, and needs a default storage class. Each scenario uses a
 new namespace, and deletes it. This machine needs kubectl, helm and boto3, and for the scenario
-"subchart", a program minio that can run in the pods."""
+"subchart", a program minio that can run in the pods. The upgrades need the repository's history."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ import json
 import shutil
 import sys
 import tempfile
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import Any
 
+from chart_check.backups import check_backup
 from chart_check.namespace import (
     TIMEOUT,
     Application,
@@ -26,68 +28,25 @@ from chart_check.namespace import (
     once_possible,
     temporary_namespace,
 )
+from chart_check.steps import (
+    CHART,
+    KEYS,
+    Values,
+    basic_values,
+    expect_healthy,
+    expect_refusal,
+    install,
+    wait_for_rollout,
+)
+from chart_check.upgrades import check_outage, check_upgrade
 
-CHART = Path(__file__).resolve().parents[1] / "chart"
 MINIO_CHART = Path(__file__).with_name("chart_check") / "minio"
-KEYS = {"app": {"buckets": ["photos"]}}
 ODD_PASSWORD = "-p$(POD) $$ \"#;'\\%é{{x}}`"
-
-Values = dict[str, Any]
-
-
-def basic_values(space: Namespace) -> Values:
-    repository, _, tag = space.image.rpartition(":")
-    return {"image": {"repository": repository, "tag": tag}, "keys": KEYS}
-
-
-def expect_refusal(space: Namespace, values: Values, advice: str, chart: Path = CHART) -> None:
-    """Check that the chart refuses some values, with a message that has the advice."""
-    try:
-        space.apply(chart, values)
-    except Failed as error:
-        expect(advice in str(error), f"the refusal should say {advice!r}: {error}")
-    else:
-        raise Failed(f"the chart has accepted {values}")
-
-
-def wait_for_rollout(space: Namespace) -> None:
-    space.kubectl("rollout", "status", "statefulset/s3-zs3", TIMEOUT)
-
-
-def revision(space: Namespace) -> str:
-    """Return a name that changes whenever the pods have to restart."""
-    return space.kubectl("get", "statefulset/s3-zs3", "--output=jsonpath={.status.updateRevision}")
-
-
-def install(space: Namespace, values: Values) -> Application:
-    """Install the chart, with an application that uploads from the start."""
-    space.apply(CHART, values)
-    application = Application(space, "s3-zs3-key-app")
-    with application.uploading("install", has_downtime=True):
-        wait_for_rollout(space)
-    before = revision(space)
-    space.apply(CHART, values)
-    wait_for_rollout(space)
-    expect(revision(space) == before, "an upgrade that changes nothing has restarted the pods")
-    space.helm("test", "s3", TIMEOUT)
-    expect(application.status_of("PUT", "/other") == 403, "the key is not limited to its bucket")
-    return application
-
-
-def expect_healthy(space: Namespace, pod: str = "s3-zs3-0") -> None:
-    def check() -> None:
-        report = space.shell(pod, "zs3 status || true")
-        expect("Nothing needs attention" in report, report)
-
-    once_possible(check)
-
-
-# --- Scenarios ---
 
 
 def check_standalone(space: Namespace) -> None:
     """Secrets, keys and objects survive upgrades and a new installation."""
-    values = basic_values(space) | {"ingress": {"host": "s3.example.com", "tlsSecret": "tls"}}
+    values = basic_values(space.image) | {"ingress": {"host": "s3.example.com", "tlsSecret": "tls"}}
     application = install(space, values)
     expect_healthy(space)
     admin = space.secret("s3-zs3")
@@ -103,11 +62,15 @@ def check_standalone(space: Namespace) -> None:
     expect(application.status_of("PUT", "/photos/a", login) == 403, "a reader can write")
 
     with application.uploading("remove a key, and change the password", has_downtime=True):
-        space.apply(CHART, values | {"auth": {"rootPassword": ODD_PASSWORD}})
+        revoked = {"keys": {"viewer": False}, "auth": {"rootPassword": ODD_PASSWORD}}
+        space.apply(CHART, revoked, "--reuse-values")
         wait_for_rollout(space)
     expect(application.status_of("GET", "/photos", login) == 403, "the removed key works")
     expect(application.status_of("GET", "/", f"admin:{ODD_PASSWORD}") == 200, "no new password")
     space.helm("test", "s3", TIMEOUT)
+
+    with application.uploading("scale to two servers, and back"):
+        scale_up_and_down(space, application, values)
 
     space.create("Secret", "echoed", stringData={"root-user": "ann", "root-password": "secret\n"})
     for change, advice in (
@@ -124,14 +87,26 @@ def check_standalone(space: Namespace) -> None:
     space.create("Secret", "kept", stringData=key)
     with application.uploading("uninstall, and install again", has_downtime=True):
         space.helm("uninstall", "s3", "--cascade=foreground", "--wait", TIMEOUT)
+        expect_refusal(space, values | {"replicas": 3}, "a standalone server's data")
         space.apply(CHART, values | {"keys": {"app": KEYS["app"] | {"existingSecret": "kept"}}})
         wait_for_rollout(space)
     expect(application.status_of("GET", "/", f"admin:{ODD_PASSWORD}") == 200, "a new password")
 
 
+def scale_up_and_down(space: Namespace, application: Application, values: Values) -> None:
+    space.kubectl("scale", "statefulset/s3-zs3", "--replicas=2")
+    wait_for_rollout(space)
+    for _ in range(10):  # each request has its own connection, so the Service chooses a pod again
+        application.status_of("PUT", "/photos/scaled")
+    expect(not space.shell("s3-zs3-1", "ls /data/photos"), "the second server has got objects")
+    space.kubectl("scale", "statefulset/s3-zs3", "--replicas=1")
+    expect_refusal(space, values, "If you have scaled a standalone server")
+    space.kubectl("delete", "pvc/data-s3-zs3-1")
+
+
 def check_cluster(space: Namespace) -> None:
     """No upload fails during an upgrade, rolling restarts, or a change of the number of nodes."""
-    values = basic_values(space) | {"replicas": 3}
+    values = basic_values(space.image) | {"replicas": 3}
     application = install(space, values)
     with application.uploading("upgrade"):
         space.apply(CHART, values | {"buckets": ["videos"]})
@@ -180,7 +155,7 @@ def remove_fourth_node(space: Namespace, values: Values) -> None:
 
 def check_volumes(space: Namespace) -> None:
     """Each node loses its volume, as soon as the disruption budget allows it."""
-    application = install(space, basic_values(space) | {"replicas": 3})
+    application = install(space, basic_values(space.image) | {"replicas": 3})
     with application.uploading("fill the volumes"):
         for _ in range(10):
             application.wait_for_uploads()
@@ -236,7 +211,7 @@ def start_minio(space: Namespace, chart: Path) -> Application:
 
 def check_subchart(space: Namespace) -> None:
     """zs3 replaces a real MinIO, and the application notices only a pause."""
-    values = {"image": basic_values(space)["image"]}
+    values = {"image": basic_values(space.image)["image"]}
     with tempfile.TemporaryDirectory() as name:
         application = start_minio(space, parent_chart(Path(name), MINIO_CHART, "minio"))
         chart = parent_chart(Path(name), CHART, "zs3")
@@ -258,11 +233,16 @@ def check_subchart(space: Namespace) -> None:
     expect_healthy(space, "s3-minio-0")
 
 
-SCENARIOS = {
+SCENARIOS: dict[str, Callable[[Namespace], None]] = {
     "standalone": check_standalone,
     "subchart": check_subchart,
     "cluster": check_cluster,
     "volumes": check_volumes,
+    "outage": check_outage,
+    "upgrade-standalone": partial(check_upgrade, replicas=1),
+    "upgrade-cluster": partial(check_upgrade, replicas=3),
+    "backup-standalone": partial(check_backup, replicas=1),
+    "backup-cluster": partial(check_backup, replicas=3),
 }
 
 
@@ -273,14 +253,20 @@ def main() -> int:
     )
     parser.add_argument("--context", required=True, help="one of `kubectl config get-contexts`")
     parser.add_argument("--image", required=True, metavar="REPOSITORY:TAG")
+    parser.add_argument(
+        "--old-image",
+        metavar="REPOSITORY:TAG",
+        help="the last release's image, for the upgrades (--image)",
+    )
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=", ".join(SCENARIOS))
     options = parser.parse_args()
     if unknown := set(options.scenarios) - SCENARIOS.keys():
         parser.error(f"there is no scenario {', '.join(sorted(unknown))}")
+    old_image = options.old_image or options.image
     try:
         for name in options.scenarios or SCENARIOS:
             print(f"--- {name} ---", flush=True)
-            with temporary_namespace(options.context, options.image) as space:
+            with temporary_namespace(options.context, options.image, old_image) as space:
                 SCENARIOS[name](space)
     except (OSError, Failed) as error:
         print(f"Failed: {error}", file=sys.stderr)

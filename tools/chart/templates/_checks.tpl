@@ -5,6 +5,8 @@ Refuse what would lose data, the quorum or the credentials, before Helm changes 
 {{- define "zs3.check" -}}
 {{- include "zs3.checkValues" . }}
 {{- include "zs3.checkMinio" . }}
+{{- include "zs3.checkBackup" . }}
+{{- if .Values.restoreFrom }}{{ include "zs3.checkRestore" . }}{{ end }}
 {{- include "zs3.checkUpgrade" . }}
 {{- include "zs3.checkVolumes" . }}
 {{- include "zs3.checkSecrets" . }}
@@ -71,6 +73,45 @@ Refuse what would lose data, the quorum or the credentials, before Helm changes 
 {{- $annotations := dig "metadata" "annotations" dict (last .) }}
 {{- if eq (get $annotations "meta.helm.sh/release-name") (first .).Release.Name }}
   {{- if ne (get $annotations "helm.sh/resource-policy") "keep" }}yes{{ end }}
+{{- end }}
+{{- end }}
+
+{{- define "zs3.checkBackup" -}}
+{{- $claim := (.Values.backup).existingClaim | default "" }}
+{{- $claims := list $claim .Values.restoreFrom | compact }}
+{{- if ne (empty $claim) (empty (.Values.backup).schedule) }}
+  {{- fail "For backups, set both backup.existingClaim and backup.schedule. To stop them, set both to \"\"." }}
+{{- else if and $claims (not (or .Values.persistence.enabled .Values.persistence.existingClaim)) }}
+  {{- fail "A backup or a restore needs a persistent data volume. Set persistence.enabled." }}
+{{- end }}
+{{- range $claims }}
+  {{- if or (eq . (include "zs3.firstClaim" $)) (regexMatch (printf "^data-%s-[0-9]+$" (include "zs3.name" $)) .) }}
+    {{- fail (printf "The claim %s is a data volume. Backups need their own claim." .) }}
+  {{- end }}
+{{- end }}
+{{- /* A restored copy could continue the original's backups, and make them expire. */}}
+{{- if $claim }}
+  {{- range (lookup "batch/v1" "CronJob" .Release.Namespace "").items }}
+    {{- if and (eq $claim (dig "metadata" "annotations" "zs3/backup-claim" "" .)) (ne .metadata.name (include "zs3.backupName" $)) }}
+      {{- fail (printf "The CronJob %s already backs up to the claim %s. Set backup.existingClaim to another claim." .metadata.name $claim) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* A restore stops no server, and no node with old data may get the new cluster secret. */}}
+{{- define "zs3.checkRestore" -}}
+{{- $name := include "zs3.name" . }}
+{{- $advice := "See \"Restore a backup\" in docs/guides/kubernetes.md." }}
+{{- if lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+  {{- fail (printf "A restore needs new volumes, but the StatefulSet %s exists. %s" $name $advice) }}
+{{- end }}
+{{- range $number := until (int .Values.replicas) }}
+  {{- $claim := lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name $number) }}
+  {{- /* A repeated upgrade finds the claim of restore.yaml. */}}
+  {{- if and $claim (not (dig "metadata" "annotations" "zs3/restored" "" $claim)) }}
+    {{- fail (printf "A restore needs new volumes, but the claim %s exists. %s" $claim.metadata.name $advice) }}
+  {{- end }}
 {{- end }}
 {{- end }}
 

@@ -10,6 +10,11 @@ lacked can be missing. That is why the templates say (.Values.service).type.
 {{- .Values.fullnameOverride | default $full | trunc 52 | trimSuffix "-" -}}
 {{- end }}
 
+{{/* A CronJob's name can have at most 52 characters. */}}
+{{- define "zs3.backupName" -}}
+{{ include "zs3.name" . | trunc 45 | trimSuffix "-" }}-backup
+{{- end }}
+
 {{- define "zs3.endpoint" -}}
 http://{{ include "zs3.name" . }}.{{ .Release.Namespace }}.svc:9000
 {{- end }}
@@ -85,6 +90,11 @@ claims of {{ .size }} in {{ empty .storageClass | ternary "the default class" (p
 a temporary directory
 {{- end -}}
 {{- end -}}
+{{- end }}
+
+{{/* The claim of the first server, which backups read and a restore fills. */}}
+{{- define "zs3.firstClaim" -}}
+{{ .Values.persistence.existingClaim | default (printf "data-%s-0" (include "zs3.name" .)) }}
 {{- end }}
 
 {{- define "zs3.claimSpec" -}}

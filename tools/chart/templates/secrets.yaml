@@ -12,7 +12,12 @@ metadata:
 data:
   {{ quote .rootUserSecretKey }}: {{ $user | default "admin" | b64enc | quote }}
   {{ quote .rootPasswordSecretKey }}: {{ $password | b64enc | quote }}
+  {{- if $.Values.restoreFrom }}
+  {{- /* A restore creates a new cluster, which rejects the old secret. No node runs meanwhile. */}}
+  cluster-secret: {{ randAlphaNum 40 | b64enc | quote }}
+  {{- else }}
   cluster-secret: {{ include "zs3.storedOrRandom" (list $ $name "cluster-secret") | b64enc | quote }}
+  {{- end }}
 {{- end }}
 {{- end }}
 {{- range $key, $options := .Values.keys }}

@@ -1,4 +1,5 @@
 {{- include "zs3.check" . }}
+{{- if not .Values.restoreFrom }}
 {{- $name := include "zs3.name" . }}
 {{- $isCluster := gt (int .Values.replicas) 1 }}
 {{- $storage := .Values.persistence }}
@@ -27,3 +28,4 @@ spec:
       spec:
         {{- include "zs3.claimSpec" . | nindent 8 }}
   {{- end }}
+{{- end }}

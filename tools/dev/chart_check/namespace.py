@@ -56,6 +56,7 @@ class Namespace:
     context: str
     name: str
     image: str
+    old_image: str
 
     def kubectl_command(self, *words: str) -> list[str]:
         return ["kubectl", f"--context={self.context}", f"--namespace={self.name}", *words]
@@ -99,9 +100,9 @@ class Namespace:
 
 
 @contextlib.contextmanager
-def temporary_namespace(context: str, image: str) -> Iterator[Namespace]:
+def temporary_namespace(context: str, image: str, old_image: str) -> Iterator[Namespace]:
     """Yield a new namespace that enforces the restricted standard, and then delete it."""
-    space = Namespace(context, f"zs3-check-{secrets.token_hex(3)}", image)
+    space = Namespace(context, f"zs3-check-{secrets.token_hex(3)}", image, old_image)
     space.kubectl("create", "namespace", space.name)
     try:
         standard = "pod-security.kubernetes.io/enforce=restricted"
@@ -116,11 +117,12 @@ def temporary_namespace(context: str, image: str) -> Iterator[Namespace]:
 
 
 def client_files() -> bytes:
-    """Return an archive of the uploader and of boto3, which the image lacks."""
+    """Return an archive of the pod's programs and of boto3, which the image lacks."""
     expect(importlib.util.find_spec("boto3"), "the check needs boto3: pip install boto3")
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
-        archive.add(Path(__file__).with_name("uploader.py"), "uploader.py")
+        for program in ("inventory.py", "uploader.py"):
+            archive.add(Path(__file__).with_name(program), program)
         for package in CLIENT_PACKAGES:
             found = importlib.util.find_spec(package)
             if not (found and found.origin):
@@ -169,6 +171,12 @@ class Application:
     def count_uploads(self) -> int:
         script = "touch /work/acknowledged; wc --lines < /work/acknowledged"
         return int(self.space.shell("application", script))
+
+    def expect_only(self, keys: list[str]) -> None:
+        """Forget all other uploads, as after a restore."""
+        lines = "".join(f"{key}\n" for key in keys)
+        self.space.shell("application", "cat > /work/acknowledged", lines.encode())
+        self.acknowledged = len(keys)
 
     def wait_for_uploads(self) -> None:
         """Wait until some more uploads have been acknowledged."""

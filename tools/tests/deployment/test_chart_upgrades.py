@@ -150,6 +150,7 @@ def test_an_upgrade_of_the_first_release_keeps_what_must_not_change(
 def test_reuse_values_works_with_the_defaults_of_the_first_release(first_chart, tmp_path, replicas):
     chart = shutil.copytree(CHART, tmp_path / "reused")
     shutil.copy(first_chart / "values.yaml", chart)
-    for change in {}, {"metrics": {"serviceMonitor": {"enabled": True}}}:
+    backup = {"backup": {"existingClaim": "vault", "schedule": "@daily"}}
+    for change in {}, backup | {"metrics": {"serviceMonitor": {"enabled": True}}}:
         values = IMAGE | {"replicas": replicas} | change
         assert render(values, chart).keys() == render(values).keys()

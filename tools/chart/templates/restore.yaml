@@ -1,0 +1,45 @@
+{{- if .Values.restoreFrom }}
+# This pod takes the place of the servers, and waits for `kubectl exec ... zs3 restore-backup`.
+apiVersion: v1
+kind: Pod
+metadata:
+  name: {{ include "zs3.name" . }}-restore
+  labels: {{ include "zs3.podLabels" (list $ "zs3-restore") }}
+spec:
+  {{- include "zs3.pod" . | nindent 2 }}
+  {{- with .Values.affinity }}
+  affinity: {{ toJson . }} # A local volume stays on the machine of its first pod.
+  {{- end }}
+  containers:
+    - name: restore
+      {{- include "zs3.container" . | nindent 6 }}
+      args: [sleep, infinity]
+      volumeMounts:
+        - {name: data, mountPath: /data}
+        - {name: zs3-backups, mountPath: /backups, readOnly: true}
+        {{- range .Values.extraVolumeMounts }}
+        - {{ toJson . }}
+        {{- end }}
+  volumes:
+    - {name: data, persistentVolumeClaim: {claimName: {{ include "zs3.firstClaim" . | quote }}}}
+    - {name: zs3-backups, persistentVolumeClaim: {claimName: {{ quote .Values.restoreFrom }}, readOnly: true}}
+    {{- range .Values.extraVolumes }}
+    - {{ toJson . }}
+    {{- end }}
+{{- if not .Values.persistence.existingClaim }}
+---
+# The StatefulSet later finds this claim by its name.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: {{ include "zs3.firstClaim" . }}
+  labels: {{ include "zs3.labels" . }}
+  annotations:
+    helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    zs3/restored: "true"
+    zs3/mode: {{ gt (int .Values.replicas) 1 | ternary "cluster" "standalone" }}
+spec:
+  {{- include "zs3.claimSpec" . | nindent 2 }}
+{{- end }}
+{{- end }}
