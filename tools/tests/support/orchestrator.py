@@ -70,6 +70,10 @@ class Orchestrator(Copies):
             self.run(STEP_SECONDS)
         return True
 
+    def restart_to_forget(self, name, option):
+        self.launch(name)  # a node ignores --forget if its previous start had the same option
+        self.launch(name, option)
+
     # --- Clients ---
 
     def write(self):
@@ -107,7 +111,7 @@ class Orchestrator(Copies):
                 lost = set(advice[1].split(",")) - {self.ping(each)["id"] for each in self.stores}
                 if lost:
                     self.story.append(f"follow the advice of {name}")
-                    return self.launch(name, advice[0])
+                    return self.restart_to_forget(name, advice[0])
 
     def wait_until_allowed(self, is_allowed):
         """Wait for a check. If that takes long, end the faults, and then call an operator."""
@@ -151,7 +155,7 @@ class Orchestrator(Copies):
         """Remove stopped nodes by restarting a voter with --forget, and write without them."""
         name = next(each for each in sorted(self.stores) if self.ping(each)["nodes"][0]["voter"])
         self.story.append(f"{name} forgets {len(identities)}")
-        self.launch(name, f"--forget={','.join(identities)}")
+        self.restart_to_forget(name, f"--forget={','.join(identities)}")
 
         def are_forgotten():
             members = {node["id"] for each in self.stores for node in self.ping(each)["nodes"]}
