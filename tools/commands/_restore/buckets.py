@@ -1,7 +1,7 @@
 """Restore buckets: create each bucket, hand its keys to threads, and then configure it.
 
-A bucket that a restore has created has a journal, so that a later run can finish it. The settings
-of any other bucket are never changed."""
+A bucket that a restore has created has a journal, so that a later run can finish or update it. The
+settings of any other bucket are never changed."""
 
 from __future__ import annotations
 
@@ -70,10 +70,11 @@ class Restore:
         settings = self.destination.settings(bucket)
         is_new = settings is None
         changes_before = self.report.changes()
+        enables_versioning = bool(versioning) and self._may_enable_versioning(bucket)
         if self.options.writes:
-            self._prepare(bucket, versioning, began + self.client.clock_offset)
+            self._prepare(bucket, enables_versioning, began + self.client.clock_offset)
         self._configure(configuration, bucket, [LOCK_NAME])  # before any version gets a lock
-        job = self._describe(source, configuration, versioning)
+        job = self._describe(source, configuration, enables_versioning)
         # An empty bucket on the server is more likely an accident than a reason to remove it all.
         job.may_remove = bool(first) and not is_new and self._may_remove(job)
         self._restore_keys(job, itertools.chain(first, keys), has_local_keys=not is_new)
@@ -107,13 +108,25 @@ class Restore:
             )
 
     def _wanted_versioning(self, source: SourceBucket, configuration: Configuration | None) -> str:
-        """Return the versioning state that a new bucket gets."""
+        """Return the versioning state that the bucket would get if it were new."""
         saved = configuration.versioning() if configuration else None
         if saved is not None and not self.options.check:
             return saved
         return "" if self.options.current_only else source.versioning
 
-    def _prepare(self, bucket: str, versioning: str, now: float) -> None:
+    def _may_enable_versioning(self, bucket: str) -> bool:
+        """Return whether this run may enable versioning, which cannot be undone."""
+        journal = self.destination.journal(bucket)
+        if journal is None:
+            return self.destination.settings(bucket) is None
+        if not journal.is_finished:
+            return True
+        if self.destination.versions.state(bucket):
+            return False
+        # The server's bucket has got versioning since. A bucket in use follows only on request.
+        return self.options.configuration or self.destination.is_unused(bucket)
+
+    def _prepare(self, bucket: str, enables_versioning: bool, now: float) -> None:
         """Create a bucket, or continue with a bucket that an earlier run has created."""
         server = str(self.client.endpoint)
         self.destination.store.create_bucket(bucket, {JOURNAL: Journal(server, now).text()})
@@ -122,17 +135,18 @@ class Restore:
             return
         if journal.source not in ("", server):
             self.destination.update_journal(bucket, source="")
-        if versioning and not journal.is_finished:
+        if enables_versioning:
+            self.destination.update_journal(bucket, is_finished=False)  # it may be suspended later
             self.destination.versions.set_state(bucket, zs3.ENABLED)
 
     def _describe(
-        self, source: SourceBucket, configuration: Configuration | None, versioning: str
+        self, source: SourceBucket, configuration: Configuration | None, enables_versioning: bool
     ) -> BucketJob:
         """Return what the keys need to know about a bucket, which a rehearsal has not created."""
         settings = self.destination.settings(source.name)
         journal = self.destination.journal(source.name)
-        if settings is None or (journal and not journal.is_finished and versioning):
-            state = zs3.ENABLED if versioning else ""
+        if settings is None or enables_versioning:
+            state = zs3.ENABLED if enables_versioning else ""
         else:
             state = self.destination.versions.state(source.name)
         return BucketJob(

@@ -9,6 +9,8 @@ import pytest
 
 import zs3
 from support.backups import files_in
+from support.mirrors import ENABLED
+from support.recovery import Site, serve
 from support.stores import stored
 from tools._shared.remote_server import RemoteServer
 from tools._shared.reserved_keys import LEGAL_HOLD, RETENTION
@@ -168,3 +170,33 @@ def test_as_of_fails_if_a_later_write_may_have_destroyed_an_object(backup, state
         backup.set_versioning(state)
     backup.put("k")
     backup.restore(failures, as_of=1000.0)
+
+
+@pytest.mark.parametrize("state", ["Enabled", "Suspended"])
+@pytest.mark.parametrize(
+    ("options", "is_in_use", "follows"),
+    [((), False, True), ((), True, False), (("--configuration",), True, True)],
+)
+def test_a_copy_gets_the_versions_of_a_bucket_that_was_versioned_later(
+    tmp_path, state, options, is_in_use, follows
+):
+    copy = tmp_path / "copy"
+    with Site(tmp_path, mirror="") as site:
+        site.there.put("k", b"first").ok()
+        site.clock.seconds += 20
+        assert site.restore(*options, into=copy) == 0
+        _, s3 = serve(site, copy)
+        if is_in_use:
+            s3.put("own", b"").ok()
+        site.enable_versioning(only_on_target=True)
+        for body in b"second", b"third":
+            site.there.put("k", body).ok()
+        site.there.on_bucket("PUT", "versioning", ENABLED.replace(b"Enabled", state.encode())).ok()
+        for _ in range(2):
+            assert site.restore(*options, into=copy) == 0
+            versions = s3.on_bucket("GET", {"versions": "", "prefix": "k"}).ok()
+            ids = versions.texts("Version/VersionId")
+            bodies = [s3.get("k", {"versionId": each}).ok().body for each in ids]
+            assert bodies == ([b"third", b"second", b"first"] if follows else [b"third"])
+            assert s3.on_bucket("GET", "versioning").texts("Status") == [state] * follows
+            assert ("has no versioning" in site.output) != follows
