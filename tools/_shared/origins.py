@@ -36,10 +36,15 @@ def object_of(state: Version | None) -> ObjectInfo | None:
     return state.info if state and not state.is_marker else None
 
 
+def identity_of(remote: Version) -> str:
+    """Return a digest that tells a remote version from all others."""
+    identity = f"{remote.key}\n{remote.id or 'null'}\n{remote.info.etag}"
+    return hashlib.sha256(identity.encode()).hexdigest()[:16]
+
+
 def origin_of(remote: Version) -> str:
     """Return the value of ORIGIN for the copy of a remote version."""
-    identity = f"{remote.key}\n{remote.id or 'null'}\n{remote.info.etag}"
-    return f"{int(remote.info.modified)} {hashlib.sha256(identity.encode()).hexdigest()[:16]}"
+    return f"{int(remote.info.modified)} {identity_of(remote)}"
 
 
 def stored_origin(local: Version) -> str:
@@ -50,6 +55,11 @@ def stored_origin(local: Version) -> str:
     date = origin.partition(" ")[0]
     is_untouched = date.isdecimal() and abs(int(date) - local.info.modified) <= 2  # FAT rounds
     return origin if is_untouched and not local.info.is_foreign else ""
+
+
+def restored_from(local: Version) -> str:
+    """Return the `identity_of` the remote version that a local version is a copy of, or ""."""
+    return stored_origin(local).partition(" ")[2]
 
 
 def comparable_date(local: ObjectInfo) -> float:

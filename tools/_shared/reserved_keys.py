@@ -27,6 +27,8 @@ CONFIGURATION_NAMES = (LOCK_NAME, "cors", "lifecycle", "website", BLOCK, POLICY)
 SAVED_NAMES = (*CONFIGURATION_NAMES, VERSIONING_NAME)
 RISKY_NAMES = (POLICY, "lifecycle")  # these settings can expose or expire restored objects
 DIGEST = "x-amz-meta-md5"  # with SSE-KMS, the ETag would not show whether a document is current
+# Metadata of saved locks: a digest of the source's versions, if the document has just their locks.
+SOURCE_DIGEST = "x-amz-meta-zs3-source"
 # The stored headers of the object-lock extension. The retention is a mode, a space and a date.
 RETENTION = "x-amz-object-lock-mode"
 LEGAL_HOLD = "x-amz-object-lock-legal-hold"

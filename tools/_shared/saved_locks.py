@@ -1,7 +1,11 @@
 """The document in which the mirror saves the locks of a key's versions.
 
-Versions have other IDs on the target, so their order and content identify them. The target can have
-versions that the source lacks, for example after a rollback, and their locks stay in the document.
+Versions can have the same content, and they have other IDs on the target. So each row records two
+facts: the version's ID on the source, and its copy's ID on the target. Content and order identify a
+version only where an ID is missing, as in the documents of release 1.12.0 and earlier.
+
+The target can have versions that the source lacks, for example after a rollback. Their rows stay in
+the document.
 """
 
 from __future__ import annotations
@@ -9,26 +13,29 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
-from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from zs3 import NO_RECORD, Version, Versions
+from zs3 import NO_RECORD, Version
 
+from .origins import identity_of, restored_from
 from .reserved_keys import LEGAL_HOLD, RETENTION
 
 
 class LockRow(NamedTuple):
-    """A version and its locks. Lists of rows begin with the newest version."""
+    """A version's content and its locks."""
 
     etag: str
     size: int
     retention: str
     legal_hold: str
 
-    @property
-    def is_locked(self) -> bool:
-        return bool(self.retention) or self.legal_hold == "ON"
+    @classmethod
+    def of(cls, version: Version) -> LockRow:
+        """Return the content and the locks of a version on the source."""
+        info = version.info
+        locks = info.headers.get(RETENTION, ""), info.headers.get(LEGAL_HOLD, "")
+        return cls(info.etag, info.size, *locks)
 
     def may_be(self, saved: LockRow) -> bool:
         """Return whether a saved row may describe the same version."""
@@ -57,6 +64,14 @@ class LockRow(NamedTuple):
         )
 
 
+class SavedRow(NamedTuple):
+    """A row of the document. Lists of rows, and of versions, begin with the newest version."""
+
+    locks: LockRow
+    version_id: str = ""  # on the source
+    copy_id: str = ""  # on the target; empty if the target has no copy, or no versioning
+
+
 def is_stronger(name: str, new: str, old: str) -> bool:
     """Return whether a lock's header protects more with the new value, and in no way less."""
     if name == LEGAL_HOLD or not old:
@@ -72,100 +87,146 @@ def objects_of(listing: Iterable[Version], key: str) -> list[Version]:
     return [version for version in versions if not version.is_marker]
 
 
-def local_rows(versions: Versions, bucket: str, key: str) -> dict[str, LockRow]:
-    """Return the rows of the source's versions, by version ID."""
-    infos = {each.id: each.info for each in objects_of(versions.scan(bucket, key, "", "", ""), key)}
-    return {
-        version: LockRow(
-            info.etag, info.size, info.headers.get(RETENTION, ""), info.headers.get(LEGAL_HOLD, "")
-        )
-        for version, info in infos.items()
-    }
-
-
-def locks_document(key: str, rows: Sequence[LockRow]) -> bytes:
+def locks_document(key: str, rows: Iterable[SavedRow]) -> bytes:
     """Return the document that holds some rows."""
-    return json.dumps({"key": key, "versions": [row._asdict() for row in rows]}).encode()
+    fields = [
+        row.locks._asdict() | {"version_id": row.version_id, "copy_id": row.copy_id} for row in rows
+    ]
+    return json.dumps({"key": key, "versions": fields}).encode()
 
 
-def parse_rows(document: bytes) -> list[LockRow]:
+def parse_rows(document: bytes) -> list[SavedRow]:
     """Return the rows of a document. Raises ValueError."""
     with contextlib.suppress(ValueError, KeyError, TypeError):  # reported below
-        fields = json.loads(document)["versions"]
-        rows = [LockRow(*(each[name] for name in LockRow._fields)) for each in fields]
-        if all([*map(type, row)] == [str, int, str, str] for row in rows):
+        rows = []
+        for fields in json.loads(document)["versions"]:
+            locks = LockRow(*(fields[name] for name in LockRow._fields))
+            rows.append(SavedRow(locks, fields.get("version_id", ""), fields.get("copy_id", "")))
+        values = ([*row.locks, row.version_id, row.copy_id] for row in rows)
+        if all([*map(type, each)] == [str, int, str, str, str, str] for each in values):
             return rows
     raise ValueError("the locks that the mirror has saved are invalid")
 
 
-def match_rows(rows: Sequence[LockRow], copies: Sequence[Version]) -> dict[int, Version]:
+def match_rows(rows: Sequence[SavedRow], copies: Sequence[Version]) -> dict[int, Version]:
     """Map the position of each row to its version on the target, if that still exists."""
-    found = {}
-    unmatched = list(copies)
+    unmatched = {copy.id: copy for copy in copies}
+    found = {
+        at: unmatched.pop(row.copy_id)
+        for at, row in enumerate(rows)
+        if row.copy_id and row.copy_id in unmatched
+    }
+    # If no recorded ID exists, the bucket may have been copied to another provider.
+    has_valid_ids = bool(found)
     etags = {copy.info.etag for copy in copies}
-    known = {row.etag for row in rows}
-    for at, row in enumerate(rows):
-        if row.etag in etags:
-            fitting = [each for each in unmatched if each.info.etag == row.etag]
-        else:  # the copy has another ETag, for example because of SSE-KMS
-            others = (each for each in unmatched if each.info.etag not in known)
-            fitting = [each for each in others if each.info.size == row.size]
-        if fitting:
-            unmatched.remove(fitting[0])
-            found[at] = fitting[0]
-    return found
-
-
-def unpaired(rows: Sequence[LockRow], others: Sequence[LockRow]) -> dict[int, LockRow]:
-    """Return the rows, by position, that are left once each of the others has taken its equal."""
-    left = Counter(others)
-    found = {}
-    for at, row in enumerate(rows):
-        left[row] -= 1
-        if left[row] < 0:
-            found[at] = row
-    return found
-
-
-def adds_locks(rows: Sequence[LockRow], saved: Sequence[LockRow]) -> bool:
-    """Return whether some rows have a lock that is not saved. A restore may change ETags."""
-    own, known = ([row._replace(etag="") for row in each] for each in (rows, saved))
-    return any(row.is_locked for row in unpaired(own, known).values())
-
-
-def merge_rows(
-    own: Sequence[LockRow],
-    saved: Sequence[LockRow],
-    list_copies: Callable[[], list[Version]],
-    named: Sequence[Collection[str]],
-) -> tuple[list[LockRow], list[LockRow]]:
-    """Return the rows to save, and the saved locks that the source's own versions have lost.
-
-    `named` has, for each of the `own` rows, the subresources with which clients have changed its
-    locks. Only those locks may become weaker."""
-    changed = unpaired(own, saved)
-    missing: list[tuple[LockRow, int | None]] = []  # with the position of a look-alike in `own`
-    # Begin with the oldest: of several versions with one content, an old backup lacks the newest.
-    for row in reversed(unpaired(saved, own).values()):
-        at = next((at for at in reversed(changed) if changed[at].may_be(row)), None)
-        if at is None:
-            missing.insert(0, (row, None))
+    known = {row.locks.etag for row in rows}
+    for at, (locks, _, copy_id) in enumerate(rows):
+        if copy_id and has_valid_ids:
             continue
-        remaining = row.after_requests(own[at], named[at])
-        if not changed.pop(at).protects_as_much_as(remaining):
-            missing.insert(0, (remaining, at))
-    rows = list(own)
-    lost: list[LockRow] = []
-    if not missing:
-        return rows, lost
-    copies = list_copies()
-    matched = match_rows([*own, *(row for row, _ in missing)], copies)
-    has_locks = any(row.is_locked for row, _ in missing)
-    for position, (row, at) in enumerate(missing, len(own)):
-        if at is not None and not (at in matched and position in matched):  # it is one version
-            rows[at] = row.with_locks_of(own[at])
-            lost.append(row)
-        # A restore needs a row for the target's latest version, or its lock could be unsaved.
-        elif position in matched and (has_locks or matched[position] is copies[0]):
-            rows.append(row)
-    return rows, lost
+        if locks.etag in etags:
+            fitting = (each for each in unmatched.values() if each.info.etag == locks.etag)
+        else:  # the copy has another ETag, for example because of SSE-KMS
+            others = (each for each in unmatched.values() if each.info.etag not in known)
+            fitting = (each for each in others if each.info.size == locks.size)
+        if copy := next(fitting, None):
+            found[at] = unmatched.pop(copy.id)
+    return found
+
+
+class Merge:
+    """Combines the source's versions with the rows that were saved at the time `saved_at`."""
+
+    def __init__(
+        self, own: list[Version], saved: list[SavedRow], copies: list[Version], saved_at: float
+    ) -> None:
+        self._own = own
+        self._saved = saved
+        self._copies = copies
+        # A version has several rows if the target has received it more than once.
+        self._rows_of: dict[str, list[SavedRow]] = {version.id: [] for version in own}
+        self._left = dict(enumerate(saved))  # the rows that no version has taken, by position
+        # The document's date has whole seconds.
+        matched = match_rows(saved, [each for each in copies if each.info.modified < saved_at + 1])
+        self._pair_by_id(matched)
+        described = {copy.id for copy in matched.values()}
+        self._pair_by_content([copy for copy in copies if copy.id not in described], saved_at)
+
+    def _pair(self, version: Version, at: int) -> None:
+        row = self._left.pop(at)
+        self._rows_of[version.id].append(row._replace(version_id=row.version_id or version.id))
+
+    def _pair_by_id(self, matched: Mapping[int, Version]) -> None:
+        """Give each row to the version that it names, or that was restored from its copy."""
+        by_id = {(each.id, each.info.etag): each for each in self._own}
+        by_origin = {restored_from(each): each for each in self._own}
+        for at, row in list(self._left.items()):
+            restored = by_origin.get(identity_of(matched[at])) if at in matched else None
+            if version := by_id.get((row.version_id, row.locks.etag), restored):
+                self._pair(version, at)
+        # A restored version also stands for the other copies of its original.
+        heirs = {
+            (row.version_id, row.locks.etag): each
+            for each in self._own
+            for row in self._rows_of[each.id]
+        }
+        for at, row in list(self._left.items()):
+            if version := heirs.get((row.version_id, row.locks.etag)):
+                self._pair(version, at)
+
+    def _pair_by_content(self, new_copies: list[Version], saved_at: float) -> None:
+        """Give the other rows to versions with their content, except to new versions."""
+        unpaired = [each for each in self._own if not self._rows_of[each.id]]
+        sent = match_rows([SavedRow(LockRow.of(each)) for each in unpaired], new_copies)
+        for position, version in enumerate(unpaired):
+            own = LockRow.of(version)
+            for at, row in self._left.items():
+                # Earlier releases did not update the document when they sent a version again.
+                may_be_sent_again = not row.version_id and version.info.modified < saved_at
+                if own.may_be(row.locks) and (position not in sent or may_be_sent_again):
+                    self._pair(version, at)
+                    break
+
+    def adds_locks(self) -> bool:
+        """Return whether the source has a lock that is not saved."""
+        unlocked = SavedRow(LockRow("", 0, "", ""))
+        return any(
+            not row.locks.protects_as_much_as(LockRow.of(version))
+            for version in self._own
+            for row in self._rows_of[version.id] or [unlocked]
+        )
+
+    def rows(self, named: Mapping[str, Collection[str]]) -> tuple[list[SavedRow], list[LockRow]]:
+        """Return the rows to save, and the saved locks that the source's own versions have lost.
+
+        `named` has, by version ID, the subresources with which clients have changed locks. Only
+        those locks may become weaker."""
+        rows = []
+        lost = []
+        for version in self._own:
+            own = LockRow.of(version)
+            for row in self._rows_of[version.id] or [SavedRow(own, version.id)]:
+                remaining = row.locks.after_requests(own, named.get(version.id, ()))
+                if own.protects_as_much_as(remaining):
+                    locks = row.locks._replace(retention=own.retention, legal_hold=own.legal_hold)
+                else:
+                    locks = remaining.with_locks_of(own)
+                    lost.append(remaining)
+                rows.append(row._replace(locks=locks))
+        return self._with_copy_ids(rows), lost
+
+    def _with_copy_ids(self, own_rows: list[SavedRow]) -> list[SavedRow]:
+        """Record each row's copy, and add the other rows for which the target still has a copy."""
+        own_rows = [*self._rows_of_latest(own_rows[0]), *own_rows[1:]]
+        rows = [*own_rows, *self._left.values()]
+        matched = match_rows(rows, self._copies)
+        for at, copy in matched.items():  # the next upload replaces a null version
+            rows[at] = rows[at]._replace(copy_id="" if copy.id == "null" else copy.id)
+        return [row for at, row in enumerate(rows) if at in matched or at < len(own_rows)]
+
+    def _rows_of_latest(self, row: SavedRow) -> list[SavedRow]:
+        """Add a row if the latest version was sent again, as after removing a delete marker."""
+        again = row._replace(copy_id="")
+        if row.copy_id not in (copy.id for copy in self._copies if copy.id):
+            return [again]
+        is_recorded = any(each.copy_id == self._copies[0].id for each in self._saved)
+        return [again, row] if not is_recorded and match_rows([again], self._copies[:1]) else [row]

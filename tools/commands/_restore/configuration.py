@@ -229,11 +229,11 @@ class Configuration:
         return make_lock(retention, fields.get("Status", ""))
 
     def _saved_locks(self, objects: list[zs3.Version]) -> dict[str, Lock]:
-        """Match the saved locks with the versions, by their content and from the newest down."""
+        """Return the locks that the mirror has saved for some versions, by version ID."""
         body = self._read_saved(locks_key(objects[0].key))
         rows = parse_rows(body) if body else []
         locks = {
-            version.id: make_lock(rows[at].retention, rows[at].legal_hold)
+            version.id: make_lock(rows[at].locks.retention, rows[at].locks.legal_hold)
             for at, version in match_rows(rows, objects[::-1]).items()
         }
         if objects[-1].id not in locks:

@@ -77,6 +77,7 @@ class Replicator:
         job = KeyJob(self._sides, turn, local, self._saver)
         if job.requests or not job.current:
             self._settings.label_outdated(bucket)
+        earlier = self._settings.lockable_versions(bucket, key)
         if versions and (latest := job.evidence.latest(newest)):
             outcome = VersionsJob(job, versions).send(latest)
         else:
@@ -85,6 +86,7 @@ class Replicator:
         is_there = outcome in (Outcome.SENT, Outcome.UNCHANGED)
         # An old backup's latest version may differ, but a client can still lock its versions.
         must_save = is_there or (outcome is Outcome.DIFFERENT and any(c.lock for c in turn.changes))
-        if must_save and self._settings.save_locks(turn, bool(versions)) is Outcome.DIFFERENT:
-            return Outcome.DIFFERENT
-        return outcome
+        if not must_save:
+            return outcome
+        locks = self._settings.save_locks(turn, bool(versions), earlier, job.sent)
+        return Outcome.DIFFERENT if locks is Outcome.DIFFERENT else outcome

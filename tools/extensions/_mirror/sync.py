@@ -10,7 +10,16 @@ import time
 from dataclasses import replace
 from urllib.parse import quote, urlencode
 
-from zs3 import TAGS, Content, ObjectInfo, S3Error, Store, check_data_directory, existing
+from zs3 import (
+    TAGS,
+    VERSION_ID,
+    Content,
+    ObjectInfo,
+    S3Error,
+    Store,
+    check_data_directory,
+    existing,
+)
 
 from ..._shared.origins import NEWER_THAN, object_of
 from ..._shared.remote_server import RemoteError
@@ -58,6 +67,7 @@ class KeyJob:
         self.evidence = Evidence(sides, turn.place, self.remote)
         self.requests = self.evidence.requests(turn.changes, local)
         self.cause = self.evidence.cause(self.requests, local)
+        self.sent: set[str] = set()  # the IDs of the versions that were uploaded
         self.tagged = {
             change.version
             for change in turn.changes
@@ -80,6 +90,7 @@ class KeyJob:
             raise
         finally:  # the object may have arrived although the response has not
             self._check_for_race(local)
+        self.sent.add(local.headers.get(VERSION_ID, "null"))
         self.evidence.record(local, stamp, etag, is_edit=local.is_foreign and bool(self.remote))
 
     def delete(self) -> None:
@@ -190,7 +201,7 @@ class KeyJob:
     def _send_tags(self, local: ObjectInfo, remote: ObjectInfo, is_exact: bool) -> Outcome:
         """Update the tags of the target's current object. Only a client's change removes tags."""
         tags = tags_of(local)
-        if is_exact or local.headers.get("x-amz-version-id", "null") in self.tagged:
+        if is_exact or local.headers.get(VERSION_ID, "null") in self.tagged:
             if not self.target.set_tags(self.bucket, self.key, tags):
                 return Outcome.UNCHANGED
             self._check_for_race(local)
