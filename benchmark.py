@@ -140,6 +140,11 @@ def start_servers(servers: list[Server]) -> dict[Server, str]:
     descriptions = {}
     for server in servers:
         try:
+            # A server that compiles Python's modules keeps a few MB of memory from that. Only the
+            # first server would have to, so each server is measured after its second start.
+            if server.program:
+                server.start()
+                server.stop()
             server.start()
             server.create_bucket("bench")
             version = server.version()
