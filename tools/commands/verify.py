@@ -247,7 +247,7 @@ def main(arguments: list[str]) -> int:
         raise  # the output was closed, which says nothing about the data directory
     except OSError as error:
         message = f"cannot use {error.filename or 'the data directory'}: {error.strerror}"
-    except (ServerError, ValueError) as error:
+    except (ImportError, ServerError, ValueError) as error:
         message = str(error)
     print(f"zs3 verify: {printable(message)}", file=sys.stderr)
     return 2

@@ -11,11 +11,9 @@ import zs3
 
 from .._shared.data_directory import check_not_served
 from . import disks, records
-from .catalog import UNFINISHED, Backup, Manifest, list_backups, next_backup
+from .catalog import LOCK, UNFINISHED, Backup, Manifest, list_backups, next_backup
 from .errors import user_name
 from .retention import Retention, expired
-
-LOCK = ".lock"  # it stays there, and shows that the disk is mounted
 
 
 class Destination:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 import zs3
 
 from ..._shared.formatting import printable
+from .._shared.admin_client import ServerError
 
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 
@@ -71,7 +72,7 @@ def exit_status(command: str, action: Callable[[], int]) -> int:
         return action()
     except BrokenPipeError:
         raise  # the output was closed, which says nothing about the disks
-    except (OSError, ValueError, WriteError, zs3.S3Error) as error:
+    except (OSError, ValueError, ImportError, ServerError, WriteError, zs3.S3Error) as error:
         print(f"zs3 {command}: {printable(describe(error))}.", file=sys.stderr)
         return 2
     finally:

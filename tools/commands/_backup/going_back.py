@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 import zs3
@@ -112,13 +112,8 @@ def allows_anyone(policy: str, bucket: str) -> bool:
     return False
 
 
-def bucket_lines(root: str, bucket: str, summary: Summary, old: str | None) -> Iterator[str]:
-    """Say how a restored bucket exposes, expires or locks its objects."""
-    try:
-        settings = zs3.read_settings(f"{root}/.meta/{bucket}/created")
-    except zs3.BucketUnavailable as error:
-        yield error.advice
-        return
+def setting_lines(bucket: str, settings: Mapping[str, str], summary: Summary) -> Iterator[str]:
+    """Say how a restored bucket exposes, expires, locks or announces its objects."""
     if zs3.public_grants(settings, {}):
         yield "is public through its ACL"
     if allows_anyone(settings.get(zs3.POLICY, ""), bucket):
@@ -129,6 +124,18 @@ def bucket_lines(root: str, bucket: str, summary: Summary, old: str | None) -> I
         yield "has expiration rules, which delete whatever is due once the server starts"
     if "object-lock" in settings:
         yield "has Object Lock: retention and legal holds that were set after the backup are gone"
+    if settings.get("notification"):
+        yield "has notification rules, which send events to their targets once the server starts"
+
+
+def bucket_lines(root: str, bucket: str, summary: Summary, old: str | None) -> Iterator[str]:
+    """Describe a restored bucket's settings, and how they differ from the old directory's."""
+    try:
+        settings = zs3.read_settings(f"{root}/.meta/{bucket}/created")
+    except zs3.BucketUnavailable as error:
+        yield error.advice
+        return
+    yield from setting_lines(bucket, settings, summary)
     if not old:
         return
     if not os.path.lexists(f"{old}/{bucket}"):

@@ -20,10 +20,12 @@ import zs3
 from ..._minio.volume.volume import IMPORTED
 from .._shared.data_directory import check_not_served
 from . import disks
-from .catalog import Manifest
+from .catalog import MANIFEST, Manifest
 from .errors import run_as, user_name
 from .layout import RESTORED_NAMES
 from .reader import is_mount_point
+
+OWN_NAMES = {*RESTORED_NAMES, ".cas", ".index", ".node_id", MANIFEST}  # of either kind of restore
 
 
 def entries(directory: str) -> list[str]:
@@ -53,6 +55,7 @@ class NewDirectory:
         self.neighbors = [manifest.data_dir]  # data directories that servers may still use
         self._backup = backup
         self._manifest = manifest
+        self._restored = [] if manifest.is_cluster else [*manifest.buckets]  # their directories
         self._marker = f"{self.root}/{zs3.UNFINISHED_RESTORE}"
         self._token = ""
 
@@ -70,7 +73,7 @@ class NewDirectory:
                 raise
             self._begin()
             with contextlib.ExitStack() as stack:
-                for name in ("", *filter(self.has_own_disk, self._manifest.buckets)):
+                for name in ("", *filter(self.has_own_disk, self._restored)):
                     stack.enter_context(disks.flushing(os.path.join(self.root, name)))
                 yield
                 self._record_disks()
@@ -100,11 +103,11 @@ class NewDirectory:
             allowed = {
                 zs3.UNFINISHED_RESTORE,
                 *self._buckets(),
-                *(RESTORED_NAMES if self._token else ()),
+                *(OWN_NAMES if self._token else ()),
             }
             if set(entries(self.root)) - allowed:
                 raise not_empty(self.root)
-        buckets = sorted({*self._buckets(), *self._manifest.buckets})
+        buckets = sorted({*self._buckets(), *self._restored})
         for bucket in buckets:
             self._check_bucket(bucket)
         self._check_disks(buckets)
@@ -184,10 +187,11 @@ class NewDirectory:
             zs3.sync(self._marker, self.root)
         open(f"{self.root}/.tmp", "wb").close()  # for earlier releases, which ignore the marker
         restrict(self.root, self._manifest.mode)
-        for name in (".locks", ".meta"):
-            os.mkdir(f"{self.root}/{name}")
-        disks.check_disk(f"{self.root}/.meta", needs_links=False)
-        for bucket in self._manifest.buckets:
+        os.mkdir(f"{self.root}/.locks")
+        if not self._manifest.is_cluster:
+            os.mkdir(f"{self.root}/.meta")
+            disks.check_disk(f"{self.root}/.meta", needs_links=False)
+        for bucket in self._restored:
             path = f"{self.root}/{bucket}"
             os.makedirs(self._mark_of(bucket), exist_ok=True)
             zs3.sync(os.path.dirname(self._mark_of(bucket)), path, self.root)
@@ -202,9 +206,9 @@ class NewDirectory:
                 for name in entries(f"{self.root}/{bucket}"):
                     disks.remove(f"{self.root}/{bucket}/{name}")
                 self._unmark(bucket)
-                if bucket not in self._manifest.buckets and not self.has_own_disk(bucket):
+                if bucket not in self._restored and not self.has_own_disk(bucket):
                     os.rmdir(f"{self.root}/{bucket}")  # it is from another backup
-        for name in RESTORED_NAMES:
+        for name in OWN_NAMES:
             if name != ".tmp" or os.path.isdir(f"{self.root}/.tmp"):
                 disks.remove(f"{self.root}/{name}")
 
@@ -215,7 +219,7 @@ class NewDirectory:
 
     def _record_disks(self) -> None:
         files = zs3.VersionedFiles(self.root, zs3.sync)
-        for bucket in filter(self.has_own_disk, self._manifest.buckets):
+        for bucket in filter(self.has_own_disk, self._restored):
             if not os.path.isdir(self._mark_of(bucket)):
                 raise ValueError(f"the disk of the bucket {bucket} has gone. Mount it, and repeat")
             files.disks.check(bucket, is_cached=False)  # from now on, a missing disk is noticed
@@ -223,10 +227,11 @@ class NewDirectory:
     def _finish(self) -> None:
         """Let servers in."""
         os.unlink(f"{self.root}/.tmp")
-        zs3.make_own_folders(self.root, zs3.sync)
+        if not self._manifest.is_cluster:
+            zs3.make_own_folders(self.root, zs3.sync)
         os.unlink(self._marker)
         zs3.sync(self.root, os.path.dirname(self.root), os.path.dirname(self.path))
-        for bucket in self._manifest.buckets:
+        for bucket in self._restored:
             self._unmark(bucket)
 
 

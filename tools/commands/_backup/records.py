@@ -41,9 +41,12 @@ def read_identity(root: str) -> Identity | None:
     return None
 
 
-def new_identity(root: str, lineage: str = "") -> Identity:
-    """Give a directory an identity. Raises OSError."""
-    identity = Identity(lineage or secrets.token_hex(16), secrets.token_hex(8))
+def random_identity(lineage: str = "") -> Identity:
+    return Identity(lineage or secrets.token_hex(16), secrets.token_hex(8))
+
+
+def save_identity(root: str, identity: Identity) -> Identity:
+    """Give a directory an identity, and return it. Raises OSError."""
     zs3.save(f"{root}/{DIRECTORY}/id", " ".join(identity) + "\n", zs3.sync)
     return identity
 
@@ -116,8 +119,12 @@ class Record:
         return max(2 * usual, weekend + DAY_SECONDS, 2 * DAY_SECONDS)
 
 
+def short_name(destination: str) -> str:
+    return zs3.sha256_hex(os.fsencode(destination))[:16]
+
+
 def record_path(root: str, destination: str) -> str:
-    return f"{root}/{DIRECTORY}/{zs3.sha256_hex(os.fsencode(destination))[:16]}.json"
+    return f"{root}/{DIRECTORY}/{short_name(destination)}.json"
 
 
 def read_records(root: str) -> dict[str, Record]:

@@ -6,11 +6,12 @@ import abc
 import argparse
 import contextlib
 import os
+import time
 from collections.abc import Iterator
 
 from ..._shared.formatting import format_time, plural
 from .._verify.report import PROGRESS_SECONDS, Tally
-from . import damage, going_back, other_files
+from . import damage, going_back, other_files, records
 from .catalog import Manifest
 from .errors import ReadError
 from .new_directory import NewDirectory
@@ -81,11 +82,11 @@ class Restoring(abc.ABC):
             if problem := damage.file_damage(self.backup, self.manifest, name):
                 self.note_damage(problem)
 
-    def copy_file(self, name: str) -> bool:
+    def copy_file(self, name: str, new_name: str) -> bool:
         """Copy a file that is no object, and return whether the copy is intact."""
         with contextlib.suppress(ReadError):  # check_file() finds out why
-            other_files.copy_file(f"{self.backup}/{name}", self.root, name)
-            if other_files.file_digest(f"{self.root}/{name}") == self.manifest.files[name]:
+            other_files.copy_file(f"{self.backup}/{name}", self.root, new_name)
+            if other_files.file_digest(f"{self.root}/{new_name}") == self.manifest.files[name]:
                 return True
         with self.noting_outage():
             problem = damage.file_damage(self.backup, self.manifest, name)
@@ -93,6 +94,14 @@ class Restoring(abc.ABC):
                 raise damage.Outage(f"{self.backup}/{name}")
             self.note_damage(problem)
         return False
+
+    def continue_backups(self, identity: records.Identity) -> None:
+        """Let the directory use the same destination, and warn if its backups never begin."""
+        manifest = self.manifest
+        records.save_identity(self.root, identity)
+        finished = None if manifest.faults else manifest.started
+        record = records.Record(manifest.destination, time.time(), finished, "", manifest.schedule)
+        records.save_record(self.root, record)
 
 
 def count_line(bucket: str, summary: Summary) -> str:

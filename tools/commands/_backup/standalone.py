@@ -39,8 +39,10 @@ class Standalone:
         return self._identity(last.lineage)
 
     def _identity(self, lineage: str) -> records.Identity:
+        if identity := records.read_identity(self._root):
+            return identity
         try:
-            return records.read_identity(self._root) or records.new_identity(self._root, lineage)
+            return records.save_identity(self._root, records.random_identity(lineage))
         except OSError:  # a disk that fails needs its backup most
             return records.identity_of_place(self._root)
 

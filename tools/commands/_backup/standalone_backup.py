@@ -32,8 +32,6 @@ class StandaloneBackup:
         self._source = self._copier.source
 
     def copy(self) -> None:
-        # No release of zs3 writes to a directory in which .tmp is a file.
-        self._contents.write(".tmp", "This is a backup. Serve it with --read-only.\n")
         for name in (".meta", ".locks"):
             disks.make_directories(self._target, name)
         buckets = self._source.bucket_names()

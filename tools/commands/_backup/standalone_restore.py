@@ -6,7 +6,6 @@ import argparse
 import contextlib
 import os
 import shlex
-import time
 from collections.abc import Iterator
 
 import zs3
@@ -45,12 +44,12 @@ class StandaloneRestore(Restoring):
         for name in self.manifest.files:
             if name.startswith(f"{INCLUDED}/") or name == ACCOUNTS:
                 self.check_file(name)
-            elif not self.copy_file(name) and name.endswith("/created"):
+            elif not self.copy_file(name, name) and name.endswith("/created"):
                 # It may have had a Deny or Object Lock, so the bucket must not be served.
                 zs3.save(f"{self.root}/{name}", "?", zs3.sync)
         self._copy_buckets()
         self._copy_keys()
-        self._continue_backups()
+        self.continue_backups(records.random_identity(self.manifest.lineage))
 
     def _copy_buckets(self) -> None:
         copier = Copier(self.backup, self.root, [], self.tally)
@@ -71,14 +70,6 @@ class StandaloneRestore(Restoring):
                 other_files.copy_file(f"{keys.root}/{ACCOUNTS}", self.root, ACCOUNTS)
             except ReadError as error:
                 raise ValueError(f"{error}. Check its disk, and repeat the command") from None
-
-    def _continue_backups(self) -> None:
-        """Let the directory use the same destination, and warn if its backups never begin."""
-        manifest = self.manifest
-        records.new_identity(self.root, manifest.lineage)
-        finished = None if manifest.faults else manifest.started
-        record = records.Record(manifest.destination, time.time(), finished, "", manifest.schedule)
-        records.save_record(self.root, record)
 
     def change_lines(self) -> Iterator[str]:
         old = self._old[0] if self._old else None

@@ -9,9 +9,11 @@ from functools import partial
 
 import zs3
 
+from ..._shared.formatting import plural
 from .._backup import damage
-from .._backup.catalog import MANIFEST, Manifest, read_manifest
+from .._backup.catalog import MANIFEST, METADATA, Manifest, read_manifest
 from .._backup.summaries import Summary
+from .._shared.stored_files import State
 from .report import Tally
 
 
@@ -19,7 +21,7 @@ def is_backup(root: str) -> bool:
     """Return whether a directory is a backup, even if it has lost its manifest."""
     if os.path.exists(f"{root}/{zs3.UNFINISHED_RESTORE}"):
         return False
-    return os.path.lexists(f"{root}/{MANIFEST}") or os.path.isfile(f"{root}/.tmp")
+    return any(os.path.isfile(f"{root}/{name}") for name in (MANIFEST, ".tmp"))
 
 
 def check_bucket(root: str, manifest: Manifest, bucket: str, tally: Tally) -> str:
@@ -29,12 +31,23 @@ def check_bucket(root: str, manifest: Manifest, bucket: str, tally: Tally) -> st
     return damage.bucket_damage(root, manifest, bucket, found)
 
 
+def check_blocks(root: str, manifest: Manifest, tally: Tally) -> str:
+    from .._backup.cluster_files import block_damage  # noqa: PLC0415 - it needs blake3
+
+    if problem := damage.file_damage(root, manifest, METADATA):
+        return problem
+    return block_damage(root, tally, lambda block, data: None)
+
+
 def checks(
     root: str, manifest: Manifest, wanted: Sequence[str], tally: Tally
 ) -> Iterator[Callable[[], str]]:
     """Yield the checks of a backup's parts. Each returns the damage or "", or raises Outage."""
-    for name in manifest.files:
+    for name in sorted(manifest.files.keys() - {METADATA}):
         yield partial(damage.file_damage, root, manifest, name)
+    if manifest.is_cluster:
+        yield partial(check_blocks, root, manifest, tally)
+        return
     for bucket in wanted or manifest.buckets:
         yield partial(check_bucket, root, manifest, bucket, tally)
 
@@ -47,6 +60,8 @@ def verify_backup(root: str, wanted: Sequence[str], tally: Tally) -> int:
             f"{root}/{MANIFEST} is missing, corrupted or from a newer release, so the backup cannot"
             " be checked"
         )
+    if wanted and manifest.is_cluster:
+        raise ValueError("--bucket is not supported for a cluster's backup")
     if missing := sorted(set(wanted) - manifest.buckets.keys()):
         raise ValueError(f"{root} has no bucket {missing[0]}")
     problems = ["This backup is incomplete.", *manifest.faults] if manifest.faults else []
@@ -57,7 +72,10 @@ def verify_backup(root: str, wanted: Sequence[str], tally: Tally) -> int:
                 problems.append(problem)
         except damage.Outage as outage:
             outages.append(str(outage))
-    for line in [*tally.summary_lines(), *problems, *outages]:
+    totals = tally.summary_lines()
+    if manifest.is_cluster:
+        totals = [f"Read the metadata and {plural(tally.counts[State.INTACT], 'intact block')}."]
+    for line in [*totals, *problems, *outages]:
         tally.progress.say(line)
     if problems:
         return 1

@@ -30,6 +30,13 @@ def check_node_id(report: dict[str, Any], root: str) -> None:
         )
 
 
+def version_name(bucket: str, key: str, version_id: str) -> str:
+    """Return how messages name a version that a cluster stores."""
+    if bucket == zs3.UPLOADS:
+        return f"a part of an incomplete multipart upload ({key})"
+    return object_name(bucket, key, "" if version_id == "null" else version_id)
+
+
 def is_checking(cluster: dict[str, Any]) -> bool:
     """Return whether a node that is online has not finished checking its blocks."""
     online = [node for node in cluster["nodes"] if node["state"] == "online"]
@@ -81,10 +88,7 @@ def verify_cluster(client: AdminClient) -> int:
     cluster = check_blocks(client)
     lost = client.lost_objects()
     for each in lost["objects"]:
-        version = "" if each["version_id"] == "null" else each["version_id"]
-        name = object_name(each["bucket"], each["key"], version)
-        if each["bucket"] == zs3.UPLOADS:
-            name = f"a part of an incomplete multipart upload ({each['key']})"
+        name = version_name(each["bucket"], each["key"], each["version_id"])
         print(printable(f"lost: {name}: {plural(each['lost_blocks'], 'block')} without a copy"))
     reasons = doubts(cluster, lost)
     if lost["objects"]:

@@ -185,16 +185,14 @@ def test_a_destination_that_is_unmounted_during_a_run_gets_no_backup(home, event
     assert code == 0 and step > 1
 
 
-def test_overlapping_directories_clusters_and_backups_are_rejected(home):
+def test_overlapping_directories_and_backups_are_rejected(home):
     assert home.back_up() == 0
     (home.top / "node").mkdir()
-    (home.top / "node/.node_id").touch()
     (home.data / "linked").symlink_to(home.top / "node")
     for arguments, advice in (
         ([home.data / "photos", home.data], "overlap"),
         ([home.top / "node", home.data], "overlap"),
         ([home.destination, home.data, f"--include={home.top}"], "overlap"),
-        ([home.destination, home.top / "node"], "cluster/guide.md#back-up-a-cluster"),
         ([home.destination, home.backups()[0]], "itself a backup"),
         ([home.destination, home.top / "missing"], "not a zs3 data directory"),
     ):

@@ -108,7 +108,7 @@ def first_release_with_takeover(directory):
 
 def released_command(commit, directory):
     """Unpack a release, and return its command."""
-    names = ("zs3.py", "tools", ":!tools/tests")
+    names = ("zs3*.py", "tools", ":!tools/tests")
     with zipfile.ZipFile(io.BytesIO(git("archive", "--format=zip", commit, *names))) as archive:
         archive.extractall(directory / "release")
     return [sys.executable, str(directory / "release/zs3.py")]
