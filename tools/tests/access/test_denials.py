@@ -3,6 +3,7 @@
 1. Adding a Deny never allows more.
 2. A Deny with an Allow's own actions and resources cancels that Allow, whichever of the client's
    policies each is in.
+3. A Deny that is about other objects takes nothing away, and a repeated statement changes nothing.
 
 For a long run, set DENIAL_CASES=100. DENIAL_RELEASE=9ad82b1 tests that commit instead."""
 
@@ -22,7 +23,16 @@ from support.access_matrix import is_denied, tables_of
 from support.checksums import md5_base64
 from support.client import Client
 from support.commands import ZS3, started
-from support.minio_policies import PROBES, VERSIONING, Probe, policy_of, random_statement, statement
+from support.minio_policies import (
+    OBJECT_ACTIONS,
+    PROBES,
+    VERSIONING,
+    Probe,
+    policy_of,
+    random_statement,
+    random_statements,
+    statement,
+)
 from support.minio_volumes import Old
 from support.real_minio import released_command
 from support.sessions import SessionClient, request_session
@@ -250,7 +260,32 @@ def test_adding_a_deny_never_allows_more(subject, name):
 
 
 @pytest.mark.slow
-def test_both_laws_hold_for_an_imported_policy(program, tmp_path):
+@pytest.mark.parametrize("name", KINDS)
+@pytest.mark.parametrize("subject", ["zs3"], indirect=True)
+def test_an_unrelated_deny_and_a_repeated_statement_change_nothing(subject, name):
+    """The other laws would also hold for a server that denies too much."""
+    kind = KINDS[name]
+    rng = random.Random(name)
+    checked = 0
+    for _ in range(100 * CASES):
+        bucket = rng.choice(["versioned", "plain"])
+        policies = {place: random_statements(rng) for place in kind.policies}
+        place = rng.choice([*kind.policies, "bucket"])
+        own = policies.get(place, [])
+        actions = " ".join(rng.sample(OBJECT_ACTIONS.split(), 3))
+        changed = [*own, *rng.sample(own, min(len(own), 1)), statement("Deny", actions, "@/unused")]
+        rng.shuffle(changed)
+        after = subject.allowed(kind, bucket, policies | {place: changed})
+        if after:
+            assert after == subject.allowed(kind, bucket, policies), (policies, place, changed)
+            checked += 1
+        if checked == CASES:
+            return
+    pytest.fail("too few of the generated policies allowed anything")
+
+
+@pytest.mark.slow
+def test_the_laws_hold_for_an_imported_policy(program, tmp_path):
     rng = random.Random(0)
     old = Old(tmp_path)
     cases = {}
@@ -261,6 +296,7 @@ def test_both_laws_hold_for_an_imported_policy(program, tmp_path):
             "allow": [NOTHING, allow],
             "cancelled": [NOTHING, allow, allow | {"Effect": "Deny"}],
             "denied": [NOTHING, allow, plain_statement(rng, "Deny")],
+            "repeated": [NOTHING, allow, allow, NOTHING | {"Effect": "Deny"}],
         }
         for name, statements in cases[number].items():
             bucket = f"{name}-{number}"
@@ -277,6 +313,7 @@ def test_both_laws_hold_for_an_imported_policy(program, tmp_path):
             allowed = {name: allowed_requests(s3, f"{name}-{number}") for name in policies}
             assert allowed["cancelled"] <= allowed["none"], policies
             assert allowed["denied"] <= allowed["allow"], policies
+            assert allowed["repeated"] == allowed["allow"], policies
             has_effect |= allowed["allow"] > allowed["none"]
     assert has_effect
 

@@ -4,6 +4,7 @@ import ipaddress
 import json
 import random
 import re
+from pathlib import Path
 
 import boto3
 import pytest
@@ -342,7 +343,9 @@ CONDITIONS = [
     ("IpAddress", "aws:SourceIp", ["10.0.0.0/8", "192.0.2.7"]),
     ("NotIpAddress", "aws:SourceIp", ["10.1.0.0/16"]),
     ("StringEquals", "aws:username", ["ann"]),
+    ("StringEquals", "aws:Referer", ["http://bob/", "http://bob/", "http://ann/page"]),
     ("StringNotEquals", "aws:username", ["bob", "w*"]),
+    ("StringNotEquals", "aws:Referer", ["http://bob/", "http://bob/"]),
     ("StringLike", "aws:Referer", ["http://${aws:username}/*"]),
     ("StringNotLikeIfExists", "aws:Referer", ["*ann*"]),
     ("StringEqualsIgnoreCase", "aws:Referer", ["HTTP://BOB/"]),
@@ -353,11 +356,13 @@ CONDITIONS = [
 
 def random_statement(rng):
     made = {"Effect": rng.choice(["Allow", "Allow", "Deny"])}
-    made[rng.choice(["Action", "Action", "NotAction"])] = rng.sample(ACTIONS, rng.randint(1, 2))
-    names = [ARN + name for name in rng.sample(RESOURCES, rng.randint(1, 3))]
+    made[rng.choice(["Action", "Action", "NotAction"])] = rng.choices(ACTIONS, k=rng.randint(1, 2))
+    names = [ARN + name for name in rng.choices(RESOURCES, k=rng.randint(1, 3))]
     made[rng.choice(["Resource", "Resource", "NotResource"])] = names
-    chosen = rng.sample(CONDITIONS, rng.choice([0, 0, 1, 2]))
-    return made | {"Condition": {operator: {key: values} for operator, key, values in chosen}}
+    made["Condition"] = {}
+    for operator, key, values in rng.sample(CONDITIONS, rng.choice([0, 0, 1, 2, 3])):
+        made["Condition"].setdefault(operator, {})[key] = values  # an operator can have two keys
+    return made
 
 
 def model_like(pattern, text, user):
@@ -403,6 +408,8 @@ def random_policy(rng, accept, with_principals):
     """Return the first random policy that the server accepts, and what accept() returned."""
     while True:
         statements = [random_statement(rng) for _ in range(rng.randint(1, 3))]
+        if rng.random() < 0.3:  # the same statement again, perhaps with the other effect
+            statements.append(statements[0] | {"Effect": rng.choice(["Allow", "Deny"])})
         for each in statements if with_principals else ():
             each["Principal"] = rng.choice(["*", "*", {"AWS": "ann"}, {"AWS": "wes"}])
         try:
@@ -447,14 +454,17 @@ def test_random_bucket_and_session_policies_agree_with_the_model(server, users, 
             expected = "Deny" not in effects and (user == "wes" or "Allow" in effects)
             headers = {"x-forwarded-for": address} | ({"referer": referer} if referer else {})
             path = "/home/" + key.replace("[", "%5B").replace("]", "%5D")
+            body = str(len(outcomes)).encode() if method == "PUT" else b""
             if is_temporary:
                 expected &= model_effects(session, *asked) == {"Allow"}
-                answer = limited.request(method, path, headers=headers | token)
+                answer = limited.request(method, path, body=body, headers=headers | token)
             elif user:
-                answer = users[user].request(method, path, headers=headers)
+                answer = users[user].request(method, path, body=body, headers=headers)
             else:
-                answer = users["ann"].unsigned(method, path, headers)
+                answer = users["ann"].unsigned(method, path, headers, body)
             assert answer.status == (200 if expected else 403), (policy, session, asked)
+            if body:  # only the disk can say what was stored, since a policy may deny every read
+                assert (Path(server.data_dir, "home", key).read_bytes() == body) == expected
             outcomes.append(expected)
         limited.close()
     assert 0.1 < sum(outcomes) / len(outcomes) < 0.9
