@@ -7,10 +7,12 @@ import contextlib
 import hashlib
 import hmac
 import http.client
+import json
 import random
 import re
 import shutil
 import subprocess
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -19,7 +21,9 @@ import zs3
 from planted_bugs.sources import definitions
 from support.boto import raw_client
 from support.docs import code_blocks, read
+from support.minio_policies import VERSIONING
 from support.sections import PARTS, SOURCE, load, serving
+from support.servers import Server
 from support.signatures import ADMIN, Signer, query_string
 
 TOUR = "docs/reading.md"
@@ -142,6 +146,97 @@ def test_the_short_verifier_agrees_with_the_real_verifier():
     assert 50 < sum(verdicts) < 250
 
 
+CLIENTS = {"": "anyone", "ann": "anyone", "bob": "reader", "wes": "writer", "root": "admin"}
+KEYS = ("a", "b/c.txt", "b.txt")
+PATTERNS = {
+    "Action": ["s3:*", "s3:Get*", "s3:GetObject", "s3:*Object", "s3:ListBucket", "s3:*Version"],
+    "Resource": [f"arn:aws:s3:::photos{end}" for end in ("", "/*", "/b/*", "/?", "/*.txt")],
+}
+REQUESTS = {  # an action -> its method and its query
+    "s3:GetObject": ("GET", ""),
+    "s3:GetObjectVersion": ("GET", "versionId=null"),
+    "s3:GetObjectTagging": ("GET", "tagging="),
+    "s3:PutObject": ("PUT", ""),
+    "s3:DeleteObject": ("DELETE", ""),
+    "s3:DeleteObjectVersion": ("DELETE", "versionId=null"),
+    "s3:ListBucket": ("GET", ""),
+}
+
+
+def random_statement(rng):
+    principal = rng.choice(["*", "*", {"AWS": "ann"}, {"AWS": ["bob", "root"]}])
+    statement = {"Effect": rng.choice(["Allow", "Deny"]), "Principal": principal}
+    for name, patterns in PATTERNS.items():
+        chosen = rng.choice([rng.choice(patterns), rng.sample(patterns, 2)])
+        statement[rng.choice([name, name, f"Not{name}"])] = chosen
+    for key in rng.sample(["aws:Referer", "aws:username"], rng.choice([0, 0, 1, 2])):
+        parts = ["String"], ["", "Not"], ["Equals", "Like"], ["", "IfExists"]
+        tests = statement.setdefault("Condition", {}).setdefault(
+            "".join(map(rng.choice, parts)), {}
+        )
+        tests[key] = rng.choice(["ann", "a*", ["bob", "ann"]])
+    return statement
+
+
+def decision_of(root, user, action, resource, facts):
+    """Send a request, and return the server's decision in the words of the tour's evaluator."""
+    method, query = REQUESTS[action]
+    headers = {"referer": facts["aws:Referer"]} if facts["aws:Referer"] else {}
+    if user:
+        with contextlib.closing(root.using((CLIENTS[user], user, "secret-key"))) as s3:
+            answer = s3.request(method, f"/{resource}", query, headers=headers)
+    else:
+        answer = root.unsigned(method, f"/{resource}?{query}", headers)
+    if answer.status < 300:
+        return "allowed"
+    message = answer.text("Message")
+    if denial := re.search(rf"The bucket policy denies {action}\. See (statement \d)", message):
+        return f"denied by {denial[1]}"
+    cause = f"The role {CLIENTS[user]} does not allow it" if user else "The request is anonymous"
+    return "no grant" if cause in message else message
+
+
+def random_request(rng, user):
+    action = rng.choice([*REQUESTS])
+    key = "" if action == "s3:ListBucket" else f"/{rng.choice(KEYS)}"
+    facts = {"aws:Referer": rng.choice([None, "ann", "abc"]), "aws:username": user or None}
+    return user, action, f"photos{key}", facts
+
+
+def test_the_short_evaluator_agrees_with_the_server_on_the_decision_and_the_reason(
+    capsys, tmp_path
+):
+    [source] = code_blocks(TOUR, "python", "def decide")
+    assert f"An evaluator in {len(source.splitlines())} lines" in read(TOUR)
+    names = {}
+    exec(source, names)
+    assert source.endswith(f"# {capsys.readouterr().out}")
+    for role, patterns in zs3.ROLES.items():
+        assert {each.removeprefix("s3:") for each in names["ROLES"][role]} == {*patterns.split()}
+    rng = random.Random(0)
+    outcomes = Counter()
+    acl = ",".join(f"{role}:{user}:secret-key" for user, role in CLIENTS.items() if user)
+    # A server of zs3.start() would give anonymous clients no reason.
+    options = f"--acl={acl}", "--bucket=photos", "--no-fsync", "--workers=1"
+    with Server(*options, data=tmp_path) as server:
+        root = server.client("photos", ("admin", "root", "secret-key"))
+        root.on_bucket("PUT", "versioning", VERSIONING.replace(b"Enabled", b"Suspended")).ok()
+        for _ in range(60):
+            root.on_bucket("DELETE", "policy").ok()
+            for key in KEYS:
+                root.put(key).ok()
+            statements = [random_statement(rng) for _ in range(rng.randint(1, 3))]
+            text = json.dumps({"Statement": statements}).encode()
+            if b"MalformedPolicy" in root.on_bucket("PUT", "policy", text).body:
+                continue  # an action fits none of its resources
+            requests = [random_request(rng, user) for user in [*CLIENTS] * 2]
+            for request in sorted(requests, key=lambda each: "Delete" in each[1]):
+                expected = names["decide"](statements, CLIENTS[request[0]], *request)
+                assert decision_of(root, *request) == expected, (statements, request)
+                outcomes[expected.partition(" ")[0]] += 1
+    assert min(outcomes[word] for word in ("allowed", "denied", "no")) > 30
+
+
 def curl_prints_headers() -> bool:
     """Whether there is a shell, and a curl that knows --write-out %header{NAME}."""
     if not (shutil.which("sh") and shutil.which("curl")):
@@ -159,7 +254,7 @@ def test_the_requests_of_the_code_tour_get_the_responses_that_it_describes(tmp_p
         output = subprocess.check_output(["sh", "-ec", script], cwd=tmp_path, text=True)
         assert Path(server.data_dir, "photos/big.bin").read_bytes() == bytes(5 << 20) + b"meow\n"
     errors = re.findall("<Code>(.*?)</Code>", output)
-    assert errors == ["SignatureDoesNotMatch", "NoSuchKey", "NoSuchKey"]
+    assert errors == ["SignatureDoesNotMatch", "NoSuchKey", "NoSuchKey", "AccessDenied"]
     pages = re.findall("<ListBucketResult.*?</ListBucketResult>", output)
     assert [re.findall("<(?:Key|CommonPrefixes><Prefix)>(.*?)<", page) for page in pages] == [
         ["2026/cat.txt", "2026/dog.txt", "2026/may/owl.txt", "index.txt"],
@@ -169,4 +264,7 @@ def test_the_requests_of_the_code_tour_get_the_responses_that_it_describes(tmp_p
         ["2026/may/owl.txt", "index.txt"],
     ]
     assert "meow" in output.rpartition("</CompleteMultipartUploadResult>")[2]
-    assert output.rstrip().endswith("onetwo")
+    allowed, _, denied = output.rpartition("<?xml")
+    assert allowed.endswith("onetwomeow")
+    reason = "The bucket policy denies s3:GetObject. See statement 2."
+    assert reason in denied and reason in read(TOUR)
