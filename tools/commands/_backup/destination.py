@@ -58,14 +58,14 @@ class Destination:
         kind, point, _ = zs3.find_mount(self.path)
         return [kind, point]
 
-    def check_disk(self, root: str, record: records.Record) -> None:
+    def check_same_disk(self, root: str, record: records.Record) -> None:
         """Check that this is the disk that received the earlier backups."""
         backups = list_backups(self.path)
-        is_unused = not backups and not os.path.exists(f"{self.path}/{LOCK}")
+        is_emptied = record.runs and not backups and not os.path.exists(f"{self.path}/{LOCK}")
         # A mount point can have older backups below it, from before the disk was first mounted.
         has_last = any(each.manifest and each.manifest.started == record.saved for each in backups)
         is_other_disk = record.mount not in ([], self.mount()) and not has_last
-        if record.runs and (is_unused or is_other_disk):
+        if is_emptied or is_other_disk:
             raise ValueError(
                 f"the earlier backups are not in {self.path}. Mount their disk. To start again on a"
                 f" new disk, run `rm {shlex.quote(records.record_path(root, self.path))}`"

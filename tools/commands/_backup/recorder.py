@@ -46,13 +46,16 @@ class Recorder:
     def _begin(self) -> None:
         record = self.read()
         record.attempted = record.attempted if record.is_regular else time.time()
-        record.failure = record.unfinished or record.failure
-        record.unfinished = self._failure("it was killed, or the machine stopped")
+        record.failure = record.failure_if_killed or record.failure
+        record.failure_if_killed = self._failure("it was killed, or the machine stopped")
         records.save_record(self._root, record)
 
-    def add_backup(self, manifest: Manifest, mount: list[str]) -> None:
-        """Note that the run has made a backup on a file system."""
-        self._backup_fields = {"runs": manifest.schedule, "saved": manifest.started, "mount": mount}
+    def add_mount(self, mount: list[str]) -> None:
+        """Note the file system to which the run writes."""
+        self._backup_fields["mount"] = mount
+
+    def add_backup(self, manifest: Manifest) -> None:
+        self._backup_fields |= {"runs": manifest.schedule, "saved": manifest.started}
         if not manifest.faults:
             self._backup_fields["finished"] = manifest.started
 
@@ -68,9 +71,10 @@ class Recorder:
         record = dataclasses.replace(self.read(), **self._backup_fields)
         record.attempted = time.time()
         record.failure = failure
-        record.unfinished = ""
+        record.failure_if_killed = ""
         try:
             records.save_record(self._root, record)
         except OSError as error:
-            message = f"`zs3 status` won't show this result: {describe(error)}"
+            message = f"`zs3 status` won't show this result: cannot write to {self._root}"
+            message += f": {error.strerror}"
             print(f"zs3 backup: {printable(message)}.", file=sys.stderr)

@@ -59,19 +59,12 @@ def identity_of_place(root: str) -> Identity:
 
 
 def is_locked_by_others(path: str) -> bool:
-    """Like zs3.is_locked, but also for a directory, and for a file that this user may only read."""
+    """Like zs3.is_locked, but also for a file that this user may only read."""
     try:
-        descriptor = os.open(path, os.O_RDONLY)
-    except OSError:  # its server has just stopped
-        return False
-    try:
-        # On NFS, an exclusive lock on a file needs the permission to write.
-        kind = zs3.fcntl.LOCK_EX if os.path.isdir(path) else zs3.fcntl.LOCK_SH
-        zs3.fcntl.flock(descriptor, kind | zs3.fcntl.LOCK_NB)
+        with open(path, "rb") as file:
+            zs3.fcntl.flock(file, zs3.fcntl.LOCK_SH | zs3.fcntl.LOCK_NB)
     except OSError as error:
         return isinstance(error, BlockingIOError)
-    finally:
-        os.close(descriptor)
     return False
 
 
@@ -95,8 +88,8 @@ class Record:
     failure: str = ""  # what the last run reported, unless it was faultless
     runs: list[float] = field(default_factory=list)  # a backup's time for each of the last days
     saved: float | None = None  # when the last backup was taken, even if it is incomplete
-    mount: list[str] = field(default_factory=list)  # the file system that received that backup
-    unfinished: str = ""  # during a run: the failure that the server reports if the run is killed
+    mount: list[str] = field(default_factory=list)  # the file system to which the last run wrote
+    failure_if_killed: str = ""  # during a run. The server reports it once the run's lock is gone
 
     def with_run(self, moment: float) -> list[float]:
         """Return `runs` after a backup at this time, whether or not that backup is complete."""
@@ -151,7 +144,7 @@ def warnings_for(record: Record, path: str, is_only: bool) -> Iterator[dict[str,
     due = record.attempted + record.patience_seconds()
     if record.failure:
         yield {"from": 0, "until": None, "text": f"{record.failure} {retire}"}
-    elif record.unfinished and not record.is_regular:
+    elif record.failure_if_killed and not record.is_regular:
         yield {
             "from": due,
             "until": None,
@@ -160,7 +153,10 @@ def warnings_for(record: Record, path: str, is_only: bool) -> Iterator[dict[str,
     elif record.is_regular or is_only:
         date = time.strftime("%Y-%m-%d", time.gmtime(record.finished or record.runs[-1]))
         text = f"Backups to {place} have stopped: the last is from {date}. Check the job that runs"
-        end = None if record.is_regular else record.attempted + ONE_OFF_SECONDS
+        is_one_off = (
+            record.saved and not record.is_regular
+        )  # a restored directory has no backup yet
+        end = record.attempted + ONE_OFF_SECONDS if is_one_off else None
         yield {"from": due, "until": end, "text": f"{text} `zs3 backup`. {retire}"}
     text = f"The last backup to {place} is dated in the future. Check the clock, and back up again."
     yield {"from": 0, "until": record.attempted - DAY_SECONDS, "text": text}

@@ -1,7 +1,8 @@
 """Decide which backups have expired.
 
 One rule is applied twice: to all backups, so that a lasting fault doesn't fill the disk, and to the
-complete backups alone, so that only a complete backup expires another complete backup.
+complete backups alone, so that only a complete backup expires another complete backup. The rule
+keeps the last days, weeks and months, and the last backup of a directory that has been replaced.
 """
 
 from __future__ import annotations
@@ -53,20 +54,23 @@ def retained(series: Sequence[Backup], retention: Retention) -> list[Backup]:
 def last_periods(series: Sequence[Backup], period: str, count: int) -> Iterator[list[Backup]]:
     """Yield the backups of each of a series' last `count` periods.
 
-    A period after today comes from a wrong clock. It is yielded too, but doesn't count.
+    A period after the believed date comes from a wrong clock. It is yielded too, but doesn't count.
     """
     periods = defaultdict(list)
     for backup in series:
         periods[backup.date.strftime(period)].append(backup)
-    current = today(series).strftime(period) if series else ""
+    current = believed_date(series).strftime(period) if series else ""
     last = sorted((name for name in periods if name <= current), reverse=True)[:count]
     for name, backups in periods.items():
         if name in last or name > current:
             yield backups
 
 
-def today(series: Sequence[Backup]) -> datetime.date:
-    """Return the date of a series' newest backup, unless the clock has just jumped forwards."""
+def believed_date(series: Sequence[Backup]) -> datetime.date:
+    """Return the date of a series' newest backup, but at most LONGEST_STEP after the date before.
+
+    So a single run that is dated years ahead opens no new period, and expires no backup.
+    """
     *earlier, newest = (backup.date for backup in series)
     previous = max((date for date in earlier if date <= newest), default=newest)
     return previous + min(newest - previous, LONGEST_STEP)

@@ -36,7 +36,7 @@ class Standalone:
         check_lineage(self._root, destination, last)
         check_not_a_copy(self._root, destination, last)
         check_not_emptied(self._root, path, last)
-        return self._identity(last.lineage)
+        return self._identity(last.lineage)._replace(lineage=last.lineage)
 
     def _identity(self, lineage: str) -> records.Identity:
         if identity := records.read_identity(self._root):
@@ -48,10 +48,9 @@ class Standalone:
 
     def idle_state(self) -> str:
         """Each server adds a file to .locks when it starts, and removes it when it stops."""
-        locks = f"{self._root}/.locks"
-        if records.is_served(self._root) or records.is_locked_by_others(locks):  # by --read-only
+        if records.is_served(self._root):
             return ""
-        return str(os.stat(locks).st_mtime_ns)
+        return str(os.stat(f"{self._root}/.locks").st_mtime_ns)
 
     def copy_to(self, contents: Contents) -> None:
         directory = os.stat(self._root)
@@ -60,10 +59,21 @@ class Standalone:
             raise ValueError(f"{self._root} was unmounted or replaced meanwhile. Check its disk")
 
 
+def is_abandoned(manifest: Manifest, backups: Sequence[Backup]) -> bool:
+    """Return whether no server has used a directory since a backup of an earlier day.
+
+    Then the directory is idle, and in the same idle state as during that backup. A server with
+    --read-only doesn't count, because it may serve an old directory beside its replacement.
+    """
+    today = manifest.started // records.DAY_SECONDS * records.DAY_SECONDS
+    states = {each.idle_state for *_, each in backups if each and each.started < today}
+    return manifest.idle_state != "" and manifest.idle_state in states
+
+
 def check_lineage(root: str, destination: str, last: Manifest) -> None:
     """Reject a directory that is neither the last backup's directory, nor a copy or a restore."""
-    identity = records.read_identity(root) or records.identity_of_place(root)
-    if identity.lineage != last.lineage:
+    identities = records.read_identity(root), records.identity_of_place(root)
+    if last.lineage not in {each.lineage for each in identities if each}:
         raise ValueError(
             f"{destination} has the backups of another data directory, which was at"
             f" {last.data_dir}. If {root} was emptied or replaced, run `zs3 restore-backup`."

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
+from collections.abc import Iterator
 
 import zs3
 
@@ -17,6 +19,22 @@ from .copier import Copier
 from .errors import describe
 from .reader import is_mount_point
 from .summaries import Summary
+
+
+@contextlib.contextmanager
+def naming_long_paths(omitted: list[str]) -> Iterator[None]:
+    """Collect the paths that zs3's listings skip, with only a warning, as too long for a key."""
+
+    def collect(record: logging.LogRecord) -> bool:
+        if record.msg == zs3.TOO_LONG and isinstance(record.args, tuple):
+            omitted.append(f"{record.args[0]}, because that path is too long")
+        return True
+
+    zs3.LOG.addFilter(collect)
+    try:
+        yield
+    finally:
+        zs3.LOG.removeFilter(collect)
 
 
 class StandaloneBackup:
@@ -36,8 +54,9 @@ class StandaloneBackup:
             disks.make_directories(self._target, name)
         buckets = self._source.bucket_names()
         self._note_omissions(buckets)
-        for bucket in buckets:
-            self._add_bucket(bucket)
+        with naming_long_paths(self._manifest.omitted):
+            for bucket in buckets:
+                self._add_bucket(bucket)
         self._note_bad_objects()
         self._add_server_files()
         self._manifest.omitted += [

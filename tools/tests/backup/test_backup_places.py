@@ -18,7 +18,6 @@ from support.backed_up import (
     inside,
     tree,
 )
-from support.commands import ZS3, started
 from support.mounts import private_mounts
 from support.recovery import run_command
 from support.users import Admin
@@ -114,11 +113,8 @@ def test_a_server_that_is_stopped_for_each_backup_raises_no_alarm(home):
         assert home.next_night() == 0
 
 
-@pytest.mark.slow
-def test_a_read_only_server_counts_as_a_user_of_its_directory(home):
-    home.stop()
-    with started(*ZS3, f"--data-dir={home.data}", "--port=0", "--read-only"):
-        assert [home.next_night() for _ in range(3)] == [0, 0, 0]
+def test_a_read_only_server_does_not_hide_that_its_directory_is_abandoned(home):
+    home.start(read_only=True)
     assert [home.next_night() for _ in range(2)] == [0, 1]
 
 
@@ -130,7 +126,17 @@ def test_a_data_disk_that_is_read_only_is_backed_up_repeatedly_and_after_its_rep
         for _ in range(2):
             code, output = in_child(*arguments, prepare=inside(mounts))
             assert code == 0 and "won't show this result" in output
+    (home.top / "second").mkdir()
+    assert run_command(backup, f"{home.top}/second", f"--data-dir={home.data}")[0] == 0
     assert home.back_up() == 0 and home.restore(source=home.backups()[0]) == 0
+
+
+def test_a_first_run_that_fails_still_remembers_its_disk(home):
+    arguments = backup, home.destination, f"--data-dir={home.data}"
+    with private_mounts() as mounts:
+        mounts.run("mount", "-t", "tmpfs", "-o", "size=4k", "nas", home.destination)
+        assert in_child(*arguments, prepare=inside(mounts))[0] == 2
+    assert home.back_up() == 2 and "Mount their disk" in home.output
 
 
 @pytest.mark.parametrize("is_copied", [False, True])

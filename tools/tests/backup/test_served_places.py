@@ -19,6 +19,7 @@ PLACES = {
     "other/site/deep/restored": True,
     "other/linked/restored": True,
     "disk/restored": True,  # the disk of the bucket `linked`
+    "pictures/restored": True,  # another bucket's directory, on the same disk
     "link-to-other/restored": True,
     "other/.hidden": False,
     "other/No_Bucket": False,
@@ -53,25 +54,31 @@ def exit_status(command, arguments):
 def test_a_place_is_rejected_exactly_if_another_server_would_serve_it(home, command, place):
     disk = home.other_disk()
     (home.top / "other").mkdir()
+    (home.top / "pictures").mkdir()
+    (home.top / "other/pictures").symlink_to("../pictures")
     for name, target in ("other/linked", disk), ("disk", disk), ("link-to-other", "other"):
         (home.top / name).symlink_to(target)
     with contextlib.ExitStack() as stack:
         _, s3 = serve(stack, home.top / "other", bucket="site")
         s3.on_bucket("HEAD", bucket="linked").ok()
+        s3.on_bucket("HEAD", bucket="pictures").ok()
     path = home.top / place
     code = exit_status(command, arguments_of(command, home, path))
     assert code == (2 if PLACES[place] else 0)
     assert bool(tree(path)) != PLACES[place]
 
 
-@pytest.mark.parametrize("is_configured", [False, True])
-def test_a_bucket_that_is_a_link_within_one_disk_gets_no_restore(home, is_configured):
+@pytest.mark.parametrize("is_marked", [False, True])
+def test_a_bucket_that_is_a_link_within_one_disk_gets_no_restore(home, is_marked):
     (home.top / "pictures").mkdir()
     (home.data / "linked").symlink_to(home.top / "pictures")
-    home.client("linked", is_versioned=is_configured)
+    home.client("linked")
     assert home.back_up() == 0
-    if is_configured:  # so nothing but its own mark tells
+    home.stop()
+    if is_marked:  # so nothing but its own mark tells
         home.lose_data()
+    for name in () if is_marked else os.listxattr(home.top / "pictures"):
+        os.removexattr(home.top / "pictures", name)
     assert home.restore(into=home.top / "pictures/new") == 2 and "secret keys" in home.output
     assert os.listdir(home.top / "pictures") == []
 
