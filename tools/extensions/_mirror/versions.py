@@ -126,9 +126,12 @@ class VersionsJob:
         missing: list[Version] = []
         copies: list[tuple[Version, Version]] = []
         start = 0  # the position after the last copy
+        written = {change.version for change in self.job.requests}
         for version in local:
             # Versions can look alike, so a copy cannot be older than a version that it skips.
             earliest = int(missing[-1].info.modified) if missing else 0
+            if version.id in written and not version.is_marker:  # nor than the client's upload
+                earliest = int(version.info.modified)
             later = (at for at in range(start, len(remote)) if remote[at].info.modified >= earliest)
             found = next((at for at in later if self._is_copy(version, remote[at])), None)
             follows_marker = bool(copies) and copies[-1][0].is_marker and not missing
