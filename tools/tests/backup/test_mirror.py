@@ -609,7 +609,8 @@ def test_the_nodes_of_a_cluster_end_with_the_last_change(pair: Pair) -> None:
 
 
 def change_at_random(s3: Client, dice: random.Random, written: list[tuple[str, bytes]]) -> None:
-    key, body = f"d{dice.randrange(3)}/{dice.randrange(20)}", dice.randbytes(dice.randint(8, 9000))
+    key = f"d{dice.randrange(3)}/{dice.randrange(20)}"
+    body = dice.choice([b"the same", dice.randbytes(dice.randint(8, 9000))])
     kind = dice.choice(["put"] * 4 + ["delete", "delete", "copy", "tag", "parts"])
     if kind == "put":
         s3.put(key, body, x_amz_meta_first=str(body[0]), x_amz_tagging=f"n={body[1]}").ok()

@@ -326,6 +326,7 @@ def test_no_response_is_wrong_while_nodes_fail_one_at_a_time(cluster: Cluster, s
     def read(name: str) -> None:
         found = cluster.objects(name)
         assert all(found.get(key, "") in texts for key, texts in possible.items())
+        assert found.keys() <= possible.keys()
 
     for number in range(80):
         cluster.run(pick.choice([0, 1, 20]))
@@ -341,7 +342,8 @@ def test_no_response_is_wrong_while_nodes_fail_one_at_a_time(cluster: Cluster, s
             for name in {*"abc"} - {*cluster.stores}:
                 cluster.start(name, "--gc-grace=1s", "--tombstone-grace=60s")
         elif event < 0.7:
-            text, is_done = pick.choice(["", f"{number}", f"{number}" * 5000]), False
+            text = pick.choice(["", f"{number}", f"{number}" * 5000, "shared block" * 500])
+            is_done = False
             with contextlib.suppress(S3Error):
                 is_done = cluster.put(at, key, text) if text else not cluster.delete(at, key)
             possible[key] = {text} if is_done else {text, *possible[key]}

@@ -267,7 +267,8 @@ def test_a_webhook_gets_the_fields_of_MinIO(tmp_path: Path, receiver: Receiver) 
 
 def change_at_random(s3: Any, dice: random.Random, versions: list[Any]) -> None:
     """Change the bucket `photos`. `versions` are those of a recent list."""
-    place, body = {"Bucket": "photos", "Key": f"k {dice.randrange(12)}"}, dice.randbytes(3)
+    place = {"Bucket": "photos", "Key": f"k {dice.randrange(12)}"}
+    body = dice.choice([b"same", dice.randbytes(3)])
     named = dice.choice(versions or [{"Key": "k", "VersionId": "null"}])
     kind = dice.choice(["put"] * 4 + ["copy", "parts", "delete", "many", "version", "tag", "fail"])
     if kind in ("put", "fail"):

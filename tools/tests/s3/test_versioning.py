@@ -438,7 +438,7 @@ KEYS = ["a", "a/b", "a/b/c", "a-b", "dir/", "dir/x", "b//x", "b/x", "/c", "é", 
 def test_random_requests_have_the_results_of_the_model(s3: Client, seed: int) -> None:
     dice, model = random.Random(seed), Model()
     for number in range(100):
-        key, body = dice.choice(KEYS), b"x" * number
+        key, body = dice.choice(KEYS), b"x" * dice.choice([1, number])
         known = [(key, version) for key in model.keys for version, _ in model.keys[key]]
         act = dice.random()
         if act < 0.06:

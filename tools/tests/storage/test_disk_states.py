@@ -349,8 +349,9 @@ def test_random_mounts_restarts_and_requests_agree_with_a_model(new_machine, lay
                 shutil.rmtree(path, ignore_errors=True)
             time.sleep(1.1)  # the server looks for its temporary directory once a second
         elif step == "put":
-            assert machine.usb.put(key, b"%d" % number).status in expected
-            objects |= {key: b"%d" % number} if is_mounted else {}
+            body = chance.choice([b"same", b"%d" % number])
+            assert machine.usb.put(key, body).status in expected
+            objects |= {key: body} if is_mounted else {}
         else:
             assert machine.usb.delete(key).status in expected
             objects = {

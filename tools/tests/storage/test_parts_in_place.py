@@ -371,7 +371,10 @@ def random_upload(server, seed):
     sizes = random_sizes(choose)
     numbers = [*sizes, *choose.choices([*sizes], k=choose.choice([0, 0, 1, 3]))]
     choose.shuffle(numbers)
-    attempts = [(n, choose.randbytes(sizes[n]), choose.random() < 0.1) for n in numbers]
+    # A client that retries a part sends the same content again.
+    usual = {n: choose.randbytes(size) for n, size in sizes.items()}
+    contents = [choose.choice([usual[n], choose.randbytes(sizes[n])]) for n in numbers]
+    attempts = [(n, each, choose.random() < 0.1) for n, each in zip(numbers, contents, strict=True)]
 
     def send(attempt):
         number, content, is_spoiled = attempt

@@ -91,7 +91,8 @@ class Writer:
                 self.acknowledgements.release()
 
     def new_body(self):
-        return self.dice.randbytes(self.dice.choice((8, 3000, 200_000)))
+        size = self.dice.choice((8, 3000, 200_000))
+        return self.dice.choice([b"same", self.dice.randbytes(size), self.dice.randbytes(size)])
 
     def new_headers(self):
         size = self.dice.choice((1, 1, 5000))  # on ext4, large metadata needs a sidecar file
@@ -267,7 +268,8 @@ def cut_power(kind, point, seed, bug=""):
             for writer in writers:
                 with writer.connected(server):
                     writer.check()
-            with contextlib.closing(server.client()) as s3:
+            with contextlib.closing(server.client("plain")) as s3:
+                assert set(s3.keys()) <= {key for writer in writers for key in writer.keys}
                 assert json.loads(s3.request("GET", "/_zs3/status").body)["problems"] == []
 
 

@@ -290,8 +290,12 @@ class World:
 
     # --- Requests ---
 
+    def new_body(self) -> bytes:
+        return self.dice.choice([b"same", b"%d" % self.number])
+
     def put(self, key: str) -> None:
-        self.add(key, self.bucket.put(key, b"%d" % self.number), b"%d" % self.number)
+        body = self.new_body()
+        self.add(key, self.bucket.put(key, body), body)
 
     def delete(self, key: str) -> None:
         self.add(key, self.bucket.delete(key), None)
@@ -361,7 +365,7 @@ class World:
 
     def kill(self, key: str) -> None:
         """Kill the server in a request or a sweep. The request took effect whole or not at all."""
-        rows, content, body = self.rows[key], self.current[key], b"%d" % self.number
+        rows, content, body = self.rows[key], self.current[key], self.new_body()
         version = self.dice.choice(rows)[0] if rows else "null"
         replaced = "null" if self.state == "Suspended" else "none"
         act, lost, possible = self.dice.choice(

@@ -170,7 +170,8 @@ class History(FaultyMachines):
     def write(self) -> None:
         name = self.running()
         for _ in range(self.pick.randint(1, 3)):
-            text = f"{self.pick.random():.6f} " * self.pick.choice((1, 500))
+            word = self.pick.choice(("repeated ", f"{self.pick.random():.6f} "))
+            text = word * self.pick.choice((1, 500))
             self.change(name, self.pick.choice(KEYS), self.pick.choice((text, text, text, None)))
 
     def possible(self, key: str) -> list[str | None]:
