@@ -7,7 +7,6 @@ secret and no certificate. The methods raise ValueError, OSError or ServerError.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 
 from .._shared.admin_client import AdminClient
@@ -32,15 +31,17 @@ class Cluster:
     def identify(self, destination: str, backups: Sequence[Backup]) -> records.Identity:
         self._catch_up()
         cluster = self._mark.cluster
-        last = next((each.manifest for each in reversed(backups) if each.manifest), None)
+        known = [(backup.path, backup.manifest) for backup in backups if backup.manifest]
         if not backups:
             return records.Identity(cluster, cluster)
+        path, last = known[-1] if known else (backups[-1].path, None)
         if last and (last.instance == cluster or self._replaces(last)):
             return records.Identity(last.lineage, cluster)
         raise ValueError(
-            f"the last backup in {destination} is not from this cluster. If the cluster was"
-            " emptied, run `zs3 restore-backup`. If it was restored, stop the old cluster, and make"
-            " the first backup on the restored node. Otherwise, back up to a new directory"
+            f"the last backup, {path}, is not from this cluster. If it is from a rehearsal, delete"
+            " it. If this cluster was emptied, run `zs3 restore-backup`. If this cluster was"
+            " restored, stop the old cluster, and make the first backup on the restored node."
+            f" Otherwise, back up to another directory than {destination}"
         )
 
     def _catch_up(self) -> None:
@@ -55,10 +56,10 @@ class Cluster:
 
     def _replaces(self, last: Manifest) -> bool:
         """Return whether this node is a restore of the last backup's cluster, and no rehearsal."""
-        is_restored = records.read_identity(self._root) == (last.lineage, self._mark.cluster)
-        is_elsewhere = os.path.realpath(last.data_dir) != self._root
-        is_running = is_elsewhere and records.is_locked_by_others(f"{last.data_dir}/.index/lock")
-        return is_restored and not is_running
+        if records.read_identity(self._root) != (last.lineage, self._mark.cluster):
+            return False
+        has_node = records.is_locked_by_others(f"{last.data_dir}/.index/lock")
+        return not (has_node and read_mark(last.data_dir).cluster == last.instance)
 
     def idle_state(self) -> str:
         return ""  # its node has just responded

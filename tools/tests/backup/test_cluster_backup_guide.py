@@ -52,6 +52,7 @@ class Drill(contextlib.ExitStack):
         self.backups = top / "backups"
         self.backups.mkdir()
         (top / "credentials").write_text(":".join(ADMIN))
+        self.other_ports = reserve_port(), reserve_port()  # nothing listens there
         self.callback(self.kill_all)
 
     def kill_all(self):
@@ -69,9 +70,11 @@ class Drill(contextlib.ExitStack):
             "/mnt/backups": self.backups,
             "/var/lib/zs3": self.top / "0",
             "10.0.0.1:9000": f"127.0.0.1:{port}",
+            "10.0.0.2:9000": f"127.0.0.1:{self.other_ports[0]}",
+            "10.0.0.3:9000": f"127.0.0.1:{self.other_ports[1]}",
             "9001": port,
         }.items():
-            commands = re.sub(f"(?<=[ =/]){old}\\b", str(new), commands)
+            commands = re.sub(f"(?<=[ =/,]){old}\\b", str(new), commands)
         return (
             f"cd {self.top}; export ZS3_PORT={port} PATH={shlex.quote(os.environ['PATH'])}\n"
             f'zs3() {{ {shlex.join(ZS3)} "$@"; }}\n{commands}'
