@@ -24,7 +24,7 @@ def has_lock(value: Value) -> bool:
 
 
 def random_change(pick: random.Random, log: Log, now: float, identity: str) -> Message:
-    """A command that a node with this log could send for a client. Its values are unique."""
+    """A command that a node with this log could send for a client. Half of the contents repeat."""
     bucket = pick.choice(BUCKETS)
     record = log.bucket(bucket)
     if record is None:
@@ -79,8 +79,9 @@ def change_version(pick: random.Random, kind: str, rows: list, identity: str) ->
 
 
 def write(pick: random.Random, kind: str, key: str, now: float, identity: str) -> Message:
-    info = {"size": len(identity), "etag": identity, "modified": now}
-    value = {"info": info, "inline": base64.b64encode(identity.encode()).decode()}
+    text = pick.choice(("same", identity))
+    info = {"size": len(text), "etag": text, "modified": now}
+    value = {"info": info, "inline": base64.b64encode(text.encode()).decode()}
     return {
         "do": "write",
         "key": key,

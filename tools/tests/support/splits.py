@@ -77,7 +77,7 @@ class Effect(NamedTuple):
     """What one command did."""
 
     id: str
-    asserted: Fact | None  # the header that a client set, even if it had that value already
+    asserted: Fact | None  # the header or setting that a client set, even to the same value
     before: Facts
     after: Facts
 
@@ -102,9 +102,10 @@ class RecordingDisk(Disk):
         if self.effects is not None and fields and fields["do"] != "none":
             before, self.facts = self.facts, facts_of(self)
             asserted = None
-            if fields["do"] == "set" and fields["key"] and self.result(fields["id"]) == {}:
-                row = self.find(fields["bucket"], fields["key"], fields["version"])
-                asserted = row and (fields["bucket"], row[0], row[1], fields["name"])
+            if fields["do"] == "set" and self.result(fields["id"]) == {}:
+                bucket, key = fields["bucket"], fields["key"]
+                row = self.find(bucket, key, fields["version"]) if key else ("", "")
+                asserted = row and (bucket, row[0], row[1], fields["name"])
             self.effects.append(Effect(fields["id"], asserted, before, self.facts))
 
     def replace_with(self, other: Download, **settings: str) -> None:
