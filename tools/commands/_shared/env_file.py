@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import tempfile
 
 import zs3
@@ -71,13 +72,23 @@ def ambiguities_in(line: str) -> list[str]:
     return found
 
 
+def is_unfinished(lines: list[str]) -> bool:
+    """Return whether sh or systemd would take the next line for the rest of these lines."""
+    try:
+        shlex.split("\n".join(lines), comments=True)
+    except ValueError:  # a quote is open
+        return True
+    return any(line.endswith("\\") for line in lines[-1:])
+
+
 def read_secret(path: str, access: str) -> str | None:
     """Return an access key's secret key, or None if the file is missing. Raises EnvFileError."""
     text = read_text(path)
     if text is None:
         return None
     values = {}
-    for number, line in enumerate(text.replace(os.linesep, "\n").split("\n"), 1):
+    lines = text.replace(os.linesep, "\n").split("\n")
+    for number, line in enumerate(lines, 1):
         if not (mention := MENTION.match(line)):
             continue
         name = mention[1]
@@ -88,6 +99,11 @@ def read_secret(path: str, access: str) -> str | None:
                 f"Shells, Docker, systemd and dotenv libraries would disagree about line {number}"
                 f" of {path}, because it has {' and '.join(causes) or 'no = after the name'}. Write"
                 f" only {name}=VALUE on that line. A value of letters and digits always works."
+            )
+        if is_unfinished(lines[: number - 1]):
+            raise EnvFileError(
+                f"A shell would not see line {number} of {path}, because an earlier line has an"
+                f" open quote or ends with a backslash. Move {name} to the top."
             )
         values[name] = assignment.partition("=")[2]  # the last line counts, for every program
     for name in (ACCESS_KEY, SECRET_KEY):

@@ -258,5 +258,8 @@ def test_a_key_repeats_an_objects_public_acl_without_storing_it(root):
         test = {"s3:x-amz-acl": "public-read"}
         set_policy(root, deny(action, "photos/*", StringEquals=test)).ok()
         assert app.on_key("PUT", "inherits", "acl", public).error == "AccessDenied"
+    set_policy(root, deny("GetObject", "photos/*")).ok()  # so the response must reveal no ACL
+    assert app.on_key("PUT", "inherits", "acl", public).error == "AccessDenied"
+    root.on_bucket("DELETE", "policy").ok()
     root.on_bucket("PUT", "acl", headers={"x-amz-acl": "private"}).ok()
     assert app.unsigned("GET", "/photos/inherits").status == 403

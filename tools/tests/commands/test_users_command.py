@@ -188,6 +188,22 @@ def test_a_line_that_programs_read_differently_is_rejected_for_its_cause(env_fil
     assert "chosen" not in str(failure.value).replace(str(env_file), "")
 
 
+@pytest.mark.parametrize(
+    ("line", "is_accepted"),
+    [
+        ("A=Bob's", False),
+        ("A=C:\\", False),
+        ("# C:\\", False),
+        ("# Bob's", True),
+        ('A="x\ny"', True),
+    ],
+)
+def test_an_earlier_line_must_not_swallow_the_keys(env_file, line, is_accepted):
+    env_file.write_text(f"{line}\n{CHOSEN}")
+    with contextlib.nullcontext() if is_accepted else pytest.raises(EnvFileError, match="top"):
+        assert read_secret(str(env_file), "app") == "chosen-secret"
+
+
 @pytest.mark.skipif(os.name != "posix", reason="it needs sh")
 def test_sh_reads_every_accepted_secret_key_as_docker_does(env_file):
     accepted = []
