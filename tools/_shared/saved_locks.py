@@ -140,13 +140,13 @@ class Merge:
         self, own: list[Version], saved: list[SavedRow], copies: list[Version], saved_at: float
     ) -> None:
         self._own = own
+        saved_at += 1  # the document's date has whole seconds
         self._saved = saved
         self._copies = copies
         # A version has several rows if the target has received it more than once.
         self._rows_of: dict[str, list[SavedRow]] = {version.id: [] for version in own}
         self._left = dict(enumerate(saved))  # the rows that no version has taken, by position
-        # The document's date has whole seconds.
-        matched = match_rows(saved, [each for each in copies if each.info.modified < saved_at + 1])
+        matched = match_rows(saved, [each for each in copies if each.info.modified < saved_at])
         self._pair_by_id(matched)
         described = {copy.id for copy in matched.values()}
         self._pair_by_content([copy for copy in copies if copy.id not in described], saved_at)

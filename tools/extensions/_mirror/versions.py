@@ -127,10 +127,14 @@ class VersionsJob:
         copies: list[tuple[Version, Version]] = []
         start = 0  # the position after the last copy
         written = {change.version for change in self.job.requests}
+        receipt = self.job.evidence.receipt
         for version in local:
             # Versions can look alike, so a copy cannot be older than a version that it skips.
             earliest = int(missing[-1].info.modified) if missing else 0
-            if version.id in written and not version.is_marker:  # nor than the client's upload
+            # Nor can it be older than a client's upload. But the two clocks can differ by seconds,
+            # so don't compare them if the receipt says that an earlier turn has sent the upload.
+            was_sent = receipt and version.info.modified <= receipt.changed
+            if version.id in written and not (version.is_marker or was_sent):
                 earliest = int(version.info.modified)
             later = (at for at in range(start, len(remote)) if remote[at].info.modified >= earliest)
             found = next((at for at in later if self._is_copy(version, remote[at])), None)

@@ -246,7 +246,7 @@ def test_writes_beyond_a_full_queue_are_left_to_a_resync(pair: Pair) -> None:
     assert objects(pair.there) == objects(pair.here)
 
 
-@pytest.mark.parametrize("seconds", [-600, 600])
+@pytest.mark.parametrize("seconds", [-600, -3, 3, 600])
 @pytest.mark.slow
 def test_versions_are_sent_once_if_the_clock_of_the_target_differs(
     pair: Pair, seconds: int
@@ -263,12 +263,13 @@ time.time_ns, time.time = lambda: now() + {seconds} * 10**9, lambda: now() / 1e9
     pair.line.port = pair.second.port
     pair.start_first()
     pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
-    for body in (b"1", b"2", b"3"):
+    bodies = [b"%d" % number for number in range(20)]
+    for body in bodies:
         pair.here.put("k", body).ok()
     pair.settle()
     tag(pair.here, "k", "new").ok()
     pair.settle()
-    assert history(pair.there, "k") == [b"1", b"2", b"3"]
+    assert history(pair.there, "k") == bodies
 
 
 def test_a_file_of_another_application_is_found_and_sent_once(pair: Pair) -> None:

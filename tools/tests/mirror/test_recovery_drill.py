@@ -49,8 +49,8 @@ BACKUPS = {
     ),
     "tar": (from_guide("tar --create"), from_guide("tar --extract")),
     "rsync -a": ("rsync -a --copy-links --delete data/ backup/", "cp --archive backup data-2"),
-    "mirror": ("", from_guide("zs3 restore")),
-    "mirror with versioning": ("", from_guide("zs3 restore")),
+    "mirror": ("", from_guide("zs3 restore ")),
+    "mirror with versioning": ("", from_guide("zs3 restore ")),
 }
 LOSSES = {
     "file": "rm data/photos/ledger data/photos/repo/config",
