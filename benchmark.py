@@ -10,10 +10,12 @@
 This command produces the table and the chart of docs/performance.md:
 
     python benchmark.py zs3 zs3-no-fsync minio garage \\
-        zs3-cluster zs3-no-fsync-cluster garage-cluster --seconds 1 --rounds 3 \\
+        zs3-cluster zs3-no-fsync-cluster garage-cluster --seconds 1 --rounds 4 \\
         --workloads comparison --markdown --picture docs/benchmark.svg
 
-In each round, the servers take turns at each workload. cN means N concurrent connections.
+In each round, the servers take turns at each workload. A turn inherits the state in which the
+previous turn has left the disk, so the order is reversed after each round, and several servers
+always get an even number of rounds. cN means N concurrent connections.
 
     objects SIZE cN    PUT new objects for a limited time, then GET them and DELETE them;
                        with 1KB c50, also overwrite them
@@ -100,7 +102,7 @@ def argument_parser() -> argparse.ArgumentParser:
         help=f"{' or '.join(NAMED_PLANS)}, or comma-separated patterns that match these names: "
         f"{', '.join(WORKLOADS)} (default: {DEFAULT_WORKLOADS})",
     )
-    parser.add_argument("--rounds", type=int, default=5, help="number of rounds (default: 5)")
+    parser.add_argument("--rounds", type=int, default=6, help="number of rounds (default: 6)")
     parser.add_argument(
         "--seconds", type=float, default=0.5, help="duration of each measurement (default: 0.5)"
     )
@@ -176,7 +178,7 @@ def run_rounds(servers: list[Server], plan: Plan, options: argparse.Namespace) -
                 except SERVER_ERRORS as error:
                     failed.add((workload, server))
                     note(f"{workload} failed on {server.name}: {error}\n{server.end_of_log()}")
-        runners.reverse()  # so that no server always follows the same server
+        runners.reverse()
     return results
 
 
@@ -225,6 +227,8 @@ def main() -> None:
             stack.callback(server.stop)
         create_files(plan, servers)
         descriptions = start_servers(servers)
+        if len(descriptions) > 1:  # or the median would be from a round in the order of the names
+            options.rounds += options.rounds % 2
         results = run_rounds(list(descriptions), plan, options)
         if not results:
             sys.exit("Nothing was measured.")

@@ -150,6 +150,15 @@ def test_benchmark_prints_the_ratios_of_two_versions(generator):
 
 
 @pytest.mark.slow
+def test_the_order_of_the_names_favors_neither_of_two_equal_servers():
+    done = benchmark("zs3", OLD, "--workloads=objects 1KB c1")
+    assert re.findall(r"(?m)^round .* (\w+)$", done.stderr) == ["zs3", "old", "old", "zs3"]
+    peaks = done.stdout.partition(reports.TITLES["peak"])[2]
+    first, second = map(float, re.search(r"PUT 1KB c1 +([\d.]+) \S+ +([\d.]+)", peaks).groups())
+    assert first == pytest.approx(second, rel=0.03)
+
+
+@pytest.mark.slow
 def test_the_comparison_has_the_same_rows_in_its_table_and_its_chart(tmp_path):
     chart = tmp_path / "chart.svg"
     options = ["--workloads=comparison", "--markdown", f"--picture={chart}"]
