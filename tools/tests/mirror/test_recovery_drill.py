@@ -27,7 +27,9 @@ pytestmark = [
     ),
 ]
 
-GUIDE = "docs/guides/backup.md"
+[ARCHIVE] = code_blocks("docs/reference/limits.md", "sh", "tar --create")
+[UNPACK] = code_blocks("docs/reference/limits.md", "sh", "tar --extract")
+[RESTORE] = code_blocks("docs/guides/replication.md", "sh", "zs3 restore")
 COMMANDS = {
     "backup": backup_command,
     "restore": restore,
@@ -36,21 +38,16 @@ COMMANDS = {
 }
 
 
-def from_guide(text):
-    [commands] = code_blocks(GUIDE, "sh", text)
-    return commands
-
-
 # What is run each night, and what fills the new directory.
 BACKUPS = {
     "zs3 backup": (
         "mkdir -p backups\nzs3 backup backups --data-dir=data",
         "zs3 restore-backup NEWEST --data-dir=data-2",
     ),
-    "tar": (from_guide("tar --create"), from_guide("tar --extract")),
+    "tar": (ARCHIVE, UNPACK),
     "rsync -a": ("rsync -a --copy-links --delete data/ backup/", "cp --archive backup data-2"),
-    "mirror": ("", from_guide("zs3 restore ")),
-    "mirror with versioning": ("", from_guide("zs3 restore ")),
+    "mirror": ("", RESTORE),
+    "mirror with versioning": ("", RESTORE),
 }
 LOSSES = {
     "file": "rm data/photos/ledger data/photos/repo/config",

@@ -40,15 +40,16 @@ BUCKET_CHANGES = {
 }
 
 
-def from_manual(text):
-    return docs.code_blocks("docs/guides/backup.md", "sh", text)[0]
+def from_manual(text, page="docs/reference/limits.md"):
+    return docs.code_blocks(page, "sh", text)[0]
 
 
+RSYNC = from_manual("rsync --archive", "docs/guides/backup.md")
 UNPACK = from_manual("tar --extract").splitlines()[0]
 # Ways to make the data directory `restored`, and whether they keep the metadata.
 RESTORES = {
     "tar": (from_manual("tar --create") + UNPACK + "; mv data-2 restored", True),
-    "rsync": (from_manual("rsync --archive") + "mv data-2 restored", True),
+    "rsync": (RSYNC + "mv data-2 restored", True),
     "cp --link": ("cp --archive --link data restored", True),
     "cp -a": ("cp -a data restored", True),
     "cp -r": ("cp -r data restored", False),
