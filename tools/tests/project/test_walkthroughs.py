@@ -54,13 +54,19 @@ def masked(output):
     return re.sub("|".join(VARYING), "", output)
 
 
+def is_shown(printed, shown):
+    """Return whether a page shows this output. A line "..." stands for one or more lines."""
+    parts = (re.escape(masked(part)) for part in shown.split("\n...\n"))
+    return re.fullmatch(r"\s.+".join(parts), masked(printed), re.S)
+
+
 def surprises(steps):
     """Return the steps that failed, or printed something other than the page shows."""
     return [
         step
         for step in steps
         if (step.status and not step.printed.startswith(DENIED))
-        or (step.shown is not None and masked(step.printed) != masked(step.shown))
+        or (step.shown is not None and not is_shown(step.printed, step.shown))
     ]
 
 
