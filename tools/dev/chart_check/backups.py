@@ -74,7 +74,7 @@ def lose_volumes(space: Namespace, replicas: int) -> None:
     space.kubectl("rollout", "status", "statefulset/s3-zs3", TIMEOUT)
 
     def expect_advice() -> None:
-        report = status_of(space)
+        report = " ".join(status_of(space).split())  # it wraps its lines
         expect("zs3 restore-backup" in report and "Needs attention" in report, report)
 
     once_possible(expect_advice)
