@@ -38,9 +38,9 @@ class Cluster:
         if last and (last.instance == cluster or self._replaces(last)):
             return records.Identity(last.lineage, cluster)
         raise ValueError(
-            f"the last backup, {path}, is not from this cluster. If it is from a rehearsal, delete"
-            " it. If this cluster was emptied, run `zs3 restore-backup`. If this cluster was"
-            " restored, stop the old cluster, and make the first backup on the restored node."
+            f"the last backup, {path}, is not from this cluster. If this cluster was emptied, run"
+            " `zs3 restore-backup`. If it was restored, stop the old cluster, and make the first"
+            " backup on the restored node. If that backup is only from a rehearsal, move it away."
             f" Otherwise, back up to another directory than {destination}"
         )
 
