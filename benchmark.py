@@ -13,9 +13,9 @@ This command produces the table and the chart of docs/performance.md:
         zs3-cluster zs3-no-fsync-cluster garage-cluster --seconds 1 --rounds 4 \\
         --workloads comparison --markdown --picture docs/benchmark.svg
 
-In each round, the servers take turns at each workload. A turn inherits the state in which the
-previous turn has left the disk, so the order is reversed after each round, and several servers
-always get an even number of rounds. cN means N concurrent connections.
+In each round, the servers take turns at each workload. Going first can affect a result, so the
+order is reversed after each round, and several servers always get an even number of rounds. cN
+means N concurrent connections.
 
     objects SIZE cN    PUT new objects for a limited time, then GET them and DELETE them;
                        with 1KB c50, also overwrite them
