@@ -120,12 +120,22 @@ class Copier:
             raise write_error(error, self._target.root) from None
         add = functools.partial(self._add, summary)
         for current in self._reader.keys(bucket, is_done):
+            self._check_outside_target(current)
             try:
                 self._reader.visit(current, add)
             except OSError as error:  # the key's versions cannot be listed
                 self._tally.add_unreadable_directory(str(error.filename), error.strerror or "")
         # If the disk has gone meanwhile, its files have looked deleted.
         self.source.disks.check(bucket, is_cached=False)
+
+    def _check_outside_target(self, file: StoredFile) -> None:
+        """Raise WriteError if a link inside a bucket has led to the copy itself."""
+        target = self._target.root
+        if f"/{os.path.basename(target)}/" in file.path and disks.is_inside(file.path, target):
+            raise WriteError(
+                f"a link in the bucket {file.bucket} leads to {target}, so the server would serve"
+                " that copy, with its secret keys. Choose a directory outside every bucket"
+            )
 
     def _add(self, summary: Summary, original: OpenFile | Unreadable, tries: int = 3) -> None:
         """Copy, verify and count a file. Raises WriteError."""

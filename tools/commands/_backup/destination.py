@@ -13,6 +13,7 @@ from .._shared.data_directory import check_not_served
 from . import disks, records
 from .catalog import LOCK, UNFINISHED, Backup, Manifest, list_backups, next_backup
 from .errors import user_name
+from .reader import is_mount_point
 from .retention import Retention, expired
 
 
@@ -61,15 +62,20 @@ class Destination:
     def check_same_disk(self, root: str, record: records.Record) -> None:
         """Check that this is the disk that received the earlier backups."""
         backups = list_backups(self.path)
-        is_emptied = record.runs and not backups and not os.path.exists(f"{self.path}/{LOCK}")
+        is_unused = not backups and not os.path.exists(f"{self.path}/{LOCK}")
         # A mount point can have older backups below it, from before the disk was first mounted.
         has_last = any(each.manifest and each.manifest.started == record.saved for each in backups)
         is_other_disk = record.mount not in ([], self.mount()) and not has_last
-        if is_emptied or is_other_disk:
+        start_again = f"on a new disk, run `rm {shlex.quote(records.record_path(root, self.path))}`"
+        if record.runs and (is_unused or is_other_disk):
             raise ValueError(
-                f"the earlier backups are not in {self.path}. Mount their disk. To start again on a"
-                f" new disk, run `rm {shlex.quote(records.record_path(root, self.path))}`"
+                f"the earlier backups are not in {self.path}. Mount their disk. To start again"
+                f" {start_again}"
             )
+        # After a first run has failed, another disk is a remedy, but the bare mount point is not.
+        point = record.mount[1] if is_other_disk else "/"
+        if disks.is_inside(self.path, point) and not is_mount_point(point):
+            raise ValueError(f"{point} is no longer mounted. Mount it. To start {start_again}")
 
     # --- Changes ---
 

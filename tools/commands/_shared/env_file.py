@@ -102,7 +102,7 @@ def read_secret(path: str, access: str) -> str | None:
             )
         if is_unfinished(lines[: number - 1]):
             raise EnvFileError(
-                f"A shell would not see line {number} of {path}, because an earlier line has an"
+                f"sh or systemd could miss line {number} of {path}, because an earlier line has an"
                 f" open quote or ends with a backslash. Move {name} to the top."
             )
         values[name] = assignment.partition("=")[2]  # the last line counts, for every program

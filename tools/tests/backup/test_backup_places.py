@@ -136,7 +136,13 @@ def test_a_first_run_that_fails_still_remembers_its_disk(home):
     with private_mounts() as mounts:
         mounts.run("mount", "-t", "tmpfs", "-o", "size=4k", "nas", home.destination)
         assert in_child(*arguments, prepare=inside(mounts))[0] == 2
-    assert home.back_up() == 2 and "Mount their disk" in home.output
+        (home.top / "larger").mkdir()
+        mounts.run("mount", "-t", "tmpfs", "larger", home.top / "larger")
+        assert home.back_up() == 2 and "no longer mounted" in home.output
+        mounts.run("umount", home.destination)
+        home.destination.rmdir()
+        home.destination.symlink_to("larger")  # as the first failure has advised
+        assert in_child(*arguments, prepare=inside(mounts))[0] == 0
 
 
 @pytest.mark.parametrize("is_copied", [False, True])

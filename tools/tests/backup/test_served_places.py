@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
+import subprocess
 
 import pytest
 
@@ -89,3 +91,25 @@ def test_a_restored_bucket_is_not_linked_into_a_served_bucket(home):
         (home.top / name).mkdir()
     (home.top / "new/photos").symlink_to(home.data / "photos/private")
     assert home.restore(into=home.top / "new") == 2 and "would serve" in home.output
+
+
+def test_a_backup_fails_if_a_link_inside_a_bucket_leads_to_it(home):
+    (home.data / "photos/shared").symlink_to(home.destination)
+    assert home.back_up() == 2 and "secret keys" in home.problems()
+    assert os.listdir(home.destination) == [".lock"]
+
+
+def test_the_advice_for_a_former_buckets_disk_makes_it_usable(home):
+    disk = home.other_disk()
+    assert home.back_up() == 0
+    (home.data / "linked").symlink_to(disk)
+    home.client("linked")
+    home.stop()
+    (home.data / "linked").unlink()
+    assert home.restore(into=disk) == 2
+    for words in map(shlex.split, home.output.split("`")[1].split(" && ")):
+        if words[:2] == ["setfattr", "-x"]:  # which may not be installed
+            os.removexattr(words[3], words[2])
+        else:
+            subprocess.run(words, check=True)
+    assert home.restore(into=disk) == 0
