@@ -104,7 +104,16 @@ Refuse what would lose data, the quorum or the credentials, before Helm changes 
 {{- $name := include "zs3.name" . }}
 {{- $advice := "See \"Restore a backup\" in docs/guides/kubernetes.md." }}
 {{- if lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-  {{- fail (printf "A restore needs new volumes, but the StatefulSet %s exists. %s" $name $advice) }}
+  {{- fail (printf "A restore needs new volumes, but the StatefulSet %s exists. If you have already restored, add `--set restoreFrom=`. %s" $name $advice) }}
+{{- end }}
+{{- with $own := .Values.persistence.existingClaim }}
+  {{- range $other := (lookup "apps/v1" "StatefulSet" $.Release.Namespace "").items }}
+    {{- range dig "spec" "template" "spec" "volumes" list $other }}
+      {{- if eq $own (dig "persistentVolumeClaim" "claimName" "" .) }}
+        {{- fail (printf "A restore needs new volumes, but the StatefulSet %s uses the claim %s. Set persistence.existingClaim to an empty claim." $other.metadata.name $own) }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
 {{- end }}
 {{- range $number := until (int .Values.replicas) }}
   {{- $claim := lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name $number) }}

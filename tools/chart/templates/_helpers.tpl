@@ -108,7 +108,8 @@ storageClassName: {{ quote . }}
 {{/* What all pods share. */}}
 {{- define "zs3.pod" -}}
 {{- $pullSecrets := list }}
-{{- range concat (.Values.image.pullSecrets | default list) ((.Values.global).imagePullSecrets | default list) }}
+{{- $global := (.Values.global).imagePullSecrets | default list }}
+{{- range concat (.Values.image.pullSecrets | default list) (kindIs "slice" $global | ternary $global (list $global)) }}
 {{- $pullSecrets = append $pullSecrets (kindIs "string" . | ternary (dict "name" .) .) }}
 {{- end -}}
 enableServiceLinks: false

@@ -13,7 +13,11 @@ spec:
   containers:
     - name: restore
       {{- include "zs3.container" . | nindent 6 }}
-      args: [sleep, infinity]
+      args:
+        - sh
+        - -c
+        # The mark keeps the servers from starting on a volume that nobody has restored.
+        - ls -A /data | grep -qvx lost+found || touch /data/.unfinished-restore; exec sleep infinity
       volumeMounts:
         - {name: data, mountPath: /data}
         - {name: zs3-backups, mountPath: /backups, readOnly: true}

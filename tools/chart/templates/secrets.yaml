@@ -12,7 +12,7 @@ metadata:
 data:
   {{ quote .rootUserSecretKey }}: {{ $user | default "admin" | b64enc | quote }}
   {{ quote .rootPasswordSecretKey }}: {{ $password | b64enc | quote }}
-  {{- if $.Values.restoreFrom }}
+  {{- if and $.Values.restoreFrom (gt (int $.Values.replicas) 1) }}
   {{- /* A restore creates a new cluster, which rejects the old secret. No node runs meanwhile. */}}
   cluster-secret: {{ randAlphaNum 40 | b64enc | quote }}
   {{- else }}

@@ -97,7 +97,7 @@ class NewDirectory:
         for directory in dict.fromkeys([self.path, self.root]):
             self._check_owner(directory)
         is_volume = self.root != self.path and os.path.isdir(self.path)
-        if is_volume and set(entries(self.path)) - {IMPORTED}:
+        if is_volume and set(entries(self.path)) - {IMPORTED, zs3.UNFINISHED_RESTORE}:
             raise not_empty(self.path)
         if os.path.isdir(self.root):
             allowed = {
@@ -229,7 +229,8 @@ class NewDirectory:
         os.unlink(f"{self.root}/.tmp")
         if not self._manifest.is_cluster:
             zs3.make_own_folders(self.root, zs3.sync)
-        os.unlink(self._marker)
+        zs3.discard(f"{self.path}/{zs3.UNFINISHED_RESTORE}")  # the chart marks the volume itself
+        zs3.discard(self._marker)
         zs3.sync(self.root, os.path.dirname(self.root), os.path.dirname(self.path))
         for bucket in self._restored:
             self._unmark(bucket)

@@ -81,10 +81,25 @@ def lose_volumes(space: Namespace, replicas: int) -> None:
     wait_for_job(space, "Failed")
 
 
-def restore(space: Namespace, backup: str) -> None:
+def skip_the_restore(space: Namespace) -> None:
+    """The servers must not start empty if the operator forgets the restore itself."""
+    space.helm("upgrade", "s3", str(CHART), "--reuse-values", "--set", "restoreFrom=")
+
+    def expect_advice() -> None:
+        log = space.kubectl("logs", "s3-zs3-0")
+        expect("its restore is unfinished" in log, log)
+
+    once_possible(expect_advice)
+    space.kubectl("delete", "statefulset/s3-zs3", "--cascade=foreground")
+    follow_guide(space, "restoreFrom=backups --wait")
+
+
+def restore(space: Namespace, backup: str, replicas: int) -> None:
     follow_guide(space, "--ignore-not-found")
     follow_guide(space, "app.kubernetes.io/instance=s3-zs3")
     follow_guide(space, "restoreFrom=backups --wait")
+    if replicas == 1:
+        skip_the_restore(space)
     command = space.kubectl_command("exec", "s3-zs3-restore", "--", "bash", "-c")
     choices = run(*command, "zs3 restore-backup /backups || true")
     expect(backup in choices, f"the list of backups lacks {backup}: {choices}")
@@ -106,7 +121,7 @@ def check_backup(space: Namespace, replicas: int) -> None:
     expect_refusal(space, values | {"restoreFrom": "backups"}, "needs new volumes")
 
     lose_volumes(space, replicas)
-    restore(space, backup)
+    restore(space, backup, replicas)
     found = inventory(space, "show")
     expect(found["vault"] == vault, f"versions or locks differ:\n{vault}\n{found['vault']}")
     expect(set(earlier) <= set(found["intact"]), "objects from before the backup are missing")

@@ -131,6 +131,12 @@ def test_the_usual_values_reach_the_service_and_the_pods():
         assert pod["spec"]["containers"][0]["imagePullPolicy"] == "Never"
 
 
+@pytest.mark.parametrize("secret", ["b", {"name": "b"}], ids=str)
+def test_a_parent_chart_may_name_a_single_pull_secret(secret):
+    resources = render(IMAGE | {"global": {"imagePullSecrets": secret}})
+    assert resources["Pod", "s3-zs3-test"]["spec"]["imagePullSecrets"] == [{"name": "b"}]
+
+
 @pytest.mark.parametrize("switch", [{}, {"enabled": True}, {"enabled": False}], ids=str)
 def test_a_host_creates_an_ingress_unless_that_is_disabled(switch):
     resources = render(IMAGE | {"ingress": {"host": "s3.example.com"} | switch})

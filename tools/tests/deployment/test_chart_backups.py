@@ -112,6 +112,14 @@ def test_a_second_release_may_restore_from_a_claim_but_not_back_up_to_it():
             kubernetes.render(second | RESTORE | BACKUP)
 
 
+def test_a_second_release_does_not_restore_onto_the_first_releases_volume():
+    own = {"persistence": {"existingClaim": "mine"}}
+    with running_kubernetes() as kubernetes:
+        kubernetes.apply(own)
+        with pytest.raises(Refused, match="s3-zs3 uses the claim mine"):
+            kubernetes.render(own | RESTORE | {"fullnameOverride": "rehearsal"})
+
+
 @pytest.mark.parametrize("replicas", [1, 3])
 def test_a_restore_needs_new_volumes_and_changes_only_the_cluster_secret(replicas):
     values = BACKUP | {"replicas": replicas}
@@ -137,4 +145,4 @@ def test_a_restore_needs_new_volumes_and_changes_only_the_cluster_secret(replica
         == resources["StatefulSet", "s3-zs3"]["spec"]["volumeClaimTemplates"][0]["spec"]
     )
     new = secret_of(resources, "s3-zs3")
-    assert [key for key in old if old[key] != new[key]] == ["cluster-secret"]
+    assert [key for key in old if old[key] != new[key]] == ["cluster-secret"] * (replicas > 1)
