@@ -7,7 +7,12 @@ Python:
 
 It needs pip, and Debian's packages wine and wine64. The first run installs the version of this
 Python for Windows, from conda-forge, with boto3 and pytest in build/windows. On disks with FAT,
-Windows cannot replace or delete open files: FAT=1 in the environment simulates that."""
+Windows cannot replace or delete open files: FAT=1 in the environment simulates that.
+
+Wine 8 has a race of its own. If a file loses its name just as it is opened, the descriptor can be
+read, but os.stat on it keeps failing with "Invalid handle". So on rare occasions, a test that races
+a request against a deletion gets InternalError.
+"""
 
 from __future__ import annotations
 
