@@ -13,9 +13,12 @@ This command produces the table and the chart of docs/performance.md:
         zs3-cluster zs3-no-fsync-cluster garage-cluster --seconds 1 --rounds 4 \\
         --workloads comparison --markdown --picture docs/benchmark.svg
 
-In each round, the servers take turns at each workload. Going first can affect a result, so the
-order is reversed after each round, and several servers always get an even number of rounds. cN
-means N concurrent connections.
+In each round, the servers take turns at each workload. A machine can slow down during a run: ext4
+without a journal searches past every recently deleted inode when it creates a file. So the order is
+reversed after each round, and several servers always get an even number of rounds. With three
+rounds, the first server's middle turn would come after the second server's middle turn.
+
+cN means N concurrent connections.
 
     objects SIZE cN    PUT new objects for a limited time, then GET them and DELETE them;
                        with 1KB c50, also overwrite them
@@ -227,7 +230,7 @@ def main() -> None:
             stack.callback(server.stop)
         create_files(plan, servers)
         descriptions = start_servers(servers)
-        if len(descriptions) > 1:  # or the median would be from a round in the order of the names
+        if len(descriptions) > 1:  # so that each server goes first equally often
             options.rounds += options.rounds % 2
         results = run_rounds(list(descriptions), plan, options)
         if not results:
