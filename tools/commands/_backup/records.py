@@ -153,9 +153,8 @@ def warnings_for(record: Record, path: str, is_only: bool) -> Iterator[dict[str,
     elif record.is_regular or is_only:
         date = time.strftime("%Y-%m-%d", time.gmtime(record.finished or record.runs[-1]))
         text = f"Backups to {place} have stopped: the last is from {date}. Check the job that runs"
-        is_one_off = (
-            record.saved and not record.is_regular
-        )  # a restored directory has no backup yet
+        # A restored directory has no backup of its own yet, so its warning stays.
+        is_one_off = record.saved and not record.is_regular
         end = record.attempted + ONE_OFF_SECONDS if is_one_off else None
         yield {"from": due, "until": end, "text": f"{text} `zs3 backup`. {retire}"}
     text = f"The last backup to {place} is dated in the future. Check the clock, and back up again."
