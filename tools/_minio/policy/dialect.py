@@ -12,7 +12,7 @@ from typing import Any
 import zs3
 
 from .differences import MINIO_ACTIONS, MINIO_TAGS, UNSENT_VALUES, is_unknown_to_minio, minio_action
-from .policies import passes_in_minio, with_implied_actions
+from .policies import RETENTION_KEYS, passes_in_minio, with_implied_actions
 from .statements import as_list, resources_of
 
 OBJECT_ACLS = ("GetObjectAcl", "PutObjectAcl")  # no statement about objects allowed them in MinIO
@@ -107,7 +107,7 @@ def check_translatable(statement: dict[str, Any], tests: list[Test]) -> None:
             for action, tag_key in MINIO_TAGS.items()
             if tag_key != row
         )
-        is_retention = row.startswith("s3:object-lock-")  # MinIO ignores the days of an upload
+        is_retention = row in RETENTION_KEYS  # MinIO ignores the days of an upload
         if has_other_tags or is_retention or row in ("aws:userid", "aws:username"):
             raise zs3.S3Error("NotImplemented", f"MinIO gives {key} another value.")
 

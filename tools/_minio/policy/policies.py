@@ -55,6 +55,7 @@ AMAZON_KEYS = {
 }  # fmt: skip
 # The others, in their exact spelling. A tag's name follows a slash.
 MINIO_KEYS = {row.key.rstrip("/") for key, row in CONDITION_KEYS.items() if key not in AMAZON_KEYS}
+RETENTION_KEYS = {key for key, row in CONDITION_KEYS.items() if row.source == "retention"}
 USER_NAME = re.compile(r"\$\{aws:(?:username|userid)\}")
 SINGLE_SIGN_ON = re.compile(r"\$\{(?:jwt|ldap):\w+\}")  # these variables never have a value here
 

@@ -109,6 +109,38 @@ def test_an_allow_bounds_the_retention(root, laptop):
     assert statuses(root, user, "COMPLIANCE", in_days(30)) == {200}
 
 
+BYPASS = "BypassGovernanceRetention"
+IS_GOVERNED = {"StringEquals": {MODE: "GOVERNANCE"}}
+
+
+@pytest.mark.parametrize(
+    ("statements", "expected"),
+    [
+        ([allow("*")], [200, 204]),
+        ([allow("*"), deny(BYPASS, "photos/*", **IS_GOVERNED)], [403, 403]),
+        ([allow("*"), deny("*", "photos/*", **TOO_LONG)], [403, 403]),
+        (
+            [
+                allow("GetObject DeleteObject DeleteObjectVersion PutObjectRetention"),
+                allow(BYPASS, StringNotEquals={MODE: "GOVERNANCE"}),
+            ],
+            [403, 403],
+        ),
+    ],
+    ids=["no condition", "deny", "deny everything", "allow"],
+)
+def test_a_condition_on_retention_never_permits_a_bypass(root, laptop, statements, expected):
+    """MinIO tests these conditions for a bypass too, so imported users can have them."""
+    user = Admin(root).add_user("user", *statements)
+    lock = lock_headers("GOVERNANCE", in_days(20)) | {"content-md5": md5_base64(b"")}
+    version = root.on_key("PUT", "k", headers=lock).ok().headers["x-amz-version-id"]
+    user.get("k").ok()
+    bypass = {"x-amz-bypass-governance-retention": "true"}
+    shortened = put_retention(user, "k", "GOVERNANCE", in_days(1), bypass)
+    deleted = user.on_key("DELETE", "k", f"versionId={version}", headers=bypass)
+    assert [shortened.status, deleted.status] == expected
+
+
 @pytest.mark.parametrize(
     "until",
     ["9999-12-31T23:59:59-23:00", "2133-01-01T00:00:00.\u0663Z", "21330101T000000+0000", "9" * 400],
