@@ -134,7 +134,8 @@ class Copier:
         if f"/{os.path.basename(target)}/" in file.path and disks.is_inside(file.path, target):
             raise WriteError(
                 f"a link in the bucket {file.bucket} leads to {target}, so the server would serve"
-                " that copy, with its secret keys. Choose a directory outside every bucket"
+                " that copy, with its secret keys. Remove the link, or choose a directory outside"
+                " every bucket. If there are earlier backups, replace the keys in them"
             )
 
     def _add(self, summary: Summary, original: OpenFile | Unreadable, tries: int = 3) -> None:

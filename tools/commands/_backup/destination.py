@@ -6,6 +6,7 @@ import contextlib
 import os
 import shlex
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 import zs3
 
@@ -13,8 +14,15 @@ from .._shared.data_directory import check_not_served
 from . import disks, records
 from .catalog import LOCK, UNFINISHED, Backup, Manifest, list_backups, next_backup
 from .errors import user_name
-from .reader import is_mount_point
 from .retention import Retention, expired
+
+
+def has_left(mount: list[str], path: str) -> bool:
+    """Return whether a path still leads to a recorded mount point, but its file system has gone."""
+    if not mount or not Path(path).resolve().is_relative_to(mount[1]):
+        return False  # such as a link that has been pointed at another disk
+    kind, point, _ = zs3.find_mount(mount[1])
+    return [kind, point] != mount
 
 
 class Destination:
@@ -65,17 +73,18 @@ class Destination:
         is_unused = not backups and not os.path.exists(f"{self.path}/{LOCK}")
         # A mount point can have older backups below it, from before the disk was first mounted.
         has_last = any(each.manifest and each.manifest.started == record.saved for each in backups)
-        is_other_disk = record.mount not in ([], self.mount()) and not has_last
+        is_missing = has_left(record.mount, self.path) and not has_last
         start_again = f"on a new disk, run `rm {shlex.quote(records.record_path(root, self.path))}`"
-        if record.runs and (is_unused or is_other_disk):
+        if record.runs and (is_unused or is_missing):
             raise ValueError(
                 f"the earlier backups are not in {self.path}. Mount their disk. To start again"
                 f" {start_again}"
             )
-        # After a first run has failed, another disk is a remedy, but the bare mount point is not.
-        point = record.mount[1] if is_other_disk else "/"
-        if disks.is_inside(self.path, point) and not is_mount_point(point):
-            raise ValueError(f"{point} is no longer mounted. Mount it. To start {start_again}")
+        if is_missing:  # the first run has failed
+            raise ValueError(
+                f"the first run's disk is no longer mounted at {record.mount[1]}. Mount it."
+                f" To start {start_again}"
+            )
 
     # --- Changes ---
 

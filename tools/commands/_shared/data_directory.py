@@ -58,7 +58,9 @@ def check_not_served(path: str, neighbors: Sequence[str] = (), is_bucket: bool =
             " it as objects, even secret keys. Choose a directory outside every data directory and"
             " bucket, or in a container, another volume"
         )
-        if is_inside or place in linked:
+        if is_inside:
+            raise ValueError(f"{problem}. A server has used {place.parent} as its data directory")
+        if place in linked:
             raise ValueError(problem)
         if remedy:
             raise ValueError(f"{problem}. If it is no longer a bucket, run `{' && '.join(remedy)}`")

@@ -131,17 +131,19 @@ def test_a_data_disk_that_is_read_only_is_backed_up_repeatedly_and_after_its_rep
     assert home.back_up() == 0 and home.restore(source=home.backups()[0]) == 0
 
 
-def test_a_first_run_that_fails_still_remembers_its_disk(home):
+@pytest.mark.parametrize("link", ["larger", "larger/zs3"])
+def test_a_first_run_that_fails_still_remembers_its_disk(home, link):
     arguments = backup, home.destination, f"--data-dir={home.data}"
     with private_mounts() as mounts:
         mounts.run("mount", "-t", "tmpfs", "-o", "size=4k", "nas", home.destination)
         assert in_child(*arguments, prepare=inside(mounts))[0] == 2
         (home.top / "larger").mkdir()
         mounts.run("mount", "-t", "tmpfs", "larger", home.top / "larger")
+        mounts.run("mkdir", "-p", home.top / link)
         assert home.back_up() == 2 and "no longer mounted" in home.output
         mounts.run("umount", home.destination)
         home.destination.rmdir()
-        home.destination.symlink_to("larger")  # as the first failure has advised
+        home.destination.symlink_to(link)  # as the first failure has advised
         assert in_child(*arguments, prepare=inside(mounts))[0] == 0
 
 
@@ -175,6 +177,26 @@ def test_two_disks_can_take_turns_at_one_place(home):
         home.destination.rename(home.top / "swap")
         (home.top / "away").rename(home.destination)
         (home.top / "swap").rename(home.top / "away")
+
+
+def test_a_link_can_take_turns_between_disks_that_have_backups(home):
+    arguments = backup, home.destination, f"--data-dir={home.data}"
+    home.destination.rmdir()
+    with private_mounts() as mounts:
+        for name in ("local", "first", "second"):
+            (home.top / name).mkdir()
+        for name in ("first", "second"):
+            mounts.run("mount", "-t", "tmpfs", name, home.top / name)
+        for turn, name in enumerate(["local", "first", "second"] * 3):
+            home.destination.unlink(missing_ok=True)
+            home.destination.symlink_to(name)
+            code, output = in_child(*arguments, prepare=inside(mounts))
+            if turn in (1, 2):  # this disk is new
+                assert code == 2
+                subprocess.run(output.split("`")[1], shell=True, check=True)
+                code, output = in_child(*arguments, prepare=inside(mounts))
+            assert code == 0, output
+    assert home.back_up() == 2 and "Mount their disk" in home.output
 
 
 @pytest.mark.parametrize("event", ["os.setxattr", "os.utime", "os.chmod"])
