@@ -14,6 +14,7 @@ from .._shared.data_directory import check_not_served
 from . import disks, records
 from .catalog import LOCK, UNFINISHED, Backup, Manifest, list_backups, next_backup
 from .errors import user_name
+from .reader import is_mount_point
 from .retention import Retention, expired
 
 
@@ -80,11 +81,9 @@ class Destination:
                 f"the earlier backups are not in {self.path}. Mount their disk. To start again"
                 f" {start_again}"
             )
-        if is_missing:  # the first run has failed
-            raise ValueError(
-                f"the first run's disk is no longer mounted at {record.mount[1]}. Mount it."
-                f" To start {start_again}"
-            )
+        # After a first run has failed, another disk is a remedy, but the bare mount point is not.
+        if is_missing and not is_mount_point(point := record.mount[1]):
+            raise ValueError(f"{point} is no longer mounted. Mount it. To start {start_again}")
 
     # --- Changes ---
 

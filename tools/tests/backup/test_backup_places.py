@@ -147,6 +147,17 @@ def test_a_first_run_that_fails_still_remembers_its_disk(home, link):
         assert in_child(*arguments, prepare=inside(mounts))[0] == 0
 
 
+def test_another_kind_of_disk_can_replace_the_disk_on_which_a_first_run_failed(home):
+    arguments = backup, home.destination, f"--data-dir={home.data}"
+    (home.top / "larger").mkdir()
+    with private_mounts() as mounts:
+        mounts.run("mount", "-t", "tmpfs", "-o", "size=4k", "small", home.destination)
+        assert in_child(*arguments, prepare=inside(mounts))[0] == 2
+        mounts.run("umount", home.destination)
+        mounts.run("mount", "--bind", home.top / "larger", home.destination)
+        assert in_child(*arguments, prepare=inside(mounts))[0] == 0
+
+
 @pytest.mark.parametrize("is_copied", [False, True])
 def test_older_backups_below_a_mount_point_do_not_hide_that_the_disk_is_missing(home, is_copied):
     arguments = backup, home.destination, f"--data-dir={home.data}"
