@@ -142,7 +142,9 @@ class History:
         code, output = self.run_paused(node, fault)
         states = self.writer.states[first:]
         expected = {"isolated": [2], "killed backup": [KILLED], "own crash": [0, 2]}
-        expected["own partition"] = [0, 1]  # it may lack blocks that only other nodes have
+        # It may lack blocks that only other nodes have. If it waits for those nodes for longer
+        # than the command waits for a response, no backup is made.
+        expected["own partition"] = [2] if "did not respond within" in output else [0, 1]
         assert code in expected.get(fault, [0]), (fault, output)
         new = set(self.destination.glob("0*")) - before
         assert [path.name.endswith("Z") for path in new] == {0: [True], 1: [False]}.get(code, [])
