@@ -19,6 +19,7 @@ import zs3
 import zs3_dist
 from ports import reserve_port
 from support.nodes import BIG, Process, start_cluster
+from support.processes import pause
 from support.servers import CHANGED, QUICK_KEY, program, wait_until
 
 pytestmark = pytest.mark.usefixtures("no_process_stays")
@@ -76,7 +77,7 @@ def test_ping_and_peers_name_each_node_by_its_id_host_and_port(tmp_path: Path) -
 def test_a_hung_node_and_a_dead_node_each_delay_requests_only_once(tmp_path: Path) -> None:
     nodes = start_cluster(tmp_path, 3)
     nodes[0].ask("PUT", "/bucket")
-    for spoil in (lambda: nodes[2].process.send_signal(signal.SIGSTOP), nodes[2].kill):
+    for spoil in (lambda: pause(nodes[2].process), nodes[2].kill):
         spoil()
         began = time.monotonic()
         for number in range(20):
@@ -436,7 +437,7 @@ def test_writes_to_a_first_node_that_lost_its_disk_reach_the_cluster(
     nodes[0].kill()
     shutil.rmtree(nodes[0].data)
     for node in nodes[1:]:
-        node.process.send_signal(signal.SIGSTOP)
+        pause(node.process)
     nodes[0].start()
     nodes[0].members(1)
     for path, body in (("", b""), ("/both", b"new"), ("/big", BIG)):
@@ -453,7 +454,7 @@ def test_writes_to_a_first_node_that_lost_its_disk_reach_the_cluster(
 def flushed(node: Process) -> Path:
     """A copy of the metadata that this node has flushed."""
     copy = Path(f"{node.data}-flushed")
-    node.process.send_signal(signal.SIGSTOP)
+    pause(node.process)
     shutil.copytree(node.data / ".index", copy)
     node.process.send_signal(signal.SIGCONT)
     return copy
@@ -480,7 +481,7 @@ def test_a_node_that_lost_power_has_no_vote_until_it_has_caught_up(tmp_path: Pat
     before = flushed(victim)
     away.kill()
     assert one.ask("PUT", "/bucket/key", b"there")[0] == 200  # accepted by `one` and `victim`
-    one.process.send_signal(signal.SIGSTOP)
+    pause(one.process)
     lose_power(victim, before)
     away.start()
     away.wait(lambda ping: ping["joined"])
@@ -522,7 +523,7 @@ def test_what_changed_while_a_node_hung_reaches_it_within_ten_seconds(tmp_path: 
     """Though each looks at what the others have only every 30 seconds."""
     nodes = start_cluster(tmp_path, 3, "--gossip-interval-ms=30000", "--tombstone-grace=1h")
     assert nodes[0].ask("PUT", "/bucket")[0] == 200
-    nodes[2].process.send_signal(signal.SIGSTOP)
+    pause(nodes[2].process)
     began, count = time.monotonic(), 0
     while time.monotonic() - began < 5:  # after the first two, it is not asked any more
         assert nodes[0].ask("PUT", f"/bucket/{count}", b"x")[0] == 200

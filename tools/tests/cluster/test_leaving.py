@@ -9,6 +9,7 @@ import zs3
 import zs3_dist
 from cluster import Client, wait_until
 from cluster import Cluster as Processes
+from support.processes import pause
 
 
 def begin_leaving(cluster, name):
@@ -348,7 +349,7 @@ def test_a_process_sends_only_what_is_missing_and_exits():
         node = cluster.nodes[1]
         held = sum(path.stat().st_size for path in node.blocks())
         node.kill()
-        cluster.nodes[3].signal(signal.SIGSTOP)
+        pause(cluster.nodes[3].process)
         node.start(f"--forget={node.id()}")
         assert wait_until(node.ping, 60)
         node.signal(signal.SIGTERM)

@@ -17,6 +17,7 @@ import zs3
 import zs3_dist
 from cluster import Client, Cluster, Node, wait_until
 from procedures import wait_complete
+from support.processes import pause
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the proxies need Linux")
 MiB = 1 << 20
@@ -75,7 +76,7 @@ def test_a_node_whose_disk_hangs_says_so_and_commits_no_abandoned_write(nodes):
 @pytest.mark.slow
 def test_a_node_that_was_paused_commits_no_abandoned_write(nodes):
     paused, healthy, _ = nodes
-    paused.signal(signal.SIGSTOP)
+    pause(paused.process)
     try:
         assert put(paused, "paused", b"old", seconds=zs3_dist.STALL_SECONDS + 1).status == 0
         assert put(healthy, "paused", b"new").status == 200

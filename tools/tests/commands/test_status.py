@@ -152,7 +152,7 @@ def test_a_wrong_mirror_secret_needs_attention(server: Server, tmp_path: Path) -
 
 
 def test_a_replaced_data_directory_needs_attention(tmp_path: Path) -> None:
-    flags = ACL, "--extension=usage", "--bucket=photos", "--workers=1"  # a second may still start
+    flags = ACL, "--extension=usage", "--bucket=photos", "--workers=1"
     with Server(*flags, data=tmp_path / "data") as server:
         server.data.rename(tmp_path / "moved")
         server.data.mkdir()

@@ -20,6 +20,7 @@ import pytest
 from ports import reserve_port
 from support.client import Answer, signed_put
 from support.corruption import flip_bit
+from support.processes import LISTS_CHILDREN, children
 from support.servers import ACL, Server, distributed, run_zs3, wait_until, with_mounts
 from support.signatures import ADMIN, READER, presign
 
@@ -138,7 +139,7 @@ def test_parts_posts_and_rejected_requests_are_counted_under_their_operation(
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not os.path.exists("/proc/thread-self/children"), reason="no such list")
+@pytest.mark.skipif(not LISTS_CHILDREN, reason="no such list")
 def test_a_restarted_worker_keeps_the_counters_but_not_the_requests_in_progress(
     tmp_path: Path,
 ) -> None:
@@ -147,9 +148,8 @@ def test_a_restarted_worker_keeps_the_counters_but_not_the_requests_in_progress(
         slow.answer().ok()
         slow.send(signed_put(server.client("photos"), "k", 2) + b"1")
         wait_until(lambda: numbers(server, "minio_s3_requests_inflight_total")["putobject"] == 1)
-        pid = server.process.pid
-        for worker in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
-            os.kill(int(worker), signal.SIGKILL)
+        for worker in children(server.process.pid):
+            os.kill(worker, signal.SIGKILL)
         server.wait_for_line("workers exited")
         s3 = server.client("photos")
         s3.get("k").ok()

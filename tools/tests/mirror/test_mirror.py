@@ -38,6 +38,7 @@ from support.mirrors import (
     shown,
     tag,
 )
+from support.processes import pause
 from support.samples import AWKWARD_KEYS
 from support.servers import (
     ACL,
@@ -131,11 +132,11 @@ def test_tagging_many_versions_does_not_list_them_for_each_change(pair: Pair) ->
     s3.on_bucket("PUT", "versioning", ENABLED).ok()
     versions = [s3.put("k", bytes([n])).ok().headers["x-amz-version-id"] for n in range(10)]
     pair.settle()
-    os.killpg(pair.second.process.pid, signal.SIGSTOP)
+    pause(pair.second.process)
     before = len(pair.second.lines)
     for number, version in enumerate(versions):
         tag(s3, "k", str(number), versionId=version).ok()
-    os.killpg(pair.second.process.pid, signal.SIGCONT)
+    pair.second.process.send_signal(signal.SIGCONT)
     pair.settle()
     assert sum("GET /photos?versions" in line for line in pair.second.lines[before:]) < 5
     copies = pair.there.on_bucket("GET", "versions").texts("Version/VersionId")[::-1]

@@ -25,6 +25,7 @@ from support.corruption import flip_bit, keeping_times
 from support.docs import code_blocks
 from support.mirrors import error, history
 from support.owners import Owner
+from support.processes import pause
 from support.recovery import Site, contents, run_command
 from support.servers import ACL, Server
 from support.signatures import ADMIN
@@ -390,8 +391,7 @@ def test_status_of_a_server_that_hangs(tmp_path, monkeypatch):
         with contextlib.ExitStack() as stack:
             stack.enter_context(monkeypatch.context()).setattr(admin_client, "TIMEOUT_SECONDS", 0.1)
             stack.callback(server.process.send_signal, signal.SIGCONT)
-            server.process.send_signal(signal.SIGSTOP)
-            os.waitpid(server.process.pid, os.WUNTRACED)
+            pause(server.process)
             code, output = run_command(status, *arguments)
         assert code == 1 and "did not respond" in output
         assert run_command(status, *arguments)[0] == 0

@@ -40,6 +40,7 @@ from support.client import (
     signed_put,
     unchanged,
 )
+from support.processes import children
 from support.samples import DATA, FRAMING_ERRORS, MISSING_KEY
 from support.servers import ACL, CHANGED, Server, program, reachable
 from support.signatures import ADMIN, READER, http_date
@@ -1179,15 +1180,11 @@ def test_workers_share_the_connections(folder: Path) -> None:
 
         def sockets() -> list[int]:
             """How many sockets each worker has open."""
-            parent = server.process.pid
-            workers = Path(f"/proc/{parent}/task/{parent}/children").read_text().split()
+            workers = children(server.process.pid)
             return [sum(file.is_socket() for file in Path(f"/proc/{worker}/fd").iterdir())
                     for worker in workers]  # fmt: skip
 
-        deadline = time.monotonic() + 10
-        while len(before := sockets()) < 2 or min(before) < 1:
-            assert time.monotonic() < deadline
-            time.sleep(0.05)
+        before = sockets()
         for _ in range(40):
             connection = held.enter_context(s3.connect())
             connection.send(signed_get(s3, "k"))
@@ -1320,11 +1317,10 @@ os.fork = fork
 """
     run = CHANGED.format(change)
     with Server(ACL, "--workers=2", data=folder, prelude=run) as server:
-        children = Path(f"/proc/{server.process.pid}/task/{server.process.pid}/children")
-        os.kill(int(children.read_text().split()[0]), signal.SIGKILL)
+        os.kill(children(server.process.pid)[0], signal.SIGKILL)
         server.wait_for_line("no memory")
         deadline = time.monotonic() + 10
-        while len(children.read_text().split()) != 2:
+        while len(children(server.process.pid)) != 2:
             assert time.monotonic() < deadline
             time.sleep(0.02)
         assert server.stop() == 0
@@ -1334,7 +1330,7 @@ os.fork = fork
 def test_workers_exit_with_their_parent(folder: Path) -> None:
     with Server(ACL, "--workers=3", data=folder) as server:
         parent = server.process.pid
-        workers = Path(f"/proc/{parent}/task/{parent}/children").read_text().split()
+        workers = children(parent)
         try:
             os.kill(parent, signal.SIGKILL)
             deadline = time.monotonic() + 10
@@ -1344,7 +1340,7 @@ def test_workers_exit_with_their_parent(folder: Path) -> None:
         finally:
             for worker in workers:
                 with contextlib.suppress(ProcessLookupError):
-                    os.kill(int(worker), signal.SIGKILL)
+                    os.kill(worker, signal.SIGKILL)
 
 
 def check_sharing(s3: Client) -> None:
@@ -1441,10 +1437,9 @@ def test_a_restarted_worker_does_not_recreate_a_deleted_bucket(folder: Path) -> 
     with Server(ACL, "--bucket=bucket", "--workers=2", data=folder) as server:
         s3 = server.client("bucket")
         s3.on_bucket("DELETE").ok()
-        children = Path(f"/proc/{server.process.pid}/task/{server.process.pid}/children")
-        first = children.read_text().split()
-        os.kill(int(first[0]), signal.SIGKILL)
-        while len(now := children.read_text().split()) < 2 or first[0] in now:
+        first = children(server.process.pid)
+        os.kill(first[0], signal.SIGKILL)
+        while len(now := children(server.process.pid)) < 2 or first[0] in now:
             time.sleep(0.02)
         time.sleep(0.5)
         assert not (folder / "bucket").exists()

@@ -15,6 +15,7 @@ from botocore.exceptions import ClientError
 
 import zs3
 from support.client import head_bytes
+from support.processes import children
 from support.servers import CHANGED, Server, run_zs3, wait_until, with_mounts
 from support.signatures import ADMIN
 
@@ -109,10 +110,8 @@ def test_a_restarted_worker_has_the_reloaded_credentials(tmp_path):
     with serve(tmp_path, "--workers=2") as server:
         write_credentials(tmp_path / "users", ADMIN, user(1))
         hang_up(server, workers=2)
-        pid = server.process.pid
-        with open(f"/proc/{pid}/task/{pid}/children") as children:
-            for worker in children.read().split():
-                os.kill(int(worker), signal.SIGKILL)
+        for worker in children(server.process.pid):
+            os.kill(worker, signal.SIGKILL)
         server.wait_for_line("workers exited")
         assert (status(server, user(0)), status(server, user(1))) == (403, 200)
 
@@ -221,13 +220,11 @@ def test_only_sighup_can_remove_the_last_admin(tmp_path):
 def test_a_worker_restarted_with_an_invalid_file_restores_no_revoked_user(tmp_path):
     with serve(tmp_path, "--workers=2", prelude=QUICKLY) as server:
         write_credentials(tmp_path / "users", ADMIN, user(1))
-        pid = server.process.pid
         server.process.send_signal(signal.SIGHUP)
         wait_until(lambda: reloads(server) >= 2)
         write_credentials(tmp_path / "users", ADMIN, ("writter", "a", "b"))
-        with open(f"/proc/{pid}/task/{pid}/children") as children:
-            for worker in children.read().split():
-                os.kill(int(worker), signal.SIGKILL)
+        for worker in children(server.process.pid):
+            os.kill(worker, signal.SIGKILL)
         server.wait_for_line("workers exited")
         assert (status(server, user(0)), status(server, user(1))) == (403, 200)
         wait_until(lambda: "line 2" in str(problems(server)))

@@ -6,12 +6,12 @@ import signal
 import sys
 import threading
 import time
-from pathlib import Path
 
 import pytest
 
 import zs3
 from support.boto import raw_client
+from support.processes import children
 from support.servers import ACL, Server
 from support.stores import raises
 from tools.extensions._shared.durable_queue import SharedState
@@ -90,10 +90,9 @@ def test_leftovers_are_not_swept(running, folder, monkeypatch):
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_no_new_worker_starts(folder):
     with Server(ACL, "--workers=2", data=folder) as server:
-        pid = server.process.pid
-        worker = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[0]
+        worker = children(server.process.pid)[0]
         replace(folder)
-        os.kill(int(worker), signal.SIGKILL)
+        os.kill(worker, signal.SIGKILL)
         server.wait_for_line("cannot start a worker")
         assert not os.listdir(folder)
 

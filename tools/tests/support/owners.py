@@ -15,6 +15,7 @@ import pytest
 
 from support.client import Client
 from support.mounts import Mounts
+from support.processes import pause
 from support.servers import ACL, CHANGED, Server, program
 
 # Source for a prelude, which makes file permissions apply to root.
@@ -55,7 +56,7 @@ class Owner(contextlib.ExitStack):
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
         """Keep the server's background jobs from seeing a change that is half done."""
-        self.server.process.send_signal(signal.SIGSTOP)
+        pause(self.server.process)
         try:
             yield
         finally:

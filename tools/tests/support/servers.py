@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from support.client import Client
+from support.processes import LISTS_CHILDREN, all_workers_serve
 from support.samples import MIN_PART
 from support.signatures import ADMIN, READER, WRITER
 
@@ -63,7 +64,8 @@ class Server:
     ) -> None:  # fmt: skip
         """Run the Python source `prelude`, or the file `script` with the interpreter's `flags`.
 
-        Waits until the server is healthy. If `ready` is false, waits only until it listens."""
+        Waits until the server is healthy and all its workers serve. If `ready` is false, waits only
+        until it listens."""
         if sys.platform == "win32" and any(map(UNIX_OPTIONS.match, arguments)):
             pytest.skip("clusters and workers need a Unix system")
         inherited = {
@@ -90,6 +92,8 @@ class Server:
             self.port = int(re.findall(r"http://[^\s/]+:(\d+)", banner)[0])
             while ready and not self.healthy():
                 time.sleep(0.01)
+            if ready and LISTS_CHILDREN:  # the first worker to start answers the health check
+                wait_until(lambda: all_workers_serve(self.process.pid))
         except BaseException:
             self.kill()
             raise
