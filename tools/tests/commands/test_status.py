@@ -152,7 +152,7 @@ def test_a_wrong_mirror_secret_needs_attention(server: Server, tmp_path: Path) -
 
 
 def test_a_replaced_data_directory_needs_attention(tmp_path: Path) -> None:
-    flags = ACL, "--extension=usage", "--bucket=photos", "--workers=1"
+    flags = ACL, "--extension=usage", "--bucket=photos"
     with Server(*flags, data=tmp_path / "data") as server:
         server.data.rename(tmp_path / "moved")
         server.data.mkdir()

@@ -235,7 +235,7 @@ def test_temporary_files_are_removed_also_after_the_data_directory_was_removed(
     folder: Path,
 ) -> None:
     run = CHANGED.format("zs3.SWEEP_SECONDS, zs3.TEMP_SECONDS = 0.05, -1.0")
-    with Server(ACL, "--workers=1", data=folder, prelude=run):
+    with Server(ACL, data=folder, prelude=run):
         folder.rename(folder.parent / "removed")
         shutil.rmtree(folder.parent / "removed")
         wait_until((folder / ".tmp").is_dir)
