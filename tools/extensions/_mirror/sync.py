@@ -145,8 +145,9 @@ class KeyJob:
         if found := existing(store.open_object, self.bucket, self.key):
             with contextlib.closing(found[1]) as content:
                 return self._send_object(unlabeled(found[0]), content)
-        if not self.turn.may_delete:  # if a client wrote it, it has only just gone
-            return Outcome.READ_AHEAD if self.requests else Outcome.UNCHANGED
+        if not self.turn.may_delete:  # a client may have just renamed it
+            is_lost = self.turn.has_read_ahead and not self.requests
+            return Outcome.UNCHANGED if is_lost else Outcome.READ_AHEAD
         if not (self.remote and any(change.kind == DELETION for change in self.requests)):
             return Outcome.UNCHANGED  # a lost file deletes nothing
         self.delete()

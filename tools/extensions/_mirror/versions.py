@@ -48,8 +48,8 @@ class VersionsJob:
 
     def send(self, latest: Version) -> Outcome:
         """Send the versions that the target lacks, oldest first."""
-        if self._must_wait(latest):
-            return Outcome.HELD
+        if wait := self._wait_for_marker(latest):
+            return wait
         if self._is_only_new_version(latest):
             self._send_version(latest)
             return Outcome.SENT
@@ -64,8 +64,8 @@ class VersionsJob:
         remote = history(listed, self.key, after - HISTORY_SECONDS, 3 * CONTEXT_VERSIONS)
         if not (latest := latest_of(local)):
             return Outcome.UNCHANGED  # the versions have just been deleted
-        if self._must_wait(latest):
-            return Outcome.HELD
+        if wait := self._wait_for_marker(latest):
+            return wait
         if self.job.remote and not remote:  # the target's listing hides the key
             return self._send_latest(latest)
 
@@ -91,10 +91,14 @@ class VersionsJob:
         self._send_version(latest)
         return Outcome.SENT
 
-    def _must_wait(self, latest: Version) -> bool:
-        """Return whether the latest version is a delete marker that may not be sent yet."""
+    def _wait_for_marker(self, latest: Version) -> Outcome | None:
+        """Return how to wait if the latest version is a delete marker that may not be sent yet."""
+        if not latest.is_marker or self.job.turn.may_delete:
+            return None
+        if not self.job.turn.has_read_ahead:  # a client may have just renamed the key
+            return Outcome.READ_AHEAD
         is_history = not self.job.remote and all(change.kind == RESYNC for change in self.changes)
-        return latest.is_marker and not (self.job.turn.may_delete or is_history)
+        return None if is_history else Outcome.HELD
 
     def _is_only_new_version(self, latest: Version) -> bool:
         """Return whether the target lacks just the latest version, which needs no listing."""

@@ -6,6 +6,7 @@ import base64
 import hashlib
 import os
 import re
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +15,7 @@ import pytest
 
 from support.backups import files_in
 from support.corruption import flip_bit
-from support.mirrors import ENABLED, Answered, Pair, Provider, error, history, next_second
+from support.mirrors import ENABLED, Answered, Asked, Pair, Provider, error, history, next_second
 from support.servers import wait_until
 
 QUICK = {"FIRST_RETRY_SECONDS": 0.05, "MAX_RETRY_SECONDS": 0.05}
@@ -403,6 +404,48 @@ def test_a_deletion_still_waits_if_a_client_renames_what_a_resync_has_found(pair
     rename(pair, "found", "renamed")
     wait_for_rejections(provider, "renamed")
     assert pair.there.keys() == ["old", "other"]
+    rejected.clear()
+    wait_until(lambda: pair.there.keys() == ["other", "renamed"])
+
+
+@pytest.mark.parametrize("has_versions", [False, True])
+@pytest.mark.parametrize("has_old_copy", [False, True])
+@pytest.mark.slow
+def test_a_deletion_waits_if_a_found_key_is_renamed_before_the_queue_is_read(
+    pair: Pair, has_versions: bool, has_old_copy: bool
+) -> None:
+    """The key's turn finds no object, and the mirror has not read the client's deletion yet."""
+    rejected = {"renamed": FULL}
+    provider = start(pair, rejected)
+    if has_versions:
+        pair.here.on_bucket("PUT", "versioning", ENABLED).ok()
+    if has_old_copy:
+        pair.here.put("found", b"an earlier object").ok()
+    pair.settle()
+    pair.first.stop()
+    pair.start_alone()
+    next_second()
+    pair.here.put("found", b"it takes the place of old").ok()
+    pair.first.stop()
+
+    answer = provider.answer
+    turn_has_begun = threading.Event()
+    is_renamed = threading.Event()
+
+    def answer_after_the_rename(asked: Asked) -> Answered:
+        if asked.method == "HEAD" and key_of(asked.target) == "found":
+            turn_has_begun.set()
+            is_renamed.wait(30)
+        return answer(asked)
+
+    provider.answer = answer_after_the_rename
+    pair.start_first(url=provider.url, POLL_SECONDS=1.0, **QUICK)
+    assert turn_has_begun.wait(30)
+    pair.here.delete("old").ok()
+    rename(pair, "found", "renamed")
+    is_renamed.set()
+    wait_for_rejections(provider, "renamed")
+    assert pair.there.keys() == ["found"] * has_old_copy + ["old", "other"]
     rejected.clear()
     wait_until(lambda: pair.there.keys() == ["other", "renamed"])
 
