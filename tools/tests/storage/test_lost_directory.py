@@ -11,8 +11,9 @@ import pytest
 
 import zs3
 from support.boto import raw_client
+from support.mounts import private_mounts
 from support.processes import children
-from support.servers import ACL, Server
+from support.servers import ACL, Server, wait_until
 from support.stores import raises
 from tools.extensions._shared.durable_queue import SharedState
 from tools.extensions._usage.counts import counting_turn
@@ -95,6 +96,43 @@ def test_no_new_worker_starts(folder):
         os.kill(worker, signal.SIGKILL)
         server.wait_for_line("cannot start a worker")
         assert not os.listdir(folder)
+
+
+# While the file `slow` exists, a new worker creates the file `forked` and waits for its removal.
+SLOW_WORKERS = """
+import time
+def wait_after_fork():
+    if os.path.exists({slow!r}):
+        open({forked!r}, "x").close()
+    while os.path.exists({forked!r}):
+        time.sleep(0.01)
+os.register_at_fork(after_in_child=wait_after_fork)
+"""
+
+
+@pytest.mark.slow
+def test_a_worker_that_is_starting_does_not_serve_the_bare_mount_point(tmp_path):
+    disk, data, slow, forked = (tmp_path / name for name in ("disk", "data", "slow", "forked"))
+    disk.mkdir()
+    data.mkdir()
+    with private_mounts() as mounts:
+        mounts.run("mount", "-t", "tmpfs", "disk", disk)
+        mounts.run("mount", "--bind", disk, data)
+        prelude = mounts.prelude(SLOW_WORKERS.format(slow=str(slow), forked=str(forked)))
+        with Server(ACL, "--workers=2", "--bucket=photos", data=data, prelude=prelude) as server:
+            slow.touch()
+            os.kill(children(server.process.pid)[0], signal.SIGKILL)
+            wait_until(forked.exists)
+            mounts.run("umount", "--lazy", data)
+            slow.unlink()
+            forked.unlink()
+            server.wait_for_line("cannot start a worker")
+            with contextlib.closing(server.client("photos")) as s3:
+                assert s3.on_bucket("PUT").error == "ServiceUnavailable"
+                mounts.run("mount", "--bind", disk, data)
+                wait_until(lambda: len(children(server.process.pid)) == 2)
+                s3.put("cat").ok()
+        assert mounts.inside(disk / "photos/cat").exists() and not (data / "photos").exists()
 
 
 def test_a_read_only_server_writes_no_values_or_queues(tmp_path):
