@@ -110,7 +110,8 @@ class Worker:
             idle_passes += 1
             while not self._backlog.ready.empty():
                 turn = self._backlog.begin(self._backlog.ready.get())
-                if self._take_turn(turn) is not Outcome.FAILED:
+                # A rejected key can alternate between these two outcomes forever.
+                if self._take_turn(turn) not in (Outcome.FAILED, Outcome.READ_AHEAD):
                     idle_passes = 0
 
     def _check_sides(self, is_urgent: bool) -> None:

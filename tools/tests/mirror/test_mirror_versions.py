@@ -93,6 +93,28 @@ def test_a_resync_hides_nothing_newer_on_the_target_with_a_delete_marker(site):
     assert contents(site.there) == {"k": b"22"}
 
 
+def test_a_request_ends_although_the_target_slowly_rejects_old_versions(site):
+    uploads = []
+
+    def is_slow_upload(request):
+        if request.method != "PUT" or request.key not in ("a", "b"):
+            return False
+        uploads.append(request.key)
+        site.clock.seconds += 61  # by then, the other key is due again
+        return len(uploads) < 50  # so that this test ends
+
+    site.start(mirror="")
+    site.enable_versioning()
+    site.put(a=b"1", b=b"1")
+    site.put(a=None, b=None)
+    site.reject("AccessDenied", is_slow_upload)
+    site.start()
+    assert 0 < len(uploads) < 50
+    site.heal()
+    site.wait()
+    assert history(site.there, "a") == history(site.there, "b") == [b"1", None]
+
+
 def test_an_object_deleted_after_the_backup_stays_deleted_on_a_versioned_target(site):
     site.enable_versioning(only_on_target=True)
     site.there.put("k", b"1").ok()
