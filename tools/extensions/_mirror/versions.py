@@ -92,7 +92,7 @@ class VersionsJob:
         return Outcome.SENT
 
     def _wait_for_marker(self, latest: Version) -> Outcome | None:
-        """Return how to wait if the latest version is a delete marker that may not be sent yet."""
+        """Return the turn's outcome if a delete marker must wait, or None if the turn can go on."""
         if not latest.is_marker or self.job.turn.may_delete:
             return None
         if not self.job.turn.has_read_ahead:  # a client may have just renamed the key
