@@ -110,8 +110,11 @@ class Worker:
             idle_passes += 1
             while not self._backlog.ready.empty():
                 turn = self._backlog.begin(self._backlog.ready.get())
-                # A rejected key can alternate between these two outcomes forever.
-                if self._take_turn(turn) not in (Outcome.FAILED, Outcome.READ_AHEAD):
+                was_rejected = bool(self._backlog.lanes[turn.place].pause)
+                outcome = self._take_turn(turn)
+                # A rejected key may read ahead before every retry, which is no progress.
+                is_retrying = was_rejected and outcome is Outcome.READ_AHEAD
+                if outcome is not Outcome.FAILED and not is_retrying:
                     idle_passes = 0
 
     def _check_sides(self, is_urgent: bool) -> None:

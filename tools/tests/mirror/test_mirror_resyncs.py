@@ -1,12 +1,14 @@
 """What a resync changes on the target, and what the mirror may leave to a resync."""
 
+import importlib
 import shutil
 
 import pytest
 
+import zs3
 from support.mirrors import Pair, error, history, objects, shown
 from support.recovery import Site, contents
-from support.servers import wait_until
+from support.servers import HERE, wait_until
 
 
 @pytest.fixture
@@ -68,6 +70,19 @@ def test_a_file_that_is_lost_before_it_is_sent_deletes_nothing(site):
     site.heal()
     site.wait()
     assert contents(site.there) == {"k": b"old"}
+
+
+def test_a_server_for_tests_sends_a_long_queue_before_it_responds(site, monkeypatch):
+    package = zs3.package_for(str(HERE / "tools/extensions/mirror.py"))
+    monkeypatch.setattr(importlib.import_module(f"{package}._mirror.worker"), "MAX_LOADED", 3)
+    keys = [f"brief-{number}" for number in range(30)]
+    site.put(k=b"1")
+    site.reject("ServiceUnavailable")
+    site.put(**dict.fromkeys(keys, b"1"))
+    site.put(**dict.fromkeys(keys))
+    site.heal()
+    site.put(k=None)
+    assert contents(site.there) == {}
 
 
 def test_an_object_that_the_source_has_lost_is_reported_until_that_is_accepted(site):
