@@ -28,6 +28,8 @@ EXTENSIONS = {
     "1.9.0": SINCE_1_8,
     "1.10.0": (*SINCE_1_8, "users"),
     "1.11.0": (*SINCE_1_8, "users"),
+    "1.12.0": (*SINCE_1_8, "users"),
+    "1.13.0": (*SINCE_1_8, "users"),
 }
 
 
