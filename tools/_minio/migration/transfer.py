@@ -8,7 +8,6 @@ import errno
 import functools
 import itertools
 import os
-import sys
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -28,6 +27,7 @@ from .settings import AT_STAKE, NO_SETTING, SETTINGS, put_setting, translate
 
 FOLDER_SUFFIX = "__XLDIR__"  # in place of the "/" at the end of a key
 PROGRESS_SECONDS = 10.0
+FLUSHED_AT_ONCE = 10_000  # directories
 OBJECTS = "objects copied, with old versions"
 SKIPPED = "skipped, since the data folder has the same or newer ones"
 NOT_COPIED = "not copied, see above"
@@ -66,10 +66,19 @@ def shown_name(bucket: str, key: str, date: float, is_null: bool) -> str:
 
 
 def flush_names(directory: str | os.PathLike[str]) -> None:
-    """Flush the last name that a killed run gave to a copy. Raises OSError."""
-    if sys.platform != "win32":
-        os.sync()
-    zs3.sync(directory)  # sync(2) "is always successful", even if the file system has failed
+    """Flush the last name that a killed run gave to a copy. Raises OSError.
+
+    os.sync() would also wait for unrelated disks, such as a NAS that is switched off."""
+
+    def flush(path: str) -> None:
+        with contextlib.suppress(FileNotFoundError):  # a running server has just removed it
+            zs3.sync(path)
+
+    tops = (os.path.join(directory, name) for name in os.listdir(directory))  # these may be links
+    paths = (path for top in tops for path, _, _ in os.walk(top))
+    while batch := set(itertools.islice(paths, FLUSHED_AT_ONCE)):
+        zs3.sync_together(batch, flush)
+    zs3.sync(directory)
 
 
 class ImportedFiles(zs3.VersionedFiles):

@@ -25,14 +25,17 @@ def old(tmp_path):
     return old
 
 
-def test_the_first_start_flushes_everything_before_the_import_gets_its_name(old, monkeypatch):
+def test_the_first_start_flushes_its_directories_before_the_import_gets_its_name(old, monkeypatch):
     [root] = old.drives
     steps = record_steps(root, monkeypatch)
     with mock.patch.dict(os.environ):
         first_start.VolumeImport(root, EarlyOptions(CREDENTIALS), set()).run()
     record = f"{first_start.UNFINISHED}/{inventory.RECORD}"
     assert steps.has(f"flush {record}.new, name {record}, flush {first_start.UNFINISHED}")
-    assert steps.has(f"flush everything, name {first_start.IMPORTED}, flush .")
+    bucket = f"{first_start.UNFINISHED}/photos"
+    last = f"flush {first_start.UNFINISHED}, name {first_start.IMPORTED}, flush ."
+    assert steps.has(f"name {bucket}/cat, flush {bucket}, flush {bucket}, {last}")
+    assert not steps.has("flush everything")  # which would include other disks
 
 
 def test_the_stored_variables_are_flushed(tmp_path, monkeypatch):

@@ -59,7 +59,7 @@ def serving(root, **variables):
 
 def import_volume(old, accepted=(), **options):
     root = {"minioadmin": zs3.Credential("admin", "minioadmin", "minioadmin")}
-    with mock.patch.dict(os.environ), mock.patch("os.sync"):
+    with mock.patch.dict(os.environ):
         VolumeImport(old.root, EarlyOptions(root, **options), set(accepted)).run()
 
 
