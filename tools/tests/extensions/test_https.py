@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import datetime
 import os
+import shutil
 import socket
 import ssl
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -14,6 +17,7 @@ import pytest
 
 import zs3
 from support.client import Connection, head_bytes, signed_get, signed_put
+from support.commands import ZS3
 from support.servers import ACL, CHANGED, Server, distributed, run_zs3, wait_for_peers
 from support.signatures import ADMIN
 
@@ -128,6 +132,37 @@ def test_other_machines_need_https(server: Server) -> None:
     for path in ("/_zs3/health", "/minio/health/live"):  # as probes of Kubernetes ask
         assert client.unsigned("GET", path).status == 200
     client.close()
+
+
+ON_ONE_ADDRESS = """
+import subprocess, sys, urllib.error, urllib.request
+subprocess.run("ip link set lo up && ip address add 192.0.2.1 dev lo", shell=True, check=True)
+with subprocess.Popen(sys.argv[1:], stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as server:
+    try:
+        next(line for line in server.stdout if b"HTTPS at" in line)
+        subprocess.run([*sys.argv[1:], "status"])
+        urllib.request.urlopen("http://192.0.2.1:9000/photos")
+    except urllib.error.HTTPError as error:
+        print(error.read())
+    finally:
+        server.terminate()
+"""
+
+
+@pytest.mark.slow
+def test_on_the_servers_own_address_only_the_commands_may_use_plain_http(files, folder):
+    if not shutil.which("ip") or subprocess.call(["unshare", "--net", "true"]):
+        pytest.skip("needs a network namespace")
+    variables = {
+        "PATH": os.environ["PATH"],
+        "ZS3_HOST": "192.0.2.1",
+        "ZS3_DATA_DIR": str(folder),
+        "ZS3_CERTIFICATE": files.option.partition("=")[2],
+        "ZS3_ACL": ":".join(ADMIN),
+    }
+    command = ["unshare", "--net", sys.executable, "-c", ON_ONE_ADDRESS, *ZS3]
+    output = subprocess.check_output(command, env=variables, text=True)
+    assert "at http://192.0.2.1:9000, ready" in output and "requires https://" in output
 
 
 def test_requests_that_arrive_together_are_answered(server: Server, files: Files) -> None:
