@@ -141,6 +141,7 @@ class Backlog:
                 has_read_ahead=self.passes >= lane.awaited_pass,
                 is_renamed=self._is_renamed(place),
                 originals=reachable(self._originals_of(place), self._originals_of),
+                was_rejected=bool(lane.pause),
             )
 
     def reject(self, place: Place, is_unstorable: bool, min_seconds: float) -> bool:

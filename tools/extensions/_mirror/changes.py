@@ -109,10 +109,31 @@ class Turn(NamedTuple):
     has_read_ahead: bool  # see Outcome.READ_AHEAD
     is_renamed: bool  # the target's object still stands in for a copy that has not arrived
     originals: set[Place]  # the keys from which this key was copied, also by way of other keys
+    was_rejected: bool  # in an earlier turn
 
     @property
     def entries(self) -> list[str]:
         return [change.name for change in self.changes if change.name]
+
+    @property
+    def queued_kinds(self) -> list[str]:
+        """The kinds of the changes, without what a resync has found."""
+        return [change.kind for change in self.changes if change.kind != RESYNC]
+
+    def wait_for_missing_key(self, is_sending: bool, would_delete: bool = False) -> Outcome | None:
+        """Return the outcome if a key without an object must wait, or None if its turn can go on.
+
+        A client may have renamed the key, and then the new key must reach the target first.
+        `is_sending` says that the turn is past its first look at the key, and `would_delete` that
+        the key's delete marker would hide an object on the target."""
+        if self.may_delete:
+            return None
+        kinds = self.queued_kinds
+        if kinds and is_sending:  # it has vanished during this turn, so these changes are not all
+            return Outcome.READ_AHEAD
+        if kinds[-1:] != [DELETION] and not self.has_read_ahead:
+            return Outcome.READ_AHEAD
+        return Outcome.HELD if kinds or would_delete else None
 
 
 class Outcome(enum.Enum):

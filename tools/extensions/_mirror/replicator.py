@@ -5,7 +5,7 @@ from __future__ import annotations
 from zs3 import NO_RECORD, ObjectInfo, Versions, existing, versions_in
 
 from ..._shared.origins import latest_of
-from .changes import DELETION, RESYNC, SETTING, WRITE, Outcome, Turn
+from .changes import DELETION, SETTING, WRITE, Outcome, Turn
 from .configuration import SavedSettings
 from .evidence import Sides
 from .saving import Saver
@@ -48,15 +48,15 @@ class Replicator:
             return self._settings.save_setting(turn) if key else Outcome.UNCHANGED
         store = self._sides.store
         local = existing(store.stat_object, bucket, key)
-        kinds = [change.kind for change in turn.changes if change.kind != RESYNC]
-        if kinds and not turn.may_delete:
-            if not local and kinds[-1] != DELETION and not turn.has_read_ahead:
-                return Outcome.READ_AHEAD
+        wait = None if local else turn.wait_for_missing_key(is_sending=False)
+        if wait is Outcome.READ_AHEAD:
+            return wait
+        if turn.queued_kinds and not turn.may_delete:
             if turn.originals and store.local_files and is_copy_spoiled(turn, local):
                 for original in sorted(turn.originals):
                     self._saver.save_original(original)
-            if not local:
-                return Outcome.HELD
+            if wait:
+                return wait
             if turn.is_renamed:
                 return Outcome.RENAMED
         try:

@@ -25,6 +25,7 @@ from ..._shared.origins import NEWER_THAN, object_of
 from ..._shared.remote_server import RemoteError
 from ..._shared.reserved_keys import OUT_OF_ORDER
 from ..._shared.uploader import has_same_metadata, tags_of
+from .advice import advice_for
 from .changes import DELETION, TAGGING, Change, Outcome, Turn
 from .evidence import RENEWAL_SECONDS, Evidence, Sides
 from .gate import Cause, Copy, Verdict, decide
@@ -34,8 +35,7 @@ from .target import DIGEST_ERRORS, FileChangedError
 MAX_TAGS = 10  # S3 "Object tagging"
 NEVER_HELD = (
     "the target has an object that this server never had, which is left alone. If this server has"
-    " lost data, run `zs3 restore` into a new directory, and switch to it. Otherwise, start it once"
-    " with --mirror-overwrite"
+    " lost data, {get_back}. Otherwise, {overwrite}"
 )
 
 
@@ -117,7 +117,7 @@ class KeyJob:
             is_edit = bool(receipt and receipt.is_edit and local and local.is_foreign)
             self._saver.save(self.turn.place, self.remote, is_edit, copy is Copy.UNKNOWN)
         elif verdict is Verdict.REJECT and local:
-            raise ValueError(NEVER_HELD)
+            raise ValueError(NEVER_HELD.format_map(advice_for(self.sides.store)))
         elif verdict is not Verdict.PASS:
             raise GateClosedError(Outcome.DIFFERENT if local else Outcome.UNCHANGED)
 
@@ -145,9 +145,8 @@ class KeyJob:
         if found := existing(store.open_object, self.bucket, self.key):
             with contextlib.closing(found[1]) as content:
                 return self._send_object(unlabeled(found[0]), content)
-        if not self.turn.may_delete:  # a client may have just renamed it
-            is_lost = self.turn.has_read_ahead and not self.requests
-            return Outcome.UNCHANGED if is_lost else Outcome.READ_AHEAD
+        if wait := self.turn.wait_for_missing_key(is_sending=True):
+            return wait
         if not (self.remote and any(change.kind == DELETION for change in self.requests)):
             return Outcome.UNCHANGED  # a lost file deletes nothing
         self.delete()

@@ -13,7 +13,7 @@ from zs3 import S3Error, Version, Versions, existing
 from ..._shared.origins import latest_of
 from ..._shared.remote_server import RemoteError
 from ..._shared.uploader import tags_of
-from .changes import RESYNC, Outcome
+from .changes import Outcome
 from .evidence import TICK_SECONDS
 from .gate import Cause
 from .sync import KeyJob, unlabeled
@@ -93,12 +93,10 @@ class VersionsJob:
 
     def _wait_for_marker(self, latest: Version) -> Outcome | None:
         """Return the turn's outcome if a delete marker must wait, or None if the turn can go on."""
-        if not latest.is_marker or self.job.turn.may_delete:
+        if not latest.is_marker:
             return None
-        if not self.job.turn.has_read_ahead:  # a client may have just renamed the key
-            return Outcome.READ_AHEAD
-        is_history = not self.job.remote and all(change.kind == RESYNC for change in self.changes)
-        return None if is_history else Outcome.HELD
+        job = self.job
+        return job.turn.wait_for_missing_key(is_sending=True, would_delete=bool(job.remote))
 
     def _is_only_new_version(self, latest: Version) -> bool:
         """Return whether the target lacks just the latest version, which needs no listing."""

@@ -110,10 +110,9 @@ class Worker:
             idle_passes += 1
             while not self._backlog.ready.empty():
                 turn = self._backlog.begin(self._backlog.ready.get())
-                was_rejected = bool(self._backlog.lanes[turn.place].pause)
                 outcome = self._take_turn(turn)
                 # A rejected key may read ahead before every retry, which is no progress.
-                is_retrying = was_rejected and outcome is Outcome.READ_AHEAD
+                is_retrying = turn.was_rejected and outcome is Outcome.READ_AHEAD
                 if outcome is not Outcome.FAILED and not is_retrying:
                     idle_passes = 0
 

@@ -1,0 +1,132 @@
+"""The nodes of a cluster save its settings independently, and the newest setting wins."""
+
+import threading
+
+import pytest
+
+from support.mirrors import Pair, error, next_second, report_of, setup_code
+from support.servers import CHANGED, distributed, wait_until
+from support.writes import deny_reading
+from tools._shared.reserved_keys import CONFIGURATION_PREFIX, GONE, OUT_OF_ORDER
+
+pytestmark = pytest.mark.slow
+
+POLICY = CONFIGURATION_PREFIX + "policy"
+
+
+class Nodes(Pair):
+    """A cluster and its target, with a link that can hold back uploads of the saved policy."""
+
+    def __init__(self, folder):
+        super().__init__(folder)
+        self.link = self.provider()
+        self.link.answer = self.answer
+        self.nodes = {}
+        self.gates = []
+
+    def start(self, name, joins="a"):
+        if name in self.nodes:
+            self.nodes[name].stop()
+        self.nodes[name], client = self.serve(
+            name,
+            *distributed([] if joins == name else [self.nodes[joins]]),
+            "--bucket=photos",
+            "--extension=mirror",
+            "--mirror-configuration",
+            f"--mirror={self.link.url}",
+            prelude=CHANGED.format(setup_code()),
+        )
+        return client
+
+    def answer(self, asked):
+        if self.gates and asked.method == "PUT" and POLICY in asked.target:
+            self.gates.pop().wait(100)
+        return self.link.forward(asked)
+
+    def hold(self, action):
+        """Hold back the upload that an action causes. Return the event that lets it go on."""
+        self.gates.append(gate := threading.Event())
+        self.callback(gate.set)
+        action()
+        wait_until(lambda: not self.gates, 60)
+        return gate
+
+    def settled(self, name):
+        """Wait until a node has nothing to send, and return its report."""
+
+        def is_idle():
+            report = report_of(self.nodes[name])
+            return not (report["queued"] or report["resyncing"])
+
+        wait_until(is_idle, 60)
+        return report_of(self.nodes[name])
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with Nodes(tmp_path) as cluster:
+        cluster.here = cluster.start("a")
+        cluster.other = cluster.start("b")
+        cluster.settled("a")
+        cluster.settled("b")
+        deny_reading(cluster.here, "old").ok()
+        cluster.settled("a")
+        yield cluster
+
+
+@pytest.mark.parametrize("change", ["replaced", "deleted"])
+def test_a_resync_saves_the_change_that_another_node_has_queued(cluster, change):
+    if change == "deleted":
+        gate = cluster.hold(lambda: cluster.here.on_bucket("DELETE", "policy").ok())
+    else:
+        gate = cluster.hold(lambda: deny_reading(cluster.here, "new").ok())
+    cluster.start("b")
+    assert cluster.settled("b")["problems"] == []
+    gate.set()
+    assert cluster.settled("a")["problems"] == []
+    saved = cluster.there.get(POLICY).ok()
+    assert OUT_OF_ORDER not in saved.headers
+    assert saved.body == b"" if change == "deleted" else b"photos/new" in saved.body
+
+
+def test_an_older_policy_that_arrives_last_is_replaced_again(cluster):
+    gate = cluster.hold(lambda: cluster.here.on_bucket("DELETE", "policy").ok())
+    deny_reading(cluster.other, "new").ok()
+    cluster.settled("b")
+    gate.set()
+    cluster.settled("a")
+    assert b"photos/new" in cluster.there.get(POLICY).body
+
+
+def test_a_new_nodes_label_does_not_bring_the_old_policy_back(cluster):
+    next_second()
+    request = cluster.hold(lambda: deny_reading(cluster.here, "new").ok())
+    label = cluster.hold(lambda: cluster.start("c").put("k").ok())
+    request.set()
+    cluster.settled("a")
+    label.set()
+    cluster.settled("c")
+    assert b"photos/new" in cluster.there.get(POLICY).body
+
+
+@pytest.mark.parametrize("has_conditions", [True, False])
+def test_a_cluster_that_has_lost_its_data_keeps_the_saved_policy_and_gets_its_own_advice(
+    cluster, has_conditions
+):
+    def without_conditions(asked):
+        is_conditional = asked.method == "PUT" and "if-match" in asked.headers
+        return error(501, "NotImplemented") if is_conditional else cluster.link.forward(asked)
+
+    cluster.here.put("lost", b"meow").ok()
+    cluster.settled("a")
+    for node in cluster.nodes.values():
+        node.stop()
+    if not has_conditions:
+        cluster.link.answer = without_conditions
+    next_second()
+    for _ in "before the label", "after it":
+        cluster.start("empty", joins="empty").put("k").ok()
+        (*_, problem) = cluster.settled("empty")["problems"]
+    saved = cluster.there.get(POLICY)
+    assert b"photos/old" in saved.body and saved.headers[OUT_OF_ORDER] == GONE
+    assert "rclone copy" in problem and "zs3 restore" not in problem
