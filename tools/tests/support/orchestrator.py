@@ -3,8 +3,8 @@
     PYTHONPATH=.:tools/dev:tools/tests python -m support.orchestrator FIRST COUNT
 
 It restarts, moves, replaces and forgets nodes, while clients write and some nodes cannot receive
-blocks. It relies on either check: `?replicated=true` on all nodes, or `?maintenance=true` on the
-node that it is about to stop.
+blocks. In a cluster of more than three nodes, disks fill up and stay full. It relies on either
+check: `?replicated=true` on all nodes, or `?maintenance=true` on the node that it is about to stop.
 
 1. Whenever it has stopped a node, the other nodes have a quorum, and a copy of every object.
 2. Once the faults have ended, and an operator has followed the checks' advice, the checks pass.
@@ -24,6 +24,7 @@ import pytest
 from support.block_copies import Copies
 from support.machines import STEP_SECONDS
 from zs3 import S3Error
+from zs3_dist import RESERVED_BYTES
 
 LAYOUTS = ("---", "xyz", "----", "---", "xxyz", "-----")
 KEYS = [f"key{number}" for number in range(8)]
@@ -144,6 +145,8 @@ class Orchestrator(Copies):
         if self.pick.random() < 0.5:
             old_name, name = name, next(self.unused_names)
             self.zones[name] = self.zones[old_name]
+            if old_name in self.free_bytes:
+                self.free_bytes[name] = self.free_bytes.pop(old_name)
             if (self.folder / old_name).exists():
                 (self.folder / old_name).rename(self.folder / name)
         if self.pick.random() < 0.7:
@@ -163,6 +166,14 @@ class Orchestrator(Copies):
 
         self.require(self.run(FINISH_SECONDS, are_forgotten), "--forget has no effect")
         self.write()
+
+    def fill_a_disk(self):
+        """Leave room for only the metadata on one more node, if three other nodes have room."""
+        with_room = sorted(self.stores.keys() - self.free_bytes.keys())
+        if len(with_room) > 3:
+            name = self.pick.choice(with_room)
+            self.story.append(f"the disk of {name} is full from now on")
+            self.free_bytes[name] = RESERVED_BYTES
 
     def restart(self):
         name, _ = self.stop_when_allowed()
@@ -213,6 +224,7 @@ def orchestrate(monkeypatch, seed):
         }
         for step in history.pick.choices(list(steps), steps.values(), k=STEPS):
             step()
+            history.fill_a_disk()
         history.finish()
 
 
