@@ -28,3 +28,12 @@ def test_the_map_names_each_tool_and_each_directory_of_tests() -> None:
         if (path.is_dir() or path.suffix == ".py") and not path.name.startswith(("_", "."))
     ]
     assert [name for name in names if f"]({name})" not in text] == []
+
+
+def test_each_section_of_the_server_has_a_row_that_names_existing_tests() -> None:
+    text = (TOOLS / "tests/README.md").read_text(encoding="utf-8")
+    rows = dict(re.findall(r"(?m)^\| (.+) \| (`.+`) \|$", text))
+    sections = re.findall(r"(?m)^# ===== (.+) =====$", (HERE / "zs3.py").read_text("utf-8"))
+    assert sorted("; ".join(rows).split("; ")) == sorted(sections)
+    files = re.findall("`(.+?)`", " ".join(rows.values()))
+    assert [name for name in files if not (TOOLS / "tests" / name).exists()] == []
