@@ -5,6 +5,7 @@ import subprocess
 
 import pytest
 
+import zs3
 from support.loop_disks import FILE_SYSTEMS, loop_disk
 from support.mirrors import CREDENTIALS
 from support.mounts import private_mounts
@@ -39,3 +40,17 @@ def test_restore_writes_nothing_below_a_mount_point_without_its_disk(tmp_path, d
         result = subprocess.run(command, check=False, capture_output=True, text=True)
     assert result.returncode and "not mounted" in result.stderr
     assert os.listdir(point) == []
+
+
+@pytest.mark.skipif(not os.path.exists("/proc/self/mounts"), reason="needs Linux")
+@pytest.mark.parametrize("entry", ["disks/usb/", "relative/usb", "absolute", "disks/up/usb"])
+def test_a_missing_disk_is_found_through_links(tmp_path, entry):
+    point = tmp_path / "disks/usb"
+    point.mkdir(parents=True)
+    links = {"relative": "disks", "absolute": point, "disks/up": "../relative", "loop": "loop"}
+    for name, target in links.items():
+        (tmp_path / name).symlink_to(target)
+    table = tmp_path / "fstab"
+    table.write_text(f"LABEL=usb {tmp_path}/{entry} ext4\nLABEL=other {tmp_path}/loop ext4\n")
+    assert zs3.missing_mount(f"{point}/data", str(table)) == str(point)
+    assert zs3.missing_mount(f"{point}2/data", str(table)) == ""
