@@ -11,6 +11,20 @@ from support.stores import raises
 # --- New blocks ---
 
 
+def test_an_upload_through_a_node_that_is_behind_sees_whether_the_bucket_exists(copies):
+    cluster = copies("---")
+    cluster.broken = {("a", "c")}
+    cluster.stores["a"].delete_bucket("bucket")
+    for _ in "while the node is behind", "once it knows":
+        with raises("NoSuchBucket"):
+            cluster.upload("c", "key", text := cluster.new_text())
+        cluster.run(2)
+    assert cluster.holders(text) == ""
+    cluster.stores["a"].create_bucket("bucket")
+    cluster.upload("c", "key", text)
+    assert cluster.objects("b") == {"key": text}
+
+
 def test_a_block_goes_to_its_three_nodes_and_returns_to_a_node_that_reads_it(copies):
     cluster = copies("----")
     for name in "ad":
