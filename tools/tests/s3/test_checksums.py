@@ -370,17 +370,22 @@ def test_x_amz_checksum_md5_in_a_trailer_is_verified(s3: Client) -> None:
     assert s3.get("k").body == DATA
 
 
-def test_a_multipart_upload_with_md5_verifies_its_parts_its_list_and_the_whole(s3: Client) -> None:
+@pytest.mark.parametrize("at_creation", [{}, {"x_amz_checksum_type": "COMPOSITE"}])
+@pytest.mark.parametrize("at_completion", [{}, {"x-amz-checksum-type": "COMPOSITE"}])
+def test_a_multipart_upload_with_md5_verifies_its_parts_its_list_and_the_whole(
+    s3: Client, at_creation, at_completion
+) -> None:
     right, wrong = md5_base64(DATA), md5_base64(b"other")
     composite = md5_base64(base64.b64decode(right))
-    upload = s3.create_upload("k", x_amz_checksum_algorithm="MD5")
+    upload = s3.create_upload("k", x_amz_checksum_algorithm="MD5", **at_creation)
     assert s3.put_part("k", upload, 1, DATA, x_amz_checksum_md5=wrong).error == "BadDigest"
     etag = s3.put_part("k", upload, 1, DATA, x_amz_checksum_md5=right).ok().headers["etag"]
 
     def complete(listed: str, whole: str):
         part = f"<PartNumber>1</PartNumber><ETag>{etag}</ETag><ChecksumMD5>{listed}</ChecksumMD5>"
         body = f"<CompleteMultipartUpload><Part>{part}</Part></CompleteMultipartUpload>".encode()
-        return s3.on_key("POST", "k", {"uploadId": upload}, body, {"x-amz-checksum-md5": whole})
+        headers = {"x-amz-checksum-md5": whole, **at_completion}
+        return s3.on_key("POST", "k", {"uploadId": upload}, body, headers)
 
     assert complete(wrong, f"{composite}-1").error == "InvalidPart"
     assert complete(right, f"{wrong}-1").error == "BadDigest"
