@@ -205,10 +205,10 @@ def print_results(
         Path(options.picture).write_text(reports.chart(results, names, conditions), "utf-8")
 
 
-def terminate(*_: object) -> None:
-    """Exit through the cleanup code, ignoring the second signal that timeout(1) sends."""
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    sys.exit(128 + signal.SIGTERM)
+def terminate(number: int, _frame: object) -> None:
+    """Exit through the cleanup code, ignoring a second signal, such as timeout(1) sends."""
+    signal.signal(number, signal.SIG_IGN)
+    sys.exit(128 + number)
 
 
 def main() -> None:
@@ -217,6 +217,7 @@ def main() -> None:
     file_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (file_limit, file_limit))
     signal.signal(signal.SIGTERM, terminate)
+    signal.signal(signal.SIGINT, terminate)
     began = time.perf_counter()
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="zs3-benchmark-")))

@@ -1,15 +1,15 @@
-"""Start a server with MinIO's command line.
+"""Start a server with users, Object Lock, STS, metrics and `mc watch`.
 
+    zs3 server ./data --port=9000 --bucket=photos
     zs3 server --address :9000 --console-address :9001 /data
 
-This starts a server with users, Object Lock, STS, metrics and `mc watch`. A link to zs3 named
-`minio` runs this command too. MinIO's variables set the credentials, domain, CORS origins, console
-and webhooks. Set zs3's other options with their ZS3_ variables.
+It takes every option in `zs3 --help`, and MinIO's options below. A link to zs3 named `minio` runs
+this command too. MinIO's variables set the credentials, domain, CORS origins, console and webhooks.
 
 If the directory has MinIO's data, the first start copies it to DIRECTORY/.zs3, and changes none of
 MinIO's files. See docs/guides/migrate-from-minio.md.
 
-With the default credentials, only this machine can connect, unless --address or ZS3_HOST names an
+With the default credentials, only this machine can connect, unless --address or --host names an
 address such as 0.0.0.0."""
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from .._minio.server.credentials import find_credentials
 from .._minio.server.options import early_options
 from .._minio.server.startup_files import note_startup_file
 from .._minio.server.steps import add_minio_steps, reserve_host_name
-from .._minio.server.variables import apply_variables, take_variable, warn
+from .._minio.server.variables import apply_variables, named_extensions, take_variable, warn
+from ._server.own_options import Given, add_translated, as_flags, check_values, split_own_options
 
 DEFAULT_CERTS_DIR = "~/.minio/certs"
 CERTIFICATE_FILES = ("public.crt", "private.key")
@@ -45,7 +46,7 @@ def make_parser() -> argparse.ArgumentParser:
     """Return the parser of MinIO's options. As in Go, each also works with a single hyphen."""
     parser = argparse.ArgumentParser(
         "minio server" if is_named_minio() else "zs3 server",
-        "%(prog)s [OPTION]... DIRECTORY",
+        "%(prog)s [OPTION]... [DIRECTORY]",
         __doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
@@ -64,7 +65,6 @@ def make_parser() -> argparse.ArgumentParser:
     add("--quiet", "-quiet", action="store_true", help="do not log requests")
     add("--json", "-json", action="store_true", help="log requests as JSON")
     add("--anonymous", "-anonymous", action="store_true", help="the same as --quiet")
-    add("--no-fsync", action="store_true", help="do not flush writes to disk")
     # It asks for MD5 ETags, which zs3 always computes.
     add("--compat", "-compat", action="store_true", help=argparse.SUPPRESS)
     add("--version", "-v", action="version", version=f"zs3 {zs3.VERSION}")
@@ -72,13 +72,19 @@ def make_parser() -> argparse.ArgumentParser:
     return parser
 
 
-def data_directory(words: list[str]) -> str:
-    """Return the only drive on the command line or in MINIO_VOLUMES. Raises ValueError."""
+def data_directory(words: list[str], given: Given) -> str:
+    """Return the only drive that the arguments or variables name, or "". Raises ValueError."""
     if is_named_minio():
         if words[:1] != ["server"]:
             raise ValueError("only the command `minio server` is supported")
         words = words[1:]
+    if "data-dir" in given:
+        if words:
+            raise ValueError("name only one data directory, as an argument or with --data-dir")
+        words = given.pop("data-dir")[-1:]
     drives = words or take_variable("MINIO_VOLUMES").split()
+    if not (drives or is_named_minio()):
+        return str(zs3.read_option("data-dir"))
     if not any(drives):
         raise ValueError("the data directory is missing")
     if len(drives) > 1 or SEVERAL_DRIVES.search(drives[0]):
@@ -98,18 +104,17 @@ def split_address(text: str, option: str) -> tuple[str, str]:
     return found[1] or found[2], found[3]
 
 
-def address_flags(options: argparse.Namespace) -> list[str]:
-    """Return zs3's options for --address and --console-address. Raises ValueError."""
-    flags = []
+def add_addresses(options: argparse.Namespace, given: Given) -> None:
+    """Translate --address and --console-address, or else their variables. Raises ValueError."""
     if address := options.address or take_variable("MINIO_ADDRESS"):
-        host, port = split_address(address, "--address")
-        flags.append(f"--port={port}")
-        if host:  # otherwise, the credentials decide whether other machines can connect
-            flags.append(f"--host={host}")
+        for name, text in zip(("host", "port"), split_address(address, "--address"), strict=True):
+            # Without a host, the credentials decide whether other machines can connect.
+            if text and (options.address or name not in given):
+                add_translated(given, name, text, "--address")
     if address := options.console_address or take_variable("MINIO_CONSOLE_ADDRESS"):
         split_address(address, "--console-address")
-        flags.append(f"--page-port={address}")
-    return flags
+        if options.console_address or "page-port" not in given:
+            add_translated(given, "page-port", address, "--console-address")
 
 
 def certificate_flags(certs_dir: str | None, config_dir: str | None) -> list[str]:
@@ -132,28 +137,50 @@ def certificate_flags(certs_dir: str | None, config_dir: str | None) -> list[str
     return ["--extension=https", f"--certificate={','.join(map(str, paths))}"]
 
 
+def check_unknown(unknown: list[str], given: Given) -> None:
+    """Raise ValueError for an unknown option, unless the user's own extension may define it."""
+    extensions = named_extensions(given.get("extension", ()))
+    if unknown and all(name in zs3.BUNDLED_EXTENSIONS for name in extensions):
+        name = unknown[0].partition("=")[0]  # its value may be a secret
+        hint = zs3.HINTS.get(name, "see `zs3 --help` and `zs3 server --help`")
+        raise ValueError(f"the option {name} is not supported; {hint}")
+
+
+def translated_flags(options: argparse.Namespace, given: Given) -> list[str]:
+    """Return zs3's options, together with what MinIO's options stand for. Raises ValueError."""
+    if options.config_dir and os.path.exists(f"{options.config_dir}/config.json"):
+        raise ValueError("--config-dir: config.json is not supported; use MinIO's variables")
+    add_addresses(options, given)
+    if options.quiet or options.anonymous:
+        given["quiet"] = ["1"]
+    if options.json:
+        add_translated(given, "log-format", "json", "--json")
+    if "certificate" not in given:
+        return [*as_flags(given), *certificate_flags(options.certs_dir, options.config_dir)]
+    if options.certs_dir:
+        raise ValueError("--certs-dir conflicts with --certificate: use only one of them")
+    return as_flags(given)
+
+
 def server_flags(parser: argparse.ArgumentParser, arguments: list[str]) -> list[str]:
     """Translate MinIO's arguments and variables to zs3's, and import its volume if that is due.
 
     Raises ValueError or TakeoverError."""
-    options, unknown = parser.parse_known_intermixed_args(arguments)
-    if unknown:
-        name = unknown[0].partition("=")[0]  # its value may be a secret
-        raise ValueError(f"the option {name} is not supported")
-    credentials = find_credentials()
-    directory = data_directory(options.words)
-    if options.config_dir and os.path.exists(f"{options.config_dir}/config.json"):
-        raise ValueError("--config-dir: config.json is not supported; use MinIO's variables")
-    flags = [
-        *address_flags(options),
-        *certificate_flags(options.certs_dir, options.config_dir),
-        *(["--no-fsync"] if options.no_fsync else []),
-        *(["--quiet"] if options.quiet or options.anonymous else []),
-        *(["--log-format=json"] if options.json else []),
-    ]
-    data_dir = take_over(directory, early_options(flags, credentials))
-    reserve_host_name(data_dir)
-    return [*flags, *apply_variables(credentials), f"--data-dir={data_dir}"]
+    given, others = split_own_options(arguments, reserved=["--console-address"])
+    options, unknown = parser.parse_known_intermixed_args(others)
+    check_unknown(unknown, given)
+    check_values(given)
+    credentials = find_credentials(given["acl"][-1] if "acl" in given else None)
+    directory = data_directory(options.words, given)
+    flags = [*translated_flags(options, given), *unknown]
+    if "check" in given:
+        return flags
+    is_node = "distributed" in given or zs3.read_option("distributed")
+    if directory or not is_node:  # a node's default directory depends on its port
+        data_dir = take_over(directory or "data", early_options(flags, credentials))
+        reserve_host_name(data_dir)
+        flags.append(f"--data-dir={data_dir}")
+    return [*flags, *apply_variables(credentials, given)]
 
 
 def main(arguments: list[str]) -> int:
@@ -167,5 +194,4 @@ def main(arguments: list[str]) -> int:
         print(f"zs3: {error}", file=sys.stderr)
         return 1
     add_minio_steps()
-    zs3.API.names_variables = True
     return zs3.main(flags)

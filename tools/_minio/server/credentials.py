@@ -130,11 +130,12 @@ def server_credentials(acl: str | None = None) -> zs3.Credentials:
     return own or zs3.minio_credentials(warn=str)
 
 
-def find_credentials() -> zs3.Credentials:
+def find_credentials(acl: str | None = None) -> zs3.Credentials:
     """Set the root user's variables, and return the server's users. Raises ValueError."""
     drop_image_defaults()
     read_environment_file()
-    use_default_secrets()
+    if acl is None:
+        use_default_secrets()
     check_credentials()
     rename_old_credentials()
-    return server_credentials()
+    return server_credentials(acl)

@@ -7,7 +7,7 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from urllib.parse import quote
 
 import zs3
@@ -88,10 +88,12 @@ CONSEQUENCES = {
 }
 
 
-def set_option(option: str, text: str, source: str) -> None:
-    """Set the variable of one of zs3's options, unless the user has set it."""
+def set_option(option: str, text: str, source: str, flags: Collection[str] = ()) -> None:
+    """Set the variable of one of zs3's options, unless the user has set it, or given its flag."""
     variable = zs3.variable_of(option)
-    if zs3.environment(variable) is None:
+    if option in flags:
+        warn(f"{source} is ignored: --{option} overrides it")
+    elif zs3.environment(variable) is None:
         os.environ[variable] = text
     else:
         warn(f"{source} is ignored: {variable} overrides it")
@@ -137,9 +139,15 @@ def webhooks() -> Iterator[str]:
             warn(f"{name} is ignored: {error}")
 
 
-def extension_flags(wanted: list[str]) -> Iterator[str]:
+def named_extensions(texts: Sequence[str]) -> list[str]:
+    """Return the extensions that the values of --extension and its variable name."""
+    names = [name for text in texts for name in zs3.read_option("extension", text)]
+    return names if "" in texts else [*zs3.read_option("extension"), *names]
+
+
+def extension_flags(wanted: list[str], given: Sequence[str] = ()) -> Iterator[str]:
     """Yield an option for each extension, unless the user has enabled a copy of it."""
-    enabled = set(map(zs3.extension_name, zs3.read_option("extension")))
+    enabled = set(map(zs3.extension_name, named_extensions(given)))
     for name in wanted:
         if name not in enabled:
             try:
@@ -149,23 +157,26 @@ def extension_flags(wanted: list[str]) -> Iterator[str]:
                 warn(f"this copy of zs3 lacks the extension {name}, which MinIO's clients may need")
 
 
-def apply_variables(credentials: zs3.Credentials) -> list[str]:
-    """Set zs3's variables, and return the options that enable extensions. Raises ValueError."""
-    allow_all_origins(credentials)
+def apply_variables(credentials: zs3.Credentials, flags: Mapping[str, list[str]]) -> list[str]:
+    """Set zs3's variables, and return the options that enable extensions. Raises ValueError.
+
+    `flags` has the values of zs3's own options on the command line."""
+    if "cors-origin" not in flags:
+        allow_all_origins(credentials)
     for name, (option, translate) in SETTINGS.items():
         if text := take_variable(name):
             try:
                 text = translate(text)
                 zs3.read_option(option, text)
-                set_option(option, text, name)
+                set_option(option, text, name, flags)
             except ValueError as error:
                 warn(f"{name} is ignored: {error}")
     extensions = list(STANDARD_EXTENSIONS)
     if entries := ",".join(webhooks()):
-        set_option("events", entries, f"{WEBHOOK}_ENDPOINT")
+        set_option("events", entries, f"{WEBHOOK}_ENDPOINT", flags)
         extensions.append("events")
     for pattern, consequence in CONSEQUENCES.items():
         for name in sorted(os.environ):
             if re.fullmatch(pattern, name) and os.environ.pop(name):
                 warn(f"{name} is ignored: {consequence}")
-    return list(extension_flags(extensions))
+    return list(extension_flags(extensions, flags.get("extension", ())))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import subprocess
@@ -13,7 +12,6 @@ from pathlib import Path
 import zs3
 
 from ..._minio.accounts import accounts_path
-from ..._minio.migration.locks import OBJECT_LOCK
 from ..._minio.migration.losses import TakeoverError
 from ..._minio.migration.stored_variables import QUOTA
 from ..._minio.migration.takeover import take_over
@@ -23,11 +21,11 @@ from ..._minio.server.credentials import (
     server_credentials,
     use_default_secrets,
 )
-from ..._minio.server.default_buckets import stored_settings
 from ..._minio.server.options import early_options
 from ..._minio.server.steps import once_started
 from ..._minio.server.variables import extension_flags, take_variable, warn
 from ..._minio.volume.volume import IMPORTED
+from .own_options import as_flags, split_own_options
 from .volumes import (
     BITNAMI_VOLUME,
     DEFAULT_VOLUME,
@@ -113,26 +111,24 @@ def bitnami_arguments() -> list[str]:
 
 
 def needed_extensions(data_dir: str) -> Iterator[str]:
-    """Yield the extensions for the users, locks and quotas of an imported data directory."""
+    """Yield the extensions for the users and quotas of an imported data directory."""
     if os.path.exists(accounts_path(data_dir)):
         yield "users"
-    if any(OBJECT_LOCK in stored_settings(data_dir, name) for name in os.listdir(data_dir)):
-        yield OBJECT_LOCK
     if QUOTA in os.environ:
         yield "usage"
 
 
 def with_volume(arguments: list[str]) -> list[str]:
     """Return zs3's own options, with the data directory that `zs3 server` would serve."""
-    parser = argparse.ArgumentParser("zs3", add_help=False, allow_abbrev=False)
-    parser.add_argument("--data-dir")
-    options, others = parser.parse_known_args(arguments)
-    parser.add_argument("--acl")
-    acl = parser.parse_known_args(others)[0].acl
+    given, others = split_own_options(arguments)
+    if "data-dir" not in given and begins_with_directory(others):
+        given["data-dir"] = [others.pop(0)]
+    acl = given["acl"][-1] if "acl" in given else None
     drop_image_defaults()
     if acl is None:
         use_default_secrets()
-    volume = chosen_volume() if options.data_dir is None else options.data_dir
+    volume = given.pop("data-dir")[-1] if "data-dir" in given else chosen_volume()
+    others += as_flags(given)
     directory = take_over(volume, early_options(others, server_credentials(acl)))
     if directory != volume:
         others += extension_flags(list(needed_extensions(directory)))

@@ -74,9 +74,3 @@ def test_a_certificate_turns_on_https_and_its_address_is_on_the_second_line():
     first, second, *_ = server.log.splitlines()
     assert first == f"zs3 {zs3.VERSION} at {server.url}"
     assert second.startswith(f"HTTPS at https://127.0.0.1:{server.port}")
-
-
-def test_the_banner_of_zs3_server_names_variables_instead_of_options():
-    with started(*ZS3, "server", "--address=:0", "data") as server:
-        pass
-    assert "ZS3_ACL" in server.log and "ZS3_HOST" in server.log and " --" not in server.log

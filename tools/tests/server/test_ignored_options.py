@@ -56,7 +56,7 @@ def test_a_password_file_for_another_option_is_not_shown(tmp_path, monkeypatch):
 
 
 def test_the_value_of_an_unknown_option_is_not_shown():
-    assert error_of("--secret-key", SECRET) == "unrecognized arguments: --secret-key ..."
+    assert error_of("--token", SECRET) == "unrecognized arguments: --token ..."
     for flag in (f"-p{SECRET}", f"--bucket=ann:{SECRET}", f"--domain=Admin:ann:{SECRET}"):
         assert SECRET not in error_of(flag)
 
@@ -95,9 +95,9 @@ def test_the_banner_names_each_setting_that_has_no_effect(tmp_path):
         "MINIO_KMS_SECRET_KEY": SECRET,
         "ZS3_SERVICE_HOST": "10.0.0.1",  # set by Kubernetes
     }
-    flags = ACL, "--bucket=one", "--bucket=two", "--extension=watch"
+    flags = ACL, "--public-read=one", "--public-read=two", "--extension=watch"
     with Server(*flags, data=tmp_path / "data", environment=variables) as server:
-        server.wait_for_line("the first --bucket is ignored")
+        server.wait_for_line("the first --public-read is ignored")
     warned = {line.split()[1] for line in server.lines if " is ignored: " in line}
     assert warned == {
         "ZS3_QIUET",
