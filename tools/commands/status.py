@@ -27,6 +27,7 @@ from .._shared.formatting import (
 from ._shared.admin_client import AdminClient, ServerError, add_server_options, parse_options
 from ._status.cluster import (
     block_lines,
+    deduplication_lines,
     encryption_lines,
     lost_object_lines,
     node_lines,
@@ -197,6 +198,7 @@ SECTIONS = {
     "Nodes": node_lines,
     "Zones": zone_lines,
     "Encryption": encryption_lines,
+    "Deduplication": deduplication_lines,
     "Blocks": block_lines,
     "Lost objects": lost_object_lines,
 }

@@ -52,7 +52,8 @@ function bucketCard({ buckets, usage }) {
   }
   const total = ["Total", plural(buckets.length, "bucket")];
   if (!usage) {
-    return card("Buckets", [total, ["Sizes", "Start zs3 with --extension=usage"]]);
+    const advice = "Start zs3 with --extension=usage, from a clone, the package or zs3.pyz";
+    return card("Buckets", [total, ["Sizes", advice]]);
   }
   const largest = Object.entries(usage.buckets)
     .sort(([, a], [, b]) => b.bytes - a.bytes)
@@ -110,6 +111,34 @@ function verificationCard(result) {
     ["Repaired", result.repaired && result.repaired.toLocaleString()],
     ["Unreadable", result.unreadable && badUnlessZero(result.unreadable)],
     ["No checksum", result.unchecked && result.unchecked.toLocaleString()],
+  ]);
+}
+
+function backupFacts({ directory, finished, failure }) {
+  return [
+    ["Destination", directory],
+    ["Last backup", finished ? formatUnixTime(finished) : "No complete backup"],
+    ["Last run", failure && bad("Failed")],
+  ];
+}
+
+function backupCard({ backup, cluster }) {
+  if (!backup?.destinations.length) {
+    const advice = `None recorded${cluster ? " on this node" : ""}. See zs3 backup --help.`;
+    return card("Backup", [["Last backup", advice]]);
+  }
+  return card("Backup", backup.destinations.flatMap(backupFacts));
+}
+
+function deduplicationCard(sizes) {
+  if (!sizes) {
+    return card("Deduplication", [["Counted", "Not yet"]]);
+  }
+  return card("Deduplication", [
+    ["Objects", formatBytes(sizes.object_bytes)],
+    ["Distinct data", formatBytes(sizes.distinct_bytes)],
+    ["Saved", formatBytes(sizes.saved_bytes)],
+    ["Counted", formatTime(1000 * sizes.counted, "medium")],
   ]);
 }
 
@@ -175,6 +204,8 @@ function renderStatus(report) {
     serverCard(report),
     bucketCard(report),
     cluster ? clusterCard(cluster) : verificationCard(report.verification),
+    cluster ? deduplicationCard(cluster.deduplication) : "",
+    backupCard(report),
     mirror ? mirrorCard(mirror) : "",
     ...(events?.targets ?? []).map(eventCard),
   );

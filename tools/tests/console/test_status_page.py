@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from pathlib import Path
 
 import pytest
@@ -38,7 +39,8 @@ def signed_in(
 
 
 def refresh_until(tab: Tab, text: str) -> None:
-    for _ in range(100):
+    deadline = time.monotonic() + 60
+    while time.monotonic() < deadline:
         tab.see("attention")
         if text in tab.text():
             return
@@ -98,6 +100,18 @@ def test_other_users_get_no_status(
         assert "Status" not in tab.text()
 
 
+def test_an_admin_sees_the_last_backup(browser: Browser, tmp_path: Path) -> None:
+    (tmp_path / "backups").mkdir()
+    with Server(ACL, "--bucket=photos", data=tmp_path / "data") as server:
+        tab = signed_in(browser, server)
+        tab.click("Status")
+        tab.see("None recorded")
+        done = run_zs3("backup", str(tmp_path / "backups"), f"--data-dir={server.data}")
+        assert done.returncode == 0, done.stderr
+        refresh_until(tab, str(tmp_path / "backups"))
+        assert "None recorded" not in tab.text() and "No complete backup" not in tab.text()
+
+
 def test_a_stopped_server_does_not_look_healthy(browser: Browser, tmp_path: Path) -> None:
     with Server(ACL, data=tmp_path / "data") as server:
         tab = signed_in(browser, server)
@@ -132,6 +146,12 @@ def test_a_cluster_shows_its_nodes(browser: Browser, tmp_path: Path, screen: str
         tab.click("Status")
         refresh_until(tab, "2 of 2")
         assert f"Node 127.0.0.1:{first.port} (this node)" in tab.text()
+        with contextlib.closing(first.client("photos")) as s3:
+            s3.on_bucket("PUT").ok()
+            for key in "abc":
+                s3.put(key, bytes(5632)).ok()
+        refresh_until(tab, "16.5 KiB")
+        assert "5.5 KiB" in tab.text() and "None recorded on this node" in tab.text()
         second.kill()
         refresh_until(tab, f"Node 127.0.0.1:{second.port} is offline")
         assert "1 of 2" in tab.text() and fits(tab, screen)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import io
+import itertools
 import json
 import random
 import shutil
@@ -130,6 +131,7 @@ class Machines:
             sleep=self.sleep,
             time_ns=lambda: int((1.7e9 + self.now) * 1e9),
         )
+        clock.thread_time = itertools.count(step=0.02).__next__  # what each timed task takes
         monkeypatch.setattr(zs3_dist, "time", clock)
         monkeypatch.setattr(zs3_dist, "JOIN_WAIT_SECONDS", 0.0)
         monkeypatch.setattr(zs3_dist, "KEY_ROUNDS", 1)
