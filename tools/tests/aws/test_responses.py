@@ -192,3 +192,14 @@ def test_errors_of_multipart_uploads_have_amazons_words(s3):
     assert error["Message"] == "Part number must be an integer between 1 and 10000, inclusive"
     error = failure(s3.complete_multipart_upload, **completion, MpuObjectSize=5)
     assert error["Message"].endswith("header value 5 does not match what was computed: 4")
+
+
+def test_a_composite_md5_is_verified(s3):
+    place = {"Bucket": "photos", "Key": "scan"}
+    place["UploadId"] = s3.create_multipart_upload(**place, ChecksumAlgorithm="MD5")["UploadId"]
+    etag = s3.upload_part(**place, PartNumber=1, Body=b"")["ETag"]
+    md5 = "1B2M2Y8AsgTpgAmY7PhCfg=="
+    place["MultipartUpload"] = {"Parts": [{"PartNumber": 1, "ETag": etag, "ChecksumMD5": md5}]}
+    with pytest.raises(s3.exceptions.ClientError, match="BadDigest"):
+        s3.complete_multipart_upload(**place, ChecksumType="COMPOSITE", ChecksumMD5=f"{md5}-1")
+    assert s3.complete_multipart_upload(**place, ChecksumType="COMPOSITE")["Key"] == "scan"

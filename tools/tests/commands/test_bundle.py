@@ -70,6 +70,7 @@ def test_chosen_extensions_bring_what_they_need(tmp_path):
     assert run(small, "--extension=metrics", "--version").returncode == 0
     missing = run(small, "--extension=https", "--version")
     assert missing.returncode == 2 and "zs3.py bundle" in missing.stderr
+    assert "zs3.py bundle" in run(small, "run", "--", "true").stderr
     assert run(small, "restore", "--help").returncode == 0
 
 

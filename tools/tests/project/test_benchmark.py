@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import http.server
+import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import threading
@@ -213,3 +215,18 @@ def test_benchmark_times_a_full_listing_in_both_states():
     output = output_of("zs3-no-fsync", "--workloads=listing 2K-uploads")
     for state in ("idle", "in use"):
         assert re.search(rf"\nLISTING 2K-uploads {state} +[\d.]+ ±0%\n", output)
+
+
+@pytest.mark.slow
+def test_ctrl_c_cleans_up_without_a_traceback(tmp_path):
+    with subprocess.Popen(
+        [sys.executable, HERE / "benchmark.py", "--seconds=0.5", "--workloads=list 100 c8", "zs3"],
+        env=os.environ | {"TMPDIR": str(tmp_path)},
+        stderr=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    ) as process:
+        assert any("round 1" in line for line in process.stderr)
+        os.killpg(process.pid, signal.SIGINT)
+        assert "Traceback" not in process.stderr.read()
+    assert process.returncode == 130 and not os.listdir(tmp_path)

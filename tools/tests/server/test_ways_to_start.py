@@ -35,7 +35,7 @@ def run(*command):
 
 
 def client_of(server, bucket="vault"):
-    return contextlib.closing(Client(server.port, bucket=bucket))
+    return contextlib.closing(Client([server.port], bucket))
 
 
 @pytest.mark.parametrize("command", [[], ["server"]])
