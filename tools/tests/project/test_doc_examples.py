@@ -35,10 +35,10 @@ def test_the_boto3_example_runs_twice(monkeypatch: pytest.MonkeyPatch) -> None:
         assert Path(server.data_dir, "photos/2026/cat.txt").read_bytes() == b"purr\n"
 
 
-def test_the_example_test_of_the_readme_needs_no_plugin() -> None:
-    """A reader may save it in the clone, whose configuration disables the plugin."""
-    (example,) = code_blocks("README.md", "python", "def test_")
-    exec(example + "test_upload()", {})
+@pytest.mark.parametrize("name", ["zs3.py", "zs3_dist.py"])
+def test_the_readme_has_the_size_of_each_module(name: str) -> None:
+    shown = re.search(rf"\| \[`{name}`.*?\| ([\d,]+) ", read("README.md"))[1]
+    assert int(shown.replace(",", "")) == pytest.approx(read(name).count("\n"), rel=0.05)
 
 
 @pytest.mark.slow

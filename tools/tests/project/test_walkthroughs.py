@@ -9,9 +9,9 @@ import subprocess
 import pytest
 
 from support.docs import read
-from support.walkthroughs import UNSHARE, follow
+from support.walkthroughs import UNSHARE, WHEELS, follow
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 PROGRAMS = ("unshare", "ip", "pgrep", "rclone", "curl", "openssl", "git", "/usr/bin/python3")
 VARYING = (
@@ -19,7 +19,11 @@ VARYING = (
     r"\d{4}-\d\d-\d\d[-\d :T]+",
     r"[\d.]+ [KMGT]iB",  # also "... KiB"
     r"\d+(%| days| seconds?)",
+    r"(?<=passed in )[\d.]+s",
     r'"(?=Enabled)|(?<=Enabled)"',  # only some versions of rclone print these quotes
+)
+needs_wheels = pytest.mark.skipif(
+    not any(WHEELS.glob("awscli-*")), reason=".ci/install has not downloaded the AWS CLI"
 )
 DENIED = "curl: (22)"  # the only failure that a page may show
 
@@ -70,10 +74,19 @@ def surprises(steps):
     ]
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/tutorial.md"])
+@pytest.mark.parametrize(
+    "page", [pytest.param("README.md", marks=needs_wheels), "docs/tutorial.md"]
+)
 def test_a_newcomer_sees_what_the_page_shows(page, tmp_path):
     steps = follow(read(page), "ann", tmp_path)
     assert steps and surprises(steps) == []
+
+
+@needs_wheels
+def test_the_cluster_tutorial_shows_deduplication_and_garbage_collection(tmp_path):
+    steps = follow(read("docs/cluster/tutorial.md"), "ann", tmp_path)
+    assert surprises(steps) == []
+    assert any("36.0 MiB of objects, 12.0 MiB of distinct data" in step.printed for step in steps)
 
 
 def test_the_server_guide_works_in_order_and_exposes_nothing(tmp_path):

@@ -20,6 +20,7 @@ from support.servers import HERE
 UNSHARE = ["unshare", "--mount", "--net", "--pid", "--mount-proc", "--kill-child"]
 PROMPT = re.compile(r"^\$ ((?:.*\\\n)*.*\n)((?:(?!\$ ).*\n)*)", re.MULTILINE)
 SERVER = re.compile(r"zs3 \./|python3 zs3\.py --")  # a command that occupies its terminal
+WHEELS = HERE / "build/wheels"  # for pip; .ci/install downloads them
 END_OF_STEP = re.compile(r"\x1e(\d+)\n")
 
 MACHINE = r"""
@@ -28,7 +29,9 @@ umask 022
 mount -t tmpfs tmpfs "$SCRATCH"
 cd "$SCRATCH"
 mkdir -p upper work bin home/ann/zs3
-cp -r "$CLONE"/{zs3.py,zs3_dist.py,LICENSE,tools} home/ann/zs3
+cp -r "$CLONE"/{zs3.py,zs3_dist.py,LICENSE,README.md,pyproject.toml,tools} home/ann/zs3
+[ ! -d "$WHEELS" ] || cp -r "$WHEELS" home/wheels
+export PIP_NO_INDEX=1 PIP_FIND_LINKS=/home/wheels PIP_COMPILE=false
 cp "$(command -v rclone)" bin
 mount -t overlay -o lowerdir=/etc,upperdir=upper,workdir=work overlay /etc
 mount --bind bin /usr/local/bin
@@ -97,8 +100,17 @@ systemctl() {
         done
     fi
 }
+patiently() {  # repeat the command $1 until its output begins with $2, as a page tells its reader
+    local output
+    for _ in 1 2 3 4 5; do
+        output=$(eval "$1" 2>&1)
+        [[ $output == "$2"* ]] && break
+    done
+    echo "$output"
+}
 in_another_terminal() {
     "$@" &> ~/terminal &
+    disown
     curl -fs --retry 6 --retry-all-errors -o /dev/null http://localhost:9000/_zs3/ready &&
         cat ~/terminal
 }
@@ -121,11 +133,19 @@ def steps_of(text: str) -> list[Step]:
         introduction = text[: block.start()].rstrip().rpartition("\n\n")[2]
         if language == "console":
             steps += [Step(command, shown) for command, shown in PROMPT.findall(code)]
-        elif saved := re.match(r"(?s).*Save this \w+ as `(/.*?)`", introduction):
+        elif saved := re.match(r"(?s).*Save this \w+ as `(/.*?|test_.*?)`", introduction):
             steps.append(Step(f"printf %s {shlex.quote(code)} > {saved[1]}\n", None))
         elif SERVER.match(code):
             steps.append(Step(code, None))
     return steps
+
+
+def typed(step: Step) -> str:
+    """Return the shell code for a step."""
+    if step.command.startswith("sleep "):
+        awaited = step.shown.partition("(")[0].strip()  # the age of a count varies
+        return f"patiently {shlex.quote(step.command)} {shlex.quote(awaited)}\n"
+    return ("in_another_terminal " if SERVER.match(step.command) else "") + step.command
 
 
 def follow(text: str, reader: str, scratch: Path) -> list[Step]:
@@ -133,14 +153,13 @@ def follow(text: str, reader: str, scratch: Path) -> list[Step]:
     steps = steps_of(text)
     script = FUNCTIONS
     for step in steps:
-        script += "in_another_terminal " if SERVER.match(step.command) else ""
-        script += step.command + "printf '\\036%d\\n' $?\n"
+        script += typed(step) + "printf '\\036%d\\n' $?\n"
     if reader == "root" and not os.path.exists("/lib/systemd/systemd"):
         pytest.skip("systemd is not installed")
     machine = MACHINE + {"ann": AS_ANN, "root": AS_ROOT_WITH_SYSTEMD}[reader]
-    variables = {"CLONE": str(HERE), "SCRATCH": str(scratch)}
+    variables = {"CLONE": str(HERE), "SCRATCH": str(scratch), "WHEELS": str(WHEELS)}
     output = subprocess.run(
-        ["timeout", "--signal=KILL", "240", *UNSHARE, "bash", "-c", machine, "bash", script],
+        ["timeout", "--signal=KILL", "540", *UNSHARE, "bash", "-c", machine, "bash", script],
         env=variables | {"PATH": os.environ["PATH"], "LANG": "C.UTF-8"},
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
