@@ -87,7 +87,7 @@ def test_the_options_of_zs3_server_override_minios_variables():
     flags = ACL, "--host=127.0.0.1", f"--port={port}", "--quota", "vault=1K", "--bucket=vault"
     with started(*ZS3, "server", *flags, MINIO_ADDRESS=":1") as server, client_of(server) as s3:
         s3.put("k", b"meow").ok()
-        assert s3.put("large", bytes(2000)).error == "QuotaExceeded"
+        assert s3.put("large", bytes(2000)).text("Code") == "QuotaExceeded"
     assert server.port == port and Path("data/vault/k").exists()
 
 
