@@ -14,7 +14,7 @@ from botocore.exceptions import ClientError
 
 from support.boto import client
 from support.client import post_presigned
-from support.servers import ACL, HERE, NODE, Server, distributed, program, run_zs3
+from support.servers import ACL, HERE, NODE, Server, distributed, program
 from support.signatures import ADMIN, WRITER
 
 EXTENSION = f"--extension={HERE / 'tools/extensions/object_lock.py'}"
@@ -268,7 +268,6 @@ def test_an_invalid_default_retention_is_rejected(
 
 @pytest.mark.slow
 def test_the_nodes_of_a_cluster_keep_locked_versions(folder: Path) -> None:
-    """A node without the extension does not serve the bucket."""
     pytest.importorskip("blake3")
     with Server(ACL, EXTENSION, *distributed([]), data=folder, prelude=NODE) as node:
         client(node).create_bucket(Bucket="photos", ObjectLockEnabledForBucket=True)
@@ -279,18 +278,17 @@ def test_the_nodes_of_a_cluster_keep_locked_versions(folder: Path) -> None:
         test_versioning_cannot_be_suspended_with_object_lock(bucket)
         bucket.default(Mode="COMPLIANCE", Days=1)
         assert refused(bucket.delete_object, Key="k", VersionId=bucket.put()) == "AccessDenied"
-    with Server(ACL, *distributed([]), data=folder, prelude=NODE) as node:
-        assert refused(Bucket(node, "photos").get_object, Key="k") == "NotImplemented"
 
 
 @pytest.mark.slow
-def test_locked_objects_are_not_served_without_the_extension(folder: Path) -> None:
-    with Server(ACL, EXTENSION, data=folder) as server:
-        client(server).create_bucket(Bucket="photos", ObjectLockEnabledForBucket=True)
-    done = run_zs3("--port=0", f"--data-dir={folder}")
-    assert done.returncode and "requires --extension=object-lock" in done.stderr
-    with Server(ACL, EXTENSION, data=folder) as server:
-        assert client(server).get_object_lock_configuration(Bucket="photos")
+def test_a_node_without_the_extension_does_not_serve_a_new_locked_bucket(tmp_path: Path) -> None:
+    pytest.importorskip("blake3")
+    with (
+        Server(ACL, EXTENSION, *distributed([]), data=tmp_path / "a", prelude=NODE) as first,
+        Server(ACL, *distributed([first]), data=tmp_path / "b", prelude=NODE) as second,
+    ):
+        client(first).create_bucket(Bucket="photos", ObjectLockEnabledForBucket=True)
+        assert refused(Bucket(second, "photos").get_object, Key="k") == "NotImplemented"
 
 
 # --- Rules and clocks -----------------------------------------------------------------------------

@@ -103,7 +103,7 @@ def test_certs_dir_enables_https(tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ([], "the data directory is missing"),
+        ([""], "the data directory is missing"),
         (["one", "two"], "several drives are not supported: one two"),
         (["disk{1...4}"], "several drives are not supported"),
         (["http://node/disk"], "several drives are not supported"),
