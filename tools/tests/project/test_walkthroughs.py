@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
@@ -43,6 +44,30 @@ $ journalctl | grep -f <(cut -d: -f3 /etc/zs3/credentials) | wc -l
 0
 ```
 """
+# A FUSE mount that nobody serves hangs like a hard NFS mount. This one is beside the README's data
+# directory, and /etc/fstab names it directly, through a link, and as the parent of another disk.
+A_FROZEN_NAS = """
+nas=/home/ann/zs3/nas
+mkdir $nas
+ln -s $nas /home/link
+printf 'nas:/zs3 %s nfs hard,nofail\\n' $nas /home/link /home/link/inner > /etc/fstab
+exec 9<> /dev/fuse
+mount -cin -t fuse -o fd=9,rootmode=40000,user_id=0,group_id=0,allow_other nas $nas
+"""
+A_BACKUP_AND_A_RESTORE = """
+```console
+$ cd ~/zs3 && mkdir backups
+$ zs3 backup backups > /dev/null
+$ zs3 restore-backup backups/0* --data-dir=restored > /dev/null
+$ cat restored/photos/cat.txt
+meow
+$ zs3 verify restored > /dev/null
+$ zs3 status | grep -c ', ready'
+1
+$ timeout --foreground --signal=KILL 1 ls nas || echo $?
+137
+```
+"""
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -80,6 +105,13 @@ def surprises(steps):
 def test_a_newcomer_sees_what_the_page_shows(page, tmp_path):
     steps = follow(read(page), "ann", tmp_path)
     assert steps and surprises(steps) == []
+
+
+@needs_wheels
+@pytest.mark.skipif(not os.path.exists("/dev/fuse"), reason="it needs FUSE")
+def test_the_readme_a_backup_and_a_restore_work_beside_a_frozen_mount(tmp_path):
+    page = read("README.md") + A_BACKUP_AND_A_RESTORE
+    assert surprises(follow(page, "ann", tmp_path, A_FROZEN_NAS)) == []
 
 
 @needs_wheels

@@ -148,15 +148,17 @@ def typed(step: Step) -> str:
     return ("in_another_terminal " if SERVER.match(step.command) else "") + step.command
 
 
-def follow(text: str, reader: str, scratch: Path) -> list[Step]:
-    """Run a page's steps as the user "root" or "ann", and return them with their results."""
+def follow(text: str, reader: str, scratch: Path, setup: str = "") -> list[Step]:
+    """Run a page's steps as the user "root" or "ann", and return them with their results.
+
+    First, root runs the shell code `setup`."""
     steps = steps_of(text)
     script = FUNCTIONS
     for step in steps:
         script += typed(step) + "printf '\\036%d\\n' $?\n"
     if reader == "root" and not os.path.exists("/lib/systemd/systemd"):
         pytest.skip("systemd is not installed")
-    machine = MACHINE + {"ann": AS_ANN, "root": AS_ROOT_WITH_SYSTEMD}[reader]
+    machine = MACHINE + setup + {"ann": AS_ANN, "root": AS_ROOT_WITH_SYSTEMD}[reader]
     variables = {"CLONE": str(HERE), "SCRATCH": str(scratch), "WHEELS": str(WHEELS)}
     output = subprocess.run(
         ["timeout", "--signal=KILL", "540", *UNSHARE, "bash", "-c", machine, "bash", script],
