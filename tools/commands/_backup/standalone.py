@@ -46,28 +46,11 @@ class Standalone:
         except OSError:  # a disk that fails needs its backup most
             return records.identity_of_place(self._root)
 
-    def idle_state(self) -> str:
-        """Each server adds a file to .locks when it starts, and removes it when it stops."""
-        if records.is_served(self._root):
-            return ""
-        return str(os.stat(f"{self._root}/.locks").st_mtime_ns)
-
     def copy_to(self, contents: Contents) -> None:
         directory = os.stat(self._root)
         StandaloneBackup(contents).copy()
         if not os.path.samestat(directory, os.stat(self._root)):  # its files have looked deleted
             raise ValueError(f"{self._root} was unmounted or replaced meanwhile. Check its disk")
-
-
-def is_abandoned(manifest: Manifest, backups: Sequence[Backup]) -> bool:
-    """Return whether no server has used a directory since a backup of an earlier day.
-
-    Then the directory is idle, and in the same idle state as during that backup. A server with
-    --read-only doesn't count, because it may serve an old directory beside its replacement.
-    """
-    today = manifest.started // records.DAY_SECONDS * records.DAY_SECONDS
-    states = {each.idle_state for *_, each in backups if each and each.started < today}
-    return manifest.idle_state != "" and manifest.idle_state in states
 
 
 def check_lineage(root: str, destination: str, last: Manifest) -> None:
