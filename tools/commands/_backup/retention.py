@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import datetime
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from .catalog import Backup
+from .catalog import Backup, last_manifest
 
 # Formats for strftime, whose results sort like the periods.
 DAY = "%Y-%m-%d"
@@ -24,9 +24,38 @@ LONGEST_STEP = datetime.timedelta(days=32)  # a longer jump of the clock counts 
 class Retention(NamedTuple):
     """How many days, weeks and months to keep. Only periods that have a backup count."""
 
-    days: int
-    weeks: int
-    months: int
+    days: int = 7
+    weeks: int = 4
+    months: int = 6
+
+
+def choose_retention(options: Mapping[str, int], backups: Sequence[Backup]) -> Retention:
+    """Return a run's retention. An omitted period keeps at least as much as in the previous run."""
+    _, last = last_manifest(backups)
+    if not last:
+        return Retention(**options)
+    previous = last.retention or evident_retention(backups, Retention(**options), last.idle_state)
+    return Retention(*map(max, previous, Retention()))._replace(**options)
+
+
+def evident_retention(backups: Sequence[Backup], least: Retention, idle_state: str) -> Retention:
+    """Return a retention that keeps what 1.13.0 or 1.12.0, which recorded no retention, has kept.
+
+    The backups that have piled up in an `idle_state` say nothing about the owner's wishes.
+    """
+    kept = [
+        each
+        for each in backups
+        if each.manifest and not (idle_state and each.manifest.idle_state == idle_state)
+    ]
+    retention = Retention(len(kept), len(kept), len(kept))
+    for period, shortest in least._asdict().items():
+        count = shortest
+        while expired(kept, retention._replace(**{period: count})):
+            count += 1
+        # A longer history may still be growing, so it gets room for the next backup.
+        retention = retention._replace(**{period: count + 1 if count > shortest else count})
+    return retention
 
 
 def expired(backups: Sequence[Backup], retention: Retention) -> list[Backup]:

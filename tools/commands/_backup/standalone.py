@@ -13,7 +13,7 @@ import zs3
 
 from .._shared.stored_files import DataDirectory
 from . import records
-from .catalog import Backup, Manifest
+from .catalog import Backup, Manifest, last_manifest
 from .contents import Contents
 from .standalone_backup import StandaloneBackup
 
@@ -25,14 +25,13 @@ class Standalone:
         self._root = root
 
     def identify(self, destination: str, backups: Sequence[Backup]) -> records.Identity:
-        known = [(backup.path, backup.manifest) for backup in backups if backup.manifest]
         if not backups:
             return self._identity(lineage="")
-        if not known:
+        path, last = last_manifest(backups)
+        if not last:
             raise ValueError(
                 f"no backup in {destination} has a manifest. Back up to a new directory"
             )
-        path, last = known[-1]
         check_lineage(self._root, destination, last)
         check_not_a_copy(self._root, destination, last)
         check_not_emptied(self._root, path, last)
