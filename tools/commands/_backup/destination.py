@@ -10,7 +10,7 @@ from pathlib import Path
 
 import zs3
 
-from .._shared.data_directory import check_not_served
+from .._shared.data_directory import check_not_served, retiring_advice
 from . import disks, records
 from .catalog import LOCK, UNFINISHED, Backup, Manifest, list_backups, next_backup
 from .errors import user_name
@@ -60,6 +60,7 @@ class Destination:
         if os.path.isdir(f"{self.path}/.locks"):
             raise ValueError(
                 f"{self.path} is a data directory or a backup. Choose another directory"
+                + retiring_advice(self.path)
             )
         check_not_served(self.path)
 

@@ -28,7 +28,7 @@ def write_error(error: OSError, directory: str) -> WriteError:
     """Return the error for a failed write to a directory."""
     advice = "Check that its disk is mounted and works, and check its permissions"
     if error.errno in NO_ROOM:
-        advice = "Use a larger disk, or make room. It is safe to delete a whole backup"
+        advice = "Use a larger disk, or make room"
     return WriteError(f"cannot write to {error.filename or directory}: {error.strerror}. {advice}")
 
 

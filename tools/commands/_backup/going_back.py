@@ -12,6 +12,7 @@ import zs3
 
 from ..._minio.accounts import UnreadableAccounts, accounts_path, read_accounts
 from ..._shared.formatting import plural
+from .._shared.data_directory import server_locks
 from . import records
 from .catalog import INCLUDED, Manifest, list_backups
 from .layout import ACCOUNTS
@@ -55,7 +56,7 @@ def last_use(root: str) -> float:
     """Return when a server last started or stopped in a directory, or 0 if none ever has."""
     with contextlib.suppress(OSError):
         if set(os.listdir(f"{root}/.locks")) - {"time", "disks", zs3.BACKUP_LOCK}:
-            return float("inf") if records.is_served(root) else os.stat(f"{root}/.locks").st_mtime
+            return float("inf") if server_locks(root) else os.stat(f"{root}/.locks").st_mtime
     return 0.0
 
 
@@ -86,7 +87,7 @@ def newest_keys(old: list[str], saved: Keys | None, manifest: Manifest) -> Keys 
         return is_original or not saved or keys.changed > saved.changed
 
     recent = [keys for keys in map(read_keys, old) if keys and is_recent(keys)]
-    return max(recent, key=lambda keys: (records.is_served(keys.root), keys.changed), default=None)
+    return max(recent, key=lambda keys: (any(server_locks(keys.root)), keys.changed), default=None)
 
 
 def key_lines(backup: str, root: str, saved: Keys | None, current: Keys | None) -> Iterator[str]:

@@ -40,7 +40,7 @@ def entries(directory: str) -> list[str]:
 def not_empty(path: str) -> ValueError:
     return ValueError(
         f"{path} is not empty, and a restore never changes existing data. Choose a new or empty"
-        " directory"
+        " directory, without hidden files"
     )
 
 

@@ -74,7 +74,8 @@ class Recorder:
         record.failure_if_killed = ""
         try:
             records.save_record(self._root, record)
+            if record.is_regular and not failure:
+                records.forget_one_offs(self._root, record)
         except OSError as error:
-            message = f"`zs3 status` won't show this result: cannot write to {self._root}"
-            message += f": {error.strerror}"
-            print(f"zs3 backup: {printable(message)}.", file=sys.stderr)
+            reason = printable(f"cannot write to {self._root}: {error.strerror}")
+            print(f"zs3 backup: `zs3 status` won't show this result: {reason}.", file=sys.stderr)

@@ -23,6 +23,7 @@ import zs3
 DIRECTORY = ".backups"
 DAY_SECONDS = 86400
 ONE_OFF_SECONDS = 7 * DAY_SECONDS  # after this time, nobody expects a single backup to be repeated
+FORGET_SECONDS = 35 * DAY_SECONDS  # longer than the interval of a monthly job
 MAX_RUNS = 8  # enough to include the gap of a weekend
 
 
@@ -56,26 +57,6 @@ def identity_of_place(root: str) -> Identity:
     place = os.statvfs(root).f_fsid, os.stat(f"{root}/.locks").st_ino, root
     digest = zs3.sha256_hex(ascii(place).encode())
     return Identity(digest[:32], digest[32:48])
-
-
-def is_locked_by_others(path: str) -> bool:
-    """Like zs3.is_locked, but also for a file that this user may only read."""
-    try:
-        with open(path, "rb") as file:
-            zs3.fcntl.flock(file, zs3.fcntl.LOCK_SH | zs3.fcntl.LOCK_NB)
-    except OSError as error:
-        return isinstance(error, BlockingIOError)
-    return False
-
-
-def server_locks(root: str) -> list[str]:
-    """Return the files that are locked by the servers that may write to a data directory."""
-    names = (name for name in zs3.sorted_names(f"{root}/.locks") if name.startswith("temp-"))
-    return list(filter(is_locked_by_others, (f"{root}/.locks/{name}" for name in names)))
-
-
-def is_served(root: str) -> bool:
-    return bool(server_locks(root))
 
 
 @dataclass
@@ -167,3 +148,15 @@ def save_record(root: str, record: Record) -> None:
     path = record_path(root, record.directory)
     warnings = [*warnings_for(record, path, is_only=not any(each.runs for each in others))]
     zs3.save(path, zs3.json_text(dataclasses.asdict(record) | {"warnings": warnings}), zs3.sync)
+
+
+def forget_one_offs(root: str, job: Record) -> None:
+    """End the warnings about one-off and mistyped destinations that a working job has outlasted.
+
+    The job's previous run counts, so one run with a wrong clock ends nothing. Raises OSError.
+    """
+    for other in read_records(root).values():
+        keeps_warning = other.failure or other.failure_if_killed or not other.saved
+        is_outlasted = other.attempted + FORGET_SECONDS < job.runs[-2]
+        if keeps_warning and is_outlasted and not other.is_regular:
+            zs3.discard(record_path(root, other.directory))

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 import zs3
 
+from .._shared.data_directory import server_locks
 from .._shared.stored_files import DataDirectory
 from . import records
 from .catalog import Backup, Manifest, last_manifest
@@ -67,7 +68,7 @@ def check_not_a_copy(root: str, destination: str, last: Manifest) -> None:
     """Reject a copy, such as a rehearsal, while a server uses the last backup's directory."""
     old = records.read_identity(last.data_dir)
     is_copy = old and old.lineage == last.lineage and not os.path.samefile(last.data_dir, root)
-    if is_copy and records.is_served(last.data_dir):
+    if is_copy and server_locks(last.data_dir):
         raise ValueError(
             f"{destination} has the backups of {last.data_dir}, which a server is using, and {root}"
             " is only another copy of that data. Check --data-dir. If this copy replaces the other,"
