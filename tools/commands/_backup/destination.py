@@ -19,11 +19,10 @@ from .retention import Retention, expired
 
 
 def has_left(mount: list[str], path: str) -> bool:
-    """Return whether a path still leads to a recorded mount point, but its file system has gone."""
+    """Return whether a path still leads to a recorded mount point, which has no disk now."""
     if not mount or not Path(path).resolve().is_relative_to(mount[1]):
         return False  # such as a link that has been pointed at another disk
-    kind, point, _ = zs3.find_mount(mount[1])
-    return [kind, point] != mount
+    return not is_mount_point(mount[1])
 
 
 class Destination:
@@ -47,7 +46,7 @@ class Destination:
         disks.check_mounted(self.path)
         user = user_name(os.geteuid())
         quoted = shlex.quote(self.path)
-        if not os.path.isdir(self.path):
+        if not os.path.isdir(f"{self.path}/"):  # the slash makes an automounter mount it
             raise ValueError(
                 f"the user {user} finds no directory {self.path}. Mount its disk, or create it with"
                 f" `install -d -m 700 -o {user} {quoted}`, or on the NAS that has it"
@@ -70,21 +69,18 @@ class Destination:
         return [kind, point]
 
     def check_same_disk(self, root: str, record: records.Record) -> None:
-        """Check that this is the disk that received the earlier backups."""
-        backups = list_backups(self.path)
-        is_unused = not backups and not os.path.exists(f"{self.path}/{LOCK}")
+        """Check that the disk of the earlier runs is here, or another disk that has been used."""
+        is_unused = not os.path.exists(f"{self.path}/{LOCK}") and not list_backups(self.path)
         # A mount point can have older backups below it, from before the disk was first mounted.
-        has_last = any(each.manifest and each.manifest.started == record.saved for each in backups)
-        is_missing = has_left(record.mount, self.path) and not has_last
-        start_again = f"on a new disk, run `rm {shlex.quote(records.record_path(root, self.path))}`"
-        if record.runs and (is_unused or is_missing):
+        is_missing = has_left(record.mount, self.path) and not any(
+            manifest and manifest.started == record.saved
+            for *_, manifest in list_backups(self.path)
+        )
+        if is_missing or (record.runs and is_unused):
             raise ValueError(
-                f"the earlier backups are not in {self.path}. Mount their disk. To start again"
-                f" {start_again}"
+                f"{self.path} lacks the files of the earlier runs. Mount their disk. If the disk or"
+                f" directory is new, run `rm {shlex.quote(records.record_path(root, self.path))}`"
             )
-        # After a first run has failed, another disk is a remedy, but the bare mount point is not.
-        if is_missing and not is_mount_point(point := record.mount[1]):
-            raise ValueError(f"{point} is no longer mounted. Mount it. To start {start_again}")
 
     # --- Changes ---
 
