@@ -12,8 +12,8 @@ import zs3
 
 from ..._minio.accounts import UnreadableAccounts, accounts_path, read_accounts
 from ..._shared.formatting import plural
-from .._shared.data_directory import server_locks
-from . import records
+from .._shared.data_directory import entries_of, server_locks
+from . import disks, records
 from .catalog import INCLUDED, Manifest, list_backups
 from .layout import ACCOUNTS
 from .summaries import Summary
@@ -34,15 +34,13 @@ def old_directories(backup: str, manifest: Manifest, root: str) -> list[str]:
 
     That directory may have been renamed, or may itself have replaced the backup's directory.
     """
-    paths = [manifest.data_dir]
+    recorded = {manifest.data_dir}
     with contextlib.suppress(OSError):  # the backup has been copied elsewhere on its own
-        backups = list_backups(os.path.dirname(backup))
-        paths += [each.manifest.data_dir for each in backups if each.manifest]
-    for path in (manifest.data_dir, root):
-        volume = path.removesuffix("/.zs3")
-        parent = os.path.dirname(volume)
-        suffix = path.removeprefix(volume)
-        paths += [f"{parent}/{name[:-1]}{suffix}" for name in zs3.sorted_names(parent)]
+        later = (each for each in list_backups(os.path.dirname(backup)) if each.path > backup)
+        recorded |= {each.manifest.data_dir for each in later if each.manifest}
+    paths = {root, *filter(disks.responds, recorded)}
+    for path in paths & {manifest.data_dir, root}:
+        paths.update(siblings(path))
     found = []
     for path in sorted({*map(os.path.realpath, paths)} - {os.path.realpath(root)}):
         identity = records.read_identity(path)
@@ -50,6 +48,17 @@ def old_directories(backup: str, manifest: Manifest, root: str) -> list[str]:
         if identity and identity.lineage == manifest.lineage and not is_unfinished:
             found.append(path)
     return sorted(found, key=lambda path: -last_use(path))
+
+
+def siblings(root: str) -> list[str]:
+    """Return the paths to which a data directory, or its volume, may have been renamed.
+
+    Links and mount points are left out, because they can lead to unrelated disks that hang.
+    """
+    volume = root.removesuffix("/.zs3")
+    entries = entries_of(os.path.realpath(os.path.dirname(volume)))
+    paths = {entry.path for entry in entries if not entry.is_symlink()} - zs3.mount_points().keys()
+    return [path + root.removeprefix(volume) for path in paths]
 
 
 def last_use(root: str) -> float:
@@ -139,7 +148,7 @@ def bucket_lines(root: str, bucket: str, summary: Summary, old: str | None) -> I
     yield from setting_lines(bucket, settings, summary)
     if not old:
         return
-    if not os.path.lexists(f"{old}/{bucket}"):
+    if all(entry.name != bucket for entry in entries_of(old)):
         yield f"no longer exists in {old}"
     elif os.path.exists(path := f"{old}/.meta/{bucket}/created"):
         with contextlib.suppress(zs3.BucketUnavailable):  # the old configuration is damaged

@@ -52,7 +52,7 @@ class NewDirectory:
         # `zs3 server` treats a volume as MinIO did if the data is in this subdirectory.
         is_volume = os.path.basename(manifest.data_dir) == IMPORTED != os.path.basename(path)
         self.root = f"{path}/{IMPORTED}" if is_volume else path
-        self.neighbors = [manifest.data_dir]  # data directories that servers may still use
+        self.neighbors: list[str] = []  # data directories that servers may still use
         self._backup = backup
         self._manifest = manifest
         self._restored = [] if manifest.is_cluster else [*manifest.buckets]  # their directories

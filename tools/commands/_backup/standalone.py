@@ -13,7 +13,7 @@ import zs3
 
 from .._shared.data_directory import server_locks
 from .._shared.stored_files import DataDirectory
-from . import records
+from . import disks, records
 from .catalog import Backup, Manifest, last_manifest
 from .contents import Contents
 from .standalone_backup import StandaloneBackup
@@ -66,7 +66,7 @@ def check_lineage(root: str, destination: str, last: Manifest) -> None:
 
 def check_not_a_copy(root: str, destination: str, last: Manifest) -> None:
     """Reject a copy, such as a rehearsal, while a server uses the last backup's directory."""
-    old = records.read_identity(last.data_dir)
+    old = disks.responds(last.data_dir) and records.read_identity(last.data_dir)
     is_copy = old and old.lineage == last.lineage and not os.path.samefile(last.data_dir, root)
     if is_copy and server_locks(last.data_dir):
         raise ValueError(

@@ -29,8 +29,6 @@ class StandaloneRestore(Restoring):
         super().__init__(options, manifest)
         self._restored: dict[str, Summary] = {}
         self._saved_keys = going_back.read_keys(self.backup)
-        self._old = going_back.old_directories(self.backup, manifest, self.root)
-        self._current_keys = going_back.newest_keys(self._old, self._saved_keys, manifest)
         if options.old_data_dir:
             self._old = [os.path.abspath(find_data_directory(options.old_data_dir))]
             self._current_keys = going_back.read_keys(self._old[0])
@@ -38,7 +36,10 @@ class StandaloneRestore(Restoring):
                 raise ValueError(
                     f"{self._old[0]} has no usable keys. Correct --old-data-dir, or leave it out"
                 )
-        self.directory.neighbors += self._old
+        else:
+            self._old = going_back.old_directories(self.backup, manifest, self.root)
+            self._current_keys = going_back.newest_keys(self._old, self._saved_keys, manifest)
+        self.directory.neighbors = self._old
 
     def copy(self) -> None:
         for name in self.manifest.files:
