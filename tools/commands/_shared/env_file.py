@@ -2,19 +2,31 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import re
-import shlex
+import sys
 import tempfile
 
 import zs3
 
+from ..._shared.formatting import printable
+
 ACCESS_KEY = "AWS_ACCESS_KEY_ID"
 SECRET_KEY = "AWS_SECRET_ACCESS_KEY"
 MAX_FILE_BYTES = 2**20
-# Any line that some program would take for one of the two variables.
-MENTION = re.compile(rf"[\s\ufeff]*(?:export\s+)?({ACCESS_KEY}|{SECRET_KEY})\b")
-# What sh, Docker, systemd and dotenv libraries disagree about -> its name in the error message.
+# Any line with which some program would set one of the two variables.
+ASSIGNMENT = re.compile(rf"[\s\ufeff]*(?:export\s+)?({ACCESS_KEY}|{SECRET_KEY})\s*=")
+# What may follow the =. An escape, a variable or a final semicolon would leave the value unclear.
+CLEAR_VALUE = re.compile(
+    r"""(?: \s* '([^']*)' ;?
+          | \s* "([^"$`\\]*)" ;?
+          | (?!\s+\#) \s* ([^\s'"$`\\]+) (?<!;)
+        )? (?:\s+\#.*)? \s*""",
+    re.VERBOSE,
+)
+NOT_UTF_8 = re.compile("[\udc80-\udcff]")  # see the error handler surrogateescape
+# What sh, Docker, systemd and dotenv libraries disagree about -> its name in a message.
 # Each is removed from the line before the next is looked for.
 AMBIGUITIES = {
     "^\ufeff": "a byte order mark",
@@ -51,15 +63,13 @@ def read_text(path: str) -> str | None:
             content = file.read(MAX_FILE_BYTES + 1)
         if len(content) > MAX_FILE_BYTES:
             raise EnvFileError(f"{path} is too large for an env file.")
-        return content.decode("utf-8")
+        return content.decode("utf-8", "surrogateescape")  # other variables can have any encoding
     except FileNotFoundError:
         if os.path.islink(path):
             raise EnvFileError(f"{path} is a symbolic link to a missing file.") from None
         return None
     except OSError as error:
         raise EnvFileError(f"{path} cannot be read: {error.strerror}.") from None
-    except UnicodeError:
-        raise EnvFileError(f"{path} must be text in UTF-8.") from None
 
 
 def ambiguities_in(line: str) -> list[str]:
@@ -72,13 +82,28 @@ def ambiguities_in(line: str) -> list[str]:
     return found
 
 
-def is_unfinished(lines: list[str]) -> bool:
-    """Return whether sh or systemd would take the next line for the rest of these lines."""
-    try:
-        shlex.split("\n".join(lines), comments=True)
-    except ValueError:  # a quote is open
-        return True
-    return any(line.endswith("\\") for line in lines[-1:])
+@functools.cache  # the command reads its file twice
+def warn_once(text: str) -> None:
+    print(f"WARNING: {printable(text)}", file=sys.stderr)
+
+
+def read_value(path: str, text: str, name: str) -> str:
+    """Return a variable's value, and warn if a program would misread it. Raises EnvFileError."""
+    lines = text.replace(os.linesep, "\n").split("\n")
+    for number, line in reversed([*enumerate(lines, 1)]):  # the last line counts, for every program
+        if (assignment := ASSIGNMENT.match(line)) and assignment[1] == name:
+            causes = " and ".join(ambiguities_in(line.lstrip(" \t")))
+            doubt = (
+                f"Shells, Docker, systemd and dotenv libraries would disagree about line {number}"
+                f" of {path}, because it has {causes}. They all understand {name}=VALUE, with a"
+                " value of letters and digits."
+            )
+            if not (value := CLEAR_VALUE.fullmatch(line, assignment.end())):
+                raise EnvFileError(f"The value of {name} is unclear. {doubt}")
+            if causes:
+                warn_once(doubt)
+            return "".join(value.groups(""))
+    return ""
 
 
 def read_secret(path: str, access: str) -> str | None:
@@ -86,28 +111,11 @@ def read_secret(path: str, access: str) -> str | None:
     text = read_text(path)
     if text is None:
         return None
-    values = {}
-    lines = text.replace(os.linesep, "\n").split("\n")
-    for number, line in enumerate(lines, 1):
-        if not (mention := MENTION.match(line)):
-            continue
-        name = mention[1]
-        assignment = line.lstrip(" \t")
-        causes = ambiguities_in(assignment)
-        if causes or not assignment.startswith(f"{name}="):
-            raise EnvFileError(
-                f"Shells, Docker, systemd and dotenv libraries would disagree about line {number}"
-                f" of {path}, because it has {' and '.join(causes) or 'no = after the name'}. Write"
-                f" only {name}=VALUE on that line. A value of letters and digits always works."
-            )
-        if is_unfinished(lines[: number - 1]):
-            raise EnvFileError(
-                f"sh or systemd could miss line {number} of {path}, because an earlier line has an"
-                f" open quote or ends with a backslash. Move {name} to the top."
-            )
-        values[name] = assignment.partition("=")[2]  # the last line counts, for every program
-    for name in (ACCESS_KEY, SECRET_KEY):
-        if not values.get(name):
+    values = {name: read_value(path, text, name) for name in (ACCESS_KEY, SECRET_KEY)}
+    for name, value in values.items():
+        if NOT_UTF_8.search(value or text):  # in UTF-16, no variable is found
+            raise EnvFileError(f"{path} must be text in UTF-8.")
+        if not value:
             raise EnvFileError(f"{path} does not set {name}. Add that line, or name a new file.")
     if values[ACCESS_KEY] != access:
         raise EnvFileError(f"{ACCESS_KEY} in {path} is not {access}. Name another file.")
