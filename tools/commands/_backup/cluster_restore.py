@@ -40,6 +40,8 @@ def found_cluster(root: str) -> str:
     except sqlite3.Error as error:
         raise WriteError(f"cannot write to {root}: {error}. Check its disk") from None
     zs3.save(f"{root}/.node_id", f"{node}\n", zs3.sync)
+    # The node has all blocks, so its readiness must not wait until the empty nodes have theirs.
+    zs3.save(f"{root}/.cas/filled", f"{cluster} {node}", zs3.sync)
     return cluster
 
 
@@ -92,3 +94,4 @@ class ClusterRestore(Restoring):
         yield f"Start a new cluster with {options} and a new --cluster-secret."
         yield "  Then add empty nodes with that secret."
         yield "  It writes to any --mirror or event target, so leave those out in a rehearsal."
+        yield "  Don't back up a rehearsal to this destination: its old data would look newest."
