@@ -53,11 +53,12 @@ def old_directories(backup: str, manifest: Manifest, root: str) -> list[str]:
 def siblings(root: str) -> list[str]:
     """Return the paths to which a data directory, or its volume, may have been renamed.
 
-    Links and mount points are left out, because they can lead to unrelated disks that hang.
+    Links and network mounts are left out, because they can lead to an unrelated NAS that hangs.
     """
     volume = root.removesuffix("/.zs3")
     entries = entries_of(os.path.realpath(os.path.dirname(volume)))
-    paths = {entry.path for entry in entries if not entry.is_symlink()} - zs3.mount_points().keys()
+    remote = {point for point, (kind, _) in zs3.mount_points().items() if kind not in zs3.LOCAL_DISK_TYPES}
+    paths = {entry.path for entry in entries if not entry.is_symlink()} - remote
     return [path + root.removeprefix(volume) for path in paths]
 
 
