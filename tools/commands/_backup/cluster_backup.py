@@ -17,7 +17,7 @@ from . import records
 from .catalog import METADATA
 from .cluster_files import block_name, for_each_block, read_block, store_block
 from .cluster_snapshot import Mark, Snapshot, snapshot
-from .contents import Contents, corrupted_earlier
+from .contents import Contents
 from .errors import write_error
 from .summaries import Summary
 
@@ -62,7 +62,6 @@ class ClusterBackup:
         self._client = client
         self._least = least
         self._lock = BlockLock(self._root, contents.manifest.destination)
-        self._corrupted_earlier = 0
 
     def copy(self) -> None:
         # Or --read-only would serve the directory as if it had no buckets.
@@ -82,8 +81,6 @@ class ClusterBackup:
                 f"It lacks the content of {lost}. Start any nodes that are offline, and run"
                 " `zs3 verify`, which names the objects that are lost."
             )
-        if self._corrupted_earlier:
-            self._contents.warnings.append(corrupted_earlier(self._corrupted_earlier))
 
     def _count_objects(self, db: sqlite3.Connection) -> None:
         buckets = self._manifest.buckets
@@ -129,7 +126,7 @@ class ClusterBackup:
                     return backup, data
             if os.path.exists(path := f"{backup}/{block_name(block)}"):
                 self._contents.tally.progress.say(f"corrupted in an earlier backup: {path}")
-                self._corrupted_earlier += 1
+                self._contents.corrupted_earlier += 1
                 break
         return "", None
 

@@ -76,9 +76,7 @@ class ClusterRestore(Restoring):
         def keep(block: str, data: bytes) -> None:
             store_block(self.root, block, data, link_from)
 
-        with self.noting_outage():
-            if problem := block_damage(self.backup, self.tally, keep):
-                self.note_damage(problem)
+        self.check(lambda: block_damage(self.backup, self.tally, keep))
 
     def change_lines(self) -> Iterator[str]:
         with database(f"{self.backup}/{METADATA}", "immutable=1") as db:

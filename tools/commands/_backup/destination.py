@@ -18,13 +18,6 @@ from .reader import is_mount_point
 from .retention import Retention, expired
 
 
-def has_left(mount: list[str], path: str) -> bool:
-    """Return whether a path still leads to a recorded mount point, which has no disk now."""
-    if not mount or not Path(path).resolve().is_relative_to(mount[1]):
-        return False  # such as a link that has been pointed at another disk
-    return not is_mount_point(mount[1])
-
-
 class Destination:
     """`backups` has the finished backups, oldest first, while the destination is locked."""
 
@@ -63,16 +56,14 @@ class Destination:
             )
         check_not_served(self.path)
 
-    def mount(self) -> list[str]:
-        """Return the type and the mount point of the destination's file system."""
-        kind, point, _ = zs3.find_mount(self.path)
-        return [kind, point]
-
     def check_same_disk(self, root: str, record: records.Record) -> None:
         """Check that the disk of the earlier runs is here, or another disk that has been used."""
         is_unused = not os.path.exists(f"{self.path}/{LOCK}") and not list_backups(self.path)
+        _, point = record.mount or ("", "/")
+        # The destination can be a link, which has been pointed at another disk.
+        is_unmounted = Path(self.path).resolve().is_relative_to(point) and not is_mount_point(point)
         # A mount point can have older backups below it, from before the disk was first mounted.
-        is_missing = has_left(record.mount, self.path) and not any(
+        is_missing = is_unmounted and not any(
             manifest and manifest.started == record.saved
             for *_, manifest in list_backups(self.path)
         )

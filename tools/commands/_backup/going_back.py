@@ -56,10 +56,14 @@ def siblings(root: str) -> list[str]:
     Links and network mounts are left out, because they can lead to an unrelated NAS that hangs.
     """
     volume = root.removesuffix("/.zs3")
-    entries = entries_of(os.path.realpath(os.path.dirname(volume)))
-    remote = {point for point, (kind, _) in zs3.mount_points().items() if kind not in zs3.LOCAL_DISK_TYPES}
-    paths = {entry.path for entry in entries if not entry.is_symlink()} - remote
-    return [path + root.removeprefix(volume) for path in paths]
+    remote = {
+        point for point, (kind, _) in zs3.mount_points().items() if kind not in zs3.LOCAL_DISK_TYPES
+    }
+    return [
+        entry.path + root.removeprefix(volume)
+        for entry in entries_of(os.path.realpath(os.path.dirname(volume)))
+        if entry.path not in remote and not entry.is_symlink()
+    ]
 
 
 def last_use(root: str) -> float:

@@ -58,10 +58,10 @@ def copy_file(source: str, root: str, name: str) -> str:
     return digest.hexdigest()
 
 
-def is_present(path: str) -> bool:
+def is_present(path: str, status_of: Callable[[str], object] = os.stat) -> bool:
     """Like os.path.exists, but true if an error hides the answer."""
     try:
-        os.stat(path)
+        status_of(path)
     except OSError as error:
         return error.errno not in zs3.NO_FILE
     return True

@@ -17,6 +17,7 @@ from typing import NamedTuple
 import zs3
 
 from .._shared.stored_files import DataDirectory, OpenFile, ReadOnlyStore, StoredFile, open_file
+from .other_files import is_present
 
 MAX_OPEN_FILES = 100  # of one key's versions; older versions are opened afterwards
 UNLOCKED_TRIES = 5
@@ -34,6 +35,16 @@ def close_all(files: list[OpenFile | Unreadable]) -> None:
     for each in files:
         if isinstance(each, OpenFile):
             each.snapshot.content.close()
+
+
+def visit_and_close(
+    files: list[OpenFile | Unreadable], visitor: Callable[[OpenFile | Unreadable], None]
+) -> None:
+    try:
+        for each in files:
+            visitor(each)
+    finally:
+        close_all(files)
 
 
 def is_mount_point(path: str) -> bool:
@@ -116,17 +127,10 @@ class Reader:
     def visit(self, current: StoredFile, visitor: Callable[[OpenFile | Unreadable], None]) -> None:
         """Call visitor() for each file of a key, newest first. Raises OSError."""
         if only := self._open_only_file(current):
-            try:
-                return visitor(only)
-            finally:
-                only.snapshot.content.close()
+            return visit_and_close([only], visitor)
         opened, older = self._open_newest(current.bucket, current.key, current.path)
         while opened or older:
-            try:
-                for each in opened:
-                    visitor(each)
-            finally:
-                close_all(opened)
+            visit_and_close(opened, visitor)
             opened = self._open(older[:MAX_OPEN_FILES])
             del older[:MAX_OPEN_FILES]
 
@@ -134,12 +138,7 @@ class Reader:
         self, file: StoredFile, visitor: Callable[[OpenFile | Unreadable], None]
     ) -> None:
         """Call visitor() for the file that has replaced another file, unless that was deleted."""
-        opened = self._open([file])
-        try:
-            for each in opened:
-                visitor(each)
-        finally:
-            close_all(opened)
+        visit_and_close(self._open([file]), visitor)
 
     def _open_only_file(self, current: StoredFile) -> OpenFile | None:
         """Open a file if it is all that its key has, as is usual without versioning."""
@@ -177,7 +176,7 @@ class Reader:
     def _list(self, bucket: str, key: str, listed: str) -> list[StoredFile]:
         """Return the files of a key's versions and delete markers, newest first."""
         directory = self._cached
-        path = listed if listed and may_be_file(listed) else ""
+        path = listed if listed and is_present(listed, zs3.file_status) else ""
         # Only `directory` can tell the key A from the file a, but it reads directories for that.
         if not path and self._exact.current_path(bucket, key):
             path = next(filter(os.path.isfile, directory.paths(bucket, key)), "")
@@ -207,12 +206,3 @@ def is_in_place(opened: OpenFile | Unreadable) -> bool:
             now = os.stat(opened.file.path)
             return zs3.file_state(now) == zs3.file_state(opened.snapshot.content.status)
     return False
-
-
-def may_be_file(path: str) -> bool:
-    """Like os.path.isfile, but true if an error hides the answer."""
-    try:
-        zs3.file_status(path)
-    except OSError as error:
-        return error.errno not in zs3.NO_FILE
-    return True

@@ -26,7 +26,8 @@ class Recorder:
         self._backup_fields: dict[str, Any] = {}  # they describe this run's backup
 
     def read(self) -> records.Record:
-        return records.read_record(self._root, self._destination)
+        stored = records.read_records(self._root).get(self._destination)
+        return stored or records.Record(self._destination)
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -50,9 +51,9 @@ class Recorder:
         record.failure_if_killed = self._failure("it was killed, or the machine stopped")
         records.save_record(self._root, record)
 
-    def add_mount(self, mount: list[str]) -> None:
-        """Note the file system to which the run writes."""
-        self._backup_fields["mount"] = mount
+    def add_mount(self) -> None:
+        """Note the type and the mount point of the file system to which the run writes."""
+        self._backup_fields["mount"] = [*zs3.find_mount(self._destination)[:2]]
 
     def add_backup(self, manifest: Manifest) -> None:
         self._backup_fields |= {"runs": manifest.schedule, "saved": manifest.started}

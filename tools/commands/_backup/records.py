@@ -86,9 +86,7 @@ class Record:
     def patience_seconds(self) -> float:
         """Return how long it takes until backups count as stopped: twice their usual interval."""
         gaps = sorted(later - earlier for earlier, later in itertools.pairwise(self.runs))
-        if not gaps:
-            return 2 * DAY_SECONDS
-        usual = gaps[(len(gaps) - 1) // 2]
+        usual = gaps[(len(gaps) - 1) // 2] if gaps else 0
         weekend = max((gap for gap in gaps if gap < 4 * DAY_SECONDS), default=0)
         return max(2 * usual, weekend + DAY_SECONDS, 2 * DAY_SECONDS)
 
@@ -112,10 +110,6 @@ def read_records(root: str) -> dict[str, Record]:
                 del stored["warnings"]
                 records[stored["directory"]] = Record(**stored)
     return records
-
-
-def read_record(root: str, destination: str) -> Record:
-    return read_records(root).get(destination) or Record(destination)
 
 
 def warnings_for(record: Record, path: str, is_only: bool) -> Iterator[dict[str, object]]:

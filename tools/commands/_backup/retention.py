@@ -70,10 +70,8 @@ def retained(series: Sequence[Backup], retention: Retention) -> list[Backup]:
     kept = []
     for backups in last_periods(series, DAY, retention.days):
         kept += backups
-    for backups in last_periods(series, WEEK, retention.weeks):
-        kept.append(backups[0])
-    for backups in last_periods(series, MONTH, retention.months):
-        kept.append(backups[0])
+    kept += [first for first, *_ in last_periods(series, WEEK, retention.weeks)]
+    kept += [first for first, *_ in last_periods(series, MONTH, retention.months)]
     # After a restore, only the last backup of the old directory may have its newest objects.
     oldest = min((backup.number for backup in kept), default=0)
     last_of_each = {backup.directory: backup for backup in series if backup.directory}

@@ -7,6 +7,7 @@ import contextlib
 import os
 import shlex
 from collections.abc import Iterator
+from functools import partial
 
 import zs3
 
@@ -58,9 +59,7 @@ class StandaloneRestore(Restoring):
             found = Summary()
             with contextlib.suppress(OSError):  # it is incomplete, and bucket_damage() says why
                 copier.copy_objects(bucket, found)
-            with self.noting_outage():
-                if problem := damage.bucket_damage(self.backup, self.manifest, bucket, found):
-                    self.note_damage(problem)
+            self.check(partial(damage.bucket_damage, self.backup, self.manifest, bucket, found))
             self._restored[bucket] = found
         if corrupted := self.tally.counts[State.CORRUPTED]:
             self.note_damage(f"The backup has {plural(corrupted, 'corrupted object')}.")
