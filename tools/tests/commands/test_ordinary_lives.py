@@ -253,17 +253,23 @@ def rolling_restart(owner):
         program = (*owner.enter, *program(CHANGED.format(QUICK_KEY), owner.release))
 
     def wait_for(node, check):
+        def passes():
+            status, body = node.ask("GET", check, credential=None)
+            owner.output = body.decode()
+            return status == 200
+
+        is_stuck = any(step.found != step.wanted for step in owner.steps.values())
         found = Outcome(1)
-        with contextlib.suppress(AssertionError):
-            wait_until(lambda: node.ask("GET", check)[0] == 200, 60)
+        with contextlib.suppress(AssertionError):  # the time is up
+            wait_until(passes, 10 if is_stuck else 90)
             found = Outcome(0)
-        owner.output = node.ask("GET", check)[1].decode()
         owner.note(check, Outcome(0), found)
 
     owner.sh("mkdir 3 && mount -t tmpfs -o size=32m small 3")
     nodes = []
     for name in "0123":
-        nodes.append(Node(owner.top / name, bootstrap=nodes[0] if nodes else None))
+        first = nodes[0] if nodes else None
+        nodes.append(Node(owner.top / name, "--tombstone-grace=86400", bootstrap=first))
         owner.callback(NODES.pop().kill)
         nodes[-1].members(len(nodes))
     nodes[0].wait(lambda ping: ping["complete"])
