@@ -137,6 +137,7 @@ def second_job(owner):
 
 def larger_disk(owner):
     """The data moves to a larger disk, and the old disk takes the backups."""
+    owner.sh("mkdir disk && mount -t tmpfs old disk")
     begin(owner, "disk")
     owner.stop()
     owner.sh("cp -a disk larger && rm -r disk/* && mkdir disk/backups")
