@@ -13,10 +13,11 @@ from typing import NamedTuple
 
 import zs3
 
+from ..marks import fingerprint
 from ..volume.errors import NotCopied
 from ..volume.volume import SYSTEMS, Volume
 from .settings import SETTINGS
-from .transfer import fingerprint, why_unreadable
+from .transfer import why_unreadable
 from .users import IAM, Accounts
 
 USERS = "(users)"  # appears among the bucket names, and is not a valid one

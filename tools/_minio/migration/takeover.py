@@ -19,6 +19,7 @@ from pathlib import Path
 
 import zs3
 
+from ..marks import COPIED, OWN_ACCESS
 from ..policy.imported_policies import decide_as_minio
 from ..server.default_buckets import apply_default_buckets, stored_settings
 from ..server.options import EarlyOptions
@@ -38,7 +39,6 @@ from .inventory import (
 )
 from .losses import ACCEPT, CHANGES, TakeoverError, accepted_losses, policies_with, shown
 from .stored_variables import use_stored_variables
-from .transfer import COPIED, OWN_ACCESS
 
 # How long the port stays closed: for an import, and for the comparison at every later start.
 IMPORT_DELAY_SECONDS = 1.0

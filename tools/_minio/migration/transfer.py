@@ -17,6 +17,7 @@ import zs3
 
 from ..._shared.formatting import format_bytes, plural
 from ..._shared.progress import ProgressLine
+from ..marks import COPIED, IMPORTED_POLICY, OWN_ACCESS, fingerprint
 from ..volume.compression import decompress
 from ..volume.errors import Loss, NotCopied
 from ..volume.metadata import NULL, Stored, nanoseconds
@@ -38,18 +39,6 @@ UNREADABLE = {  # the beginning of a name in the metadata -> the reason
     "x-minio-encryption-iv": "it is encrypted",  # by RustFS
     "x-minio-internal-transition-status": "its content is on another server",
 }
-
-# A stored header of each copy: fingerprints of its place in the volume and of its tags, and between
-# them the date. The next run finds by it what has changed in the volume since. A bucket has a
-# setting with this name for the volume, and one with "-policy" and so on for each copied setting.
-COPIED = "zs3-copied"
-OWN_ACCESS = "zs3-own-access"  # a bucket setting: MINIO_DEFAULT_BUCKETS must not publish the bucket
-IMPORTED_POLICY = "zs3-imported-policy"  # a bucket setting: the fingerprint of the stored policy
-
-
-def fingerprint(*values: object) -> str:
-    """A short text to compare values by."""
-    return zs3.sha256_hex(repr(values).encode())[:16]
 
 
 def why_unreadable(stored: Stored) -> str:

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 import zs3
 from zs3 import Access, PolicyContext, Request, RequestNames, Service, Traits
 
-from ..migration.transfer import COPIED, IMPORTED_POLICY, OWN_ACCESS, fingerprint
+from ..marks import COPIED, IMPORTED_POLICY, OWN_ACCESS, fingerprint
 from .decisions import TAGLESS_READS, UPLOADS, minio_actions, server_action, without_tags
 
 # The actions that also covered versions or the tags of uploads in MinIO. The import cannot add the

@@ -16,7 +16,7 @@ from typing import Any
 import zs3
 from zs3 import Operation, Request, Response, S3Error, Store
 
-from ..migration.transfer import COPIED, OWN_ACCESS
+from ..marks import COPIED, OWN_ACCESS
 from .variables import take_variable, warn
 
 VARIABLE = "MINIO_DEFAULT_BUCKETS"

@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from support.backed_up import in_child, inside
+from support.backup_site import in_child, inside
 from support.mounts import private_mounts
 from support.users import Admin
 from tools.commands import backup, restore_backup

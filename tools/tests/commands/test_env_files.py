@@ -11,7 +11,7 @@ import pytest
 
 import zs3
 from support.client import Client
-from support.recovery import run_command
+from support.mirror_site import run_command
 from tools.commands import users
 from tools.commands._shared.env_file import SECRET_KEY, EnvFileError, read_secret
 

@@ -1,13 +1,57 @@
-"""The tests stay independent of each other, and tools/README.md stays a complete map."""
+"""Imports run one way, tests stay independent of each other, and the maps stay complete."""
 
 from __future__ import annotations
 
+import ast
+import graphlib
+import importlib.util
 import re
+import shutil
+
+import pytest
 
 from support.servers import HERE
 
 TOOLS = HERE / "tools"
 IMPORT = re.compile(r"(?m)^ *(?:from \S+ )?import (?:\([^)]*|.*)")
+
+
+def imported_paths(path, tools):
+    """Yield what a file imports from `tools`, even inside functions, as paths without .py."""
+    package = ".".join(path.parent.relative_to(tools.parent).parts)
+    for node in ast.walk(ast.parse(path.read_bytes())):
+        if isinstance(node, ast.ImportFrom) and node.level:
+            module = importlib.util.resolve_name("." * node.level + (node.module or ""), package)
+            target = tools.parent.joinpath(*module.split("."))
+            yield from (target / each.name if target.is_dir() else target for each in node.names)
+
+
+def package_of(path):
+    """Return a module's directory. But a module beside packages, as a command is, stands alone."""
+    stands_alone = path.is_dir() or path.parent.name in ("commands", "extensions", "_minio")
+    return path.with_suffix("") if stands_alone else path.parent
+
+
+def check_imports(tools):
+    """Raise CycleError, which names the packages, if they import each other."""
+    graph = graphlib.TopologicalSorter()
+    for path in set(tools.rglob("*.py")) - set(tools.glob("tests/**/*.py")):
+        own = package_of(path)
+        graph.add(own, *{package_of(each) for each in imported_paths(path, tools)} - {own})
+    graph.prepare()
+
+
+def test_no_packages_import_each_other() -> None:
+    check_imports(TOOLS)
+
+
+@pytest.mark.parametrize("line", ["from .._backup import catalog", "from ..backup import main"])
+def test_a_cycle_between_packages_is_found(line, tmp_path) -> None:
+    commands = tmp_path / "tools/commands"
+    shutil.copytree(TOOLS / "commands", commands, ignore=shutil.ignore_patterns("__pycache__"))
+    (commands / "_shared/planted.py").write_text(f"def late():\n    {line}\n")
+    with pytest.raises(graphlib.CycleError):
+        check_imports(tmp_path / "tools")
 
 
 def test_no_file_imports_a_test_file() -> None:

@@ -1,1 +1,0 @@
-"""The steps of `zs3 verify`. This package is private."""
