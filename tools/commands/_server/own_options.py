@@ -7,7 +7,13 @@ from collections.abc import Collection
 
 import zs3
 
-EXTENSION_SWITCHES = ("mirror-overwrite",)  # the other options of bundled extensions take a value
+# An option of a bundled extension -> whether it takes a value. The options that are only in
+# zs3.BUNDLED_EXTENSIONS all take a value.
+EXTENSION_OPTIONS = {
+    "mirror-configuration": False,
+    "mirror-max-rate": True,
+    "mirror-overwrite": False,
+}
 
 Given = dict[str, list[str]]  # an option's name -> its text, each time that it was given
 
@@ -16,8 +22,8 @@ def known_options() -> dict[str, bool]:
     """Return whether each option of the server and of the bundled extensions takes a value."""
     known = {name: bool(option.metavar) for name, option in zs3.BUILT_IN_OPTIONS.items()}
     for _, names in zs3.BUNDLED_EXTENSIONS.values():
-        known |= {name: name not in EXTENSION_SWITCHES for name in names}
-    return known
+        known |= dict.fromkeys(names, True)
+    return known | EXTENSION_OPTIONS
 
 
 def split_own_options(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import py_compile
+import re
 import shutil
 import subprocess
 import sys
@@ -62,6 +63,7 @@ def test_verify_takes_a_directory_and_repeated_buckets():
         ("9001", "--port="),
         ("--port=0 files", "as a path"),
         ("--port=0 status", "must be the first argument"),
+        ("--port=0 server", "must be the first argument"),
         ("./a --port=0 ./b", "only one data directory"),
         ("--access-key=me --secret-key hunter2", "--acl="),
         ("verify a --data-dir=b", "only one data directory"),
@@ -80,6 +82,14 @@ def test_a_mistake_names_its_remedy_and_creates_nothing(arguments, remedy):
     done = run(*ZS3, *arguments.split())
     assert done.returncode == 2 and remedy in done.stderr and "hunter2" not in done.stderr
     assert os.listdir() == ["status"] and not os.listdir("status")
+
+
+def test_zs3_server_knows_the_options_of_every_extension():
+    manual = run(*ZS3, f"--extension={','.join(zs3.BUNDLED_EXTENSIONS)}", "--help").stdout
+    options = dict(re.findall(r"(?m)^  (--(?!version|extension)[\w-]+)( \S)?", manual))
+    assert options["--mirror-max-rate"] and not options["--mirror-configuration"]
+    flags = [f"{name}=1" if value else name for name, value in options.items()]
+    assert "the option --last is not" in run(*ZS3, "server", *flags, "--last").stderr
 
 
 def test_the_options_of_zs3_server_override_minios_variables():
@@ -151,8 +161,9 @@ def lone(bytecode, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["users", "events"])
-def test_a_lone_file_does_not_run_an_applications_module(lone, name):
-    Path(f"{name}.py").write_text("import zs3  # for the S3 API.\nopen('ran', 'w').close()\n")
+@pytest.mark.parametrize("code", ["import zs3\nAPI.add_resource(User)", "API.add_route('/', User)"])
+def test_a_lone_file_does_not_run_an_applications_module(lone, name, code):
+    Path(f"{name}.py").write_text(f"open('ran', 'w').close()\n{code}\n")
     done = run(*lone, f"--extension={name}")
     assert done.returncode == 2 and WHERE in done.stderr and not os.path.exists("ran")
 
