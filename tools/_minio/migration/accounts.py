@@ -55,6 +55,9 @@ class AccountImport:
             ("access key", "service-accounts", "identity.json", self.add_service_account),
         ):
             for name in self.source.names(directory, file):
+                entry = self.credentials.get(name)
+                if kind == "access key" and entry and entry.has_preset():
+                    continue  # no stored key may have the name of a declared key
                 with self.attempt(kind, name):
                     add(name)
         for group in self.accounts.groups.values():
