@@ -4,8 +4,9 @@
     python3 tools/dev/check_chart.py --context=kind-kind --image=zs3:test [SCENARIO]...
 
 The cluster must be able to run the image, and needs a default storage class. Each scenario uses a
-new namespace, and deletes it. This machine needs kubectl, helm and boto3, and for the scenario
-"subchart", a program minio that can run in the pods. The upgrades need the repository's history."""
+new namespace, and deletes it. This machine needs kubectl, helm and boto3. The scenarios "subchart"
+and "restic" need programs minio and restic that can run in the pods. The upgrades need the
+repository's history."""
 
 from __future__ import annotations
 
@@ -28,6 +29,8 @@ from chart_check.namespace import (
     once_possible,
     temporary_namespace,
 )
+from chart_check.pruning import check_pruning
+from chart_check.restic import check_restic
 from chart_check.steps import (
     CHART,
     KEYS,
@@ -243,6 +246,9 @@ SCENARIOS: dict[str, Callable[[Namespace], None]] = {
     "upgrade-cluster": partial(check_upgrade, replicas=3),
     "backup-standalone": partial(check_backup, replicas=1),
     "backup-cluster": partial(check_backup, replicas=3),
+    "prune-standalone": partial(check_pruning, replicas=1),
+    "prune-cluster": partial(check_pruning, replicas=3),
+    "restic": check_restic,
 }
 
 

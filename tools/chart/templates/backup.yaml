@@ -15,7 +15,9 @@ spec:
       labels: {{ include "zs3.labels" . }}
     spec:
       backoffLimit: 0 # The exit status 1 comes with a backup, so each retry would add a backup.
-      activeDeadlineSeconds: 86400 # A pod that can't start must not block all later backups.
+      {{- with .Values.backup.activeDeadlineSeconds }}
+      activeDeadlineSeconds: {{ int . }}
+      {{- end }}
       template:
         metadata:
           labels: {{ include "zs3.podLabels" (list $ "zs3-backup") }}
@@ -35,6 +37,9 @@ spec:
                 - backup
                 - /backups
                 - --data-dir=/data
+              {{- range $period, $count := pick .Values.backup "keepDaily" "keepWeekly" "keepMonthly" }}
+                - --{{ kebabcase $period }}={{ int $count }}
+              {{- end }}
               {{- if gt (int .Values.replicas) 1 }}
                 - --host={{ $name }}-0.{{ $name }}-nodes.{{ .Release.Namespace }}.svc
               env:

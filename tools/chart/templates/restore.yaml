@@ -1,5 +1,6 @@
 {{- if .Values.restoreFrom }}
 # This pod takes the place of the servers, and waits for `kubectl exec ... zs3 restore-backup`.
+# Its data claim comes from statefulset.yaml.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -30,20 +31,4 @@ spec:
     {{- range .Values.extraVolumes }}
     - {{ toJson . }}
     {{- end }}
-{{- if not .Values.persistence.existingClaim }}
----
-# The StatefulSet later finds this claim by its name.
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata:
-  name: {{ include "zs3.firstClaim" . }}
-  labels: {{ include "zs3.labels" . }}
-  annotations:
-    helm.sh/resource-policy: keep
-    argocd.argoproj.io/sync-options: Prune=false,Delete=false
-    zs3/restored: "true"
-    zs3/mode: {{ gt (int .Values.replicas) 1 | ternary "cluster" "standalone" }}
-spec:
-  {{- include "zs3.claimSpec" . | nindent 2 }}
-{{- end }}
 {{- end }}

@@ -8,10 +8,20 @@ import shlex
 from typing import Any
 
 from .namespace import TIMEOUT, Application, Failed, Namespace, expect, once_possible, run
-from .steps import CHART, ROOT, basic_values, expect_healthy, expect_refusal, install, status_of
+from .steps import (
+    CHART,
+    ROOT,
+    basic_values,
+    expect_healthy,
+    expect_refusal,
+    install,
+    status_of,
+    wait_for_rollout,
+)
 
 GUIDE = ROOT / "docs/guides/kubernetes.md"
 BACKUPS = "--selector=app.kubernetes.io/name=zs3-backup"
+CLAIM = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Gi"}}}
 
 
 def follow_guide(space: Namespace, ending: str, **replacements: str) -> str:
@@ -48,8 +58,7 @@ def wait_for_job(space: Namespace, phase: str) -> str:
 
 def back_up(space: Namespace, application: Application) -> tuple[str, int, list[str]]:
     """Return a backup's name, its number of objects, and the objects that it must have."""
-    claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Gi"}}}
-    space.create("PersistentVolumeClaim", "backups", spec=claim)
+    space.create("PersistentVolumeClaim", "backups", spec=CLAIM)
     with application.uploading("back up"):
         earlier = space.shell("application", "cat /work/acknowledged").split()
         follow_guide(space, "0 3 * * *'")
@@ -83,7 +92,7 @@ def lose_volumes(space: Namespace, replicas: int) -> None:
 
 def skip_the_restore(space: Namespace) -> None:
     """The servers must not start empty if the operator forgets the restore itself."""
-    space.helm("upgrade", "s3", str(CHART), "--reuse-values", "--set", "restoreFrom=")
+    follow_guide(space, "restoreFrom=")
 
     def expect_advice() -> None:
         log = space.kubectl("logs", "s3-zs3-0")
@@ -91,20 +100,23 @@ def skip_the_restore(space: Namespace) -> None:
 
     once_possible(expect_advice)
     space.kubectl("delete", "statefulset/s3-zs3", "--cascade=foreground")
-    follow_guide(space, "restoreFrom=backups --wait")
+    space.kubectl("delete", "pvc/data-s3-zs3-0")
+    space.apply(CHART, {"restoreFrom": "backups"}, "--reuse-values", "--wait")  # Flux waits too
 
 
 def restore(space: Namespace, backup: str, replicas: int) -> None:
     follow_guide(space, "--ignore-not-found")
     follow_guide(space, "app.kubernetes.io/instance=s3-zs3")
-    follow_guide(space, "restoreFrom=backups --wait")
+    follow_guide(space, "restoreFrom=backups")
+    follow_guide(space, "--timeout=24h", **{"--timeout=24h": TIMEOUT})
     if replicas == 1:
         skip_the_restore(space)
     command = space.kubectl_command("exec", "s3-zs3-restore", "--", "bash", "-c")
     choices = run(*command, "zs3 restore-backup /backups || true")
     expect(backup in choices, f"the list of backups lacks {backup}: {choices}")
     print(follow_guide(space, "--data-dir=/data", NAME=backup), end="", flush=True)
-    follow_guide(space, "restoreFrom= --wait")
+    follow_guide(space, "restoreFrom=")
+    wait_for_rollout(space)
 
 
 def check_backup(space: Namespace, replicas: int) -> None:

@@ -244,3 +244,20 @@ def test_the_guides_subchart_has_the_names_of_minios_service_and_secret(tmp_path
     resources = render(yaml.safe_load(values), tmp_path)
     assert ("Service", "s3-minio") in resources
     assert "rootPassword" in secret_of(resources, "s3-minio")
+
+
+@pytest.mark.parametrize("role", zs3.PRESET_ROLES)
+def test_a_key_with_a_preset_becomes_a_declared_key(role):
+    key = {"buckets": ["photos", "videos"], "role": role, "prefix": "a/.b/"}
+    variables = variables_of(render(IMAGE | {"replicas": 3, "keys": {"app": key}}))
+    assert zs3.parse_acl(variables["ZS3_ACL"])["app"].role == f"{role}@photos+videos/a/.b/"
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"prefix": "a/"}]
+    + [{"role": "read-only", "prefix": each} for each in ("", "/a", "a/..", "a,b", "$(POD)")],
+)
+def test_a_prefix_that_would_not_limit_a_key_is_refused(fields):
+    with pytest.raises(Refused, match="prefix"):
+        render(IMAGE | {"keys": {"app": {"buckets": ["photos"], **fields}}})

@@ -77,6 +77,29 @@ def test_a_backup_and_a_restore_get_an_existing_claim_and_a_buckets_own_disk():
     assert "PersistentVolumeClaim" not in {kind for kind, _ in resources}
 
 
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_after_a_restore_only_its_pod_can_be_pruned(replicas):
+    values = IMAGE | {"replicas": replicas, "auth": {"existingSecret": "own"}}
+    during, after = render(values | RESTORE), render(values)
+    assert during.keys() - after.keys() == {("Pod", "s3-zs3-restore")}
+    waiting, serving = (each["StatefulSet", "s3-zs3"]["spec"] for each in (during, after))
+    assert waiting["replicas"] == 1
+    for name in {*waiting, *serving} - {"replicas", "template", "updateStrategy"}:
+        assert waiting[name] == serving[name]  # Kubernetes can't change these fields
+
+
+def test_a_backup_gets_the_retention_and_no_time_limit_unless_the_values_have_one():
+    def job(**values):
+        resources = render(IMAGE | {"backup": BACKUP["backup"] | values})
+        return resources["CronJob", "s3-zs3-backup"]["spec"]["jobTemplate"]["spec"]
+
+    assert "activeDeadlineSeconds" not in job() and "--keep" not in str(job())
+    found = job(keepDaily=2, keepWeekly=0, keepMonthly=12, activeDeadlineSeconds=2_000_000)
+    assert found["activeDeadlineSeconds"] == 2_000_000
+    (container,) = found["template"]["spec"]["containers"]
+    assert {"--keep-daily=2", "--keep-weekly=0", "--keep-monthly=12"} <= {*container["args"]}
+
+
 def test_the_longest_name_fits_a_cronjob():
     resources = render(IMAGE | BACKUP | {"fullnameOverride": "a" * 60})
     (name,) = [name for kind, name in resources if kind == "CronJob"]
@@ -89,6 +112,7 @@ def test_the_longest_name_fits_a_cronjob():
         ({"backup": {"existingClaim": "vault"}}, "set both"),
         ({"backup": {"schedule": "@daily"}}, "set both"),
         ({"backup": {"existingClaim": "vault", "schedule": "daily"}}, "schedule"),
+        ({"backup": BACKUP["backup"] | {"keepDaily": 0}}, "keepDaily"),
         (BACKUP | {"persistence": {"enabled": False}}, "Set persistence.enabled"),
         (RESTORE | {"persistence": {"enabled": False}}, "Set persistence.enabled"),
         (BACKUP | {"persistence": {"existingClaim": "vault"}}, "their own claim"),
@@ -135,14 +159,12 @@ def test_a_restore_needs_new_volumes_and_changes_only_the_cluster_secret(replica
 
         kubernetes.apply(values | RESTORE)
         resources = kubernetes.apply(values | RESTORE)  # as after a failure of Helm
-        assert not {"CronJob", "StatefulSet"} & {kind for kind, _ in resources}
-        claim = resources["PersistentVolumeClaim", "data-s3-zs3-0"]
-        assert claim["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
+        assert "CronJob" not in {kind for kind, _ in resources}
+        with pytest.raises(Refused, match="different formats"):
+            kubernetes.render(values | {"replicas": 4 - replicas})
 
         resources = kubernetes.apply(values)
-    assert (
-        claim["spec"]
-        == resources["StatefulSet", "s3-zs3"]["spec"]["volumeClaimTemplates"][0]["spec"]
-    )
+        with pytest.raises(Refused, match="If you have already restored"):
+            kubernetes.render(values | RESTORE)
     new = secret_of(resources, "s3-zs3")
     assert [key for key in old if old[key] != new[key]] == ["cluster-secret"] * (replicas > 1)
