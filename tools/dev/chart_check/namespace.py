@@ -164,7 +164,7 @@ class Application:
             curl --silent --output /dev/null --write-out '%{{http_code}}' --request {method} \
                 --aws-sigv4 aws:amz:us-east-1:s3 --retry 5 --retry-connrefused \
                 --user "${{login:-$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY}}" \
-                "$AWS_ENDPOINT_URL{path}"
+                --header 'Content-Length: 0' "$AWS_ENDPOINT_URL{path}"
         """
         return int(self.space.shell("application", script, f"{login}\n".encode()))
 
