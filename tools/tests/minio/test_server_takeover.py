@@ -144,6 +144,15 @@ def test_a_user_in_the_acl_is_no_loss(old):
         assert keys(server) == ["cat"]
 
 
+@pytest.mark.slow
+def test_a_declared_key_replaces_the_user_of_the_same_name(old):
+    OldAccounts(old).user("web", "readwrite")
+    acl = "admin:minioadmin:minioadmin,read-only@photos:web:web-secret"
+    for _ in range(2):  # the second start would refuse an imported user of that name
+        with serving(old.root, ZS3_ACL=acl) as server:
+            assert keys(server) == ["cat"]
+
+
 CHANGES = {
     "new object": lambda old: old.put("photos/dog", b"woof"),
     "deleted object": lambda old: old.remove("photos/cat"),
