@@ -56,7 +56,7 @@ class AccountImport:
         ):
             for name in self.source.names(directory, file):
                 entry = self.credentials.get(name)
-                if kind == "access key" and entry and entry.has_preset():
+                if kind == "access key" and entry and zs3.has_preset(entry):
                     continue  # no stored key may have the name of a declared key
                 with self.attempt(kind, name):
                     add(name)
