@@ -141,6 +141,7 @@ with subprocess.Popen(sys.argv[1:], stdout=subprocess.PIPE, stderr=subprocess.ST
     try:
         next(line for line in server.stdout if b"HTTPS at" in line)
         subprocess.run([*sys.argv[1:], "status"])
+        subprocess.run([*sys.argv[1:], "users", "add", "app", "--bucket=photos"], stderr=sys.stdout)
         urllib.request.urlopen("http://192.0.2.1:9000/photos")
     except urllib.error.HTTPError as error:
         print(error.read())
@@ -156,6 +157,7 @@ def test_on_the_servers_own_address_only_the_commands_may_use_plain_http(files, 
     variables = {
         "PATH": os.environ["PATH"],
         "ZS3_HOST": "192.0.2.1",
+        "ZS3_EXTENSION": "users",
         "ZS3_DATA_DIR": str(folder),
         "ZS3_CERTIFICATE": files.option.partition("=")[2],
         "ZS3_ACL": ":".join(ADMIN),
@@ -163,6 +165,7 @@ def test_on_the_servers_own_address_only_the_commands_may_use_plain_http(files, 
     command = ["unshare", "--net", sys.executable, "-c", ON_ONE_ADDRESS, *ZS3]
     output = subprocess.check_output(command, env=variables, text=True)
     assert "at http://192.0.2.1:9000, ready" in output and "requires https://" in output
+    assert "Add --https" in output and "AWS_ENDPOINT_URL" not in output
 
 
 def test_requests_that_arrive_together_are_answered(server: Server, files: Files) -> None:
