@@ -9,8 +9,10 @@ FOR_STANDALONE = {
     "overwrite": "start this server once with --mirror-overwrite",
 }
 # A node cannot use the directory that `zs3 restore` fills, and each node has its own receipts.
+# Without --update, rclone would also replace the objects that are newer in the cluster.
 FOR_CLUSTER = {
-    "get_back": "copy the objects from the target to the cluster, as with `rclone copy --metadata`",
+    "get_back": "run `rclone copy --update --metadata --exclude '/.zs3-mirror/**'` from the target,"
+    " and then start each node once with --mirror-overwrite",
     "overwrite": "start each node once with --mirror-overwrite",
 }
 

@@ -1,11 +1,17 @@
 """The nodes of a cluster save its settings independently, and the newest setting wins."""
 
+import os
+import re
+import shlex
+import shutil
+import subprocess
 import threading
 
 import pytest
 
 from support.mirrors import Pair, error, next_second, report_of, setup_code
 from support.servers import CHANGED, distributed, wait_until
+from support.signatures import ADMIN
 from support.writes import deny_reading
 from tools._shared.reserved_keys import CONFIGURATION_PREFIX, GONE, OUT_OF_ORDER
 
@@ -24,12 +30,13 @@ class Nodes(Pair):
         self.nodes = {}
         self.gates = []
 
-    def start(self, name, joins="a"):
+    def start(self, name, *flags, joins="a"):
         if name in self.nodes:
             self.nodes[name].stop()
         self.nodes[name], client = self.serve(
             name,
             *distributed([] if joins == name else [self.nodes[joins]]),
+            *flags,
             "--bucket=photos",
             "--extension=mirror",
             "--mirror-configuration",
@@ -110,9 +117,7 @@ def test_a_new_nodes_label_does_not_bring_the_old_policy_back(cluster):
 
 
 @pytest.mark.parametrize("has_conditions", [True, False])
-def test_a_cluster_that_has_lost_its_data_keeps_the_saved_policy_and_gets_its_own_advice(
-    cluster, has_conditions
-):
+def test_a_cluster_that_has_lost_its_data_keeps_the_saved_policy(cluster, has_conditions):
     def without_conditions(asked):
         is_conditional = asked.method == "PUT" and "if-match" in asked.headers
         return error(501, "NotImplemented") if is_conditional else cluster.link.forward(asked)
@@ -126,7 +131,32 @@ def test_a_cluster_that_has_lost_its_data_keeps_the_saved_policy_and_gets_its_ow
     next_second()
     for _ in "before the label", "after it":
         cluster.start("empty", joins="empty").put("k").ok()
-        (*_, problem) = cluster.settled("empty")["problems"]
+        cluster.settled("empty")
     saved = cluster.there.get(POLICY)
     assert b"photos/old" in saved.body and saved.headers[OUT_OF_ORDER] == GONE
-    assert "rclone copy" in problem and "zs3 restore" not in problem
+
+
+@pytest.mark.skipif(not shutil.which("rclone"), reason="rclone is not installed")
+def test_the_advice_for_a_cluster_keeps_the_newest_objects_and_ends_the_warnings(cluster):
+    for key in "lost", "replaced":
+        cluster.here.put(key, b"old").ok()
+    cluster.settled("a")
+    for node in cluster.nodes.values():
+        node.stop()
+    next_second()
+    cluster.start("empty", joins="empty").put("replaced", b"newer").ok()
+    wait_until(lambda: report_of(cluster.nodes["empty"])["rejected"], 60)
+    wait_until(lambda: report_of(cluster.nodes["empty"])["last_error"], 60)
+    problems = " ".join(report_of(cluster.nodes["empty"])["problems"])
+    assert "Otherwise, start each node once with --mirror-overwrite." in problems  # it is not cut
+    (command,) = set(re.findall("`(.*?)`", problems))
+    remotes = [
+        f":s3,provider=Other,endpoint='http://127.0.0.1:{server.port}',"
+        f"access_key_id='{ADMIN[1]}',secret_access_key='{ADMIN[2]}':photos"
+        for server in (cluster.second, cluster.nodes["empty"])
+    ]
+    subprocess.run([*shlex.split(command), *remotes], env={"PATH": os.environ["PATH"]}, check=True)
+    here = cluster.start("empty", "--mirror-overwrite", joins="empty")
+    wait_until(lambda: not cluster.settled("empty")["problems"], 60)
+    for side in here, cluster.there:
+        assert (side.get("lost").body, side.get("replaced").body) == (b"old", b"newer")
