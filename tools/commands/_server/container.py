@@ -135,14 +135,6 @@ def with_volume(arguments: list[str]) -> list[str]:
     return [*others, f"--data-dir={directory}"]
 
 
-def with_drive(arguments: list[str]) -> list[str]:
-    """Return the arguments of `server`, with the default volume if they name no directory."""
-    given, others = split_own_options(arguments)
-    words = [word for word in others if not word.startswith("-")]
-    has_drive = words != ["server"] or "data-dir" in given or zs3.environment("MINIO_VOLUMES")
-    return arguments if has_drive else [*arguments, chosen_volume()]
-
-
 def begins_with_directory(arguments: list[str]) -> bool:
     """Return whether zs3.main would take the first argument for the data directory."""
     if not arguments or any(word.startswith("--data-dir") for word in arguments):
@@ -176,7 +168,7 @@ def prepare(program: str, arguments: list[str]) -> list[str]:
     once_started(finish)
     if is_bitnami:
         return bitnami_arguments()
-    return with_drive(arguments) if is_minio else with_volume(arguments)
+    return arguments if is_minio else with_volume(arguments)
 
 
 def main() -> None:

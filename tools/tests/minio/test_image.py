@@ -292,15 +292,6 @@ def test_bitnamis_anonymous_volume_is_served_if_it_has_data(podman, tmp_path):
         assert f"{BITNAMI} is not on a named volume" in server.log
 
 
-def test_server_without_a_directory_serves_the_volume_that_has_the_objects(podman, tmp_path):
-    (tmp_path / "photos").mkdir()
-    (tmp_path / "photos/cat").write_text("meow")
-    options = [f"--volume={tmp_path}:{BITNAMI}", "--user=0", *environment()]
-    with podman.container(options, ["server", "--bucket=videos"]) as server:
-        server.wait_for()
-    assert (tmp_path / "videos").is_dir()
-
-
 def test_a_volume_that_the_anonymous_volume_hides_stops_the_server(podman, tmp_path):
     with podman.container([f"--volume={tmp_path}:/bitnami"]) as server:
         assert server.exit_status() == 2 and "MINIO_DATA_DIR=/mnt/minio/data" in server.log
