@@ -73,21 +73,18 @@ def check_listed_checksums(upload: Upload, listed: list[ListedPart]) -> None:
             raise S3Error("BadDigest", text)
 
 
-def check_declared_checksum(upload: Upload, request: Request, listed: list[ListedPart]) -> None:
+def check_declared_checksum(upload: Upload, request: Request) -> None:
     """Raise InvalidRequest or BadDigest unless a request's checksum headers suit its upload."""
     kind = request.header("x-amz-checksum-type").upper()
-    declared = declared_checksums(request.headers)
-    # An upload does not record MD5 as its algorithm, so only this request can show it.
-    has_md5 = "MD5" in declared or any("MD5" in checksums for _, _, checksums in listed)
-    if kind and kind != (upload.checksum_type or (COMPOSITE if has_md5 else "")):
+    if kind and kind != upload.checksum_type:
         raise S3Error(
             "InvalidRequest",
             f"The upload was created using the {upload.checksum_type or 'null'} checksum mode. The"
             " complete request must use the same checksum mode.",
         )
-    for name, value in declared.items():
-        if not (upload.algorithm or kind) and "-" in value:
-            del request.headers[checksum_header(name)]  # S3 ignores it, having none for the parts
+    for name, value in declared_checksums(request.headers).items():
+        if not upload.algorithm and "-" in value:  # S3 ignores it, having no checksums of parts
+            del request.headers[checksum_header(name)]
         # Without a type, S3 takes the value for a composite checksum, if the algorithm has that.
         is_whole = kind or name == DEFAULT_ALGORITHM
         if upload.checksum_type == FULL_OBJECT and not (name == upload.algorithm and is_whole):
@@ -104,7 +101,7 @@ def complete_upload(operation: Operation, store: Store, request: Request) -> Res
     """Wrap CompleteMultipartUpload to check its checksums against the upload's algorithm."""
     listed = parse_part_list(peek_body(request), request.settings.as_s3)
     if upload := existing(requested_upload, store, request):  # or it was completed before
-        check_declared_checksum(upload, request, listed)
+        check_declared_checksum(upload, request)
         check_listed_checksums(upload, listed)
     return operation(store, request)
 

@@ -111,8 +111,8 @@ def test_a_server_is_not_ready_before_it_has_created_its_buckets(store):
         zs3.check_ready(zs3.Service(store, zs3.Settings({})))
 
 
-def test_an_upload_is_completed_only_with_its_own_checksum_type():
-    info = zs3.ObjectInfo("k", 0, "etag", 0.0, checksum_type="FULL_OBJECT")
+def test_an_upload_without_a_checksum_type_counts_as_FULL_OBJECT():
+    info = zs3.ObjectInfo("k", 0, "etag", 0.0)
     zs3.check_whole_object(
         None, request_for("POST", "k", {"x-amz-checksum-type": "FULL_OBJECT"}), info, []
     )

@@ -45,14 +45,19 @@ def test_a_replaced_data_directory_is_unavailable_until_it_is_back(s3, tmp_path,
             data.mkdir()
         elif replacement == "copy":
             shutil.copytree(tmp_path / "moved", data)
-    before = sorted(data.rglob("*"))
+
+    def paths():
+        # The start's sweep may have begun before the swap, and deletes the copy's unlocked lock.
+        return {path for path in data.rglob("*") if not path.match(".locks/temp-*")}
+
+    before = paths()
     answers = s3.put("dog"), s3.get("cat"), s3.on_bucket("PUT"), s3.service(), s3.delete("cat")
     assert {(each.status, each.text("Code")) for each in answers} == {(503, "ServiceUnavailable")}
     assert statuses(s3) == {503}
     assert s3.unsigned("GET", "/minio/health/live").status == 200
     report = json.loads(s3.request("GET", "/_zs3/status").ok().body)
     assert not report["ready"] and "unmounted or replaced" in report["problems"][0]
-    assert sorted(data.rglob("*")) == before and data.exists() == (replacement != "nothing")
+    assert paths() == before and data.exists() == (replacement != "nothing")
     shutil.rmtree(data, ignore_errors=True)
     (tmp_path / "moved").rename(data)
     assert s3.get("cat").body == b"meow" and statuses(s3) == {200}
