@@ -83,7 +83,7 @@ def check_declared_checksum(upload: Upload, request: Request) -> None:
             " complete request must use the same checksum mode.",
         )
     for name, value in declared_checksums(request.headers).items():
-        if not upload.algorithm and "-" in value:  # S3 ignores it, having no checksums of parts
+        if not upload.checksum_type and "-" in value:  # S3 ignores it, having none for the parts
             del request.headers[checksum_header(name)]
         # Without a type, S3 takes the value for a composite checksum, if the algorithm has that.
         is_whole = kind or name == DEFAULT_ALGORITHM
