@@ -340,7 +340,7 @@ def patterns(module: types.ModuleType) -> Iterator[re.Pattern[Any]]:
     for node in nodes:
         if not isinstance(node, ast.Call) or not re.fullmatch(r"re\.\w+", ast.unparse(node.func)):
             continue
-        if not node.args:  # re.purge()
+        if ast.unparse(node.func) in ("re.escape", "re.purge"):  # these take no pattern
             continue
         given = ast.unparse(node.args[0])
         values = [node.args[0]] if not given.isidentifier() or given in vars(module) else [
