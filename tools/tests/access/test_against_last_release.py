@@ -43,8 +43,15 @@ def is_by_preset(found: Difference, *operations: str) -> bool:
 
 
 IMPLIED = ("CreateBucket", "GetObjectAcl", "GetObjectAttributes", "HeadBucket", "PutObjectAcl")
+TYPE_WITHOUT_ALGORITHM = "</StorageClass><ChecksumType>COMPOSITE</ChecksumType>"
 # The last release -> the reason for each intended difference -> a test that recognizes it.
 INTENDED = {
+    RELEASES["1.13.0"]: {
+        "A multipart upload with MD5 has the checksum type COMPOSITE": lambda d: (
+            d.step.example.line == "GET /BUCKET?uploads"
+            and d.new.code.replace(TYPE_WITHOUT_ALGORITHM, "</StorageClass>") == d.old.code
+        ),
+    },
     RELEASES["1.12.0"]: {
         "A preset may read its bucket's CORS rules and its objects' annotations": lambda d: (
             is_by_preset(d, "GetBucketCors", "ListObjectAnnotations")
