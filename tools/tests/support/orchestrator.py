@@ -195,7 +195,9 @@ class Orchestrator(Copies):
         self.wait_until_allowed(self.all_are_replicated)
         self.starved = set()
         nodes = self.ping(self.any_node())["nodes"]
-        survivor = self.pick.choice([node for node in nodes if node["voter"]])
+        full = {f"{name}:9000" for name in self.free_bytes}  # alone, these could take no uploads
+        voters = [node for node in nodes if node["voter"] and node["address"] not in full]
+        survivor = self.pick.choice(voters)
         failed = [name for name in sorted(self.stores) if f"{name}:9000" != survivor["address"]]
         self.story.append(f"{failed} fail")
         for name in failed:
