@@ -168,6 +168,19 @@ def test_a_lone_file_does_not_run_an_applications_module(lone, name, code):
     assert done.returncode == 2 and WHERE in done.stderr and not os.path.exists("ran")
 
 
+@pytest.mark.parametrize(
+    "stage", [name for name, value in vars(zs3).items() if isinstance(value, zs3.Stage)]
+)
+def test_a_lone_file_loads_an_owners_extension_that_has_a_bundled_name(lone, stage):
+    Path("events.py").write_text(
+        f"from zs3 import {stage}, step\n"
+        f"@step({stage})\n"
+        "def notice(*arguments): pass\n"
+        "open('ran', 'w').close()\n"
+    )
+    assert run(*lone, "--extension=events", "--help").returncode == 0 and os.path.exists("ran")
+
+
 def test_a_lone_file_says_where_to_get_an_extension_and_then_loads_its_copy(lone):
     with started(*lone) as server, client_of(server) as s3:
         assert WHERE in s3.on_bucket("PUT", headers=LOCKED).body.decode()
