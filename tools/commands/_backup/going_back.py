@@ -53,17 +53,17 @@ def old_directories(backup: str, manifest: Manifest, root: str) -> list[str]:
 def siblings(root: str) -> list[str]:
     """Return the paths to which a data directory, or its volume, may have been renamed.
 
-    Links and network mounts are left out, because they can lead to an unrelated NAS that hangs.
+    Other network mounts, and links into them, are left out, because an unrelated NAS may hang.
     """
     volume = root.removesuffix("/.zs3")
-    remote = {
-        point for point, (kind, _) in zs3.mount_points().items() if kind not in zs3.LOCAL_DISK_TYPES
-    }
-    return [
-        entry.path + root.removeprefix(volume)
-        for entry in entries_of(os.path.realpath(os.path.dirname(volume)))
-        if entry.path not in remote and not entry.is_symlink()
-    ]
+    parent = os.path.realpath(os.path.dirname(volume))
+    remote = tuple(
+        f"{point}/"
+        for point, (kind, _) in zs3.mount_points().items()
+        if kind not in zs3.LOCAL_DISK_TYPES and not f"{parent}/".startswith(f"{point}/")
+    )
+    paths = (zs3.follow_links(entry.path, remote) for entry in entries_of(parent))
+    return [path + root.removeprefix(volume) for path in paths if not f"{path}/".startswith(remote)]
 
 
 def last_use(root: str) -> float:
