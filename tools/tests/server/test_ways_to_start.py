@@ -166,15 +166,20 @@ def test_a_lone_file_does_not_run_an_applications_module(lone, name, code):
     Path(f"{name}.py").write_text(f"open('ran', 'w').close()\n{code}\n")
     done = run(*lone, f"--extension={name}")
     assert done.returncode == 2 and WHERE in done.stderr and not os.path.exists("ran")
+    assert "give its path" in done.stderr
 
 
 @pytest.mark.parametrize(
-    "stage", [name for name, value in vars(zs3).items() if isinstance(value, zs3.Stage)]
+    ("form", "stage"),
+    [
+        *(("@step({})", name) for name, each in vars(zs3).items() if isinstance(each, zs3.Stage)),
+        ("@server.step(\n    server.{},\n)", "SERVED"),
+    ],
 )
-def test_a_lone_file_loads_an_owners_extension_that_has_a_bundled_name(lone, stage):
+def test_a_lone_file_loads_an_owners_extension_that_has_a_bundled_name(lone, form, stage):
     Path("events.py").write_text(
-        f"from zs3 import {stage}, step\n"
-        f"@step({stage})\n"
+        f"import zs3 as server\nfrom zs3 import {stage}, step\n"
+        f"{form.format(stage)}\n"
         "def notice(*arguments): pass\n"
         "open('ran', 'w').close()\n"
     )
