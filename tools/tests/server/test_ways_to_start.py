@@ -161,7 +161,16 @@ def lone(bytecode, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["users", "events"])
-@pytest.mark.parametrize("code", ["import zs3\nAPI.add_resource(User)", "API.add_route('/', User)"])
+@pytest.mark.parametrize(
+    "code",
+    [
+        "import zs3\nAPI.add_resource(User)",
+        "API.add_route('/', User)",
+        "flow.step(Signup.VERIFIED)",
+        "flow.step(VERIFIED)",
+        "next_step(VERIFIED)",
+    ],
+)
 def test_a_lone_file_does_not_run_an_applications_module(lone, name, code):
     Path(f"{name}.py").write_text(f"open('ran', 'w').close()\n{code}\n")
     done = run(*lone, f"--extension={name}")
@@ -184,6 +193,15 @@ def test_a_lone_file_loads_an_owners_extension_that_has_a_bundled_name(lone, for
         "open('ran', 'w').close()\n"
     )
     assert run(*lone, "--extension=events", "--help").returncode == 0 and os.path.exists("ran")
+
+
+@pytest.mark.parametrize(
+    "imports", ["", "from zs3 import *", "from zs3 import (  # noqa\n    API, SERVED, step\n)"]
+)
+@pytest.mark.parametrize("code", ["API.methods['show'] = print", "step(SERVED)(print)"])
+def test_a_lone_file_loads_an_owners_extension_whatever_it_imports(lone, imports, code):
+    Path("metrics.py").write_text(f"{imports}\n{code}\nopen('ran', 'w').close()\n")
+    assert run(*lone, "--extension=metrics", "--help").returncode == 0 and os.path.exists("ran")
 
 
 def test_a_lone_file_says_where_to_get_an_extension_and_then_loads_its_copy(lone):
