@@ -169,6 +169,9 @@ def lone(bytecode, tmp_path):
         "flow.step(Signup.VERIFIED)",
         "flow.step(VERIFIED)",
         "next_step(VERIFIED)",
+        "from zs3 import start",
+        "import zs3\nzs3.start()",
+        "ENDPOINT = 'http://zs3.internal:9000'  # zs3.py serves it",
     ],
 )
 def test_a_lone_file_does_not_run_an_applications_module(lone, name, code):
@@ -201,6 +204,20 @@ def test_a_lone_file_loads_an_owners_extension_that_has_a_bundled_name(lone, for
 @pytest.mark.parametrize("code", ["API.methods['show'] = print", "step(SERVED)(print)"])
 def test_a_lone_file_loads_an_owners_extension_whatever_it_imports(lone, imports, code):
     Path("metrics.py").write_text(f"{imports}\n{code}\nopen('ran', 'w').close()\n")
+    assert run(*lone, "--extension=metrics", "--help").returncode == 0 and os.path.exists("ran")
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "from zs3 import step as on, SERVED\non(SERVED)(print)",
+        "from zs3 import LOG\nLOG.setLevel('INFO')",
+        "from zs3 import load_extension",
+        "import zs3\nzs3.LOG.setLevel('INFO')",
+    ],
+)
+def test_a_lone_file_loads_an_owners_extension_that_uses_other_names_of_zs3(lone, code):
+    Path("metrics.py").write_text(f"{code}\nopen('ran', 'w').close()\n")
     assert run(*lone, "--extension=metrics", "--help").returncode == 0 and os.path.exists("ran")
 
 
