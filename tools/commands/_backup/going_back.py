@@ -12,7 +12,7 @@ import zs3
 
 from ..._minio.accounts import UnreadableAccounts, accounts_path, read_accounts
 from ..._shared.formatting import plural
-from .._shared.data_directory import entries_of, server_locks
+from .._shared.data_directory import entries_of, server_locks, unrelated_network_mounts
 from . import disks, records
 from .catalog import INCLUDED, Manifest, list_backups
 from .layout import ACCOUNTS
@@ -57,11 +57,7 @@ def siblings(root: str) -> list[str]:
     """
     volume = root.removesuffix("/.zs3")
     parent = os.path.realpath(os.path.dirname(volume))
-    remote = tuple(
-        f"{point}/"
-        for point, (kind, _) in zs3.mount_points().items()
-        if kind not in zs3.LOCAL_DISK_TYPES and not f"{parent}/".startswith(f"{point}/")
-    )
+    remote = unrelated_network_mounts(parent)
     paths = (zs3.follow_links(entry.path, remote) for entry in entries_of(parent))
     return [path + root.removeprefix(volume) for path in paths if not f"{path}/".startswith(remote)]
 

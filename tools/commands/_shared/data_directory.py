@@ -31,6 +31,24 @@ def entries_of(directory: str) -> list[os.DirEntry[str]]:
     return []
 
 
+def unrelated_network_mounts(*paths: str) -> tuple[str, ...]:
+    """Return the mount points, with a final slash, that may hang and hold none of the paths."""
+    return tuple(
+        f"{point}/"
+        for point, (kind, _) in zs3.mount_points().items()
+        if kind not in zs3.LOCAL_DISK_TYPES
+        and not any(f"{path}/".startswith(f"{point}/") for path in paths)
+    )
+
+
+def linked_buckets(root: str, *paths: str) -> list[str]:
+    """Return where a data directory's links lead. Only network mounts of the `paths` are read."""
+    root = os.path.realpath(root)
+    avoided = unrelated_network_mounts(root, *paths)
+    buckets = (entry for entry in entries_of(root) if zs3.is_bucket_name(entry.name))
+    return [zs3.follow_links(entry.path, avoided) for entry in buckets if entry.is_symlink()]
+
+
 def is_locked_by_others(path: str) -> bool:
     """Return whether a file has an exclusive lock. zs3.is_locked needs the permission to write."""
     try:
@@ -69,17 +87,12 @@ def check_not_served(path: str, neighbors: Sequence[str] = (), is_bucket: bool =
     """Raise ValueError if a server would serve the files below `path`, such as the secret keys.
 
     The directories on the way to the path tell. Up to 1.12.0, a bucket that is a link within one
-    disk could lack a mark, so the links in the data directories `neighbors` are read too.
+    disk could lack a mark, so the links in the data directories `neighbors` are followed too.
     If the path `is_bucket`, it may have a mark from its earlier use.
     """
-    linked = {
-        Path(os.path.normpath(Path(neighbor, os.readlink(entry))))
-        for neighbor in neighbors
-        for entry in entries_of(neighbor)
-        if zs3.is_bucket_name(entry.name) and entry.is_symlink()
-    }
     real = Path(os.path.realpath(path))
     absolute = Path(os.path.abspath(path))
+    linked = {each for root in neighbors for each in linked_buckets(root, str(real), str(absolute))}
     for place in (real, *real.parents, absolute, *absolute.parents):
         remedy = [] if is_bucket and place == real else unmarking_commands(place)
         is_inside = zs3.is_bucket_name(place.name) and is_data_directory(place.parent)
@@ -93,7 +106,7 @@ def check_not_served(path: str, neighbors: Sequence[str] = (), is_bucket: bool =
                 f"{problem}. A server has used {place.parent} as its data directory"
                 + retiring_advice(str(place.parent))
             )
-        if place in linked:
+        if str(place) in linked:
             raise ValueError(problem)
         if remedy:
             raise ValueError(f"{problem}. If it is no longer a bucket, run `{' && '.join(remedy)}`")
