@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from base64 import b64encode
 
 import pytest
 
@@ -168,3 +169,21 @@ def test_a_restore_needs_new_volumes_and_changes_only_the_cluster_secret(replica
             kubernetes.render(values | RESTORE)
     new = secret_of(resources, "s3-zs3")
     assert [key for key in old if old[key] != new[key]] == ["cluster-secret"] * (replicas > 1)
+
+
+def test_a_restored_cluster_can_start_with_another_secret_of_its_owner():
+    def using(secret):
+        return {"replicas": 3, "auth": {"existingSecret": secret}}
+
+    admin = dict.fromkeys(["root-user", "root-password"], b64encode(b"meow-meow").decode())
+    with running_kubernetes() as kubernetes:
+        for name in "old", "new":
+            value = b64encode(name.encode()).decode()
+            kubernetes.add("Secret", name, data=admin | {"cluster-secret": value})
+        kubernetes.add("Secret", "incomplete", data=admin)
+        kubernetes.apply(using("old") | RESTORE)
+        with pytest.raises(Refused, match="cluster-secret"):
+            kubernetes.render(using("incomplete"))
+        kubernetes.apply(using("new"))
+        with pytest.raises(Refused, match="With another cluster secret"):
+            kubernetes.render(using("old"))
