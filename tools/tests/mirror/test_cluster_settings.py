@@ -136,6 +136,29 @@ def test_a_cluster_that_has_lost_its_data_keeps_the_saved_policy(cluster, has_co
     assert b"photos/old" in saved.body and saved.headers[OUT_OF_ORDER] == GONE
 
 
+def test_a_cluster_that_returns_to_a_snapshot_as_the_guide_says_keeps_the_newer_policy(
+    cluster, tmp_path
+):
+    for name, node in cluster.nodes.items():
+        node.stop()
+        shutil.copytree(node.data, tmp_path / f"snapshot-{name}")
+    here = cluster.start("a")
+    cluster.start("b")
+    deny_reading(here, "new").ok()
+    cluster.settled("a")
+    for name, node in cluster.nodes.items():
+        node.stop()
+        shutil.rmtree(f"{node.data}/.index")
+        shutil.copytree(tmp_path / f"snapshot-{name}/.index", f"{node.data}/.index")
+        shutil.rmtree(f"{node.data}/.mirror")
+    next_second()
+    cluster.start("a")
+    cluster.start("b")
+    wait_until(lambda: cluster.settled("a")["problems"], 60)
+    cluster.settled("b")
+    assert b"photos/new" in cluster.there.get(POLICY).body
+
+
 @pytest.mark.skipif(not shutil.which("rclone"), reason="rclone is not installed")
 def test_the_advice_for_a_cluster_keeps_the_newest_objects_and_ends_the_warnings(cluster):
     for key in "lost", "replaced":
