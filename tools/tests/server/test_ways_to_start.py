@@ -170,6 +170,7 @@ def lone(bytecode, tmp_path):
         "flow.step(VERIFIED)",
         "next_step(VERIFIED)",
         "from zs3 import start",
+        "from zs3 import (\n    start,\n)",
         "import zs3\nzs3.start()",
         "ENDPOINT = 'http://zs3.internal:9000'  # zs3.py serves it",
     ],
