@@ -171,7 +171,7 @@ def test_a_restore_needs_new_volumes_and_changes_only_the_cluster_secret(replica
     assert [key for key in old if old[key] != new[key]] == ["cluster-secret"] * (replicas > 1)
 
 
-def test_a_restored_cluster_can_start_with_another_secret_of_its_owner():
+def test_a_restored_cluster_can_start_with_another_secret():
     def using(secret):
         return {"replicas": 3, "auth": {"existingSecret": secret}}
 
@@ -180,10 +180,8 @@ def test_a_restored_cluster_can_start_with_another_secret_of_its_owner():
         for name in "old", "new":
             value = b64encode(name.encode()).decode()
             kubernetes.add("Secret", name, data=admin | {"cluster-secret": value})
-        kubernetes.add("Secret", "incomplete", data=admin)
         kubernetes.apply(using("old") | RESTORE)
-        with pytest.raises(Refused, match="cluster-secret"):
-            kubernetes.render(using("incomplete"))
+        assert secret_of(kubernetes.render({"replicas": 3}), "s3-zs3")["cluster-secret"]
         kubernetes.apply(using("new"))
         with pytest.raises(Refused, match="With another cluster secret"):
             kubernetes.render(using("old"))
