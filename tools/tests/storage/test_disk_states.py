@@ -273,6 +273,42 @@ def test_deleting_its_line_in_fstab_and_its_record_gives_up_a_disk(new_machine, 
     assert machine.mounts.inside(machine.disk / "monday").read_bytes() == b"1"
 
 
+def wait_for_the_next_second():
+    """Wait until the server's one-second cache of the mount points expires."""
+    time.sleep(1 - time.monotonic() % 1)
+
+
+@pytest.mark.slow
+def test_a_disk_that_is_given_up_right_after_it_was_unmounted_is_not_recorded_again(new_machine):
+    machine = new_machine("mounted bucket", "--workers=1")
+    wait_for_the_next_second()
+    machine.usb.get("monday").ok()
+    machine.unmount()
+    machine.data.with_name("fstab").write_text("")
+    (machine.data / ".disks/usb").unlink()
+    wait_until(lambda: machine.usb.put("tuesday", b"2").status == 200)
+    assert not (machine.data / ".disks/usb").exists()
+
+
+@pytest.mark.slow
+def test_a_bucket_that_is_mounted_right_after_another_on_its_disk_stays_guarded(new_machine):
+    machine = new_machine("mounted bucket", "--workers=1")
+    directories = [machine.disk / ".second", machine.data / "second"]
+    machine.mounts.run("mkdir", *directories)
+    machine.mounts.run("mount", "--bind", *directories)
+    with contextlib.closing(machine.server.client("second")) as second:
+        second.put("monday", b"1").ok()
+        wait_until((machine.data / ".disks/second").exists)
+        machine.mounts.run("umount", "--lazy", machine.data / "second")
+        wait_for_the_next_second()
+        machine.home.on_bucket("GET").ok()
+        machine.usb.get("monday").ok()
+        machine.mounts.run("mount", "--bind", *directories)
+        second.get("monday").ok()
+        machine.mounts.run("umount", "--lazy", machine.data / "second")
+        assert second.on_bucket("GET").status == second.put("tuesday", b"2").status == 503
+
+
 def test_a_marker_below_the_mount_point_does_not_replace_the_disk(new_machine):
     machine = new_machine("mounted bucket")
     machine.stop()
