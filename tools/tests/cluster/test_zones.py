@@ -270,6 +270,21 @@ def test_a_write_is_in_two_zones_right_after_the_other_zones_have_returned(sites
         assert len({cluster.zones[name] for name in holders}) >= 2
 
 
+@pytest.mark.parametrize(("layout", "full"), [("xxy", ""), ("xxyz", "c")])
+def test_a_write_works_without_a_zone_right_after_another_node_has_returned(copies, layout, full):
+    cluster = copies(layout)
+    *_, returned, stopped = cluster.zones
+    cluster.free_bytes = dict.fromkeys(full, zs3_dist.RESERVED_BYTES)
+    cluster.stop(stopped)
+    assert cluster.run(30, lambda: cluster.put("a", "before", "inline"))
+    cluster.apart = {returned}
+    cluster.ping("a")  # it finds that both nodes are missing
+    cluster.apart = set()
+    text = cluster.new_text()
+    cluster.upload("a", "key", text)
+    assert cluster.holders(text) == "ab"
+
+
 @pytest.mark.slow
 def test_no_zone_enters_the_log_while_a_member_runs_an_earlier_release(sites, monkeypatch):
     cluster = sites("---")
