@@ -110,6 +110,16 @@ def test_kept_volumes_take_only_their_own_kind_of_server(kubernetes):
     assert "raise replicas" in refusal(kubernetes, {})
 
 
+def test_a_cluster_that_was_uninstalled_during_its_restore_keeps_the_restored_volume(kubernetes):
+    kubernetes.apply(CLUSTER | {"restoreFrom": "vault"})
+    kubernetes.uninstall()
+    message = refusal(kubernetes, CLUSTER)
+    assert "restore" in message and "delete" not in message
+
+    follow_advice(kubernetes, message)
+    assert not refusal(kubernetes, CLUSTER)
+
+
 @pytest.mark.parametrize("lost", [[0], [1], [2], [0, 1, 2]], ids=str)
 def test_a_cluster_is_installed_again_after_it_has_lost_claims(kubernetes, lost):
     kubernetes.apply(CLUSTER)
