@@ -30,7 +30,7 @@ class Nodes(Pair):
         self.nodes = {}
         self.gates = []
 
-    def start(self, name, *flags, joins="a"):
+    def start(self, name, *flags, joins="a", ready=True):
         if name in self.nodes:
             self.nodes[name].stop()
         self.nodes[name], client = self.serve(
@@ -42,7 +42,15 @@ class Nodes(Pair):
             "--mirror-configuration",
             f"--mirror={self.link.url}",
             prelude=CHANGED.format(setup_code()),
+            ready=ready,
         )
+        return client
+
+    def start_together(self):
+        """Start a and b, neither of which can create the bucket alone. Return a client of a."""
+        client = self.start("a", ready=False)
+        self.start("b")
+        wait_until(self.nodes["a"].healthy)
         return client
 
     def answer(self, asked):
@@ -74,6 +82,8 @@ def cluster(tmp_path):
     with Nodes(tmp_path) as cluster:
         cluster.here = cluster.start("a")
         cluster.other = cluster.start("b")
+        has_its_vote = "/_zs3/ready?replicated=true"  # until then, a can write alone
+        wait_until(lambda: cluster.other.unsigned("GET", has_its_vote).status == 200)
         cluster.settled("a")
         cluster.settled("b")
         deny_reading(cluster.here, "old").ok()
@@ -142,8 +152,7 @@ def test_a_cluster_that_returns_to_a_snapshot_as_the_guide_says_keeps_the_newer_
     for name, node in cluster.nodes.items():
         node.stop()
         shutil.copytree(node.data, tmp_path / f"snapshot-{name}")
-    here = cluster.start("a")
-    cluster.start("b")
+    here = cluster.start_together()
     deny_reading(here, "new").ok()
     cluster.settled("a")
     for name, node in cluster.nodes.items():
@@ -152,8 +161,7 @@ def test_a_cluster_that_returns_to_a_snapshot_as_the_guide_says_keeps_the_newer_
         shutil.copytree(tmp_path / f"snapshot-{name}/.index", f"{node.data}/.index")
         shutil.rmtree(f"{node.data}/.mirror")
     next_second()
-    cluster.start("a")
-    cluster.start("b")
+    cluster.start_together()
     wait_until(lambda: cluster.settled("a")["problems"], 60)
     cluster.settled("b")
     assert b"photos/new" in cluster.there.get(POLICY).body
