@@ -47,7 +47,7 @@ def test_a_pool_reuses_its_threads_when_each_job_starts_the_next():
     pool.shutdown()
 
 
-def test_a_full_pool_queues_jobs_and_cancels_them_at_shutdown():
+def test_a_full_pool_queues_jobs_and_fails_them_at_shutdown():
     pool = zs3_dist.Threads(2, "full")
     assert isinstance(pool.submit(int, "x").exception(60), ValueError)
     barrier = threading.Barrier(3)
@@ -57,6 +57,7 @@ def test_a_full_pool_queues_jobs_and_cancels_them_at_shutdown():
     pool.shutdown()
     barrier.wait(60)
     wait_until(lambda: not threads_named("full"))
-    assert [job.cancelled() for job in jobs] == [False, False, True, True, True]
+    errors = [job.exception(60) for job in jobs]
+    assert [error and error.code for error in errors] == [None, None, *["SlowDown"] * 3]
     with pytest.raises(RuntimeError):
         pool.submit(int)
