@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import math
 import os
 import shutil
 import sqlite3
@@ -27,6 +28,7 @@ from ports import reserve_port
 from releases import RELEASES
 from support.checksums import checksum, md5_base64
 from support.client import Answer, Client, complete_document
+from support.machines import Machines
 from support.nodes import BIG, Process, start_cluster
 from support.releases import released
 from support.servers import ACL, CHANGED, QUICK_KEY, Server, program, wait_until
@@ -389,6 +391,59 @@ def test_a_rolling_upgrade_keeps_serving_clients(tmp_path: Path) -> None:
     s3.delete_objects(["second", "live0", "live1", "live2"]).ok()
     s3.close()
     cluster.compare(third)
+
+
+class BusyMachines(Machines):
+    """Jobs run in any order, and overtake a job whose node is connecting to itself.
+
+    Each node is named after its port, so that it can use the directory of a `Process`."""
+
+    def reached(self, sender: str, address: str) -> Any:
+        name = address.partition(":")[2]
+        if sender == address:
+            self._run_jobs(name)
+        return self.stores.get(name)
+
+    def _run_jobs(self, name: str) -> None:
+        for index, (due, job, interval) in enumerate(self.jobs[name]):
+            if due <= self.now:
+                self.jobs[name][index] = math.inf, job, interval  # it must not overtake itself
+                with contextlib.suppress(*self.job_errors):
+                    self.stores[name].run_job(job)
+                self.jobs[name][index] = self.now + interval, job, interval
+
+    def take_over(self, node: Process) -> None:
+        name = str(node.port)
+        self.start(name, f"--data-dir={node.data}", f"--advertise=127.0.0.1:{node.port}")
+        self.pick.shuffle(self.jobs[name])
+
+    def all_serve(self) -> bool:
+        return all(ping["joined"] and not ping["waiting"] for ping in map(self.ping, self.stores))
+
+
+@pytest.mark.slow
+def test_two_of_three_upgraded_nodes_serve_in_whatever_order_their_jobs_run(tmp_path: Path) -> None:
+    """A node can create the log while it is about to fetch the same log from the other node."""
+    cluster = Upgrade(tmp_path)
+    cluster.stop()
+    nodes = cluster.nodes[:2]
+    old_files = {path: path.read_bytes() for path in tmp_path.glob("*/.index/*")}
+    for seed in range(8):
+        with (
+            pytest.MonkeyPatch.context() as patch,
+            contextlib.closing(BusyMachines(patch, seed)) as machines,
+        ):
+            for node in nodes:
+                machines.take_over(node)
+            assert machines.run(60, machines.all_serve), f"seed {seed}: {machines.describe()}"
+            for name, store in machines.stores.items():
+                assert tuple(bucket.name for bucket in store.list_buckets()) == BUCKETS
+                assert machines.ping(name)["members"] == 3
+        # Go back in place, because nodes with copied directories would wait for the third node.
+        for path in set(tmp_path.glob("*/.index/*")) - old_files.keys():
+            path.unlink()
+        for path, data in old_files.items():
+            path.write_bytes(data)
 
 
 @pytest.mark.slow
