@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
 import zs3
@@ -29,7 +29,9 @@ SETTINGS = {
 }
 
 
-def old_directories(backup: str, manifest: Manifest, root: str) -> list[str]:
+def old_directories(
+    backup: str, manifest: Manifest, root: str, say: Callable[[str], None]
+) -> list[str]:
     """Return what is left of the data directory that `root` replaces, the most recent first.
 
     That directory may have been renamed, or may itself have replaced the backup's directory.
@@ -38,7 +40,11 @@ def old_directories(backup: str, manifest: Manifest, root: str) -> list[str]:
     with contextlib.suppress(OSError):  # the backup has been copied elsewhere on its own
         later = (each for each in list_backups(os.path.dirname(backup)) if each.path > backup)
         recorded |= {each.manifest.data_dir for each in later if each.manifest}
-    paths = {root, *filter(disks.responds, recorded)}
+    # Giving up too early would bring back the backup's access keys, even if they were revoked.
+    seconds = disks.WAKE_SECONDS if ACCOUNTS in manifest.files else disks.RESPONSE_SECONDS
+    paths = {root, *(path for path in recorded if disks.responds(path, seconds))}
+    for path in sorted(recorded - paths):
+        say(f"{path} does not respond. If you need its access keys, restore with --old-data-dir.")
     for path in paths & {manifest.data_dir, root}:
         paths.update(siblings(path))
     found = []

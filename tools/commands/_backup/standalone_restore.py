@@ -38,7 +38,8 @@ class StandaloneRestore(Restoring):
                     f"{self._old[0]} has no usable keys. Correct --old-data-dir, or leave it out"
                 )
         else:
-            self._old = going_back.old_directories(self.backup, manifest, self.root)
+            say = self.tally.progress.say
+            self._old = going_back.old_directories(self.backup, manifest, self.root, say)
             self._current_keys = going_back.newest_keys(self._old, self._saved_keys, manifest)
         self.directory.neighbors = self._old
 
