@@ -197,9 +197,12 @@ class Comparison:
         store, _, target, _, receipts, _ = self._sides
         place = evidence.place
         # If the target's pages are out of order, the key has been seen, or will be.
-        with contextlib.suppress(OSError, S3Error):  # it is absent, unreadable or no valid key
+        try:
             if not self._is_left(place) or store.stat_object(*place):
                 return False
+        except (OSError, S3Error) as error:  # it is absent, unreadable or no valid key
+            if isinstance(error, S3Error) and error.code == "SlowDown":
+                raise  # a node that is stopping, or has no quorum, cannot tell
         was_held = evidence.receipt if store.local_files else evidence.is_sent()
         if not (was_held or place[0] in self.lost_buckets):
             with contextlib.suppress(RemoteError):  # then the listing is all that is known
