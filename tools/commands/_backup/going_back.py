@@ -41,12 +41,14 @@ def old_directories(
         later = (each for each in list_backups(os.path.dirname(backup)) if each.path > backup)
         recorded |= {each.manifest.data_dir for each in later if each.manifest}
     # Giving up too early would bring back the backup's access keys, even if they were revoked.
-    seconds = disks.WAKE_SECONDS if ACCOUNTS in manifest.files else disks.RESPONSE_SECONDS
-    paths = {root, *(path for path in recorded if disks.responds(path, seconds))}
-    for path in sorted(recorded - paths):
-        say(f"{path} does not respond. If you need its access keys, restore with --old-data-dir.")
+    paths = {root, *(path for path in recorded if disks.responds(path, disks.WAKE_SECONDS))}
     for path in paths & {manifest.data_dir, root}:
         paths.update(siblings(path))
+    for path in sorted(recorded - paths):
+        say(
+            f"{path} does not respond. If you need its access keys, restore again into an empty"
+            " directory once it responds."
+        )
     found = []
     for path in sorted({*map(os.path.realpath, paths)} - {os.path.realpath(root)}):
         identity = records.read_identity(path)
