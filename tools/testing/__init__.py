@@ -6,6 +6,9 @@
     shared.py      the server that the tests of one process share, and its environment variables
     guard.py       blocks requests to Amazon S3
     lifetimes.py   keeps fixtures that outlive a test away from Amazon S3
+    regions.py     supplies a region, and keeps the region that a suite sets
+    seeds.py       gives each test the data of its class, module and session fixtures
+    layers.py      the server's side of seeds.py
     extension.py   the server's side of server.py
 
 pytest imports this package in every test suite on the machine, so it imports zs3 only when a

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -32,3 +33,14 @@ def run_pytest(directory: Path, *options: str) -> str:
         command, cwd=directory, env=environment, capture_output=True, text=True, check=False
     )
     return done.stdout + done.stderr
+
+
+def assert_passes(
+    directory: Path, count: int, *options: str, ini: str = "", **modules: str
+) -> None:
+    """Write a test suite, run it, and assert that it consists of `count` tests that pass."""
+    (directory / "pytest.ini").write_text(f"[pytest]\n{ini}\n")
+    for name, text in modules.items():
+        (directory / f"{name}.py").write_text(text)
+    output = run_pytest(directory, "--tb=short", *options)
+    assert re.search(rf"(?m)^{count} passed(, \d+ warnings?)? in", output), output
