@@ -457,3 +457,9 @@ def test_a_volume_survives_the_swap_a_kill_and_the_swap_back(podman, tmp_path):
         s3.put_object(Bucket="photos", Key="later")
     with image() as server:
         assert server.exit_status() == 1 and "lacks these changes: photos." in server.log
+
+
+@pytest.mark.parametrize("options", ["--host=0.0.0.0 --port=4566", "--host=0.0.0.0"])
+def test_the_health_check_follows_the_port_of_zs3_run(podman, options):
+    with podman.container(["--env=ZS3_PORT=1234"], ["run", *options.split()]) as server:
+        server.wait_for()
