@@ -62,6 +62,19 @@ function bucketCard({ buckets, usage }) {
   return card("Buckets", [total, ...largest]);
 }
 
+function evictionCard([name, numbers]) {
+  const { bytes, limit, hits, evictions } = numbers;
+  const reads = hits + numbers.misses;
+  const hitRate = `${Math.round((100 * hits) / reads)}% of ${plural(reads, "read")}`;
+  return card("Eviction", [
+    ["Bucket", name],
+    ["Size", bytes === null ? "Not measured" : `${formatBytes(bytes)} of ${formatBytes(limit)}`],
+    ["Hits", reads ? hitRate : "No reads"],
+    ["Evicted", plural(evictions, "object")],
+    ["Last evicted object", evictions && `Unused for ${formatDuration(numbers.unused_seconds)}`],
+  ]);
+}
+
 function queueState(queue) {
   if (queue.online === false) {
     return bad("Failing");
@@ -203,6 +216,7 @@ function renderStatus(report) {
   $("facts").replaceChildren(
     serverCard(report),
     bucketCard(report),
+    ...Object.entries(report.eviction?.buckets ?? {}).map(evictionCard),
     cluster ? clusterCard(cluster) : verificationCard(report.verification),
     cluster ? deduplicationCard(cluster.deduplication) : "",
     backupCard(report),

@@ -1,0 +1,140 @@
+"""Remember when the objects of a bucket were last used.
+
+A file's mtime says when it was uploaded. Its atime cannot say when a client read it, because every
+backup moves the atime. So reads go into a hash table of a fixed size, in which a full row forgets
+its oldest entry. The workers share the table in memory, and copy changed rows to a file for the
+next start. They take no lock and never flush: without its entry, an object is only evicted sooner.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import mmap
+import struct
+import time
+import zlib
+
+from zs3 import os, unix_time, warn_once
+
+ENTRY = struct.Struct("<4sd")  # the CRC of an object key, and a date
+ROW_BYTES = 10 * ENTRY.size  # the latest entry comes first
+ROWS = 2**15  # 327,680 keys in 3.75 MiB
+LAST_UPLOAD = ".."  # this entry has the date of the bucket's last upload. No object has such a key
+MAX_DATE = 2.0**35  # a date after the year 3000 is corrupted
+TOLERANCE_SECONDS = 1.0  # clocks that differ by less count as equal
+
+
+def shared_number() -> ctypes.c_double:
+    """Return a number that this process shares with the workers that it forks later."""
+    return ctypes.c_double.from_buffer(mmap.mmap(-1, ctypes.sizeof(ctypes.c_double)))
+
+
+class ForwardClock:
+    """Follows the system clock, but runs on from the latest known date if that clock is behind.
+
+    Otherwise, a recorder that boots in 1970 would take its newest clips for its oldest.
+    """
+
+    def __init__(self) -> None:
+        self._offset = shared_number()  # from the monotonic clock
+
+    def now(self) -> float:
+        """Return the date for a use that happens now."""
+        return max(unix_time(), time.monotonic() + self._offset.value)
+
+    def pass_date(self, date: float) -> None:
+        """Make all further dates later than this date."""
+        offset = date - time.monotonic()
+        if offset > self._offset.value:  # noqa: PLR1730 - a needless write could undo a worker's
+            self._offset.value = offset
+
+
+class Uses:
+    """The dates on which a bucket's objects were last uploaded or read."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._table = mmap.mmap(-1, ROWS * ROW_BYTES)
+        with contextlib.suppress(OSError), open(path, "rb") as file:  # the bucket may be new
+            file.readinto(self._table)
+        self._last_upload = shared_number()
+        self._last_upload.value = self._recorded(LAST_UPLOAD)
+        self.clock = ForwardClock()
+        self.clock.pass_date(self._last_upload.value)
+
+    def last_use(self, key: str, modified: float) -> float:
+        """Return when an object was last used, given its file's mtime."""
+        return max(self._recorded(key), modified if modified < MAX_DATE else 0.0)
+
+    def note_read(self, key: str) -> None:
+        """Record a read. To spare the disk, only a key's first read after any upload is saved."""
+        start, previous = self._record(key, self.clock.now())
+        if previous <= self._last_upload.value:
+            self._save_row(start)
+
+    def expect_upload(self, key: str) -> None:
+        """Keep an object from looking old in the moment between its upload and note_upload()."""
+        now = self.clock.now()
+        if now - unix_time() > TOLERANCE_SECONDS:
+            self._record(key, now)
+
+    def note_upload(self, key: str, modified: float) -> None:
+        """Record an upload. The object needs an entry only if its mtime is misleading."""
+        self.clock.pass_date(modified)
+        now = self.clock.now()
+        self._last_upload.value = now
+        is_misleading = now - min(modified, unix_time()) > TOLERANCE_SECONDS
+        for name in (key, LAST_UPLOAD) if is_misleading else (LAST_UPLOAD,):
+            start, _ = self._record(name, now)
+            self._save_row(start)
+
+    def _recorded(self, key: str) -> float:
+        start, tag = locate(key)
+        _, date = find_entry(self._table[start : start + ROW_BYTES], tag)
+        return date
+
+    def _record(self, key: str, date: float) -> tuple[int, float]:
+        """Move a key to the front of its row. Return the row's offset and the previous date."""
+        start, tag = locate(key)
+        row = self._table[start : start + ROW_BYTES]
+        offset, previous = find_entry(row, tag)
+        self._table[start : start + offset + ENTRY.size] = ENTRY.pack(tag, date) + row[:offset]
+        return start, previous
+
+    def _save_row(self, start: int) -> None:
+        try:
+            file = open_table(self._path)
+            try:
+                os.lseek(file, start, os.SEEK_SET)
+                os.write(file, self._table[start : start + ROW_BYTES])
+            finally:
+                os.close(file)
+        except OSError as error:
+            text = "eviction: cannot write %s, so a restart will forget recent reads: %s"
+            warn_once(text, self._path, error.strerror)
+
+
+def locate(key: str) -> tuple[int, bytes]:
+    """Return the offset of a key's row, and the tag of its entry."""
+    crc = zlib.crc32(key.encode())
+    return crc % ROWS * ROW_BYTES, crc.to_bytes(4, "little")
+
+
+def find_entry(row: bytes, tag: bytes) -> tuple[int, float]:
+    """Return the offset and the date of a tag's entry, or else the oldest entry's offset and 0."""
+    offset = row.find(tag)
+    if offset % ENTRY.size:  # also true for -1
+        return ROW_BYTES - ENTRY.size, 0.0
+    _, date = ENTRY.unpack_from(row, offset)
+    return offset, date if 0 < date < MAX_DATE else 0.0
+
+
+def open_table(path: str) -> int:
+    """Open or create a table's file for writing. Raises OSError."""
+    try:
+        return os.open(path, os.O_WRONLY)
+    except FileNotFoundError:
+        with contextlib.suppress(FileExistsError):  # only the file is missing
+            os.mkdir(os.path.dirname(path))
+        return os.open(path, os.O_WRONLY | os.O_CREAT, 0o666)
