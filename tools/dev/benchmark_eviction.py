@@ -30,7 +30,7 @@ from signing import sign_request
 ZS3 = Path(__file__).resolve().parents[2] / "zs3.py"
 BODY = os.urandom(16 * 1024)
 CREDENTIAL = "minioadmin", "minioadmin"
-CONNECTIONS = 4
+CONNECTIONS = 8
 DIRECTORY_BYTES = 4096
 START_SECONDS = 600
 

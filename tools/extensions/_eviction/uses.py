@@ -14,6 +14,7 @@ import mmap
 import struct
 import time
 import zlib
+from os import stat_result
 
 from zs3 import os, unix_time, warn_once
 
@@ -22,12 +23,17 @@ ROW_BYTES = 10 * ENTRY.size  # the latest entry comes first
 ROWS = 2**15  # 327,680 keys in 3.75 MiB
 LAST_UPLOAD = ".."  # this entry has the date of the bucket's last upload. No object has such a key
 MAX_DATE = 2.0**35  # a date after the year 3000 is corrupted
-TOLERANCE_SECONDS = 1.0  # clocks that differ by less count as equal
+SLOW_UPLOAD_SECONDS = 1.0  # from the mtime of a file to the end of its flush
 
 
 def shared_number() -> ctypes.c_double:
     """Return a number that this process shares with the workers that it forks later."""
     return ctypes.c_double.from_buffer(mmap.mmap(-1, ctypes.sizeof(ctypes.c_double)))
+
+
+def modification_date(status: stat_result) -> float:
+    """Return a file's mtime, or 0 if that is corrupted."""
+    return status.st_mtime if status.st_mtime < MAX_DATE else 0.0
 
 
 class ForwardClock:
@@ -42,6 +48,10 @@ class ForwardClock:
     def now(self) -> float:
         """Return the date for a use that happens now."""
         return max(unix_time(), time.monotonic() + self._offset.value)
+
+    def is_ahead(self) -> bool:
+        """Return whether the system clock is behind this clock."""
+        return time.monotonic() + self._offset.value > unix_time()
 
     def pass_date(self, date: float) -> None:
         """Make all further dates later than this date."""
@@ -63,9 +73,9 @@ class Uses:
         self.clock = ForwardClock()
         self.clock.pass_date(self._last_upload.value)
 
-    def last_use(self, key: str, modified: float) -> float:
-        """Return when an object was last used, given its file's mtime."""
-        return max(self._recorded(key), modified if modified < MAX_DATE else 0.0)
+    def last_use(self, key: str, status: stat_result) -> float:
+        """Return when an object was last used, given the status of its file."""
+        return max(self._recorded(key), modification_date(status))
 
     def note_read(self, key: str) -> None:
         """Record a read. To spare the disk, only a key's first read after any upload is saved."""
@@ -75,16 +85,15 @@ class Uses:
 
     def expect_upload(self, key: str) -> None:
         """Keep an object from looking old in the moment between its upload and note_upload()."""
-        now = self.clock.now()
-        if now - unix_time() > TOLERANCE_SECONDS:
-            self._record(key, now)
+        if self.clock.is_ahead():
+            self._record(key, self.clock.now())
 
     def note_upload(self, key: str, modified: float) -> None:
         """Record an upload. The object needs an entry only if its mtime is misleading."""
         self.clock.pass_date(modified)
         now = self.clock.now()
         self._last_upload.value = now
-        is_misleading = now - min(modified, unix_time()) > TOLERANCE_SECONDS
+        is_misleading = self.clock.is_ahead() or now - modified > SLOW_UPLOAD_SECONDS
         for name in (key, LAST_UPLOAD) if is_misleading else (LAST_UPLOAD,):
             start, _ = self._record(name, now)
             self._save_row(start)

@@ -22,10 +22,10 @@ class RestrictedVersions:
         return getattr(self._versions, name)
 
     def set_state(self, bucket: str, state: Any) -> None:
-        """Like Versions.set_state. Raises InvalidBucketState."""
+        """Like Versions.set_state. Raises InvalidRequest."""
         if bucket in self._buckets and not self._versions.state(bucket):
             raise S3Error(
-                "InvalidBucketState",
+                "InvalidRequest",
                 f"The bucket {bucket} cannot have versioning, Object Lock or append-only keys,"
                 " because the server's option --evict deletes its objects.",
             )

@@ -11,6 +11,7 @@ import pytest
 from ports import reserve_port
 from support.browser import Browser, Tab
 from support.corruption import flip_bit
+from support.eviction import copy_in
 from support.servers import ACL, NODE, Server, distributed, run_zs3, wait_for_peers
 from support.signatures import ADMIN, READER
 
@@ -155,3 +156,17 @@ def test_a_cluster_shows_its_nodes(browser: Browser, tmp_path: Path, screen: str
         second.kill()
         refresh_until(tab, f"Node 127.0.0.1:{second.port} is offline")
         assert "1 of 2" in tab.text() and fits(tab, screen)
+
+
+def test_an_admin_sees_what_a_bucket_evicts(browser: Browser, tmp_path: Path) -> None:
+    copy_in(tmp_path / "data/clips", 11)
+    with Server(ACL, "--evict=clips=1M,empty=1G", data=tmp_path / "data") as server:
+        with contextlib.closing(server.client("clips")) as s3:
+            s3.get("file10").ok()
+            s3.get("missing")
+        tab = signed_in(browser, server, screen="phone")
+        tab.click("Status")
+        refresh_until(tab, "Unused for")
+        for text in ("900", "50% of 2 reads", "2 objects", "No reads"):
+            assert text in tab.text()
+        assert fits(tab, "phone")

@@ -8,6 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import zs3
+from support.eviction import KIB, report, serving, upload
+from support.servers import wait_until
 
 pytestmark = pytest.mark.skipif(sys.platform != "win32", reason="these calls exist only on Windows")
 
@@ -76,3 +78,14 @@ def test_asking_for_unread_bytes_neither_waits_nor_reads():
         receiver.recv(1, socket.MSG_PEEK)
         assert unread() == unread() == 3
     assert unread() == 0
+
+
+def test_eviction_deletes_the_least_recently_used_objects(tmp_path):
+    with serving(tmp_path / "data") as s3:
+        old = [*upload(s3, "old/", 3), *upload(s3, "not:a:file:name", 3)]
+        s3.put("large", bytes(300 * KIB)).ok()
+        s3.get(old[0]).ok()
+    with serving(tmp_path / "data") as s3:
+        new = upload(s3, "new/", 7)
+        wait_until(lambda: s3.keys() == sorted([old[0], *new]))
+        assert report(s3)["evictions"] == 6 and not report(s3)["problems"]
