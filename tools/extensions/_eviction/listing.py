@@ -98,31 +98,38 @@ class OwnFiles:
     def __iter__(self) -> Iterator[OwnFile]:
         """Yield the files in any order. Raises OSError."""
         os.scandir(self._top).close()  # read_names would take an unreadable bucket for empty
-        yield from self._walk(self._top, "")
+        yield from self._walk()
         for key, path in encoded_files(sorted_names, f"{self._encoded_top}/", "", ""):
             if status := self.status(path):
                 yield key, status
 
-    def _walk(self, directory: str, prefix: str) -> Iterator[OwnFile]:
-        for name in read_names(directory):
-            key = prefix + name
-            path = file_name("", f"{directory}/{name.removesuffix('/')}")
-            if len(key.encode()) > MAX_KEY_BYTES:
-                continue
-            if not name.endswith("/"):
-                if status := self._file_status(path):
+    def _walk(self) -> Iterator[OwnFile]:
+        """Yield the files with literal names. A key can have too many levels for recursion."""
+        stack = [("", read_names(self._top))]  # each open directory's prefix and remaining names
+        counted = 1  # how many of those are known to hold a file. No eviction removes the others
+        while stack:
+            prefix, names = stack[-1]
+            for name in names:
+                key = prefix + name
+                path = file_name("", f"{self._top}/{key}")
+                if len(key.encode()) > MAX_KEY_BYTES:
+                    continue
+                if name.endswith("/"):
+                    if self._is_own_directory(path[:-1], self._device):
+                        stack.append((key, read_names(path)))
+                        break
+                elif status := self._file_status(path):
+                    self.directories += len(stack) - counted
+                    counted = len(stack)
                     yield key, status
-            elif self._is_own_directory(path, self._device):
-                inner = self._walk(path, key)
-                if first := next(inner, None):  # no eviction would remove an empty directory
-                    self.directories += 1
-                    yield first
-                    yield from inner
+            else:
+                stack.pop()
+                counted = min(counted, len(stack))
 
     def status(self, path: str) -> stat_result | None:
         """Return the status of a key's path, or None unless it is one of these files right now."""
         top = self._top if path.startswith(f"{self._top}/") else self._encoded_top
-        device = self._device if top == self._top else os.stat(top).st_dev
+        device = self._device if top == self._top else None  # only zs3 puts anything into .keys
         directory = path
         while (directory := directory.rpartition("/")[0]) != top:
             if not self._is_own_directory(directory, device):
@@ -133,12 +140,12 @@ class OwnFiles:
         status = None if path in self._mounts else link_status(path)
         return status if status and stat.S_ISREG(status.st_mode) else None
 
-    def _is_own_directory(self, path: str, device: int) -> bool:
+    def _is_own_directory(self, path: str, device: int | None) -> bool:
         status = None if path in self._mounts else link_status(path)
         return (
             status is not None
             and stat.S_ISDIR(status.st_mode)
             and getattr(status, "st_reparse_tag", 0) != JUNCTION
-            and status.st_dev == device
-            and (device, status.st_ino) not in self._foreign
+            and device in (None, status.st_dev)
+            and (status.st_dev, status.st_ino) not in self._foreign
         )

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from support.charts import IMAGE, NEEDS_HELM, Refused, container_of, expanded, render, variables_of
+from support.charts import IMAGE, Refused, container_of, expanded, render, variables_of
 from support.containers import built_image
 from support.docs import read
 from support.walkthroughs import UNSHARE, follow
@@ -40,7 +40,7 @@ def test_the_image_evicts(command: str) -> None:
     check_container([f"--env={each}" for each in variables], command.split())
 
 
-@NEEDS_HELM
+@pytest.mark.skipif(not shutil.which("helm"), reason="helm is not installed")
 def test_the_standalone_charts_container_evicts_and_a_cluster_is_refused() -> None:
     with pytest.raises(Refused, match="ZS3_EVICT"):
         render(VALUES | {"replicas": 3})

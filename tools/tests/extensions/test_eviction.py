@@ -13,6 +13,7 @@ import zs3
 from support.client import race, signed_get
 from support.eviction import CLIP, KIB, MIB, copy_in, report, serving, upload
 from support.forms import file_part, post_form, signed_form
+from support.marks import long_keys
 from support.servers import ACL, CHANGED, Server, run_zs3, wait_until
 from support.signatures import ADMIN
 
@@ -92,6 +93,14 @@ def test_blocks_and_directories_count(data: Path) -> None:
         assert 0.88 * MIB <= len(s3.keys()) * 16 * KIB <= MIB
 
 
+@long_keys
+def test_the_deepest_key_is_evicted_too(data: Path) -> None:
+    with serving(data, size="3M") as s3:
+        s3.put("a/" * 511 + "b").ok()
+        s3.put("new", bytes(2 * MIB)).ok()
+        assert os.listdir(data / "clips") == ["new"]
+
+
 def test_the_download_of_an_evicted_object_finishes(data: Path) -> None:
     content = os.urandom(15 * MIB)
     with serving(data, size="16M") as s3, s3.connect() as download:
@@ -119,16 +128,17 @@ def test_a_recreated_bucket_survives_parallel_uploads(data: Path) -> None:
 # The system clock starts in 1970 at each boot. Only the check of signatures gets around that.
 WITHOUT_CLOCK = CHANGED.format("""
 import time
-boot = time.time_ns() - 3600 * 10**9
+boot = time.time_ns() - START_SECONDS * 10**9
 time.time_ns = lambda real=time.time_ns: real() - boot
 zs3.check_skew = lambda *_, **__: None""")
 
 
-@pytest.mark.parametrize("had_clock", [True, pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("had_clock", [True, False])
 def test_a_recorder_without_a_clock_keeps_its_newest_clips(data: Path, had_clock: bool) -> None:
     keys = []
     for boot in range(3):
-        options = {} if had_clock and not boot else {"prelude": WITHOUT_CLOCK}
+        prelude = WITHOUT_CLOCK.replace("START_SECONDS", str(3600 - 60 * boot))
+        options = {} if had_clock and not boot else {"prelude": prelude}
         with serving(data, "--workers=1", **options) as s3:
             keys += upload(s3, f"boot{9 - boot}-", 7)
             wait_until(lambda: len(s3.keys()) <= 9)
