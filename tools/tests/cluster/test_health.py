@@ -374,3 +374,12 @@ def test_a_node_that_cannot_apply_changes_makes_the_cluster_incomplete(cluster, 
     cluster.run(30)
     assert f"Node {name}:9000 has not applied" in str(cluster.ping("a")["problems"])
     assert not cluster.ping("a")["complete"]
+
+
+@pytest.mark.parametrize(("full", "is_explained"), [("a", True), ("b", True), ("c", False)])
+def test_the_status_says_when_deletions_cannot_help_a_full_node(copies, full, is_explained):
+    cluster = copies("---")
+    cluster.free_bytes = {full: zs3_dist.RESERVED_BYTES}
+    assert "frees no space" not in str(cluster.ping("a")["problems"])
+    cluster.stop("c")
+    assert ("frees no space" in str(cluster.ping("a")["problems"])) == is_explained

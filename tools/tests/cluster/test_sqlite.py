@@ -1,9 +1,7 @@
 """A node uses SQLite as its documentation requires, and claims a saved copy only if it exists."""
 
 import contextlib
-import functools
 import os
-import sqlite3
 import threading
 import types
 from pathlib import Path
@@ -11,17 +9,7 @@ from pathlib import Path
 import pytest
 
 import zs3_dist
-
-
-def watch_connections(monkeypatch, on_execute):
-    """Call on_execute(connection, query) before each statement of every new connection."""
-
-    class Watched(sqlite3.Connection):
-        def execute(self, query, *values):
-            on_execute(self, query)
-            return super().execute(query, *values)
-
-    monkeypatch.setattr(sqlite3, "connect", functools.partial(sqlite3.connect, factory=Watched))
+from support.statements import watch_connections
 
 
 @pytest.mark.parametrize("mode", ["PASSIVE", "TRUNCATE"])
