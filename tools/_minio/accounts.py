@@ -7,7 +7,7 @@ import functools
 import json
 import os
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,6 +16,7 @@ from zs3 import LOG, Settings, flocked, sha256_hex, sync
 from .policy.policies import BUILT_IN_POLICIES, Document
 
 FORMAT = 1
+MAX_REVISIONS = 1000
 
 
 def new_id() -> str:
@@ -103,10 +104,11 @@ def keep_private(settings: Settings) -> None:
         LOG.warning("WARNING: %s has secret keys, but is not private. Use chmod 700.", directory)
 
 
-def encode_accounts(accounts: Accounts) -> str:
+def encode_accounts(accounts: Accounts, revisions: Sequence[str] = ()) -> str:
     """Return the file's text. It has a checksum, because one wrong letter can disable a Deny."""
     checksum = sha256_hex(json.dumps(accounts, default=vars).encode())
-    return json.dumps({"format": FORMAT, "sha256": checksum, "accounts": accounts}, default=vars)
+    stored = {"format": FORMAT, "sha256": checksum, "accounts": accounts, "revisions": revisions}
+    return json.dumps(stored, default=vars)
 
 
 def decode_accounts(stored: Any) -> Accounts:
@@ -142,6 +144,18 @@ def read_accounts(data_dir: str) -> Accounts:
         ) from None
 
 
+def read_revisions(data_dir: str) -> list[str]:
+    """Return an ID for each of the file's last states, by which a restore finds the newest copy.
+
+    1.14.0 and earlier store no revisions, so their file's checksum serves as its only ID.
+    """
+    unusable = OSError, ValueError, KeyError, TypeError  # read_accounts() reports that
+    with contextlib.suppress(*unusable), open(accounts_path(data_dir), "rb") as file:
+        stored = json.load(file)
+        return [*map(str, stored.get("revisions") or [stored["sha256"][:16]])]
+    return ["none"]
+
+
 @contextlib.contextmanager
 def changing_accounts(data_dir: str) -> Iterator[Accounts]:
     """Yield the accounts, and store them durably unless the block raises an exception.
@@ -154,9 +168,13 @@ def changing_accounts(data_dir: str) -> Iterator[Accounts]:
         os.mkdir(directory, 0o700)
     with flocked(f"{directory}/lock"):
         accounts = read_accounts(data_dir)
+        revisions = read_revisions(data_dir)
+        before = encode_accounts(accounts)
         yield accounts
+        if encode_accounts(accounts) != before:
+            revisions.append(secrets.token_hex(8))
         with open(f"{path}.new", "wb", opener=functools.partial(os.open, mode=0o600)) as file:
-            file.write(encode_accounts(accounts).encode())
+            file.write(encode_accounts(accounts, revisions[-MAX_REVISIONS:]).encode())
             file.flush()
             sync(file.fileno())
         os.replace(f"{path}.new", path)

@@ -52,6 +52,7 @@ def test_the_data_of_a_disk_that_hangs_is_restored_and_backed_up_again(home):
     option = f"--data-dir={home.top}/new"
     output = while_frozen(home.data, restore_backup, *home.backups(), option)
     assert f"{home.data} does not respond" in output
+    assert f"restore that backup with --old-data-dir={home.data}" in output
     assert "come back from the backup: app" in output
     assert "Backed up 2 objects" in while_frozen(home.data, backup, home.destination, option)
 

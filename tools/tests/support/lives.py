@@ -15,6 +15,7 @@ from typing import NamedTuple
 from support.commands import clean_environment
 from support.retention import FIRST_DAY, Saved, rule
 from support.servers import program
+from tools._minio.accounts import read_accounts
 
 # A process that runs a release's server and commands, each at a given time. A process for each
 # command would spend most of its life importing zs3.
@@ -153,12 +154,23 @@ class Owner(contextlib.ExitStack):
         kept = frozenset(name[7:17] for name in self.backups(destination))
         self.note(f"backup {destination}", Outcome(wants, 0, wanted), Outcome(status, 0, kept))
 
-    def restore(self, destination, data):
-        """Restore the newest backup, and serve the result."""
+    def restore(self, destination, data, *options, wants=0, serves=True):
+        """Restore the newest backup, and usually serve the result."""
         backup = f"{destination}/{self.backups(destination)[-1]}"
-        status = self.zs3("restore-backup", backup, f"--data-dir={data}")
-        self.note("restore-backup", Outcome(0), Outcome(status))
-        self.start(data)
+        status = self.zs3("restore-backup", backup, f"--data-dir={data}", *options)
+        self.note(f"restore-backup {data}", Outcome(wants), Outcome(status))
+        if serves:
+            self.start(data, extension="users")
+
+    def check_keys(self, *wanted):
+        """Expect exactly these stored access keys."""
+        found = sorted(read_accounts(str(self.path(self.data))).access_keys())
+        self.output = " ".join(found)
+        self.note("keys", Outcome(0), Outcome(int(found != sorted(wanted))))
+
+    def remove_user(self, name):
+        found = Outcome(self.zs3("users", "remove", name, *self.server_options))
+        self.note(f"users remove {name}", Outcome(0), found)
 
     def check_status(self, warning=""):
         """Expect no warning from `zs3 status`, or only a warning that has this text."""
