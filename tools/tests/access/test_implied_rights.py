@@ -227,6 +227,16 @@ def test_another_policy_still_decides_on_the_folders_name(root):
         assert app.on_key("HEAD", "team").status == status
 
 
+def test_versions_under_the_folders_name_are_only_those_in_the_folder(root):
+    app = add_key(root, "app", prefix="team")
+    for key in ("team", "team-2/film", "team/film"):
+        root.put(key).ok()
+    query = {"versions": "", "prefix": "team"}  # as for `rclone --s3-version-at`
+    assert app.on_bucket("GET", query).ok().texts("Version/Key") == ["team/film"]
+    for prefix in ("", "tea", "team-2"):
+        assert app.on_bucket("GET", query | {"prefix": prefix}).error == "AccessDenied"
+
+
 def test_uploads_under_the_folders_name_are_only_those_in_the_folder(root):
     app = add_key(root, "app", prefix="team")
     whole = add_key(root, "whole")
