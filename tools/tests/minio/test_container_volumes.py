@@ -195,3 +195,19 @@ def test_a_named_directory_is_served_with_a_warning_about_other_objects(tmp_path
         assert s3.get_object(Bucket="videos", Key="cat")["Body"].read() == b"meow"
     assert server.log.count(f"using the directory {named}\n") == 1
     assert f"although {bitnami} has objects" in server.log
+
+
+@pytest.mark.parametrize(
+    ("content", "is_named", "served"),
+    [("idle", False, "bitnami"), ("used", False, "data"), ("idle", True, "data")],
+)
+def test_zs3_server_finds_the_objects_but_keeps_serving_its_own(
+    tmp_path, content, is_named, served
+):
+    data = fill(tmp_path / "data", CONTENTS[content])
+    bitnami = fill(tmp_path / "bitnami", CONTENTS["used"])
+    places = f"volumes.DEFAULT_VOLUME = {data!r}; volumes.BITNAMI_VOLUME = {bitnami!r}"
+    command = [*entry_point("zs3", tmp_path, places), "server", *[data] * is_named]
+    with started(*command, "--port=0", "--workers=1", "--bucket", "new", ZS3_DATA_DIR=data):
+        pass
+    assert [*tmp_path.glob("*/new")] == [tmp_path / served / "new"]
