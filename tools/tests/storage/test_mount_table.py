@@ -2,15 +2,19 @@
 
 import os
 import subprocess
+from pathlib import Path
 
 import pytest
 
 import zs3
+from releases import RELEASES
 from support.loop_disks import FILE_SYSTEMS, loop_disk
 from support.mirrors import CREDENTIALS
 from support.mounts import private_mounts
 from support.owners import Owner
+from support.real_minio import released_command
 from support.servers import program
+from support.unmounts import with_own_mounts
 from support.writes import WRITES
 
 
@@ -54,3 +58,73 @@ def test_a_missing_disk_is_found_through_links(tmp_path, entry):
     table.write_text(f"LABEL=usb {tmp_path}/{entry} ext4\nLABEL=other {tmp_path}/loop ext4\n")
     assert zs3.missing_mount(f"{point}/data", str(table)) == str(point)
     assert zs3.missing_mount(f"{point}2/data", str(table)) == ""
+
+
+def mount(*arguments):
+    subprocess.run(["mount", *arguments], check=True)
+
+
+def test_only_the_closest_line_of_fstab_counts_and_links_on_local_disks_are_followed(tmp_path):
+    def check():
+        (tmp_path / "mnt/data").mkdir(parents=True)
+        mount("-t", "tmpfs", "disk", tmp_path / "mnt/data")
+        (tmp_path / "mnt/data/link").symlink_to(tmp_path / "usb")
+        table = tmp_path / "fstab"
+        names = "mnt", "mnt/data", "mnt/data/link"
+        table.write_text("".join(f"LABEL=disk {tmp_path}/{name} ext4\n" for name in names))
+        assert zs3.missing_mount(f"{tmp_path}/mnt/data/zs3", str(table)) == ""
+        assert zs3.missing_mount(f"{tmp_path}/mnt/other", str(table)) == f"{tmp_path}/mnt"
+        assert zs3.missing_mount(f"{tmp_path}/usb", str(table)) == f"{tmp_path}/usb"
+
+    with_own_mounts(check)
+
+
+@pytest.mark.parametrize(
+    ("mounts", "options", "is_missing"),
+    [
+        (["self"], "nofail", True),
+        (["self", "self"], "nofail", True),
+        (["self"], "bind", False),
+        (["disk", "self"], "nofail", False),
+        (["self", "disk"], "nofail", False),
+    ],
+)
+def test_a_directory_that_is_bound_to_itself_is_no_disk(tmp_path, mounts, options, is_missing):
+    def check():
+        point = tmp_path / "my disk"
+        point.mkdir()
+        for kind in mounts:
+            mount("--bind" if kind == "self" else "--types=tmpfs", point, point)
+        (tmp_path / "fstab").write_text(rf"disk {tmp_path}/my\040disk auto {options}")
+        assert bool(zs3.missing_mount(str(point), f"{tmp_path}/fstab")) == is_missing
+
+    with_own_mounts(check)
+
+
+@pytest.mark.parametrize("mode", ["rw", "ro"])
+def test_a_self_bind_that_1_14_0_has_recorded_raises_no_alarm(tmp_path, mode):
+    old = Path(released_command(RELEASES["1.14.0"], tmp_path)[-1]).parent
+    data = tmp_path / "data"
+
+    def check():
+        (tmp_path / "srv/inbox").mkdir(parents=True)
+        data.mkdir()
+        (data / "inbox").symlink_to(tmp_path / "srv/inbox")
+        mount("--bind", "-o", mode, tmp_path / "srv", tmp_path / "srv")
+        subprocess.run(program(f"import zs3; zs3.FileStore({str(data)!r})", old), check=True)
+        assert (data / ".disks/inbox").exists()
+        assert zs3.FileStore(str(data)).stat_bucket("inbox")
+        assert not (data / ".disks/inbox").exists()
+
+    with_own_mounts(check)
+
+
+@pytest.mark.slow
+def test_a_btrfs_subvolume_that_is_mounted_at_its_own_path_is_a_disk(tmp_path):
+    home = tmp_path / "disk/home"
+    (tmp_path / "fstab").write_text(f"LABEL=disk {home} btrfs subvol=home\n")
+    with loop_disk("btrfs", home.parent) as disk:
+        disk.mounts.run("btrfs", "subvolume", "create", home)
+        disk.mounts.run("mount", "--bind", home, home)  # the kernel shows it like subvol=home
+        code = f"import zs3; assert not zs3.missing_mount('{home}', '{tmp_path}/fstab')"
+        disk.mounts.run(*program(code))

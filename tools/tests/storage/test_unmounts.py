@@ -1,0 +1,230 @@
+"""A disk is unmounted at each step of an operation. Each result is complete, or is an error."""
+
+import base64
+import contextlib
+import hashlib
+import os
+import shutil
+
+import pytest
+
+import zs3
+from support.flushes import replace_syncfs
+from support.mirror_site import Site, contents, run_command, serve
+from support.mirrors import ENABLED
+from support.unmounts import Disk, with_own_mounts
+from tools.commands import backup, verify
+
+# A path cannot spell the last two keys, so they are on the data directory's disk.
+KEYS = ["a/1", "a/2", "b/c/3", "d", "x//1", "x//2"]
+TAGS = b"<Tagging><TagSet><Tag><Key>a</Key><Value>b</Value></Tag></TagSet></Tagging>"
+TAGS_MD5 = base64.b64encode(hashlib.md5(TAGS).digest()).decode()
+SLOW = pytest.mark.slow
+each_disk = pytest.mark.parametrize("point", ["data/photos", "data"])
+pytestmark = pytest.mark.timeout(600)
+
+
+def fill(s3, is_versioned):
+    if is_versioned:
+        s3.on_bucket("PUT", "versioning", ENABLED).ok()
+        s3.put("d", b"noncurrent").ok()
+        s3.put("e", b"deleted").ok()
+        s3.delete("e").ok()
+    for key in KEYS:
+        s3.put(key, b"content").ok()
+
+
+def reads(s3):
+    """Return the method, key and query of each request that could report an absence."""
+    s3.on_bucket("PUT", "tagging", TAGS, {"content-md5": TAGS_MD5}).ok()
+    upload = s3.create_upload("parts")
+    s3.put_part("parts", upload, 1, b"part").ok()
+    listings = [
+        f"{kind}&{options}"
+        for kind in ("list-type=2", "versions")
+        for options in ("prefix=", "max-keys=1", "delimiter=%2F", "prefix=b%2F")
+    ]
+    queries = "", "uploads", "tagging", "versioning", *listings
+    versions = s3.on_bucket("GET", "versions&prefix=d").ok().texts("Version/VersionId")
+    return [
+        ("GET", "/", ""),
+        ("HEAD", "/photos", ""),
+        *(("GET", "/photos", query) for query in queries),
+        *(("GET", f"/photos/{key}", "") for key in ("d", "x//1")),
+        *(("GET", "/photos/d", f"versionId={version}") for version in versions),
+        ("GET", "/photos/parts", f"uploadId={upload}"),
+    ]
+
+
+def leave_old_copy(disk, bucket):
+    """Put files below the mount point, as if the owner had once copied them to the disk."""
+    disk.unmount()
+    (bucket.parent / ".tmp").mkdir(exist_ok=True)
+    bucket.mkdir(exist_ok=True)
+    for name in ("old-1", "old-2"):
+        (bucket / name).touch()
+    disk.mount()
+
+
+@each_disk
+@pytest.mark.parametrize(
+    ("is_versioned", "layout"),
+    [
+        (False, "old copy"),
+        pytest.param(True, "bind mount", marks=SLOW),
+        pytest.param(False, "bind mount", marks=SLOW),
+        pytest.param(True, "old copy", marks=SLOW),
+        pytest.param(False, "disk", marks=SLOW),
+        pytest.param(True, "disk", marks=SLOW),
+    ],
+)
+def test_a_read_is_complete_or_gets_503(tmp_path, point, is_versioned, layout):
+    def result(s3, request):
+        answer = s3.request(*request)
+        if request[1] == "/" and answer.status == 200:  # a missing disk hides a creation date
+            return answer.status, answer.texts("Buckets/Bucket/Name")
+        return answer.status, answer.body
+
+    def check():
+        disk = Disk(tmp_path / "disk", tmp_path / point, is_own_device=layout != "bind mount")
+        if layout == "old copy":
+            leave_old_copy(disk, tmp_path / "data/photos")
+        with contextlib.ExitStack() as stack:
+            _, s3 = serve(stack, tmp_path / "data", bucket="photos")
+            fill(s3, is_versioned)
+            refusals = 0
+            for request in reads(s3):
+                wanted = result(s3, request)
+                assert wanted[0] == 200
+                for step in disk.steps():
+                    if layout == "bind mount":
+                        zs3.forget_buckets()  # so the request also examines the disk
+                    with disk.going_at(step):
+                        found = result(s3, request)
+                    assert found == wanted or found[0] == 503, (request, step, found)
+                    assert result(s3, request) == wanted, (request, step, "the disk is back")
+                    refusals += found[0] == 503
+            assert refusals > 50
+
+    with_own_mounts(check)
+
+
+@each_disk
+@pytest.mark.parametrize("is_versioned", [False, pytest.param(True, marks=SLOW)])
+def test_a_write_never_takes_an_object_for_absent(tmp_path, point, is_versioned):
+    def check():
+        disk = Disk(tmp_path / "disk", tmp_path / point)
+        with contextlib.ExitStack() as stack:
+            _, s3 = serve(stack, tmp_path / "data", bucket="photos")
+            fill(s3, is_versioned)
+            for step in disk.steps():
+                with disk.going_at(step):
+                    assert s3.put("x//1", if_none_match="*").status > 404, step
+            for step in disk.steps():
+                with disk.going_at(step):
+                    assert s3.on_key("PUT", "d", "tagging", TAGS).status != 404, step
+            for step in disk.steps():
+                with disk.going_at(step):
+                    assert s3.on_bucket("DELETE").status > 404, step
+            for step in disk.steps():
+                s3.put("d").ok()
+                with disk.going_at(step):
+                    status = s3.delete("d").status
+                assert status >= 500 or (status, s3.head("d").status) == (204, 404), step
+
+    with_own_mounts(check)
+
+
+def backed_up(top):
+    """Make a backup. Return its exit status and its files."""
+    shutil.rmtree(top / "backups", ignore_errors=True)
+    (top / "backups").mkdir()
+    (top / "backups/.lock").touch()
+    status, _ = run_command(backup, f"{top}/backups", f"--data-dir={top}/data")
+    return status, {
+        path.relative_to(each) for each in top.glob("backups/0*") for path in each.rglob("*")
+    }
+
+
+def verified(top):
+    """Verify the objects. Return the exit status and the counts."""
+    status, output = run_command(verify, f"{top}/data")
+    return status, output.partition(" in ")[0]
+
+
+@each_disk
+@pytest.mark.parametrize(
+    ("command", "stride"),
+    [(verified, 7), pytest.param(verified, 1, marks=SLOW), pytest.param(backed_up, 1, marks=SLOW)],
+)
+def test_a_command_is_complete_or_fails(tmp_path, monkeypatch, point, command, stride):
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+    replace_syncfs(monkeypatch, lambda _: True)
+
+    def check():
+        disk = Disk(tmp_path / "disk", tmp_path / point, is_own_device=False)
+        with contextlib.ExitStack() as stack:
+            _, s3 = serve(stack, tmp_path / "data", bucket="photos")
+            s3.on_bucket("PUT", "versioning", ENABLED).ok()
+            for key in ("a/1", "a/1", "x//1"):
+                s3.put(key, b"content").ok()
+        wanted = command(tmp_path)
+        assert wanted[0] == 0
+        for step in disk.steps(stride):
+            with disk.going_at(step):
+                found = command(tmp_path)
+            assert found == wanted or found[0] != 0, (step, found)
+        assert command(tmp_path) == wanted
+
+    with_own_mounts(check)
+
+
+def listed(top):
+    with contextlib.closing(zs3.FileStore(f"{top}/data")) as store:
+        try:
+            return 0, [info.key for info in store.scan("photos", "", "", "")]
+        except zs3.MissingDisk:
+            return 1, []
+
+
+@pytest.mark.parametrize("command", [listed, verified, backed_up])
+@pytest.mark.parametrize("form", ["{}", "{}/file"])
+def test_a_disk_that_returns_before_the_end_is_noticed(tmp_path, monkeypatch, command, form):
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+    replace_syncfs(monkeypatch, lambda _: True)
+
+    def check():
+        disk = Disk(tmp_path / "disk", tmp_path / "data/photos")
+        with contextlib.ExitStack() as stack:
+            _, s3 = serve(stack, tmp_path / "data")
+            for number in range(150):
+                s3.put(form.format(number)).ok()
+        with disk.going_at(-1):
+            assert command(tmp_path)[0] == 0
+        with disk.going_at(next(disk.calls) * 2 // 5, absence=80):
+            assert command(tmp_path)[0] != 0
+
+    with_own_mounts(check)
+
+
+@SLOW
+@each_disk
+@pytest.mark.parametrize("is_versioned", [False, True])
+def test_a_resync_neither_deletes_nor_misses_objects(tmp_path, point, is_versioned):
+    def check():
+        disk = Disk(tmp_path / "disk", tmp_path / point)
+        with Site(tmp_path) as site:
+            if is_versioned:
+                site.enable_versioning()
+            objects = {"a/1": b"1", "b": b"2"}
+            site.put(**objects)
+            for step in disk.steps():
+                with disk.going_at(step):
+                    site.wait()
+                mirror = site.status()["mirror"]
+                assert not (mirror["only_on_target"] or mirror["lost_buckets"]), (step, mirror)
+                assert contents(site.there) == objects, step
+                site.wait()
+            site.assert_well(**objects)
+
+    with_own_mounts(check)
