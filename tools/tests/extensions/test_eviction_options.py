@@ -73,10 +73,10 @@ def test_every_way_to_enable_versioning_is_rejected_until_the_option_is_gone(
             s3.request("PUT", "/other", "versioning", body).ok()
         lock = {"x-amz-bucket-object-lock-enabled": "true"}
         assert s3.request("PUT", "/clips", headers=lock).error == "InvalidRequest"
-        add = ("users", "add", "camera", "--bucket=clips", "--append-only")
+        add = ("users", "add", "camera", "--bucket=new,clips", "--append-only")
         done = run_zs3(*add, ACL, f"--port={s3.ports[0]}")
         assert done.returncode == 1 and "--evict" in done.stderr
-        assert state_of(s3) == ""
+        assert state_of(s3) == "" and not (tmp_path / "data/new").exists()
     with (
         Server(ACL, data=tmp_path / "data") as server,
         contextlib.closing(server.client("clips")) as s3,
