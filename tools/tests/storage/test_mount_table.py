@@ -1,6 +1,7 @@
 """The server and the commands find a data directory's disk by its path."""
 
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -115,6 +116,28 @@ def test_a_self_bind_that_1_14_0_has_recorded_raises_no_alarm(tmp_path, mode):
         assert (data / ".disks/inbox").exists()
         assert zs3.FileStore(str(data)).stat_bucket("inbox")
         assert not (data / ".disks/inbox").exists()
+
+    with_own_mounts(check)
+
+
+@pytest.mark.skipif(not os.path.exists("/etc/fstab"), reason="needs /etc/fstab")
+def test_a_missing_bind_mount_in_fstab_is_not_taken_for_a_recorded_self_bind(tmp_path):
+    source = tmp_path / "photos"
+    point = tmp_path / "data/photos"
+    code = f"import zs3; zs3.FileStore({str(point.parent)!r}).stat_bucket('photos')"
+
+    def check():
+        source.mkdir()
+        point.mkdir(parents=True)
+        (tmp_path / "fstab").write_text(f"{source} {point} none bind\n")
+        mount("--bind", tmp_path / "fstab", "/etc/fstab")
+        mount("--bind", source, point)
+        subprocess.run(program(code), check=True)  # a fork would inherit the cached mounts
+        subprocess.run(["umount", point], check=True)
+        shutil.copytree(source, point, dirs_exist_ok=True)  # only the disk's marker
+        result = subprocess.run(program(code), check=False, capture_output=True, text=True)
+        assert result.returncode and "MissingDisk" in result.stderr
+        assert (tmp_path / "data/.disks/photos").exists()
 
     with_own_mounts(check)
 
