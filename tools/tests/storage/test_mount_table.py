@@ -81,22 +81,22 @@ def test_only_the_closest_line_of_fstab_counts_and_links_on_local_disks_are_foll
 
 
 @pytest.mark.parametrize(
-    ("mounts", "options", "is_missing"),
+    ("mounts", "source", "is_missing"),
     [
-        (["self"], "nofail", True),
-        (["self", "self"], "nofail", True),
-        (["self"], "bind", False),
-        (["disk", "self"], "nofail", False),
-        (["self", "disk"], "nofail", False),
+        (["self"], "usb", True),
+        (["self", "self"], "usb", True),
+        (["self"], r"my\040disk", False),
+        (["disk", "self"], "usb", False),
+        (["self", "disk"], "usb", False),
     ],
 )
-def test_a_directory_that_is_bound_to_itself_is_no_disk(tmp_path, mounts, options, is_missing):
+def test_a_directory_that_is_bound_to_itself_is_no_disk(tmp_path, mounts, source, is_missing):
     def check():
         point = tmp_path / "my disk"
         point.mkdir()
         for kind in mounts:
             mount("--bind" if kind == "self" else "--types=tmpfs", point, point)
-        (tmp_path / "fstab").write_text(rf"disk {tmp_path}/my\040disk auto {options}")
+        (tmp_path / "fstab").write_text(rf"{tmp_path}/{source} {tmp_path}/my\040disk none bind")
         assert bool(zs3.missing_mount(str(point), f"{tmp_path}/fstab")) == is_missing
 
     with_own_mounts(check)
