@@ -9,12 +9,14 @@
     regions.py     supplies a region, and keeps the region that a suite sets
     seeds.py       gives each test the data of its class, module and session fixtures
     layers.py      the server's side of seeds.py
+    bytecode.py    keeps pytest from compiling zs3 again
     extension.py   the server's side of server.py
 
 pytest imports this package in every test suite on the machine, so it imports zs3 only when a
 server starts.
 """
 
+from . import bytecode  # noqa: F401  # first, so that it applies to the other modules
 from .decorator import use_zs3
 from .guard import WrongEndpointError
 from .server import ReceivedRequest, S3Server, start

@@ -32,10 +32,12 @@ def test_a_process_has_the_endpoint_of_the_test_that_starts_it(tmp_path, order):
 
 LOADERS = """
 import importlib.machinery, neighbor, zs3
+from zs3_tools.testing import guard
 
 def test_loaders():
     assert not isinstance(neighbor.__loader__, importlib.machinery.SourceFileLoader)
-    assert isinstance(zs3.__loader__, importlib.machinery.SourceFileLoader)
+    for module in (zs3, guard):
+        assert isinstance(module.__loader__, importlib.machinery.SourceFileLoader)
 """
 
 
@@ -44,7 +46,7 @@ def test_pytest_does_not_compile_an_installed_zs3_again(tmp_path):
     installed.mkdir()
     (installed / "METADATA").write_text("Metadata-Version: 2.1\nName: zs3\nVersion: 0\n")
     (installed / "entry_points.txt").write_text("[pytest11]\nzs3 = zs3_tools.testing.plugin\n")
-    (installed / "RECORD").write_text("zs3.py,,\nneighbor.py,,\n")
+    (installed / "RECORD").write_text("zs3.py,,\nneighbor.py,,\nzs3_tools/testing/__init__.py,,\n")
     assert_passes(tmp_path, 1, neighbor="", test_a=LOADERS)
 
 
