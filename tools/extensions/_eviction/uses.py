@@ -3,7 +3,7 @@
 A file's mtime says when it was uploaded. Its atime cannot say when a client read it, because every
 backup moves the atime. So reads go into a hash table of a fixed size, in which a full row forgets
 its oldest entry. The workers share the table in memory, and copy changed rows to a file for the
-next start. They take no lock and never flush: without its entry, an object is only evicted sooner.
+next start. Reads take no lock and no flush: without its entry, an object is only evicted sooner.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import mmap
 import struct
 import time
 import zlib
+from collections.abc import Callable
 from os import stat_result
 
 from zs3 import os, unix_time, warn_once
@@ -88,7 +89,7 @@ class Uses:
         if self.clock.is_ahead():
             self._record(key, self.clock.now())
 
-    def note_upload(self, key: str, modified: float) -> None:
+    def note_upload(self, key: str, modified: float, flush: Callable[..., None]) -> None:
         """Record an upload. The object needs an entry only if its mtime is misleading."""
         self.clock.pass_date(modified)
         now = self.clock.now()
@@ -97,6 +98,10 @@ class Uses:
         for name in (key, LAST_UPLOAD) if is_misleading else (LAST_UPLOAD,):
             start, _ = self._record(name, now)
             self._save_row(start)
+        if now - unix_time() > SLOW_UPLOAD_SECONDS:
+            # The clock is behind, so without its entry, the newest object would look oldest.
+            with contextlib.suppress(OSError):  # the upload itself has been flushed
+                flush(self._path)
 
     def _recorded(self, key: str) -> float:
         start, tag = locate(key)

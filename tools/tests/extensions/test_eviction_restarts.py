@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
+import sys
+import time
 from pathlib import Path
 
-from support.eviction import CLIP, serving, upload
+import pytest
+
+from support.eviction import CLIP, copy_in, serving, upload
+from support.mirror_site import serve
 from support.servers import wait_until
+from support.steps import record_steps
 
 
 def test_a_read_is_remembered_if_the_last_upload_was_before_a_restart(tmp_path: Path) -> None:
@@ -20,3 +28,15 @@ def test_a_read_is_remembered_if_the_last_upload_was_before_a_restart(tmp_path: 
         s3.put("new", CLIP).ok()
         wait_until(lambda: len(s3.keys()) == 9)
         s3.get("favorite").ok()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads the flushed paths from /proc")
+@pytest.mark.parametrize("is_behind", [False, True])
+def test_the_order_of_uploads_is_flushed_if_the_clock_is_behind(tmp_path, monkeypatch, is_behind):
+    [old] = copy_in(tmp_path / "photos", 1)
+    os.utime(old, (0, time.time() + (86400 if is_behind else -86400)))
+    steps = record_steps(tmp_path, monkeypatch)
+    with contextlib.ExitStack() as stack:
+        _, s3 = serve(stack, tmp_path, evict="photos=1M", fsync=True)
+        upload(s3, "new", 2)
+    assert steps.has("flush .usage/.reads-photos") == is_behind

@@ -179,11 +179,12 @@ def test_a_versioned_bucket_warns_and_loses_nothing(data: Path) -> None:
 
 
 # The disk refuses to delete files in the directory `protected`, even for root.
-PROTECTING_DISK = CHANGED.format("""
+PROTECTION = """
 def protect(event, details):
     if event == "os.remove" and "/protected/" in str(details[0]):
         raise PermissionError(13, "Permission denied")
-sys.addaudithook(protect)""")
+sys.addaudithook(protect)"""
+PROTECTING_DISK = CHANGED.format(PROTECTION)
 
 
 def test_newer_objects_do_not_go_in_place_of_undeletable_files(data: Path) -> None:
@@ -194,6 +195,19 @@ def test_newer_objects_do_not_go_in_place_of_undeletable_files(data: Path) -> No
         wait_until(lambda: "Permission denied" in report(s3)["problems"])
         (data / "clips/protected").rename(data / "clips/free")
         wait_until(lambda: not report(s3)["problems"] and len(s3.keys()) == 9)
+
+
+@pytest.mark.slow
+def test_uploads_alone_resume_eviction_after_an_obstacle_has_filled_the_disk(data: Path) -> None:
+    data.mkdir()
+    with private_mounts() as mounts:
+        mounts.run("mount", "-t", "tmpfs", "-o", "size=1400k", "tmpfs", data)
+        clips = mounts.inside(data / "clips")
+        copy_in(clips / "protected", 8)
+        with serving(data, prelude=mounts.prelude(PROTECTION)) as s3:
+            assert [s3.put(f"new{number}", CLIP).status for number in range(10)][-1] == 507
+            (clips / "protected").rename(clips / "free")
+            wait_until(lambda: s3.put("newest", CLIP).status == 200, 60)
 
 
 def test_a_full_disk_evicts_nothing_and_a_lower_size_frees_it(data: Path) -> None:
