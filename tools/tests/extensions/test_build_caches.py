@@ -74,7 +74,7 @@ def build(server: Server, login: list[str], sources: Iterable[str]) -> dict[str,
 
 
 def test_sccache_writes_five_times_the_size_and_keeps_its_hits(tmp_path: Path) -> None:
-    (script,) = code_blocks(GUIDE, "sh", "cat > credentials")
+    (script,) = code_blocks(GUIDE, "sh", "cat >> credentials")
     subprocess.run(["sh", "-ec", script], cwd=tmp_path, check=True)
     admin, ci, pr = [line.split(":") for line in (tmp_path / "credentials").read_text().split()]
     (transcript,) = code_blocks(GUIDE, "console", "zs3 --evict")
