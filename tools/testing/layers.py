@@ -17,9 +17,9 @@ import os
 import posixpath
 import re
 import shutil
-import tempfile
 from collections.abc import Collection, Iterator, Sequence
-from pathlib import Path
+from shutil import copy2
+from tempfile import mkdtemp
 from typing import Any, NamedTuple
 
 import zs3
@@ -82,8 +82,15 @@ def changed_keys(before: dict[str, Any], after: dict[str, Any]) -> set[str]:
     return {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
 
 
+def write_json(path: str, value: object) -> None:
+    """Write a file without pathlib, which the fixture that is being saved may have patched."""
+    with open(path, "w", encoding="ascii") as file:
+        file.write(json.dumps(value))
+
+
 def read_layer(layer: str) -> State:
-    tree, skips = json.loads(Path(layer, MANIFEST).read_bytes())
+    with open(f"{layer}/{MANIFEST}", "rb") as file:
+        tree, skips = json.loads(file.read())
     return State({path: Entry(*fields) for path, fields in tree.items()}, skips)
 
 
@@ -148,7 +155,7 @@ class DataDirectory:
         source = f"{self.root}/{path}"
         try:
             self._saved[path] = fingerprint(source), Entry("saved", copy)
-            shutil.copy2(source, copy)
+            copy2(source, copy)
         except FileNotFoundError:  # it was deleted since the scan
             return ABSENT
         return Entry("saved", copy)
@@ -182,12 +189,12 @@ class DataDirectory:
         elif entry.kind == "link":
             os.symlink(entry.value, target)
         elif entry.kind == "settings":
-            Path(target).write_bytes(json.dumps(entry.value).encode())
+            write_json(target, entry.value)
             os.utime(target, ns=(entry.created_ns, entry.created_ns))
         elif entry.kind == "saved":
             spare = f"{entry.value}.spare"
             if not os.path.exists(spare):
-                shutil.copy2(entry.value, spare)
+                copy2(entry.value, spare)
             shutil.move(spare, target)
             self._saved[path] = fingerprint(target), entry
 
@@ -228,7 +235,7 @@ class Layers:
         skips = dict(after.skips.items() - before.skips.items())
         if not (paths or skips):
             return None
-        layer = tempfile.mkdtemp(prefix="zs3-layer-", dir=os.path.dirname(self._files.root))
+        layer = mkdtemp(prefix="zs3-layer-", dir=os.path.dirname(self._files.root))
         tree = {path: after.tree.get(path, ABSENT) for path in paths}
         for number, (path, entry) in enumerate(tree.items()):
             if entry.kind in ("file", "saved"):
@@ -236,7 +243,7 @@ class Layers:
             elif entry.kind == "settings":
                 names = changed_keys(settings_in(before.tree, path), entry.value)
                 tree[path] = entry._replace(value={name: entry.value.get(name) for name in names})
-        Path(layer, MANIFEST).write_bytes(json.dumps([tree, skips]).encode())
+        write_json(f"{layer}/{MANIFEST}", [tree, skips])
         return layer
 
     def restore(self, layers: list[str]) -> bool:

@@ -1,0 +1,48 @@
+"""Keeping a fixture's data and region does not disturb the rest of the suite."""
+
+from __future__ import annotations
+
+from support.plugin import assert_passes
+
+SUITE = """
+import os, unittest, boto3, pytest
+from unittest import mock
+from zs3_tools.testing import use_zs3
+
+@use_zs3
+class TestPatches(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        boto3.client("s3").create_bucket(Bucket="photos")
+        boto3.client("s3").put_object(Bucket="photos", Key="cat")
+        patches = map(mock.patch, ["tempfile.mkdtemp", "pathlib.Path.open", "shutil.copy2"])
+        for patch in [*patches, mock.patch.dict(os.environ, AWS_DEFAULT_REGION="eu-west-1")]:
+            patch.start()
+            cls.addClassCleanup(patch.stop)
+
+    def test_first(self):
+        boto3.client("s3").head_object(Bucket="photos", Key="cat")
+        boto3.client("s3").delete_object(Bucket="photos", Key="cat")
+
+    test_second = test_first
+
+def test_no_region_is_left():
+    assert not {"AWS_REGION", "AWS_DEFAULT_REGION"} & set(os.environ)
+
+@pytest.fixture(scope="session")
+def client(zs3_session_server):
+    return zs3_session_server.client()
+
+@pytest.fixture(scope="session")
+def album(client):
+    client.create_bucket(Bucket="album")
+
+def test_nothing_is_copied_without_resets(album):
+    assert len(os.listdir(os.environ["TMPDIR"])) == 1  # the data directory
+"""
+
+
+def test_patches_regions_and_lasting_servers(tmp_path, monkeypatch):
+    (tmp_path / "scratch").mkdir()
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "scratch"))
+    assert_passes(tmp_path, 4, test_suite=SUITE)
