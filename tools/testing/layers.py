@@ -7,19 +7,23 @@ Restoring compares the data directory with the stack, and touches only the paths
 never follows a symbolic link. A file is copied only if a test has changed it: an unchanged file
 that the next test must not see is moved into its layer, and moved back later. Hard links would not
 do, because tagging an object changes its file in place.
+
+Fixtures often leave mocks for common file functions in place, so this module imports the real
+functions by name.
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import posixpath
 import re
-import shutil
 from collections.abc import Collection, Iterator, Sequence
-from shutil import copy2
-from tempfile import mkdtemp
+from json import dumps, loads
+from os import mkdir, replace
+from os.path import exists
+from secrets import token_hex
+from shutil import copyfileobj, copystat, rmtree
 from typing import Any, NamedTuple
 
 import zs3
@@ -28,6 +32,7 @@ import zs3
 AREAS = (".disks", ".keys", ".meta", ".uploads", ".users", ".versions")
 SETTINGS_PATH = re.compile(r"\.meta/[^/]+/created")
 MANIFEST = "manifest.json"
+real_open = open
 
 
 class Entry(NamedTuple):
@@ -82,15 +87,22 @@ def changed_keys(before: dict[str, Any], after: dict[str, Any]) -> set[str]:
     return {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
 
 
+def copy_file(source: str, target: str) -> None:
+    """Like shutil.copy2, which would call a fixture's mock of open()."""
+    with real_open(source, "rb") as original, real_open(target, "wb") as copy:
+        copyfileobj(original, copy)
+    copystat(source, target)
+
+
 def write_json(path: str, value: object) -> None:
     """Write a file without pathlib, which the fixture that is being saved may have patched."""
-    with open(path, "w", encoding="ascii") as file:
-        file.write(json.dumps(value))
+    with real_open(path, "w", encoding="ascii") as file:
+        file.write(dumps(value))
 
 
 def read_layer(layer: str) -> State:
-    with open(f"{layer}/{MANIFEST}", "rb") as file:
-        tree, skips = json.loads(file.read())
+    with real_open(f"{layer}/{MANIFEST}", "rb") as file:
+        tree, skips = loads(file.read())
     return State({path: Entry(*fields) for path, fields in tree.items()}, skips)
 
 
@@ -155,7 +167,7 @@ class DataDirectory:
         source = f"{self.root}/{path}"
         try:
             self._saved[path] = fingerprint(source), Entry("saved", copy)
-            copy2(source, copy)
+            copy_file(source, copy)
         except FileNotFoundError:  # it was deleted since the scan
             return ABSENT
         return Entry("saved", copy)
@@ -176,16 +188,17 @@ class DataDirectory:
         target = f"{self.root}/{path}"
         self._saved.pop(path, None)
         if entry == DIRECTORY:
-            shutil.rmtree(target, ignore_errors=True)  # an upload may be finishing in it
-        elif entry.kind == "saved" and os.path.exists(entry.value):
-            shutil.move(target, f"{entry.value}.spare")
+            rmtree(target, ignore_errors=True)  # an upload may be finishing in it
+        elif entry.kind == "saved" and exists(entry.value):
+            replace(target, f"{entry.value}.spare")
         elif entry != ABSENT:
             os.unlink(target)
 
     def _create(self, path: str, entry: Entry) -> None:
         target = f"{self.root}/{path}"
         if entry == DIRECTORY:
-            os.makedirs(target, exist_ok=True)
+            with contextlib.suppress(FileExistsError):  # the server has created it
+                mkdir(target)
         elif entry.kind == "link":
             os.symlink(entry.value, target)
         elif entry.kind == "settings":
@@ -193,9 +206,9 @@ class DataDirectory:
             os.utime(target, ns=(entry.created_ns, entry.created_ns))
         elif entry.kind == "saved":
             spare = f"{entry.value}.spare"
-            if not os.path.exists(spare):
-                copy2(entry.value, spare)
-            shutil.move(spare, target)
+            if not exists(spare):
+                copy_file(entry.value, spare)
+            replace(spare, target)
             self._saved[path] = fingerprint(target), entry
 
 
@@ -235,7 +248,8 @@ class Layers:
         skips = dict(after.skips.items() - before.skips.items())
         if not (paths or skips):
             return None
-        layer = mkdtemp(prefix="zs3-layer-", dir=os.path.dirname(self._files.root))
+        layer = f"{os.path.dirname(self._files.root)}/zs3-layer-{token_hex(8)}"
+        mkdir(layer, 0o700)
         tree = {path: after.tree.get(path, ABSENT) for path in paths}
         for number, (path, entry) in enumerate(tree.items()):
             if entry.kind in ("file", "saved"):

@@ -15,7 +15,8 @@ class TestPatches(unittest.TestCase):
     def setUpClass(cls):
         boto3.client("s3").create_bucket(Bucket="photos")
         boto3.client("s3").put_object(Bucket="photos", Key="cat")
-        patches = map(mock.patch, ["tempfile.mkdtemp", "pathlib.Path.open", "shutil.copy2"])
+        names = "tempfile.mkdtemp pathlib.Path.open shutil.copyfile shutil.move os.makedirs"
+        patches = map(mock.patch, names.split())
         for patch in [*patches, mock.patch.dict(os.environ, AWS_DEFAULT_REGION="eu-west-1")]:
             patch.start()
             cls.addClassCleanup(patch.stop)
@@ -25,6 +26,16 @@ class TestPatches(unittest.TestCase):
         boto3.client("s3").delete_object(Bucket="photos", Key="cat")
 
     test_second = test_first
+
+class TestWithoutZs3(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        patch = mock.patch("os.environ.get", return_value="true")
+        patch.start()
+        cls.addClassCleanup(patch.stop)
+
+    def test_it_gets_no_region(self):
+        assert "AWS_REGION" not in os.environ
 
 def test_no_region_is_left():
     assert not {"AWS_REGION", "AWS_DEFAULT_REGION"} & set(os.environ)
@@ -45,4 +56,4 @@ def test_nothing_is_copied_without_resets(album):
 def test_patches_regions_and_lasting_servers(tmp_path, monkeypatch):
     (tmp_path / "scratch").mkdir()
     monkeypatch.setenv("TMPDIR", str(tmp_path / "scratch"))
-    assert_passes(tmp_path, 4, test_suite=SUITE)
+    assert_passes(tmp_path, 5, test_suite=SUITE)
