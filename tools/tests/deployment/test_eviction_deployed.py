@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from support.charts import IMAGE, Refused, container_of, expanded, render, variables_of
-from support.containers import built_image
+from support.containers import Podman, built_image
 from support.docs import read
 from support.walkthroughs import UNSHARE, follow
 
@@ -22,8 +23,14 @@ VALUES = IMAGE | {
 EXPECTED = "builds: 600.0 KiB of 1.0 MiB, no reads, 2 objects evicted"
 
 
-def check_container(options: list[str], command: list[str]) -> None:
-    with built_image() as podman, podman.container(options, command) as server:
+@pytest.fixture(scope="session")
+def podman() -> Iterator[Podman]:
+    with built_image() as podman:
+        yield podman
+
+
+def check_container(podman: Podman, options: list[str], command: list[str]) -> None:
+    with podman.container(options, command) as server:
         server.wait_for()
         server.shell(
             "export HOME=/tmp; mc alias set s3 http://localhost:9000 app app-password;"
@@ -35,19 +42,20 @@ def check_container(options: list[str], command: list[str]) -> None:
 
 
 @pytest.mark.parametrize("command", ["", "server /data"])
-def test_the_image_evicts(command: str) -> None:
+def test_the_image_evicts(podman: Podman, command: str) -> None:
     variables = ("ZS3_EVICT=builds=1M", "MINIO_ROOT_USER=app", "MINIO_ROOT_PASSWORD=app-password")
-    check_container([f"--env={each}" for each in variables], command.split())
+    check_container(podman, [f"--env={each}" for each in variables], command.split())
 
 
 @pytest.mark.skipif(not shutil.which("helm"), reason="helm is not installed")
-def test_the_standalone_charts_container_evicts_and_a_cluster_is_refused() -> None:
+def test_the_standalone_charts_container_evicts_and_a_cluster_is_refused(podman: Podman) -> None:
     with pytest.raises(Refused, match="ZS3_EVICT"):
         render(VALUES | {"replicas": 3})
     resources = render(VALUES)
     variables = variables_of(resources)
     command = [expanded(word, variables) for word in container_of(resources)["args"]]
-    check_container([f"--env={name}={value}" for name, value in variables.items()], command)
+    options = [f"--env={name}={value}" for name, value in variables.items()]
+    check_container(podman, options, command)
 
 
 def test_the_systemd_unit_evicts(tmp_path: Path) -> None:
