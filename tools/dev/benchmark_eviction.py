@@ -32,6 +32,7 @@ BODY = os.urandom(16 * 1024)
 CREDENTIAL = "minioadmin", "minioadmin"
 CONNECTIONS = 8
 DIRECTORY_BYTES = 4096
+IDLE_SECONDS = 3
 START_SECONDS = 600
 
 
@@ -87,6 +88,13 @@ class Server:
         """Return the CPU time of all workers so far."""
         rows = [text.rpartition(")")[2].split() for text in self._worker_files("stat")]
         return sum(int(row[11]) + int(row[12]) for row in rows) / os.sysconf("SC_CLK_TCK")
+
+    def wait_until_idle(self) -> None:
+        """Wait for eviction to finish, so that its cost counts for the uploads that caused it."""
+        previous = 0.0
+        while (current := self.cpu_seconds()) > previous:
+            previous = current
+            time.sleep(IDLE_SECONDS)
 
     def peak_mebibytes(self) -> float:
         """Return the peak resident memory of the largest worker."""
@@ -146,6 +154,8 @@ def compare(servers: Sequence[Server], method: str, numbers: Sequence[int], rate
         ]
     reached = len(numbers) / (time.monotonic() - began)
     print(f"{len(numbers):,} {method}s at {reached:.0f} per second")
+    for server in servers:
+        server.wait_until_idle()
     costs = [1000 * (server.cpu_seconds() - before[server]) / len(numbers) for server in servers]
     print_row("  CPU time per request, ms", costs)
     print_row("  Slowest request, s", [max(job.result() for job in each) for each in jobs])
