@@ -12,7 +12,9 @@ import contextlib
 import ctypes
 import mmap
 import struct
+import threading
 import time
+import weakref
 import zlib
 from collections.abc import Callable
 from os import stat_result
@@ -22,7 +24,7 @@ from zs3 import os, unix_time, warn_once
 ENTRY = struct.Struct("<4sd")  # the CRC of an object key, and a date
 ROW_BYTES = 10 * ENTRY.size  # the latest entry comes first
 ROWS = 2**15  # 327,680 keys in 3.75 MiB
-LAST_UPLOAD = ".."  # this entry has the date of the bucket's last upload. No object has such a key
+LAST_UPLOAD = ".."  # this entry has the second of the last upload. No object has such a key
 MAX_DATE = 2.0**35  # a date after the year 3000 is corrupted
 SLOW_UPLOAD_SECONDS = 1.0  # from the mtime of a file to the end of its flush
 
@@ -66,13 +68,16 @@ class Uses:
 
     def __init__(self, path: str) -> None:
         self._path = path
+        self._file: int | None = None  # each worker opens it for its first write
+        self._file_lock = threading.Lock()  # guards that descriptor and its position
         self._table = mmap.mmap(-1, ROWS * ROW_BYTES)
         with contextlib.suppress(OSError), open(path, "rb") as file:  # the bucket may be new
             file.readinto(self._table)
-        self._last_upload = shared_number()
-        self._last_upload.value = self._recorded(LAST_UPLOAD)
         self.clock = ForwardClock()
-        self.clock.pass_date(self._last_upload.value)
+        if (saved := self._recorded(LAST_UPLOAD)) > unix_time():
+            self.clock.pass_date(saved + 1)
+        self._last_upload = shared_number()
+        self._last_upload.value = self.clock.now()  # at the latest
 
     def last_use(self, key: str, status: stat_result) -> float:
         """Return when an object was last used, given the status of its file."""
@@ -93,9 +98,13 @@ class Uses:
         """Record an upload. The object needs an entry only if its mtime is misleading."""
         self.clock.pass_date(modified)
         now = self.clock.now()
+        is_new_second = int(now) != int(self._last_upload.value) or self._file is None
         self._last_upload.value = now
         is_misleading = self.clock.is_ahead() or now - modified > SLOW_UPLOAD_SECONDS
-        for name in (key, LAST_UPLOAD) if is_misleading else (LAST_UPLOAD,):
+        names = [key] if is_misleading else []
+        if is_new_second:
+            names.append(LAST_UPLOAD)
+        for name in names:
             start, _ = self._record(name, now)
             self._save_row(start)
         if now - unix_time() > SLOW_UPLOAD_SECONDS:
@@ -118,12 +127,12 @@ class Uses:
 
     def _save_row(self, start: int) -> None:
         try:
-            file = open_table(self._path)
-            try:
-                os.lseek(file, start, os.SEEK_SET)
-                os.write(file, self._table[start : start + ROW_BYTES])
-            finally:
-                os.close(file)
+            with self._file_lock:
+                if self._file is None:
+                    self._file = open_table(self._path)
+                    weakref.finalize(self, os.close, self._file)
+                os.lseek(self._file, start, os.SEEK_SET)
+                os.write(self._file, self._table[start : start + ROW_BYTES])
         except OSError as error:
             text = "eviction: cannot write %s, so a restart will forget recent reads: %s"
             warn_once(text, self._path, error.strerror)
@@ -146,9 +155,6 @@ def find_entry(row: bytes, tag: bytes) -> tuple[int, float]:
 
 def open_table(path: str) -> int:
     """Open or create a table's file for writing. Raises OSError."""
-    try:
-        return os.open(path, os.O_WRONLY)
-    except FileNotFoundError:
-        with contextlib.suppress(FileExistsError):  # only the file is missing
-            os.mkdir(os.path.dirname(path))
-        return os.open(path, os.O_WRONLY | os.O_CREAT, 0o666)
+    with contextlib.suppress(FileExistsError):  # makedirs could recreate a removed data directory
+        os.mkdir(os.path.dirname(path))
+    return os.open(path, os.O_WRONLY | os.O_CREAT, 0o666)

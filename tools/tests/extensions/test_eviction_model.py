@@ -51,6 +51,7 @@ class Life:
     def start(self) -> None:
         self.is_left_alone = self.size() > 2 * self.limit
         self.used = dict(self.saved)
+        self.last_upload = next(self.ticks)  # the first read after a start is saved too
         flags = ACL, "--workers=3", f"--evict=clips={self.limit}"
         self.server = Server(*flags, data=self.data, prelude=self.mounts.prelude())
 
