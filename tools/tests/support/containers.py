@@ -121,7 +121,7 @@ def built_image():
             pytest.skip(f"{program} is not installed")
     test_run = os.environ.get("PYTEST_XDIST_TESTRUNUID", str(os.getpid()))
     directory = Path(f"/tmp/zs3-image-{test_run[:12]}")  # Podman limits the length of this path
-    user = directory / "users" / str(os.getpid())
+    user = directory / "users" / os.urandom(8).hex()  # several test files can use the image
     user.mkdir(parents=True)
     podman = Podman(directory)
     try:
