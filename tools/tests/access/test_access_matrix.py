@@ -32,6 +32,7 @@ BACKUP_PATHS = ("/_zs3/blocks/", "/_zs3/key-fingerprint")
 STATUSES = UNSUPPORTED | {"/_zs3/blocks/": 503}  # for those who may ask; no node has that block
 OWN_PATHS = {
     **dict.fromkeys([*HEALTH, "/_zs3/health", "/_zs3/ready", "/_localstack/health"], ANYONE),
+    **dict.fromkeys(["/_localstack/init", "/_localstack/init/ready"], ANYONE),
     **dict.fromkeys(["/_zs3/ping", "/_zs3/peers", "/_zs3/providers/", *UNSUPPORTED], ANYONE),
     **dict.fromkeys([*METRICS, "/_zs3/metrics", "/_zs3/usage"], SCRAPERS),
     **dict.fromkeys(["/_zs3/status", "/_zs3/lost", *BACKUP_PATHS], frozenset(["root"])),
