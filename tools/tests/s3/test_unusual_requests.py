@@ -51,6 +51,16 @@ def test_a_parameter_of_the_other_version_of_ListObjects_is_InvalidArgument(
     disk.request("GET", "/", "continuation-token=").ok()  # of ListBuckets
 
 
+@pytest.mark.parametrize("key", [">>>", "???"])  # their tokens end in "-" and "_"
+def test_a_continuation_token_is_valid_only_in_url_safe_base64(disk: Client, key: str) -> None:
+    for each in (key, "last"):
+        disk.put(each).ok()
+    token = disk.list(max_keys=1).text("NextContinuationToken") or ""
+    assert disk.list(continuation_token=token).texts("Contents/Key") == ["last"]
+    query = {"list-type": 2, "continuation-token": token.replace("-", "+").replace("_", "/")}
+    assert disk.on_bucket("GET", query).error == "InvalidArgument"
+
+
 def test_create_bucket_again_with_another_location_is_BucketAlreadyOwnedByYou(disk: Client) -> None:
     location = "<LocationConstraint>eu-west-1</LocationConstraint>"
     document = f"<CreateBucketConfiguration>{location}</CreateBucketConfiguration>".encode()
