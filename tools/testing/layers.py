@@ -16,14 +16,13 @@ from __future__ import annotations
 
 import contextlib
 import os
-import posixpath
 import re
 from collections.abc import Collection, Iterator, Sequence
 from json import dumps, loads
-from os import mkdir, replace
-from os.path import exists
+from os import access, chmod, mkdir, replace, stat, utime
+from os.path import dirname
 from secrets import token_hex
-from shutil import copyfileobj, copystat, rmtree
+from shutil import copyfileobj, rmtree
 from typing import Any, NamedTuple
 
 import zs3
@@ -65,13 +64,13 @@ class State(NamedTuple):
 
 
 def parents(path: str) -> Iterator[str]:
-    while path := posixpath.dirname(path):
+    while path := dirname(path):
         yield path
 
 
 def fingerprint(path: str) -> tuple[object, ...]:
     """Return a value that changes with a file. Its times alone are too coarse for quick tests."""
-    status = os.stat(path)
+    status = stat(path)
     metadata = b""
     with contextlib.suppress(AttributeError, OSError):  # it has none, or a sidecar file
         metadata = os.getxattr(path, zs3.XATTR)
@@ -88,10 +87,17 @@ def changed_keys(before: dict[str, Any], after: dict[str, Any]) -> set[str]:
 
 
 def copy_file(source: str, target: str) -> None:
-    """Like shutil.copy2, which would call a fixture's mock of open()."""
+    """Like shutil.copy2, which would call a fixture's mock of open() or os.stat()."""
     with real_open(source, "rb") as original, real_open(target, "wb") as copy:
         copyfileobj(original, copy)
-    copystat(source, target)
+    attributes = []
+    with contextlib.suppress(AttributeError, OSError):  # the system has no extended attributes
+        attributes = [name for name in os.listxattr(source) if name.startswith("user.")]
+    for name in attributes:
+        os.setxattr(target, name, os.getxattr(source, name))
+    status = stat(source)
+    utime(target, ns=(status.st_atime_ns, status.st_mtime_ns))
+    chmod(target, status.st_mode)
 
 
 def write_json(path: str, value: object) -> None:
@@ -153,7 +159,8 @@ class DataDirectory:
             if found.is_dir():
                 return DIRECTORY
             if SETTINGS_PATH.fullmatch(path):
-                with contextlib.suppress(zs3.S3Error):  # a test has corrupted the file
+                # A test may have corrupted the file, or replaced open() with a mock.
+                with contextlib.suppress(zs3.S3Error, TypeError):
                     settings = dict(zs3.read_settings(found.path))
                     return Entry("settings", settings, found.stat().st_mtime_ns)
             current = fingerprint(found.path)
@@ -189,7 +196,7 @@ class DataDirectory:
         self._saved.pop(path, None)
         if entry == DIRECTORY:
             rmtree(target, ignore_errors=True)  # an upload may be finishing in it
-        elif entry.kind == "saved" and exists(entry.value):
+        elif entry.kind == "saved" and access(entry.value, os.F_OK):
             replace(target, f"{entry.value}.spare")
         elif entry != ABSENT:
             os.unlink(target)
@@ -203,10 +210,10 @@ class DataDirectory:
             os.symlink(entry.value, target)
         elif entry.kind == "settings":
             write_json(target, entry.value)
-            os.utime(target, ns=(entry.created_ns, entry.created_ns))
+            utime(target, ns=(entry.created_ns, entry.created_ns))
         elif entry.kind == "saved":
             spare = f"{entry.value}.spare"
-            if not exists(spare):
+            if not access(spare, os.F_OK):
                 copy_file(entry.value, spare)
             replace(spare, target)
             self._saved[path] = fingerprint(target), entry
@@ -223,7 +230,7 @@ class Layers:
 
     def are_supported(self) -> bool:
         """Return False on a cluster node, and while pyfakefs hides the data directory."""
-        return bool(self._service.store.local_files) and os.path.isdir(self._files.root)
+        return bool(self._service.store.local_files) and os.access(self._files.root, os.F_OK)
 
     def _state(self) -> State:
         return State(self._files.scan(), dict(self._service.settings.skips))
@@ -248,7 +255,7 @@ class Layers:
         skips = dict(after.skips.items() - before.skips.items())
         if not (paths or skips):
             return None
-        layer = f"{os.path.dirname(self._files.root)}/zs3-layer-{token_hex(8)}"
+        layer = f"{dirname(self._files.root)}/zs3-layer-{token_hex(8)}"
         mkdir(layer, 0o700)
         tree = {path: after.tree.get(path, ABSENT) for path in paths}
         for number, (path, entry) in enumerate(tree.items()):

@@ -57,3 +57,32 @@ def test_patches_regions_and_lasting_servers(tmp_path, monkeypatch):
     (tmp_path / "scratch").mkdir()
     monkeypatch.setenv("TMPDIR", str(tmp_path / "scratch"))
     assert_passes(tmp_path, 5, test_suite=SUITE)
+
+
+LEFT_MOCKED = """
+import contextlib, boto3, pytest
+from unittest import mock
+
+NAMES = "builtins.open os.stat os.utime os.path.dirname os.path.isdir os.path.exists".split()
+
+@pytest.fixture(scope="module", params=NAMES)
+def stored(request):
+    s3 = boto3.client("s3")
+    s3.create_bucket(Bucket="photos")
+    etag = s3.put_object(Bucket="photos", Key="pets/cat", Metadata={"name": "Tom"})["ETag"]
+    with contextlib.ExitStack() as mocks:
+        mocks.enter_context(mock.patch(request.param))
+        yield s3, etag, mocks
+
+@pytest.mark.parametrize("_", range(2))
+def test_the_object_is_whole(stored, _):
+    s3, etag, mocks = stored
+    mocks.close()
+    found = s3.head_object(Bucket="photos", Key="pets/cat")
+    assert (found["ETag"], found["Metadata"]) == (etag, {"name": "Tom"})
+    s3.delete_object(Bucket="photos", Key="pets/cat")
+"""
+
+
+def test_a_fixture_may_store_data_and_then_mock_a_file_function(tmp_path):
+    assert_passes(tmp_path, 12, ini="zs3_autostart = true", test_suite=LEFT_MOCKED)
