@@ -5,6 +5,7 @@ import contextlib
 import hashlib
 import os
 import shutil
+import time
 
 import pytest
 
@@ -131,6 +132,25 @@ def test_a_write_never_takes_an_object_for_absent(tmp_path, point, is_versioned)
                 with disk.going_at(step):
                     status = s3.delete("d").status
                 assert status >= 500 or (status, s3.head("d").status) == (204, 404), step
+
+    with_own_mounts(check)
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_a_disk_that_is_mounted_for_less_than_a_second_is_missed_later(tmp_path, is_new):
+    def check():
+        with contextlib.ExitStack() as stack:
+            _, s3 = serve(stack, tmp_path / "data", bucket="photos")
+            if is_new:
+                s3.on_bucket("DELETE").ok()
+            now = time.monotonic()
+            time.monotonic = lambda: now  # only in this forked process
+            assert s3.on_bucket("GET").status == (404 if is_new else 200)
+            disk = Disk(tmp_path / "disk", tmp_path / "data/photos")
+            s3.put("cat").ok()
+            disk.unmount()
+            now += 2
+            assert s3.on_bucket("GET").status == 503
 
     with_own_mounts(check)
 
