@@ -155,6 +155,24 @@ def test_a_disk_that_is_mounted_for_less_than_a_second_is_missed_later(tmp_path,
     with_own_mounts(check)
 
 
+def test_a_blank_disk_in_fstab_works_as_soon_as_it_covers_a_bucket(tmp_path, monkeypatch):
+    monkeypatch.setattr(zs3, "FSTAB", str(tmp_path / "fstab"))
+    (tmp_path / "fstab").write_text(f"LABEL=usb {tmp_path}/data/photos ext4 nofail 0 2\n")
+    (tmp_path / "data/photos").mkdir(parents=True)
+    (tmp_path / "data/photos/old").touch()
+
+    def check():
+        with contextlib.ExitStack() as stack:
+            _, s3 = serve(stack, tmp_path / "data", bucket="photos")
+            now = time.monotonic()
+            time.monotonic = lambda: now  # only in this forked process
+            s3.get("old").ok()
+            Disk(tmp_path / "disk", tmp_path / "data/photos")
+            s3.put("cat").ok()
+
+    with_own_mounts(check)
+
+
 def backed_up(top):
     """Make a backup. Return its exit status and its files."""
     shutil.rmtree(top / "backups", ignore_errors=True)
