@@ -230,6 +230,7 @@ class Layers:
 
     def are_supported(self) -> bool:
         """Return False on a cluster node, and while pyfakefs hides the data directory."""
+        # The imported access() is the real function, which would not notice pyfakefs.
         return bool(self._service.store.local_files) and os.access(self._files.root, os.F_OK)
 
     def _state(self) -> State:
