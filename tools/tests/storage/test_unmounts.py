@@ -5,7 +5,6 @@ import contextlib
 import hashlib
 import os
 import shutil
-import time
 
 import pytest
 
@@ -13,7 +12,7 @@ import zs3
 from support.flushes import replace_syncfs
 from support.mirror_site import Site, contents, run_command, serve
 from support.mirrors import ENABLED
-from support.unmounts import Disk, with_own_mounts
+from support.unmounts import Disk, StoppedClock, with_own_mounts
 from tools.commands import backup, verify
 
 # A path cannot spell the last two keys, so they are on the data directory's disk.
@@ -79,7 +78,8 @@ def leave_old_copy(disk, bucket):
         pytest.param(True, "disk", marks=SLOW),
     ],
 )
-def test_a_read_is_complete_or_gets_503(tmp_path, point, is_versioned, layout):
+@pytest.mark.parametrize("is_cached", [True, pytest.param(False, marks=SLOW)])
+def test_a_read_is_complete_or_gets_503(tmp_path, point, is_versioned, layout, is_cached):
     def result(s3, request):
         answer = s3.request(*request)
         if request[1] == "/" and answer.status == 200:  # a missing disk hides a creation date
@@ -93,13 +93,14 @@ def test_a_read_is_complete_or_gets_503(tmp_path, point, is_versioned, layout):
         with contextlib.ExitStack() as stack:
             _, s3 = serve(stack, tmp_path / "data", bucket="photos")
             fill(s3, is_versioned)
+            clock = StoppedClock()
             refusals = 0
             for request in reads(s3):
                 wanted = result(s3, request)
                 assert wanted[0] == 200
                 for step in disk.steps():
-                    if layout == "bind mount":
-                        zs3.forget_buckets()  # so the request also examines the disk
+                    if not is_cached:
+                        clock.expire_caches()
                     with disk.going_at(step):
                         found = result(s3, request)
                     assert found == wanted or found[0] == 503, (request, step, found)
@@ -112,24 +113,32 @@ def test_a_read_is_complete_or_gets_503(tmp_path, point, is_versioned, layout):
 
 @each_disk
 @pytest.mark.parametrize("is_versioned", [False, pytest.param(True, marks=SLOW)])
-def test_a_write_never_takes_an_object_for_absent(tmp_path, point, is_versioned):
+@pytest.mark.parametrize("is_cached", [True, pytest.param(False, marks=SLOW)])
+def test_a_write_never_takes_an_object_for_absent(tmp_path, point, is_versioned, is_cached):
     def check():
         disk = Disk(tmp_path / "disk", tmp_path / point)
+        clock = StoppedClock()
+
+        def going_at(step):
+            if not is_cached:
+                clock.expire_caches()
+            return disk.going_at(step)
+
         with contextlib.ExitStack() as stack:
             _, s3 = serve(stack, tmp_path / "data", bucket="photos")
             fill(s3, is_versioned)
             for step in disk.steps():
-                with disk.going_at(step):
+                with going_at(step):
                     assert s3.put("x//1", if_none_match="*").status > 404, step
             for step in disk.steps():
-                with disk.going_at(step):
+                with going_at(step):
                     assert s3.on_key("PUT", "d", "tagging", TAGS).status != 404, step
             for step in disk.steps():
-                with disk.going_at(step):
+                with going_at(step):
                     assert s3.on_bucket("DELETE").status > 404, step
             for step in disk.steps():
                 s3.put("d").ok()
-                with disk.going_at(step):
+                with going_at(step):
                     status = s3.delete("d").status
                 assert status >= 500 or (status, s3.head("d").status) == (204, 404), step
 
@@ -143,13 +152,12 @@ def test_a_disk_that_is_mounted_for_less_than_a_second_is_missed_later(tmp_path,
             _, s3 = serve(stack, tmp_path / "data", bucket="photos")
             if is_new:
                 s3.on_bucket("DELETE").ok()
-            now = time.monotonic()
-            time.monotonic = lambda: now  # only in this forked process
+            clock = StoppedClock()
             assert s3.on_bucket("GET").status == (404 if is_new else 200)
             disk = Disk(tmp_path / "disk", tmp_path / "data/photos")
             s3.put("cat").ok()
             disk.unmount()
-            now += 2
+            clock.expire_caches()
             assert s3.on_bucket("GET").status == 503
 
     with_own_mounts(check)
@@ -164,8 +172,7 @@ def test_a_blank_disk_in_fstab_works_as_soon_as_it_covers_a_bucket(tmp_path, mon
     def check():
         with contextlib.ExitStack() as stack:
             _, s3 = serve(stack, tmp_path / "data", bucket="photos")
-            now = time.monotonic()
-            time.monotonic = lambda: now  # only in this forked process
+            StoppedClock()
             s3.get("old").ok()
             Disk(tmp_path / "disk", tmp_path / "data/photos")
             s3.put("cat").ok()

@@ -8,6 +8,8 @@ import ctypes
 import itertools
 import os
 import sys
+import threading
+import time
 from types import SimpleNamespace
 
 from support.backup_site import in_child, inside
@@ -29,6 +31,17 @@ def with_own_mounts(function):
     assert status == 0, output
 
 
+class StoppedClock:
+    """Decides when the server's caches expire. Use it only within with_own_mounts()."""
+
+    def __init__(self):
+        self.now = time.monotonic()
+        time.monotonic = lambda: self.now
+
+    def expire_caches(self):
+        self.now += 1
+
+
 class Disk:
     """A directory that is mounted at `point`. Use it only within with_own_mounts()."""
 
@@ -38,6 +51,7 @@ class Disk:
         self.point = point
         self.is_mounted = False
         self.events = {}
+        self.lock = threading.RLock()  # keeps a thread from unmounting after going_at() has ended
         self.calls = itertools.count()
         source.mkdir()
         point.mkdir(parents=True, exist_ok=True)
@@ -61,9 +75,10 @@ class Disk:
         places = str(self.point), "/proc/self/mount"
 
         def call(*arguments, **options):
-            is_on_disk = arguments and str(arguments[0]).startswith(places)
-            if is_on_disk and (event := self.events.pop(next(self.calls), None)):
-                event()
+            if arguments and str(arguments[0]).startswith(places):
+                with self.lock:
+                    if event := self.events.pop(next(self.calls), None):
+                        event()
             return function(*arguments, **options)
 
         return call
@@ -76,9 +91,10 @@ class Disk:
         try:
             yield
         finally:
-            self.has_gone = step not in self.events
-            self.events = {}
-            self.mount()
+            with self.lock:
+                self.has_gone = step not in self.events
+                self.events = {}
+                self.mount()
 
     def steps(self, stride=1):
         """Yield the numbers for going_at(), until a block ends before its step."""

@@ -1,0 +1,97 @@
+"""A disk goes at each step of a request, and returns. No cache keeps what it saw in between."""
+
+import contextlib
+import shutil
+import stat
+
+import pytest
+
+from support.mirror_site import serve
+from support.mirrors import ENABLED
+from support.unmounts import Disk, StoppedClock, with_own_mounts
+from support.users import keys_of
+from tools._minio.accounts import User, changing_accounts
+
+with_and_without_old_copy = pytest.mark.parametrize("has_old_copy", [False, True])
+
+
+def copy_below_mount_point(disk):
+    """Leave the disk's present files below its mount point."""
+    disk.unmount()
+    locks = shutil.ignore_patterns(".locks")  # a running server knows its directory by them
+    shutil.copytree(disk.source, disk.point, ignore=locks, dirs_exist_ok=True)
+    disk.mount()
+
+
+def interrupted(disk, send):
+    """Yield each step of the request send(), after the disk has gone at that step and returned."""
+    clock = StoppedClock()
+    for step in disk.steps():
+        clock.expire_caches()
+        with disk.going_at(step):
+            send()
+        yield step
+
+
+@with_and_without_old_copy
+@pytest.mark.parametrize(
+    "first", [("GET", "/photos", "versioning"), ("GET", "/photos/absent"), ("PUT", "/photos/dog")]
+)
+def test_a_bucket_keeps_its_versions(tmp_path, first, has_old_copy):
+    def check():
+        disk = Disk(tmp_path / "disk", tmp_path / "data")
+        with contextlib.ExitStack() as stack:
+            _, s3 = serve(stack, tmp_path / "data", bucket="photos")
+            if has_old_copy:
+                copy_below_mount_point(disk)
+            s3.on_bucket("PUT", "versioning", ENABLED).ok()
+            s3.delete("deleted").ok()
+            s3.put("cat").ok()
+            for step in interrupted(disk, lambda: s3.request(*first)):
+                s3.put("cat").ok()
+                versions = s3.on_bucket("GET", "versions&prefix=cat").ok().texts("Version/Key")
+                assert len(versions) == step + 2
+                assert "x-amz-delete-marker" in s3.head("deleted").headers, step
+
+    with_own_mounts(check)
+
+
+@with_and_without_old_copy
+def test_only_the_current_users_can_sign_in(tmp_path, has_old_copy):
+    def store_only(name):
+        with changing_accounts(str(tmp_path / "data")) as accounts:
+            accounts.users.clear()
+            accounts.users[name] = User(keys_of(name)[2], ["readwrite"])
+
+    def check():
+        disk = Disk(tmp_path / "disk", tmp_path / "data")
+        store_only("revoked")
+        if has_old_copy:
+            copy_below_mount_point(disk)
+        with contextlib.ExitStack() as stack:
+            _, s3 = serve(stack, tmp_path / "data", bucket="photos", extension="users")
+            alice = s3.using(keys_of("alice"))
+            revoked = s3.using(keys_of("revoked"))
+            store_only("alice")
+            for step in interrupted(disk, lambda: alice.on_bucket("GET")):
+                assert revoked.on_bucket("GET").status == 403, step
+                assert alice.on_bucket("GET").status == 200, step
+                store_only("alice")  # so that the next request reads the file again
+
+    with_own_mounts(check)
+
+
+@pytest.mark.parametrize("point", ["data/photos", "data"])
+def test_a_private_bucket_keeps_its_encoded_keys_private(tmp_path, point):
+    def check():
+        disk = Disk(tmp_path / "disk", tmp_path / point)
+        with contextlib.ExitStack() as stack:
+            _, s3 = serve(stack, tmp_path / "data", bucket="photos")
+            (tmp_path / "data/photos").chmod(0o700)
+            for step in interrupted(disk, lambda: s3.put("x//1")):
+                s3.delete("x//1").ok()
+                s3.put("x//1").ok()
+                [file] = (path for path in tmp_path.glob("data/.keys/**/*") if path.is_file())
+                assert not file.stat().st_mode & stat.S_IROTH, step
+
+    with_own_mounts(check)
