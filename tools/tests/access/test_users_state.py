@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import contextlib
 import errno
 import json
@@ -185,3 +186,21 @@ def test_a_read_only_server_has_users_but_does_not_change_them(data):
     with serve(data, "--workers=1", "--read-only") as server:
         assert Admin(server.client()).call("remove-user", accessKey="alice").status >= 400
         server.client(credential=ALICE).service().ok()
+
+
+def test_an_unchanged_file_is_not_read_again(data, monkeypatch):
+    opened = []
+    real_open = open
+
+    def record(path, *arguments, **options):
+        opened.append(path)
+        return real_open(path, *arguments, **options)
+
+    monkeypatch.setattr(builtins, "open", record)
+    with start(data) as server:
+        alice = server.client(aws_access_key_id=ALICE[1], aws_secret_access_key=ALICE[2])
+        alice.list_objects_v2(Bucket="photos")
+        assert accounts_path(str(data)) in opened
+        opened.clear()
+        alice.list_objects_v2(Bucket="photos")
+        assert accounts_path(str(data)) not in opened

@@ -1,6 +1,8 @@
 """A disk goes at each step of a request, and returns. No cache keeps what it saw in between."""
 
 import contextlib
+import json
+import os
 import shutil
 import stat
 
@@ -8,11 +10,12 @@ import pytest
 
 from support.mirror_site import serve
 from support.mirrors import ENABLED
+from support.signatures import READER
 from support.unmounts import Disk, StoppedClock, with_own_mounts
-from support.users import keys_of
-from tools._minio.accounts import User, changing_accounts
+from support.users import deny, keys_of, policy
+from tools._minio.accounts import User, accounts_path, changing_accounts
 
-with_and_without_old_copy = pytest.mark.parametrize("has_old_copy", [False, True])
+each_disk = pytest.mark.parametrize("point", ["data/photos", "data"])
 
 
 def copy_below_mount_point(disk):
@@ -33,7 +36,7 @@ def interrupted(disk, send):
         yield step
 
 
-@with_and_without_old_copy
+@pytest.mark.parametrize("has_old_copy", [False, True])
 @pytest.mark.parametrize(
     "first", [("GET", "/photos", "versioning"), ("GET", "/photos/absent"), ("PUT", "/photos/dog")]
 )
@@ -56,8 +59,39 @@ def test_a_bucket_keeps_its_versions(tmp_path, first, has_old_copy):
     with_own_mounts(check)
 
 
-@with_and_without_old_copy
-def test_only_the_current_users_can_sign_in(tmp_path, has_old_copy):
+def test_versions_that_return_without_the_settings_count_after_a_second(tmp_path):
+    def check():
+        clock = StoppedClock()
+        with contextlib.ExitStack() as stack:
+            _, s3 = serve(stack, tmp_path / "data", bucket="photos")
+            assert s3.on_bucket("GET", "versioning").ok().texts("Status") == []
+            (tmp_path / "data/.versions/photos").mkdir(parents=True)
+            clock.expire_caches()
+            assert s3.on_bucket("GET", "versioning").ok().texts("Status") == ["Enabled"]
+
+    with_own_mounts(check)
+
+
+def test_a_bucket_keeps_its_policy(tmp_path):
+    secrecy = policy(deny("GetObject", "photos/cat") | {"Principal": "*"})
+
+    def check():
+        disk = Disk(tmp_path / "disk", tmp_path / "data")
+        with contextlib.ExitStack() as stack:
+            _, s3 = serve(stack, tmp_path / "data", bucket="photos")
+            copy_below_mount_point(disk)
+            s3.put("cat").ok()
+            s3.on_bucket("PUT", "policy", json.dumps(secrecy).encode()).ok()
+            reader = s3.using(READER)
+            for step in interrupted(disk, lambda: reader.on_bucket("GET")):
+                assert reader.get("cat").status == 403, step
+            reader.on_bucket("GET").ok()
+
+    with_own_mounts(check)
+
+
+@pytest.mark.parametrize("old_copy", [None, "intact", "damaged"])
+def test_only_the_current_users_can_sign_in(tmp_path, old_copy):
     def store_only(name):
         with changing_accounts(str(tmp_path / "data")) as accounts:
             accounts.users.clear()
@@ -66,8 +100,12 @@ def test_only_the_current_users_can_sign_in(tmp_path, has_old_copy):
     def check():
         disk = Disk(tmp_path / "disk", tmp_path / "data")
         store_only("revoked")
-        if has_old_copy:
+        path = accounts_path(str(tmp_path / "data"))
+        if old_copy == "damaged":
+            os.truncate(path, 10)
+        if old_copy:
             copy_below_mount_point(disk)
+        os.unlink(path)
         with contextlib.ExitStack() as stack:
             _, s3 = serve(stack, tmp_path / "data", bucket="photos", extension="users")
             alice = s3.using(keys_of("alice"))
@@ -81,7 +119,7 @@ def test_only_the_current_users_can_sign_in(tmp_path, has_old_copy):
     with_own_mounts(check)
 
 
-@pytest.mark.parametrize("point", ["data/photos", "data"])
+@each_disk
 def test_a_private_bucket_keeps_its_encoded_keys_private(tmp_path, point):
     def check():
         disk = Disk(tmp_path / "disk", tmp_path / point)
@@ -93,5 +131,24 @@ def test_a_private_bucket_keeps_its_encoded_keys_private(tmp_path, point):
                 s3.put("x//1").ok()
                 [file] = (path for path in tmp_path.glob("data/.keys/**/*") if path.is_file())
                 assert not file.stat().st_mode & stat.S_IROTH, step
+
+    with_own_mounts(check)
+
+
+@each_disk
+def test_an_upload_gets_the_group_of_its_directory(tmp_path, point):
+    def check():
+        disk = Disk(tmp_path / "disk", tmp_path / point)
+        with contextlib.ExitStack() as stack:
+            _, s3 = serve(stack, tmp_path / "data", bucket="photos")
+            shared = tmp_path / "data/photos/shared"
+            shared.mkdir()
+            if point == "data":
+                copy_below_mount_point(disk)
+            os.chown(shared, -1, 1234)
+            shared.chmod(0o2775)
+            for step in interrupted(disk, lambda: s3.put("shared/cat")):
+                s3.put(f"shared/{step}").ok()
+                assert (shared / str(step)).stat().st_gid == 1234, step
 
     with_own_mounts(check)
