@@ -204,3 +204,24 @@ def test_an_unchanged_file_is_not_read_again(data, monkeypatch):
         opened.clear()
         alice.list_objects_v2(Bucket="photos")
         assert accounts_path(str(data)) not in opened
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows cannot replace an open file")
+def test_a_key_that_is_revoked_while_the_file_is_read_stops_working(data, monkeypatch):
+    real_open = open
+
+    def open_and_revoke(path, *arguments, **options):
+        file = real_open(path, *arguments, **options)
+        if path == accounts_path(str(data)):
+            monkeypatch.setattr(builtins, "open", real_open)
+            with changing_accounts(str(data)) as accounts:
+                del accounts.users["alice"]
+        return file
+
+    with start(data) as server, contextlib.closing(raw_client(server, credential=ALICE)) as s3:
+        s3.on_bucket("GET").ok()
+        with changing_accounts(str(data)) as accounts:  # so that the server reads the file again
+            accounts.users["bob"] = User(keys_of("bob")[2], [])
+        monkeypatch.setattr(builtins, "open", open_and_revoke)
+        s3.on_bucket("GET")
+        assert s3.on_bucket("GET").status == 403

@@ -152,3 +152,24 @@ def test_an_upload_gets_the_group_of_its_directory(tmp_path, point):
                 assert (shared / str(step)).stat().st_gid == 1234, step
 
     with_own_mounts(check)
+
+
+def test_a_bucket_accepts_uploads_after_its_first_upload_was_interrupted(tmp_path):
+    def check():
+        disk = Disk(tmp_path / "disk", tmp_path / "usb")
+        clock = StoppedClock()
+        with contextlib.ExitStack() as stack:
+            _, s3 = serve(stack, tmp_path / "data")
+            for step in disk.steps():
+                s3.bucket = f"bucket-{step}"  # a server examines each bucket's disk only once
+                disk.unmount()
+                disk.point = tmp_path / "data" / s3.bucket
+                disk.point.mkdir()
+                disk.mount()
+                clock.expire_caches()
+                s3.on_bucket("HEAD").ok()
+                with disk.going_at(step):
+                    s3.put("cat")
+                assert s3.put("cat").status == 200, step
+
+    with_own_mounts(check)

@@ -72,10 +72,9 @@ class Disk:
         self.is_mounted = False
 
     def counted(self, function):
-        places = str(self.point), "/proc/self/mount"
-
         def call(*arguments, **options):
-            if arguments and str(arguments[0]).startswith(places):
+            places = str(self.point), "/proc/self/mount"
+            if any(str(path).startswith(places) for path in arguments[:2]):
                 with self.lock:
                     if event := self.events.pop(next(self.calls), None):
                         event()
