@@ -156,7 +156,11 @@ def test_an_upload_gets_the_group_of_its_directory(tmp_path, point):
 
 def test_a_bucket_accepts_uploads_after_its_first_upload_was_interrupted(tmp_path):
     def check():
+        Disk(tmp_path / "main", tmp_path / "data")
         disk = Disk(tmp_path / "disk", tmp_path / "usb")
+        for number in range(1000):
+            (disk.source / str(number)).mkdir()
+        by_inode = {path.stat().st_ino: path for path in disk.source.iterdir()}
         clock = StoppedClock()
         with contextlib.ExitStack() as stack:
             _, s3 = serve(stack, tmp_path / "data")
@@ -165,11 +169,27 @@ def test_a_bucket_accepts_uploads_after_its_first_upload_was_interrupted(tmp_pat
                 disk.unmount()
                 disk.point = tmp_path / "data" / s3.bucket
                 disk.point.mkdir()
+                # Where possible, only the device number tells the disk from its mount point.
+                disk.source = by_inode.get(disk.point.stat().st_ino, disk.source)
                 disk.mount()
                 clock.expire_caches()
                 s3.on_bucket("HEAD").ok()
                 with disk.going_at(step):
                     s3.put("cat")
                 assert s3.put("cat").status == 200, step
+
+    with_own_mounts(check)
+
+
+def test_later_uploads_do_not_examine_the_disk_again(tmp_path):
+    def check():
+        clock = StoppedClock()
+        with contextlib.ExitStack() as stack:
+            _, s3 = serve(stack, tmp_path / "data", bucket="photos")
+            s3.put("pets/cat").ok()
+            os.utime(tmp_path / "data/photos", (0, 0))
+            clock.expire_caches()
+            s3.put("pets/dog").ok()
+            assert (tmp_path / "data/photos").stat().st_mtime == 0
 
     with_own_mounts(check)
