@@ -21,6 +21,7 @@ from support.sessions import assume_role
 from support.signatures import ADMIN, presign, presign_v2
 from support.uploads import CHUNK_SIGNED, upload
 from support.users import Admin, allow, deny, policy
+from tools._minio.accounts import changing_accounts
 
 READER = ("reader", "frame", "frame-secret")
 CAMERA = ("writer@photos", "camera", "camera-secret")
@@ -60,6 +61,7 @@ def site(server):
             return root
 
         yield SimpleNamespace(
+            data=server.data,
             root=root,
             admin=admin,
             with_policy=with_policy,
@@ -87,10 +89,11 @@ def disabled_user(site):
 
 
 def expired_account(site):
-    account = site.account("job", expiration=zs3.iso_date(time.time() + 1))
-    while (answer := account.get("cat")).status == 200:
-        time.sleep(0.1)
-    return answer
+    account = site.account("job", expiration=zs3.iso_date(time.time() + 3600))
+    account.get("cat").ok()
+    with changing_accounts(str(site.data)) as accounts:  # the API accepts only future dates
+        accounts.service_accounts["job"].expires -= 7200
+    return account.get("cat")
 
 
 def through_proxy(site, path, host):
