@@ -11,11 +11,9 @@ import pytest
 from support.mirror_site import serve
 from support.mirrors import ENABLED
 from support.signatures import READER
-from support.unmounts import Disk, StoppedClock, with_own_mounts
+from support.unmounts import Disk, StoppedClock, each_disk, with_own_mounts
 from support.users import deny, keys_of, policy
 from tools._minio.accounts import User, accounts_path, changing_accounts
-
-each_disk = pytest.mark.parametrize("point", ["data/photos", "data"])
 
 
 def copy_below_mount_point(disk):

@@ -12,7 +12,7 @@ import zs3
 from support.flushes import replace_syncfs
 from support.mirror_site import Site, contents, run_command, serve
 from support.mirrors import ENABLED
-from support.unmounts import Disk, StoppedClock, with_own_mounts
+from support.unmounts import Disk, StoppedClock, each_disk, with_own_mounts
 from tools.commands import backup, verify
 
 # A path cannot spell the last two keys, so they are on the data directory's disk.
@@ -20,7 +20,6 @@ KEYS = ["a/1", "a/2", "b/c/3", "d", "x//1", "x//2"]
 TAGS = b"<Tagging><TagSet><Tag><Key>a</Key><Value>b</Value></Tag></TagSet></Tagging>"
 TAGS_MD5 = base64.b64encode(hashlib.md5(TAGS).digest()).decode()
 SLOW = pytest.mark.slow
-each_disk = pytest.mark.parametrize("point", ["data/photos", "data"])
 pytestmark = pytest.mark.timeout(600)
 
 

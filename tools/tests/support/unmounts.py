@@ -12,6 +12,8 @@ import threading
 import time
 from types import SimpleNamespace
 
+import pytest
+
 from support.backup_site import in_child, inside
 from support.mounts import private_mounts
 
@@ -21,6 +23,8 @@ CALLS = (
     "access", "getxattr", "link", "listdir", "lstat", "mkdir", "open", "readlink", "rename",
     "replace", "rmdir", "scandir", "setxattr", "stat", "statvfs", "unlink", "utime",
 )  # fmt: skip
+
+each_disk = pytest.mark.parametrize("point", ["data/photos", "data"])
 
 
 def with_own_mounts(function):
