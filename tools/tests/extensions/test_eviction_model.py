@@ -154,17 +154,15 @@ class Life:
             and (self.is_left_alone or self.size() <= 0.95 * self.limit)
         )
 
-    def check(self, has_crashed: bool = False) -> None:
+    def check(self) -> None:
         wait_until(self.is_settled)
         stored = self.stored()
         if gone := self.contents.keys() - stored:
             assert not self.is_left_alone
             assert sum(map(len, self.contents.values())) > 0.95 * self.limit
             last = max(gone, key=lambda key: (self.used[key], len(self.contents[key])))
-            newer = {key for key in stored if self.used[key] >= self.used[last]}
-            # A crash can leave any part of a batch undeleted. Even then, `last` had to go.
-            assert newer == stored or has_crashed
-            assert sum(len(self.contents[key]) for key in {last, *newer}) > 0.9 * self.limit
+            assert self.used[last] <= min(self.used[key] for key in stored)
+            assert self.size() + len(self.contents[last]) > 0.9 * self.limit
         self.evicted += len(gone)
         self.contents = {key: self.contents[key] for key in stored}
         assert all((self.bucket / key).read_bytes() == self.contents[key] for key in stored)
@@ -197,7 +195,7 @@ def test_the_bucket_holds_what_the_model_says(tmp_path: Path, seed: int) -> None
             for step in steps:
                 print(step.__name__, life.limit, life.size(), life.is_left_alone)
                 step(life)
-                life.check(has_crashed=step is Life.crash)
+                life.check()
         finally:
             life.server.kill()
     assert life.evicted

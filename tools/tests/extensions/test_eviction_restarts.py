@@ -10,10 +10,28 @@ from pathlib import Path
 
 import pytest
 
-from support.eviction import CLIP, copy_in, serving, upload
+from support.eviction import CLIP, KIB, copy_in, serving, upload
 from support.mirror_site import serve
-from support.servers import wait_until
+from support.servers import CHANGED, wait_until
 from support.steps import record_steps
+
+CRASHING_AFTER_A_DELETION = CHANGED.format("""
+def unlink(path, real=os.unlink, **options):
+    real(path, **options)
+    if os.path.basename(path).startswith("file"):
+        os._exit(1)
+os.unlink = unlink""")
+
+
+def test_a_crash_during_eviction_keeps_the_newer_objects(tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    clips = copy_in(data / "clips", 9)
+    with (
+        serving(data, "--workers=1", prelude=CRASHING_AFTER_A_DELETION) as s3,
+        pytest.raises(ConnectionError),
+    ):
+        s3.put("new", bytes(500 * KIB))  # five clips have to go
+    assert [path for path in clips if not path.exists()] == clips[:1]
 
 
 def test_a_read_is_remembered_if_the_last_upload_was_before_a_restart(tmp_path: Path) -> None:
