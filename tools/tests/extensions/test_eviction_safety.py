@@ -88,16 +88,29 @@ def hold_eviction(request, change, *arguments):
 
 
 @contextlib.contextmanager
-def before_eviction(data: Path, **options: Any) -> Iterator[Client]:
-    """Run the block once old/file00 has been chosen, and then check that this object survives."""
-    paths = copy_in(data / "clips/old", 10)
+def holding_eviction(data: Path, **options: Any) -> Iterator[Client]:
+    """Run the block once old/file00 has been chosen, and then let eviction finish."""
+    copy_in(data / "clips/old", 10)
     (data.parent / "hold.py").write_text(HOLDING_EXTENSION)
     with serving(data, f"--extension={data.parent}/hold.py", **options) as s3:
         wait_until((data.parent / "held").exists)
         yield s3
         (data.parent / "proceed").touch()
         wait_until(lambda: report(s3)["bytes"] < 0.95 * MIB or report(s3)["problems"])
-    assert paths[0].exists()
+
+
+@contextlib.contextmanager
+def before_eviction(data: Path, **options: Any) -> Iterator[Client]:
+    """Like holding_eviction, but then check that old/file00 has survived."""
+    with holding_eviction(data, **options) as s3:
+        yield s3
+    assert (data / "clips/old/file00").exists()
+
+
+def test_nothing_goes_in_place_of_a_file_that_was_deleted_after_the_listing(data: Path) -> None:
+    with holding_eviction(data):
+        (data / "clips/old/file00").unlink()
+    assert len(os.listdir(data / "clips/old")) == 9
 
 
 def test_an_object_that_was_read_after_the_listing_stays(data: Path) -> None:
@@ -195,6 +208,38 @@ def test_newer_objects_do_not_go_in_place_of_undeletable_files(data: Path) -> No
         wait_until(lambda: "Permission denied" in report(s3)["problems"])
         (data / "clips/protected").rename(data / "clips/free")
         wait_until(lambda: not report(s3)["problems"] and len(s3.keys()) == 9)
+
+
+def test_the_warning_names_the_undeletable_file_of_a_batch(data: Path) -> None:
+    oldest = copy_in(data / "clips", 12)[0]
+    os.renames(oldest, data / "clips/protected/oldest")
+    with Server(ACL, "--evict=clips=1M", data=data, prelude=PROTECTING_DISK) as server:
+        assert "'protected/oldest'" in server.wait_for_line("cannot delete")
+
+
+# Each deletion is logged, and uses up the time limit of its batch.
+SLOW_DISK = CHANGED.format("""
+import time
+def delay(event, details):
+    if event == "os.remove" and "/clips/" in str(details[0]):
+        print("deleting", details[0], file=sys.stderr, flush=True)
+        time.monotonic = lambda earlier=time.monotonic: earlier() + zs3.DELETE_SECONDS
+sys.addaudithook(delay)""")
+
+
+def test_a_slow_disk_is_trimmed_in_order_without_a_warning(data: Path) -> None:
+    paths = copy_in(data / "clips", 15)
+    with Server(ACL, "--evict=clips=1M", "--workers=1", data=data, prelude=SLOW_DISK) as server:
+        server.wait_for_line("cannot delete|deleting .*file05")
+    log = "\n".join(server.lines)
+    assert "cannot delete" not in log
+    assert re.findall(r"deleting .*/(\w+)", log) == [path.name for path in paths[:6]]
+
+
+def test_a_batch_that_times_out_without_any_progress_warns(data: Path) -> None:
+    copy_in(data / "clips", 12)
+    with serving(data, prelude=CHANGED.format("zs3.DELETE_SECONDS = -1.0")) as s3:
+        wait_until(lambda: "cannot delete" in report(s3)["problems"])
 
 
 @pytest.mark.slow
