@@ -143,6 +143,31 @@ def test_a_subclass_adds_data_and_a_region_that_end_with_it(monkeypatch):
     assert seen == [["child", "parent", "eu-west-1"]] * 2 + [["parent", "us-west-2"]] * 2
 
 
+def test_a_subclass_can_pass_arguments_to_its_parents_setup():
+    seen = []
+
+    @use_zs3
+    class Base(unittest.TestCase):
+        def test_keys(self):
+            listing = self.zs3_server.client().list_objects_v2(Bucket="photos")
+            seen.extend(each["Key"] for each in listing["Contents"])
+
+    class Parent(Base):
+        @classmethod
+        def setUpClass(cls, bucket="default", key="default"):
+            s3 = current_server().client()
+            s3.create_bucket(Bucket=bucket)
+            s3.put_object(Bucket=bucket, Key=key)
+
+    class Child(Parent):
+        @classmethod
+        def setUpClass(cls):
+            super().setUpClass("photos", key="cat")
+
+    run(Child)
+    assert seen == ["cat"]
+
+
 @pytest.mark.slow
 def test_the_clock_returns_to_where_setup_has_moved_it():
     @use_zs3
