@@ -195,6 +195,7 @@ def test_a_versioned_bucket_warns_and_loses_nothing(data: Path) -> None:
 PROTECTION = """
 def protect(event, details):
     if event == "os.remove" and "/protected/" in str(details[0]):
+        print("refusing", details[0], file=sys.stderr, flush=True)
         raise PermissionError(13, "Permission denied")
 sys.addaudithook(protect)"""
 PROTECTING_DISK = CHANGED.format(PROTECTION)
@@ -215,6 +216,16 @@ def test_the_warning_names_the_undeletable_file_of_a_batch(data: Path) -> None:
     os.renames(oldest, data / "clips/protected/oldest")
     with Server(ACL, "--evict=clips=1M", data=data, prelude=PROTECTING_DISK) as server:
         assert "'protected/oldest'" in server.wait_for_line("cannot delete")
+
+
+def test_an_undeletable_file_is_reported_after_one_attempt(data: Path) -> None:
+    second = copy_in(data / "clips", 12)[1]
+    os.renames(second, data / "clips/protected/second")
+    options = ACL, "--evict=clips=1M", "--workers=1"
+    with Server(*options, data=data, prelude=PROTECTING_DISK) as server:
+        server.wait_for_line("cannot delete")
+    before_warning = "\n".join(server.lines).partition("cannot delete")[0]
+    assert before_warning.count("refusing") == 1
 
 
 # Each deletion is logged, and uses up the time limit of its batch.
