@@ -26,7 +26,7 @@ from pathlib import Path
 VERSION = "{}.{}".format(*sys.version_info)
 PYTHON_ROOT = Path(__file__).resolve().parents[2] / "build/windows" / VERSION
 INSTALL = f"""
-import asyncio, rattler
+import asyncio, os, rattler
 
 async def install():
     platforms = [rattler.Platform(name) for name in ("win-64", "noarch")]
@@ -34,6 +34,7 @@ async def install():
     await rattler.install(packages, "python", platform=platforms[0])
 
 asyncio.run(install())
+os._exit(0)  # rattler's threads can crash Python during a normal shutdown
 """
 PACKAGES = ["boto3", "colorama", "pytest", "pytest-timeout", "pytest-xdist"]
 
