@@ -91,6 +91,7 @@ class Seeds:
                     sent.bucket for sent in requests if sent.operation in ENSURING_OPERATIONS
                 ]
                 if layer := server.call("layers", "save", buckets):
+                    self.end(owner)  # this layer includes a nested recording for the same owner
                     self._living[owner] = Seed(SCOPES.index(scope), layer)
                     self._applied.add(self._living[owner])
                     self.wanted.add(owner)
