@@ -1,6 +1,8 @@
 """Keeps what setUpModule stores with use_zs3 for the decorated classes of its module.
 
-The owner of that seed is the code of setUpModule, which several modules may have imported.
+The pytest plugin does not need this file, because pytest turns setUpModule into a fixture.
+
+The owner of the seed is the code of setUpModule, which several modules may have imported.
 """
 
 from __future__ import annotations

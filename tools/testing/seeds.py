@@ -29,6 +29,7 @@ class Seeds:
 
     def __init__(self) -> None:
         self.wanted: set[object] = set()  # the owners that the current test uses
+        self.setups: list[tuple[object, str]] = []  # pytest's running fixtures, with their scopes
         self._living: dict[object, Seed] = {}  # by owner, oldest first
         self._applied: set[Seed] = set()  # since the last reset; their owners may have ended
         self._recordings = 0

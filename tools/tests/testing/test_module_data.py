@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
 import tempfile
 import types
@@ -9,6 +10,8 @@ import unittest
 
 import pytest
 
+from support.plugin import assert_passes
+from support.servers import HERE
 from tools.testing import current_server, use_zs3
 from tools.testing.shared import SHARED
 
@@ -94,3 +97,65 @@ def test_other_modules_do_not_get_the_data_if_the_runner_skips_cleanups(run_modu
 
     setUpModule()
     assert run_module(None) == [[]] * 4
+
+
+def test_a_setup_with_options_keeps_its_data_within_another_decorator(run_module):
+    @use_zs3(bucket="option")
+    def setUpModule():
+        create("photos")
+
+    assert use_zs3(run_module)(setUpModule, bucket="option") == [["option", "photos"]] * 4
+
+
+WITHOUT_CLEANUPS = """
+import os
+from tools.testing import current_server, use_zs3
+
+@use_zs3
+def setUpModule():
+    os.mkdir(f"{current_server().data_dir}/photos")
+
+setUpModule()
+"""
+
+
+def test_no_files_remain_if_the_runner_skips_cleanups(monkeypatch, tmp_path):
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    subprocess.run([sys.executable, "-c", WITHOUT_CLEANUPS], cwd=HERE, check=True)
+    assert not list(tmp_path.iterdir())
+
+
+WITH_FIXTURE = """
+import unittest, pytest
+from zs3_tools.testing import current_server, use_zs3
+
+@use_zs3
+def store():
+    s3 = current_server().client()
+    assert not s3.list_buckets()["Buckets"]
+    s3.create_bucket(Bucket="photos")
+
+@pytest.fixture(scope="module", autouse=True)
+def photos():
+    store()
+    store()
+
+@use_zs3
+class TestClass(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        assert current_server().client().list_buckets()["Buckets"]
+
+    def test_method(self):
+        self.zs3_server.client().delete_bucket(Bucket="photos")
+
+@use_zs3
+def test_first():
+    current_server().client().delete_bucket(Bucket="photos")
+
+test_second = test_first
+"""
+
+
+def test_a_pytest_fixture_keeps_the_data_of_a_decorated_function(tmp_path):
+    assert_passes(tmp_path, 6, test_a=WITH_FIXTURE, test_b=WITH_FIXTURE)
