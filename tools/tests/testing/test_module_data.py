@@ -159,3 +159,51 @@ test_second = test_first
 
 def test_a_pytest_fixture_keeps_the_data_of_a_decorated_function(tmp_path):
     assert_passes(tmp_path, 6, test_a=WITH_FIXTURE, test_b=WITH_FIXTURE)
+
+
+WITH_SEVERAL_FIXTURES = """
+import os, pytest
+from zs3_tools.testing import current_server, use_zs3
+
+def buckets():
+    return sorted(name for name in os.listdir(current_server().data_dir) if name[0] != ".")
+
+@use_zs3
+def create_first_bucket(name):
+    assert not buckets()
+    current_server().client().create_bucket(Bucket=name)
+
+@pytest.fixture(scope="class")
+def narrow():
+    create_first_bucket("narrow")
+
+@pytest.fixture(scope="module")
+def wide():
+    create_first_bucket("wide")
+
+@pytest.fixture(scope="module")
+def outer(request):
+    request.getfixturevalue("wide")
+
+class TestLateModuleFixture:
+    @use_zs3
+    def test_narrow(self, narrow):
+        assert buckets() == ["narrow"]
+
+    @use_zs3
+    def test_both(self, narrow, outer):
+        assert buckets() == ["narrow", "wide"]
+
+@use_zs3
+def test_on_request(request):
+    assert not buckets()
+    request.getfixturevalue("wide")
+    assert buckets() == ["wide"]
+"""
+
+
+def test_each_pytest_fixture_has_its_own_data_and_leaves_no_files(monkeypatch, tmp_path):
+    (tmp_path / "files").mkdir()
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "files"))
+    assert_passes(tmp_path, 3, test_a=WITH_SEVERAL_FIXTURES)
+    assert not list((tmp_path / "files").iterdir())
