@@ -207,3 +207,56 @@ def test_each_pytest_fixture_has_its_own_data_and_leaves_no_files(monkeypatch, t
     monkeypatch.setenv("TMPDIR", str(tmp_path / "files"))
     assert_passes(tmp_path, 3, test_a=WITH_SEVERAL_FIXTURES)
     assert not list((tmp_path / "files").iterdir())
+
+
+WITH_LATE_FIXTURES = """
+import pytest
+from zs3_tools.testing import current_server, use_zs3
+
+@pytest.fixture(scope="module")
+@use_zs3
+def s3():
+    client = current_server().client()
+    client.create_bucket(Bucket="photos")
+    return client
+
+@pytest.fixture(scope="module")
+@use_zs3
+def cat(s3):
+    s3.put_object(Bucket="photos", Key="cat")
+
+@pytest.fixture(scope="class")
+@use_zs3
+def dog(s3):
+    s3.put_object(Bucket="photos", Key="dog")
+
+@pytest.fixture(scope="session")
+@use_zs3
+def late_session():
+    pass
+
+@pytest.fixture(scope="module")
+@use_zs3
+def late_module():
+    pass
+
+def test_a_fixture_builds_on_another(s3, cat):
+    s3.head_object(Bucket="photos", Key="cat")
+
+def test_a_late_session_fixture(s3, cat, late_session):
+    s3.head_object(Bucket="photos", Key="cat")
+
+class TestWithoutResets:
+    def test_before(self, dog):
+        pass
+
+    def test_store(self, s3, dog, zs3_module_server):
+        s3.create_bucket(Bucket="kept")
+
+    def test_a_late_module_fixture(self, s3, dog, late_module):
+        s3.head_bucket(Bucket="kept")
+"""
+
+
+def test_a_late_pytest_fixture_keeps_the_data_that_a_test_needs(tmp_path):
+    assert_passes(tmp_path, 5, test_a=WITH_LATE_FIXTURES)
