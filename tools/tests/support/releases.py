@@ -31,6 +31,7 @@ EXTENSIONS = {
     "1.12.0": (*SINCE_1_8, "users"),
     "1.13.0": (*SINCE_1_8, "users"),
     "1.14.0": (*SINCE_1_8, "users"),
+    "1.15.0": (*SINCE_1_8, "users", "eviction"),
 }
 
 
