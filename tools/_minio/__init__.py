@@ -4,7 +4,6 @@
     policy/       MinIO's dialect of the policy language
     migration/    copies a volume into a data directory
     server/       MinIO's variables, and the requests that only its clients send
-    accounts.py   the stored users, groups, policies and service accounts
     marks.py      what an import records about its buckets and objects
 
 tools/from_minio.py is generated from commands/import_minio.py and the files that it imports. After

@@ -9,7 +9,7 @@ from typing import Any
 
 import zs3
 
-from ..accounts import Accounts, Group, ServiceAccount, User
+from ..._shared.accounts import Accounts, Group, ServiceAccount, User
 from ..policy.policies import Document, policy_problems
 from ..policy.statements import as_list
 from ..volume.errors import NotCopied

@@ -11,8 +11,8 @@ import re
 
 from zs3 import LOG, Response, S3Error, Settings, parse_names, status_report, unquoted
 
-from ..._minio.accounts import Accounts
 from ..._minio.server.variables import OFF_WORDS, ON_WORDS, WEBHOOK, webhook_url
+from ..._shared.accounts import Accounts
 from ..._shared.event_rules import entry_for
 from .._usage.quota import quota_of
 from .operations import Call, Json, check

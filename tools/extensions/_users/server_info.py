@@ -7,7 +7,7 @@ import time
 
 from zs3 import S3Error, Settings, iso_date, status_report
 
-from ..._minio.accounts import Accounts
+from ..._shared.accounts import Accounts
 from .operations import Call, Json
 
 START_TIME = time.monotonic()

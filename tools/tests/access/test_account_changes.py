@@ -5,7 +5,7 @@ import pytest
 from support.guards import request_by
 from support.stores import raises
 from support.users import allow, policy
-from tools._minio.accounts import Accounts, Group, ServiceAccount, User
+from tools._shared.accounts import Accounts, Group, ServiceAccount, User
 from tools.extensions._users.admin import ROUTES
 from tools.extensions._users.operations import Call
 

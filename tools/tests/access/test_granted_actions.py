@@ -5,9 +5,9 @@ import pytest
 import zs3
 from support.guards import request_by
 from support.stores import stored
-from tools._minio.accounts import Accounts, User
 from tools._minio.policy.decisions import minio_names
 from tools._minio.policy.policies import S3_ACTIONS
+from tools._shared.accounts import Accounts, User
 from tools.extensions._users.admin import ROUTES
 from tools.extensions._users.identities import make_identity
 

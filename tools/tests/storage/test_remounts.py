@@ -13,7 +13,7 @@ from support.mirrors import ENABLED
 from support.signatures import READER
 from support.unmounts import Disk, StoppedClock, each_disk, with_own_mounts
 from support.users import deny, keys_of, policy
-from tools._minio.accounts import User, accounts_path, changing_accounts
+from tools._shared.accounts import User, accounts_path, changing_accounts
 
 
 def copy_below_mount_point(disk):

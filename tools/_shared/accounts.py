@@ -13,7 +13,7 @@ from typing import Any
 
 from zs3 import LOG, Settings, flocked, sha256_hex, sync
 
-from .policy.policies import BUILT_IN_POLICIES, Document
+from .._minio.policy.policies import BUILT_IN_POLICIES, Document
 
 FORMAT = 1
 MAX_REVISIONS = 1000
