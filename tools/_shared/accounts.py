@@ -13,8 +13,7 @@ from typing import Any
 
 from zs3 import LOG, Settings, flocked, sha256_hex, sync
 
-from .._minio.policy.policies import BUILT_IN_POLICIES, Document
-
+Document = dict[str, Any]  # a policy's JSON
 FORMAT = 1
 MAX_REVISIONS = 1000
 
@@ -69,10 +68,6 @@ class Accounts:
     def access_keys(self) -> list[str]:
         """Return the access keys of all users and service accounts."""
         return [*self.users, *self.service_accounts]
-
-    def all_policies(self) -> dict[str, Document]:
-        """Return the stored policies, and the built-in policies that they don't replace."""
-        return BUILT_IN_POLICIES | self.policies
 
     def groups_of(self, user: str) -> dict[str, Group]:
         """Return the groups that have a user as a member."""

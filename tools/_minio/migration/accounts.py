@@ -10,7 +10,7 @@ from typing import Any
 import zs3
 
 from ..._shared.accounts import Accounts, Group, ServiceAccount, User
-from ..policy.policies import Document, policy_problems
+from ..policy.policies import Document, policy_problems, with_built_in
 from ..policy.statements import as_list
 from ..volume.errors import NotCopied
 from ..volume.volume import Volume
@@ -79,7 +79,7 @@ class AccountImport:
                 raise NotCopied(f"its policy {name} cannot be read")
             if name in self.accounts.policies:
                 self.used[f"policy {name}"] = self.accounts.policies[name]
-        known = self.accounts.all_policies()
+        known = with_built_in(self.accounts.policies)
         return [name for name in names if name in known]  # MinIO ignores a deleted policy too
 
     def add_group(self, name: str) -> None:

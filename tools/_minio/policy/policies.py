@@ -79,6 +79,11 @@ BUILT_IN_POLICIES = {
 }
 
 
+def with_built_in(stored: dict[str, Document]) -> dict[str, Document]:
+    """Return the stored policies, and the built-in policies that they don't replace."""
+    return BUILT_IN_POLICIES | stored
+
+
 def with_user_name(statement: Any, patterns: list[str], user: str) -> list[str]:
     """Replace the variables in patterns with a user's name. Raises MalformedPolicy for others."""
     for pattern in patterns:
