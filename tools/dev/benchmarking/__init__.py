@@ -1,1 +1,1 @@
-"""The parts of benchmark.py: load generators, servers, workloads and reports."""
+"""The parts of benchmark.py, and the scripts that measure one subject each."""

@@ -10,22 +10,23 @@ import os
 import pwd
 import re
 import secrets
-import signal
 import string
 import subprocess
 import sys
 import tempfile
 import time
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
+from itertools import chain
 from pathlib import Path
 
 from ports import reserve_port
 from signing import checksum_header, sign_headers, sign_request
 
-from .load import KB, TIMEOUT_SECONDS, Address
+from .launcher import REPOSITORY, Process, sizes_mb
+from .load import TIMEOUT_SECONDS, Address
 
-REPOSITORY = Path(__file__).resolve().parents[3]
 ACCESS = "GK" + secrets.token_hex(12)  # Garage requires these two formats
 SECRET = secrets.token_hex(32)
 CLUSTER_NODES = 3
@@ -132,11 +133,6 @@ def environment(directory: Path) -> dict[str, str]:
     }
 
 
-def sizes_mb(path: Path) -> dict[str, float]:
-    """Return the sizes in a file of /proc, by name."""
-    return {name: int(kb) / KB for name, kb in re.findall(r"(\w+):\s*(\d+) kB", path.read_text())}
-
-
 @dataclass
 class Usage:
     """The sums over all processes of a server. Memory that they share counts for each process."""
@@ -159,7 +155,7 @@ class Server:
         self.name, _, place = argument.partition("=")
         self.credential = (ACCESS, SECRET)
         self.addresses: list[Address] = []
-        self.processes: list[subprocess.Popen[bytes]] = []
+        self.processes: list[Process] = []
         self.is_cluster = self.name.endswith("-cluster")
         self.program: Path | None = None  # the zs3.py, if this is zs3
         if external := re.fullmatch(r"http://([^:/,]+)(?::(\d+))?/?,([^,]*),([^,]*)", place):
@@ -254,23 +250,11 @@ class Server:
             return 0.0
         commands = self.prepare(as_installed)
         began = time.perf_counter()
-        with open(self.data / "log", "ab") as log:
-            for command in commands:
-                process = subprocess.Popen(
-                    command,
-                    cwd=self.data,
-                    env=environment(self.directory),
-                    stdout=log,
-                    stderr=log,
-                    start_new_session=True,
-                )
-                self.processes.append(process)
-        for address in self.addresses:
-            while not self.responds(address):
-                has_exited = any(process.poll() is not None for process in self.processes)
-                if has_exited or time.perf_counter() - began > TIMEOUT_SECONDS:
-                    raise RuntimeError(f"{self.name} did not start: {self.end_of_log()}")
-                time.sleep(0.002)
+        variables = environment(self.directory)
+        for command in commands:
+            self.processes.append(Process(command, self.data / "log", variables, self.data))
+        for process, address in zip(self.processes, self.addresses, strict=True):
+            process.wait_until(partial(self.responds, address), TIMEOUT_SECONDS, 0.002)
         seconds = time.perf_counter() - began
         if self.kind.command == GARAGE:
             self.set_up_garage()
@@ -299,24 +283,14 @@ class Server:
         garage("key", "allow", "--create-bucket", ACCESS)
 
     def end_of_log(self) -> str:
-        if self.kind is EXTERNAL:
-            return ""
-        return (self.data / "log").read_text(errors="replace")[-500:]
+        return self.processes[0].end_of_log() if self.processes else ""  # the nodes share it
 
     def responds(self, address: Address) -> bool:
-        try:
-            return self.ask("GET", "/", address)[0] < 500
-        except OSError:  # the server is not listening yet
-            return False
+        return self.ask("GET", "/", address)[0] < 500
 
     def stop(self) -> None:
-        for number in (signal.SIGTERM, signal.SIGKILL):
-            for process in self.processes:
-                try:
-                    os.killpg(process.pid, number)  # start_new_session made it a group leader
-                    process.wait(10)
-                except (ProcessLookupError, subprocess.TimeoutExpired):
-                    pass  # the group has ended, or gets the next signal
+        for process in self.processes:
+            process.stop()
         self.processes = []
 
     def sign(
@@ -369,27 +343,14 @@ class Server:
                 raise RuntimeError(f"{method} {target} failed: {status} {body[:200]!r}")
             time.sleep(0.1)
 
-    def process_directories(self) -> dict[Path, list[str]]:
-        """Return each process's /proc directory, and the fields after the name in its stat file."""
-        sessions = {str(process.pid) for process in self.processes}
-        directories = {}
-        for directory in Path("/proc").glob("[0-9]*"):
-            with suppress(OSError):  # the process has exited
-                fields = (directory / "stat").read_text().rpartition(")")[2].split()
-                if fields[3] in sessions:  # the state, parent and group come first: see proc(5)
-                    directories[directory] = fields
-        return directories
-
     def usage(self, reset_peak: bool = False) -> Usage:
         """Return the CPU time and memory of the server, which are zero for an external server."""
         usage = Usage()
-        for directory, fields in self.process_directories().items():
-            ticks = int(fields[11]) + int(fields[12])  # in user mode and in the kernel
-            usage.cpu_seconds += ticks / os.sysconf("SC_CLK_TCK")
-            with suppress(OSError):  # the process has exited
-                usage.peak_mb += sizes_mb(directory / "status").get("VmHWM", 0)
-                if reset_peak:
-                    (directory / "clear_refs").write_text("5")
+        for process in self.processes:
+            usage.cpu_seconds += process.cpu_seconds()
+            usage.peak_mb += sum(process.memory_mb("VmHWM"))
+            if reset_peak:
+                process.reset_peaks()
         return usage
 
     def resident_mb(self) -> float:
@@ -400,7 +361,7 @@ class Server:
         """
         anonymous = 0.0
         mapped_files = 0.0
-        for directory in self.process_directories():
+        for directory in chain.from_iterable(map(Process.directories, self.processes)):
             shares = sizes_mb(directory / "smaps_rollup")
             anonymous += shares["Pss_Anon"] + shares["Pss_Shmem"]
             mapped_files = max(mapped_files, sizes_mb(directory / "status")["RssFile"])

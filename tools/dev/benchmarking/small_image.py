@@ -21,13 +21,13 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarking.servers import ACCESS, REPOSITORY, SECRET, sizes_mb
+from benchmarking.launcher import REPOSITORY, Process, sizes_mb
+from benchmarking.servers import ACCESS, SECRET
 from ports import reserve_port
 from signing import sign_headers
 
@@ -93,20 +93,11 @@ def serving(root: Path, program: str) -> Iterator[tuple[Path, int]]:
     port = reserve_port()
     command = ["unshare", f"--root={root}", "--mount-proc", str(PYTHON), program, f"--port={port}"]
     command += ["--host=127.0.0.1", "--data-dir=/data", "--bucket=photos", "--workers=1", "--quiet"]
-    variables = {"PATH": os.environ["PATH"], "ZS3_ACL": f"admin:{ACCESS}:{SECRET}"}
+    variables = {"ZS3_ACL": f"admin:{ACCESS}:{SECRET}"}
     variables["PYTHONDONTWRITEBYTECODE"] = "1"  # as on a read-only root file system
-    with subprocess.Popen(command, env=variables, stderr=subprocess.PIPE, text=True) as process:
-        try:
-            while True:
-                with contextlib.suppress(ConnectionRefusedError):
-                    request(port, "GET", "/")
-                    break
-                if process.poll() is not None:
-                    raise RuntimeError(f"{program} did not start: {process.communicate()[1]}")
-                time.sleep(0.005)
-            yield Path(f"/proc/{process.pid}"), port
-        finally:
-            process.terminate()
+    with Process(command, root.with_suffix(".log"), variables) as process:
+        process.wait_until(lambda: request(port, "GET", "/"), pause_seconds=0.005)
+        yield Path(f"/proc/{process.popen.pid}"), port
 
 
 def measure(root: Path, program: str) -> list[float]:

@@ -18,9 +18,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from .full_listing import run_listings
+from .launcher import REPOSITORY
 from .load import GENERATORS, KB, MB, TIMEOUT_SECONDS, Request, send_with_python
 from .real_client import run_session
-from .servers import EXTERNAL, REPOSITORY, Server
+from .servers import EXTERNAL, Server
 
 SIZES = {"1KB": KB, "16KB": 16 * KB, "64KB": 64 * KB, "1MB": MB, "8MB": 8 * MB, "64MB": 64 * MB}
 LISTED_BUCKETS = {  # (prefixes, keys in each); with one prefix, the keys are at the top level

@@ -216,7 +216,11 @@ def test_a_node_recovers_from_a_write_ahead_log_that_has_filled_its_disk(tmp_pat
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_the_benchmark_of_background_jobs_runs():
-    command = [sys.executable, HERE / "tools/dev/background_jobs.py", "--references=1000"]
+    command = [
+        sys.executable,
+        HERE / "tools/dev/benchmarking/background_jobs.py",
+        "--references=1000",
+    ]
     with private_mounts():  # skips the test where the benchmark cannot mount its disk
         table = subprocess.check_output([*command, "--jobs", "count"], text=True)
     assert "| count | 1,000 |" in table

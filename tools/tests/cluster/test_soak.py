@@ -1,12 +1,12 @@
-"""Every pool has a bound: short runs of tools/dev/soak.py, and the thread pool of a node."""
+"""Every pool has a bound: short runs of benchmarking/soak.py, and the thread pool of a node."""
 
 import sys
 import threading
 
 import pytest
 
-import soak
 import zs3_dist
+from benchmarking import soak
 from support.servers import HERE, wait_until
 
 

@@ -1,6 +1,6 @@
 """Compare the CPU time of tests that use the pytest plugin with tests that use moto's mock_aws.
 
-    python3 tools/dev/benchmark_plugin.py [--rounds=5] [--baseline=DIRECTORY]
+    python3 tools/dev/benchmarking/pytest_plugin.py [--rounds=5] [--baseline=DIRECTORY]
 
 It installs pytest, boto3, moto and this checkout with pip, into a temporary directory. --baseline
 adds a column for another checkout of zs3. The columns take turns, and each figure is a median.
@@ -23,7 +23,7 @@ import tempfile
 import venv
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 TEST_COUNT = 20
 TESTS = f"""
 import boto3, pytest

@@ -1,6 +1,6 @@
 """Compare a full bucket of --evict with a plain bucket, on Linux.
 
-    python3 tools/dev/benchmark_eviction.py --objects=100000
+    python3 tools/dev/benchmarking/eviction.py --objects=100000
 
 Two servers, with two workers each and with flushing, get the same objects in sccache's layout. They
 then get the same requests at the same time, so that a busy machine slows both. The initial objects
@@ -15,7 +15,6 @@ import hashlib
 import http.client
 import json
 import os
-import subprocess
 import sys
 import tempfile
 import time
@@ -24,10 +23,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from benchmarking.launcher import REPOSITORY, Process
 from ports import reserve_port
 from signing import sign_request
 
-ZS3 = Path(__file__).resolve().parents[2] / "zs3.py"
+ZS3 = REPOSITORY / "zs3.py"
 BODY = os.urandom(16 * 1024)
 CREDENTIAL = "minioadmin", "minioadmin"
 CONNECTIONS = 8
@@ -55,9 +57,9 @@ def fill(data: Path, objects: int) -> int:
 class Server:
     """A running zs3."""
 
-    def __init__(self, port: int, pid: int) -> None:
+    def __init__(self, port: int, process: Process) -> None:
         self.port = port
-        self.pid = pid
+        self.process = process
 
     def connect(self) -> contextlib.closing[http.client.HTTPConnection]:
         """Return a connection for a `with` block."""
@@ -80,26 +82,17 @@ class Server:
             report = json.loads(self.request(connection, "GET", "_zs3/status"))
         return dict(report["eviction"]["buckets"]["builds"]) if "eviction" in report else {}
 
-    def _worker_files(self, name: str) -> list[str]:
-        workers = Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split()
-        return [Path(f"/proc/{pid}/{name}").read_text() for pid in workers]
-
-    def cpu_seconds(self) -> float:
-        """Return the CPU time of all workers so far."""
-        rows = [text.rpartition(")")[2].split() for text in self._worker_files("stat")]
-        return sum(int(row[11]) + int(row[12]) for row in rows) / os.sysconf("SC_CLK_TCK")
-
     def wait_until_idle(self) -> None:
         """Wait for eviction to finish, so that its cost counts for the uploads that caused it."""
         previous = 0.0
-        while (current := self.cpu_seconds()) > previous:
+        while (current := self.process.cpu_seconds()) > previous:
             previous = current
             time.sleep(IDLE_SECONDS)
 
     def peak_mebibytes(self) -> float:
         """Return the peak resident memory of the largest worker."""
-        texts = self._worker_files("status")
-        return max(int(text.partition("VmHWM:")[2].split()[0]) for text in texts) / 1024
+        _, *workers = self.process.memory_mb("VmHWM")
+        return max(workers)
 
     def send(self, method: str, numbers: Sequence[int], rate: float) -> float:
         """Send requests on one connection at a rate. Return the seconds of the slowest request."""
@@ -119,20 +112,10 @@ def running(data: Path, *options: str) -> Iterator[Server]:
     """Start a server, and wait for its first listing."""
     port = reserve_port()
     command = [sys.executable, str(ZS3), str(data), f"--port={port}", "--workers=2", "--quiet"]
-    with subprocess.Popen([*command, *options], env={}, stderr=subprocess.DEVNULL) as process:
-        try:
-            server = Server(port, process.pid)
-            deadline = time.monotonic() + START_SECONDS
-            while process.poll() is None and time.monotonic() < deadline:
-                with contextlib.suppress(ConnectionError):  # it is still starting
-                    if server.eviction().get("bytes", 0) is not None:
-                        break
-                time.sleep(0.1)
-            else:
-                raise RuntimeError("the server did not start")
-            yield server
-        finally:
-            process.terminate()
+    with Process([*command, *options], data.with_suffix(".log")) as process:
+        server = Server(port, process)
+        process.wait_until(lambda: server.eviction().get("bytes", 0) is not None, START_SECONDS)
+        yield server
 
 
 def print_row(title: str, values: Sequence[float]) -> None:
@@ -144,7 +127,7 @@ def print_row(title: str, values: Sequence[float]) -> None:
 
 def compare(servers: Sequence[Server], method: str, numbers: Sequence[int], rate: float) -> None:
     """Send the same requests to both servers, and print what they cost."""
-    before = {server: server.cpu_seconds() for server in servers}
+    before = {server: server.process.cpu_seconds() for server in servers}
     shares = [numbers[index::CONNECTIONS] for index in range(CONNECTIONS)]
     began = time.monotonic()
     with ThreadPoolExecutor(len(servers) * CONNECTIONS) as threads:
@@ -156,7 +139,8 @@ def compare(servers: Sequence[Server], method: str, numbers: Sequence[int], rate
     print(f"{len(numbers):,} {method}s at {reached:.0f} per second")
     for server in servers:
         server.wait_until_idle()
-    costs = [1000 * (server.cpu_seconds() - before[server]) / len(numbers) for server in servers]
+    seconds = [server.process.cpu_seconds() - before[server] for server in servers]
+    costs = [1000 * each / len(numbers) for each in seconds]
     print_row("  CPU time per request, ms", costs)
     print_row("  Slowest request, s", [max(job.result() for job in each) for each in jobs])
 
@@ -179,7 +163,7 @@ def main() -> None:
         ):
             servers = plain, evicting
             print(f"{'':32}{'plain':>10}{'--evict':>10}{'ratio':>8}")
-            print_row("CPU time to start, s", [server.cpu_seconds() for server in servers])
+            print_row("CPU time to start, s", [each.process.cpu_seconds() for each in servers])
             compare(servers, "PUT", new, options.rate)
             compare(servers, "GET", new, 10 * options.rate)  # first reads, which cost the most
             print_row("Peak memory of a worker, MiB", [each.peak_mebibytes() for each in servers])

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Check that threads, open files, memory and hidden files stay flat under a mixed load.
 
-    python tools/dev/soak.py cluster                           three nodes, for 20 minutes
-    python tools/dev/soak.py server --python=venv/bin/python   `zs3 server`, on another Python
+    python tools/dev/benchmarking/soak.py cluster   three nodes, for 20 minutes
+    python tools/dev/benchmarking/soak.py server    `zs3 server`; --python chooses another Python
 
 The servers have their default options. In each round, 48 clients begin at the same moment, and
 finally delete what they have stored. The first third of the rounds is the warm-up. Needs Linux.
@@ -16,7 +16,6 @@ import random
 import re
 import signal
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -26,6 +25,9 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from benchmarking.launcher import Process
 from cluster import ROOT, START_SECONDS, Answer, Client, ClusterError, OtherServer, wait_until
 from ports import reserve_port
 
@@ -60,31 +62,21 @@ class Server(OtherServer):
 
     @contextmanager
     def running(self, *command: str) -> Iterator[None]:
-        """Run the command, without the user's ZS3_ and MINIO_ variables."""
-        with self.log.open("wb") as log:
-            environment = {"PATH": os.environ["PATH"], "HOME": str(self.data.parent)}
-            process = subprocess.Popen(
-                command, env=environment, stdout=log, stderr=log, start_new_session=True
-            )
-        self.pid = process.pid
-        try:
+        """Run the command, and wait until the server is healthy."""
+        self.program = Process(command, self.log, {"HOME": str(self.data.parent)})
+        with self.program:
             self.wait_ready()
             yield
-        finally:
-            os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
 
     def usage(self) -> Usage:
         """Measure the process and its workers."""
         paths = [f"{top}/{name}" for top, _, names in os.walk(self.data) for name in names]
         hidden = [path for path in paths if "/." in path.removeprefix(str(self.data))]
-        workers = Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split()
-        processes = [Path(f"/proc/{pid}") for pid in (self.pid, *workers)]
-        pages = sum(int((process / "statm").read_text().split()[1]) for process in processes)
+        processes = self.program.directories()
         return Usage(
             threads=sum(len(os.listdir(process / "task")) for process in processes),
             open_files=sum(len(os.listdir(process / "fd")) for process in processes),
-            memory_mib=pages * os.sysconf("SC_PAGE_SIZE") >> 20,
+            memory_mib=int(sum(self.program.memory_mb("VmRSS"))),
             hidden_files=sum(not EXPECTED_FILES.search(path) for path in hidden),
         )
 

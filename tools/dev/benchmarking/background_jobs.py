@@ -1,16 +1,16 @@
 #!/usr/bin/env python3
 """Measure what each background job of a large cluster node costs the clients that write to it.
 
-    python tools/dev/background_jobs.py                          all jobs, at both sizes
-    python tools/dev/background_jobs.py --blocks-per-object 1    small objects instead of large ones
-    python tools/dev/background_jobs.py --jobs count --modules ../other-checkout
+    python tools/dev/benchmarking/background_jobs.py
+    python tools/dev/benchmarking/background_jobs.py --jobs count --modules ../other-checkout
+
+By default, it measures all jobs at both sizes. `--blocks-per-object 1` chooses small objects.
 
 Each job runs alone, on a new one-node cluster, while eight clients upload objects of 1 KB. The node
 has as many block references as 30 or 300 GB of objects, but its blocks are tiny, and are shared.
 Its disk is a tmpfs with 1 GiB free, where flushes take no time, so the write-ahead log grows as
 quickly as it can. The exit status is 1 if an upload fails, or if the count lets that log reach
-64 MiB. Needs Linux, and `unshare` for a private mount namespace. The table goes to standard output,
-and the nodes log to standard error.
+64 MiB. Needs Linux, and `unshare` for a private mount namespace.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from __future__ import annotations
 import argparse
 import itertools
 import os
-import re
 import shutil
 import signal
 import subprocess
@@ -28,15 +27,17 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2]))  # last, so that --modules comes first
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.append(str(Path(__file__).resolve().parents[3]))  # last, so that --modules comes first
 
 import zs3
 import zs3_dist
-from cluster import ROOT, START_SECONDS, Client, ClusterError, OtherServer, mount
+from benchmarking.launcher import Process
+from cluster import ROOT, Client, ClusterError, OtherServer, mount
 from ports import reserve_port
 
 MIB = 1 << 20
@@ -142,39 +143,28 @@ def serve() -> None:
 class Node:
     """A process that runs `serve`."""
 
-    def __init__(self, data: Path, modules: Path) -> None:
+    def __init__(self, data: Path, modules: Path, log: Path) -> None:
         port = reserve_port()
         self.modules = modules
         self.server = OtherServer(0, f"http://127.0.0.1:{port}")
         self.flags = [f"--port={port}", f"--data-dir={data}"]
         command = [sys.executable, "-c", "import background_jobs; background_jobs.serve()"]
         command += ["--distributed", "--host=127.0.0.1", "--quiet", "--gc-grace=1", *self.flags]
-        self.process = subprocess.Popen(
-            command,
-            cwd=modules,
-            env=os.environ | {"PYTHONPATH": str(Path(__file__).resolve().parent)},
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-
-    def close(self) -> None:
-        self.process.terminate()
-        self.process.communicate(timeout=START_SECONDS)
+        variables = {"PYTHONPATH": str(Path(__file__).resolve().parent)}
+        self.process = Process(command, log, variables, modules, has_pipes=True)
 
     def run(self, job: str) -> int:
         """Run a job to its end. Return the peak memory of the node, plus any command's."""
-        process = Path(f"/proc/{self.process.pid}")
-        (process / "clear_refs").write_text("5")  # forget the earlier peak
+        self.process.reset_peaks()
         command_kib = 0
         if job == "backup":
             command_kib = self.back_up()
         else:
-            print(job, file=self.process.stdin, flush=True)
-            if not self.process.stdout or self.process.stdout.readline() != "done\n":
-                raise ClusterError(f"the job {job} has failed")
-        [node_kib] = re.findall(r"VmHWM:\s*(\d+)", (process / "status").read_text())
-        return (int(node_kib) + command_kib) << 10
+            pipes = self.process.popen
+            print(job, file=pipes.stdin, flush=True)
+            if not pipes.stdout or pipes.stdout.readline() != "done\n":
+                raise ClusterError(f"the job {job} has failed: {self.process.end_of_log()}")
+        return int(sum(self.process.memory_mb("VmHWM")) * MIB) + command_kib * 1024
 
     def back_up(self) -> int:
         """Run `zs3 backup`, and return its peak memory in KiB."""
@@ -189,9 +179,11 @@ class Node:
 
 @contextmanager
 def running(data: Path, modules: Path) -> Iterator[Node]:
-    with closing(Node(data, modules)) as node:
-        Client(node.server).retry("PUT", "/bucket")
-        yield node
+    with tempfile.TemporaryDirectory(prefix="zs3-log-") as logs:
+        node = Node(data, modules, Path(logs, "node.log"))
+        with node.process:
+            Client(node.server).retry("PUT", "/bucket")
+            yield node
 
 
 @dataclass
