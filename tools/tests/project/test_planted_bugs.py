@@ -1,10 +1,12 @@
-"""The table of guarantees fits the manual and the code. .ci/run also plants its bugs."""
+"""The table of guarantees fits the manual and the code. .ci/platforms plants its bugs."""
 
 import re
+import subprocess
+import sys
 
 import pytest
 
-from planted_bugs import rows
+from planted_bugs import rows, sources
 from planted_bugs.table import TABLE
 from support.docs import read
 from support.servers import HERE
@@ -29,3 +31,32 @@ def test_an_outdated_row_is_reported_with_its_line_and_the_closest_text():
     assert row.test in report
     file, line = report.split(":")[:2]
     assert row.rule in (HERE / file).read_text(encoding="utf-8").splitlines()[int(line) - 1]
+
+
+@pytest.mark.slow
+def test_only_new_rows_and_rows_with_a_changed_function_or_test_are_selected(tmp_path):
+    sources.copy_project(tmp_path)
+    git = ["git", "-C", tmp_path, "-c", "user.name=Test", "-c", "user.email=test@example.com"]
+    for arguments in ["init"], ["add", "."], ["commit", "--message=Begin"]:
+        subprocess.run([*git, *arguments], check=True, capture_output=True)
+    by_function, by_test, reworded = (TABLE[title][0] for title in list(TABLE)[1:4])
+
+    def replace(file, old, new):
+        path = tmp_path / file
+        path.write_text(path.read_text("utf-8").replace(old, new, 1), "utf-8")
+
+    file, name = rows.place_of(by_function)
+    replace(file, sources.text_of(file, name), f"{sources.text_of(file, name)[:-1]}  # new\n")
+    replace(rows.test_of(by_test)[0], "import ", "import  ")
+    replace(rows.TABLE_FILE, reworded.rule, "Reworded")
+    program = """if True:
+        from planted_bugs import changes, rows
+        print(*(at for at, row in enumerate(rows.ROWS) if changes.has_changed(row, "HEAD")))"""
+    output = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path / "tools/dev")
+    assert [rows.ROWS[int(at)] for at in output.split()] == [
+        row
+        for row in rows.ROWS
+        if row == reworded
+        or row.function == by_function.function
+        or rows.test_of(row)[0] == rows.test_of(by_test)[0]
+    ]
