@@ -5,19 +5,26 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}  # a push spares the daily run
   cancel-in-progress: true
 
 jobs:
   everything:
-    name: All checks on Linux
+    name: .ci/${{ matrix.script }}
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: ${{ matrix.script == 'run' && 60 || 300 }}
+    strategy:
+      fail-fast: false
+      matrix:  # a change gets .ci/run, and the daily run gets both scripts
+        script: ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '["run"]' || '["run", "platforms"]') }}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -36,7 +43,12 @@ jobs:
           chmod o+x "$HOME"
           sudo apt-get update -qq
           sudo apt-get install -qq debian-archive-keyring  # for the base of the image
-      - run: sudo env CI=true "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" bash .ci/run
+      - if: matrix.script == 'run'
+        env:
+          BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
+        run: sudo env CI=true "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" bash .ci/run "$BASE"
+      - if: matrix.script == 'platforms'
+        run: sudo env CI=true "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" bash .ci/platforms
 
   chart:
     name: The Helm chart in Kubernetes

@@ -121,7 +121,7 @@ def test_markdown_has_medians_and_puts_clusters_in_rows_of_their_own():
     assert lines[3] == "| Three nodes, GET 1 KB, 50 connections | requests/s | 60.0 |  |  |"
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -139,7 +139,7 @@ def test_a_bad_argument_is_reported_before_anything_runs(arguments, message):
     assert message in done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @each_generator
 def test_benchmark_prints_the_ratios_of_two_versions(generator):
     workloads = "objects 1KB c8*,list 2K c1,bytecodes"
@@ -151,7 +151,7 @@ def test_benchmark_prints_the_ratios_of_two_versions(generator):
     assert re.search(r"\nLIST +- .* 1 ±0% +-\n", ratios)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_order_of_the_names_favors_neither_of_two_equal_servers():
     done = benchmark("zs3", OLD, "--workloads=objects 1KB c1")
     assert re.findall(r"(?m)^round .* (\w+)$", done.stderr) == ["zs3", "old", "old", "zs3"]
@@ -160,7 +160,7 @@ def test_the_order_of_the_names_favors_neither_of_two_equal_servers():
     assert first == pytest.approx(second, rel=0.03)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_comparison_has_the_same_rows_in_its_table_and_its_chart(tmp_path):
     chart = tmp_path / "chart.svg"
     options = ["--workloads=comparison", "--markdown", f"--picture={chart}"]
@@ -188,7 +188,7 @@ def test_the_comparison_has_the_same_rows_in_its_table_and_its_chart(tmp_path):
     assert re.search(r"\n- zs3 \(zs3 [\d.]+\): flushes each write", output)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "name",
     [
@@ -201,7 +201,7 @@ def test_another_server_is_set_up_and_measured(name):
     assert re.search(r"\nLIST 100 c8 +\d", output_of(name, "--workloads=list 100 c8"))
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.skipif(not shutil.which("mc"), reason="MinIO's client is not installed")
 def test_benchmark_times_a_session_with_a_real_client():
     output = output_of("zs3-fsync", "--workloads=mc 64MB")
@@ -210,14 +210,14 @@ def test_benchmark_times_a_session_with_a_real_client():
     assert "flushes each write" in output
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_benchmark_times_a_full_listing_in_both_states():
     output = output_of("zs3-no-fsync", "--workloads=listing 2K-uploads")
     for state in ("idle", "in use"):
         assert re.search(rf"\nLISTING 2K-uploads {state} +[\d.]+ ±0%\n", output)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_ctrl_c_cleans_up_without_a_traceback(tmp_path):
     with subprocess.Popen(
         [sys.executable, HERE / "benchmark.py", "--seconds=0.5", "--workloads=list 100 c8", "zs3"],

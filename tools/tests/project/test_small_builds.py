@@ -1,6 +1,6 @@
 """The small build and the appliance guide's build are servers that ordinary clients can use.
 
-.ci/run also runs tools/dev/compat.py against both."""
+.ci/platforms also runs tools/dev/compat.py against both."""
 
 import contextlib
 import shlex

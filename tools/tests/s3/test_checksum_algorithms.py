@@ -109,7 +109,7 @@ def test_without_awscrt_a_crc_is_zs3s_own(algorithm: str, without_awscrt: None) 
     assert zs3.crc_function(algorithm) is zs3.CRCS[algorithm]
 
 
-@pytest.mark.parametrize("judge", ["zs3", "awscrt"])  # .ci/run installs awscrt for this test
+@pytest.mark.parametrize("judge", ["zs3", "awscrt"])  # .ci/platforms installs awscrt for it
 @pytest.mark.parametrize("algorithm", ["CRC32C", "CRC64NVME"])
 def test_the_crc_of_a_body_in_any_pieces_equals_the_crc_of_the_whole(
     algorithm: str, judge: str, request: pytest.FixtureRequest

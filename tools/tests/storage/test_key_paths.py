@@ -1,6 +1,6 @@
 """Two keys never share a file, and no name leaves its bucket, whoever passes it to the store.
 
-The tests call the store directly, with generated names. .ci/run also runs them under Wine."""
+The tests call the store directly, with generated names. .ci/platforms also runs them under Wine."""
 
 from __future__ import annotations
 
