@@ -40,9 +40,13 @@ import locale, os, sys
 
 encodings = sys.getfilesystemencoding(), locale.getpreferredencoding(False).lower()
 if encodings != ("utf-8", "utf-8") and sys.version_info >= (3, 10) and os.name == "posix":
-    os.execv(sys.executable, [sys.executable, "-X", "utf8", *sys.orig_argv[1:]])
+    python = sys.executable or sys.orig_argv[0]  # without PATH, Python may not know where it is
+    os.execvp(python, [python, "-X", "utf8", *sys.orig_argv[1:]])
 
-import zs3
+try:
+    import zs3
+except ImportError as error:
+    sys.exit(f"zs3: {error}")
 
 zs3.exit_with(zs3.main())
 """
@@ -109,7 +113,7 @@ def bytecode(sources: Sources) -> Sources:
     names = sorted(name for name in sources if name.endswith(".py"))
     modules = [(f"zs3.pyz/{name}".encode(), sources[name]) for name in names]
     done = subprocess.run(
-        [sys.executable, "-S", "-X", "utf8", "-c", COMPILER],
+        [zs3.PYTHON, "-S", "-X", "utf8", "-c", COMPILER],
         input=marshal.dumps(modules),
         stdout=subprocess.PIPE,
         env=os.environ | {"PYTHONHASHSEED": "0"},
@@ -166,6 +170,9 @@ def main(arguments: list[str]) -> int:
     for name in extensions:
         if name not in zs3.BUNDLED_EXTENSIONS:
             parser.error(f"there is no extension {name!r}: use {', '.join(zs3.BUNDLED_EXTENSIONS)}")
+    if __file__.endswith(".pyc"):
+        print("zs3 bundle: this installation has only bytecode. Use a clone.", file=sys.stderr)
+        return 1
     output = zs3.parse_path(options.output)
     try:
         write_bundle(collect(extensions), output)

@@ -18,6 +18,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+from private_apt import private_apt
+
 ROOT = Path(__file__).resolve().parents[2] / "build/arm"
 PACKAGES = ["blake3", "boto3", "pytest", "pytest-timeout"]
 LAUNCHER_PATH = "usr/bin/emulated-python"
@@ -30,18 +32,8 @@ exec qemu-arm-static -L "${0%/*}/../.." -0 "$0" "${0%/*}/python3" "$@"
 def unpack_python(root: Path) -> None:
     """Unpack Python and the packages that it depends on. The machine's own packages stay as is."""
     with tempfile.TemporaryDirectory() as state:
-        for name in ("lists/partial", "archives/partial"):
-            Path(state, name).mkdir(parents=True)
-        Path(state, "status").touch()
-        settings = {
-            "APT::Architecture": "armhf",
-            "APT::Architectures": "armhf",
-            "Dir::State::status": f"{state}/status",
-            "Dir::State::Lists": f"{state}/lists",
-            "Dir::Cache": state,
-        }
-        apt = ["apt-get", "-qq", *(f"--option={name}={text}" for name, text in settings.items())]
-        subprocess.run([*apt, "update"], check=True)
+        settings = {"APT::Architecture": "armhf", "APT::Architectures": "armhf"}
+        apt = private_apt(Path(state), settings)
         download = ["install", "--download-only", "--no-install-recommends", "python3"]
         subprocess.run([*apt, *download], check=True)
         for package in Path(state, "archives").glob("*.deb"):

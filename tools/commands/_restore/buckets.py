@@ -9,7 +9,6 @@ import errno
 import functools
 import itertools
 import queue
-import threading
 import time
 from collections.abc import Iterator, Mapping
 
@@ -41,7 +40,7 @@ class Restore:
         self._stop_reason = ""
         self._keys: queue.Queue[KeyJob | None] = queue.Queue(options.jobs * 4)
         for _ in range(options.jobs):
-            threading.Thread(target=self._work, daemon=True).start()
+            zs3.start_thread(self._work)
 
     def close(self) -> None:
         """Let the idle threads exit, without waiting for the others."""

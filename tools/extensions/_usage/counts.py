@@ -29,6 +29,7 @@ from zs3 import (
     flocked,
     is_bucket_name,
     shared_value,
+    start_thread,
     versions_in,
     warn_once,
 )
@@ -273,7 +274,7 @@ class BucketCounter:
         with self._lock:
             if self._refreshed is None or self._refreshed.is_set():
                 event = threading.Event()
-                threading.Thread(target=self._refresh, args=(service, event), daemon=True).start()
+                start_thread(self._refresh, service, event)
                 self._refreshed = event
                 self._refresh_deadline = time.monotonic() + MAX_WAIT_SECONDS
             refreshed = self._refreshed

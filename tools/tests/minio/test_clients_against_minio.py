@@ -13,10 +13,11 @@ from urllib.parse import unquote_plus
 import pytest
 
 from support.boto import client, error_of
-from support.minio_clients import admin_client, admin_error, running_zs3, s3_client, webhook
+from support.minio_clients import admin_client, admin_error, running_zs3, s3_client
 from support.real_minio import SECRET, needs_minio, running_minio
 from support.servers import HERE, wait_until
 from support.users import allow, policy
+from support.webhooks import webhook
 
 pytestmark = [pytest.mark.slow, needs_minio, pytest.mark.timeout(600)]
 

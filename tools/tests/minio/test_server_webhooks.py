@@ -11,9 +11,10 @@ import trustme
 
 import zs3
 from support.boto import client
-from support.minio_clients import running_zs3, webhook
+from support.minio_clients import running_zs3
 from support.real_minio import SECRET
 from support.servers import wait_until
+from support.webhooks import webhook
 
 FOR_MINIO = "arn:minio:sqs::app:webhook"
 FOR_AWS = "arn:aws:sqs:us-east-1:000000000000:app"

@@ -284,6 +284,25 @@ def test_a_request_of_ambiguous_length_closes_the_connection(disk: Client, what:
     assert disk.keys() == []
 
 
+@pytest.mark.parametrize(
+    "pieces",
+    [
+        [b"GET /_zs3/ready HTTP/1.0\n\n"],
+        [b"GET /_zs3/ready HTTP/1.0\n"],
+        [b"GET /_zs3/ready HTTP/1.1\r\nhost: localhost\r\n", b"\n"],
+        [b"GET /_zs3/ready HTTP/1.1\r\nhost: localhost\n\r\n"],
+    ],
+)
+def test_a_head_with_a_bare_line_feed_is_rejected_without_waiting_for_more(
+    disk: Client, pieces: list[bytes]
+) -> None:
+    with disk.connect() as connection:
+        for piece in pieces:
+            connection.send(piece)
+        answer = connection.answer()
+        assert answer.error == "InvalidRequest" and b"CRLF" in answer.body
+
+
 BAD_REQUESTS = {
     "nothing but a word": b"HELLO\r\n\r\n",
     "HTTP/0.9": b"GET /\r\n\r\n",

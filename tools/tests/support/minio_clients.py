@@ -1,11 +1,8 @@
-"""MinIO's Python clients, and a webhook, for tests of `zs3 server` and of the real MinIO."""
+"""MinIO's Python clients, for tests of `zs3 server` and of the real MinIO."""
 
 from __future__ import annotations
 
-import contextlib
-import http.server
 import json
-import threading
 
 from minio import Minio, MinioAdmin
 from minio.credentials import StaticProvider
@@ -42,27 +39,3 @@ def admin_error(call, *arguments, **options):
         fields = json.loads(body)
         return int(status), fields["Code"], fields["Message"]
     return None
-
-
-@contextlib.contextmanager
-def webhook(context=None):
-    """Yield a URL, and the list of the JSON documents that are posted to it."""
-    documents = []
-
-    class Handler(http.server.BaseHTTPRequestHandler):
-        def do_POST(self):
-            if body := self.rfile.read(int(self.headers.get("Content-Length", 0))):
-                documents.append(json.loads(body))
-            self.send_response_only(200)
-            self.end_headers()
-
-        do_HEAD = do_POST
-
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as receiver:
-        if context:
-            receiver.socket = context.wrap_socket(receiver.socket, server_side=True)
-        threading.Thread(target=receiver.serve_forever, args=(0.02,), daemon=True).start()
-        try:
-            yield f"http{'s' if context else ''}://127.0.0.1:{receiver.server_port}/hook", documents
-        finally:
-            receiver.shutdown()
