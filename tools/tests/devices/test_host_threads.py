@@ -27,7 +27,7 @@ def test_a_running_server_keeps_the_programs_size_of_stack(chosen):
     earlier = threading.stack_size(chosen)
     try:
         with zs3.start(acl=":".join(ADMIN), bucket="photos") as server:
-            with contextlib.closing(Client([server.port], "photos")) as s3:
+            with contextlib.closing(Client([int(server.url.rpartition(":")[2])], "photos")) as s3:
                 s3.multipart("cat", [b"meow"]).ok()
             with ThreadPoolExecutor(1) as thread:
                 size = thread.submit(own_stack_bytes).result()
