@@ -11,7 +11,7 @@ import threading
 import time
 import weakref
 from bisect import bisect_left
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 from zs3 import Request, Response, S3Error, Settings, fcntl, find_route, flocked, operation_name
 
@@ -72,8 +72,10 @@ class RequestCounters:
         self._values = memoryview(memory).cast("d")
         self._rows: dict[str, int] = {}  # by operation
         self._slot: int | None = None
+        self._own: dict[str, memoryview[float]] = {}  # by operation: the counters in this slot
         self._slot_lock: flocked | None = None  # keeps other workers from taking the slot
-        self._in_progress: dict[int, weakref.finalize[..., Request]] = {}  # by id() of the request
+        # By id() of the request: its counters, and a weak reference that calls _end().
+        self._in_progress: dict[int, tuple[memoryview[float], object]] = {}
         # Guards this worker's slot. It is reentrant, because the garbage collector calls _end().
         self._lock = threading.RLock()
 
@@ -82,11 +84,12 @@ class RequestCounters:
 
         If the client disconnects, there is no response, and the request ends when Python frees it.
         """
-        operation = operation_of(request)
-        self._add(request.settings, operation, {IN_PROGRESS: 1})
-        self._in_progress[id(request)] = weakref.finalize(
-            request, self._end, id(request), request.settings, operation
-        )
+        key = id(request)
+        if key not in self._in_progress:
+            counters = self._counters_for(request)
+            with self._lock:
+                counters[IN_PROGRESS] += 1
+            self._in_progress[key] = counters, weakref.ref(request, lambda _: self._end(key))
 
     def count_response(self, request: Request, response: Response) -> None:
         """Count a request whose response is about to be sent."""
@@ -95,23 +98,23 @@ class RequestCounters:
         if not received and request.wire.ended:  # a presigned POST reads the connection directly
             received = request.wire.declared or 0
         bound = bisect_left(BOUNDS_SECONDS, time.monotonic() - request.began)
-        amounts = {
-            TOTAL: 1,
-            CLIENT_ERRORS: 400 <= response.status < 500,
-            SERVER_ERRORS: response.status >= 500,
-            RECEIVED_BYTES: received,
-            len(COUNTERS) + bound: 1,
-        }
-        self._add(request.settings, operation_of(request), amounts)
+        counters = self._counters_for(request)
+        with self._lock:
+            counters[TOTAL] += 1
+            counters[RECEIVED_BYTES] += received
+            counters[len(COUNTERS) + bound] += 1
+            if response.status >= 400:
+                counters[CLIENT_ERRORS if response.status < 500 else SERVER_ERRORS] += 1
 
     def count_sent(self, request: Request, length: int) -> None:
         """Count the bytes of a response that has been sent."""
-        self._add(request.settings, operation_of(request), {SENT_BYTES: length})
+        counters = self._counters_for(request)
+        with self._lock:
+            counters[SENT_BYTES] += length
 
     def finish(self, request: Request) -> None:
         """Stop counting a request as in progress."""
-        if end := self._in_progress.get(id(request)):
-            end()
+        self._end(id(request))
 
     def families(self, settings: Settings) -> Iterator[Family]:
         """Yield the totals of all workers."""
@@ -143,19 +146,23 @@ class RequestCounters:
             self._rows = {name: row for row, name in enumerate(ordered)}
         return self._rows
 
-    def _end(self, request_id: int, settings: Settings, operation: str) -> None:
-        self._in_progress.pop(request_id, None)
-        self._add(settings, operation, {IN_PROGRESS: -1})
+    def _end(self, request_id: int) -> None:
+        if request_id in self._in_progress:
+            counters, _ = self._in_progress.pop(request_id)
+            with self._lock:
+                counters[IN_PROGRESS] -= 1
 
-    def _add(self, settings: Settings, operation: str, amounts: Mapping[int, float]) -> None:
-        """Add to an operation's counters. `amounts` is indexed by column."""
-        rows = self._rows_for(settings)
-        first = rows.get(operation, rows[OTHER]) * COLUMNS
-        with self._lock:
-            if self._slot is None:
-                self._slot = self._take_slot(settings)
-            for column, amount in amounts.items():
-                self._values[(first + column) * MAX_WORKERS + self._slot] += amount
+    def _counters_for(self, request: Request) -> memoryview[float]:
+        """Return this worker's counters for a request's operation, indexed by column."""
+        operation = operation_of(request)
+        if operation not in self._own:
+            rows = self._rows_for(request.settings)
+            with self._lock:
+                if self._slot is None:
+                    self._slot = self._take_slot(request.settings)
+            first = rows.get(operation, rows[OTHER]) * COLUMNS * MAX_WORKERS + self._slot
+            self._own[operation] = self._values[first::MAX_WORKERS][:COLUMNS]
+        return self._own[operation]
 
     def _take_slot(self, settings: Settings) -> int:
         """Return a slot that no other running worker uses.
