@@ -1,0 +1,147 @@
+"""Version listings agree with a model, although they use a cache and take no locks."""
+
+import contextlib
+import random
+import sys
+import threading
+import time
+from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from support.servers import ACL, CHANGED, Server
+from support.versions import Row, delete, id_of, set_versioning, versions
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs extended attributes")
+
+SETTLING_SECONDS = 0.02  # in place of two seconds. It is longer than a tick of the kernel's clock
+KEYS = ("a", "a.b", "b/c", "b/D", "e//é")  # the last key has no literal path
+
+
+@pytest.fixture
+def s3(folder):
+    prelude = CHANGED.format(f"zs3.RACY_SECONDS = {SETTLING_SECONDS}")
+    with (
+        Server(ACL, "--bucket=bucket", "--workers=1", data=folder, prelude=prelude) as server,
+        contextlib.closing(server.client("bucket")) as client,
+    ):
+        set_versioning(client, "Enabled")
+        client.folder = folder / "bucket"
+        yield client
+
+
+class Model:
+    """Changes a bucket, and keeps each key's version IDs and sizes, newest first."""
+
+    def __init__(self, s3, seed):
+        self.s3 = s3
+        self.random = random.Random(seed)
+        self.history = defaultdict(dict)
+
+    def add(self, key, version, size):
+        older = {name: each for name, each in self.history[key].items() if name != version}
+        self.history[key] = {version: size} | older
+
+    def rows(self):
+        return [
+            Row(key, version, at == 0, size)
+            for key in sorted(self.history)
+            for at, (version, size) in enumerate(self.history[key].items())
+        ]
+
+    def put(self, key):
+        size = self.random.randrange(3)  # so that contents repeat
+        self.add(key, id_of(self.s3.put(key, bytes(size))) or "null", size)
+
+    def add_marker(self, key):
+        self.add(key, id_of(self.s3.delete(key)), None)
+
+    def delete_version(self, key):
+        if self.history[key]:
+            version = self.random.choice([*self.history[key]])
+            delete(self.s3, key, version).ok()
+            del self.history[key][version]
+
+    def switch_versioning(self, _):
+        set_versioning(self.s3, self.random.choice(["Enabled", "Enabled", "Suspended"]))
+
+    def edit_current_file(self, key):
+        if (path := self.s3.folder / key).is_file():
+            with path.open("ab") as file:
+                file.write(b"more")
+            self.history[key][next(iter(self.history[key]))] += 4
+
+    def noncurrent_file(self, key):
+        """Return the ID and the path of a noncurrent version with content, or two Nones."""
+        for version, size in [*self.history[key].items()][1:]:
+            if version != "null" and size is not None:
+                [path] = (self.s3.folder.parent / ".versions").rglob(version)
+                return version, path
+        return None, None
+
+    def edit_noncurrent_file(self, key):
+        version, path = self.noncurrent_file(key)
+        if path:
+            path.write_bytes(b"edited")
+            self.history[key][version] = 6
+
+    def remove_noncurrent_file(self, key):
+        version, path = self.noncurrent_file(key)
+        if path:
+            path.unlink()
+            del self.history[key][version]
+
+    def step(self):
+        changes = [self.put] * 4 + [self.delete_version] * 2
+        changes += [self.add_marker, self.switch_versioning, self.edit_current_file]
+        changes += [self.edit_noncurrent_file, self.remove_noncurrent_file]
+        self.random.choice(changes)(self.random.choice(KEYS))
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(seed, marks=pytest.mark.heavy if seed else pytest.mark.slow)
+        for seed in range(8)
+    ],
+)
+def test_listings_show_each_change_of_clients_and_of_other_programs(s3, seed):
+    model = Model(s3, seed)
+    for _ in range(120):
+        model.step()
+        assert versions(s3) == model.rows()
+        time.sleep(SETTLING_SECONDS)  # the next listing then fills the cache
+        assert versions(s3, model.random.choice([3, 7, 1000])) == model.rows()
+
+
+@pytest.mark.slow
+def test_listings_beside_writers_show_the_history_of_one_moment(s3):
+    written = {"a": [], "b": []}  # the acknowledged version IDs, oldest first
+    is_finished = threading.Event()
+
+    def write(key):
+        with contextlib.closing(s3.using(s3.credential)) as client:
+            for number in range(100):
+                answer = client.put(key, b"1") if number % 3 else client.delete(key)
+                written[key].append(id_of(answer))
+        is_finished.set()
+
+    listings = []
+    with ThreadPoolExecutor() as threads:
+        writers = threads.map(write, written)
+        while not is_finished.is_set():
+            listings.append(({key: len(ids) for key, ids in written.items()}, versions(s3)))
+        list(writers)
+    for counts, rows in listings:
+        for key, ids in written.items():
+            own = [row for row in rows if row.key == key]
+            assert len(own) >= counts[key]
+            assert [row.id for row in reversed(own)] == ids[: len(own)]
+            assert [row.is_latest for row in own] == [at == 0 for at in range(len(own))]
+
+
+def test_another_programs_file_does_not_hide_a_keys_versions(s3):
+    version = id_of(s3.put("core", b"1"))
+    (s3.folder.parent / ".versions/bucket/core").touch()
+    assert versions(s3) == [Row("core", version, True, 1)]
