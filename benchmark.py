@@ -22,8 +22,10 @@ cN means N concurrent connections.
 
     objects SIZE cN    PUT new objects for a limited time, then GET them and DELETE them;
                        with 1KB c50, also overwrite them
+    misses cN          GET keys that don't exist, as a cold build cache does
     checksums SIZE cN  PUT new objects with CRC64NVME, as the AWS CLI does, and with CRC32C
-    versions COUNT cN  list the versions of a bucket, two of each key, as cleanup tools do
+    versions COUNT cN  list two versions of each key: for the first time, as cleanup tools do,
+                       and repeatedly
     list KEYS cN       list pages of up to 1,000 keys in a bucket with that many keys
     folders AxB c1     list pages of 1,000 common prefixes, from A folders of B keys each
     listing KEYS       list all pages of a bucket, idle and while a client adds two keys a second;
@@ -37,8 +39,8 @@ cN means N concurrent connections.
 Garage's startup time does not include the commands that then set up its layout and access key.
 With "close", each request opens a connection. With "cold", the server has just been restarted.
 "comparison" is a set: PUT and GET of 1 KB (c50) and 1 MB (c8), LIST of 100 keys (c8), the
-checksum and version workloads, and both startup workloads. In this set, clusters run only PUT and
-GET of 1 KB (c50) and 16 KB (c16).
+miss, checksum and version workloads, and both startup workloads. In this set, clusters run only PUT
+and GET of 1 KB (c50) and 16 KB (c16).
 
 The tables show the median of the rounds and half of their range. "!" marks a ratio where the first
 server is more than 5% worse. "*" marks a rate where the load generator used over 90% of a core, so

@@ -171,9 +171,10 @@ def describe(row: str) -> str:
     row = re.sub(r"(\d)([KM]B)", r"\1 \2", row)
     row = re.sub(r"^LIST (\w+)", r"LIST of \1 keys", row)
     row = re.sub(r"^VERSIONS (\w+)", r"LIST of \1 versions", row)
+    row = re.sub(r"^MISS\b", "GET of a missing key", row)
     row = re.sub(r" c1\b", ", 1 connection", row)
     row = re.sub(r" c(\d+)", r", \1 connections", row)
-    return re.sub(r" (close|cold)$", r" (\1)", row)
+    return re.sub(r" (close|cold|first)$", r" (\1)", row)
 
 
 def summary_rows(results: Results, names: list[str]) -> list[SummaryRow]:

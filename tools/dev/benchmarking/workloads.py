@@ -42,6 +42,7 @@ WORKLOADS = [
     "objects 64MB c1",
     "objects 64MB c8",  # 50 bodies of this size would need 3 GB of memory
     "objects 1KB c8 close",
+    "misses c50",
     "checksums 8MB c2",  # the AWS CLI's part size
     "versions 600 c1",
     "list 100 c8",
@@ -64,6 +65,8 @@ PAGE_KEYS = 1000
 CHECKSUMS = ("CRC64NVME", "CRC32C")  # the first is the AWS CLI's default
 VERSIONING = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
 MAX_UPLOADED_KEYS = 10_000  # to fill a bucket that other servers get as files
+FIRST_LISTINGS = 5  # in each turn, because the kernel reports CPU time in steps of 10 ms
+CACHING_SECONDS = 2.5  # zs3 caches a file's metadata once it has stayed the same for two seconds
 IDLE_SECONDS = 0.5  # from the first response until idle memory is measured
 
 # Requests are signed in advance. The first turn assumes these rates, and later turns go by the
@@ -94,7 +97,7 @@ class Plan:
 NAMED_PLANS = {
     "comparison": Plan(
         [
-            *("objects 1KB c50", "list 100 c8", "versions 600 c1", "objects 1MB c8"),
+            *("objects 1KB c50", "misses c50", "list 100 c8", "versions 600 c1", "objects 1MB c8"),
             *("checksums 8MB c2", "start", "start installed"),
         ],
         cluster_workloads=["objects 1KB c50", "objects 16KB c16"],
@@ -215,17 +218,17 @@ def fill_bucket(server: Server, name: str) -> None:
             raise RuntimeError(f"could not fill the bucket {bucket}: {outcome.first_error}")
 
 
-def fill_versioned_bucket(server: Server, versions: int) -> str:
-    """Upload two versions of each key, unless the server has them. Returns the bucket's name."""
+def upload_versions(server: Server, versions: int) -> str:
+    """Upload two versions of each key of a new folder. Return the target that lists them."""
     bucket = f"list-versions-{server.name.encode().hex()[:44]}"
-    keys = [f"photos/{number:024}.jpg" for number in range(versions // 2)]
-    if server.ask("HEAD", f"/{bucket}/{keys[-1]}")[0] != 200:
-        server.create_bucket(bucket)
-        if server.ask("PUT", f"/{bucket}?versioning=", body=VERSIONING)[0] != 200:
-            raise RuntimeError("this server does not support versioning")
-        puts = [signed_request(server, "PUT", f"/{bucket}/{key}", 1) for key in keys * 2]
-        send_with_python(server.addresses, puts, 4, TIMEOUT_SECONDS)
-    return bucket
+    server.create_bucket(bucket)
+    if server.ask("PUT", f"/{bucket}?versioning=", body=VERSIONING)[0] != 200:
+        raise RuntimeError("this server does not support versioning")
+    folder = secrets.token_hex(4)
+    keys = [f"{folder}/{number:024}.jpg" for number in range(versions // 2)]
+    puts = [signed_request(server, "PUT", f"/{bucket}/{key}", 1) for key in keys * 2]
+    send_with_python(server.addresses, puts, 4, TIMEOUT_SECONDS)
+    return f"/{bucket}?prefix={folder}%2F&versions="
 
 
 # ===== Measurements =====
@@ -255,6 +258,8 @@ class Runner:
             yield from self.run_listing(details)
         elif operation == "objects":
             yield from self.run_objects(details)
+        elif operation == "misses":
+            yield from self.run_misses(details)
         elif operation == "checksums":
             yield from self.run_checksums(details)
         elif operation == "versions":
@@ -272,7 +277,13 @@ class Runner:
         return connections + int(rate * self.seconds)
 
     def measure(
-        self, row: str, requests: list[Request], connections: int, seconds: float, size: int = 0
+        self,
+        row: str,
+        requests: list[Request],
+        connections: int,
+        seconds: float,
+        size: int = 0,
+        are_misses: bool = False,
     ) -> tuple[Cell, list[int]]:
         """Send requests, and return the values and the indexes of the requests that were sent."""
         server = self.server
@@ -281,6 +292,8 @@ class Runner:
         outcome = GENERATORS[self.generator](server.addresses, requests, connections, seconds)
         server.wait_until_idle()
         after = server.usage()
+        if are_misses:  # the load generators count each error response as a failure
+            outcome.successes = len(outcome.sent) - outcome.successes
         failures = len(outcome.sent) - outcome.successes
         if failures:
             note(f"{row}, {server.name}: {failures} requests failed. {outcome.first_error}")
@@ -367,6 +380,20 @@ class Runner:
             deletes = [request("DELETE", target) for target in stored]
             yield row, self.measure(row, deletes, connections, TIMEOUT_SECONDS)[0]
 
+    def run_misses(self, count: str) -> Iterator[tuple[str, Cell]]:
+        """GET keys that don't exist, as a cold build cache does."""
+        row = f"MISS {count}"
+        connections = int(count.removeprefix("c"))
+        targets = [
+            f"/bench/missing/{secrets.token_hex(8)}"
+            for _ in range(self.request_count(row, connections))
+        ]
+        gets = [signed_request(self.server, "GET", target) for target in targets]
+        cell, _ = self.measure(row, gets, connections, self.seconds, are_misses=True)
+        if (status := self.server.ask("GET", targets[0])[0]) != 404:
+            raise RuntimeError(f"GET of a missing key returned the status {status}")
+        yield row, cell
+
     def run_checksums(self, details: str) -> Iterator[tuple[str, Cell]]:
         """PUT objects with each checksum that the standard library cannot compute."""
         size_name, count = details.split()
@@ -385,16 +412,23 @@ class Runner:
             yield row, self.measure(row, puts, connections, self.seconds, size)[0]
 
     def run_versions(self, details: str) -> Iterator[tuple[str, Cell]]:
-        """Request the page that has all versions of a bucket."""
+        """Request the pages that have all versions of a folder: new pages, and the same again."""
         server = self.server
-        row = f"VERSIONS {details}"
         versions, count = details.split()
         connections = int(count.removeprefix("c"))
-        target = f"/{fill_versioned_bucket(server, int(versions))}?versions="
-        if (entries := server.ask("GET", target)[1].count(b"<Version>")) != int(versions):
-            raise RuntimeError(f"the page has {entries} versions instead of {versions}")
+        targets = [upload_versions(server, int(versions)) for _ in range(FIRST_LISTINGS)]
+        row = f"VERSIONS {details} first"
+        pages = [signed_request(server, "GET", target) for target in targets]
+        cell, _ = self.measure(row, pages, connections, TIMEOUT_SECONDS)
+        for target in targets:
+            if (entries := server.ask("GET", target)[1].count(b"<Version>")) != int(versions):
+                raise RuntimeError(f"the page has {entries} versions instead of {versions}")
+        yield row, cell
+
+        time.sleep(CACHING_SECONDS)
+        row = f"VERSIONS {details}"
         total = self.request_count(row, connections)
-        pages = [signed_request(server, "GET", target) for _ in range(total)]
+        pages = [signed_request(server, "GET", targets[0]) for _ in range(total)]
         yield row, self.measure(row, pages, connections, self.seconds)[0]
 
     def run_listing(self, name: str) -> Iterator[tuple[str, Cell]]:
