@@ -19,22 +19,18 @@ BITNAMI_VOLUME = "/bitnami/minio/data"
 ANONYMOUS_VOLUME = re.compile(r".*/[0-9a-f]{64}(/_data)?")  # of Docker, Podman and containerd
 
 
-def mount_of(directory: str) -> tuple[str, str, str]:
-    """Return the mount point, the source directory and the file system type of a directory."""
+def mount_of(directory: str) -> zs3.Mount:
+    """Return the mount that holds a directory, which need not exist yet."""
     path = Path(directory).resolve()
-    found = ("/", "", "")
-    for line in os.fsdecode(Path("/proc/self/mountinfo").read_bytes()).splitlines():
-        fields = line.split(" ")  # see proc_pid_mountinfo(5)
-        point = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), fields[4])
-        if path.is_relative_to(point) and len(point) >= len(found[0]):
-            found = (point, fields[3], fields[fields.index("-") + 1])
-    return found
+    mounts = zs3.mount_table().mounts
+    places = map(str, (path, *path.parents))
+    return next((mounts[place] for place in places if place in mounts), zs3.Mount("/"))
 
 
 def is_mounted(directory: str) -> bool:
     """Return whether a directory is on a volume that the operator has mounted."""
-    point, source, _ = mount_of(directory)
-    return point != "/" and not ANONYMOUS_VOLUME.fullmatch(source)
+    mount = mount_of(directory)
+    return mount.point != "/" and not ANONYMOUS_VOLUME.fullmatch(mount.source)
 
 
 def has_files(directory: str) -> bool:
@@ -81,7 +77,7 @@ def claim_of(volume: str) -> Claim:
 
 def check_not_hidden() -> None:
     """Raise ValueError if the image's empty volume covers a part of the operator's volume."""
-    above = mount_of(os.path.dirname(BITNAMI_VOLUME))[0]
+    above = mount_of(os.path.dirname(BITNAMI_VOLUME)).point
     if above != "/" and not any(claim_of(BITNAMI_VOLUME)):
         raise ValueError(
             f"an anonymous volume at {BITNAMI_VOLUME} hides that directory of your volume at"
@@ -124,7 +120,7 @@ def announce_volume(directory: str) -> None:
 
 def warn_without_volume(directory: str) -> None:
     """Warn if the objects in a directory would not outlast the container."""
-    if not is_mounted(directory) or mount_of(directory)[2] == "tmpfs":
+    if not is_mounted(directory) or mount_of(directory).kind == "tmpfs":
         warn(
             f"{directory} is not on a named volume or a directory of the host, so its objects"
             " can be lost when the container is removed. Mount a volume there."

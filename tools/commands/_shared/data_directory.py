@@ -31,20 +31,10 @@ def entries_of(directory: str) -> list[os.DirEntry[str]]:
     return []
 
 
-def unrelated_network_mounts(*paths: str) -> tuple[str, ...]:
-    """Return the mount points, with a final slash, that may hang and hold none of the paths."""
-    return tuple(
-        f"{point}/"
-        for point, (kind, _) in zs3.mount_points().items()
-        if kind not in zs3.LOCAL_DISK_TYPES
-        and not any(f"{path}/".startswith(f"{point}/") for path in paths)
-    )
-
-
 def linked_buckets(root: str, *paths: str) -> list[str]:
     """Return where a data directory's links lead. Only network mounts of the `paths` are read."""
     root = os.path.realpath(root)
-    avoided = unrelated_network_mounts(root, *paths)
+    avoided = zs3.mount_table().unrelated(root, *paths)
     buckets = (entry for entry in entries_of(root) if zs3.is_bucket_name(entry.name))
     return [zs3.follow_links(entry.path, avoided) for entry in buckets if entry.is_symlink()]
 

@@ -1,5 +1,7 @@
 """The server and the commands find a data directory's disk by its path."""
 
+import contextlib
+import ctypes
 import os
 import shutil
 import subprocess
@@ -10,12 +12,13 @@ import pytest
 import zs3
 from releases import RELEASES
 from support.loop_disks import FILE_SYSTEMS, loop_disk
+from support.mirror_site import serve
 from support.mirrors import CREDENTIALS
 from support.mounts import private_mounts
 from support.owners import Owner
 from support.real_minio import released_command
 from support.servers import program
-from support.unmounts import with_own_mounts
+from support.unmounts import StoppedClock, with_own_mounts
 from support.writes import WRITES
 
 
@@ -138,6 +141,56 @@ def test_a_missing_bind_mount_in_fstab_is_not_taken_for_a_recorded_self_bind(tmp
         result = subprocess.run(program(code), check=False, capture_output=True, text=True)
         assert result.returncode and "MissingDisk" in result.stderr
         assert (tmp_path / "data/.disks/photos").exists()
+
+    with_own_mounts(check)
+
+
+@pytest.mark.parametrize("source", ["", "a b", "#", "-"])
+@pytest.mark.parametrize("name", ["disk", "a - b", "a\rb\n\\040"])
+def test_no_name_shifts_the_fields_of_a_mount(tmp_path, source, name):
+    def check():
+        point = tmp_path / name
+        point.mkdir()
+        assert not ctypes.CDLL(None).mount(source.encode(), bytes(point), b"tmpfs", 0, b"size=1m")
+        kind, found, options = zs3.find_mount(str(point))
+        assert (kind, found) == ("tmpfs", str(point)) and "size=1024k" in options
+        assert zs3.read_mount(point.stat().st_dev) == (kind, found, options)
+
+    with_own_mounts(check)
+
+
+def test_the_table_is_parsed_only_when_it_has_changed(tmp_path):
+    def check():
+        assert zs3.mount_table() is zs3.mount_table()
+        mount("-t", "tmpfs", "disk", tmp_path)
+        assert str(tmp_path) in zs3.mount_table().disks
+
+    with_own_mounts(check)
+
+
+@pytest.mark.skipif(not shutil.which("bindfs"), reason="needs bindfs")
+@pytest.mark.parametrize("below", ["tmpfs", "bindfs"])
+def test_a_leftover_marker_does_not_stand_in_for_a_disk_without_an_id(tmp_path, below):
+    small, large, data = (tmp_path / name for name in ("small", "large", "data"))
+
+    def check():
+        for path in small, large, data, tmp_path / "source":
+            path.mkdir()
+        with contextlib.ExitStack() as stack:
+            mount("-t", "fuse.bindfs" if below == "bindfs" else below, tmp_path / "source", small)
+            stack.callback(subprocess.run, ["umount", "--lazy", small], check=True)
+            (small / "photos").mkdir()
+            (data / "photos").symlink_to(small / "photos")
+            _, s3 = serve(stack, data)
+            clock = StoppedClock()
+            s3.put("cat").ok()
+            shutil.copytree(small / "photos", large, dirs_exist_ok=True)
+            (small / "photos/cat").unlink()
+            mount("-t", "fuse.bindfs", "-o", "nonempty", large, small / "photos")
+            clock.expire_caches()
+            assert s3.keys("") == ["cat"]
+            subprocess.run(["umount", "--lazy", small / "photos"], check=True)
+            assert (s3.on_bucket("GET").status, s3.get("cat").status) == (503, 503)
 
     with_own_mounts(check)
 

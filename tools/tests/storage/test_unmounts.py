@@ -4,6 +4,7 @@ import base64
 import contextlib
 import hashlib
 import os
+import re
 import shutil
 
 import pytest
@@ -13,6 +14,9 @@ from support.flushes import replace_syncfs
 from support.mirror_site import Site, contents, run_command, serve
 from support.mirrors import ENABLED
 from support.unmounts import Disk, StoppedClock, each_disk, with_own_mounts
+from support.users import Admin
+from support.writes import WRITES
+from tools._shared.accounts import read_accounts
 from tools.commands import backup, verify
 
 # A path cannot spell the last two keys, so they are on the data directory's disk.
@@ -144,6 +148,88 @@ def test_a_write_never_takes_an_object_for_absent(tmp_path, point, is_versioned,
     with_own_mounts(check)
 
 
+def revoke_key(s3):
+    Admin(s3).add_user("leaked")
+    return lambda: Admin(s3).call("remove-user", accessKey="leaked")
+
+
+ALL_WRITES = WRITES | {"revoke an access key": revoke_key}
+QUICK_WRITES = "overwrite", "put a policy", "delete", "revoke an access key"
+
+
+def stored(s3, data):
+    """Return everything that a write can change, without the dates and IDs that vary."""
+    queries = "versions", "uploads", "policy", "versioning", "object-lock"
+    answers = [s3.on_bucket("GET", query) for query in queries]
+    versions, uploads = answers[:2]
+    answers.append(s3.get("k", "tagging"))
+    for version in versions.texts("Version/VersionId"):
+        answers.append(s3.get("k", {"legal-hold": "", "versionId": version}))
+    answers += [s3.get("k", {"uploadId": each}) for each in uploads.texts("Upload/UploadId")]
+    varying = rb"<(LastModified|Initiated|\w+Id|\w+IdMarker)>[^<]*"
+    bodies = [each.status > 200 or re.sub(varying, b"", each.body) for each in answers]
+    return bodies, read_accounts(str(data)).access_keys()
+
+
+def reset(directory, saved, mount_point):
+    """Give a directory its saved content again. The running server keeps its locks."""
+    for path in sorted(directory.rglob("*"), reverse=True):
+        if path != mount_point and ".locks" not in path.parts:
+            path.rmdir() if path.is_dir() else path.unlink()
+    shutil.copytree(saved, directory, dirs_exist_ok=True)
+
+
+def write_cases():
+    for point in ("data", "data/photos"):
+        for name in ALL_WRITES:
+            marks = [SLOW] if name in QUICK_WRITES else [SLOW, pytest.mark.heavy]
+            if point == "data" or not re.search("a bucket|access key", name):
+                yield pytest.param(point, name, marks=[] if name == "put a policy" else marks)
+
+
+@pytest.mark.parametrize(("point", "name"), [*write_cases()])
+def test_a_write_is_on_the_real_disk_or_fails(tmp_path, monkeypatch, point, name):
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+    data, saved = tmp_path / "data", tmp_path / "saved"
+
+    def check():
+        disk = Disk(tmp_path / "disk", tmp_path / point)
+        if point != "data":  # the bucket gets its disk later
+            disk.unmount()
+            disk.point.rmdir()
+        clock = StoppedClock()
+        with contextlib.ExitStack() as stack:
+            _, s3 = serve(stack, data, extension="object-lock,users")
+            write = ALL_WRITES[name](s3)
+            shutil.copytree(data, saved, ignore=shutil.ignore_patterns("temp-*"))
+
+            def begin():
+                """Put the same files on the disk, and below its mount point."""
+                if disk.is_mounted:
+                    disk.unmount()
+                reset(disk.point, saved / disk.point.relative_to(data), disk.point)
+                disk.mount()
+                reset(data, saved, disk.point)
+                clock.expire_caches()
+                return stored(s3, data)
+
+            before = begin()
+            write().ok()
+            wanted = stored(s3, data)
+            assert wanted != before
+            for step in disk.steps():
+                assert begin() == before
+                with disk.going_at(step):
+                    answer = write()
+                clock.expire_caches()
+                if answer.status < 300 and b"<Error>" not in answer.body:
+                    assert stored(s3, data) == wanted, step
+                else:
+                    assert disk.has_gone, (step, answer.body)
+
+    with_own_mounts(check)
+
+
 @pytest.mark.parametrize("is_new", [False, True])
 def test_a_disk_that_is_mounted_for_less_than_a_second_is_missed_later(tmp_path, is_new):
     def check():
@@ -156,6 +242,7 @@ def test_a_disk_that_is_mounted_for_less_than_a_second_is_missed_later(tmp_path,
             disk = Disk(tmp_path / "disk", tmp_path / "data/photos")
             s3.put("cat").ok()
             disk.unmount()
+            assert s3.put("dog").status == 503
             clock.expire_caches()
             assert s3.on_bucket("GET").status == 503
 
