@@ -35,11 +35,11 @@ REQUESTS = {  # with a number: equal requests would have equal signatures, which
 # Version of Python -> the counts of this checkout. A test holds them within 2 %: if a change needs
 # more bytecodes, or saves some, it changes these numbers.
 COUNTS = {
-    (3, 10): {"PUT": 3798, "GET": 2555, "LIST": 17465},
-    (3, 11): {"PUT": 4130, "GET": 2784, "LIST": 18682},
-    (3, 12): {"PUT": 3721, "GET": 2522, "LIST": 17382},
-    (3, 13): {"PUT": 3758, "GET": 2520, "LIST": 17244},
-    (3, 14): {"PUT": 3965, "GET": 2638, "LIST": 18214},
+    (3, 10): {"PUT": 3939, "GET": 2565, "LIST": 17365},
+    (3, 11): {"PUT": 4284, "GET": 2795, "LIST": 18567},
+    (3, 12): {"PUT": 3854, "GET": 2532, "LIST": 17284},
+    (3, 13): {"PUT": 3901, "GET": 2531, "LIST": 17133},
+    (3, 14): {"PUT": 4118, "GET": 2650, "LIST": 18095},
 }
 CLUSTER_COUNTS = {
     (3, 10): {"PUT": 8586, "GET": 4003, "LIST": 54163},
