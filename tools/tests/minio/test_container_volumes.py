@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+import zs3
 from releases import RELEASES
 from support.boto import client
 from support.commands import clean_environment, started
@@ -55,11 +56,13 @@ TABLE = {
 }
 # Prints a release's choice for each container. It gets their directories and tables of mounts.
 CHOOSE = """
-import json, pathlib, sys
+import json, pathlib, sys, zs3
 from tools.commands._server import container
 module = sys.modules[container.default_volume.__module__]
 for module.DEFAULT_VOLUME, module.BITNAMI_VOLUME, mounts in json.load(sys.stdin):
-    pathlib.Path.read_bytes = lambda path: mounts.encode()
+    zs3.MOUNTINFO = sys.argv[1]
+    pathlib.Path(zs3.MOUNTINFO).write_text(mounts)
+    pathlib.Path.read_bytes = lambda path: mounts.encode()  # for the earlier releases
     pathlib.Path.read_text = lambda path, *arguments, **options: mounts
     print("B" if container.default_volume() == module.BITNAMI_VOLUME else "D")
 """
@@ -80,18 +83,11 @@ def mount_table(kinds: dict[str, str]) -> str:
 
 
 @pytest.fixture
-def mount(monkeypatch):
+def mount(monkeypatch, tmp_path_factory):
     """A function that sets the table of mounts."""
-    read_bytes = Path.read_bytes
-
-    def set_table(kinds):
-        def read(path):
-            is_table = str(path) == "/proc/self/mountinfo"
-            return mount_table(kinds).encode() if is_table else read_bytes(path)
-
-        monkeypatch.setattr(Path, "read_bytes", read)
-
-    return set_table
+    path = tmp_path_factory.mktemp("proc") / "mountinfo"
+    monkeypatch.setattr(zs3, "MOUNTINFO", str(path))
+    return lambda kinds: path.write_text(mount_table(kinds))
 
 
 def choices(source: Path, directory: Path, declares_bitnami: bool = True) -> dict:
@@ -107,7 +103,7 @@ def choices(source: Path, directory: Path, declares_bitnami: bool = True) -> dic
             kinds[paths["bitnami", bitnami]] = bitnami_kind
         containers.append((paths["data", data], paths["bitnami", bitnami], mount_table(kinds)))
     options = {"cwd": source, "env": clean_environment(), "text": True}
-    command = [sys.executable, "-c", CHOOSE]
+    command = [sys.executable, "-c", CHOOSE, directory / "mountinfo"]
     output = subprocess.check_output(command, input=json.dumps(containers), **options)
     return dict(zip(TABLE, output.split(), strict=True))
 
@@ -167,7 +163,8 @@ def test_every_kind_of_object_outweighs_an_idle_volume(tmp_path, monkeypatch, mo
 )
 def test_a_hidden_volume_stops_the_container_however_it_is_named(tmp_path, arguments, variables):
     table = mount_table({"/bitnami": "mounted", volumes.BITNAMI_VOLUME: "anonymous"})
-    command = entry_point("minio", tmp_path, f"pathlib.Path.read_bytes = lambda _: b{table!r}")
+    (tmp_path / "mountinfo").write_text(table)
+    command = entry_point("minio", tmp_path, f"import zs3; zs3.MOUNTINFO = '{tmp_path}/mountinfo'")
     options = {"env": clean_environment(**variables), "text": True, "timeout": 60}
     done = subprocess.run([*command, *arguments], capture_output=True, check=False, **options)
     assert done.returncode == 2 and "MINIO_DATA_DIR=/mnt/minio/data" in done.stderr
