@@ -11,6 +11,7 @@ directory is outside the clone, so that a fresh clone need not compile them agai
 
 from __future__ import annotations
 
+import functools
 import os
 import platform
 import shutil
@@ -18,19 +19,20 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 
 from private_apt import private_apt
 
 ROOT = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "zs3-musl")
 PYTHON = ROOT / "bin/python3"
-FINISHED = ROOT / "recipes"  # holds the recipes of a complete build
-PACKAGES = ["blake3", "boto3", "hypothesis", "pytest", "pytest-timeout"]
+PLATFORM = f"{platform.machine()}-linux-musl"
+PACKAGES = ["blake3", "boto3", "pytest", "pytest-timeout"]
 
-# Python's configure script rejects a compiler that names glibc's platform. musl-gcc also lacks the
+# musl-gcc names glibc's platform, so Python's build would use glibc's headers. It also lacks the
 # kernel's headers, which ROOT/include has as links.
 COMPILER = f"""#!/bin/sh
-[ "$1" = --print-multiarch ] && exit
+[ "$1" = --print-multiarch ] || [ "$1" = -print-multiarch ] && exec echo {PLATFORM}
 exec musl-gcc -fPIC -I{ROOT}/include -L{ROOT}/lib "$@"
 """
 STATIC = f"./configure --prefix={ROOT} --disable-shared"
@@ -42,9 +44,11 @@ RECIPES = {
     " && make install_dev",
     "sqlite3": f"{STATIC} --disable-tcl && make sqlite3.c && $CC -c sqlite3.c"
     f" && ar rc {ROOT}/lib/libsqlite3.a sqlite3.o && cp sqlite3.h {ROOT}/include",
-    "python3": f"./configure --prefix={ROOT} --with-openssl={ROOT} --with-pkg-config=no"
-    " --disable-test-modules --without-ensurepip --without-static-libpython"
-    " && make && make install COMPILEALL_OPTS='-x .'",
+    "python3": f"./configure --prefix={ROOT} --build={PLATFORM} --with-openssl={ROOT}"
+    " --with-pkg-config=no --disable-test-modules --without-ensurepip --without-static-libpython"
+    " && make && make install COMPILEALL_OPTS='-x .'"
+    # That build succeeds even if it has to leave out a module.
+    f" && {PYTHON} -c 'import ctypes, pyexpat, sqlite3, ssl, zlib'",
 }
 
 
@@ -77,9 +81,11 @@ def unpack_source(apt: list[str], package: str, directory: Path) -> Path:
 
 def prepare_compiler() -> Path:
     """Write the compiler's script and the links to the kernel's headers. Return the script."""
-    (ROOT / "include").mkdir(parents=True)
+    (ROOT / "include").mkdir(parents=True, exist_ok=True)
     for name in ("linux", "asm-generic", f"{output_of('gcc', '--print-multiarch')}/asm"):
-        (ROOT / "include" / Path(name).name).symlink_to(f"/usr/include/{name}")
+        link = ROOT / "include" / Path(name).name
+        link.unlink(missing_ok=True)
+        link.symlink_to(f"/usr/include/{name}")
     compiler = ROOT / "cc"
     compiler.write_text(COMPILER)
     compiler.chmod(0o755)
@@ -94,39 +100,41 @@ def install_packages() -> None:
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
     wheels = [f"--platform=musllinux_1_{minor}_{platform.machine()}" for minor in (1, 2)]
     wheels += ["--only-binary=:all:", f"--python-version={version}"]
-    subprocess.run([*pip, "--no-compile", f"--target={target}", *wheels, *PACKAGES], check=True)
+    place = ["--no-compile", "--upgrade", f"--target={target}"]
+    subprocess.run([*pip, *place, *wheels, *PACKAGES], check=True)
 
 
-def set_up() -> None:
-    """Compile and install everything. The compiler's output goes to ROOT/build.log."""
-    shutil.rmtree(ROOT, ignore_errors=True)
+def build(package: str) -> None:
+    """Compile and install a source package. The compiler's output goes to ROOT/build.log."""
+    print(f"Compiling {package}", file=sys.stderr)
     variables = {
         "PATH": "/usr/bin:/bin",
         "CC": str(prepare_compiler()),
-        "OPT": "-O1 -DNDEBUG",  # higher levels take much longer to compile
+        "OPT": "-O1",  # higher levels take much longer to compile
         "MAKEFLAGS": f"-j{os.cpu_count()}",
     }
     with tempfile.TemporaryDirectory() as work, (ROOT / "build.log").open("wb") as log:
-        apt = apt_for_sources(Path(work))
-        for package, recipe in RECIPES.items():
-            print(f"Compiling {package}", file=sys.stderr)
-            source = unpack_source(apt, package, Path(work, package))
-            if subprocess.call(
-                recipe, shell=True, cwd=source, env=variables, stdout=log, stderr=log
-            ):
-                sys.exit(f"{package} could not be compiled: see {log.name}")
-    # Python's build succeeds even if it has to leave out a module.
-    subprocess.run([PYTHON, "-c", "import ctypes, pyexpat, sqlite3, ssl, zlib"], check=True)
-    install_packages()
-    FINISHED.write_text(repr((RECIPES, PACKAGES)))
+        source = unpack_source(apt_for_sources(Path(work)), package, Path(work, package))
+        command = ["sh", "-c", RECIPES[package]]
+        if subprocess.call(command, cwd=source, env=variables, stdout=log, stderr=log):
+            sys.exit(f"{package} could not be compiled: see {log.name}")
+
+
+def once(name: str, recipe: str, install: Callable[[], None]) -> None:
+    """Install something, unless an earlier run has done so with the same recipe."""
+    receipt = ROOT / f"{name}.installed"
+    if not receipt.exists() or receipt.read_text() != recipe:
+        install()
+        receipt.write_text(recipe)
 
 
 def main() -> None:
     """Replace this process by Python for musl."""
     if len(sys.argv) == 1 or not shutil.which("musl-gcc"):
         sys.exit(__doc__)
-    if not FINISHED.exists() or FINISHED.read_text() != repr((RECIPES, PACKAGES)):
-        set_up()
+    for package, recipe in RECIPES.items():
+        once(package, recipe, functools.partial(build, package))
+    once("packages", " ".join(PACKAGES), install_packages)
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # the build has compiled no bytecode
     os.execv(PYTHON, [str(PYTHON), *sys.argv[1:]])
 
