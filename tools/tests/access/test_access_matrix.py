@@ -97,6 +97,7 @@ def check_own_path(matrix, path: str, is_served: bool) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("kind", SERVERS)
 @pytest.mark.timeout(600)
 def test_nobody_gets_more_than_their_rights(kind, tmp_path):

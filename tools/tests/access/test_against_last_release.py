@@ -87,6 +87,7 @@ def report(differences: list[Difference]) -> str:
     )
 
 
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("command", ["zs3", "zs3 server"])
 def test_only_the_intended_differences_are_found(command, tmp_path):
     old = released_command(OLD, tmp_path / "old")
@@ -127,6 +128,7 @@ def is_lost_by_a_session(found: Difference) -> bool:
     )
 
 
+@pytest.mark.heavy
 def test_the_comparison_finds_the_regressions_of_1_11_0(tmp_path):
     old, new = (released_command(RELEASES[name], tmp_path / name) for name in ("1.10.0", "1.11.0"))
     found = []

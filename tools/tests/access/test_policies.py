@@ -418,6 +418,7 @@ def random_policy(rng, accept, with_principals):
             assert "Action does not apply" in str(error)
 
 
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))]
 )

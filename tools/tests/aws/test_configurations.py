@@ -105,7 +105,7 @@ def test_an_invalid_configuration_is_rejected(s3, kind, changes, code):
     assert error_of(put, s3=s3, kind=kind, name="a", **changes) == code
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_bucket_has_up_to_1000_configurations_in_pages_of_100(s3):
     for number in range(1000):
         put(s3, "metrics", f"{number:04}")

@@ -52,6 +52,7 @@ def assert_each_step_succeeds(page, scratch):
     assert [step for step in follow(page, "root", scratch) if step.status] == []
 
 
+@pytest.mark.heavy
 def test_the_newest_backup_is_served_after_a_rehearsal_and_after_each_loss(tmp_path):
     page = SET_UP + typed(CHOOSE, RESTORE.replace("data-2", "rehearsal"))  # nobody deletes it
     current = "data"
@@ -74,6 +75,7 @@ def test_the_newest_backup_is_served_after_a_rehearsal_and_after_each_loss(tmp_p
     assert_each_step_succeeds(page, tmp_path)
 
 
+@pytest.mark.heavy
 def test_a_disk_that_was_mounted_at_a_bucket_hides_nothing_after_a_remount(tmp_path):
     mount = f"mount --bind /run/disk {TOP}/data/uploads"
     page = SET_UP + typed(

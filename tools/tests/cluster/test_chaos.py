@@ -13,6 +13,7 @@ from support.servers import Server
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_responses_are_consistent_during_a_short_fault_injection(
@@ -26,7 +27,7 @@ def test_responses_are_consistent_during_a_short_fault_injection(
     assert report.violations == []
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(sys.platform != "linux", reason="the proxies need Linux")
 def test_a_connected_majority_commits_writes_while_a_firewall_blocks_the_leader() -> None:
@@ -49,7 +50,7 @@ def test_the_history_checker_finds_the_known_violations_only() -> None:
     assert linearizability.selftest() == []
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_nothing_is_lost_when_all_nodes_lose_power() -> None:

@@ -25,7 +25,7 @@ from support.servers import CHANGED, QUICK_KEY, program, wait_until
 pytestmark = pytest.mark.usefixtures("no_process_stays")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_cluster_whose_nodes_all_have_new_addresses_reunites(
     tmp_path: Path,
 ) -> None:
@@ -49,7 +49,7 @@ def test_a_cluster_whose_nodes_all_have_new_addresses_reunites(
     assert sorted(tmp_path.glob("*/.cas/??/*.blob")) == blocks
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_write_on_any_node_is_read_and_listed_on_every_node_at_once(tmp_path: Path) -> None:
     nodes = start_cluster(tmp_path, 3)
     assert nodes[0].ask("PUT", "/bucket")[0] == 200
@@ -73,7 +73,7 @@ def test_ping_and_peers_name_each_node_by_its_id_host_and_port(tmp_path: Path) -
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_hung_node_and_a_dead_node_each_delay_requests_only_once(tmp_path: Path) -> None:
     nodes = start_cluster(tmp_path, 3)
     nodes[0].ask("PUT", "/bucket")
@@ -87,7 +87,7 @@ def test_a_hung_node_and_a_dead_node_each_delay_requests_only_once(tmp_path: Pat
         nodes[2].process.send_signal(signal.SIGCONT)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_with_one_of_two_nodes_offline_reads_work_and_writes_say_what_to_do(tmp_path: Path) -> None:
     first, second = start_cluster(tmp_path, 2)
     first.ask("PUT", "/bucket")
@@ -272,7 +272,7 @@ def test_a_restarted_node_waits_for_the_previous_process_to_exit(tmp_path: Path)
     assert second.ping()["node"] == node
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_first_node_that_lost_its_disk_undoes_no_acknowledged_change(tmp_path: Path) -> None:
     """Started by the command that created the cluster, it waits until the others have found it."""
     nodes = start_cluster(tmp_path, 3, "--gossip-interval-ms=30000")
@@ -295,7 +295,7 @@ def test_a_first_node_that_lost_its_disk_undoes_no_acknowledged_change(tmp_path:
         assert node.ask("GET", "/bucket/c")[0] == 404
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_emptying_a_new_node_while_another_is_dead_does_not_block_the_cluster(
     tmp_path: Path,
 ) -> None:
@@ -324,7 +324,7 @@ def test_emptying_a_new_node_while_another_is_dead_does_not_block_the_cluster(
         assert node.ask("GET", "/bucket/key") == (200, BIG)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_cluster_is_complete_when_a_node_has_the_blocks_that_it_missed(tmp_path: Path) -> None:
     """If it said so too early, an operator may empty a disk with the last copy."""
     nodes = start_cluster(tmp_path, 3, "--tombstone-grace=1h")
@@ -339,7 +339,7 @@ def test_a_cluster_is_complete_when_a_node_has_the_blocks_that_it_missed(tmp_pat
         assert len(list(nodes[2].data.glob(".cas/??/*.blob"))) == 3
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_cloned_disk_does_not_become_a_second_node_with_the_same_id(tmp_path: Path) -> None:
     nodes = start_cluster(tmp_path, 3)
     nodes[2].kill()
@@ -358,7 +358,7 @@ def test_a_cloned_disk_does_not_become_a_second_node_with_the_same_id(tmp_path: 
     copy.members(4)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_member_that_is_offline_for_the_grace_period_is_dropped_and_rejoins(
     tmp_path: Path,
 ) -> None:
@@ -378,7 +378,7 @@ def test_a_member_that_is_offline_for_the_grace_period_is_dropped_and_rejoins(
         assert node.ask("GET", "/bucket/0")[0] == 404
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_corrupted_and_missing_blocks_are_repaired_and_deleting_frees_all_blocks(
     tmp_path: Path,
 ) -> None:
@@ -410,7 +410,7 @@ def test_nodes_find_each_other_by_multicast(tmp_path: Path) -> None:
         node.members(3)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_ten_concurrent_puts_of_one_key_all_succeed(tmp_path: Path) -> None:
     nodes = start_cluster(tmp_path, 3)
     assert nodes[0].ask("PUT", "/bucket")[0] == 200
@@ -426,7 +426,7 @@ def test_ten_concurrent_puts_of_one_key_all_succeed(tmp_path: Path) -> None:
             assert len(set(answers)) == 1 and answers[0][1] in bodies
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_writes_to_a_first_node_that_lost_its_disk_reach_the_cluster(
     tmp_path: Path,
 ) -> None:
@@ -492,7 +492,7 @@ def test_a_node_that_lost_power_has_no_vote_until_it_has_caught_up(tmp_path: Pat
         assert node.ask("GET", "/bucket/key") == (200, b"there")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_nodes_that_all_lost_power_serve_again_by_themselves(tmp_path: Path) -> None:
     nodes = start_cluster(tmp_path, 3)
     assert nodes[0].ask("PUT", "/bucket")[0] == 200
@@ -536,7 +536,7 @@ def test_what_changed_while_a_node_hung_reaches_it_within_ten_seconds(tmp_path: 
 SHORT_LOG = f"{QUICK_KEY}; zs3_dist.KEPT_BYTES, zs3_dist.BATCH = 2000, 10"
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_node_that_was_offline_for_long_gets_a_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

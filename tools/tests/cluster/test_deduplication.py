@@ -92,6 +92,7 @@ def wait_for_figures(node, expected):
         wait_until(agrees, 60)
 
 
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("seed", range(2))
 def test_every_node_agrees_with_a_model(tmp_path, seed):
     with contextlib.ExitStack() as stack:

@@ -104,6 +104,7 @@ def cluster(shared):
     restart(node)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("encryption", "is_readable"), [("required", False), ("", True)])
 def test_a_capture_under_load_and_during_a_repair(encryption, is_readable):
     cluster = Cluster(3, flags=FLAGS, encryption=encryption)
@@ -127,6 +128,7 @@ def test_status_shows_the_links_and_the_certificates(cluster):
     assert len(rows) == 3
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("flaw", ["foreign", "expired", "misnamed"])
 def test_a_node_with_a_bad_certificate_is_rejected_and_both_sides_say_why(cluster, tmp_path, flaw):
     good, _, bad = cluster.nodes
@@ -151,6 +153,7 @@ def test_a_node_with_a_bad_certificate_is_rejected_and_both_sides_say_why(cluste
     assert is_complete(cluster)
 
 
+@pytest.mark.heavy
 def test_a_node_without_encryption_is_rejected_and_gets_no_clear_text(cluster):
     good, _, plain = cluster.nodes
     plain.kill()
@@ -167,6 +170,7 @@ def test_a_node_without_encryption_is_rejected_and_gets_no_clear_text(cluster):
     assert not any(b"secret" in data or b"x-zs3-" in data for data in sent)
 
 
+@pytest.mark.heavy
 def test_a_client_without_a_certificate_cannot_send_messages(cluster):
     context = ssl.create_default_context(cafile=cluster.authority.path)
     with (
@@ -177,12 +181,14 @@ def test_a_client_without_a_certificate_cannot_send_messages(cluster):
         secured.recv(1)
 
 
+@pytest.mark.heavy
 def test_a_certificate_that_only_one_side_would_accept_is_not_loaded(cluster):
     cluster.authority.issue(cluster.nodes[2].certificate, name="*.zs3.invalid")
     assert reports(cluster.nodes[2], "still uses its previous cluster certificate")
     assert logs(cluster.nodes[2], "it lacks the subjectAltName")
 
 
+@pytest.mark.heavy
 def test_the_status_warns_before_an_intermediate_certificate_expires(cluster, monkeypatch):
     monkeypatch.setattr(trustme, "DEFAULT_EXPIRY", datetime.now(timezone.utc) + timedelta(29))
     intermediate = cluster.authority.issuer.create_child_ca()
@@ -192,6 +198,7 @@ def test_the_status_warns_before_an_intermediate_certificate_expires(cluster, mo
     assert reports(cluster.nodes[0], "has a cluster certificate that expires on")
 
 
+@pytest.mark.heavy
 def test_the_status_warns_about_a_certificate_after_a_byte_order_mark(cluster):
     issued = cluster.authority.issuer.issue_cert(
         NODE_NAME, not_after=datetime.now(timezone.utc) + timedelta(29)
@@ -202,6 +209,7 @@ def test_the_status_warns_about_a_certificate_after_a_byte_order_mark(cluster):
     assert reports(cluster.nodes[0], "has a cluster certificate that expires on")
 
 
+@pytest.mark.heavy
 def test_a_new_certificate_is_used_without_a_restart_unless_it_is_unusable(cluster, tmp_path):
     node = cluster.nodes[2]
     cluster.authority.issue(node.certificate, days=29)
@@ -240,6 +248,7 @@ def test_a_slow_reload_does_not_bring_back_a_ca_that_was_removed(tmp_path, monke
     assert len(files.current().server.get_ca_certs()) == 1
 
 
+@pytest.mark.heavy
 def test_a_connection_ends_in_time_even_if_it_always_has_another_request(tmp_path):
     """Or a node whose CA was removed could stay connected."""
     Authority(tmp_path / "ca.pem").issue(tmp_path / "node.pem")
@@ -268,6 +277,7 @@ def test_a_connection_ends_in_time_even_if_it_always_has_another_request(tmp_pat
         assert is_complete(cluster)  # nodes replace their connections before that
 
 
+@pytest.mark.heavy
 def test_a_cluster_turns_encryption_on_one_node_at_a_time_under_load():
     with Cluster(3, flags=FLAGS) as cluster:
         Client(cluster.nodes[0]).retry("PUT", "/bucket")
@@ -290,6 +300,7 @@ def test_a_cluster_turns_encryption_on_one_node_at_a_time_under_load():
         assert wait_until(lambda: not cluster.nodes[0].ping()["problems"], SECONDS)
 
 
+@pytest.mark.heavy
 def test_the_commands_of_the_guide_make_usable_certificates(tmp_path):
     guide = (ROOT / "docs/cluster/reference.md").read_text()
     [commands] = re.findall(r"```sh\n(openssl req.*?)```", guide, re.DOTALL)
@@ -302,6 +313,7 @@ def test_the_commands_of_the_guide_make_usable_certificates(tmp_path):
         assert "--certificate" not in cluster.nodes[0].log.read_text()
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "flag", ["--zone=a", f"--extension={ROOT}/tools/extensions/cluster_tls.py"], ids=["zone", "TLS"]
 )

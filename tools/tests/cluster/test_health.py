@@ -230,7 +230,7 @@ def mount():
         subprocess.run(["umount", "--lazy", path], check=True)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_four_nodes_with_disks_of_different_sizes_keep_three_copies(
     tmp_path, mount, no_process_stays
 ):
@@ -268,7 +268,7 @@ def test_a_node_whose_disk_is_unmounted_counts_as_offline_and_writes_nothing(
 # --- The scrub ---
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_scrub_waits_for_its_interval_and_reports_what_it_repaired(cluster):
     cluster.restart("c", "--scrub-interval=300s")
     finished = row(cluster, "c")["scrub"]["last_finished"]

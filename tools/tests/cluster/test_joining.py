@@ -63,7 +63,7 @@ def test_a_node_that_left_and_comes_back_brings_no_deleted_object_back(
     miss_a_deletion(cluster, monkeypatch)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_snapshot_is_made_again_after_its_blocks_were_collected(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -207,7 +207,7 @@ def test_a_node_that_moves_into_a_public_bucket_sets_its_objects_aside(cluster: 
     assert {path.read_text() for path in saved} == private
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_snapshot_of_an_abandoned_log_is_not_sent(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -271,7 +271,7 @@ def gets_another_disk(cluster: Cluster, name: str) -> None:
     cluster.start(name)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("events", [
     (runs_without_disk, is_forgotten_for_a_time), (gets_another_disk, gets_another_disk),
 ])  # fmt: skip

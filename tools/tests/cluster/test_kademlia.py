@@ -103,7 +103,7 @@ def test_lookups_find_exactly_the_k_closest_in_few_rounds(size: int, one_by_one:
     assert worst <= math.log2(size), worst
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_lookups_find_the_closest_with_a_fifth_of_the_nodes_dead() -> None:
     network = Simulated(7, 1000, one_by_one=False)
     network.dead = {contact.node for contact in network.pick.sample(network.contacts, 200)}
@@ -116,7 +116,7 @@ def test_lookups_find_the_closest_with_a_fifth_of_the_nodes_dead() -> None:
     assert right >= 999, right
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_lookups_find_the_closest_while_half_the_nodes_change_every_hour() -> None:
     network = Simulated(11, 200, one_by_one=True)
     pick, alive, right = network.pick, list(network.contacts), 0

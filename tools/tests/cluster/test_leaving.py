@@ -23,7 +23,7 @@ def finish_leaving(cluster, name):
     shutil.rmtree(cluster.folder / name)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("layout", ["----", "aabbcc"])
 def test_no_block_ever_has_fewer_copies(sites, monkeypatch, layout):
     cluster = sites(layout)
@@ -293,7 +293,7 @@ def test_the_other_node_verifies_its_metadata_again_after_any_wait(sites, cause)
     assert cluster.objects("n0") == cluster.written
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_it_continues_after_a_restart_and_stays_after_a_restart_without_the_option(sites):
     cluster = sites("----")
     before = cluster.holders()
@@ -310,7 +310,7 @@ def test_it_continues_after_a_restart_and_stays_after_a_restart_without_the_opti
     finish_leaving(cluster, "n1")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_two_nodes_do_not_rely_on_each_other_while_both_leave(sites):
     cluster = sites("-----")
     begin_leaving(cluster, "n1")
@@ -338,7 +338,7 @@ def test_a_new_node_cannot_make_a_running_node_leave(sites):
     assert cluster.ping("n1")["members"] == 4
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_process_sends_only_what_is_missing_and_exits():
     with Processes(4, flags=["--gossip-interval-ms=500"]) as cluster:
         client = Client(cluster.nodes[0])

@@ -23,6 +23,7 @@ def test_a_leader_that_cannot_connect_costs_no_more_than_twice_a_silent_leader(
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("start", [0, 20])
 def test_simulated_histories_are_linearizable(start, tmp_path):
     found = {seed: simulation.check(seed, str(tmp_path)) for seed in range(start, start + 20)}
@@ -30,6 +31,7 @@ def test_simulated_histories_are_linearizable(start, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("start", [0, 20])
 def test_nodes_that_return_with_their_own_changes_undo_nothing(start, tmp_path):
     found = {seed: splits.check(seed, str(tmp_path)) for seed in range(start, start + 20)}

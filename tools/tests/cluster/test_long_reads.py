@@ -183,7 +183,7 @@ def test_a_busy_node_empties_its_write_ahead_log_if_that_makes_room_for_uploads(
     assert (node.cluster.log.wal_bytes() == 0) == is_emptied
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("disk", "others"), [("28m", 0), ("130m", 0), ("70m", 2)])
 def test_a_node_recovers_from_a_write_ahead_log_that_has_filled_its_disk(tmp_path, disk, others):
@@ -213,7 +213,7 @@ def test_a_node_recovers_from_a_write_ahead_log_that_has_filled_its_disk(tmp_pat
         assert small.get(f"{number - 1:01000}").ok().body == body
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(300)
 def test_the_benchmark_of_background_jobs_runs():
     command = [

@@ -75,7 +75,7 @@ def test_nothing_is_lost_in_whatever_order_the_nodes_start(
     cluster.settle()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_last_node_with_data_continues_after_its_id_file_is_removed(cluster: Cluster) -> None:
     """They have its view of the cluster, in which they are no members."""
     for name in "abc":
@@ -186,7 +186,7 @@ def test_of_a_node_and_its_clone_only_the_newer_is_a_member(
     cluster.settle()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_node_that_forgets_itself_leaves_without_downtime(cluster: Cluster) -> None:
     cluster.restart("c", f"--forget={cluster.identity('c')}")
     for _ in range(60):

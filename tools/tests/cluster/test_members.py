@@ -29,7 +29,7 @@ def restart_all(cluster: Cluster, *flags: str) -> None:
         cluster.settle()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(("flag", "logged"), [
     ("--bootstrap=gone:9000", "gone:9000"),
     ("--advertise=elsewhere:9000", "cannot reach itself at elsewhere:9000: check --advertise"),
@@ -46,7 +46,7 @@ def test_a_new_node_with_a_wrong_address_names_it_and_does_not_join(
     cluster.settle()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_all_nodes_take_writes_while_one_joins(cluster: Cluster) -> None:
     start(cluster, "d", "--bootstrap=a:9000")
     for _ in range(20):
@@ -66,7 +66,7 @@ def test_a_new_node_that_dies_is_removed_while_another_node_is_dead(cluster: Clu
     cluster.settle()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("other", ["d", "de"])
 def test_two_clusters_that_meet_stay_separate(
     cluster: Cluster, other: str, caplog: pytest.LogCaptureFixture
@@ -98,7 +98,7 @@ def test_a_node_that_responds_within_ten_seconds_is_not_forgotten(
     cluster.settle()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_forget_applies_to_one_start_only(cluster: Cluster) -> None:
     """It can stay in the command. After a start without it, it is a new order."""
     order = f"--forget={cluster.identity('c')}"
@@ -111,7 +111,7 @@ def test_forget_applies_to_one_start_only(cluster: Cluster) -> None:
         cluster.settle()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_node_stays_a_member_if_only_one_peer_cannot_reach_it(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -124,7 +124,7 @@ def test_a_node_stays_a_member_if_only_one_peer_cannot_reach_it(
     assert len(cluster.written) == 6 + 20 * 2 and cluster.ping("b")["members"] == 3
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_error_names_the_missing_node_that_still_has_its_disk(cluster: Cluster) -> None:
     """The other one has lost its disk, and runs."""
     order = "--forget=" + ",".join(sorted(map(cluster.identity, "ab")))
@@ -190,7 +190,7 @@ def test_after_all_nodes_were_reverted_they_have_what_any_of_them_has(
     cluster.settle()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("flags", [[], ["--no-fsync"]])
 def test_two_nodes_that_lost_power_wait_for_the_third_unless_with_fsync(
     cluster: Cluster, flags: list[str], monkeypatch: pytest.MonkeyPatch
@@ -240,7 +240,7 @@ def test_after_the_loss_of_a_node_each_block_has_three_copies_again(cluster: Clu
     assert cluster.run(600, lambda: copies(cluster) == [3] * 15)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_unused_blocks_are_deleted_only_while_all_nodes_respond(cluster: Cluster) -> None:
     restart_all(cluster, "--gc-grace=1s")
     cluster.stop("c")
@@ -266,7 +266,7 @@ def test_a_full_disk_takes_deletions_but_no_objects(
     assert cluster.ping("a")["waiting"] == "The disk of a:9000 is full."
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_an_idle_cluster_is_quiet_however_many_nodes_and_blocks_it_has(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -301,7 +301,7 @@ def test_a_node_that_was_offline_gets_all_versions_of_a_key(cluster: Cluster) ->
     assert [version.id for version in versions.scan("bucket", "k", "k", "", "")] == ids[-2::-2]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_node_with_a_wrong_clock_says_so_and_deletes_no_upload() -> None:
     with Processes(3) as cluster:
         wrong, client = cluster.nodes[0], Client(cluster.nodes[1])
@@ -318,6 +318,7 @@ def test_a_node_with_a_wrong_clock_says_so_and_deletes_no_upload() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("seed", range(2))
 def test_no_response_is_wrong_while_nodes_fail_one_at_a_time(cluster: Cluster, seed: int) -> None:
     """A 503 may take effect until the next change of its key. The text "" is that of no object."""

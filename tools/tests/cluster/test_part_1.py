@@ -19,7 +19,7 @@ def leads(server):
     return term.endswith(zs3_dist.block_hash(f"127.0.0.1:{server.port}".encode())[:40])
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_part_1_collects_garbage_and_survives_the_loss_of_its_leader(tmp_path):
     def copies():
         return len(list(tmp_path.glob("*/.cas/??/*.blob")))

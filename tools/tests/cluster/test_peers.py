@@ -828,7 +828,7 @@ def test_the_null_version_is_read_whole_while_it_is_replaced(
     assert (info.size, *content.chunks(0, 9)) == (5, b"first")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_listing_reads_few_rows_for_each_key_or_common_prefix(lonely: Lonely) -> None:
     log, value = lonely.cluster.log, {"info": {"size": 0, "etag": "", "modified": 0}, "inline": ""}
     for number in range(2000):

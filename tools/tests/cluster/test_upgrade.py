@@ -332,7 +332,7 @@ def forget_last_changes(node: Process, key: str) -> None:
         assert db.execute("DELETE FROM registers WHERE key = ?", (key.encode(),)).rowcount
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(3600)
 def test_an_upgrade_of_all_nodes_keeps_everything_and_can_be_rolled_back(tmp_path: Path) -> None:
     cluster = Upgrade(tmp_path)
@@ -353,7 +353,7 @@ def test_an_upgrade_of_all_nodes_keeps_everything_and_can_be_rolled_back(tmp_pat
     cluster.compare()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(3600)
 def test_a_rolling_upgrade_keeps_serving_clients(tmp_path: Path) -> None:
     """Two of three nodes go on without the last one, which can also be forgotten."""
@@ -421,7 +421,7 @@ class BusyMachines(Machines):
         return all(ping["joined"] and not ping["waiting"] for ping in map(self.ping, self.stores))
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_two_of_three_upgraded_nodes_serve_in_whatever_order_their_jobs_run(tmp_path: Path) -> None:
     """A node can create the log while it is about to fetch the same log from the other node."""
     cluster = Upgrade(tmp_path)
@@ -446,7 +446,7 @@ def test_two_of_three_upgraded_nodes_serve_in_whatever_order_their_jobs_run(tmp_
             path.write_bytes(data)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(3600)
 def test_an_upgrade_after_a_power_failure_waits_for_the_last_values(tmp_path: Path) -> None:
     """The missing node comes back at another address, and without .node_id."""
@@ -475,7 +475,7 @@ def test_an_upgrade_after_a_power_failure_waits_for_the_last_values(tmp_path: Pa
     assert third.ping()["node"] == cluster.ids[2]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize(("count", "commit"), [(1, RELEASE), (2, RELEASES["1.3.0"])])
 def test_a_small_cluster_keeps_its_objects_in_an_upgrade(
@@ -494,7 +494,7 @@ def test_a_small_cluster_keeps_its_objects_in_an_upgrade(
     assert cluster.nodes[0].ask("PUT", "/plain/more", b"x")[0] == 200
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(3600)
 def test_upgraded_nodes_do_not_give_up_their_metadata_for_an_empty_cluster(tmp_path: Path) -> None:
     """Their first node created it, since it has lost its disk, and was started before them."""
@@ -510,7 +510,7 @@ def test_upgraded_nodes_do_not_give_up_their_metadata_for_an_empty_cluster(tmp_p
     cluster.compare()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("is_copy", [False, True])
 def test_a_node_that_lost_its_log_does_not_use_the_metadata_of_release_1_4(

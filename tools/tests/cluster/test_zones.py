@@ -55,7 +55,7 @@ def assert_is_spread(cluster):
         assert sorted(cluster.zones[name] for name in holders) == ["a", "b", "c"]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_six_nodes_lose_each_of_three_zones_in_turn(sites):
     cluster = sites("aabbcc")
     for zone in "abc":
@@ -133,7 +133,7 @@ def test_a_node_that_does_not_vote_is_not_ready_after_it_forgets_all_voters(site
     assert cluster.objects("n3") == cluster.written
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_zones_are_added_and_removed_one_node_at_a_time(sites):
     cluster = sites("------")
     without_zones = cluster.holders()
@@ -152,7 +152,7 @@ def test_zones_are_added_and_removed_one_node_at_a_time(sites):
     assert cluster.holders() == without_zones
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_complete_waits_until_the_blocks_have_moved_to_their_zones(sites):
     cluster = sites("------")
     cluster.zones = dict(zip(cluster.zones, "aaaabc", strict=True))

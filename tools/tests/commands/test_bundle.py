@@ -53,7 +53,7 @@ def test_it_serves_with_every_extension_and_runs_the_commands(bundle, tmp_path):
     assert os.listdir(bundle.parent) == ["zs3.pyz"]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_another_copy_of_the_sources_gives_the_same_bytes(bundle, tmp_path):
     for name in ("zs3.py", "zs3_dist.py"):
         shutil.copy(HERE / name, tmp_path)
@@ -64,7 +64,7 @@ def test_another_copy_of_the_sources_gives_the_same_bytes(bundle, tmp_path):
     assert again.read_bytes() == bundle.read_bytes()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_chosen_extensions_bring_what_they_need(tmp_path):
     small = build(tmp_path / "small.pyz", "--extension=metrics")
     assert run(small, "--extension=metrics", "--version").returncode == 0

@@ -77,6 +77,7 @@ def nodes(tmp_path: Path) -> Iterator[list[Server]]:
         yield started
 
 
+@pytest.mark.heavy
 def test_a_dead_node_and_then_a_lost_quorum_need_attention(nodes: list[Server]) -> None:
     first, second, third = nodes
     third.kill()
@@ -96,6 +97,7 @@ def test_a_dead_node_and_then_a_lost_quorum_need_attention(nodes: list[Server]) 
     assert incomplete.returncode == 2 and "not ready" in incomplete.stdout
 
 
+@pytest.mark.heavy
 def test_a_lost_block_names_its_object(nodes: list[Server], tmp_path: Path) -> None:
     first, second, _ = nodes
     healthy = run("verify", first, f"--data-dir={first.data}")
@@ -110,6 +112,7 @@ def test_a_lost_block_names_its_object(nodes: list[Server], tmp_path: Path) -> N
     assert metric(first, "zs3_cluster_lost_blocks") == 1
 
 
+@pytest.mark.heavy
 def test_a_node_that_returns_empty_without_a_quorum_is_not_called_offline(
     nodes: list[Server],
 ) -> None:

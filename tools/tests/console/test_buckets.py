@@ -13,7 +13,7 @@ from support.browser import Browser, Tab
 from support.console import reloading, send_unsigned
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_bucket_can_be_created_and_deleted(tab: Tab, s3: Any) -> None:
     tab.click("New bucket")
     for name in ("a/b", "Fotos", "my photos", "-a"):

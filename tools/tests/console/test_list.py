@@ -23,7 +23,7 @@ SMALL_JPEG = (  # 4 x 2 pixels
 )
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_long_list_can_be_scrolled_sorted_and_searched(tab: Tab, s3: Any, data: Path) -> None:
     (data / "photos/a b").mkdir(parents=True)
     for number in range(505):
@@ -202,7 +202,7 @@ def test_selecting_a_row_on_a_phone_moves_no_other_row(phone: Tab, s3: Any) -> N
     assert object_keys(s3) == ["e"]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_range_or_all_rows_can_be_selected(tab: Tab, data: Path) -> None:
     (data / "photos").mkdir(exist_ok=True)
     for number in range(1200):

@@ -53,6 +53,7 @@ def fits(tab: Tab, screen: str) -> bool:
     return tab.run("document.documentElement.scrollWidth") <= SCREENS[screen]["width"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("screen", SCREENS)
 def test_an_admin_sees_sizes_facts_and_problems(
     browser: Browser, tmp_path: Path, screen: str
@@ -134,6 +135,7 @@ def test_an_admin_can_sign_in_to_learn_that_the_disk_is_gone(
         assert "mount" in tab.text()
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("screen", SCREENS)
 def test_a_cluster_shows_its_nodes(browser: Browser, tmp_path: Path, screen: str) -> None:
     pytest.importorskip("blake3", reason="blake3 is not installed")

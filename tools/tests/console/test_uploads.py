@@ -14,7 +14,7 @@ from support.console import SCRIPT, object_keys, reloading, requests
 from support.servers import wait_until
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_dropped_folder_is_uploaded_with_all_its_files(tab: Tab, s3: Any, tmp_path: Path) -> None:
     names = ["trip/a.txt", "trip/b c/é.txt", *(f"trip/many/{number}" for number in range(101))]
     for name in names:

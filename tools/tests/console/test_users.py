@@ -14,7 +14,7 @@ from support.console import buttons, rows
 from support.users import HOME_FOLDER, Admin, allow, keys_of, policy
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_each_role_sees_only_buttons_that_work(
     browser: Browser, versioned: zs3.RunningServer
 ) -> None:
@@ -194,7 +194,7 @@ def test_other_users_see_who_they_are_but_not_the_other_users(
         assert "ANN" not in tab.text()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_users_with_policies_are_listed_and_get_the_buttons_that_work(browser: Browser) -> None:
     with zs3.start(bucket="photos,other", extension="users") as server:
         admin = Admin(raw_client(server))
@@ -221,7 +221,7 @@ def test_users_with_policies_are_listed_and_get_the_buttons_that_work(browser: B
         assert "Upload" in buttons(tab)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_empty_first_screen_says_how_to_connect_a_client(browser: Browser) -> None:
     with zs3.start(acl="admin:o'neil:hidden-secret") as server:
         tab = Tab(browser, server.url)

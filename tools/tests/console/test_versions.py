@@ -12,7 +12,7 @@ from support.browser import Browser, Tab
 from support.console import buttons, object_keys, requests, rows, select_all
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_previous_version_can_be_viewed_restored_and_deleted(
     browser: Browser, versioned: zs3.RunningServer
 ) -> None:
@@ -56,7 +56,7 @@ def test_a_previous_version_can_be_viewed_restored_and_deleted(
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(("access", "secret"), [("ANN", "first"), ("WIM", "second")])
 def test_admins_and_writers_can_restore_deleted_files(
     browser: Browser, versioned: zs3.RunningServer, access: str, secret: str
@@ -139,7 +139,7 @@ def test_deleted_files_can_be_deleted_permanently(
     s3.delete_bucket(Bucket="photos")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_lists_of_versions_do_not_depend_on_where_a_page_ends(
     browser: Browser, versioned: zs3.RunningServer
 ) -> None:
@@ -223,7 +223,7 @@ def test_an_unversioned_bucket_has_no_buttons_for_versions(tab: Tab, s3: Any) ->
     assert "versions" not in str(requests(tab))
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_deletion_uses_the_versioning_state_of_its_own_bucket(
     browser: Browser, versioned: zs3.RunningServer
 ) -> None:

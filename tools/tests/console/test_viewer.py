@@ -14,7 +14,7 @@ PIXEL = (  # a GIF
 )
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_previews_never_run_scripts(tab: Tab, s3: Any) -> None:
     svg = f"<svg xmlns='http://www.w3.org/2000/svg' onload=\"document.title='run'\">{SCRIPT}</svg>"
     for key, kind, body, shown in (

@@ -186,6 +186,7 @@ def test_a_pod_with_an_ipv6_address_listens_on_ipv6(addresses, variables, expect
     assert subprocess.check_output(command, env=environment, text=True).strip() == expected
 
 
+@pytest.mark.heavy
 def test_an_odd_password_reaches_the_server_unchanged_or_is_refused(node_options):
     generator = random.Random(0)
     pieces = [*"\"'`\\#;$%{}é ", "$(POD)", "admin", "secret", "//"]

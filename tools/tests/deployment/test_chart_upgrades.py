@@ -65,6 +65,7 @@ def stops_a_second_node(readiness):
     return False
 
 
+@pytest.mark.heavy
 def test_an_upgrade_is_refused_exactly_if_it_would_stop_a_second_node(kubernetes):
     kubernetes.apply(CLUSTER)
     for readiness in itertools.product([True, False], repeat=3):

@@ -59,6 +59,7 @@ def test_the_standalone_charts_container_evicts_and_a_cluster_is_refused(podman:
     check_container(podman, options, command)
 
 
+@pytest.mark.heavy
 def test_the_systemd_unit_evicts(tmp_path: Path) -> None:
     programs = ("unshare", "ip", "pgrep", "rclone", "curl", "openssl", "/usr/bin/python3")
     if not all(map(shutil.which, programs)):

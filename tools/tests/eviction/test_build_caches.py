@@ -73,6 +73,7 @@ def build(server: Server, login: list[str], sources: Iterable[str]) -> dict[str,
         return statistics()
 
 
+@pytest.mark.heavy
 def test_sccache_writes_five_times_the_size_and_keeps_its_hits(tmp_path: Path) -> None:
     (script,) = code_blocks(GUIDE, "sh", "cat >> credentials")
     subprocess.run(["sh", "-ec", script], cwd=tmp_path, check=True)

@@ -182,6 +182,7 @@ STEPS = {
 }
 
 
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("seed", range(3))
 def test_the_bucket_holds_what_the_model_says(tmp_path: Path, seed: int) -> None:
     data = tmp_path / "data"

@@ -301,7 +301,7 @@ def test_a_backlog_is_trimmed_on_a_disk_that_was_mounted_late(data: Path) -> Non
             wait_until(lambda: s3.keys() == sorted(new[-9:]))
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_bucket_with_more_excess_objects_than_one_listing_holds_is_trimmed(data: Path) -> None:
     data.mkdir()
     with private_mounts() as mounts:

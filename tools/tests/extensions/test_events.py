@@ -472,7 +472,7 @@ def test_events_for_a_renamed_destination_wait_until_it_is_configured_again(
         assert sorted(key for _, key in receiver.seen(2)) == ["before", "meanwhile"]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_crash_loses_no_event(tmp_path: Path, receiver: Receiver) -> None:
     stored: list[str] = []
 

@@ -158,7 +158,7 @@ Server.handler = FairConnection
         zs3.start(extension=extension(text)).stop()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_mypy_rejects_wrong_parameters_and_a_misspelled_stage(extension, tmp_path):
     path = extension("""from zs3 import ROUTED, Request, Service, step
 @step(ROUTED)

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="it includes a c
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("seed", seeds(2))
 @pytest.mark.parametrize("kind", SERVERS)
 def test_the_server_copes_with_changed_requests(kind, seed, tmp_path):
@@ -86,7 +87,7 @@ def test_the_fuzzer_finds_a_planted_bug(bug, tmp_path):
     assert re.search(expected, "\n".join(result.findings))
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_bulky_request_takes_little_memory_and_leaves_little_behind(tmp_path):
     assert measure_memory(0, tmp_path).findings == []
 

@@ -187,6 +187,7 @@ def admin_script(server, url, messages):
     return recorder.results
 
 
+@pytest.mark.heavy
 def test_admin_calls_have_the_same_results(tmp_path):
     results = compare(admin_script, ADMIN_DIFFERENCES, tmp_path)
     reads = [result for name, result in results.items() if name.startswith("read ")]
@@ -285,6 +286,7 @@ def event_script(server, url, messages):
     }
 
 
+@pytest.mark.heavy
 def test_rules_and_listeners_get_the_same_events(tmp_path):
     results = compare(event_script, EVENT_DIFFERENCES, tmp_path)
     assert len(results["rule everything"]) == len(KEYS) + 6

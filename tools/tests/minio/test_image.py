@@ -24,7 +24,7 @@ from support.minio_volumes import Old
 from support.real_minio import running_minio
 from support.visits import visit
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # the first test builds the image
+pytestmark = [pytest.mark.heavy, pytest.mark.timeout(900)]  # the first test builds the image
 
 NEW = "ROOT_USER=app ROOT_PASSWORD=app-password"
 OLD = "ACCESS_KEY=app SECRET_KEY=app-password"

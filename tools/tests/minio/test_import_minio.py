@@ -532,7 +532,7 @@ def test_nothing_is_deleted_while_a_drive_is_missing_or_damaged(
     assert (folder / "photos/damaged").read_bytes() == b"meow"
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_next_copy_has_the_same_versions_and_settings(tmp_path: Path, folder: Path) -> None:
     old = Old(tmp_path)
     state = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"

@@ -241,6 +241,7 @@ def test_generated_setups_allow_nothing_more_than_minio_or_the_last_release(tmp_
     assert any(user in setups.sessions for _, user, *_ in after)
 
 
+@pytest.mark.heavy
 def test_the_usual_policies_allow_the_same_as_in_minio(tmp_path):
     volume = tmp_path / "volume"
     with running_minio(volume) as old, contextlib.closing(Session(old.port)) as session:
@@ -257,6 +258,7 @@ def test_the_usual_policies_allow_the_same_as_in_minio(tmp_path):
     assert "none" not in users and "diagnostics-user" not in users
 
 
+@pytest.mark.heavy
 def test_the_comparison_finds_that_1_9_0_tested_the_address_of_the_proxy(tmp_path):
     volume = tmp_path / "volume"
     internal = {"IpAddress": {"aws:SourceIp": ["10.0.0.0/8", "127.0.0.0/8"]}}

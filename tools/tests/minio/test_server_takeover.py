@@ -412,7 +412,7 @@ def locks(s3):
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @needs_minio
 def test_the_locks_quotas_and_stored_settings_of_the_real_minio_are_enforced(tmp_path):
     volume = tmp_path / "volume"

@@ -58,6 +58,7 @@ def shell(server, tmp_path):
     return run
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("script", "buckets", "kind"),
     [
@@ -75,6 +76,7 @@ def test_a_setup_script_works_twice_in_a_row(server, shell, script, buckets, kin
     assert raw_client(server, credential=keys_of("app")).get("a").error == "InvalidAccessKeyId"
 
 
+@pytest.mark.heavy
 def test_mc_shows_what_it_has_changed(server, shell):
     for name in ("app", "bob"):
         Admin(raw_client(server)).add_user(name)

@@ -217,6 +217,7 @@ class WatchedLine(Line):
             target.shutdown(socket.SHUT_WR)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("start_target", "unstorable"),
     [
@@ -305,6 +306,7 @@ def assert_protected(s3: Any, bucket: str, until: Any) -> None:
         s3.put_object(Bucket=bucket, Key="closed/k")
 
 
+@pytest.mark.heavy
 def test_locks_and_policies_come_back_from_a_locked_and_encrypted_MinIO(tmp_path: Path) -> None:
     skip_without("mc")
     kms_key = "key:" + base64.b64encode(bytes(32)).decode()
@@ -380,6 +382,7 @@ class CountingLine(Line):
             target.shutdown(socket.SHUT_WR)
 
 
+@pytest.mark.heavy
 def test_a_first_sync_needs_two_round_trips_for_sixteen_objects(tmp_path: Path) -> None:
     """Round trips decide how long it takes over a slow line, whatever else this machine does."""
     count = 1000

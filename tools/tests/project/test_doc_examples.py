@@ -67,7 +67,7 @@ def test_the_example_tests_pass_in_an_empty_directory(page: str, tmp_path: Path)
     assert re.search(rf"(?m)^{count} passed in", output), output
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_client_created_at_import_time_uses_the_autostarted_server(tmp_path: Path) -> None:
     (settings,) = code_blocks(TESTING_GUIDE, "toml", "bucket=photos")
     (tmp_path / "pyproject.toml").write_text(settings)

@@ -112,7 +112,7 @@ def test_the_installed_command_and_module_start_a_server(commands: Path, tmp_pat
             assert server.stop() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_extensions_are_found_by_name(
     wheel: Path, commands: Path, source: Path, tmp_path: Path
 ) -> None:
@@ -128,7 +128,7 @@ def test_extensions_are_found_by_name(
         assert "--events" not in run(*start, "--help", folder=wheel.parent)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_mypy_checks_a_program_that_imports_the_installed_zs3(
     commands: Path, tmp_path: Path
 ) -> None:
@@ -150,7 +150,7 @@ zs3.start(buckets="photos")
     assert 'program.py:7: error: Unexpected keyword argument "buckets" for "start"' in errors[1]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_an_editable_installation_follows_the_sources(source: Path, tmp_path: Path) -> None:
     clone = shutil.copytree(source, tmp_path / "clone")
     commands = install(build("editable", clone, tmp_path / "built"), tmp_path / "environment")

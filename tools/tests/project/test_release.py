@@ -70,7 +70,7 @@ def run_release(clone, *options, umask=0o022):
     return subprocess.run(command, capture_output=True, text=True, umask=umask, check=False)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_two_builds_have_the_same_checksums_and_each_server_works(clone, tmp_path):
     for name, umask in ("first", 0o022), ("second", 0o077):
         options = f"--output={tmp_path / name}", f"--tag=v{zs3.VERSION}", f"--image={IMAGE}"

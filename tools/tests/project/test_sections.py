@@ -132,7 +132,7 @@ def test_a_section_can_be_deleted(
         use(s3)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_trim_removes_the_console_posts_versioning_and_lifecycle_rules(tmp_path: Path) -> None:
     """The result has the whole command line, and all other features."""
     titles = "Web page,Forms,Versions,Expiry"

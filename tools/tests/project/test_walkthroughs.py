@@ -99,6 +99,7 @@ def surprises(steps):
     ]
 
 
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize(
     "page", [pytest.param("README.md", marks=needs_wheels), "docs/tutorial.md"]
 )
@@ -107,6 +108,7 @@ def test_a_newcomer_sees_what_the_page_shows(page, tmp_path):
     assert steps and surprises(steps) == []
 
 
+@pytest.mark.heavy
 @needs_wheels
 @pytest.mark.skipif(not os.path.exists("/dev/fuse"), reason="it needs FUSE")
 def test_the_readme_a_backup_and_a_restore_work_beside_a_frozen_mount(tmp_path):
@@ -114,6 +116,7 @@ def test_the_readme_a_backup_and_a_restore_work_beside_a_frozen_mount(tmp_path):
     assert surprises(follow(page, "ann", tmp_path, A_FROZEN_NAS)) == []
 
 
+@pytest.mark.heavy
 @needs_wheels
 def test_the_cluster_tutorial_shows_deduplication_and_garbage_collection(tmp_path):
     steps = follow(read("docs/cluster/tutorial.md"), "ann", tmp_path)
@@ -121,11 +124,13 @@ def test_the_cluster_tutorial_shows_deduplication_and_garbage_collection(tmp_pat
     assert any("36.0 MiB of objects, 12.0 MiB of distinct data" in step.printed for step in steps)
 
 
+@pytest.mark.heavy
 def test_the_server_guide_works_in_order_and_exposes_nothing(tmp_path):
     page = read("docs/guides/deployment.md") + NOTHING_IS_EXPOSED
     assert surprises(follow(page, "root", tmp_path)) == []
 
 
+@pytest.mark.heavy
 def test_fixtures_are_served_from_a_git_checkout(tmp_path):
     page = A_CHECKOUT + read("docs/guides/data-directory.md")
     assert surprises(follow(page, "ann", tmp_path)) == []

@@ -44,7 +44,7 @@ def restored(pair: Pair, *options: str, url: str = "", status: int = 0) -> str:
     return done.stdout + done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_summary_uses_the_singular_for_one_of_a_kind(pair: Pair) -> None:
     pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
     pair.there.put("a", b"1").ok()
@@ -54,7 +54,7 @@ def test_the_summary_uses_the_singular_for_one_of_a_kind(pair: Pair) -> None:
     assert "1 key was already present." in restored(pair)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_everything_comes_back_and_the_mirror_has_nothing_to_send(pair: Pair) -> None:
     s3 = pair.there
     headers = {"x_amz_tagging": "a=1&b=x%20y", "x_amz_meta_a": "b", "content_encoding": "gzip"}
@@ -116,7 +116,7 @@ def test_a_killed_restore_continues_where_it_stopped(pair: Pair) -> None:
     assert pair.here.on_bucket("GET", "versioning").text("Status") == "Suspended"
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_corrupted_objects_are_named_and_a_later_run_fills_the_gaps(pair: Pair) -> None:
     pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
     for body in (b"first", b"bad", b"last"):
@@ -142,7 +142,7 @@ def test_corrupted_objects_are_named_and_a_later_run_fills_the_gaps(pair: Pair) 
     assert pair.here.head("parts").etag == pair.there.head("parts").etag
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_second_run_updates_its_own_copies_but_keeps_what_clients_wrote(pair: Pair) -> None:
     for key in ("changed", "written"):
         pair.there.put(key, b"1").ok()

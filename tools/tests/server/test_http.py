@@ -372,7 +372,7 @@ def patterns(module: types.ModuleType) -> Iterator[re.Pattern[Any]]:
                 yield re.compile(eval(ast.unparse(value), vars(module)))
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_no_regular_expression_is_slow_on_hostile_input() -> None:
     """A pattern with catastrophic backtracking would stall the whole process."""
     for module in (zs3, zs3_dist):

@@ -44,7 +44,7 @@ def put_copy_and_get(server: Server, size: int) -> None:
     s3.close()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize("options", [["--workers=1"], distributed([])], ids=["file", "node"])
 def test_an_object_of_100_MiB_needs_no_more_memory_than_one_of_10(

@@ -111,7 +111,7 @@ def client(url: str, secret: str = ADMIN[2]) -> Any:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.filterwarnings("ignore:Unverified HTTPS request")
 def test_through_a_proxy_a_large_upload_succeeds_or_has_its_error(url: str) -> None:
     s3, wrong = client(url), client(url, "wrong")

@@ -83,6 +83,7 @@ def test_a_standalone_server_with_extensions_needs_only_its_data_directory(tmp_p
     assert not complaints(server)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("count", [1, 3])
 def test_nodes_compact_audit_scrub_and_collect_with_only_their_data_directories(tmp_path, count):
     def start(number, *flags):

@@ -392,7 +392,7 @@ def test_a_server_in_its_own_process_exits_when_its_parent_is_killed(tmp_path):
     assert os.listdir(tmp_path) == []
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_process_that_is_forked_during_start_does_not_keep_the_server(tmp_path):
     """The forked process inherits the other end of the server's standard input."""
     began, forks = threading.Event(), []

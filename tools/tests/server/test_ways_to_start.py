@@ -116,6 +116,7 @@ def test_zs3_server_allows_all_origins_only_with_a_secret_password(flags, is_all
         assert (s3.unsigned("OPTIONS", "/vault/k", headers).status == 200) == is_allowed
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("is_node", [False, True])
 def test_only_a_locked_bucket_loads_object_lock(tmp_path, is_node):
     flags = ACL, f"--port={reserve_port()}", *(distributed([]) if is_node else ())

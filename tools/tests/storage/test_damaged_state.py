@@ -234,6 +234,7 @@ def run_scenarios(owner):
     return outcomes
 
 
+@pytest.mark.heavy
 def test_damage_in_a_bucket_has_the_outcome_in_the_table(tmp_path):
     if not MEMORY or os.stat(MEMORY).st_dev == tmp_path.stat().st_dev:
         pytest.skip("needs a second file system")

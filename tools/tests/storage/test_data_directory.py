@@ -361,6 +361,7 @@ assert len(done) == 4, done
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("kind", RELEASE_1)
 def test_body_and_metadata_agree_while_several_processes_write_and_are_killed(
     folder: Path, kind: str

@@ -99,6 +99,7 @@ def assert_missing(store):
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_a_disk_can_be_unmounted_at_any_moment(new_layout, name):
     for number in itertools.count():

@@ -364,6 +364,7 @@ def test_an_upload_into_a_nested_disk_names_the_cause(new_machine):
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("layout", LAYOUTS[1:])
 def test_random_mounts_restarts_and_requests_agree_with_a_model(new_machine, layout):
     machine = new_machine(layout)

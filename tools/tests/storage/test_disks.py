@@ -270,7 +270,7 @@ kill_at_each_call(prepare, work, clean)
 )
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("disk", ["", "/dev/shm"])
 def test_after_a_crash_at_any_system_call_a_bucket_can_be_deleted(folder: Path, disk: str) -> None:
     """With `disk`, the bucket is a symlink to another file system."""

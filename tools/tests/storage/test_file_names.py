@@ -89,7 +89,7 @@ def s3(folder: Path, request: pytest.FixtureRequest) -> Iterator[Client]:
         client.close()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("has_versions", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_keys_that_a_disk_could_confuse_are_separate_objects(
     s3: Client, has_versions: bool

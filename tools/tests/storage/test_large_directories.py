@@ -444,7 +444,7 @@ def test_a_watch_ends_soon_after_the_last_listing(bucket, store, monkeypatch):
     assert keys(store) == [*names, "new"]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_sorting_never_holds_all_names_unpacked():
     count = 200_000
     tracemalloc.start()

@@ -108,6 +108,7 @@ def assert_verified(owner):
     assert status == 0, output
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("kind", FILE_SYSTEMS)
 def test_a_bucket_is_served_after_its_owner_has_changed_its_directory(tmp_path, kind):
     commands = {

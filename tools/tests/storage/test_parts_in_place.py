@@ -313,7 +313,7 @@ kill_at_each_call(prepare, work, check)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_crash_at_any_system_call_loses_no_part_and_changes_no_object(tmp_path):
     command = [sys.executable, "-c", KILLING + KILLED_UPLOAD, str(tmp_path / "data")]
     subprocess.run(command, check=True, cwd=os.path.dirname(zs3.__file__))

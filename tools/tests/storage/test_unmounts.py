@@ -69,6 +69,7 @@ def leave_old_copy(disk, bucket):
     disk.mount()
 
 
+@pytest.mark.heavy_after_first
 @each_disk
 @pytest.mark.parametrize(
     ("is_versioned", "layout"),
@@ -283,6 +284,7 @@ def verified(top):
     return status, output.partition(" in ")[0]
 
 
+@pytest.mark.heavy_after_first
 @each_disk
 @pytest.mark.parametrize(
     ("command", "stride"),
@@ -338,6 +340,7 @@ def test_a_disk_that_returns_before_the_end_is_noticed(tmp_path, monkeypatch, co
     with_own_mounts(check)
 
 
+@pytest.mark.heavy_after_first
 @SLOW
 @each_disk
 @pytest.mark.parametrize("is_versioned", [False, True])

@@ -441,6 +441,7 @@ class World:
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("seed", seeds(3))
 def test_under_random_faults_no_version_is_lost_or_deleted_early(tmp_path: Path, seed: int) -> None:
     """In a process of its own, since it changes the clock and forks."""

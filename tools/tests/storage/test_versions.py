@@ -344,7 +344,7 @@ kill_at_each_call(lambda: open(folder + ".log", "w").close(), work, check)
 )
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("key", ["k", "a//b"])
 def test_a_crash_at_any_step_loses_no_version(folder: Path, key: str) -> None:
     """Nor does a permanently deleted version come back."""

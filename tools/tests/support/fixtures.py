@@ -56,12 +56,24 @@ def pytest_collection() -> Iterator[None]:
         gc.enable()
 
 
-@pytest.hookimpl(tryfirst=True)  # before -m selects tests
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Count heavy tests as slow, and give slow tests a longer timeout unless they set their own."""
+def mark_heavy_cases(items: list[pytest.Item]) -> None:
+    """Apply the marker heavy_after_first, and count all heavy tests as slow."""
+    have_short_run = set()
     for item in items:
+        if item.get_closest_marker("heavy_after_first") and item.get_closest_marker("slow"):
+            test = item.nodeid.partition("[")[0]
+            if test in have_short_run:
+                item.add_marker(pytest.mark.heavy)
+            have_short_run.add(test)
         if item.get_closest_marker("heavy"):
             item.add_marker(pytest.mark.slow)
+
+
+@pytest.hookimpl(tryfirst=True)  # before -m selects tests
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Mark heavy tests, and give slow tests a longer timeout unless they set their own."""
+    mark_heavy_cases(items)
+    for item in items:
         if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_SECONDS))
 

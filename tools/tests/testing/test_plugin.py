@@ -76,7 +76,7 @@ def write(directory, ini="", **modules):
         (directory / f"{name}.py").write_text(text)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("workers", ["-n0", pytest.param("-n2", marks=pytest.mark.slow)])
 def test_fixtures_markers_and_the_report(tmp_path, workers):
     write(tmp_path, "zs3_options = bucket=from-ini", test_a=FIXTURES)
@@ -108,7 +108,7 @@ assert s3.meta.endpoint_url.startswith("http://127.0.0.1:")
 """
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("workers", ["-n0", "-n2"])
 def test_autostart_reaches_clients_that_are_created_at_import_time(tmp_path, workers):
     write(tmp_path, "zs3_autostart = true", conftest=CONFTEST, test_a=AT_IMPORT)
@@ -127,7 +127,7 @@ def test_second(zs3_server, zs3_client):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_without_resets_data_stays_but_faults_do_not(tmp_path):
     write(tmp_path, "zs3_reset = false", test_a=KEPT)
     assert "2 passed in" in run_pytest(tmp_path)

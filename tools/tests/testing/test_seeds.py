@@ -78,6 +78,7 @@ def generated_suite(chance):
     return modules
 
 
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize(
     ("seed", "option"), [(1, "-n0"), (2, "-n2"), (3, "-ozs3_options=own_process=true")]
 )
@@ -208,6 +209,7 @@ test_third = test_first
 """
 
 
+@pytest.mark.heavy
 def test_fixtures_that_overlap_replace_each_other_or_come_late(tmp_path):
     texts = [PARAMETERS, SHARED_BUCKET, CLASSES, LATE_SESSION, NOT_COPIED]
     modules = {f"test_{number}": IMPORT + text for number, text in enumerate(texts)}

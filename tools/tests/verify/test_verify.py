@@ -424,6 +424,7 @@ def test_progress_is_shown_only_on_a_terminal(data: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("state", ["", "Enabled", "Suspended"])
 @pytest.mark.parametrize("metadata", ["", "del os.setxattr"], ids=["attributes", "sidecars"])
 def test_nothing_false_is_reported_while_clients_write(
