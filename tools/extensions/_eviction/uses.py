@@ -21,17 +21,14 @@ from os import stat_result
 
 from zs3 import os, unix_time, warn_once
 
+from .sharing import shared
+
 ENTRY = struct.Struct("<4sd")  # the CRC of an object key, and a date
 ROW_BYTES = 10 * ENTRY.size  # the latest entry comes first
 ROWS = 2**15  # 327,680 keys in 3.75 MiB
 LAST_UPLOAD = ".."  # this entry has the second of the last upload. No object has such a key
 MAX_DATE = 2.0**35  # a date after the year 3000 is corrupted
 SLOW_UPLOAD_SECONDS = 1.0  # from the mtime of a file to the end of its flush
-
-
-def shared_number() -> ctypes.c_double:
-    """Return a number that this process shares with the workers that it forks later."""
-    return ctypes.c_double.from_buffer(mmap.mmap(-1, ctypes.sizeof(ctypes.c_double)))
 
 
 def modification_date(status: stat_result) -> float:
@@ -46,7 +43,7 @@ class ForwardClock:
     """
 
     def __init__(self) -> None:
-        self._offset = shared_number()  # from the monotonic clock
+        self._offset = shared(ctypes.c_double)  # from the monotonic clock
 
     def now(self) -> float:
         """Return the date for a use that happens now."""
@@ -76,7 +73,7 @@ class Uses:
         self.clock = ForwardClock()
         if (saved := self._recorded(LAST_UPLOAD)) > unix_time():
             self.clock.pass_date(saved + 1)
-        self._last_upload = shared_number()
+        self._last_upload = shared(ctypes.c_double)
         self._last_upload.value = self.clock.now()  # at the latest
 
     def last_use(self, key: str, status: stat_result) -> float:

@@ -38,6 +38,7 @@ class Life:
         self.saved: dict[str, int] = {}  # what a restart leaves of `used`
         self.last_upload = 0
         self.evicted = 0
+        self.is_disk_full = False
         self.bucket = mounts.inside(data / "clips")
         self.others = [
             *copy_in(mounts.inside(data / "photos"), 3),
@@ -138,8 +139,10 @@ class Life:
             log.write_bytes(bytes(DISK_BYTES))
         with self.client() as s3:
             assert {s3.put("rejected", CLIP).status for _ in range(10)} == {507}
+        self.is_disk_full = True
         self.check()
         log.unlink()
+        self.is_disk_full = False
 
     # --- The comparison ---
 
@@ -150,7 +153,7 @@ class Life:
         return (
             time.monotonic() - began < STATUS_WAIT_SECONDS
             and status["bytes"] == self.size()
-            and bool(status["problems"]) == self.is_left_alone
+            and bool(status["problems"]) == (self.is_left_alone or self.is_disk_full)
             and (self.is_left_alone or self.size() <= 0.95 * self.limit)
         )
 

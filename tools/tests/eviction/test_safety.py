@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import re
 import sys
@@ -280,6 +281,27 @@ def test_a_full_disk_evicts_nothing_and_a_lower_size_frees_it(data: Path) -> Non
         with serving(data, prelude=mounts.prelude()) as s3:
             wait_until(lambda: len(s3.keys()) == 9)
             s3.put("new", CLIP).ok()
+
+
+@pytest.mark.parametrize(
+    ("size", "cause"),
+    [(100 * KIB, "other files leave room for only"), (900 * KIB, "no room for the last upload")],
+)
+def test_the_status_names_the_option_while_the_disk_is_too_full(
+    data: Path, size: int, cause: str
+) -> None:
+    data.mkdir()
+    with private_mounts() as mounts:
+        mounts.run("mount", "-t", "tmpfs", "-o", "size=4m", "tmpfs", data)
+        other = mounts.inside(data / ".log")
+        other.write_bytes(bytes(1800 * KIB))
+        with serving(data, size="3M", prelude=mounts.prelude()) as s3:
+            assert not report(s3)["problems"]  # the other files may be gone in time
+            names = map(str, itertools.count())
+            wait_until(lambda: s3.put(next(names), bytes(size)).status == 507)
+            assert cause in report(s3)["problems"] and "sizes in --evict" in report(s3)["problems"]
+            other.unlink()
+            assert not report(s3)["problems"]
 
 
 @pytest.mark.slow
