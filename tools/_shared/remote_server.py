@@ -63,7 +63,12 @@ URL = re.compile(
     r"(?:/(?P<prefix>[a-z0-9.-]*))?(?:\?(?P<query>[!-~]+))?",
     re.ASCII,
 )
-URL_PARAMETERS = {"region": r"[\w-]+", "addressing": "path|virtual", "session-token": "[!-~]+"}
+URL_PARAMETERS = {
+    "region": r"[\w-]+",
+    "addressing": "path|virtual",
+    "session-token": "[!-~]+",
+    "evicted": "keep",  # earlier releases reject the URL, instead of deleting the archive
+}
 HOST_REGION = re.compile(r"(?:^|\.)s3(?:-fips)?[.-](?:dualstack\.)?([a-z]+-[a-z-]+-\d+)\.")
 HETZNER_REGION = re.compile(r"(?:^|\.)(\w+)\.your-objectstorage\.com(?::\d+)?$")
 REDIRECT_HOST = re.compile(r"[\w.-]+(?::\d+)?|\[[\da-f:]+\](?::\d+)?", re.ASCII)
@@ -216,6 +221,7 @@ class Endpoint:
     access_key: str
     secret_key: str = field(repr=False)
     session_token: str = field(repr=False)
+    keeps_evicted: bool  # see tools/extensions/_mirror/archive.py
 
     def __str__(self) -> str:
         return f"{self.scheme}://{self.host}/{self.prefix}".removesuffix("/")
@@ -232,7 +238,7 @@ def parse_url(url: str) -> Endpoint:
         if name in parameters or not re.fullmatch(URL_PARAMETERS.get(name, "(?!)"), value):
             raise ValueError(
                 "the URL's parameters can be region=NAME, addressing=path or addressing=virtual,"
-                " and session-token=TOKEN"
+                " session-token=TOKEN, and evicted=keep"
             )
         parameters[name] = value
 
@@ -264,6 +270,7 @@ def parse_url(url: str) -> Endpoint:
         access_key=access_key,
         secret_key=secret_key,
         session_token=token,
+        keeps_evicted="evicted" in parameters,
     )
 
 

@@ -15,6 +15,7 @@ COMPARISON = {
     "only_on_target": "only on the target",
 }
 BUCKET_LISTS = {
+    "archived_buckets": "archived, so nothing is deleted on the target",
     "unversioned_buckets": "not protected by versioning on the target",
     "other_buckets": "buckets only on the target",
 }
@@ -53,6 +54,9 @@ def mirror_lines(report: dict[str, Any]) -> Iterator[str]:
         if names := mirror.get(field):
             more = f" and {len(names) - MAX_NAMES:,} more" if len(names) > MAX_NAMES else ""
             yield f"{text}: {', '.join(names[:MAX_NAMES])}{more}"
+    if mirror.get("evicted_unsent"):
+        count = plural(mirror["evicted_unsent"], "object")
+        yield f"evicted so far, and may not have been sent: {count}"
     if mirror.get("saved"):
         yield f"saved from the target to .replaced so far: {plural(mirror['saved'], 'object')}"
     yield from (f"note: {limitation}" for limitation in mirror["limitations"])

@@ -67,10 +67,10 @@ class Lane:
         return not all(change.name for change in self.changes)
 
     def first_write(self) -> float:
-        """Return its position. What a resync has found first may precede any deletion."""
+        """Return its position. A write that a resync has found may precede any deletion."""
         for change in self.changes:
             if change.kind != TAGGING:
-                return change.position if change.name else 0
+                return change.position if change.name or change.kind == DELETION else 0
         return math.inf
 
     def first_deletion(self) -> float:
@@ -99,7 +99,8 @@ class Backlog:
         with self._lock:
             lane = self.lanes.get(place)
             if lane and lane.state and not change.name:
-                if not lane.is_found:
+                is_new_deletion = change.kind == DELETION and lane.first_deletion() == math.inf
+                if is_new_deletion or not lane.is_found:
                     lane.changes.append(change._replace(position=next(self._positions)))
                 return False
             if lane is None or lane.state:

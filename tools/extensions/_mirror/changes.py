@@ -52,7 +52,8 @@ class Change(NamedTuple):
 
     @property
     def queued(self) -> float:
-        return queued_at(self.name) if self.name else math.inf
+        """The time of its entry, or the time at which a resync has found a deletion."""
+        return queued_at(self.name) if self.name else self.began or math.inf
 
     @property
     def original(self) -> Place:

@@ -5,15 +5,25 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
-from zs3 import Content, ObjectInfo, Settings, Store, Version
+from zs3 import (
+    TAGS,
+    Content,
+    FileStore,
+    ObjectInfo,
+    Settings,
+    Store,
+    Version,
+    existing,
+    versions_in,
+)
 
 from ..._shared.origins import comparable_date, latest_of, stored_origin
 from .changes import ANY_OBJECT, DELETION, WRITE, Change, Place
 from .gate import Cause, Copy
 from .queues import Queues
-from .records import Pairing, Receipt, Receipts, digest
+from .records import DELETED, REPLACED, Pairing, Receipt, Receipts, digest
 from .target import Target
 
 # A client may upload the same content again to keep it from expiring. If that write is this much
@@ -37,6 +47,12 @@ class Sides(NamedTuple):
         return bool(self.settings.options["mirror_overwrite"])
 
 
+def is_evicting(store: Store, settings: Settings, bucket: str) -> bool:
+    """Return whether --evict deletes objects from a bucket."""
+    is_named = bucket in (settings.options.get("evict") or ())
+    return is_named and not existing(versions_in, store, bucket)
+
+
 def shows_change(local: ObjectInfo, change: Change) -> bool:
     """Return whether a change took place before a crash. An undelete leaves an old date."""
     is_other = change.replaced not in (local.etag, ANY_OBJECT)
@@ -51,6 +67,7 @@ class Evidence:
         self.sides = sides
         self.place = place
         self.remote = remote
+        self._began = time.time()
         self._stored = sides.receipts.get(place) if remote else None
         self.receipt: Receipt | None = None  # for the very object that the target has
         if remote and self._stored and self._stored.remote == digest(remote.etag):
@@ -78,6 +95,53 @@ class Evidence:
         if receipt != self._stored:
             self._stored = receipt
             self.sides.receipts.set(self.place, receipt)
+            self._queue_missed_change(local)
+
+    # --- Changes that have no queue entry, in a bucket of --evict: see evicting.py ---
+
+    def _last_unqueued(self) -> float:
+        """Return when a change was last left to a resync, or 0 if that has never happened."""
+        if not is_evicting(self.sides.store, self.sides.settings, self.place[0]):
+            return 0.0
+        return float(self.sides.queues.state.read().get("last_unqueued", 0.0))
+
+    def _queue_missed_change(self, sent: ObjectInfo) -> None:
+        """Queue a change that came too early to be noted in an object's new receipt."""
+        store = self.sides.store
+        if not is_evicting(store, self.sides.settings, self.place[0]):
+            return
+        with cast(FileStore, store).lock(*self.place):  # a change may be half done
+            now = existing(store.stat_object, *self.place)
+        states = [
+            info and (info.etag, info.modified, info.headers.get(TAGS)) for info in (sent, now)
+        ]
+        is_changed = states[0] != states[1] and not (now and now.is_foreign)
+        if is_changed and self._last_unqueued() >= self._began - TICK_SECONDS:
+            change = Change(
+                *self.place, WRITE if now else DELETION, time.time(), replaced=sent.etag
+            )
+            self.sides.queues.waiting.add(change.message())
+
+    def was_deleted(self) -> bool:
+        """Return whether the receipt says that the original of the target's object was deleted."""
+        return self.receipt is not None and self.receipt.changed == DELETED
+
+    def was_given_up(self, local: ObjectInfo | None) -> bool:
+        """Return whether the receipt says that the original was deleted, replaced or tagged."""
+        was_edited = local is not None and local.is_foreign
+        return bool(self.receipt and self.receipt.changed in (DELETED, REPLACED) and not was_edited)
+
+    def may_be_evicted(self) -> bool:
+        """Return whether the target's object may have been evicted before it got its receipt.
+
+        An outage or a crash can come between the arrival of an upload and its response."""
+        return not self.receipt and self.is_sent() and bool(self._last_unqueued())
+
+    def _may_be_new(self, local: ObjectInfo) -> bool:
+        """Return whether a client may have created an object, although no queue entry says so."""
+        is_copy = stored_origin(Version(local.key, local))
+        is_old = is_copy or self.sides.pairing.is_from_backup(local.modified)
+        return not (self._stored or local.is_foreign or is_old) and bool(self._last_unqueued())
 
     # --- Is it the same? ---
 
@@ -142,7 +206,9 @@ class Evidence:
     def cause(self, requests: Sequence[Change], local: ObjectInfo | None) -> Cause:
         """Return on whose behalf the target's object would be replaced."""
         if not requests:
-            return Cause.CLIENT if local and self.overrules(local, self.remote) else Cause.RESYNC
+            if local and self.overrules(local, self.remote):
+                return Cause.CLIENT
+            return Cause.CREATION if local and self._may_be_new(local) else Cause.RESYNC
         if all(change.expired for change in requests):
             return Cause.EXPIRATION
         return Cause.CLIENT if requests[0].replaced or self.sides.overwrites else Cause.CREATION
@@ -176,6 +242,8 @@ class Evidence:
         """Return what the target's object is to this source, which now has `local`."""
         assert self.remote
         if any(each.replaced == ANY_OBJECT or self.is_copy_of(each.replaced) for each in requests):
+            return Copy.GIVEN_UP
+        if self.was_given_up(local):
             return Copy.GIVEN_UP
         if not (self.is_sent() if requests else local and self.is_successor(local)):
             return Copy.UNKNOWN

@@ -14,25 +14,31 @@ from zs3 import Settings
 from .._shared.durable_queue import DurableQueue, queued_at
 from .backlog import Backlog
 from .changes import parse_entry
+from .records import Receipts, target_name
 
 MAX_QUEUED = 100_000  # beyond this, uploads are left to a resync
 
 
 class Queues:
-    """The queue's files in a data directory. The names are those of earlier releases."""
+    """The mirror's files in a data directory. The names are those of earlier releases."""
 
     def __init__(self, settings: Settings) -> None:
         self.directory = f"{settings.options['data_dir']}/.mirror"
         self.waiting = DurableQueue(settings, "mirror/notes")
         self.rejected = DurableQueue(settings, "mirror/refused")
         self.state = self.waiting.state
+        is_shared = bool(settings.options.get("evict"))  # see evicting.py
+        self.receipts = Receipts(f"{self.directory}/receipts", target_name(settings), is_shared)
 
     def leave_to_resync(self, began: float) -> None:
-        """Record that a write has not been queued. `unqueued` is the first and last such time."""
+        """Record that a change has not been queued.
+
+        `unqueued` is the first and last such time since a resync. `last_unqueued` stays."""
 
         def widen(state: dict[str, Any]) -> dict[str, Any]:
             first, _ = state.get("unqueued") or (began, began)
-            return {"unqueued": [min(first, began), time.time()]}
+            now = time.time()
+            return {"unqueued": [min(first, began), now], "last_unqueued": now}
 
         self.state.update(widen)
 

@@ -10,15 +10,26 @@ import os
 import struct
 import threading
 import time
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from zs3 import sync, warn_once
+from zs3 import Settings, flocked, sync, warn_once
 
 from .changes import Place
 
 RECEIPT_FILES = 1024  # with a million keys, a lookup reads 40 KB
 RECEIPT = struct.Struct("<15s8s8sd?")  # a digest of the key, and the fields of a Receipt
 ACCEPTED = bytes(8)  # in a receipt, in place of a local object that the owner does without
+# In a receipt, in place of the date: a client or rule has given up the local object, and no queue
+# entry says so. See evicting.py.
+REPLACED = -1.0
+DELETED = -2.0
+
+
+def target_name(settings: Settings) -> str:
+    """Return the name by which the records know the target."""
+    endpoint = settings.options["mirror"].endpoint
+    return f"{endpoint.host}/{endpoint.prefix}"
 
 
 class Found(enum.Enum):
@@ -96,13 +107,23 @@ class Receipt(NamedTuple):
     is_edit: bool  # another application wrote it, and it replaced an object on the target
 
 
+def find_receipt(records: bytes, name: bytes) -> tuple[int, Receipt | None]:
+    """Return the offset of a key's receipt and the receipt, or else the end of the records."""
+    start = records.find(name)
+    if start % RECEIPT.size:  # also true for -1
+        return len(records), None
+    return start, Receipt(*RECEIPT.unpack_from(records, start)[1:])
+
+
 class Receipts:
-    """The latest receipt for each key, as a hash table of files. Only the sender uses it.
+    """The latest receipt for each key, as a hash table of files.
 
     A receipt that is lost or damaged matches no object, which only makes the mirror more careful.
-    So nothing is flushed, and a full or read-only disk is no error."""
+    So the sender flushes nothing, and a full or read-only disk is no error."""
 
-    def __init__(self, directory: str, target: str) -> None:
+    def __init__(self, directory: str, target: str, is_shared: bool = False) -> None:
+        """`is_shared` says that other processes than the sender change receipts too."""
+        self._is_shared = is_shared
         self._directory = directory
         self._target = target
         self._locks = [threading.Lock() for _ in range(RECEIPT_FILES)]  # each guards one file
@@ -130,27 +151,55 @@ class Receipts:
         name, path, lock = self._locate(place)
         with lock:
             records = self._read(path)
-        start = records.find(name)
-        return None if start % RECEIPT.size else Receipt(*RECEIPT.unpack_from(records, start)[1:])
+        return find_receipt(records, name)[1]
 
     def set(self, place: Place, receipt: Receipt | None) -> None:
         """Store or remove a key's receipt."""
+        self.update(place, lambda _: receipt)
+
+    def update(
+        self,
+        place: Place,
+        change: Callable[[Receipt | None], Receipt | None],
+        flush: Callable[[str], None] | None = None,
+    ) -> None:
+        """Replace a key's receipt with change(receipt), atomically."""
         name, path, lock = self._locate(place)
-        with lock:
-            records = self._read(path)
-            start = records.find(name)
-            if start % RECEIPT.size:  # it is not there
-                start = len(records)
-            try:
-                if not records:
-                    with contextlib.suppress(FileExistsError):
-                        os.mkdir(self._directory)  # no parents: the disk may have been unmounted
-                with open(path, "r+b" if records else "wb", buffering=0) as file:
-                    file.seek(start)
-                    if receipt:
-                        file.write(RECEIPT.pack(name, *receipt))
-                    elif start < len(records):  # the last record takes its place
-                        file.write(records[-RECEIPT.size :])
-                        file.truncate(len(records) - RECEIPT.size)
-            except OSError as error:
-                warn_once("mirror: cannot write its receipts: %s", error.strerror)
+        try:
+            with lock, self._excluding_other_processes():
+                records = self._read(path)
+                start, old = find_receipt(records, name)
+                new = change(old)
+                if new == old:
+                    return
+                if new:
+                    self._write(path, records, start, RECEIPT.pack(name, *new))
+                else:
+                    self._remove(path, records, start)
+            if flush:
+                flush(path)
+        except OSError as error:
+            warn_once("mirror: cannot write its receipts: %s", error.strerror)
+
+    @contextlib.contextmanager
+    def _excluding_other_processes(self) -> Iterator[None]:
+        with contextlib.ExitStack() as stack:
+            if self._is_shared:
+                with contextlib.suppress(OSError):  # a disk without locks has only one worker
+                    stack.enter_context(flocked(f"{self._directory}.lock"))
+            yield
+
+    def _write(self, path: str, records: bytes, start: int, record: bytes) -> None:
+        if not records:
+            with contextlib.suppress(FileExistsError):
+                os.mkdir(self._directory)  # no parents: the disk may have been unmounted
+        with open(path, "r+b" if records else "wb", buffering=0) as file:
+            file.seek(start)
+            file.write(record)
+
+    def _remove(self, path: str, records: bytes, start: int) -> None:
+        if len(records) == RECEIPT.size:
+            os.unlink(path)
+        else:  # the last record takes its place
+            self._write(path, records, start, records[-RECEIPT.size :])
+            os.truncate(path, len(records) - RECEIPT.size)

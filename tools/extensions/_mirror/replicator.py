@@ -5,6 +5,7 @@ from __future__ import annotations
 from zs3 import NO_RECORD, ObjectInfo, Versions, existing, versions_in
 
 from ..._shared.origins import latest_of
+from .archive import archive_object, archived_buckets
 from .changes import DELETION, SETTING, WRITE, Outcome, Turn
 from .configuration import SavedSettings
 from .evidence import Sides
@@ -18,7 +19,8 @@ from .versions import VersionsJob
 def prepare(sides: Sides, bucket: str) -> Versions | None:
     """Create a bucket on the target. Return its local versions if both sides keep versions."""
     versions = existing(versions_in, sides.store, bucket)
-    return versions if sides.target.prepare(bucket, versions is not None) else None
+    is_archive = bucket in archived_buckets(sides.settings)
+    return versions if sides.target.prepare(bucket, versions is not None, is_archive) else None
 
 
 def is_copy_spoiled(turn: Turn, local: ObjectInfo | None) -> bool:
@@ -46,6 +48,8 @@ class Replicator:
         if not key or key.startswith(SETTING):
             prepare(self._sides, bucket)
             return self._settings.save_setting(turn) if key else Outcome.UNCHANGED
+        if bucket in archived_buckets(self._sides.settings):
+            return self._archive(bucket, key)
         store = self._sides.store
         local = existing(store.stat_object, bucket, key)
         wait = None if local else turn.wait_for_missing_key(is_sending=False)
@@ -63,6 +67,14 @@ class Replicator:
             return self._send(turn, local)
         except GateClosedError as closed:
             return closed.outcome
+
+    def _archive(self, bucket: str, key: str) -> Outcome:
+        prepare(self._sides, bucket)
+        self._settings.label_outdated(bucket)
+        outcome = archive_object(self._sides, bucket, key)
+        if outcome is not Outcome.DIFFERENT:
+            self._unlisted.check(bucket, key, None, is_new=True)
+        return outcome
 
     def _send(self, turn: Turn, local: ObjectInfo | None) -> Outcome:
         bucket, key = turn.place

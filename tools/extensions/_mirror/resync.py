@@ -46,11 +46,11 @@ class Findings:
         self._lock = threading.Condition()  # guards the above, and the comparison's outcomes
         self.send_now: Callable[[], None] | None = None  # for a server without threads
 
-    def submit(self, comparison: Comparison, place: Place) -> None:
+    def submit(self, comparison: Comparison, change: Change) -> None:
         """Give a key a turn, and wait until there is room for the next key."""
         with self._lock:
-            if self._backlog.add(Change(*place, RESYNC)):
-                self._awaited[place] = comparison
+            if self._backlog.add(change):
+                self._awaited[change.bucket, change.key] = comparison
         self.wait(MAX_RESYNC_KEYS)
 
     def wait(self, limit: int) -> None:
@@ -190,11 +190,11 @@ class Resyncs:
         self._compared = known | {"": comparison.began}
         for bucket in buckets:
             try:
-                for key in comparison.compare(bucket, self._ended):
+                for change in comparison.compare(bucket, self._ended):
                     if not self._link.is_online:
                         raise ConnectionError("the target is offline")
-                    unseen.discard((bucket, key))
-                    self.findings.submit(comparison, (bucket, key))
+                    unseen.discard((bucket, change.key))
+                    self.findings.submit(comparison, change)
             except FAILURES as error:
                 if self._link.is_outage(bucket):
                     raise
@@ -211,7 +211,7 @@ class Resyncs:
             LOG.warning("mirror: cannot list the target's other buckets: %s", describe_error(error))
         check_data_directory(self._sides.settings)  # without the disk, there was nothing to compare
         for place in unseen:  # they differed, perhaps in a way that listings don't show
-            self.findings.submit(comparison, place)
+            self.findings.submit(comparison, Change(*place, RESYNC))
 
     def _report(self, comparison: Comparison) -> None:
         """Log and store the result of a comparison."""
@@ -230,9 +230,7 @@ class Resyncs:
         self._checks_tags = self.findings.more_different > 0
         self._accepts = False
         self._ended = time.time()
-        state.update(
-            lambda old: {"unqueued": None} if old.get("unqueued") == comparison.unqueued else {}
-        )
+        state.update(lambda old: {"unqueued": comparison.still_unqueued(old.get("unqueued"))})
         if comparison.rejected:
             LOG.warning("mirror: resync incomplete: %d keys could not be sent", comparison.rejected)
             return

@@ -147,8 +147,11 @@ class KeyJob:
                 return self._send_object(unlabeled(found[0]), content)
         if wait := self.turn.wait_for_missing_key(is_sending=True):
             return wait
-        if not (self.remote and any(change.kind == DELETION for change in self.requests)):
+        if not any(change.kind == DELETION for change in self.requests):
             return Outcome.UNCHANGED  # a lost file deletes nothing
+        if not self.remote:
+            self.sides.receipts.set(self.turn.place, None)
+            return Outcome.UNCHANGED
         self.delete()
         return Outcome.SENT
 
@@ -172,7 +175,8 @@ class KeyJob:
         # A file without a record, or an object that a client has copied back from the target, may
         # have lost its metadata and tags.
         is_copied_back = self.cause is Cause.CREATION and self._classify(local) is Copy.UNKNOWN
-        is_exact = bool(self.requests) and not (local.is_foreign or is_copied_back)
+        is_requested = bool(self.requests) or self.evidence.was_given_up(local)
+        is_exact = is_requested and not (local.is_foreign or is_copied_back)
         differs = not (local.is_foreign or has_same_metadata(local, remote))
         is_renewed = local.modified > remote.modified + RENEWAL_SECONDS
         if is_exact and (differs or is_renewed or not self.evidence.is_copy_of(local.etag)):

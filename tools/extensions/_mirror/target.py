@@ -100,6 +100,9 @@ class Target(Uploader):
         self.versioned: dict[str, bool] = {}  # by bucket, as it was last seen
         self._probe_name = probe_name
         self._known_buckets: set[str] = set()  # that the target has had while we ran
+        self._new_archives: set[str] = (
+            set()
+        )  # buckets that we have created, and that need versioning
         self._quirks: dict[tuple[str, str], str] = {}  # by bucket and probe: the problem, or ""
         self._prepared: dict[tuple[str, bool], tuple[float, bool]] = {}  # see prepare
         # By bucket. It keeps all threads from creating or probing the same bucket at once.
@@ -111,19 +114,29 @@ class Target(Uploader):
         """Make prepare() look at each bucket again."""
         self._prepared.clear()
 
-    def prepare(self, bucket: str, wants_versions: bool) -> bool:
+    def prepare(self, bucket: str, wants_versions: bool, is_archive: bool = False) -> bool:
         """Create a bucket if it is missing. Return whether it keeps versions, if that is wanted."""
         with self._bucket_locks[bucket]:
             expiry, has_versions = self._prepared.get((bucket, wants_versions), (0.0, False))
             if time.monotonic() >= expiry:
-                if self.create_bucket(bucket) and bucket in self._known_buckets:
-                    self.doubts += 1
-                self._known_buckets.add(bucket)
+                self._create_if_missing(bucket, is_archive)
                 has_versions = wants_versions and self.enable_versioning(bucket)
                 self.has_versioning(bucket)  # for the status
                 expiry = time.monotonic() + BUCKET_CHECK_SECONDS
                 self._prepared[bucket, wants_versions] = expiry, has_versions
             return has_versions
+
+    def _create_if_missing(self, bucket: str, is_archive: bool) -> None:
+        if self.create_bucket(bucket):
+            if bucket in self._known_buckets:
+                self.doubts += 1
+            if is_archive:
+                self._new_archives.add(bucket)
+        self._known_buckets.add(bucket)
+        if bucket in self._new_archives:  # an outage may have interrupted the last attempt
+            with tolerating():  # then the status warns
+                self.enable_versioning(bucket)
+            self._new_archives.remove(bucket)
 
     def has_versioning(self, bucket: str) -> bool:
         """Return whether a bucket is known to have versioning enabled for all keys right now."""

@@ -18,10 +18,11 @@ from ..._shared.reserved_keys import PROBE_PREFIX
 from .backlog import READ_AHEAD_PASSES, Backlog
 from .changes import DELETION, FINAL, RESYNC, SETTING, WRITE, Outcome, Place, Turn, shown
 from .comparison import Comparison
+from .evicting import date_unsent
 from .evidence import Sides
 from .link import Link
 from .queues import QueueReader, Queues
-from .records import Found, Pairing, Receipts
+from .records import Found, Pairing, target_name
 from .replicator import Replicator
 from .resync import Resyncs, RoutineResyncs
 from .target import Target, is_about_key
@@ -40,16 +41,14 @@ KEYS_PER_SECOND = 50_000  # a look at this many waiting keys is followed by a se
 def open_sides(store: Store, settings: Settings, queues: Queues) -> tuple[Sides, Found]:
     """Return a server's two sides, and the state in which their pairing was found."""
     client = settings.options["mirror"]
-    name = f"{client.endpoint.host}/{client.endpoint.prefix}"
-    pairing, found = Pairing.load(f"{queues.directory}/pairing", name)
+    pairing, found = Pairing.load(f"{queues.directory}/pairing", target_name(settings))
     # The name stays the same across restarts, but differs between the nodes of a cluster.
     probe_name = PROBE_PREFIX + hashlib.sha256(str(pairing.since).encode()).hexdigest()[:15]
     target = Target(client, probe_name, settings.options["mirror_max_rate"])
     if found is Found.DAMAGED:
         text = ".mirror/pairing was damaged, so this directory is treated as a restored backup"
         target.note_limitation("pairing", text)
-    receipts = Receipts(f"{queues.directory}/receipts", name)
-    return Sides(store, settings, target, pairing, receipts, queues), found
+    return Sides(store, settings, target, pairing, queues.receipts, queues), found
 
 
 class Worker:
@@ -172,7 +171,10 @@ class Worker:
                 "unversioned_buckets": sorted(name for name, has in versioned.items() if not has),
                 "limitations": list(self._sides.target.limitations.values()),
             }
-            if not fields.items() <= self._queues.state.read().items():
+            stored = self._queues.state.read()
+            if self._link.is_online:
+                fields |= date_unsent(stored)
+            if not fields.items() <= stored.items():
                 self._queues.state.set(**fields)
 
     # --- Sending ---

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import itertools
 import json
 import threading
 import time
@@ -233,6 +234,15 @@ class DurableQueue(Outbox):
             self._counted = time.monotonic()
             self._length = len(self.names())
         return self._length >= limit
+
+    def count_up_to(self, limit: int) -> int:
+        """Return how many messages are on disk right now, but stop counting at `limit`."""
+        try:
+            with os.scandir(self.directory) as entries:
+                names = (entry.name for entry in entries if entry.name[0] != ".")
+                return len(list(itertools.islice(names, limit)))
+        except OSError:  # no message has been added yet, or adding the next will report the error
+            return 0
 
     # --- Reading messages ---
 

@@ -1,0 +1,229 @@
+"""A bucket of --evict whose target is behind: nothing grows, and each loss is counted."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+import zs3
+from support.checksums import md5_base64
+from support.eviction import serving, upload
+from support.mirror_site import contents
+from support.mirrors import EXPIRED, Line, Pair, error, shown, tag
+from support.recorders import KEEP, UNSENT, Recorder, is_upload
+from support.servers import ACL, run_zs3, wait_until
+
+HOUR = 3600
+
+
+@pytest.fixture(params=["", KEEP], ids=["mirror", "archive"])
+def either(request, tmp_path):
+    with Recorder(tmp_path, request.param) as recorder:
+        recorder.enable_versioning(only_on_target=True)
+        recorder.wait()
+        yield recorder
+
+
+@pytest.fixture
+def site(tmp_path):
+    """A recorder without evicted=keep, whose target has no versioning."""
+    with Recorder(tmp_path) as recorder:
+        yield recorder
+
+
+# --- Nothing grows ---
+
+
+def test_no_kind_of_change_takes_space_during_an_outage(either):
+    either.record("sent", 5)
+    either.cut_off()
+    before = either.own_files()
+    for number in range(6):
+        either.record(f"clip{number}-", 1)
+        either.put(latest=os.urandom(10), temporary=b"x")
+        either.here.copy("temporary", "renamed").ok()
+        tag(either.here, "latest", str(number)).ok()
+        either.here.delete_objects(["temporary", "a", "b", "c"]).ok()
+        either.here.on_bucket("PUT").ok()
+    assert either.own_files() == before
+    either.reconnect()
+    assert contents(either.here).items() <= contents(either.there).items()
+    assert shown(either.there, "latest") == shown(either.here, "latest")
+    assert either.mirror()["caught_up"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("query", ["", KEEP], ids=["mirror", "archive"])
+def test_a_target_that_rejects_uploads_leaves_a_short_queue(tmp_path, query):
+    def reject_uploads(asked):
+        is_object = asked.method == "PUT" and asked.target.count("/") > 1
+        return error(403, "AccessDenied") if is_object else provider.forward(asked)
+
+    with Pair(tmp_path) as pair:
+        provider = pair.provider()
+        provider.answer = reject_uploads
+        pair.start_first("--evict=photos=4M", url=provider.url + query, MAX_RETRY_SECONDS=2.0)
+        for number in range(150):
+            pair.here.put(str(number), b"x").ok()
+        entries = [
+            *tmp_path.glob("first/.mirror/notes/*"),
+            *tmp_path.glob("first/.mirror/refused/*"),
+        ]
+        assert len(entries) < 120 and not pair.report()["caught_up"]
+        provider.answer = provider.forward
+        wait_until(lambda: pair.report()["caught_up"], 120)
+        assert len(pair.there.keys()) == 150
+
+
+def test_receipts_end_with_their_objects(site):
+    site.record("before", 5)
+    site.cut_off()
+    site.record("during", 7)
+    site.reconnect()
+    site.there.delete("during006").ok()  # as a lifecycle rule of the target would
+    site.here.delete_objects(site.here.keys()).ok()
+    assert not [path for path in site.own_files() if "receipts" in path.parts]
+
+
+# --- The count ---
+
+
+def test_the_count_is_exact_and_warns_until_a_day_after_the_target_is_back(either):
+    either.record("sent", 3)
+    either.cut_off()
+    either.record("unsent", 8)
+    either.put(unsent006=None, unsent007=b"a client's own change is no loss")
+    either.start()
+    either.wait(48 * HOUR)
+    assert either.mirror()["evicted_unsent"] == 3 and UNSENT in either.problems()
+    either.reconnect()
+    either.wait(23 * HOUR)
+    either.start()
+    assert UNSENT in either.problems()
+    either.wait(HOUR)
+    assert either.mirror()["evicted_unsent"] == 3 and either.problems() == ""
+    either.cut_off()
+    either.record("later", 6)
+    assert UNSENT in either.problems()
+
+
+@pytest.mark.slow
+def test_the_metrics_and_the_command_show_the_count(tmp_path):
+    line = Line()  # which leads nowhere
+    flags = "--workers=1", "--extension=metrics", f"--mirror={line.url}{KEEP}"
+    public = {"MINIO_PROMETHEUS_AUTH_TYPE": "public"}
+    with line.listener, serving(tmp_path / "data", *flags, environment=public) as s3:
+        upload(s3, "clip", 11)
+        wait_until(lambda: len(s3.keys()) == 9)
+        metrics = s3.unsigned("GET", "/minio/v2/metrics/cluster").ok().body.decode()
+        done = run_zs3("status", ACL, f"--port={s3.ports[0]}")
+    assert "\nzs3_mirror_evicted_unsent_total 2\n" in metrics
+    assert done.returncode == 1 and f"evicted so far, and {UNSENT}: 2 objects" in done.stdout
+
+
+def test_an_expired_clip_is_counted_too(either):
+    either.cut_off()
+    either.record("clip", 2)
+    either.here.on_bucket("PUT", "lifecycle", EXPIRED, {"content-md5": md5_base64(EXPIRED)}).ok()
+    either.source.advance(seconds=zs3.DAY_SECONDS)
+    assert not either.here.keys() and either.mirror()["evicted_unsent"] == 2
+
+
+def test_a_clip_that_cannot_be_deleted_is_not_counted(either, monkeypatch):
+    def unlink(path, real=os.unlink, **options):
+        if "/photos/clip" in str(path):
+            raise PermissionError(13, "Permission denied")
+        real(path, **options)
+
+    either.cut_off()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "unlink", unlink)
+        either.record("clip", 7)
+        assert len(either.here.keys()) == 7 and not either.mirror()["evicted_unsent"]
+
+
+def test_a_restored_recorder_evicts_offline_without_a_false_alarm(site):
+    site.enable_versioning(only_on_target=True)
+    site.record("old", 7)
+    assert site.restore("--current-only", into=site.top / "restored") == 0, site.output
+    site.cut_off()
+    site.switch_to(site.top / "restored")
+    site.record("new", 5)
+    site.reconnect()
+    site.assert_same()
+    assert site.problems() == ""
+
+
+# --- Without evicted=keep, the usual rules hold for changes that have no queue entry ---
+
+
+def test_the_target_follows_the_changes_of_an_outage(site):
+    site.record("evicted", 4)
+    site.put(deleted=b"1", replaced=b"2", reused=b"3", both=b"4", tagged=b"5")
+    tag(site.here, "tagged", "old").ok()
+    site.cut_off()
+    site.put(deleted=None, replaced=b"new", reused=None, both=b"new")
+    site.put(reused=b"new", both=None)
+    site.here.on_key("DELETE", "tagged", "tagging").ok()
+    site.here.get("tagged").ok()
+    site.record("new", 4)
+    site.start()
+    site.reconnect()
+    site.assert_same()
+    assert shown(site.there, "tagged") == shown(site.here, "tagged")
+    assert not (site.data / ".replaced").exists()
+
+
+def test_a_key_is_reused_while_the_clock_is_behind(site):
+    site.enable_versioning(only_on_target=True)
+    site.put(replaced=b"old", deleted=b"old")
+    site.put(deleted=None)
+    site.cut_off()
+    site.clock.seconds -= 2 * HOUR
+    site.put(replaced=b"new", deleted=b"new")
+    site.clock.seconds += 2 * HOUR
+    site.reconnect()
+    site.assert_same()
+
+
+def test_a_lost_file_keeps_its_copy_and_an_edit_is_saved(site):
+    site.put(kept=b"0", lost=b"1", replaced=b"2", edited=b"3")
+    site.cut_off()
+    site.put(replaced=b"new")
+    site.write("edited", b"edit")
+    site.put(edited=b"new")
+    (site.bucket / "lost").unlink()
+    (site.bucket / "replaced").unlink()
+    site.reconnect()
+    assert contents(site.there) == {"kept": b"0", "lost": b"1", "replaced": b"2", "edited": b"new"}
+
+
+def test_deletions_wait_for_the_uploads_of_the_same_outage(site):
+    site.put(a=b"clip")
+    site.cut_off()
+    site.here.copy("a", "z").ok()
+    site.put(a=None)
+    site.reject("AccessDenied", is_upload)
+    site.wait(60)
+    assert site.there.keys() == ["a"] and site.mirror()["held_deletions"] == 1
+    site.reconnect()
+    site.assert_same()
+
+
+def test_a_deletion_spares_an_object_that_someone_else_has_written(site):
+    site.put(k=b"ours")
+    site.there.put("k", b"theirs").ok()
+    site.cut_off()
+    site.put(k=None)
+    site.reconnect()
+    assert contents(site.there) == {"k": b"theirs"}
+
+
+def test_an_upload_whose_response_was_lost_raises_no_alarm_after_its_eviction(site):
+    site.cut_off()
+    clips = site.record("clip", 6)
+    site.heal()
+    site.there.put("clip000", clips["clip000"]).ok()
+    site.reconnect()
+    assert site.mirror()["caught_up"] and site.mirror()["only_on_target"] == 1
