@@ -135,7 +135,11 @@ class Evidence:
         """Return whether the target's object may have been evicted before it got its receipt.
 
         An outage or a crash can come between the arrival of an upload and its response."""
-        return not self.receipt and self.is_sent() and bool(self._last_unqueued())
+        if self.receipt or not (self.remote and self._last_unqueued()):
+            return False
+        if self._stored:  # for the key's previous object
+            return self._stored.changed == DELETED
+        return self.sides.pairing.covers(self.remote.modified)
 
     def _may_be_new(self, local: ObjectInfo) -> bool:
         """Return whether a client may have created an object, although no queue entry says so."""

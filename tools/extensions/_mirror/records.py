@@ -181,6 +181,22 @@ class Receipts:
         except OSError as error:
             warn_once("mirror: cannot write its receipts: %s", error.strerror)
 
+    def drop_deleted(self, is_allowed: Callable[[], bool]) -> None:
+        """Remove the receipts that say DELETED, as long as is_allowed() returns True."""
+        deleted = struct.pack("<d", DELETED)
+        for number, lock in enumerate(self._locks):
+            path = f"{self._directory}/{number:03x}"
+            if deleted not in self._read(path):
+                continue
+            # If the disk is read-only, a later resync tries again.
+            with contextlib.suppress(OSError), lock, self._excluding_other_processes():
+                if not is_allowed():
+                    return
+                for name, _, _, changed, _ in RECEIPT.iter_unpack(self._read(path)):
+                    if changed == DELETED:
+                        records = self._read(path)
+                        self._remove(path, records, find_receipt(records, name)[0])
+
     @contextlib.contextmanager
     def _excluding_other_processes(self) -> Iterator[None]:
         with contextlib.ExitStack() as stack:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import math
 import mmap
 import threading
 import time
@@ -213,6 +214,15 @@ class Resyncs:
         for place in unseen:  # they differed, perhaps in a way that listings don't show
             self.findings.submit(comparison, Change(*place, RESYNC))
 
+    def _drop_spent_receipts(self) -> None:
+        """After a complete resync, forget the unqueued deletions for which it has found no copy.
+
+        For example, the target may have deleted a copy, and its response may have been lost."""
+        state = self._sides.queues.state
+        is_deleting = self._backlog.count(lambda lane: lane.first_deletion() < math.inf)
+        if state.read().get("last_unqueued") and not is_deleting:
+            self._sides.receipts.drop_deleted(lambda: not state.read().get("unqueued"))
+
     def _report(self, comparison: Comparison) -> None:
         """Log and store the result of a comparison."""
         state = self._sides.queues.state
@@ -234,6 +244,7 @@ class Resyncs:
         if comparison.rejected:
             LOG.warning("mirror: resync incomplete: %d keys could not be sent", comparison.rejected)
             return
+        self._drop_spent_receipts()
         if comparison.total("sent") or not self.routine.last_finished:
             state.set(last_resync=time.time())
         self.routine.last_finished = time.time()

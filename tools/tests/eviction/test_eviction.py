@@ -16,6 +16,7 @@ from support.forms import file_part, post_form, signed_form
 from support.marks import long_keys
 from support.servers import ACL, CHANGED, Server, run_zs3, wait_until
 from support.signatures import ADMIN
+from support.stores import body_of
 
 
 @pytest.fixture
@@ -143,6 +144,31 @@ def test_a_recorder_without_a_clock_keeps_its_newest_clips(data: Path, had_clock
             keys += upload(s3, f"boot{9 - boot}-", 7)
             wait_until(lambda: len(s3.keys()) <= 9)
             assert s3.keys() == sorted(keys[-9:])
+
+
+@pytest.mark.slow
+def test_an_abandoned_upload_expires_although_the_clock_is_behind_its_date(data: Path) -> None:
+    with serving(data) as s3:
+        s3.put_part("cut", s3.create_upload("cut"), 1, CLIP).ok()
+    prelude = WITHOUT_CLOCK.replace("START_SECONDS", "3600")
+    with serving(data, "--workers=1", "--upload-expiry=1s", prelude=prelude) as s3:
+        wait_until(lambda: not s3.on_bucket("GET", "uploads").ok().texts("Upload/Key"))
+
+
+def test_an_upload_that_gets_a_part_is_not_idle(store: zs3.FileStore) -> None:
+    store.create_bucket("clips")
+
+    def add_part(upload: str, number: int) -> None:
+        store.put_object(
+            zs3.UPLOADS, f"clips/{upload}/{number}", body_of(b""), {}, zs3.NO_CONDITION
+        )
+
+    add_part("abandoned", 1)
+    add_part("running", 1)
+    fingerprints = zs3.delete_uploads(store, before=0)
+    add_part("running", 2)
+    zs3.delete_uploads(store, before=0, idle=fingerprints)
+    assert store.upload_ids("clips") == {"running"}
 
 
 def test_neither_a_date_in_the_future_nor_a_corrupted_table_keeps_an_object(data: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 
 import pytest
 
@@ -35,6 +36,7 @@ def site(tmp_path):
 # --- Nothing grows ---
 
 
+@pytest.mark.slow
 def test_no_kind_of_change_takes_space_during_an_outage(either):
     either.record("sent", 5)
     either.cut_off()
@@ -80,9 +82,12 @@ def test_receipts_end_with_their_objects(site):
     site.record("before", 5)
     site.cut_off()
     site.record("during", 7)
+    site.heal()
+    site.there.delete("before000").ok()
     site.reconnect()
     site.there.delete("during006").ok()  # as a lifecycle rule of the target would
     site.here.delete_objects(site.here.keys()).ok()
+    site.wait()
     assert not [path for path in site.own_files() if "receipts" in path.parts]
 
 
@@ -118,7 +123,7 @@ def test_the_metrics_and_the_command_show_the_count(tmp_path):
         wait_until(lambda: len(s3.keys()) == 9)
         metrics = s3.unsigned("GET", "/minio/v2/metrics/cluster").ok().body.decode()
         done = run_zs3("status", ACL, f"--port={s3.ports[0]}")
-    assert "\nzs3_mirror_evicted_unsent_total 2\n" in metrics
+    assert re.search(r"^zs3_mirror_evicted_unsent_total{.*} 2$", metrics, re.MULTILINE)
     assert done.returncode == 1 and f"evicted so far, and {UNSENT}: 2 objects" in done.stdout
 
 
@@ -220,10 +225,14 @@ def test_a_deletion_spares_an_object_that_someone_else_has_written(site):
     assert contents(site.there) == {"k": b"theirs"}
 
 
-def test_an_upload_whose_response_was_lost_raises_no_alarm_after_its_eviction(site):
+@pytest.mark.parametrize("is_reused", [False, True])
+def test_an_upload_whose_response_was_lost_raises_no_alarm_after_its_eviction(site, is_reused):
+    if is_reused:
+        site.record("clip", 1)
     site.cut_off()
     clips = site.record("clip", 6)
     site.heal()
     site.there.put("clip000", clips["clip000"]).ok()
     site.reconnect()
+    site.wait()
     assert site.mirror()["caught_up"] and site.mirror()["only_on_target"] == 1

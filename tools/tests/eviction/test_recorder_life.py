@@ -1,0 +1,290 @@
+"""A generated life of a recorder on a small disk: it rejects no upload, and hides no loss.
+
+The link fails or is slow, the device crashes, boots in 1970 or is wiped, and keys are reused.
+Every clip has its own content, by which the model follows it."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import shutil
+import socket
+import threading
+import time
+from pathlib import Path
+
+import pytest
+
+from support.client import Client
+from support.eviction import KIB, MIB
+from support.mirrors import ENABLED, Line, report_of, setup_code
+from support.mounts import Mounts, private_mounts
+from support.real_minio import SECRET, needs_minio, running_minio
+from support.recorders import KEEP, UNSENT
+from support.servers import ACL, Server, program, wait_until
+from support.signatures import ADMIN
+
+DISK_BYTES = 5 * MIB
+MAX_MIRROR_BYTES = 768 * KIB  # a short queue, and a block for each object's receipt
+RECEIPT_BYTES = 40
+SLOW_BYTES_PER_SECOND = 64 * KIB  # of each connection
+
+# The system clock is behind by the number of nanoseconds in a file, which "NTP" can set to 0.
+CLOCK = """
+import ctypes, mmap, time
+with open({path!r}, "r+b") as file:
+    behind = ctypes.c_int64.from_buffer(mmap.mmap(file.fileno(), 8))
+time.time_ns = lambda real=time.time_ns: real() - behind.value
+time.time = lambda: time.time_ns() / 1e9
+zs3.check_skew = lambda *_, **__: None  # the camera has the same clock
+"""
+
+
+class Uplink(Line):
+    """A line that can also be slow."""
+
+    is_slow = False
+
+    def pass_on(self, source: socket.socket, target: socket.socket) -> None:
+        with contextlib.suppress(OSError):
+            while (data := source.recv(16 * KIB)) and self.port:
+                time.sleep(len(data) / SLOW_BYTES_PER_SECOND if self.is_slow else 0)
+                target.sendall(data)
+        with contextlib.suppress(OSError):
+            target.shutdown(socket.SHUT_WR)
+
+
+class Life:
+    """A recorder, its target, and the clips that it has acknowledged."""
+
+    def __init__(self, top: Path, mounts: Mounts, target: Client, query: str, seed: int) -> None:
+        self.pick = random.Random(seed)
+        self.data = top / "data"
+        self.mounts = mounts
+        self.disk = mounts.inside(self.data)
+        self.target = target
+        self.keeps = bool(query)
+        self.uplink = Uplink()
+        self.uplink.port = target.ports[0]
+        self.address = f"http://{target.credential[1]}:{target.credential[2]}@127.0.0.1"
+        self.url = f"{self.address}:{self.uplink.listener.getsockname()[1]}{query}"
+        self.clock = top / "clock"
+        self.clock.write_bytes(bytes(8))
+        limits = setup_code(MAX_OUTAGE_PAUSE_SECONDS=0.2)
+        self.prelude = mounts.prelude(CLOCK.format(path=str(self.clock)) + limits)
+        self.keys: list[str] = []
+        self.acknowledged: set[bytes] = set()
+        self.given_up: set[bytes] = set()  # the camera itself has replaced them
+        self.counted_before_wipe = 0
+        self.versions: dict[tuple[str, str], bytes] = {}  # the target's, by key and version ID
+        if not self.keeps:  # versions show the model what has been sent
+            target.on_bucket("PUT").ok()
+            target.on_bucket("PUT", "versioning", ENABLED).ok()
+        self.start()
+        self.recover()
+
+    def start(self) -> None:
+        flags = ACL, "--evict=clips=1M", f"--mirror={self.url}", "--min-part-size=1024", "--quiet"
+        workers = f"--workers={self.pick.choice([1, 2])}"
+        self.server = Server(*flags, workers, data=self.data, prelude=self.prelude)
+        self.camera = self.server.client("clips")
+
+    def kill(self) -> None:
+        self.server.kill()
+        self.camera.close()
+        assert not any("Traceback" in line for line in self.server.lines), self.server.lines
+
+    def set_clock(self, behind_ns: int) -> None:
+        with self.clock.open("r+b") as file:
+            file.write(behind_ns.to_bytes(8, "little"))
+
+    def on_device(self, key: str = "*") -> dict[str, bytes]:
+        clips = {}
+        for path in self.disk.glob(f"clips/{key}"):
+            with contextlib.suppress(FileNotFoundError):  # it has just been evicted
+                clips[path.name] = path.read_bytes()
+        return clips
+
+    def upload(self) -> None:
+        is_reused = self.keys and self.pick.random() < 0.15
+        key = self.pick.choice(self.keys[-60:]) if is_reused else f"{len(self.keys):05}.mp4"
+        self.keys.append(key)
+        self.given_up.update(self.on_device(key).values())
+        clip = self.pick.randbytes(self.pick.choice([8, 24, 64]) * KIB)
+        match self.pick.randrange(10):
+            case 0:
+                self.camera.multipart(key, [clip[: 4 * KIB], clip[4 * KIB :]]).ok()
+            case 1:
+                self.camera.multipart(key, [clip]).ok()
+            case _:
+                self.camera.put(key, clip).ok()
+        self.acknowledged.add(clip)
+
+    # --- Steps ---
+
+    def record(self) -> None:
+        for _ in range(self.pick.choice([5, 20, 60])):
+            self.upload()
+
+    def outage(self) -> None:
+        self.uplink.port = 0
+        self.record()
+
+    def slow_link(self) -> None:
+        self.uplink.port = self.target.ports[0]
+        self.uplink.is_slow = True
+        self.record()
+
+    def crash(self, behind_ns: int = 0) -> None:
+        """Lose power while the camera uploads, and leave an incomplete multipart upload."""
+        self.camera.put_part("cut", self.camera.create_upload("cut"), 1, bytes(8 * KIB)).ok()
+        killer = threading.Timer(self.pick.uniform(0, 0.05), self.server.kill)
+        killer.start()
+        with contextlib.suppress(ConnectionError):
+            while True:
+                self.upload()
+        killer.join()
+        self.kill()
+        self.set_clock(behind_ns)
+        self.start()
+
+    def boot_in_1970(self) -> None:
+        self.crash(behind_ns=time.time_ns() - 86_400 * 10**9)
+        self.record()
+
+    def wipe(self) -> None:
+        """Replace the disk as the guide says. The camera's numbering begins again."""
+        self.recover()  # the count is lost with the disk, so read it while it stands still
+        self.counted_before_wipe += report_of(self.server)["evicted_unsent"]
+        self.kill()
+        for path in self.disk.iterdir():
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+        if not self.keeps:
+            url = f"{self.address}:{self.target.ports[0]}"
+            zs3 = program("import zs3; sys.exit(zs3.main())")
+            self.mounts.run(*zs3, "restore", url, f"--data-dir={self.data}", "--current-only")
+        self.keys.clear()
+        self.uplink.port = self.pick.choice([0, self.uplink.port])
+        self.start()
+
+    def recover(self) -> None:
+        """End all faults, and compare the recorder and its target with the model."""
+        self.set_clock(0)
+        self.uplink.port = self.target.ports[0]
+        self.uplink.is_slow = False
+        wait_until(self.is_at_rest, 120)
+        mirror = report_of(self.server)
+        assert all(UNSENT in text for text in mirror["problems"]), mirror["problems"]
+        assert bool(mirror["problems"]) == bool(mirror["evicted_unsent"])
+        on_device = self.on_device()
+        current = self.read_target()
+        assert on_device.items() <= current.items()
+        lost = self.acknowledged - self.given_up - set(self.versions.values())
+        counted = self.counted_before_wipe + mirror["evicted_unsent"]
+        print(f"acknowledged {len(self.acknowledged)}, lost {len(lost)}, counted {counted}")
+        assert len(lost) <= counted <= len(self.keys) + self.counted_before_wipe
+
+    def retire(self) -> None:
+        """Check that no receipt outlives its object by more than a resync."""
+        self.recover()
+        self.kill()
+        self.start()
+        self.recover()
+        receipts = sum(path.stat().st_size for path in self.disk.glob(".mirror/receipts/*"))
+        assert receipts == (0 if self.keeps else RECEIPT_BYTES * len(self.on_device()))
+
+    # --- Checks ---
+
+    def is_at_rest(self) -> bool:
+        size = report_of(self.server, "eviction")["buckets"]["clips"]["bytes"]
+        self.camera.request("GET", "/_zs3/status").ok()  # which renews the size
+        return size is not None and size <= 0.95 * MIB and report_of(self.server)["caught_up"]
+
+    def read_target(self) -> dict[str, bytes]:
+        """Check that no version has vanished from the target, and return its current objects."""
+        nodes = []
+        query = {"versions": ""}
+        while True:
+            page = self.target.on_bucket("GET", query).ok()
+            assert not (self.keeps and page.texts("DeleteMarker/Key"))
+            nodes += page.xml.findall("Version")
+            if page.text("IsTruncated") == "false":
+                break
+            query["key-marker"] = page.text("NextKeyMarker")
+            query["version-id-marker"] = page.text("NextVersionIdMarker")
+        found = {(node.findtext("Key"), node.findtext("VersionId")): node for node in nodes}
+        assert self.versions.keys() <= found.keys()
+        for key, version in found.keys() - self.versions.keys():
+            self.versions[key, version] = self.target.get(key, {"versionId": version}).ok().body
+        latest = [name for name, node in found.items() if node.findtext("IsLatest") == "true"]
+        return {key: self.versions[key, version] for key, version in latest}
+
+    def check_disk(self) -> None:
+        used = 0
+        for path in self.disk.glob(".mirror/**/*"):
+            with contextlib.suppress(FileNotFoundError):  # it has just been sent
+                used += 512 * path.stat().st_blocks
+        assert used <= MAX_MIRROR_BYTES and not (self.disk / ".replaced").exists()
+
+
+SHORT = {Life.outage: 1, Life.boot_in_1970: 1, Life.record: 1}
+LONG = {
+    Life.record: 6,
+    Life.outage: 5,
+    Life.slow_link: 4,
+    Life.crash: 4,
+    Life.boot_in_1970: 3,
+    Life.wipe: 1,
+    Life.recover: 5,
+}
+
+
+@contextlib.contextmanager
+def running_target(kind: str, top: Path):
+    """Yield a client for the target's bucket."""
+    is_minio = kind == "minio"
+    server = (
+        running_minio(top / "volume")
+        if is_minio
+        else Server(ACL, "--workers=1", "--quiet", data=top / "target")
+    )
+    with server as running:
+        credential = ("admin", "root", SECRET) if is_minio else ADMIN
+        with contextlib.closing(Client([running.port], "clips", credential)) as client:
+            yield client
+
+
+def live(top: Path, kind: str, query: str, seed: int, counts: dict) -> None:
+    (top / "data").mkdir()
+    with private_mounts() as mounts, running_target(kind, top) as target:
+        mounts.run("mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", top / "data")
+        life = Life(top, mounts, target, query, seed)
+        steps = [step for step, count in counts.items() for _ in range(count)]
+        life.pick.shuffle(steps)
+        try:
+            for step in [*steps, Life.retire]:
+                print(step.__name__)
+                step(life)
+                life.check_disk()
+        finally:
+            life.uplink.listener.close()
+            life.kill()
+
+
+both_modes = pytest.mark.parametrize("query", ["", KEEP], ids=["mirror", "archive"])
+
+
+@pytest.mark.slow
+@both_modes
+def test_a_short_life(tmp_path: Path, query: str) -> None:
+    live(tmp_path, "zs3", query, 0, SHORT)
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("kind", ["zs3", pytest.param("minio", marks=needs_minio)])
+@both_modes
+def test_a_long_life(tmp_path: Path, query: str, kind: str, seed: int) -> None:
+    live(tmp_path, kind, query, seed, LONG)
