@@ -167,7 +167,7 @@ def test_an_upload_that_gets_a_part_is_not_idle(store: zs3.FileStore) -> None:
     add_part("running", 1)
     fingerprints = zs3.delete_uploads(store, before=0)
     add_part("running", 2)
-    zs3.delete_uploads(store, before=0, idle=fingerprints)
+    zs3.delete_uploads(store, before=0, idle=frozenset(fingerprints))
     assert store.upload_ids("clips") == {"running"}
 
 
