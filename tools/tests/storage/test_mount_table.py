@@ -168,6 +168,38 @@ def test_the_table_is_parsed_only_when_it_has_changed(tmp_path):
     with_own_mounts(check)
 
 
+def test_the_top_mount_hides_the_mounts_below_it(tmp_path):
+    def check():
+        for kind in "tmpfs", "ramfs":
+            mount("-t", kind, "disk", tmp_path)
+        assert zs3.mount_points()[str(tmp_path)][0] == "ramfs"
+
+    with_own_mounts(check)
+
+
+@pytest.mark.parametrize("source", ["same disk", "other disk"])
+def test_an_empty_bucket_works_on_a_mounted_disk_without_an_id(tmp_path, source):
+    def check():
+        mount("-t", "ramfs", "disk", tmp_path)  # like XFS before Linux 6.9, it has no ID
+        for name in "same disk", "other disk", "data/photos":
+            (tmp_path / name).mkdir(parents=True)
+        mount("-t", "ramfs", "disk", tmp_path / "other disk")
+        mount("--bind", tmp_path / source, tmp_path / "data/photos")
+        with contextlib.ExitStack() as stack:
+            _, s3 = serve(stack, tmp_path / "data")
+            clock = StoppedClock()
+            s3.put("cat").ok()
+            s3.delete("cat").ok()
+            clock.expire_caches()
+            assert s3.on_bucket("DELETE").status == 409  # a mount point cannot be deleted
+            clock.expire_caches()
+            assert s3.keys("") == []
+            subprocess.run(["umount", "--lazy", tmp_path / "data/photos"], check=True)
+            assert s3.put("dog").status == 503
+
+    with_own_mounts(check)
+
+
 @pytest.mark.skipif(not shutil.which("bindfs"), reason="needs bindfs")
 @pytest.mark.parametrize("below", ["tmpfs", "bindfs"])
 def test_a_leftover_marker_does_not_stand_in_for_a_disk_without_an_id(tmp_path, below):

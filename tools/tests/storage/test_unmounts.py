@@ -155,7 +155,7 @@ def revoke_key(s3):
 
 
 ALL_WRITES = WRITES | {"revoke an access key": revoke_key}
-QUICK_WRITES = "overwrite", "put a policy", "delete", "revoke an access key"
+QUICK_WRITES = "overwrite", "put a policy", "delete", "delete many", "revoke an access key"
 
 
 def stored(s3, data):
