@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from types import CodeType
 from typing import Any
 
-from .shared import SHARED, current_server
+from .seeds import SEEDS
 
 NAMES = ("setUpModule", "setup_module")  # pytest accepts both
 
@@ -40,13 +40,13 @@ def running_module_setup(function: object) -> CodeType | None:
 
 
 @contextlib.contextmanager
-def recording_module_setup(setup: CodeType) -> Iterator[None]:
-    """Keep the data of a `with` block until the module's tests have ended."""
-    SHARED.seeds.end(setup)
-    unittest.addModuleCleanup(SHARED.seeds.end, setup)
-    atexit.register(SHARED.seeds.end, setup)  # pytest runs no module cleanups
-    try:
-        with SHARED.seeds.recording(current_server(), setup, "module"):
-            yield
-    finally:
-        SHARED.seeds.wanted.discard(setup)
+def noting_module_setup(function: object) -> Iterator[None]:
+    """If a function runs for setUpModule, make a `with` block the setup of the module's seed."""
+    setup = None if SEEDS.is_setting_up else running_module_setup(function)
+    with contextlib.ExitStack() as stack:
+        if setup:
+            unittest.addModuleCleanup(SEEDS.end, setup)
+            atexit.register(SEEDS.end, setup)  # pytest runs no module cleanups
+            stack.enter_context(SEEDS.wanting([setup]))
+            stack.enter_context(SEEDS.setting_up(setup, "module"))
+        yield

@@ -49,7 +49,9 @@ def runner_for(suite, directory, checkout, real_url):
     command = [sys.executable, STEPS.name]
     with (
         open(directory / "output.txt", "w") as output,
-        subprocess.Popen(command, cwd=directory, env=environment, stderr=output, **pipes) as process,
+        subprocess.Popen(
+            command, cwd=directory, env=environment, stderr=output, **pipes
+        ) as process,
     ):
         yield run
 

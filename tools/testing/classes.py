@@ -1,0 +1,167 @@
+"""use_zs3 for a TestCase class and its subclasses.
+
+A runner enters a class through the methods in ENTRANCES. Whichever mixin or decorator supplies such
+a method, it must run inside zs3's wrapper. So each subclass gets its own wrappers, which come first
+in its method resolution order. The outermost wrapper sets up the server, and the others only pass
+the call on.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from .cleanups import later_cleanups_with_zs3
+from .module_setup import module_setups_of
+from .regions import REGIONS
+from .seeds import SEEDS
+from .server import S3Server
+from .shared import SHARED
+
+SERVED: list[type] = []  # the classes whose code is running with the server
+# A class whose setUpClass has begun -> what to close after its cleanups.
+LIVING_CLASSES: dict[type, contextlib.ExitStack] = {}
+
+
+def options_of(case: object) -> Mapping[str, Any] | None:
+    """Return the options of a class's closest decorator, or None if it has no decorator."""
+    return getattr(case, "_zs3_options", None)
+
+
+# --- What happens around each entrance ---
+
+
+@contextlib.contextmanager
+def serving(case: type, reset: bool = True) -> Iterator[None]:
+    """Use the server within a `with` block, with the data of setUpModule and setUpClass."""
+    SERVED.append(case)
+    try:
+        with (
+            SEEDS.wanting([*module_setups_of(case), case]),
+            SHARED.using_or_joining(options_of(case) or {}, reset),
+        ):
+            yield
+    finally:
+        SERVED.remove(case)
+
+
+@contextlib.contextmanager
+def setting_up(case: type) -> Iterator[None]:
+    """Reset the server, and keep the data and the region of a `with` block for a class's tests."""
+    lifetime = LIVING_CLASSES.setdefault(case, contextlib.ExitStack())
+    lifetime.close()  # a runner may have skipped doClassCleanups
+    lifetime.callback(SEEDS.end, case)
+    with (
+        serving(case),
+        SEEDS.setting_up(case, "class"),
+        REGIONS.setting_up(lifetime),
+        SEEDS.recording(),
+    ):
+        yield
+
+
+def tearing_down(case: type) -> contextlib.AbstractContextManager[None]:
+    """Use the server within a `with` block, with the data that the last test has left."""
+    return serving(case, reset=False)
+
+
+@contextlib.contextmanager
+def ending(case: type) -> Iterator[None]:
+    """Like tearing_down, but then forget the data and the region of setUpClass."""
+    with LIVING_CLASSES.pop(case, contextlib.nullcontext()), tearing_down(case):
+        yield
+
+
+CLASS_ENTRANCES = {
+    "setUpClass": setting_up,
+    "tearDownClass": tearing_down,
+    "doClassCleanups": ending,
+}
+ENTRANCES = {**CLASS_ENTRANCES, "__call__": serving, "run": serving, "debug": serving}
+
+# --- Wrappers ---
+
+
+def finder(case: type, name: str) -> Callable[[type], Any]:
+    """Return a function that finds what a subclass would find in `case` without a later wrapper.
+
+    An inherited method depends on the subclass, whose next base class may define it.
+    """
+    own = vars(case).get(name)
+
+    def find(subclass: type) -> Any:
+        order = subclass.__mro__ if case in subclass.__mro__ else case.__mro__  # or it is a copy
+        later = order[order.index(case) + 1 :]
+        return own or next(vars(base)[name] for base in later if name in vars(base))
+
+    return find
+
+
+def wrap(case: type, name: str) -> None:
+    """Make one of a class's ENTRANCES run with the server, unless it does already."""
+    own = vars(case).get(name)
+    function = getattr(own, "__func__", own)
+    if function and getattr(function, "zs3_wrapper", None) is function:
+        return
+    find = finder(case, name)
+    is_class_method = name in CLASS_ENTRANCES
+
+    def with_server(target: Any, /, *arguments: Any, **keywords: Any) -> Any:
+        test, subclass = (None, target) if is_class_method else (target, type(target))
+        # A class method may call the method of any other class, as in Base.setUpClass().
+        is_served = bool(SERVED) if is_class_method else subclass in SERVED
+        server = contextlib.nullcontext() if is_served else ENTRANCES[name](subclass)
+        with server, later_cleanups_with_zs3(subclass):
+            return find(subclass).__get__(test, subclass)(*arguments, **keywords)
+
+    with_server.__name__ = name
+    vars(with_server)["zs3_wrapper"] = with_server  # another decorator would copy a plain flag
+    setattr(case, name, classmethod(with_server) if is_class_method else with_server)
+
+
+def wrap_entrances(case: type) -> None:
+    """Wrap the entrances of a class and of the subclasses that it has so far."""
+    for name in ENTRANCES:
+        wrap(case, name)
+    for subclass in case.__subclasses__():
+        wrap_entrances(subclass)
+
+
+def watch_subclasses(case: Any) -> None:
+    """Wrap the entrances of later subclasses.
+
+    A decorator of the subclass can replace them again, as freezegun does. Runners create the tests
+    before they call setUpClass, so creating a test repeats the check.
+    """
+    find_hook = finder(case, "__init_subclass__")
+    find_new = finder(case, "__new__")
+
+    def init_subclass(subclass: type, /, **keywords: Any) -> None:
+        find_hook(subclass).__get__(None, subclass)(**keywords)
+        wrap_entrances(subclass)
+
+    def new(subclass: Any, /, *arguments: Any, **keywords: Any) -> Any:
+        wrap_entrances(subclass)
+        create = find_new(subclass)
+        if create is object.__new__:  # which takes no arguments
+            return create(subclass)
+        return create(subclass, *arguments, **keywords)
+
+    case.__init_subclass__ = classmethod(init_subclass)
+    case.__new__ = staticmethod(new)
+
+
+class ServerAttribute:
+    """`self.zs3_server`. It is not stored on the test, which Django's --parallel pickles."""
+
+    def __get__(self, test: object, case: object = None) -> S3Server | None:
+        return SHARED.server
+
+
+def decorate_class(case: Any, options: Mapping[str, Any]) -> None:
+    """Make a class and its subclasses use a server, from setUpClass to the last cleanup."""
+    case._zs3_options = options
+    case.zs3_server = ServerAttribute()
+    wrap_entrances(case)
+    watch_subclasses(case)
