@@ -26,6 +26,7 @@ def run_pytest(directory: Path, *options: str) -> str:
     environment = {name: value for name, value in os.environ.items() if name[:4] != "AWS_"}
     environment["AWS_EC2_METADATA_DISABLED"] = "true"
     plugins = ["-p", "no:cacheprovider", "-p", "no:zs3", "-p", "zs3_tools.testing.plugin"]
+    plugins += ["-pno:asyncio", "-pno:randomly", "-pno:rerunfailures"]  # only for generated suites
     # Without its own directory, pytest would delete the old directories of other runs as it exits.
     temporary = f"--basetemp={directory / 'temporary'}"
     command = [sys.executable, "-m", "pytest", "-q", temporary, *plugins, *options]

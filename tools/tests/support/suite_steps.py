@@ -70,14 +70,15 @@ def fail(step, failure):
 
 
 def set_up(step, failure="never", region=None):
-    """Upload whichever of two objects is missing. A failure comes between the two uploads."""
+    """Upload an object unless an earlier attempt has left it, perhaps fail, and upload another."""
     log(step)
     if region:
         os.environ[region[0]] = region[1]
     send(step, "PUT", "/data")
-    for key in sorted({f"{step}/1", f"{step}/2"} - set(keys(step))):
-        send(step, "PUT", f"/data/{key}")
-        fail(step, failure)
+    if f"{step}/1" not in keys(step):
+        send(step, "PUT", f"/data/{step}/1")
+    fail(step, failure)
+    send(step, "PUT", f"/data/{step}/2")
 
 
 def tear_down(step):

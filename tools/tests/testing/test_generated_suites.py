@@ -1,0 +1,41 @@
+"""The three laws of support/suite_laws.py hold for suites in many styles."""
+
+from __future__ import annotations
+
+import io
+import os
+import tarfile
+
+import pytest
+
+from releases import RELEASES
+from support.generated_suites import KINDS
+from support.releases import git
+from support.suite_laws import broken_laws
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not hasattr(os, "fork"), reason="runs each suite in a fork"),
+    pytest.mark.timeout(600),
+]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_few_suites_keep_the_laws(seed, tmp_path):
+    assert broken_laws(seed, tmp_path, alone_count=1) == {}
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("seed", range(4 * len(KINDS)))
+def test_many_suites_keep_the_laws(seed, tmp_path):
+    assert broken_laws(seed, tmp_path, alone_count=4) == {}
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize(("law", "seed"), [("real", 0), ("order", 2), ("alone", 1)])
+def test_release_1_15_breaks_each_law(law, seed, tmp_path):
+    paths = ("zs3.py", "tools/_minio", "tools/_shared", "tools/extensions", "tools/testing")
+    with tarfile.open(fileobj=io.BytesIO(git("archive", RELEASES["1.15.0"], *paths))) as files:
+        files.extractall(tmp_path / "release", filter="data")
+    (tmp_path / "suite").mkdir()
+    assert law in broken_laws(seed, tmp_path / "suite", 2, checkout=tmp_path / "release")

@@ -1,0 +1,111 @@
+"""What pytest runs around a test doesn't depend on the tests before it."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from support.plugin import assert_passes, run_pytest
+
+pytestmark = pytest.mark.slow
+LATE_FIXTURE = """
+import boto3, pytest
+
+s3 = boto3.client("s3")
+assert s3.meta.endpoint_url.startswith("http://127.0.0.1:")
+
+@pytest.fixture(scope="module")
+def album():
+    s3.put_object(Bucket="photos", Key="cat")
+
+@pytest.mark.parametrize("_", range(2))
+def test_only_its_own_requests_and_events(request, zs3_server, _):
+    s3.put_object(Bucket="photos", Key="dog")
+    request.getfixturevalue("album")
+    assert [sent.key for sent in zs3_server.requests()] == ["dog"]
+    assert [event["s3"]["object"]["key"] for event in zs3_server.events()] == ["dog"]
+    assert zs3_server.events() == []
+
+@pytest.fixture(scope="module")
+def empty():
+    pass
+
+def test_unread_events(request):
+    s3.put_object(Bucket="photos", Key="unread")
+    request.getfixturevalue("empty")
+
+def test_the_next_test_does_not_get_them(zs3_server):
+    assert zs3_server.events() == []
+
+@pytest.fixture(scope="module", params=["json", "csv"])
+def application(request):
+    yield
+    s3.put_object(Bucket="photos", Key="log")
+
+@pytest.mark.parametrize("_", range(2))
+def test_nothing_from_the_previous_value(application, zs3_server, _):
+    assert zs3_server.requests() == zs3_server.events() == []
+    assert s3.list_objects_v2(Bucket="photos")["KeyCount"] == 0
+"""
+
+
+def test_a_test_gets_nothing_from_a_late_setup_or_a_late_teardown(tmp_path):
+    ini = "zs3_autostart = true\nzs3_options =\n  bucket=photos\n  extension=events"
+    assert_passes(tmp_path, 8, ini=ini, test_a=LATE_FIXTURE)
+
+
+REGION = """
+import os, pytest
+
+@pytest.fixture(scope="module")
+def europe():
+    os.environ["AWS_REGION"] = "eu-west-1"
+
+def test_region(europe):
+    assert os.environ["AWS_DEFAULT_REGION"] == "eu-west-1"
+"""
+
+
+def test_in_a_worker_one_region_variable_follows_the_other(tmp_path):
+    assert_passes(tmp_path, 1, "-n1", ini="zs3_autostart = true", test_a=REGION)
+
+
+DECORATED_CLASSES = """
+import os, unittest, pytest
+from zs3_tools.testing import current_server, use_zs3
+
+@pytest.fixture(autouse=True)
+def other_endpoint(monkeypatch):
+    monkeypatch.setenv("AWS_ENDPOINT_URL_S3", "http://127.0.0.1:1")
+
+@use_zs3(buckets="typo")
+class TestWrongOption(unittest.TestCase):
+    def test_first(self):
+        pass
+
+    test_second = test_first
+
+@use_zs3
+class TestEndpoint(unittest.TestCase):
+    def test_endpoint(self):
+        assert os.environ["AWS_ENDPOINT_URL_S3"] == current_server().url
+
+@use_zs3
+class TestReport(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        current_server().client().create_bucket(Bucket="photos")
+
+    def test_invalid_name(self):
+        current_server().client().head_bucket(Bucket="my_photos")
+"""
+
+
+def test_decorated_classes_keep_their_endpoint_and_report_their_failures(tmp_path):
+    (tmp_path / "test_a.py").write_text(DECORATED_CLASSES)
+    output = run_pytest(tmp_path, "--tb=short")
+    assert re.search(r"(?m)^1 failed, 1 passed, 2 errors in", output), output
+    assert len(re.findall("E +ValueError: unrecognized arguments: --buckets", output)) == 2
+    assert "\nCreateBucket /photos -> 200\n" in output
+    assert "400 InvalidBucketName (A bucket name may contain only lowercase letters, " in output
