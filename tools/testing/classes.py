@@ -19,7 +19,10 @@ from .seeds import SEEDS
 from .server import S3Server
 from .shared import SHARED
 
-SERVED: list[type] = []  # the classes whose code is running with the server
+Context = contextlib.AbstractContextManager[None]
+ENTERED: list[type] = []  # the classes whose outermost wrapper is running
+# A class for which the pytest plugin has set up the server -> what is left for its wrappers.
+PREPARED: dict[type, Callable[[], Context]] = {}
 # A class whose setUpClass has begun -> what to close after its cleanups.
 LIVING_CLASSES: dict[type, contextlib.ExitStack] = {}
 
@@ -35,15 +38,11 @@ def options_of(case: object) -> Mapping[str, Any] | None:
 @contextlib.contextmanager
 def serving(case: type, reset: bool = True) -> Iterator[None]:
     """Use the server within a `with` block, with the data of setUpModule and setUpClass."""
-    SERVED.append(case)
-    try:
-        with (
-            SEEDS.wanting([*module_setups_of(case), case]),
-            SHARED.using_or_joining(options_of(case) or {}, reset),
-        ):
-            yield
-    finally:
-        SERVED.remove(case)
+    with (
+        SEEDS.wanting([*module_setups_of(case), case]),
+        SHARED.using_or_joining(options_of(case) or {}, reset),
+    ):
+        yield
 
 
 @contextlib.contextmanager
@@ -61,7 +60,7 @@ def setting_up(case: type) -> Iterator[None]:
         yield
 
 
-def tearing_down(case: type) -> contextlib.AbstractContextManager[None]:
+def tearing_down(case: type) -> Context:
     """Use the server within a `with` block, with the data that the last test has left."""
     return serving(case, reset=False)
 
@@ -78,22 +77,59 @@ CLASS_ENTRANCES = {
     "tearDownClass": tearing_down,
     "doClassCleanups": ending,
 }
-ENTRANCES = {**CLASS_ENTRANCES, "__call__": serving, "run": serving, "debug": serving}
+ENTRANCES: dict[str, Callable[[type], Context]] = {
+    **CLASS_ENTRANCES,
+    "__call__": serving,
+    "run": serving,
+    "debug": serving,
+}
+
+
+@contextlib.contextmanager
+def prepared(case: type) -> Iterator[None]:
+    """For the pytest plugin, which records the seeds itself: serve a test and its fixtures.
+
+    The wrappers then only set zs3's variables again, in case a fixture has changed them.
+    """
+    is_joining = SHARED.would_join(options_of(case) or {})
+    with serving(case):
+        PREPARED[case] = SHARED.joining if is_joining else SHARED.pointing
+        try:
+            yield
+        finally:
+            del PREPARED[case]
+
+
+@contextlib.contextmanager
+def entering(case: type, name: str) -> Iterator[None]:
+    """Do what an entrance needs within a `with` block, unless an outer wrapper has done that."""
+    # A class method may call the method of any other class, as in Base.setUpClass().
+    if case in ENTERED or (ENTERED and name in CLASS_ENTRANCES):
+        yield
+        return
+    ENTERED.append(case)
+    try:
+        with PREPARED[case]() if case in PREPARED else ENTRANCES[name](case):
+            yield
+    finally:
+        ENTERED.remove(case)
+
 
 # --- Wrappers ---
 
 
-def finder(case: type, name: str) -> Callable[[type], Any]:
-    """Return a function that finds what a subclass would find in `case` without a later wrapper.
+def finder(case: type, name: str) -> Callable[[object, type], Any]:
+    """Return a function that looks up a method of `case` as if it had not been replaced since.
 
     An inherited method depends on the subclass, whose next base class may define it.
     """
     own = vars(case).get(name)
 
-    def find(subclass: type) -> Any:
+    def find(test: object, subclass: type) -> Any:
         order = subclass.__mro__ if case in subclass.__mro__ else case.__mro__  # or it is a copy
         later = order[order.index(case) + 1 :]
-        return own or next(vars(base)[name] for base in later if name in vars(base))
+        method: Any = own or next(vars(base)[name] for base in later if name in vars(base))
+        return method.__get__(test, subclass) if hasattr(type(method), "__get__") else method
 
     return find
 
@@ -109,18 +145,15 @@ def wrap(case: type, name: str) -> None:
 
     def with_server(target: Any, /, *arguments: Any, **keywords: Any) -> Any:
         test, subclass = (None, target) if is_class_method else (target, type(target))
-        # A class method may call the method of any other class, as in Base.setUpClass().
-        is_served = bool(SERVED) if is_class_method else subclass in SERVED
-        server = contextlib.nullcontext() if is_served else ENTRANCES[name](subclass)
-        with server, later_cleanups_with_zs3(subclass):
-            return find(subclass).__get__(test, subclass)(*arguments, **keywords)
+        with entering(subclass, name), later_cleanups_with_zs3(subclass):
+            return find(test, subclass)(*arguments, **keywords)
 
     with_server.__name__ = name
     vars(with_server)["zs3_wrapper"] = with_server  # another decorator would copy a plain flag
     setattr(case, name, classmethod(with_server) if is_class_method else with_server)
 
 
-def wrap_entrances(case: type) -> None:
+def wrap_entrances(case: Any) -> None:
     """Wrap the entrances of a class and of the subclasses that it has so far."""
     for name in ENTRANCES:
         wrap(case, name)
@@ -138,12 +171,12 @@ def watch_subclasses(case: Any) -> None:
     find_new = finder(case, "__new__")
 
     def init_subclass(subclass: type, /, **keywords: Any) -> None:
-        find_hook(subclass).__get__(None, subclass)(**keywords)
+        find_hook(None, subclass)(**keywords)
         wrap_entrances(subclass)
 
     def new(subclass: Any, /, *arguments: Any, **keywords: Any) -> Any:
         wrap_entrances(subclass)
-        create = find_new(subclass)
+        create = find_new(None, subclass)
         if create is object.__new__:  # which takes no arguments
             return create(subclass)
         return create(subclass, *arguments, **keywords)

@@ -88,6 +88,11 @@ class TestWrongOption(unittest.TestCase):
 
 @use_zs3
 class TestEndpoint(unittest.TestCase):
+    @pytest.fixture(scope="module", autouse=True)
+    @classmethod
+    def own_fixture(cls):
+        assert os.environ["AWS_ENDPOINT_URL_S3"] == current_server().url
+
     def test_endpoint(self):
         assert os.environ["AWS_ENDPOINT_URL_S3"] == current_server().url
 
