@@ -34,6 +34,7 @@ class Fixture:
     scope: str
     suits_unittest: bool  # neither it nor its dependencies are async or have parameters
     is_decorated: bool  # and so are its dependencies
+    is_flaky: bool  # or one of its dependencies is
 
 
 @dataclass
@@ -94,8 +95,10 @@ class Generator:
         decorator = self.decorator(is_autouse or scope not in ("class", "function"))
         is_decorated = bool(decorator) and all(each.is_decorated for each in needed)
         is_plain = all(each.suits_unittest for each in needed) and not (is_async or has_parameters)
+        failure = self.failure()
+        is_flaky = failure == "once" or any(each.is_flaky for each in needed)
         if not is_autouse:
-            self.fixtures.append(Fixture(name, scope, is_plain, is_decorated))
+            self.fixtures.append(Fixture(name, scope, is_plain, is_decorated, is_flaky))
         options = f"scope={scope!r}, autouse={is_autouse}"
         options += ", params='ab'" if has_parameters else ""
         options += ", loop_scope='session'" if is_async else ""
@@ -104,7 +107,7 @@ class Generator:
         return block(
             f"@{'pytest_asyncio' if is_async else 'pytest'}.fixture({options})\n{decorator}"
             f"{'async ' * is_async}def {name}(request, {', '.join(each.name for each in needed)}):",
-            f"set_up({step}, {self.failure()!r}, {region})" if self.maybe(0.85) else "",
+            f"set_up({step}, {failure!r}, {region})" if self.maybe(0.85) else "",
             f"yield\ntear_down({step} + '.teardown')" if self.maybe(0.6) else "",
         )
 
@@ -112,13 +115,14 @@ class Generator:
         name = self.name("test_")
         usable = [each for each in self.fixtures if each.is_decorated or not self.needs_decorator]
         used = [each.name for each in self.some(usable, 0.3)]
-        late = [each.name for each in self.some(usable, 0.1) if each.suits_unittest]
+        # getfixturevalue() takes no parameters, and pytest-rerunfailures doesn't repeat its setups.
+        late = [each.name for each in usable if each.suits_unittest and not each.is_flaky]
         is_async = self.maybe(0.3)
         marker = "@pytest.mark.asyncio(loop_scope='session')\n" * is_async
         arguments = ", ".join(["self"] * is_method + ["request", *used])
         return block(
             f"{marker}{self.decorator()}{'async ' * is_async}def {name}({arguments}):",
-            *(f"request.getfixturevalue({fixture!r})" for fixture in late[:1]),
+            *(f"request.getfixturevalue({fixture!r})" for fixture in self.some(late, 0.15)[:1]),
             f"check(request.node.name, request.node.nodeid, {self.failure()!r})",
         )
 
