@@ -32,7 +32,7 @@ def test_many_suites_keep_the_laws(seed, tmp_path):
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize(("law", "seed"), [("real", 0), ("order", 2), ("alone", 1)])
+@pytest.mark.parametrize(("law", "seed"), [("real", 0), ("order", 1), ("alone", 1)])
 def test_release_1_15_breaks_each_law(law, seed, tmp_path):
     paths = ("zs3.py", "tools/_minio", "tools/_shared", "tools/extensions", "tools/testing")
     with tarfile.open(fileobj=io.BytesIO(git("archive", RELEASES["1.15.0"], *paths))) as files:
