@@ -76,9 +76,11 @@ class Generator:
             return "once"
         return "always" if self.maybe(0.04) else "never"
 
-    def region(self, probability):
+    def region(self, probability, scope):
         variable = self.chance.choice(("AWS_REGION", "AWS_DEFAULT_REGION"))
-        return (variable, self.chance.choice(REGIONS)) if self.maybe(probability) else None
+        region = (variable, self.chance.choice(REGIONS)) if self.maybe(probability) else None
+        # pytest-rerunfailures never ends a wider fixture that a rerun was the first to set up.
+        return None if self.has_reruns and scope in ("module", "class") else region
 
     def decorator(self, is_needed=True, choices=("", EVENTS)):
         is_used = (is_needed and self.needs_decorator) or self.maybe(0.3)
@@ -103,7 +105,7 @@ class Generator:
         options += ", params='ab'" if has_parameters else ""
         options += ", loop_scope='session'" if is_async else ""
         step = f"'{name}' + getattr(request, 'param', '')"
-        region = self.region(0.7 if is_autouse or scope == "function" else 0)
+        region = self.region(0.7 if is_autouse or scope == "function" else 0, scope)
         return block(
             f"@{'pytest_asyncio' if is_async else 'pytest'}.fixture({options})\n{decorator}"
             f"{'async ' * is_async}def {name}(request, {', '.join(each.name for each in needed)}):",
@@ -142,7 +144,7 @@ class Generator:
 
     def methods(self, owner):
         """Return some of the methods that a test class or a mixin can have, apart from tests."""
-        setup = f"set_up(STEP, {self.failure()!r}, {self.region(0.3)})"
+        setup = f"set_up(STEP, {self.failure()!r}, {self.region(0.3, 'class')})"
         methods = [
             self.class_method(owner, "setUpClass", setup),
             self.class_method(owner, "tearDownClass", "tear_down(STEP)"),
@@ -212,7 +214,7 @@ class Generator:
         )
         setup = block(
             f"{self.decorator()}def setUpModule():",
-            f"set_up({name!r}, {self.failure()!r}, {self.region(0.3)})",
+            f"set_up({name!r}, {self.failure()!r}, {self.region(0.3, 'module')})",
             "STACK.enter_context(samples())" if self.maybe(0.5) else "",
         )
         teardown = block("def tearDownModule():", "STACK.close()")
