@@ -50,6 +50,12 @@ def test_initialization_is_reported_as_complete(server):
     assert json.loads(visit(server, "/_localstack/init").body)["completed"]["READY"] is True
 
 
+def test_the_health_response_has_the_fields_that_localstack_requires(server):
+    health = json.loads(visit(server, "/_localstack/health").body)
+    assert health.keys() == {"edition", "services", "version"}
+    assert health["services"] == {"s3": "running"}
+
+
 def test_errors_recommend_options_and_not_the_variables_that_run_ignores(server):
     wrong_host = visit(server, "/photos/cat", headers={"Host": "s3.example.com"}).body
     wrong_origin = visit(server, "/photos", "POST", {"Origin": "http://localhost:1"}).body
