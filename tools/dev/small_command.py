@@ -57,6 +57,8 @@ def main() -> int:
     """Serve a data directory until the process is stopped. Returns the exit status."""
     options = read_options()
     family = socket.AF_INET6 if ":" in options.host else socket.AF_INET
+    if not hasattr(os, "setxattr"):  # on macOS and Windows, and with musl before Python 3.12
+        sys.exit("zs3: this Python has no extended attributes, so you need the full zs3.py")
     try:
         settings = small_settings(options.acl, options.host)
         directory = os.path.expanduser(options.data_dir)
