@@ -31,6 +31,11 @@ class Stopped(Exception):
     """zs3 has exited with an error. The argument is its output."""
 
 
+def without_hashlib(output):
+    """Remove the errors that Python's own hashlib logs for each algorithm that it lacks."""
+    return re.sub(r"(?s)ERROR:root:code for hash .*?\nValueError: unsupported .*?\n", "", output)
+
+
 class Device:
     """A way to run zs3 and Python. `top` is its only writable directory, and may hold modules."""
 
@@ -64,7 +69,7 @@ class Device:
 
     def run_python(self, *arguments):
         with self.popen(*arguments) as process:
-            output = process.communicate()[0]
+            output = without_hashlib(process.communicate()[0])
         if process.returncode:
             raise Stopped(f"{output}(exit status {process.returncode})")
         return output
@@ -82,7 +87,7 @@ class Device:
                 while not (found := re.search(r"https?://127.0.0.1:(\d+)", log)):
                     log += (line := process.stdout.readline())
                     if not line:
-                        raise Stopped(f"{log}(exit status {process.wait()})")
+                        raise Stopped(f"{without_hashlib(log)}(exit status {process.wait()})")
                 with contextlib.closing(Client([int(found[1])], "photos")) as s3:
                     wait_until(lambda: s3.on_bucket("PUT").status in (200, 409))
                     yield s3
@@ -92,7 +97,7 @@ class Device:
                 log += process.communicate()[0]
                 print(log)
         assert process.returncode == 0
-        assert not re.search("Traceback|ERROR", log)
+        assert not re.search("Traceback|ERROR", without_hashlib(log))
 
     def server(self, *options):
         data = tempfile.mkdtemp(dir=self.top)
@@ -246,7 +251,8 @@ def verify_back_up_and_restore(device):
     assert "1 intact" in device.run("verify", "data")
     (device.top / "backups").mkdir()
     device.run("backup", "backups", "--data-dir=data")
-    device.run("restore-backup", "backups", "--data-dir=from-backup")
+    [backup] = device.top.glob("backups/000001-*")
+    device.run("restore-backup", backup, "--data-dir=from-backup")
     assert (device.top / "from-backup/photos/cat").read_bytes() == b"meow"
 
 
