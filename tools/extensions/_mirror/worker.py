@@ -8,10 +8,8 @@ import hashlib
 import queue
 import threading
 import time
-from collections.abc import Callable
-from typing import Any
 
-from zs3 import LOG, Settings, Store, check_data_directory, existing
+from zs3 import LOG, Settings, Store, check_data_directory, existing, start_thread
 
 from ..._shared.remote_server import FAILURES, describe_error, may_pass, tolerating
 from ..._shared.reserved_keys import PROBE_PREFIX
@@ -75,13 +73,13 @@ class Worker:
         self._publish()
         for ready, count in ((self._backlog.ready, SMALL_THREADS), (self._large, LARGE_THREADS)):
             for _ in range(count):
-                start_thread("mirror-sender", self._keep_sending, ready)
+                start_thread(self._keep_sending, ready, name="mirror-sender")
         while True:
             try:
                 self._check_sides(is_urgent=False)
                 self._schedule()
                 if comparison := self._begin_resync():
-                    start_thread("mirror-resync", self._resync, comparison)
+                    start_thread(self._resync, comparison, name="mirror-resync")
                 self._publish()
             except Exception as error:  # such as a failing disk; the mirror must outlive it
                 self._link.record_fault(error)
@@ -248,8 +246,3 @@ class Worker:
         for name in turn.entries:
             self._queues.set_aside(name)
         return Outcome.FAILED
-
-
-def start_thread(name: str, function: Callable[[Any], None], argument: object) -> None:
-    """Start a thread that does not delay the server's exit: its work is queued on disk."""
-    threading.Thread(target=function, args=(argument,), name=name, daemon=True).start()
