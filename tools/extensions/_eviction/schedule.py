@@ -36,10 +36,7 @@ class Schedule(ctypes.Structure):
         ("listing_seconds", ctypes.c_double),  # of CPU time
         ("finished_rounds", ctypes.c_int64),
         ("ended", ctypes.c_double),  # the monotonic time of the last round's end
-        (
-            "obstacle",
-            ctypes.c_char * MAX_OBSTACLE_BYTES,
-        ),  # why that round could not trim the bucket
+        ("obstacle", ctypes.c_char * MAX_OBSTACLE_BYTES),  # why that round could not trim it
     )
 
     def new_bytes(self) -> int:

@@ -144,7 +144,9 @@ class Evidence:
     def _may_be_new(self, local: ObjectInfo) -> bool:
         """Return whether a client may have created an object, although no queue entry says so."""
         is_copy = stored_origin(Version(local.key, local))
-        is_old = is_copy or self.sides.pairing.is_from_backup(local.modified)
+        first = self.sides.queues.state.read().get("first_unqueued", 0.0)
+        is_earlier = local.modified < first - TICK_SECONDS
+        is_old = is_copy or is_earlier or self.sides.pairing.is_from_backup(local.modified)
         return not (self._stored or local.is_foreign or is_old) and bool(self._last_unqueued())
 
     # --- Is it the same? ---

@@ -33,12 +33,16 @@ class Queues:
     def leave_to_resync(self, began: float) -> None:
         """Record that a change has not been queued.
 
-        `unqueued` is the first and last such time since a resync. `last_unqueued` stays."""
+        `unqueued` is the first and last such time since a resync. The other two fields stay."""
 
         def widen(state: dict[str, Any]) -> dict[str, Any]:
             first, _ = state.get("unqueued") or (began, began)
             now = time.time()
-            return {"unqueued": [min(first, began), now], "last_unqueued": now}
+            return {
+                "unqueued": [min(first, began), now],
+                "first_unqueued": min(state.get("first_unqueued", now), began, now),
+                "last_unqueued": now,
+            }
 
         self.state.update(widen)
 

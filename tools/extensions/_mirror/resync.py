@@ -206,6 +206,8 @@ class Resyncs:
                     self._sides.target.forget_buckets()
                     continue
             self._compared[bucket] = comparison.began
+        for change in comparison.compare_deleted_buckets():
+            self.findings.submit(comparison, change)
         try:
             comparison.compare_other_buckets(buckets)
         except FAILURES as error:  # replication does not depend on them

@@ -100,9 +100,7 @@ class Target(Uploader):
         self.versioned: dict[str, bool] = {}  # by bucket, as it was last seen
         self._probe_name = probe_name
         self._known_buckets: set[str] = set()  # that the target has had while we ran
-        self._new_archives: set[str] = (
-            set()
-        )  # buckets that we have created, and that need versioning
+        self._new_archives: set[str] = set()  # that we have created, and that need versioning
         self._quirks: dict[tuple[str, str], str] = {}  # by bucket and probe: the problem, or ""
         self._prepared: dict[tuple[str, bool], tuple[float, bool]] = {}  # see prepare
         # By bucket. It keeps all threads from creating or probing the same bucket at once.

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -213,6 +215,51 @@ def test_deletions_wait_for_the_uploads_of_the_same_outage(site):
     site.wait(60)
     assert site.there.keys() == ["a"] and site.mirror()["held_deletions"] == 1
     site.reconnect()
+    site.assert_same()
+
+
+def test_the_target_follows_deletions_whose_bucket_is_deleted_too(site):
+    site.put(a=b"1", b=b"2")
+    site.cut_off()
+    site.put(a=None, b=None)
+    site.here.on_bucket("DELETE").ok()
+    site.heal()
+    for _ in range(2):
+        site.clock.seconds += 60
+        site.here.request("PUT", "/other").ok()  # site.wait() would create the bucket again
+    assert site.there.keys() == []
+    assert site.mirror()["caught_up"] and not site.mirror()["problems"]
+
+
+def test_an_old_copy_of_the_bucket_hides_no_newer_object_after_an_outage(site):
+    site.enable_versioning(only_on_target=True)
+    site.put(k=b"old")
+    shutil.copytree(site.data, site.top / "copy", ignore=shutil.ignore_patterns(".mirror"))
+    site.put(k=b"new")
+    site.reject("ServiceUnavailable")
+    site.switch_to(site.top / "copy")
+    site.put(other=b"1")
+    site.reconnect()
+    assert contents(site.there) == {"k": b"new", "other": b"1"}
+    assert site.mirror()["differences"] == 1
+
+
+@pytest.mark.parametrize("key, body", [("sent", None), ("a", b"new")], ids=["deletion", "upload"])
+def test_the_target_follows_a_change_that_is_made_while_a_resync_sends(site, key, body):
+    site.cut_off()
+    site.put(sent=b"1")
+    changes = []
+
+    def change_meanwhile(request):
+        if is_upload(request) and not changes:
+            changes.append(pool.submit(site.put, **{key: body}))
+            wait_until(lambda: (site.bucket / key).exists() == bool(body))
+
+    with ThreadPoolExecutor(1) as pool:
+        site.target.set_gate(change_meanwhile)
+        site.wait(60)
+        changes[0].result()
+    site.wait(60)
     site.assert_same()
 
 
