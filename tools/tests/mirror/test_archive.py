@@ -151,6 +151,14 @@ def test_a_new_target_gets_the_marked_clips(site):
         assert site.there.request("GET", f"/new-photos/{key}").ok().body == body
 
 
+def test_a_clip_that_only_the_previous_target_has_is_counted(site):
+    site.record("old", 5)
+    site.reject("ServiceUnavailable")
+    site.start(mirror=f"{site.url}/new-{KEEP}")
+    site.record("new", 2)
+    assert site.mirror()["evicted_unsent"] == 7 - len(site.here.keys()) > 0
+
+
 def test_a_mark_vouches_for_no_copy_and_no_edit(site):
     site.put(a=b"oldest", k=b"clip")
     site.cut_off()
