@@ -96,8 +96,14 @@ class Evidence:
             self._stored = receipt
             self.sides.receipts.set(self.place, receipt)
             self._queue_missed_change(local)
+        self.set_unconfirmed(False)
 
     # --- Changes that have no queue entry, in a bucket of --evict: see evicting.py ---
+
+    def set_unconfirmed(self, is_unconfirmed: bool) -> None:
+        """Record whether the target may have a copy for which there is no receipt yet."""
+        if is_evicting(self.sides.store, self.sides.settings, self.place[0]):
+            self.sides.receipts.set_unconfirmed(self.place, is_unconfirmed)
 
     def _last_unqueued(self) -> float:
         """Return when a change was last left to a resync, or 0 if that has never happened."""

@@ -181,6 +181,15 @@ class Receipts:
         except OSError as error:
             warn_once("mirror: cannot write its receipts: %s", error.strerror)
 
+    def set_unconfirmed(self, place: Place, is_unconfirmed: bool) -> bool:
+        """Record whether a key has an upload without a response. Return whether it had one."""
+        bucket, key = place
+        place = f"{bucket}?unconfirmed", key  # no bucket has this name
+        was_unconfirmed = self.get(place) is not None
+        if is_unconfirmed != was_unconfirmed:
+            self.set(place, Receipt(b"", b"", 0.0, False) if is_unconfirmed else None)
+        return was_unconfirmed
+
     def drop_deleted(self, is_allowed: Callable[[], bool]) -> None:
         """Remove the receipts that say DELETED, as long as is_allowed() returns True."""
         deleted = struct.pack("<d", DELETED)

@@ -81,6 +81,7 @@ class KeyJob:
         stamp = self.evidence.stamp(local)
         self._pass_gate(local, is_same)
         changed = self.evidence.changed(local)
+        self.evidence.set_unconfirmed(True)
         try:
             etag = self.target.upload(self.bucket, local, content)
         except (RemoteError, ValueError) as error:

@@ -273,7 +273,7 @@ def test_a_deletion_spares_an_object_that_someone_else_has_written(site):
 
 
 @pytest.mark.parametrize("is_reused", [False, True])
-def test_an_upload_whose_response_was_lost_raises_no_alarm_after_its_eviction(site, is_reused):
+def test_an_upload_whose_receipt_was_lost_raises_no_alarm_after_its_eviction(site, is_reused):
     if is_reused:
         site.record("clip", 1)
     site.cut_off()
@@ -283,3 +283,24 @@ def test_an_upload_whose_response_was_lost_raises_no_alarm_after_its_eviction(si
     site.reconnect()
     site.wait()
     assert site.mirror()["caught_up"] and site.mirror()["only_on_target"] == 1
+
+
+@pytest.mark.parametrize("is_reused", [False, True])
+@pytest.mark.parametrize("is_evicted", [False, True])
+def test_a_deletion_reaches_a_copy_whose_response_an_outage_has_hidden(site, is_reused, is_evicted):
+    if is_reused:
+        site.record("clip", 1)
+    site.reject("ServiceUnavailable", is_upload)
+    clips = site.record("clip", 1)
+    site.heal()
+    site.there.put("clip000", clips["clip000"]).ok()  # the upload has arrived after all
+    site.cut_off()
+    if is_evicted:
+        site.record("later", 6)
+    else:
+        site.put(clip000=None)
+    site.reconnect()
+    site.wait()
+    assert site.there.head("clip000").status == 404
+    site.assert_same()
+    assert not (site.data / ".replaced").exists()
