@@ -2,6 +2,8 @@
 
 import contextlib
 import ctypes
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -9,7 +11,27 @@ import pytest
 
 import zs3
 from support.client import Client
+from support.servers import HERE
 from support.signatures import ADMIN
+
+FORKING_HOST = """
+import os, signal, threading, zs3
+
+def start_slowly():
+    with zs3.large_stacks():
+        is_starting.set()
+        has_forked.wait()
+
+signal.alarm(30)
+is_starting, has_forked = threading.Event(), threading.Event()
+threading.Thread(target=start_slowly).start()
+is_starting.wait()
+if not os.fork():
+    signal.alarm(30)
+    zs3.start_thread(os._exit, 0).join()
+has_forked.set()
+assert os.wait()[1] == 0
+"""
 
 
 def own_stack_bytes():
@@ -35,3 +57,20 @@ def test_a_running_server_keeps_the_programs_size_of_stack(chosen):
         assert threading.stack_size(earlier) == chosen
     if chosen:
         assert chosen <= size <= 4 * chosen  # glibc reuses stacks that are up to four times larger
+
+
+def test_the_servers_threads_get_a_size_of_stack_that_the_program_has_chosen():
+    chosen = 64 * 1024 * 1024
+    sizes = []
+    earlier = threading.stack_size(chosen)
+    try:
+        zs3.start_thread(lambda: sizes.append(own_stack_bytes())).join()
+    finally:
+        threading.stack_size(earlier)
+    assert sizes[0] >= chosen
+
+
+@pytest.mark.slow
+def test_a_program_can_fork_while_the_server_starts_a_thread():
+    """The fork must not wait: it holds a lock of ThreadPoolExecutor, which the server may need."""
+    subprocess.run([sys.executable, "-c", FORKING_HOST], cwd=HERE, check=True)

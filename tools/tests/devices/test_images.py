@@ -104,6 +104,16 @@ def test_bytecode_needs_no_sources(feature, top, remote, bytecode):
 
 
 @pytest.mark.slow
+def test_an_extension_finds_its_neighbor_without_sources(top, remote, bytecode):
+    device = Device(top, remote)
+    device.variables["PYTHONPATH"] = str(bytecode)
+    load = (
+        "import zs3; zs3.load_extension(zs3.find_extension('events')); print(*zs3.API.extensions)"
+    )
+    assert "watch" in device.run_python("-c", load).split()
+
+
+@pytest.mark.slow
 def test_a_bundle_cannot_be_built_without_sources(top, remote, bytecode):
     device = Device(top, remote)
     device.variables["PYTHONPATH"] = str(bytecode)

@@ -14,6 +14,11 @@ from support.servers import wait_until
 
 MB = 10**6
 FOUR_CORES = "import os; os.sched_getaffinity = lambda _: {0, 1, 2, 3}"
+LITTLE_MEMORY = """
+import mmap, os
+sysconf = os.sysconf
+os.sysconf = lambda name: 25_000_000 // mmap.PAGESIZE if name == "SC_PHYS_PAGES" else sysconf(name)
+"""
 ENTER = 'echo $$ > "$0/cgroup.procs" && exec "$@"'
 
 
@@ -50,6 +55,14 @@ def test_the_default_fits_the_limit_and_a_chosen_number_stays(limited, megabytes
     with device.server(*options):
         wait_until(lambda: all_workers_serve(device.pid))
         assert max(len(children(device.pid)), 1) == workers
+
+
+@pytest.mark.slow
+def test_a_machine_with_too_little_memory_still_gets_one_worker(top, remote):
+    device = Device(top, remote, LITTLE_MEMORY)
+    del device.variables["ZS3_WORKERS"]
+    with device.server():
+        assert not children(device.pid)
 
 
 @pytest.mark.heavy

@@ -1,7 +1,9 @@
 """Version listings agree with a model, although they use a cache and take no locks."""
 
 import contextlib
+import os
 import random
+import shutil
 import sys
 import threading
 import time
@@ -10,8 +12,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+import zs3
+from support.client import Client
 from support.servers import ACL, CHANGED, Server
+from support.signatures import ADMIN
 from support.versions import Row, delete, id_of, set_versioning, versions
+from support.writes import NO_ATTRIBUTES
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs extended attributes")
 
@@ -145,3 +151,44 @@ def test_another_programs_file_does_not_hide_a_keys_versions(s3):
     version = id_of(s3.put("core", b"1"))
     (s3.folder.parent / ".versions/bucket/core").touch()
     assert versions(s3) == [Row("core", version, True, 1)]
+
+
+def test_writes_between_reading_the_current_and_the_saved_versions_keep_their_order(monkeypatch):
+    listdir = os.listdir
+
+    def write_first(path):
+        if str(path).endswith("/a!!"):
+            monkeypatch.undo()
+            with contextlib.closing(s3.using(s3.credential)) as writer:
+                written.extend(id_of(writer.put("a")) for _ in range(2))
+        return listdir(path)
+
+    with (
+        zs3.start(acl=":".join(ADMIN), bucket="bucket") as server,
+        contextlib.closing(Client([int(server.url.rpartition(":")[2])], "bucket")) as s3,
+    ):
+        set_versioning(s3, "Enabled")
+        written = [id_of(s3.put("a")) for _ in range(2)]
+        monkeypatch.setattr(os, "listdir", write_first)
+        listed = [row.id for row in versions(s3)]
+    assert len(written) == 4
+    assert listed == written[::-1]
+
+
+@pytest.mark.slow
+def test_a_listing_notices_that_only_a_sidecar_file_has_changed(folder):
+    prelude = CHANGED.format(f"zs3.RACY_SECONDS = -1; import os; {NO_ATTRIBUTES}")
+    with (
+        Server(ACL, "--bucket=bucket", "--workers=1", data=folder, prelude=prelude) as server,
+        contextlib.closing(server.client("bucket")) as s3,
+    ):
+        set_versioning(s3, "Enabled")
+        s3.put("cat", b"meow").ok()
+        s3.delete("cat").ok()
+        for empty in filter(os.path.isdir, (folder / ".meta/bucket").iterdir()):
+            shutil.rmtree(empty)  # now, only the saved versions have sidecar files
+        [etag] = s3.on_bucket("GET", "versions").texts("Version/ETag")
+        for sidecar in filter(os.path.isfile, (folder / ".meta/.versions").rglob("*")):
+            sidecar.unlink()
+        [later] = s3.on_bucket("GET", "versions").texts("Version/ETag")
+        assert later != etag
