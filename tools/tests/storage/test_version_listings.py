@@ -25,15 +25,22 @@ SETTLING_SECONDS = 0.02  # in place of two seconds. It is longer than a tick of 
 KEYS = ("a", "a.b", "b/c", "b/D", "e//é")  # the last key has no literal path
 
 
-@pytest.fixture
-def s3(folder):
-    prelude = CHANGED.format(f"zs3.RACY_SECONDS = {SETTLING_SECONDS}")
+@contextlib.contextmanager
+def versioned_bucket(folder, change):
+    """Yield a client of a server that first runs the code `change`."""
+    prelude = CHANGED.format(change)
     with (
         Server(ACL, "--bucket=bucket", "--workers=1", data=folder, prelude=prelude) as server,
         contextlib.closing(server.client("bucket")) as client,
     ):
         set_versioning(client, "Enabled")
         client.folder = folder / "bucket"
+        yield client
+
+
+@pytest.fixture
+def s3(folder):
+    with versioned_bucket(folder, f"zs3.RACY_SECONDS = {SETTLING_SECONDS}") as client:
         yield client
 
 
@@ -177,16 +184,11 @@ def test_writes_between_reading_the_current_and_the_saved_versions_keep_their_or
 
 @pytest.mark.slow
 def test_a_listing_notices_that_only_a_sidecar_file_has_changed(folder):
-    prelude = CHANGED.format(f"zs3.RACY_SECONDS = -1; import os; {NO_ATTRIBUTES}")
-    with (
-        Server(ACL, "--bucket=bucket", "--workers=1", data=folder, prelude=prelude) as server,
-        contextlib.closing(server.client("bucket")) as s3,
-    ):
-        set_versioning(s3, "Enabled")
+    with versioned_bucket(folder, f"zs3.RACY_SECONDS = -1; import os; {NO_ATTRIBUTES}") as s3:
         s3.put("cat", b"meow").ok()
         s3.delete("cat").ok()
-        for empty in filter(os.path.isdir, (folder / ".meta/bucket").iterdir()):
-            shutil.rmtree(empty)  # now, only the saved versions have sidecar files
+        for directory in filter(os.path.isdir, (folder / ".meta/bucket").iterdir()):
+            shutil.rmtree(directory)  # now, only the saved versions have sidecar files
         [etag] = s3.on_bucket("GET", "versions").texts("Version/ETag")
         for sidecar in filter(os.path.isfile, (folder / ".meta/.versions").rglob("*")):
             sidecar.unlink()
