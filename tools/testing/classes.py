@@ -2,8 +2,8 @@
 
 A runner enters a class through the methods in ENTRANCES. Whichever mixin or decorator supplies such
 a method, it must run inside zs3's wrapper. So each subclass gets its own wrappers, which come first
-in its method resolution order. The outermost wrapper sets up the server, and the others only pass
-the call on.
+in its method resolution order. The outermost wrapper sets up the server, and the others only set
+zs3's variables again, because a mixin or a fixture may have changed them in between.
 """
 
 from __future__ import annotations
@@ -20,9 +20,8 @@ from .server import S3Server
 from .shared import SHARED
 
 Context = contextlib.AbstractContextManager[None]
-ENTERED: list[type] = []  # the classes whose outermost wrapper is running
-# A class for which the pytest plugin has set up the server -> what is left for its wrappers.
-PREPARED: dict[type, Callable[[], Context]] = {}
+# A class that a wrapper or the pytest plugin has entered -> the context of its inner wrappers.
+ENTERED: dict[type, Callable[[], Context]] = {}
 # A class whose setUpClass has begun -> what to close after its cleanups.
 LIVING_CLASSES: dict[type, contextlib.ExitStack] = {}
 
@@ -86,33 +85,24 @@ ENTRANCES: dict[str, Callable[[type], Context]] = {
 
 
 @contextlib.contextmanager
-def prepared(case: type) -> Iterator[None]:
-    """For the pytest plugin, which records the seeds itself: serve a test and its fixtures.
-
-    The wrappers then only set zs3's variables again, in case a fixture has changed them.
-    """
+def entering_first(case: type, name: str) -> Iterator[None]:
+    """Do what an entrance needs within a `with` block, and note that for the inner wrappers."""
     is_joining = SHARED.would_join(options_of(case) or {})
-    with serving(case):
-        PREPARED[case] = SHARED.joining if is_joining else SHARED.pointing
+    with ENTRANCES[name](case):
+        ENTERED[case] = SHARED.joining if is_joining else SHARED.pointing
         try:
             yield
         finally:
-            del PREPARED[case]
+            ENTERED.pop(case, None)
 
 
-@contextlib.contextmanager
-def entering(case: type, name: str) -> Iterator[None]:
-    """Do what an entrance needs within a `with` block, unless an outer wrapper has done that."""
-    # A class method may call the method of any other class, as in Base.setUpClass().
-    if case in ENTERED or (ENTERED and name in CLASS_ENTRANCES):
-        yield
-        return
-    ENTERED.append(case)
-    try:
-        with PREPARED[case]() if case in PREPARED else ENTRANCES[name](case):
-            yield
-    finally:
-        ENTERED.remove(case)
+def entering(case: type, name: str) -> Context:
+    """Return the context in which a wrapper calls its method."""
+    if case in ENTERED:
+        return ENTERED[case]()
+    if ENTERED and name in CLASS_ENTRANCES:  # another class is calling, as in Base.setUpClass()
+        return SHARED.joining()
+    return entering_first(case, name)
 
 
 # --- Wrappers ---

@@ -7,6 +7,7 @@ import contextlib
 import functools
 import os
 import unittest
+from unittest import mock
 
 import pytest
 
@@ -125,6 +126,30 @@ def test_a_setup_can_call_its_base_class_by_name():
 
         def test_samples(self):
             assert buckets() == ["option", "samples"]
+
+    run(Case)
+
+
+def test_a_mixin_that_sets_its_own_environment_does_not_undo_its_base_classs_decorator():
+    class Settings:
+        @classmethod
+        def setUpClass(cls):
+            with mock.patch.dict(os.environ, AWS_ENDPOINT_URL_S3=REAL):
+                super().setUpClass()
+
+        def run(self, result=None):
+            with mock.patch.dict(os.environ, AWS_ENDPOINT_URL_S3=REAL):
+                return super().run(result)
+
+    @use_zs3
+    class Base(unittest.TestCase):
+        @classmethod
+        def setUpClass(cls):
+            assert has_zs3()
+
+    class Case(Settings, Base):
+        def test_endpoint(self):
+            assert has_zs3()
 
     run(Case)
 
