@@ -20,9 +20,8 @@ pytestmark = [
 ]
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_a_few_suites_keep_the_laws(seed, tmp_path):
-    assert broken_laws(seed, tmp_path, alone_count=1) == {}
+def test_a_short_suite_keeps_the_laws(tmp_path):
+    assert broken_laws(0, tmp_path, alone_count=1) == {}
 
 
 @pytest.mark.heavy

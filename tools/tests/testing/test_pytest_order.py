@@ -79,13 +79,6 @@ from zs3_tools.testing import current_server, use_zs3
 def other_endpoint(monkeypatch):
     monkeypatch.setenv("AWS_ENDPOINT_URL_S3", "http://127.0.0.1:1")
 
-@use_zs3(buckets="typo")
-class TestWrongOption(unittest.TestCase):
-    def test_first(self):
-        pass
-
-    test_second = test_first
-
 @use_zs3
 class TestEndpoint(unittest.TestCase):
     @pytest.fixture(scope="module", autouse=True)
@@ -110,7 +103,27 @@ class TestReport(unittest.TestCase):
 def test_decorated_classes_keep_their_endpoint_and_report_their_failures(tmp_path):
     (tmp_path / "test_a.py").write_text(DECORATED_CLASSES)
     output = run_pytest(tmp_path, "--tb=short")
-    assert re.search(r"(?m)^1 failed, 1 passed, 2 errors in", output), output
-    assert len(re.findall("E +ValueError: unrecognized arguments: --buckets", output)) == 2
+    assert re.search(r"(?m)^1 failed, 1 passed in", output), output
     assert "\nCreateBucket /photos -> 200\n" in output
     assert "400 InvalidBucketName (A bucket name may contain only lowercase letters, " in output
+
+
+WRONG_OPTION = """
+import unittest
+from zs3_tools.testing import use_zs3
+
+@use_zs3(buckets="typo")
+class TestWrongOption(unittest.TestCase):
+    def test_first(self):
+        pass
+
+    test_second = test_first
+"""
+
+
+@pytest.mark.heavy
+def test_each_test_of_a_class_reports_a_wrong_option(tmp_path):
+    (tmp_path / "test_a.py").write_text(WRONG_OPTION)
+    output = run_pytest(tmp_path, "--tb=short")
+    assert re.search(r"(?m)^2 errors in", output), output
+    assert len(re.findall("E +ValueError: unrecognized arguments: --buckets", output)) == 2
