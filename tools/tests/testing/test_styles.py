@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import functools
 import os
+import sys
 import unittest
 from unittest import mock
 
@@ -154,6 +155,20 @@ def test_a_mixin_that_sets_its_own_environment_does_not_undo_its_base_classs_dec
     run(Case)
 
 
+def test_a_test_uses_zs3_when_it_is_called_or_debugged():
+    @use_zs3
+    class Case(unittest.TestCase):
+        def __call__(self, *arguments):  # as in Django
+            assert has_zs3()
+            return super().__call__(*arguments)
+
+        def test_endpoint(self):
+            assert has_zs3()
+
+    run(Case)
+    Case("test_endpoint").debug()
+
+
 # --- Generators and coroutines ---
 
 
@@ -228,7 +243,9 @@ def test_an_async_generator_that_its_loop_closes_uses_zs3(decorator):
 
     @use_zs3
     async def begin():
+        hooks = sys.get_asyncgen_hooks()
         await generator.asend(None)
+        assert sys.get_asyncgen_hooks() == hooks  # so that the loop closes later generators too
 
     seen = []
     generator = steps()
