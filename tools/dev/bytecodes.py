@@ -35,18 +35,18 @@ REQUESTS = {  # with a number: equal requests would have equal signatures, which
 # Version of Python -> the counts of this checkout. A test holds them within 2 %: if a change needs
 # more bytecodes, or saves some, it changes these numbers.
 COUNTS = {
-    (3, 10): {"PUT": 3939, "GET": 2565, "LIST": 17365},
-    (3, 11): {"PUT": 4284, "GET": 2795, "LIST": 18567},
-    (3, 12): {"PUT": 3854, "GET": 2532, "LIST": 17284},
-    (3, 13): {"PUT": 3901, "GET": 2531, "LIST": 17133},
-    (3, 14): {"PUT": 4118, "GET": 2650, "LIST": 18095},
+    (3, 10): {"PUT": 3872, "GET": 2538, "LIST": 17338},
+    (3, 11): {"PUT": 4210, "GET": 2765, "LIST": 18537},
+    (3, 12): {"PUT": 3785, "GET": 2504, "LIST": 17256},
+    (3, 13): {"PUT": 3830, "GET": 2502, "LIST": 17104},
+    (3, 14): {"PUT": 4044, "GET": 2620, "LIST": 18065},
 }
 CLUSTER_COUNTS = {
-    (3, 10): {"PUT": 8586, "GET": 4003, "LIST": 54163},
-    (3, 11): {"PUT": 9240, "GET": 4321, "LIST": 59560},
-    (3, 12): {"PUT": 8332, "GET": 3904, "LIST": 53961},
-    (3, 13): {"PUT": 8434, "GET": 3927, "LIST": 53186},
-    (3, 14): {"PUT": 8959, "GET": 4143, "LIST": 54910},
+    (3, 10): {"PUT": 8601, "GET": 3981, "LIST": 54153},
+    (3, 11): {"PUT": 9256, "GET": 4296, "LIST": 59548},
+    (3, 12): {"PUT": 8346, "GET": 3881, "LIST": 53950},
+    (3, 13): {"PUT": 8450, "GET": 3902, "LIST": 53173},
+    (3, 14): {"PUT": 8983, "GET": 4117, "LIST": 54896},
 }
 
 
