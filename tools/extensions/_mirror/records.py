@@ -115,6 +115,12 @@ def find_receipt(records: bytes, name: bytes) -> tuple[int, Receipt | None]:
     return start, Receipt(*RECEIPT.unpack_from(records, start)[1:])
 
 
+def unconfirmed_place(place: Place) -> Place:
+    """Return where the receipts record that a key has an upload without a response."""
+    bucket, key = place
+    return f"{bucket}?unconfirmed", key  # no bucket has this name
+
+
 class Receipts:
     """The latest receipt for each key, as a hash table of files.
 
@@ -181,14 +187,15 @@ class Receipts:
         except OSError as error:
             warn_once("mirror: cannot write its receipts: %s", error.strerror)
 
-    def set_unconfirmed(self, place: Place, is_unconfirmed: bool) -> bool:
-        """Record whether a key has an upload without a response. Return whether it had one."""
-        bucket, key = place
-        place = f"{bucket}?unconfirmed", key  # no bucket has this name
-        was_unconfirmed = self.get(place) is not None
-        if is_unconfirmed != was_unconfirmed:
-            self.set(place, Receipt(b"", b"", 0.0, False) if is_unconfirmed else None)
-        return was_unconfirmed
+    def is_unconfirmed(self, place: Place) -> bool:
+        """Return whether a key has an upload without a response."""
+        return self.get(unconfirmed_place(place)) is not None
+
+    def set_unconfirmed(self, place: Place, is_unconfirmed: bool) -> None:
+        """Record whether a key has an upload without a response."""
+        if is_unconfirmed != self.is_unconfirmed(place):
+            receipt = Receipt(b"", b"", 0.0, False) if is_unconfirmed else None
+            self.set(unconfirmed_place(place), receipt)
 
     def drop_deleted(self, is_allowed: Callable[[], bool]) -> None:
         """Remove the receipts that say DELETED, as long as is_allowed() returns True."""

@@ -304,3 +304,49 @@ def test_a_deletion_reaches_a_copy_whose_response_an_outage_has_hidden(site, is_
     assert site.there.head("clip000").status == 404
     site.assert_same()
     assert not (site.data / ".replaced").exists()
+
+
+def hide_responses(site, count):
+    """Record clips whose uploads arrive, but get no response before an outage."""
+    site.reject("ServiceUnavailable", is_upload)
+    clips = site.record("clip", count)
+    site.heal()
+    for key, clip in clips.items():
+        site.there.put(key, clip).ok()
+    site.cut_off()
+    return clips
+
+
+def test_a_batch_of_deletions_reaches_the_copies_whose_responses_were_hidden(tmp_path):
+    with Recorder(tmp_path, fsync=True) as site:
+        site.here.delete_objects(hide_responses(site, 4)).ok()
+        site.reconnect()
+        site.wait()
+        site.assert_same()
+
+
+def test_a_failed_deletion_does_not_forget_a_hidden_response(site):
+    hide_responses(site, 1)
+    assert site.here.delete("clip000", if_match='"other"').status == 412
+    site.put(clip000=None)
+    site.reconnect()
+    site.wait()
+    site.assert_same()
+
+
+def test_a_hidden_response_queues_only_one_deletion_of_a_reused_key(site):
+    hide_responses(site, 1)
+    site.put(clip000=None)
+    queued = site.mirror()["queued"]
+    site.record("clip", 1)
+    site.put(clip000=None)
+    assert site.mirror()["queued"] == queued
+
+
+def test_an_overwrite_does_not_forget_a_hidden_response(site):
+    hide_responses(site, 1)
+    site.record("clip", 1)
+    site.put(clip000=None)
+    site.reconnect()
+    site.wait()
+    assert contents(site.there) == {}
