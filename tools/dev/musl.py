@@ -46,7 +46,8 @@ RECIPES = {
     f" && ar rc {ROOT}/lib/libsqlite3.a sqlite3.o && cp sqlite3.h {ROOT}/include",
     "python3": f"./configure --prefix={ROOT} --build={PLATFORM} --with-openssl={ROOT}"
     " --with-pkg-config=no --disable-test-modules --without-ensurepip --without-static-libpython"
-    " CPPFLAGS=-DUSE_XATTRS="  # as since Python 3.12. The small build needs extended attributes
+    # As since Python 3.12, because the small build needs extended attributes.
+    " CPPFLAGS='-DUSE_XATTRS= -include linux/limits.h'"
     " && make && make install COMPILEALL_OPTS='-x .'"
     # That build succeeds even if it has to leave out a module.
     f" && {PYTHON} -c 'import ctypes, pyexpat, sqlite3, ssl, zlib'",

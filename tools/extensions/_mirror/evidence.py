@@ -122,11 +122,15 @@ class Evidence:
             info and (info.etag, info.modified, info.headers.get(TAGS)) for info in (sent, now)
         ]
         is_changed = states[0] != states[1] and not (now and now.is_foreign)
-        if is_changed and self._last_unqueued() >= self._began - TICK_SECONDS:
-            change = Change(
-                *self.place, WRITE if now else DELETION, time.time(), replaced=sent.etag
-            )
+        if not is_changed or self._last_unqueued() < self._began - TICK_SECONDS:
+            return
+        if self.sides.queues.has_reserve():
+            kind = WRITE if now else DELETION
+            change = Change(*self.place, kind, time.time(), replaced=sent.etag)
             self.sides.queues.waiting.add(change.message())
+        elif self._stored:
+            fate = REPLACED if now else DELETED
+            self.sides.receipts.set(self.place, self._stored._replace(changed=fate))
 
     def was_deleted(self) -> bool:
         """Return whether the receipt says that the original of the target's object was deleted."""

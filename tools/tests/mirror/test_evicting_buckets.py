@@ -350,3 +350,15 @@ def test_an_overwrite_does_not_forget_a_hidden_response(site):
     site.reconnect()
     site.wait()
     assert contents(site.there) == {}
+
+
+@pytest.mark.slow
+def test_the_deletions_of_objects_without_a_response_take_a_limited_space(site):
+    site.reject("AccessDenied", is_upload)
+    keys = [f"clip{number:03}" for number in range(230)]
+    site.put(**dict.fromkeys(keys, b"x"))
+    site.wait()
+    site.cut_off()
+    site.here.delete_objects(keys).ok()
+    entries = [*site.data.glob(".mirror/notes/[!.]*"), *site.data.glob(".mirror/refused/[!.]*")]
+    assert 100 < len(entries) <= 200

@@ -20,8 +20,9 @@ pytestmark = [
 ]
 
 
-def test_a_short_suite_keeps_the_laws(tmp_path):
-    assert broken_laws(0, tmp_path, alone_count=1) == {}
+@pytest.mark.parametrize("seed", [0, 1], ids=["unittest", "pytest"])
+def test_a_short_suite_keeps_the_laws(seed, tmp_path):
+    assert broken_laws(seed, tmp_path, alone_count=1) == {}
 
 
 @pytest.mark.heavy
