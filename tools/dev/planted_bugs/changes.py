@@ -7,7 +7,7 @@ import functools
 import subprocess
 
 from planted_bugs.rows import TABLE_FILE, place_of, test_of
-from planted_bugs.sources import ROOT, original, text_of
+from planted_bugs.sources import ROOT, definitions, original, text_of
 from planted_bugs.table import Row
 
 
@@ -27,11 +27,9 @@ def earlier_rows(commit: str) -> set[tuple[str, ...]]:
 
 
 def has_changed(row: Row, commit: str) -> bool:
-    """Return whether a row is new, or its function or its test's file has changed."""
-    file, name = place_of(row)
-    test_file, _ = test_of(row)
-    return (
-        row not in earlier_rows(commit)
-        or text_of(file, name) not in earlier(file, commit)
-        or original(test_file) != earlier(test_file, commit)
-    )
+    """Return whether a row is new, or its function or its test has changed."""
+    test_file, case = test_of(row)
+    tests = [name for name in definitions(original(test_file)) if case.partition("[")[0] in name]
+    places = [place_of(row), *((test_file, name) for name in tests)]
+    is_same = all(text_of(file, name) in earlier(file, commit) for file, name in places)
+    return not is_same or row not in earlier_rows(commit)

@@ -158,7 +158,7 @@ BUGS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("bug", BUGS)
 def test_the_matrix_finds_a_planted_bug(bug, tmp_path):
     change, check, expected = BUGS[bug]

@@ -111,6 +111,7 @@ def test_no_request_tells_a_declared_key_from_a_stored_key(kind, seed, tmp_path)
     assert counts["key", "Listen", False]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("folder", "declared"), [("a/", ""), ("", "a/")])
 def test_the_comparison_finds_a_wider_or_a_narrower_key(folder, declared, tmp_path):
     bucket = next(name for name, scope in SCOPES.items() if scope == ("read-only", folder))

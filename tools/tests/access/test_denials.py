@@ -222,6 +222,7 @@ def test_a_deny_covers_what_minio_reads_into_an_allow(subject, allow, name, gran
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("name", KINDS)
 def test_a_deny_with_the_actions_and_resources_of_an_allow_cancels_it(subject, name):
     kind = KINDS[name]
@@ -237,6 +238,7 @@ def test_a_deny_with_the_actions_and_resources_of_an_allow_cancels_it(subject, n
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("name", KINDS)
 def test_adding_a_deny_never_allows_more(subject, name):
     kind = KINDS[name]
@@ -260,6 +262,7 @@ def test_adding_a_deny_never_allows_more(subject, name):
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("name", KINDS)
 @pytest.mark.parametrize("subject", ["zs3"], indirect=True)
 def test_an_unrelated_deny_and_a_repeated_statement_change_nothing(subject, name):

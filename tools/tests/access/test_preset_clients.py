@@ -144,6 +144,7 @@ def test_rclone_with_the_printed_settings(server, folder, tmp_path, capsys):
     assert raw_client(server).keys() == [f"{folder}b", f"{folder}dog"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("folder", ["", "team/"])
 def test_s3cmd_with_the_printed_settings(server, folder, tmp_path, capsys):
     settings = printed_settings(server, folder, capsys)

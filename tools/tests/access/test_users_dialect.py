@@ -147,6 +147,7 @@ def subjects(tmp_path_factory):
         yield Subject(minio.port), Subject(server.port)
 
 
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("statements", [*COMMON, *(SAME + NO_MORE)[::STEP]])
 def test_zs3_allows_no_more_than_minio(subjects, statements):
     by_minio, by_zs3 = (subject.allowed(statements) for subject in subjects)

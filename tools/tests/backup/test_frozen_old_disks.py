@@ -44,7 +44,7 @@ def test_a_restore_touches_no_disk_beside_or_inside_the_old_directory(home, poin
     assert f"now in {home.data}: newer" in while_frozen(home.top / point, *command)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_data_of_a_disk_that_hangs_is_restored_and_backed_up_again(home):
     Admin(home.s3).add_user("app")
     assert home.back_up() == 0

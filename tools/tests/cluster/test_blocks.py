@@ -177,7 +177,7 @@ def test_slices_cover_exactly_the_range() -> None:
         assert zs3_dist.slices(segments, start, length) == expected
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_after_a_power_failure_of_all_nodes_each_object_has_its_blocks(
     cluster: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -35,7 +35,7 @@ def test_a_connected_majority_commits_writes_while_a_firewall_blocks_the_leader(
     assert report.faults and report.violations == []
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("folders", ["aa", "ab"])
 def test_chaos_detects_whether_two_servers_share_a_directory(tmp_path: Path, folders: str) -> None:
     with Server(data=tmp_path / folders[0]) as one, Server(data=tmp_path / folders[1]) as other:
@@ -45,7 +45,7 @@ def test_chaos_detects_whether_two_servers_share_a_directory(tmp_path: Path, fol
     assert not [path for path in tmp_path.glob("a/*") if path.name[0] != "."]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_history_checker_finds_the_known_violations_only() -> None:
     assert linearizability.selftest() == []
 

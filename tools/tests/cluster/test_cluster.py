@@ -171,7 +171,7 @@ def test_without_a_network_the_log_suggests_advertise(
     assert "set --advertise" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_nodes_with_the_same_bootstrap_list_create_one_cluster(tmp_path: Path) -> None:
     nodes = [Process(tmp_path / str(number)) for number in range(3)]
     for node in nodes:
@@ -195,7 +195,7 @@ def test_the_state_of_a_node_that_waits_for_its_cluster_is_shown_at_once(tmp_pat
     assert time.monotonic() - began < 2 * zs3_dist.JOIN_WAIT_SECONDS
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_node_that_started_alone_joins_when_it_gets_bootstrap(tmp_path: Path) -> None:
     """Of two without a bucket, the one that gives itself up may not know the other's address."""
     nodes = [Process(tmp_path / str(number)) for number in range(2)]
@@ -209,7 +209,7 @@ def test_a_node_that_started_alone_joins_when_it_gets_bootstrap(tmp_path: Path) 
         node.members(2)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_cluster_that_joins_another_brings_its_versions(tmp_path: Path) -> None:
     nodes = [Process(tmp_path / str(number)) for number in range(2)]
     enabled = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
@@ -235,7 +235,7 @@ def test_a_cluster_that_joins_another_brings_its_versions(tmp_path: Path) -> Non
         assert node.ask("GET", f"/bucket/k?versionId={version}") == (200, b"x" * 5000)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_two_nodes_that_swapped_addresses_find_each_other(tmp_path: Path) -> None:
     nodes = start_cluster(tmp_path, 2)
     for node in nodes:
@@ -402,7 +402,7 @@ def test_corrupted_and_missing_blocks_are_repaired_and_deleting_frees_all_blocks
         assert node.wait(lambda ping: ping["blocks"] == 0)["bytes"] == 0
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_nodes_find_each_other_by_multicast(tmp_path: Path) -> None:
     secret = f"--cluster-secret={tmp_path}"  # not that of another cluster on this machine
     nodes = [Process(tmp_path / str(n), "--discover", secret) for n in range(3)]
@@ -473,7 +473,7 @@ def lose_power(node: Process, flushed: Path) -> None:
     node.start()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_node_that_lost_power_has_no_vote_until_it_has_caught_up(tmp_path: Path) -> None:
     # With the grace of these tests, an offline node would be dropped with its data.
     one, away, victim = nodes = start_cluster(tmp_path, 3, "--tombstone-grace=1h")
@@ -518,7 +518,7 @@ def test_the_first_bucket_can_be_created_while_the_node_starts(
     assert node.ask("PUT", "/bucket")[0] == 200
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_what_changed_while_a_node_hung_reaches_it_within_ten_seconds(tmp_path: Path) -> None:
     """Though each looks at what the others have only every 30 seconds."""
     nodes = start_cluster(tmp_path, 3, "--gossip-interval-ms=30000", "--tombstone-grace=1h")

@@ -476,7 +476,7 @@ def test_a_corrupted_block_is_set_aside_after_the_operator_has_deleted_the_direc
     assert (cluster.folder / "a/.cas/bad" / path.stem).exists()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("part", ["all", "one directory"])
 def test_the_cluster_is_not_complete_while_a_node_cannot_look_for_its_blocks(cluster, part):
     cluster.job_errors += (OSError,)  # a running node logs them, and tries again

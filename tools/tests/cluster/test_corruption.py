@@ -178,7 +178,7 @@ def test_a_flipped_bit_in_an_index_is_not_taken_for_a_missing_object(lonely, fli
     assert log.damage
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_periodic_check_finds_a_row_that_has_disappeared(cluster):
     damage(cluster, "b", "row")
     cluster.run(3 * zs3_dist.AUDIT_ROUNDS + 10)
@@ -216,6 +216,7 @@ def test_two_corrupted_nodes_keep_the_changes_that_the_third_node_has_missed(
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("how", FIRST_PAGES)
 @pytest.mark.parametrize("is_upgraded", [False, True])
 def test_two_nodes_with_corrupted_first_pages_keep_the_changes_that_only_they_have(
@@ -395,7 +396,7 @@ def test_a_corrupted_snapshot_is_not_installed(lonely, tmp_path):
         assert log.applied == zs3_dist.START and not log.damage and not log.bucket_names()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("names", ["a", "abc"])
 def test_no_block_is_collected_on_the_word_of_corrupted_references(nodes, names):
     cluster = nodes(len(names))
@@ -410,7 +411,7 @@ def test_no_block_is_collected_on_the_word_of_corrupted_references(nodes, names)
     cluster.settle()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("names", ["a", "abc"])
 def test_without_an_intact_copy_the_cluster_stops_until_the_loss_is_accepted(
     nodes, monkeypatch, names, caplog
@@ -446,7 +447,7 @@ def test_a_bucket_whose_configuration_is_lost_keeps_its_objects_and_is_private(n
     assert all(zs3.is_blocked(settings, block) for block in zs3.BLOCKS)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_an_accepted_loss_keeps_the_objects_of_a_node_that_is_behind(cluster):
     cluster.stop("c")
     assert cluster.put("a", "only on a and b", "x")

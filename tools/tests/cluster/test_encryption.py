@@ -122,6 +122,7 @@ def test_a_capture_under_load_and_during_a_repair(encryption, is_readable):
         assert any(text in data for data in streams) == is_readable
 
 
+@pytest.mark.heavy
 def test_status_shows_the_links_and_the_certificates(cluster):
     assert wait_until(lambda: status(cluster.nodes[0]).returncode == 0, SECONDS)
     rows = re.findall(r"required +\d{4}-\d\d-\d\d +2 of 2 +none", status(cluster.nodes[0]).stdout)
@@ -327,6 +328,7 @@ def test_a_node_does_not_start_with_a_zs3_dist_that_would_ignore_the_option(tmp_
     assert "zs3_dist.py is too old" in done.stderr
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("flag", "message"),
     [

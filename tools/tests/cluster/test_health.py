@@ -143,7 +143,7 @@ def write_blocks(cluster, count=20):
 HEADROOM = RESERVED_BYTES + (1 << 30) // 20
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("space", [0, HEADROOM, HEADROOM + 1])
 def test_the_blocks_of_a_full_node_go_to_other_nodes(cluster, free, space, caplog):
     add_node(cluster)
@@ -252,7 +252,7 @@ def test_four_nodes_with_disks_of_different_sizes_keep_three_copies(
     assert [nodes[2].ask("GET", f"/bucket/{number}")[1] for number in range(16)] == bodies
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_node_whose_disk_is_unmounted_counts_as_offline_and_writes_nothing(
     tmp_path, mount, no_process_stays
 ):

@@ -116,7 +116,7 @@ def test_a_node_with_a_full_disk_makes_no_snapshot(
     assert node.blocks.count > count and not [*cluster.folder.glob("a/.index/records.db.*")]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("is_long", [False, True])
 def test_objects_that_are_deleted_during_an_import_stay_deleted(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_long: bool
@@ -307,7 +307,7 @@ def test_a_restored_cluster_continues_when_a_node_with_newer_metadata_starts(
     cluster.settle()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_blocks_of_a_snapshot_are_not_replicated(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -324,7 +324,7 @@ def test_the_blocks_of_a_snapshot_are_not_replicated(
         ]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_node_without_space_for_a_snapshot_says_so_before_it_fetches_it(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -345,6 +345,7 @@ def test_a_node_without_space_for_a_snapshot_says_so_before_it_fetches_it(
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("writer", ["a", "c"])
 @pytest.mark.parametrize("is_forgotten", [False, True])
 @pytest.mark.parametrize("starts", [False, True])
@@ -441,6 +442,7 @@ def test_a_joining_node_follows_a_cluster_that_has_moved_into_another_cluster(
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("seed", range(20))
 def test_single_node_clusters_that_meet_in_any_order_become_one_cluster(
     machines: Machines, seed: int

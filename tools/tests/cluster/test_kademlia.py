@@ -89,7 +89,7 @@ class Simulated:
             return end.value, rounds
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(("size", "one_by_one"), [(150, True), (2000, False)])
 def test_lookups_find_exactly_the_k_closest_in_few_rounds(size: int, one_by_one: bool) -> None:
     network = Simulated(size, size, one_by_one)

@@ -54,7 +54,7 @@ def test_the_other_nodes_serve_everything_once_it_has_stopped(sites, caplog, lay
     assert "lost object" not in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_it_waits_for_a_node_that_is_offline_and_shows_its_progress(sites):
     cluster = sites("----")
     cluster.stop("n3")
@@ -82,7 +82,7 @@ def test_it_keeps_a_block_whose_other_copies_are_corrupted_until_they_are_replac
     ] * 3
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_it_does_not_leave_while_its_only_copies_are_out_of_sight(sites):
     cluster = sites("---", "--replicas=1")
     own = cluster.ping("n1")["id"]
@@ -189,7 +189,7 @@ def test_it_does_not_leave_a_single_node_of_an_earlier_release_behind(sites, mon
     assert "until you have upgraded the other node" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_it_stays_while_the_others_cannot_reach_each_other(sites):
     cluster = sites("---")
     cluster.broken = {("n0", "n2"), ("n2", "n0")}
@@ -200,7 +200,7 @@ def test_it_stays_while_the_others_cannot_reach_each_other(sites):
     finish_leaving(cluster, "n1")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_it_waits_for_an_upload_that_has_stored_a_block_on_it(sites):
     cluster = sites("---", "--replicas=1")
     data = b"uploading" * 1000
@@ -234,7 +234,7 @@ def test_it_waits_until_it_has_sent_its_queues(sites, caplog, queue):
     finish_leaving(cluster, "n1")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_it_returns_if_a_client_queues_a_message_at_the_last_moment(sites):
     cluster = sites("---")
     begin_leaving(cluster, "n1")
@@ -320,7 +320,7 @@ def test_two_nodes_do_not_rely_on_each_other_while_both_leave(sites):
     assert all(holders == {"n0", "n3", "n4"} for holders in cluster.holders().values())
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_nothing_is_deleted_if_all_nodes_leave(sites):
     cluster = sites("--")
     begin_leaving(cluster, "n0")
@@ -329,7 +329,7 @@ def test_nothing_is_deleted_if_all_nodes_leave(sites):
     assert cluster.objects("n0") == cluster.written
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_new_node_cannot_make_a_running_node_leave(sites):
     cluster = sites("---")
     cluster.zones["new"] = ""

@@ -47,7 +47,7 @@ def one_disk_is_lost_and_one_node_reverted(cluster: Cluster, copies: Copies) -> 
     cluster.remove_id("c")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("order", [*map("".join, itertools.permutations("abc"))])
 @pytest.mark.parametrize(
     "loss",
@@ -92,7 +92,7 @@ def test_the_last_node_with_data_continues_after_its_id_file_is_removed(cluster:
     cluster.settle()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("with_disks", [False, True])
 def test_one_forget_option_removes_two_of_three_nodes(cluster: Cluster, with_disks: bool) -> None:
     """Later, they come back: empty, or with metadata that the other node may lack."""
@@ -116,7 +116,7 @@ def test_one_forget_option_removes_two_of_three_nodes(cluster: Cluster, with_dis
     cluster.settle()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("count", [2, 3])
 def test_a_first_node_that_was_forgotten_and_comes_back_empty_hides_no_object(
     monkeypatch: pytest.MonkeyPatch, count: int
@@ -198,7 +198,7 @@ def test_a_node_that_forgets_itself_leaves_without_downtime(cluster: Cluster) ->
     assert len(cluster.written) == 6 + 120
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_node_says_how_many_objects_it_has_copied_into_another_cluster(
     monkeypatch: pytest.MonkeyPatch, cluster: Cluster
 ) -> None:
@@ -283,7 +283,7 @@ def test_reverted_nodes_get_the_deletions_of_the_newest_node(
     cluster.settle()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("is_stopped", [False, True])
 def test_changes_that_only_the_last_reverted_node_has_are_kept(
     cluster: Cluster, is_stopped: bool

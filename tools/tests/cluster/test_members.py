@@ -85,7 +85,7 @@ def test_two_clusters_that_meet_stay_separate(
     assert "another cluster has the same secret" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_node_that_responds_within_ten_seconds_is_not_forgotten(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -166,7 +166,7 @@ def test_a_node_gets_its_old_id_back_when_its_disk_is_mounted_again(cluster: Clu
     assert cluster.identity("c") == identity
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("order", ["abc", "cba", "bca"])
 def test_after_all_nodes_were_reverted_they_have_what_any_of_them_has(
     cluster: Cluster, order: str
@@ -283,7 +283,7 @@ def test_an_idle_cluster_is_quiet_however_many_nodes_and_blocks_it_has(
         assert len(sent) / 9 / 5 <= 12  # messages of each node in a minute
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_node_that_was_offline_gets_all_versions_of_a_key(cluster: Cluster) -> None:
     """Their content is inline, since it has less than 4 KiB."""
     cluster.stop("c")

@@ -109,7 +109,7 @@ def test_both_releases_install_each_others_snapshots(old, tmp_path):
     assert log.stamp_of("bucket", key, name) == new_source.stamp_of("bucket", key, name) == 100
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_an_object_of_1000_bytes_takes_less_than_2000_bytes(store):
     headers = {"content-type": "application/octet-stream", "x-amz-meta-mtime": "1700000000.123"}
     for number in range(600):

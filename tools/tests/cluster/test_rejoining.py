@@ -380,7 +380,7 @@ def test_a_merge_does_not_put_an_object_under_a_lifecycle_rule_that_was_removed(
         assert "keep" in [line.get("content") for line in set_aside(cluster)]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_nodes_that_return_one_by_one_put_the_blocks_of_an_object_together(cluster):
     gone = ",".join(map(cluster.identity, "ab"))
     halves = {"a": "x" * zs3_dist.BLOCK_BYTES, "b": "y" * 5000}

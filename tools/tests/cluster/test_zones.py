@@ -78,7 +78,7 @@ def test_six_nodes_lose_each_of_three_zones_in_turn(sites):
         cluster.settle()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("layout", "voters"),
     [
@@ -98,7 +98,7 @@ def test_the_voters_keep_a_majority_without_the_largest_zone(sites, layout, vote
     assert cluster.objects(survivor) == cluster.written
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_node_that_does_not_vote_is_not_removed_for_a_short_silence(sites):
     cluster = sites("abca")
     cluster.stop("n3")
@@ -106,7 +106,7 @@ def test_a_node_that_does_not_vote_is_not_removed_for_a_short_silence(sites):
     assert cluster.ping("n0")["members"] == 4
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_forget_works_on_a_node_that_does_not_vote(sites):
     cluster = sites("abca")
     lost = [cluster.ping(name)["id"] for name in ("n1", "n2")]
@@ -182,7 +182,7 @@ def test_a_cluster_that_needs_every_zone_is_not_complete_and_says_why(sites, lay
     assert ping["problems"] == [said]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_blocks_that_fit_into_only_one_zone_have_too_few_copies(sites, monkeypatch):
     cluster = sites("aaabc")
     for name in "n3", "n4":
@@ -222,7 +222,7 @@ def test_zones_that_reach_only_a_hub_would_not_survive_its_loss(sites):
     assert cluster.run(30, cluster.whole)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_node_that_nobody_can_connect_to_does_not_report_a_complete_cluster(sites):
     cluster = sites("aabc")
     cluster.broken = {(name, "n3") for name in cluster.stores}
@@ -232,7 +232,7 @@ def test_a_node_that_nobody_can_connect_to_does_not_report_a_complete_cluster(si
     assert any("n2:9000 cannot reach n3:9000" in problem for problem in ping["problems"])
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_full_node_first_gives_up_the_blocks_that_are_in_two_other_zones(sites, monkeypatch):
     cluster = sites("aabc")
     blocks = {name: store.cluster.blocks for name, store in cluster.stores.items()}
@@ -258,7 +258,7 @@ def test_a_write_is_in_two_zones_even_if_the_other_zones_have_been_slow(sites, m
     assert all(holders & {"n3", "n4"} for holders in cluster.holders().values())
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("layout", ["aabc", "aaabbcc"])
 def test_a_write_is_in_two_zones_right_after_the_other_zones_have_returned(sites, layout):
     cluster = sites(layout)

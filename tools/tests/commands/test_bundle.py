@@ -36,7 +36,7 @@ def serve(program, data, *flags, **variables):
     return Server(ACL, "--bucket=photos", *flags, **options)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_it_serves_with_every_extension_and_runs_the_commands(bundle, tmp_path):
     extensions = ",".join(zs3.BUNDLED_EXTENSIONS)
     ascii_locale = {"LC_ALL": "POSIX", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
@@ -74,7 +74,7 @@ def test_chosen_extensions_bring_what_they_need(tmp_path):
     assert run(small, "restore", "--help").returncode == 0
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_another_version_of_python_compiles_the_sources(bundle, tmp_path):
     with zipfile.ZipFile(bundle) as old, zipfile.ZipFile(tmp_path / "other.pyz", "w") as new:
         for name in old.namelist():

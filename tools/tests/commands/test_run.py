@@ -27,7 +27,7 @@ def python(program):
     return "--", sys.executable, "-c", program
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_command_gets_the_variables_and_only_a_temporary_directory_is_served(tmp_path):
     (tmp_path / "data/real").mkdir(parents=True)
     (tmp_path / "temporary").mkdir()

@@ -115,7 +115,7 @@ def test_another_server_is_not_taken_for_a_healthy_one(code: int, body: bytes) -
         assert "is not zs3 1.7.0" in advice(run_zs3("status", f"--port={other.server_port}"))
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_many_buckets_fit_on_one_screen_and_a_full_quota_is_named(tmp_path: Path) -> None:
     buckets = ",".join(f"bucket-{number:02}" for number in range(30))
     flags = (ACL, "--extension=usage", f"--bucket={buckets}", "--quota=bucket-29=1000")
@@ -177,7 +177,7 @@ def test_an_expiring_certificate_needs_attention(tmp_path: Path) -> None:
     assert "(in 3 days)" in done.stdout and "Renew it" in advice(done)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_corruption_needs_attention_until_it_is_gone(tmp_path: Path) -> None:
     with Server(ACL, "--bucket=photos", data=tmp_path / "data") as server:
         put(server, "photos", "red\x1b[31m", b"1")

@@ -38,11 +38,13 @@ def set_policy(s3, **statement) -> None:
     s3.put_bucket_policy(Bucket="photos", Policy=json.dumps(policy))
 
 
+@pytest.mark.heavy
 def test_a_new_bucket_has_none_of_them(tab):
     assert summary(tab) == dict.fromkeys(SUBJECTS, "None")
     tab.see("Allow anyone to read all files and list their names")
 
 
+@pytest.mark.heavy
 def test_the_admin_of_one_bucket_sees_all_of_them(browser):
     options = {"extension": "object-lock,usage", "quota": "photos=2G"}
     with zs3.start(acl="admin:root:first,admin@photos:ann:second", **options) as server:
@@ -71,6 +73,7 @@ def test_the_admin_of_one_bucket_sees_all_of_them(browser):
     assert shown["Quota"] == "2.0 GiB"
 
 
+@pytest.mark.heavy
 def test_the_servers_origins_are_shown_but_are_not_the_buckets_configuration(browser):
     with zs3.start(acl="admin:root:first", bucket="photos", cors_origin="*") as server:
         tab = Tab(browser, server.url)
@@ -87,6 +90,7 @@ def test_unreadable_rules_are_not_shown_as_none_and_cannot_be_replaced(tab, s3):
     assert "Days to keep" not in tab.text()
 
 
+@pytest.mark.heavy
 def test_a_file_shows_its_expiration_even_if_it_was_just_copied_in(tab, s3, data: Path):
     set_rules(
         s3,

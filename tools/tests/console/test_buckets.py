@@ -39,7 +39,7 @@ def test_a_bucket_can_be_created_and_deleted(tab: Tab, s3: Any) -> None:
     assert [bucket["Name"] for bucket in s3.list_buckets()["Buckets"]] == ["photos"]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_settings_turn_versioning_and_public_access_on_and_off(
     tab: Tab, s3: Any, server: zs3.RunningServer
 ) -> None:
@@ -56,7 +56,7 @@ def test_settings_turn_versioning_and_public_access_on_and_off(
         assert send_unsigned(server, "GET", "/photos/a", {})[0].status == status
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_new_bucket_expires_noncurrent_versions_after_30_days(tab: Tab, s3: Any) -> None:
     """The user can change the number of days. Lifecycle rules of other clients are kept."""
 
@@ -119,7 +119,7 @@ def test_a_bucket_made_private_keeps_the_rest_of_its_policy(tab: Tab, s3: Any) -
         assert left == {"Statement": [deny]}
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_settings_report_that_the_option_public_read_keeps_a_bucket_public(
     browser: Browser,
 ) -> None:

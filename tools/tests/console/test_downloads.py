@@ -24,7 +24,7 @@ def test_a_file_is_downloaded_under_its_name(tab: Tab, s3: Any, tmp_path: Path) 
     tab.see("f")  # the page stays
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_folder_is_downloaded_as_an_archive(tab: Tab, s3: Any, tmp_path: Path) -> None:
     files = {"trip/é 1.jpg": os.urandom(300_000), "trip/a/b.txt": b"b" * 99, "trip/empty": b""}
     for key, body in (files | {"trip/folder/": b"", "other": b"x"}).items():

@@ -49,7 +49,7 @@ def test_a_long_list_can_be_scrolled_sorted_and_searched(tab: Tab, s3: Any, data
     assert object_keys(s3) == []
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_chosen_order_also_applies_to_the_next_folder(tab: Tab, data: Path) -> None:
     """The largest file is on the second page of the listing."""
     (data / "photos/f").mkdir()
@@ -63,7 +63,7 @@ def test_the_chosen_order_also_applies_to_the_next_folder(tab: Tab, data: Path) 
     tab.run("$('order').value = ''")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_search_finds_files_in_subfolders(tab: Tab, s3: Any) -> None:
     """The results can be renamed in place, and are moved without their subfolders."""
     for name in ("cats/cat", "a/b/Cat 1", "a/b/dog", "a/cat/", "cat 2", "to/dog"):
@@ -95,7 +95,7 @@ def photo(size: int) -> bytes:
     return head + b"\xff\xdb" + b"x" * (size - len(head) - 2)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_thumbnails_need_only_the_first_bytes_of_photos(
     tab: Tab, browser: Browser, data: Path
 ) -> None:
@@ -140,7 +140,7 @@ def test_a_click_on_a_heading_sorts_and_another_click_reverses(tab: Tab, data: P
     assert tab.text().count("1970") == 3
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_phone_shows_dates(phone: Tab, data: Path) -> None:
     (data / "photos/a").touch()
     os.utime(data / "photos/a", (86400, 86400))
@@ -185,7 +185,7 @@ def test_a_click_with_ctrl_or_shift_selects_a_row(tab: Tab, s3: Any) -> None:
     assert tab.run("location.hash") == "#/photos/"
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_selecting_a_row_on_a_phone_moves_no_other_row(phone: Tab, s3: Any) -> None:
     """Otherwise, the next tap would select another file."""
     for name in ("a/1", "b/1", "c", "d", "e"):

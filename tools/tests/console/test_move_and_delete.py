@@ -12,7 +12,7 @@ from support.console import SCRIPT, object_keys, select_all, send_unsigned
 from support.servers import wait_until
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_folder_can_be_created_renamed_and_moved(tab: Tab, s3: Any) -> None:
     s3.put_object(Bucket="photos", Key="old/a", Body=b"x", ACL="public-read")
     tab.click("photos")
@@ -34,7 +34,7 @@ def test_a_folder_can_be_created_renamed_and_moved(tab: Tab, s3: Any) -> None:
     assert len(s3.get_object_acl(Bucket="photos", Key="new/b c/a")["Grants"]) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_move_replaces_no_file_in_the_destination(tab: Tab, s3: Any) -> None:
     for name in ("a/1", "a/2", "b/2"):
         s3.put_object(Bucket="photos", Key=name, Body=name.encode())
@@ -56,7 +56,7 @@ def test_a_move_replaces_no_file_in_the_destination(tab: Tab, s3: Any) -> None:
     tab.click("Close")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_rows_can_be_dragged_to_a_folder_and_back(tab: Tab, s3: Any) -> None:
     for name in ("a b/1", "c/2", "d", "e", "f"):
         s3.put_object(Bucket="photos", Key=name)
@@ -73,7 +73,7 @@ def test_rows_can_be_dragged_to_a_folder_and_back(tab: Tab, s3: Any) -> None:
     assert object_keys(s3) == ["a b/1", "a b/d", "c/2", "e", "f"]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_deleting_a_file_needs_a_confirmation(tab: Tab, s3: Any) -> None:
     s3.put_object(Bucket="photos", Key=SCRIPT, Body=b"x")
     tab.click("photos")

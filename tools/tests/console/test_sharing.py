@@ -10,7 +10,7 @@ import pytest
 from support.browser import Browser, Tab, named
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_presigned_url_works_in_another_browser_session(
     tab: Tab, browser: Browser, s3: Any
 ) -> None:
@@ -55,7 +55,7 @@ def close_share_dialog(tab: Tab) -> None:
     tab.click("Clear")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_public_buckets_are_marked_in_the_list_and_inside(tab: Tab, s3: Any) -> None:
     for bucket in ("acl", "blocked", "policy", "prefix"):
         s3.create_bucket(Bucket=bucket)
@@ -84,7 +84,7 @@ def test_public_buckets_are_marked_in_the_list_and_inside(tab: Tab, s3: Any) -> 
     assert tab.run("$('badge').innerText") == ""
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_public_file_gets_a_permanent_link(tab: Tab, browser: Browser, s3: Any) -> None:
     s3.put_object(
         Bucket="photos", Key="é #1?.txt", Body=b"open", ContentType="text/plain", ACL="public-read"
@@ -111,7 +111,7 @@ def test_permanent_links_are_offered_only_if_every_file_is_public(tab: Tab, s3: 
         close_share_dialog(tab)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_file_that_is_public_under_conditions_gets_a_presigned_url_first(
     tab: Tab, s3: Any
 ) -> None:

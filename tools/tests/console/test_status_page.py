@@ -87,6 +87,7 @@ def test_an_admin_sees_sizes_facts_and_problems(
         assert "Needs attention" not in tab.text()
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("credential", [READER, LIMITED], ids=["reader", "limited admin"])
 def test_other_users_get_no_status(
     browser: Browser, tmp_path: Path, credential: tuple[str, str, str]
@@ -102,6 +103,7 @@ def test_other_users_get_no_status(
         assert "Status" not in tab.text()
 
 
+@pytest.mark.heavy
 def test_an_admin_sees_the_last_backup(browser: Browser, tmp_path: Path) -> None:
     (tmp_path / "backups").mkdir()
     with Server(ACL, "--bucket=photos", data=tmp_path / "data") as server:
@@ -114,6 +116,7 @@ def test_an_admin_sees_the_last_backup(browser: Browser, tmp_path: Path) -> None
         assert "None recorded" not in tab.text() and "No complete backup" not in tab.text()
 
 
+@pytest.mark.heavy
 def test_a_stopped_server_does_not_look_healthy(browser: Browser, tmp_path: Path) -> None:
     with Server(ACL, data=tmp_path / "data") as server:
         tab = signed_in(browser, server)
@@ -124,6 +127,7 @@ def test_a_stopped_server_does_not_look_healthy(browser: Browser, tmp_path: Path
     assert "Ready" not in tab.text()
 
 
+@pytest.mark.heavy
 def test_an_admin_can_sign_in_to_learn_that_the_disk_is_gone(
     browser: Browser, tmp_path: Path
 ) -> None:
@@ -160,6 +164,7 @@ def test_a_cluster_shows_its_nodes(browser: Browser, tmp_path: Path, screen: str
         assert "1 of 2" in tab.text() and fits(tab, screen)
 
 
+@pytest.mark.heavy
 def test_an_admin_sees_what_a_bucket_evicts(browser: Browser, tmp_path: Path) -> None:
     copy_in(tmp_path / "data/clips", 11)
     with Server(ACL, "--evict=clips=1M,empty=1G", data=tmp_path / "data") as server:

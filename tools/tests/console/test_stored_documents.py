@@ -44,7 +44,7 @@ def test_a_document_at_a_presigned_url_cannot_read_the_sign_in_form(
     assert tab.run(READ_SECRET) == "SecurityError"
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("host", ["127.0.0.1", "zs3.test"])
 def test_a_public_site_has_a_different_origin_than_the_console(
     server: Server, browser: Browser, host: str

@@ -42,7 +42,7 @@ def test_files_can_be_dropped_on_a_folder_or_a_bucket(tab: Tab, s3: Any, tmp_pat
     wait_until(lambda: s3.get_object(Bucket="photos", Key="a b/cat")["Body"].read() == b"new")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_one_failed_file_does_not_stop_the_other_uploads(tab: Tab, s3: Any) -> None:
     names = [*map(str, range(20)), "x" * 1025, *map(str, range(20, 40))]
     tab.click("photos")
@@ -55,7 +55,7 @@ def test_one_failed_file_does_not_stop_the_other_uploads(tab: Tab, s3: Any) -> N
     assert sorted(object_keys(s3)) == sorted(set(names) - {"x" * 1025})
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_part_that_fails_is_sent_again(tab: Tab, s3: Any, tmp_path: Path) -> None:
     file = tmp_path / f"20 MB {SCRIPT.replace('/', '')} %2F é+&#?.bin"
     body = os.urandom(2**20) * 20

@@ -39,6 +39,7 @@ def choose(tab: Tab, option: int) -> None:
     tab.run(f"{menu}.selectedIndex = {option}; {menu}.dispatchEvent(new Event('change'))")
 
 
+@pytest.mark.heavy
 def test_a_new_user_gets_settings_that_work_and_its_secret_key_is_shown_once(browser: Browser):
     with zs3.start(extension="users") as server:
         tab = users_page(browser, server.url)
@@ -83,6 +84,7 @@ def add_app(tab: Tab) -> str:
     return tab.wait(SECRET)
 
 
+@pytest.mark.heavy
 def test_the_secret_key_has_a_copy_button_and_escape_asks_before_discarding_it(browser: Browser):
     with zs3.start(extension="users") as server:
         tab = users_page(browser, server.url)
@@ -101,6 +103,7 @@ def test_the_secret_key_has_a_copy_button_and_escape_asks_before_discarding_it(b
         assert not tab.run("document.querySelector('dialog')")
 
 
+@pytest.mark.heavy
 def test_on_the_consoles_own_port_the_settings_name_the_s3_port(browser: Browser, tmp_path: Path):
     options = ("--extension=users", "--page-port=0", f"--acl={':'.join(ADMIN)}")
     with Server(*options, data=tmp_path) as server:
@@ -110,6 +113,7 @@ def test_on_the_consoles_own_port_the_settings_name_the_s3_port(browser: Browser
         assert f"AWS_ENDPOINT_URL=http://127.0.0.1:{server.port}\n" in tab.run(SETTINGS)
 
 
+@pytest.mark.heavy
 def test_the_table_says_what_the_command_says(browser: Browser, capsys):
     roles = "admin:ANN:a,admin@docs:BEN:b,anyone:CY:c,reader:DI:d,writer@photos+docs:ED:e"
     with zs3.start(extension="users", acl=roles) as server:
@@ -122,6 +126,7 @@ def test_the_table_says_what_the_command_says(browser: Browser, capsys):
         assert shown == [key["permissions"] for key in keys]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("buckets", [["photos"], ["photos", "videos"]], ids=len)
 def test_a_key_with_a_prefix_lands_in_its_folder(browser: Browser, buckets: list[str]):
     with zs3.start(extension="users") as server:
@@ -137,6 +142,7 @@ def test_a_key_with_a_prefix_lands_in_its_folder(browser: Browser, buckets: list
         tab.see("cat.txt")
 
 
+@pytest.mark.heavy
 def test_a_rejected_form_keeps_its_fields_and_says_why(browser: Browser):
     with zs3.start(extension="users") as server:
         tab = users_page(browser, server.url)
@@ -150,6 +156,7 @@ def test_a_rejected_form_keeps_its_fields_and_says_why(browser: Browser):
         tab.see("read and write photos/a/")
 
 
+@pytest.mark.heavy
 def test_disabling_enabling_and_removing_take_effect_at_once(browser: Browser):
     with zs3.start(extension="users") as server:
         app = add_key(raw_client(server), "app")
@@ -174,6 +181,7 @@ def test_plain_http_to_another_machine_gets_a_warning(chromium: Browser):
         tab.see("the secret key is not encrypted")
 
 
+@pytest.mark.heavy
 def test_without_the_extension_the_page_says_how_to_load_it(browser: Browser, tmp_path: Path):
     with zs3.start(extension="users", data_dir=tmp_path) as server:
         add_key(raw_client(server), "app")

@@ -65,7 +65,7 @@ def test_each_role_sees_only_buttons_that_work(
         assert buttons(tab) == ["Download", "Share", *of_deleted, "Close"]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_secret_key_is_neither_sent_nor_stored(browser: Browser) -> None:
     with zs3.start(acl="admin:ANN:the+secret") as server:
         tab = Tab(browser, server.url)
@@ -94,7 +94,7 @@ def test_the_sign_in_form_has_the_focus(
     assert tab.wait("document.activeElement.id") == "access"
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_reloaded_console_asks_for_the_secret_key_on_the_next_day(tab: Tab) -> None:
     """It does so whether or not the console was open at midnight."""
     tab.click("photos")
@@ -116,7 +116,7 @@ def test_a_reloaded_console_asks_for_the_secret_key_on_the_next_day(tab: Tab) ->
         tab.see("Drop files")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_wrong_credentials_denied_requests_and_a_stopped_server_are_explained(
     browser: Browser,
 ) -> None:
@@ -139,7 +139,7 @@ def test_wrong_credentials_denied_requests_and_a_stopped_server_are_explained(
     tab.see("The server is not responding")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_stored_document_cannot_read_the_secret_key(browser: Browser, tab: Tab, s3: Any) -> None:
     """The document opens the console, and waits until a user signs in."""
     s3.put_object(Bucket="photos", Key="a.html", Body=b"<p>page", ContentType="text/html")
@@ -159,7 +159,7 @@ def test_a_stored_document_cannot_read_the_secret_key(browser: Browser, tab: Tab
 USERS = "admin:ANN:secret-1,writer@photos+docs:<b>WIM:secret-2,admin@photos:LEE:secret-3"
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_an_admin_sees_users_and_roles_but_receives_no_secret_key(browser: Browser) -> None:
     with zs3.start(acl=USERS) as server:
         tab = Tab(browser, server.url)
@@ -176,7 +176,7 @@ def test_an_admin_sees_users_and_roles_but_receives_no_secret_key(browser: Brows
         tab.see("No buckets yet.")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("access", "secret", "role"),
     [("<b>WIM", "secret-2", "writer of photos, docs"), ("LEE", "secret-3", "admin of photos")],

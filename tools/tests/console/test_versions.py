@@ -90,7 +90,7 @@ def test_admins_and_writers_can_restore_deleted_files(
         assert len(s3.get_object_acl(Bucket="photos", Key=name)["Grants"]) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_undo_restores_only_the_files_that_were_just_deleted(
     browser: Browser, versioned: zs3.RunningServer
 ) -> None:
@@ -110,7 +110,7 @@ def test_undo_restores_only_the_files_that_were_just_deleted(
     assert object_keys(s3) == ["f/a", "f/b"]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_deleted_files_can_be_deleted_permanently(
     browser: Browser, versioned: zs3.RunningServer
 ) -> None:
@@ -170,7 +170,7 @@ def test_lists_of_versions_do_not_depend_on_where_a_page_ends(
         assert len(set(read)) == 1 and len(json.loads(read[0])) == found
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_with_versioning_suspended_deleting_and_restoring_ask_first(
     browser: Browser, versioned: zs3.RunningServer
 ) -> None:
@@ -196,7 +196,7 @@ def test_with_versioning_suspended_deleting_and_restoring_ask_first(
         assert s3.get_object(Bucket="photos", Key="a")["Body"].read() == body
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_an_unversioned_bucket_has_no_buttons_for_versions(tab: Tab, s3: Any) -> None:
     s3.put_object(Bucket="photos", Key="f/a", Body=b"x")
     for name in ("photos", "f", "photos", "f", "Buckets", "photos", "f"):

@@ -47,7 +47,7 @@ def test_previews_never_run_scripts(tab: Tab, s3: Any) -> None:
     assert tab.run("document.title") == "zs3"
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_arrow_keys_show_the_next_or_previous_file(tab: Tab, s3: Any) -> None:
     for name in ("IMG 10.txt", "img 9.txt", "Été.txt", "f/a"):
         s3.put_object(Bucket="photos", Key=name, Body=name.encode())
@@ -85,7 +85,7 @@ def test_a_swipe_shows_the_next_file(phone: Tab, s3: Any) -> None:
     phone.wait("document.querySelector('dialog h2')?.textContent === 'b'")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_viewer_shows_the_next_file_after_a_deletion(tab: Tab, s3: Any) -> None:
     """After the last file, it shows the file before. After Cancel, it stays closed."""
     for name in "abc":

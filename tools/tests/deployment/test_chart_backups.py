@@ -145,6 +145,7 @@ def test_a_second_release_does_not_restore_onto_the_first_releases_volume():
             kubernetes.render(own | RESTORE | {"fullnameOverride": "rehearsal"})
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("replicas", [1, 3])
 def test_a_restore_needs_new_volumes_and_changes_only_the_cluster_secret(replicas):
     values = BACKUP | {"replicas": replicas}

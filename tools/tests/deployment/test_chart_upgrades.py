@@ -89,6 +89,7 @@ def test_a_pod_that_is_missing_or_stopping_is_down(kubernetes):
     assert "another node is down" in refusal(kubernetes, CLUSTER | RESTART)
 
 
+@pytest.mark.heavy
 def test_an_upgrade_that_restarts_no_pod_works_while_a_node_is_down(kubernetes):
     values = CLUSTER | {"keys": {"app": {"buckets": ["photos"]}}}
     kubernetes.apply(values)
@@ -98,6 +99,7 @@ def test_an_upgrade_that_restarts_no_pod_works_while_a_node_is_down(kubernetes):
     assert refusal(kubernetes, values | {"auth": {"rootPassword": "a-new-password"}})
 
 
+@pytest.mark.heavy
 def test_kept_volumes_take_only_their_own_kind_of_server(kubernetes):
     kubernetes.apply({})
     kubernetes.uninstall()

@@ -48,6 +48,7 @@ def test_the_image_evicts(podman: Podman, command: str) -> None:
     check_container(podman, [f"--env={each}" for each in variables], command.split())
 
 
+@pytest.mark.heavy
 @pytest.mark.skipif(not shutil.which("helm"), reason="helm is not installed")
 def test_the_standalone_charts_container_evicts_and_a_cluster_is_refused(podman: Podman) -> None:
     with pytest.raises(Refused, match="ZS3_EVICT"):

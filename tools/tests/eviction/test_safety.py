@@ -254,7 +254,7 @@ def test_a_batch_that_times_out_without_any_progress_warns(data: Path) -> None:
         wait_until(lambda: "cannot delete" in report(s3)["problems"])
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_uploads_alone_resume_eviction_after_an_obstacle_has_filled_the_disk(data: Path) -> None:
     data.mkdir()
     with private_mounts() as mounts:
@@ -304,7 +304,7 @@ def test_the_status_names_the_option_while_the_disk_is_too_full(
             assert not report(s3)["problems"]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_backlog_is_trimmed_on_a_disk_that_was_mounted_late(data: Path) -> None:
     disk = data.parent / "disk"
     disk.mkdir()

@@ -348,7 +348,7 @@ def test_an_index_that_follows_the_events_equals_the_bucket(embedded: Any) -> No
 # --- Delivery -------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_events_queued_for_an_offline_receiver_survive_a_restart(
     tmp_path: Path, away: str, receiver: Receiver
 ) -> None:

@@ -51,7 +51,7 @@ def test_a_library_is_not_an_extension(name):
         zs3.find_extension(name)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_stray_files_do_not_break_the_help_or_a_command(tmp_path):
     shutil.copy(HERE / "zs3.py", tmp_path)
     commands = tmp_path / "tools/commands"

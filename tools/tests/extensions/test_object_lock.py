@@ -403,7 +403,7 @@ assert outcomes <= {("Enabled", True), ("Suspended", False)}, outcomes
     )
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_advance_expires_retention_even_with_frozen_clocks() -> None:
     pytest.importorskip("freezegun")
     subprocess.run(

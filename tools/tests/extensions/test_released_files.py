@@ -79,6 +79,7 @@ def test_the_table_lists_all_files_of_a_release(version: str, tmp_path: Path) ->
     assert extensions == set(EXTENSIONS[version])
 
 
+@pytest.mark.heavy_after_first
 @releases_with("object_lock")
 def test_object_lock_protects_a_version(version: str, tmp_path: Path) -> None:
     with serving(version, "object_lock", tmp_path) as s3:
@@ -155,6 +156,7 @@ def test_temporary_credentials_obey_their_session_policy(version: str, tmp_path:
             temporary.delete_object(Bucket="photos", Key="cat")
 
 
+@pytest.mark.heavy_after_first
 @releases_with("usage")
 def test_usage_counts_bytes_and_enforces_a_quota(version: str, tmp_path: Path) -> None:
     with serving(version, "usage", tmp_path, "--quota=photos=1K") as s3:

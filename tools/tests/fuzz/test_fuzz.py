@@ -76,6 +76,7 @@ threading.stack_size = int  # keep the small stacks that go with this bug
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("bug", BUGS)
 def test_the_fuzzer_finds_a_planted_bug(bug, tmp_path):
     change, expected = BUGS[bug]
@@ -96,7 +97,7 @@ def test_a_form_with_a_long_file_name_takes_little_memory(tmp_path):
     assert measure_memory(0, tmp_path, only="form").findings == []
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_fuzzer_finds_a_cache_without_a_bound(tmp_path):
     change = "zs3.is_bucket_name = zs3.functools.cache(zs3.is_bucket_name.__wrapped__)"
     assert "retained" in measure_memory(0, tmp_path, change, only="bucket").findings[0]

@@ -77,7 +77,7 @@ def policy(*statements):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("form", ["fs", "1.3"])
 def test_deleted_objects_stay_deleted_and_the_logged_command_frees_minios_files(tmp_path, form):
     old = Old(tmp_path, form)
@@ -135,7 +135,7 @@ def test_a_serious_loss_stops_the_import_before_the_copy_until_it_is_accepted(ol
     assert (old.root / ".zs3/photos/cat").read_bytes() == b"meow"
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_user_in_the_acl_is_no_loss(old):
     old.put(USER, b"{}")
     assert run_zs3("server", str(old.root), ZS3_IMPORT_WITHOUT="all").returncode == 2
@@ -505,7 +505,7 @@ def test_an_imported_policy_covers_versions_until_it_is_replaced(old):
         assert [visit(server, path).status for path in paths] == [403, 403]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_volume_of_1_9_0_keeps_its_access_gains_no_users_and_gets_advice(old, tmp_path):
     OldAccounts(old).user("web", "readwrite")
     old.put("web/page", b"text")

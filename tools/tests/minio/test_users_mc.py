@@ -101,6 +101,7 @@ def test_mc_shows_what_it_has_changed(server, shell):
         assert expected in shell(f"mc admin {command}"), command
 
 
+@pytest.mark.heavy
 def test_bodies_of_several_fragments_travel_both_ways(shell, tmp_path):
     (tmp_path / "large.json").write_text(json.dumps(policy(allow("*", "a" * 18_000))))
     shell("mc admin user svcacct add local minioadmin --access-key job --policy large.json")

@@ -53,7 +53,7 @@ def prepare_differences(pair: Pair) -> None:
     pair.first.stop()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_new_source_only_adds_and_reports_the_differences_also_later(pair: Pair) -> None:
     prepare_differences(pair)
     before = objects(pair.there)
@@ -120,7 +120,7 @@ def test_a_restored_backup_changes_nothing_on_the_target(
 
 
 @pytest.mark.parametrize("flag", ["-a", "-R"])
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_backup_with_a_full_queue_replaces_nothing_newer(pair: Pair, flag: str) -> None:
     pair.line.port = 0
     pair.start_first(MAX_QUEUED=0)

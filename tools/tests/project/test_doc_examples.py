@@ -41,7 +41,7 @@ def test_the_readme_has_the_size_of_each_module(name: str) -> None:
     assert int(shown.replace(",", "")) == pytest.approx(read(name).count("\n"), rel=0.05)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_conftest_of_the_testing_guide_points_new_boto3_clients_at_zs3(tmp_path: Path) -> None:
     (example,) = code_blocks(TESTING_GUIDE, "python", "os.environ.update")
     (tmp_path / "conftest.py").write_text(example)
@@ -56,7 +56,7 @@ def test_endpoint():
     assert re.search(r"(?m)^1 passed", run_pytest(tmp_path, "-k", "test_endpoint"))
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("page", ["README.md", TESTING_GUIDE, "docs/reference/aws-emulation.md"])
 def test_the_example_tests_pass_in_an_empty_directory(page: str, tmp_path: Path) -> None:
     examples = code_blocks(page, "python", "def test_")

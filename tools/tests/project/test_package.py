@@ -100,7 +100,7 @@ def test_the_wheel_has_the_modules_their_stubs_and_the_licence(wheel: Path) -> N
     assert all("extra ==" in need for need in needs)  # the server has no dependencies
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_installed_command_and_module_start_a_server(commands: Path, tmp_path: Path) -> None:
     for start in ([commands / "zs3"], [commands / "python", "-m", "zs3"]):
         command = f"import os; os.execv({str(start[0])!r}, {[*map(str, start)]} + sys.argv[1:])"
@@ -161,7 +161,7 @@ def test_an_editable_installation_follows_the_sources(source: Path, tmp_path: Pa
     run(commands / "python", "-c", "import zs3_tools.testing", folder=tmp_path)  # as pytest does
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_pytest_finds_the_installed_plugin(commands: Path, tmp_path: Path, monkeypatch) -> None:
     """The test file has no conftest.py and does not import zs3."""
     (packages,) = commands.parent.glob("lib/*/site-packages")

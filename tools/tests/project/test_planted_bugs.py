@@ -47,7 +47,8 @@ def test_only_new_rows_and_rows_with_a_changed_function_or_test_are_selected(tmp
 
     file, name = rows.place_of(by_function)
     replace(file, sources.text_of(file, name), f"{sources.text_of(file, name)[:-1]}  # new\n")
-    replace(rows.test_of(by_test)[0], "import ", "import  ")
+    file, name = rows.test_of(by_test)
+    replace(file, f"def {name}", f"def  {name}")
     replace(rows.TABLE_FILE, reworded.rule, "Reworded")
     program = """if True:
         from planted_bugs import changes, rows
@@ -56,7 +57,5 @@ def test_only_new_rows_and_rows_with_a_changed_function_or_test_are_selected(tmp
     assert [rows.ROWS[int(at)] for at in output.split()] == [
         row
         for row in rows.ROWS
-        if row == reworded
-        or row.function == by_function.function
-        or rows.test_of(row)[0] == rows.test_of(by_test)[0]
+        if row == reworded or row.function == by_function.function or row.test == by_test.test
     ]

@@ -121,6 +121,7 @@ def test_sections_use_no_private_names_of_part_1() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("title", [title for title in PARTS.sections if title != trim.ASSEMBLY])
 def test_a_section_can_be_deleted(
     title: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -156,7 +157,7 @@ def test_trim_removes_the_console_posts_versioning_and_lifecycle_rules(tmp_path:
         s3.close()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("flag", "titles", "kept"),
     [

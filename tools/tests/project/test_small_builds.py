@@ -90,6 +90,7 @@ def test_the_small_build_serves_no_object_without_its_metadata(small, tmp_path):
         assert s3.get("large").error == "NotImplemented"
 
 
+@pytest.mark.heavy
 def test_the_small_build_rejects_what_it_would_have_to_ignore(small, tmp_path):
     assert "--read-only needs the full zs3.py" in refusal(small, "--read-only")
     assert "ZS3_READ_ONLY needs the full zs3.py" in refusal(small, ZS3_READ_ONLY="1")

@@ -11,7 +11,7 @@ def without(title):
     return trim.write_source(PARTS, trim.with_users(PARTS, {title}))
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("title", "setting"),
     [

@@ -136,6 +136,7 @@ def test_fixtures_are_served_from_a_git_checkout(tmp_path):
     assert surprises(follow(page, "ann", tmp_path)) == []
 
 
+@pytest.mark.heavy
 def test_wrong_output_and_silent_failures_are_noticed(tmp_path):
     page = "```console\n$ echo 1 intact\n2 intact\n$ false\n$ echo a\na\n$ echo b\n```\n"
     noticed = [step.command for step in surprises(follow(page, "ann", tmp_path))]

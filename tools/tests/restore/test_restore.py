@@ -87,7 +87,7 @@ def test_everything_comes_back_and_the_mirror_has_nothing_to_send(pair: Pair) ->
     assert provider.writes() == []
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_killed_restore_continues_where_it_stopped(pair: Pair) -> None:
     pair.there.on_bucket("PUT", "versioning", ENABLED).ok()
     for key in "ab":
@@ -160,7 +160,7 @@ def test_a_second_run_updates_its_own_copies_but_keeps_what_clients_wrote(pair: 
     assert "Restored 0 objects" in restored(pair, "--overwrite")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_part_sizes_are_guessed_if_the_server_does_not_tell_them(pair: Pair) -> None:
     pair.there.multipart("usual", [b"1" * 5 * MIB, b"2"]).ok()
     pair.there.multipart("unusual", [b"1" * (5 * MIB + 1), b"2"]).ok()
@@ -218,7 +218,7 @@ def test_the_prefix_and_bucket_select_what_is_restored(pair: Pair) -> None:
     assert sorted(path.name for path in (pair.folder / "first").glob("[!.]*")) == ["one", "two"]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_bad_input_creates_nothing_and_shows_no_secret(pair: Pair) -> None:
     wrong = pair.line.url.replace(ADMIN[2], "hush")
     outputs = [
@@ -235,7 +235,7 @@ def test_bad_input_creates_nothing_and_shows_no_secret(pair: Pair) -> None:
     assert "cannot use the data directory" in restored(pair, status=2)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_help_lists_the_commands_and_import_minio_runs(tmp_path: Path) -> None:
     def run(*arguments: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, str(HERE / "zs3.py"), *arguments]

@@ -489,7 +489,7 @@ def test_random_requests_have_the_results_of_the_model(s3: Client, seed: int) ->
     s3.on_bucket("DELETE").ok()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_awkward_keys_have_versions(s3: Client) -> None:
     set_versioning(s3, zs3.ENABLED)
     keys = sorted({"a", *AWKWARD_KEYS}, key=lambda key: key.encode())

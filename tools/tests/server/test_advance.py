@@ -153,7 +153,7 @@ def test_advancing_a_stopped_server_is_a_ValueError(server):
     assert not Path(server.data_dir).exists()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_test_with_a_frozen_clock_does_not_extend_retention_in_the_next_test():
     """In a process of its own, since the extension changes zs3."""
     pytest.importorskip("freezegun")

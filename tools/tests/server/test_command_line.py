@@ -652,7 +652,7 @@ def test_the_banner_names_the_user_who_has_the_default_secret(folder: Path) -> N
         assert server.wait_for_line(r"default credentials \(app / minioadmin\)")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_check_exits_with_0_only_for_a_healthy_server(folder: Path) -> None:
     with Server(ACL, f"--port={reserve_port()}", data=folder) as server:
         assert run_zs3("--check", f"--port={server.port}").returncode == 0
@@ -1028,7 +1028,7 @@ STARTS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("how", STARTS)
 def test_the_server_starts_under_any_name_through_a_symlink_and_with_dash_m(
     tmp_path: Path, how: str
@@ -1077,7 +1077,7 @@ def test_modules_in_the_working_directory_are_not_imported(tmp_path: Path) -> No
         s3.close()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_zs3_imports_nothing_outside_the_standard_library() -> None:
     """Optional imports are exempt: those inside `try` or for type checkers, and zs3_dist where the
     store is opened."""

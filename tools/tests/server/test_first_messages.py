@@ -53,6 +53,7 @@ def test_the_banner_says_who_can_connect(flags, text):
     assert text in server.log
 
 
+@pytest.mark.heavy
 def test_the_script_runs_under_the_debugger():
     done = run(sys.executable, "-m", "pdb", HERE / "zs3.py", "--version", typed="continue\nquit\n")
     assert f"zs3 {zs3.VERSION}" in done.stdout and "The program exited" in done.stdout

@@ -1379,7 +1379,7 @@ def check_sharing(s3: Client) -> None:
             client.close()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_signal_right_after_the_banner_is_exit_0(folder: Path) -> None:
     for flags in ([], ["--workers=3"]) * 3:
         with Server(ACL, *flags, data=folder, ready=False) as server:

@@ -57,7 +57,7 @@ def status(server, credential):
         return s3.on_bucket("GET").status
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_ten_rotations_under_load_fail_no_valid_request(tmp_path):
     statuses = []
     done = threading.Event()

@@ -335,7 +335,7 @@ def test_clients_bypass_a_configured_http_proxy(monkeypatch):
         assert os.environ["NO_PROXY"] == "intranet,127.0.0.1"
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_own_process_serves_a_library_that_holds_the_gil_while_it_waits(tmp_path):
     """PyDLL holds the GIL during a call, and a long switch interval holds it between calls."""
     text = """if True:
@@ -505,7 +505,7 @@ def test_a_forked_process_does_not_keep_a_nodes_directory_locked(tmp_path):
         os.waitpid(child, 0)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_uploads_from_atexit_handlers_are_stored(tmp_path):
     """At exit, Python 3.12 starts no threads at all, and other versions start none in a pool."""
     text = """if True:
@@ -530,7 +530,7 @@ def test_uploads_from_atexit_handlers_are_stored(tmp_path):
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "module, change",
     [("gevent.monkey", "patch_all()"), ("freezegun", "freeze_time('2024-01-01').start()")],
@@ -554,7 +554,7 @@ def test_the_server_works_in_a_process_that_another_module_has_patched(module, c
     assert run_program(text, tmp_path) == "10000000\n10000000\n"
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_forked_processes_neither_stop_the_server_nor_keep_its_port(tmp_path):
     text = f"""if True:
         import os, signal, socket, sys, zs3

@@ -161,6 +161,7 @@ def lone(bytecode, tmp_path):
     return sys.executable, shutil.copy(bytecode, tmp_path), ACL, "--host=127.0.0.1", "--port=0"
 
 
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("name", ["users", "events"])
 @pytest.mark.parametrize(
     "code",
@@ -183,6 +184,7 @@ def test_a_lone_file_does_not_run_an_applications_module(lone, name, code):
     assert "give its path" in done.stderr
 
 
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize(
     ("form", "stage"),
     [

@@ -167,6 +167,7 @@ def test_the_result_survives_a_power_failure(command):
     command.check_success()
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("reboots", [False, True])
 def test_a_disk_that_rejects_writes_fails_the_command_until_it_is_repaired(command, reboots):
     for blocks in (0, 10):
@@ -179,6 +180,7 @@ def test_a_disk_that_rejects_writes_fails_the_command_until_it_is_repaired(comma
     command.check_success()
 
 
+@pytest.mark.heavy
 def test_repeating_the_command_after_a_power_failure_completes_it(command):
     assert command.run(crash_at="/dog") == CRASHED, command.output
     # This commits the journal, as ext4 does every five seconds: all names, but no file's content.

@@ -280,6 +280,7 @@ def leave_server_files(owner, target, flags):
     owner.shell(LEFTOVERS)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("damage", DAMAGES)
 def test_damage_to_the_servers_own_files_costs_no_object(tmp_path, damage):
     (tmp_path / "target").mkdir()

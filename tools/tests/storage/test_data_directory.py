@@ -298,7 +298,7 @@ def half_written(folder: Path) -> int:
     return sum(path.stat().st_size > 0 for path in files)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_startup_removes_only_the_temporary_files_of_crashed_servers(folder: Path) -> None:
     with Server(ACL, "--bucket=bucket", data=folder) as alive:
         s3 = alive.client("bucket")

@@ -189,7 +189,7 @@ def test_a_full_disk_serves_reads_and_is_reported_until_space_is_freed(machine, 
     machine.assert_healthy()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_read_only_disk_serves_reads_and_is_reported_until_it_is_writable(machine):
     machine.stop()
     machine.remount("ro")

@@ -173,6 +173,7 @@ def write_concurrently(server):
     race(8, put)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("change", ["", NO_ATTRIBUTES], ids=["attributes", "sidecar files"])
 def test_every_kind_of_write_is_flushed_in_order(folder, change):
     # There is one request at a time, but a copy has a second thread.

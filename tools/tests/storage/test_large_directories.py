@@ -169,6 +169,7 @@ class World:
         assert {*page.prefixes, *(version.key for version in page.contents)} == groups
 
 
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))]
 )
@@ -186,7 +187,7 @@ def test_listings_match_the_directory_under_random_changes(bucket, store, seed):
         assert open_watches()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_page_has_every_key_that_was_added_before_it_on_any_worker(bucket):
     added = fill(bucket)
     has_ended = threading.Event()

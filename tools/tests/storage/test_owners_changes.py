@@ -128,6 +128,7 @@ def test_a_bucket_is_served_after_its_owner_has_changed_its_directory(tmp_path, 
         assert_verified(owner)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("name", RESTORES)
 def test_a_copied_or_moved_data_directory_is_served(tmp_path, name):
     command, has_metadata = RESTORES[name]
@@ -143,6 +144,7 @@ def test_a_copied_or_moved_data_directory_is_served(tmp_path, name):
         assert_verified(owner)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("command", ["cp -a", "cp -r", "rsync -aXK --delete --modify-window=-1"])
 def test_a_backup_can_be_copied_over_the_data_directory(tmp_path, command):
     buckets = [bucket for layout in LAYOUTS for bucket in names_of(layout)]

@@ -421,7 +421,7 @@ def test_random_uploads_with_crashes_agree_with_a_model(tmp_path):
     assert crashes
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "bug",
     [

@@ -273,6 +273,7 @@ def cut_power(kind, point, seed, bug=""):
                 assert json.loads(s3.request("GET", "/_zs3/status").body)["problems"] == []
 
 
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("kind", FILE_SYSTEMS)
 @pytest.mark.parametrize("seed", range(FAILURES))
 def test_a_power_failure_loses_nothing_that_was_acknowledged(tmp_path, kind, seed):

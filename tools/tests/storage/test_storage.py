@@ -919,7 +919,7 @@ def test_objects_keep_their_metadata_where_system_calls_are_missing(
     assert [path for path in files if path.parts[0] != ".locks"] == [Path(zs3.AS_S3, "keep")]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_objects_survive_a_restart(folder: Path) -> None:
     with Server(ACL, "--bucket=bucket", data=folder) as server:
         s3 = server.client("bucket")
@@ -1043,7 +1043,7 @@ def test_without_xattrs_an_object_that_is_moved_away_and_back_keeps_its_metadata
     assert store.stat_object("bucket", "k") == info
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_an_upload_is_removed_after_upload_expiry(folder: Path) -> None:
     with Server(ACL, "--bucket=bucket", data=folder) as server:
         s3 = server.client("bucket")

@@ -81,6 +81,7 @@ def test_rclone_reports_and_deletes_an_emptied_object_but_does_not_download_it(r
     assert not (tmp_path / "data/bucket/file").exists()
 
 
+@pytest.mark.heavy
 def test_restic_finds_an_emptied_pack_and_heals_the_repository(run, tmp_path):
     run("restic init")
     run("restic backup files")

@@ -115,6 +115,7 @@ def test_a_read_is_complete_or_gets_503(tmp_path, point, is_versioned, layout, i
     with_own_mounts(check)
 
 
+@pytest.mark.heavy_after_first
 @each_disk
 @pytest.mark.parametrize("is_versioned", [False, pytest.param(True, marks=SLOW)])
 @pytest.mark.parametrize("is_cached", [True, pytest.param(False, marks=SLOW)])

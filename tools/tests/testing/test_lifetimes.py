@@ -146,13 +146,13 @@ def run(directory, *modules):
     return run_pytest(directory, "--tb=short")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_fixtures_are_torn_down_with_zs3_and_leave_nothing_behind(tmp_path):
     output = run(tmp_path, SET_UP_WITH_ZS3, FACTORY, SET_UP_BEFORE, AFTERWARDS)
     assert re.search(r"(?m)^11 passed in", output), output
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_data_of_module_and_session_fixtures_lasts_for_their_scope(tmp_path):
     module, session = (LASTING.replace("SCOPE", scope) for scope in ("module", "session"))
     output = run(tmp_path, module, AFTERWARDS, session)
@@ -178,7 +178,7 @@ def test_decorated(cleanup):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_fixtures_of_an_interrupted_test_are_torn_down_with_zs3(tmp_path):
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_interrupted.py").write_text(INTERRUPTED)

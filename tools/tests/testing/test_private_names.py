@@ -24,6 +24,7 @@ def test_endpoint(request, context, uses_zs3):
 """
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("order", [[False, True], [True, False]])
 def test_a_process_has_the_endpoint_of_the_test_that_starts_it(tmp_path, order):
     count = 2 * (len(multiprocessing.get_all_start_methods()) + 1)
@@ -67,10 +68,12 @@ def test_later(request, zs3_client, own):
 """
 
 
+@pytest.mark.heavy
 def test_getfixturevalue_adds_the_data_of_a_fixture(tmp_path):
     assert_passes(tmp_path, 2, test_a=REQUESTED_LATER)
 
 
+@pytest.mark.heavy
 def test_a_suite_runs_without_the_private_names(tmp_path):
     conftest = "import multiprocessing.context\nmultiprocessing.context.SpawnProcess = object"
     test = "def test_server(zs3_server): pass"
