@@ -10,8 +10,7 @@ from benchmarking import soak
 from support.servers import HERE, wait_until
 
 
-@pytest.mark.slow
-@pytest.mark.heavy_after_first
+@pytest.mark.heavy
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 @pytest.mark.parametrize("kind", ["cluster", "server"])

@@ -15,7 +15,7 @@ from support.containers import Podman, built_image
 from support.docs import read
 from support.walkthroughs import UNSHARE, follow
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # the image may have to be built
+pytestmark = [pytest.mark.heavy, pytest.mark.timeout(900)]  # the image may have to be built
 
 VALUES = IMAGE | {
     "env": {"ZS3_EVICT": "builds=1M"},
@@ -48,7 +48,6 @@ def test_the_image_evicts(podman: Podman, command: str) -> None:
     check_container(podman, [f"--env={each}" for each in variables], command.split())
 
 
-@pytest.mark.heavy
 @pytest.mark.skipif(not shutil.which("helm"), reason="helm is not installed")
 def test_the_standalone_charts_container_evicts_and_a_cluster_is_refused(podman: Podman) -> None:
     with pytest.raises(Refused, match="ZS3_EVICT"):
@@ -60,7 +59,6 @@ def test_the_standalone_charts_container_evicts_and_a_cluster_is_refused(podman:
     check_container(podman, options, command)
 
 
-@pytest.mark.heavy
 def test_the_systemd_unit_evicts(tmp_path: Path) -> None:
     programs = ("unshare", "ip", "pgrep", "rclone", "curl", "openssl", "/usr/bin/python3")
     if not all(map(shutil.which, programs)):

@@ -75,8 +75,7 @@ threading.stack_size = int  # keep the small stacks that go with this bug
 }
 
 
-@pytest.mark.slow
-@pytest.mark.heavy_after_first
+@pytest.mark.heavy
 @pytest.mark.parametrize("bug", BUGS)
 def test_the_fuzzer_finds_a_planted_bug(bug, tmp_path):
     change, expected = BUGS[bug]

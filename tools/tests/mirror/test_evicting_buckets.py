@@ -57,7 +57,7 @@ def test_no_kind_of_change_takes_space_during_an_outage(either):
     assert either.mirror()["caught_up"]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("query", ["", KEEP], ids=["mirror", "archive"])
 def test_a_target_that_rejects_uploads_leaves_a_short_queue(tmp_path, query):
     def reject_uploads(asked):
@@ -352,7 +352,7 @@ def test_an_overwrite_does_not_forget_a_hidden_response(site):
     assert contents(site.there) == {}
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_deletions_of_objects_without_a_response_take_a_limited_space(site):
     site.reject("AccessDenied", is_upload)
     keys = [f"clip{number:03}" for number in range(230)]
