@@ -134,9 +134,9 @@ def send_in_one_thread(
                 raise TimeoutError(f"the server did not respond within {TIMEOUT_SECONDS} seconds")
             idle = [busy.pop(descriptor) for descriptor, _ in events if busy[descriptor].receive()]
             for client in idle:
+                outcome.latencies.append((time.perf_counter() - client.began, 1))  # as wrk does
                 if client.head[9:10] == b"2":
                     outcome.successes += 1
-                    outcome.latencies.append((time.perf_counter() - client.began, 1))
                 elif not outcome.first_error:
                     head, _, body = client.head[9:].decode("latin-1").partition("\r\n\r\n")
                     outcome.first_error = f"{head.splitlines()[0]} {body[:200]}"
