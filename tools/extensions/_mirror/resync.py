@@ -36,6 +36,10 @@ class RoutineResyncs(ctypes.Structure):
         return cls.from_buffer(mmap.mmap(-1, ctypes.sizeof(cls)))
 
 
+class AbandonedError(Exception):
+    """This process is no longer the sender, so its comparison must stop."""
+
+
 class Findings:
     """Follows the keys that a comparison finds through the backlog. Thread-safe."""
 
@@ -43,6 +47,7 @@ class Findings:
         self._backlog = backlog
         self._awaited: dict[Place, Comparison] = {}
         self._different: set[Place] = set()
+        self._is_abandoned = False
         self.more_different = 0  # beyond MAX_DIFFERENT_KEYS
         self._lock = threading.Condition()  # guards the above, and the comparison's outcomes
         self.send_now: Callable[[], None] | None = None  # for a server without threads
@@ -50,6 +55,8 @@ class Findings:
     def submit(self, comparison: Comparison, change: Change) -> None:
         """Give a key a turn, and wait until there is room for the next key."""
         with self._lock:
+            if self._is_abandoned:
+                raise AbandonedError
             if self._backlog.add(change):
                 self._awaited[change.bucket, change.key] = comparison
         self.wait(MAX_RESYNC_KEYS)
@@ -61,6 +68,13 @@ class Findings:
             return
         with self._lock:
             self._lock.wait_for(lambda: len(self._awaited) <= limit)
+
+    def abandon(self) -> None:
+        """Wait for no more turns, and make submit() raise AbandonedError."""
+        with self._lock:
+            self._is_abandoned = True
+            self._awaited.clear()
+            self._lock.notify_all()
 
     def end_turn(self, turn: Turn, outcome: Outcome) -> None:
         """End any key's turn, and count its outcome."""
@@ -105,7 +119,8 @@ class Resyncs:
         self._last: Comparison | None = None
         self._ended = time.time()  # when the last comparison ended, or else the server started
         self._checks_tags = True
-        self._accepts = sides.overwrites  # only what is missing when the server starts
+        # --mirror-overwrite accepts only what is missing when the server starts.
+        self._accepts = sides.overwrites and not routine.last_finished
         self._compared: dict[str, float] = {}  # by bucket: when its last whole comparison began
         self._dropped: dict[str, float] = {}  # by bucket: when the backlog last dropped a write
         self._pause = 0.0  # it grows while comparisons fail or raise an alarm
@@ -156,11 +171,15 @@ class Resyncs:
         comparison.errors.clear()
         try:
             self._compare(comparison)
+        except AbandonedError:
+            return
         except Exception as error:
             comparison.errors[""] = f"cannot resync: {describe_error(error)}"
             if not isinstance(error, FAILURES):
                 self._link.record_fault(error)
         self.findings.wait(0)
+        if not self._sides.queues.waiting.is_sender():
+            return  # the next sender reports its own comparison
         comparison.rejected = self._backlog.count(lambda lane: lane.pause and lane.is_found)
         self._plan_next(comparison, time.monotonic() - began)
         self._last = comparison

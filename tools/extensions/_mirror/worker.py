@@ -13,6 +13,7 @@ from zs3 import LOG, Settings, Store, check_data_directory, existing, start_thre
 
 from ..._shared.remote_server import FAILURES, describe_error, may_pass, tolerating
 from ..._shared.reserved_keys import PROBE_PREFIX
+from .._shared.polling import Poller
 from .backlog import READ_AHEAD_PASSES, Backlog
 from .changes import DELETION, FINAL, RESYNC, SETTING, WRITE, Outcome, Place, Turn, shown
 from .comparison import Comparison
@@ -34,6 +35,7 @@ MAX_REJECTED = 100_000
 MAX_REJECTED_FOUND = 10_000  # for those that a resync has found
 POLL_SECONDS = 0.1
 KEYS_PER_SECOND = 50_000  # a look at this many waiting keys is followed by a second's rest
+STOP: Place = ("", "")  # in line for a thread, it ends that thread
 
 
 def open_sides(store: Store, settings: Settings, queues: Queues) -> tuple[Sides, Found]:
@@ -69,21 +71,34 @@ class Worker:
     # --- Scheduling ---
 
     def run(self) -> None:
-        """Send changes until the process exits. This process must be the queue's sender."""
+        """Send changes while this process is the queue's sender. Return when all threads end."""
         self._publish()
-        for ready, count in ((self._backlog.ready, SMALL_THREADS), (self._large, LARGE_THREADS)):
-            for _ in range(count):
-                start_thread(self._keep_sending, ready, name="mirror-sender")
-        while True:
+        lines = [self._backlog.ready] * SMALL_THREADS + [self._large] * LARGE_THREADS
+        senders = [start_thread(self._keep_sending, line, name="mirror-sender") for line in lines]
+        resync = self._keep_scheduling()
+        self._resyncs.findings.abandon()
+        for line in lines:
+            line.put(STOP)
+        for thread in filter(None, (*senders, resync)):
+            thread.join()
+
+    def _keep_scheduling(self) -> threading.Thread | None:
+        """Hand out work while this process is the sender. Return the last resync's thread."""
+        poller = Poller(self._sides.settings)
+        resync = None
+        while self._queues.waiting.is_sender():
             try:
                 self._check_sides(is_urgent=False)
                 self._schedule()
                 if comparison := self._begin_resync():
-                    start_thread(self._resync, comparison, name="mirror-resync")
+                    resync = start_thread(self._resync, comparison, name="mirror-resync")
                 self._publish()
             except Exception as error:  # such as a failing disk; the mirror must outlive it
                 self._link.record_fault(error)
-            time.sleep(POLL_SECONDS + len(self._backlog.lanes) / KEYS_PER_SECOND)
+            keys = len(self._backlog.lanes)
+            is_busy = self._link.is_online and (keys or self._resyncs.routine.is_running)
+            poller.wait(POLL_SECONDS + keys / KEYS_PER_SECOND, is_idle=not is_busy)
+        return resync
 
     def drain(self) -> None:
         """Send everything that is due in the calling thread. This is for servers in tests."""
@@ -172,14 +187,14 @@ class Worker:
             stored = self._queues.state.read()
             if self._link.is_online:
                 fields |= date_unsent(stored)
-            if not fields.items() <= stored.items():
+            if not fields.items() <= stored.items() and self._queues.waiting.is_sender():
                 self._queues.state.set(**fields)
 
     # --- Sending ---
 
     def _keep_sending(self, ready: queue.SimpleQueue[Place]) -> None:
-        while True:
-            turn = self._backlog.begin(ready.get())
+        while (place := ready.get()) is not STOP and self._queues.waiting.is_sender():
+            turn = self._backlog.begin(place)
             is_deletion = turn.changes[-1].kind == DELETION  # which saves a lookup
             if ready is not self._large and not is_deletion and self._is_large(turn.place):
                 self._large.put(turn.place)

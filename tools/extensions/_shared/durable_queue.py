@@ -21,20 +21,27 @@ from zs3 import (
     LOG,
     Outbox,
     QueueEntry,
+    S3Error,
     Settings,
+    check_data_directory,
     check_writable,
     discard,
     fcntl,
     flocked,
+    is_on_network,
     json_text,
     lock_file,
     os,
+    renew_lock,
     sync,
     sync_together,
     unix_time,
     write_all,
 )
 
+from .polling import wake_senders
+
+NETWORK_ELECTION_SECONDS = 4.0  # replaces ELECTION_SECONDS where each attempt crosses the network
 COUNT_SECONDS = 10.0  # how long the length of a queue is cached
 HEARTBEAT_SECONDS = 10.0  # how long a process's count of unsaved messages stays valid
 LOSS_WARNING_SECONDS = 86_400.0
@@ -74,12 +81,12 @@ def is_locked(outbox: Outbox, name: str) -> bool:
 class SharedState:
     """A small JSON object in a file, which all workers can read and update.
 
-    While the file cannot be written, a process keeps its updates in memory."""
+    While the file cannot be written, a process keeps the changed fields in memory."""
 
     def __init__(self, settings: Settings, path: str) -> None:
         self.settings = settings
         self.path = path
-        self._unsaved: State | None = None
+        self._unsaved: State = {}
         self._lock = threading.Lock()  # guards _unsaved
 
     def _parse(self, file: int) -> State:
@@ -93,15 +100,13 @@ class SharedState:
     def read(self) -> State:
         """Return the state, which is empty at first."""
         unsaved = self._unsaved
-        if unsaved is not None:
-            return dict(unsaved)
         try:
             with open(self.path, "rb", buffering=0, opener=os.open) as file:
                 with contextlib.suppress(OSError):  # a disk without locks has only one worker
                     lock_file(file.fileno(), fcntl.LOCK_SH)
-                return self._parse(file.fileno())
+                return self._parse(file.fileno()) | unsaved
         except OSError:
-            return {}
+            return dict(unsaved)
 
     def update(self, change: Callable[[State], State]) -> None:
         """Merge the result of change(state) into the state, atomically."""
@@ -111,20 +116,19 @@ class SharedState:
                 os.makedirs(os.path.dirname(self.path), exist_ok=True)
                 with flocked(self.path) as file:
                     stored = self._parse(file.fileno())
-                    state = stored if self._unsaved is None else self._unsaved
+                    state = stored | self._unsaved
                     state = state | change(state)
                     if state != stored:
                         file.seek(0)
                         line = f"{json_text(state)}\n".encode().ljust(STATE_BYTES)
                         write_all(file.fileno(), memoryview(line))
-                self._unsaved = None
+                self._unsaved = {}
             except OSError:
-                state = self.read()
-                self._unsaved = state | change(state)
+                self._unsaved = self._unsaved | change(self.read())
 
     def save_unsaved(self) -> None:
         """Write the updates that are only in memory, if the disk now allows it."""
-        if self._unsaved is not None:
+        if self._unsaved:
             self.set()
 
     def set(self, **fields: Any) -> None:
@@ -148,6 +152,7 @@ class DurableQueue(Outbox):
         self._length = 0
         self._counted = -COUNT_SECONDS
         self._sender_lock: int | None = None
+        self._renewing = threading.Lock()  # guards _sender_lock while it is renewed or closed
         self._cannot_lock = False
 
     # --- Adding messages ---
@@ -169,6 +174,7 @@ class DurableQueue(Outbox):
         queue = self.unflushed() if self.directory in PLANNED.get() else self
         with Outbox.adding(queue, message):
             yield
+        wake_senders()
 
     def _plans(self) -> Outbox:
         return Outbox(self.settings, f"{self.name}/.plans")
@@ -187,6 +193,7 @@ class DurableQueue(Outbox):
             added = {f"{self.directory}/{each}" for each in self.names() if each > name}
             sync_together(added | {self.directory}, sync_unless_sent)
             plans.remove(name)
+        wake_senders()
 
     def _requeue_plans(self) -> None:
         """Queue the messages of each batch that did not finish, as unconfirmed. Raises OSError."""
@@ -342,9 +349,33 @@ class DurableQueue(Outbox):
             os.close(file)
         return file is None
 
+    def _is_on_network(self) -> bool:
+        return is_on_network(self.settings.options["data_dir"])
+
+    def is_sender(self) -> bool:
+        """Return whether this process is still the only sender. Ask before each message.
+
+        On a network file system, a sender that has lost its lock or its mount steps down, because
+        another server may take over. On a local disk, it stays the sender until it exits."""
+        if self.settings.is_for_tests:  # it has no election, because each request sends
+            return True
+        with self._renewing:
+            if self._sender_lock is None:
+                return False
+            if not self._is_on_network():
+                return True
+            with contextlib.suppress(OSError, S3Error):  # the mount is lost
+                check_data_directory(self.settings)
+                if renew_lock(self._sender_lock):
+                    return True
+            with contextlib.suppress(OSError):  # a dead mount reports an error, but closes the file
+                os.close(self._sender_lock)
+            self._sender_lock = None
+            return False
+
     def wait_to_become_sender(self, subject: str) -> None:
-        """Return when this process is the only sender, which it stays until it exits."""
-        while self._sender_lock is None:
+        """Return when this process is the only sender."""
+        while not self.is_sender():
             try:
                 try:
                     self.make_directory()
@@ -361,5 +392,5 @@ class DurableQueue(Outbox):
                     self.state.set_error(text)
                 self._cannot_lock = True
             self.tidy()
-            if self._sender_lock is None:
-                time.sleep(ELECTION_SECONDS)
+            if not self.is_sender():
+                time.sleep(NETWORK_ELECTION_SECONDS if self._is_on_network() else ELECTION_SECONDS)

@@ -53,7 +53,7 @@ import importlib
 package = zs3.package_for(os.path.dirname(zs3.__file__) + "/tools/extensions/mirror.py")
 modules = [importlib.import_module(f"{{package}}.{{name}}") for name in (
     "_mirror.backlog", "_mirror.link", "_mirror.queues", "_mirror.resync", "_mirror.target",
-    "_mirror.worker", "_shared.durable_queue")]
+    "_mirror.worker", "_shared.durable_queue", "_shared.polling")]
 modules += [importlib.import_module(f".._shared.{{name}}", package) for name in (
     "connections", "remote_server", "uploader")]
 for name, value in {constants!r}.items():

@@ -7,14 +7,18 @@ import threading
 
 
 @contextlib.contextmanager
-def webhook(context=None):
-    """Yield a URL, and the list of the JSON documents that are posted to it."""
+def webhook(context=None, gate=None):
+    """Yield a URL, and the list of the JSON documents that are posted to it.
+
+    If `gate` is a threading.Event, each response waits for it."""
     documents = []
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_POST(self):
             if body := self.rfile.read(int(self.headers.get("Content-Length", 0))):
                 documents.append(json.loads(body))
+            if gate:
+                gate.wait(30)
             self.send_response_only(200)
             self.end_headers()
 
