@@ -1,0 +1,63 @@
+"""Compares requests with plain file access on the same mount. The two take turns."""
+
+from __future__ import annotations
+
+import os
+import statistics
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from .site import Client, Machine
+from .volume import CheckError, Volume
+
+CONTENT = bytes(1024)
+ROUNDS = 300
+
+
+def write_durably(path: Path) -> None:
+    """Write a file so that it appears whole, and survives a power failure."""
+    temporary = path.with_suffix(".new")
+    with temporary.open("wb", buffering=0) as file:
+        file.write(CONTENT)
+        os.fsync(file)
+    temporary.rename(path)
+    directory = os.open(path.parent, os.O_RDONLY)
+    os.fsync(directory)
+    os.close(directory)
+
+
+def milliseconds(call: Callable[[], object]) -> float:
+    began = time.perf_counter()
+    call()
+    return (time.perf_counter() - began) * 1000
+
+
+def measure_speed(volume: Volume) -> None:
+    """Print the table of docs/performance.md."""
+    machine, _ = (Machine(volume, number, ["--bucket=objects,files"]) for number in (1, 2))
+    files = machine.point / "data/files"
+    client = Client(machine.port)
+
+    def send(method: str, key: str, expected: int) -> None:
+        status, body = client.send(method, f"/objects/{key}", CONTENT if method == "PUT" else b"")
+        if status != expected:
+            raise CheckError(f"{method} {key} got {status}: {body!r}")
+
+    rows: list[tuple[str, str, Callable[[Path], object], str, int]] = [
+        ("PUT 1 KB", "stored", write_durably, "PUT", 200),
+        ("GET 1 KB", "stored", Path.read_bytes, "GET", 200),
+        ("GET of a missing key", "missing", Path.exists, "GET", 404),
+    ]
+    print("| Request | Plain file, ms | zs3, ms | Ratio |\n|---|--:|--:|--:|")
+    for title, prefix, access, method, status in rows:
+        plain_times = []
+        request_times = []
+        for number in range(ROUNDS):
+            key = f"{prefix}-{number}"
+            plain_times.append(milliseconds(partial(access, files / key)))
+            request_times.append(milliseconds(partial(send, method, key, status)))
+        plain = statistics.median(plain_times)
+        served = statistics.median(request_times)
+        print(f"| {title} | {plain:.1f} | {served:.1f} | {served / plain:.1f} |", flush=True)
