@@ -11,7 +11,7 @@ import trustme
 
 import zs3
 from support.commands import ZS3, clean_environment, started
-from support.servers import HERE
+from support.servers import CHANGED, HERE, Server
 
 pytestmark = pytest.mark.slow
 
@@ -75,3 +75,16 @@ def test_a_certificate_turns_on_https_and_its_address_is_on_the_second_line():
     first, second, *_ = server.log.splitlines()
     assert first == f"zs3 {zs3.VERSION} at {server.url}"
     assert second.startswith(f"HTTPS at https://127.0.0.1:{server.port}")
+
+
+def test_the_first_node_creates_its_bucket_without_a_warning(tmp_path):
+    with Server("--distributed", "--bucket=photos", data=tmp_path / "data") as node:
+        node.stop()
+    assert not any("cannot" in line for line in node.lines)
+
+
+def test_a_node_that_finds_no_cluster_says_that_its_bucket_is_missing(tmp_path):
+    options = "--distributed", "--bootstrap=127.0.0.1:1", "--bucket=photos"
+    prelude = CHANGED.format("zs3.NODE_START_SECONDS = 0.5")
+    with Server(*options, data=tmp_path / "data", prelude=prelude, ready=False) as node:
+        node.wait_for_line("cannot create the bucket photos")
