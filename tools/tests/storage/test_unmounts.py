@@ -232,6 +232,22 @@ def test_a_write_is_on_the_real_disk_or_fails(tmp_path, monkeypatch, point, name
     with_own_mounts(check)
 
 
+def test_a_batch_of_deletions_is_on_the_real_disk_or_fails(tmp_path):
+    def check():
+        disk = Disk(tmp_path / "disk", tmp_path / "data/photos")
+        with contextlib.ExitStack() as stack:
+            _, s3 = serve(stack, tmp_path / "data")
+            StoppedClock()
+            for step in disk.steps():
+                leave_old_copy(disk, disk.point)
+                s3.put("old-1").ok()
+                with disk.going_at(step):
+                    answer = s3.delete_objects(["old-1"])
+                assert b"<Error>" in answer.body or s3.head("old-1").status == 404, step
+
+    with_own_mounts(check)
+
+
 @pytest.mark.parametrize("is_new", [False, True])
 def test_a_disk_that_is_mounted_for_less_than_a_second_is_missed_later(tmp_path, is_new):
     def check():
