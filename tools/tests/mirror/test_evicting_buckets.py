@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shutil
@@ -11,6 +12,7 @@ import pytest
 
 import zs3
 from support.checksums import md5_base64
+from support.client import Client
 from support.eviction import serving, upload
 from support.mirror_site import contents
 from support.mirrors import EXPIRED, Line, Pair, error, shown, tag
@@ -362,3 +364,62 @@ def test_the_deletions_of_objects_without_a_response_take_a_limited_space(site):
     site.here.delete_objects(keys).ok()
     entries = [*site.data.glob(".mirror/notes/[!.]*"), *site.data.glob(".mirror/refused/[!.]*")]
     assert 100 < len(entries) <= 200
+
+
+def test_a_lost_bucket_keeps_its_copies(site):
+    site.put(deleted=b"1", replaced=b"2", lost=b"3")
+    site.cut_off()
+    site.put(deleted=None, replaced=b"new")
+    shutil.rmtree(site.bucket)
+    site.heal()
+    for _ in range(2):
+        site.clock.seconds += 60
+        site.here.request("PUT", "/other").ok()  # site.wait() would create the bucket again
+    assert contents(site.there) == {"replaced": b"2", "lost": b"3"}
+    assert not site.mirror()["caught_up"]
+
+
+def is_saved_clip(request):
+    return request.path.startswith("/saved/") and bool(request.key)
+
+
+def fill_queue(site, count):
+    """Queue changes in another bucket, which the target rejects."""
+    with contextlib.closing(Client(site.here.ports, "saved")) as saved:
+        saved.on_bucket("PUT").ok()
+        site.reject("AccessDenied", is_saved_clip)
+        saved.put("clip").ok()
+        saved.delete_objects(["clip"] * count).ok()
+        saved.put("clip").ok()
+    site.wait(60)
+    assert len([*site.data.glob(".mirror/refused/[!.]*")]) >= count
+
+
+def test_rejected_changes_count_toward_the_short_queue(site):
+    fill_queue(site, 100)
+    site.reject("AccessDenied", is_upload)
+    before = {*site.data.glob(".mirror/refused/[!.]*")}
+    site.put(k=b"1")
+    assert {*site.data.glob(".mirror/refused/[!.]*")} == before
+
+
+def test_a_deletion_during_an_upload_is_sent_although_the_queue_is_full(site):
+    fill_queue(site, 200)
+    site.cut_off()
+    site.put(sent=b"1")
+    deletions = []
+
+    def delete_meanwhile(request):
+        if is_saved_clip(request):
+            raise zs3.S3Error("AccessDenied")
+        if is_upload(request) and request.key == "sent" and not deletions:
+            deletions.append(pool.submit(site.put, sent=None))
+            wait_until(lambda: not (site.bucket / "sent").exists())
+
+    with ThreadPoolExecutor(1) as pool:
+        site.target.set_gate(delete_meanwhile)
+        site.wait(60)
+        deletions[0].result()
+    site.reconnect()
+    site.wait()
+    site.assert_same()
