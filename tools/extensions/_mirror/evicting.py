@@ -16,7 +16,7 @@ from ..._shared.origins import stored_origin
 from .._shared.durable_queue import LOSS_WARNING_SECONDS, State
 from .archive import MARK, archived_buckets, valid_mark
 from .queues import SHORT_QUEUE, Queues
-from .records import ACCEPTED, DELETED, REPLACED, Receipt, digest
+from .records import ACCEPTED, DELETED, REPLACED, Receipt, digest, unconfirmed_place
 
 
 def has_room(queues: Queues) -> bool:
@@ -59,7 +59,7 @@ def change_unqueued(
 
 
 def give_up(request: Request, queues: Queues, current: ObjectInfo) -> None:
-    """Note in an object's receipt that its copy may go, as a queue entry would have said."""
+    """Note in an object's receipts that its copy may go, as a queue entry would have said."""
     fate = DELETED if request.operation == "DeleteObject" else REPLACED
     own = digest(current.etag)
 
@@ -71,7 +71,10 @@ def give_up(request: Request, queues: Queues, current: ObjectInfo) -> None:
             return receipt
         return receipt._replace(changed=fate)
 
-    queues.receipts.update((request.bucket, request.key), amend, queues.waiting.flush)
+    place = request.bucket, request.key
+    flush = queues.waiting.flush
+    queues.receipts.update(place, amend, flush)
+    queues.receipts.update(unconfirmed_place(place), lambda found: found and amend(found), flush)
 
 
 # --- Objects that are evicted unsent ---

@@ -23,7 +23,7 @@ from ..._shared.origins import comparable_date, latest_of, stored_origin
 from .changes import ANY_OBJECT, DELETION, WRITE, Change, Place
 from .gate import Cause, Copy
 from .queues import Queues
-from .records import DELETED, REPLACED, Pairing, Receipt, Receipts, digest
+from .records import DELETED, REPLACED, Pairing, Receipt, Receipts, digest, unconfirmed_place
 from .target import Target
 
 # A client may upload the same content again to keep it from expiring. If that write is this much
@@ -53,6 +53,32 @@ def is_evicting(store: Store, settings: Settings, bucket: str) -> bool:
     return is_named and not existing(versions_in, store, bucket)
 
 
+def unconfirmed_receipt(sides: Sides, place: Place) -> Receipt | None:
+    """Return the receipt of a key's upload that has got no response, in a bucket of --evict."""
+    is_named = place[0] in (sides.settings.options.get("evict") or ())
+    return sides.receipts.get(unconfirmed_place(place)) if is_named else None
+
+
+def latest_receipt(sides: Sides, place: Place, remote: ObjectInfo) -> Receipt | None:
+    """Return a key's latest receipt. The target's object shows whether an upload has arrived."""
+    stored = sides.receipts.get(place)
+    if stored and stored.remote == digest(remote.etag):
+        return stored
+    if unconfirmed := unconfirmed_receipt(sides, place):
+        # With another ETag, as with SSE-KMS, nobody can tell. That is like a lost receipt.
+        return unconfirmed if unconfirmed.remote == digest(remote.etag) else None
+    return stored
+
+
+def settle_upload(sides: Sides, place: Place, remote: ObjectInfo | None) -> None:
+    """At the start of a key's turn, keep or drop the receipt of an upload without a response."""
+    if unconfirmed_receipt(sides, place):
+        with cast(FileStore, sides.store).lock(*place):  # a client's change amends both receipts
+            if remote:
+                sides.receipts.set(place, latest_receipt(sides, place, remote))
+            sides.receipts.set(unconfirmed_place(place), None)
+
+
 def shows_change(local: ObjectInfo, change: Change) -> bool:
     """Return whether a change took place before a crash. An undelete leaves an old date."""
     is_other = change.replaced not in (local.etag, ANY_OBJECT)
@@ -68,7 +94,7 @@ class Evidence:
         self.place = place
         self.remote = remote
         self._began = time.time()
-        self._stored = sides.receipts.get(place) if remote else None
+        self._stored = latest_receipt(sides, place, remote) if remote else None
         self.receipt: Receipt | None = None  # for the very object that the target has
         if remote and self._stored and self._stored.remote == digest(remote.etag):
             self.receipt = self._stored
@@ -95,15 +121,22 @@ class Evidence:
         if receipt != self._stored:
             self._stored = receipt
             self.sides.receipts.set(self.place, receipt)
-            self._queue_missed_change(local)
-        self.set_unconfirmed(False)
+            self._note_missed_change(local, self.place, receipt)
+        self.end_upload()
 
     # --- Changes that have no queue entry, in a bucket of --evict: see evicting.py ---
 
-    def set_unconfirmed(self, is_unconfirmed: bool) -> None:
-        """Record whether the target may have a copy for which there is no receipt yet."""
+    def begin_upload(self, local: ObjectInfo) -> None:
+        """Write an upload's receipt in advance, because an outage may hide the response."""
         if is_evicting(self.sides.store, self.sides.settings, self.place[0]):
-            self.sides.receipts.set_unconfirmed(self.place, is_unconfirmed)
+            receipt = Receipt(digest(local.etag), digest(local.etag), 0.0, is_edit=False)
+            self.sides.receipts.set(unconfirmed_place(self.place), receipt)
+            self._note_missed_change(local, unconfirmed_place(self.place), receipt)
+
+    def end_upload(self) -> None:
+        """Drop the receipt of begin_upload(), once the upload's result is known."""
+        if unconfirmed_receipt(self.sides, self.place):
+            self.sides.receipts.set(unconfirmed_place(self.place), None)
 
     def _last_unqueued(self) -> float:
         """Return when a change was last left to a resync, or 0 if that has never happened."""
@@ -111,26 +144,21 @@ class Evidence:
             return 0.0
         return float(self.sides.queues.state.read().get("last_unqueued", 0.0))
 
-    def _queue_missed_change(self, sent: ObjectInfo) -> None:
-        """Queue a change that came too early to be noted in an object's new receipt."""
+    def _note_missed_change(self, sent: ObjectInfo, place: Place, receipt: Receipt) -> None:
+        """Amend an object's new receipt for a change that came before the receipt was written."""
         store = self.sides.store
         if not is_evicting(store, self.sides.settings, self.place[0]):
             return
         with cast(FileStore, store).lock(*self.place):  # a change may be half done
             now = existing(store.stat_object, *self.place)
-        states = [
-            info and (info.etag, info.modified, info.headers.get(TAGS)) for info in (sent, now)
-        ]
-        is_changed = states[0] != states[1] and not (now and now.is_foreign)
-        if not is_changed or self._last_unqueued() < self._began - TICK_SECONDS:
-            return
-        if self.sides.queues.has_reserve():
-            kind = WRITE if now else DELETION
-            change = Change(*self.place, kind, time.time(), replaced=sent.etag)
-            self.sides.queues.waiting.add(change.message())
-        elif self._stored:
-            fate = REPLACED if now else DELETED
-            self.sides.receipts.set(self.place, self._stored._replace(changed=fate))
+            states = [
+                info and (info.etag, info.modified, info.headers.get(TAGS)) for info in (sent, now)
+            ]
+            is_changed = states[0] != states[1] and not (now and now.is_foreign)
+            if is_changed and self._last_unqueued() >= self._began - TICK_SECONDS:
+                fate = REPLACED if now else DELETED
+                self.sides.receipts.set(place, receipt._replace(changed=fate))
+                self.sides.queues.leave_to_resync(time.time())
 
     def was_deleted(self) -> bool:
         """Return whether the receipt says that the original of the target's object was deleted."""

@@ -19,7 +19,6 @@ from .records import Receipts, target_name
 MAX_QUEUED = 100_000  # beyond this, uploads are left to a resync
 # For a bucket of --evict: see evicting.py. Each entry takes a block on the disk.
 SHORT_QUEUE = 100
-RESERVED_ENTRIES = 100  # beyond those, for the changes of keys that were being sent
 
 
 class Queues:
@@ -36,10 +35,6 @@ class Queues:
     def is_shorter_than(self, limit: int) -> bool:
         """Return whether fewer than `limit` entries are on disk right now."""
         return self.waiting.count_up_to(limit) + self.rejected.count_up_to(limit) < limit
-
-    def has_reserve(self) -> bool:
-        """Return whether a key that was being sent can get an entry, although others cannot."""
-        return self.is_shorter_than(SHORT_QUEUE + RESERVED_ENTRIES)
 
     def leave_to_resync(self, began: float) -> None:
         """Record that a change has not been queued.

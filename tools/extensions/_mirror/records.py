@@ -116,7 +116,7 @@ def find_receipt(records: bytes, name: bytes) -> tuple[int, Receipt | None]:
 
 
 def unconfirmed_place(place: Place) -> Place:
-    """Return where the receipts record that a key has an upload without a response."""
+    """Return the place of the receipt that a key's upload has until its response arrives."""
     bucket, key = place
     return f"{bucket}?unconfirmed", key  # no bucket has this name
 
@@ -186,16 +186,6 @@ class Receipts:
                 flush(path)
         except OSError as error:
             warn_once("mirror: cannot write its receipts: %s", error.strerror)
-
-    def is_unconfirmed(self, place: Place) -> bool:
-        """Return whether a key has an upload without a response."""
-        return self.get(unconfirmed_place(place)) is not None
-
-    def set_unconfirmed(self, place: Place, is_unconfirmed: bool) -> None:
-        """Record whether a key has an upload without a response."""
-        if is_unconfirmed != self.is_unconfirmed(place):
-            receipt = Receipt(b"", b"", 0.0, False) if is_unconfirmed else None
-            self.set(unconfirmed_place(place), receipt)
 
     def drop_deleted(self, is_allowed: Callable[[], bool]) -> None:
         """Remove the receipts that say DELETED, as long as is_allowed() returns True."""

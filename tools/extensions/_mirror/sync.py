@@ -22,12 +22,12 @@ from zs3 import (
 )
 
 from ..._shared.origins import NEWER_THAN, object_of
-from ..._shared.remote_server import RemoteError
+from ..._shared.remote_server import RemoteError, may_pass
 from ..._shared.reserved_keys import OUT_OF_ORDER
 from ..._shared.uploader import has_same_metadata, tags_of
 from .advice import advice_for
 from .changes import DELETION, TAGGING, Change, Outcome, Turn
-from .evidence import RENEWAL_SECONDS, Evidence, Sides
+from .evidence import RENEWAL_SECONDS, Evidence, Sides, settle_upload
 from .gate import Cause, Copy, Verdict, decide
 from .saving import Saver
 from .target import DIGEST_ERRORS, FileChangedError
@@ -64,6 +64,7 @@ class KeyJob:
         # Listings can hide a key, or be out of date, so every decision rests on this response.
         self.current = self.target.current(self.bucket, self.key)
         self.remote = object_of(self.current)
+        settle_upload(sides, turn.place, self.remote)
         self.evidence = Evidence(sides, turn.place, self.remote)
         self.requests = self.evidence.requests(turn.changes, local)
         self.cause = self.evidence.cause(self.requests, local)
@@ -81,10 +82,12 @@ class KeyJob:
         stamp = self.evidence.stamp(local)
         self._pass_gate(local, is_same)
         changed = self.evidence.changed(local)
-        self.evidence.set_unconfirmed(True)
+        self.evidence.begin_upload(local)
         try:
             etag = self.target.upload(self.bucket, local, content)
         except (RemoteError, ValueError) as error:
+            if isinstance(error, RemoteError) and not may_pass(error):  # the target has rejected it
+                self.evidence.end_upload()
             is_mismatch = isinstance(error, ValueError) or error.code in DIGEST_ERRORS
             if is_mismatch and self.evidence.changed(local) != changed:
                 raise FileChangedError("the local file changed while it was sent") from None

@@ -327,6 +327,21 @@ def test_a_batch_of_deletions_reaches_the_copies_whose_responses_were_hidden(tmp
         site.assert_same()
 
 
+def test_a_reused_key_is_sent_after_an_outage_has_hidden_a_response_from_a_resync(site):
+    site.enable_versioning(only_on_target=True)
+    site.put(k=b"1")
+    site.cut_off()
+    site.put(k=b"2")
+    site.reject("ServiceUnavailable", is_upload)
+    site.wait(60)
+    site.heal()
+    site.there.put("k", b"2").ok()  # the upload has arrived after all
+    site.cut_off()
+    site.put(k=b"3")
+    site.reconnect()
+    site.assert_same()
+
+
 def test_a_failed_deletion_does_not_forget_a_hidden_response(site):
     hide_responses(site, 1)
     assert site.here.delete("clip000", if_match='"other"').status == 412
@@ -336,13 +351,22 @@ def test_a_failed_deletion_does_not_forget_a_hidden_response(site):
     site.assert_same()
 
 
-def test_a_hidden_response_queues_only_one_deletion_of_a_reused_key(site):
+def test_a_hidden_response_adds_no_entry_for_each_deletion_of_a_reused_key(site):
     hide_responses(site, 1)
     site.put(clip000=None)
     queued = site.mirror()["queued"]
     site.record("clip", 1)
     site.put(clip000=None)
     assert site.mirror()["queued"] == queued
+
+
+def test_an_overwrite_after_a_hidden_response_saves_no_copy(site):
+    site.record("clip", 1)
+    hide_responses(site, 1)
+    site.record("clip", 1)
+    site.reconnect()
+    site.assert_same()
+    assert not (site.data / ".replaced").exists()
 
 
 def test_an_overwrite_does_not_forget_a_hidden_response(site):
@@ -354,16 +378,36 @@ def test_an_overwrite_does_not_forget_a_hidden_response(site):
     assert contents(site.there) == {}
 
 
-@pytest.mark.heavy
-def test_the_deletions_of_objects_without_a_response_take_a_limited_space(site):
-    site.reject("AccessDenied", is_upload)
-    keys = [f"clip{number:03}" for number in range(230)]
-    site.put(**dict.fromkeys(keys, b"x"))
-    site.wait()
+@pytest.mark.parametrize("code", ["AccessDenied", "InsufficientStorage"])
+def test_rejected_uploads_leave_no_receipts(site, code):
+    site.reject(code, is_upload)
+    site.record("clip", 3)
+    assert not [*site.data.glob(".mirror/receipts/*")]
+
+
+def test_an_upload_that_never_arrived_leaves_no_receipt_after_its_deletion(site):
+    site.reject("ServiceUnavailable", is_upload)
+    site.put(k=b"1")
     site.cut_off()
-    site.here.delete_objects(keys).ok()
-    entries = [*site.data.glob(".mirror/notes/[!.]*"), *site.data.glob(".mirror/refused/[!.]*")]
-    assert 100 < len(entries) <= 200
+    site.put(k=None)
+    site.reconnect()
+    assert not [*site.data.glob(".mirror/receipts/*")]
+
+
+@pytest.mark.parametrize("body", [None, b"3"], ids=["deletion", "overwrite"])
+def test_a_hidden_response_gives_up_no_copy_with_another_etag(site, body):
+    site.put(k=b"1")
+    site.cut_off()
+    site.put(k=b"2")
+    site.reject("ServiceUnavailable", is_upload)
+    site.wait(60)
+    site.heal()
+    site.there.put("k", b"?").ok()
+    site.cut_off()
+    site.put(k=body)
+    site.reconnect()
+    saved = [path.read_bytes() for path in site.data.glob(".replaced/**/*") if path.is_file()]
+    assert [*saved, *contents(site.there).values()] == [b"?", *filter(None, [body])]
 
 
 def test_a_lost_bucket_keeps_its_copies(site):
@@ -404,7 +448,7 @@ def test_rejected_changes_count_toward_the_short_queue(site):
 
 
 def test_a_deletion_during_an_upload_is_sent_although_the_queue_is_full(site):
-    fill_queue(site, 200)
+    fill_queue(site, 100)
     site.cut_off()
     site.put(sent=b"1")
     deletions = []
