@@ -36,6 +36,11 @@ selector, which can't change, and Argo CD gives a chart no way to look up the in
 {{ set (include "zs3.labels" . | fromYaml) "statefulset.kubernetes.io/pod-name" (print (include "zs3.name" .) "-0") | toJson }}
 {{- end }}
 
+{{/* Not empty if several standalone servers share one claim. */}}
+{{- define "zs3.isShared" -}}
+{{ if gt (int .Values.servers) 1 }}yes{{ end }}
+{{- end }}
+
 {{/* Takes (list $ NAME). Only pods with the name zs3 get requests, and count as nodes. */}}
 {{- define "zs3.podLabels" -}}
 {{- $labels := set (include "zs3.labels" (first .) | fromYaml) "app.kubernetes.io/name" (last .) -}}
@@ -83,7 +88,7 @@ The new value is remembered, so that the pods' checksum sees the same value as t
 {{- define "zs3.storage" -}}
 {{- with .Values.persistence -}}
 {{- if .existingClaim -}}
-the claim {{ .existingClaim }}
+{{ with .subPath }}the directory {{ . }} of {{ end }}the claim {{ .existingClaim }}
 {{- else if .enabled -}}
 claims of {{ .size }} in {{ empty .storageClass | ternary "the default class" (print "the class " .storageClass) }}
 {{- else -}}
@@ -95,6 +100,35 @@ a temporary directory
 {{/* The claim of the first server, which backups read and a restore fills. */}}
 {{- define "zs3.firstClaim" -}}
 {{ .Values.persistence.existingClaim | default (printf "data-%s-0" (include "zs3.name" .)) }}
+{{- end }}
+
+{{/* It must not depend on the number of servers, or changing that number would hide the data. */}}
+{{- define "zs3.dataMount" -}}
+{name: data, mountPath: /data{{ with .Values.persistence.subPath }}, subPath: {{ quote . }}{{ end }}}
+{{- end }}
+
+{{/*
+Create the subPath as the server's user, because the kubelet would create it as root. Only a pod can
+see that it would hide existing data, as after `helm uninstall` or with Argo CD.
+*/}}
+{{- define "zs3.prepareSubPath" -}}
+initContainers:
+  - name: sub-path
+    {{- include "zs3.container" . | nindent 4 }}
+    workingDir: /data
+    env: [{name: SUB_PATH, value: {{ quote .Values.persistence.subPath }}}]
+    command: [bash, -euc]
+    args:
+      - |
+        has_data() { [[ -d $1/.tmp && -d $1/.locks || -d $1/.zs3 || -d $1/.minio.sys ]]; }
+        if has_data . && ! has_data "$SUB_PATH"; then
+          echo "The data is in the volume's root, so zs3 would start empty in $SUB_PATH." \
+            "Delete the StatefulSet, which keeps the data, and remove persistence.subPath." >&2
+          exit 1
+        fi
+        mkdir -p "$SUB_PATH"
+    terminationMessagePolicy: FallbackToLogsOnError # for `kubectl describe pod`
+    volumeMounts: [{name: data, mountPath: /data}]
 {{- end }}
 
 {{- define "zs3.claimSpec" -}}

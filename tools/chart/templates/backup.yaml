@@ -24,12 +24,18 @@ spec:
         spec:
           restartPolicy: Never
           {{- include "zs3.pod" . | nindent 10 }}
+          {{- $neighbor := include "zs3.firstPodLabels" . }}
+          {{- if include "zs3.isShared" . }}
+          {{- $neighbor = include "zs3.labels" . }}
+          # Any server's machine can mount the data volume, so backups continue without the first server.
+          {{- else }}
           # Only on the same machine can two pods share the data volume, and see each other's file locks.
+          {{- end }}
           affinity:
             podAffinity:
               requiredDuringSchedulingIgnoredDuringExecution:
                 - topologyKey: kubernetes.io/hostname
-                  labelSelector: {matchLabels: {{ include "zs3.firstPodLabels" . }}}
+                  labelSelector: {matchLabels: {{ $neighbor }}}
           containers:
             - name: backup
               {{- include "zs3.container" . | nindent 14 }}
@@ -48,7 +54,7 @@ spec:
               {{- end }}
               terminationMessagePolicy: FallbackToLogsOnError # for `kubectl describe pod`
               volumeMounts:
-                - {name: data, mountPath: /data} # `zs3 status` finds the result there.
+                - {{ include "zs3.dataMount" . }} # `zs3 status` finds the result there.
                 - {name: zs3-backups, mountPath: /backups}
                 {{- range .Values.extraVolumeMounts }}
                 - {{ toJson . }}

@@ -11,6 +11,9 @@ spec:
   {{- with .Values.affinity }}
   affinity: {{ toJson . }} # A local volume stays on the machine of its first pod.
   {{- end }}
+  {{- if .Values.persistence.subPath }}
+  {{- include "zs3.prepareSubPath" . | nindent 2 }}
+  {{- end }}
   containers:
     - name: restore
       {{- include "zs3.container" . | nindent 6 }}
@@ -20,7 +23,7 @@ spec:
         # The mark keeps the servers from starting on a volume that nobody has restored.
         - ls -A /data | grep -qvx lost+found || touch /data/.unfinished-restore; exec sleep infinity
       volumeMounts:
-        - {name: data, mountPath: /data}
+        - {{ include "zs3.dataMount" . }}
         - {name: zs3-backups, mountPath: /backups, readOnly: true}
         {{- range .Values.extraVolumeMounts }}
         - {{ toJson . }}

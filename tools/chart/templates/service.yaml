@@ -8,7 +8,7 @@ spec:
   {{- with (.Values.service).type }}
   type: {{ . }}
   {{- end }}
-  {{- if gt (int .Values.replicas) 1 }}
+  {{- if or (gt (int .Values.replicas) 1) (include "zs3.isShared" .) }}
   selector: {{ include "zs3.labels" . }}
   {{- else }}
   # After `kubectl scale`, each further pod would be a separate server.

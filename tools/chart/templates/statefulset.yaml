@@ -16,6 +16,8 @@ metadata:
     {{- end }}
     {{- if $isCluster }}
     zs3/cluster-secret: {{ include "zs3.secretName" . | quote }}
+    {{- end }}
+    {{- if or $isCluster (include "zs3.isShared" .) }}
     zs3/pod-checksum: {{ include "zs3.serverPod" . | sha256sum | quote }}
     {{- end }}
 spec:
@@ -40,7 +42,7 @@ spec:
           {{- include "zs3.container" . | nindent 10 }}
           args: [sleep, infinity]
   {{- else }}
-  replicas: {{ int .Values.replicas }}
+  replicas: {{ max (int .Values.replicas) (int .Values.servers) }}
   template:
     {{- include "zs3.serverPod" . | nindent 4 }}
   {{- end }}
