@@ -108,6 +108,7 @@ def test_eviction_that_the_chart_cannot_see_is_turned_off() -> None:
     variables = {"ZS3_EVICT": "", "MINIO_CONFIG_ENV_FILE": "/etc/minio.env"}
     container = container_of(render(IMAGE | SHARED | {"env": variables}))
     assert container["args"] == ["server", "/data", "--evict="]
+    assert "--evict=" not in container_of(render(IMAGE | SHARED))["args"]  # it loads the extension
 
 
 def test_only_a_claim_that_is_known_not_to_be_shared_is_refused(kubernetes: Kubernetes) -> None:
