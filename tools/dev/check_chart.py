@@ -6,7 +6,8 @@
 The cluster must be able to run the image, and needs a default storage class. Each scenario uses a
 new namespace, and deletes it. This machine needs kubectl, helm and boto3. The scenarios "subchart"
 and "restic" need programs minio and restic that can run in the pods. The upgrades need the
-repository's history."""
+repository's history. The scenarios "shared" and "backup-shared" run only with --shared-class, and
+"shared" puts its data in a volume's root, which GlusterFS doesn't allow."""
 
 from __future__ import annotations
 
@@ -31,6 +32,7 @@ from chart_check.namespace import (
 )
 from chart_check.pruning import check_pruning
 from chart_check.restic import check_restic
+from chart_check.shared import check_shared, check_shared_backup
 from chart_check.steps import (
     CHART,
     KEYS,
@@ -250,6 +252,11 @@ SCENARIOS: dict[str, Callable[[Namespace], None]] = {
     "prune-cluster": partial(check_pruning, replicas=3),
     "restic": check_restic,
 }
+# These also take the name of a storage class.
+SHARED_SCENARIOS: dict[str, Callable[[Namespace, str], None]] = {
+    "shared": check_shared,
+    "backup-shared": check_shared_backup,
+}
 
 
 def main() -> int:
@@ -264,16 +271,29 @@ def main() -> int:
         metavar="REPOSITORY:TAG",
         help="the last release's image, for the upgrades (--image)",
     )
-    parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=", ".join(SCENARIOS))
+    parser.add_argument(
+        "--shared-class", metavar="NAME", help="a storage class with ReadWriteMany volumes"
+    )
+    names = [*SCENARIOS, *SHARED_SCENARIOS]
+    parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=", ".join(names))
     options = parser.parse_args()
-    if unknown := set(options.scenarios) - SCENARIOS.keys():
+    if unknown := set(options.scenarios) - set(names):
         parser.error(f"there is no scenario {', '.join(sorted(unknown))}")
+    if not options.shared_class:
+        if SHARED_SCENARIOS.keys() & options.scenarios:
+            parser.error("the scenarios with several servers need --shared-class")
+        if not options.scenarios:
+            print(f"Skipped without --shared-class: {', '.join(SHARED_SCENARIOS)}")
+        names = [*SCENARIOS]
     old_image = options.old_image or options.image
     try:
-        for name in options.scenarios or SCENARIOS:
+        for name in options.scenarios or names:
             print(f"--- {name} ---", flush=True)
             with temporary_namespace(options.context, options.image, old_image) as space:
-                SCENARIOS[name](space)
+                if name in SHARED_SCENARIOS:
+                    SHARED_SCENARIOS[name](space, options.shared_class)
+                else:
+                    SCENARIOS[name](space)
     except (OSError, Failed) as error:
         print(f"Failed: {error}", file=sys.stderr)
         return 1

@@ -7,10 +7,11 @@ from pathlib import Path
 
 from releases import RELEASES
 
-from .namespace import TIMEOUT, Namespace, expect, once_possible, run
+from .namespace import TIMEOUT, Application, Namespace, expect, once_possible, run
 from .steps import (
     CHART,
     ROOT,
+    Values,
     basic_values,
     expect_healthy,
     expect_refusal,
@@ -22,14 +23,18 @@ from .steps import (
 FREEZE_SERVER = r"kill -STOP $(grep -lsP '^PPid:\t1$' /proc/[0-9]*/status | cut -d/ -f3)"
 
 
-def check_upgrade(space: Namespace, replicas: int) -> None:
-    """The last release's chart is upgraded with --reuse-values, and loses nothing."""
+def install_last_release(space: Namespace, values: Values) -> Application:
     commit = next(iter(RELEASES.values()))
     with tempfile.TemporaryDirectory() as directory:
         run("git", "-C", ROOT, "archive", f"--output={directory}/old.tar", commit, "tools/chart")
         run("tar", "--extract", f"--file={directory}/old.tar", f"--directory={directory}")
-        values = basic_values(space.old_image) | {"replicas": replicas}
-        application = install(space, values, Path(directory, "tools/chart"))
+        chart = Path(directory, "tools/chart")
+        return install(space, basic_values(space.old_image) | values, chart)
+
+
+def check_upgrade(space: Namespace, replicas: int) -> None:
+    """The last release's chart is upgraded with --reuse-values, and loses nothing."""
+    application = install_last_release(space, {"replicas": replicas})
     admin = space.secret("s3-zs3")
     with application.uploading("upgrade the last release", has_downtime=replicas == 1):
         space.apply(CHART, {"image": basic_values(space.image)["image"]}, "--reuse-values")
