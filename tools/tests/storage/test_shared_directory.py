@@ -15,7 +15,8 @@ import pytest
 
 import zs3
 from support.client import signed_put
-from support.servers import ACL, CHANGED, Server, wait_until
+from support.mirror_site import serve
+from support.servers import ACL, CHANGED, Server, wait_until, with_mounts
 from support.stores import stored
 
 NFS = "rw,vers={},rsize=262144,namlen=255,{}hard,proto=tcp,sec=sys,local_lock={},addr=10.0.0.1"
@@ -58,6 +59,32 @@ def test_missing_options_of_a_mount_are_named(kind, options, files, missing, tmp
     zs3.make_own_folders(str(tmp_path / "data"))
     found = list(zs3.mount_problems(str(tmp_path / "data")))
     assert len(found) == len(missing) and all(map(str.__contains__, found, missing)), found
+
+
+@linux
+@pytest.mark.parametrize("is_subdirectory", [False, True])
+def test_only_the_root_of_a_mount_is_expected_to_show_its_options(folder, is_subdirectory):
+    source = ["--bind", str(folder)] if is_subdirectory else ["--types=tmpfs", "volume"]
+    change = f"zs3.find_mount = lambda folder: ('fuse.glusterfs', {str(folder)!r}, '')"
+    folder.mkdir(exist_ok=True)
+    prelude = with_mounts([*source, str(folder)], change=change)
+    with Server(ACL, data=folder, prelude=prelude) as server:
+        server.stop()
+    assert any("do not share" in line for line in server.lines) != is_subdirectory
+
+
+@linux
+def test_a_dead_mount_closes_connections_so_that_clients_reach_another_server(folder, monkeypatch):
+    def fail(path, **_):
+        raise OSError(errno.ENOTCONN, os.strerror(errno.ENOTCONN))
+
+    with contextlib.ExitStack() as stack:
+        _, s3 = serve(stack, folder, bucket="photos")
+        assert "connection" not in s3.get("cat").headers
+        with monkeypatch.context() as patched:
+            patched.setattr(os, "stat", fail)
+            response = s3.get("cat")
+    assert (response.status, response.headers["connection"]) == (503, "close")
 
 
 @linux
