@@ -6,6 +6,7 @@ import contextlib
 import os
 import re
 import shutil
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -467,3 +468,62 @@ def test_a_deletion_during_an_upload_is_sent_although_the_queue_is_full(site):
     site.reconnect()
     site.wait()
     site.assert_same()
+
+
+def test_a_failed_upload_leaves_no_receipt_after_a_queued_deletion(site):
+    site.reject("ServiceUnavailable", is_upload)
+    site.put(k=b"1")
+    site.put(k=None)
+    site.reconnect()
+    site.assert_same()
+    assert not [*site.data.glob(".mirror/receipts/*")]
+
+
+def test_a_deletion_just_before_an_upload_without_a_response_reaches_the_copy(site):
+    site.there.put("k", b"saved before the upload").ok()
+    site.cut_off()
+    site.put(k=b"1")
+    deletions = []
+    failures = []
+
+    def delete_and_then_fail(request):
+        if failures or is_upload(request):
+            failures.append(request)
+            raise zs3.S3Error("ServiceUnavailable")
+        if request.method == "GET" and request.key == "k" and not deletions:
+            deletions.append(pool.submit(site.put, k=None))
+            wait_until(lambda: not (site.bucket / "k").exists())
+
+    with ThreadPoolExecutor(1) as pool:
+        site.target.set_gate(delete_and_then_fail)
+        site.wait(60)
+        deletions[0].result()
+    site.heal()
+    site.there.put("k", b"1").ok()  # the upload has arrived after all
+    site.reconnect()
+    site.assert_same()
+
+
+def test_a_deletion_reaches_a_copy_whose_upload_outlasts_the_resync(tmp_path):
+    has_begun = threading.Event()
+    may_arrive = threading.Event()
+
+    def delay_upload(asked):
+        if asked.body == b"slow":
+            has_begun.set()
+            may_arrive.wait(60)
+        return provider.forward(asked)
+
+    with Pair(tmp_path) as pair:
+        provider = pair.provider()
+        provider.answer = delay_upload
+        one_entry = 'sys.modules[f"{package}._mirror.evicting"].SHORT_QUEUE = 1'
+        pair.start_first("--evict=photos=4M", url=provider.url, code=one_entry)
+        pair.settle()
+        pair.here.put("k", b"slow").ok()
+        wait_until(has_begun.is_set)
+        pair.here.delete("k").ok()
+        wait_until(lambda: not pair.report()["resyncing"])
+        may_arrive.set()
+        wait_until(lambda: pair.report()["caught_up"])
+        assert pair.there.keys() == []

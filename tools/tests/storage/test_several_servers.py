@@ -158,6 +158,21 @@ def test_a_mirror_that_loses_its_lock_in_a_resync_stops_and_later_finishes_it(pa
     assert len(clips) == len(set(clips)) == 60
 
 
+def test_mirror_overwrite_accepts_no_loss_when_the_server_gets_its_lock_back(pair):
+    machine = Machine(
+        pair, "a", f"--mirror={pair.line.url}", "--mirror-overwrite", "--bucket=other"
+    )
+    machine.s3.request("PUT", "/other/dog").ok()  # an empty volume is always reported
+    machine.s3.put("cat").ok()
+    machine.catch_up()
+    machine.broken.touch()
+    machine.server.wait_for_line("mirror: cannot write")
+    (pair.folder / "shared/photos/cat").unlink()
+    machine.broken.unlink()
+    machine.server.wait_for_line("1 only on the target")
+    assert report_of(machine.server)["lost_buckets"] == ["photos"]
+
+
 def test_a_server_on_smb_keeps_sending_although_it_cannot_take_its_lock_twice(pair):
     url, events = pair.enter_context(webhook())
     machine = Machine(pair, "a", f"--events={url}", error=errno.EACCES)
