@@ -194,3 +194,15 @@ def test_a_pod_creates_its_sub_path_unless_that_would_hide_data(
     else:
         assert done.returncode and b"remove persistence.subPath" in done.stderr
         assert set(tmp_path.rglob("*")) == before
+
+
+def test_a_pod_looks_for_hidden_data_in_the_root_of_the_volume() -> None:
+    spec = render(IMAGE | IN_SUB_PATH)["StatefulSet", "s3-zs3"]["spec"]
+    (container,) = spec["template"]["spec"]["initContainers"]
+    assert container["volumeMounts"] == [{"name": "data", "mountPath": container["workingDir"]}]
+
+
+def test_an_upgrade_cannot_rename_the_sub_path(kubernetes: Kubernetes) -> None:
+    kubernetes.apply(IN_SUB_PATH)
+    with pytest.raises(Refused, match="The data is in"):
+        kubernetes.render({"persistence": {"existingClaim": "shared", "subPath": "other"}})
