@@ -120,7 +120,7 @@ initContainers:
     command: [bash, -euc]
     args:
       - |
-        has_data() { [[ -d $1/.tmp && -d $1/.locks || -d $1/.zs3 || -d $1/.minio.sys ]]; }
+        has_data() { [[ -d $1/.locks && (-d $1/.tmp || -d $1/.meta) || -d $1/.zs3 || -d $1/.minio.sys ]]; }
         if has_data . && ! has_data "$SUB_PATH"; then
           echo "The data is in the volume's root, so zs3 would start empty in $SUB_PATH." \
             "Delete the StatefulSet, which keeps the data, and remove persistence.subPath." >&2

@@ -171,6 +171,8 @@ def test_an_upgrade_that_causes_no_outage_works_while_servers_are_down(
         (["lost+found", ".meta", ".tmp", "other-application"], True),
         ([".tmp", ".locks"], False),
         ([".tmp", ".locks", "apps/zs3"], False),
+        ([".meta", ".locks"], False),  # the guide copies the data without .tmp
+        ([".tmp", ".locks", "apps/zs3/.meta", "apps/zs3/.locks"], True),
         ([".zs3"], False),
         ([".minio.sys"], False),
         ([".tmp", ".locks", "apps/zs3/.tmp", "apps/zs3/.locks"], True),
