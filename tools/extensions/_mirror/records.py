@@ -51,8 +51,11 @@ class Pairing(NamedTuple):
     is_backup: bool = False  # if so, the changes that were queued before `since` may be stale, too
 
     @classmethod
-    def load(cls, path: str, target: str) -> tuple[Pairing, Found]:
-        """Return the record for a target, or else a record that begins now."""
+    def load(cls, path: str, target: str, is_resumed: bool = False) -> tuple[Pairing, Found]:
+        """Return the record for a target, or else a record that begins now.
+
+        `is_resumed` says that the running server has mirrored this directory before. New inode
+        numbers then come from a remount, not from a copy."""
         try:
             with open(path, "rb") as file:
                 fields = json.load(file)
@@ -67,6 +70,8 @@ class Pairing(NamedTuple):
             return cls(target, time.time(), is_backup=True), Found.DAMAGED
         if is_original and stored.target == target:
             return stored, Found.VALID if "directory" in fields else Found.ABSENT
+        if is_resumed and stored.target == target:
+            return stored, Found.ABSENT
         return cls(target, time.time(), is_backup=not is_original), Found.ABSENT
 
     def save(self, path: str) -> None:
@@ -187,8 +192,11 @@ class Receipts:
         except OSError as error:
             warn_once("mirror: cannot write its receipts: %s", error.strerror)
 
-    def drop_deleted(self, is_allowed: Callable[[], bool]) -> None:
-        """Remove the receipts that say DELETED, as long as is_allowed() returns True."""
+    def drop_deleted(self, is_allowed: Callable[[], bool], busy: list[Place]) -> None:
+        """Remove the receipts that say DELETED, as long as is_allowed() returns True.
+
+        The uploads of the `busy` keys may still arrive, so they keep their receipts."""
+        kept = {self._locate(unconfirmed_place(place))[0] for place in busy}
         deleted = struct.pack("<d", DELETED)
         for number, lock in enumerate(self._locks):
             path = f"{self._directory}/{number:03x}"
@@ -199,7 +207,7 @@ class Receipts:
                 if not is_allowed():
                     return
                 for name, _, _, changed, _ in RECEIPT.iter_unpack(self._read(path)):
-                    if changed == DELETED:
+                    if changed == DELETED and name not in kept:
                         records = self._read(path)
                         self._remove(path, records, find_receipt(records, name)[0])
 

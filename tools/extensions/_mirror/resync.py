@@ -242,7 +242,8 @@ class Resyncs:
         state = self._sides.queues.state
         is_deleting = self._backlog.count(lambda lane: lane.first_deletion() < math.inf)
         if state.read().get("last_unqueued") and not is_deleting:
-            self._sides.receipts.drop_deleted(lambda: not state.read().get("unqueued"))
+            busy = list(self._backlog.lanes)
+            self._sides.receipts.drop_deleted(lambda: not state.read().get("unqueued"), busy)
 
     def _report(self, comparison: Comparison) -> None:
         """Log and store the result of a comparison."""

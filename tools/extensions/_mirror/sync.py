@@ -26,7 +26,7 @@ from ..._shared.remote_server import RemoteError, may_pass
 from ..._shared.reserved_keys import OUT_OF_ORDER
 from ..._shared.uploader import has_same_metadata, tags_of
 from .advice import advice_for
-from .changes import DELETION, TAGGING, Change, Outcome, Turn
+from .changes import DELETION, TAGGING, WRITE, Change, Outcome, Turn
 from .evidence import RENEWAL_SECONDS, Evidence, Sides, settle_upload
 from .gate import Cause, Copy, Verdict, decide
 from .saving import Saver
@@ -131,6 +131,9 @@ class KeyJob:
     def _check_for_race(self, sent: ObjectInfo | None) -> None:
         """Handle a client's change of the key while it was sent."""
         store = self.sides.store
+        if sent and not self.sides.queues.waiting.is_sender():  # the next sender may have won
+            change = Change(self.bucket, self.key, WRITE, time.time(), replaced=sent.etag)
+            self.sides.queues.waiting.add(change.message())
         now = existing(store.stat_object, self.bucket, self.key)
         if not store.local_files:  # another node may have sent that later change first
             states = [info and (info.etag, info.modified, tags_of(info)) for info in (sent, now)]

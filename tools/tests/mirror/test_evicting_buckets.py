@@ -411,6 +411,33 @@ def test_a_hidden_response_gives_up_no_copy_with_another_etag(site, body):
     assert [*saved, *contents(site.there).values()] == [b"?", *filter(None, [body])]
 
 
+@pytest.mark.slow
+def test_a_resync_does_not_forget_the_deletion_of_a_clip_that_is_still_being_sent(tmp_path):
+    is_held, may_arrive, is_offline = (threading.Event() for _ in range(3))
+
+    def hide_slow_response(asked):
+        if asked.body == b"slow" and not is_held.is_set():
+            is_held.set()
+            may_arrive.wait(30)
+            target.forward(asked)
+            is_offline.set()
+        return error(503, "ServiceUnavailable") if is_offline.is_set() else target.forward(asked)
+
+    with Pair(tmp_path) as pair:
+        target = pair.provider()
+        target.answer = hide_slow_response
+        pair.start_first("--evict=photos=20M", url=target.url, SHORT_QUEUE=1)
+        pair.settle()
+        pair.here.put("clip", b"slow").ok()
+        assert is_held.wait(30)
+        pair.here.delete("clip").ok()
+        wait_until(lambda: not pair.report()["resyncing"])
+        may_arrive.set()
+        wait_until(lambda: pair.report()["online"] is False)
+        is_offline.clear()
+        wait_until(lambda: not pair.there.keys())
+
+
 def test_a_lost_bucket_keeps_its_copies(site):
     site.put(deleted=b"1", replaced=b"2", lost=b"3")
     site.cut_off()

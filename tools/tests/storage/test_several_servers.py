@@ -173,6 +173,45 @@ def test_mirror_overwrite_accepts_no_loss_when_the_server_gets_its_lock_back(pai
     assert report_of(machine.server)["lost_buckets"] == ["photos"]
 
 
+def test_a_former_senders_late_upload_does_not_stay_on_the_target(pair):
+    target = pair.provider()
+    is_held, may_arrive, has_arrived = (threading.Event() for _ in range(3))
+
+    def hold_first_upload(asked):
+        if asked.body != b"old" or is_held.is_set():
+            return target.forward(asked)
+        is_held.set()
+        may_arrive.wait(30)
+        answer = target.forward(asked)
+        has_arrived.set()
+        return answer
+
+    target.answer = hold_first_upload
+    first = Machine(pair, "a", f"--mirror={target.url}")
+    first.s3.put("cat", b"old").ok()
+    assert is_held.wait(30)
+    second = Machine(pair, "b", f"--mirror={target.url}")
+    first.broken.touch()
+    second.s3.put("cat", b"new").ok()
+    second.catch_up()
+    may_arrive.set()
+    assert has_arrived.wait(30)
+    wait_until(lambda: pair.there.get("cat").body == b"new")
+
+
+def test_a_remount_with_new_inode_numbers_is_not_taken_for_a_restored_backup(pair):
+    machine = Machine(pair, "a", f"--mirror={pair.line.url}")
+    machine.s3.put("cat", b"old").ok()
+    machine.catch_up()
+    machine.broken.touch()
+    machine.server.wait_for_line("mirror: cannot write")
+    (pair.folder / "shared/photos/cat").write_bytes(b"edited")
+    pairing = pair.folder / "shared/.mirror/pairing"
+    shutil.copy2(pairing, pair.folder / "renumbered").replace(pairing)
+    machine.broken.unlink()
+    wait_until(lambda: pair.there.get("cat").body == b"edited")
+
+
 def test_a_server_on_smb_keeps_sending_although_it_cannot_take_its_lock_twice(pair):
     url, events = pair.enter_context(webhook())
     machine = Machine(pair, "a", f"--events={url}", error=errno.EACCES)
