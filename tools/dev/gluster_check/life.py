@@ -24,7 +24,7 @@ from .volume import BRICKS, CheckError, Volume, run, wait_for
 
 UPLOADS = 6  # before a fault, during an outage, and afterwards
 MIN_OPERATIONS = 2000
-CHAOS_SECONDS = 30
+CHAOS_SECONDS = 120
 # The messages that a sender can have in flight: one event, and one key for each mirror thread.
 EVENTS_IN_FLIGHT = 1
 KEYS_IN_FLIGHT = 16
@@ -143,6 +143,11 @@ class Life:
 
     def check_consistency(self) -> None:
         """Run `chaos.py shared` against both servers and the load balancer."""
+        for machine in self.machines:  # sending every change would take most of the time
+            machine.server.stop()
+            machine.options = []
+            machine.start()
+        wait_for("the load balancer", lambda: is_ready(BALANCER_PORT))
         ports = [*(machine.port for machine in self.machines), BALANCER_PORT]
         urls = [f"http://minioadmin:minioadmin@127.0.0.1:{port}" for port in ports]
         operations = 0

@@ -72,7 +72,7 @@ class Machine:
         self.port = BALANCER_PORT + number
         self.point = volume.directory / f"mount{number}"
         self.log = volume.directory / f"machine{number}.log"
-        self._options = [f"--port={self.port}", f"--data-dir={self.point}/data", *options]
+        self.options = options
         volume.mount(self.point)
         self.start()
 
@@ -80,7 +80,8 @@ class Machine:
         uptime = self.number * 1_000_000
         own = ["unshare", "--uts", "--time", f"--boottime={uptime}", f"--monotonic={uptime}"]
         named = ["--fork", "sh", "-c", f'hostname machine{self.number} && exec "$@"', "sh"]
-        command = [*own, *named, sys.executable, f"{checkout}/zs3.py", *self._options]
+        options = [f"--port={self.port}", f"--data-dir={self.point}/data", *self.options]
+        command = [*own, *named, sys.executable, f"{checkout}/zs3.py", *options]
         self.server = start_server(command, self.port, self.log)
 
 

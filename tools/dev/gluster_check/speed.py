@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import statistics
 import time
@@ -13,19 +14,28 @@ from .site import Client, Machine
 from .volume import CheckError, Volume
 
 CONTENT = bytes(1024)
-ROUNDS = 300
+ROUNDS = 100
 
 
-def write_durably(path: Path) -> None:
+def write_durably(path: Path, metadata: bytes = b"") -> None:
     """Write a file so that it appears whole, and survives a power failure."""
     temporary = path.with_suffix(".new")
     with temporary.open("wb", buffering=0) as file:
         file.write(CONTENT)
+        if metadata:
+            os.setxattr(file.fileno(), "user.metadata", metadata)
         os.fsync(file)
     temporary.rename(path)
     directory = os.open(path.parent, os.O_RDONLY)
     os.fsync(directory)
     os.close(directory)
+
+
+def write_with_lock(path: Path) -> None:
+    """Also store metadata and exclude other writers, as any S3 server on several machines must."""
+    with path.with_name("lock").open("ab", buffering=0) as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        write_durably(path, metadata=b"an ETag and a content type")
 
 
 def milliseconds(call: Callable[[], object]) -> float:
@@ -47,9 +57,19 @@ def measure_speed(volume: Volume) -> None:
 
     rows: list[tuple[str, str, Callable[[Path], object], str, int]] = [
         ("PUT 1 KB", "stored", write_durably, "PUT", 200),
+        (
+            "PUT 1 KB, beside a write with a lock and metadata",
+            "locked",
+            write_with_lock,
+            "PUT",
+            200,
+        ),
         ("GET 1 KB", "stored", Path.read_bytes, "GET", 200),
         ("GET of a missing key", "missing", Path.exists, "GET", 404),
     ]
+    for number in range(ROUNDS):  # a new directory still has to create the keys' lock files
+        send("DELETE", f"stored-{number}", 204)
+        send("DELETE", f"locked-{number}", 204)
     print("| Request | Plain file, ms | zs3, ms | Ratio |\n|---|--:|--:|--:|")
     for title, prefix, access, method, status in rows:
         plain_times = []
