@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
 import pytest
 
@@ -127,3 +128,71 @@ def test_each_test_of_a_class_reports_a_wrong_option(tmp_path):
     output = run_pytest(tmp_path, "--tb=short")
     assert re.search(r"(?m)^2 errors in", output), output
     assert len(re.findall("E +ValueError: unrecognized arguments: --buckets", output)) == 2
+
+
+PATCHING_MODULE = """
+import os, unittest, pytest
+from unittest import mock
+from zs3_tools.testing import current_server, use_zs3
+
+PATCH = mock.patch.dict(os.environ, AWS_ACCESS_KEY_ID="patched", AWS_REGION="eu-west-1")
+
+def set_up():
+    PATCH.start()
+
+def tear_down():
+    assert os.environ["AWS_ENDPOINT_URL_S3"] == current_server().url
+    PATCH.stop()
+
+def change_variables():
+    os.environ.update(AWS_SECRET_ACCESS_KEY="changed", AWS_DEFAULT_REGION="sa-east-1")
+"""
+MODULE_SETUP = """
+setUpModule, tearDownModule = set_up, tear_down
+"""
+EARLIER_FIXTURE = """
+@pytest.fixture(scope="module")
+def patched():
+    set_up()
+    yield
+    tear_down()
+
+def test_without_zs3(patched):
+    pass
+"""
+LAST_CLASS = """
+@use_zs3
+class TestLast(unittest.TestCase):
+    def test_last(self):
+        change_variables()
+"""
+LAST_FUNCTION = """
+def test_last(zs3_server):
+    change_variables()
+"""
+LATER_MODULE = """
+import os
+
+def variables():
+    return {name: value for name, value in os.environ.items() if name.startswith("AWS_")}
+
+ORIGINAL = variables()
+
+def test_variables():
+    assert variables() == ORIGINAL
+"""
+
+
+@pytest.mark.heavy_after_first
+@pytest.mark.parametrize(
+    ("tests", "count"),
+    [
+        pytest.param(MODULE_SETUP + LAST_CLASS, 2, id="setUpModule-class"),
+        pytest.param(EARLIER_FIXTURE + LAST_CLASS, 3, id="fixture-class"),
+        pytest.param(EARLIER_FIXTURE + LAST_FUNCTION, 3, id="fixture-function"),
+    ],
+)
+def test_variables_that_a_module_patches_without_zs3_end_with_it(
+    tmp_path: Path, tests: str, count: int
+) -> None:
+    assert_passes(tmp_path, count, test_a=PATCHING_MODULE + tests, test_b=LATER_MODULE)
