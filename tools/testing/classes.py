@@ -3,7 +3,8 @@
 A runner enters a class through the methods in ENTRANCES. Whichever mixin or decorator supplies such
 a method, it must run inside zs3's wrapper. So each subclass gets its own wrappers, which come first
 in its method resolution order. The outermost wrapper sets up the server, and the others only set
-zs3's variables again, because a mixin or a fixture may have changed them in between.
+zs3's variables again, because a mixin or a fixture may have changed them in between. If an
+override repeats the test, the next wrapper resets the server for each repetition.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ from .server import S3Server
 from .shared import SHARED
 
 Context = contextlib.AbstractContextManager[None]
-# A class that a wrapper or the pytest plugin has entered -> the context of its inner wrappers.
-ENTERED: dict[type, Callable[[], Context]] = {}
+# A class that a wrapper or the pytest plugin has entered -> the state of its inner wrappers.
+ENTERED: dict[type, Visit] = {}
 # A class whose setUpClass has begun -> what to close after its cleanups.
 LIVING_CLASSES: dict[type, contextlib.ExitStack] = {}
 
@@ -84,12 +85,37 @@ ENTRANCES: dict[str, Callable[[type], Context]] = {
 }
 
 
+class Visit:
+    """What the inner wrappers of a class do while its outermost wrapper runs."""
+
+    def __init__(self, options: Mapping[str, Any]) -> None:
+        self._options = options
+        self._is_joining = SHARED.would_join(options)
+        self._needs_reset = False
+
+    def entering(self, name: str) -> Context:
+        if self._is_joining:
+            return SHARED.joining()
+        return SHARED.pointing() if name in CLASS_ENTRANCES else self._running_test()
+
+    @contextlib.contextmanager
+    def _running_test(self) -> Iterator[None]:
+        """Keep what fixtures and mixins have stored, unless a test has run since the last reset."""
+        needs_reset = self._needs_reset
+        self._needs_reset = False
+        with SHARED.using(self._options) if needs_reset else SHARED.pointing(keep_changes=False):
+            try:
+                yield
+            finally:
+                self._needs_reset = True
+
+
 @contextlib.contextmanager
 def entering_first(case: type, name: str) -> Iterator[None]:
     """Do what an entrance needs within a `with` block, and note that for the inner wrappers."""
-    is_joining = SHARED.would_join(options_of(case) or {})
+    visit = Visit(options_of(case) or {})
     with ENTRANCES[name](case):
-        ENTERED[case] = SHARED.joining if is_joining else SHARED.pointing
+        ENTERED[case] = visit
         try:
             yield
         finally:
@@ -99,7 +125,7 @@ def entering_first(case: type, name: str) -> Iterator[None]:
 def entering(case: type, name: str) -> Context:
     """Return the context in which a wrapper calls its method."""
     if case in ENTERED:
-        return ENTERED[case]()
+        return ENTERED[case].entering(name)
     if ENTERED and name in CLASS_ENTRANCES:  # another class is calling, as in Base.setUpClass()
         return SHARED.joining()
     return entering_first(case, name)

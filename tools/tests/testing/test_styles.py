@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import functools
 import os
 import sys
 import unittest
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -167,6 +169,30 @@ def test_a_test_uses_zs3_when_it_is_called_or_debugged():
 
     run(Case)
     Case("test_endpoint").debug()
+
+
+@pytest.mark.parametrize("name", ["run", "__call__"])
+@pytest.mark.parametrize("options", [{}, {"bucket": "photos"}])
+def test_each_repetition_of_a_test_starts_afresh(name: str, options: dict[str, str]) -> None:
+    @use_zs3(**options)
+    class Base(Samples, unittest.TestCase):
+        def test_samples(self) -> None:
+            seen.append((buckets(), os.environ["AWS_REGION"]))
+            create("leftover")
+            os.environ["AWS_REGION"] = "changed"
+
+    class Prepared(Base):
+        def run(self, result: Any = None) -> Any:
+            create("prepared")
+            return super().run(result)
+
+    def repeat(test: Prepared, result: unittest.TestResult) -> None:
+        for each in (test, test, copy.copy(test)):  # testscenarios runs copies
+            getattr(Prepared, name)(each, result)
+
+    seen: list[tuple[list[str], str]] = []
+    run(type("Repeated", (Prepared,), {name: repeat}))
+    assert seen == [([*options.values(), "prepared", "samples"], seen[0][1])] * 3
 
 
 # --- Generators and coroutines ---
