@@ -1,8 +1,8 @@
 """Generates small test suites in many styles. suite_laws.py runs and judges them.
 
 A suite sends requests only from code that the reference says is covered. It also stays within the
-reference's limits: fixtures write different objects, and a wider fixture that sets a region is
-used by every test that it outlives.
+reference's limits: fixtures write different objects, a wider fixture that sets a region is used by
+every test that it outlives, and getfixturevalue() sets up no wider fixture with its own options.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ class Fixture:
     suits_unittest: bool  # neither it nor its dependencies are async or have parameters
     is_decorated: bool  # and so are its dependencies
     is_flaky: bool  # or one of its dependencies is
+    resets_once: bool  # it, or one of its dependencies, is a wider fixture with its own options
 
 
 @dataclass
@@ -99,8 +100,12 @@ class Generator:
         is_plain = all(each.suits_unittest for each in needed) and not (is_async or has_parameters)
         failure = self.failure()
         is_flaky = failure == "once" or any(each.is_flaky for each in needed)
+        resets_once = EVENTS in decorator and scope != "function"
+        resets_once |= any(each.resets_once for each in needed)
         if not is_autouse:
-            self.fixtures.append(Fixture(name, scope, is_plain, is_decorated, is_flaky))
+            self.fixtures.append(
+                Fixture(name, scope, is_plain, is_decorated, is_flaky, resets_once)
+            )
         options = f"scope={scope!r}, autouse={is_autouse}"
         options += ", params='ab'" if has_parameters else ""
         options += ", loop_scope='session'" if is_async else ""
@@ -118,13 +123,15 @@ class Generator:
         usable = [each for each in self.fixtures if each.is_decorated or not self.needs_decorator]
         used = [each.name for each in self.some(usable, 0.3)]
         # getfixturevalue() takes no parameters, and pytest-rerunfailures doesn't repeat its setups.
-        late = [each.name for each in usable if each.suits_unittest and not each.is_flaky]
+        late = [each for each in usable if each.suits_unittest and not each.is_flaky]
         is_async = self.maybe(0.3)
         marker = "@pytest.mark.asyncio(loop_scope='session')\n" * is_async
         arguments = ", ".join(["self"] * is_method + ["request", *used])
+        decorator = self.decorator()
+        requested = [each.name for each in self.some(late, 0.15) if not each.resets_once]
         return block(
-            f"{marker}{self.decorator()}{'async ' * is_async}def {name}({arguments}):",
-            *(f"request.getfixturevalue({fixture!r})" for fixture in self.some(late, 0.15)[:1]),
+            f"{marker}{decorator}{'async ' * is_async}def {name}({arguments}):",
+            *(f"request.getfixturevalue({fixture!r})" for fixture in requested[:1]),
             f"check(request.node.name, request.node.nodeid, {self.failure()!r})",
         )
 
