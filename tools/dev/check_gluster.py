@@ -42,12 +42,12 @@ def missing_requirement() -> str:
 
 
 def run_inside(name: str, directory: Path) -> int:
-    """Run a check. If it fails, show the servers' last messages, without successful requests."""
+    """Run a check. If it fails, show the servers' last messages, without the requests."""
     try:
         RUNS[name](Volume(directory))
     except CheckError as error:
         for log in sorted(directory.glob("*.log")):
-            lines = [line for line in log.read_text().splitlines() if " 200 " not in line]
+            lines = [line for line in log.read_text().splitlines() if "HTTP/1." not in line]
             print(f"--- {log.name}", *lines[-SHOWN_LINES:], sep="\n")
         print(f"Failed: {error}")
         return 1

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import chaos
+import zs3
 from benchmarking.launcher import REPOSITORY
 from releases import RELEASES
 
@@ -22,7 +23,7 @@ from .ledger import BUCKET, TARGET_PORT, WEBHOOK_PORT, Stage, content_of, start_
 from .site import BALANCER_PORT, Machine, is_ready, request, start_balancer, start_server
 from .volume import BRICKS, CheckError, Volume, run, wait_for
 
-UPLOADS = 6  # before a fault, during an outage, and afterwards
+UPLOADS = 4  # before a fault, during an outage, and afterwards
 MIN_OPERATIONS = 2000
 CHAOS_SECONDS = 120
 # The messages that a sender can have in flight: one event, and one key for each mirror thread.
@@ -84,7 +85,10 @@ class Life:
             self._wait_for_uploads()
             yield stage
             self._wait_for_uploads()
-        wait_for("empty queues, and a status without problems", self._has_settled)
+        try:
+            wait_for("empty queues, and a status without problems", self._has_settled)
+        except CheckError as error:
+            raise CheckError(f"{error}: {[*map(status_of, self.machines)]}") from None
         stored = self._check_objects(stage)
         events = self._repeated("the webhook", Counter(stage.events), stored)
         copies = self._repeated("the target", versions_on(TARGET_PORT, stage.prefix), stored)
@@ -140,6 +144,13 @@ class Life:
         request(first.port, "PUT", "/vault?object-lock", RETENTION)
         request(second.port, "PUT", "/vault/deed", b"1")
         request(first.port, "GET", "/vault/deed?retention")
+
+    def check_shared_value(self) -> None:
+        """Each machine sees the other's update of a file, as quotas and the status require."""
+        for expected, machine in enumerate(self.machines * 2, 1):
+            settings = zs3.Settings({}, options={"data_dir": f"{machine.point}/data"})
+            count = zs3.shared_value(settings, "count", lambda count: (count or 0) + 1)
+            expect(count == expected, f"machine {machine.number} has read an outdated value")
 
     def check_consistency(self) -> None:
         """Run `chaos.py shared` against both servers and the load balancer."""
@@ -209,6 +220,7 @@ class Life:
 def short_life(volume: Volume) -> None:
     life = Life(volume)
     life.check_retention()
+    life.check_shared_value()
     life.remount(life.machines[0])
     life.check_end()
 

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from zs3 import Settings, flocked, sync, warn_once
+from zs3 import Settings, drop_cached_content, flocked, sync, warn_once
 
 from .changes import Place
 
@@ -136,6 +136,7 @@ class Receipts:
         """`is_shared` says that other processes than the sender change receipts too."""
         self._is_shared = is_shared
         self._directory = directory
+        self._root = directory.removesuffix("/.mirror/receipts")  # the data directory
         self._target = target
         self._locks = [threading.Lock() for _ in range(RECEIPT_FILES)]  # each guards one file
 
@@ -144,11 +145,11 @@ class Receipts:
         number = int.from_bytes(name[:2], "big") % RECEIPT_FILES
         return name, f"{self._directory}/{number:03x}", self._locks[number]
 
-    @staticmethod
-    def _read(path: str) -> bytes:
+    def _read(self, path: str) -> bytes:
         """Return the whole records in a file."""
         try:
             with open(path, "rb", buffering=0) as file:
+                drop_cached_content(self._root, file.fileno())
                 records = file.readall()
         except FileNotFoundError:
             return b""

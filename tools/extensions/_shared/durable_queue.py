@@ -26,6 +26,7 @@ from zs3 import (
     check_data_directory,
     check_writable,
     discard,
+    drop_cached_content,
     fcntl,
     flocked,
     is_on_network,
@@ -91,6 +92,7 @@ class SharedState:
 
     def _parse(self, file: int) -> State:
         """Return the state in a file. It is only a report, so a damaged state begins again."""
+        drop_cached_content(self.settings.options["data_dir"], file)
         line = os.pread(file, os.fstat(file).st_size, 0).partition(b"\n")[0]
         with contextlib.suppress(ValueError):  # reported below
             if isinstance(state := json.loads(line or b"{}"), dict):

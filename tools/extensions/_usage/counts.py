@@ -25,6 +25,7 @@ from zs3 import (
     Store,
     check_ready,
     check_writable,
+    drop_cached_content,
     fcntl,
     flocked,
     is_bucket_name,
@@ -105,8 +106,10 @@ def update_count(service: Service, bucket: str, change: Callable[[Count], Count]
 
 def read_count(service: Service, bucket: str) -> Count:
     """Return a bucket's stored Count. This works on a full or read-only disk."""
+    root = service.settings.options["data_dir"]
     try:
-        with open(f"{service.settings.options['data_dir']}/.{count_name(bucket)}", "rb") as file:
+        with open(f"{root}/.{count_name(bucket)}", "rb") as file:
+            drop_cached_content(root, file.fileno())
             text = file.readline()
         with contextlib.suppress(ValueError):  # the file is being written, so wait for its lock
             return parse_count(json.loads(text))

@@ -2,8 +2,11 @@
 
 tools/dev/check_gluster.py checks the same on a real GlusterFS."""
 
+import contextlib
 import errno
+import os
 import shutil
+import subprocess
 import sys
 import threading
 import time
@@ -15,7 +18,9 @@ from support.mirrors import ENABLED, Pair, error, history, report_of, setup_code
 from support.mounts import private_mounts
 from support.network_disk import on_network_disk
 from support.servers import CHANGED, wait_until
+from support.unmounts import with_own_mounts
 from support.webhooks import webhook
+from tools.extensions._mirror.records import Receipt, Receipts
 from tools.extensions._shared.durable_queue import DurableQueue
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc")
@@ -269,6 +274,34 @@ def test_a_server_that_returns_keeps_the_state_that_another_server_has_stored(tm
     assert other.read() == {"last_error": "no mount", "lost": 3}
 
 
+@pytest.mark.skipif(not shutil.which("bindfs"), reason="needs bindfs")
+def test_servers_see_each_others_updates_although_their_mounts_cache_content(tmp_path):
+    points = [tmp_path / "first", tmp_path / "second"]
+    (tmp_path / "share/.mirror").mkdir(parents=True)
+
+    def increment(point):
+        settings = settings_for(point)
+        value = zs3.shared_value(settings, "count", lambda count: (count or 0) + 1)
+        state = DurableQueue(settings, "own").state
+        state.update(lambda old: {"lost": old.get("lost", 0) + 1})
+        receipts = Receipts(f"{point}/.mirror/receipts", "target")
+        receipts.update(("b", "k"), lambda old: Receipt(b"", b"", old.changed + 1 if old else 1, 0))
+        for path in point.rglob("*"):
+            os.utime(path, (0, 0))  # unlike GlusterFS, bindfs may notice a new date
+        return {value, state.read()["lost"], receipts.get(("b", "k")).changed}
+
+    def check():
+        with contextlib.ExitStack() as stack:
+            for point in points:
+                point.mkdir()
+                options = "kernel_cache,attr_timeout=0,entry_timeout=0"
+                subprocess.run(["bindfs", "-o", options, tmp_path / "share", point], check=True)
+                stack.callback(subprocess.run, ["umount", "--lazy", point], check=True)
+            assert [increment(point) for point in points * 2] == [{1}, {2}, {3}, {4}]
+
+    with_own_mounts(check)
+
+
 # --- Remounts ---
 
 
@@ -297,6 +330,7 @@ def test_a_server_resumes_after_each_remount_but_not_on_a_copy(pair):
         mounts.run("bindfs", "-o", "attr_timeout=0,entry_timeout=0", source, point)
 
     mount(share)
+    pair.callback(mounts.run, "umount", "--lazy", point)  # this ends bindfs
     _, s3 = pair.serve("point/data", "--bucket=photos", "--workers=1", prelude=mounts.prelude())
     s3.put("cat").ok()
     shutil.copytree(share, copy, ignore=shutil.ignore_patterns("temp-*"))
@@ -307,7 +341,6 @@ def test_a_server_resumes_after_each_remount_but_not_on_a_copy(pair):
             leftover.unlink()  # as another server does
         mount(source)
         assert s3.head("cat").status == status
-    mounts.run("umount", "--lazy", point)
 
 
 # --- Being idle ---
