@@ -196,3 +196,27 @@ def test_variables_that_a_module_patches_without_zs3_end_with_it(
     tmp_path: Path, tests: str, count: int
 ) -> None:
     assert_passes(tmp_path, count, test_a=PATCHING_MODULE + tests, test_b=LATER_MODULE)
+
+
+CLASS_WITH_DECORATED_FIXTURE = """
+import os, unittest, pytest
+from zs3_tools.testing import use_zs3
+
+@pytest.fixture(autouse=True)
+@use_zs3(bucket="photos")
+def photos():
+    yield
+
+@use_zs3
+class TestRegion(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        os.environ["AWS_REGION"] = "eu-west-1"
+
+    def test_region(self):
+        assert os.environ["AWS_REGION"] == "eu-west-1"
+"""
+
+
+def test_the_region_of_a_class_with_a_decorated_fixture_ends_with_the_class(tmp_path: Path) -> None:
+    assert_passes(tmp_path, 2, test_a=CLASS_WITH_DECORATED_FIXTURE, test_b=LATER_MODULE)
