@@ -220,3 +220,41 @@ class TestRegion(unittest.TestCase):
 
 def test_the_region_of_a_class_with_a_decorated_fixture_ends_with_the_class(tmp_path: Path) -> None:
     assert_passes(tmp_path, 2, test_a=CLASS_WITH_DECORATED_FIXTURE, test_b=LATER_MODULE)
+
+
+RESTORING_FIXTURES = """
+import os, pytest
+from unittest import mock
+from zs3_tools.testing import use_zs3
+
+@pytest.fixture
+def bucket():
+    yield
+    assert "127.0.0.1" in os.environ["AWS_ENDPOINT_URL_S3"]
+
+@pytest.fixture
+def environment():
+    with mock.patch.dict(os.environ, STAGE="test"):
+        yield
+
+@use_zs3
+def test_with_a_later_teardown(bucket, environment):
+    pass
+
+@pytest.fixture(scope="module")
+def stage(request):
+    with mock.patch.dict(os.environ, STAGE=request.param):
+        yield
+
+@pytest.mark.parametrize("stage", ["first"], indirect=True)
+def test_without_zs3(stage):
+    pass
+
+@pytest.mark.parametrize("stage", ["second"], indirect=True)
+def test_after_the_next_parameter(stage, zs3_server):
+    assert os.environ["AWS_ENDPOINT_URL_S3"] == zs3_server.url
+"""
+
+
+def test_a_fixture_that_restores_the_environment_leaves_clients_with_zs3(tmp_path: Path) -> None:
+    assert_passes(tmp_path, 3, test_a=RESTORING_FIXTURES)
