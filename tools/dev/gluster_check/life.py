@@ -106,9 +106,11 @@ class Life:
         wait_for("uploads to succeed", lambda: len(acknowledged) >= count)
 
     def _has_settled(self) -> bool:
+        # On GlusterFS, 1.15.0 can read an outdated status from its cache.
+        current = [machine for machine in self.machines if machine.checkout == REPOSITORY]
         return all(
             status["mirror"]["caught_up"] and not (status["events"]["queued"] or status["problems"])
-            for status in map(status_of, self.machines)
+            for status in map(status_of, current)
         )
 
     def _check_objects(self, stage: Stage) -> set[str]:

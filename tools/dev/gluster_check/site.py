@@ -77,6 +77,7 @@ class Machine:
         self.start()
 
     def start(self, checkout: Path = REPOSITORY) -> None:
+        self.checkout = checkout
         uptime = self.number * 1_000_000
         own = ["unshare", "--uts", "--time", f"--boottime={uptime}", f"--monotonic={uptime}"]
         named = ["--fork", "sh", "-c", f'hostname machine{self.number} && exec "$@"', "sh"]
