@@ -24,6 +24,10 @@ ACCEPTED = bytes(8)  # in a receipt, in place of a local object that the owner d
 # entry says so. See evicting.py.
 REPLACED = -1.0
 DELETED = -2.0
+# Each power failure can leave the receipts of some uploads without a response, until a resync is
+# complete. So these receipts share one further file, in which new receipts displace others.
+UNCONFIRMED = "?unconfirmed"  # no bucket has this in its name
+MAX_UNCONFIRMED = 1000
 
 
 def target_name(settings: Settings) -> str:
@@ -123,7 +127,7 @@ def find_receipt(records: bytes, name: bytes) -> tuple[int, Receipt | None]:
 def unconfirmed_place(place: Place) -> Place:
     """Return the place of the receipt that a key's upload has until its response arrives."""
     bucket, key = place
-    return f"{bucket}?unconfirmed", key  # no bucket has this name
+    return bucket + UNCONFIRMED, key
 
 
 class Receipts:
@@ -138,11 +142,13 @@ class Receipts:
         self._directory = directory
         self._root = directory.removesuffix("/.mirror/receipts")  # the data directory
         self._target = target
-        self._locks = [threading.Lock() for _ in range(RECEIPT_FILES)]  # each guards one file
+        self._locks = [threading.Lock() for _ in range(RECEIPT_FILES + 1)]  # each guards one file
 
     def _locate(self, place: Place) -> tuple[bytes, str, threading.Lock]:
         name = digest("/".join((self._target, *place)), 15)
         number = int.from_bytes(name[:2], "big") % RECEIPT_FILES
+        if place[0].endswith(UNCONFIRMED):
+            number = RECEIPT_FILES
         return name, f"{self._directory}/{number:03x}", self._locks[number]
 
     def _read(self, path: str) -> bytes:
@@ -184,6 +190,8 @@ class Receipts:
                 new = change(old)
                 if new == old:
                     return
+                if place[0].endswith(UNCONFIRMED) and start >= MAX_UNCONFIRMED * RECEIPT.size:
+                    start = int.from_bytes(name, "big") % MAX_UNCONFIRMED * RECEIPT.size
                 if new:
                     self._write(path, records, start, RECEIPT.pack(name, *new))
                 else:

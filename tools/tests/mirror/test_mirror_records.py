@@ -10,7 +10,7 @@ import zs3
 from tools._shared import reserved_keys
 from tools._shared.origins import ORIGIN, origin_of, stored_origin
 from tools.extensions._mirror.changes import ANY_OBJECT, DELETION, RESYNC, Change, parse_entry
-from tools.extensions._mirror.records import Pairing, Receipt, Receipts, digest
+from tools.extensions._mirror.records import Pairing, Receipt, Receipts, digest, unconfirmed_place
 
 
 @pytest.mark.parametrize("is_confirmed", [True, False])
@@ -96,3 +96,14 @@ def test_a_receipt_belongs_to_one_target_bucket_and_key(tmp_path):
     assert receipts.get(("photos", "k")) == receipt
     assert not receipts.get(("other", "k")) and not receipts.get(("photos", "other"))
     assert not Receipts(str(tmp_path), "other").get(("photos", "k"))
+
+
+def test_the_receipts_of_uploads_without_a_response_take_a_limited_space(tmp_path):
+    receipts = Receipts(str(tmp_path), "target")
+    receipt = Receipt(bytes(8), bytes(8), 0.0, False)
+    places = [unconfirmed_place(("clips", str(number))) for number in range(1010)]
+    for place in places:
+        receipts.set(place, receipt)
+        assert receipts.get(place) == receipt
+    assert sum(receipts.get(place) == receipt for place in places) == 1000
+    assert [path.stat().st_size for path in tmp_path.iterdir()] == [40_000]
