@@ -198,6 +198,30 @@ def test_variables_that_a_module_patches_without_zs3_end_with_it(
     assert_passes(tmp_path, count, test_a=PATCHING_MODULE + tests, test_b=LATER_MODULE)
 
 
+CLASS_THAT_STOPS_ALL_PATCHES = """
+import os, unittest
+from unittest import mock
+from zs3_tools.testing import use_zs3
+
+def setUpModule():
+    mock.patch.dict(os.environ, AWS_ACCESS_KEY_ID="module", AWS_REGION="eu-west-1").start()
+
+@use_zs3
+class TestRegion(unittest.TestCase):
+    @classmethod
+    def tearDownClass(cls):
+        assert os.environ["AWS_ENDPOINT_URL_S3"] == cls.zs3_server.url
+        mock.patch.stopall()
+
+    def test_region(self):
+        assert os.environ["AWS_REGION"] == "eu-west-1"
+"""
+
+
+def test_variables_that_tearDownClass_restores_do_not_come_back(tmp_path: Path) -> None:
+    assert_passes(tmp_path, 2, test_a=CLASS_THAT_STOPS_ALL_PATCHES, test_b=LATER_MODULE)
+
+
 CLASS_WITH_DECORATED_FIXTURE = """
 import os, unittest, pytest
 from zs3_tools.testing import use_zs3
