@@ -267,7 +267,8 @@ class Resyncs:
             LOG.warning("mirror: resync incomplete: %d keys could not be sent", comparison.rejected)
             return
         self._drop_spent_receipts()
-        if comparison.total("sent") or not self.routine.last_finished:
+        was_clock_ahead = self.routine.last_finished > time.time()
+        if comparison.total("sent") or not self.routine.last_finished or was_clock_ahead:
             state.set(last_resync=time.time())
         self.routine.last_finished = time.time()
         LOG.info(
