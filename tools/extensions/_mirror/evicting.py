@@ -111,7 +111,7 @@ def evict(
 
 def count_unsent(queues: Queues, count: int) -> None:
     """Add to the number of objects that were evicted unsent."""
-    queues.state.update(lambda state: {"evicted_unsent": state.get("evicted_unsent", 0) + count})
+    queues.state.add("evicted_unsent", count)
     with contextlib.suppress(OSError):  # the state waits in memory, and the eviction may make room
         queues.waiting.flush(queues.state.path)
 

@@ -30,7 +30,7 @@ class Queues:
         self.rejected = DurableQueue(settings, "mirror/refused")
         self.state = self.waiting.state
         is_shared = bool(settings.options.get("evict"))  # see evicting.py
-        self.receipts = Receipts(f"{self.directory}/receipts", target_name(settings), is_shared)
+        self.receipts = Receipts(settings.options["data_dir"], target_name(settings), is_shared)
 
     def is_shorter_than(self, limit: int) -> bool:
         """Return whether fewer than `limit` entries are on disk right now."""

@@ -136,11 +136,11 @@ class Receipts:
     A receipt that is lost or damaged matches no object, which only makes the mirror more careful.
     So the sender flushes nothing, and a full or read-only disk is no error."""
 
-    def __init__(self, directory: str, target: str, is_shared: bool = False) -> None:
+    def __init__(self, root: str, target: str, is_shared: bool = False) -> None:
         """`is_shared` says that other processes than the sender change receipts too."""
         self._is_shared = is_shared
-        self._directory = directory
-        self._root = directory.removesuffix("/.mirror/receipts")  # the data directory
+        self._root = root  # the data directory
+        self._directory = f"{root}/.mirror/receipts"
         self._target = target
         self._locks = [threading.Lock() for _ in range(RECEIPT_FILES + 1)]  # each guards one file
 

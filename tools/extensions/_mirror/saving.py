@@ -49,7 +49,7 @@ class Saver:
         self._saved.append((place, remote.etag))
         LOG.warning("mirror: the target's copy of %r is saved in %r", shown(place), path)
         fields = {"unknown_object": path} if is_unknown and not self._sides.overwrites else {}
-        self._sides.queues.state.update(lambda state: {"saved": state.get("saved", 0) + 1} | fields)
+        self._sides.queues.state.add("saved", 1, **fields)
 
     def save_original(self, place: Place) -> None:
         """Save the target's object for a renamed key, unless either side still keeps it."""

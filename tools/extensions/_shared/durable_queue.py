@@ -88,7 +88,8 @@ class SharedState:
         self.settings = settings
         self.path = path
         self._unsaved: State = {}
-        self._lock = threading.Lock()  # guards _unsaved
+        self._unadded: dict[str, int] = {}  # a counter -> what to add to its stored value
+        self._lock = threading.Lock()  # guards both
 
     def _parse(self, file: int) -> State:
         """Return the state in a file. It is only a report, so a damaged state begins again."""
@@ -99,38 +100,55 @@ class SharedState:
                 return state
         return {"last_error": f"{self.path} was damaged", "last_error_time": unix_time()}
 
+    def _with_unsaved(self, stored: State) -> State:
+        sums = {name: stored.get(name, 0) + count for name, count in self._unadded.items()}
+        return stored | self._unsaved | sums
+
     def read(self) -> State:
         """Return the state, which is empty at first."""
-        unsaved = self._unsaved
         try:
             with open(self.path, "rb", buffering=0, opener=os.open) as file:
                 with contextlib.suppress(OSError):  # a disk without locks has only one worker
                     lock_file(file.fileno(), fcntl.LOCK_SH)
-                return self._parse(file.fileno()) | unsaved
+                return self._with_unsaved(self._parse(file.fileno()))
         except OSError:
-            return dict(unsaved)
+            return self._with_unsaved({})
+
+    def _save(self, change: Callable[[State], State]) -> None:
+        """Write a change, and the changes that wait in memory. Raises OSError."""
+        check_writable(self.settings)
+        os.makedirs(os.path.dirname(self.path), exist_ok=True)
+        with flocked(self.path) as file:
+            stored = self._parse(file.fileno())
+            state = self._with_unsaved(stored)
+            state = state | change(state)
+            if state != stored:
+                file.seek(0)
+                line = f"{json_text(state)}\n".encode().ljust(STATE_BYTES)
+                write_all(file.fileno(), memoryview(line))
+        self._unsaved = {}
+        self._unadded = {}
 
     def update(self, change: Callable[[State], State]) -> None:
         """Merge the result of change(state) into the state, atomically."""
         with self._lock:
             try:
-                check_writable(self.settings)
-                os.makedirs(os.path.dirname(self.path), exist_ok=True)
-                with flocked(self.path) as file:
-                    stored = self._parse(file.fileno())
-                    state = stored | self._unsaved
-                    state = state | change(state)
-                    if state != stored:
-                        file.seek(0)
-                        line = f"{json_text(state)}\n".encode().ljust(STATE_BYTES)
-                        write_all(file.fileno(), memoryview(line))
-                self._unsaved = {}
+                self._save(change)
             except OSError:
                 self._unsaved = self._unsaved | change(self.read())
 
+    def add(self, counter: str, count: int, **fields: Any) -> None:
+        """Add to a counter, and set other fields along with it."""
+        with self._lock:
+            try:
+                self._save(lambda state: {counter: state.get(counter, 0) + count} | fields)
+            except OSError:  # keep no sum: the file may be unreadable, and other workers count too
+                self._unadded = self._unadded | {counter: self._unadded.get(counter, 0) + count}
+                self._unsaved = self._unsaved | fields
+
     def save_unsaved(self) -> None:
         """Write the updates that are only in memory, if the disk now allows it."""
-        if self._unsaved:
+        if self._unsaved or self._unadded:
             self.set()
 
     def set(self, **fields: Any) -> None:
@@ -234,7 +252,7 @@ class DurableQueue(Outbox):
         if REHEARSED.get() is not None:
             return
         super().count_loss(reason)
-        self.state.update(lambda state: {"lost": state.get("lost", 0) + 1})
+        self.state.add("lost", 1)
         self.state.set_error(f"lost a message: {reason}", last_loss_time=unix_time())
 
     def is_full(self, limit: int) -> bool:

@@ -91,6 +91,7 @@ def test_an_object_counts_as_restored_only_until_it_is_copied_or_edited(etag, da
 
 def test_a_receipt_belongs_to_one_target_bucket_and_key(tmp_path):
     receipt = Receipt(digest("local"), digest("remote"), 200, is_edit=False)
+    (tmp_path / ".mirror").mkdir()
     receipts = Receipts(str(tmp_path), "target")
     receipts.set(("photos", "k"), receipt)
     assert receipts.get(("photos", "k")) == receipt
@@ -99,6 +100,7 @@ def test_a_receipt_belongs_to_one_target_bucket_and_key(tmp_path):
 
 
 def test_the_receipts_of_uploads_without_a_response_take_a_limited_space(tmp_path):
+    (tmp_path / ".mirror").mkdir()
     receipts = Receipts(str(tmp_path), "target")
     receipt = Receipt(bytes(8), bytes(8), 0.0, False)
     places = [unconfirmed_place(("clips", str(number))) for number in range(1010)]
@@ -106,4 +108,4 @@ def test_the_receipts_of_uploads_without_a_response_take_a_limited_space(tmp_pat
         receipts.set(place, receipt)
         assert receipts.get(place) == receipt
     assert sum(receipts.get(place) == receipt for place in places) == 1000
-    assert [path.stat().st_size for path in tmp_path.iterdir()] == [40_000]
+    assert [path.stat().st_size for path in tmp_path.glob(".mirror/receipts/*")] == [40_000]

@@ -68,6 +68,19 @@ def test_the_store_and_background_jobs_change_nothing(running, folder):
         assert not os.listdir(folder)
 
 
+def test_losses_that_workers_count_meanwhile_are_added_to_the_stored_count(running, folder):
+    disk = folder.with_name("unmounted")
+    (disk / ".state").write_text('{"lost": 5}')
+    workers = [SharedState(running.settings, f"{folder}/.state") for _ in range(2)]
+    for state in workers * 2:
+        state.add("lost", 1)
+    disk.replace(folder)
+    assert [state.read() for state in workers] == [{"lost": 7}] * 2
+    for state in workers:
+        state.save_unsaved()
+    assert [state.read() for state in workers] == [{"lost": 9}] * 2
+
+
 def test_leftovers_are_not_swept(running, folder, monkeypatch):
     def stop_after_one_sweep(seconds, sleep=time.sleep):
         if threading.current_thread() is tester:

@@ -283,8 +283,8 @@ def test_servers_see_each_others_updates_although_their_mounts_cache_content(tmp
         settings = settings_for(point)
         value = zs3.shared_value(settings, "count", lambda count: (count or 0) + 1)
         state = DurableQueue(settings, "own").state
-        state.update(lambda old: {"lost": old.get("lost", 0) + 1})
-        receipts = Receipts(f"{point}/.mirror/receipts", "target")
+        state.add("lost", 1)
+        receipts = Receipts(str(point), "target")
         receipts.update(("b", "k"), lambda old: Receipt(b"", b"", old.changed + 1 if old else 1, 0))
         for path in point.rglob("*"):
             os.utime(path, (0, 0))  # unlike GlusterFS, bindfs may notice a new date
