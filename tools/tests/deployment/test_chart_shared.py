@@ -31,6 +31,7 @@ AT_ROOT: Values = {"persistence": {"existingClaim": "shared"}}
 IN_SUB_PATH: Values = {"persistence": {"existingClaim": "shared", "subPath": "apps/zs3"}}
 SHARED = AT_ROOT | {"servers": 2}
 BACKUP = {"backup": {"existingClaim": "vault", "schedule": "@daily"}}
+DEFAULT_CONTAINER = "kubectl.kubernetes.io/default-container"
 RESTART = {"buckets": ["videos"]}
 
 
@@ -208,3 +209,10 @@ def test_an_upgrade_cannot_rename_the_sub_path(kubernetes: Kubernetes) -> None:
     kubernetes.apply(IN_SUB_PATH)
     with pytest.raises(Refused, match="The data is in"):
         kubernetes.render({"persistence": {"existingClaim": "shared", "subPath": "other"}})
+
+
+@pytest.mark.parametrize("own", [{}, {"team": "storage"}, {DEFAULT_CONTAINER: "proxy"}], ids=str)
+def test_kubectl_uses_the_server_unless_an_annotation_names_another_container(own: Values) -> None:
+    spec = render(IMAGE | IN_SUB_PATH | {"podAnnotations": own})["StatefulSet", "s3-zs3"]["spec"]
+    annotations = spec["template"]["metadata"]["annotations"]
+    assert annotations[DEFAULT_CONTAINER] == own.get(DEFAULT_CONTAINER, "zs3")

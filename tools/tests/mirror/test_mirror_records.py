@@ -9,6 +9,7 @@ import pytest
 import zs3
 from tools._shared import reserved_keys
 from tools._shared.origins import ORIGIN, origin_of, stored_origin
+from tools.extensions._mirror import records
 from tools.extensions._mirror.changes import ANY_OBJECT, DELETION, RESYNC, Change, parse_entry
 from tools.extensions._mirror.records import Pairing, Receipt, Receipts, digest, unconfirmed_place
 
@@ -109,3 +110,25 @@ def test_the_receipts_of_uploads_without_a_response_take_a_limited_space(tmp_pat
         assert receipts.get(place) == receipt
     assert sum(receipts.get(place) == receipt for place in places) == 1000
     assert [path.stat().st_size for path in tmp_path.glob(".mirror/receipts/*")] == [40_000]
+
+
+def test_confirmed_receipts_do_not_displace_each_other(tmp_path, monkeypatch):
+    monkeypatch.setattr(records, "RECEIPT_FILES", 1)  # as full as with a million keys
+    (tmp_path / ".mirror").mkdir()
+    receipts = Receipts(str(tmp_path), "target")
+    receipt = Receipt(bytes(8), bytes(8), 0.0, False)
+    places = [("clips", str(number)) for number in range(records.MAX_UNCONFIRMED + 1)]
+    for place in places:
+        receipts.set(place, receipt)
+    assert all(map(receipts.get, places))
+
+
+def test_a_deleted_key_keeps_its_unconfirmed_receipt_only_while_it_is_being_sent(tmp_path):
+    (tmp_path / ".mirror").mkdir()
+    receipts = Receipts(str(tmp_path), "target")
+    receipt = Receipt(bytes(8), bytes(8), records.DELETED, False)
+    places = [unconfirmed_place(("clips", key)) for key in ("busy", "idle")]
+    for place in places:
+        receipts.set(place, receipt)
+    receipts.drop_deleted(lambda: True, [("clips", "busy")])
+    assert [receipts.get(place) for place in places] == [receipt, None]

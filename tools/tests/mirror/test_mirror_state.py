@@ -349,3 +349,13 @@ def test_a_bucket_whose_disk_is_missing_stops_no_other_bucket(pair: Pair) -> Non
     wait_until(lambda: pair.there.head("k").status == 200)
     pair.here.delete("k").ok()
     wait_until(lambda: pair.there.head("k").status == 404)
+
+
+def test_the_date_of_the_last_resync_follows_a_clock_that_is_set_back(pair: Pair) -> None:
+    is_ahead = pair.folder / "clock-is-ahead"
+    is_ahead.touch()
+    clock = f"lambda now=time.time: now() + 600 * os.path.exists({str(is_ahead)!r})"
+    pair.start_first(code=f"import os, time; time.time = {clock}", RESYNC_SECONDS=0.0)
+    wait_until(lambda: (pair.report()["last_resync"] or 0) > time.time())
+    is_ahead.unlink()
+    wait_until(lambda: pair.report()["last_resync"] <= time.time())

@@ -81,6 +81,14 @@ def test_losses_that_workers_count_meanwhile_are_added_to_the_stored_count(runni
     assert [state.read() for state in workers] == [{"lost": 9}] * 2
 
 
+def test_a_field_that_is_set_along_with_a_count_is_stored_later(running, folder):
+    state = SharedState(running.settings, f"{folder}/.state")
+    state.add("saved", 1, unknown_object="cat")
+    folder.with_name("unmounted").replace(folder)
+    state.save_unsaved()
+    assert state.read() == {"saved": 1, "unknown_object": "cat"}
+
+
 def test_leftovers_are_not_swept(running, folder, monkeypatch):
     def stop_after_one_sweep(seconds, sleep=time.sleep):
         if threading.current_thread() is tester:

@@ -20,7 +20,7 @@ from support.network_disk import on_network_disk
 from support.servers import CHANGED, wait_until
 from support.unmounts import with_own_mounts
 from support.webhooks import webhook
-from tools.extensions._mirror.records import Receipt, Receipts
+from tools.extensions._mirror.records import Pairing, Receipt, Receipts
 from tools.extensions._shared.durable_queue import DurableQueue
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc")
@@ -202,6 +202,8 @@ def test_a_former_senders_late_upload_does_not_stay_on_the_target(pair):
     may_arrive.set()
     assert has_arrived.wait(30)
     wait_until(lambda: pair.there.get("cat").body == b"new")
+    second.catch_up()
+    assert not report_of(second.server)["saved"]
 
 
 def test_a_remount_with_new_inode_numbers_is_not_taken_for_a_restored_backup(pair):
@@ -215,6 +217,7 @@ def test_a_remount_with_new_inode_numbers_is_not_taken_for_a_restored_backup(pai
     shutil.copy2(pairing, pair.folder / "renumbered").replace(pairing)
     machine.broken.unlink()
     wait_until(lambda: pair.there.get("cat").body == b"edited")
+    assert Pairing.load(str(pairing), "another target")[0].is_backup is False  # as after a restart
 
 
 def test_a_server_on_smb_keeps_sending_although_it_cannot_take_its_lock_twice(pair):
