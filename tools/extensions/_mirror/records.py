@@ -55,11 +55,8 @@ class Pairing(NamedTuple):
     is_backup: bool = False  # if so, the changes that were queued before `since` may be stale, too
 
     @classmethod
-    def load(cls, path: str, target: str, is_resumed: bool = False) -> tuple[Pairing, Found]:
-        """Return the record for a target, or else a record that begins now.
-
-        `is_resumed` says that the running server has mirrored this directory before. New inode
-        numbers then come from a remount, not from a copy."""
+    def load(cls, path: str, target: str) -> tuple[Pairing, Found]:
+        """Return the record for a target, or else a record that begins now."""
         try:
             with open(path, "rb") as file:
                 fields = json.load(file)
@@ -74,8 +71,6 @@ class Pairing(NamedTuple):
             return cls(target, time.time(), is_backup=True), Found.DAMAGED
         if is_original and stored.target == target:
             return stored, Found.VALID if "directory" in fields else Found.ABSENT
-        if is_resumed and stored.target == target:
-            return stored, Found.ABSENT
         return cls(target, time.time(), is_backup=not is_original), Found.ABSENT
 
     def save(self, path: str) -> None:

@@ -131,14 +131,14 @@ class KeyJob:
     def _check_for_race(self, sent: ObjectInfo | None) -> None:
         """Handle a client's change of the key while it was sent."""
         store = self.sides.store
-        if sent and not self.sides.queues.waiting.is_sender():  # the next sender may have won
-            change = Change(self.bucket, self.key, WRITE, time.time(), replaced=sent.etag)
+        etag = sent.etag if sent else ""
+        if not self.sides.queues.waiting.is_sender():  # the next sender may have won
+            change = Change(self.bucket, self.key, WRITE, time.time(), replaced=etag)
             self.sides.queues.waiting.add(change.message())
         now = existing(store.stat_object, self.bucket, self.key)
         if not store.local_files:  # another node may have sent that later change first
             states = [info and (info.etag, info.modified, tags_of(info)) for info in (sent, now)]
             if states[0] != states[1]:
-                etag = sent.etag if sent else ""
                 change = Change(self.bucket, self.key, DELETION, time.time(), replaced=etag)
                 self.sides.queues.waiting.add(change.message())
         elif now and not now.is_foreign and (not sent or now.modified > sent.modified):

@@ -38,12 +38,10 @@ KEYS_PER_SECOND = 50_000  # a look at this many waiting keys is followed by a se
 STOP: Place = ("", "")  # in line for a thread, it ends that thread
 
 
-def open_sides(
-    store: Store, settings: Settings, queues: Queues, is_resumed: bool = False
-) -> tuple[Sides, Found]:
+def open_sides(store: Store, settings: Settings, queues: Queues) -> tuple[Sides, Found]:
     """Return a server's two sides, and the state in which their pairing was found."""
     client = settings.options["mirror"]
-    pairing, found = Pairing.load(f"{queues.directory}/pairing", target_name(settings), is_resumed)
+    pairing, found = Pairing.load(f"{queues.directory}/pairing", target_name(settings))
     # The name stays the same across restarts, but differs between the nodes of a cluster.
     probe_name = PROBE_PREFIX + hashlib.sha256(str(pairing.since).encode()).hexdigest()[:15]
     target = Target(client, probe_name, settings.options["mirror_max_rate"])
@@ -59,8 +57,7 @@ class Worker:
     def __init__(
         self, store: Store, settings: Settings, queues: Queues, routine: RoutineResyncs
     ) -> None:
-        is_resumed = bool(routine.last_finished)
-        self._sides, self._pairing_file = open_sides(store, settings, queues, is_resumed)
+        self._sides, self._pairing_file = open_sides(store, settings, queues)
         self._queues = queues
         self._backlog = Backlog()
         self._reader = QueueReader(queues, self._backlog)

@@ -20,7 +20,7 @@ from support.network_disk import on_network_disk
 from support.servers import CHANGED, wait_until
 from support.unmounts import with_own_mounts
 from support.webhooks import webhook
-from tools.extensions._mirror.records import Pairing, Receipt, Receipts
+from tools.extensions._mirror.records import Receipt, Receipts
 from tools.extensions._shared.durable_queue import DurableQueue
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc")
@@ -178,12 +178,13 @@ def test_mirror_overwrite_accepts_no_loss_when_the_server_gets_its_lock_back(pai
     assert report_of(machine.server)["lost_buckets"] == ["photos"]
 
 
-def test_a_former_senders_late_upload_does_not_stay_on_the_target(pair):
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+def test_a_former_senders_late_request_does_not_undo_a_newer_upload(pair, method):
     target = pair.provider()
     is_held, may_arrive, has_arrived = (threading.Event() for _ in range(3))
 
-    def hold_first_upload(asked):
-        if asked.body != b"old" or is_held.is_set():
+    def hold_first_request(asked):
+        if asked.method != method or is_held.is_set():
             return target.forward(asked)
         is_held.set()
         may_arrive.wait(30)
@@ -191,9 +192,12 @@ def test_a_former_senders_late_upload_does_not_stay_on_the_target(pair):
         has_arrived.set()
         return answer
 
-    target.answer = hold_first_upload
     first = Machine(pair, "a", f"--mirror={target.url}")
-    first.s3.put("cat", b"old").ok()
+    first.s3.put("cat", b"oldest").ok()
+    first.catch_up()
+    target.answer = hold_first_request
+    late = first.s3.put("cat", b"old") if method == "PUT" else first.s3.delete("cat")
+    late.ok()
     assert is_held.wait(30)
     second = Machine(pair, "b", f"--mirror={target.url}")
     first.broken.touch()
@@ -206,18 +210,25 @@ def test_a_former_senders_late_upload_does_not_stay_on_the_target(pair):
     assert not report_of(second.server)["saved"]
 
 
-def test_a_remount_with_new_inode_numbers_is_not_taken_for_a_restored_backup(pair):
+def test_a_backup_that_is_restored_during_an_outage_replaces_no_newer_copy(pair):
+    shared, backup = pair.folder / "shared", pair.folder / "backup"
     machine = Machine(pair, "a", f"--mirror={pair.line.url}")
+    machine.catch_up()
+    port, pair.line.port = pair.line.port, 0
     machine.s3.put("cat", b"old").ok()
+    shutil.copytree(shared, backup)
+    pair.line.port = port
+    machine.s3.put("cat", b"new").ok()
     machine.catch_up()
     machine.broken.touch()
     machine.server.wait_for_line("mirror: cannot write")
-    (pair.folder / "shared/photos/cat").write_bytes(b"edited")
-    pairing = pair.folder / "shared/.mirror/pairing"
-    shutil.copy2(pairing, pair.folder / "renumbered").replace(pairing)
+    for name in "photos/cat", ".mirror/pairing", ".mirror/notes", ".mirror/receipts":
+        (shared / name).rename(pair.folder / name.replace("/", "-"))
+        if (backup / name).exists():
+            (backup / name).rename(shared / name)
     machine.broken.unlink()
-    wait_until(lambda: pair.there.get("cat").body == b"edited")
-    assert Pairing.load(str(pairing), "another target")[0].is_backup is False  # as after a restart
+    wait_until(lambda: report_of(machine.server)["differences"])
+    assert pair.there.get("cat").body == b"new"
 
 
 def test_a_server_on_smb_keeps_sending_although_it_cannot_take_its_lock_twice(pair):
