@@ -11,6 +11,7 @@ import http.server
 import json
 import queue
 import re
+import shutil
 import ssl
 import threading
 import time
@@ -219,3 +220,14 @@ def test_a_users_policy_decides(version: str, tmp_path: Path) -> None:
         with contextlib.closing(user):
             answers = user.put("a"), user.put("a", x_amz_tagging="a=1"), user.put("b")
     assert [answer.status for answer in answers] == [200, 403, 403]
+
+
+def test_a_copy_of_only_the_extensions_directory_uses_todays_libraries(tmp_path: Path) -> None:
+    copy = shutil.move(copy_extensions("1.15.0", tmp_path / "tools"), tmp_path / "copy")
+    arguments = (ACL, "--bucket=photos", f"--extension={copy}/users.py")
+    with (
+        Server(*arguments, data=tmp_path / "data") as server,
+        contextlib.closing(server.client("photos")) as s3,
+        contextlib.closing(Admin(s3).add_user("app", allow("PutObject"))) as user,
+    ):
+        assert (user.put("a").status, user.get("a").status) == (200, 403)
