@@ -15,14 +15,14 @@ from zs3 import Condition, ObjectInfo, Request, S3Error, Version, existing
 from ..._shared.origins import stored_origin
 from .._shared.durable_queue import LOSS_WARNING_SECONDS, State
 from .archive import MARK, archived_buckets, valid_mark
-from .queues import SHORT_QUEUE, Queues
+from .queues import Queues
 from .records import ACCEPTED, DELETED, REPLACED, Receipt, digest, unconfirmed_place
 
 
 def has_room(queues: Queues) -> bool:
     """Return whether a change in a bucket of --evict gets a queue entry."""
     is_offline = queues.state.read().get("online") is False
-    return not is_offline and queues.is_shorter_than(SHORT_QUEUE)
+    return not is_offline and queues.is_short()
 
 
 def with_guard(condition: Condition, guard: Callable[[ObjectInfo | None], None]) -> Condition:

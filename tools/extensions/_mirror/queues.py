@@ -17,8 +17,10 @@ from .changes import parse_entry
 from .records import Receipts, target_name
 
 MAX_QUEUED = 100_000  # beyond this, uploads are left to a resync
-# For a bucket of --evict: see evicting.py. Each entry takes a block on the disk.
+# For the buckets of --evict: see evicting.py. Large buckets evict many objects at once, so their
+# queue may take 1% of their size. Each entry takes a block of 4 KiB.
 SHORT_QUEUE = 100
+BUCKET_BYTES_PER_ENTRY = 400 * 1024
 
 
 class Queues:
@@ -29,10 +31,27 @@ class Queues:
         self.waiting = DurableQueue(settings, "mirror/notes")
         self.rejected = DurableQueue(settings, "mirror/refused")
         self.state = self.waiting.state
-        is_shared = bool(settings.options.get("evict"))  # see evicting.py
+        sizes = settings.options.get("evict") or {}
+        is_shared = bool(sizes)  # see evicting.py
         self.receipts = Receipts(settings.options["data_dir"], target_name(settings), is_shared)
+        self._short_limit = min(sum(sizes.values()) // BUCKET_BYTES_PER_ENTRY, MAX_QUEUED)
+        self._was_short = False
+        self._calls_until_count = 0
 
-    def is_shorter_than(self, limit: int) -> bool:
+    def is_short(self) -> bool:
+        """Return whether there is room for a change in a bucket of --evict.
+
+        A longer queue is counted less often, so each process can exceed the limit by 1%."""
+        if self._is_shorter_than(SHORT_QUEUE):
+            self._calls_until_count = 0
+            return True
+        if self._calls_until_count <= 0:
+            self._was_short = self._is_shorter_than(self._short_limit)
+            self._calls_until_count = self._short_limit // 100
+        self._calls_until_count -= 1
+        return self._was_short
+
+    def _is_shorter_than(self, limit: int) -> bool:
         """Return whether fewer than `limit` entries are on disk right now."""
         return self.waiting.count_up_to(limit) + self.rejected.count_up_to(limit) < limit
 

@@ -21,6 +21,7 @@ from support.recorders import KEEP, UNSENT, Recorder, is_upload
 from support.servers import ACL, run_zs3, wait_until
 
 HOUR = 3600
+ONE_ENTRY = {"SHORT_QUEUE": 1, "BUCKET_BYTES_PER_ENTRY": 2**40}
 
 
 @pytest.fixture(params=["", KEEP], ids=["mirror", "archive"])
@@ -81,6 +82,25 @@ def test_a_target_that_rejects_uploads_leaves_a_short_queue(tmp_path, query):
         provider.answer = provider.forward
         wait_until(lambda: pair.report()["caught_up"], 120)
         assert len(pair.there.keys()) == 150
+
+
+@pytest.mark.parametrize(("size", "most"), [("4M", 100), ("100M", 256)])
+def test_the_queue_of_a_slow_target_can_take_a_hundredth_of_the_size(tmp_path, size, most):
+    may_answer = threading.Event()
+
+    def answer_late(asked):
+        may_answer.wait(60)
+        return provider.forward(asked)
+
+    with Pair(tmp_path) as pair, contextlib.ExitStack() as stack:
+        stack.callback(may_answer.set)
+        provider = pair.provider()
+        pair.start_first(f"--evict=photos={size}", "--workers=1", "--no-fsync", url=provider.url)
+        wait_until(lambda: pair.report()["caught_up"])
+        provider.answer = answer_late
+        for number in range(most + 10):
+            pair.here.put(str(number), b"x").ok()
+        assert most <= len(list(tmp_path.glob("first/.mirror/notes/[0-9]*"))) <= 1.01 * most
 
 
 def test_receipts_end_with_their_objects(site):
@@ -426,7 +446,7 @@ def test_a_resync_does_not_forget_the_deletion_of_a_clip_that_is_still_being_sen
     with Pair(tmp_path) as pair:
         target = pair.provider()
         target.answer = hide_slow_response
-        pair.start_first("--evict=photos=20M", url=target.url, SHORT_QUEUE=1)
+        pair.start_first("--evict=photos=20M", url=target.url, **ONE_ENTRY)
         pair.settle()
         pair.here.put("clip", b"slow").ok()
         assert is_held.wait(30)
@@ -544,7 +564,7 @@ def test_a_deletion_reaches_a_copy_whose_upload_outlasts_the_resync(tmp_path):
     with Pair(tmp_path) as pair:
         provider = pair.provider()
         provider.answer = delay_upload
-        one_entry = 'sys.modules[f"{package}._mirror.evicting"].SHORT_QUEUE = 1'
+        one_entry = f'vars(sys.modules[package + "._mirror.queues"]).update({ONE_ENTRY})'
         pair.start_first("--evict=photos=4M", url=provider.url, code=one_entry)
         pair.settle()
         pair.here.put("k", b"slow").ok()
