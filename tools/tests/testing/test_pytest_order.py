@@ -282,3 +282,67 @@ def test_after_the_next_parameter(stage, zs3_server):
 
 def test_a_fixture_that_restores_the_environment_leaves_clients_with_zs3(tmp_path: Path) -> None:
     assert_passes(tmp_path, 3, test_a=RESTORING_FIXTURES)
+
+
+OWN_VARIABLES = """
+import contextlib, os, pytest
+from unittest import mock
+from zs3_tools.testing import current_server, use_zs3
+
+@pytest.fixture
+def user(monkeypatch):
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "alice")
+    yield
+    assert os.environ["AWS_ACCESS_KEY_ID"] == "alice"
+
+def test_teardown_keeps_its_credentials(user, zs3_server):
+    pass
+
+@pytest.fixture(scope="class")
+def european():
+    yield
+    assert os.environ["AWS_REGION"] == "eu-west-1"
+
+class TestWithoutDecorator:
+    def test_teardown_keeps_the_last_region(self, european, zs3_server):
+        os.environ["AWS_REGION"] = "eu-west-1"
+
+@pytest.fixture(scope="module")
+def file_format():
+    pass
+
+@pytest.fixture(scope="session")
+def bob():
+    os.environ["AWS_ACCESS_KEY_ID"] = "bob"
+
+@pytest.mark.parametrize("file_format", ["json"], indirect=True)
+def test_first_parameter(file_format, zs3_server):
+    pass
+
+@pytest.mark.parametrize("file_format", ["csv"], indirect=True)
+def test_next_parameter_keeps_the_credentials(bob, file_format, zs3_server):
+    assert os.environ["AWS_ACCESS_KEY_ID"] == "bob"
+
+@pytest.fixture
+def stack():
+    with contextlib.ExitStack() as stack:
+        yield stack
+        assert os.environ["AWS_ENDPOINT_URL_S3"] == current_server().url
+
+@pytest.fixture
+def environment():
+    with mock.patch.dict(os.environ, STAGE="test"):
+        yield
+
+@contextlib.contextmanager
+@use_zs3
+def storage():
+    yield
+
+def test_context_manager_that_outlives_a_patch(stack, environment):
+    stack.enter_context(storage())
+"""
+
+
+def test_variables_are_set_again_only_after_a_fixture_without_zs3(tmp_path: Path) -> None:
+    assert_passes(tmp_path, 5, test_a=OWN_VARIABLES)
