@@ -38,9 +38,11 @@ def options_of(case: object) -> Mapping[str, Any] | None:
 @contextlib.contextmanager
 def serving(case: type, reset: bool = True) -> Iterator[None]:
     """Use the server within a `with` block, with the data of setUpModule and setUpClass."""
+    is_after_test = SHARED.users and not reset  # a teardown keeps the test's server and requests
+    options = None if is_after_test else options_of(case)
     with (
         SEEDS.wanting([*module_setups_of(case), case]),
-        SHARED.using_or_joining(options_of(case) or {}, reset),
+        SHARED.using_or_joining(options or {}, reset),
     ):
         yield
 

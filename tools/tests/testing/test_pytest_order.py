@@ -211,15 +211,19 @@ class TestRegion(unittest.TestCase):
     @classmethod
     def tearDownClass(cls):
         assert os.environ["AWS_ENDPOINT_URL_S3"] == cls.zs3_server.url
+        assert cls.zs3_server.requests("ListBuckets")
         mock.patch.stopall()
 
     def test_region(self):
+        self.zs3_server.client().list_buckets()
         assert os.environ["AWS_REGION"] == "eu-west-1"
 """
 
 
-def test_variables_that_tearDownClass_restores_do_not_come_back(tmp_path: Path) -> None:
-    assert_passes(tmp_path, 2, test_a=CLASS_THAT_STOPS_ALL_PATCHES, test_b=LATER_MODULE)
+@pytest.mark.parametrize("decorator", ["@use_zs3", "@use_zs3(bucket='photos')"])
+def test_variables_that_tearDownClass_restores_do_not_come_back(tmp_path, decorator):
+    module = CLASS_THAT_STOPS_ALL_PATCHES.replace("@use_zs3", decorator)
+    assert_passes(tmp_path, 2, test_a=module, test_b=LATER_MODULE)
 
 
 CLASS_WITH_DECORATED_FIXTURE = """
@@ -346,3 +350,56 @@ def test_context_manager_that_outlives_a_patch(stack, environment):
 
 def test_variables_are_set_again_only_after_a_fixture_without_zs3(tmp_path: Path) -> None:
     assert_passes(tmp_path, 5, test_a=OWN_VARIABLES)
+
+
+FIXTURES_BEFORE_ZS3 = """
+import os, pytest
+from unittest import mock
+from zs3_tools.testing import current_server, use_zs3
+
+def check_endpoint():
+    assert os.environ["AWS_ENDPOINT_URL_S3"] == current_server().url
+
+@pytest.fixture
+def make_bucket(request):
+    return lambda: request.addfinalizer(check_endpoint)
+
+@pytest.fixture
+def environment():
+    with mock.patch.dict(os.environ, STAGE="test"):
+        yield
+
+@use_zs3
+def test_cleanup_of_a_factory(make_bucket, environment):
+    make_bucket()
+
+@pytest.fixture
+def mocked_lookups():
+    with mock.patch("os.environ.get", return_value="mocked"):
+        yield
+
+@use_zs3
+def test_with_mocked_lookups(mocked_lookups):
+    pass
+
+@pytest.fixture(scope="module")
+def file_format():
+    pass
+
+@pytest.fixture(scope="module")
+def region():
+    with mock.patch.dict(os.environ, AWS_REGION="eu-west-1"):
+        yield
+
+@pytest.mark.parametrize("file_format", ["json"], indirect=True)
+def test_first_parameter(file_format):
+    assert "mocked" not in os.environ.values()
+
+@pytest.mark.parametrize("file_format", ["csv", "csv"], indirect=True)
+def test_region_after_the_next_parameter(file_format, region, zs3_server):
+    assert os.environ["AWS_REGION"] == "eu-west-1"
+"""
+
+
+def test_fixtures_that_ran_before_zs3_lose_neither_its_endpoint_nor_a_region(tmp_path):
+    assert_passes(tmp_path, 6, test_a=FIXTURES_BEFORE_ZS3, test_b=LATER_MODULE)
