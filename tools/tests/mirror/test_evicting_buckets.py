@@ -84,7 +84,7 @@ def test_a_target_that_rejects_uploads_leaves_a_short_queue(tmp_path, query):
         assert len(pair.there.keys()) == 150
 
 
-@pytest.mark.parametrize(("size", "most"), [("4M", 100), ("100M", 256)])
+@pytest.mark.parametrize(("size", "most"), [("4M", 100), ("100M", 256), ("25M,clips=25M", 128)])
 def test_the_queue_of_a_slow_target_can_take_a_hundredth_of_the_size(tmp_path, size, most):
     may_answer = threading.Event()
 
