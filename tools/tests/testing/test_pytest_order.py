@@ -403,3 +403,75 @@ def test_region_after_the_next_parameter(file_format, region, zs3_server):
 
 def test_fixtures_that_ran_before_zs3_lose_neither_its_endpoint_nor_a_region(tmp_path):
     assert_passes(tmp_path, 6, test_a=FIXTURES_BEFORE_ZS3, test_b=LATER_MODULE)
+
+
+RESTORED_VARIABLES = """
+import os, unittest, pytest
+from unittest import mock
+from zs3_tools.testing import current_server, use_zs3
+
+@pytest.fixture(scope="class")
+def stage(request):
+    with mock.patch.dict(os.environ, STAGE=request.param):
+        yield
+
+class TestParameters:
+    @pytest.mark.parametrize("stage", ["first"], indirect=True)
+    def test_without_zs3(self, stage):
+        pass
+
+    @pytest.mark.parametrize("stage", ["second"], indirect=True)
+    def test_region_is_supplied_again(self, stage, zs3_server):
+        assert os.environ["AWS_REGION"] == os.environ["AWS_DEFAULT_REGION"]
+
+@pytest.fixture
+def cleanup():
+    yield
+    assert os.environ["AWS_ACCESS_KEY_ID"] == current_server().environment["AWS_ACCESS_KEY_ID"]
+
+@pytest.fixture
+def user(monkeypatch):
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "alice")
+
+@pytest.mark.parametrize("_", range(2))
+@use_zs3
+def test_only_the_access_key_is_restored(cleanup, user, _):
+    pass
+
+@pytest.fixture
+def patched_user():
+    with mock.patch.dict(os.environ, AWS_ACCESS_KEY_ID="bob"):
+        yield
+
+@pytest.mark.parametrize("_", range(2))
+def test_same_teardown_twice(patched_user, request, _):
+    request.getfixturevalue("zs3_server")
+
+@pytest.fixture
+def carol(monkeypatch):
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "carol")
+    yield
+    assert os.environ["AWS_ACCESS_KEY_ID"] == "carol"
+
+def test_fixture_without_zs3(carol):
+    pass
+
+def test_same_fixture_with_zs3(carol, zs3_server):
+    pass
+
+def test_class_teardown_keeps_its_options_with_unittest():
+    @use_zs3(bucket="photos")
+    class Photos(unittest.TestCase):
+        def runTest(self):
+            pass
+
+        @classmethod
+        def tearDownClass(cls):
+            current_server().client().head_bucket(Bucket="photos")
+
+    assert unittest.TestSuite([Photos()]).run(unittest.TestResult()).errors == []
+"""
+
+
+def test_each_teardown_gets_the_variables_and_options_of_zs3_again(tmp_path):
+    assert_passes(tmp_path, 10, test_a=RESTORED_VARIABLES, test_b=LATER_MODULE)
