@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import os
-import tarfile
+import zipfile
 
 import pytest
 
@@ -35,7 +35,8 @@ def test_many_suites_keep_the_laws(seed, tmp_path):
 @pytest.mark.parametrize(("law", "seed"), [("real", 0), ("order", 1), ("alone", 1)])
 def test_release_1_15_breaks_each_law(law, seed, tmp_path):
     paths = ("zs3.py", "tools/_minio", "tools/_shared", "tools/extensions", "tools/testing")
-    with tarfile.open(fileobj=io.BytesIO(git("archive", RELEASES["1.15.0"], *paths))) as files:
-        files.extractall(tmp_path / "release", filter="data")
+    archive = git("archive", "--format=zip", RELEASES["1.15.0"], *paths)
+    with zipfile.ZipFile(io.BytesIO(archive)) as files:
+        files.extractall(tmp_path / "release")
     (tmp_path / "suite").mkdir()
     assert law in broken_laws(seed, tmp_path / "suite", 2, checkout=tmp_path / "release")
