@@ -475,3 +475,48 @@ def test_class_teardown_keeps_its_options_with_unittest():
 
 def test_each_teardown_gets_the_variables_and_options_of_zs3_again(tmp_path):
     assert_passes(tmp_path, 10, test_a=RESTORED_VARIABLES, test_b=LATER_MODULE)
+
+
+CLASS_WITH_LAST_REGION = """
+import os, unittest, boto3
+from zs3_tools.testing import use_zs3
+
+@use_zs3
+class TestRegion(unittest.TestCase):
+    def test_region(self):
+        os.environ["AWS_DEFAULT_REGION"] = "eu-west-1"
+
+    @classmethod
+    def tearDownClass(cls):
+        assert boto3.client("s3").meta.region_name == "eu-west-1"
+"""
+
+
+def test_with_autostart_tearDownClass_has_the_last_tests_region(tmp_path):
+    assert_passes(tmp_path, 1, ini="zs3_autostart = true", test_a=CLASS_WITH_LAST_REGION)
+
+
+TEARDOWN_WITH_CLIENT = """
+import os, boto3, pytest
+from unittest import mock
+
+os.environ.update(AWS_ACCESS_KEY_ID="shell", AWS_SECRET_ACCESS_KEY="secret")
+
+@pytest.fixture(scope="module")
+def stage(request):
+    with mock.patch.dict(os.environ, STAGE=request.param):
+        yield
+    boto3.client("s3")
+
+@pytest.mark.parametrize("stage", ["first"], indirect=True)
+def test_without_zs3(stage):
+    pass
+
+@pytest.mark.parametrize("stage", ["second"], indirect=True)
+def test_after_the_next_parameter(stage, zs3_server):
+    assert boto3.DEFAULT_SESSION.get_credentials().access_key != "shell"
+"""
+
+
+def test_the_credentials_of_a_teardowns_client_do_not_reach_the_next_test(tmp_path):
+    assert_passes(tmp_path, 2, test_a=TEARDOWN_WITH_CLIENT)
