@@ -520,3 +520,53 @@ def test_after_the_next_parameter(stage, zs3_server):
 
 def test_the_credentials_of_a_teardowns_client_do_not_reach_the_next_test(tmp_path):
     assert_passes(tmp_path, 2, test_a=TEARDOWN_WITH_CLIENT)
+
+
+TEARDOWN_WITH_FILE_SYSTEM = """
+import sys, pytest
+from unittest import mock
+
+cache = []
+sys.modules["s3fs"] = mock.Mock(S3FileSystem=mock.Mock(clear_instance_cache=cache.clear))
+
+@pytest.fixture(scope="module")
+def stage():
+    yield
+    cache.append("file system")
+
+@pytest.mark.parametrize("stage", ["first"], indirect=True)
+def test_without_zs3(stage):
+    pass
+
+@pytest.mark.parametrize("stage", ["second"], indirect=True)
+def test_after_the_next_parameter(stage, zs3_server):
+    assert cache == []
+"""
+
+
+def test_a_teardowns_file_system_does_not_reach_the_next_test(tmp_path):
+    assert_passes(tmp_path, 2, test_a=TEARDOWN_WITH_FILE_SYSTEM)
+
+
+UNDECORATED_CLASS = """
+import os, unittest, pytest
+
+def setUpModule():
+    pass
+
+def test_without_zs3():
+    pass
+
+@pytest.mark.zs3
+class TestRegion(unittest.TestCase):
+    def test_region(self):
+        os.environ["AWS_DEFAULT_REGION"] = "eu-west-1"
+
+    @classmethod
+    def tearDownClass(cls):
+        assert os.environ["AWS_DEFAULT_REGION"] == "eu-west-1"
+"""
+
+
+def test_with_a_marker_tearDownClass_has_the_last_tests_region(tmp_path):
+    assert_passes(tmp_path, 2, test_a=UNDECORATED_CLASS)
