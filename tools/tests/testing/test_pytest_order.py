@@ -226,6 +226,12 @@ def test_variables_that_tearDownClass_restores_do_not_come_back(tmp_path, decora
     assert_passes(tmp_path, 2, test_a=module, test_b=LATER_MODULE)
 
 
+def test_variables_that_were_patched_at_import_do_not_come_back(tmp_path):
+    module = CLASS_THAT_STOPS_ALL_PATCHES.replace("def setUpModule():\n    ", "")
+    later = "import os\ndef test_key(): assert os.getenv('AWS_ACCESS_KEY_ID') != 'module'"
+    assert_passes(tmp_path, 2, test_a=module, test_b=later)
+
+
 CLASS_WITH_DECORATED_FIXTURE = """
 import os, unittest, pytest
 from zs3_tools.testing import use_zs3
