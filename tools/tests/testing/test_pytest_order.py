@@ -576,3 +576,29 @@ class TestRegion(unittest.TestCase):
 
 def test_with_a_marker_tearDownClass_has_the_last_tests_region(tmp_path):
     assert_passes(tmp_path, 2, test_a=UNDECORATED_CLASS)
+
+
+MODULE_WITH_LAST_REGION = """
+import os, unittest, pytest
+from zs3_tools.testing import use_zs3
+
+@pytest.fixture(scope="module")
+def european():
+    yield
+    assert os.environ["AWS_DEFAULT_REGION"] == "eu-west-1"
+
+def test_first(european, zs3_server):
+    pass
+
+@use_zs3
+class TestUnrelated(unittest.TestCase):
+    def test_nothing(self):
+        pass
+
+def test_last(zs3_server):
+    os.environ["AWS_DEFAULT_REGION"] = "eu-west-1"
+"""
+
+
+def test_after_a_decorated_class_a_module_fixture_has_the_last_tests_region(tmp_path):
+    assert_passes(tmp_path, 3, test_a=MODULE_WITH_LAST_REGION)
