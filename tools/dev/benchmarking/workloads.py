@@ -67,6 +67,7 @@ VERSIONING = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConf
 MAX_UPLOADED_KEYS = 10_000  # to fill a bucket that other servers get as files
 FIRST_LISTINGS = 5  # in each turn, because the kernel reports CPU time in steps of 10 ms
 CACHING_SECONDS = 2.5  # zs3 caches a file's metadata once it has stayed the same for two seconds
+WARMING_CONNECTIONS = 16  # many, so that they reach each worker
 IDLE_SECONDS = 0.5  # from the first response until idle memory is measured
 
 # Requests are signed in advance. The first turn assumes these rates, and later turns go by the
@@ -229,6 +230,14 @@ def upload_versions(server: Server, versions: int) -> str:
     puts = [signed_request(server, "PUT", f"/{bucket}/{key}", 1) for key in keys * 2]
     send_with_python(server.addresses, puts, 4, TIMEOUT_SECONDS)
     return f"/{bucket}?prefix={folder}%2F&versions="
+
+
+def warm_caches(server: Server, target: str) -> None:
+    """Let a server cache a page. Otherwise, a turn's rate depends on which worker responds."""
+    pages = [signed_request(server, "GET", target) for _ in range(WARMING_CONNECTIONS)]
+    send_with_python(server.addresses, pages, WARMING_CONNECTIONS, TIMEOUT_SECONDS)
+    time.sleep(CACHING_SECONDS)
+    send_with_python(server.addresses, pages, WARMING_CONNECTIONS, TIMEOUT_SECONDS)
 
 
 # ===== Measurements =====
@@ -425,7 +434,7 @@ class Runner:
                 raise RuntimeError(f"the page has {entries} versions instead of {versions}")
         yield row, cell
 
-        time.sleep(CACHING_SECONDS)
+        warm_caches(server, targets[0])
         row = f"VERSIONS {details}"
         total = self.request_count(row, connections)
         pages = [signed_request(server, "GET", targets[0]) for _ in range(total)]
@@ -475,6 +484,8 @@ class Runner:
             expected = min(PAGE_KEYS, len(keys))
             if entries != expected:
                 raise RuntimeError(f"a page has {entries} entries instead of {expected}")
+            if len(targets) == 1:
+                warm_caches(server, targets[0])
             total = self.request_count(row, connections)
         pages = [
             signed_request(server, "GET", targets[number % len(targets)]) for number in range(total)
