@@ -235,9 +235,11 @@ def upload_versions(server: Server, versions: int) -> str:
 def warm_caches(server: Server, target: str) -> None:
     """Let a server cache a page. Otherwise, a turn's rate depends on which worker responds."""
     pages = [signed_request(server, "GET", target) for _ in range(WARMING_CONNECTIONS)]
-    send_with_python(server.addresses, pages, WARMING_CONNECTIONS, TIMEOUT_SECONDS)
-    time.sleep(CACHING_SECONDS)
-    send_with_python(server.addresses, pages, WARMING_CONNECTIONS, TIMEOUT_SECONDS)
+    for pause in (0, CACHING_SECONDS):
+        time.sleep(pause)
+        outcome = send_with_python(server.addresses, pages, WARMING_CONNECTIONS, TIMEOUT_SECONDS)
+        if outcome.successes < len(pages):
+            raise RuntimeError(f"could not warm the caches: {outcome.first_error}")
 
 
 # ===== Measurements =====

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import http.server
+import itertools
 import os
 import re
 import shutil
@@ -16,6 +17,7 @@ from xml.etree import ElementTree
 
 import pytest
 
+import zs3
 from support.servers import HERE
 
 if sys.platform != "linux":
@@ -24,7 +26,7 @@ if sys.platform != "linux":
 from benchmarking import reports
 from benchmarking.load import GENERATORS
 from benchmarking.servers import Server
-from benchmarking.workloads import signed_request
+from benchmarking.workloads import Runner, choose_plan, signed_request
 
 OLD = f"old={HERE / 'zs3.py'}"
 
@@ -55,8 +57,17 @@ class RecordingServer(http.server.ThreadingHTTPServer):
 
 
 @contextmanager
+def serving(handler):
+    with RecordingServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+        try:
+            yield server.server_address
+        finally:
+            server.shutdown()
+
+
 def recording_server(seen, delay=0):
-    """Yield the address of a server that records GET /NUMBER, and rejects every fourth number."""
+    """Return a server that records GET /NUMBER, and rejects every fourth number."""
 
     class Handler(http.server.BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -69,12 +80,7 @@ def recording_server(seen, delay=0):
             self.send_header("Content-Length", "0")
             self.end_headers()
 
-    with RecordingServer(("127.0.0.1", 0), Handler) as server:
-        threading.Thread(target=server.serve_forever, args=[0.01]).start()
-        try:
-            yield server.server_address
-        finally:
-            server.shutdown()
+    return serving(Handler)
 
 
 def numbered_requests(count):
@@ -110,6 +116,46 @@ def test_requests_for_one_object_have_different_signatures(tmp_path):
     server = Server("other=http://127.0.0.1:1,access,secret", tmp_path)
     heads = [signed_request(server, "GET", "/bucket/key")[0] for _ in range(100)]
     assert len({re.search(rb"Signature=(\w+)", head)[1] for head in heads}) == 100
+
+
+def listing_server(listings, workers):
+    """Return a server whose workers take connections in turn, and record (worker, page, time)."""
+    turns = itertools.cycle(range(workers))
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+
+        def handle(self):
+            self.worker = next(turns)
+            super().handle()
+
+        def respond(self, body=b""):
+            self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            self.send_response_only(200)
+            self.send_header("Content-Length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+
+        def do_GET(self):
+            listings.append((self.worker, self.path, time.monotonic()))
+            self.respond(b"<Key>" * 100 + b"<Version>" * 2)
+
+        do_HEAD = do_PUT = respond
+
+    return serving(Handler)
+
+
+@pytest.mark.parametrize("workload", ["list 100 c1", "versions 2 c1"])
+def test_every_worker_has_time_to_cache_a_repeated_listing(workload, tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "sync", lambda: None)  # it would hold up the other tests
+    listings = []
+    with listing_server(listings, workers=4) as (host, port):
+        server = Server(f"other=http://{host}:{port},access,secret", tmp_path)
+        list(Runner(server, choose_plan("comparison"), "built-in", 0.01).run(workload))
+    _, timed_page, _ = listings[-1]
+    for number in range(4):
+        times = [when for worker, page, when in listings if (worker, page) == (number, timed_page)]
+        assert max(times) - min(times) > zs3.RACY_SECONDS
 
 
 def test_markdown_has_medians_and_puts_clusters_in_rows_of_their_own():
