@@ -1,6 +1,6 @@
 """A declared key, standalone or in a cluster, gets the same responses as a stored key.
 
-support/comparison.py sends the requests. COMPARE_ROUNDS and COMPARE_SEED change a run."""
+access/comparison.py sends the requests. COMPARE_ROUNDS and COMPARE_SEED change a run."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ import zs3
 from fuzz import examples
 from fuzz.examples import Example
 from fuzz.rounds import Sender
-from support.comparison import BUCKETS, SECRET, Comparison, Diverged, Side
 from support.presets import request_key
-from support.scenarios import Generator, Step
 from support.servers import single_server
+from tools.tests.access.comparison import BUCKETS, SECRET, Comparison, Diverged, Side
+from tools.tests.access.scenarios import Generator, Step
 
 pytestmark = pytest.mark.slow
 

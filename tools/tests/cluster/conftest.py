@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 import zs3_dist
-from support.block_copies import Copies
-from support.machines import Cluster, Machines
 from support.nodes import NODES
 from support.peers import Lonely
-from support.zones import Sites
+from tools.tests.cluster.block_copies import Copies
+from tools.tests.cluster.machines import Cluster, Machines
+from tools.tests.cluster.zones import Sites
 
 
 @pytest.fixture(autouse=True)

@@ -17,8 +17,8 @@ import pytest
 
 import zs3_dist
 from support.cluster_logs import connection_of
-from support.machines import Machines
 from support.stores import flushes
+from tools.tests.cluster.machines import Machines
 
 
 def test_a_block_that_is_repaired_while_a_read_finds_it_corrupted_is_kept(

@@ -11,9 +11,9 @@ import pytest
 
 import zs3
 import zs3_dist
-from support.disks import Disk
-from support.machines import Cluster
 from support.stores import raises
+from tools.tests.cluster.disks import Disk
+from tools.tests.cluster.machines import Cluster
 
 PAGE_BYTES = 4096
 

@@ -15,9 +15,9 @@ import pytest
 
 import zs3
 import zs3_dist
-from support.machines import start
 from support.nodes import BIG, start_cluster
 from support.stores import raises
+from tools.tests.cluster.machines import start
 from zs3_dist import RESERVED_BYTES, block_hash
 
 

@@ -11,7 +11,7 @@ import pytest
 
 import zs3
 import zs3_dist
-from support.machines import QUICK, STEP_SECONDS, Cluster, Machines, start
+from tools.tests.cluster.machines import QUICK, STEP_SECONDS, Cluster, Machines, start
 
 
 def forget_long_log(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, name: str = "a") -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import zs3_dist
-from support import simulation, splits
+from tools.tests.cluster import simulation, splits
 
 
 @pytest.mark.parametrize("size", [3, 5])

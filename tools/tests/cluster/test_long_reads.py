@@ -14,7 +14,7 @@ import zs3_dist
 from support.mounts import private_mounts
 from support.peers import Lonely
 from support.servers import ACL, HERE, QUICK_KEY, Server, distributed, wait_for_peers, wait_until
-from support.statements import watch_connections
+from tools.tests.cluster.statements import watch_connections
 
 MIB = 1 << 20
 HOLD_READ = """

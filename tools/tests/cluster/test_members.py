@@ -18,8 +18,8 @@ import zs3
 import zs3_dist
 from cluster import Client, wait_until
 from cluster import Cluster as Processes
-from support.machines import Cluster, Machines, start
 from support.stores import raises, stored
+from tools.tests.cluster.machines import Cluster, Machines, start
 from zs3 import S3Error
 
 

@@ -5,8 +5,8 @@ import os
 import pytest
 
 import zs3_dist
-from support.block_copies import block_of
 from support.stores import raises
+from tools.tests.cluster.block_copies import block_of
 
 # --- New blocks ---
 

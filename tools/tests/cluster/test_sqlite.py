@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import zs3_dist
-from support.statements import watch_connections
+from tools.tests.cluster.statements import watch_connections
 
 
 @pytest.mark.parametrize("mode", ["PASSIVE", "TRUNCATE"])

@@ -28,11 +28,11 @@ from ports import reserve_port
 from releases import RELEASES
 from support.checksums import checksum, md5_base64
 from support.client import Answer, Client, complete_document
-from support.machines import Machines
 from support.nodes import BIG, Process, start_cluster
 from support.releases import released
 from support.servers import ACL, CHANGED, QUICK_KEY, Server, program, wait_until
 from support.signatures import query_string
+from tools.tests.cluster.machines import Machines
 
 pytestmark = pytest.mark.usefixtures("no_process_stays")
 

@@ -13,7 +13,9 @@ import yaml
 
 import release
 import zs3
-from support.charts import (
+from support.docs import code_blocks
+from support.servers import HERE
+from tools.tests.deployment.charts import (
     CHART,
     IMAGE,
     NEEDS_HELM,
@@ -25,8 +27,6 @@ from support.charts import (
     selects,
     variables_of,
 )
-from support.docs import code_blocks
-from support.servers import HERE
 
 pytestmark = NEEDS_HELM
 

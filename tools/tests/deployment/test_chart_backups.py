@@ -8,7 +8,7 @@ from base64 import b64encode
 import pytest
 
 import zs3
-from support.charts import (
+from tools.tests.deployment.charts import (
     IMAGE,
     NEEDS_HELM,
     Refused,

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import zs3
-from support.charts import (
+from tools.tests.deployment.charts import (
     IMAGE,
     NEEDS_HELM,
     Kubernetes,

@@ -10,8 +10,16 @@ import subprocess
 import pytest
 
 from releases import RELEASES
-from support.charts import CHART, IMAGE, NEEDS_HELM, Refused, render, running_kubernetes, secret_of
 from support.servers import HERE
+from tools.tests.deployment.charts import (
+    CHART,
+    IMAGE,
+    NEEDS_HELM,
+    Refused,
+    render,
+    running_kubernetes,
+    secret_of,
+)
 
 pytestmark = NEEDS_HELM
 

@@ -10,10 +10,17 @@ from pathlib import Path
 
 import pytest
 
-from support.charts import IMAGE, Refused, container_of, expanded, render, variables_of
 from support.containers import Podman, built_image
 from support.docs import read
 from support.walkthroughs import UNSHARE, follow
+from tools.tests.deployment.charts import (
+    IMAGE,
+    Refused,
+    container_of,
+    expanded,
+    render,
+    variables_of,
+)
 
 pytestmark = [pytest.mark.heavy, pytest.mark.timeout(900)]  # the image may have to be built
 

@@ -2,7 +2,7 @@ import sys
 
 import pytest
 
-from support.devices import remote_server
+from tools.tests.devices.devices import remote_server
 
 collect_ignore_glob = [] if sys.platform == "linux" else ["*"]
 

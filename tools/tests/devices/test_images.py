@@ -7,9 +7,9 @@ import sys
 
 import pytest
 
-from support import devices
-from support.devices import FEATURES, Device, Stopped
 from support.servers import HERE
+from tools.tests.devices import devices
+from tools.tests.devices.devices import FEATURES, Device, Stopped
 
 # Gives new threads the default stack of musl, without touching Python's own setting.
 SMALL_STACKS = """

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from support.client import race
-from support.devices import Device
 from support.processes import all_workers_serve, children
 from support.servers import wait_until
+from tools.tests.devices.devices import Device
 
 MB = 10**6
 FOUR_CORES = "import os; os.sched_getaffinity = lambda _: {0, 1, 2, 3}"

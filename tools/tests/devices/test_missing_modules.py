@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from support import devices
-from support.devices import FEATURES, Device, Stopped
+from tools.tests.devices import devices
+from tools.tests.devices.devices import FEATURES, Device, Stopped
 
 # CPython always links these modules into the interpreter: see its file Modules/Setup.bootstrap.
 NEVER_MISSING = {

@@ -2,8 +2,8 @@
 
 import pytest
 
-from support import devices
-from support.devices import FEATURES, Device, Stopped
+from tools.tests.devices import devices
+from tools.tests.devices.devices import FEATURES, Device, Stopped
 
 NO_ATTRIBUTES = "import os; del os.getxattr, os.listxattr, os.removexattr, os.setxattr"
 SHORT = devices.verify_back_up_and_restore

@@ -15,12 +15,12 @@ import pytest
 import zs3
 from ports import reserve_port
 from support.client import Client, tagging
-from support.minio_accounts import OldAccounts
 from support.minio_policies import policy_of
 from support.minio_volumes import Old
 from support.real_minio import SECRET, needs_minio, running_minio
 from support.servers import Server
 from tools.commands import import_minio
+from tools.tests.minio.minio_accounts import OldAccounts
 
 BUCKETS = ("logs", "photos", "photos-old")
 READ = ["s3:Get*", "s3:List*"]

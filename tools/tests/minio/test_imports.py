@@ -9,11 +9,11 @@ import sys
 import pytest
 
 import zs3
-from support.minio_accounts import OldAccounts
 from support.minio_clients import running_zs3
 from support.minio_policies import VERSIONING, statement
 from support.minio_volumes import DAY, Old
 from support.real_minio import SECRET, Session
+from tools.tests.minio.minio_accounts import OldAccounts
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="uses signals")
 

@@ -5,11 +5,11 @@ import os
 import pytest
 
 import zs3
-from support.minio_accounts import OldAccounts
 from support.minio_volumes import Old
 from tools._minio.migration import inventory
 from tools._minio.migration.accounts import AccountImport
 from tools._minio.volume.volume import Volume
+from tools.tests.minio.minio_accounts import OldAccounts
 
 CREDENTIALS = zs3.parse_acl("admin:root:secret,admin:namesake:secret,reader:guest:secret")
 

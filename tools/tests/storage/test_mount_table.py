@@ -18,8 +18,8 @@ from support.mounts import private_mounts
 from support.owners import Owner
 from support.real_minio import released_command
 from support.servers import program
-from support.unmounts import StoppedClock, with_own_mounts
 from support.writes import WRITES
+from tools.tests.storage.unmounts import StoppedClock, with_own_mounts
 
 
 @pytest.mark.slow

@@ -16,12 +16,12 @@ import pytest
 import zs3
 from support.mirrors import ENABLED, Pair, error, history, report_of, setup_code
 from support.mounts import private_mounts
-from support.network_disk import on_network_disk
 from support.servers import CHANGED, wait_until
-from support.unmounts import with_own_mounts
 from support.webhooks import webhook
 from tools.extensions._mirror.records import Receipt, Receipts
 from tools.extensions._shared.durable_queue import DurableQueue
+from tools.tests.storage.network_disk import on_network_disk
+from tools.tests.storage.unmounts import with_own_mounts
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc")
 

@@ -1,10 +1,10 @@
-"""Code that several test files share. Tests import from here, never from each other."""
+"""Code that the tests of several subjects share. A subject's own code is in its directory."""
 
 import pkgutil
 
 import pytest
 
-# Failed assertions show their values, as in test files. Not in the simulation, which must be fast.
+# Failed assertions in support code show their values, as in test files.
+pytest.register_assert_rewrite("tools.tests")
 for module in pkgutil.iter_modules(__path__):
-    if module.name != "simulation":
-        pytest.register_assert_rewrite(f"{__name__}.{module.name}")
+    pytest.register_assert_rewrite(f"{__name__}.{module.name}")

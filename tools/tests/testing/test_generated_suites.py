@@ -1,4 +1,4 @@
-"""The three laws of support/suite_laws.py hold for suites in many styles."""
+"""The three laws of testing/suite_laws.py hold for suites in many styles."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import zipfile
 import pytest
 
 from releases import RELEASES
-from support.generated_suites import KINDS
 from support.releases import git
-from support.suite_laws import broken_laws
+from tools.tests.testing.generated_suites import KINDS
+from tools.tests.testing.suite_laws import broken_laws
 
 pytestmark = [
     pytest.mark.slow,

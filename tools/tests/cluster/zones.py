@@ -6,7 +6,7 @@ import collections
 
 import pytest
 
-from support.machines import QUICK, Machines
+from tools.tests.cluster.machines import QUICK, Machines
 from zs3_dist import block_hash
 
 

@@ -1,6 +1,6 @@
 """Seeded histories of one to five whole nodes whose disks fail.
 
-    PYTHONPATH=.:tools/dev:tools/tests python -m support.disk_histories FIRST COUNT [--verbose]
+    PYTHONPATH=tools/dev:tools/tests python -m tools.tests.cluster.disk_histories FIRST COUNT
 
 A history mixes clients' changes with the FAULTS below. These invariants hold after every step:
 
@@ -41,7 +41,7 @@ import pytest
 
 import zs3
 import zs3_dist
-from support.disks import FaultyMachines, flip_in_file
+from tools.tests.cluster.disks import FaultyMachines, flip_in_file
 from zs3 import S3Error
 from zs3_dist import Place, block_hash
 

@@ -1,6 +1,6 @@
 """Seeded histories of an orchestrator that stops a node as soon as a health check allows it.
 
-    PYTHONPATH=.:tools/dev:tools/tests python -m support.orchestrator FIRST COUNT
+    PYTHONPATH=tools/dev:tools/tests python -m tools.tests.cluster.orchestrator FIRST COUNT
 
 It restarts, moves, replaces and forgets nodes, while clients write and some nodes cannot receive
 blocks. In a cluster of more than three nodes, disks fill up and stay full. It relies on either
@@ -21,8 +21,8 @@ import sys
 
 import pytest
 
-from support.block_copies import Copies
-from support.machines import STEP_SECONDS
+from tools.tests.cluster.block_copies import Copies
+from tools.tests.cluster.machines import STEP_SECONDS
 from zs3 import S3Error
 from zs3_dist import RESERVED_BYTES
 

@@ -24,7 +24,7 @@ import pytest
 
 import zs3
 import zs3_dist
-from support.machines import Machines, Wire
+from tools.tests.cluster.machines import Machines, Wire
 from zs3 import S3Error
 
 RESERVED_BYTES = 8000  # so that giving up two blocks is enough

@@ -6,7 +6,7 @@ import types
 from pathlib import Path
 
 import zs3_dist
-from support.machines import QUICK, Machines, Wire
+from tools.tests.cluster.machines import QUICK, Machines, Wire
 
 PLENTY_BYTES = 1 << 30
 

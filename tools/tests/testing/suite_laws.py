@@ -16,9 +16,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from support.generated_suites import generate
 from support.servers import HERE
 from tools.testing import start
+from tools.tests.testing.generated_suites import generate
 
 STEPS = Path(__file__).with_name("suite_steps.py")
 
