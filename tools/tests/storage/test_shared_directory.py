@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import itertools
+import json
 import os
 import shutil
 import sys
@@ -74,17 +76,37 @@ def test_only_the_root_of_a_mount_is_expected_to_show_its_options(folder, is_sub
 
 
 @linux
-def test_a_dead_mount_closes_connections_so_that_clients_reach_another_server(folder, monkeypatch):
-    def fail(path, **_):
-        raise OSError(errno.ENOTCONN, os.strerror(errno.ENOTCONN))
+@pytest.mark.parametrize("method", ["GET", "HEAD", "PUT", "DELETE"])
+@pytest.mark.parametrize("is_anonymous", [False, True])
+def test_a_dead_mount_closes_connections_so_that_clients_reach_another_server(
+    folder, monkeypatch, method, is_anonymous
+):
+    """The mount dies before each of a request's system calls in turn."""
+
+    def dying(call, calls):
+        def call_or_fail(*arguments, **options):
+            if next(calls) >= 0:
+                raise OSError(errno.ENOTCONN, os.strerror(errno.ENOTCONN))
+            return call(*arguments, **options)
+
+        return call_or_fail
 
     with contextlib.ExitStack() as stack:
         _, s3 = serve(stack, folder, bucket="photos")
-        assert "connection" not in s3.get("cat").headers
-        with monkeypatch.context() as patched:
-            patched.setattr(os, "stat", fail)
-            response = s3.get("cat")
-    assert (response.status, response.headers["connection"]) == (503, "close")
+        public = {"Effect": "Allow", "Principal": "*", "Action": "s3:*"}
+        policy = {"Statement": [public | {"Resource": "arn:aws:s3:::photos/*"}]}
+        s3.on_bucket("PUT", query="policy", body=json.dumps(policy).encode()).ok()
+        for good_calls in itertools.count():
+            assert "connection" not in s3.put("cat", b"meow").ok().headers
+            calls = itertools.count(-good_calls)
+            with monkeypatch.context() as patched:
+                for name in ("open", "stat", "rename", "replace", "unlink"):
+                    patched.setattr(os, name, dying(getattr(os, name), calls))
+                response = (s3.unsigned if is_anonymous else s3.request)(method, "/photos/cat")
+            if response.status < 300:
+                break
+            assert (response.status, response.headers.get("connection")) == (503, "close")
+    assert good_calls
 
 
 @linux
