@@ -12,7 +12,6 @@ See docs/internals/contributing.md for the whole procedure."""
 from __future__ import annotations
 
 import argparse
-import contextlib
 import gzip
 import hashlib
 import http.client
@@ -33,7 +32,7 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
 from releases import MISLABELED, RELEASES  # noqa: E402
-from signing import sign_request  # noqa: E402
+from signing import Connection  # noqa: E402
 
 NEEDED_PACKAGES = ("blake3", "hatchling", "pip")
 CREDENTIAL = ("release", "release-check-secret")
@@ -163,12 +162,8 @@ def build(version: str, image: str, scratch: Path, output: Path) -> None:
 
 def send(port: int, method: str, path: str, body: bytes = b"") -> tuple[int, bytes]:
     """Send a signed request, and return the status and the body of its response."""
-    headers = sign_request(method, path, "", {"host": f"127.0.0.1:{port}"}, body, CREDENTIAL)
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=START_SECONDS)
-    with contextlib.closing(connection):
-        connection.request(method, path, body, headers)
-        response = connection.getresponse()
-        return response.status, response.read()
+    with Connection(port, CREDENTIAL, START_SECONDS) as connection:
+        return connection.send(method, path, body)
 
 
 def stores_objects(server: subprocess.Popen[bytes], log: Path) -> bool:

@@ -1,9 +1,10 @@
-"""Call zs3.sign_request with a pair of keys, from scripts that cannot import zs3 themselves."""
+"""Sign and send requests, for the scripts of this directory and for benchmark.py."""
 
 from __future__ import annotations
 
 import base64
 import hashlib
+import http.client
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -53,3 +54,39 @@ def sign_request(
     digest = hashlib.sha256(body).hexdigest()
 
     return sign_headers(method, path, raw_query, headers, digest, credential)
+
+
+class Connection:
+    """One connection to a port of this machine. It never repeats a request."""
+
+    def __init__(self, port: int, credential: tuple[str, str], timeout_seconds: float = 60) -> None:
+        self._host = f"127.0.0.1:{port}"
+        self._credential = credential
+        self._connection = http.client.HTTPConnection(self._host, timeout=timeout_seconds)
+
+    def send(self, method: str, target: str, body: bytes = b"") -> tuple[int, bytes]:
+        """Sign and send a request, and return the status and the body of its response.
+
+        `target` is percent-encoded. Raises OSError or HTTPException if there is no response.
+        """
+        path, _, query = target.partition("?")
+        headers = sign_request(method, path, query, {"host": self._host}, body, self._credential)
+        self._connection.request(method, target, body or None, headers)
+        response = self._connection.getresponse()
+        return response.status, response.read()
+
+    def request(self, method: str, target: str, body: bytes = b"") -> bytes:
+        """Like send(), but return only the body. Raises RuntimeError unless the status is 200."""
+        status, content = self.send(method, target, body)
+        if status != 200:
+            raise RuntimeError(f"{method} {target} returned {status}: {content[:500]!r}")
+        return content
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def __enter__(self) -> Connection:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

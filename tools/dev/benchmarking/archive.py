@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import http.client
 import json
 import os
 import re
@@ -27,7 +26,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarking.launcher import REPOSITORY, Process
 from ports import reserve_port
-from signing import sign_request
+from signing import Connection
 
 CREDENTIAL = "minioadmin", "minioadmin"
 CLIP_BYTES = 16 * 1024
@@ -68,13 +67,8 @@ class RelayHandler(socketserver.BaseRequestHandler):
 
 def request(port: int, method: str, path: str, body: bytes = b"") -> bytes:
     """Return the body of a response. Raises RuntimeError unless the request succeeds."""
-    headers = sign_request(method, path, "", {"host": f"127.0.0.1:{port}"}, body, CREDENTIAL)
-    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port)) as connection:
-        connection.request(method, path, body or None, headers)
-        response = connection.getresponse()
-        if response.status != 200:
-            raise RuntimeError(f"{method} {path} returned {response.status}")
-        return response.read()
+    with Connection(port, CREDENTIAL) as connection:
+        return connection.request(method, path, body)
 
 
 def is_caught_up(port: int) -> bool:

@@ -12,7 +12,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import hashlib
-import http.client
 import json
 import os
 import sys
@@ -27,7 +26,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarking.launcher import REPOSITORY, Process
 from ports import reserve_port
-from signing import sign_request
+from signing import Connection
 
 ZS3 = REPOSITORY / "zs3.py"
 BODY = os.urandom(16 * 1024)
@@ -61,25 +60,13 @@ class Server:
         self.port = port
         self.process = process
 
-    def connect(self) -> contextlib.closing[http.client.HTTPConnection]:
-        """Return a connection for a `with` block."""
-        return contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=60))
-
-    def request(self, connection: http.client.HTTPConnection, method: str, path: str) -> bytes:
-        """Return the body of a response. Raises RuntimeError unless the request succeeds."""
-        body = BODY if method == "PUT" else b""
-        host = {"host": f"127.0.0.1:{self.port}"}
-        headers = sign_request(method, f"/{path}", "", host, body, CREDENTIAL)
-        connection.request(method, f"/{path}", body or None, headers)
-        response = connection.getresponse()
-        if response.status != 200:
-            raise RuntimeError(f"{method} /{path} returned {response.status}")
-        return response.read()
+    def connect(self) -> Connection:
+        return Connection(self.port, CREDENTIAL)
 
     def eviction(self) -> dict[str, Any]:
         """Return the bucket's numbers in the status, or {} for a plain bucket."""
         with self.connect() as connection:
-            report = json.loads(self.request(connection, "GET", "_zs3/status"))
+            report = json.loads(connection.request("GET", "/_zs3/status"))
         return dict(report["eviction"]["buckets"]["builds"]) if "eviction" in report else {}
 
     def wait_until_idle(self) -> None:
@@ -102,7 +89,7 @@ class Server:
             for index, number in enumerate(numbers):
                 time.sleep(max(start + index / rate - time.monotonic(), 0))
                 began = time.monotonic()
-                self.request(connection, method, path_of(number))
+                connection.request(method, f"/{path_of(number)}", BODY if method == "PUT" else b"")
                 longest = max(longest, time.monotonic() - began)
         return longest
 

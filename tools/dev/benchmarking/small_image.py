@@ -10,7 +10,6 @@ and the bundle. It has no shell and no sources of the standard library. This nee
 from __future__ import annotations
 
 import contextlib
-import http.client
 import lzma
 import os
 import py_compile
@@ -29,7 +28,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from benchmarking.launcher import REPOSITORY, Process, sizes_mb
 from benchmarking.servers import ACCESS, SECRET
 from ports import reserve_port
-from signing import sign_headers
+from signing import Connection
 
 MIB = 1 << 20
 STARTS = 9
@@ -77,14 +76,8 @@ def build_image(root: Path, has_openssl: bool) -> None:
 
 def request(port: int, method: str, path: str, body: bytes = b"") -> bytes:
     """Return the body of a successful response. Raises OSError or RuntimeError."""
-    host = {"host": f"127.0.0.1:{port}"}
-    headers = sign_headers(method, path, "", host, "UNSIGNED-PAYLOAD", (ACCESS, SECRET))
-    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, 60)) as connection:
-        connection.request(method, path, body, headers)
-        response = connection.getresponse()
-        if response.status != 200:
-            raise RuntimeError(f"{method} {path} failed: {response.read()!r}")
-        return response.read()
+    with Connection(port, (ACCESS, SECRET)) as connection:
+        return connection.request(method, path, body)
 
 
 @contextlib.contextmanager

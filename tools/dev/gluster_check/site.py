@@ -10,7 +10,7 @@ from contextlib import closing
 from pathlib import Path
 
 from benchmarking.launcher import REPOSITORY, Process
-from signing import sign_request
+from signing import Connection
 
 from .volume import WAIT_SECONDS, CheckError, Volume
 
@@ -19,27 +19,19 @@ CREDENTIALS = ("minioadmin", "minioadmin")
 GUIDE = REPOSITORY / "docs/guides/shared-filesystem.md"
 
 
-class Client:
+class Client(Connection):
     """One connection to a port. It repeats no request, so every duplicate is the server's."""
 
     def __init__(self, port: int) -> None:
-        self._host = f"127.0.0.1:{port}"
-        self._connection = http.client.HTTPConnection(self._host, timeout=WAIT_SECONDS)
+        super().__init__(port, CREDENTIALS, WAIT_SECONDS)
 
     def send(self, method: str, target: str, body: bytes = b"") -> tuple[int, bytes]:
         """Return the status and the body of the response. The status is 0 if there was none."""
-        path, _, query = target.partition("?")
-        headers = sign_request(method, path, query, {"host": self._host}, body, CREDENTIALS)
         try:
-            self._connection.request(method, target, body or None, headers)
-            response = self._connection.getresponse()
-            return response.status, response.read()
+            return super().send(method, target, body)
         except (OSError, http.client.HTTPException) as error:
             self.close()
             return 0, repr(error).encode()
-
-    def close(self) -> None:
-        self._connection.close()
 
 
 def request(port: int, method: str, target: str, body: bytes = b"") -> bytes:
