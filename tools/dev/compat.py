@@ -7,7 +7,7 @@
 
 Each test is a check with a client, in a new bucket. The server is a new zs3.py process with a
 temporary data directory, or the running server that COMPAT_ENDPOINT names, with credentials in
-AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (minioadmin). An object that a client uploads is
+COMPAT_ACCESS_KEY and COMPAT_SECRET_KEY (minioadmin). An object that a client uploads is
 downloaded by that client and by a plain signed request, and the bytes are compared. A test is
 skipped if the client is not installed or does not have the operation (-rs prints the reasons). The
 output of a failed test has the version of the client.
@@ -1201,8 +1201,8 @@ CLIENTS = (
 def server() -> Iterator[Server]:
     """The server that COMPAT_ENDPOINT names, or a new process on a free port."""
     if url := os.environ.get("COMPAT_ENDPOINT", "").rstrip("/"):
-        access = os.environ.get("AWS_ACCESS_KEY_ID", "minioadmin")
-        yield Server(url, access, os.environ.get("AWS_SECRET_ACCESS_KEY", "minioadmin"))
+        access = os.environ.get("COMPAT_ACCESS_KEY", "minioadmin")
+        yield Server(url, access, os.environ.get("COMPAT_SECRET_KEY", "minioadmin"))
         return
     script = Path(os.environ["COMPAT_SCRIPT"]).resolve() if "COMPAT_SCRIPT" in os.environ else None
     with (

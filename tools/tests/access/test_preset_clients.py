@@ -12,7 +12,7 @@ from minio import Minio, S3Error
 
 import zs3
 from support.boto import raw_client
-from support.commands import clean_environment
+from support.environment import clean_environment
 from support.presets import add_key
 
 pytestmark = pytest.mark.slow

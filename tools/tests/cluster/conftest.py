@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -73,6 +72,4 @@ def no_process_stays() -> Iterator[None]:
     """Kill the nodes that the test has started."""
     yield
     while NODES:
-        node = NODES.pop()
-        node.process.send_signal(signal.SIGCONT)
-        node.kill()
+        NODES.pop().kill()

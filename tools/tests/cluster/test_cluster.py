@@ -136,7 +136,8 @@ def test_nodes_started_in_one_working_directory_get_separate_data_directories(
 def test_an_invalid_address_or_node_id_gets_a_clear_error(tmp_path: Path, flag: str) -> None:
     node = Process(tmp_path / "data", flag)
     assert node.process.wait(30) == 1
-    last = Path(f"{node.data}.log").read_text().splitlines()[-1]
+    node.kill()  # waits for the end of the log
+    last = node.lines[-1]
     assert last.startswith(f"zs3: {flag.partition('=')[0]} takes ")
 
 
@@ -614,5 +615,5 @@ def test_each_frame_needs_a_signature_and_has_a_size_limit(tmp_path: Path) -> No
     peer = PeerConnection(node)
     peer.link.socket.send(peer.store(b"incomplete")[:-1])
     peer.link.socket.shutdown(socket.SHUT_WR)
-    assert peer.ends() and "Traceback" not in Path(f"{node.data}.log").read_text()
+    assert peer.ends() and "Traceback" not in node.log
     assert [path.read_bytes() for path in node.data.glob(".cas/*/*.blob")] == [b"first"]

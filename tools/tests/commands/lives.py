@@ -12,7 +12,7 @@ import subprocess
 from pathlib import Path
 from typing import NamedTuple
 
-from support.commands import clean_environment
+from support.environment import clean_environment
 from support.retention import FIRST_DAY, Saved, rule
 from support.servers import program
 from tools._shared.accounts import read_accounts

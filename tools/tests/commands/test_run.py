@@ -10,7 +10,8 @@ import sys
 
 import pytest
 
-from support.commands import ZS3, clean_environment, started
+from support.commands import ZS3, started
+from support.environment import clean_environment
 from support.servers import reachable
 from support.visits import visit
 
@@ -95,19 +96,20 @@ sys.exit(3)
 
 
 def test_signals_reach_the_command_while_the_server_keeps_running(tmp_path):
-    with started(*ZS3, "run", *python(WAITING), TMPDIR=str(tmp_path)) as process:
+    with started(*ZS3, "run", *python(WAITING), TMPDIR=str(tmp_path)) as server:
         for number in (signal.SIGINT, signal.SIGHUP, signal.SIGUSR1):
-            process.send_signal(number)
-            assert process.stderr.readline() == f"{number.name}\n"
-            assert visit(process, "/_zs3/health").status == 200
-    assert process.returncode == 3 and not os.listdir(tmp_path)
+            server.process.send_signal(number)
+            server.wait_for_line(f"^{number.name}$")
+            assert visit(server, "/_zs3/health").status == 200
+    assert server.lines[1:4] == ["SIGINT", "SIGHUP", "SIGUSR1"]
+    assert server.process.returncode == 3 and not os.listdir(tmp_path)
 
 
 @pytest.mark.slow
 def test_without_a_command_it_listens_on_loopback_until_it_is_stopped(tmp_path):
-    with started(*ZS3, "run", TMPDIR=str(tmp_path), ZS3_HOST="0.0.0.0") as process:
-        assert visit(process, "/_zs3/test/reset", "POST").status == 200
-        assert not reachable("127.0.0.2", process.port)
-        taken = run(f"--port={process.port}", "true", TMPDIR=str(tmp_path))
+    with started(*ZS3, "run", TMPDIR=str(tmp_path), ZS3_HOST="0.0.0.0") as server:
+        assert visit(server, "/_zs3/test/reset", "POST").status == 200
+        assert not reachable("127.0.0.2", server.port)
+        taken = run(f"--port={server.port}", "true", TMPDIR=str(tmp_path))
         assert taken.returncode == 1 and "cannot listen" in taken.stderr
-    assert process.returncode == 0 and not os.listdir(tmp_path)
+    assert server.process.returncode == 0 and not os.listdir(tmp_path)

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from ports import reserve_port
-from support.commands import clean_environment
 from support.docs import code_blocks
+from support.environment import clean_environment
 from support.eviction import KIB, MIB, report
 from support.servers import Server, reachable, running_program, wait_until
 

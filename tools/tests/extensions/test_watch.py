@@ -157,7 +157,7 @@ def test_listeners_delay_neither_other_clients_nor_shutdown(
 
 def test_a_listeners_lease_expires_after_a_crash(tmp_path: Path) -> None:
     path = str(HERE / "tools/extensions/watch.py")
-    eager = CHANGED.format(f"zs3.load_extension({path!r}).update(PING_LOOKS=1)")
+    eager = CHANGED.format(f"zs3.load_extension({path!r})['PING_LOOKS'] = 1")
     with (
         serve(tmp_path, prelude=eager) as server,
         contextlib.closing(server.client("photos")) as s3,

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
+from unittest import mock
 
 import trustme
 
@@ -90,11 +91,8 @@ def peer_seal():
     import zs3_dist  # noqa: PLC0415 (it needs a Unix system)
 
     contact = zs3_dist.Contact(7, f"127.0.0.1:{reserve_port()}")
-    rounds, zs3_dist.KEY_ROUNDS = zs3_dist.KEY_ROUNDS, 1  # as QUICK_KEY sets it
-    try:
+    with mock.patch.object(zs3_dist, "KEY_ROUNDS", 1):  # as QUICK_KEY sets it
         return zs3_dist.Seal(contact, CLUSTER_SECRET)
-    finally:
-        zs3_dist.KEY_ROUNDS = rounds
 
 
 def cpu_seconds(pid: int) -> float:

@@ -17,7 +17,8 @@ import pytest
 import zs3
 from releases import RELEASES
 from support.boto import client
-from support.commands import clean_environment, started
+from support.commands import started
+from support.environment import clean_environment
 from support.minio_volumes import Old
 from support.releases import git
 from support.servers import HERE, program

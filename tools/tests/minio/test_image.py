@@ -18,8 +18,8 @@ import pytest
 import zs3
 from ports import reserve_port
 from support.boto import client, error_of
-from support.commands import clean_environment
 from support.containers import built_image, run
+from support.environment import clean_environment
 from support.minio_volumes import Old
 from support.real_minio import running_minio
 from support.visits import visit

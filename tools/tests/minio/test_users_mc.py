@@ -10,7 +10,7 @@ import pytest
 
 import zs3
 from support.boto import raw_client
-from support.commands import clean_environment
+from support.environment import clean_environment
 from support.users import Admin, allow, keys_of, policy
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("mc"), reason="no mc")]

@@ -564,8 +564,7 @@ def test_a_deletion_reaches_a_copy_whose_upload_outlasts_the_resync(tmp_path):
     with Pair(tmp_path) as pair:
         provider = pair.provider()
         provider.answer = delay_upload
-        one_entry = f'vars(sys.modules[package + "._mirror.queues"]).update({ONE_ENTRY})'
-        pair.start_first("--evict=photos=4M", url=provider.url, code=one_entry)
+        pair.start_first("--evict=photos=4M", url=provider.url, **ONE_ENTRY)
         pair.settle()
         pair.here.put("k", b"slow").ok()
         wait_until(has_begun.is_set)

@@ -11,8 +11,8 @@ import sys
 import pytest
 
 from support.checksums import checksum
-from support.commands import clean_environment
 from support.docs import code_blocks
+from support.environment import clean_environment
 from support.servers import ACL, HERE, Server
 from support.signatures import ADMIN
 

@@ -10,7 +10,8 @@ import pytest
 import trustme
 
 import zs3
-from support.commands import ZS3, clean_environment, started
+from support.commands import ZS3, started
+from support.environment import clean_environment
 from support.servers import CHANGED, HERE, Server
 
 pytestmark = pytest.mark.slow

@@ -1,7 +1,6 @@
 """A value in an ordinary odd form means the same as the clean value, or causes a message."""
 
 import argparse
-import os
 
 import pytest
 
@@ -34,8 +33,6 @@ FORMS = ["{}\n", "{}\r", " {} ", '"{}"', "'{}'\r\n", "\ufeff{}", "{}\xa0", "\u20
 
 @pytest.fixture(autouse=True)
 def empty_environment(tmp_path, monkeypatch):
-    for name in [name for name in os.environ if name.startswith(("ZS3_", "MINIO_"))]:
-        monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.chdir(tmp_path)
 

@@ -11,8 +11,8 @@ import pytest
 
 import zs3
 from support.checksums import md5_hex
-from support.commands import clean_environment
 from support.corruption import find_file, flip_bit
+from support.environment import clean_environment
 from support.loop_disks import failing_disk
 from support.minio_volumes import DAY, Old
 from support.servers import ACL, HERE, Server, program

@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from support.commands import clean_environment
 from support.corruption import keeping_times
+from support.environment import clean_environment
 from support.owners import need
 from support.servers import Server
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import http.client
-import http.server
 import json
 import random
-import subprocess
+import re
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -15,7 +14,7 @@ from typing import Any, cast
 
 from ports import reserve_port
 from support.checksums import sha256_hex
-from support.servers import CHANGED, QUICK_KEY, program
+from support.servers import CHANGED, QUICK_KEY, Program, program
 from support.signatures import Signer
 from zs3_dist import Message
 
@@ -25,7 +24,7 @@ NODES: list[Process] = []
 DEFAULT_ADMIN = ("admin", "minioadmin", "minioadmin")
 
 
-class Process:
+class Process(Program):
     """`python zs3.py --distributed` on its own port. With `cwd`, it chooses its directory."""
 
     program = program(CHANGED.format(QUICK_KEY))
@@ -33,6 +32,7 @@ class Process:
     def __init__(
         self, data: Path, *flags: str, bootstrap: Process | None = None, cwd: Path | None = None
     ) -> None:
+        super().__init__()
         self.data, self.flags, self.cwd = data, flags, cwd
         self.join = [f"--bootstrap=127.0.0.1:{bootstrap.port}"] if bootstrap else []
         self.port = reserve_port()
@@ -43,15 +43,7 @@ class Process:
         command = [*self.program, "--distributed"]
         command += [f"--port={self.port}", "--host=127.0.0.1", "--quiet"]
         folder = [] if self.cwd else [f"--data-dir={self.data}"]
-        self.process = subprocess.Popen(
-            [*command, *QUICK, *folder, *self.flags, *self.join, *more],
-            cwd=self.cwd,
-            stderr=open(f"{self.data}.log", "ab"),  # noqa: SIM115
-        )
-
-    def kill(self) -> None:
-        self.process.kill()
-        self.process.wait()
+        self.launch([*command, *QUICK, *folder, *self.flags, *self.join, *more], {}, self.cwd)
 
     def ask(
         self, method: str, path: str, body: bytes = b"", credential: Any = DEFAULT_ADMIN
@@ -85,14 +77,11 @@ class Process:
                     return cast(Message, last)
             time.sleep(0.05)
         statuses = {node.port: node.process.poll() for node in NODES}  # None: it runs
-        raise AssertionError(f"{last} {statuses} {Path(f'{self.data}.log').read_text()[-2000:]}")
+        raise AssertionError(f"{last} {statuses} {self.log[-2000:]}")
 
     def logs(self, text: str, seconds: float = 60.0) -> None:
         """Until its log has this text."""
-        deadline = time.monotonic() + seconds
-        while text not in Path(f"{self.data}.log").read_text():
-            assert time.monotonic() < deadline
-            time.sleep(0.05)
+        self.wait_for_line(re.escape(text), seconds)
 
     def members(self, count: int) -> None:
         self.wait(lambda ping: ping["joined"] and ping["members"] == count and not ping["joining"])

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
+from support.environment import clean_environment
 from support.servers import HERE
 
 
@@ -23,8 +23,7 @@ def run_pytest(directory: Path, *options: str) -> str:
     for name in ("_minio", "_shared", "extensions", "testing"):
         shutil.copytree(HERE / "tools" / name, directory / "zs3_tools" / name, dirs_exist_ok=True)
     (directory / "zs3_tools/__init__.py").touch()  # takes precedence over an installed copy
-    environment = {name: value for name, value in os.environ.items() if name[:4] != "AWS_"}
-    environment["AWS_EC2_METADATA_DISABLED"] = "true"
+    environment = clean_environment(AWS_EC2_METADATA_DISABLED="true")
     plugins = ["-p", "no:cacheprovider", "-p", "no:zs3", "-p", "zs3_tools.testing.plugin"]
     plugins += ["-pno:asyncio", "-pno:randomly", "-pno:rerunfailures"]  # only for generated suites
     # Without its own directory, pytest would delete the old directories of other runs as it exits.

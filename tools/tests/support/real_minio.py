@@ -19,7 +19,7 @@ from ports import reserve_port
 from releases import RELEASES
 from signing import sign_request
 from support.checksums import md5_base64
-from support.commands import clean_environment
+from support.environment import clean_environment
 from support.releases import git
 from support.servers import reachable, running_program, wait_until
 from support.sessions import request_session
