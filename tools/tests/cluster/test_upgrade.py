@@ -1,7 +1,7 @@
 """The version number, and the rehearsal of an upgrade of a cluster.
 
 With few objects, it is a part of the suite. With as many as are named, it also prints how long the
-upgrade takes:  ZS3_OBJECTS=10000 python -m pytest -s tools/tests/cluster/test_upgrade.py -k upgrade
+upgrade takes:  ZS3_OBJECTS=10000 python -m pytest -s -m "" tools/tests/cluster/test_upgrade.py
 """
 
 from __future__ import annotations

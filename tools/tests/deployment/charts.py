@@ -22,6 +22,7 @@ from support.servers import HERE
 NEEDS_HELM = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("helm"), reason="needs Helm")]
 CHART = HERE / "tools/chart"
 IMAGE = {"image": {"repository": "zs3"}}
+BACKUP = {"backup": {"existingClaim": "vault", "schedule": "@daily"}}
 KINDS = {  # for each API version, the kinds by their names in a path
     "v1": {
         "persistentvolumeclaims": "PersistentVolumeClaim",
@@ -48,6 +49,16 @@ def render(values, chart=CHART, options=()):
         raise Refused(done.stderr)
     resources = filter(None, yaml.safe_load_all(done.stdout))
     return {(each["kind"], each["metadata"]["name"]): each for each in resources}
+
+
+def pods_of(values):
+    """Return the specs of the pods of a server, a backup and a restore."""
+    resources = render(IMAGE | BACKUP | values)
+    return [
+        resources["StatefulSet", "s3-zs3"]["spec"]["template"]["spec"],
+        resources["CronJob", "s3-zs3-backup"]["spec"]["jobTemplate"]["spec"]["template"]["spec"],
+        render(IMAGE | values | {"restoreFrom": "vault"})["Pod", "s3-zs3-restore"]["spec"],
+    ]
 
 
 def container_of(resources, name="s3-zs3"):

@@ -17,6 +17,7 @@ from tools.tests.deployment.charts import (
     Kubernetes,
     Refused,
     container_of,
+    pods_of,
     render,
     running_kubernetes,
     selects,
@@ -30,7 +31,6 @@ Values = dict[str, Any]
 AT_ROOT: Values = {"persistence": {"existingClaim": "shared"}}
 IN_SUB_PATH: Values = {"persistence": {"existingClaim": "shared", "subPath": "apps/zs3"}}
 SHARED = AT_ROOT | {"servers": 2}
-BACKUP = {"backup": {"existingClaim": "vault", "schedule": "@daily"}}
 DEFAULT_CONTAINER = "kubectl.kubernetes.io/default-container"
 RESTART = {"buckets": ["videos"]}
 
@@ -39,16 +39,6 @@ RESTART = {"buckets": ["videos"]}
 def kubernetes() -> Iterator[Kubernetes]:
     with running_kubernetes() as running:
         yield running
-
-
-def pods_of(values: Values) -> list[Values]:
-    """Return the specs of the pods of a server, a backup and a restore."""
-    resources = render(IMAGE | BACKUP | values)
-    return [
-        resources["StatefulSet", "s3-zs3"]["spec"]["template"]["spec"],
-        resources["CronJob", "s3-zs3-backup"]["spec"]["jobTemplate"]["spec"]["template"]["spec"],
-        render(IMAGE | values | {"restoreFrom": "vault"})["Pod", "s3-zs3-restore"]["spec"],
-    ]
 
 
 def test_all_servers_get_requests_keep_apart_and_are_drained_one_at_a_time() -> None:
@@ -67,16 +57,6 @@ def test_only_the_readiness_probe_depends_on_the_mount() -> None:
     container = container_of(render(IMAGE | SHARED))
     assert container["readinessProbe"]["httpGet"]["path"].startswith("/_zs3/ready")
     assert container["livenessProbe"]["httpGet"]["path"] == zs3.LIVENESS_PATH
-
-
-@pytest.mark.parametrize("servers", [1, 2])
-@pytest.mark.parametrize("storage", [AT_ROOT, IN_SUB_PATH], ids=["root", "subPath"])
-def test_servers_backups_and_restores_use_the_same_directory(storage: Values, servers: int) -> None:
-    for pod in pods_of(storage | {"servers": servers}):
-        assert pod["volumes"][0]["persistentVolumeClaim"] == {"claimName": "shared"}
-        mount = pod["containers"][0]["volumeMounts"][0]
-        assert mount["mountPath"] == "/data"
-        assert mount.get("subPath") == storage["persistence"].get("subPath")
 
 
 def test_a_backup_does_not_need_the_first_server() -> None:
