@@ -1,14 +1,17 @@
 """A generated life of a recorder on a small disk: it rejects no upload, and hides no loss.
 
-The link fails or is slow, the device crashes, boots in 1970 or is wiped, and keys are reused.
+The link fails or is slow, the device crashes, boots in 1970 or is wiped. The camera reuses keys,
+and renames and tags clips. An archive on zs3 gets the guide's append-only key.
 Every clip has its own content, by which the model follows it."""
 
 from __future__ import annotations
 
 import contextlib
 import random
+import re
 import shutil
 import socket
+import subprocess
 import threading
 import time
 from pathlib import Path
@@ -16,8 +19,10 @@ from pathlib import Path
 import pytest
 
 from support.client import Client
+from support.docs import read
+from support.environment import clean_environment
 from support.eviction import KIB, MIB
-from support.mirrors import ENABLED, Line, report_of, setup_code
+from support.mirrors import ENABLED, Line, report_of, setup_code, tag
 from support.mounts import Mounts, private_mounts
 from support.real_minio import SECRET, needs_minio, running_minio
 from support.recorders import KEEP, UNSENT
@@ -57,17 +62,20 @@ class Uplink(Line):
 class Life:
     """A recorder, its target, and the clips that it has acknowledged."""
 
-    def __init__(self, top: Path, mounts: Mounts, target: Client, query: str, seed: int) -> None:
+    def __init__(self, top: Path, mounts: Mounts, target: Client, mode: str, seed: int) -> None:
         self.pick = random.Random(seed)
         self.data = top / "data"
         self.mounts = mounts
         self.disk = mounts.inside(self.data)
         self.target = target
-        self.keeps = bool(query)
+        self.keeps = mode == "archive"
+        self.has_versions = mode != "unversioned"  # they show the model what has been sent
         self.uplink = Uplink()
         self.uplink.port = target.ports[0]
         self.address = f"http://{target.credential[1]}:{target.credential[2]}@127.0.0.1"
-        self.url = f"{self.address}:{self.uplink.listener.getsockname()[1]}{query}"
+        self.url = f"{self.address}:{self.uplink.listener.getsockname()[1]}"
+        if self.keeps:
+            self.url = self.url.replace(self.address, self.archive_address()) + KEEP
         self.clock = top / "clock"
         self.clock.write_bytes(bytes(8))
         limits = setup_code(MAX_OUTAGE_PAUSE_SECONDS=0.2)
@@ -77,11 +85,27 @@ class Life:
         self.given_up: set[bytes] = set()  # the camera itself has replaced them
         self.counted_before_wipe = 0
         self.versions: dict[tuple[str, str], bytes] = {}  # the target's, by key and version ID
-        if not self.keeps:  # versions show the model what has been sent
+        if mode == "mirror":
             target.on_bucket("PUT").ok()
             target.on_bucket("PUT", "versioning", ENABLED).ok()
         self.start()
         self.recover()
+
+    def archive_address(self) -> str:
+        """Create a key with the guide's options. On MinIO, the device creates the bucket itself."""
+        if self.target.credential != ADMIN:
+            return self.address
+        (options,) = re.findall(
+            r"zs3 users add camera7 \S+ (.*)", read("docs/guides/appliances.md")
+        )
+        port = self.target.ports[0]
+        command = [*program(), "users", "add", "camera7", "--bucket=clips", f"--port={port}"]
+        variables = clean_environment(ZS3_ACL=":".join(ADMIN))
+        subprocess.run(
+            [*command, *options.split()], cwd=self.data.parent, env=variables, check=True
+        )
+        secret = re.search("SECRET_ACCESS_KEY=(.*)", (self.data.parent / "camera7.env").read_text())
+        return f"http://camera7:{secret[1]}@127.0.0.1"
 
     def start(self) -> None:
         flags = ACL, "--evict=clips=1M", f"--mirror={self.url}", "--min-part-size=1024", "--quiet"
@@ -120,15 +144,37 @@ class Life:
                 self.camera.put(key, clip).ok()
         self.acknowledged.add(clip)
 
+    def rename(self) -> None:
+        """Rename the newest clip, which nothing can have evicted yet."""
+        old, new = self.keys[-1], f"{len(self.keys):05}.mp4"
+        self.keys.append(new)
+        self.given_up.update(self.on_device(new).values())
+        self.camera.copy(old, new).ok()
+        self.camera.delete(old).ok()
+
     # --- Steps ---
 
     def record(self) -> None:
         for _ in range(self.pick.choice([5, 20, 60])):
             self.upload()
+            if self.pick.random() < 0.1:
+                self.rename()
+            if self.pick.random() < 0.15:
+                answer = tag(self.camera, self.pick.choice(self.keys[-20:]), str(len(self.keys)))
+                assert answer.status in (200, 404)  # the clip may have been evicted or renamed
 
     def outage(self) -> None:
         self.uplink.port = 0
         self.record()
+
+    def rename_as_an_outage_begins(self) -> None:
+        self.upload()
+        self.recover()
+        self.uplink.port = 0
+        self.rename()
+        wait_until(lambda: report_of(self.server)["online"] is False)
+        for _ in range(60):  # until the clip has been evicted
+            self.upload()
 
     def slow_link(self) -> None:
         self.uplink.port = self.target.ports[0]
@@ -182,7 +228,9 @@ class Life:
         lost = self.acknowledged - self.given_up - set(self.versions.values())
         counted = self.counted_before_wipe + mirror["evicted_unsent"]
         print(f"acknowledged {len(self.acknowledged)}, lost {len(lost)}, counted {counted}")
-        assert len(lost) <= counted <= len(self.keys) + self.counted_before_wipe
+        assert len(lost) <= counted or not self.has_versions
+        assert counted <= len(self.keys) + self.counted_before_wipe
+        self.check_disk()
 
     def retire(self) -> None:
         """Check that no receipt outlives its object by more than a resync."""
@@ -202,6 +250,8 @@ class Life:
 
     def read_target(self) -> dict[str, bytes]:
         """Check that no version has vanished from the target, and return its current objects."""
+        if not self.has_versions:
+            return {key: self.target.get(key).ok().body for key in self.target.keys("")}
         nodes = []
         query = {"versions": ""}
         while True:
@@ -224,13 +274,16 @@ class Life:
         for path in self.disk.glob(".mirror/**/*"):
             with contextlib.suppress(FileNotFoundError):  # it has just been sent
                 used += 512 * path.stat().st_blocks
-        assert used <= MAX_MIRROR_BYTES and not (self.disk / ".replaced").exists()
+        assert used <= MAX_MIRROR_BYTES
+        saved = [path.name for path in self.disk.glob(".replaced/*/clips/*")]
+        assert not saved  # eviction would never free that space
 
 
-SHORT = {Life.outage: 1, Life.boot_in_1970: 1, Life.record: 1}
+SHORT = {Life.outage: 1, Life.boot_in_1970: 1, Life.rename_as_an_outage_begins: 1}
 LONG = {
     Life.record: 6,
     Life.outage: 5,
+    Life.rename_as_an_outage_begins: 2,
     Life.slow_link: 4,
     Life.crash: 4,
     Life.boot_in_1970: 3,
@@ -246,7 +299,7 @@ def running_target(kind: str, top: Path):
     server = (
         running_minio(top / "volume")
         if is_minio
-        else Server(ACL, "--workers=1", "--quiet", data=top / "target")
+        else Server(ACL, "--extension=users", "--workers=1", "--quiet", data=top / "target")
     )
     with server as running:
         credential = ("admin", "root", SECRET) if is_minio else ADMIN
@@ -254,11 +307,11 @@ def running_target(kind: str, top: Path):
             yield client
 
 
-def live(top: Path, kind: str, query: str, seed: int, counts: dict) -> None:
+def live(top: Path, kind: str, mode: str, seed: int, counts: dict) -> None:
     (top / "data").mkdir()
     with private_mounts() as mounts, running_target(kind, top) as target:
         mounts.run("mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", top / "data")
-        life = Life(top, mounts, target, query, seed)
+        life = Life(top, mounts, target, mode, seed)
         steps = [step for step, count in counts.items() for _ in range(count)]
         life.pick.shuffle(steps)
         try:
@@ -271,13 +324,12 @@ def live(top: Path, kind: str, query: str, seed: int, counts: dict) -> None:
             life.kill()
 
 
-both_modes = pytest.mark.parametrize("query", ["", KEEP], ids=["mirror", "archive"])
-
-
 @pytest.mark.slow
-@both_modes
-def test_a_short_life(tmp_path: Path, query: str) -> None:
-    live(tmp_path, "zs3", query, 0, SHORT)
+@pytest.mark.parametrize(
+    "mode", ["archive", "unversioned", pytest.param("mirror", marks=pytest.mark.heavy)]
+)
+def test_a_short_life(tmp_path: Path, mode: str) -> None:
+    live(tmp_path, "zs3", mode, 0, SHORT)
 
 
 @pytest.mark.slow
@@ -285,6 +337,6 @@ def test_a_short_life(tmp_path: Path, query: str) -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("kind", ["zs3", pytest.param("minio", marks=needs_minio)])
-@both_modes
-def test_a_long_life(tmp_path: Path, query: str, kind: str, seed: int) -> None:
-    live(tmp_path, kind, query, seed, LONG)
+@pytest.mark.parametrize("mode", ["archive", "unversioned", "mirror"])
+def test_a_long_life(tmp_path: Path, mode: str, kind: str, seed: int) -> None:
+    live(tmp_path, kind, mode, seed, LONG)

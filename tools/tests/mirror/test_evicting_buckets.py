@@ -229,6 +229,28 @@ def test_a_lost_file_keeps_its_copy_and_an_edit_is_saved(site):
     assert contents(site.there) == {"kept": b"0", "lost": b"1", "replaced": b"2", "edited": b"new"}
 
 
+@pytest.mark.parametrize("fate", ["evicted", "deleted", "edited", "lost"])
+def test_a_clip_that_is_renamed_as_an_outage_begins_is_saved_only_if_it_is_spoiled(site, fate):
+    site.put(first=b"clip")
+    site.reject("InvalidRequest", is_upload)  # the target still counts as online
+    site.here.copy("first", "renamed").ok()
+    site.put(first=None)
+    if fate == "lost":  # no change has gone without a queue entry
+        (site.bucket / "renamed").unlink()
+    else:
+        site.cut_off()
+        site.record("clip", 7 if fate == "evicted" else 1)
+    if fate == "deleted":
+        site.put(renamed=None)
+    elif fate == "edited":
+        site.write("renamed", b"edit")
+    site.reconnect()
+    site.wait()
+    saved = [path.read_bytes() for path in site.data.glob(".replaced/*/*/*")]
+    assert saved == ([b"clip"] if fate in ("edited", "lost") else [])
+    site.assert_same()
+
+
 def test_deletions_wait_for_the_uploads_of_the_same_outage(site):
     site.put(a=b"clip")
     site.cut_off()
