@@ -1,12 +1,15 @@
 """The default number of workers fits the memory that a container or a service may use."""
 
+import builtins
 import contextlib
+import io
 import os
 import sys
 from pathlib import Path
 
 import pytest
 
+import zs3
 from support.client import race
 from support.processes import all_workers_serve, children
 from support.servers import wait_until
@@ -55,6 +58,33 @@ def test_the_default_fits_the_limit_and_a_chosen_number_stays(limited, megabytes
     with device.server(*options):
         wait_until(lambda: all_workers_serve(device.pid))
         assert max(len(children(device.pid)), 1) == workers
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has control groups")
+@pytest.mark.parametrize(
+    ("groups", "file", "applies"),
+    [
+        ("0::/a/b", "a/b/memory.max", True),
+        ("0::/a/b", "a/memory.high", True),
+        ("0::/a/b", "c/memory.high", False),
+        ("4:memory:/a\n1:cpu:/c", "memory/a/memory.limit_in_bytes", True),
+        ("4:blkio,memory:/a:b", "memory/a:b/memory.limit_in_bytes", True),
+        ("4:memory:/a\n1:cpu:/c", "memory/c/memory.limit_in_bytes", False),
+        ("4:memory:/a\n0::/c", "memory/c/memory.limit_in_bytes", False),
+    ],
+)
+def test_only_the_limits_of_its_own_memory_groups_apply(monkeypatch, groups, file, applies):
+    files = {"/proc/self/cgroup": groups, f"/sys/fs/cgroup/{file}": str(48 * MB)}
+
+    def open_file(path, *_):
+        if path not in files:
+            raise FileNotFoundError(path)
+        return io.BytesIO(f"{files[path]}\n".encode())
+
+    with monkeypatch.context() as patched:
+        patched.setattr(builtins, "open", open_file)
+        limit = zs3.memory_limit_bytes.__wrapped__()
+    assert (limit == 48 * MB) == applies
 
 
 @pytest.mark.slow

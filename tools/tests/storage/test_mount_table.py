@@ -123,6 +123,45 @@ def test_a_self_bind_that_1_14_0_has_recorded_raises_no_alarm(tmp_path, mode):
     with_own_mounts(check)
 
 
+# Shows each ramfs as Linux shows NFS, which has no ID either: its root is "/", even in a self-bind.
+AS_NFS = """
+import os, subprocess, zs3
+with open({table!r}, "w") as table:
+    for fields in map(str.split, open("/proc/self/mountinfo")):
+        if fields[-3] == "ramfs":
+            fields[-3:] = "nfs4", f"nas:/export{{fields[3]}}", "rw,vers=4.2,local_lock=none"
+            fields[3] = "/"
+        print(*fields, file=table)
+subprocess.run(["mount", "--bind", table.name, f"/proc/{{os.getpid()}}/mountinfo"], check=True)
+zs3.disk_identity = lambda _: ""
+zs3.FileStore({data!r}).stat_bucket("inbox")
+"""
+
+
+@pytest.mark.parametrize("has_nas", [True, False])
+def test_an_empty_bucket_that_a_service_has_seen_in_a_self_bind_on_nfs(tmp_path, has_nas):
+    nas = tmp_path / "nas"
+    code = AS_NFS.format(table=str(tmp_path / "table"), data=str(tmp_path / "data"))
+
+    def check():
+        nas.mkdir()
+        mount("-t", "ramfs", "nas", nas)
+        (nas / "zs3/inbox").mkdir(parents=True)
+        (tmp_path / "data").mkdir()
+        (tmp_path / "data/inbox").symlink_to(nas / "zs3/inbox")
+        mount("--bind", nas / "zs3", nas / "zs3")  # as ReadWritePaths= does
+        subprocess.run(program(code), check=True)
+        subprocess.run(["umount", nas / "zs3"], check=True)
+        if not has_nas:  # its marker is left below the mount point
+            shutil.copytree(nas, tmp_path / "leftover")
+            subprocess.run(["umount", nas], check=True)
+            shutil.copytree(tmp_path / "leftover", nas, dirs_exist_ok=True)
+        result = subprocess.run(program(code), check=False, capture_output=True, text=True)
+        assert bool(result.returncode) == ("MissingDisk" in result.stderr) == (not has_nas)
+
+    with_own_mounts(check)
+
+
 @pytest.mark.skipif(not os.path.exists("/etc/fstab"), reason="needs /etc/fstab")
 def test_a_missing_bind_mount_in_fstab_is_not_taken_for_a_recorded_self_bind(tmp_path):
     source = tmp_path / "photos"

@@ -6,6 +6,7 @@ import hashlib
 import os
 import re
 import shutil
+import subprocess
 
 import pytest
 
@@ -263,6 +264,48 @@ def test_a_disk_that_is_mounted_for_less_than_a_second_is_missed_later(tmp_path,
             assert s3.put("dog").status == 503
             clock.expire_caches()
             assert s3.on_bucket("GET").status == 503
+
+    with_own_mounts(check)
+
+
+def test_a_second_disk_that_covers_the_first_for_less_than_a_second_is_missed_later(tmp_path):
+    """Neither disk has an ID, so their records differ only in the mount point."""
+
+    def check():
+        for path in ("first", "data", "second"):
+            (tmp_path / path).mkdir()
+        for path in ("first", "second"):
+            subprocess.run(["mount", "-t", "ramfs", "disk", tmp_path / path], check=True)
+        (tmp_path / "first/photos").mkdir()
+        (tmp_path / "data/photos").symlink_to(tmp_path / "first/photos")
+        pytest.MonkeyPatch().setattr(zs3, "disk_identity", lambda _: "")
+        with contextlib.ExitStack() as stack:
+            _, s3 = serve(stack, tmp_path / "data")
+            StoppedClock()
+            for _ in range(2):
+                s3.on_bucket("GET").ok()
+            disk = Disk(tmp_path / "second/photos", tmp_path / "first/photos", is_own_device=False)
+            s3.put("cat").ok()
+            disk.unmount()
+            assert s3.put("dog").status == 503
+
+    with_own_mounts(check)
+
+
+def test_servers_that_see_a_buckets_disk_at_two_paths_do_not_flush_for_each_read(tmp_path):
+    def check():
+        Disk(tmp_path / "disk", tmp_path / "host/photos")
+        (tmp_path / "container").mkdir()
+        subprocess.run(["mount", "--rbind", tmp_path / "host", tmp_path / "container"], check=True)
+        with contextlib.ExitStack() as stack:
+            clients = [serve(stack, tmp_path / name)[1] for name in ("host", "container")]
+            clients[0].put("cat").ok()
+            StoppedClock().expire_caches()
+            flushes = []
+            os.fsync = os.fdatasync = flushes.append
+            for s3 in clients * 20:
+                s3.get("cat").ok()
+            assert len(flushes) <= 4  # each server stores its record once
 
     with_own_mounts(check)
 
