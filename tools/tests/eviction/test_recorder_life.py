@@ -30,7 +30,7 @@ from support.servers import ACL, Server, program, wait_until
 from support.signatures import ADMIN
 
 DISK_BYTES = 5 * MIB
-MAX_MIRROR_BYTES = 768 * KIB  # a short queue, and a block for each object's receipt
+MAX_QUEUE_BYTES = 112 * 4 * KIB  # 100 entries, a few more from each worker, and the state
 RECEIPT_BYTES = 40
 SLOW_BYTES_PER_SECOND = 64 * KIB  # of each connection
 
@@ -269,12 +269,22 @@ class Life:
         latest = [name for name, node in found.items() if node.findtext("IsLatest") == "true"]
         return {key: self.versions[key, version] for key, version in latest}
 
+    def keys_on_either_side(self) -> set[str]:
+        return {*self.on_device(), *self.target.keys()}
+
     def check_disk(self) -> None:
-        used = 0
+        """A receipt needs an object on the device, or a copy that has yet to be deleted."""
+        keys = self.keys_on_either_side()
+        queue_bytes = receipt_bytes = 0
         for path in self.disk.glob(".mirror/**/*"):
             with contextlib.suppress(FileNotFoundError):  # it has just been sent
-                used += 512 * path.stat().st_blocks
-        assert used <= MAX_MIRROR_BYTES
+                if path.parent.name == "receipts":
+                    receipt_bytes += path.stat().st_size
+                else:
+                    queue_bytes += 512 * path.stat().st_blocks
+        keys |= self.keys_on_either_side()
+        assert queue_bytes <= MAX_QUEUE_BYTES
+        assert receipt_bytes <= 2 * RECEIPT_BYTES * len(keys)  # an upload has a second receipt
         saved = [path.name for path in self.disk.glob(".replaced/*/clips/*")]
         assert not saved  # eviction would never free that space
 
