@@ -4,6 +4,7 @@ release.py checks this list against the changelog, and tests read these commits 
 """
 
 RELEASES = {
+    "1.16.0": "896fda3a",
     "1.15.0": "6f3f77ac",
     "1.14.0": "6459d6f4",
     "1.13.0": "fbc9c09",
