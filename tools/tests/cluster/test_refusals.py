@@ -1,0 +1,27 @@
+"""Commands that a cluster does not support give advice that works."""
+
+import pytest
+
+from support.servers import ACL, NODE, Server, distributed
+from support.users import Admin
+from tools.commands._restore.destination import Destination
+from tools.commands._restore.options import Options
+
+
+def test_mc_admin_info_points_to_zs3_status_and_only_commands_for_users_mention_users(tmp_path):
+    flags = ACL, "--extension=users", *distributed([])
+    with Server(*flags, data=tmp_path / "data", prelude=NODE, ready=False) as server:
+        admin = Admin(server.client())
+        info = admin.call("info").text("Message")
+        assert "`zs3 status`" in info and "users" not in info
+        assert "Stored users are not supported" in admin.call("groups").text("Message")
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+def test_restore_into_a_node_suggests_no_option_that_it_lacks(tmp_path, dry_run):
+    (tmp_path / ".node_id").write_text("0" * 40)
+    defaults = Options(**dict.fromkeys(Options._fields, False))
+    with pytest.raises(OSError, match="Choose another --data-dir") as refusal:
+        Destination(defaults._replace(data_dir=str(tmp_path), dry_run=dry_run))
+    assert "--distributed" not in str(refusal.value)
+    assert [path.name for path in tmp_path.iterdir()] == [".node_id"]
