@@ -160,6 +160,13 @@ def test_an_advertised_address_has_gone_only_if_the_machine_had_it(lan, advertis
     assert ("restart this node, with its new address" in problems(lan, "a")) == is_reported
 
 
+def test_a_node_that_only_its_peers_cannot_reach_gives_its_lost_address_as_the_reason(pair):
+    pair.lease(a="10.0.0.11")
+    pair.run(10)
+    assert problems(pair, "a").count("restart this node.") == 1
+    assert "check --advertise" not in problems(pair, "a")
+
+
 def test_a_single_node_does_not_miss_its_address(lan, caplog):
     lan.start("a")
     lan.settle()
