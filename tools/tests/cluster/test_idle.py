@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import sqlite3
 
 import pytest
 
@@ -38,6 +39,20 @@ def test_an_idle_node_notices_a_removed_database_file(copies, name):
     with contextlib.suppress(S3Error):
         cluster.stores["a"].flush()
     assert cluster.ping("a")["nodes"][0]["metadata"] == "corrupted"
+
+
+def test_a_full_node_finishes_a_checkpoint_that_a_long_read_has_held_back(copies):
+    cluster = copies("-", "--no-fsync")
+    cluster.run(3)
+    database = cluster.folder / "a" / ".index" / "records.db"
+    with contextlib.closing(sqlite3.connect(database)) as reader:
+        reader.execute("BEGIN")
+        reader.execute("SELECT * FROM meta").fetchall()
+        cluster.upload("a", "a late key", "text")
+        cluster.free_bytes["a"] = RESERVED_BYTES // 2 + 1
+        cluster.run(3)
+    cluster.run(3)
+    assert b"a late key" in database.read_bytes()
 
 
 def test_a_node_empties_its_write_ahead_log_once_it_is_idle(copies):
