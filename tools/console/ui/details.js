@@ -74,9 +74,9 @@ async function estimateExpiration(file, headers) {
 }
 
 function describeExpiration(file, headers) {
-  const date = headers.get("x-amz-expiration")?.match(/expiry-date="(.*?)"/)?.[1];
-  if (date) {
-    return `${formatTime(date)}, by a lifecycle rule`;
+  const expiry = expiryOf(headers.get("x-amz-expiration"));
+  if (expiry < Infinity) {
+    return `${formatTime(expiry)}, by a lifecycle rule`;
   }
   const isCopiedIn = !file.version && headers.get("etag")?.endsWith(COPIED_IN_SUFFIX);
   return isCopiedIn && estimateExpiration(file, headers).catch(() => "Unknown");

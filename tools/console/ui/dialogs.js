@@ -46,9 +46,10 @@ function ask(title, content, buttonNames) {
 
 /** Ask for a text that matches a pattern, and return it, or "" if the user cancels. */
 async function askForName(title, options = {}) {
-  const { value = "", label = "Name (no slashes)", pattern = "[^\\/]+", moreFields = [] } = options;
+  const { value = "", label = "Name (no slashes)", pattern = "[^\\/]+" } = options;
+  const { content = [], moreFields = [] } = options; // before and after the field for the name
   const input = element("input", { value, pattern, required: true });
-  const fields = [element("label", {}, label, input), ...moreFields];
+  const fields = [...content, element("label", {}, label, input), ...moreFields];
   const answer = await ask(title, fields, [title, "Cancel"]);
   return answer ? input.value : "";
 }

@@ -1,17 +1,21 @@
 // Drag and drop. The open folder, its subfolders and the folders in the path accept dropped rows,
 // which are moved, and files from outside the browser, which are uploaded.
 
-let draggedEntries = null; // null while files from outside are being dragged
+// Marks a drag of rows. The page is not told that a drag has ended if its row was removed meanwhile.
+const ROWS_TYPE = "application/x-zs3-rows";
+
+let dragged = null; // {entries, folder} of the last drag of rows
 
 function startDrag(event) {
   const entry = event.target.closest?.("tr")?.entry; // dragged text has no closest()
   if (entry) {
-    draggedEntries = selection.has(entry) ? [...selection] : [entry];
+    dragged = { entries: selection.has(entry) ? [...selection] : [entry], folder: view.folder };
+    event.dataTransfer.setData(ROWS_TYPE, "rows");
   }
 }
 
 function endDrag() {
-  draggedEntries = null;
+  dragged = null;
 }
 
 /** Return the folder under the pointer, and the element that represents it. */
@@ -71,12 +75,19 @@ async function* droppedFiles(items, parentPath = "") {
 async function handleDrop(event) {
   event.preventDefault();
   highlightDropTarget(null);
+  const rows = dragged;
+  dragged = null;
+  if ($("folder").hidden || document.querySelector("dialog[open]")) {
+    return; // the user cannot see where the drop would go
+  }
   const { node, folder } = dropTarget(event);
-  if (!draggedEntries) {
+  if (!event.dataTransfer.types.includes(ROWS_TYPE)) {
     const items = [...event.dataTransfer.items].map((item) => item.webkitGetAsEntry());
     await upload(await Array.fromAsync(droppedFiles(items.filter(Boolean))), folder);
-  } else if (canWriteHere() && folder !== view.folder && !draggedEntries.includes(node.entry)) {
-    await moveEntries(draggedEntries, view.folder, folder);
+  } else if (rows?.folder === view.folder && canWriteHere()) {
+    if (folder !== view.folder && !rows.entries.includes(node.entry)) {
+      await moveEntries(rows.entries, rows.folder, folder);
+    }
   }
 }
 

@@ -4,6 +4,7 @@ const SHORTCUTS = { Escape: "Clear", Delete: "Delete", F2: "Rename" }; // key ->
 
 const selection = new Set();
 let lastClickedEntry = null; // where a range begins
+let lastFocusedRow = null; // the Tab key treats the selection's buttons as if they followed this row
 
 function selectAll() {
   for (const entry of view.shown) {
@@ -70,12 +71,43 @@ function handleListClick(event) {
   }
 }
 
+/** Return the element to which Tab moves the focus, or undefined if the browser's choice is right. */
+function tabTarget({ target, shiftKey }) {
+  const row = target.closest("#list tr") ?? lastFocusedRow;
+  if (selection.size === 0 || !row?.isConnected) {
+    return undefined;
+  }
+  lastFocusedRow = row;
+  const endOfRow = [...row.querySelectorAll("a, button")].at(-1);
+  const buttons = [...$("selection").querySelectorAll("button")].filter((each) =>
+    each.checkVisibility(),
+  );
+  if (shiftKey) {
+    return target === buttons[0] ? endOfRow : undefined;
+  }
+  if (target === buttons.at(-1)) {
+    return row.nextElementSibling?.querySelector("input");
+  }
+  return target === endOfRow ? buttons[0] : undefined;
+}
+
+/** Return the checkbox or the name in the row to which an arrow key leads, or undefined. */
+function arrowTarget({ target, key }) {
+  const row = target.closest("#list tr");
+  const next = { ArrowUp: row?.previousElementSibling, ArrowDown: row?.nextElementSibling }[key];
+  return next?.querySelector(target.matches("input") ? "input" : ".name");
+}
+
 function handleShortcut(event) {
   const isTyping = event.target.closest("dialog, input:not([type=checkbox])");
   if (isTyping || !$("list").checkVisibility()) {
     return;
   }
-  if (event.key === "a" && (event.ctrlKey || event.metaKey)) {
+  const next = event.key === "Tab" ? tabTarget(event) : arrowTarget(event);
+  if (next) {
+    event.preventDefault();
+    next.focus();
+  } else if (event.key === "a" && (event.ctrlKey || event.metaKey)) {
     event.preventDefault();
     selectAll();
   } else if (SHORTCUTS[event.key]) {

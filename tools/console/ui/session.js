@@ -88,6 +88,8 @@ async function showFolderPage() {
     $("filter").value = "";
     await openView(hash);
     $("path").focus();
+  } else if (view.isOutdated) {
+    await reloadView();
   }
 }
 

@@ -31,6 +31,7 @@ function newView(hash) {
     imageBytes: 0, // the size of the images that were loaded in full as thumbnails
     skippedImages: [], // {file, icon} for each image beyond MAX_IMAGE_BYTES
     loadsAllImages: false,
+    isOutdated: false, // whether another page of the console has changed buckets
   };
 }
 
@@ -118,10 +119,21 @@ function renderIfCurrent(loaded) {
   }
 }
 
-/** Call processAll() for a change to some entries. Then reload, and keep the focus in place. */
-async function changeEntries(entries, title, items, work) {
+/** Wait for a change, and then reload. If both fail, the user needs to see the change's error. */
+async function reloadAfter(change) {
+  try {
+    await change;
+  } catch (error) {
+    await reloadView().catch(() => {});
+    throw error;
+  }
+  await reloadView();
+}
+
+/** Wait for a change to some entries. Then reload, and keep the focus in place. */
+async function changeEntries(entries, change) {
   const position = entries[0]?.row?.sectionRowIndex ?? -1;
-  await processAll(title, items, work).finally(reloadView);
+  await reloadAfter(change);
   const link = $("list").rows[position]?.querySelector(".name") ?? $("path");
   link.focus({ preventScroll: true });
 }
