@@ -51,4 +51,7 @@ def test_files_that_are_too_large_for_an_archive_are_downloaded_one_by_one(
     tab.click("f")
     select_all(tab)
     tab.run(f"view.shown[0].size = {size}")
+    if len(names) > 1:
+        tab.click("Download")
+        tab.see("Download 2 files (2.0 GiB) one by one, without their folders?")
     assert [path.name for path in tab.download(tmp_path / "saved", len(names))] == names

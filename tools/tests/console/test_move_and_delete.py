@@ -8,7 +8,7 @@ import pytest
 
 import zs3
 from support.browser import Tab
-from support.console import SCRIPT, object_keys, select_all, send_unsigned
+from support.console import SCRIPT, object_keys, select_all, send_unsigned, settle
 from support.servers import wait_until
 
 
@@ -51,9 +51,11 @@ def test_a_move_replaces_no_file_in_the_destination(tab: Tab, s3: Any) -> None:
     tab.click("b")
     tab.wait("$('list').rows.length === 1")
     tab.click("Move here")
-    tab.see("photos/a/2: That name already exists.")
+    tab.see("1 of 2 will be left out.\nphotos/a/2: That name already exists.")
+    assert object_keys(s3) == ["a/1", "a/2", "b/2"]
+    tab.click("Move")
+    settle(tab)
     assert object_keys(s3) == ["a/2", "b/1", "b/2"]
-    tab.click("Close")
 
 
 @pytest.mark.heavy

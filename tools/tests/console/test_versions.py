@@ -9,7 +9,7 @@ import pytest
 
 import zs3
 from support.browser import Browser, Tab
-from support.console import buttons, object_keys, requests, rows, select_all
+from support.console import buttons, object_keys, requests, rows, select_all, settle
 
 
 @pytest.mark.heavy
@@ -82,6 +82,8 @@ def test_admins_and_writers_can_restore_deleted_files(
     select_all(tab)
     assert ("Delete" in buttons(tab)) == (access == "ANN")  # permanently
     tab.press("document.querySelector('#selection [value=Restore]')")
+    tab.see("Anyone will be able to read this")
+    tab.click("Restore")
     tab.see("No deleted files.")
     tab.wait("document.activeElement === $('path')")
     assert object_keys(s3) == names
@@ -192,7 +194,7 @@ def test_with_versioning_suspended_deleting_and_restoring_ask_first(
         tab.click("Restore")
         tab.see("Replace?")
         tab.click(answer)
-        tab.wait("!document.querySelector('dialog, progress')")
+        settle(tab)
         assert s3.get_object(Bucket="photos", Key="a")["Body"].read() == body
 
 

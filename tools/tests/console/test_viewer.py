@@ -36,7 +36,8 @@ def test_previews_never_run_scripts(tab: Tab, s3: Any) -> None:
         details = tab.run("document.querySelector('dialog details').textContent")
         assert f"note: {SCRIPT}" in details
         if shown == "pre":
-            assert tab.run("document.querySelector('dialog pre').textContent")[:99] == body[:99]
+            text = tab.run("document.querySelector('dialog pre').lastChild.textContent")
+            assert text[:99] == body[:99]
         elif shown:
             tab.wait("document.querySelector('dialog img').complete")
             assert tab.run("document.querySelector('dialog img').naturalWidth") > 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import http.client
+import json
 from collections.abc import Iterator
 from typing import Any
 
@@ -67,3 +68,23 @@ def reloading(tab: Tab) -> Iterator[None]:
     tab.run("view.isOld = true")
     yield
     tab.wait("!view.isOld")
+
+
+def settle(tab: Tab) -> None:
+    """Wait until the page has finished its work, or waits for the user."""
+    is_idle = "pendingRequests === 0 && !document.querySelector('progress')"
+    tab.wait(is_idle)
+    tab.run("new Promise((resolve) => setTimeout(resolve))")  # an uncaught error reaches its dialog in the next task
+    tab.wait(is_idle)
+
+
+def open_console(tab: Tab, url: str, access: str, secret: str) -> None:
+    """Load the console afresh, and sign in."""
+    tab.run("onbeforeunload = null; addEventListener('pagehide', () => sessionStorage.clear())")
+    tab.run("window.isOldPage = true; history.replaceState(null, '', '/?old')")
+    tab.call("Page.navigate", url=url)
+    tab.wait("!window.isOldPage && document.readyState === 'complete'")
+    tab.run(f"$('access').value = {json.dumps(access)}; $('secret').value = {json.dumps(secret)}")
+    tab.run("$('signin').requestSubmit()")
+    tab.wait("!$('folder').hidden || document.querySelector('dialog') !== null")
+    settle(tab)

@@ -1,0 +1,139 @@
+"""Every action of the web console, with every identity and kind of bucket, keeps laws.py."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import itertools
+import random
+import tarfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import zs3
+from support.boto import raw_client
+from support.browser import Browser, Tab
+from support.releases import git
+from support.servers import ACL, Server
+from support.signatures import ADMIN
+from tools.tests.console.actions import ACTIONS
+from tools.tests.console.laws import Scenario, run_scenario, violations
+from tools.tests.console.situations import EVICT, IDENTITIES, KINDS, RIVALS, UNVERSIONED
+
+EXTENSIONS = "users,object-lock"
+SAMPLE_SIZE = 20
+RELEASE_1_16 = "896fda3a"
+
+
+def has_place(action: str, kind: str) -> bool:
+    """Return whether a kind of bucket has the versions or deleted files that an action needs."""
+    return "?" not in ACTIONS[action].place or kind not in UNVERSIONED
+
+
+def rivals_of(action: str) -> tuple[str, ...]:
+    """Return the other clients that change something on which an action depends."""
+    if action in ("existing folder", "existing bucket", "add a user"):
+        return ()
+    if action in ("new folder", "new bucket"):
+        return ("overwrites",)
+    if action in ("versioning", "days", "public access"):
+        return ("publishes", "suspends", "reconfigures")
+    is_into_folder = "open/" in ACTIONS[action].names or action == "delete a bucket"
+    return tuple(rival for rival in RIVALS if is_into_folder or rival != "reconfigures")
+
+
+def all_scenarios() -> Iterator[Scenario]:
+    choose = random.Random(1).choice
+    for action in ACTIONS:
+        kinds = [kind for kind in KINDS if has_place(action, kind)]
+        yield from (Scenario(action, "admin", kind) for kind in kinds)
+        for identity in IDENTITIES[1:]:
+            # An append-only key needs versioning, and may not copy tags.
+            unfit = ("evicting", "another tool") if identity.startswith("append-only") else ()
+            yield Scenario(action, identity, choose([each for each in kinds if each not in unfit]))
+        for rival, moment in itertools.product(rivals_of(action), ("list", "dialog")):
+            for kind in set(kinds).intersection(RIVALS[rival][1]):
+                yield Scenario(action, "admin", kind, rival, moment)
+
+
+SCENARIOS = sorted(all_scenarios())
+SAMPLE = random.Random(1).sample(SCENARIOS, SAMPLE_SIZE)
+
+
+@pytest.fixture(scope="module")
+def shared_tab(chromium: Browser, server: zs3.RunningServer) -> Tab:
+    return Tab(chromium, server.url)
+
+
+@pytest.fixture(scope="module")
+def servers() -> Iterator[dict[bool, zs3.RunningServer]]:
+    """Two servers, by whether their bucket docs evicts."""
+    options = {"acl": ACL.removeprefix("--acl="), "extension": EXTENSIONS}
+    with zs3.start(**options) as ordinary, zs3.start(**options, evict=EVICT) as evicting:
+        yield {False: ordinary, True: evicting}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        pytest.param(each, id=str(each), marks=() if each in SAMPLE else pytest.mark.heavy)
+        for each in SCENARIOS
+    ],
+)
+def test_an_action_keeps_the_laws(
+    scenario: Scenario, browser: Browser, shared_tab: Tab, servers: dict, tmp_path: Path
+) -> None:
+    server = servers[scenario.kind == "evicting"]
+    server.reset()
+    with contextlib.closing(raw_client(server, "docs", ADMIN)) as root:
+        trial = run_scenario(scenario, shared_tab, root, tmp_path)
+    assert not violations(trial), (trial.questions, trial.errors)
+    is_for_all = scenario.action in ("upload", "replace", "rename", "drag", "delete")
+    if scenario.identity in ("writer", "read-write") and is_for_all:
+        assert trial, "the page does not offer the action"
+    if scenario.identity == "admin" and (scenario.action, scenario.kind) != (
+        "days",
+        "another tool",
+    ):
+        assert trial or scenario.moment == "list", "the page does not offer the action"
+
+
+@pytest.fixture(scope="module")
+def old_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The zs3.py of release 1.16.0, beside its extensions."""
+    folder = tmp_path_factory.mktemp("release")
+    paths = ("zs3.py", "tools/extensions", "tools/_minio", "tools/_shared")
+    with tarfile.open(fileobj=io.BytesIO(git("archive", RELEASE_1_16, *paths))) as archive:
+        archive.extractall(folder, filter="data")
+    return folder / "zs3.py"
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize(
+    ("law", "scenario"),
+    [
+        (1, Scenario("existing bucket", "admin", "versioned")),
+        (1, Scenario("replace", "admin", "private files")),
+        (1, Scenario("delete permanently", "admin", "versioned", "rolls back", "list")),
+        (1, Scenario("rename", "admin", "evicting")),
+        (1, Scenario("drag", "admin", "another tool")),
+        (2, Scenario("delete", "admin", "another tool")),
+        (2, Scenario("public access", "admin", "blocked")),
+        (3, Scenario("rename", "read-write", "plain")),
+        (3, Scenario("delete a bucket", "admin", "another tool")),
+    ],
+    ids=str,
+)
+def test_the_console_of_release_1_16_breaks_each_law(
+    law: int, scenario: Scenario, old_release: Path, shared_tab: Tab, tmp_path: Path
+) -> None:
+    options = [ACL, f"--extension={EXTENSIONS}", "--workers=1"]
+    options += [f"--evict={EVICT}"] if scenario.kind == "evicting" else []
+    with (
+        Server(*options, data=tmp_path / "data", script=old_release) as server,
+        contextlib.closing(server.client("docs")) as root,
+    ):
+        assert law in dict(violations(run_scenario(scenario, shared_tab, root, tmp_path)))
