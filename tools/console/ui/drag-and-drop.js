@@ -1,7 +1,7 @@
 // Drag and drop. The open folder, its subfolders and the folders in the path accept dropped rows,
 // which are moved, and files from outside the browser, which are uploaded.
 
-// Marks a drag of rows. The page is not told that a drag has ended if its row was removed meanwhile.
+// Marks a drag of rows. The event dragend is missing if the row was removed during the drag.
 const ROWS_TYPE = "application/x-zs3-rows";
 
 let dragged = null; // {entries, folder} of the last drag of rows

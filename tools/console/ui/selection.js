@@ -4,7 +4,7 @@ const SHORTCUTS = { Escape: "Clear", Delete: "Delete", F2: "Rename" }; // key ->
 
 const selection = new Set();
 let lastClickedEntry = null; // where a range begins
-let lastFocusedRow = null; // the Tab key treats the selection's buttons as if they followed this row
+let lastFocusedRow = null; // for the Tab key, the selection's buttons follow this row
 
 function selectAll() {
   for (const entry of view.shown) {
@@ -71,7 +71,7 @@ function handleListClick(event) {
   }
 }
 
-/** Return the element to which Tab moves the focus, or undefined if the browser's choice is right. */
+/** Return the element to which Tab moves the focus, or undefined to let the browser choose. */
 function tabTarget({ target, shiftKey }) {
   const row = target.closest("#list tr") ?? lastFocusedRow;
   if (selection.size === 0 || !row?.isConnected) {

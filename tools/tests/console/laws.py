@@ -212,19 +212,19 @@ def untrue_statements(trial: Trial) -> Iterator[str]:
         left = [name for name in FILES if after.current(name)]
         if tuple(map(int, counts.groups())) != (len(left), len(FILES)):
             yield f"{counts[0]}, but these are left: {left}"
-    if scenario.action == "undo" and "Undo" in trial.notes and not trial.has_rival_acted:
-        if before.current_versions() != after.current_versions():
-            yield "Undo has not restored everything"
+    is_undone = scenario.action == "undo" and "Undo" in trial.notes and not trial.has_rival_acted
+    if is_undone and before.current_versions() != after.current_versions():
+        yield "Undo has not restored everything"
     if scenario.action == "public access" and not trial.errors:
         is_open = "docs" in after.listable or after.current("docs/open/x").is_public
         if is_open == trial.was_checked:
             yield "the box does not match the bucket"
-    if trial.final_place == "#/docs/" and changed_names(trial):
-        if trial.final_badge == "Public" and "docs" not in after.listable:
-            yield "the bucket is not public"
-    if trial.final_place == "#/" and not trial.errors and scenario.identity == "admin":
-        if set(trial.final_rows) != after.buckets():
-            yield f"the list shows {trial.final_rows}"
+    is_reloaded = trial.final_place == "#/docs/" and changed_names(trial)
+    if is_reloaded and trial.final_badge == "Public" and "docs" not in after.listable:
+        yield "the bucket is not public"
+    shows_buckets = trial.final_place == "#/" and not errors and scenario.identity == "admin"
+    if shows_buckets and set(trial.final_rows) != after.buckets():
+        yield f"the list shows {trial.final_rows}"
 
 
 # --- Law 3 ---

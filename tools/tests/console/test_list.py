@@ -270,3 +270,28 @@ def test_progress_bars_do_not_move_the_buttons_of_the_selection(
     before = tab.place(named("Delete"))
     tab.run("for (const title of 'abc') void withProgress(title, () => new Promise(() => {}))")
     assert tab.place(named("Delete")) == before
+
+
+def focused(tab: Tab) -> str:
+    return tab.run("document.activeElement.ariaLabel ?? document.activeElement.textContent")
+
+
+def test_the_tab_key_leads_from_any_row_to_the_buttons_of_the_selection(tab: Tab, s3: Any) -> None:
+    for key in "abc":
+        s3.put_object(Bucket="photos", Key=key)
+    tab.click("photos")
+    tab.select("a")
+    shift = 8
+    for key, modifiers, expected in (
+        ("ArrowDown", 0, "Select b"),
+        ("Tab", 0, "b"),
+        ("Tab", 0, "Download"),
+        ("Tab", shift, "b"),
+    ):
+        tab.key(key, modifiers=modifiers)
+        assert focused(tab) == expected
+    tab.run("$('clear').focus()")
+    tab.key("Tab")
+    assert focused(tab) == "Select c"
+    tab.run("$('more').click()")  # as when more rows scroll into view
+    assert focused(tab) == "Select c"

@@ -174,3 +174,12 @@ def test_details_show_a_change_although_the_file_may_be_cached(tab: Tab, s3: Any
     assert details(tab, "a")["Access"][0].startswith("Public.")
     s3.put_object_acl(Bucket="photos", Key="a", ACL="private")
     assert details(tab, "a")["Access"][0].startswith("Private.")
+
+
+@pytest.mark.parametrize("size", [2**16, 2**16 + 1])
+def test_a_preview_says_if_it_shows_only_the_beginning(tab: Tab, s3: Any, size: int) -> None:
+    s3.put_object(Bucket="photos", Key="log", Body=b"x" * size)
+    tab.click("photos")
+    tab.click("log")
+    tab.see("xxx")
+    assert ("Only the first 64.0 KiB" in tab.text()) == (size > 2**16)

@@ -74,7 +74,8 @@ def settle(tab: Tab) -> None:
     """Wait until the page has finished its work, or waits for the user."""
     is_idle = "pendingRequests === 0 && !document.querySelector('progress')"
     tab.wait(is_idle)
-    tab.run("new Promise((resolve) => setTimeout(resolve))")  # an uncaught error reaches its dialog in the next task
+    # An uncaught error reaches its dialog in a later task.
+    tab.run("new Promise((resolve) => setTimeout(resolve))")
     tab.wait(is_idle)
 
 
