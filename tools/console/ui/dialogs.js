@@ -30,6 +30,7 @@ function openDialog(title, content, buttons) {
   document.body.append(dialog);
   dialog.showModal();
   (dialog.querySelector("[required]") ?? cancelButton).focus({ preventScroll: true });
+  dialog.scrollTop = 0; // showModal() has scrolled to the buttons, past the start of a long text
   const answer = new Promise((resolve) => {
     dialog.onclose = () => {
       dialog.remove();

@@ -143,3 +143,8 @@ def test_renaming_in_a_public_bucket_does_not_make_a_file_more_public(
     assert send_unsigned(server, "GET", "/photos/new/private", {})[0].status == 403
     s3.put_bucket_acl(Bucket="photos", ACL="private")
     assert send_unsigned(server, "GET", "/photos/new/inherits", {})[0].status == 403
+
+
+def test_a_long_question_opens_at_its_beginning(tab: Tab) -> None:
+    tab.run(r"void ask('Move?', ['A line.\n'.repeat(99)], ['Move', 'Cancel'])")
+    assert tab.run("document.querySelector('dialog').scrollTop") == 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -248,3 +249,19 @@ def test_a_deletion_uses_the_versioning_state_of_its_own_bucket(
     tab.see("Deleted files")
     tab.run("goOn()")
     tab.see("This cannot be undone.")
+
+
+@pytest.mark.slow
+def test_a_file_that_was_copied_in_can_be_restored(tab: Tab, s3: Any, data: Path) -> None:
+    s3.put_bucket_versioning(Bucket="photos", VersioningConfiguration={"Status": "Enabled"})
+    (data / "photos/a").write_text("copied in")
+    tab.click("photos")
+    tab.select("a")
+    for button in ("Delete", "Undo"):
+        tab.click(button)
+        settle(tab)
+    s3.put_object(Bucket="photos", Key="a", Body=b"new")
+    for name in ("a", "Versions", "Restore"):
+        tab.click(name)
+        settle(tab)
+    assert s3.get_object(Bucket="photos", Key="a")["Body"].read() == b"copied in"
