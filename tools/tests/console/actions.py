@@ -64,7 +64,8 @@ class User:
         self.need(named("Upload"))
         requests = self.tab.run("startedRequests")
         self.tab.drop(self.files / name, on=on)
-        self.tab.wait(f"startedRequests > {requests}")  # the page first reads the dropped files
+        # The page first reads the dropped files.
+        self.tab.wait(f"startedRequests > {requests} || !!document.querySelector('dialog')")
         settle(self.tab)
 
     def agree(self) -> None:

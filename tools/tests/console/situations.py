@@ -19,7 +19,7 @@ KINDS = (
 )  # fmt: skip
 UNVERSIONED = ("plain", "public", "evicting", "blocked")
 EVICT = "docs=1M"
-EVICTING_FILE_BYTES = 140_000  # the bucket has room for its six files, but for no copy
+EVICTING_FILE_BYTES = 230_000  # the bucket has room for the four files outside f/, and no more
 OWN_RULE = """<Rule><ID>old-versions</ID><Filter/><Status>Enabled</Status>
     <Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>
     <NoncurrentVersionExpiration><NoncurrentDays>2555</NoncurrentDays></NoncurrentVersionExpiration>
@@ -79,7 +79,7 @@ def fill_bucket(root: Client, kind: str) -> None:
     }.get(kind, {})
 
     def put(key: str, content: str, **headers: str) -> None:
-        body = padded(content, kind)
+        body = content.encode() if key.startswith("f/") else padded(content, kind)
         root.put(key, body, **headers, content_md5=content_md5(body)["content-md5"]).ok()
 
     if kind == "suspended":
