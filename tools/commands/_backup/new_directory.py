@@ -1,9 +1,9 @@
-"""The directory that a restore fills. It must have no data, apart from an unfinished restore.
+"""The directory that a restore or a conversion fills. It must have no data of its own.
 
-While the restore is unfinished, the directory has the file zs3.UNFINISHED_RESTORE, which keeps
-servers out, and holds a random token. Each bucket's directory has a mark with that token. A
-repeated restore deletes only what has the mark, because a disk with data may have been mounted or
-linked in the meantime. The methods raise ValueError or OSError.
+While the run is unfinished, the directory has the file zs3.UNFINISHED_RESTORE, which keeps servers
+out, and holds a random token. Each bucket's directory has a mark with that token. A repeated run
+deletes only what has the mark, because a disk with data may have been mounted or linked in the
+meantime. The methods raise ValueError or OSError.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import itertools
 import os
 import secrets
 import shlex
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import zs3
 
@@ -25,7 +25,7 @@ from .errors import run_as, user_name
 from .layout import RESTORED_NAMES
 from .reader import is_mount_point
 
-OWN_NAMES = {*RESTORED_NAMES, ".cas", ".index", ".node_id", MANIFEST}  # of either kind of restore
+OWN_NAMES = {*RESTORED_NAMES, ".cas", ".index", ".node_id", MANIFEST}  # that any run creates
 
 
 def entries(directory: str) -> list[str]:
@@ -39,34 +39,40 @@ def entries(directory: str) -> list[str]:
 
 def not_empty(path: str) -> ValueError:
     return ValueError(
-        f"{path} is not empty, and a restore never changes existing data. Choose a new or empty"
-        " directory, without hidden files"
+        f"{path} is not empty, and this command never changes existing data. Choose a new or"
+        " empty directory, without hidden files"
     )
 
 
 class NewDirectory:
     """`path` is the value for --data-dir, and `root` is the data directory."""
 
-    def __init__(self, path: str, backup: str, manifest: Manifest) -> None:
+    def __init__(self, path: str, source: str, mode: int, manifest: Manifest | None = None) -> None:
+        """It gets at most the permissions `mode`. Without a `manifest`, it is for a cluster node."""
         self.path = path
         # `zs3 server` treats a volume as MinIO did if the data is in this subdirectory.
-        is_volume = os.path.basename(manifest.data_dir) == IMPORTED != os.path.basename(path)
+        was_volume = manifest and os.path.basename(manifest.data_dir) == IMPORTED
+        is_volume = was_volume and os.path.basename(path) != IMPORTED
         self.root = f"{path}/{IMPORTED}" if is_volume else path
         self.neighbors: list[str] = []  # data directories that servers may still use
-        self._backup = backup
+        self._source = source
+        self._mode = mode
         self._manifest = manifest
-        self._restored = [] if manifest.is_cluster else [*manifest.buckets]  # their directories
+        self._restored = [*manifest.buckets] if manifest else []  # their directories
         self._marker = f"{self.root}/{zs3.UNFINISHED_RESTORE}"
         self._token = ""
 
     @contextlib.contextmanager
-    def filling(self) -> Iterator[None]:
-        """Prepare the directory. It can be served only after the `with` block has succeeded."""
-        self._check()
+    def filling(self, confirm: Callable[[], None] = lambda: None) -> Iterator[None]:
+        """Prepare the directory. It can be served only after the `with` block has succeeded.
+
+        confirm() is called last, after the flush, and can still raise an error.
+        """
+        self.check()
         os.makedirs(self.root, exist_ok=True)
         with disks.exclusively(self._marker):
             try:
-                self._check()  # another restore may have finished since the first check
+                self.check()  # another run may have finished since the first check
             except ValueError:
                 if not self._token:
                     os.unlink(self._marker)
@@ -77,6 +83,7 @@ class NewDirectory:
                     stack.enter_context(disks.flushing(os.path.join(self.root, name)))
                 yield
                 self._record_disks()
+            confirm()
             self._finish()
 
     def _mark_of(self, bucket: str) -> str:
@@ -89,8 +96,9 @@ class NewDirectory:
 
     # --- Checks, which change nothing ---
 
-    def _check(self) -> None:
-        disks.check_apart(self.path, self._backup)
+    def check(self) -> None:
+        """Check that the directory can be filled. filling() does that too."""
+        disks.check_apart(self.path, self._source)
         disks.check_mounted(self.root)
         with contextlib.suppress(FileNotFoundError), open(self._marker, encoding="ascii") as file:
             self._token = file.read()
@@ -135,8 +143,9 @@ class NewDirectory:
     def _check_bucket(self, bucket: str) -> None:
         path = f"{self.root}/{bucket}"
         disks.check_mounted(path)
-        was_mounted = self._manifest.own_disks.get(bucket) == "mount"
-        is_old_place = os.path.realpath(self.root) == self._manifest.data_dir
+        manifest = self._manifest
+        was_mounted = manifest and manifest.own_disks.get(bucket) == "mount"
+        is_old_place = manifest and os.path.realpath(self.root) == manifest.data_dir
         if was_mounted and is_old_place and not self.has_own_disk(bucket):
             raise ValueError(
                 f"a disk was mounted at {path}, and would hide the restored objects. Mount an empty"
@@ -151,14 +160,14 @@ class NewDirectory:
             raise not_empty(path)
         lost = f"{path}/lost+found"
         is_closed = os.path.exists(lost) and not os.access(lost, os.R_OK | os.W_OK | os.X_OK)
-        if is_closed and os.path.exists(f"{self._backup}/{bucket}/lost+found"):
+        if is_closed and os.path.exists(f"{self._source}/{bucket}/lost+found"):
             raise ValueError(f"the backup has objects for {lost}. As root, remove that directory")
 
     def _check_disks(self, buckets: list[str]) -> None:
         """Check that no link or mount leads to a place that is in use."""
         paths = [f"{self.root}/{bucket}" for bucket in buckets]
         for link in filter(os.path.islink, paths):
-            disks.check_apart(link, self._backup)
+            disks.check_apart(link, self._source)
             disks.check_apart(link, self.root)
         separate = [f"{self.root}/{bucket}" for bucket in buckets if self.has_own_disk(bucket)]
         for first, second in itertools.combinations(separate, 2):
@@ -177,7 +186,7 @@ class NewDirectory:
     # --- Changes ---
 
     def _begin(self) -> None:
-        """Remove what an interrupted restore has left, and mark the buckets' directories."""
+        """Remove what an interrupted run has left, and mark the buckets' directories."""
         if self._token:
             self._remove_leftovers()
         else:
@@ -186,9 +195,9 @@ class NewDirectory:
                 file.write(self._token)
             zs3.sync(self._marker, self.root)
         open(f"{self.root}/.tmp", "wb").close()  # for earlier releases, which ignore the marker
-        restrict(self.root, self._manifest.mode)
+        restrict(self.root, self._mode)
         os.mkdir(f"{self.root}/.locks")
-        if not self._manifest.is_cluster:
+        if self._manifest:
             os.mkdir(f"{self.root}/.meta")
             disks.check_disk(f"{self.root}/.meta", needs_links=False)
         for bucket in self._restored:
@@ -196,7 +205,7 @@ class NewDirectory:
             os.makedirs(self._mark_of(bucket), exist_ok=True)
             zs3.sync(os.path.dirname(self._mark_of(bucket)), path, self.root)
             with contextlib.suppress(FileNotFoundError):  # the copier reports that it is missing
-                restrict(path, os.stat(f"{self._backup}/{bucket}").st_mode)
+                restrict(path, os.stat(f"{self._source}/{bucket}").st_mode)
             if self.has_own_disk(bucket):
                 disks.check_disk(self._mark_of(bucket), needs_links=False)
 
@@ -227,7 +236,7 @@ class NewDirectory:
     def _finish(self) -> None:
         """Let servers in."""
         os.unlink(f"{self.root}/.tmp")
-        if not self._manifest.is_cluster:
+        if self._manifest:
             zs3.make_own_folders(self.root, zs3.sync)
         zs3.discard(f"{self.path}/{zs3.UNFINISHED_RESTORE}")  # the chart marks the volume itself
         zs3.discard(self._marker)

@@ -1,0 +1,105 @@
+"""Write the database of a cluster's first node, with commands that every node since 1.5.0 knows."""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+from collections.abc import Iterator
+
+import zs3
+import zs3_dist
+
+from .._backup import disks
+from .._backup.cluster_files import DATABASE, for_each_block, read_block
+from .._backup.cluster_restore import found_cluster
+from .._backup.errors import WriteError
+from .._shared.tally import Tally
+from .histories import NewVersion
+
+# The log is compacted once in BATCH entries, so with this size it stays below twice KEPT_BYTES.
+ENTRY_BYTES = zs3_dist.KEPT_BYTES // zs3_dist.BATCH
+IN_NAME = (zs3.VERSION_ID, zs3.NULL_NAME, zs3.SINCE)  # a cluster derives these from the names
+
+
+def stored_value(version: NewVersion, lock: dict[str, str], content: zs3_dist.Value) -> zs3_dist.Value:
+    """Return a version's metadata in a cluster's form. `lock` replaces its stored retention."""
+    info = version.old.info
+    record = {"size": 0, "etag": "", "modified": info.modified}
+    if not version.old.is_marker:
+        record = info.record()
+        record.pop("headers", None)
+    headers = {name: text for name, text in (info.headers | lock).items() if name not in IN_NAME}
+    value = {"info": record | {"headers": headers} if headers else record, **content}
+    if info.parts:
+        value["parts"] = value["info"].pop("parts")
+    return value
+
+
+class FirstNode:
+    """The open database. Its methods raise WriteError or sqlite3.Error."""
+
+    def __init__(self, root: str, log: zs3_dist.Log) -> None:
+        self._root = root
+        self._log = log
+        self._commands: list[zs3_dist.Message] = []  # for the next entry
+        self._entry_bytes = 0
+        self._buckets = 0
+        self._versions = 0  # including delete markers
+
+    def add_bucket(self, bucket: zs3.BucketInfo) -> None:
+        record = {"created": bucket.created, "settings": dict(bucket.settings)}
+        self._buckets += 1
+        self._add("create", bucket=bucket.name, record=record)
+
+    def change_setting(self, bucket: str, name: str, text: str) -> None:
+        self._add("set", bucket=bucket, key="", name=name, value=text)
+
+    def add_version(self, version: NewVersion, value: zs3_dist.Value) -> None:
+        file = version.old.file
+        self._versions += 1
+        self._add("bring", bucket=file.bucket, key=file.key, name=version.name, value=value)
+
+    def _add(self, do: str, **fields: object) -> None:
+        self._commands.append({"do": do, **fields})
+        self._entry_bytes += len(zs3_dist.pack(fields))
+        if self._entry_bytes >= ENTRY_BYTES:
+            self._commit()
+
+    def _commit(self) -> None:
+        command = zs3_dist.new_command("all", commands=self._commands)
+        with self._log.lock:
+            self._log.commit(zs3_dist.JSON.encode([command]))
+        self._log.changed_blocks.clear()  # only a running node needs them
+        self._commands = []
+        self._entry_bytes = 0
+
+    def finish(self, tally: Tally) -> None:
+        """Commit the last commands, and read back the database and every block that it names."""
+        self._commit()
+        with self._log.second_connection() as db:
+            query = "SELECT (SELECT COUNT(*) FROM buckets), COUNT(*) FROM versions"
+            is_whole = db.execute(query).fetchone() == (self._buckets, self._versions)
+            problem = zs3_dist.check_database(db) if is_whole else "it lacks buckets or versions"
+            lost = problem or for_each_block(db, lambda block: read_block(self._root, block), tally)
+        if problem or lost:
+            raise WriteError(
+                f"the copy in {self._root} is corrupted: {problem or f'it lacks {lost}'}. Check"
+                " that disk, and repeat this command"
+            )
+
+
+@contextlib.contextmanager
+def first_node(root: str, replicas: int) -> Iterator[FirstNode]:
+    """Create a cluster of one node in an empty directory. Raises WriteError or OSError."""
+    for name in (".cas", ".index"):
+        disks.make_directories(root, name)
+    found_cluster(root, replicas=replicas)
+    try:
+        with contextlib.closing(zs3_dist.Log(f"{root}/{DATABASE}")) as log:
+            # Like a restored node, it must never merge: the other cluster's policies would win.
+            log.set_meta(zs3_dist.RESTORED, "converted")
+            yield FirstNode(root, log)
+    except sqlite3.Error as error:
+        raise WriteError(
+            f"cannot write to {root}: {error}. Check that its disk works and has room"
+        ) from None
