@@ -25,7 +25,8 @@ from .errors import run_as, user_name
 from .layout import RESTORED_NAMES
 from .reader import is_mount_point
 
-OWN_NAMES = {*RESTORED_NAMES, ".cas", ".index", ".node_id", MANIFEST}  # that any run creates
+# What any run creates beside the buckets. A crash in zs3.save leaves a name with ".new".
+OWN_NAMES = {*RESTORED_NAMES, ".cas", ".index", ".node_id", ".node_id.new", MANIFEST}
 
 
 def entries(directory: str) -> list[str]:
@@ -48,7 +49,7 @@ class NewDirectory:
     """`path` is the value for --data-dir, and `root` is the data directory."""
 
     def __init__(self, path: str, source: str, mode: int, manifest: Manifest | None = None) -> None:
-        """It gets at most the permissions `mode`. Without a `manifest`, it is for a cluster node."""
+        """It gets at most the permissions `mode`. Without a `manifest`, it is for a node."""
         self.path = path
         # `zs3 server` treats a volume as MinIO did if the data is in this subdirectory.
         was_volume = manifest and os.path.basename(manifest.data_dir) == IMPORTED

@@ -81,7 +81,7 @@ def key_lines(root: str, buckets: list[zs3.BucketInfo]) -> Iterator[str]:
         yield f"Not copied: the stored access keys. {error}"
         return
     if accounts.access_keys():
-        yield "Not copied: the stored access keys. A cluster reads its keys from the credentials file."
+        yield "Not copied: the stored access keys. A cluster has only its credentials file."
         states = {bucket.name: bucket.settings.get(zs3.VERSIONING, "") for bucket in buckets}
         for access in accounts.access_keys():
             yield f"  {access}: {key_advice(accounts, access, states)}"

@@ -54,7 +54,7 @@ class Deadlines:
         self._longest_extension = 0.0
 
     def extended_lock(self, info: zs3.ObjectInfo) -> dict[str, str]:
-        """Return the stored header for a version that the old server would unlock after its date."""
+        """Return the stored header of a version that the old server keeps locked for longer."""
         delay = self._clock.delay(info.modified)
         if not (delay and RETENTION in info.headers):
             return {}

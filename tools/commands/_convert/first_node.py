@@ -21,7 +21,9 @@ ENTRY_BYTES = zs3_dist.KEPT_BYTES // zs3_dist.BATCH
 IN_NAME = (zs3.VERSION_ID, zs3.NULL_NAME, zs3.SINCE)  # a cluster derives these from the names
 
 
-def stored_value(version: NewVersion, lock: dict[str, str], content: zs3_dist.Value) -> zs3_dist.Value:
+def stored_value(
+    version: NewVersion, lock: dict[str, str], content: zs3_dist.Value
+) -> zs3_dist.Value:
     """Return a version's metadata in a cluster's form. `lock` replaces its stored retention."""
     info = version.old.info
     record = {"size": 0, "etag": "", "modified": info.modified}

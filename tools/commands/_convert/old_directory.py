@@ -1,4 +1,4 @@
-"""Check and list a stopped server's data directory, and notice if it changes. Nothing here writes."""
+"""Check and list a stopped server's data directory, and notice if it changes. Nothing writes."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ class AtRest(SinglePass):
 
 
 class OldDirectory(DataDirectory):
-    """One reading of the old server's files. on_denied(path, reason) gets unreadable directories."""
+    """One reading of the old files. on_denied(path, reason) gets each unreadable directory."""
 
     def __init__(self, root: str, new: str, on_denied: Callable[[str, str], None]) -> None:
         super().__init__(root)

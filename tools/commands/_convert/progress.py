@@ -7,7 +7,7 @@ from .._shared.tally import PROGRESS_SECONDS, Tally
 
 
 class Step(Tally):
-    """The running totals of one step, such as "copying", which counts one `unit`, such as "file"."""
+    """The running totals of a step, such as "copying", which counts a `unit`, such as "file"."""
 
     def __init__(self, name: str, unit: str, total: int = 0) -> None:
         super().__init__(0, [], PROGRESS_SECONDS)
