@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import zs3
 
+from ..._minio.policy.presets import PRESETS, Scope, scope_of
 from ..._shared.accounts import Accounts, UnreadableAccounts, accounts_path, read_accounts
-from ...extensions._users.presets import PRESETS, Scope, scope_of
 
 
 class NoDeclaredForm(Exception):

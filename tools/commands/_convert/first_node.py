@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import sqlite3
 from collections.abc import Iterator
+from pathlib import Path
 
 import zs3
 import zs3_dist
@@ -95,6 +96,10 @@ def first_node(root: str, replicas: int) -> Iterator[FirstNode]:
     """Create a cluster of one node in an empty directory. Raises WriteError or OSError."""
     for name in (".cas", ".index"):
         disks.make_directories(root, name)
+    try:
+        zs3_dist.lock_directory(Path(root)).close()
+    except SystemExit as refusal:  # no node would start on this disk, as on NFS
+        raise WriteError(f"{str(refusal).removeprefix('zs3: ')}. Choose another disk") from None
     found_cluster(root, replicas=replicas)
     try:
         with contextlib.closing(zs3_dist.Log(f"{root}/{DATABASE}")) as log:

@@ -20,8 +20,8 @@ from support.owners import need
 from support.servers import wait_until
 from support.signatures import ADMIN
 from support.walkthroughs import steps_of
+from tools._minio.policy.presets import Scope
 from tools._shared.accounts import User, changing_accounts
-from tools.extensions._users.presets import Scope
 
 GUIDE = "docs/cluster/guide.md"
 APP = ("read-write@photos", "photo-app", "photo-app-secret")

@@ -10,8 +10,8 @@ import zs3
 from convert.answers import answers, differences
 from convert.moving import ACL, set_versioning
 from support.users import allow, policy
+from tools._minio.policy.presets import Scope
 from tools._shared.accounts import Group, ServiceAccount, User, changing_accounts
-from tools.extensions._users.presets import Scope
 
 READER = Scope("read-only", ["photos"])
 
