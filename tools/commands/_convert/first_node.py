@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,7 +12,7 @@ import zs3
 import zs3_dist
 
 from .._backup import disks
-from .._backup.cluster_files import DATABASE, for_each_block, read_block
+from .._backup.cluster_files import DATABASE, block_name, for_each_block
 from .._backup.cluster_restore import found_cluster
 from .._backup.errors import WriteError
 from .._shared.tally import Tally
@@ -77,13 +78,21 @@ class FirstNode:
         self._entry_bytes = 0
 
     def finish(self, tally: Tally) -> None:
-        """Commit the last commands, and read back the database and every block that it names."""
+        """Commit the last commands, read the database back, and look for each block that it names.
+
+        As in a restore, the blocks were verified as they were written. Reading them again would
+        lengthen the downtime, and each node that joins verifies the blocks that it fetches.
+        """
+
+        def find(block: str) -> bytes | None:
+            return b"" if os.path.isfile(f"{self._root}/{block_name(block)}") else None
+
         self._commit()
         with self._log.second_connection() as db:
             query = "SELECT (SELECT COUNT(*) FROM buckets), COUNT(*) FROM versions"
             is_whole = db.execute(query).fetchone() == (self._buckets, self._versions)
             problem = zs3_dist.check_database(db) if is_whole else "it lacks buckets or versions"
-            lost = problem or for_each_block(db, lambda block: read_block(self._root, block), tally)
+            lost = problem or for_each_block(db, find, tally)
         if problem or lost:
             raise WriteError(
                 f"the copy in {self._root} is corrupted: {problem or f'it lacks {lost}'}. Check"
