@@ -22,8 +22,8 @@ from support.presets import add_key
 from support.real_minio import released_command
 from support.sessions import assume_role
 from support.users import Admin, allow, deny, policy
+from tools._minio.policy.presets import PRESETS
 from tools.extensions._users.implied import IMPLIED_RIGHTS
-from tools.extensions._users.presets import PRESETS
 
 CASES = int(os.environ.get("IMPLIED_CASES", "30"))
 RELEASE = os.environ.get("IMPLIED_RELEASE")
