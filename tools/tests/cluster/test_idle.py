@@ -55,6 +55,25 @@ def test_a_full_node_finishes_a_checkpoint_that_a_long_read_has_held_back(copies
     assert b"a late key" in database.read_bytes()
 
 
+def test_a_full_node_flushes_a_write_that_arrives_at_the_end_of_a_checkpoint(copies):
+    cluster = copies("-", "--no-fsync")
+    cluster.upload("a", "an early key", "text")
+    log = cluster.stores["a"].cluster.log
+
+    @contextlib.contextmanager
+    def connection_with_a_late_write():
+        del log.second_connection
+        with log.second_connection() as db:
+            yield db
+        cluster.upload("a", "a late key", "text")
+
+    log.second_connection = connection_with_a_late_write
+    log.checkpoint()
+    cluster.free_bytes["a"] = RESERVED_BYTES // 2 + 1
+    cluster.run(3)
+    assert b"a late key" in (cluster.folder / "a" / ".index" / "records.db").read_bytes()
+
+
 def test_a_node_empties_its_write_ahead_log_once_it_is_idle(copies):
     cluster = copies("-")
     cluster.upload("a", "key", "text")
