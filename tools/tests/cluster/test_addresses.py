@@ -248,6 +248,30 @@ def test_nodes_that_discover_each_other_on_a_laptop_stay_on_loopback(lan):
     assert lan.addresses() == ["127.0.0.1:9001", "127.0.0.1:9002"]
 
 
+def test_a_laptop_does_not_mistake_its_own_last_announcements_for_another_machine(lan):
+    lan.lease(a="")
+    for number in 1, 2:
+        lan.start(f"a{number}", "--discover", f"--port=900{number}")
+    lan.settle()
+    for network in range(1, 5):  # as when a VPN comes and goes, without a moment offline
+        lan.lease(a=f"10.{network}.0.2")
+        lan.run(1)
+    assert lan.addresses() == ["127.0.0.1:9001", "127.0.0.1:9002"]
+
+
+def test_a_node_that_moves_from_a_laptop_to_another_machine_is_discovered(lan):
+    lan.lease(a="")
+    for number in 1, 2:
+        lan.start(f"a{number}", "--discover", f"--port=900{number}")
+    lan.settle()
+    lan.stop("a2")
+    (lan.folder / "a2").rename(lan.folder / "b")
+    lan.lease(**USUAL)
+    lan.start("b", "--discover", "--port=9002")
+    lan.settle()
+    assert lan.addresses() == ["10.0.0.1:9001", "10.0.0.2:9002"]
+
+
 DEFAULT_CREDENTIALS = "--acl=admin:minioadmin:minioadmin"
 
 
