@@ -24,6 +24,15 @@ def test_a_full_node_is_a_problem_only_if_too_few_nodes_have_room(copies, layout
         assert any("Free space on it, or add a node" in p for p in ping["problems"]) == needs_node
 
 
+def test_the_status_says_what_to_do_if_the_nodes_with_room_depend_on_one_zone(copies):
+    cluster = copies("xxyz")
+    cluster.free_bytes["d"] = RESERVED_BYTES
+    cluster.run(5)
+    [problem] = cluster.ping("a")["problems"]
+    assert problem.startswith("Without zone x")
+    assert problem.endswith("In another zone, free space or add a node.")
+
+
 def test_with_a_shared_zone_each_block_takes_only_one_of_two_small_disks():
     small = {1 << 158, 3 << 158}
     large = {0, 2 << 158}
