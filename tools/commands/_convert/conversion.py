@@ -16,7 +16,7 @@ from .access_keys import key_lines
 from .buckets import BucketCopier
 from .deadlines import recorded_clock
 from .first_node import first_node
-from .old_directory import Survey, check_source, check_stopped, survey
+from .old_directory import Survey, check_imported, check_source, check_stopped, survey
 from .progress import Step
 
 PRIVATE = 0o700  # the old directory's permissions can differ for each bucket, folder and file
@@ -50,6 +50,7 @@ class Conversion:
         """Fill the new directory. No node starts on it unless this succeeds."""
         check_source(self._old)
         self._check_at_rest()
+        check_imported(self._old)
         target = NewDirectory(self._new, self._old, PRIVATE)
         target.neighbors = [self._old]
         target.check()

@@ -7,6 +7,7 @@ import functools
 import heapq
 import itertools
 import os
+import shlex
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +15,9 @@ from pathlib import Path
 import zs3
 import zs3_dist
 
+from ..._minio.migration.losses import TakeoverError
+from ..._minio.migration.takeover import check_unchanged
+from ..._minio.volume.volume import IMPORTED, systems_in
 from ..._shared.formatting import format_bytes, object_name, plural
 from .._backup import disks
 from .._backup.catalog import MANIFEST
@@ -53,6 +57,21 @@ def check_source(root: str) -> None:
             "the node could not use files that root has written. Run this command as the server's"
             f" user: {run_as(status.st_uid)}"
         )
+
+
+def check_imported(root: str) -> None:
+    """Raise ValueError if MinIO has used its volume again since the import. May raise OSError."""
+    volume, name = os.path.split(root)
+    if name != IMPORTED or not systems_in(volume):
+        return
+    try:
+        check_unchanged(Path(volume), accepted=set(), read_only=True)
+    except TakeoverError:
+        raise ValueError(
+            f"MinIO has written to {volume} since the import, and the cluster would lack those"
+            f" changes. Run `zs3 server {shlex.quote(volume)}`, which says how to keep or ignore"
+            " them. Then stop it, and repeat this command"
+        ) from None
 
 
 def check_stopped(root: str) -> None:
