@@ -59,10 +59,18 @@ def check_source(root: str) -> None:
         )
 
 
+def imported_volume(root: str) -> str:
+    """Return the MinIO volume from which `zs3 server` has imported a data directory, or ""."""
+    for path in (root, os.path.realpath(root)):  # either may be a link
+        if os.path.basename(path) == IMPORTED:
+            return os.path.dirname(path)
+    return ""
+
+
 def check_imported(root: str) -> None:
     """Raise ValueError if MinIO has used its volume again since the import. May raise OSError."""
-    volume, name = os.path.split(root)
-    if name != IMPORTED or not systems_in(volume):
+    volume = imported_volume(root)
+    if not (volume and systems_in(volume)):
         return
     try:
         check_unchanged(Path(volume), accepted=set(), read_only=True)
