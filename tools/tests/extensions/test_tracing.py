@@ -79,6 +79,7 @@ def send_every_kind_of_secret(s3):
     s3.copy("cat", "copy").ok()
     s3.multipart("parts", [content]).ok()
     s3.put("cat", content, content_md5=md5_base64(b"other"))
+    s3.request("PUT", "/cat.xml", body=content)  # an upload without its bucket is a CreateBucket
     site = "<IndexDocument><Suffix>cat</Suffix></IndexDocument><ErrorDocument><Key>cat</Key>"
     site = f"<WebsiteConfiguration>{site}</ErrorDocument></WebsiteConfiguration>"
     s3.on_bucket("PUT", "website", site.encode()).ok()
@@ -129,6 +130,8 @@ def send_every_kind_of_secret(s3):
             s3.unsigned(method, url)
     signatures = [re.search(r"Signature=([^&]+)", url)[1] for url in urls]
     s3.unsigned("GET", path, {"referer": f"http://{s3.host}{urls[0]}"})
+    for name in ("x-amz-copy-source", "x-amz-meta-source"):
+        s3.on_key("PUT", "copy", "", b"", {name: urls[0]})
     head = s3.signed_head("GET", path)
     for target in (path, "/photos/other"):
         s3.unsigned("GET", target, head)
@@ -176,6 +179,14 @@ def test_a_client_cannot_forge_a_line(tmp_path):
     assert len(exchanges(server)) == 4
     assert "\n< 200 Forged" not in server.log
     assert all(line.isascii() and line.isprintable() and len(line) < 700 for line in server.lines)
+
+
+@pytest.mark.parametrize(
+    "header", [{"x-amz-trailer": "x-amz-checksum-crc32"}, {"x-amz-decoded-content-length": "1"}]
+)
+def test_a_traced_body_is_checked_like_any_other_body(tmp_path, header):
+    with traced(tmp_path) as (_, s3):
+        assert s3.on_bucket("PUT", "tagging", tagging({}), header).text("Code") == "InvalidRequest"
 
 
 def test_parallel_requests_do_not_mix(tmp_path):
