@@ -28,10 +28,11 @@ def with_saved_clip(top, query):
 
 
 def run_the_printed_command(site, text):
-    (command,) = set(re.findall(r"`zs3 restore([^`]*)` on its data directory", text))
+    (command,) = set(re.findall(r"`zs3 restore([^`]*)`", text))
     assert "new directory" not in text
     site.stop()
-    assert site.restore(*shlex.split(command)) == 0, site.output
+    # The command's own --data-dir has to win over this one.
+    assert site.restore(*shlex.split(command), into=site.top / "elsewhere") == 0, site.output
     site.start()
     site.wait()
 
@@ -75,7 +76,7 @@ def test_the_error_for_an_object_that_the_recorder_never_had_names_only_its_buck
         site.start()
         site.put(clip=b"from the new card")
         assert "never had" in site.mirror()["last_error"]
-        assert "`zs3 restore --overwrite --bucket=photos`" in site.mirror()["last_error"]
+        assert "`zs3 restore --overwrite --bucket=photos " in site.mirror()["last_error"]
 
 
 def is_tag_change(request):
