@@ -251,6 +251,19 @@ def test_a_clip_that_is_renamed_as_an_outage_begins_is_saved_only_if_it_is_spoil
     site.assert_same()
 
 
+def test_in_another_bucket_a_renamed_file_that_is_lost_in_an_outage_is_saved(tmp_path):
+    with Recorder(tmp_path, bucket="saved") as site:
+        site.here.request("PUT", "/saved/first", body=b"clip").ok()
+        site.cut_off()
+        site.record("clip", 1)  # this change gets no queue entry
+        source = {"x-amz-copy-source": "saved/first"}
+        site.here.request("PUT", "/saved/renamed", headers=source).ok()
+        site.here.request("DELETE", "/saved/first").ok()
+        (site.data / "saved/renamed").unlink()
+        site.reconnect()
+        assert [path.read_bytes() for path in site.data.glob(".replaced/*/*/*")] == [b"clip"]
+
+
 def test_deletions_wait_for_the_uploads_of_the_same_outage(site):
     site.put(a=b"clip")
     site.cut_off()

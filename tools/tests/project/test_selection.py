@@ -5,9 +5,12 @@ import os
 import re
 import subprocess
 import sys
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from support import selection
 from support.environment import is_inherited
 from support.selection import NOTICE, SAMPLES, ShortRun
 from support.servers import CHANGED, HERE, program
@@ -73,6 +76,25 @@ def test_a_path_selects_its_quick_tests(suffix, options, names, tmp_path):
     options = [option.replace("FILE", str(tmp_path / "passed")) for option in options]
     output = collect(f"--rootdir={tmp_path}", f"{tmp_path}/test_examples.py{suffix}", *options)
     assert re.findall(r"::test_(\w+)", output) == names and NOTICE not in output
+
+
+def test_the_run_after_the_short_run_leaves_out_only_the_cases_that_passed(tmp_path):
+    outcomes = "passed", "skipped", "failed", "deselected"
+    stats = {name: [SimpleNamespace(nodeid=f"test_a.py::test_a[{name}]")] for name in outcomes}
+    passed = tmp_path / "passed"
+    config = SimpleNamespace(
+        cache=SimpleNamespace(set=lambda _, ids: passed.write_text(json.dumps(ids))),
+        option=SimpleNamespace(without=passed),
+    )
+    ShortRun().pytest_terminal_summary(SimpleNamespace(stats=stats, write_line=print), config)
+    items = [case for cases in stats.values() for case in cases]
+    selection.pytest_collection_modifyitems(config, items)
+    assert items == [stats[name][0] for name in outcomes[1:]]
+
+
+def test_tests_have_a_temporary_home_directory():
+    assert os.environ["HOME"] == os.environ["USERPROFILE"]
+    assert Path(os.environ["HOME"]).name.startswith("zs3-home-")
 
 
 IN_ANY_SHELL = """

@@ -109,6 +109,19 @@ def test_a_dead_mount_closes_connections_so_that_clients_reach_another_server(
     assert good_calls
 
 
+def test_a_dead_mount_also_closes_the_connection_if_the_store_converts_its_error(
+    folder, monkeypatch
+):
+    def fail(*_):  # as a cluster's store does
+        raise zs3.S3Error("SlowDown") from OSError(errno.ENOTCONN, os.strerror(errno.ENOTCONN))
+
+    with contextlib.ExitStack() as stack:
+        _, s3 = serve(stack, folder, bucket="photos")
+        monkeypatch.setattr(zs3.FileStore, "stat_object", fail)
+        response = s3.request("HEAD", "/photos/cat")
+        assert (response.status, response.headers.get("connection")) == (503, "close")
+
+
 @linux
 def test_find_mount_returns_the_mount_of_a_directory(tmp_path):
     assert zs3.find_mount("/proc/self")[:2] == ("proc", "/proc")
