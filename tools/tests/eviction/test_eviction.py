@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import zs3
+from support.boto import raw_client
 from support.client import race, signed_get
 from support.eviction import CLIP, KIB, MIB, copy_in, report, serving, upload
 from support.forms import file_part, post_form, signed_form
@@ -201,6 +202,28 @@ def test_repeated_reads_write_nothing_and_still_count(data: Path) -> None:
         assert files() == before
         s3.put("new", CLIP).ok()
         wait_until(lambda: {*s3.keys()} == {*keys[:8], "new"})
+
+
+def test_the_web_consoles_checks_are_not_a_use(data: Path) -> None:
+    with serving(data) as s3:
+        keys = upload(s3, "old", 9)
+        headers = {"x-zs3-permissions": "", "x-zs3-plan": "actions=PutObject"}
+        s3.on_key("HEAD", keys[0], headers=headers).ok()
+        s3.put("new", CLIP).ok()
+        wait_until(lambda: len(s3.keys()) <= 9)
+        assert s3.head(keys[0]).status == 404
+
+
+def test_only_a_buckets_users_learn_its_size() -> None:
+    users = [ADMIN, ("writer@clips", "camera", "secret-1"), ("admin@other", "stranger", "secret-2")]
+    acl = ",".join(":".join(user) for user in users)
+    headers = {"x-zs3-permissions": "", "x-zs3-plan": "actions=PutObject"}
+    sizes = []
+    with zs3.start(acl=acl, evict="clips=1M") as server:
+        for user in users:
+            with contextlib.closing(raw_client(server, "clips", user)) as s3:
+                sizes.append(s3.on_key("HEAD", "new", headers=headers).headers.get("x-zs3-evict"))
+    assert sizes == [str(MIB), str(MIB), None]
 
 
 def test_the_status_finds_copied_files_but_metrics_do_not_list(data: Path) -> None:
