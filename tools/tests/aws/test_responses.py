@@ -56,7 +56,6 @@ def test_an_ordinary_server_with_the_extension_keeps_its_fields_and_messages(tmp
     flags = ("--extension=aws", "--bucket=photos", "--public-read=photos")
     with Server(*flags, "--acl=admin:a:b", data=tmp_path / "data") as server:
         (tmp_path / "data/photos/cat").touch()
-        server.url = f"http://127.0.0.1:{server.port}"
         assert b"<DisplayName>" in visit(server, "/photos?encoding-type=").body
         assert b"<Hint>" not in visit(server, "/not_valid").body
 

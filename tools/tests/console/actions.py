@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from support.browser import Tab, named
-from support.console import settle
+from tools.tests.console.pages import settle
 from tools.tests.console.snapshots import Snapshot
 
 UPLOADED = "uploaded"  # the content of the local files

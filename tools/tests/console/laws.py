@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 from support.browser import Tab
 from support.client import Client
-from support.console import open_console, rows
 from tools.tests.console import situations
 from tools.tests.console.actions import ACTIONS, EVERY_KIND, FILES, UPLOADED, Hidden, User
+from tools.tests.console.pages import open_console, rows
 from tools.tests.console.situations import OTHER_STATEMENTS, RIVAL_CONTENT, RIVALS
 from tools.tests.console.snapshots import Snapshot, take_snapshot
 

@@ -10,7 +10,7 @@ import pytest
 import zs3
 from support.boto import error_of
 from support.browser import Tab
-from support.console import SCRIPT
+from tools.tests.console.pages import SCRIPT
 
 pytestmark = pytest.mark.slow
 SUBJECTS = ["Lifecycle rules", "Object Lock", "Bucket policy", "CORS rules", "Quota"]

@@ -10,7 +10,7 @@ import pytest
 
 import zs3
 from support.browser import Browser, Tab
-from support.console import reloading, send_unsigned
+from tools.tests.console.pages import reloading, send_unsigned
 
 
 @pytest.mark.heavy

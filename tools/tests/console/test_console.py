@@ -9,7 +9,7 @@ import re
 import pytest
 
 import zs3
-from support.console import BROWSER, console_host, send_unsigned
+from tools.tests.console.pages import BROWSER, console_host, send_unsigned
 
 
 def test_only_browsers_get_the_console(server: zs3.RunningServer) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from support.browser import Tab
-from support.console import SCRIPT, select_all
+from tools.tests.console.pages import SCRIPT, select_all
 
 
 @pytest.mark.slow

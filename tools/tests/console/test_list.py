@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from support.browser import Browser, Tab, named
-from support.console import object_keys, rows
 from tools._shared.formatting import format_bytes
+from tools.tests.console.pages import object_keys, rows
 
 SMALL_JPEG = (  # 4 x 2 pixels
     "/9j/2wBDAFA3PEY8MlBGQUZaVVBfeMiCeG5uePWvuZHI////////////////////////////////////////////"

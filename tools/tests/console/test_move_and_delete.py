@@ -8,8 +8,8 @@ import pytest
 
 import zs3
 from support.browser import Tab
-from support.console import SCRIPT, object_keys, select_all, send_unsigned, settle
 from support.servers import wait_until
+from tools.tests.console.pages import SCRIPT, object_keys, select_all, send_unsigned, settle
 
 
 @pytest.mark.heavy

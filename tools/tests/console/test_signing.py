@@ -10,7 +10,7 @@ import pytest
 
 import zs3
 from support.browser import Tab
-from support.console import console_host
+from tools.tests.console.pages import console_host
 
 
 def steps(tab: Tab) -> dict[str, str]:

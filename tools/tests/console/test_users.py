@@ -10,8 +10,8 @@ import pytest
 import zs3
 from support.boto import raw_client
 from support.browser import Browser, Tab
-from support.console import buttons, rows
 from support.users import HOME_FOLDER, Admin, allow, keys_of, policy
+from tools.tests.console.pages import buttons, rows
 
 
 @pytest.mark.heavy

@@ -10,7 +10,7 @@ import pytest
 
 import zs3
 from support.browser import Browser, Tab
-from support.console import buttons, object_keys, requests, rows, select_all, settle
+from tools.tests.console.pages import buttons, object_keys, requests, rows, select_all, settle
 
 
 @pytest.mark.heavy

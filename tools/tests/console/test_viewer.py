@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from support.browser import Tab
-from support.console import SCRIPT, object_keys
+from tools.tests.console.pages import SCRIPT, object_keys
 
 PIXEL = (  # a GIF
     b"GIF89a\1\0\1\0\x80\0\0\0\0\0\xff\xff\xff!\xf9\4\1\0\0\0\0,\0\0\0\0\1\0\1\0\0\2\2D\1\0;"

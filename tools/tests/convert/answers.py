@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 import re
 
-from convert.moving import LIMITED, versions_of
 from support.client import Client
 from support.signatures import ADMIN, key_path, query_string
+from tools.tests.convert.moving import LIMITED, versions_of
 
 BUCKET_QUERIES = (
     "", "list-type=2", "delimiter=%2F", "versions", "versioning", "acl", "policy", "tagging",

@@ -13,8 +13,10 @@ import time
 import pytest
 
 import zs3
-from convert.answers import answers, differences
-from convert.moving import (
+from support.client import tagging, upload_with_checksums
+from support.servers import Server, distributed, wait_until
+from tools.tests.convert.answers import answers, differences
+from tools.tests.convert.moving import (
     ACL,
     DAY,
     EXTENSIONS,
@@ -29,8 +31,6 @@ from convert.moving import (
     versions_of,
     write_by_hand,
 )
-from support.client import tagging, upload_with_checksums
-from support.servers import Server, distributed, wait_until
 
 KEYS = ("cat", "pets/dog", "pets/é x.html", "odd//key")
 FILES = KEYS[:3]  # the keys that have plain paths

@@ -10,7 +10,6 @@ import subprocess
 
 import pytest
 
-from convert.moving import Move, retention, set_versioning
 from ports import reserve_port
 from support.backup_site import served_by
 from support.client import Client
@@ -22,6 +21,7 @@ from support.signatures import ADMIN
 from support.walkthroughs import steps_of
 from tools._minio.policy.presets import Scope
 from tools._shared.accounts import User, changing_accounts
+from tools.tests.convert.moving import Move, retention, set_versioning
 
 GUIDE = "docs/cluster/guide.md"
 APP = ("read-write@photos", "photo-app", "photo-app-secret")

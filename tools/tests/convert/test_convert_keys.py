@@ -7,11 +7,11 @@ import re
 import pytest
 
 import zs3
-from convert.answers import answers, differences
-from convert.moving import ACL, set_versioning
 from support.users import allow, policy
 from tools._minio.policy.presets import Scope
 from tools._shared.accounts import Group, ServiceAccount, User, changing_accounts
+from tools.tests.convert.answers import answers, differences
+from tools.tests.convert.moving import ACL, set_versioning
 
 READER = Scope("read-only", ["photos"])
 

@@ -105,5 +105,5 @@ def test_a_webhook_is_trusted_only_through_an_authority_in_certs_cas(tmp_path, i
             if is_trusted:
                 wait_until(lambda: documents)
             else:
-                assert any("CERTIFICATE_VERIFY_FAILED" in line for line in server.stderr)
+                server.wait_for_line("CERTIFICATE_VERIFY_FAILED", 60)
         assert [each["Key"] for each in documents] == ["photos/cat"] * is_trusted

@@ -14,6 +14,7 @@ import zs3
 from support.flushes import replace_syncfs
 from support.mirror_site import Site, contents, run_command, serve
 from support.mirrors import ENABLED
+from support.servers import program
 from support.users import Admin
 from support.writes import WRITES
 from tools._shared.accounts import read_accounts
@@ -285,6 +286,28 @@ def test_a_second_disk_that_covers_the_first_for_less_than_a_second_is_missed_la
             for _ in range(2):
                 s3.on_bucket("GET").ok()
             disk = Disk(tmp_path / "second/photos", tmp_path / "first/photos", is_own_device=False)
+            s3.put("cat").ok()
+            disk.unmount()
+            assert s3.put("dog").status == 503
+
+    with_own_mounts(check)
+
+
+def test_a_disk_that_another_server_has_recorded_first_is_missed_at_once(tmp_path):
+    container = tmp_path / "container"
+
+    def check():
+        (tmp_path / "host/photos").mkdir(parents=True)
+        container.mkdir()
+        with contextlib.ExitStack() as stack:
+            _, s3 = serve(stack, tmp_path / "host")
+            StoppedClock()
+            for _ in range(2):
+                s3.on_bucket("GET").ok()
+            disk = Disk(tmp_path / "disk", tmp_path / "host/photos")
+            subprocess.run(["mount", "--rbind", tmp_path / "host", container], check=True)
+            other = f"import zs3; zs3.FileStore({str(container)!r}).stat_bucket('photos')"
+            subprocess.run(program(other), check=True)
             s3.put("cat").ok()
             disk.unmount()
             assert s3.put("dog").status == 503
