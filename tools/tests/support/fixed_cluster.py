@@ -15,7 +15,7 @@ import pathlib, types
 source, _ = pathlib.Path(sys.path[0], "zs3_dist.py").read_text().split("\\n# Part 2")
 module = sys.modules["zs3_dist"] = types.ModuleType("zs3_dist")
 exec(compile(source, "zs3_dist.py", "exec"), vars(module))
-module.open_store = module.open_fixed_store
+vars(module).update(open_store=module.open_fixed_store)  # Part 2 would define this name
 module.KEY_ROUNDS = 1
 """
 
