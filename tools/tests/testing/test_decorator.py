@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import os
+import socket
 import sys
 import threading
 import unittest
 from unittest import mock
+from urllib.parse import urlsplit
 
 import boto3
 import pytest
 
 from tools.testing import current_server, use_zs3
-from tools.testing.shared import SHARED
+from tools.testing.shared import SHARED, SharedServer
 
 
 @pytest.fixture(autouse=True)
@@ -173,3 +175,16 @@ def test_the_server_does_not_call_a_patched_time_function():
         assert set(callers) <= {threading.current_thread()}
 
     upload()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can reserve a port")
+def test_no_other_process_gets_the_port_while_the_server_restarts():
+    shared = SharedServer()
+    with shared.using({}):
+        url = shared.server.url
+    shared.stop()
+    with socket.socket() as other, pytest.raises(OSError, match="in use"):
+        other.bind(("127.0.0.1", urlsplit(url).port))
+    with shared.using({"bucket": "photos"}), shared.server as server:
+        assert server.url == url
+        assert buckets() == ["photos"]
