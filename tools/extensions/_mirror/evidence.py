@@ -53,6 +53,13 @@ def is_evicting(store: Store, settings: Settings, bucket: str) -> bool:
     return is_named and not existing(versions_in, store, bucket)
 
 
+def last_unqueued(sides: Sides, bucket: str) -> float:
+    """Return when a change was last left to a resync, or 0 if that has never happened."""
+    if not is_evicting(sides.store, sides.settings, bucket):
+        return 0.0
+    return float(sides.queues.state.read().get("last_unqueued", 0.0))
+
+
 def unconfirmed_receipt(sides: Sides, place: Place) -> Receipt | None:
     """Return the receipt of a key's upload that has got no response, in a bucket of --evict."""
     is_named = place[0] in (sides.settings.options.get("evict") or ())
@@ -138,12 +145,6 @@ class Evidence:
         if unconfirmed_receipt(self.sides, self.place):
             self.sides.receipts.set(unconfirmed_place(self.place), None)
 
-    def _last_unqueued(self) -> float:
-        """Return when a change was last left to a resync, or 0 if that has never happened."""
-        if not is_evicting(self.sides.store, self.sides.settings, self.place[0]):
-            return 0.0
-        return float(self.sides.queues.state.read().get("last_unqueued", 0.0))
-
     def _note_missed_change(self, sent: ObjectInfo, place: Place, receipt: Receipt) -> None:
         """Amend an object's new receipt for a change that came before the receipt was written."""
         store = self.sides.store
@@ -155,7 +156,8 @@ class Evidence:
                 info and (info.etag, info.modified, info.headers.get(TAGS)) for info in (sent, now)
             ]
             is_changed = states[0] != states[1] and not (now and now.is_foreign)
-            if is_changed and self._last_unqueued() >= self._began - TICK_SECONDS:
+            since = self._began - TICK_SECONDS
+            if is_changed and last_unqueued(self.sides, self.place[0]) >= since:
                 fate = REPLACED if now else DELETED
                 self.sides.receipts.set(place, receipt._replace(changed=fate))
                 self.sides.queues.leave_to_resync(time.time())
@@ -173,7 +175,7 @@ class Evidence:
         """Return whether the target's object may have been evicted before it got its receipt.
 
         An outage or a crash can come between the arrival of an upload and its response."""
-        if self.receipt or not (self.remote and self._last_unqueued()):
+        if self.receipt or not (self.remote and last_unqueued(self.sides, self.place[0])):
             return False
         if self._stored:  # for the key's previous object
             return self._stored.changed == DELETED
@@ -185,7 +187,9 @@ class Evidence:
         first = self.sides.queues.state.read().get("first_unqueued", 0.0)
         is_earlier = local.modified < first - TICK_SECONDS
         is_old = is_copy or is_earlier or self.sides.pairing.is_from_backup(local.modified)
-        return not (self._stored or local.is_foreign or is_old) and bool(self._last_unqueued())
+        if self._stored or local.is_foreign or is_old:
+            return False
+        return bool(last_unqueued(self.sides, self.place[0]))
 
     # --- Is it the same? ---
 
