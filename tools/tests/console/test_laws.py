@@ -15,7 +15,7 @@ import pytest
 import zs3
 from support.boto import raw_client
 from support.browser import Browser, Tab
-from support.releases import git
+from support.releases import RELEASES, git
 from support.servers import ACL, Server
 from support.signatures import ADMIN
 from tools.tests.console.actions import ACTIONS
@@ -24,7 +24,6 @@ from tools.tests.console.situations import EVICT, IDENTITIES, KINDS, RIVALS, UNV
 
 EXTENSIONS = "users,object-lock"
 SAMPLE_SIZE = 20
-RELEASE_1_16 = "896fda3a"
 
 
 def has_place(action: str, kind: str) -> bool:
@@ -106,7 +105,7 @@ def old_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The zs3.py of release 1.16.0, beside its extensions."""
     folder = tmp_path_factory.mktemp("release")
     paths = ("zs3.py", "tools/extensions", "tools/_minio", "tools/_shared")
-    with tarfile.open(fileobj=io.BytesIO(git("archive", RELEASE_1_16, *paths))) as archive:
+    with tarfile.open(fileobj=io.BytesIO(git("archive", RELEASES["1.16.0"], *paths))) as archive:
         archive.extractall(folder, filter="data")
     return folder / "zs3.py"
 
