@@ -15,6 +15,7 @@ from pathlib import Path
 import zs3
 import zs3_dist
 
+from ..._minio.migration.inventory import RECORD
 from ..._minio.migration.losses import TakeoverError
 from ..._minio.migration.takeover import check_unchanged
 from ..._minio.volume.volume import IMPORTED, systems_in
@@ -65,6 +66,11 @@ def imported_volume(root: str) -> str:
         if os.path.basename(path) == IMPORTED:
             return os.path.dirname(path)
     return ""
+
+
+def is_imported(root: str) -> bool:
+    """Return whether `zs3 server` has imported a data directory, even if it has moved since."""
+    return bool(imported_volume(root)) or os.path.exists(f"{root}/{RECORD}")
 
 
 def check_imported(root: str) -> None:
