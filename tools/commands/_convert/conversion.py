@@ -50,7 +50,6 @@ class Conversion:
         """Fill the new directory. No node starts on it unless this succeeds."""
         check_source(self._old)
         self._check_at_rest()
-        check_imported(self._old)
         target = NewDirectory(self._new, self._old, PRIVATE)
         target.neighbors = [self._old]
         target.check()
@@ -73,6 +72,7 @@ class Conversion:
 
     def _check_at_rest(self) -> None:
         check_stopped(self._old)
+        check_imported(self._old)
         if not self._abandons_queues:
             queues.check_sent(self._old)
 
