@@ -13,11 +13,8 @@ async function planMove(object, name, { versioning, announcedAccess }, signal) {
   if (after.state && !isMerged) {
     throw new Error(NAME_EXISTS);
   }
-  // "partly" doesn't say for which clients, and the new name may be open to others.
-  const mayOpen = source.publicAccess === "partly" && after.publicAccess === "partly";
   const warnings = [
     ...writeWarnings(source, after, announcedAccess),
-    mayOpen && WARNINGS.partly,
     LOCK_WARNINGS[source.lock],
     (await nullVersionWarning(source.name, source, versioning.source, { signal })) ||
       (await nullVersionWarning(name, null, versioning.target, { signal })),
