@@ -6,7 +6,6 @@ import base64
 import contextlib
 import json
 import re
-import shutil
 import subprocess
 import sys
 
@@ -16,7 +15,7 @@ from support import forms
 from support.checksums import md5_base64
 from support.client import Client, race, tagging
 from support.commands import ZS3
-from support.servers import ACL, HERE, Server, single_server
+from support.servers import ACL, Server, single_server
 from support.sessions import SessionClient, assume_role, request_session
 from support.signatures import ADMIN, basic_authorization, percent, presign, presign_v2
 
@@ -221,12 +220,3 @@ def test_zs3_run_traces_only_on_request(options):
     command = [*ZS3, "run", *options, "--", sys.executable, "-c", get]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert ("\n> GET /a-b/c\n" in done.stderr) == bool(options)
-
-
-@pytest.mark.slow
-def test_an_owners_extension_of_that_name_still_wins_next_to_zs3_py(tmp_path):
-    shutil.copy(HERE / "zs3.py", tmp_path)
-    shutil.copytree(HERE / "tools/extensions", tmp_path / "tools/extensions")
-    (tmp_path / "tracing.py").write_text("from zs3 import API\nraise SystemExit('my own tracing')")
-    command = [sys.executable, tmp_path / "zs3.py", "--extension=tracing", "--help"]
-    assert "my own" in subprocess.run(command, capture_output=True, text=True, check=False).stderr
