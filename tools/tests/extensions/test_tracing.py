@@ -8,6 +8,7 @@ import json
 import re
 import subprocess
 import sys
+from urllib.parse import quote
 
 import pytest
 
@@ -199,6 +200,22 @@ def test_parallel_requests_do_not_mix(tmp_path):
     assert sorted(found) == [*range(20)]
     for number, lines in found.items():
         assert {f"> x-amz-meta-number: {number}", f"< ETag: {etags[number]}"} <= set(lines)
+
+
+def test_a_presigned_url_that_is_still_escaped_logs_no_secret(tmp_path):
+    queries = [
+        "X-Amz-Expires=60&X-Amz-Security-Token=PRIVATE&X-Amz-Signature=PRIVATE",
+        "AWSAccessKeyId=alice&Signature=PRIVATE&Expires=1",
+    ]
+    ordinary = "/photos/Signature%3D1/R%26D?prefix=signature%3D2"
+    with traced(tmp_path) as (server, s3):
+        s3.unsigned("GET", ordinary)
+        for query in queries:
+            s3.unsigned("GET", f"/photos/cat?{quote(query)}")
+            s3.unsigned("GET", f"/photos/cat?{quote(query, safe='=')}")
+            s3.unsigned("GET", "/photos/cat?" + query.replace("&", r"\u0026"))
+    assert len(exchanges(server)) == 7
+    assert "PRIVATE" not in server.log and ordinary in server.log
 
 
 def test_a_json_log_stays_json(tmp_path):
