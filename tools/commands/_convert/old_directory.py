@@ -68,14 +68,16 @@ def imported_volume(root: str) -> str:
     return ""
 
 
-def is_imported(root: str) -> bool:
-    """Return whether `zs3 server` has imported a data directory, even if it has moved since."""
-    return bool(imported_volume(root)) or os.path.exists(f"{root}/{RECORD}")
-
-
 def check_imported(root: str) -> None:
-    """Raise ValueError if MinIO has used its volume again since the import. May raise OSError."""
+    """Raise ValueError if an import's volume is unknown, or has changed. May raise OSError."""
     volume = imported_volume(root)
+    if not volume and os.path.exists(record := f"{root}/{RECORD}"):
+        raise ValueError(  # either guess could let clients read more than before
+            f"{root} was imported from MinIO, and its policies have MinIO's meaning only in its"
+            " volume. If you start `zs3 server` with that volume, give this command the volume too."
+            f" If you start the server with {root}, delete {record}, which it does not use, and"
+            " repeat this command"
+        )
     if not (volume and systems_in(volume)):
         return
     try:
