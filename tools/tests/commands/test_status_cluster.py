@@ -120,7 +120,7 @@ def test_a_node_that_returns_empty_without_a_quorum_is_not_called_offline(
     second.kill()
     third.kill()
     with start_node(first.data.with_name("empty"), third.port, [first], ready=False) as empty:
-        done = status_with(first, rf"127.0.0.1:{third.port} +\w+ +EMPTY")
+        done = status_with(first, rf"127.0.0.1:{third.port} +\w+ +NEW ID")
         assert f"127.0.0.1:{third.port} is offline" not in done.stdout
         done = status_with(empty, r"Leave\s+this\s+node\s+running")
         assert "is not a member" in done.stdout and "1 of 1 online" not in done.stdout

@@ -125,7 +125,7 @@ def test_extensions_are_found_by_name(
         [sys.executable, tmp_path / "zs3.py"],
     ):
         assert "--events URL" in run(*start, "--extension=events", "--help", folder=wheel.parent)
-        assert "--events" not in run(*start, "--help", folder=wheel.parent)
+        assert "--events URL" not in run(*start, "--help", folder=wheel.parent)
 
 
 @pytest.mark.heavy

@@ -77,6 +77,22 @@ class FailingDisk(LoopDisk):
         """Accept all writes again. What the disk has rejected stays lost."""
         self._resize_pool(3 * FAILING_IMAGE_BYTES)  # `lose_power` needs room for a copy
 
+    def hides_partial_writes(self) -> bool:
+        """Return whether fsync succeeds although only a part of a file fits, as on Linux 6.18."""
+        path = self.mounts.inside(self.point) / "probe"
+        self.fail(after_bytes=4096)
+        try:
+            with path.open("wb", buffering=0) as file:
+                file.write(b"x" * 3 * 4096)
+                os.fsync(file.fileno())
+        except OSError:
+            return False
+        finally:
+            self.repair()
+            path.unlink()
+            self.remount()
+        return True
+
     def _resize_pool(self, size_bytes: int) -> None:
         self.mounts.run("mount", "-o", f"remount,size={size_bytes}", self.image.parent)
 
