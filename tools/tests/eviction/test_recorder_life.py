@@ -83,6 +83,7 @@ class Life:
         self.keys: list[str] = []
         self.acknowledged: set[bytes] = set()
         self.given_up: set[bytes] = set()  # the camera itself has replaced them
+        self.in_small_parts: set[bytes] = set()  # their copies have another ETag
         self.counted_before_wipe = 0
         self.versions: dict[tuple[str, str], bytes] = {}  # the target's, by key and version ID
         if mode == "mirror":
@@ -137,6 +138,7 @@ class Life:
         clip = self.pick.randbytes(self.pick.choice([8, 24, 64]) * KIB)
         match self.pick.randrange(10):
             case 0:
+                self.in_small_parts.add(clip)
                 self.camera.multipart(key, [clip[: 4 * KIB], clip[4 * KIB :]]).ok()
             case 1:
                 self.camera.multipart(key, [clip]).ok()
@@ -285,8 +287,10 @@ class Life:
         keys |= self.keys_on_either_side()
         assert queue_bytes <= MAX_QUEUE_BYTES
         assert receipt_bytes <= 2 * RECEIPT_BYTES * len(keys)  # an upload has a second receipt
-        saved = [path.name for path in self.disk.glob(".replaced/*/clips/*")]
-        assert not saved  # eviction would never free that space
+        # Eviction would never free this space. The reference names the one exception: an outage
+        # hides the response to an upload, and zs3 can't recognize the copy by its ETag.
+        saved = self.disk.glob(".replaced/*/clips/*")
+        assert not [path.name for path in saved if path.read_bytes() not in self.in_small_parts]
 
 
 SHORT = {Life.outage: 1, Life.boot_in_1970: 1, Life.rename_as_an_outage_begins: 1}
