@@ -30,7 +30,7 @@ from support.checksums import checksum, md5_base64
 from support.client import Answer, Client, complete_document
 from support.nodes import BIG, Process, start_cluster
 from support.releases import released
-from support.servers import ACL, CHANGED, QUICK_KEY, Server, program, wait_until
+from support.servers import ACL, QUICK_KEY, Server, program, wait_until
 from support.signatures import query_string
 from tools.tests.cluster.machines import Machines
 
@@ -237,7 +237,7 @@ def old_program(folder: Path, commit: str = RELEASE) -> list[str]:
     """Write the modules of a release to a directory. Returns a `Process.program`."""
     for name in ("zs3.py", "zs3_dist.py"):
         (folder / name).write_bytes(released(name, commit))
-    return program(CHANGED.format(QUICK_KEY), folder)
+    return program(f"import zs3; {QUICK_KEY}; sys.exit(zs3.main())", folder)
 
 
 # --- Upgrades ---
