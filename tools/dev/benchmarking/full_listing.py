@@ -8,7 +8,7 @@ import re
 import secrets
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from urllib.parse import quote
@@ -21,24 +21,33 @@ QUIET_SECONDS = 3.0  # a bucket counts as idle this long after its last change
 NEXT_TOKEN = re.compile(rb"<NextContinuationToken>(.+?)</NextContinuationToken>")
 
 
-def time_listing(server: Server, bucket: str, least_keys: int) -> float:
-    """List a bucket on one connection. Return the seconds, or raise RuntimeError."""
+def count_keys(get_page: Callable[[str], bytes], bucket: str) -> int:
+    """List all pages of a bucket with get_page(target), and return the number of keys."""
     count = 0
     token = ""
+    while True:
+        page = get_page(f"/{bucket}?{token}list-type=2")
+        count += page.count(b"<Key>")
+        following = NEXT_TOKEN.search(page)
+        if not following:
+            return count
+        token = f"continuation-token={quote(html.unescape(following[1].decode()), safe='')}&"
+
+
+def time_listing(server: Server, bucket: str, least_keys: int) -> float:
+    """List a bucket on one connection. Return the seconds, or raise RuntimeError."""
     began = time.perf_counter()
     with closing(http.client.HTTPConnection(*server.addresses[0], TIMEOUT_SECONDS)) as connection:
-        while True:
-            target = f"/{bucket}?{token}list-type=2"
+
+        def get_page(target: str) -> bytes:
             connection.request("GET", target, headers=server.sign("GET", target))
             response = connection.getresponse()
             page = response.read()
             if response.status != 200:
                 raise RuntimeError(f"a page has the status {response.status}: {page[:200]!r}")
-            count += page.count(b"<Key>")
-            following = NEXT_TOKEN.search(page)
-            if not following:
-                break
-            token = f"continuation-token={quote(html.unescape(following[1].decode()), safe='')}&"
+            return page
+
+        count = count_keys(get_page, bucket)
     seconds = time.perf_counter() - began
     if count < least_keys:
         raise RuntimeError(f"the listing has {count} keys instead of {least_keys}")

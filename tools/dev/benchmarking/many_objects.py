@@ -9,39 +9,24 @@ The server has its default options. Each object has 1,000 bytes, so on ext4, a m
 from __future__ import annotations
 
 import argparse
-import contextlib
-import html
-import io
 import os
 import random
-import re
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from urllib.parse import quote
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
-import zs3
-from benchmarking.convert import CREDENTIAL, serving
+from benchmarking.convert import CREDENTIAL, fill, serving
+from benchmarking.full_listing import count_keys
 from signing import Connection
 
 CONTENT = bytes(1000)
 PER_FOLDER = 1000
 REQUESTS = 2000  # for the mean of a GET, and of an overwrite
-NEXT_TOKEN = re.compile(rb"<NextContinuationToken>(.+?)</NextContinuationToken>")
-
-
-def fill(data: Path, keys: list[str]) -> None:
-    """Write objects with the server's own store, which is much quicker than through HTTP."""
-    with contextlib.closing(zs3.FileStore(str(data))) as store:
-        store.create_bucket("data")
-        for key in keys:
-            body = zs3.Body(io.BytesIO(CONTENT), len(CONTENT))
-            store.put_object("data", key, body, {}, zs3.NO_CONDITION)
 
 
 def move_into_folders(data: Path, keys: list[str]) -> list[str]:
@@ -60,15 +45,7 @@ def move_into_folders(data: Path, keys: list[str]) -> list[str]:
 
 def list_all(connection: Connection, expected_keys: int) -> None:
     """List all pages. Raises RuntimeError if they don't have the expected number of keys."""
-    count = 0
-    token = ""
-    while True:
-        page = connection.request("GET", f"/data?{token}list-type=2")
-        count += page.count(b"<Key>")
-        following = NEXT_TOKEN.search(page)
-        if not following:
-            break
-        token = f"continuation-token={quote(html.unescape(following[1].decode()), safe='')}&"
+    count = count_keys(lambda target: connection.request("GET", target), "data")
     if count != expected_keys:
         raise RuntimeError(f"the listing has {count} keys instead of {expected_keys}")
 
@@ -112,7 +89,7 @@ def main() -> None:
             data = Path(directory, "server")
             generator = random.Random(objects)
             keys = [f"{generator.randbytes(16).hex()}.bin" for _ in range(objects)]
-            fill(data, keys)
+            fill(data, ((key, CONTENT) for key in keys))
             cells = " | ".join(measure(data, keys))
             print(f"| {objects:,} in one folder | {cells} |", flush=True)
             cells = " | ".join(measure(data, move_into_folders(data, keys)))
