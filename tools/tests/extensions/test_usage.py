@@ -5,7 +5,9 @@ from __future__ import annotations
 import base64
 import contextlib
 import json
+import random
 import re
+import shutil
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,6 +18,7 @@ import pytest
 from support.client import Answer, Client, head_bytes, http_chunked, race, signed_put
 from support.servers import ACL, CHANGED, Server, distributed, run_zs3, wait_for_peers, wait_until
 from support.signatures import ADMIN, READER
+from support.versions import set_versioning, versions
 
 LIMITED = "admin@photos:PHOTOS:photos-secret"
 EXACT_SECONDS = 30  # a scrape does not wait for a slow machine, but the periodic count takes longer
@@ -348,3 +351,28 @@ def test_a_small_bucket_is_recounted_soon_after_one_slow_count(tmp_path: Path) -
     (tmp_path / "data/photos/k").write_bytes(b"1")
     with serve(tmp_path) as server:
         wait_until(lambda: numbers(server, "photos") == (1, 1), EXACT_SECONDS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
+def test_the_count_of_a_large_directory_equals_its_listing(tmp_path: Path, seed: int) -> None:
+    dice = random.Random(seed)
+    (tmp_path / "data/photos").mkdir(parents=True)
+    for number in range(1100):
+        (tmp_path / f"data/photos/{number}").write_text(str(number))
+    with serve(tmp_path) as server, contextlib.closing(server.client("photos")) as s3:
+        for state in "Enabled", "Suspended":
+            set_versioning(s3, state)
+            for key in dice.choices(["1", "2", "1/a", "a//b", "dir/", "é", "x/y/z"], k=30):
+                if dice.random() < 0.7:
+                    s3.put(key, bytes(dice.randrange(9))).ok()
+                else:
+                    s3.delete(key).ok()
+        if seed:  # the directory of saved versions is large too
+            set_versioning(s3, "Enabled")
+            s3.delete_objects(map(str, range(50, 1050))).ok()
+        sizes = [row.size for row in versions(s3) if row.size is not None]
+    shutil.rmtree(tmp_path / "data/.usage")
+    with serve(tmp_path) as server:
+        wait_until(lambda: numbers(server, "photos"))
+        assert numbers(server, "photos") == (len(sizes), sum(sizes))
