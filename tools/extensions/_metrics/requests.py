@@ -48,10 +48,8 @@ MINIO_NAMES = {
 }
 
 
-def operation_of(request: Request) -> str:
-    """Return a request's operation, even if the request was rejected before it was routed."""
-    if request.operation:
-        return request.operation
+def intended_operation(request: Request) -> str:
+    """Return the operation of a request that was rejected before it was routed."""
     if request.header("content-type").startswith("multipart/form-data"):
         return "PostObject"
     try:
@@ -154,7 +152,7 @@ class RequestCounters:
 
     def _counters_for(self, request: Request) -> memoryview[float]:
         """Return this worker's counters for a request's operation, indexed by column."""
-        operation = operation_of(request)
+        operation = request.operation or intended_operation(request)
         if operation not in self._own:
             rows = self._rows_for(request.settings)
             with self._lock:
