@@ -2,14 +2,15 @@
 """Measure zs3, other versions of zs3 and other S3 servers side by side on one machine.
 
     python benchmark.py                          zs3 and the other servers that are installed
+    python benchmark.py zs3-app minio-app        `zs3 server` and MinIO, with an application's key
     python benchmark.py zs3 zs3-w1 zs3-cluster   default options, one worker, and three nodes
-    python benchmark.py zs3 old=../old/zs3.py    another checkout; also old-w1= and old-cluster=
+    python benchmark.py zs3 old=../old/zs3.py    another checkout; also old-app= and old-cluster=
     python benchmark.py zs3-no-fsync garage      neither flushes its writes
     python benchmark.py zs3 other=http://127.0.0.1:9000,ACCESS_KEY,SECRET_KEY
 
 This command produces the table and the chart of docs/performance.md:
 
-    python benchmark.py zs3 zs3-no-fsync minio garage \\
+    python benchmark.py zs3-app minio-app zs3 zs3-no-fsync garage \\
         zs3-cluster zs3-no-fsync-cluster garage-cluster --seconds 1 --rounds 4 \\
         --workloads comparison --markdown --picture docs/benchmark.svg
 
@@ -21,7 +22,7 @@ rounds, the first server's middle turn would come after the second server's midd
 cN means N concurrent connections.
 
     objects SIZE cN    PUT new objects for a limited time, then GET them and DELETE them;
-                       with 1KB c50, also overwrite them
+                       with 1KB c50, also HEAD and overwrite them
     misses cN          GET keys that don't exist, as a cold build cache does
     checksums SIZE cN  PUT new objects with CRC64NVME, as the AWS CLI does, and with CRC32C
     versions COUNT cN  list two versions of each key: for the first time, as cleanup tools do,

@@ -61,6 +61,10 @@ CLOSING = re.compile(rb"\r\nconnection: *close|^HTTP/1\.0", re.IGNORECASE)
 SCRATCH = bytearray(256 * KB)  # shared by all threads, because response bodies are only counted
 
 
+def is_head(request: Request) -> bool:
+    return request[0][:5] == b"HEAD "
+
+
 class Client:
     """A connection that sends a request and detects the end of the response."""
 
@@ -74,6 +78,7 @@ class Client:
         self.began = time.perf_counter()
         self.head = b""
         self.missing = 0
+        self.expects_body = not is_head(request)
         if not self.sock:
             self.sock = socket.create_connection(self.address, TIMEOUT_SECONDS)
             self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -94,7 +99,9 @@ class Client:
             count = len(data)
             self.head += data
             head, end, body = self.head.partition(b"\r\n\r\n")
-            if end and (length := LENGTH.search(head)):
+            if not self.expects_body:
+                is_complete = end != b""
+            elif end and (length := LENGTH.search(head)):
                 self.missing = int(length[1]) - len(body)
                 is_complete = not self.missing
             else:  # status 204 has no body, and a chunked body ends with an empty chunk
@@ -242,6 +249,8 @@ def send_with_wrk(
     wrk adjusts its latencies for the requests that a slow response held back, so they are not
     comparable with the latencies of the built-in generator.
     """
+    if is_head(requests[0]):  # wrk would wait for a body
+        return send_with_python(addresses, requests, connections, seconds)
     count = min(len(addresses), connections, len(requests))
     cpu_before = children_cpu_seconds()
     with ExitStack() as stack:

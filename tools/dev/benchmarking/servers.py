@@ -6,6 +6,7 @@ Every server listens on the loopback interface only, and contacts no other host.
 from __future__ import annotations
 
 import http.client
+import json
 import os
 import pwd
 import re
@@ -44,6 +45,7 @@ class Kind:
     durability: str
     config: str = ""
     version_option: str = "--version"
+    has_users: bool = False  # each bucket is measured with an access key that is limited to it
 
 
 NGINX_CONFIG = """
@@ -76,6 +78,11 @@ api_bind_addr = "127.0.0.1:$port"
 """
 ZS3 = "$python $program --host=127.0.0.1 --port=$port --acl=admin:$access:$secret"
 NODE = f"{ZS3} --data-dir=$data/$node --distributed $bootstrap"
+ZS3_SERVER = "$python $program server $data/zs3-data --host=127.0.0.1 --port=$port"
+MINIO = (
+    "minio server --quiet --address=127.0.0.1:$port --console-address=127.0.0.1:$second_port "
+    "--certs-dir=$data/certs $data/minio"
+)
 GARAGE = "garage --config $config server"
 FLUSH = "flushes each write to disk before it responds"
 NO_FLUSH = "does not flush a write to disk before it responds"
@@ -83,14 +90,16 @@ GARAGE_DURABILITY = f"{NO_FLUSH} (LMDB, metadata_fsync and data_fsync off, as by
 KINDS = {
     # A variable turns flushing off, because releases before 1.9.0 lack the option --no-fsync.
     "zs3": Kind(f"{ZS3} --data-dir=$files --fsync $workers", f"{FLUSH}, as by default"),
+    "zs3-app": Kind(
+        ZS3_SERVER,
+        f"`zs3 server` with an application's key; {FLUSH}, as by default",
+        has_users=True,
+    ),
     "zs3-no-fsync": Kind(f"env ZS3_FSYNC=0 {ZS3} --data-dir=$files", NO_FLUSH),
     "zs3-cluster": Kind(f"{NODE} --fsync", f"three nodes; {FLUSH}, as by default"),
     "zs3-no-fsync-cluster": Kind(f"env ZS3_FSYNC=0 {NODE}", f"three nodes; {NO_FLUSH}"),
-    "minio": Kind(
-        "minio server --quiet --address=127.0.0.1:$port --console-address=127.0.0.1:$second_port "
-        "--certs-dir=$data/certs $data/minio",
-        f"one drive; {FLUSH}, as by default",
-    ),
+    "minio": Kind(MINIO, f"one drive; {FLUSH}, as by default"),
+    "minio-app": Kind(MINIO, f"one drive and a user's key; {FLUSH}, as by default", has_users=True),
     "garage": Kind(GARAGE, GARAGE_DURABILITY, GARAGE_CONFIG),
     "garage-cluster": Kind(
         GARAGE,
@@ -144,8 +153,8 @@ class Usage:
 class Server:
     """A server to measure, given as a name in KINDS, NAME=PATH or NAME=URL,ACCESS,SECRET.
 
-    PATH is a zs3.py. The name of a zs3 server can end with -no-fsync, -cluster or both, or with -w
-    and the number of workers. Raises ValueError for any other argument.
+    PATH is a zs3.py. The name of a zs3 server can end with -no-fsync, -cluster or both, with -app,
+    or with -w and the number of workers. Raises ValueError for any other argument.
     """
 
     def __init__(self, argument: str, directory: Path) -> None:
@@ -154,6 +163,7 @@ class Server:
         self.files = directory / "files"
         self.name, _, place = argument.partition("=")
         self.credential = (ACCESS, SECRET)
+        self.users: dict[str, tuple[str, str]] = {}  # bucket -> the credentials for it
         self.addresses: list[Address] = []
         self.processes: list[Process] = []
         self.is_cluster = self.name.endswith("-cluster")
@@ -165,7 +175,7 @@ class Server:
         elif "://" in place:
             raise ValueError(f"give a running server as {self.name}=http://HOST:PORT,ACCESS,SECRET")
         elif place or self.name.startswith("zs3"):
-            variant = re.search("(-no-fsync)?(-cluster)?$", self.name)
+            variant = re.search("-app$|(-no-fsync)?(-cluster)?$", self.name)
             self.kind = KINDS[f"zs3{variant[0]}" if variant else "zs3"]
             self.program = Path(place or REPOSITORY / "zs3.py").resolve()
             if not self.program.is_file():
@@ -306,10 +316,13 @@ class Server:
             "host": "{}:{}".format(*self.addresses[0]),
             "amz-sdk-invocation-id": secrets.token_hex(16),
         }
+        credential = self.credential
+        if query != "versioning=":  # only an admin may configure a bucket
+            credential = self.users.get(path.split("/")[1], credential)
         if checksum:
             headers |= checksum_header(checksum, body)
-            return sign_headers(method, path, query, headers, "UNSIGNED-PAYLOAD", self.credential)
-        return sign_request(method, path, query, headers, body, self.credential)
+            return sign_headers(method, path, query, headers, "UNSIGNED-PAYLOAD", credential)
+        return sign_request(method, path, query, headers, body, credential)
 
     def ask(
         self, method: str, target: str, address: Address | None = None, body: bytes = b""
@@ -326,9 +339,34 @@ class Server:
         if self.has_files:
             (self.files / bucket).mkdir(exist_ok=True)
             return
+        if bucket in self.users:
+            return
         self.wait_for("PUT", f"/{bucket}", self.addresses[0], (200, 409))
         for address in self.addresses:
             self.wait_for("HEAD", f"/{bucket}", address, (200,))
+        if self.kind.has_users:
+            add_user = self.add_zs3_user if self.program else self.add_minio_user
+            name = f"app{len(self.users)}"
+            self.users[bucket] = name, add_user(name, bucket)
+
+    def add_zs3_user(self, name: str, bucket: str) -> str:
+        """Create an application's key as the manual does, and return its secret key."""
+        command = [sys.executable, str(self.program), "users", "add", name, f"--bucket={bucket}"]
+        output = self.run([*command, f"--port={self.addresses[0][1]}"])
+        return output.partition("SECRET_ACCESS_KEY=")[2].split()[0]
+
+    def add_minio_user(self, name: str, bucket: str) -> str:
+        """Create a user with the shortest policy for one bucket, and return its secret key."""
+        statement = {"Effect": "Allow", "Action": "s3:*", "Resource": f"arn:aws:s3:::{bucket}/*"}
+        policy = self.data / "policy.json"
+        policy.write_text(json.dumps({"Version": "2012-10-17", "Statement": [statement]}))
+        secret = secrets.token_hex(16)
+        alias = f"MC_HOST_bench=http://{ACCESS}:{SECRET}@127.0.0.1:{self.addresses[0][1]}"
+        admin = ["env", alias, "mc", f"--config-dir={self.data}/mc", "admin"]
+        self.run([*admin, "user", "add", "bench", name, secret])
+        self.run([*admin, "policy", "create", "bench", name, str(policy)])
+        self.run([*admin, "policy", "attach", "bench", name, f"--user={name}"])
+        return secret
 
     def wait_for(
         self, method: str, target: str, address: Address, statuses: tuple[int, ...]

@@ -350,7 +350,7 @@ class Runner:
             yield row, {"bytecodes": count}
 
     def run_objects(self, details: str) -> Iterator[tuple[str, Cell]]:
-        """PUT new objects, then GET and DELETE them. One workload also overwrites them."""
+        """PUT new objects, then GET and DELETE them. One workload adds HEAD and overwrites."""
         server = self.server
         size_name, count, *options = details.split()
         size = SIZES[size_name]
@@ -380,6 +380,11 @@ class Runner:
         yield row, self.measure(row, gets, connections, self.seconds, size)[0]
 
         if details == "1KB c50" and not server.is_cluster:
+            row = f"HEAD {details}"
+            again = itertools.islice(itertools.cycle(stored), self.request_count(row, connections))
+            heads = [request("HEAD", target) for target in again]
+            yield row, self.measure(row, heads, connections, self.seconds)[0]
+
             row = f"OVERWRITE {details}"
             count_needed = self.request_count(row, connections)
             again = itertools.islice(itertools.cycle(stored), count_needed)

@@ -215,6 +215,7 @@ def test_the_comparison_has_the_same_rows_in_its_table_and_its_chart(tmp_path):
     assert labels == [
         "PUT 1 KB, 50 connections",
         "GET 1 KB, 50 connections",
+        "HEAD 1 KB, 50 connections",
         "OVERWRITE 1 KB, 50 connections",
         "GET of a missing key, 50 connections",
         "LIST of 100 keys, 8 connections",
