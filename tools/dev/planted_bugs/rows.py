@@ -15,7 +15,7 @@ from planted_bugs.table import TABLE, Row
 ROWS = [row for rows in TABLE.values() for row in rows]
 TABLE_FILE = "tools/dev/planted_bugs/table.py"
 # These cases repeat a test on shared servers, which each planted bug would have to start anew.
-OTHER_STORE = re.compile(r"\[(core|three nodes|cluster)\b")
+OTHER_STORE = re.compile(r"\[(core|three nodes|cluster|equipped)\b")
 
 
 def place_of(row: Row) -> tuple[str, str]:

@@ -8,6 +8,7 @@ import hashlib
 import json
 import os
 import random
+import ssl
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +17,7 @@ import pytest
 
 import zs3
 from support.client import tagging
+from support.equipped import Equipment, check_aftermath
 from support.loop_disks import FILE_SYSTEMS, loop_disk
 from support.servers import ACL, Server
 from support.versions import delete, delete_versions, id_of, versions
@@ -81,7 +83,8 @@ class Writer:
                 client.close()
 
     def run(self, server, steps):
-        with self.connected(server), contextlib.suppress(ConnectionError):  # the power has failed
+        # These errors mean that the power has failed.
+        with self.connected(server), contextlib.suppress(ConnectionError, ssl.SSLError):
             for step in self.dice.choices([*STEPS], STEPS.values(), k=steps):
                 key = self.dice.choice(self.keys)
                 self.log.append(f"{step} {key}")
@@ -259,18 +262,23 @@ def write_until_killed(server, seed):
     return writers
 
 
-def cut_power(kind, point, seed, bug=""):
+def check_status(server):
+    with contextlib.closing(server.client()) as s3:
+        assert json.loads(s3.request("GET", "/_zs3/status").body)["problems"] == []
+
+
+def cut_power(kind, point, seed, bug="", start=Server, check_server=check_status):
     with loop_disk(kind, point) as disk:
-        with Server(*FLAGS, data=point / "data", prelude=disk.mounts.prelude(bug)) as server:
+        with start(*FLAGS, data=point / "data", prelude=disk.mounts.prelude(bug)) as server:
             writers = write_until_killed(server, seed)
         disk.lose_power()
-        with Server(*FLAGS, data=point / "data", prelude=disk.mounts.prelude()) as server:
+        with start(*FLAGS, data=point / "data", prelude=disk.mounts.prelude()) as server:
             for writer in writers:
                 with writer.connected(server):
                     writer.check()
             with contextlib.closing(server.client("plain")) as s3:
                 assert set(s3.keys()) <= {key for writer in writers for key in writer.keys}
-                assert json.loads(s3.request("GET", "/_zs3/status").body)["problems"] == []
+            check_server(server)
 
 
 @pytest.mark.heavy_after_first
@@ -278,6 +286,15 @@ def cut_power(kind, point, seed, bug=""):
 @pytest.mark.parametrize("seed", range(FAILURES))
 def test_a_power_failure_loses_nothing_that_was_acknowledged(tmp_path, kind, seed):
     cut_power(kind, tmp_path, seed)
+
+
+@pytest.mark.heavy_after_first
+@pytest.mark.parametrize("kind", FILE_SYSTEMS)
+@pytest.mark.parametrize("seed", range(FAILURES))
+def test_an_equipped_server_loses_nothing_either(tmp_path, kind, seed):
+    (tmp_path / "disk").mkdir()
+    with Equipment(tmp_path) as equipment:
+        cut_power(kind, tmp_path / "disk", seed, "", equipment.start, check_aftermath)
 
 
 def test_a_missing_flush_is_noticed(tmp_path):

@@ -11,7 +11,7 @@ import zs3
 from support.eviction import KIB, report, serving, upload
 from support.servers import wait_until
 
-pytestmark = pytest.mark.skipif(sys.platform != "win32", reason="these calls exist only on Windows")
+pytestmark = pytest.mark.skipif(sys.platform != "win32", reason="does not apply: only for Windows")
 
 
 @pytest.fixture

@@ -9,6 +9,9 @@ from support.samples import is_possible
 # The outcome does not depend on the store, so the test does not run against three nodes.
 one_store = pytest.mark.one_store
 
+# The test expects plain HTTP or no Object Lock, so it does not run against the equipped server.
+bare = pytest.mark.bare
+
 # The test also runs against part 1 of zs3.py alone.
 core = pytest.mark.core
 
@@ -16,7 +19,7 @@ core = pytest.mark.core
 quick_on_cluster = pytest.mark.quick_on_cluster
 
 long_keys = pytest.mark.skipif(
-    not is_possible("k" * 1024), reason="paths are too short on this system"
+    not is_possible("k" * 1024), reason="does not apply: this system's paths are too short"
 )
 
 

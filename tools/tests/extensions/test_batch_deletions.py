@@ -1,0 +1,138 @@
+"""DeleteObjects under `zs3 server`: locks, listeners, an owner's extension, and slow batches."""
+
+import contextlib
+import http.client
+import json
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from support.checksums import md5_base64
+from support.client import delete_document, head_bytes
+from support.servers import ACL, NODE, Server, distributed, wait_until
+from support.versions import delete_versions, id_of, versions
+from support.writes import LOCKABLE, set_legal_hold
+
+KEYS = [f"k{number}" for number in range(6)]
+
+
+@contextlib.contextmanager
+def serving(top, *arguments, extension="", prelude=NODE):
+    if extension:
+        (top / "own.py").write_text(extension)
+        arguments = *arguments, f"--extension={top}/own.py"
+    with (
+        Server(ACL, *arguments, data=top / "data", command="server", prelude=prelude) as server,
+        contextlib.closing(server.client("photos")) as s3,
+    ):
+        s3.on_bucket("PUT", headers=LOCKABLE).ok()
+        yield s3
+
+
+def test_a_nodes_batch_spares_locked_versions_and_announces_only_the_others(tmp_path):
+    with serving(tmp_path, *distributed([])) as s3:
+        ids = {key: id_of(s3.put(key)) for key in KEYS}
+        set_legal_hold(s3, "k1", ids["k1"], "ON").ok()
+        query = "events=s3%3AObjectRemoved%3A%2A"
+        with contextlib.closing(http.client.HTTPConnection(s3.host, timeout=20)) as listener:
+            headers = s3.signed_head("GET", "/photos", query)
+            listener.request("GET", f"/photos?{query}", headers=headers)
+            lines = listener.getresponse()
+            assert delete_versions(s3, ids.items()).texts("Error/Key") == ["k1"]
+            assert [row.id for row in versions(s3)] == [ids["k1"]]
+            s3.delete("last").ok()
+            records = [json.loads(lines.readline())["Records"][0] for _ in KEYS]
+    keys = [record["s3"]["object"]["key"] for record in records]
+    assert sorted(keys) == ["k0", *KEYS[2:], "last"]
+
+
+# After a batch has checked its locks, and before it is committed, k2 gets a legal hold.
+LATE_HOLD = NODE.replace(
+    "zs3.exit_with",
+    """
+def change(cluster, do, original=zs3_dist.Cluster.change, **fields):
+    if do == "all":
+        zs3_dist.Cluster.change = original
+        open("checked", "w").close()
+        while not os.path.exists("held"):
+            zs3.time.sleep(0.01)
+    return original(cluster, do, **fields)
+zs3_dist.Cluster.change = change
+zs3.exit_with""",
+)
+
+
+@pytest.mark.slow
+def test_a_lock_that_is_set_during_a_batch_holds(tmp_path):
+    with serving(tmp_path, *distributed([]), prelude=LATE_HOLD) as s3, ThreadPoolExecutor() as pool:
+        ids = {key: id_of(s3.put(key)) for key in KEYS}
+        batch = pool.submit(delete_versions, s3, ids.items())
+        wait_until((tmp_path / "checked").exists)
+        set_legal_hold(s3, "k2", ids["k2"], "ON").ok()
+        (tmp_path / "held").touch()
+        assert batch.result().texts("Error/Code") == ["AccessDenied"]
+        assert [row.id for row in versions(s3)] == [ids["k2"]]
+
+
+# The key "slow" takes longer than a batch may stay silent. Keys are deleted from last to first.
+IMPATIENT = NODE.replace("zs3.exit_with", "zs3.DELETE_SECONDS = 1.0\nzs3.exit_with")
+SLOW_EXTENSION = """import contextlib, time, zs3
+@zs3.step(zs3.CHANGING, lambda traits: "delete" in traits.parameters)
+def delete(request, change, *arguments):
+    if request.key == "slow":
+        time.sleep(1.1)
+    if request.key in zs3.ERRORS:
+        raise zs3.S3Error(request.key)
+    return change(*arguments)
+
+@zs3.step(zs3.BATCHED)
+@contextlib.contextmanager
+def flush(requests):
+    yield
+    if requests[0].key == "unflushed":
+        raise zs3.S3Error("InternalError")
+"""
+
+
+@pytest.fixture(scope="module")
+def slow_node(tmp_path_factory):
+    top = tmp_path_factory.mktemp("slow")
+    with serving(top, *distributed([]), extension=SLOW_EXTENSION, prelude=IMPATIENT) as s3:
+        yield s3
+
+
+def test_an_owners_extension_can_refuse_a_key_of_a_nodes_batch(slow_node):
+    slow_node.put("AccessDenied").ok()
+    assert slow_node.delete_objects(["a", "AccessDenied"]).texts("Error/Key") == ["AccessDenied"]
+    slow_node.head("AccessDenied").ok()
+
+
+def test_a_slow_batch_goes_on_and_keeps_its_client_waiting(slow_node):
+    for key in KEYS:
+        slow_node.put(key).ok()
+    answer = slow_node.delete_objects([*KEYS, "AccessDenied", "slow"]).ok()
+    assert answer.headers["transfer-encoding"] == "chunked"
+    assert answer.texts("Deleted/Key") == [*KEYS, "slow"]
+    assert slow_node.keys("k") == []
+
+
+def test_a_slow_batch_ends_once_the_store_fails(slow_node):
+    answer = slow_node.delete_objects(["a", "InternalError", "b", "slow"]).ok()
+    assert answer.texts("Error/Code") == ["SlowDown", "InternalError"]
+
+
+def test_a_slow_batch_ends_for_a_client_of_http_1_0(slow_node):
+    body = delete_document(["a", "slow"], False)
+    given = {"content-md5": md5_base64(body), "content-length": str(len(body))}
+    headers = slow_node.signed_head("POST", "/photos", "delete=", given)
+    request = head_bytes("POST", "/photos?delete=", headers, "HTTP/1.0") + body
+    assert slow_node.exchange("POST", request).texts("Error/Code") == ["SlowDown"]
+
+
+def test_a_slow_batch_that_fails_as_a_whole_does_not_look_like_a_success(slow_node):
+    body = delete_document(["unflushed", "slow"], True)
+    headers = slow_node.signed_head("POST", "/photos", "delete=", {"content-md5": md5_base64(body)})
+    with contextlib.closing(http.client.HTTPConnection(slow_node.host, timeout=20)) as connection:
+        connection.request("POST", "/photos?delete=", body, headers)
+        with pytest.raises(http.client.IncompleteRead):
+            connection.getresponse().read()
