@@ -12,7 +12,7 @@ downloaded by that client and by a plain signed request, and the bytes are compa
 skipped if the client is not installed or does not have the operation (-rs prints the reasons). The
 output of a failed test has the version of the client.
 
-Packages to install, besides pytest:
+`bash .ci/install --platforms` installs all clients for .ci/platforms. To install them yourself:
 
     boto3, minio-py, obstore, pyarrow    pip install boto3 minio obstore pyarrow
     s3fs                                 pip install s3fs      (in an environment of its own, with
@@ -232,7 +232,7 @@ class Client:
     def operate(self, operation: str, items: Any = (), stdin: bytes = b"", **fields: Any) -> bytes:
         """Run the command for an operation."""
         if operation not in self.commands:
-            pytest.skip(f"{self.name} does not have the operation {operation}")
+            pytest.skip(f"does not apply: {self.name} lacks the operation")
         return self.run(self.commands[operation], items, stdin, **fields)
 
     def run(self, command: str, items: Any = (), stdin: bytes = b"", **fields: Any) -> bytes:
@@ -630,7 +630,7 @@ class S3fs(PythonClient):
 
     def put_tags(self, key: str, tags: Mapping[str, str]) -> None:
         if not key:
-            pytest.skip("s3fs has tags of objects only")
+            pytest.skip("does not apply: s3fs has tags of objects only")
         self.fs.put_tags(self.at(key), dict(tags))
 
     def sync_down(self, prefix: str, target: Path) -> str:
@@ -734,7 +734,7 @@ class PyArrow(PythonClient):
 
     def put(self, key: str, data: bytes, metadata: Mapping[str, str]) -> None:
         if metadata:
-            pytest.skip("pyarrow has system-defined metadata only, such as Content-Type")
+            pytest.skip("does not apply: pyarrow has system-defined metadata only")
         self.write(key, [data])
 
     def write(self, key: str, data: Iterable[bytes]) -> None:
@@ -1395,7 +1395,7 @@ def submit(form: Form, filename: str, data: bytes) -> None:
 
 def test_bucket_in_the_host_name(client: Client, server: Server) -> None:
     if not server.processes:
-        pytest.skip("a running server may have another domain than localhost, or none")
+        pytest.skip("does not apply: a running server may have another domain, or none")
     client.bucket.put("hosted", SMALL)
     url = server.url.replace("127.0.0.1", "localhost")
     assert client.get_from_host("hosted", url) == SMALL

@@ -1,5 +1,6 @@
 """`.ci/platforms --resume` leaves out only the steps that have passed for the same commit."""
 
+import shlex
 import shutil
 import subprocess
 import sys
@@ -75,8 +76,35 @@ def test_without_a_request_all_steps_run_and_a_failure_replaces_a_success(clone)
 
 
 def test_a_step_that_skipped_a_part_runs_again(clone):
-    clone.check(first="skip a part")
+    clone.check(status=1, first="skip a part")
     assert clone.check(resumes="yes") == ["first"]
+
+
+def run_pytest(directory, *bodies):
+    """Return a shell command that runs a test for each body."""
+    tests = "".join(f"def test_{number}(): {body}\n" for number, body in enumerate(bodies))
+    (directory / "test_it.py").write_text(f"from pytest import skip\n{tests}")
+    options = ["-c", HERE / "pyproject.toml", "-p", "no:cacheprovider", directory]
+    return shlex.join(map(str, [sys.executable, "-m", "pytest", *options]))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("reason", "other_test", "has_passed"),
+    [
+        ("mc is not installed", "pass", False),
+        ("does not apply: only for Windows", "pass", True),
+        ("does not apply: only for Windows", "skip('does not apply: only for macOS')", False),
+    ],
+)
+def test_a_step_passes_only_if_it_ran_every_test_that_applies(
+    clone, tmp_path_factory, reason, other_test, has_passed
+):
+    skip = f"skip({reason!r})"
+    command = run_pytest(tmp_path_factory.mktemp("tests"), skip, skip, other_test)
+    assert clone.check(status=int(not has_passed), first=command) == ["first", "second"]
+    assert f" 2 {reason}\n" in clone.output.partition("in all")[2]
+    assert clone.check(resumes="yes") == ([] if has_passed else ["first"])
 
 
 def test_another_commit_runs_all_steps(clone):
