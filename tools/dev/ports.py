@@ -8,6 +8,11 @@ from __future__ import annotations
 
 import socket
 import sys
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[2]))
+
+from tools._shared.ports import bind_reservation
 
 reservations: list[socket.socket] = []  # they stay open until this process exits
 
@@ -15,19 +20,9 @@ reservations: list[socket.socket] = []  # they stay open until this process exit
 def reserve_port() -> int:
     """Return a port that refuses connections until you start a server on it.
 
-    The port stays bound by a socket that does not listen. Linux therefore gives it to nobody who
-    asks for port 0, and to no outgoing connection. A server that names the port and sets
-    SO_REUSEADDR, as nearly all servers do, can still listen on it.
-
-    Other systems do not let two sockets share an address in this way, so they get a port that was
-    free a moment ago.
+    Only Linux can keep the port. Other systems get a port that was free a moment ago.
     """
-    has_ipv6 = socket.has_dualstack_ipv6()
-    reservation = socket.socket(socket.AF_INET6 if has_ipv6 else socket.AF_INET)
-    if has_ipv6:
-        reservation.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    reservation.bind(("", 0))
+    reservation = bind_reservation(socket.has_dualstack_ipv6())
     port = int(reservation.getsockname()[1])
     if sys.platform == "linux":
         reservations.append(reservation)
