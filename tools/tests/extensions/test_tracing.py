@@ -14,7 +14,7 @@ import pytest
 
 from support import forms
 from support.checksums import md5_base64
-from support.client import Client, race, tagging
+from support.client import Client, preflight, race, tagging
 from support.commands import ZS3
 from support.servers import ACL, Server, single_server
 from support.sessions import SessionClient, assume_role, request_session
@@ -68,6 +68,40 @@ def test_a_rejected_request_shows_its_operation_and_the_reason(tmp_path):
     assert title == "PutObject (put_object)"
     assert lines[-1].startswith(f"< SignatureDoesNotMatch: The signature of {ADMIN[1]} does not")
     assert unknown[0] == "Unknown operation"
+
+
+def test_a_preflight_shows_its_cors_headers_or_why_it_was_rejected(tmp_path):
+    with traced(tmp_path, "--cors-origin=http://app.test") as (server, s3):
+        headers = preflight(s3, "http://app.test").ok().headers
+        preflight(s3, "http://other.test")
+    allowed, rejected = exchanges(server)
+    assert allowed[0] == rejected[0] == "CORS preflight (find_origin)"
+    assert "> access-control-request-method: PUT" in allowed[1]
+    cors = {f"< {name.title()}: {headers[name]}" for name in headers if "access-control" in name}
+    assert cors and cors <= set(allowed[1])
+    assert "No CORS rule allows" in rejected[1][-1]
+
+
+def test_each_response_shows_the_size_and_request_id_that_the_client_got(tmp_path):
+    with traced(tmp_path) as (server, s3):
+        responses = [s3.put("cat", b"meow"), s3.head("cat"), s3.get("dog"), s3.delete("cat")]
+    for response, (_, lines) in zip(responses, exchanges(server), strict=True):
+        shown = dict(line.split(": ", 1) for line in lines if ": " in line)
+        assert shown.get("< Content-Length") == response.headers.get("content-length")
+        assert shown["< x-amz-request-id"] == response.headers["x-amz-request-id"]
+
+
+def test_a_title_names_the_function_that_an_extension_has_wrapped(tmp_path):
+    with traced(tmp_path, "--extension=aws") as (server, s3):
+        s3.copy("cat", "copy")
+    assert exchanges(server)[0][0] == "CopyObject (copy_object)"
+
+
+def test_a_quiet_json_log_has_only_the_trace_as_json(tmp_path):
+    with traced(tmp_path, "--log-format=json") as (server, s3):
+        s3.put("cat").ok()
+    [line] = [line for line in server.lines if "/photos/cat" in line]
+    assert json.loads(line)["trace"] == "PutObject (put_object)"
 
 
 def send_every_kind_of_secret(s3):
