@@ -177,7 +177,7 @@ def test_an_implied_right_is_allowed_exactly_where_its_source_is(program_root):
                 wrong.append((action, s3.credential[1], denials, in_session, source, answer))
     assert not too_much, f"{len(too_much)} requests got past a refusal, such as {too_much[0]}"
     assert not too_little, f"{len(too_little)} requests were refused, such as {too_little[0]}"
-    actions = {*IMPLIED_RIGHTS, "the folder's name"}
+    actions = {*IMPLIED_RIGHTS, "the folder's name"} - {"ListenBucketNotification"}  # test_watch.py
     assert {*seen} == {(action, is_refused) for action in actions for is_refused in (True, False)}
 
 

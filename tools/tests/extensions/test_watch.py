@@ -18,10 +18,14 @@ import pytest
 import zs3
 from fuzz.examples import CONFIGURATIONS
 from support.access_matrix import EXTENSIONS, tables_of
+from support.boto import raw_client
 from support.checksums import sha256_hex
-from support.client import Client, head_bytes
+from support.client import Client, head_bytes, tagging
+from support.presets import add_key
 from support.servers import ACL, CHANGED, HERE, Server, distributed, wait_until
+from support.sessions import assume_role
 from support.signatures import ADMIN, Signer
+from support.users import allow, deny, policy
 
 ALL = "events=s3%3AObjectCreated%3A%2A&events=s3%3AObjectRemoved%3A%2A&ping=10"
 LIMITED = ("reader@other", "OTHER", "other-secret")
@@ -285,3 +289,59 @@ def test_a_websites_links_can_have_the_parameters_of_a_listener(server: Server) 
 def test_no_bundled_extension_takes_a_parameter_away_from_websites() -> None:
     api = tables_of(*EXTENSIONS)
     assert api.parameters | api.subresources == zs3.API.parameters | zs3.API.subresources
+
+
+@pytest.fixture
+def root() -> Iterator[Client]:
+    with zs3.start(extension="users,temporary-keys,watch") as server:
+        yield raw_client(server)
+
+
+def status_of(s3: Client, query: str = ALL) -> int:
+    with listening(s3, query=query) as response:
+        return response.status
+
+
+def test_an_applications_key_can_watch_exactly_what_it_may_list(root: Client) -> None:
+    team = add_key(root, "team", preset="read-only", prefix="a")
+    with listening(team, query=f"{ALL}&prefix=a%2F") as response:
+        root.put("b/other").ok()
+        root.put("a/own").ok()
+        assert next_change(response) == ("s3:ObjectCreated:Put", "a/own")
+    for s3 in (team, add_key(root, "app"), add_key(root, "camera", preset="append-only")):
+        for prefix in ("prefix=", "prefix=a%2F", "prefix=b%2F", "prefix=%2A"):
+            assert status_of(s3, f"{ALL}&{prefix}") == s3.on_bucket("GET", prefix).status
+
+
+def test_a_deny_keeps_an_applications_key_from_watching(root: Client) -> None:
+    app = add_key(root, "app")
+    for action, status in ("ListenBucketNotification", 403), ("PutObject", 200):
+        assert status_of(assume_role(app, policy(allow("*"), deny(action)))) == status
+    with listening(app) as response:
+        denial = policy(deny("ListBucket", "photos") | {"Principal": "*"})
+        root.on_bucket("PUT", "policy", json.dumps(denial).encode()).ok()
+        root.put("private").ok()
+        assert b"private" not in response.read()  # the stream ends cleanly
+    assert status_of(app) == 403
+
+
+@pytest.mark.parametrize("query", ["", "tagging"])
+def test_the_sequencer_orders_a_change_that_another_change_overtakes(
+    tmp_path: Path, query: str
+) -> None:
+    (tmp_path / "overtake.py").write_text("""import zs3
+@zs3.step(zs3.CHANGING, lambda traits: "x-overtake" in traits.headers)
+def delete_afterwards(request, change, *arguments):
+    result = change(*arguments)
+    if request.method == "PUT":
+        deletion = zs3.request_for(request, request.key, "")
+        zs3.make_change(deletion, request.store.delete_object, zs3.NO_CONDITION)
+    return result""")
+    with zs3.start(bucket="photos", extension=f"watch,{tmp_path}/overtake.py") as server:
+        s3 = raw_client(server)
+        s3.put("k").ok()
+        with listening(s3, query=ALL.removesuffix("&ping=10")) as response:
+            s3.on_key("PUT", "k", query, tagging([]), {"x-overtake": "1"}).ok()
+            deleted, created = (json.loads(response.readline())["Records"][0] for _ in range(2))
+    assert deleted["eventName"] == "s3:ObjectRemoved:Delete"
+    assert created["s3"]["object"]["sequencer"] < deleted["s3"]["object"]["sequencer"]
