@@ -190,6 +190,7 @@ def redirect(service: Service, request: Request, response: Response) -> None:
         if isinstance(response.body, Stream) and response.body.content:
             response.body.content.close()
         response.status, location = found
-        response.headers = {"Location": location}
+        vary = response.headers.get("Vary")
+        response.headers = {"Location": location} | ({"Vary": vary} if vary else {})
         response.body = b""
         response.error = ""

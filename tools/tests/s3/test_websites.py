@@ -67,6 +67,45 @@ def test_a_browser_gets_index_and_error_documents(s3: Client, target: str) -> No
             assert answer.body == (expected.encode() if method == "GET" else b"")
 
 
+VISITS = [{"upgrade-insecure-requests": "1"}, {"sec-fetch-mode": "navigate"}]
+LINKS = {
+    "/site/?location=paris": "index.html", "/site/?q=a&location=": "index.html",
+    "/site/?Expires=1": "index.html", "/site/docs/?range=7d&marker=b": "docs/index.html",
+    "/site/docs/?location=": "docs/index.html", "/site/docs/a?part=2": "docs/a",
+    "/site/checkout?session=abc": "oops.html",
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("target", LINKS)
+def test_the_everyday_parameters_of_a_link_belong_to_the_page(s3: Client, target: str) -> None:
+    for visit in VISITS:
+        answer = s3.unsigned("GET", target, visit)
+        assert answer.body.decode() == LINKS[target]
+        assert "Sec-Fetch-Mode, Upgrade-Insecure-Requests" in answer.headers["vary"]
+    assert s3.unsigned("GET", target).error == "AccessDenied"
+
+
+@pytest.mark.parametrize(
+    "target",
+    ["/?location", "/?versions=", "/?delimiter=/", "/?versions&prefix=a", "/?list-type=2&part=1",
+     "/docs/a?acl", "?location=paris"],
+)  # fmt: skip
+def test_the_urls_of_s3_clients_are_never_pages(s3: Client, target: str) -> None:
+    assert s3.unsigned("GET", f"/site{target}", VISITS[0]).error == "AccessDenied"
+
+
+def test_vary_names_only_the_headers_that_decide_the_response(s3: Client) -> None:
+    assert "vary" not in s3.unsigned("GET", "/site/docs/?q=a", VISITS[0]).ok().headers
+    assert "Sec-Fetch-Mode" in s3.unsigned("GET", "/site/docs/a?expires=1").ok().headers["vary"]
+    for accept in ("*/*", "text/html"):
+        assert s3.unsigned("GET", "/site/docs", {"accept": accept}).headers["vary"] == "Accept"
+
+
+def test_the_error_for_a_redirect_names_the_extension(s3: Client) -> None:
+    redirect = "<RedirectAllRequestsTo><HostName>a</HostName></RedirectAllRequestsTo>"
+    assert "--extension=aws" in put_website(s3, redirect).text("Message")
+
+
 # Headers of anonymous clients
 SDKS = {
     "boto3": {"amz-sdk-request": "attempt=1", "x-amz-checksum-mode": "ENABLED"},

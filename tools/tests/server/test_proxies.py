@@ -1,7 +1,8 @@
-"""nginx, Caddy and Apache as reverse proxies, with the configurations in docs/guides/https.md."""
+"""nginx, Caddy and Apache as reverse proxies, with the configurations in the guides."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shutil
@@ -14,6 +15,7 @@ import pytest
 
 from ports import reserve_port
 from support.client import Client, signed_put
+from support.docs import code_blocks
 from support.servers import ACL, HERE, Server, reachable, running_program, wait_until
 from support.signatures import ADMIN
 
@@ -36,6 +38,11 @@ def nginx(folder: Path, port: int, upstream: int) -> list[str]:
     text = re.findall(r"```nginx\n(.*?)```", DOCUMENTED, re.S)[0]
     text = re.sub("/etc/ssl/s3.example.com", f"{folder}/tls", text)
     text = text.replace("listen 443", f"listen 127.0.0.1:{port}").replace("9000", str(upstream))
+    return nginx_with(folder, text)
+
+
+def nginx_with(folder: Path, text: str) -> list[str]:
+    """Return the command that starts nginx with a server block."""
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     folders = " ".join(f"{kind}_temp_path {folder}/{kind};" for kind in kinds)
     # As root, nginx looks up the group "nobody" by default, which Debian does not have.
@@ -158,3 +165,36 @@ def test_an_upload_is_rejected_only_after_its_body_if_it_comes_through_a_proxy(
             connection.send(bytes(1_000_000))
         connection.socket.settimeout(20)
         assert connection.answer().error == "NoSuchKey"
+
+
+@pytest.mark.slow
+def test_nginx_gives_a_website_its_own_domain(tmp_path: Path) -> None:
+    program = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
+    if not program:
+        pytest.skip("nginx is not installed")
+    [recipe] = code_blocks("docs/guides/browser-access.md", "nginx")
+    options = ACL, "--bucket=site", "--public-read=site", "--domain=s3.example.com"
+    port = reserve_port()
+    with contextlib.ExitStack() as stack:
+        server = stack.enter_context(Server(*options, data=tmp_path / "data"))
+        s3 = client(server.url)
+        for key in ("index.html", "a b/index.html", "404.html"):
+            s3.put_object(Bucket="site", Key=key, Body=key.encode(), ContentType="text/html")
+        pages = {"IndexDocument": {"Suffix": "index.html"}, "ErrorDocument": {"Key": "404.html"}}
+        s3.put_bucket_website(Bucket="site", WebsiteConfiguration=pages)
+        recipe = recipe.replace("9000", str(server.port))
+        command = nginx_with(tmp_path, recipe.replace("listen 80", f"listen 127.0.0.1:{port}"))
+        stack.enter_context(running_program([program, *command[1:]]))
+        wait_until(lambda: reachable("127.0.0.1", port))
+        visitor = stack.enter_context(contextlib.closing(Client([port], "")))
+        headers = {"host": "www.example.com", "accept": "*/*", "authorization": "Basic YTpi"}
+        for target, page in {
+            "/": (200, b"index.html"),
+            "/?list-type=2": (200, b"index.html"),
+            "/a%20b/?location=paris": (200, b"a b/index.html"),
+            "/missing": (404, b"404.html"),
+        }.items():
+            answer = visitor.unsigned("GET", target, headers)
+            assert (answer.status, answer.body) == page
+            assert "content-security-policy" not in answer.headers
+        assert visitor.unsigned("GET", "/a%20b", headers).headers["location"] == "/a%20b/"

@@ -204,6 +204,8 @@ def test_a_file_without_metadata_gets_its_content_type_from_its_extension(disk: 
     for name, kind in (("site/index.html", "text/html"), ("site/a.PNG", "image/png"),
                        ("site/a", unknown), ("site/a.zzz", unknown), ("site/a.html.gz", unknown),
                        ("cat.webp", "image/webp"), ("a.md", "text/markdown"),  # from Python 3.13
+                       ("a.xhtml", "application/xhtml+xml"), ("a.rss", "application/rss+xml"),
+                       ("a.ics", "text/calendar"),
                        ("a.woff2", "font/woff2"), ("a.mkv", "video/matroska"),  # from 3.14
                        ("a.js", "text/javascript"), ("a.wav", "audio/vnd.wave"),  # another before
                        ("data:a/日,z", unknown), ("data:a/b\r\nx-evil: y,z", unknown)):  # fmt: skip
