@@ -36,7 +36,7 @@ ALLOWED = {  # a name -> the reason why it may be unused, or used above its sect
     **dict.fromkeys(
         (
             *("shared_value", "Outbox", ".adding", ".keep_sending", ".unsaved", ".wrap", "step"),
-            *("read_lines", "session_allows", "validate_policy"),
+            *("ObservedText", "read_lines", "session_allows", "validate_policy"),
         ),
         "for extensions",
     ),

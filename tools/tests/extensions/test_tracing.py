@@ -104,6 +104,13 @@ def test_a_quiet_json_log_has_only_the_trace_as_json(tmp_path):
     assert json.loads(line)["trace"] == "PutObject (put_object)"
 
 
+def test_a_header_that_only_resembles_a_known_header_is_hidden(tmp_path):
+    names = ["origin-verify", "x-origin", "access-control-pass"]
+    with traced(tmp_path) as (server, s3):
+        s3.unsigned("GET", "/photos/cat", dict.fromkeys(names, "private"))
+    assert {f"> {name}: ..." for name in names} <= set(exchanges(server)[0][1])
+
+
 def send_every_kind_of_secret(s3):
     """Send requests that are accepted and rejected. Return the texts that no log may have."""
     content = b'<?xml version="1.0"?><ListBucketResult>private-content</ListBucketResult>'
