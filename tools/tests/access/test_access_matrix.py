@@ -51,7 +51,7 @@ CLUSTER_PATHS.update(BACKUP_PATHS)
 EARLY_STEPS = {
     "answer_control", "answer_form", "answer_health", "answer_sts",
     "authenticate_query", "check_host", "find_index", "find_origin", "require_signed_headers",
-    "show_page", "use_host", "use_other_address", "accept_empty_parameters",
+    "show_page", "use_host", "use_other_address", "accept_empty_parameters", "follow_link",
 }  # fmt: skip
 
 

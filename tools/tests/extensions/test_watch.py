@@ -345,3 +345,16 @@ def delete_afterwards(request, change, *arguments):
             deleted, created = (json.loads(response.readline())["Records"][0] for _ in range(2))
     assert deleted["eventName"] == "s3:ObjectRemoved:Delete"
     assert created["s3"]["object"]["sequencer"] < deleted["s3"]["object"]["sequencer"]
+
+
+@pytest.mark.slow
+def test_a_listener_gets_each_deletion_of_a_clusters_batch(tmp_path: Path) -> None:
+    options = ACL, "--extension=watch", "--bucket=photos", *distributed([])
+    with (
+        Server(*options, data=tmp_path / "data") as server,
+        contextlib.closing(server.client("photos")) as s3,
+    ):
+        s3.put("a").ok()
+        with listening(s3) as response:
+            s3.delete_objects("aba").ok()
+            assert sorted(next_change(response)[1] for _ in range(3)) == ["a", "a", "b"]

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Iterator
 from typing import Any
@@ -99,6 +100,22 @@ def test_vary_names_only_the_headers_that_decide_the_response(s3: Client) -> Non
     assert "Sec-Fetch-Mode" in s3.unsigned("GET", "/site/docs/a?expires=1").ok().headers["vary"]
     for accept in ("*/*", "text/html"):
         assert s3.unsigned("GET", "/site/docs", {"accept": accept}).headers["vary"] == "Accept"
+
+
+def test_a_link_does_not_reveal_a_private_website(tmp_path) -> None:
+    options = f"{ACL},reader@other:limited:limited-secret", "--bucket=site"
+    with (
+        single_server("standalone", *options, data=tmp_path / "data") as server,
+        contextlib.closing(server.client("site")) as s3,
+    ):
+        put_website(s3, INDEX + ERROR).ok()
+        for target in LINKS:
+            private, missing = (
+                s3.unsigned("GET", target.replace("site", name), VISITS[0])
+                for name in ("site", "none")
+            )
+            assert private.text("Message") == missing.text("Message")
+            assert private.headers.keys() == missing.headers.keys()
 
 
 def test_the_error_for_a_redirect_names_the_extension(s3: Client) -> None:
