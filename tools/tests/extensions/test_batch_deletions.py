@@ -11,6 +11,7 @@ from support.checksums import md5_base64
 from support.client import delete_document, head_bytes
 from support.servers import ACL, NODE, Server, distributed, wait_until
 from support.versions import delete_versions, id_of, versions
+from support.webhooks import webhook
 from support.writes import LOCKABLE, set_legal_hold
 
 KEYS = [f"k{number}" for number in range(6)]
@@ -44,6 +45,13 @@ def test_a_nodes_batch_spares_locked_versions_and_announces_only_the_others(tmp_
             records = [json.loads(lines.readline())["Records"][0] for _ in KEYS]
     keys = [record["s3"]["object"]["key"] for record in records]
     assert sorted(keys) == ["k0", *KEYS[2:], "last"]
+
+
+def test_each_key_of_a_nodes_batch_has_its_event(tmp_path):
+    with webhook() as (url, events), serving(tmp_path, *distributed([]), f"--events={url}") as s3:
+        s3.delete_objects(KEYS).ok()
+        wait_until(lambda: len(events) == len(KEYS))
+    assert sorted(event["Records"][0]["s3"]["object"]["key"] for event in events) == KEYS
 
 
 # After a batch has checked its locks, and before it is committed, k2 gets a legal hold.

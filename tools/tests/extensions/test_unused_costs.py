@@ -51,8 +51,8 @@ class Extra(NamedTuple):
 EXCEPTIONS = [
     Extra(
         ("watch", "events", ALL_OF_SERVER),
-        {"put": 1, "copy": 1, "multipart": 1, "delete": 1, "batch": len(BATCH)},
-        "After each change, watch looks for listeners, which another process may be serving.",
+        {"put": 2, "copy": 2, "multipart": 2, "delete": 2, "batch": 2 * len(BATCH)},
+        "Before and after each change, watch looks for listeners, which any process may serve.",
     ),
     Extra(
         ("tracing",),
