@@ -29,7 +29,7 @@ OPERATIONS = {
     "delete": lambda s3: s3.delete("folder/k"),
     "batch": lambda s3: s3.delete_objects(BATCH),
 }
-ROUNDS = 6  # the cheapest round counts, because background threads make system calls too
+ROUNDS = 4  # the cheapest round counts, because the first rounds create directories and fill caches
 FLUSHES = ("fsync", "fdatasync", "syncfs")
 # These calls depend on how threads take turns, and on Python's memory.
 SCHEDULING = re.compile(
@@ -114,9 +114,11 @@ def count_calls(setup, top):
                 s3.unsigned("GET", "/_zs3/health?end=1").ok()
     calls = []
     flushes = []
-    pattern = r"begin=(\w+).*?200 OK(.*?)end=1"
-    for name, text in re.findall(pattern, (top / "trace").read_text(), re.DOTALL):
-        found = re.findall(r"^\d+ +(\w+)\(", text, re.MULTILINE)
+    trace = (top / "trace").read_text()
+    # Leave out the threads that poll in the background.
+    threads = "|".join(set(re.findall(r"^(\d+) +(?:sendto|fsync)", trace, re.MULTILINE)))
+    for name, text in re.findall(r"begin=(\w+).*?200 OK(.*?)end=1", trace, re.DOTALL):
+        found = re.findall(rf"^(?:{threads}) +(\w+)\(", text, re.MULTILINE)
         calls.append((name, sum(not SCHEDULING.match(call) for call in found)))
         flushes.append((name, sum(call in FLUSHES for call in found)))
     return Counter(cheapest(calls)), cheapest(flushes)
