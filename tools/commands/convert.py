@@ -13,7 +13,7 @@ import os
 
 import zs3
 
-from ._backup.errors import exit_status
+from ._copying.errors import exit_status
 from ._shared.admin_client import parse_options
 from ._shared.data_directory import find_data_directory
 

@@ -12,13 +12,13 @@ from collections.abc import Iterator
 import zs3
 import zs3_dist
 
+from .._copying.cluster_files import block_name, for_each_block, read_block, store_block
+from .._copying.errors import write_error
 from .._shared.admin_client import AdminClient
 from . import records
 from .catalog import METADATA
-from .cluster_files import block_name, for_each_block, read_block, store_block
 from .cluster_snapshot import Mark, Snapshot, snapshot
 from .contents import Contents
-from .errors import write_error
 from .summaries import Summary
 
 # For each key, its latest version or delete marker, and its number of versions.

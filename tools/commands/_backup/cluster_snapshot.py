@@ -15,7 +15,7 @@ from typing import IO, NamedTuple
 
 import zs3_dist
 
-from .cluster_files import DATABASE, database, uri
+from .._copying.cluster_files import DATABASE, database, uri
 
 # The rows keep their checksums, and the settings have the fingerprint of all rows, so that the copy
 # can be verified on its own. The log looks compacted, so that no node ever tries to replay it.

@@ -10,11 +10,12 @@ from pathlib import Path
 
 import zs3
 
+from .._copying import disks
+from .._copying.disks import is_mount_point
+from .._copying.errors import user_name
 from .._shared.data_directory import check_not_served, retiring_advice
-from . import disks, records
+from . import records
 from .catalog import LOCK, UNFINISHED, Backup, Manifest, list_backups, next_backup
-from .errors import user_name
-from .reader import is_mount_point
 from .retention import Retention, expired
 
 

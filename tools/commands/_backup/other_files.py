@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 
 import zs3
 
-from .disks import is_inside, make_directories
-from .errors import ReadError, write_error
+from .._copying.disks import is_inside, make_directories
+from .._copying.errors import ReadError, write_error
 
 
 def read_blocks(path: str) -> Iterator[bytes]:

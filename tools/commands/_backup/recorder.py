@@ -12,9 +12,10 @@ from typing import Any
 import zs3
 
 from ..._shared.formatting import printable
-from . import disks, records
+from .._copying import disks
+from .._copying.errors import describe
+from . import records
 from .catalog import Manifest
-from .errors import describe
 
 
 class Recorder:

@@ -15,5 +15,5 @@ unlocks earlier. Where both cannot be had, the second rule wins, and the command
     differences.py    names what the cluster does not get, and the next steps
     access_keys.py    says how each stored access key can be declared
 
-The new directory is checked, marked and flushed by the restore's code, in _backup/new_directory.py.
+The new directory is checked, marked and flushed by _copying/new_directory.py.
 """

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 import zs3
 import zs3_dist
 
-from .._backup.cluster_files import block_name, store_block
+from .._copying.cluster_files import block_name, store_block
 from .._shared import stored_files
 
 

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import zs3
 
 from ..._shared.formatting import format_bytes, plural, printable
-from .._backup.new_directory import NewDirectory
-from .._backup.standalone_backup import naming_long_paths
+from .._copying.listing import naming_long_paths
+from .._copying.new_directory import NewDirectory
 from .._shared.stored_files import DataDirectory
 from . import differences, queues
 from .access_keys import key_lines

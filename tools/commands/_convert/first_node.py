@@ -11,10 +11,10 @@ from pathlib import Path
 import zs3
 import zs3_dist
 
-from .._backup import disks
-from .._backup.cluster_files import DATABASE, block_name, for_each_block
-from .._backup.cluster_restore import found_cluster
-from .._backup.errors import WriteError
+from .._copying import disks
+from .._copying.cluster_files import DATABASE, block_name, for_each_block
+from .._copying.errors import WriteError
+from .._copying.new_cluster import found_cluster
 from .._shared.tally import Tally
 from .histories import NewVersion
 

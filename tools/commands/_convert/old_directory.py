@@ -20,10 +20,10 @@ from ..._minio.migration.losses import TakeoverError
 from ..._minio.migration.takeover import check_unchanged
 from ..._minio.volume.volume import IMPORTED, systems_in
 from ..._shared.formatting import format_bytes, object_name, plural
-from .._backup import disks
-from .._backup.catalog import MANIFEST
-from .._backup.errors import run_as
-from .._backup.reader import SinglePass
+from .._copying import disks
+from .._copying.errors import run_as
+from .._copying.layout import MANIFEST
+from .._copying.listing import SinglePass
 from .._shared.data_directory import server_locks
 from .._shared.stored_files import DataDirectory, State, StoredFile
 from .progress import Step

@@ -54,6 +54,13 @@ def test_a_cycle_between_packages_is_found(line, tmp_path) -> None:
         check_imports(tmp_path / "tools")
 
 
+def test_the_code_of_one_command_does_not_import_the_code_of_another() -> None:
+    owned = {path.with_name(f"_{path.stem}") for path in TOOLS.glob("commands/*.py")}
+    for package in owned:
+        for path in package.glob("*.py"):
+            assert owned & set(map(package_of, imported_paths(path, TOOLS))) <= {package}, path
+
+
 def test_no_file_imports_a_test_file() -> None:
     paths = [HERE / "test_zs3.py", *TOOLS.glob("tests/**/*.py")]
     test_modules = {path.stem for path in paths if path.stem.startswith("test_")}

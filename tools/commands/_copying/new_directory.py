@@ -14,16 +14,15 @@ import os
 import secrets
 import shlex
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 import zs3
 
 from ..._minio.volume.volume import IMPORTED
 from .._shared.data_directory import check_not_served
 from . import disks
-from .catalog import MANIFEST, Manifest
 from .errors import run_as, user_name
-from .layout import RESTORED_NAMES
-from .reader import is_mount_point
+from .layout import MANIFEST, RESTORED_NAMES
 
 # What any run creates beside the buckets. A crash in zs3.save leaves a name with ".new".
 OWN_NAMES = {*RESTORED_NAMES, ".cas", ".index", ".node_id", ".node_id.new", MANIFEST}
@@ -45,21 +44,29 @@ def not_empty(path: str) -> ValueError:
     )
 
 
+class Original(NamedTuple):
+    """The standalone server's data directory from which a backup was made."""
+
+    data_dir: str
+    buckets: list[str]
+    own_disks: dict[str, str]  # bucket -> "link" or "mount"
+
+
 class NewDirectory:
     """`path` is the value for --data-dir, and `root` is the data directory."""
 
-    def __init__(self, path: str, source: str, mode: int, manifest: Manifest | None = None) -> None:
-        """It gets at most the permissions `mode`. Without a `manifest`, it is for a node."""
+    def __init__(self, path: str, source: str, mode: int, original: Original | None = None) -> None:
+        """It gets at most the permissions `mode`. Without an `original`, it is for a node."""
         self.path = path
         # `zs3 server` treats a volume as MinIO did if the data is in this subdirectory.
-        was_volume = manifest and os.path.basename(manifest.data_dir) == IMPORTED
+        was_volume = original and os.path.basename(original.data_dir) == IMPORTED
         is_volume = was_volume and os.path.basename(path) != IMPORTED
         self.root = f"{path}/{IMPORTED}" if is_volume else path
         self.neighbors: list[str] = []  # data directories that servers may still use
         self._source = source
         self._mode = mode
-        self._manifest = manifest
-        self._restored = [*manifest.buckets] if manifest else []  # their directories
+        self._original = original
+        self._restored = original.buckets if original else []  # their directories
         self._marker = f"{self.root}/{zs3.UNFINISHED_RESTORE}"
         self._token = ""
 
@@ -144,9 +151,9 @@ class NewDirectory:
     def _check_bucket(self, bucket: str) -> None:
         path = f"{self.root}/{bucket}"
         disks.check_mounted(path)
-        manifest = self._manifest
-        was_mounted = manifest and manifest.own_disks.get(bucket) == "mount"
-        is_old_place = manifest and os.path.realpath(self.root) == manifest.data_dir
+        original = self._original
+        was_mounted = original and original.own_disks.get(bucket) == "mount"
+        is_old_place = original and os.path.realpath(self.root) == original.data_dir
         if was_mounted and is_old_place and not self.has_own_disk(bucket):
             raise ValueError(
                 f"a disk was mounted at {path}, and would hide the restored objects. Mount an empty"
@@ -182,7 +189,7 @@ class NewDirectory:
 
     def has_own_disk(self, bucket: str) -> bool:
         path = f"{self.root}/{bucket}"
-        return os.path.islink(path) or is_mount_point(path)
+        return os.path.islink(path) or disks.is_mount_point(path)
 
     # --- Changes ---
 
@@ -198,7 +205,7 @@ class NewDirectory:
         open(f"{self.root}/.tmp", "wb").close()  # for earlier releases, which ignore the marker
         restrict(self.root, self._mode)
         os.mkdir(f"{self.root}/.locks")
-        if self._manifest:
+        if self._original:
             os.mkdir(f"{self.root}/.meta")
             disks.check_disk(f"{self.root}/.meta", needs_links=False)
         for bucket in self._restored:
@@ -237,7 +244,7 @@ class NewDirectory:
     def _finish(self) -> None:
         """Let servers in."""
         os.unlink(f"{self.root}/.tmp")
-        if self._manifest:
+        if self._original:
             zs3.make_own_folders(self.root, zs3.sync)
         zs3.discard(f"{self.path}/{zs3.UNFINISHED_RESTORE}")  # the chart marks the volume itself
         zs3.discard(self._marker)

@@ -24,6 +24,7 @@ class Fate(enum.Enum):
     NAMED = enum.auto()  # it may have the only copy of something, so each backup names it
 
 
+MANIFEST = ".backup.json"  # only a backup has this file
 ACCOUNTS = ".users/accounts.json"
 STRICT_VALIDATION = f"{zs3.AS_S3}/keep"
 # The first row that matches counts. BUCKET stands for each bucket that is in the backup.

@@ -20,8 +20,7 @@ from ..._shared.formatting import plural
 from .._shared.lost_objects import version_name
 from .._shared.stored_files import State
 from .._shared.tally import Tally
-from . import damage, disks
-from .catalog import METADATA
+from . import disks
 from .errors import write_error
 
 DATABASE = ".index/records.db"  # in a node's directory
@@ -103,30 +102,3 @@ def for_each_block(
         return first
     at_least = "at least " if len(lost) == MAX_NAMED_LOSSES else ""
     return f"{at_least}{plural(len(lost), 'object')}, such as {first}"
-
-
-def block_damage(backup: str, tally: Tally, keep: Callable[[str, bytes], object]) -> str:
-    """Pass each intact block of a backup to keep(). Say what is missing, or return "".
-
-    The backup's database must have been checked. Raises Outage after all other blocks were read.
-    """
-    unreadable = ""
-
-    def handle(block: str) -> bytes | None:
-        nonlocal unreadable
-        try:
-            data = read_block(backup, block)
-        except OSError:
-            unreadable = f"{backup}/{block_name(block)}"
-            return None
-        if data is not None:
-            keep(block, data)
-        return data
-
-    with database(f"{backup}/{METADATA}", "immutable=1") as db:  # it needs no locks, as on NFS
-        lost = for_each_block(db, handle, tally)
-    if unreadable:
-        raise damage.Outage(unreadable)
-    if lost:
-        damage.check_reachable(backup)
-    return lost and f"The backup lacks the content of {lost}."

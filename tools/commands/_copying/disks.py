@@ -1,4 +1,4 @@
-"""Check the user, the directories and the disks of a backup or a restore, and flush the result."""
+"""Check the user, the directories and the disks of a copy, and flush the result."""
 
 from __future__ import annotations
 
@@ -157,3 +157,8 @@ def remove(path: str) -> None:
         shutil.rmtree(path)
     else:
         zs3.discard(path)
+
+
+def is_mount_point(path: str) -> bool:
+    """Like os.path.ismount, but also for bind mounts, and for links to mount points."""
+    return zs3.is_disk_at(os.path.realpath(path))
