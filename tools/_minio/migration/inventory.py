@@ -22,7 +22,7 @@ from .users import IAM, Accounts
 
 USERS = "(users)"  # appears among the bucket names, and is not a valid one
 PERMISSIONS = "(permissions)"  # likewise; the records of 1.9.0 lack it
-RECORD = ".minio.json"
+RECORD = zs3.MINIO_RECORD
 DISK_BLOCK_BYTES = 4096
 
 

@@ -6,6 +6,7 @@ unlocks earlier. Where both cannot be had, the second rule wins, and the command
     conversion.py     the steps of a run
     progress.py       the progress line of each step
     old_directory.py  checks and lists the old server's files, and notices if they change
+    minio_imports.py  whether the old server had MinIO's rules
     queues.py         the changes that still wait for the mirror or a webhook
     buckets.py        copies each bucket, and names every fault
     histories.py      reads a key's versions, and names them in the order that a cluster needs

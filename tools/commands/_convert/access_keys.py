@@ -60,20 +60,27 @@ def declaration(role: str, access: str, secret: str) -> str:
     return f"declare it as {start}SECRET_KEY with a new secret key, because the file cannot hold it"
 
 
-def key_advice(accounts: Accounts, access: str, states: dict[str, str]) -> str:
-    """Say what to do with an access key. `states` has each bucket's versioning state."""
+def is_suspended(root: str, bucket: str) -> bool:
+    """Return whether a bucket's versioning is suspended."""
+    with contextlib.suppress(zs3.BucketUnavailable):  # the copy names the damage
+        return zs3.versioning(root, bucket) == zs3.SUSPENDED
+    return False
+
+
+def key_advice(accounts: Accounts, access: str, root: str) -> str:
+    """Say what to do with an access key of the data directory `root`."""
     try:
         scope = declared_scope(accounts, access)
         advice = declaration(role_of(scope), access, accounts.users[access].secret)
     except NoDeclaredForm as reason:
         return f"cannot be declared as it is, because {reason}"
-    suspended = [bucket for bucket in scope.buckets if states.get(bucket) == zs3.SUSPENDED]
+    suspended = [bucket for bucket in scope.buckets if is_suspended(root, bucket)]
     if suspended and PRESETS[scope.preset].needs_versioning:
         advice += f" (it can't write to {', '.join(suspended)} until you enable versioning there)"
     return advice
 
 
-def key_lines(root: str, buckets: list[zs3.BucketInfo]) -> Iterator[str]:
+def key_lines(root: str) -> Iterator[str]:
     """Name each stored access key, with what to do about it."""
     try:
         accounts = read_accounts(root)
@@ -82,7 +89,6 @@ def key_lines(root: str, buckets: list[zs3.BucketInfo]) -> Iterator[str]:
         return
     if accounts.access_keys():
         yield "Not copied: the stored access keys. A cluster has only its credentials file."
-        states = {bucket.name: bucket.settings.get(zs3.VERSIONING, "") for bucket in buckets}
         for access in accounts.access_keys():
-            yield f"  {access}: {key_advice(accounts, access, states)}"
+            yield f"  {access}: {key_advice(accounts, access, root)}"
         yield f"  Their secret keys are in {accounts_path(root)}."

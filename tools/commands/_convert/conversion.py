@@ -16,7 +16,8 @@ from .access_keys import key_lines
 from .buckets import BucketCopier
 from .deadlines import recorded_clock
 from .first_node import first_node
-from .old_directory import Survey, check_imported, check_source, check_stopped, survey
+from .minio_imports import check_imported, minio_lines
+from .old_directory import Survey, check_source, check_stopped, survey
 from .progress import Step
 
 PRIVATE = 0o700  # the old directory's permissions can differ for each bucket, folder and file
@@ -57,13 +58,14 @@ class Conversion:
         with naming_long_paths(long_paths):
             before = self._survey()
         clock, stopped_seconds = recorded_clock(self._old)
+        for line in (*key_lines(self._old), *minio_lines(self._old)):  # the owner may want to stop
+            say(line)
         say(f"Converting {plural(before.files, 'file')} with {format_bytes(before.size_bytes)}.")
         with target.filling(confirm=lambda: self._confirm(before)):
             buckets = self._fill(before, clock)
             for line in (  # before a node can use the data
                 *(f"Not copied: {path}." for path in long_paths),
                 *differences.difference_lines(DataDirectory(self._old), buckets, stopped_seconds),
-                *key_lines(self._old, buckets),
             ):
                 say(line)
         say(f"Converted and verified {plural(len(buckets), 'bucket')}. {self._old} is unchanged.")

@@ -7,7 +7,6 @@ import functools
 import heapq
 import itertools
 import os
-import shlex
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,10 +14,6 @@ from pathlib import Path
 import zs3
 import zs3_dist
 
-from ..._minio.migration.inventory import RECORD
-from ..._minio.migration.losses import TakeoverError
-from ..._minio.migration.takeover import check_unchanged
-from ..._minio.volume.volume import IMPORTED, systems_in
 from ..._shared.formatting import format_bytes, object_name, plural
 from .._copying import disks
 from .._copying.errors import run_as
@@ -58,36 +53,6 @@ def check_source(root: str) -> None:
             "the node could not use files that root has written. Run this command as the server's"
             f" user: {run_as(status.st_uid)}"
         )
-
-
-def imported_volume(root: str) -> str:
-    """Return the MinIO volume from which `zs3 server` has imported a data directory, or ""."""
-    for path in (root, os.path.realpath(root)):  # either may be a link
-        if os.path.basename(path) == IMPORTED:
-            return os.path.dirname(path)
-    return ""
-
-
-def check_imported(root: str) -> None:
-    """Raise ValueError if an import's volume is unknown, or has changed. May raise OSError."""
-    volume = imported_volume(root)
-    if not volume and os.path.exists(record := f"{root}/{RECORD}"):
-        raise ValueError(  # either guess could let clients read more than before
-            f"{root} was imported from MinIO, and its policies have MinIO's meaning only in its"
-            " volume. If you start `zs3 server` with that volume, give this command the volume too."
-            f" If you start the server with {root}, delete {record}, which it does not use, and"
-            " repeat this command"
-        )
-    if not (volume and systems_in(volume)):
-        return
-    try:
-        check_unchanged(Path(volume), accepted=set(), read_only=True)
-    except TakeoverError:
-        raise ValueError(
-            f"MinIO has written to {volume} since the import, and the cluster would lack those"
-            f" changes. Run `zs3 server {shlex.quote(volume)}`, which says how to keep or ignore"
-            " them. Then stop it, and repeat this command"
-        ) from None
 
 
 def check_stopped(root: str) -> None:

@@ -29,6 +29,7 @@ ACCOUNTS = ".users/accounts.json"
 STRICT_VALIDATION = f"{zs3.AS_S3}/keep"
 # The first row that matches counts. BUCKET stands for each bucket that is in the backup.
 LAYOUT = {
+    zs3.AMAZON_MARK: Fate.COPIED,
     ".backups": Fate.REBUILT,
     ".disks": Fate.REBUILT,
     ".events": Fate.DROPPED,
@@ -46,6 +47,7 @@ LAYOUT = {
     ".minio.env": Fate.COPIED,
     ".minio.json": Fate.COPIED,
     ".minio.left-out": Fate.COPIED,
+    zs3.MINIO_MARK: Fate.COPIED,
     ".mirror/pairing": Fate.COPIED,  # a copy of it tells the mirror that objects may be outdated
     ".mirror/*": Fate.DROPPED,
     ".removed": Fate.NAMED,

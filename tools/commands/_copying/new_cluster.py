@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import secrets
 import sqlite3
+from collections.abc import Iterable, Mapping
 
 import zs3
 import zs3_dist
@@ -43,3 +44,13 @@ def found_cluster(root: str, **settings: int) -> str:
     disks.make_directories(root, MANIFEST)
     zs3.save(f"{root}/{MANIFEST}/README", FOR_EARLIER_RELEASES, zs3.sync)
     return cluster
+
+
+def node_options(settings: Iterable[Mapping[str, str]]) -> list[str]:
+    """Return the options that a node needs to serve buckets with these settings."""
+    names = {name for each in settings for name in each}
+    needed = sorted(name.removeprefix(zs3.NEEDS) for name in names if name.startswith(zs3.NEEDS))
+    options = ["--distributed"]
+    if needed:  # only a standalone server loads them by itself
+        options.append(f"--extension={','.join(needed)}")
+    return options

@@ -50,6 +50,14 @@ class Original(NamedTuple):
     data_dir: str
     buckets: list[str]
     own_disks: dict[str, str]  # bucket -> "link" or "mount"
+    mark: str  # see zs3.import_mark
+
+    def needs_volume(self, path: str) -> bool:
+        """Return whether to restore into path/.zs3, where `zs3 server` applies MinIO's rules."""
+        is_old_place = os.path.realpath(path) == self.data_dir  # a volume may still link to it
+        if self.mark == zs3.AMAZON_MARK or is_old_place or os.path.basename(path) == IMPORTED:
+            return False
+        return self.mark == zs3.MINIO_MARK or os.path.basename(self.data_dir) == IMPORTED
 
 
 class NewDirectory:
@@ -58,10 +66,7 @@ class NewDirectory:
     def __init__(self, path: str, source: str, mode: int, original: Original | None = None) -> None:
         """It gets at most the permissions `mode`. Without an `original`, it is for a node."""
         self.path = path
-        # `zs3 server` treats a volume as MinIO did if the data is in this subdirectory.
-        was_volume = original and os.path.basename(original.data_dir) == IMPORTED
-        is_volume = was_volume and os.path.basename(path) != IMPORTED
-        self.root = f"{path}/{IMPORTED}" if is_volume else path
+        self.root = f"{path}/{IMPORTED}" if original and original.needs_volume(path) else path
         self.neighbors: list[str] = []  # data directories that servers may still use
         self._source = source
         self._mode = mode

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 
 import pytest
 
 from support.docs import read
+from support.minio_volumes import Old
 from support.walkthroughs import UNSHARE, WHEELS, follow
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -66,6 +68,25 @@ $ zs3 status | grep -c ', ready'
 1
 $ timeout --foreground --signal=KILL 1 ls nas || echo $?
 137
+```
+"""
+A_MINIO_VOLUME = """
+mount -t tmpfs -o mode=755 tmpfs /mnt
+cp -r {} /mnt/minio
+"""
+THE_IMPORT_IS_MANAGED_AS_USUAL = """
+```console
+$ echo reader:viewer:a-long-test-secret >> /etc/zs3/credentials
+$ systemctl reload zs3
+$ cat_as() { curl -fsS --aws-sigv4 aws:amz:us-east-1:s3 --user "$1" \\
+    -H x-amz-content-sha256:UNSIGNED-PAYLOAD http://localhost:9000/uploads//cat; }
+$ cat_as viewer:a-long-test-secret
+meow
+$ runuser -u zs3 -- zs3 restore-backup /var/backups/zs3/*Z --data-dir=/var/lib/zs3/new > /dev/null
+$ echo ZS3_DATA_DIR=/var/lib/zs3/new >> /etc/zs3/environment && systemctl restart zs3
+$ curl -fs --retry 6 --retry-all-errors -o /dev/null http://localhost:9000/_zs3/ready
+$ . ./app-1.env && cat_as "app-1:$AWS_SECRET_ACCESS_KEY"
+meow
 ```
 """
 
@@ -128,6 +149,27 @@ def test_the_cluster_tutorial_shows_deduplication_and_garbage_collection(tmp_pat
 def test_the_server_guide_works_in_order_and_exposes_nothing(tmp_path):
     page = read("docs/guides/deployment.md") + NOTHING_IS_EXPOSED
     assert surprises(follow(page, "root", tmp_path)) == []
+
+
+def sections(guide, *titles):
+    """Return the sections of a guide whose titles begin with these words."""
+    parts = read(f"docs/guides/{guide}.md").split("\n## ")
+    return "\n".join(next(part for part in parts if part.startswith(title)) for title in titles)
+
+
+@pytest.mark.heavy
+def test_the_drop_in_serves_a_minio_volume_with_users_reloads_and_backups(tmp_path_factory):
+    minio = Old(tmp_path_factory.mktemp("minio"))
+    minio.put_settings("uploads")
+    minio.put("uploads/cat", b"meow\n")
+    page = (
+        sections("deployment", "Install the zs3 command", "Set the admin's password")
+        + sections("migrate-from-minio", "Run it with systemd")
+        + sections("deployment", "Give an application", "Back up the data")
+        + THE_IMPORT_IS_MANAGED_AS_USUAL
+    )
+    setup = A_MINIO_VOLUME.format(shlex.quote(str(minio.drives[0])))
+    assert surprises(follow(page, "root", tmp_path_factory.mktemp("machine"), setup)) == []
 
 
 @pytest.mark.heavy
