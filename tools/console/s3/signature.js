@@ -54,7 +54,7 @@ function sign({ method, path, query, headers, payloadHash }, date) {
     method,
     path,
     queryString(query),
-    ...headerNames.map((name) => `${name}:${headers[name]}`),
+    ...headerNames.map((name) => `${name}:${headers[name].replace(/[ \t]+/g, " ")}`),
     "",
     signedHeaders,
     payloadHash,

@@ -209,7 +209,8 @@ ACTIONS = {
                      lambda before, after: not any(map(after.current, FILES)), ("another tool",)),
     "undo": Action("docs/", delete_and_undo, "docs/a docs/f/*", lambda *_: True, ("another tool",)),
     "restore a deleted file": Action("docs/?deleted", lambda user: user.act_on("gone", "Restore"),
-                                     "docs/gone", is_restored("docs/gone"), target="docs/gone"),
+                                     "docs/gone", is_restored("docs/gone"), ("past date",),
+                                     "docs/gone"),
     "delete permanently": Action(
         "docs/?deleted", lambda user: user.act_on("gone", "Delete"), "docs/gone",
         lambda before, after: "docs/gone" not in after.histories, ("locked",), "docs/gone",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,7 +11,11 @@ from typing import Any
 import pytest
 
 import zs3
+from support.boto import raw_client
 from support.browser import Browser, Tab, running_chromium
+from support.client import Client
+from support.signatures import ADMIN
+from tools.tests.console.visits import Visit
 
 
 @pytest.fixture(scope="module")
@@ -102,3 +107,25 @@ def phone(tab: Tab) -> Iterator[Tab]:
     tab.is_phone = False
     tab.call("Emulation.setTouchEmulationEnabled", enabled=False)
     tab.call("Emulation.clearDeviceMetricsOverride")
+
+
+@pytest.fixture(scope="module")
+def docs_server() -> Iterator[zs3.RunningServer]:
+    """A server with users, Object Lock, the bucket docs, and the evicting bucket cache."""
+    options = {"acl": ":".join(ADMIN), "extension": "users,object-lock", "evict": "cache=10M"}
+    with zs3.start(bucket="docs", **options) as running:
+        yield running
+
+
+@pytest.fixture
+def root(docs_server: zs3.RunningServer) -> Iterator[Client]:
+    """An admin's client for the empty bucket docs."""
+    docs_server.reset()
+    with contextlib.closing(raw_client(docs_server, "docs", ADMIN)) as client:
+        yield client
+
+
+@pytest.fixture
+def visit(browser: Browser, first_tab: Tab, root: Client) -> Any:
+    """A function that opens a place of `docs_server`, as an admin or another identity."""
+    return lambda *arguments: Visit(first_tab, root, *arguments)

@@ -9,7 +9,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -65,14 +66,24 @@ class Trial:
         return bool(re.search(pattern, "\n".join([*self.questions, self.notes])))
 
 
-def run_scenario(scenario: Scenario, tab: Tab, root: Client, files: Path) -> Trial | None:
-    """Try a scenario on an empty server. Returns None if the page does not offer the action."""
+def run_scenario(
+    scenario: Scenario,
+    tab: Tab,
+    root: Client,
+    files: Path,
+    advance: Callable | None = None,
+    proxy: str = "",
+) -> Trial | None:
+    """Try a scenario on an empty server. Returns None if the page does not offer the action.
+
+    `advance` moves the server's clock, and `proxy` is the host at which the user opens the page.
+    """
     action = ACTIONS[scenario.action]
-    situations.create_buckets(root, scenario.kind)
+    situations.create_buckets(root, scenario.kind, advance)
     for name in ("a", "new"):
         (files / name).write_bytes(situations.padded(UPLOADED, scenario.kind) + b" " * 9)
     _, access, secret = situations.create_identity(root, scenario.identity)
-    open_console(tab, f"http://{root.host}/#/{action.place}", access, secret)
+    open_console(tab, f"http://{proxy or root.host}/#/{action.place}", access, secret)
     if tab.run("Boolean(document.querySelector('dialog'))"):
         return None  # the user may not list this place
     trial = Trial(scenario, take_snapshot(root), badge=tab.run("$('badge').innerText"))
@@ -150,7 +161,15 @@ def unannounced_publications(trial: Trial) -> Iterator[str]:
     scenario, before, after = trial.scenario, trial.before, trial.after
     published = after.public_contents() - before.public_contents()
     published = {content for content in published if not content.startswith("the folder")}
-    if scenario.action in ("replace", "restore a version"):  # the file stays as public as it was
+    if not trial.badge:  # the page shows a private place, so it is no excuse that a file was public
+        is_undo = scenario.action == "undo" and "Undo" in trial.notes and not trial.has_rival_acted
+        published |= {
+            version.content
+            for name, version in after.current_versions().items()
+            if version.is_public and not name.endswith("/")
+            if version != before.current(name) or (is_undo and name in FILES)
+        }
+    elif scenario.action in ("replace", "restore a version"):  # it stays as public as it was
         was_public = (version := before.current("docs/a")) and version.is_public
         published -= {after.content("docs/a")} if was_public else set()
     is_on_badge = trial.badge == "Public" and scenario.action in ADDING
@@ -192,6 +211,15 @@ def shortened_lives(trial: Trial) -> Iterator[str]:
                 yield f"{name} is no longer locked"
             if old.metadata - new.metadata and not (is_replaced and trial.says("metadata")):
                 yield f"{name} has lost metadata"
+
+
+def expired_results(trial: Trial) -> Iterator[str]:
+    """Yield the files that the action has made current, and that the next sweep deletes."""
+    now = time.time() + situations.AGE_DAYS.get(trial.scenario.kind, 0) * 86400
+    for name, version in trial.after.current_versions().items():
+        is_excused = trial.says("lifecycle rule") and "restore" not in trial.scenario.action
+        if version.expiry <= now and not is_excused:
+            yield f"{name} expires at once"
 
 
 # --- Law 2 ---
@@ -247,7 +275,7 @@ def failed_buttons(trial: Trial) -> Iterator[str]:
 
 
 LAWS = {
-    1: (unnamed_changes, unannounced_publications, shortened_lives),
+    1: (unnamed_changes, unannounced_publications, shortened_lives, expired_results),
     2: (untrue_statements,),
     3: (failed_buttons,),
 }

@@ -73,6 +73,8 @@ def reloading(tab: Tab) -> Iterator[None]:
 def settle(tab: Tab) -> None:
     """Wait until the page has finished its work, or waits for the user."""
     is_idle = "pendingRequests === 0 && !document.querySelector('progress')"
+    while not tab.run(is_idle):  # an operation on many files may take long, but must not stall
+        tab.wait(f"({is_idle}) || startedRequests > {tab.run('startedRequests') + 20}")
     tab.wait(is_idle)
     # An uncaught error reaches its dialog in a later task.
     tab.run("new Promise((resolve) => setTimeout(resolve))")

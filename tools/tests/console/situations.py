@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
+from collections.abc import Callable
 
 from support.client import Client
 from support.presets import add_key
@@ -15,8 +16,13 @@ from support.users import Admin, allow, deny, keys_of
 
 KINDS = (
     "plain", "public", "private files", "versioned", "suspended", "locked", "evicting",
-    "another tool", "blocked",
+    "another tool", "blocked", "public files",
 )  # fmt: skip
+# In these kinds, a lifecycle rule is due for the deleted file gone, whose only version is null.
+EXPIRED = ("expired", "expired and suspended", "past date")
+AGE_DAYS = {"expired": 35, "expired and suspended": 35}  # how far the server's clock has moved
+THIRTY_DAYS = "<Days>30</Days>"
+PAST_DATE = "<Date>2020-01-01T00:00:00Z</Date>"
 UNVERSIONED = ("plain", "public", "evicting", "blocked")
 EVICT = "docs=1M"
 EVICTING_FILE_BYTES = 230_000  # the bucket has room for the four files outside f/, and no more
@@ -57,6 +63,11 @@ def set_rules(root: Client, *rules: str) -> None:
     configure(root, "lifecycle", "LifecycleConfiguration", "".join(rules))
 
 
+def expiry_rule(prefix: str, expiration: str) -> str:
+    return f"""<Rule><Filter><Prefix>{prefix}</Prefix></Filter><Status>Enabled</Status>
+        <Expiration>{expiration}</Expiration></Rule>"""
+
+
 def set_policy(root: Client, *statements: dict) -> None:
     policy = {"Version": "2012-10-17", "Statement": statements}
     root.on_bucket("PUT", "policy", json.dumps(policy).encode()).ok()
@@ -70,10 +81,11 @@ def padded(content: str, kind: str) -> bytes:
     return content.encode().ljust(EVICTING_FILE_BYTES if kind == "evicting" else 0)
 
 
-def fill_bucket(root: Client, kind: str) -> None:
+def fill_bucket(root: Client, kind: str, advance: Callable | None) -> None:
     """Store the files a, f/1, f/2, open/x, y and z, and with versioning an older a, and gone."""
     own = {
         "private files": {"x_amz_acl": "private"},
+        "public files": {"x_amz_acl": "public-read"},
         "locked": {"x_amz_object_lock_legal_hold": "ON"},
         "another tool": {"x_amz_tagging": "team=a", "cache_control": "max-age=9"},
     }.get(kind, {})
@@ -84,10 +96,16 @@ def fill_bucket(root: Client, kind: str) -> None:
 
     if kind == "suspended":
         put("a", "a from before versioning")
+    if kind in EXPIRED:
+        put("gone", "gone")
     if kind not in UNVERSIONED:
         set_versioning(root, "Enabled")
-        put("a", "old a", **({"x_amz_acl": "public-read"} if kind == "versioned" else own))
+        older = {"versioned": {"x_amz_acl": "public-read"}, "public files": {}}.get(kind, own)
+        put("a", "old a", **older)
+    if kind not in UNVERSIONED + EXPIRED:
         put("gone", "gone", **own)
+    if kind in AGE_DAYS:
+        advance(days=AGE_DAYS[kind])
     for key in ("a", "f/1", "f/2"):
         put(key, key, **own)
     for key in ("open/x", "y", "z"):
@@ -97,15 +115,17 @@ def fill_bucket(root: Client, kind: str) -> None:
         set_versioning(root, "Suspended")
     if kind not in UNVERSIONED:
         root.delete("gone").ok()
+    if kind in ("expired and suspended", "past date"):
+        set_versioning(root, "Suspended")
 
 
-def create_buckets(root: Client, kind: str) -> None:
+def create_buckets(root: Client, kind: str, advance: Callable | None) -> None:
     """Create the bucket docs, which is of this kind, and the public bucket site."""
     lock = {"x-amz-bucket-object-lock-enabled": "true"} if kind == "locked" else {}
     root.on_bucket("PUT", headers=lock).ok()
     root.on_bucket("PUT", bucket="site").ok()
     publish(root, "site")
-    fill_bucket(root, kind)
+    fill_bucket(root, kind, advance)
     if kind in ("public", "private files", "locked"):
         publish(root)
     elif kind == "versioned":
@@ -113,6 +133,10 @@ def create_buckets(root: Client, kind: str) -> None:
     elif kind == "another tool":
         set_rules(root, EDITED_RULE, EXPIRING_RULE)
         set_policy(root, PUBLIC_STATEMENT, *OTHER_STATEMENTS)
+    elif kind in AGE_DAYS:
+        set_rules(root, expiry_rule("", THIRTY_DAYS))
+    elif kind == "past date":
+        set_rules(root, expiry_rule("gone", PAST_DATE), expiry_rule("new", PAST_DATE))
     elif kind == "blocked":
         text = "<IgnorePublicAcls>true</IgnorePublicAcls>"
         configure(root, "publicAccessBlock", "PublicAccessBlockConfiguration", text)

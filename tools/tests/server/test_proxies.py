@@ -16,6 +16,7 @@ import pytest
 from ports import reserve_port
 from support.client import Client, signed_put
 from support.docs import code_blocks
+from support.proxies import nginx_command
 from support.servers import ACL, HERE, Server, reachable, running_program, wait_until
 from support.signatures import ADMIN
 
@@ -38,20 +39,7 @@ def nginx(folder: Path, port: int, upstream: int) -> list[str]:
     text = re.findall(r"```nginx\n(.*?)```", DOCUMENTED, re.S)[0]
     text = re.sub("/etc/ssl/s3.example.com", f"{folder}/tls", text)
     text = text.replace("listen 443", f"listen 127.0.0.1:{port}").replace("9000", str(upstream))
-    return nginx_with(folder, text)
-
-
-def nginx_with(folder: Path, text: str) -> list[str]:
-    """Return the command that starts nginx with a server block."""
-    kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-    folders = " ".join(f"{kind}_temp_path {folder}/{kind};" for kind in kinds)
-    # As root, nginx looks up the group "nobody" by default, which Debian does not have.
-    user = "user root root;" if os.geteuid() == 0 else ""
-    (folder / "nginx.conf").write_text(
-        f"{user} daemon off; master_process off; pid {folder}/pid; error_log {folder}/log;"
-        f" events {{}} http {{ access_log off; {folders} {text} }}"
-    )
-    return ["nginx", "-c", f"{folder}/nginx.conf", "-e", f"{folder}/log"]
+    return nginx_command(folder, text)
 
 
 def caddy(folder: Path, port: int, upstream: int) -> list[str]:
@@ -183,7 +171,7 @@ def test_nginx_gives_a_website_its_own_domain(tmp_path: Path) -> None:
         pages = {"IndexDocument": {"Suffix": "index.html"}, "ErrorDocument": {"Key": "404.html"}}
         s3.put_bucket_website(Bucket="site", WebsiteConfiguration=pages)
         recipe = recipe.replace("9000", str(server.port))
-        command = nginx_with(tmp_path, recipe.replace("listen 80", f"listen 127.0.0.1:{port}"))
+        command = nginx_command(tmp_path, recipe.replace("listen 80", f"listen 127.0.0.1:{port}"))
         stack.enter_context(running_program([program, *command[1:]]))
         wait_until(lambda: reachable("127.0.0.1", port))
         visitor = stack.enter_context(contextlib.closing(Client([port], "")))

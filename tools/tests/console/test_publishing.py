@@ -1,0 +1,69 @@
+"""The console asks before a file becomes public, unless the page has said so already."""
+
+from __future__ import annotations
+
+import pytest
+
+from support.users import allow, deny
+from tools.tests.console import situations
+from tools.tests.console.situations import (
+    set_policy,
+    set_versioning,
+)
+
+ANYONE = {"Principal": "*"}
+WARNING = "Anyone will be able to read this"
+# An action on the file a -> where it starts, and its clicks.
+CHANGES = {
+    "replace": ("docs/", lambda user: user.upload("a")),
+    "rename": ("docs/", lambda user: user.rename("a", "b")),
+    "restore": ("docs/a?versions", lambda user: user.act_on(1, "Restore")),
+    "undo": ("docs/", lambda user: (user.act_on("a", "Delete"), user.click("Undo"))),
+}
+
+
+def question_for(change, visit, root, **headers):
+    set_versioning(root, "Enabled")
+    root.put("a", b"original").ok()
+    root.put("a", b"redacted", **headers).ok()
+    place, act = CHANGES[change]
+    act(user := visit(place))
+    return user.dialog()
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_public_acl_in_a_private_bucket_is_announced(visit, root, change):
+    assert WARNING in question_for(change, visit, root, x_amz_acl="public-read")
+
+
+def test_a_public_acl_beside_a_public_folder_is_announced(visit, root):
+    set_policy(root, situations.PUBLIC_STATEMENT)
+    assert WARNING in question_for("restore", visit, root, x_amz_acl="public-read")
+
+
+@pytest.mark.parametrize("change", ["rename", "restore"])
+def test_a_file_that_the_policy_keeps_public_needs_no_question(visit, root, change):
+    set_policy(root, allow("GetObject", "docs/a docs/b") | ANYONE)
+    assert not question_for(change, visit, root, x_amz_acl="public-read")
+
+
+@pytest.mark.parametrize("change", ["rename", "undo"])
+def test_a_public_bucket_that_requires_https_needs_no_question(visit, root, change):
+    https = deny("*", "docs/*", Bool={"aws:SecureTransport": "false"})
+    set_policy(root, allow("GetObject", "docs/*") | ANYONE, https | ANYONE)
+    assert not question_for(change, visit, root)
+
+
+def test_undo_asks_if_the_acl_is_unreadable(visit, root):
+    set_policy(root, deny("GetObjectVersion", "docs/*") | ANYONE)
+    assert "may make this public" in question_for("undo", visit, root)
+
+
+def test_replace_asks_again_if_the_file_is_published_during_the_question(visit, root):
+    root.put("a", b"old").ok()
+    set_policy(root, situations.PUBLIC_STATEMENT)
+    user = visit("docs/")
+    user.upload("a")
+    situations.publish(root)
+    user.click("Replace")
+    assert WARNING in user.dialog() and root.get("a").body == b"old"
