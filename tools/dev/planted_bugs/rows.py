@@ -9,7 +9,7 @@ from collections.abc import Iterable
 import pytest
 
 from planted_bugs.runner import Tests
-from planted_bugs.sources import ROOT, Mutant, definitions, original, text_of
+from planted_bugs.sources import ROOT, Mutant, names_in, original, text_of
 from planted_bugs.table import TABLE, Row
 
 ROWS = [row for rows in TABLE.values() for row in rows]
@@ -57,7 +57,7 @@ def code_mismatch(row: Row) -> str:
     file, name = place_of(row)
     if not (ROOT / file).exists():
         return f"{file} does not exist."
-    names = definitions(original(file))
+    names = names_in(file)
     text = text_of(file, name) if name in names else ""
     count = text.count(row.right)
     if count == 1:

@@ -8,10 +8,11 @@ import functools
 import gc
 import importlib.util
 import marshal
+import re
 import shutil
 import struct
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from types import CodeType, FunctionType
 from typing import NamedTuple
@@ -19,6 +20,8 @@ from typing import NamedTuple
 import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
+# Prettier begins and ends each function of the console's scripts in the first column.
+SCRIPT_FUNCTION = re.compile(r"^(?:async )?function\*? (\w+)\(.*?^}\n", re.MULTILINE | re.DOTALL)
 
 
 def copy_project(target: Path) -> None:
@@ -75,10 +78,28 @@ def original_lines(file: str) -> list[str]:
     return original(file).splitlines(keepends=True)
 
 
+def script_functions(file: str) -> dict[str, str]:
+    """Return the text of each function in a script of the web console."""
+    return {found[1]: found[0] for found in SCRIPT_FUNCTION.finditer(original(file))}
+
+
+def names_in(file: str) -> Collection[str]:
+    """Return the names of a file's definitions."""
+    return script_functions(file) if file.endswith(".js") else definitions(original(file))
+
+
 def text_of(file: str, name: str) -> str:
     """Return a definition's text, without decorators."""
+    if file.endswith(".js"):
+        return script_functions(file)[name]
     node = definitions(original(file))[name]
     return "".join(original_lines(file)[node.lineno - 1 : node.end_lineno])
+
+
+def in_page(mutant: Mutant) -> Mutant:
+    """Return the change to zs3.py that plants a script's bug in the page that servers return."""
+    page = f"PAGE.replace({text_of(mutant.file, mutant.name)!r}, {mutant.text!r})"
+    return Mutant("zs3.py", "WEB_PAGE", f"WEB_PAGE = console_response({page})\n")
 
 
 def with_mutant(mutant: Mutant) -> str:
@@ -136,6 +157,8 @@ def loaded_functions() -> list[FunctionType]:
 def planted(mutant: Mutant) -> Iterator[None]:
     """Plant a bug in this process, and in the files from which servers start."""
     assert not (ROOT / ".git").exists(), "bugs belong in a scratch copy"
+    if mutant.file.endswith(".js"):
+        mutant = in_page(mutant)
     path = ROOT / mutant.file
     text = with_mutant(mutant)
     with pytest.MonkeyPatch.context() as patch:
