@@ -128,7 +128,7 @@ def test_each_check_has_its_own_line_in_the_log(tmp_path):
     lines = [json.loads(line) for line in server.log.splitlines() if "Payroll" in line]
     assert len({line["request_id"] for line in lines}) == 3
     differing = {name for line in lines for name in line if line[name] != lines[0][name]}
-    assert differing <= {"request_id", "time", "ms"}
+    assert differing <= {"request_id", "time", "seconds"}
 
 
 @pytest.mark.slow
