@@ -49,6 +49,7 @@ CLUSTER_PATHS = {"/_zs3/", "/_zs3/lost", "/_zs3/peers", "/_zs3/ping", "/_zs3/pro
 CLUSTER_PATHS.update(BACKUP_PATHS)
 # These steps run before authentication. A new step could serve a path that is in no table.
 EARLY_STEPS = {
+    "answer_checks",  # see console/test_checks.py
     "answer_control", "answer_form", "answer_health", "answer_sts",
     "authenticate_query", "check_host", "find_index", "find_origin", "require_signed_headers",
     "show_page", "use_host", "use_other_address", "accept_empty_parameters", "follow_link",
