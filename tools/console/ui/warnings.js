@@ -9,8 +9,12 @@ const WARNINGS = {
   partly: "The bucket policy will let some clients read this without signing in:",
   unpublishes: "This will no longer be public, so its public link will stop working:",
   unknownAcl: "You cannot read the version, so its own ACL may make this public:",
-  lockStays: "The lock stays on the previous version of this file:",
   nullVersion: "Versioning is suspended, so a previous version of this is deleted permanently:",
+};
+// By the `lock` of a file that gets a new version.
+const LEFT_LOCK_WARNINGS = {
+  yes: "The lock stays on the previous version of this file:",
+  maybe: "If this file is locked, the lock stays on its previous version:",
 };
 
 function describeEviction(bytes) {
