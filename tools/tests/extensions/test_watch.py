@@ -20,9 +20,17 @@ from fuzz.examples import CONFIGURATIONS
 from support.access_matrix import EXTENSIONS, tables_of
 from support.boto import raw_client
 from support.checksums import sha256_hex
-from support.client import Client, head_bytes, tagging
+from support.client import Client, head_bytes, race, tagging
 from support.presets import add_key
-from support.servers import ACL, CHANGED, HERE, Server, distributed, wait_until
+from support.servers import (
+    ACL,
+    CHANGED,
+    HERE,
+    NODE_THAT_LOGS_WRITES,
+    Server,
+    distributed,
+    wait_until,
+)
 from support.sessions import assume_role
 from support.signatures import ADMIN, Signer
 from support.users import allow, deny, policy
@@ -358,3 +366,17 @@ def test_a_listener_gets_each_deletion_of_a_clusters_batch(tmp_path: Path) -> No
         with listening(s3) as response:
             s3.delete_objects("aba").ok()
             assert sorted(next_change(response)[1] for _ in range(3)) == ["a", "a", "b"]
+
+
+@pytest.mark.slow
+def test_a_listener_does_not_make_a_clusters_writes_of_one_key_retry(tmp_path: Path) -> None:
+    options = ACL, "--extension=watch", "--bucket=photos", *distributed([])
+    with Server(*options, data=tmp_path / "data", prelude=NODE_THAT_LOGS_WRITES) as server:
+
+        def upload(_: int) -> Any:
+            with contextlib.closing(server.client("photos")) as s3:
+                return s3.put("k").ok()
+
+        with listening(server.client("photos")):
+            race(20, upload)
+    assert server.log.count("applying a write") == 20
