@@ -9,7 +9,7 @@ import pytest
 
 from support.checksums import md5_base64
 from support.client import delete_document, head_bytes
-from support.servers import ACL, NODE, Server, distributed, wait_until
+from support.servers import ACL, NODE, NODE_THAT_LOGS_WRITES, Server, distributed, wait_until
 from support.versions import delete_versions, id_of, versions
 from support.webhooks import webhook
 from support.writes import LOCKABLE, set_legal_hold
@@ -52,6 +52,19 @@ def test_each_key_of_a_nodes_batch_has_its_event(tmp_path):
         s3.delete_objects(KEYS).ok()
         wait_until(lambda: len(events) == len(KEYS))
     assert sorted(event["Records"][0]["s3"]["object"]["key"] for event in events) == KEYS
+
+
+@pytest.mark.slow
+def test_an_append_only_batch_that_repeats_a_key_tries_each_deletion_once(tmp_path):
+    app = "append-only@photos", "app", "the-secret-of-the-app"
+    options = f"{ACL},{':'.join(app)}", "--bucket=photos", *distributed([])
+    keys = KEYS * 5
+    with (
+        Server(*options, data=tmp_path / "data", prelude=NODE_THAT_LOGS_WRITES) as server,
+        contextlib.closing(server.client("photos", app)) as s3,
+    ):
+        markers = s3.delete_objects(keys).ok().texts("Deleted/DeleteMarkerVersionId")
+    assert len(set(markers)) == server.log.count("applying a write") == len(keys)
 
 
 # After a batch has checked its locks, and before it is committed, k2 gets a legal hold.
