@@ -186,3 +186,7 @@ def test_nginx_gives_a_website_its_own_domain(tmp_path: Path) -> None:
             assert (answer.status, answer.body) == page
             assert "content-security-policy" not in answer.headers
         assert visitor.unsigned("GET", "/a%20b", headers).headers["location"] == "/a%20b/"
+        home = visitor.unsigned("GET", "/", {"x-amz-anything": "1"})
+        assert home.body == b"index.html"  # a cache would give a listing to all visitors
+        assert visitor.unsigned("GET", "/", {"if-none-match": home.etag}).status == 304
+        assert visitor.unsigned("GET", "/", {"range": "bytes=0-4"}).body == b"index"
