@@ -118,7 +118,8 @@ def flush(requests):
 @pytest.fixture(scope="module")
 def slow_node(tmp_path_factory):
     top = tmp_path_factory.mktemp("slow")
-    with serving(top, *distributed([]), extension=SLOW_EXTENSION, prelude=IMPATIENT) as s3:
+    options = *distributed([]), "--cors-origin=https://app.example"
+    with serving(top, *options, extension=SLOW_EXTENSION, prelude=IMPATIENT) as s3:
         yield s3
 
 
@@ -131,7 +132,9 @@ def test_an_owners_extension_can_refuse_a_key_of_a_nodes_batch(slow_node):
 def test_a_slow_batch_goes_on_and_keeps_its_client_waiting(slow_node):
     for key in KEYS:
         slow_node.put(key).ok()
-    answer = slow_node.delete_objects([*KEYS, "AccessDenied", "slow"]).ok()
+    origin = "https://app.example"
+    answer = slow_node.delete_objects([*KEYS, "AccessDenied", "slow"], origin=origin).ok()
+    assert answer.headers["access-control-allow-origin"] == origin
     assert answer.headers["transfer-encoding"] == "chunked"
     assert answer.texts("Deleted/Key") == [*KEYS, "slow"]
     assert slow_node.keys("k") == []
