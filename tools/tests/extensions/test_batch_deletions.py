@@ -34,7 +34,7 @@ def test_a_nodes_batch_spares_locked_versions_and_announces_only_the_others(tmp_
     with serving(tmp_path, *distributed([])) as s3:
         ids = {key: id_of(s3.put(key)) for key in KEYS}
         set_legal_hold(s3, "k1", ids["k1"], "ON").ok()
-        query = "events=s3%3AObjectRemoved%3A%2A"
+        query = "events=s3%3AObjectCreated%3A%2A&events=s3%3AObjectRemoved%3A%2A"
         with contextlib.closing(http.client.HTTPConnection(s3.host, timeout=20)) as listener:
             headers = s3.signed_head("GET", "/photos", query)
             listener.request("GET", f"/photos?{query}", headers=headers)
@@ -52,6 +52,19 @@ def test_each_key_of_a_nodes_batch_has_its_event(tmp_path):
         s3.delete_objects(KEYS).ok()
         wait_until(lambda: len(events) == len(KEYS))
     assert sorted(event["Records"][0]["s3"]["object"]["key"] for event in events) == KEYS
+
+
+@pytest.mark.slow
+def test_a_nodes_batch_has_its_event_if_a_rule_selects_only_one_key(tmp_path):
+    rule = b"""<NotificationConfiguration><CloudFunctionConfiguration>
+        <CloudFunction>arn:aws:lambda:us-east-1:123456789012:function:f</CloudFunction>
+        <Filter><S3Key><FilterRule><Name>prefix</Name><Value>k2</Value></FilterRule></S3Key></Filter>
+        <Event>s3:ObjectRemoved:*</Event></CloudFunctionConfiguration></NotificationConfiguration>"""
+    with webhook() as (url, events), serving(tmp_path, *distributed([]), f"--events={url}") as s3:
+        s3.on_bucket("PUT", "notification", rule).ok()
+        s3.delete_objects(KEYS).ok()
+        wait_until(lambda: events)
+    assert [event["Records"][0]["s3"]["object"]["key"] for event in events] == ["k2"]
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ import contextlib
 import json
 import secrets
 import sys
+import threading
 
 import pytest
 
@@ -138,6 +139,22 @@ def test_a_successful_retry_does_not_revive_the_event_of_a_failure(faults, fault
         assert s3.put(KEY, b"same", x_fault=fault).status >= 400
         s3.put(KEY, b"same").ok()
         assert len(server.events()) == 1
+
+
+@pytest.mark.slow
+def test_a_cluster_keeps_the_event_of_a_write_that_may_take_effect_late(tmp_path, faults):
+    gate = threading.Event()
+    with webhook(gate=gate) as (url, messages):
+        options = ACL, "--bucket=photos", f"--extension=events,{faults}", f"--events={url}"
+        with (
+            single_server("cluster", *options, data=tmp_path / "data") as server,
+            contextlib.closing(server.client("photos")) as s3,
+        ):
+            s3.put("holds up the queue").ok()
+            failed = s3.put(KEY, b"same", x_fault="before")
+            s3.put(KEY, b"same").ok()  # leaves the object as a late commit would
+            gate.set()
+            assert records_of((server, messages), failed)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")

@@ -83,7 +83,8 @@ def test_the_everyday_parameters_of_a_link_belong_to_the_page(s3: Client, target
         answer = s3.unsigned("GET", target, visit)
         assert answer.body.decode() == LINKS[target]
         assert "Sec-Fetch-Mode, Upgrade-Insecure-Requests" in answer.headers["vary"]
-    assert s3.unsigned("GET", target).error == "AccessDenied"
+    for script in ({}, {"sec-fetch-mode": "cors"}):
+        assert s3.unsigned("GET", target, script).error == "AccessDenied"
 
 
 @pytest.mark.parametrize(
@@ -100,6 +101,20 @@ def test_vary_names_only_the_headers_that_decide_the_response(s3: Client) -> Non
     assert "Sec-Fetch-Mode" in s3.unsigned("GET", "/site/docs/a?expires=1").ok().headers["vary"]
     for accept in ("*/*", "text/html"):
         assert s3.unsigned("GET", "/site/docs", {"accept": accept}).headers["vary"] == "Accept"
+
+
+@pytest.mark.slow
+def test_a_redirect_of_the_aws_extension_keeps_vary(tmp_path) -> None:
+    options = ACL, "--extension=aws", "--bucket=site", "--public-read=site"
+    with (
+        single_server("standalone", *options, data=tmp_path / "data") as server,
+        contextlib.closing(server.client("site")) as s3,
+    ):
+        put_website(s3, INDEX).ok()
+        s3.put("old", x_amz_website_redirect_location="/new").ok()
+        answer = s3.unsigned("GET", "/site/old?range=7d", VISITS[0])
+    assert answer.status == 301
+    assert "Sec-Fetch-Mode" in answer.headers["vary"]
 
 
 def test_a_link_does_not_reveal_a_private_website(tmp_path) -> None:
