@@ -1,9 +1,12 @@
 """Which address a node takes, and how --discover finds it, on simulated machines."""
 
 import contextlib
+import socket
+import sys
 
 import pytest
 
+import zs3_dist
 from tools.commands._status.cluster import node_lines
 from tools.tests.cluster.simulated_lan import SimulatedLan
 
@@ -56,13 +59,33 @@ def test_nodes_that_boot_before_their_network_resume(pair, has_gateway):
     assert pair.objects("a") == {"key": "text", "new": "x" * 5000}
 
 
-def test_nodes_resume_if_the_late_network_swaps_their_addresses(pair):
-    pair.flags["b"] = ("--discover",)
-    pair.flags["a"] = ("--discover",)
+@pytest.mark.parametrize(
+    ("flags", "a", "b"),
+    [
+        ((), "10.0.0.2", "10.0.0.1"),
+        ((), "10.0.0.2", "10.0.0.12"),
+        (("--discover",), "10.0.0.2", "10.0.0.1"),
+        (("--discover",), "10.0.0.11", "10.0.0.12"),
+    ],
+    ids=str,
+)
+def test_nodes_resume_if_the_late_network_changes_their_addresses(pair, flags, a, b):
+    for name in "ab":
+        pair.flags[name] = flags
+        pair.hosts[name].has_gateway = False
     pair.reboot(**OFFLINE)
-    pair.lease(a="10.0.0.2", b="10.0.0.1")
+    pair.lease(a=a, b=b)
     pair.settle()
-    assert pair.addresses() == ["10.0.0.2:9000", "10.0.0.1:9000"]
+    assert pair.addresses() == [f"{a}:9000", f"{b}:9000"]
+
+
+def test_without_a_response_a_node_takes_only_its_previous_address(pair):
+    pair.stop("b")
+    pair.reboot(a="")
+    for leased, taken in [("10.7.7.7", "127.0.0.1"), ("10.0.0.2", "127.0.0.1"), ("10.0.0.1",) * 2]:
+        pair.lease(a=leased)
+        pair.run(1)
+        assert pair.addresses() == [f"{taken}:9000"]
 
 
 @pytest.mark.parametrize("at_boot", ["", "169.254.0.1"])
@@ -114,8 +137,10 @@ def test_the_nodes_of_a_laptop_that_started_offline_stay_on_loopback(lan, first)
     assert lan.addresses() == ["127.0.0.1:9001", "127.0.0.1:9002"]
     lan.stop("a2")
     lan.start("a2")
-    lan.run(2)
-    assert lan.addresses() == ["127.0.0.1:9001", "10.0.0.1:9002"]
+    for address in ("10.0.0.1", "10.7.7.7"):  # the second network has a route, but no node
+        lan.lease(a=address)
+        lan.run(2)
+        assert lan.addresses() == ["127.0.0.1:9001", "10.0.0.1:9002"]
 
 
 def test_the_nodes_of_a_laptop_that_restarts_offline_stay_on_loopback_in_the_next_network(lan):
@@ -219,6 +244,24 @@ def test_nodes_discover_each_other_without_a_warning(lan, caplog, advertised):
         lan.start(name, "--discover", f"--advertise={address}")
     lan.settle()
     assert CANNOT_FIND not in caplog.text
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it imitates other platforms on Linux")
+@pytest.mark.parametrize("option", ["needed", "missing", "rejected"])
+def test_two_nodes_share_the_discovery_port_on_every_platform(monkeypatch, option):
+    if option == "needed":  # as on macOS, where SO_REUSEADDR is not enough
+        monkeypatch.setattr(socket, "SO_REUSEADDR", socket.SO_BROADCAST)
+    elif option == "missing":
+        monkeypatch.delattr(socket, "SO_REUSEPORT")
+    else:
+        monkeypatch.setattr(socket, "SO_REUSEPORT", 9999)
+    port = 0
+    with contextlib.ExitStack() as stack:
+        for _ in range(2):
+            monkeypatch.setattr(zs3_dist, "DISCOVERY_GROUP", (zs3_dist.DISCOVERY_GROUP[0], port))
+            group = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+            zs3_dist.join_group(group, "127.0.0.1")
+            port = group.getsockname()[1]
 
 
 def test_without_a_gateway_discovery_works_with_advertised_addresses(lan, caplog):
