@@ -8,10 +8,12 @@ import shutil
 
 import pytest
 
-from support.mirror_site import contents
+from support.mirror_site import contents, run_command
 from support.mirrors import ENABLED, tag
 from support.recorders import KEEP, Recorder
-from support.versions import state_of
+from support.servers import ACL
+from support.versions import set_versioning, state_of, versions
+from tools.commands import status
 
 both_modes = pytest.mark.parametrize("query", ["", KEEP], ids=["mirror", "archive"])
 
@@ -59,6 +61,62 @@ def test_after_a_new_card_the_printed_command_brings_back_no_archive(tmp_path, q
         assert_evicts(site)
 
 
+def history(site, bucket):
+    """Return a bucket's versioning, and what each of its versions and delete markers holds."""
+    site.here.bucket = bucket
+    responses = [site.here.get(row.key, f"versionId={row.id}") for row in versions(site.here)]
+    return state_of(site.here), [each.body if each.status == 200 else None for each in responses]
+
+
+@both_modes
+@pytest.mark.parametrize("created", ["photos", "documents,emptied,plain"])
+def test_after_a_new_card_the_advice_gives_each_bucket_what_it_had(tmp_path, query, created):
+    buckets = ["documents", "emptied", "plain"]
+    with Recorder(tmp_path / "Ann's card", query, bucket=created) as site:
+        site.enable_versioning(only_on_target=True)
+        site.record("clip", 8)
+        for bucket in buckets:
+            site.here.bucket = site.there.bucket = bucket
+            site.here.on_bucket("PUT").ok()
+            site.there.on_bucket("PUT").ok()
+            site.enable_versioning(only_on_target=bucket == "plain")
+            site.put(key=b"first")
+            site.put(key=None if bucket == "emptied" else b"second")
+        before = [history(site, bucket) for bucket in buckets]
+        assert [len(bodies) for _, bodies in before] == [2, 2, 1]
+        site.stop()
+        shutil.rmtree(site.data)
+        site.start()
+        site.wait()
+
+        _, printed = run_command(status, ACL, f"--port={site.source.url.rpartition(':')[2]}")
+        assert (
+            "first create each bucket of the following command that is missing, and enable"
+            " versioning on the buckets that had it. Then stop this server, and run `zs3 restore"
+        ) in " ".join(printed.split())
+        (line,) = re.findall("`zs3 restore.*`", printed)  # it can be pasted into a shell
+        for bucket in re.search(r"--bucket=(\S+)", line)[1].split(","):
+            site.here.bucket = bucket
+            if site.here.on_bucket("HEAD").status == 404:
+                site.here.on_bucket("PUT").ok()
+            if bucket in ("documents", "emptied"):
+                set_versioning(site.here, "Enabled")
+        run_the_printed_command(site, line)
+        assert_evicts(site)
+        assert [history(site, bucket) for bucket in buckets] == before
+
+
+def test_the_printed_command_leaves_out_a_bucket_that_has_all_its_versions(tmp_path):
+    with Recorder(tmp_path, bucket="documents,saved") as site:
+        site.here.bucket = "documents"
+        site.enable_versioning()
+        site.put(key=b"first")
+        site.put(key=None)
+        site.there.request("PUT", "/saved/crash", body=b"crash").ok()
+        site.wait()
+        assert " --bucket=saved " in site.problems()
+
+
 def test_the_printed_command_ends_a_difference(tmp_path):
     with with_saved_clip(tmp_path, KEEP) as site:
         site.there.request("PUT", "/saved/crash", body=b"edited").ok()
@@ -76,6 +134,7 @@ def test_the_error_for_an_object_that_the_recorder_never_had_names_only_its_buck
         site.start()
         site.put(clip=b"from the new card")
         assert "never had" in site.mirror()["last_error"]
+        assert site.mirror()["last_error"].endswith("once with --mirror-overwrite")
         assert "`zs3 restore --overwrite --bucket=photos " in site.mirror()["last_error"]
 
 
