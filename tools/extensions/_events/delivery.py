@@ -19,6 +19,7 @@ from urllib.parse import quote, unquote, unquote_plus, urljoin
 from zs3 import warn_once
 
 from ..._shared.remote_server import printable, retry_after_seconds
+from ..._shared.tls import client_context
 
 TIMEOUT_SECONDS = 30.0
 MAX_RESPONSE_BYTES = 64 * 2**10
@@ -80,14 +81,8 @@ def object_path(record: dict[str, Any]) -> str:
 
 
 def tls_context(trusted_paths: Iterable[str]) -> ssl.SSLContext:
-    """Return a context that trusts the system's authorities, and those in files or directories.
-
-    It verifies as MinIO does, on every version of Python. From 3.13, the default rejects an
-    authority that a plain `openssl req -x509` has made. Before, it accepted only root authorities.
-    """
-    context = ssl.create_default_context()
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    """Return a context that also trusts the CAs in some files or directories."""
+    context = client_context()
     for top in trusted_paths:
         below = (f"{parent}/{name}" for parent, _, names in os.walk(top) for name in names)
         for path in filter(os.path.isfile, (top, *below)):

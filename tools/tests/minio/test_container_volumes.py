@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 import zs3
+from cluster import wait_until
 from releases import RELEASES
 from support.boto import client
 from support.commands import started
@@ -209,3 +210,15 @@ def test_zs3_server_finds_the_objects_but_keeps_serving_its_own(
     with started(*command, "--port=0", "--workers=1", "--bucket", "new", ZS3_DATA_DIR=data):
         pass
     assert [*tmp_path.glob("*/new")] == [tmp_path / served / "new"]
+
+
+@pytest.mark.heavy
+@pytest.mark.skipif(sys.platform != "linux", reason="the image runs on Linux")
+def test_commands_find_the_servers_address_and_credentials(tmp_path):
+    command = entry_point("zs3", tmp_path, "pass")
+    variables = {"ZS3_HOST": "0.0.0.0", "MINIO_ACCESS_KEY": "ann", "MINIO_SECRET_KEY": "secret-key"}
+    arguments = "server", "--address=127.0.0.2:0", "--workers=1", f"{tmp_path}/data"
+    with started(*command, *arguments, **variables):
+        assert wait_until((tmp_path / "server").read_text, 60)
+        for words in (["status"], ["users", "list"]):
+            subprocess.run([*command, *words], env=clean_environment(**variables), check=True)
