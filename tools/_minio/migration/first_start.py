@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shlex
 import shutil
 from pathlib import Path
 
@@ -46,7 +47,7 @@ def check_space(root: Path, needed_bytes: int) -> None:
         raise TakeoverError(
             f"the import needs {format_bytes(needed_bytes)} of free space in {root}, which has"
             f" {format_bytes(free_bytes)}. Enlarge the volume, or copy it to another one with"
-            f" `zs3 import-minio {root} NEW-DIRECTORY`."
+            f" `zs3 import-minio {shlex.quote(str(root))} NEW-DIRECTORY`."
         )
 
 

@@ -12,7 +12,7 @@ import zs3
 
 from .._copying import disks
 from .._copying.disks import is_mount_point
-from .._copying.errors import user_name
+from .._copying.errors import directory_advice, user_name
 from .._shared.data_directory import check_not_served, retiring_advice
 from . import records
 from .catalog import LOCK, UNFINISHED, Backup, Manifest, list_backups, next_backup
@@ -39,16 +39,15 @@ class Destination:
                 raise ValueError(f"--include={path} contains the data directory. Name fewer files")
         disks.check_mounted(self.path)
         user = user_name(os.geteuid())
-        quoted = shlex.quote(self.path)
         if not os.path.isdir(f"{self.path}/"):  # the slash makes an automounter mount it
             raise ValueError(
-                f"the user {user} finds no directory {self.path}. Mount its disk, or create it with"
-                f" `install -d -m 700 -o {user} {quoted}`, or on the NAS that has it"
+                f"the user {user} finds no directory {self.path}. Mount its disk first."
+                f" {directory_advice(self.path)}. For a network share, do that on the NAS"
             )
         if not os.access(self.path, os.R_OK | os.W_OK | os.X_OK):
             raise ValueError(
                 f"the user {user} cannot write to {self.path}. Check that its disk is mounted and"
-                f" writable, and run `chown {user} {quoted}`, or change the owner on the NAS"
+                f" writable. {directory_advice(self.path)}. For a network share, do that on the NAS"
             )
         if os.path.isdir(f"{self.path}/.locks"):
             raise ValueError(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import logging
 import os
+import shlex
 import sys
 from collections.abc import Callable
 
@@ -51,8 +52,26 @@ def user_name(uid: int) -> str:
 def run_as(uid: int) -> str:
     """Return the advice to run a command as another user."""
     name = user_name(uid)
-    prefix = f"setpriv --reuid={uid} --regid={uid} --clear-groups"
-    return f"put `{prefix if name.isdigit() else f'runuser -u {name} --'}` before the command"
+    prefix = f"runuser -u {shlex.quote(name)} --"
+    if name.isdigit():
+        prefix = f"setpriv --reuid={uid} --regid={uid} --clear-groups"
+    return f"put `{prefix}` before the command"
+
+
+def directory_advice(path: str) -> str:
+    """Return how to get a directory that this user can write to.
+
+    Only a path that is known to be free gets a command. `install -d` also changes the owner of an
+    existing directory, and a mistyped path can be /root or /etc."""
+    path = os.path.abspath(path)
+    try:
+        os.lstat(path)
+    except FileNotFoundError:
+        command = ["install", "-d", "-m", "700", "-o", user_name(os.geteuid()), path]
+        return f"To create the directory, run `{shlex.join(command)}` as root"
+    except OSError:
+        return "Check the directories above it, or choose another path"
+    return "If it is only for zs3, make that user its owner. Otherwise, name a new directory"
 
 
 def describe(error: Exception) -> str:

@@ -12,7 +12,6 @@ import contextlib
 import itertools
 import os
 import secrets
-import shlex
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
@@ -21,7 +20,7 @@ import zs3
 from ..._minio.volume.volume import IMPORTED
 from .._shared.data_directory import check_not_served
 from . import disks
-from .errors import run_as, user_name
+from .errors import directory_advice, run_as, user_name
 from .layout import MANIFEST, RESTORED_NAMES
 
 # What any run creates beside the buckets. A crash in zs3.save leaves a name with ".new".
@@ -145,12 +144,11 @@ class NewDirectory:
         if place == directory and status.st_uid and not disks.is_own_user(status.st_uid, place):
             raise ValueError(
                 f"{directory} belongs to the user {user_name(status.st_uid)}. If that is the"
-                f" server's user, {run_as(status.st_uid)}. Otherwise, change its owner"
+                f" server's user, {run_as(status.st_uid)}. Otherwise, name a new directory"
             )
         if not os.access(place, os.R_OK | os.W_OK | os.X_OK):
             raise ValueError(
-                f"the user {user} cannot write to {place}. As root, run `install -d -m 700 -o"
-                f" {user} {shlex.quote(directory)}`, and try again"
+                f"the user {user} cannot write to {place}. {directory_advice(directory)}"
             )
 
     def _check_bucket(self, bucket: str) -> None:

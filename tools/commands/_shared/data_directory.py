@@ -57,6 +57,8 @@ def server_locks(root: str) -> list[str]:
 
 def retiring_advice(root: str) -> str:
     """Return a sentence to append, about making a former data directory an ordinary directory."""
+    if not is_data_directory(Path(root)):  # other applications have a .locks too
+        return ""
     if server_locks(root) or os.path.isfile(f"{root}/.backup.json"):
         return ""
     return f". If no server will use it again, run `rm -r {shlex.quote(f'{root}/.locks')}`"

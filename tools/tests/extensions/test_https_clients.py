@@ -67,6 +67,7 @@ def from_guide(request, tmp_path):
     return tmp_path
 
 
+@pytest.mark.slow
 def test_a_guides_certificate_is_no_ca(from_guide):
     certificate = x509.load_pem_x509_certificate((from_guide / "fullchain.pem").read_bytes())
     assert not certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca

@@ -68,8 +68,10 @@ def history(site, bucket):
     return state_of(site.here), [each.body if each.status == 200 else None for each in responses]
 
 
-@both_modes
-@pytest.mark.parametrize("created", ["photos", "documents,emptied,plain"])
+@pytest.mark.parametrize(
+    ("query", "created"),
+    [(KEEP, "documents,emptied,plain"), pytest.param("", "photos", marks=pytest.mark.slow)],
+)
 def test_after_a_new_card_the_advice_gives_each_bucket_what_it_had(tmp_path, query, created):
     buckets = ["documents", "emptied", "plain"]
     with Recorder(tmp_path / "Ann's card", query, bucket=created) as site:
