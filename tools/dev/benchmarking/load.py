@@ -130,7 +130,9 @@ def send_in_one_thread(
         busy: dict[int, Client] = {}  # by file descriptor
         while True:
             for client in idle:
-                if time.perf_counter() < deadline and (item := next(queue, None)):
+                # On a busy machine, a short turn can end before this thread has even started.
+                is_due = not outcome.sent or time.perf_counter() < deadline
+                if is_due and (item := next(queue, None)):
                     index, request = item
                     outcome.sent.append(index)
                     busy[client.send(request)] = client

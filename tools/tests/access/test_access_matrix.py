@@ -50,6 +50,7 @@ CLUSTER_PATHS.update(BACKUP_PATHS)
 # These steps run before authentication. A new step could serve a path that is in no table.
 EARLY_STEPS = {
     "answer_checks",  # see console/test_checks.py
+    "trim_url",  # it never responds
     "answer_control", "answer_form", "answer_health", "answer_sts",
     "authenticate_query", "check_host", "find_index", "find_origin", "require_signed_headers",
     "show_page", "use_host", "use_other_address", "accept_empty_parameters", "follow_link",

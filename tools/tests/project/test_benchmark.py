@@ -241,7 +241,9 @@ def test_the_comparison_has_the_same_rows_in_its_table_and_its_chart(tmp_path):
 @pytest.mark.parametrize(
     "name",
     [
+        "zs3-app",
         pytest.param("minio", marks=needs("minio")),
+        pytest.param("minio-app", marks=[needs("minio"), needs("mc")]),
         pytest.param("garage", marks=needs("garage")),
         pytest.param("garage-cluster", marks=needs("garage")),
     ],
