@@ -1,4 +1,4 @@
-"""List a whole bucket in constant memory.
+"""Count an idle bucket in constant memory.
 
 A client's listing is sorted, so the store keeps the names of a large directory in memory, and it
 caches what it has read. A count needs no order, and would fill those caches for nobody.
@@ -7,32 +7,76 @@ caches what it has read. A count needs no order, and would fill those caches for
 from __future__ import annotations
 
 import copy
+import functools
 import itertools
 from collections.abc import Callable, Iterator
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
-from zs3 import FileStore, Found, Names, ObjectInfo, Store, read_names, versions_in
+from zs3 import (
+    FileStore,
+    Found,
+    Names,
+    NameWindow,
+    ObjectInfo,
+    Store,
+    file_name,
+    file_state,
+    os,
+    read_names,
+    versions_in,
+)
 
-MAX_SORTED_NAMES = 1000  # a smaller directory is read at once, so a deep tree needs few descriptors
+BATCH_NAMES = 1000  # a smaller directory is read at once, so a deep tree needs few descriptors
 
 
-class UncachedDirectories:
-    """Takes the place of zs3.DirectoryCache. A large directory's names come in the disk's order."""
+class Totals(NamedTuple):
+    """A bucket's versions, without its delete markers."""
+
+    objects: int
+    noncurrent: int
+    size: int
+
+
+class NamesMoved(Exception):
+    """A large directory has changed in a way that can hide names from its reader."""
+
+
+def unsorted_names(directory: str, status: os.stat_result, first: str) -> Iterator[str]:
+    """Yield the names that are >= `first`, in the disk's order. Raises NamesMoved or OSError."""
+    # On disks such as btrfs, a replaced file gets a new place. See also zs3.read_changing.
+    can_move = os.major(status.st_dev) == 0
+    names = read_names(directory)
+    while True:
+        batch = list(itertools.islice(names, BATCH_NAMES))
+        if can_move and file_state(os.stat(directory)) != file_state(status):
+            raise NamesMoved
+        if not batch:
+            return
+        yield from (name for name in batch if name >= first)
+
+
+class UncachedDirectories(NamedTuple):
+    """Takes the place of zs3.DirectoryCache."""
+
+    must_sort: bool  # large directories too, whose names then take memory during the listing
 
     def names(self, directory: str, may_watch: object = None) -> Names:
-        few = sorted(itertools.islice(read_names(directory), MAX_SORTED_NAMES))
-        if len(few) < MAX_SORTED_NAMES:
+        few = sorted(itertools.islice(read_names(directory), BATCH_NAMES))
+        if len(few) < BATCH_NAMES:
             return few
-        return lambda first: (name for name in read_names(directory) if name >= first)
+        directory = file_name("", directory)
+        if self.must_sort:
+            return NameWindow(directory, os.stat(directory))
+        return functools.partial(unsorted_names, directory, os.stat(directory))
 
 
 class UncachedFiles:
     """A view of a store's files for listings without a prefix, which then come in any order."""
 
-    def __init__(self, files: Any) -> None:
+    def __init__(self, files: Any, must_sort: bool) -> None:
         self._files = files  # looking up a single key may need sorted names
         self._walker = copy.copy(files)
-        self._walker.directories = UncachedDirectories()
+        self._walker.directories = UncachedDirectories(must_sort)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._files, name)
@@ -54,34 +98,54 @@ class SavedKeys(UncachedFiles):
         return self._walker.saved_keys(bucket, prefix)
 
 
-def view_of(store: FileStore, kind: type[UncachedFiles]) -> FileStore:
+def view_of(store: FileStore, files: UncachedFiles) -> FileStore:
     """Return a copy of a store that lists through a view of its files."""
     view = copy.copy(store)
-    view.files = cast(Any, kind(store.files))
+    view.files = cast(Any, files)
     view.versions = store.files.versions_for(view)
     return view
 
 
 def stored_objects(store: Store, bucket: str) -> Iterator[tuple[ObjectInfo, bool]]:
     """Yield a bucket's versions, without delete markers, and whether each version is current."""
-    if isinstance(store, FileStore):
-        return stored_files(store, bucket)
     versions = versions_in(store, bucket)
-    if versions is None:  # a cluster's listing holds only a page in memory
+    if versions is None:
         return ((info, True) for info in store.scan(bucket, "", "", ""))
     found = versions.scan(bucket, "", "", "", "")
     return ((each.info, each.is_latest) for each in found if not each.is_marker)
 
 
-def stored_files(store: FileStore, bucket: str) -> Iterator[tuple[ObjectInfo, bool]]:
-    """Like stored_objects, for a standalone server.
+def stored_files(
+    store: FileStore, bucket: str, must_sort: bool
+) -> Iterator[tuple[ObjectInfo, bool]]:
+    """Like stored_objects, but without caches. Unless it `must_sort`, it can raise NamesMoved.
 
     The current versions come first. So a version that is replaced meanwhile may count twice, but
     it cannot escape a quota.
     """
-    for info in view_of(store, UncachedFiles).scan(bucket, "", "", ""):
+    for info in view_of(store, UncachedFiles(store.files, must_sort)).scan(bucket, "", "", ""):
         yield info, True
-    if versions := versions_in(view_of(store, SavedKeys), bucket):
-        for version in versions.scan(bucket, "", "", "", ""):
-            if not (version.is_latest or version.is_marker):
-                yield version.info, False
+    if versions_in(store, bucket):
+        saved = stored_objects(view_of(store, SavedKeys(store.files, must_sort)), bucket)
+        yield from ((info, False) for info, is_current in saved if not is_current)
+
+
+def add_up(versions: Iterator[tuple[ObjectInfo, bool]]) -> Totals:
+    objects = 0
+    noncurrent = 0
+    size = 0
+    for info, is_current in versions:
+        objects += 1
+        noncurrent += not is_current
+        size += info.size
+    return Totals(objects, noncurrent, size)
+
+
+def count_objects(store: Store, bucket: str) -> Totals:
+    """List a bucket. Raises S3Error or OSError."""
+    if not isinstance(store, FileStore):  # a cluster's listing holds only a page in memory
+        return add_up(stored_objects(store, bucket))
+    try:
+        return add_up(stored_files(store, bucket, must_sort=False))
+    except (NamesMoved, FileNotFoundError):  # or a large directory has just been removed
+        return add_up(stored_files(store, bucket, must_sort=True))

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from support.client import Answer, Client, head_bytes, http_chunked, race, signed_put
+from support.loop_disks import loop_disk
 from support.servers import ACL, CHANGED, Server, distributed, run_zs3, wait_for_peers, wait_until
 from support.signatures import ADMIN, READER
 from support.versions import set_versioning, versions
@@ -376,3 +377,32 @@ def test_the_count_of_a_large_directory_equals_its_listing(tmp_path: Path, seed:
     with serve(tmp_path) as server:
         wait_until(lambda: numbers(server, "photos"))
         assert numbers(server, "photos") == (len(sizes), sum(sizes))
+
+
+# As soon as a count has looked at its first file, another application replaces every file.
+REPLACER = """
+import glob
+def replace_all(event, details, done=[]):
+    if event == "os.getxattr" and "/photos/k" in str(details[0]) and not done:
+        done.append(True)
+        for path in glob.glob(os.path.dirname(details[0]) + "/k*"):
+            open(f"{path}.new", "w").close()
+            os.rename(f"{path}.new", path)
+sys.addaudithook(replace_all)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["btrfs", "ext4", "xfs"])
+def test_objects_that_are_replaced_during_a_count_are_counted_once(tmp_path, kind) -> None:
+    with loop_disk(kind, tmp_path) as disk:
+        data = disk.mounts.inside(tmp_path / "data")
+        (data / "photos").mkdir(parents=True)
+        for number in range(3000):
+            (data / f"photos/k{number}").touch()
+        options = ACL, "--extension=usage", "--workers=1"
+        with Server(
+            *options, data=tmp_path / "data", prelude=disk.mounts.prelude(REPLACER)
+        ) as server:
+            wait_until((data / ".usage/photos").exists)
+            assert numbers(server, "photos") == (3000, 0)
