@@ -33,7 +33,7 @@ EXTENSIONS = {
     "1.14.0": (*SINCE_1_8, "users"),
     "1.15.0": (*SINCE_1_8, "users", "eviction"),
     "1.16.0": (*SINCE_1_8, "users", "eviction"),
-    "1.17.0": (*SINCE_1_8, "users", "eviction", "tracing"),
+    "1.17.0": (*SINCE_1_8, "users", "eviction", "minio_policies", "tracing"),
 }
 
 
