@@ -222,3 +222,6 @@ def test_commands_find_the_servers_address_and_credentials(tmp_path):
         assert wait_until((tmp_path / "server").read_text, 60)
         for words in (["status"], ["users", "list"]):
             subprocess.run([*command, *words], env=clean_environment(**variables), check=True)
+        del variables["MINIO_SECRET_KEY"]  # --acl overrides even incomplete variables
+        words = ["users", "list", "--acl=admin:ann:secret-key"]
+        subprocess.run([*command, *words], env=clean_environment(**variables), check=True)

@@ -119,6 +119,32 @@ def test_the_printed_command_leaves_out_a_bucket_that_has_all_its_versions(tmp_p
         assert " --bucket=saved " in site.problems()
 
 
+def test_the_printed_command_leaves_out_the_versions_of_evicted_clips(tmp_path):
+    with with_saved_clip(tmp_path, "") as site:
+        site.there.request("PUT", "/saved/lost", body=b"lost").ok()
+        site.wait()
+        assert " --bucket=saved " in site.problems()
+
+
+@pytest.mark.slow
+def test_a_repeated_restore_gets_the_versions_that_the_first_restore_left_out(tmp_path):
+    with Recorder(tmp_path, bucket="documents") as site:
+        site.here.bucket = site.there.bucket = "documents"
+        site.enable_versioning()
+        site.put(key=b"first")
+        site.put(key=b"second")
+        site.stop()
+        shutil.rmtree(site.data)
+        site.start()
+        site.wait()
+        advice = site.problems()
+        run_the_printed_command(site, advice)
+        site.here.bucket = "documents"
+        set_versioning(site.here, "Enabled")
+        run_the_printed_command(site, advice)
+        assert history(site, "documents") == ("Enabled", [b"second", b"first"]), site.output
+
+
 def test_the_printed_command_ends_a_difference(tmp_path):
     with with_saved_clip(tmp_path, KEEP) as site:
         site.there.request("PUT", "/saved/crash", body=b"edited").ok()
