@@ -37,6 +37,7 @@ from zs3 import (
     find_bucket,
     invalid,
     is_blocked,
+    is_published,
     make_change,
     parse_xml,
     when,
@@ -233,7 +234,7 @@ def get_acl(operation: Operation, store: Store, request: Request) -> Response:
         return operation(store, request)
     if is_blocked(settings, "IgnorePublicAcls"):
         grants = [grant for grant in grants if grant.grantee not in PUBLIC_GROUPS]
-    if request.bucket in request.settings.public_read and Grant("READ", ALL_USERS) not in grants:
+    if is_published(request, settings) and Grant("READ", ALL_USERS) not in grants:
         grants.append(Grant("READ", ALL_USERS))
     shown = Xml("".join(map(render_grant, grants)))
     return document("AccessControlPolicy", Owner=OWNER, AccessControlList=shown)
