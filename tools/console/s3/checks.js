@@ -65,9 +65,17 @@ async function sendChecks(batch) {
 }
 
 /** Send a check as a request of its own, to a URL that no cache has and no visitor will ask for. */
-function sendAlone({ method, name, options }) {
+async function sendAlone({ method, name, options }) {
   const query = { ...options.query, "x-id": hex(crypto.getRandomValues(new Uint8Array(8))) };
-  return sendOnce(method, name, { ...options, query, isCheck: false });
+  const alone = { ...options, query, isCheck: false };
+  const response = await sendOnce(method, name, alone);
+  const lacksForecast = options.headers?.["x-zs3-plan"] && !response.headers.has("x-zs3-forecast");
+  if (response.status !== 404 || !lacksForecast) {
+    return response;
+  }
+  // A proxy has sent its own 404 page. For HEAD ?acl, zs3 sends the same forecast with a 405.
+  const { headers } = await sendOnce(method, name, { ...alone, query: { ...query, acl: "" } });
+  return { ...response, headers };
 }
 
 /** Like send(), for a check that zs3 answers in a header, even in an error response. */
