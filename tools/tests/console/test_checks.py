@@ -147,6 +147,27 @@ def test_a_busy_server_is_asked_again_about_the_remaining_files(browser, first_t
         assert root.get("b").body == b"new" and "cannot read" not in user.said[0]
 
 
+def test_a_check_that_stays_busy_does_not_pass_for_an_unreadable_file(browser, first_tab):
+    with (
+        start(aws=False, acl=":".join(ADMIN), bucket="docs") as server,
+        contextlib.closing(raw_client(server, "docs", ADMIN)) as root,
+    ):
+        situations.set_versioning(root, "Enabled")
+        root.put("a").ok()
+        root.delete("a").ok()
+        user = Visit(first_tab, root, "docs/?deleted")
+        server.fail("HeadObject", "SlowDown", times=10)
+        user.act_on("a", "Restore")
+        assert "Nothing was changed" in user.dialog() and root.keys() == []
+
+
+@pytest.mark.parametrize("user", [ADMIN, READER], ids=lambda user: user[0])
+def test_only_a_user_who_may_delete_versions_learns_what_becomes_current(connect, user):
+    [answer] = json.loads(post(connect(user), "/docs/open?versionId=null current=").body)
+    assert answer["status"] == 200
+    assert ("public=" in answer["headers"]["x-zs3-forecast"]) == (user == ADMIN)
+
+
 def test_no_forecast_tells_a_private_file_from_a_missing_file(connect):
     client = connect(STRANGER)
     for action in sorted(each for each in zs3.API.actions if "Object" in each):

@@ -6,6 +6,7 @@ import pytest
 
 from support.users import allow, deny
 from tools.tests.console import situations
+from tools.tests.console.pages import settle
 from tools.tests.console.situations import (
     set_policy,
     set_versioning,
@@ -52,6 +53,18 @@ def test_a_public_bucket_that_requires_https_needs_no_question(visit, root, chan
     https = deny("*", "docs/*", Bool={"aws:SecureTransport": "false"})
     set_policy(root, allow("GetObject", "docs/*") | ANYONE, https | ANYONE)
     assert not question_for(change, visit, root)
+
+
+def test_moving_a_public_file_to_a_partly_public_bucket_is_announced(visit, root):
+    set_policy(root, allow("GetObject", "docs/a") | ANYONE)
+    root.request("PUT", "/site", headers={"x-amz-acl": "public-read"}).ok()
+    root.request("PUT", "/site/a").ok()
+    user = visit("site/")
+    user.act_on("a", "Move")
+    user.tab.run("location.hash = '#/docs/'")
+    settle(user.tab)
+    user.click("Move here")
+    assert WARNING in user.dialog() and root.keys() == []
 
 
 def test_undo_asks_if_the_acl_is_unreadable(visit, root):
