@@ -19,6 +19,7 @@ from support.webhooks import webhook
 
 # An extension whose step runs within the step of `events`. The header x-fault says what it does.
 FAULTS = """
+import errno
 import zs3
 
 @zs3.step(zs3.CHANGING, lambda traits: "x-fault" in traits.headers)
@@ -31,6 +32,8 @@ def disturb(request, change, *arguments):
         if callable(last):
             last(seen)
         if request.operation != "PutObject" or others[0].md5:
+            if fault == "full":
+                raise OSError(errno.ENOSPC, "No space left on device")
             raise zs3.S3Error("AccessDenied" if fault == "denied" else "SlowDown")
 
     def overwrite():
@@ -47,7 +50,7 @@ def disturb(request, change, *arguments):
         return overwrite()
     if fault == "after":
         change(*arguments)
-        raise zs3.S3Error("SlowDown")
+        raise zs3.S3Error("InternalError")
     try:
         is_text = isinstance(last, str)
         change(*others, fail if is_text else last._replace(guards=(*last.guards, fail)))
@@ -109,6 +112,22 @@ def test_a_failed_request_has_an_event_only_if_its_change_took_effect(site, s3, 
     assert names == ([event] if fault == "after" else [])
 
 
+@pytest.mark.parametrize("fault", ["before", "after"])
+@pytest.mark.parametrize("event", ["ObjectCreated:Put", "ObjectRemoved:Delete"])
+def test_a_failed_request_has_an_event_only_for_a_version_that_it_added(site, s3, event, fault):
+    set_versioning(s3, "Enabled")
+    records = records_of(site, s3.on_key(*CHANGES[event], {"x-fault": fault}))
+    versions = [record["s3"]["object"]["versionId"] for record in records]
+    assert versions == ([s3.head(KEY).headers["x-amz-version-id"]] if fault == "after" else [])
+
+
+def test_an_upload_without_tags_does_not_confirm_a_failed_deletion_of_tags(site, s3):
+    s3.on_key(*CHANGES["ObjectTagging:Put"]).ok()
+    response = s3.on_key("DELETE", KEY, "tagging", b"", {"x-fault": "overtaken"})
+    assert s3.get(KEY).body == b"other"
+    assert not records_of(site, response)
+
+
 def test_a_failed_deletion_of_a_missing_object_has_no_event(site, s3):
     assert not records_of(site, s3.delete("missing", x_fault="before"))
 
@@ -130,7 +149,7 @@ def test_another_extension_can_read_and_replace_the_text_of_a_change(site, s3):
     assert record["s3"]["object"]["eTag"] == s3.head(KEY).etag.strip('"')
 
 
-@pytest.mark.parametrize("fault", ["denied", "before"])
+@pytest.mark.parametrize("fault", ["denied", "before", "full"])
 def test_a_successful_retry_does_not_revive_the_event_of_a_failure(faults, fault):
     with (
         zs3.start(bucket="photos", extension=f"events,{faults}") as server,
@@ -139,6 +158,19 @@ def test_a_successful_retry_does_not_revive_the_event_of_a_failure(faults, fault
         assert s3.put(KEY, b"same", x_fault=fault).status >= 400
         s3.put(KEY, b"same").ok()
         assert len(server.events()) == 1
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="does not apply: clusters need Unix")
+def test_a_node_does_not_withdraw_an_event_after_a_server_error(faults, monkeypatch):
+    monkeypatch.setattr("zs3_dist.KEY_ROUNDS", 1)
+    monkeypatch.setattr("zs3_dist.FOUND_PROBES", 0)
+    with (
+        zs3.start(distributed=True, bucket="photos", extension=f"events,{faults}") as server,
+        contextlib.closing(raw_client(server)) as s3,
+    ):
+        assert s3.put(KEY, b"same", x_fault="before").status == 503
+        s3.put(KEY, b"same").ok()  # leaves the object as a late commit would
+        assert len(server.events()) == 2
 
 
 @pytest.mark.slow

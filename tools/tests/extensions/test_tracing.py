@@ -70,6 +70,13 @@ def test_a_rejected_request_shows_its_operation_and_the_reason(tmp_path):
     assert unknown[0] == "Unknown operation"
 
 
+def test_the_xml_of_an_error_is_hidden_because_it_can_repeat_the_request(tmp_path):
+    with traced(tmp_path) as (server, s3):
+        responses = [s3.put("cat", content_md5="invalid"), s3.get("missing")]
+    assert [response.status for response in responses] == [400, 404]
+    assert len(exchanges(server)) == 2 and "<Error>" not in server.log
+
+
 def test_a_preflight_shows_its_cors_headers_or_why_it_was_rejected(tmp_path):
     with traced(tmp_path, "--cors-origin=http://app.test") as (server, s3):
         headers = preflight(s3, "http://app.test").ok().headers
