@@ -3,13 +3,15 @@
 import contextlib
 import http.client
 import json
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from support.checksums import md5_base64
 from support.client import delete_document, head_bytes
-from support.servers import ACL, NODE, NODE_THAT_LOGS_WRITES, Server, distributed, wait_until
+from support.servers import ACL, HERE, NODE, NODE_THAT_LOGS_WRITES, Server, distributed, wait_until
 from support.versions import delete_versions, id_of, versions
 from support.webhooks import webhook
 from support.writes import LOCKABLE, set_legal_hold
@@ -173,3 +175,32 @@ def test_a_slow_batch_that_fails_as_a_whole_does_not_look_like_a_success(slow_no
         connection.request("POST", "/photos?delete=", body, headers)
         with pytest.raises(http.client.IncompleteRead):
             connection.getresponse().read()
+
+
+OWN_BATCHES = """
+import zs3
+def refuse_all(store, bucket, wanted):
+    return [zs3.S3Error("AccessDenied") for _ in wanted]
+zs3.FileStore.delete_objects = refuse_all
+"""
+
+
+@pytest.mark.slow
+def test_an_owners_file_store_gets_the_whole_batch(tmp_path):
+    (tmp_path / "own.py").write_text(OWN_BATCHES)
+    options = ACL, "--bucket=photos", f"--extension={tmp_path}/own.py"
+    with (
+        Server(*options, data=tmp_path / "data") as server,
+        contextlib.closing(server.client("photos")) as s3,
+    ):
+        assert s3.delete_objects(KEYS).ok().body.count(b"AccessDenied") == len(KEYS)
+
+
+@pytest.mark.heavy
+def test_extensions_load_in_a_build_without_batch_deletions(tmp_path):
+    trim = [sys.executable, HERE / "tools/trim.py", "--without", "More operations"]
+    (tmp_path / "zs3.py").write_bytes(subprocess.check_output(trim))
+    names = "events", "object_lock", "usage", "watch"
+    paths = ",".join(f"{HERE}/tools/extensions/{name}.py" for name in names)
+    command = [sys.executable, tmp_path / "zs3.py", f"--extension={paths}", "--help"]
+    assert b"--events" in subprocess.check_output(command)
