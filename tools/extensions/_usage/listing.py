@@ -141,9 +141,9 @@ def add_up(versions: Iterator[tuple[ObjectInfo, bool]]) -> Totals:
     return Totals(objects, noncurrent, size)
 
 
-def count_objects(store: Store, bucket: str) -> Totals:
+def count_objects(store: Store, bucket: str, uses_caches: bool) -> Totals:
     """List a bucket. Raises S3Error or OSError."""
-    if not isinstance(store, FileStore):  # a cluster's listing holds only a page in memory
+    if uses_caches or not isinstance(store, FileStore):  # a cluster's listing needs little memory
         return add_up(stored_objects(store, bucket))
     try:
         return add_up(stored_files(store, bucket, must_sort=False))
