@@ -8,9 +8,9 @@
     python benchmark.py zs3-no-fsync garage      neither flushes its writes
     python benchmark.py zs3 other=http://127.0.0.1:9000,ACCESS_KEY,SECRET_KEY
 
-This command produces the table and the chart of docs/performance.md:
+This command produces the second table and the chart of docs/performance.md:
 
-    python benchmark.py zs3-app minio-app zs3 zs3-no-fsync garage \\
+    python benchmark.py zs3 zs3-no-fsync minio garage \\
         zs3-cluster zs3-no-fsync-cluster garage-cluster --seconds 1 --rounds 4 \\
         --workloads comparison --markdown --picture docs/benchmark.svg
 
