@@ -55,6 +55,11 @@ EXCEPTIONS = [
         "Before and after each change, watch looks for listeners, which any process may serve.",
     ),
     Extra(
+        ("minio-policies",),
+        {"batch": 11},
+        "Once for a batch of any size, it reads whether the bucket's keys lose their slashes.",
+    ),
+    Extra(
         ("tracing",),
         dict.fromkeys(OPERATIONS, 1) | {"multipart": 3},
         "It is never unused: it writes each request to the log.",
