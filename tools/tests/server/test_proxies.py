@@ -190,3 +190,10 @@ def test_nginx_gives_a_website_its_own_domain(tmp_path: Path) -> None:
         assert home.body == b"index.html"  # a cache would give a listing to all visitors
         assert visitor.unsigned("GET", "/", {"if-none-match": home.etag}).status == 304
         assert visitor.unsigned("GET", "/", {"range": "bytes=0-4"}).body == b"index"
+        for stale in (
+            {"if-match": '"old"'},
+            {"if-unmodified-since": "Sat, 01 Jan 2000 00:00:00 GMT"},
+        ):
+            assert visitor.unsigned("GET", "/", {"range": "bytes=5-", **stale}).status == 412
+        for path in "/minio/health/live", "/minio/v2/metrics/cluster", "/_zs3/health":
+            assert visitor.unsigned("GET", path).status == 404
