@@ -9,6 +9,7 @@ const WARNINGS = {
   partly: "The bucket policy will let some clients read this without signing in:",
   unpublishes: "This will no longer be public, so its public link will stop working:",
   unknownAcl: "You cannot read the version, so its own ACL may make this public:",
+  unchecked: "The check was denied, so this may be public or expire again:",
   nullVersion: "Versioning is suspended, so a previous version of this is deleted permanently:",
 };
 // By the `lock` of a file that gets a new version.

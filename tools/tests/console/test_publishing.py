@@ -72,6 +72,22 @@ def test_undo_asks_if_the_acl_is_unreadable(visit, root):
     assert "may make this public" in question_for("undo", visit, root)
 
 
+def test_undo_asks_if_its_check_is_denied(visit, root):
+    set_versioning(root, "Enabled")
+    root.put("a", b"old").ok()
+    user = visit("docs/")
+    user.act_on("a", "Delete")
+    # This is how a node of 1.17.0 responds behind a cache that turns HEAD into GET.
+    user.tab.run("""void (fetch = (fetch => async (target, options) =>
+        options.method === "HEAD" || String(target).includes("x-zs3-ask")
+            ? new Response(null, {status: 403})
+            : fetch(target, options))(fetch))""")
+    user.click("Undo")
+    assert "may be public" in user.dialog() and root.keys() == []
+    user.click("Restore")
+    assert root.get("a").body == b"old"
+
+
 def test_replace_asks_again_if_the_file_is_published_during_the_question(visit, root):
     root.put("a", b"old").ok()
     set_policy(root, situations.PUBLIC_STATEMENT)
