@@ -21,6 +21,7 @@ from zs3 import (
     Store,
     file_name,
     file_state,
+    moves_names,
     os,
     read_names,
     versions_in,
@@ -43,12 +44,10 @@ class NamesMoved(Exception):
 
 def unsorted_names(directory: str, status: os.stat_result, first: str) -> Iterator[str]:
     """Yield the names that are >= `first`, in the disk's order. Raises NamesMoved or OSError."""
-    # On disks such as btrfs, a replaced file gets a new place. See also zs3.read_changing.
-    can_move = os.major(status.st_dev) == 0
     names = read_names(directory)
     while True:
         batch = list(itertools.islice(names, BATCH_NAMES))
-        if can_move and file_state(os.stat(directory)) != file_state(status):
+        if moves_names(status) and file_state(os.stat(directory)) != file_state(status):
             raise NamesMoved
         if not batch:
             return
