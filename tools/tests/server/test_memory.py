@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from support.client import Client, head_bytes, http_chunked, signed_get, signed_put
-from support.equipped import Equipment, check_aftermath
+from support.equipped import Equipment, check_aftermath, wait_until_caught_up
 from support.servers import ACL, NODE, Server, distributed, wait_until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
@@ -102,16 +102,13 @@ def begin_chunked_upload(s3, connection):
     connection.send(head_bytes("PUT", "/photos/new", headers) + body[:-700_000])
 
 
-def wait_until_stalled(server):
-    """Wait until the server has used no CPU time for a moment."""
-
-    def is_idle():
-        path = Path(f"/proc/{server.process.pid}/stat")
-        before = path.read_text().split()[13:15]
-        time.sleep(0.3)
-        return path.read_text().split()[13:15] == before
-
-    wait_until(is_idle)
+def settled_memory(server):
+    """Wait until the server's memory has stopped growing, and return its size."""
+    before, size = 0, memory_bytes(server, "RssAnon")
+    while size > before:
+        time.sleep(0.5)
+        before, size = size, memory_bytes(server, "RssAnon")
+    return size
 
 
 # docs/reference/limits.md has these figures.
@@ -138,14 +135,14 @@ def test_a_stalled_transfer_holds_little_memory(folder, setup, begin, most_mib):
         port = server.port if "HTTPS" in setup else int(server.port)
         s3 = stack.enter_context(contextlib.closing(Client([port], "photos")))
         s3.put("film", os.urandom(24 * MiB)).ok()
+        wait_until_caught_up(server)  # or the mirror's buffers would count too
         sizes = []
         for _ in range(2):  # the first transfers reuse the memory that the upload has freed
             for _ in range(TRANSFERS):
                 connection = stack.enter_context(s3.connect())
                 connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2**17)
                 begin(s3, connection)
-            wait_until_stalled(server)
-            sizes.append(memory_bytes(server, "RssAnon"))
+            sizes.append(settled_memory(server))
     each_mib = (sizes[1] - sizes[0]) / TRANSFERS / MiB
     print(f"{each_mib:.2f} MiB")
     assert each_mib <= most_mib
