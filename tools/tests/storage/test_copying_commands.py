@@ -172,7 +172,7 @@ def test_the_result_survives_a_power_failure(command):
 @pytest.mark.parametrize("rooms", [[0], [0, 10]], ids=["at once", "midway"])
 def test_a_disk_that_rejects_writes_fails_the_command_until_it_is_repaired(command, reboots, rooms):
     if any(rooms) and command.disk.hides_partial_writes():
-        pytest.skip("this kernel's loop driver reports success for a partial write")
+        pytest.skip("does not apply: this kernel's loop driver reports success for a partial write")
     for blocks in rooms:
         command.disk.fail(after_bytes=blocks * BLOCK_BYTES)
         assert command.run() != 0, command.output

@@ -589,7 +589,7 @@ def test_a_file_with_a_date_outside_these_years_can_be_read(disk: Client) -> Non
         (disk.folder / "k").write_bytes(b"x")
         os.utime(disk.folder / "k", (seconds, seconds))
         if os.stat(disk.folder / "k").st_mtime != seconds:
-            pytest.skip("this file system has no such dates")
+            pytest.skip("does not apply: this file system has no such dates")
         assert disk.get("k").ok().body == b"x" and disk.keys() == ["k"]
         disk.head("k").ok()
 
