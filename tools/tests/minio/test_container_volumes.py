@@ -222,6 +222,19 @@ def test_commands_find_the_servers_address_and_credentials(tmp_path):
         assert wait_until((tmp_path / "server").read_text, 60)
         for words in (["status"], ["users", "list"]):
             subprocess.run([*command, *words], env=clean_environment(**variables), check=True)
-        del variables["MINIO_SECRET_KEY"]  # --acl overrides even incomplete variables
-        words = ["users", "list", "--acl=admin:ann:secret-key"]
-        subprocess.run([*command, *words], env=clean_environment(**variables), check=True)
+
+
+@pytest.mark.parametrize(
+    ("options", "variables"),
+    [
+        ([], {"MINIO_SECRET_KEY": "secret-key"}),
+        (["--acl=admin:ann:secret-key"], {}),
+        (["--acl", "admin:ann:secret-key"], {}),
+    ],
+)
+def test_a_command_needs_both_of_minios_variables_only_without_acl(tmp_path, options, variables):
+    command = [*entry_point("zs3", tmp_path, "pass"), "users", "list", *options]
+    with zs3.start(acl="admin:ann:secret-key", extension="users") as server:
+        port = server.url.rpartition(":")[2]
+        environment = clean_environment(ZS3_PORT=port, MINIO_ACCESS_KEY="ann", **variables)
+        assert "\nann " in subprocess.check_output(command, env=environment, text=True)
