@@ -72,20 +72,38 @@ def test_undo_asks_if_the_acl_is_unreadable(visit, root):
     assert "may make this public" in question_for("undo", visit, root)
 
 
-def test_undo_asks_if_its_check_is_denied(visit, root):
+def undo_with_failing_checks(visit, root, status, versioning):
+    """Delete the file a, set the versioning, and click Undo while each check gets a status."""
     set_versioning(root, "Enabled")
     root.put("a", b"old").ok()
     user = visit("docs/")
     user.act_on("a", "Delete")
-    # This is how a node of 1.17.0 responds behind a cache that turns HEAD into GET.
-    user.tab.run("""void (fetch = (fetch => async (target, options) =>
+    set_versioning(root, versioning)
+    user.tab.run(f"""void (fetch = (fetch => async (target, options) =>
         options.method === "HEAD" || String(target).includes("x-zs3-ask")
-            ? new Response(null, {status: 403})
+            ? new Response(null, {{status: {status}}})
             : fetch(target, options))(fetch))""")
     user.click("Undo")
+    return user
+
+
+def test_undo_asks_if_its_check_is_denied(visit, root):
+    # A node of 1.17.0 responds with 403 behind a cache that turns HEAD into GET.
+    user = undo_with_failing_checks(visit, root, 403, "Enabled")
     assert "may be public" in user.dialog() and root.keys() == []
     user.click("Restore")
     assert root.get("a").body == b"old"
+
+
+def test_undo_stops_if_its_check_gets_a_server_error(visit, root):
+    user = undo_with_failing_checks(visit, root, 500, "Enabled")
+    assert "Nothing was changed" in user.dialog() and root.keys() == []
+
+
+def test_undo_stops_if_its_check_is_denied_while_versioning_is_suspended(visit, root):
+    # A lifecycle rule could then destroy the restored version, and not only hide it.
+    user = undo_with_failing_checks(visit, root, 403, "Suspended")
+    assert "Nothing was changed" in user.dialog() and root.keys() == []
 
 
 def test_replace_asks_again_if_the_file_is_published_during_the_question(visit, root):
