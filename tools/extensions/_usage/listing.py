@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import functools
 import itertools
+import time
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, cast
 
@@ -21,6 +22,7 @@ from zs3 import (
     Store,
     file_name,
     file_state,
+    has_settled,
     moves_names,
     os,
     read_names,
@@ -61,12 +63,17 @@ class UncachedDirectories(NamedTuple):
 
     def names(self, directory: str, may_watch: object = None) -> Names:
         few = sorted(itertools.islice(read_names(directory), BATCH_NAMES))
-        if len(few) < BATCH_NAMES:
-            return few
         directory = file_name("", directory)
+        try:
+            status = os.stat(directory)
+        except OSError:
+            return sorted(read_names(directory))  # read_names handles the error
+        if len(few) < BATCH_NAMES:
+            may_have_moved = moves_names(status) and not has_settled(status, time.monotonic())
+            return NameWindow(directory, status) if may_have_moved else few
         if self.must_sort:
-            return NameWindow(directory, os.stat(directory))
-        return functools.partial(unsorted_names, directory, os.stat(directory))
+            return NameWindow(directory, status)
+        return functools.partial(unsorted_names, directory, status)
 
 
 class UncachedFiles:
@@ -146,5 +153,5 @@ def count_objects(store: Store, bucket: str, uses_caches: bool) -> Totals:
         return add_up(stored_objects(store, bucket))
     try:
         return add_up(stored_files(store, bucket, must_sort=False))
-    except (NamesMoved, FileNotFoundError):  # or a large directory has just been removed
+    except (NamesMoved, OSError):  # a large directory may be gone; a lasting error comes again
         return add_up(stored_files(store, bucket, must_sort=True))
