@@ -1,11 +1,12 @@
-"""Count an idle bucket in constant memory.
+"""Count an idle bucket in little memory.
 
 A client's listing is sorted, so the store keeps the names of a large directory in memory, and it
-caches what it has read. A count needs no order, and would fill those caches for nobody.
+caches what it has read. Most counts need no order, and would fill those caches for nobody.
 """
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import functools
 import itertools
@@ -77,7 +78,7 @@ class UncachedDirectories(NamedTuple):
 
 
 class UncachedFiles:
-    """A view of a store's files for listings without a prefix, which then come in any order."""
+    """A view of a store's files for listings without a prefix, which may come in any order."""
 
     def __init__(self, files: Any, must_sort: bool) -> None:
         self._files = files  # looking up a single key may need sorted names
@@ -90,6 +91,9 @@ class UncachedFiles:
     def keys(self, bucket: str, prefix: str, delimiter: str) -> Any:
         return self._walker.keys(bucket, prefix, delimiter)
 
+    def saved_keys(self, bucket: str, prefix: str) -> Any:
+        return self._walker.saved_keys(bucket, prefix)
+
     def describer(self, bucket: str) -> Any:
         return self._files.stat
 
@@ -99,9 +103,6 @@ class SavedKeys(UncachedFiles):
 
     def keys(self, bucket: str, prefix: str, delimiter: str) -> Callable[[str], Iterator[Found]]:
         return lambda start: iter(())
-
-    def saved_keys(self, bucket: str, prefix: str) -> Any:
-        return self._walker.saved_keys(bucket, prefix)
 
 
 def view_of(store: FileStore, files: UncachedFiles) -> FileStore:
@@ -121,18 +122,17 @@ def stored_objects(store: Store, bucket: str) -> Iterator[tuple[ObjectInfo, bool
     return ((each.info, each.is_latest) for each in found if not each.is_marker)
 
 
-def stored_files(
-    store: FileStore, bucket: str, must_sort: bool
-) -> Iterator[tuple[ObjectInfo, bool]]:
-    """Like stored_objects, but without caches. Unless it `must_sort`, it can raise NamesMoved.
+def unsorted_objects(store: FileStore, bucket: str) -> Iterator[tuple[ObjectInfo, bool]]:
+    """Like stored_objects, but without caches. Raises NamesMoved.
 
-    The current versions come first. So a version that is replaced meanwhile may count twice, but
-    it cannot escape a quota.
+    The current versions come first. So a version that is replaced meanwhile may count twice, and
+    a version that becomes current again may be missed.
     """
-    for info in view_of(store, UncachedFiles(store.files, must_sort)).scan(bucket, "", "", ""):
+    current = view_of(store, UncachedFiles(store.files, must_sort=False))
+    for info in current.scan(bucket, "", "", ""):
         yield info, True
     if versions_in(store, bucket):
-        saved = stored_objects(view_of(store, SavedKeys(store.files, must_sort)), bucket)
+        saved = stored_objects(view_of(store, SavedKeys(store.files, must_sort=False)), bucket)
         yield from ((info, False) for info, is_current in saved if not is_current)
 
 
@@ -147,11 +147,14 @@ def add_up(versions: Iterator[tuple[ObjectInfo, bool]]) -> Totals:
     return Totals(objects, noncurrent, size)
 
 
-def count_objects(store: Store, bucket: str, uses_caches: bool) -> Totals:
+def count_objects(store: Store, bucket: str, uses_caches: bool, has_quotas: bool) -> Totals:
     """List a bucket. Raises S3Error or OSError."""
     if uses_caches or not isinstance(store, FileStore):  # a cluster's listing needs little memory
         return add_up(stored_objects(store, bucket))
-    try:
-        return add_up(stored_files(store, bucket, must_sort=False))
-    except (NamesMoved, OSError):  # a large directory may be gone; a lasting error comes again
-        return add_up(stored_files(store, bucket, must_sort=True))
+    # Only a sorted listing reads all versions of a key at one moment, which a quota relies on.
+    if not (has_quotas and versions_in(store, bucket)):
+        # An OSError can mean that a large directory is gone. A lasting error is raised below.
+        with contextlib.suppress(NamesMoved, OSError):
+            return add_up(unsorted_objects(store, bucket))
+    in_order = view_of(store, UncachedFiles(store.files, must_sort=True))
+    return add_up(stored_objects(in_order, bucket))

@@ -1,0 +1,109 @@
+"""tools/extensions/usage.py: counts of buckets that change meanwhile."""
+
+import contextlib
+import json
+import shutil
+
+import pytest
+
+from support.loop_disks import loop_disk
+from support.servers import ACL, CHANGED, Server, wait_until
+from support.versions import id_of, set_versioning
+
+pytestmark = pytest.mark.slow
+
+OPTIONS = ACL, "--extension=usage", "--workers=1"
+
+# Calls change(path) once, when the server has begun to read the bucket's directory.
+DURING_READ = """
+import contextlib, itertools
+def scandir(path=".", real=os.scandir, done=[]):
+    entries = real(path)
+    if done or not str(path).endswith("/data/photos/"):
+        return entries
+    done.append(True)
+    first = next(entries)
+    change(path)
+    return contextlib.nullcontext(itertools.chain([first], entries))
+os.scandir = scandir
+"""
+REPLACE_ALL = """
+def change(path):
+    for name in os.listdir(path):
+        open(f"{path}new", "w").close()
+        os.rename(f"{path}new", path + name)
+"""
+GO_STALE = """
+import errno
+def change(directory, real=os.stat):
+    def stat(path, **options):
+        if path != directory:
+            return real(path, **options)
+        os.stat = real
+        raise OSError(errno.ESTALE, "Stale file handle")
+    os.stat = stat
+"""
+# The count waits at the object "last" until the test deletes the file "paused".
+PAUSE = """
+import time
+def pause(event, details, done=[]):
+    if event == "os.getxattr" and str(details[0]).endswith("/photos/last") and not done:
+        done.append(True)
+        path = details[0].replace("data/photos/last", "paused")
+        open(path, "w").close()
+        while os.path.exists(path):
+            time.sleep(0.01)
+sys.addaudithook(pause)
+"""
+
+
+def first_count(data):
+    """Wait for the count at the server's start. A scrape would count again."""
+    path = data / ".usage/photos"
+    wait_until(lambda: path.exists() and path.read_text())
+    return json.loads(path.read_text().splitlines()[0])["objects"]
+
+
+def add_files(data, count):
+    (data / "photos").mkdir(parents=True)
+    for number in range(count):
+        (data / f"photos/{number:0150}").touch()  # long names take several system calls to read
+
+
+def test_replaced_objects_in_a_small_directory_are_counted_once(tmp_path):
+    with loop_disk("btrfs", tmp_path) as disk:
+        data = disk.mounts.inside(tmp_path / "data")
+        add_files(data, 500)
+        prelude = disk.mounts.prelude(REPLACE_ALL + DURING_READ)
+        with Server(*OPTIONS, data=tmp_path / "data", prelude=prelude):
+            assert first_count(data) == 500
+
+
+def test_a_stale_file_handle_does_not_stop_a_count(tmp_path):
+    add_files(tmp_path / "data", 1100)
+    prelude = CHANGED.format(GO_STALE + DURING_READ)
+    with Server(*OPTIONS, data=tmp_path / "data", prelude=prelude) as server:
+        assert first_count(server.data) == 1100
+
+
+@pytest.mark.parametrize("action", ["delete", "undelete"])
+def test_a_version_that_moves_during_a_count_uses_its_quota_once(tmp_path, action):
+    data = tmp_path / "data"
+    with (
+        Server(*OPTIONS, "--bucket=photos", data=data) as server,
+        contextlib.closing(server.client("photos")) as s3,
+    ):
+        set_versioning(s3, "Enabled")
+        s3.put("film", bytes(900)).ok()
+        s3.put("last", b"").ok()
+        query = {"versionId": id_of(s3.delete("film"))} if action == "undelete" else {}
+    shutil.rmtree(data / ".usage", ignore_errors=True)
+    with (
+        Server(*OPTIONS, "--quota=photos=1K", data=data, prelude=CHANGED.format(PAUSE)) as server,
+        contextlib.closing(server.client("photos")) as s3,
+    ):
+        wait_until((tmp_path / "paused").exists)
+        s3.on_key("DELETE", "film", query).ok()
+        (tmp_path / "paused").unlink()
+        objects = first_count(data)
+        assert (objects, s3.put("second", bytes(900)).status) == (2, 403)
