@@ -29,7 +29,8 @@ class Count(enum.Enum):
     MISMATCHED = "object", "{was} kept despite a mismatch. `zs3 verify` reports them."
     NONCURRENT = (
         "noncurrent version",
-        "{was} not restored: the bucket has no versioning. Enable it, and run this command again.",
+        "{was} not restored: the bucket has no versioning. Only if the bucket had versioning"
+        " before, enable it, and run this command again. Versioning stops eviction (--evict).",
     )
     LOCKED = "object", "{was} restored WITHOUT Object Lock retention or legal hold."
     ONLY_LOCAL = "object", "{was} found only in the data directory, and left there."
