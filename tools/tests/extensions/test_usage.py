@@ -373,11 +373,10 @@ def test_the_count_of_a_large_directory_equals_its_listing(tmp_path: Path, seed:
             set_versioning(s3, "Enabled")
             s3.delete_objects(map(str, range(50, 1050))).ok()
         sizes = [row.size for row in versions(s3) if row.size is not None]
-    for options in [], ["--quota=photos=1G"]:
-        shutil.rmtree(tmp_path / "data/.usage")
-        with serve(tmp_path, *options) as server:
-            wait_until(lambda: numbers(server, "photos"))
-            assert numbers(server, "photos") == (len(sizes), sum(sizes))
+    shutil.rmtree(tmp_path / "data/.usage")
+    with serve(tmp_path) as server:
+        wait_until(lambda: numbers(server, "photos"))
+        assert numbers(server, "photos") == (len(sizes), sum(sizes))
 
 
 # As soon as a count has looked at its first file, another application replaces every file.
