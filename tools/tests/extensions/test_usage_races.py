@@ -33,15 +33,15 @@ def change(path):
         open(f"{path}new", "w").close()
         os.rename(f"{path}new", path + name)
 """
+# Only the count's own calls fail, because the store's check of the disk would absorb the error.
 GO_STALE = """
 import errno
-def change(directory, real=os.stat):
-    def stat(path, **options):
-        if path != directory:
-            return real(path, **options)
-        os.stat = real
+def stat(path, real=os.stat, **options):
+    if sys._getframe(1).f_globals["__name__"].endswith("._usage.listing"):
+        zs3.LOG.warning("the handle is stale")
         raise OSError(errno.ESTALE, "Stale file handle")
-    os.stat = stat
+    return real(path, **options)
+os.stat = stat
 """
 # The count waits at the object "last" until the test deletes the file "paused".
 PAUSE = """
@@ -81,9 +81,10 @@ def test_replaced_objects_in_a_small_directory_are_counted_once(tmp_path):
 
 def test_a_stale_file_handle_does_not_stop_a_count(tmp_path):
     add_files(tmp_path / "data", 1100)
-    prelude = CHANGED.format(GO_STALE + DURING_READ)
+    prelude = CHANGED.format(GO_STALE)
     with Server(*OPTIONS, data=tmp_path / "data", prelude=prelude) as server:
         assert first_count(server.data) == 1100
+    assert "the handle is stale" in server.log
 
 
 @pytest.mark.parametrize("action", ["delete", "undelete"])
