@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import io
 import itertools
 import random
 import re
-import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 from urllib.request import Request, urlopen
@@ -19,7 +17,7 @@ from support.boto import raw_client
 from support.browser import Browser, Tab
 from support.client import Client
 from support.docs import read
-from support.releases import RELEASES, git
+from support.releases import RELEASES, unpack
 from support.servers import ACL, Server
 from support.signatures import ADMIN
 from tools.tests.console.actions import ACTIONS
@@ -155,10 +153,7 @@ def old_release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPat
     """The zs3.py of an earlier release, beside its extensions."""
     folder = tmp_path_factory.mktemp("release")
     paths = ("zs3.py", "tools/extensions", "tools/_minio", "tools/_shared")
-    with tarfile.open(
-        fileobj=io.BytesIO(git("archive", RELEASES[request.param], *paths))
-    ) as archive:
-        archive.extractall(folder, filter="data")
+    unpack(RELEASES[request.param], folder, *paths)
     return folder / "zs3.py"
 
 

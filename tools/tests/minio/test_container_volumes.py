@@ -4,12 +4,10 @@ The volumes are real directories. Only the kernel's table of mounts is a fake.""
 
 from __future__ import annotations
 
-import io
 import itertools
 import json
 import subprocess
 import sys
-import zipfile
 from pathlib import Path
 
 import pytest
@@ -21,7 +19,7 @@ from support.boto import client
 from support.commands import started
 from support.environment import clean_environment
 from support.minio_volumes import Old
-from support.releases import git
+from support.releases import unpack
 from support.servers import HERE, program
 from tools.commands._server import container, volumes
 
@@ -118,8 +116,7 @@ def test_the_image_chooses_as_the_table_says(tmp_path):
 @pytest.mark.parametrize(("column", "commit"), [(0, RELEASES["1.9.0"]), (1, RELEASES["1.10.0"])])
 def test_earlier_images_chose_as_the_table_says(tmp_path, column, commit):
     names = ("zs3.py", "tools/commands", "tools/extensions")
-    with zipfile.ZipFile(io.BytesIO(git("archive", "--format=zip", commit, *names))) as archive:
-        archive.extractall(tmp_path / "release")
+    unpack(commit, tmp_path / "release", *names)
     (tmp_path / "release/tools/__init__.py").touch()  # or an installed copy would be merged in
     found = choices(tmp_path / "release", tmp_path, declares_bitnami=commit != RELEASES["1.9.0"])
     assert found == {states: letters[column] for states, letters in TABLE.items()}

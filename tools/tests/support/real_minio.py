@@ -20,7 +20,7 @@ from releases import RELEASES
 from signing import sign_request
 from support.checksums import md5_base64
 from support.environment import clean_environment
-from support.releases import git
+from support.releases import unpack
 from support.servers import reachable, running_program, wait_until
 from support.sessions import request_session
 from support.visits import visit
@@ -109,6 +109,5 @@ def first_release_with_takeover(directory):
 def released_command(commit, directory):
     """Unpack a release, and return its command."""
     names = ("zs3*.py", "tools", ":!tools/tests")
-    with zipfile.ZipFile(io.BytesIO(git("archive", "--format=zip", commit, *names))) as archive:
-        archive.extractall(directory / "release")
+    unpack(commit, directory / "release", *names)
     return [sys.executable, str(directory / "release/zs3.py")]

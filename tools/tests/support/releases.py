@@ -5,7 +5,9 @@ A test that needs a commit is skipped where the history is missing, as in a shal
 from __future__ import annotations
 
 import functools
+import io
 import subprocess
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -52,6 +54,12 @@ def git(*arguments: str) -> bytes:
 def released(name: str, commit: str) -> bytes:
     """Return a file of a release."""
     return git("show", f"{commit}:{name}")
+
+
+def unpack(commit: str, directory: Path, *paths: str) -> None:
+    """Write these files and directories of a release to a directory."""
+    with zipfile.ZipFile(io.BytesIO(git("archive", "--format=zip", commit, *paths))) as archive:
+        archive.extractall(directory)
 
 
 def copy_extensions(version: str, directory: Path) -> Path:

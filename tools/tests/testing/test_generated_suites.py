@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import io
 import os
-import zipfile
 
 import pytest
 
 from releases import RELEASES
-from support.releases import git
+from support.releases import unpack
 from tools.tests.testing.generated_suites import KINDS
 from tools.tests.testing.suite_laws import broken_laws
 
@@ -35,8 +33,6 @@ def test_many_suites_keep_the_laws(seed, tmp_path):
 @pytest.mark.parametrize(("law", "seed"), [("real", 0), ("order", 1), ("alone", 1)])
 def test_release_1_15_breaks_each_law(law, seed, tmp_path):
     paths = ("zs3.py", "tools/_minio", "tools/_shared", "tools/extensions", "tools/testing")
-    archive = git("archive", "--format=zip", RELEASES["1.15.0"], *paths)
-    with zipfile.ZipFile(io.BytesIO(archive)) as files:
-        files.extractall(tmp_path / "release")
+    unpack(RELEASES["1.15.0"], tmp_path / "release", *paths)
     (tmp_path / "suite").mkdir()
     assert law in broken_laws(seed, tmp_path / "suite", 2, checkout=tmp_path / "release")
