@@ -160,4 +160,5 @@ def test_counting_the_objects_leaves_an_idle_server_small(tmp_path):
             wait_until((data / ".usage/photos").exists)
             peaks.append(memory_bytes(server, "RssAnon"))
         shutil.rmtree(data)
-    assert peaks[1] - peaks[0] < 2 * MiB
+    # Sorting needs a buffer of about 2 MiB. The listing caches would take more than 7 MiB.
+    assert peaks[1] - peaks[0] < 4 * MiB
