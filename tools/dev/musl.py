@@ -27,7 +27,7 @@ from private_apt import private_apt
 ROOT = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "zs3-musl")
 PYTHON = ROOT / "bin/python3"
 PLATFORM = f"{platform.machine()}-linux-musl"
-PACKAGES = ["blake3", "boto3", "pytest", "pytest-timeout", "trustme"]
+PACKAGES = ["blake3", "boto3", "pytest", "pytest-timeout"]
 
 # musl-gcc names glibc's platform, so Python's build would use glibc's headers. It also lacks the
 # kernel's headers, which ROOT/include has as links.
