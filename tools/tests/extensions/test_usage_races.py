@@ -1,16 +1,14 @@
 """tools/extensions/usage.py: counts of buckets that change meanwhile."""
 
 import contextlib
-import json
 import shutil
 
 import pytest
 
 from support.loop_disks import loop_disk
 from support.servers import ACL, CHANGED, Server, wait_until
+from support.usage import first_count
 from support.versions import id_of, set_versioning
-
-pytestmark = pytest.mark.slow
 
 OPTIONS = ACL, "--extension=usage", "--workers=1"
 
@@ -32,6 +30,15 @@ def change(path):
     for name in os.listdir(path):
         open(f"{path}new", "w").close()
         os.rename(f"{path}new", path + name)
+"""
+# btrfs returns a name again if its file is replaced during the reading.
+REPEAT_NAMES = """
+import contextlib
+def scandir(path=".", real=os.scandir):
+    if not str(path).endswith("/data/photos/"):
+        return real(path)
+    return contextlib.nullcontext(list(real(path)) * 2)
+os.scandir = scandir
 """
 # Only the count's own calls fail, because the store's check of the disk would absorb the error.
 GO_STALE = """
@@ -57,33 +64,34 @@ sys.addaudithook(pause)
 """
 
 
-def first_count(data):
-    """Wait for the count at the server's start. A scrape would count again."""
-    path = data / ".usage/photos"
-    wait_until(lambda: path.exists() and path.read_text())
-    return json.loads(path.read_text().splitlines()[0])["objects"]
-
-
 def add_files(data, count):
     (data / "photos").mkdir(parents=True)
     for number in range(count):
         (data / f"photos/{number:0150}").touch()  # long names take several system calls to read
 
 
+@pytest.mark.slow
 def test_replaced_objects_in_a_small_directory_are_counted_once(tmp_path):
     with loop_disk("btrfs", tmp_path) as disk:
         data = disk.mounts.inside(tmp_path / "data")
         add_files(data, 500)
         prelude = disk.mounts.prelude(REPLACE_ALL + DURING_READ)
         with Server(*OPTIONS, data=tmp_path / "data", prelude=prelude):
-            assert first_count(data) == 500
+            assert first_count(data, "photos")["objects"] == 500
+
+
+@pytest.mark.parametrize("count", [5, 1100])
+def test_a_name_that_the_disk_repeats_is_counted_once(tmp_path, count):
+    add_files(tmp_path / "data", count)
+    with Server(*OPTIONS, data=tmp_path / "data", prelude=CHANGED.format(REPEAT_NAMES)) as server:
+        assert first_count(server.data, "photos")["objects"] == count
 
 
 def test_a_stale_file_handle_does_not_stop_a_count(tmp_path):
     add_files(tmp_path / "data", 1100)
     prelude = CHANGED.format(GO_STALE)
     with Server(*OPTIONS, data=tmp_path / "data", prelude=prelude) as server:
-        assert first_count(server.data) == 1100
+        assert first_count(server.data, "photos")["objects"] == 1100
     assert "the handle is stale" in server.log
 
 
@@ -106,5 +114,5 @@ def test_a_version_that_moves_during_a_count_uses_its_quota_once(tmp_path, actio
         wait_until((tmp_path / "paused").exists)
         s3.on_key("DELETE", "film", query).ok()
         (tmp_path / "paused").unlink()
-        objects = first_count(data)
+        objects = first_count(data, "photos")["objects"]
         assert (objects, s3.put("second", bytes(900)).status) == (2, 403)

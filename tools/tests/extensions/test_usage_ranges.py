@@ -1,13 +1,13 @@
-"""tools/extensions/usage.py: counts of large directories, which are sorted in ranges."""
+"""tools/extensions/usage.py: counts in little memory, with ranges of names instead of caches."""
 
 import contextlib
-import json
 import shutil
 import sys
 
 import pytest
 
-from support.servers import ACL, CHANGED, Server, wait_until
+from support.servers import ACL, CHANGED, Server
+from support.usage import first_count
 from support.versions import set_versioning, versions
 
 BUCKETS = "plain", "encoded", "versioned"
@@ -58,24 +58,17 @@ def data(tmp_path_factory):
     return path
 
 
-def serve(data, change):
+def serve(data, change, *options):
     shutil.rmtree(data / ".usage", ignore_errors=True)
     prelude = CHANGED.format(SMALL_RANGES + change)
-    return Server(ACL, "--extension=usage", "--workers=1", data=data, prelude=prelude)
-
-
-def stored_count(data, bucket):
-    """Wait for the count at the server's start."""
-    path = data / ".usage" / bucket
-    wait_until(lambda: path.exists() and path.read_text())
-    return json.loads(path.read_text().splitlines()[0])
+    return Server(ACL, "--extension=usage", "--workers=1", *options, data=data, prelude=prelude)
 
 
 @pytest.mark.parametrize("change", ["", LOW_MEMORY], ids=["enough memory", "low memory"])
 def test_a_count_in_ranges_equals_a_listing(data, change):
     with serve(data, change) as server:
         for bucket in BUCKETS:
-            count = stored_count(data, bucket)
+            count = first_count(data, bucket)
             with contextlib.closing(server.client(bucket)) as s3:
                 rows = [row for row in versions(s3) if row.size is not None]
             assert count["objects"] == len(rows)
@@ -88,7 +81,7 @@ def test_a_count_sorts_each_range_once_and_fills_no_cache(data):
     one_reading = "listing.read_changing = lambda path, _: zs3.read_names(path)"  # on any disk
     with serve(data, LOG_READS + one_reading) as server:
         for bucket in BUCKETS:
-            stored_count(data, bucket)
+            first_count(data, bucket)
             with contextlib.closing(server.client(bucket)) as s3:
                 s3.on_bucket("GET", {"versions": "", "prefix": "0"}).ok()
     for bucket in BUCKETS:
@@ -97,3 +90,20 @@ def test_a_count_sorts_each_range_once_and_fills_no_cache(data):
         # The count also probes and samples the directory. The listing reads it up to three times.
         readings = server.log.count(f"os.scandir '{directory}'") - 2
         assert MAX_RANGES < readings <= MAX_RANGES + 3, directory
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="does not apply: only Linux has os.getxattr")
+@pytest.mark.parametrize(("limit", "is_cached"), [(None, True), (16, True), (15, False)])
+def test_only_a_small_full_bucket_is_counted_from_the_caches(data, limit, is_cached):
+    change = LOG_READS + 'importlib.import_module(package + "._usage.counts").REST_FACTOR = 0\n'
+    if limit:
+        change += f'importlib.import_module(package + "._usage.quota").MAX_CACHED_COUNT = {limit}'
+    with (
+        serve(data, change, "--quota=plain=1K") as server,
+        contextlib.closing(server.client("plain")) as s3,
+    ):
+        assert first_count(data, "plain")["objects"] == 16
+        for _ in range(5):
+            assert s3.put("more", bytes(1000)).status == 403
+    recounts = server.log.count("os.getxattr 'plain/0'") - 1
+    assert recounts == (1 if is_cached else 5)
