@@ -13,7 +13,7 @@ from support.checksums import md5_base64
 from support.client import delete_document, head_bytes
 from support.servers import ACL, HERE, NODE, NODE_THAT_LOGS_WRITES, Server, distributed, wait_until
 from support.versions import delete_versions, id_of, versions
-from support.webhooks import webhook
+from support.webhooks import event_rule, notification, webhook
 from support.writes import LOCKABLE, set_legal_hold
 
 KEYS = [f"k{number}" for number in range(6)]
@@ -56,17 +56,13 @@ def test_each_key_of_a_nodes_batch_has_its_event(tmp_path):
     assert sorted(event["Records"][0]["s3"]["object"]["key"] for event in events) == KEYS
 
 
-@pytest.mark.slow
-def test_a_nodes_batch_has_its_event_if_a_rule_selects_only_one_key(tmp_path):
-    rule = b"""<NotificationConfiguration><CloudFunctionConfiguration>
-        <CloudFunction>arn:aws:lambda:us-east-1:123456789012:function:f</CloudFunction>
-        <Filter><S3Key><FilterRule><Name>prefix</Name><Value>k2</Value></FilterRule></S3Key></Filter>
-        <Event>s3:ObjectRemoved:*</Event></CloudFunctionConfiguration></NotificationConfiguration>"""
+def test_a_nodes_batch_has_its_event_if_a_rule_selects_only_one_deletion(tmp_path):
+    rules = notification(event_rule("index", "ObjectRemoved:Delete", prefix="k2"))
     with webhook() as (url, events), serving(tmp_path, *distributed([]), f"--events={url}") as s3:
-        s3.on_bucket("PUT", "notification", rule).ok()
-        s3.delete_objects(KEYS).ok()
-        wait_until(lambda: events)
-    assert [event["Records"][0]["s3"]["object"]["key"] for event in events] == ["k2"]
+        s3.on_bucket("PUT", "notification", rules).ok()
+        delete_versions(s3, [(key, id_of(s3.put(key))) for key in KEYS]).ok()
+        wait_until(lambda: len(events) > 1)  # the first is S3's test event
+    assert [event["Key"] for event in events[1:]] == ["photos/k2"]
 
 
 @pytest.mark.slow

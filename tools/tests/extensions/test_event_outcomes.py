@@ -15,7 +15,7 @@ from support.flushes import Disk
 from support.releases import copy_extensions
 from support.servers import ACL, Server, single_server, wait_until
 from support.versions import id_of, set_versioning
-from support.webhooks import webhook
+from support.webhooks import event_rule, notification, webhook
 
 # An extension whose step runs within the step of `events`. The header x-fault says what it does.
 FAULTS = """
@@ -98,7 +98,7 @@ def records_of(site, response):
     server, messages = site
     wait_until(lambda: not [*server.data.glob(".events/*/0*")])
     assert "zs3-expected" not in json.dumps(messages)
-    records = [message["Records"][0] for message in messages]
+    records = [record for message in messages for record in message.get("Records", [])]
     request_id = response.headers["x-amz-request-id"]
     return [each for each in records if each["responseElements"]["x-amz-request-id"] == request_id]
 
@@ -119,6 +119,37 @@ def test_a_failed_request_has_an_event_only_for_a_version_that_it_added(site, s3
     records = records_of(site, s3.on_key(*CHANGES[event], {"x-fault": fault}))
     versions = [record["s3"]["object"]["versionId"] for record in records]
     assert versions == ([s3.head(KEY).headers["x-amz-version-id"]] if fault == "after" else [])
+
+
+@pytest.mark.parametrize("fault", ["before", "after"])
+@pytest.mark.parametrize("method", ["PUT", "DELETE"], ids=["version", "delete marker"])
+def test_a_failed_deletion_by_id_has_an_event_only_if_that_id_is_gone(site, s3, method, fault):
+    set_versioning(s3, "Enabled")
+    version = id_of(s3.on_key(method, KEY))
+    s3.put(KEY, b"newer").ok()
+    response = s3.on_key("DELETE", KEY, {"versionId": version}, b"", {"x-fault": fault})
+    versions = [record["s3"]["object"]["versionId"] for record in records_of(site, response)]
+    assert versions == ([version] if fault == "after" else [])
+
+
+def test_every_rule_gets_the_outcome_of_a_change_that_is_overwritten(tmp_path, faults):
+    gate = threading.Event()
+    with webhook(gate=gate) as (url, messages):
+        options = ACL, "--bucket=photos", f"--extension=events,{faults}", f"--events={url}"
+        with (
+            Server(*options, "--workers=1", data=tmp_path / "data") as server,
+            contextlib.closing(server.client("photos")) as s3,
+        ):
+            rules = notification(event_rule("a"), event_rule("b"))
+            s3.on_bucket("PUT", "notification", rules).ok()  # its test events hold up the queue
+            stored = s3.put(KEY, b"1").ok()
+            stored_despite_error = s3.put(KEY, b"22", x_fault="after")
+            denied = s3.put(KEY, b"333", x_fault="denied")
+            s3.put(KEY, b"333").ok()
+            gate.set()
+            for response, sizes in (stored, [1, 1]), (stored_despite_error, [2, 2]), (denied, []):
+                records = records_of((server, messages), response)
+                assert [record["s3"]["object"]["size"] for record in records] == sizes
 
 
 def test_an_upload_without_tags_does_not_confirm_a_failed_deletion_of_tags(site, s3):

@@ -10,13 +10,9 @@ import pytest
 import zs3
 from support.boto import raw_client
 from support.servers import ACL, Server, wait_until
-from support.webhooks import Receiver, webhook
+from support.webhooks import Receiver, event_rule, notification, webhook
 
-THUMBNAILS = (
-    b"<NotificationConfiguration><QueueConfiguration><Event>s3:ObjectCreated:*</Event>"
-    b"<Queue>arn:aws:sqs:us-east-1:1:thumbnails</Queue>"
-    b"</QueueConfiguration></NotificationConfiguration>"
-)
+THUMBNAILS = notification(event_rule("thumbnails"))
 UNCHECKED = {"x-amz-skip-destination-validation": "true"}
 
 
@@ -31,14 +27,22 @@ def serving(data, **options):
         yield server, s3
 
 
+def by_prefix(names):
+    """Return a configuration in which each queue gets the keys that begin with its name."""
+    return notification(*(event_rule(name, prefix=name) for name in names))
+
+
 def status_of(s3):
     return json.loads(s3.request("GET", zs3.STATUS_PATH).ok().body)["events"]
 
 
-@pytest.mark.parametrize("entries", ["{0}/a,{0}/b", "app={0}/a,app={0}/b", "app=hook", "a/b={0}"])
+@pytest.mark.parametrize(
+    "entries", ["{0}/a,{0}/b", "app={0}/a,app={0}/b", "app=hook", "a/b={0}", "app={0}/a b"]
+)
 def test_an_entry_that_could_get_no_events_stops_the_start(entries):
-    with webhook() as (url, _), pytest.raises(ValueError, match="must be a URL, or ARN=URL"):
+    with webhook() as (url, _), pytest.raises(ValueError, match="or ARN=URL") as raised:
         zs3.start(extension="events", events=entries.format(url))
+    assert url not in str(raised.value)  # a URL can hold a secret
 
 
 def test_a_bucket_with_rules_is_not_served_without_the_extension(tmp_path):
@@ -46,6 +50,62 @@ def test_a_bucket_with_rules_is_not_served_without_the_extension(tmp_path):
         s3.on_bucket("PUT", "notification", THUMBNAILS).ok()
     with pytest.raises(OSError, match="requires --extension=events"):
         zs3.start(data_dir=tmp_path)
+
+    with serving(tmp_path) as (_, s3):
+        s3.on_bucket("PUT", "notification", notification()).ok()
+    with zs3.start(data_dir=tmp_path) as server, contextlib.closing(raw_client(server)) as s3:
+        s3.put("cat").ok()
+
+
+def test_every_destination_is_validated_and_gets_a_test_event(tmp_path):
+    with webhook() as (url, messages), serving(tmp_path, events=f"a={url},b={url}") as (_, s3):
+        assert s3.on_bucket("PUT", "notification", by_prefix("ac")).error == "InvalidArgument"
+        assert s3.on_bucket("PUT", "notification", by_prefix("ab")).status == 200
+    assert [message["Event"] for message in messages] == ["s3:TestEvent"] * 2
+
+
+def test_events_that_have_waited_in_one_queue_reach_their_own_urls(tmp_path):
+    with serving(tmp_path) as (_, s3):
+        s3.on_bucket("PUT", "notification", by_prefix("ab"), UNCHECKED).ok()
+        for key in ("a1", "b1", "a2"):
+            s3.put(key).ok()
+    with (
+        webhook() as (a_url, a_messages),
+        webhook() as (b_url, b_messages),
+        serving(tmp_path, events=f"a={a_url},b={b_url}") as (_, s3),
+    ):
+        s3.put("b2").ok()
+    assert [message["Key"] for message in a_messages] == ["photos/a1", "photos/a2"]
+    assert [message["Key"] for message in b_messages] == ["photos/b1", "photos/b2"]
+
+
+def test_a_healthy_url_does_not_hide_the_problems_of_other_urls(tmp_path, request):
+    failing = Receiver()
+    request.addfinalizer(failing.stop)
+    failing.status = 500
+    with (
+        webhook() as (url, _),
+        serving(tmp_path, events=f"a={failing.url},b={failing.url},c={url}") as (_, s3),
+    ):
+        s3.on_bucket("PUT", "notification", by_prefix("abc"), UNCHECKED).ok()
+        for key in "aabc":
+            s3.put(key).ok()
+        status = status_of(s3)
+    assert (status["queued"], len(status["problems"])) == (3, 2)
+    assert status["oldest_seconds"] == max(each["oldest_seconds"] for each in status["targets"])
+    assert "500" in status["last_error"]
+
+
+def test_an_event_that_an_emulator_drops_counts_as_lost(tmp_path):
+    rule = """<CloudFunctionConfiguration><Event>s3:ObjectCreated:*</Event>
+        <CloudFunction>arn:aws:lambda:us-east-1:1:function:missing</CloudFunction>
+        </CloudFunctionConfiguration>"""
+    with webhook(status=404) as (url, _), serving(tmp_path, events=f"aws={url}") as (_, s3):
+        s3.on_bucket("PUT", "notification", notification(rule)).ok()
+        s3.put("cat").ok()
+        status = status_of(s3)
+    assert (status["queued"], status["lost"]) == (0, 1)
+    assert "were lost" in status["problems"][0]
 
 
 def test_an_event_without_a_url_is_reported_and_sent_once_it_has_a_url(tmp_path):

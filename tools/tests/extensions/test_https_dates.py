@@ -89,6 +89,13 @@ def test_the_issuing_intermediate_counts(tmp_path, name, label):
     assert_says(problems(tmp_path, OWN.key_pem + own + chain + ROOT.pem), expected)
 
 
+@pytest.mark.parametrize("name", ["aaaa", "zzzz"])
+def test_an_expired_intermediate_counts_whatever_its_name(tmp_path, name):
+    issuer = issue(name, ROOT, (-900, -1), is_ca=True)
+    own = issue("localhost", issuer)
+    assert "server.pem expired on" in problems(tmp_path, own.key_pem + own.pem + issuer.pem)
+
+
 def test_an_intermediate_that_outlasts_the_certificate_needs_no_attention(tmp_path):
     own = issue("localhost", MIDDLE, (-1, 5))
     assert problems(tmp_path, own.key_pem + own.pem + middle(-900, 6)) == ""

@@ -21,6 +21,15 @@ from support.sessions import SessionClient, assume_role, request_session
 from support.signatures import ADMIN, basic_authorization, percent, presign, presign_v2
 
 TRACING = "--extension=tracing", "--bucket=photos", "--quiet", ACL
+OWN_RESPONSE = """
+import zs3
+
+def respond(get_object, store, request):
+    headers = {"Set-Cookie": "id=PRIVATE", "Location": "/PRIVATE"}
+    return zs3.Response(200, headers, b"<p>PRIVATE</p>")
+
+zs3.API.wrap("GetObject", respond)
+"""
 
 
 @contextlib.contextmanager
@@ -112,10 +121,23 @@ def test_a_quiet_json_log_has_only_the_trace_as_json(tmp_path):
 
 
 def test_a_header_that_only_resembles_a_known_header_is_hidden(tmp_path):
-    names = ["origin-verify", "x-origin", "access-control-pass"]
+    names = [
+        "origin-verify",
+        "x-origin",
+        "access-control-pass",
+        "x-amz-server-side-encryption-context",
+    ]
     with traced(tmp_path) as (server, s3):
         s3.unsigned("GET", "/photos/cat", dict.fromkeys(names, "private"))
     assert {f"> {name}: ..." for name in names} <= set(exchanges(server)[0][1])
+
+
+def test_a_response_from_an_extension_shows_neither_its_secrets_nor_its_object(tmp_path):
+    (tmp_path / "own.py").write_text(OWN_RESPONSE)
+    with traced(tmp_path, f"--extension={tmp_path}/own.py") as (server, s3):
+        assert s3.get("cat").ok().body == b"<p>PRIVATE</p>"
+    assert "< Set-Cookie: ..." in exchanges(server)[0][1]
+    assert "PRIVATE" not in server.log
 
 
 def send_every_kind_of_secret(s3):

@@ -1,4 +1,4 @@
-"""Receivers of event notifications."""
+"""Configurations and receivers of event notifications."""
 
 import contextlib
 import http.server
@@ -11,8 +11,22 @@ from urllib.parse import unquote_plus
 from support.servers import wait_until
 
 
+def event_rule(queue, event="ObjectCreated:*", prefix=""):
+    """Return a QueueConfiguration for the SQS queue with this name."""
+    return (
+        f"<QueueConfiguration><Event>s3:{event}</Event><Queue>arn:aws:sqs:us-east-1:1:{queue}</Queue>"
+        f"<Filter><S3Key><FilterRule><Name>prefix</Name><Value>{prefix}</Value></FilterRule></S3Key>"
+        "</Filter></QueueConfiguration>"
+    )
+
+
+def notification(*rules):
+    """Return the body of PutBucketNotificationConfiguration."""
+    return f"<NotificationConfiguration>{''.join(rules)}</NotificationConfiguration>".encode()
+
+
 @contextlib.contextmanager
-def webhook(context=None, gate=None):
+def webhook(context=None, gate=None, status=200):
     """Yield a URL, and the list of the JSON documents that are posted to it.
 
     If `gate` is a threading.Event, each response waits for it."""
@@ -24,7 +38,7 @@ def webhook(context=None, gate=None):
                 documents.append(json.loads(body))
             if gate:
                 gate.wait(30)
-            self.send_response_only(200)
+            self.send_response_only(status)
             self.end_headers()
 
         do_HEAD = do_POST
