@@ -32,6 +32,13 @@ def test_a_deletion_spares_other_versions_and_an_object_that_fails_its_condition
     assert sizes(store) == [2]
 
 
+def test_a_batch_that_repeats_a_key_checks_each_condition(store):
+    etag = stored(store, b"1").etag
+    wanted = [("k", "", zs3.Condition(if_match=each)) for each in (etag, "other")]
+    deleted, refused = store.delete_objects("bucket", wanted)
+    assert not deleted and isinstance(refused, zs3.S3Error)
+
+
 def test_a_sweep_removes_only_the_chosen_version_and_only_if_the_key_is_unchanged(store):
     def choose_and_upload(versions):
         stored(store, b"4444")

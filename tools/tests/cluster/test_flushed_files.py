@@ -158,6 +158,21 @@ def test_with_no_fsync_blocks_are_flushed_before_the_metadata(machines, monkeypa
     assert seen == [False] and is_in_database()
 
 
+def test_a_block_that_arrives_during_a_flush_is_flushed_too(machines, monkeypatch):
+    def list_blocks_then_upload(_):
+        flushed.update(blocks.walk())
+        if late:
+            machines.upload("a", "late", late.pop())
+
+    blocks = machines.stores["a"].cluster.blocks
+    flushed = set()
+    machines.upload("a", "early", machines.new_text())
+    late = [machines.new_text()]
+    monkeypatch.setattr(zs3_dist, "syncfs", list_blocks_then_upload)
+    machines.stores["a"].flush()
+    assert not late and flushed == set(blocks.walk())
+
+
 def test_forgetting_a_log_is_flushed_even_with_no_fsync(log):
     statements = flushed_statements(log)
     log.forget_all()

@@ -135,6 +135,17 @@ def test_a_bucket_can_be_filled_up_to_its_quota(small: Client) -> None:
     assert sorted(small.keys()) == ["b", "c"]
 
 
+def test_parts_in_a_bucket_with_a_longer_name_take_no_quota(server: Server, small: Client) -> None:
+    with contextlib.closing(server.client("small-2")) as other:
+        other.on_bucket("PUT").ok()
+        upload = {"uploadId": other.create_upload("a")}
+        other.on_key("PUT", "a", upload | {"partNumber": 1}, b"1").ok()
+        assert is_full(small.put("a", b"1" * 1025))  # this counts the bucket again
+        small.put("a", b"1" * 1024).ok()
+        other.on_key("DELETE", "a", upload).ok()
+        other.on_bucket("DELETE").ok()
+
+
 def test_every_way_to_add_data_is_limited_by_the_quota(server: Server, small: Client) -> None:
     small.put("a", b"1" * 600).ok()
     assert is_full(small.copy("a", "b"))

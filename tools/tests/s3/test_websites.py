@@ -211,6 +211,15 @@ def test_the_error_document_alone_can_be_public(s3: Client) -> None:
     assert (answer.status, answer.body) == (403, b"oops.html")
 
 
+def test_a_folder_is_redirected_only_if_its_index_document_is_public(s3: Client) -> None:
+    put_policy(s3, ("Allow", "docs/*"))
+    public = s3.unsigned("GET", "/site/docs")
+    put_policy(s3, ("Allow", "*"), ("Deny", "docs/*"))
+    private = s3.unsigned("GET", "/site/docs")
+    put_policy(s3, ("Allow", "*"))
+    assert (public.status, private.status) == (302, 404)
+
+
 def test_signed_and_other_requests_get_no_documents(s3: Client) -> None:
     assert s3.keys() == ["docs/a", "docs/index.html", "index.html", "oops.html"]
     assert s3.get("none").error == "NoSuchKey"
