@@ -38,7 +38,8 @@ def disturb(request, change, *arguments):
 
     def overwrite():
         info, content = request.store.open_object(request.bucket, "rival")
-        copy = zs3.ObjectInfo(request.key, info.size, info.etag, 0.0)
+        tags = {name: text for name, text in info.headers.items() if name == zs3.TAGS}
+        copy = zs3.ObjectInfo(request.key, info.size, info.etag, 0.0, tags)
         request.store.copy_object(*place, content, lambda: copy, zs3.NO_CONDITION)
         content.close()
 
@@ -59,6 +60,7 @@ def disturb(request, change, *arguments):
             overwrite()
 """
 KEY = "a b"
+RIVALS = b"a", b"b"  # their ETags sort before and after the ETag of b"same"
 CHANGES = {
     "ObjectCreated:Put": ("PUT", KEY, "", b"same"),
     "ObjectTagging:Put": ("PUT", KEY, "tagging", tagging([("new", "tag")])),
@@ -152,10 +154,26 @@ def test_every_rule_gets_the_outcome_of_a_change_that_is_overwritten(tmp_path, f
                 assert [record["s3"]["object"]["size"] for record in records] == sizes
 
 
-def test_an_upload_without_tags_does_not_confirm_a_failed_deletion_of_tags(site, s3):
+@pytest.mark.parametrize("rival", RIVALS)
+def test_another_upload_does_not_confirm_a_failed_upload(site, s3, rival):
+    s3.put("rival", rival).ok()
+    assert not records_of(site, s3.put(KEY, b"same", x_fault="overtaken"))
+
+
+@pytest.mark.parametrize("tags", ["a=b", "z=y"])
+def test_other_tags_do_not_confirm_a_failed_change_of_tags(site, s3, tags):
+    s3.put("rival", b"same", x_amz_tagging=tags).ok()
+    response = s3.on_key(*CHANGES["ObjectTagging:Put"], {"x-fault": "overtaken"})
+    assert s3.get(KEY, "tagging").texts("TagSet/Tag/Key") == [tags[0]]
+    assert not records_of(site, response)
+
+
+@pytest.mark.parametrize("rival", RIVALS)
+def test_an_upload_without_tags_does_not_confirm_a_failed_deletion_of_tags(site, s3, rival):
+    s3.put("rival", rival).ok()
     s3.on_key(*CHANGES["ObjectTagging:Put"]).ok()
     response = s3.on_key("DELETE", KEY, "tagging", b"", {"x-fault": "overtaken"})
-    assert s3.get(KEY).body == b"other"
+    assert s3.get(KEY).body == rival
     assert not records_of(site, response)
 
 

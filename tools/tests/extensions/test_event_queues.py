@@ -2,8 +2,11 @@
 
 import contextlib
 import json
+import shutil
 import sys
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -206,3 +209,44 @@ def test_a_worker_that_is_not_the_sender_saves_its_events_once_it_can(tmp_path):
         s3.put("cat").ok()
         queue.unlink()
         wait_until(lambda: [*queue.glob("0*")])
+
+
+def test_a_sender_whose_receiver_fails_saves_its_events_once_it_can(tmp_path):
+    queue = tmp_path / "data/.events/%2A"
+    options = ACL, "--bucket=photos", "--workers=1"
+    with (
+        webhook(status=500) as (url, messages),
+        Server(*options, f"--events={url}", data=tmp_path / "data") as server,
+        contextlib.closing(server.client("photos")) as s3,
+    ):
+        s3.put("cat").ok()
+        wait_until(lambda: messages)
+        shutil.rmtree(queue)
+        queue.touch()  # keeps the server from creating this directory
+        s3.put("dog").ok()
+        queue.unlink()
+        wait_until(lambda: [*queue.glob("0*")])
+
+
+def test_parallel_requests_in_a_test_do_not_send_each_others_events(tmp_path):
+    gate = threading.Event()
+    with (
+        webhook(gate=gate) as (url, messages),
+        serving(tmp_path, events=url) as (server, first),
+        contextlib.closing(raw_client(server)) as second,
+        ThreadPoolExecutor() as pool,
+    ):
+        pool.submit(first.put, "cat")
+        wait_until(lambda: messages)
+        pool.submit(second.put, "dog")
+        wait_until(lambda: len(messages) == 2)
+        gate.set()
+    assert [message["Key"] for message in messages] == ["photos/cat", "photos/dog"]
+
+
+def test_a_lasting_failure_is_logged_once(tmp_path, caplog):
+    with webhook(status=500) as (url, messages), serving(tmp_path, events=url) as (_, s3):
+        for key in "abc":
+            s3.put(key).ok()
+        assert status_of(s3)["last_error_time"] == pytest.approx(time.time(), abs=60)
+    assert (len(messages), caplog.text.count("cannot send events")) == (3, 1)

@@ -57,6 +57,16 @@ def test_an_upload_ends_where_the_next_request_begins(s3, size):
         assert connection.answer().ok().body == body
 
 
+def test_an_upload_whose_last_tls_record_spans_two_reads_does_not_stall(s3):
+    size = zs3.BLOCK_BYTES + 100
+    with connect_with_tls(s3) as connection:
+        connection.send(signed_put(s3, "cat", size))
+        connection.send(bytes(size - 200))
+        connection.send(bytes(200))
+        connection.answer().ok()
+    assert s3.get("cat").body == bytes(size)
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="does not apply: only Linux has /proc")
 def test_a_large_download_leaves_no_file_open(s3):
     s3.put("downloaded", bytes(4 * zs3.SMALL_BYTES)).ok()
