@@ -7,6 +7,7 @@ import errno
 import os
 import sqlite3
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -52,6 +53,7 @@ def test_after_a_failed_flush_a_node_takes_no_block_until_it_has_verified_its_di
     with monkeypatch.context() as patch, pytest.raises(OSError, match="Input/output"):
         patch.setattr(zs3_dist, "syncfs", fail)
         store.flush()
+    assert store.cluster.log.one("PRAGMA synchronous") == 2  # FULL: SQLite flushes each change
     store.flush()  # the kernel reports a failure only once
     assert "Input/output error" in store.unready_reason() and not blocks.vouch(BLOCK)
     with pytest.raises(zs3.S3Error):
@@ -75,9 +77,25 @@ def test_after_a_failed_checkpoint_no_change_builds_on_the_write_ahead_log(store
     monkeypatch.setattr(log, "checkpoint", checkpoint)
     with pytest.raises(sqlite3.OperationalError):
         store.flush()
+    log.rows("PRAGMA query_only=1")  # another error must not hide the failed flush
+    with pytest.raises(sqlite3.OperationalError, match="readonly"):
+        log.set_meta("name", "value")
+    log.rows("PRAGMA query_only=0")
     store.create_bucket("later")
     with contextlib.closing(sqlite3.connect(f"file:{log.path}?immutable=1", uri=True)) as alone:
         assert alone.execute("SELECT name FROM buckets").fetchall() == [("bucket",)]
+
+
+def test_after_a_failed_flush_no_change_is_stored_during_a_long_read(store):
+    log = store.cluster.log
+    log.rows("PRAGMA busy_timeout=0")
+    with contextlib.closing(sqlite3.connect(log.path)) as reader:
+        reader.executescript("BEGIN; SELECT * FROM buckets")
+        store.create_bucket("later")
+        log.note_failure(OSError("a flush has failed"))
+        with pytest.raises(sqlite3.OperationalError, match="busy"):
+            log.flush(term=log.term)
+    log.flush(term=log.term)
 
 
 @pytest.mark.parametrize("is_clean", [False, True])
@@ -92,6 +110,30 @@ def test_recent_blocks_are_read_back_unless_the_last_stop_has_flushed_them(
     with contextlib.closing(Lonely(tmp_path).store) as restarted:
         restarted.cluster.blocks.recover()
         assert (restarted.cluster.blocks.get(BLOCK) == DATA) == is_clean
+
+
+@pytest.fixture
+def crashed(tmp_path):
+    """The blocks of a node with --no-fsync that starts a long time after a crash."""
+    with contextlib.closing(zs3_dist.Blocks(tmp_path)) as blocks:
+        blocks.put(BLOCK, DATA)
+        os.utime(blocks.path(BLOCK), (1, 1))
+        blocks.doubted = time.time() - 10
+        yield blocks
+
+
+def test_after_a_crash_an_upload_does_not_rely_on_a_cached_block(crashed, monkeypatch):
+    lose_cached_data(monkeypatch)
+    crashed.put(BLOCK, DATA)
+    assert crashed.get(BLOCK) == DATA and (crashed.bad / BLOCK).exists()
+
+
+def test_the_last_blocks_before_a_crash_are_read_back_despite_a_later_failure(crashed, monkeypatch):
+    crashed.put(zs3_dist.block_hash(b"later"), b"later")
+    crashed.note_failure(OSError("a flush has failed"))
+    lose_cached_data(monkeypatch)
+    crashed.recover()
+    assert crashed.get(BLOCK) is None
 
 
 @pytest.mark.parametrize("flushes", range(5))

@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+import zs3
+from support.boto import raw_client
 from support.client import Client
 from support.servers import ACL, single_server, without_tracebacks
 
@@ -51,14 +53,16 @@ PAGES = {  # request of a browser -> status, and the content or the location
     "/site/docs/a": (200, "docs/a"), "/site/docs/?utm_source=x&v": (200, "docs/index.html"),
     "/site/docs": (302, "/site/docs/"), "/site/none": (404, "oops.html"),
     "/site/none/": (404, "oops.html"), "/site/docs/a/": (404, "oops.html"),
+    "/site/none?response-id=1": (404, "oops.html"),
 }  # fmt: skip
 
 
 @pytest.mark.parametrize("target", PAGES)
 def test_a_browser_gets_index_and_error_documents(s3: Client, target: str) -> None:
     status, expected = PAGES[target]
+    ignored = {"if-none-match": "*", "range": "bytes=0-1"}  # they are meant for the missing page
     for method in ("GET", "HEAD"):
-        answer = s3.unsigned(method, target, {"if-none-match": "*"} if status == 404 else {})
+        answer = s3.unsigned(method, target, ignored if status == 404 else {})
         assert answer.status == status
         if status == 302:
             assert answer.headers["location"] == expected
@@ -117,7 +121,7 @@ def test_a_redirect_of_the_aws_extension_keeps_vary(tmp_path) -> None:
     assert "Sec-Fetch-Mode" in answer.headers["vary"]
 
 
-def test_a_link_does_not_reveal_a_private_website(tmp_path) -> None:
+def test_a_link_reveals_a_website_only_if_its_page_is_public(tmp_path) -> None:
     options = f"{ACL},reader@other:limited:limited-secret", "--bucket=site"
     with (
         single_server("standalone", *options, data=tmp_path / "data") as server,
@@ -131,6 +135,20 @@ def test_a_link_does_not_reveal_a_private_website(tmp_path) -> None:
             )
             assert private.text("Message") == missing.text("Message")
             assert private.headers.keys() == missing.headers.keys()
+        s3.put("index.html", b"home", x_amz_acl="public-read").ok()
+        assert s3.unsigned("GET", "/site/").body == b"home"
+
+
+def test_with_default_credentials_a_foreign_host_gets_no_error_document() -> None:
+    with (
+        zs3.start(bucket="site", public_read="site") as server,
+        contextlib.closing(raw_client(server, "site")) as s3,
+    ):
+        put_website(s3, INDEX + ERROR).ok()
+        s3.put("oops.html", b"oops").ok()
+        assert s3.unsigned("GET", "/site/none").body == b"oops"
+        answer = s3.unsigned("GET", "/site/none", {"host": "www.example.com"})
+    assert answer.status == 403 and answer.error == "AccessDenied"
 
 
 def test_the_error_for_a_redirect_names_the_extension(s3: Client) -> None:
