@@ -158,14 +158,16 @@ def test_an_event_that_has_waited_too_long_needs_attention(tmp_path, monkeypatch
 
 
 @pytest.mark.parametrize("is_stored", [True, False])
-@pytest.mark.parametrize("cause", ["power failure", "earlier release"])
+@pytest.mark.parametrize("cause", ["zeros", "cut line", "earlier release"])
 def test_an_event_without_a_confirmation_is_checked_against_its_object(tmp_path, cause, is_stored):
     with serving(tmp_path) as (_, s3):
         s3.put("cat", b"meow").ok()
     [path] = tmp_path.glob(".events/*/0*")
     unconfirmed = path.read_text().splitlines()[0]
-    if cause == "power failure":
+    if cause == "zeros":  # after a power failure
         path.write_text(f"{unconfirmed}\n\0\0\0\n")
+    elif cause == "cut line":
+        path.write_text(f"{unconfirmed}\n{unconfirmed[:20]}\n")
     else:
         arn, message = json.loads(unconfirmed)
         del message["Records"][0]["zs3-expected"]

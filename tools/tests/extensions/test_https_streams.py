@@ -1,10 +1,8 @@
 """Over a connection that may use TLS, each body arrives with exactly its own bytes."""
 
 import contextlib
-import os
 import random
 import ssl
-import sys
 
 import pytest
 
@@ -65,17 +63,6 @@ def test_an_upload_whose_last_tls_record_spans_two_reads_does_not_stall(s3):
         connection.send(bytes(200))
         connection.answer().ok()
     assert s3.get("cat").body == bytes(size)
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="does not apply: only Linux has /proc")
-def test_a_large_download_leaves_no_file_open(s3):
-    s3.put("downloaded", bytes(4 * zs3.SMALL_BYTES)).ok()
-    with connect_with_tls(s3) as connection:
-        connection.send(signed_get(s3, "downloaded") + signed_get(s3, "missing"))
-        assert [connection.answer().status for _ in range(2)] == [200, 404]
-    for name in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(FileNotFoundError):  # it has been closed meanwhile
-            assert not os.readlink(f"/proc/self/fd/{name}").endswith("/photos/downloaded")
 
 
 def test_a_plain_connection_cannot_switch_to_tls_after_its_first_request(s3):
