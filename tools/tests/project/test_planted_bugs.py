@@ -33,7 +33,7 @@ def test_an_outdated_row_is_reported_with_its_line_and_the_closest_text():
     assert row.rule in (HERE / file).read_text(encoding="utf-8").splitlines()[int(line) - 1]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_only_new_rows_and_rows_with_a_changed_function_or_test_are_selected(tmp_path):
     sources.copy_project(tmp_path)
     git = ["git", "-C", tmp_path, "-c", "user.name=Test", "-c", "user.email=test@example.com"]
