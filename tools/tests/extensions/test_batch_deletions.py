@@ -56,13 +56,18 @@ def test_each_key_of_a_nodes_batch_has_its_event(tmp_path):
     assert sorted(event["Records"][0]["s3"]["object"]["key"] for event in events) == KEYS
 
 
-def test_a_nodes_batch_has_its_event_if_a_rule_selects_only_one_deletion(tmp_path):
-    rules = notification(event_rule("index", "ObjectRemoved:Delete", prefix="k2"))
+@pytest.mark.parametrize("by_id", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_a_nodes_batch_has_its_event_if_a_rule_selects_only_one_deletion(tmp_path, by_id):
+    selected = "ObjectRemoved:Delete" if by_id else "ObjectRemoved:*"
+    rules = notification(event_rule("index", selected, prefix="k2"))
     with webhook() as (url, events), serving(tmp_path, *distributed([]), f"--events={url}") as s3:
         s3.on_bucket("PUT", "notification", rules).ok()
-        delete_versions(s3, [(key, id_of(s3.put(key))) for key in KEYS]).ok()
+        if by_id:
+            delete_versions(s3, [(key, id_of(s3.put(key))) for key in KEYS]).ok()
+        else:
+            s3.delete_objects(KEYS).ok()
         wait_until(lambda: len(events) > 1)  # the first is S3's test event
-    assert [event["Key"] for event in events[1:]] == ["photos/k2"]
+    assert [event["Records"][0]["s3"]["object"]["key"] for event in events[1:]] == ["k2"]
 
 
 @pytest.mark.slow

@@ -43,7 +43,10 @@ def status_of(s3):
     "entries", ["{0}/a,{0}/b", "app={0}/a,app={0}/b", "app=hook", "a/b={0}", "app={0}/a b"]
 )
 def test_an_entry_that_could_get_no_events_stops_the_start(entries):
-    with webhook() as (url, _), pytest.raises(ValueError, match="or ARN=URL") as raised:
+    with (
+        webhook() as (url, _),
+        pytest.raises(ValueError, match="must be a URL, or ARN=URL") as raised,
+    ):
         zs3.start(extension="events", events=entries.format(url))
     assert url not in str(raised.value)  # a URL can hold a secret
 
@@ -82,13 +85,11 @@ def test_events_that_have_waited_in_one_queue_reach_their_own_urls(tmp_path):
     assert [message["Key"] for message in b_messages] == ["photos/b1", "photos/b2"]
 
 
-def test_a_healthy_url_does_not_hide_the_problems_of_other_urls(tmp_path, request):
-    failing = Receiver()
-    request.addfinalizer(failing.stop)
-    failing.status = 500
+def test_a_healthy_url_does_not_hide_the_problems_of_other_urls(tmp_path):
     with (
+        webhook(status=500) as (failing, _),
         webhook() as (url, _),
-        serving(tmp_path, events=f"a={failing.url},b={failing.url},c={url}") as (_, s3),
+        serving(tmp_path, events=f"a={failing},b={failing},c={url}") as (_, s3),
     ):
         s3.on_bucket("PUT", "notification", by_prefix("abc"), UNCHECKED).ok()
         for key in "aabc":

@@ -111,7 +111,8 @@ def test_a_message_names_the_mistake(tmp_path, caplog, name):
 
 def test_an_intermediate_in_the_file_of_the_key_is_reported(tmp_path, caplog):
     works, message = outcome(tmp_path, caplog, OWN, KEY + MIDDLE)
-    assert not works and "/key.pem are ignored. Append them to /chain.pem" in message
+    assert not works
+    assert "the certificates in /key.pem are ignored. Append them to /chain.pem" in message
 
 
 def test_a_third_file_is_rejected_instead_of_ignored():
