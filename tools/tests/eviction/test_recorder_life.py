@@ -96,9 +96,7 @@ class Life:
         """Create a key with the guide's options. On MinIO, the device creates the bucket itself."""
         if self.target.credential != ADMIN:
             return self.address
-        (options,) = re.findall(
-            r"zs3 users add camera7 \S+ (.*)", read("docs/guides/appliances.md")
-        )
+        (options,) = re.findall(r"zs3 users add camera7 \S+ (.*)", read("docs/guides/recorder.md"))
         port = self.target.ports[0]
         command = [*program(), "users", "add", "camera7", "--bucket=clips", f"--port={port}"]
         variables = clean_environment(ZS3_ACL=":".join(ADMIN))
