@@ -19,7 +19,7 @@ CHOOSE, RESTORE = (step.command.strip() for step in steps_of(REST.partition("## 
 [SWITCH] = code_blocks(GUIDE, "sh", "data-2 >>")
 [NEW_MACHINE] = code_blocks(GUIDE, "sh", ".included")
 [OLD_ARCHIVE] = code_blocks("docs/internals/older-releases.md", "sh", "latest.tar")
-[TAR] = code_blocks("docs/reference/limits.md", "sh", "tar --create")
+[TAR] = code_blocks("docs/guides/backup.md", "sh", "tar --create")
 BACK_UP = "systemctl reset-failed && systemctl start zs3-backup"
 WAIT = "curl -fs --retry 6 --retry-all-errors -o /dev/null http://localhost:9000/_zs3/ready"
 IS_WELL = "ZS3_ACL_FILE=/etc/zs3/credentials zs3 status"

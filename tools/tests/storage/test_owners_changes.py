@@ -40,11 +40,11 @@ BUCKET_CHANGES = {
 }
 
 
-def from_manual(text, page="docs/reference/limits.md"):
-    return docs.code_blocks(page, "sh", text)[0]
+def from_manual(text):
+    return docs.code_blocks("docs/guides/backup.md", "sh", text)[0]
 
 
-RSYNC = from_manual("rsync --archive", "docs/guides/backup.md")
+RSYNC = from_manual("rsync --archive")
 UNPACK = from_manual("tar --extract").splitlines()[0]
 # Ways to make the data directory `restored`, and whether they keep the metadata.
 RESTORES = {
