@@ -15,6 +15,21 @@ Only this file changes the state of the seeds. The others report what happens, i
 
 A test's own data is deleted only by `serving`. Before the test has any, each setup starts from the
 seeds that it would find if the test ran alone.
+
+What a suite can notice in rare cases:
+
+- A seed has only what its owner has changed. If a fixture enables versioning that an unrelated
+  fixture has already enabled, or empties that fixture's bucket, the result depends on the order of
+  the tests. The same goes for a wider fixture that calls getfixturevalue(), because pytest doesn't
+  reveal that dependency. The remedy is to name the other fixture as an argument.
+- If two fixtures write the same object or setting, the narrower scope takes precedence, and then
+  the fixture that was set up last.
+- A fixture's teardown finds its data with any changes that the last test has made. When a fixture
+  changes to its next parameter, the teardown runs after the reset, and no test finds its changes.
+- Without resets, unread events stay, including the events of a setup.
+- If a plugin such as pytest-rerunfailures repeats a failed setup, the setup starts without the data
+  of its failed attempt.
+- Symbolic links are restored, but the files behind them are not.
 """
 
 from __future__ import annotations
