@@ -104,8 +104,9 @@ def test_the_example_of_a_queue_runs_its_command_until_it_succeeds(tmp_path: Pat
 
 
 def test_the_bundled_extensions_use_only_the_supported_interface() -> None:
-    section = PAGE.partition("## The supported interface")[2]
-    supported = set(re.findall(r"`(\w+)`", section.partition("\nExtensions for")[0])) - {"zs3"}
+    public = PAGE.partition("## The supported interface")[2]
+    private = (HERE / "tools/dev/README.md").read_text().partition("which are not public:")[2]
+    supported = set(re.findall(r"`(\w+)`", public + private.partition("\n#")[0])) - {"zs3"}
     assert supported <= vars(zs3).keys()
     for path in (*HERE.glob("tools/extensions/**/*.py"), *HERE.glob("tools/_shared/*.py")):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):

@@ -1,6 +1,6 @@
 """Each bucket setting is in every list that it belongs in.
 
-A new setting fails these tests until it has a row. docs/internals/contributing.md has the steps."""
+A new setting fails these tests until it has a row. tools/dev/README.md has the steps."""
 
 from __future__ import annotations
 

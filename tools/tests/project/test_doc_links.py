@@ -17,6 +17,7 @@ MOVED = (
     "docs/guides/cluster-recovery.md",
     "docs/guides/cluster.md",
     "docs/guides/roles.md",
+    "docs/internals/contributing.md",
     "docs/moving.md",
 )
 
