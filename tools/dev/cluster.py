@@ -338,7 +338,8 @@ class Client:
             received = {name.lower(): value for name, value in response.getheaders()}
             answer = Answer(response.status, received, response.read())
             # A slow CopyObject or CompleteMultipartUpload sends 200 first, and can fail after that.
-            is_late_error = method in ("PUT", "POST") and answer.elements("Error")
+            is_batch = "delete" in (query or {})  # its errors concern single keys
+            is_late_error = method in ("PUT", "POST") and not is_batch and answer.elements("Error")
             return answer._replace(status=500) if is_late_error and answer.status == 200 else answer
         except (OSError, http.client.HTTPException) as error:
             self.connection.close()

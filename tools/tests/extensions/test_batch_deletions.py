@@ -3,15 +3,27 @@
 import contextlib
 import http.client
 import json
+import random
 import subprocess
 import sys
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from support.checksums import md5_base64
+import zs3
+from support.checksums import md5_base64, md5_hex
 from support.client import delete_document, head_bytes
-from support.servers import ACL, HERE, NODE, NODE_THAT_LOGS_WRITES, Server, distributed, wait_until
+from support.servers import (
+    ACL,
+    HERE,
+    NODE,
+    NODE_THAT_LOGS_WRITES,
+    Server,
+    distributed,
+    wait_for_peers,
+    wait_until,
+)
 from support.versions import delete_versions, id_of, versions
 from support.webhooks import event_rule, notification, webhook
 from support.writes import LOCKABLE, set_legal_hold
@@ -81,6 +93,107 @@ def test_an_append_only_batch_that_repeats_a_key_tries_each_deletion_once(tmp_pa
     ):
         markers = s3.delete_objects(keys).ok().texts("Deleted/DeleteMarkerVersionId")
     assert len(set(markers)) == server.log.count("applying a write") == len(keys)
+
+
+# --- A batch has the results of the same deletions, sent singly ---
+
+WRITES = {
+    "plain": {},
+    "held": {"x-amz-object-lock-legal-hold": "ON"},
+    **{
+        mode: {
+            "x-amz-object-lock-mode": mode,
+            "x-amz-object-lock-retain-until-date": "2099-01-01T00:00:00Z",
+        }
+        for mode in ("GOVERNANCE", "COMPLIANCE")
+    },
+}
+
+
+class Twin:
+    """One of two buckets that get the same changes. A version is named by a key and a number."""
+
+    def __init__(self, s3):
+        self.s3 = s3
+        self.ids = {}
+        s3.on_bucket("PUT", headers=LOCKABLE).ok()
+
+    def write(self, key, number, kind):
+        if kind == "marker":
+            answer = self.s3.delete(key)
+        else:
+            answer = self.s3.put(key, b"%d" % (number % 2), **WRITES[kind])
+        self.ids[key, number] = id_of(answer)
+
+    def delete_singly(self, entries, headers):
+        for key, number, etag in entries:
+            query = {} if number is None else {"versionId": self.ids[key, number]}
+            condition = {"if-match": etag} if etag else {}
+            answer = self.s3.on_key("DELETE", key, query, headers=headers | condition)
+            marker = answer.headers.get("x-amz-delete-marker") == "true"
+            yield key, answer.error if answer.status >= 400 else marker
+
+    def delete_at_once(self, entries, headers):
+        objects = [
+            zs3.xml(Key=key, VersionId=self.ids.get((key, number)), ETag=etag)
+            for key, number, etag in entries
+        ]
+        body = zs3.xml(Delete=zs3.xml(Object=objects)).encode()
+        answer = self.s3.on_bucket(
+            "POST", "delete", body, headers | {"content-md5": md5_base64(body)}
+        )
+        for row in answer.ok().xml:
+            yield (
+                row.findtext("Key"),
+                row.findtext("Code") or row.findtext("DeleteMarker") == "true",
+            )
+
+    def state(self):
+        names = {id: name for name, id in self.ids.items()}
+        return [row._replace(id=names.get(row.id)) for row in versions(self.s3)]
+
+
+def random_batch(rng, names):
+    """Return entries of a key, a version's number and an ETag. S3 promises no order within a batch,
+    so a key whose current version must have an ETag occurs only once."""
+    etags = [None, None, *(md5_hex(b"%d" % number) for number in (0, 1))]
+    alone, *keys = rng.sample(KEYS[:4], 4)
+    entries = [(alone, None, rng.choice(etags))]
+    entries += [(key, None, None) for key in rng.choices(keys, k=rng.randrange(3))]
+    for key, number in rng.choices([name for name in names if name[0] != alone], k=5):
+        entries.append((key, number, rng.choice(etags)))
+    return rng.sample(entries, rng.randint(2, len(entries)))
+
+
+@pytest.mark.parametrize(
+    ("nodes", "rounds"), [(1, 12), pytest.param(3, 150, marks=pytest.mark.heavy)]
+)
+def test_a_clusters_batch_has_the_results_of_single_deletions(tmp_path, nodes, rounds):
+    rng = random.Random(nodes)
+    outcomes = set()
+    with contextlib.ExitStack() as stack:
+        servers = []
+        for number in range(nodes):
+            options = {"data": tmp_path / str(number), "command": "server", "prelude": NODE}
+            servers.append(stack.enter_context(Server(ACL, *distributed(servers), **options)))
+        wait_for_peers(servers)
+        singly, at_once = twins = [
+            Twin(stack.enter_context(contextlib.closing(server.client(bucket))))
+            for server, bucket in ((servers[0], "singly"), (servers[-1], "at-once"))
+        ]
+        for number in range(rounds):
+            for key in KEYS[:4]:
+                kind = rng.choice([*WRITES, "plain", "marker"])
+                for twin in twins:
+                    twin.write(key, number, kind)
+            entries = random_batch(rng, [*singly.ids][-16:])
+            headers = rng.choice([{}, {"x-amz-bypass-governance-retention": "true"}])
+            expected = [*singly.delete_singly(entries, headers)]
+            found = [*at_once.delete_at_once(entries, headers)]
+            assert Counter(found) == Counter(expected), (number, entries, headers)
+            assert at_once.state() == singly.state(), (number, entries, headers)
+            outcomes.update(outcome for _, outcome in found)
+    assert outcomes >= {True, False, "AccessDenied", "PreconditionFailed"}
 
 
 # After a batch has checked its locks, and before it is committed, k2 gets a legal hold.
