@@ -43,14 +43,19 @@ class Owner:
     def shell(self, command):
         return ["bash", "-ec", f'zs3() {{ exec {shlex.join(self.zs3)} "$@"; }}\n{command}']
 
-    def run(self, command, status=0):
-        """Run a command that exits by itself, and return its output."""
+    def attempt(self, command):
+        """Run a command that exits by itself, and return its exit status and its output."""
         done = subprocess.run(
             self.shell(command), cwd=self.top, env=clean_environment(**self.variables),
             capture_output=True, text=True, timeout=120, check=False,
         )  # fmt: skip
-        assert done.returncode == status, done.stdout + done.stderr
-        return done.stdout + done.stderr
+        return done.returncode, done.stdout + done.stderr
+
+    def run(self, command, status=0):
+        """Return the output of a command that must exit with this status."""
+        found, output = self.attempt(command)
+        assert found == status, output
+        return output
 
     @contextlib.contextmanager
     def serving(self, command):
