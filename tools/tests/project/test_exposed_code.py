@@ -1,0 +1,47 @@
+"""The security page names all the code that tools/dev/exposed_code.py sees strangers run."""
+
+from __future__ import annotations
+
+import re
+import sys
+
+import pytest
+
+import exposed_code
+from exposed_code import SECURITY_PAGE, SERVERS, UNNAMED, by_stage, read_stages
+from support.docs import read
+
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="does not apply: no named pipes")
+
+
+def test_the_table_of_stages_names_only_real_sections_and_each_of_them_once():
+    named = [title for titles in read_stages().values() for title in titles]
+    assert len(named) == len(set(named)) > 0
+    assert set(named) <= set(re.findall(r"(?m)^# ===== (.+) =====$", read("zs3.py")))
+
+
+@pytest.mark.slow
+@pytest.mark.heavy_after_first
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("kind", SERVERS)
+def test_strangers_reach_only_the_sections_that_the_security_page_names(kind, tmp_path):
+    functions, _ = exposed_code.measure(kind, tmp_path)
+    stages = read_stages()
+    groups = by_stage(functions, stages)
+    unnamed = {(each.section, each.name) for each in groups.get(UNNAMED, [])}
+    assert not unnamed, f"add these sections to the table of stages in {SECURITY_PAGE}"
+    assert groups.keys() >= stages.keys()  # the measurement has seen every stage
+
+    # A page that left a stage out would be noticed.
+    others = [*stages][:-1]
+    assert by_stage(functions, {stage: stages[stage] for stage in others})[UNNAMED]
+
+    # The file has the stages in order, and each line that ran.
+    lines = list(exposed_code.render(kind, functions))
+    assert re.findall("========== (.+) ==========", "\n".join(lines)) == [*groups]
+    assert sum(line.startswith(">") for line in lines) == sum(len(each.ran) for each in functions)
+
+    for page in (SECURITY_PAGE, "README.md"):
+        shown = re.search(rf"{kind}\.txt.*?([\d,]+)(?: lines| \|)", read(page))[1]
+        measured = exposed_code.count_lines(functions)
+        assert int(shown.replace(",", "")) == pytest.approx(measured, rel=0.1), page
