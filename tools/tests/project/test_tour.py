@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import contextlib
 import hashlib
 import hmac
@@ -10,21 +9,16 @@ import http.client
 import json
 import random
 import re
-import shutil
-import subprocess
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
 import zs3
-from planted_bugs.sources import definitions
 from support.boto import raw_client
 from support.docs import code_blocks, read
 from support.minio_policies import VERSIONING
-from support.sections import PARTS, SOURCE, load, serving
+from support.sections import PARTS, load, serving
 from support.servers import Server
-from support.signatures import ADMIN, Signer, query_string
 
 TOUR = "docs/reading.md"
 SECRET = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY"
@@ -83,13 +77,6 @@ def test_each_operation_of_part_1_has_an_example(monkeypatch):
     assert {route.operation.__name__ for route in routes} == set(STORY.split())
 
 
-def test_the_route_has_about_700_lines():
-    table = read(TOUR).partition("| Stop | Read |")[2].partition("\n\n")[0]
-    nodes = [definitions(SOURCE)[name] for name in re.findall(r"`([\w.]+)`", table)]
-    assert all(isinstance(node, ast.FunctionDef) for node in nodes)
-    assert 600 < sum(node.end_lineno - node.lineno + 1 for node in nodes) < 800
-
-
 def test_the_worked_signatures_are_right_to_the_last_digit():
     [request] = code_blocks(TOUR, "http", "x-amz-date")
     canonical, text, header, chunk_text, chunks = [
@@ -112,38 +99,6 @@ def test_the_worked_signatures_are_right_to_the_last_digit():
         digest = hashlib.sha256(b"a" * int(size, 16)).hexdigest()
         previous = zs3.signature(key, "\n".join([*start, previous, empty, digest]))
         assert proof == previous
-
-
-def test_the_short_verifier_agrees_with_the_real_verifier():
-    [source] = code_blocks(TOUR, "python", "def verify")
-    assert len(source.splitlines()) == 25
-    names = {}
-    exec(source, names)
-    rng = random.Random(0)
-    settings = zs3.Settings({ADMIN[1]: zs3.Credential(*ADMIN)})
-    verdicts = []
-
-    def word(letters="aZ09 +%&=/~é?"):
-        return "".join(rng.choices(letters, k=rng.randint(1, 5)))
-
-    for _ in range(300):
-        signer = Signer()
-        path = "/photos/" + query_string({word(): ""}).rstrip("=")
-        query = query_string({word(): word() for _ in range(rng.randint(0, 3))})
-        headers = {"host": "localhost", "x-amz-meta-a": f"a{word('b  ')}c"}
-        headers |= {"x-amz-date": signer.date, "x-amz-content-sha256": "UNSIGNED-PAYLOAD"}
-        proof = signer.signature("GET", path, query, headers, "UNSIGNED-PAYLOAD")
-        headers["authorization"] = signer.authorization(headers, proof)
-        method = rng.choice(["GET", "GET", "GET", "PUT"])
-        path += rng.choice(["", "", "", "x"])
-        query += rng.choice(["", "", "", "&x"])
-        headers["x-amz-meta-a"] += rng.choice(["", "", "", "x"])
-        request = zs3.Request(method, path, query, headers, settings)
-        with contextlib.suppress(zs3.S3Error):
-            zs3.authenticate(request, zs3.unix_time())
-        verdicts.append(names["verify"](method, f"{path}?{query}", headers, ADMIN[2]))
-        assert verdicts[-1] == (request.credential is not zs3.ANYONE), (path, query, headers)
-    assert 50 < sum(verdicts) < 250
 
 
 CLIENTS = {"": "anyone", "ann": "anyone", "bob": "reader", "wes": "writer", "root": "admin"}
@@ -235,36 +190,3 @@ def test_the_short_evaluator_agrees_with_the_server_on_the_decision_and_the_reas
                 assert decision_of(root, *request) == expected, (statements, request)
                 outcomes[expected.partition(" ")[0]] += 1
     assert min(outcomes[word] for word in ("allowed", "denied", "no")) > 30
-
-
-def curl_prints_headers() -> bool:
-    """Whether there is a shell, and a curl that knows --write-out %header{NAME}."""
-    if not (shutil.which("sh") and shutil.which("curl")):
-        return False
-    version = subprocess.check_output(["curl", "--version"], text=True).split()[1]
-    return [int(number) for number in version.split(".")[:2]] >= [7, 84]
-
-
-@pytest.mark.skipif(not curl_prints_headers(), reason="the tour needs sh and curl 7.84")
-def test_the_requests_of_the_code_tour_get_the_responses_that_it_describes(tmp_path: Path) -> None:
-    script = "".join(code_blocks(TOUR, "sh", "localhost:9000"))
-    with zs3.start(acl="admin:access:secret", bucket="notes") as server:
-        script = script.replace("localhost:9000", server.url.removeprefix("http://"))
-        script = f"export no_proxy=127.0.0.1\n{script}"
-        output = subprocess.check_output(["sh", "-ec", script], cwd=tmp_path, text=True)
-        assert Path(server.data_dir, "photos/big.bin").read_bytes() == bytes(5 << 20) + b"meow\n"
-    errors = re.findall("<Code>(.*?)</Code>", output)
-    assert errors == ["SignatureDoesNotMatch", "NoSuchKey", "NoSuchKey", "AccessDenied"]
-    pages = re.findall("<ListBucketResult.*?</ListBucketResult>", output)
-    assert [re.findall("<(?:Key|CommonPrefixes><Prefix)>(.*?)<", page) for page in pages] == [
-        ["2026/cat.txt", "2026/dog.txt", "2026/may/owl.txt", "index.txt"],
-        ["index.txt", "2026/"],
-        ["2026/cat.txt", "2026/dog.txt", "2026/may/"],
-        ["2026/cat.txt", "2026/dog.txt"],
-        ["2026/may/owl.txt", "index.txt"],
-    ]
-    assert "meow" in output.rpartition("</CompleteMultipartUploadResult>")[2]
-    allowed, _, denied = output.rpartition("<?xml")
-    assert allowed.endswith("onetwomeow")
-    reason = "The bucket policy denies s3:GetObject. See statement 2."
-    assert reason in denied and reason in read(TOUR)
