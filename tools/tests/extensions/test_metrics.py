@@ -23,16 +23,18 @@ from support.corruption import flip_bit
 from support.processes import LISTS_CHILDREN, children
 from support.servers import ACL, Server, distributed, run_zs3, wait_until, with_mounts
 from support.signatures import ADMIN, READER, presign
+from support.usage import first_count
 
 NOBODY = ("anyone", "NOBODY", "nobody-secret")
 CLUSTER = "/minio/v2/metrics/cluster"
 SHOWN = """
     minio_cluster_bucket_total minio_cluster_capacity_usable_free_bytes
+    minio_cluster_capacity_raw_free_bytes minio_cluster_capacity_raw_total_bytes
     minio_cluster_capacity_usable_total_bytes minio_cluster_usage_object_total
     minio_cluster_usage_total_bytes minio_node_process_starttime_seconds
     minio_s3_requests_4xx_errors_total minio_s3_requests_5xx_errors_total minio_s3_requests_total
     minio_s3_traffic_received_bytes minio_s3_traffic_sent_bytes
-"""  # what MinIO's dashboard reads
+"""  # what MinIO's dashboard and its usual disk alert read
 
 
 @pytest.fixture(scope="module")
@@ -183,6 +185,30 @@ def test_bucket_sizes_and_quotas_are_exported(server: Server) -> None:
     wait_until(lambda: numbers(server, sizes, "bucket") == {"photos": size})
     assert numbers(server, "minio_bucket_quota_total_bytes", "bucket") == {"photos": 2**20}
     s3.close()
+
+
+@pytest.mark.parametrize(("own", "buckets"), [("no-such-bucket", None), ("empty", 1)])
+def test_a_limited_key_gets_no_false_zeros_and_no_names_of_other_buckets(
+    tmp_path: Path, own: str, buckets: int | None
+) -> None:
+    limited = (f"reader@{own}", "LIMITED", "limited-secret")
+    flags = "--extension=metrics", "--bucket=photos,empty", "--quota=photos=1K", "--workers=1"
+    with Server(f"{ACL},{':'.join(limited)}", *flags, data=tmp_path / "data") as server:
+        (server.data / "photos/cat").write_bytes(bytes(1024))
+        wait_until(lambda: numbers(server, "zs3_problems", "section")["usage"])
+        text = page(server, given=basic(limited)).ok().body.decode()
+    found = dict(re.findall(r'(?m)^(\w+(?:{section="\w+)?).*} (\d+)$', text))
+    assert found['zs3_problems{section="usage'] == "1" and "photos" not in text
+    assert found.get("minio_cluster_bucket_total") == (buckets and str(buckets))
+    assert ("minio_cluster_usage_total_bytes" in found) == bool(buckets)
+
+
+def test_the_page_of_a_node_counts_no_bucket(tmp_path: Path) -> None:
+    with serve(tmp_path) as server:
+        counted = first_count(server.data, "photos")
+        (server.data / "photos/cat").write_bytes(b"meow")
+        page(server, "/minio/v2/metrics/node").ok()
+        assert first_count(server.data, "photos") == counted
 
 
 def test_the_metrics_of_minios_dashboard_exist(server: Server) -> None:

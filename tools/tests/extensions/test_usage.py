@@ -19,19 +19,10 @@ from support.client import Answer, Client, head_bytes, http_chunked, race, signe
 from support.loop_disks import loop_disk
 from support.servers import ACL, CHANGED, Server, distributed, run_zs3, wait_for_peers, wait_until
 from support.signatures import ADMIN, READER
-from support.versions import set_versioning, versions
+from support.usage import EXACT_SECONDS, NO_REST, PATIENT_UPLOADS
+from support.versions import id_of, set_versioning, versions
 
 LIMITED = "admin@photos:PHOTOS:photos-secret"
-EXACT_SECONDS = 30  # a scrape does not wait for a slow machine, but the periodic count takes longer
-
-# On a busy machine, a count can take so long that a small bucket is treated as a large bucket,
-# where a deletion frees quota only later. With this prelude, an upload waits for the next count.
-PATIENT_UPLOADS = f"""
-import importlib
-package = zs3.package_for(os.path.dirname(zs3.__file__) + "/tools/extensions/usage.py")
-importlib.import_module(package + "._usage.quota").MAX_PAUSE_SECONDS = {EXACT_SECONDS}"""
-# A node does not count again while it rests after a count. With this prelude, it never rests.
-NO_REST = 'importlib.import_module(package + "._usage.counts").REST_FACTOR = 0'
 
 
 def serve(folder: Path, *options: str, change: str = "") -> Server:
@@ -260,6 +251,73 @@ def test_an_object_that_stays_as_a_version_frees_nothing(server: Server) -> None
         s3.on_key("PUT", "copy", headers={"x-amz-copy-source": "other-versions/k?versionId=null"})
     )
     s3.close()
+
+
+class QuotaModel:
+    """A bucket as the manual describes it: the sizes of each key's versions, by their IDs."""
+
+    def __init__(self, s3: Client, quota: int) -> None:
+        self.s3, self.quota = s3, quota
+        self.state = ""
+        self.sizes: dict[tuple[str, str], int] = {}
+        self.newest: dict[str, list[str]] = {key: [] for key in "ab"}
+        s3.on_bucket("PUT").ok()
+
+    def add(self, key: str, version: str | None, size: int) -> None:
+        version = version or "null"
+        self.sizes[key, version] = size
+        self.newest[key] = [version, *(each for each in self.newest[key] if each != version)]
+
+    def write(self, key: str, size: int, is_copy: bool) -> bool:
+        """Upload or copy an object, and return whether it was rejected, as the model predicts."""
+        replaces_null = self.state != "Enabled" and self.newest[key][:1] == ["null"]
+        needed = size - (self.sizes[key, "null"] if replaces_null else 0)
+        is_too_much = needed > 0 and sum(self.sizes.values()) + needed > self.quota
+        source = {"x-amz-copy-source": f"photos/{size}"}
+        answer = self.s3.put(key, b"", **source) if is_copy else self.s3.put(key, bytes(size))
+        assert is_full(answer) == is_too_much, (key, size, self.state, self.sizes, self.newest)
+        if not is_too_much:
+            self.add(key, id_of(answer), size)
+        return is_too_much
+
+    def delete(self, key: str) -> None:
+        self.add(key, id_of(self.s3.delete(key)), 0)
+
+    def delete_version(self, key: str, version: str) -> None:
+        self.s3.on_key("DELETE", key, {"versionId": version}).ok()
+        del self.sizes[key, version]
+        self.newest[key].remove(version)
+
+
+# A bucket -> the quota that applies. The first pattern that matches is never the longest.
+OVERLAPPING = "--quota=*=1G,t*=100,team-*=600,team-a*=900,team-a=400,te?m-b-*=700"
+QUOTAS = {"team-a": 400, "team-a2": 900, "team-b": 600, "team-b-2": 700}
+
+
+@pytest.mark.parametrize("steps", [50, pytest.param(1000, marks=pytest.mark.heavy)])
+def test_quota_decisions_match_a_model(tmp_path: Path, steps: int) -> None:
+    rng = random.Random(steps)
+    sizes = 0, 100, 200, 200, 300, 301
+    decisions = set()
+    with serve(tmp_path, OVERLAPPING, "--workers=2", change=NO_REST) as server:
+        for size in sizes:
+            (server.data / f"photos/{size}").write_bytes(bytes(size))
+        for bucket, quota in QUOTAS.items():
+            with contextlib.closing(server.client(bucket)) as s3:
+                model = QuotaModel(s3, quota)
+                for step in range(steps):
+                    key, chance = rng.choice("ab"), rng.random()
+                    if chance < 0.6:
+                        is_rejected = model.write(key, rng.choice(sizes), rng.random() < 0.2)
+                        decisions.add((model.state, is_rejected))
+                    elif chance < 0.65:
+                        model.delete(key)
+                    elif chance < 0.8 and model.state and model.sizes:
+                        model.delete_version(*rng.choice([*model.sizes]))
+                    elif chance >= 0.8 and step > steps / 5:
+                        model.state = "Suspended" if model.state == "Enabled" else "Enabled"
+                        set_versioning(s3, model.state)
+    assert decisions >= {(state, x) for state in ("Enabled", "Suspended") for x in (False, True)}
 
 
 def test_usage_stored_by_an_earlier_release_is_recounted(tmp_path: Path) -> None:

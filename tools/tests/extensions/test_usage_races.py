@@ -2,12 +2,13 @@
 
 import contextlib
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from support.loop_disks import loop_disk
 from support.servers import ACL, CHANGED, Server, wait_until
-from support.usage import first_count
+from support.usage import NO_REST, PATIENT_UPLOADS, first_count
 from support.versions import id_of, set_versioning
 
 OPTIONS = ACL, "--extension=usage", "--workers=1"
@@ -116,3 +117,54 @@ def test_a_version_that_moves_during_a_count_uses_its_quota_once(tmp_path, actio
         (tmp_path / "paused").unlink()
         objects = first_count(data, "photos")["objects"]
         assert (objects, s3.put("second", bytes(900)).status) == (2, 403)
+
+
+# Logs each count of the bucket "photos", which then waits while the file "paused" exists.
+HELD_COUNTS = """
+import time
+def scan(store, bucket, prefix, *arguments, scan=zs3.FileStore.scan):
+    if (bucket, prefix) == (zs3.UPLOADS, "photos/") and os.path.exists("counted"):
+        zs3.LOG.warning("counting photos")
+    return scan(store, bucket, prefix, *arguments)
+def hold(event, details):
+    if event == "os.getxattr" and str(details[0]).endswith("/photos/last"):
+        while os.path.exists("paused"):
+            open("waiting", "w").close()
+            time.sleep(0.01)
+zs3.FileStore.scan = scan
+sys.addaudithook(hold)
+"""
+
+
+def test_uploads_to_a_full_bucket_share_a_count_that_includes_their_deletions(tmp_path):
+    (tmp_path / "data/photos").mkdir(parents=True)
+    for name in ("first", "last"):
+        (tmp_path / "data/photos" / name).write_bytes(bytes(500))
+    options = *OPTIONS, "--quota=*=1000", "--bucket=other"
+    prelude = CHANGED.format(f"{PATIENT_UPLOADS}\n{NO_REST}\n{HELD_COUNTS}")
+
+    def put(bucket, size):
+        with contextlib.closing(server.client(bucket)) as s3:
+            return s3.put("new", bytes(size)).status
+
+    with (
+        Server(*options, data=tmp_path / "data", prelude=prelude) as server,
+        ThreadPoolExecutor(10) as pool,
+        contextlib.closing(server.client("photos")) as s3,
+    ):
+        first_count(server.data, "photos")
+        (tmp_path / "counted").touch()
+        (tmp_path / "paused").touch()
+        try:
+            rejected = [pool.submit(put, "photos", 600)]
+            wait_until((tmp_path / "waiting").exists)  # this count has already seen "first"
+            s3.delete("first").ok()
+            accepted = pool.submit(put, "photos", 500)
+            rejected += [pool.submit(put, "photos", 600) for _ in range(8)]
+            wait_until(lambda: len(first_count(server.data, "photos")["claims"]) == 10)
+            assert [put("other", 1001), put("other", 1000)] == [403, 200]
+        finally:
+            (tmp_path / "paused").unlink()
+        assert accepted.result() == 200
+        assert {each.result() for each in rejected} == {403}
+    assert server.log.count("counting photos") == 2

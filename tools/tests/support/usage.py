@@ -1,8 +1,19 @@
-"""Read what the extension usage has counted."""
+"""Read what the extension usage has counted, and make its counts predictable."""
 
 import json
 
 from support.servers import wait_until
+
+EXACT_SECONDS = 30  # a scrape does not wait for a slow machine, but the periodic count takes longer
+
+# On a busy machine, a count can take so long that a small bucket is treated as a large bucket,
+# where a deletion frees quota only later. With this prelude, an upload waits for the next count.
+PATIENT_UPLOADS = f"""
+import importlib
+package = zs3.package_for(os.path.dirname(zs3.__file__) + "/tools/extensions/usage.py")
+importlib.import_module(package + "._usage.quota").MAX_PAUSE_SECONDS = {EXACT_SECONDS}"""
+# A node does not count again while it rests after a count. With this prelude, it never rests.
+NO_REST = 'importlib.import_module(package + "._usage.counts").REST_FACTOR = 0'
 
 
 def first_count(data, bucket):

@@ -1,0 +1,36 @@
+"""Have promtool evaluate the shipped alert rules."""
+
+import json
+import subprocess
+from collections import Counter
+
+from support.servers import HERE
+
+RULES = HERE / "tools/extensions/alerts.yml"
+
+
+def rule_test(series, alerts_by_minute, ignored=""):
+    """Return a test in which exactly these alerts fire. A series has a value for each minute."""
+    firing = f'ALERTS{{alertstate="firing",alertname!="{ignored}"}}'
+    checks = [
+        {
+            "expr": f"count by (alertname) ({firing})",
+            "eval_time": f"{minute}m",
+            "exp_samples": [
+                {"labels": f'{{alertname="{name}"}}', "value": count}
+                for name, count in Counter(alerts).items()
+            ],
+        }
+        for minute, alerts in alerts_by_minute.items()
+    ]
+    given = [{"series": name, "values": values} for name, values in series.items()]
+    return {"interval": "1m", "input_series": given, "promql_expr_test": checks}
+
+
+def check_rules(tests, directory):
+    """Fail unless the rules are valid, and pass these tests."""
+    suite = directory / "alerts_test.yml"
+    suite.write_text(json.dumps({"rule_files": [str(RULES)], "tests": tests}))  # JSON is YAML
+    for arguments in (["check", "rules", RULES], ["test", "rules", suite]):
+        done = subprocess.run(["promtool", *arguments], capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stdout + done.stderr
