@@ -18,6 +18,7 @@ MOVED = (
     "docs/guides/cluster.md",
     "docs/guides/roles.md",
     "docs/internals/contributing.md",
+    "docs/internals/older-releases.md",
     "docs/moving.md",
 )
 
