@@ -23,7 +23,7 @@ from tools._minio.policy.presets import Scope
 from tools._shared.accounts import User, changing_accounts
 from tools.tests.convert.moving import Move, retention, set_versioning
 
-GUIDE = "docs/cluster/guide.md"
+GUIDE = "docs/reference/convert.md"
 APP = ("read-write@photos", "photo-app", "photo-app-secret")
 
 
@@ -44,7 +44,7 @@ def fill(move):
 @pytest.mark.heavy
 def test_the_guide_turns_a_server_into_three_nodes():
     need("openssl")
-    section = read(GUIDE).partition("## Convert a standalone server")[2].replace("\n   ", "\n")
+    section = read(GUIDE).replace("\n   ", "\n")
     convert, status = (step for step in steps_of(section) if step.shown)
     first, other = code_blocks(GUIDE, "sh", "--data-dir=/var/lib/zs3/node")
     ports = [reserve_port() for _ in range(3)]
