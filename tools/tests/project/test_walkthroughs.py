@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 PROGRAMS = ("unshare", "ip", "pgrep", "rclone", "curl", "openssl", "git", "/usr/bin/python3")
 VARYING = (
-    r"(?<=zs3 )\d+\.\d+\.\d+",
+    r"(?<=zs3 )\d+\.(\d+\.\d+|x\.y)",
     r"\d{4}-\d\d-\d\d[-\d :T]+",
     r"[\d.]+ [KMGT]iB",  # also "... KiB"
     r"\d+(%| days| seconds?)",
