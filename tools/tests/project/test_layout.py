@@ -69,13 +69,12 @@ def test_no_file_imports_a_test_file() -> None:
         assert not test_modules.intersection(re.findall(r"\w+", imports)), path
 
 
-def test_the_map_names_each_tool_and_each_directory_of_tests() -> None:
-    text = (TOOLS / "README.md").read_text(encoding="utf-8")
-    paths = [*TOOLS.iterdir(), *TOOLS.glob("dev/*"), *TOOLS.glob("tests/*")]
-    paths = [path for path in paths if path not in (TOOLS / "dev", TOOLS / "tests")]
+@pytest.mark.parametrize("directory", [TOOLS, TOOLS / "dev", TOOLS / "tests"], ids=lambda p: p.name)
+def test_the_maps_name_each_tool_and_each_directory_of_tests(directory) -> None:
+    text = (directory / "README.md").read_text(encoding="utf-8")
     names = [
-        path.relative_to(TOOLS).as_posix()
-        for path in paths
+        path.name
+        for path in directory.iterdir()
         if (path.is_dir() or path.suffix == ".py") and not path.name.startswith(("_", "."))
     ]
     assert [name for name in names if f"]({name})" not in text] == []
@@ -83,7 +82,8 @@ def test_the_map_names_each_tool_and_each_directory_of_tests() -> None:
 
 def test_each_section_of_the_server_has_a_row_that_names_existing_tests() -> None:
     text = (TOOLS / "tests/README.md").read_text(encoding="utf-8")
-    rows = dict(re.findall(r"(?m)^\| (.+) \| (`.+`) \|$", text))
+    table = text.partition("## By section of zs3.py")[2].partition("\n## ")[0]
+    rows = dict(re.findall(r"(?m)^\| (.+) \| (`.+`) \|$", table))
     sections = re.findall(r"(?m)^# ===== (.+) =====$", (HERE / "zs3.py").read_text("utf-8"))
     assert sorted("; ".join(rows).split("; ")) == sorted(sections)
     files = re.findall("`(.+?)`", " ".join(rows.values()))

@@ -263,8 +263,8 @@ def test_an_extension_that_fails_is_named(tmp_path: Path, text: str | None) -> N
         zs3.read_arguments([f"--extension={path}"])
 
 
-def test_the_command_of_docs_reading_serves_part_1(tmp_path: Path) -> None:
-    """As docs/reading.md describes it, in a directory with nothing but the first part."""
+def test_the_command_of_the_appliance_guide_serves_part_1(tmp_path: Path) -> None:
+    """As docs/guides/appliances.md describes it, in a directory with only the first part."""
     (tmp_path / "zs3.py").write_text(CORE)
     port = reserve_port()
     program = f'import zs3; zs3.serve_folder("data", {port}, "{ADMIN[1]}", "{ADMIN[2]}")'
