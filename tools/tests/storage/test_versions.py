@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import subprocess
@@ -15,6 +16,7 @@ import pytest
 
 import trim
 import zs3
+from support.boto import raw_client
 from support.checksums import md5_hex
 from support.client import Client
 from support.sections import PARTS, serving
@@ -351,3 +353,22 @@ def test_a_crash_at_any_step_loses_no_version(folder: Path, key: str) -> None:
     command = [sys.executable, "-c", KILLS, str(folder), key]
     done = subprocess.run(command, check=False, cwd=HERE, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
+
+
+# --- Lifecycle passes -----------------------------------------------------------------------------
+
+
+def test_a_pass_spares_a_version_that_it_chose_before_a_client_deleted_a_newer_version(tmp_path):
+    """The rule keeps one noncurrent version, and the oldest version becomes that version."""
+    with zs3.start(data_dir=tmp_path, bucket="photos") as server:
+        store = zs3.RUNNING[server].service.store
+        with contextlib.closing(raw_client(server)) as s3:
+            set_versioning(s3, ENABLED)
+            oldest, middle, current = (id_of(s3.put("k", body)) for body in (b"1", b"2", b"3"))
+
+            def choose(found):
+                delete(s3, "k", middle).ok()
+                return {each.mark for each in found[2:]}
+
+            store.versions.prune("photos", choose)
+            assert [row.id for row in versions(s3)] == [current, oldest]
