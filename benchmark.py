@@ -8,9 +8,9 @@
     python benchmark.py zs3-no-fsync garage      neither flushes its writes
     python benchmark.py zs3 other=http://127.0.0.1:9000,ACCESS_KEY,SECRET_KEY
 
-This command produces the second table and the chart of docs/performance.md:
+This command produces the comparison and the chart of docs/performance.md:
 
-    python benchmark.py zs3 zs3-no-fsync minio garage \\
+    python benchmark.py zs3-app zs3 zs3-no-fsync minio-app garage \\
         zs3-cluster zs3-no-fsync-cluster garage-cluster --seconds 1 --rounds 4 \\
         --workloads comparison --markdown --picture docs/benchmark.svg
 
@@ -27,6 +27,8 @@ cN means N concurrent connections.
     checksums SIZE cN  PUT new objects with CRC64NVME, as the AWS CLI does, and with CRC32C
     versions COUNT cN  list two versions of each key: for the first time, as cleanup tools do,
                        and repeatedly
+    versioned KEYS cN  in a versioned bucket: PUT with a retention if the server has Object Lock,
+                       overwrite, DELETE, and DeleteObjects of all versions
     list KEYS cN       list pages of up to 1,000 keys in a bucket with that many keys
     folders AxB c1     list pages of 1,000 common prefixes, from A folders of B keys each
     listing KEYS       list all pages of a bucket, idle and while a client adds two keys a second;
@@ -40,8 +42,8 @@ cN means N concurrent connections.
 Garage's startup time does not include the commands that then set up its layout and access key.
 With "close", each request opens a connection. With "cold", the server has just been restarted.
 "comparison" is a set: PUT and GET of 1 KB (c50) and 1 MB (c8), LIST of 100 keys (c8), the
-miss, checksum and version workloads, and both startup workloads. In this set, clusters run only PUT
-and GET of 1 KB (c50) and 16 KB (c16).
+miss, checksum and both version workloads, and both startup workloads. In this set, clusters run
+only PUT and GET of 1 KB (c50) and 16 KB (c16).
 
 The tables show the median of the rounds and half of their range. "!" marks a ratio where the first
 server is more than 5% worse. "*" marks a rate where the load generator used over 90% of a core, so

@@ -16,6 +16,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
@@ -83,6 +84,8 @@ MINIO = (
     "minio server --quiet --address=127.0.0.1:$port --console-address=127.0.0.1:$second_port "
     "--certs-dir=$data/certs $data/minio"
 )
+# Only an admin may configure a bucket, or delete versions in a batch.
+ADMIN_QUERIES = ("versioning=", "object-lock=", "delete=")
 GARAGE = "garage --config $config server"
 FLUSH = "flushes each write to disk before it responds"
 NO_FLUSH = "does not flush a write to disk before it responds"
@@ -304,9 +307,14 @@ class Server:
         self.processes = []
 
     def sign(
-        self, method: str, target: str, body: bytes | memoryview = b"", checksum: str = ""
+        self,
+        method: str,
+        target: str,
+        body: bytes | memoryview = b"",
+        checksum: str = "",
+        more: Mapping[str, str] | None = None,
     ) -> dict[str, str]:
-        """Return the headers of a request. `target` must be in canonical form.
+        """Return the headers of a request, with `more`. `target` must be in canonical form.
 
         Like the AWS SDKs, this gives each request an ID. The ID is signed, so no two requests have
         the same signature, and a server gains nothing by remembering earlier requests.
@@ -315,9 +323,10 @@ class Server:
         headers = {
             "host": "{}:{}".format(*self.addresses[0]),
             "amz-sdk-invocation-id": secrets.token_hex(16),
+            **(more or {}),
         }
         credential = self.credential
-        if query != "versioning=":  # only an admin may configure a bucket
+        if query not in ADMIN_QUERIES:
             credential = self.users.get(path.split("/")[1], credential)
         if checksum:
             headers |= checksum_header(checksum, body)
@@ -325,33 +334,48 @@ class Server:
         return sign_request(method, path, query, headers, body, credential)
 
     def ask(
-        self, method: str, target: str, address: Address | None = None, body: bytes = b""
+        self,
+        method: str,
+        target: str,
+        address: Address | None = None,
+        body: bytes = b"",
+        more: Mapping[str, str] | None = None,
     ) -> tuple[int, bytes]:
         """Send a request that is not measured, and return the status and the body."""
         host, port = address or self.addresses[0]
         with closing(http.client.HTTPConnection(host, port, TIMEOUT_SECONDS)) as connection:
-            connection.request(method, target, body or None, self.sign(method, target, body))
+            headers = self.sign(method, target, body, more=more)
+            connection.request(method, target, body or None, headers)
             response = connection.getresponse()
             return response.status, response.read()
 
-    def create_bucket(self, bucket: str) -> None:
-        """Create a bucket unless it exists, and wait until every node knows it."""
+    def create_bucket(self, bucket: str, wants_locks: bool = False) -> None:
+        """Create a bucket unless it exists, and wait until every node knows it.
+
+        With `wants_locks`, the bucket has Object Lock if the server supports that.
+        """
+        if bucket in self.users:
+            return
+        if wants_locks:
+            self.ask("PUT", f"/{bucket}", more={"x-amz-bucket-object-lock-enabled": "true"})
         if self.has_files:
             (self.files / bucket).mkdir(exist_ok=True)
-            return
-        if bucket in self.users:
             return
         self.wait_for("PUT", f"/{bucket}", self.addresses[0], (200, 409))
         for address in self.addresses:
             self.wait_for("HEAD", f"/{bucket}", address, (200,))
         if self.kind.has_users:
-            add_user = self.add_zs3_user if self.program else self.add_minio_user
             name = f"app{len(self.users)}"
-            self.users[bucket] = name, add_user(name, bucket)
+            if self.program:
+                self.users[bucket] = name, self.add_zs3_user(name, bucket, wants_locks)
+            else:
+                self.users[bucket] = name, self.add_minio_user(name, bucket)
 
-    def add_zs3_user(self, name: str, bucket: str) -> str:
+    def add_zs3_user(self, name: str, bucket: str, wants_locks: bool) -> str:
         """Create an application's key as the manual does, and return its secret key."""
         command = [sys.executable, str(self.program), "users", "add", name, f"--bucket={bucket}"]
+        if wants_locks:  # the manual's key for backups
+            command += "--append-only", "--object-lock"
         output = self.run([*command, f"--port={self.addresses[0][1]}"])
         return output.partition("SECRET_ACCESS_KEY=")[2].split()[0]
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import base64
 import fnmatch
 import functools
+import hashlib
 import itertools
 import json
 import math
@@ -16,6 +18,8 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from urllib.parse import quote
+from xml.etree import ElementTree
 
 from .full_listing import run_listings
 from .launcher import REPOSITORY
@@ -45,6 +49,7 @@ WORKLOADS = [
     "misses c50",
     "checksums 8MB c2",  # the AWS CLI's part size
     "versions 600 c1",
+    "versioned 500 c8",
     "list 100 c8",
     "list 2K c1",
     "list 2K c50",
@@ -64,6 +69,7 @@ DEFAULT_WORKLOADS = "start,objects 1KB c1,objects 1KB c50,objects *MB c1,list 2K
 PAGE_KEYS = 1000
 CHECKSUMS = ("CRC64NVME", "CRC32C")  # the first is the AWS CLI's default
 VERSIONING = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
+RETENTION_SECONDS = 3600  # short, because a server that is given by URL keeps its buckets
 MAX_UPLOADED_KEYS = 10_000  # to fill a bucket that other servers get as files
 FIRST_LISTINGS = 5  # in each turn, because the kernel reports CPU time in steps of 10 ms
 CACHING_SECONDS = 2.5  # zs3 caches a file's metadata once it has stayed the same for two seconds
@@ -98,8 +104,8 @@ class Plan:
 NAMED_PLANS = {
     "comparison": Plan(
         [
-            *("objects 1KB c50", "misses c50", "list 100 c8", "versions 600 c1", "objects 1MB c8"),
-            *("checksums 8MB c2", "start", "start installed"),
+            *("objects 1KB c50", "misses c50", "list 100 c8", "versions 600 c1"),
+            *("versioned 500 c8", "objects 1MB c8", "checksums 8MB c2", "start", "start installed"),
         ],
         cluster_workloads=["objects 1KB c50", "objects 16KB c16"],
         measures_delete=False,
@@ -151,12 +157,27 @@ def signed_request(
     """
     body = new_body(size) if size else b""
     headers = server.sign(method, target, body, checksum)
+    return as_sent(method, target, headers, body, close)
+
+
+def request_with_md5(
+    server: Server, method: str, target: str, body: bytes, more: dict[str, str] | None = None
+) -> Request:
+    """Return a request with Content-MD5, which S3 requires for a retention and for a batch."""
+    digest = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
+    headers = server.sign(method, target, body, more={"content-md5": digest, **(more or {})})
+    return as_sent(method, target, headers, body)
+
+
+def as_sent(
+    method: str, target: str, headers: dict[str, str], body: bytes | memoryview, close: bool = False
+) -> Request:
     headers["connection"] = "close" if close else "keep-alive"
-    if method == "PUT":
+    if method in ("PUT", "POST"):
         headers["content-length"] = str(len(body))
     lines = [f"{method} {target} HTTP/1.1", *map(": ".join, headers.items()), "", ""]
     head = "\r\n".join(lines).encode()
-    return [head + body] if size <= 64 * KB else [head, body]
+    return [head + body] if len(body) <= 64 * KB else [head, body]
 
 
 def listed_keys(name: str) -> list[str]:
@@ -219,12 +240,30 @@ def fill_bucket(server: Server, name: str) -> None:
             raise RuntimeError(f"could not fill the bucket {bucket}: {outcome.first_error}")
 
 
-def upload_versions(server: Server, versions: int) -> str:
-    """Upload two versions of each key of a new folder. Return the target that lists them."""
-    bucket = f"list-versions-{server.name.encode().hex()[:44]}"
-    server.create_bucket(bucket)
+def versioned_bucket(server: Server, name: str, wants_locks: bool = False) -> str:
+    """Return a bucket with versioning that only this server uses."""
+    bucket = f"list-{name}-{server.name.encode().hex()[:44]}"
+    server.create_bucket(bucket, wants_locks)
     if server.ask("PUT", f"/{bucket}?versioning=", body=VERSIONING)[0] != 200:
         raise RuntimeError("this server does not support versioning")
+    return bucket
+
+
+def batch_entries(server: Server, bucket: str, prefixes: list[str]) -> list[str]:
+    """Return an entry of DeleteObjects for each version and delete marker under these prefixes."""
+    entries = []
+    for prefix in prefixes:
+        page = server.ask("GET", f"/{bucket}?prefix={quote(prefix, '')}&versions=")[1]
+        for row in ElementTree.fromstring(page):
+            if version := row.findtext("{*}VersionId"):
+                key = row.findtext("{*}Key")
+                entries.append(f"<Object><Key>{key}</Key><VersionId>{version}</VersionId></Object>")
+    return entries
+
+
+def upload_versions(server: Server, versions: int) -> str:
+    """Upload two versions of each key of a new folder. Return the target that lists them."""
+    bucket = versioned_bucket(server, "versions")
     folder = secrets.token_hex(4)
     keys = [f"{folder}/{number:024}.jpg" for number in range(versions // 2)]
     puts = [signed_request(server, "PUT", f"/{bucket}/{key}", 1) for key in keys * 2]
@@ -275,6 +314,8 @@ class Runner:
             yield from self.run_checksums(details)
         elif operation == "versions":
             yield from self.run_versions(details)
+        elif operation == "versioned":
+            yield from self.run_versioned(details)
         else:
             yield from self.run_list(operation, details)
 
@@ -446,6 +487,50 @@ class Runner:
         total = self.request_count(row, connections)
         pages = [signed_request(server, "GET", targets[0]) for _ in range(total)]
         yield row, self.measure(row, pages, connections, self.seconds)[0]
+
+    def run_versioned(self, details: str) -> Iterator[tuple[str, Cell]]:
+        """Do a backup tool's work on a number of keys, and then delete their versions."""
+        server = self.server
+        keys, count = details.split()
+        connections = int(count.removeprefix("c"))
+        bucket = versioned_bucket(server, "writes", wants_locks=True)
+        prefixes = [f"{secrets.token_hex(4)}/" for _ in range(2)]  # the versions of each fit a page
+        targets = [f"/{bucket}/{prefixes[n % 2]}{secrets.token_hex(16)}" for n in range(int(keys))]
+
+        def send_all(row: str, requests: list[Request], connections: int) -> tuple[str, Cell]:
+            return row, self.measure(row, requests, connections, TIMEOUT_SECONDS)[0]
+
+        if server.ask("GET", f"/{bucket}?object-lock=")[0] == 200:
+            until = time.strftime(
+                "%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + RETENTION_SECONDS)
+            )
+            lock = {"x-amz-object-lock-mode": "GOVERNANCE"}
+            lock["x-amz-object-lock-retain-until-date"] = until
+            locked = [f"/{bucket}/locked/{secrets.token_hex(16)}" for _ in targets]
+            puts = [request_with_md5(server, "PUT", each, os.urandom(KB), lock) for each in locked]
+            yield send_all(f"RETAINED 1KB {count}", puts, connections)
+
+        first, second = (
+            [signed_request(server, "PUT", each, KB) for each in targets] for _ in "12"
+        )
+        send_with_python(server.addresses, first, connections, TIMEOUT_SECONDS)
+        yield send_all(f"REPLACED 1KB {count}", second, connections)
+
+        deletes = [signed_request(server, "DELETE", each) for each in targets]
+        yield send_all(f"MARKER {count}", deletes, connections)
+
+        entries = batch_entries(server, bucket, prefixes)
+        if len(entries) != 3 * len(targets):
+            raise RuntimeError(f"the bucket has {len(entries)} of {3 * len(targets)} versions")
+        bodies = [
+            f"<Delete>{''.join(entries[at : at + len(targets)])}</Delete>".encode()
+            for at in range(0, len(entries), len(targets))
+        ]
+        batches = [request_with_md5(server, "POST", f"/{bucket}?delete=", each) for each in bodies]
+        result = send_all(f"BATCH {keys} c1", batches, 1)
+        if left := batch_entries(server, bucket, prefixes):
+            raise RuntimeError(f"{len(left)} versions were not deleted")
+        yield result
 
     def run_listing(self, name: str) -> Iterator[tuple[str, Cell]]:
         """List all pages of a bucket, idle and in use."""
