@@ -7,7 +7,7 @@ It writes zs3.py, zs3_dist.py, zs3_small.py, zs3.pyz, the wheel, the sdist, the 
 Helm chart and SHA256SUMS. The same commit, options, Python and hatchling give the same bytes. It
 refuses if the work tree has changes, or if the version, the changelog, the chart, the tag and the
 list in releases.py disagree.
-See docs/internals/contributing.md for the whole procedure."""
+See tools/dev/README.md for the whole procedure."""
 
 from __future__ import annotations
 

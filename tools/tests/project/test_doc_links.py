@@ -17,7 +17,6 @@ MOVED = (
     "docs/guides/cluster-recovery.md",
     "docs/guides/cluster.md",
     "docs/guides/roles.md",
-    "docs/internals/contributing.md",
     "docs/internals/older-releases.md",
     "docs/moving.md",
 )
