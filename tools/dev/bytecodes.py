@@ -35,11 +35,11 @@ REQUESTS = {  # with a number: equal requests would have equal signatures, which
 # Version of Python -> the counts of this checkout. A test holds them within 2 %: if a change needs
 # more bytecodes, or saves some, it changes these numbers.
 COUNTS = {
-    (3, 10): {"PUT": 3872, "GET": 2538, "LIST": 17338},
-    (3, 11): {"PUT": 4210, "GET": 2765, "LIST": 18537},
-    (3, 12): {"PUT": 3785, "GET": 2504, "LIST": 17256},
-    (3, 13): {"PUT": 3830, "GET": 2502, "LIST": 17104},
-    (3, 14): {"PUT": 4044, "GET": 2620, "LIST": 18065},
+    (3, 10): {"PUT": 3981, "GET": 2586, "LIST": 17370},
+    (3, 11): {"PUT": 4335, "GET": 2817, "LIST": 18570},
+    (3, 12): {"PUT": 3892, "GET": 2552, "LIST": 17272},
+    (3, 13): {"PUT": 3942, "GET": 2551, "LIST": 17121},
+    (3, 14): {"PUT": 4168, "GET": 2673, "LIST": 18082},
 }
 CLUSTER_COUNTS = {
     (3, 10): {"PUT": 8601, "GET": 3981, "LIST": 54153},

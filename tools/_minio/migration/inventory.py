@@ -60,7 +60,7 @@ def files_digest(volume: Volume) -> str:
     """Return a digest of the names, sizes and dates of MinIO's files, without reading them."""
 
     def states(directory: str) -> Iterator[object]:
-        for parent, _, names in os.walk(f"{volume.drives[0]}/{directory}"):
+        for parent, _, names in zs3.walk_tree(f"{volume.drives[0]}/{directory}"):
             yield parent
             for name in names:
                 status = os.lstat(f"{parent}/{name}")

@@ -64,7 +64,8 @@ def flush_names(directory: str | os.PathLike[str]) -> None:
             zs3.sync(path)
 
     tops = (os.path.join(directory, name) for name in os.listdir(directory))  # these may be links
-    paths = (path for top in tops for path, _, _ in os.walk(top))
+    trees = map(zs3.walk_tree, itertools.filterfalse(zs3.is_zfs_control, tops))
+    paths = (path for tree in trees for path, _, _ in tree)
     while batch := set(itertools.islice(paths, FLUSHED_AT_ONCE)):
         zs3.sync_together(batch, flush)
     zs3.sync(directory)

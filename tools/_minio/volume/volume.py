@@ -148,7 +148,8 @@ class Volume:
     def objects(self, bucket: str) -> Iterator[str]:
         """Yield the paths of the objects in a bucket."""
         for number, drive in enumerate(self.drives):
-            for folder, folders, names in os.walk(f"{drive}/{bucket}", onerror=self.errors.append):
+            tree = zs3.walk_tree(f"{drive}/{bucket}", onerror=self.errors.append)
+            for folder, folders, names in tree:
                 path = folder.removeprefix(f"{drive}/").replace(os.sep, "/")
                 if self.is_plain:
                     yield from (f"{path}/{name}" for name in names)

@@ -75,7 +75,7 @@ def files_below(
     Links are followed, unless they lead to the backups, or back to a directory `above` the path.
     """
     place = os.path.realpath(path)
-    if place in above or is_inside(place, destination):
+    if place in above or is_inside(place, destination) or zs3.is_zfs_control(path):
         return
     try:
         mode = os.stat(path).st_mode

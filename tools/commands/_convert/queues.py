@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import re
 from collections.abc import Iterator
+
+import zs3
 
 from ..._shared.formatting import plural
 
-ENTRY_NAME = re.compile(r"[0-9]{20}-\w+")  # see zs3.Outbox.new_name
 # A directory of queues -> what each entry is, and what it waits for.
 QUEUES = {
     ".events": ("event notification", "for a webhook"),
@@ -27,7 +27,7 @@ def count_entries(directory: str) -> int:
             raise error
 
     names = (name for _, _, files in os.walk(directory, onerror=fail) for name in files)
-    return sum(1 for name in names if ENTRY_NAME.fullmatch(name))
+    return sum(1 for name in names if zs3.MESSAGE_NAME.fullmatch(name))
 
 
 def waits_for_resync(root: str) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
 import os
 import shutil
@@ -131,10 +130,9 @@ def flush_tree(directory: str, descriptor: int) -> None:
         raise error
 
     if not zs3.is_on_local_disk(directory):  # syncfs(2) may not reach NFS or FUSE servers
-        for parent, _, names in os.walk(directory, onerror=fail):
+        for parent, _, names in zs3.walk_tree(directory, onerror=fail):
             zs3.sync(*(f"{parent}/{name}" for name in names), parent)
-    if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), directory)
+    zs3.syncfs(descriptor)
     if not os.path.samestat(os.fstat(descriptor), os.stat(directory)):
         raise OSError(errno.ENODEV, "it was unmounted or replaced meanwhile", directory)
 

@@ -37,7 +37,8 @@ def has_files(directory: str) -> bool:
     """Return whether a directory has any entries. If it is unreadable, the server will say so."""
     try:
         with os.scandir(directory) as entries:
-            return any(entry.name != "lost+found" for entry in entries)
+            names = (entry.name for entry in entries if not zs3.is_zfs_control(entry.path))
+            return any(name != "lost+found" for name in names)
     except OSError as error:
         return not isinstance(error, FileNotFoundError | NotADirectoryError)
 

@@ -19,6 +19,7 @@ from typing import Any
 from zs3 import (
     ELECTION_SECONDS,
     LOG,
+    MESSAGE_NAME,
     Outbox,
     QueueEntry,
     S3Error,
@@ -266,7 +267,7 @@ class DurableQueue(Outbox):
         """Return how many messages are on disk right now, but stop counting at `limit`."""
         try:
             with os.scandir(self.directory) as entries:
-                names = (entry.name for entry in entries if entry.name[0] != ".")
+                names = filter(MESSAGE_NAME.fullmatch, (entry.name for entry in entries))
                 return len(list(itertools.islice(names, limit)))
         except OSError:  # no message has been added yet, or adding the next will report the error
             return 0

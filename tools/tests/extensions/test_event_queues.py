@@ -180,7 +180,7 @@ def test_an_event_without_a_confirmation_is_checked_against_its_object(tmp_path,
 
 
 def test_a_damaged_event_is_reported_and_does_not_end_the_sender(tmp_path):
-    damaged = tmp_path / "data/.events/%2A/00"
+    damaged = tmp_path / f"data/.events/%2A/{0:020}-0"
     damaged.parent.mkdir(parents=True)
     damaged.write_text('["", {"Records": [{}]}]\n')
     with (

@@ -1,0 +1,132 @@
+"""On ZFS, only syncfs flushes an extended attribute. No other file system needs that call."""
+
+import errno
+import os
+import struct
+import sys
+
+import pytest
+
+import zs3
+from support.flushes import WHOLE_DISK, Disk
+from support.versions import set_versioning
+from support.writes import WRITES
+from tools.tests.storage.nas_disks import mount_as
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+
+
+class Dataset(Disk):
+    """Knows which attributes a power failure would lose."""
+
+    def __init__(self, data, patch):
+        super().__init__(data)
+        self.unflushed = []
+        self.has_failed = False
+        self.setxattr = os.setxattr
+        patch.setattr(os, "setxattr", self.set_attribute)
+        mount_as(patch, "zfs", data.parent / "mounts")
+        self.callback(zs3.zfs_devices.cache_clear)
+
+    def set_attribute(self, file, name, *more):
+        self.setxattr(file, name, *more)
+        self.unflushed.append((file, name))
+
+    def syncfs(self, file):
+        self.unflushed.clear()
+        return super().syncfs(file) and not self.has_failed
+
+
+@pytest.fixture
+def zfs(folder, monkeypatch):
+    with Dataset(folder, monkeypatch) as dataset:
+        dataset.start(fsync=True)
+        yield dataset
+
+
+def test_no_acknowledged_write_leaves_an_attribute_unflushed(zfs):
+    for name, prepare in WRITES.items():
+        prepare(zfs.client())().ok()
+        assert zfs.unflushed == [], name
+
+
+def test_the_mark_of_a_linked_bucket_is_flushed(zfs, tmp_path):
+    (tmp_path / "elsewhere").mkdir()
+    (zfs.data / "linked").symlink_to(tmp_path / "elsewhere")
+    zfs.client("linked").on_bucket("HEAD").ok()
+    assert zs3.LINK_MARK in os.listxattr(tmp_path / "elsewhere")
+    assert zfs.unflushed == []
+
+
+def test_the_mark_of_a_configuration_is_flushed(zfs):
+    s3 = zfs.client()
+    s3.on_bucket("PUT").ok()
+    set_versioning(s3, "Enabled")
+    assert zfs.unflushed == []
+
+
+def test_the_posix_acl_that_an_overwrite_keeps_is_flushed(zfs):
+    s3 = zfs.client("bucket")
+    s3.on_bucket("PUT").ok()
+    s3.put("k").ok()
+    entries = [(1, 6, -1), (2, 4, 1234), (4, 0, -1), (16, 4, -1), (32, 0, -1)]  # see acl(5)
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    zfs.setxattr(zfs.data / "bucket/k", zs3.ACCESS_ACL, acl)
+    s3.put("k").ok()
+    assert os.getxattr(zfs.data / "bucket/k", zs3.ACCESS_ACL) == acl
+    assert zfs.unflushed == []
+
+
+@pytest.mark.parametrize("count", [2, 40])
+def test_a_batch_flushes_its_attributes_but_not_one_by_one(zfs, count):
+    s3 = zfs.client("bucket")
+    s3.on_bucket("PUT").ok()
+    set_versioning(s3, "Enabled")
+    keys = [str(number) for number in range(count)]
+    for key in keys:
+        (zfs.data / "bucket" / key).touch()
+    zfs.paths.clear()
+    s3.delete_objects(keys).ok()
+    assert zfs.unflushed == []
+    assert zfs.paths.count(WHOLE_DISK) < 20
+
+
+@pytest.mark.parametrize("name, count", [("put", 1), ("tag", 1), ("delete", 0)])
+def test_only_a_changed_attribute_costs_a_syncfs(zfs, name, count):
+    write = WRITES[name](zfs.client())
+    zfs.paths.clear()
+    write().ok()
+    assert zfs.paths.count(WHOLE_DISK) == count
+
+
+def test_a_dataset_without_attributes_needs_no_syncfs(zfs, monkeypatch):
+    monkeypatch.delattr(os, "setxattr")
+    WRITES["put"](zfs.client())().ok()
+    assert WHOLE_DISK not in zfs.paths
+
+
+def test_another_disk_beside_a_dataset_needs_no_syncfs(zfs, tmp_path, monkeypatch):
+    mount_as(monkeypatch, "ext4", tmp_path / "mounts")
+    with open(tmp_path / "mounts", "a") as table:
+        table.write("0 0 0:99999 / /tank rw - zfs tank rw,xattr\n")
+    WRITES["put"](zfs.client())().ok()
+    assert WHOLE_DISK not in zfs.paths
+
+
+@pytest.mark.parametrize("name", ["put", "put a large part", "add a delete marker"])
+def test_without_flushes_a_write_needs_no_syncfs(folder, monkeypatch, name):
+    with Dataset(folder, monkeypatch) as zfs:
+        zfs.start(fsync=False)
+        write = WRITES[name](zfs.client())
+        zfs.paths.clear()
+        write().ok()
+        assert WHOLE_DISK not in zfs.paths
+
+
+def test_an_upload_whose_syncfs_fails_changes_nothing(zfs, monkeypatch):
+    s3 = zfs.client()
+    write = WRITES["overwrite"](s3)
+    zfs.has_failed = True
+    monkeypatch.setattr("ctypes.get_errno", lambda: errno.EIO)
+    assert write().status >= 500
+    assert s3.get("k").body == b"old"
