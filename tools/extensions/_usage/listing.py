@@ -19,6 +19,7 @@ from zs3 import (
     NameWindow,
     ObjectInfo,
     Store,
+    few_names,
     file_name,
     os,
     read_changing,
@@ -78,12 +79,8 @@ class UncachedDirectories:
             status = os.stat(directory)
         except OSError:
             return sorted(read_names(directory))  # read_names handles the error
-        found = set()
-        for name in read_changing(directory, status):
-            found.add(name)
-            if len(found) > FEW_NAMES:
-                return functools.partial(sorted_names, directory, status)
-        return sorted(found)
+        names = few_names(directory, status, FEW_NAMES)
+        return functools.partial(sorted_names, directory, status) if names is None else names
 
 
 class UncachedFiles:

@@ -23,7 +23,7 @@ from support.corruption import flip_bit
 from support.processes import LISTS_CHILDREN, children
 from support.servers import ACL, Server, distributed, run_zs3, wait_until, with_mounts
 from support.signatures import ADMIN, READER, presign
-from support.usage import first_count
+from support.usage import stored_count
 
 NOBODY = ("anyone", "NOBODY", "nobody-secret")
 CLUSTER = "/minio/v2/metrics/cluster"
@@ -205,10 +205,10 @@ def test_a_limited_key_gets_no_false_zeros_and_no_names_of_other_buckets(
 
 def test_the_page_of_a_node_counts_no_bucket(tmp_path: Path) -> None:
     with serve(tmp_path) as server:
-        counted = first_count(server.data, "photos")
+        counted = stored_count(server.data, "photos")
         (server.data / "photos/cat").write_bytes(b"meow")
         page(server, "/minio/v2/metrics/node").ok()
-        assert first_count(server.data, "photos") == counted
+        assert stored_count(server.data, "photos") == counted
 
 
 def test_the_metrics_of_minios_dashboard_exist(server: Server) -> None:

@@ -19,7 +19,7 @@ from support.client import Answer, Client, head_bytes, http_chunked, race, signe
 from support.loop_disks import loop_disk
 from support.servers import ACL, CHANGED, Server, distributed, run_zs3, wait_for_peers, wait_until
 from support.signatures import ADMIN, READER
-from support.usage import EXACT_SECONDS, NO_REST, PATIENT_UPLOADS
+from support.usage import EXACT_SECONDS, NO_REST, PATIENT_UPLOADS, stored_count
 from support.versions import id_of, set_versioning, versions
 
 LIMITED = "admin@photos:PHOTOS:photos-secret"
@@ -151,10 +151,7 @@ def test_every_way_to_add_data_is_limited_by_the_quota(server: Server, small: Cl
 
 
 def claimed(server: Server) -> int:
-    with contextlib.suppress(FileNotFoundError, ValueError):  # it is being written
-        state = json.loads((server.data / ".usage/small").read_text().partition("\n")[0])
-        return sum(state["claims"].values())
-    return -1
+    return sum(stored_count(server.data, "small")["claims"].values())
 
 
 def test_a_count_does_not_forget_an_upload_in_progress(server: Server, small: Client) -> None:

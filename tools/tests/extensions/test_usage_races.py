@@ -8,7 +8,7 @@ import pytest
 
 from support.loop_disks import loop_disk
 from support.servers import ACL, CHANGED, Server, wait_until
-from support.usage import NO_REST, PATIENT_UPLOADS, first_count
+from support.usage import NO_REST, PATIENT_UPLOADS, stored_count
 from support.versions import id_of, set_versioning
 
 OPTIONS = ACL, "--extension=usage", "--workers=1"
@@ -78,21 +78,21 @@ def test_replaced_objects_in_a_small_directory_are_counted_once(tmp_path):
         add_files(data, 500)
         prelude = disk.mounts.prelude(REPLACE_ALL + DURING_READ)
         with Server(*OPTIONS, data=tmp_path / "data", prelude=prelude):
-            assert first_count(data, "photos")["objects"] == 500
+            assert stored_count(data, "photos")["objects"] == 500
 
 
 @pytest.mark.parametrize("count", [5, 1100])
 def test_a_name_that_the_disk_repeats_is_counted_once(tmp_path, count):
     add_files(tmp_path / "data", count)
     with Server(*OPTIONS, data=tmp_path / "data", prelude=CHANGED.format(REPEAT_NAMES)) as server:
-        assert first_count(server.data, "photos")["objects"] == count
+        assert stored_count(server.data, "photos")["objects"] == count
 
 
 def test_a_stale_file_handle_does_not_stop_a_count(tmp_path):
     add_files(tmp_path / "data", 1100)
     prelude = CHANGED.format(GO_STALE)
     with Server(*OPTIONS, data=tmp_path / "data", prelude=prelude) as server:
-        assert first_count(server.data, "photos")["objects"] == 1100
+        assert stored_count(server.data, "photos")["objects"] == 1100
     assert "the handle is stale" in server.log
 
 
@@ -115,7 +115,7 @@ def test_a_version_that_moves_during_a_count_uses_its_quota_once(tmp_path, actio
         wait_until((tmp_path / "paused").exists)
         s3.on_key("DELETE", "film", query).ok()
         (tmp_path / "paused").unlink()
-        objects = first_count(data, "photos")["objects"]
+        objects = stored_count(data, "photos")["objects"]
         assert (objects, s3.put("second", bytes(900)).status) == (2, 403)
 
 
@@ -152,7 +152,7 @@ def test_uploads_to_a_full_bucket_share_a_count_that_includes_their_deletions(tm
         ThreadPoolExecutor(10) as pool,
         contextlib.closing(server.client("photos")) as s3,
     ):
-        first_count(server.data, "photos")
+        stored_count(server.data, "photos")
         (tmp_path / "counted").touch()
         (tmp_path / "paused").touch()
         try:
@@ -161,7 +161,7 @@ def test_uploads_to_a_full_bucket_share_a_count_that_includes_their_deletions(tm
             s3.delete("first").ok()
             accepted = pool.submit(put, "photos", 500)
             rejected += [pool.submit(put, "photos", 600) for _ in range(8)]
-            wait_until(lambda: len(first_count(server.data, "photos")["claims"]) == 10)
+            wait_until(lambda: len(stored_count(server.data, "photos")["claims"]) == 10)
             assert [put("other", 1001), put("other", 1000)] == [403, 200]
         finally:
             (tmp_path / "paused").unlink()

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from support.servers import ACL, CHANGED, Server
-from support.usage import first_count
+from support.usage import stored_count
 from support.versions import set_versioning, versions
 
 BUCKETS = "plain", "encoded", "versioned"
@@ -68,7 +68,7 @@ def serve(data, change, *options):
 def test_a_count_in_ranges_equals_a_listing(data, change):
     with serve(data, change) as server:
         for bucket in BUCKETS:
-            count = first_count(data, bucket)
+            count = stored_count(data, bucket)
             with contextlib.closing(server.client(bucket)) as s3:
                 rows = [row for row in versions(s3) if row.size is not None]
             assert count["objects"] == len(rows)
@@ -78,10 +78,11 @@ def test_a_count_in_ranges_equals_a_listing(data, change):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="does not apply: only Linux has os.getxattr")
 def test_a_count_sorts_each_range_once_and_fills_no_cache(data):
-    one_reading = "listing.read_changing = lambda path, _: zs3.read_names(path)"  # on any disk
+    # Some disks need a second reading of a directory.
+    one_reading = "listing.read_changing = zs3.read_changing = lambda path, _: zs3.read_names(path)"
     with serve(data, LOG_READS + one_reading) as server:
         for bucket in BUCKETS:
-            first_count(data, bucket)
+            stored_count(data, bucket)
             with contextlib.closing(server.client(bucket)) as s3:
                 s3.on_bucket("GET", {"versions": "", "prefix": "0"}).ok()
     for bucket in BUCKETS:
@@ -102,7 +103,7 @@ def test_only_a_small_full_bucket_is_counted_from_the_caches(data, limit, is_cac
         serve(data, change, "--quota=plain=1K") as server,
         contextlib.closing(server.client("plain")) as s3,
     ):
-        assert first_count(data, "plain")["objects"] == 16
+        assert stored_count(data, "plain")["objects"] == 16
         for _ in range(5):
             assert s3.put("more", bytes(1000)).status == 403
     recounts = server.log.count("os.getxattr 'plain/0'") - 1

@@ -1,5 +1,6 @@
 """Read what the extension usage has counted, and make its counts predictable."""
 
+import contextlib
 import json
 
 from support.servers import wait_until
@@ -16,8 +17,14 @@ importlib.import_module(package + "._usage.quota").MAX_PAUSE_SECONDS = {EXACT_SE
 NO_REST = 'importlib.import_module(package + "._usage.counts").REST_FACTOR = 0'
 
 
-def first_count(data, bucket):
-    """Wait for the count at the server's start. A scrape of the metrics would count again."""
-    path = data / ".usage" / bucket
-    wait_until(lambda: path.exists() and path.read_text())
-    return json.loads(path.read_text().splitlines()[0])
+def stored_count(data, bucket):
+    """Wait until a bucket has a count, and return it. A scrape of the metrics would count again."""
+    found = []
+
+    def read():
+        with contextlib.suppress(FileNotFoundError, ValueError):  # it is being written
+            found.append(json.loads((data / ".usage" / bucket).read_text().partition("\n")[0]))
+        return found
+
+    wait_until(read)
+    return found[0]
