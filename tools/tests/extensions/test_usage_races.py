@@ -1,6 +1,7 @@
 """tools/extensions/usage.py: counts of buckets that change meanwhile."""
 
 import contextlib
+import json
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 
@@ -168,3 +169,17 @@ def test_uploads_to_a_full_bucket_share_a_count_that_includes_their_deletions(tm
         assert accepted.result() == 200
         assert {each.result() for each in rejected} == {403}
     assert server.log.count("counting photos") == 2
+
+
+def test_a_count_from_before_the_clock_was_set_back_keeps_no_bucket_full(tmp_path):
+    data = tmp_path / "data"
+    (data / "photos").mkdir(parents=True)
+    (data / "photos/old").write_bytes(bytes(1000))
+    with (
+        Server(*OPTIONS, "--quota=*=1000", data=data) as server,
+        contextlib.closing(server.client("photos")) as s3,
+    ):
+        count = stored_count(data, "photos")
+        (data / ".usage/photos").write_text(json.dumps(count | {"at": count["at"] + 3600}) + "\n")
+        s3.delete("old").ok()
+        assert s3.put("new", bytes(1000)).status == 200
