@@ -195,6 +195,16 @@ def test_a_batch_of_all_versions_reads_their_names_only_a_few_times(server, cost
         s3.on_bucket("DELETE").ok()
 
 
+def test_deleting_the_latest_marker_restores_the_object_after_a_request_for_another_key(server):
+    with contextlib.closing(raw_client(server, "undeleted")) as s3:
+        s3.on_bucket("PUT", headers=LOCKABLE).ok()
+        version, marker = add_history(s3, "k", 2)
+        newer_ids = add_history(s3, "other", 4)
+        assert s3.head("other", {"versionId": newer_ids[1]}).status == 405
+        delete(s3, "k", marker).ok()
+        assert id_of(s3.get("k")) == version
+
+
 def test_a_lifecycle_pass_that_expires_nothing_writes_nothing(tmp_path):
     rule = (
         b"<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter/>"

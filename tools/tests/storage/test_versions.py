@@ -23,7 +23,7 @@ from support.sections import PARTS, serving
 from support.servers import ACL, HERE, Server
 from support.signatures import WRITER
 from support.stores import KILLING, stored
-from support.versions import delete, id_of, set_versioning, state_of, versions
+from support.versions import delete, delete_versions, id_of, set_versioning, state_of, versions
 
 ENABLED, SUSPENDED = "Enabled", "Suspended"
 
@@ -353,6 +353,34 @@ def test_a_crash_at_any_step_loses_no_version(folder: Path, key: str) -> None:
     command = [sys.executable, "-c", KILLS, str(folder), key]
     done = subprocess.run(command, check=False, cwd=HERE, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
+
+
+# --- Batches --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("state", [ENABLED, zs3.SUSPENDED])
+def test_a_batch_in_the_order_of_a_listing_never_makes_deleted_content_current(
+    tmp_path, monkeypatch, state
+):
+    """While versioning is suspended, the latest marker has the ID that sorts last: "null"."""
+
+    def delete_and_look(*arguments, delete_version=zs3.VersionedFiles.delete_version):
+        headers = delete_version(*arguments)
+        is_current.append((tmp_path / "photos/k").exists())
+        return headers
+
+    is_current = []
+    monkeypatch.setattr(zs3.VersionedFiles, "delete_version", delete_and_look)
+    with (
+        zs3.start(data_dir=tmp_path, bucket="photos") as server,
+        contextlib.closing(raw_client(server)) as s3,
+    ):
+        set_versioning(s3, ENABLED)
+        s3.put("k", b"deleted").ok()
+        set_versioning(s3, state)
+        s3.delete("k").ok()
+        delete_versions(s3, [(row.key, row.id) for row in versions(s3)])
+    assert is_current == [False, False]
 
 
 # --- Lifecycle passes -----------------------------------------------------------------------------
