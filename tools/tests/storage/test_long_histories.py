@@ -189,9 +189,9 @@ def test_a_batch_of_all_versions_reads_their_names_only_a_few_times(server, cost
         if order == "shuffled":
             random.Random(0).shuffle(ids)
         costs.clear()
-        answer = delete_versions(s3, [("k", each) for each in ids])
+        answer = delete_versions(s3, [("other", "null"), *(("k", each) for each in ids)])
         assert costs["names"] < 2 * SHORT
-        assert answer.texts("Deleted/VersionId") == ids
+        assert answer.texts("Deleted/VersionId") == ["null", *ids]
         s3.on_bucket("DELETE").ok()
 
 
@@ -203,6 +203,21 @@ def test_deleting_the_latest_marker_restores_the_object_after_a_request_for_anot
         assert s3.head("other", {"versionId": newer_ids[1]}).status == 405
         delete(s3, "k", marker).ok()
         assert id_of(s3.get("k")) == version
+
+
+def test_a_mirror_reads_no_names_when_an_old_version_of_an_object_is_deleted(costs):
+    with zs3.start() as target:
+        url = target.url.replace("//", "//minioadmin:minioadmin@")
+        with (
+            zs3.start(extension="mirror", mirror=url, bucket="photos") as source,
+            contextlib.closing(raw_client(source)) as s3,
+        ):
+            set_versioning(s3, "Enabled")
+            oldest = add_history(s3, "k", 4)[0]
+            s3.put("k").ok()
+            costs.clear()
+            delete(s3, "k", oldest).ok()
+            assert costs["files"] and not costs["names"]
 
 
 def test_a_lifecycle_pass_that_expires_nothing_writes_nothing(tmp_path):
