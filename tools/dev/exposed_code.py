@@ -104,12 +104,17 @@ def measure(kind: str, directory: Path) -> tuple[list[Function], Counter[int]]:
         pipe.write_text("")
         server.wait_for_line("^coverage: saved")
 
+    return functions_of_requests(data), statuses
+
+
+def functions_of_requests(data: coverage.CoverageData) -> list[Function]:
+    """Return the functions that ran for the requests, and not only while the server started."""
     data.read()
     data.set_query_context("requests")
     functions: list[Function] = []
     for path in sorted(data.measured_files()):
         functions += functions_that_ran(Path(path), set(data.lines(path) or ()))
-    return functions, statuses
+    return functions
 
 
 def definitions(body: list[ast.stmt], prefix: str = "") -> Iterator[tuple[str, ast.FunctionDef]]:

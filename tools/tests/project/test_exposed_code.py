@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 import sys
 
+import coverage
 import pytest
 
 import exposed_code
@@ -18,6 +20,22 @@ def test_the_table_of_stages_names_only_real_sections_and_each_of_them_once():
     named = [title for titles in read_stages().values() for title in titles]
     assert len(named) == len(set(named)) > 0
     assert set(named) <= set(re.findall(r"(?m)^# ===== (.+) =====$", read("zs3.py")))
+
+
+def test_a_function_is_written_out_whole_unless_it_ran_only_during_the_start(tmp_path):
+    path = exposed_code.__file__
+    source, first = inspect.getsourcelines(by_stage)
+    at_start, first_at_start = inspect.getsourcelines(read_stages)
+    data = coverage.CoverageData(tmp_path / "coverage")
+    data.add_lines({path: [first_at_start + len(at_start) - 1]})
+    data.set_context("requests")
+    data.add_lines({path: [first + len(source) - 1]})
+
+    lines = list(exposed_code.render("bare", exposed_code.functions_of_requests(data)))
+    data.close()
+    assert re.findall(r"(?m)^--- .*: (\w+)", "\n".join(lines)) == ["by_stage"]
+    expected = [f"  {line}".rstrip() for line in source[:-1]] + [f"> {source[-1]}".rstrip()]
+    assert lines[-len(source) :] == expected
 
 
 @pytest.mark.slow

@@ -17,10 +17,11 @@ from botocore.exceptions import ClientError
 
 from planted_bugs.sources import definitions
 from support import boto
-from support.client import Connection
+from support.client import Client, Connection
 from support.docs import read
 from support.sections import SOURCE
 from support.servers import HERE, Program, Server
+from support.signatures import Signer
 
 TINY = "docs/examples/tiny_s3.py"
 TOUR = "docs/reading.md"
@@ -137,6 +138,7 @@ def use_multipart_uploads(call):
     for name, listed in {
         "no parts": [],
         "the wrong order": [parts[3], parts[1]],
+        "a repeated part": [parts[1], parts[1]],
         "a small part": [parts[2], parts[3]],
         "a wrong ETag": [parts[1] | {"ETag": parts[2]["ETag"]}],
         "a missing part": [parts[1] | {"PartNumber": 4}],
@@ -190,6 +192,18 @@ def test_unsupported_framing_and_a_missing_signature_get_an_s3_error(tiny, rest,
     with contextlib.closing(Connection(tiny.port)) as connection:
         connection.send(f"PUT /photos/k HTTP/1.1\r\nhost: localhost\r\n{rest}".encode())
         assert connection.answer("PUT").text("Code") == code
+
+
+@pytest.mark.parametrize("unsigned", ["host", "x-amz-meta-color"])
+def test_a_header_that_the_signature_must_cover_but_does_not_is_AccessDenied(tiny, unsigned):
+    signer = Signer(KEYS)
+    headers = {"host": "localhost", "x-amz-meta-color": "black", "x-amz-date": signer.date}
+    headers["x-amz-content-sha256"] = "UNSIGNED-PAYLOAD"
+    signed = {name: value for name, value in headers.items() if name != unsigned}
+    signature = signer.signature("GET", "/", "", signed, "UNSIGNED-PAYLOAD")
+    headers["authorization"] = signer.authorization(signed, signature)
+    with contextlib.closing(Client([tiny.port])) as client:
+        assert client.unsigned("GET", "/", headers).text("Code") == "AccessDenied"
 
 
 def names_in(source):
