@@ -9,7 +9,7 @@ import sys
 import pytest
 
 import zs3
-from support.backup_site import BackedUp
+from support.backup_site import BackedUp, served_from
 from support.client import Client
 from support.minio_volumes import Old
 from support.servers import ACL
@@ -208,6 +208,20 @@ def test_a_new_dataset_takes_a_restore(place):
         assert home.restore(into=home.top / "new") == 0, home.output
         assert (home.top / "new/photos/cat").exists()
         assert (control / "snapshot/old/gone").exists()
+
+
+@pytest.mark.parametrize("is_dataset", [True, False])
+def test_a_restore_writes_no_object_into_the_snapshots_of_a_dataset(is_dataset):
+    key = ".zfs/snapshot/made/file"
+    with BackedUp() as home:
+        home.s3.put(key, b"mine").ok()
+        assert home.back_up() == 0
+        if is_dataset:
+            make_dataset(home.patch, home.top / "new/photos")
+        assert home.restore(into=home.top / "new") == 0, home.output
+        assert (home.top / "new/photos/.zfs/snapshot/made").exists() == (not is_dataset)
+        served = served_from(home.top / "new")
+        assert served["photos", key, "null"]["body"] == b"mine"
 
 
 def test_a_new_dataset_is_a_blank_disk(tmp_path, monkeypatch):

@@ -65,7 +65,9 @@ def test_the_mark_of_a_configuration_is_flushed(zfs):
     assert zfs.unflushed == []
 
 
-def test_the_posix_acl_that_an_overwrite_keeps_is_flushed(zfs):
+@pytest.mark.parametrize("fsync", [True, False])
+def test_the_posix_acl_that_an_overwrite_keeps_is_flushed(zfs, fsync):
+    zfs.start(fsync=fsync)
     s3 = zfs.client("bucket")
     s3.on_bucket("PUT").ok()
     s3.put("k").ok()
@@ -74,7 +76,7 @@ def test_the_posix_acl_that_an_overwrite_keeps_is_flushed(zfs):
     zfs.setxattr(zfs.data / "bucket/k", zs3.ACCESS_ACL, acl)
     s3.put("k").ok()
     assert os.getxattr(zfs.data / "bucket/k", zs3.ACCESS_ACL) == acl
-    assert zfs.unflushed == []
+    assert any(name == zs3.ACCESS_ACL for _, name in zfs.unflushed) == (not fsync)
 
 
 @pytest.mark.parametrize("count", [2, 40])
