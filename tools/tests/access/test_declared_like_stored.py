@@ -96,7 +96,7 @@ def compare(kind, seed, directory, declared_scopes):
     return comparison
 
 
-@pytest.mark.heavy_after_first
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(SEED, SEED + ROUNDS))
 @pytest.mark.parametrize("kind", ["standalone", "cluster"])
 def test_no_request_tells_a_declared_key_from_a_stored_key(kind, seed, tmp_path):

@@ -51,7 +51,7 @@ def test_other_objects_are_readable_and_cannot_be_restored(s3, storage_class):
     assert error_of(restore, s3=s3) == "InvalidObjectState"
 
 
-@pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize(
     ("storage_class", "tier", "minutes"),
     [

@@ -30,8 +30,7 @@ def test_simulated_histories_are_linearizable(start, tmp_path):
     assert not any(found.values()), found
 
 
-@pytest.mark.slow
-@pytest.mark.heavy_after_first
+@pytest.mark.heavy
 @pytest.mark.parametrize("start", [0, 20])
 def test_nodes_that_return_with_their_own_changes_undo_nothing(start, tmp_path):
     found = {seed: splits.check(seed, str(tmp_path)) for seed in range(start, start + 20)}

@@ -103,6 +103,7 @@ def test_object_lock_protects_a_version(version: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @releases_with("events")
 def test_events_are_posted_to_a_webhook(version: str, tmp_path: Path, webhook: tuple) -> None:
     url, documents = webhook
@@ -196,6 +197,7 @@ def test_https_serves_with_the_certificate(version: str, tmp_path: Path) -> None
         assert connection.getresponse().read() == b"meow"
 
 
+@pytest.mark.heavy_after_first
 @releases_with("mirror")
 def test_the_mirror_receives_writes_and_deletes(version: str, tmp_path: Path) -> None:
     with Server(data=tmp_path / "mirror") as destination:

@@ -297,7 +297,7 @@ def permitted(port, users):
     }
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @needs_minio
 @pytest.mark.timeout(600)
 def test_zs3_permits_no_request_that_minio_denied(tmp_path, folder, capsys):

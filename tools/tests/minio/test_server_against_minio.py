@@ -201,6 +201,7 @@ def allowed_after_swap(setups, volume, program=ZS3, **variables):
         return setups.allowed(stack.enter_context(contextlib.closing(Session(server.port))))
 
 
+@pytest.mark.heavy
 def test_generated_setups_allow_nothing_more_than_minio_or_the_last_release(tmp_path):
     volume = tmp_path / "volume"
     buckets = [f"b{number:04}" for number in range(SETUPS)]

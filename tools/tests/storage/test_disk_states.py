@@ -177,6 +177,7 @@ def test_a_disk_missing_at_startup_is_reported_until_it_is_mounted(machine):
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize(("with_inodes", "text"), [(False, "is full"), (True, "inodes left")])
 def test_a_full_disk_serves_reads_and_is_reported_until_space_is_freed(machine, with_inodes, text):
     machine.fill(with_inodes)

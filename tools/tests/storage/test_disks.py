@@ -51,7 +51,7 @@ zs3.append, zs3.FileContent.chunks = slow_append, slow_chunks
 """
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(("kind", "size"), [("tmpfs", "size=20m"), ("ext3", 28 << 20)])
 def test_a_slow_copy_to_a_full_disk_has_the_status_507(
     folder: Path, kind: str, size: object

@@ -288,7 +288,7 @@ def test_a_power_failure_loses_nothing_that_was_acknowledged(tmp_path, kind, see
     cut_power(kind, tmp_path, seed)
 
 
-@pytest.mark.heavy_after_first
+@pytest.mark.heavy
 @pytest.mark.parametrize("kind", FILE_SYSTEMS)
 @pytest.mark.parametrize("seed", range(FAILURES))
 def test_an_equipped_server_loses_nothing_either(tmp_path, kind, seed):
