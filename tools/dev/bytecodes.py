@@ -35,11 +35,11 @@ REQUESTS = {  # with a number: equal requests would have equal signatures, which
 # Version of Python -> the counts of this checkout. A test holds them within 2 %: if a change needs
 # more bytecodes, or saves some, it changes these numbers.
 COUNTS = {
-    (3, 10): {"PUT": 3981, "GET": 2586, "LIST": 17370},
-    (3, 11): {"PUT": 4335, "GET": 2817, "LIST": 18570},
-    (3, 12): {"PUT": 3892, "GET": 2552, "LIST": 17272},
-    (3, 13): {"PUT": 3942, "GET": 2551, "LIST": 17121},
-    (3, 14): {"PUT": 4168, "GET": 2673, "LIST": 18082},
+    (3, 10): {"PUT": 3988, "GET": 2554, "LIST": 17370},
+    (3, 11): {"PUT": 4344, "GET": 2781, "LIST": 18570},
+    (3, 12): {"PUT": 3900, "GET": 2522, "LIST": 17272},
+    (3, 13): {"PUT": 3953, "GET": 2521, "LIST": 17121},
+    (3, 14): {"PUT": 4182, "GET": 2640, "LIST": 18082},
 }
 CLUSTER_COUNTS = {
     (3, 10): {"PUT": 8601, "GET": 3981, "LIST": 54153},
