@@ -172,6 +172,15 @@ def test_an_old_version_costs_the_same_with_a_short_and_a_long_history(histories
         assert cost < spent["short"][kind] + (LONG - SHORT) / 4, spent
 
 
+def test_a_request_for_a_missing_null_version_reads_no_other_version(server, costs):
+    with contextlib.closing(raw_client(server, "nulls")) as s3:
+        s3.on_bucket("PUT", headers=LOCKABLE).ok()
+        add_history(s3, "k", SHORT)
+        costs.clear()
+        assert s3.get("k", {"versionId": "null"}).error == "NoSuchVersion"
+    assert costs["files"] < SHORT / 2
+
+
 def test_a_head_of_a_deleted_key_reads_its_names_once(server, costs):
     with contextlib.closing(raw_client(server, "heads")) as s3:
         s3.on_bucket("PUT", headers=LOCKABLE).ok()
