@@ -20,6 +20,7 @@ from tools.commands._copying import disks
 from tools.commands._server import volumes
 from tools.extensions._mirror import comparison
 from tools.tests.storage.nas_disks import add_snapshot, change_listings, make_dataset, mount_as
+from zs3 import is_on_local_disk
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
@@ -95,17 +96,32 @@ def test_clients_cannot_reach_unlisted_snapshots_on_a_share(s3, folder, monkeypa
     assert_is_no_part(s3, control, f"a/{name}")
 
 
-def reserve_everywhere(patch, name):
-    """As on CephFS, a name exists in each new directory, but isn't listed."""
-    mkdir, listdir = os.mkdir, os.listdir
+def reserve_everywhere(patch, name, other_disk=None):
+    """As on CephFS, a name exists in each new directory, but isn't listed.
+
+    Below the directory `other_disk`, the name is still listed."""
+    mkdir, rmdir, listdir = os.mkdir, os.rmdir, os.listdir
 
     def make_both(path):
         mkdir(path)
         mkdir(f"{path}/{name}")
 
+    def remove_both(path, *, dir_fd=None):
+        with contextlib.ExitStack() as stack:
+            stack.callback(os.close, directory := os.open(path, os.O_RDONLY, dir_fd=dir_fd))
+            if listdir(directory) == [name]:
+                rmdir(name, dir_fd=directory)
+        rmdir(path, dir_fd=dir_fd)
+
+    def hide(path, entries):
+        if other_disk and path.startswith(f"{other_disk}/"):
+            return entries
+        return [each for each in entries if each.name != name]
+
     patch.setattr(os, "mkdir", lambda path, *_, **__: make_both(path))
+    patch.setattr(os, "rmdir", remove_both)
     patch.setattr(os, "listdir", lambda path: [each for each in listdir(path) if each != name])
-    change_listings(patch, lambda _, entries: [each for each in entries if each.name != name])
+    change_listings(patch, hide)
 
 
 def test_an_upload_into_a_new_directory_takes_no_snapshot(s3, folder, monkeypatch, network):
@@ -222,6 +238,41 @@ def test_a_restore_writes_no_object_into_the_snapshots_of_a_dataset(is_dataset):
         assert (home.top / "new/photos/.zfs/snapshot/made").exists() == (not is_dataset)
         served = served_from(home.top / "new")
         assert served["photos", key, "null"]["body"] == b"mine"
+
+
+def mount_for_restore(home, kind):
+    """Like mount_as. That alone has no effect, because BackedUp takes every disk for local."""
+    mount_as(home.patch, kind, home.top / "mounts")
+    home.patch.setattr(zs3, "is_on_local_disk", is_on_local_disk)
+
+
+@pytest.mark.parametrize("snapshot", [".snap/made", "new/.snap/made"])
+def test_a_restore_onto_a_share_takes_no_snapshot(snapshot):
+    keys = [f"{snapshot}/first", f"{snapshot}/second"]  # only the second finds new/ in place
+    with BackedUp() as home:
+        for key in keys:
+            home.s3.put(key, b"mine").ok()
+        assert home.back_up() == 0
+        mount_for_restore(home, "ceph")
+        reserve_everywhere(home.patch, ".snap", other_disk=home.destination)
+        assert home.restore(into=home.top / "new") == 0, home.output
+        assert not (home.top / "new/photos" / snapshot).exists()
+        served = served_from(home.top / "new")
+        for key in keys:
+            assert served["photos", key, "null"]["body"] == b"mine"
+
+
+@pytest.mark.parametrize("kind", ["ext4", "nfs4"])
+def test_every_file_of_an_ordinary_namesake_is_restored_to_its_path(kind):
+    keys = [f"home/{name}/{file}" for name in NAMES for file in ("first", "second")]
+    with BackedUp() as home:
+        for key in keys:
+            home.s3.put(key, b"mine").ok()
+        assert home.back_up() == 0
+        mount_for_restore(home, kind)
+        assert home.restore(into=home.top / "new") == 0, home.output
+        for key in keys:
+            assert (home.top / "new/photos" / key).read_bytes() == b"mine"
 
 
 def test_a_new_dataset_is_a_blank_disk(tmp_path, monkeypatch):

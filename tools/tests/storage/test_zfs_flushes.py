@@ -44,6 +44,12 @@ def zfs(folder, monkeypatch):
         yield dataset
 
 
+def posix_acl():
+    """Return an ACL that lets only the owner and the user 1234 read."""
+    entries = [(1, 6, -1), (2, 4, 1234), (4, 0, -1), (16, 4, -1), (32, 0, -1)]  # see acl(5)
+    return struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+
+
 def test_no_acknowledged_write_leaves_an_attribute_unflushed(zfs):
     for name, prepare in WRITES.items():
         prepare(zfs.client())().ok()
@@ -71,12 +77,21 @@ def test_the_posix_acl_that_an_overwrite_keeps_is_flushed(zfs, fsync):
     s3 = zfs.client("bucket")
     s3.on_bucket("PUT").ok()
     s3.put("k").ok()
-    entries = [(1, 6, -1), (2, 4, 1234), (4, 0, -1), (16, 4, -1), (32, 0, -1)]  # see acl(5)
-    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    acl = posix_acl()
     zfs.setxattr(zfs.data / "bucket/k", zs3.ACCESS_ACL, acl)
     s3.put("k").ok()
     assert os.getxattr(zfs.data / "bucket/k", zs3.ACCESS_ACL) == acl
     assert any(name == zs3.ACCESS_ACL for _, name in zfs.unflushed) == (not fsync)
+
+
+def test_the_posix_acl_that_a_new_object_inherits_is_flushed(zfs):
+    s3 = zfs.client("bucket")
+    s3.on_bucket("PUT").ok()
+    (zfs.data / "bucket/private").mkdir()
+    zfs.setxattr(zfs.data / "bucket/private", zs3.DEFAULT_ACL, posix_acl())
+    s3.put("private/k").ok()
+    assert os.getxattr(zfs.data / "bucket/private/k", zs3.ACCESS_ACL) == posix_acl()
+    assert zfs.unflushed == []
 
 
 @pytest.mark.parametrize("count", [2, 40])
