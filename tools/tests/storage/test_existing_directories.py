@@ -4,7 +4,6 @@ import contextlib
 import errno
 import os
 import stat
-import struct
 import sys
 
 import pytest
@@ -12,19 +11,17 @@ import pytest
 import zs3
 from support.servers import ACL, CHANGED, Server, run_zs3, wait_until
 from support.versions import id_of, set_versioning, versions
+from tools.tests.storage.posix_acls import ANY_ID, GROUP, MASK, OTHERS, OWNER, USER, encode_acl
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it needs POSIX ACLs")
 
-ANY_ID = 0xFFFFFFFF
-OWNER, USER, GROUP, MASK, OTHERS = 0x01, 0x02, 0x04, 0x10, 0x20
 SHARED = (OWNER, 7, ANY_ID), (USER, 7, 1234), (GROUP, 5, ANY_ID), (MASK, 7, ANY_ID)
 SHARED += ((OTHERS, 0, ANY_ID),)
 
 
 def set_acl(path, name, entries=SHARED):
-    value = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
     try:
-        os.setxattr(path, name, value)
+        os.setxattr(path, name, encode_acl(entries))
     except OSError:
         pytest.skip("this disk has no ACLs")
 

@@ -2,7 +2,6 @@
 
 import errno
 import os
-import struct
 import sys
 
 import pytest
@@ -12,6 +11,7 @@ from support.flushes import WHOLE_DISK, Disk
 from support.versions import set_versioning
 from support.writes import WRITES
 from tools.tests.storage.nas_disks import mount_as
+from tools.tests.storage.posix_acls import ANY_ID, GROUP, MASK, OTHERS, OWNER, USER, encode_acl
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
@@ -46,8 +46,8 @@ def zfs(folder, monkeypatch):
 
 def posix_acl():
     """Return an ACL that lets only the owner and the user 1234 read."""
-    entries = [(1, 6, -1), (2, 4, 1234), (4, 0, -1), (16, 4, -1), (32, 0, -1)]  # see acl(5)
-    return struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    readers = [(OWNER, 6, ANY_ID), (USER, 4, 1234)]
+    return encode_acl([*readers, (GROUP, 0, ANY_ID), (MASK, 4, ANY_ID), (OTHERS, 0, ANY_ID)])
 
 
 def test_no_acknowledged_write_leaves_an_attribute_unflushed(zfs):
