@@ -2,6 +2,7 @@
 
 import pytest
 
+import zs3
 from support.servers import ACL, NODE, Server, distributed
 from support.users import Admin
 from tools.commands._restore.destination import Destination
@@ -25,3 +26,10 @@ def test_restore_into_a_node_suggests_no_option_that_it_lacks(tmp_path, dry_run)
         Destination(defaults._replace(data_dir=str(tmp_path), dry_run=dry_run))
     assert "--distributed" not in str(refusal.value)
     assert [path.name for path in tmp_path.iterdir()] == [".node_id"]
+
+
+def test_a_node_on_jffs2_names_the_file_system_and_what_to_do(machines, monkeypatch):
+    monkeypatch.setattr(zs3, "find_mount", lambda _: ("jffs2", "/", "rw"))
+    with pytest.raises(SystemExit, match=r"is on JFFS2.* another file system, or .* standalone"):
+        machines.start("a")
+    zs3.start(data_dir=machines.folder / "a").stop()
