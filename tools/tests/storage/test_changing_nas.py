@@ -20,7 +20,7 @@ def test_a_dataset_that_is_mounted_after_the_start_gets_its_flushes(folder, monk
     table = folder.parent / "mounts"
     mount_as(monkeypatch, "ext4", table)
     with Disk(folder) as disk:
-        disk.callback(zs3.zfs_devices.cache_clear)
+        disk.callback(zs3.syncfs_devices.cache_clear)
         disk.start(fsync=True)
         write = WRITES["put"](disk.client())
         write().ok()

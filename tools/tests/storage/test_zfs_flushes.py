@@ -26,7 +26,7 @@ class Dataset(Disk):
         self.setxattr = os.setxattr
         patch.setattr(os, "setxattr", self.set_attribute)
         mount_as(patch, "zfs", data.parent / "mounts")
-        self.callback(zs3.zfs_devices.cache_clear)
+        self.callback(zs3.syncfs_devices.cache_clear)
 
     def set_attribute(self, file, name, *more):
         self.setxattr(file, name, *more)
