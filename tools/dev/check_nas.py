@@ -12,6 +12,10 @@ It needs Debian 12 on x86-64 with btrfs-progs, curl, gcc, make and qemu-system-x
 nor KVM. The first run compiles each OpenZFS into build/nas-lab; delete that directory to get newer
 packages. No module is loaded into this machine's kernel. The guest has no network, and its changes
 to this machine's files stay in its memory.
+
+`cost` reads the counters of the virtual disk. On OpenZFS 2.1.11 and 2.4.5, the median PUT of 4 KiB
+takes 2 flushes and writes 12 KiB, also beside a writer in another dataset. After another program
+has written 4 MiB to the same dataset, it writes 4,112 KiB, and would write 12 KiB without syncfs.
 """
 
 from __future__ import annotations

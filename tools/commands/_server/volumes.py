@@ -1,4 +1,8 @@
-"""Choose between the image's two volumes, and warn about a choice that may be a mistake."""
+"""Choose between the image's two volumes, and warn about a choice that may be a mistake.
+
+The first choice is a directory with objects, then a directory that a server has used, then a volume
+that the operator has mounted, and finally /data. If both qualify alike, Bitnami's directory wins.
+"""
 
 from __future__ import annotations
 

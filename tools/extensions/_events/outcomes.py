@@ -1,7 +1,13 @@
 """Keep an event on disk from just before its change, and then store the change's outcome.
 
 The mirror can look at an object to find out what to send. An event describes one change, of which
-nothing remains once the key has changed again. So its outcome is flushed before the response."""
+nothing remains once the key has changed again. So its outcome is flushed before the response.
+
+A standalone server flushes each event under its key's lock, so that events have the order of the
+changes, and writes to one key wait for each other's flushes. After an error, it keeps the event if
+the change took effect anyway. If a lifecycle rule deletes a noncurrent version or a delete marker,
+the event is queued first. If that deletion fails, both are repeated later.
+"""
 
 from __future__ import annotations
 
