@@ -15,6 +15,8 @@ from support.docs import read
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="does not apply: no named pipes")
 
+NEED_A_POLICY = {"open_body", "get_object", "delete_objects"}
+
 
 def test_the_table_of_stages_names_only_real_sections_and_each_of_them_once():
     named = [title for titles in read_stages().values() for title in titles]
@@ -49,6 +51,13 @@ def test_strangers_reach_only_the_sections_that_the_security_page_names(kind, tm
     unnamed = {(each.section, each.name) for each in groups.get(UNNAMED, [])}
     assert not unnamed, f"add these sections to the table of stages in {SECURITY_PAGE}"
     assert groups.keys() >= stages.keys()  # the measurement has seen every stage
+
+    # Each function at which the page tells an auditor to begin is in the output.
+    table = read(SECURITY_PAGE).partition("| Begin at |")[2].partition("\n\n")[0]
+    cells = " ".join(row.split("|")[3] for row in table.splitlines()[2:])
+    beginnings = {name for name in re.findall("`(.+?)`", cells) if not name.isupper()}
+    missing = beginnings - {each.name for each in functions}
+    assert missing == (NEED_A_POLICY if kind == "bare" else set())
 
     # A page that left a stage out would be noticed.
     others = [*stages][:-1]
