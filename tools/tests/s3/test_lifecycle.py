@@ -5,9 +5,11 @@ The tests pass the time to the sweep as an argument."""
 from __future__ import annotations
 
 import errno
+import json
 import os
 import random
 import socket
+import sys
 import threading
 import time
 from calendar import timegm
@@ -24,6 +26,7 @@ from support.servers import ACL, CHANGED, Server
 from support.signatures import ADMIN, READER, WRITER, http_date
 from support.stores import body_of
 from support.versions import set_versioning, versions
+from tools.commands import status
 
 
 def rule(
@@ -399,6 +402,28 @@ def test_each_bucket_is_swept_once_a_day(s3: Expiring) -> None:
     s3.put("k")
     assert s3.sweep(9) == ["k"]
     assert s3.sweep(10) == []
+
+
+def test_the_status_says_when_the_current_rules_were_last_applied(s3: Expiring) -> None:
+    def screen() -> str:
+        report = json.loads(s3.request("GET", zs3.STATUS_PATH).ok().body)
+        assert "lifecycle" not in str(report["problems"])
+        return "\n".join(status.screen_lines(report | {"reachable": True, "url": ""}))
+
+    s3.service.ready = True
+    assert "Lifecycle" not in screen()
+    s3.rules(rule(action=days(3)))
+    assert "photos: the current rules have never been applied" in screen()
+    for then in time.time() - 400 * DAY, time.time():
+        zs3.sweep_buckets(s3.service, then)
+        day = time.strftime("%Y-%m-%d", time.gmtime(then))
+        assert f"photos: the rules were last applied on {day}" in screen()
+    s3.rules(rule(action=days(2)))
+    assert "never been applied" in screen() and "run for an hour" in screen()
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(SystemExit):
+        patch.setattr(s3.service.store, "scan", lambda *_: sys.exit())  # the server is stopped
+        zs3.sweep_buckets(s3.service, then)
+    assert f"photos: the last run began on {day}, and has not finished" in screen()
 
 
 HOUR = 3600
