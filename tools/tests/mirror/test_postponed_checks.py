@@ -1,0 +1,103 @@
+"""After a start, the mirror sends what the target lacks before it checks any tags or locks."""
+
+import importlib
+import random
+
+import pytest
+
+import zs3
+from support.checksums import md5_base64
+from support.mirror_site import contents
+from support.servers import HERE
+
+
+def requests_of_a_start(site, **options):
+    requests = []
+    site.target.set_gate(requests.append)
+    site.start(**options)
+    site.heal()
+    return requests
+
+
+def fail_from_the_first_check_of_tags(site):
+    checks = []
+
+    def is_cut_off(request):
+        if "tagging" in request.query:
+            checks.append(request)
+        return checks
+
+    site.reject("ServiceUnavailable", is_cut_off)
+
+
+def test_files_in_all_buckets_are_sent_although_no_check_of_tags_finishes(site):
+    site.here.put("a", b"1", x_amz_tagging="album=family").ok()
+    site.stop()
+    site.write("z", b"2")
+    (site.data / "videos").mkdir()
+    (site.data / "videos/z").write_bytes(b"3")
+    fail_from_the_first_check_of_tags(site)
+    site.start()
+    assert not site.status()["mirror"]["caught_up"]
+    site.heal()
+    assert contents(site.there) == {"a": b"1", "z": b"2"}
+    assert site.there.request("GET", "/videos/z").ok().body == b"3"
+    site.wait(61)
+    assert site.status()["mirror"]["caught_up"] and site.status()["mirror"]["same"] == 3
+
+
+def test_a_deletion_waits_for_the_checks_of_its_bucket(site):
+    site.here.put("a", b"1", x_amz_tagging="album=family").ok()
+    site.put(deleted=b"2")
+    site.reject("ServiceUnavailable")
+    site.put(deleted=None)
+    site.stop()
+    (site.data / "videos").mkdir()
+    (site.data / "videos/z").write_bytes(b"3")
+    fail_from_the_first_check_of_tags(site)
+    site.start()
+    site.heal()
+    assert site.there.keys() == ["a", "deleted"]
+    site.wait(61)
+    assert site.there.keys() == ["a"]
+
+
+def test_a_file_is_sent_before_the_locks_of_other_objects_are_checked(site):
+    options = {"extension": "mirror,object_lock", "mirror_configuration": True}
+    site.start(**options)
+    site.enable_versioning()
+    enabled = b"<ObjectLockEnabled>Enabled</ObjectLockEnabled>"
+    document = b"<ObjectLockConfiguration>%b</ObjectLockConfiguration>" % enabled
+    headers = {"content-md5": md5_base64(document)}
+    site.here.on_bucket("PUT", "object-lock", document, headers=headers).ok()
+    site.put(a=b"1")
+    site.stop()
+    site.write("z", b"2")
+    keys = [request.key for request in requests_of_a_start(site, **options)]
+    assert keys.index("z") < keys.index("a")
+
+
+def test_tags_cost_a_start_no_additional_listing(site):
+    site.put(a=b"1")
+    without_tags = requests_of_a_start(site)
+    site.here.put("b", b"1", x_amz_tagging="album=family").ok()
+    assert len(requests_of_a_start(site)) == len(without_tags) + 2  # HEAD, and GET of the tags
+
+
+@pytest.mark.parametrize("limit", [1, 3, 100])
+def test_each_key_is_sent_or_checked_once(site, monkeypatch, limit):
+    package = zs3.package_for(str(HERE / "tools/extensions/mirror.py"))
+    module = importlib.import_module(f"{package}._mirror.postponed")
+    monkeypatch.setattr(module, "MAX_EXCLUDED_KEYS", limit)
+    dice = random.Random(limit)
+    keys = [f"{number:02}" for number in range(20)]
+    tagged = set(dice.sample(keys, 15))
+    missing = set(dice.sample(keys, 8))
+    for key in keys:
+        site.here.put(key, b"1", x_amz_tagging="album=family" if key in tagged else "").ok()
+    for key in missing:
+        site.there.delete(key).ok()
+    checked = [request.key for request in requests_of_a_start(site) if "tagging" in request.query]
+    first_upload = min(tagged & missing)  # it shows whether the target keeps tags
+    assert sorted(checked) == sorted([first_upload, *tagged - missing])
+    assert site.there.keys() == keys and site.status()["mirror"]["same"] == len(keys)
