@@ -121,6 +121,7 @@ class Machines:
         self.apart: set[str] = set()  # nodes that do not reach the others
         self.broken: set[tuple[str, str]] = set()  # links from one node to another that fail
         self.stores: dict[str, Any] = {}
+        self.releases: dict[str, types.ModuleType] = {}  # of the nodes that run an older zs3_dist
         self.arguments: dict[str, zs3.Arguments] = {}
         self.jobs: dict[str, list[tuple[float, Callable[[], None], float]]] = {}  # next time first
         self.begun: list[tuple[zs3_dist.Cluster, Any]] = []  # steps for other threads of nodes
@@ -132,11 +133,15 @@ class Machines:
             time_ns=lambda: int((1.7e9 + self.now) * 1e9),
         )
         clock.thread_time = itertools.count(step=0.02).__next__  # what each timed task takes
-        monkeypatch.setattr(zs3_dist, "time", clock)
-        monkeypatch.setattr(zs3_dist, "JOIN_WAIT_SECONDS", 0.0)
-        monkeypatch.setattr(zs3_dist, "KEY_ROUNDS", 1)
-        monkeypatch.setattr(zs3_dist, "REST_SECONDS", 0.0)  # these two pauses are in real time
-        monkeypatch.setattr(zs3_dist, "SCRUB_BYTES_PER_SECOND", 1e15)
+        self._replacements = {
+            "time": clock,
+            "JOIN_WAIT_SECONDS": 0.0,
+            "KEY_ROUNDS": 1,
+            "REST_SECONDS": 0.0,  # these two pauses are in real time
+            "SCRUB_BYTES_PER_SECOND": 1e15,
+        }
+        for name, value in self._replacements.items():
+            monkeypatch.setattr(zs3_dist, name, value)
         monkeypatch.setattr(zs3_dist, "Peers", type("Wire", (self.wire,), {"machines": self}))
         monkeypatch.setattr(
             zs3_dist.threading, "Condition", type("Waits", (Waits,), {"machines": self})
@@ -169,12 +174,18 @@ class Machines:
 
     # --- Operators ---
 
+    def install(self, name: str, release: types.ModuleType) -> None:
+        """Have a node run another release of zs3_dist from its next start."""
+        wire = {"machines": self, "ask": Wire.ask, "deliver": Wire.deliver}
+        vars(release).update(self._replacements, Peers=type("Wire", (release.Peers,), wire))
+        self.releases[name] = release
+
     def start(self, name: str, *flags: str) -> None:
         """Run `zs3 --distributed`, with this name as the host name."""
         data = self.folder / name
         own = [f"--data-dir={data}", f"--advertise={name}:9000", "--port=9000"]
         self.arguments[name] = zs3.parse_arguments(["--distributed", *own, *flags])
-        self.add(name, zs3_dist.open_store(self.arguments[name]))
+        self.add(name, self.releases.get(name, zs3_dist).open_store(self.arguments[name]))
 
     def add(self, name: str, store: zs3_dist.DistributedStore) -> None:
         """Let a node that has just been opened take part."""
@@ -197,6 +208,10 @@ class Machines:
         shutil.rmtree(self.folder / name, ignore_errors=True)
         if copy:
             shutil.copytree(copy, self.folder / name)
+
+    def block_files(self, name: str) -> set[str]:
+        """The hashes of the blocks on a node's disk."""
+        return {path.stem for path in (self.folder / name).glob(".cas/*/*.blob")}
 
     def remove_id(self, name: str) -> None:
         (self.folder / name / ".node_id").unlink()

@@ -1,0 +1,81 @@
+"""Interruptions delay garbage collection. They neither prevent it nor make it delete early."""
+
+import contextlib
+import itertools
+
+import pytest
+
+import zs3_dist
+from releases import RELEASES
+from support.releases import load_module
+from tools.commands._status.cluster import block_lines
+from tools.tests.cluster.garbage_histories import History
+from tools.tests.cluster.machines import COMMANDS
+
+TEXT = "garbage" * 1000
+BLOCK = zs3_dist.block_hash(TEXT.encode())
+
+
+@pytest.fixture(autouse=True)
+def long_steps(monkeypatch):
+    monkeypatch.setattr("tools.tests.cluster.machines.STEP_SECONDS", 2.0)
+
+
+SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.heavy) for seed in range(1, 8))]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_no_block_is_deleted_early_and_no_garbage_stays(monkeypatch, seed):
+    with contextlib.closing(History(monkeypatch, seed)) as history:
+        history.live(rounds=3 if seed else 1)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_garbage_is_collected_safely_beside_a_node_of_the_last_release(monkeypatch, seed):
+    old = load_module(monkeypatch, "zs3_dist", next(iter(RELEASES.values())))
+    with contextlib.closing(History(monkeypatch, f"mixed {seed}", old)) as history:
+        history.live(rounds=1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restarts", [True, False])
+def test_by_default_garbage_goes_although_a_node_is_away_every_eight_minutes(machines, restarts):
+    for name, flags in COMMANDS.items():
+        machines.start(name, *flags)
+        assert machines.run(300, machines.whole)
+    assert machines.put("a", "key", TEXT)
+    machines.delete("a", "key")
+    deadline = machines.now + 30 * 60
+    victims = itertools.cycle("abc")
+
+    def is_collected():
+        return not any(BLOCK in machines.block_files(name) for name in "abc")
+
+    while not machines.run(7 * 60, is_collected):
+        assert machines.now < deadline
+        victim = next(victims)
+        machines.apart = {victim}
+        machines.run(60)
+        machines.apart = set()
+        if restarts:
+            machines.stop(victim)
+            machines.start(victim, *COMMANDS[victim])
+    assert machines.now < deadline
+
+
+def test_the_status_shows_unreferenced_blocks_as_neither_repairs_nor_problems(cluster):
+    def lines():
+        cluster.run(20)
+        status = cluster.stores["a"].cluster_status()
+        assert not status["problems"]
+        assert [node["repair"]["queued_blocks"] for node in status["nodes"]] == [0, 0, 0]
+        return sorted(block_lines({"ready": True, "cluster": status}))[1:]
+
+    waiting = [f"{n}:9000: 1 unreferenced block waiting for garbage collection" for n in "abc"]
+    for _ in range(2):
+        cluster.upload("a", "key", TEXT)
+        assert lines() == []
+        cluster.delete("a", "key")
+        assert lines() == waiting
+    cluster.sleep(600)
+    assert lines() == [] and BLOCK not in cluster.block_files("a")
