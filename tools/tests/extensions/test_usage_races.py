@@ -5,8 +5,11 @@ import json
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 
+import freezegun
 import pytest
 
+import zs3
+from support.boto import raw_client
 from support.loop_disks import loop_disk
 from support.servers import ACL, CHANGED, Server, wait_until
 from support.usage import NO_REST, PATIENT_UPLOADS, stored_count
@@ -183,3 +186,15 @@ def test_a_count_from_before_the_clock_was_set_back_keeps_no_bucket_full(tmp_pat
         (data / ".usage/photos").write_text(json.dumps(count | {"at": count["at"] + 3600}) + "\n")
         s3.delete("old").ok()
         assert s3.put("new", bytes(1000)).status == 200
+
+
+def test_a_deletion_frees_a_quota_while_the_clock_is_frozen():
+    with (
+        zs3.start(extension="usage", quota="photos=1000", bucket="photos") as server,
+        contextlib.closing(raw_client(server)) as s3,
+        freezegun.freeze_time(),
+    ):
+        s3.put("cat", bytes(600)).ok()
+        assert s3.put("dog", bytes(600)).text("Code") == "QuotaExceeded"
+        s3.delete("cat").ok()
+        s3.put("dog", bytes(600)).ok()
