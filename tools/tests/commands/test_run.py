@@ -66,6 +66,22 @@ raise SystemExit(7)
     assert lines[-2:] == [r"  GetObject '/photos/59\x1b' -> 404 NoSuchBucket", "  (reset)"]
 
 
+def test_a_failure_gives_the_reason_for_each_refusal_however_long_ago():
+    program = """
+import http.client, os
+connection = http.client.HTTPConnection(os.environ["AWS_ENDPOINT_URL_S3"][7:])
+early = ["GET /photos/cat", "GET /photos/cat", "GET /gone/cat", "POST /moto-api/reset"]
+for line in [*early, *["GET /gone/dog"] * 60, "GET /photos/dog"]:
+    connection.request(*line.split())
+    connection.getresponse().read()
+raise SystemExit(1)
+"""
+    _, first, *others, last = run("--bucket=photos", *python(program)).stderr.splitlines()
+    assert first.startswith("  earlier: GetObject /photos/cat -> 403 AccessDenied (")
+    assert others == ["  GetObject /gone/dog -> 404 NoSuchBucket"] * 49
+    assert "The request is anonymous" in first and "The request is anonymous" in last
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "status", "message"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import socket
 
 import pytest
 
@@ -156,3 +157,15 @@ def test_a_wrong_setting_is_a_usage_error(tmp_path, line):
     write(tmp_path, f"zs3_autostart = true\nzs3_options = {line}", test_a=UNUSED)
     output = run_pytest(tmp_path)
     assert "ERROR: zs3_options: " in output and "Traceback" not in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("autostart", ["true", "false"])
+def test_a_port_in_use_gets_advice_instead_of_a_traceback(tmp_path, autostart):
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        port = other.getsockname()[1]
+        ini = f"zs3_autostart = {autostart}\nzs3_options = port={port}"
+        write(tmp_path, ini, test_a="def test(zs3_server): pass")
+        output = run_pytest(tmp_path)
+    assert re.search(f"zs3: cannot listen on .*:{port}: .* port=NUMBER in zs3_options", output)
+    assert not re.search(r"Traceback|--port|zs3\.py|passed", output), output
