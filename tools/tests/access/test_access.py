@@ -544,6 +544,14 @@ def test_block_public_access_rejects_new_public_acls_and_policies(s3: Client) ->
     assert allowed(s3) == "list img cat open"
 
 
+def test_block_public_access_rejects_a_public_acl_in_a_document(s3: Client) -> None:
+    document = s3.on_key("GET", "open", "acl").ok().body
+    block(s3, "BlockPublicAcls")
+    assert s3.on_key("PUT", "cat", "acl", document).error == "AccessDenied"
+    assert s3.on_bucket("PUT", "acl", document).error == "AccessDenied"
+    assert allowed(s3) == "open"
+
+
 def test_BucketOwnerEnforced_disables_acls(s3: Client) -> None:
     public = {"x-amz-acl": "public-read"}
     s3.on_bucket("PUT", "acl", headers=public).ok()
