@@ -1,0 +1,95 @@
+"""Flash file systems get the extra flushes that they need, and no other disk pays for them."""
+
+import os
+import sys
+import time
+
+import pytest
+
+import zs3
+from support.flushes import WHOLE_DISK, Disk
+from support.writes import WRITES
+from tools.tests.storage.careful_owner import prepare_directories
+from tools.tests.storage.nas_disks import mount_as
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+
+
+def inode_of(file):
+    status = os.stat(file)
+    return status.st_ino, status.st_mode, status.st_uid, status.st_gid, status.st_mtime_ns
+
+
+class Flash(Disk):
+    """Remembers each file's permissions and date at its flushes, and when it gets its name."""
+
+    def __init__(self, data, patch, kind, fsync=True):
+        super().__init__(data)
+        self.flushed = set()
+        self.unflushed = []  # the paths of files that had changed since their flush
+        self.named = {}
+        prepare_directories(data)
+        mount_as(patch, kind, data.parent / "mounts")
+        self.callback(zs3.syncfs_devices.cache_clear)
+        patch.setattr(os, "rename", self.rename)
+        self.start(fsync=fsync)
+
+    def fsync(self, file):
+        self.flushed.add(inode_of(file))
+        super().fsync(file)
+
+    def rename(self, source, target, rename=os.rename):
+        rename(source, target)
+        if "/.zs3-tmp" in target:
+            return  # a probe of the disk
+        self.named[target] = inode_of(target)
+        if self.named[target] not in self.flushed:
+            self.unflushed.append(target)
+
+
+@pytest.mark.parametrize("kind", ["ubifs", "overlay"])
+def test_a_file_gets_its_name_with_its_final_permissions_flushed(folder, monkeypatch, kind):
+    with Flash(folder, monkeypatch, kind) as flash:
+        for bucket in "plain", "closed", "shared", "listed":
+            for key in "secret", "team/plan", "odd//key":
+                flash.client(bucket).put(key).ok()
+        assert flash.unflushed == []
+        assert flash.named == {path: inode_of(path) for path in flash.named}
+    assert (folder / "plain/secret").stat().st_mode & 0o777 == 0o600
+    for bucket in "closed", "shared", "listed":
+        [encoded] = filter(os.path.isfile, (folder / ".keys" / bucket).rglob("*"))
+        assert encoded.stat().st_mode & 0o007 == 0
+
+
+def test_the_later_date_of_an_overwrite_in_the_same_second_is_flushed(folder, monkeypatch):
+    with Flash(folder, monkeypatch, "ubifs") as flash:
+        monkeypatch.delattr(os, "setxattr")
+        second = int(time.time()) * 10**9
+        monkeypatch.setattr(time, "time_ns", lambda: second)
+        for content in b"old", b"new":
+            flash.client("plain").put("k", content).ok()
+        assert (folder / "plain/k").stat().st_mtime_ns > second
+        assert flash.unflushed == []
+
+
+@pytest.mark.parametrize(
+    ("kind", "key", "fsync", "count"),
+    [
+        ("ubifs", "secret", True, 3),
+        ("ubifs", "secret", False, 0),
+        ("ubifs", "ordinary", True, 2),
+        *((kind, "secret", True, 2) for kind in ("btrfs", "ext4", "f2fs", "xfs")),
+    ],
+)
+def test_only_changed_permissions_on_ubifs_cost_a_flush(
+    folder, monkeypatch, kind, key, fsync, count
+):
+    with Flash(folder, monkeypatch, kind, fsync) as flash:
+        s3 = flash.client("plain")
+        s3.put(key).ok()
+        assert len(flash.flushes_of(lambda: s3.put(key, b"new"))) == count
+
+
+def test_on_jffs2_a_legal_hold_flushes_the_write_buffer(folder, monkeypatch):
+    with Flash(folder, monkeypatch, "jffs2") as flash:
+        assert WHOLE_DISK in flash.flushes_of(WRITES["put a legal hold"](flash.client()))
