@@ -24,6 +24,8 @@ cN means N concurrent connections.
     objects SIZE cN    PUT new objects for a limited time, then GET them and DELETE them;
                        with 1KB c50, also HEAD and overwrite them
     misses cN          GET keys that don't exist, as a cold build cache does
+    crowd cN           upload 300 KB about four times on each connection, and send health checks,
+                       while the server may run for only 5 ms of every 100 ms
     checksums SIZE cN  PUT new objects with CRC64NVME, as the AWS CLI does, and with CRC32C
     versions COUNT cN  list two versions of each key: for the first time, as cleanup tools do,
                        and repeatedly

@@ -21,6 +21,7 @@ from pathlib import Path
 from urllib.parse import quote
 from xml.etree import ElementTree
 
+from .crowd import Crowd
 from .full_listing import run_listings
 from .launcher import REPOSITORY
 from .load import GENERATORS, KB, MB, TIMEOUT_SECONDS, Request, send_with_python
@@ -47,6 +48,8 @@ WORKLOADS = [
     "objects 64MB c8",  # 50 bodies of this size would need 3 GB of memory
     "objects 1KB c8 close",
     "misses c50",
+    "crowd c20",
+    "crowd c200",
     "checksums 8MB c2",  # the AWS CLI's part size
     "versions 600 c1",
     "versioned 500 c8",
@@ -310,6 +313,8 @@ class Runner:
             yield from self.run_objects(details)
         elif operation == "misses":
             yield from self.run_misses(details)
+        elif operation == "crowd":
+            yield from self.run_crowd(details)
         elif operation == "checksums":
             yield from self.run_checksums(details)
         elif operation == "versions":
@@ -450,6 +455,13 @@ class Runner:
         if (status := self.server.ask("GET", targets[0])[0]) != 404:
             raise RuntimeError(f"GET of a missing key returned the status {status}")
         yield row, cell
+
+    def run_crowd(self, count: str) -> Iterator[tuple[str, Cell]]:
+        """Upload with many clients, while the server, or a cluster's first node, has little CPU."""
+        if self.server.kind is EXTERNAL:
+            raise RuntimeError("the benchmark can only slow down a server that it has started")
+        for name, cell in Crowd(self.server, int(count.removeprefix("c"))).run().items():
+            yield f"CROWD {name} {count}", cell
 
     def run_checksums(self, details: str) -> Iterator[tuple[str, Cell]]:
         """PUT objects with each checksum that the standard library cannot compute."""

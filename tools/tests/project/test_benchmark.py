@@ -272,6 +272,13 @@ def test_benchmark_times_a_full_listing_in_both_states():
 
 
 @pytest.mark.heavy
+def test_benchmark_times_each_kind_of_client_in_a_crowd():
+    output = output_of("zs3", "--workloads=crowd c20")
+    for row in ("upload", "slowest first upload", "health check", "slowest health check"):
+        assert re.search(rf"\nCROWD {row} c20 +[\d.]+ ±0%\n", output)
+
+
+@pytest.mark.heavy
 def test_ctrl_c_cleans_up_without_a_traceback(tmp_path):
     with subprocess.Popen(
         [sys.executable, HERE / "benchmark.py", "--seconds=0.5", "--workloads=list 100 c8", "zs3"],
