@@ -62,6 +62,16 @@ def test_the_default_is_one_server_and_three_replicas_are_a_cluster(node_options
     assert options.distributed and options.advertise in options.bootstrap
 
 
+def test_each_probe_waits_for_a_busy_server():
+    manifest = yaml.safe_load_all((HERE / "tools/image/kubernetes.yaml").read_text())
+    [pod] = (each["spec"]["template"] for each in manifest if "template" in each.get("spec", ()))
+    containers = [container_of(render(IMAGE | {"replicas": count})) for count in (1, 3)]
+    for container in containers + pod["spec"]["containers"]:
+        for name in "livenessProbe", "readinessProbe":
+            assert container[name]["timeoutSeconds"] == 30
+        assert container["livenessProbe"]["failureThreshold"] == 6  # the manual's three minutes
+
+
 def test_adding_a_node_restarts_no_other_node():
     values = IMAGE | {"auth": {"existingSecret": "own"}}
     assert pod_of(values | {"replicas": 3}) == pod_of(values | {"replicas": 5})
