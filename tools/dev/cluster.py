@@ -34,6 +34,7 @@ from typing import IO, Any, NamedTuple
 from urllib.parse import quote, unquote, urlencode, urlsplit
 from xml.etree import ElementTree
 
+import hangs
 from certificates import Authority
 from ports import reserve_port
 from signing import sign_headers
@@ -464,7 +465,7 @@ class Node:
         }
         self.process = subprocess.Popen(
             command,
-            env=os.environ | environment,
+            env=os.environ | hangs.VARIABLES | environment,
             cwd=self.folder,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -523,6 +524,8 @@ class Node:
     def wait_ready(self) -> None:
         client = Client(self)
         if not wait_until(lambda: client.call("GET", "/_zs3/health").status == 200, START_SECONDS):
+            if self.process:
+                hangs.abort(self.process)
             raise ClusterError(f"node {self.index} is not ready: {self.log_end()}")
 
     def ping(self) -> dict[str, Any]:

@@ -6,10 +6,13 @@ import os
 import re
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+
+import hangs
 
 REPOSITORY = Path(__file__).resolve().parents[3]
 STOP_SECONDS = 10
@@ -45,7 +48,7 @@ class Process:
             self.popen = subprocess.Popen(
                 command,
                 cwd=directory,
-                env={"PATH": os.environ["PATH"], **(variables or {})},
+                env={"PATH": os.environ["PATH"], **hangs.VARIABLES, **(variables or {})},
                 stdin=subprocess.PIPE if has_pipes else subprocess.DEVNULL,
                 stdout=subprocess.PIPE if has_pipes else file,
                 stderr=file,
@@ -69,15 +72,19 @@ class Process:
                 if is_ready():
                     return
             time.sleep(pause_seconds)
+        hangs.abort(self.popen)
         raise RuntimeError(f"the server did not start: {self.end_of_log()}")
 
     def stop(self) -> None:
         """Ask the program to stop, and then kill whatever is left of its session."""
-        for number in (signal.SIGTERM, signal.SIGKILL):
-            # The processes have ended already, or they get the next signal.
-            with suppress(ProcessLookupError, subprocess.TimeoutExpired):
-                os.killpg(self.popen.pid, number)
+        with suppress(ProcessLookupError):  # the processes have ended
+            os.killpg(self.popen.pid, signal.SIGTERM)
+            try:
                 self.popen.wait(STOP_SECONDS)
+            except subprocess.TimeoutExpired:
+                hangs.abort(self.popen)
+                print(f"the server did not stop: {self.end_of_log()}", file=sys.stderr)
+            os.killpg(self.popen.pid, signal.SIGKILL)
         self.popen.communicate()
 
     def end_of_log(self) -> str:

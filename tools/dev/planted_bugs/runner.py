@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import faulthandler
 import gc
 import itertools
 import multiprocessing
@@ -52,6 +53,7 @@ def first_failure(tests: Sequence[pytest.Item], timeout_seconds: float) -> str:
 
 def run_tests(tests: Sequence[pytest.Item], timeout_seconds: float, result: Connection) -> None:
     signal.signal(signal.SIGALRM, lambda *_: pytest.fail("the test hangs"))
+    faulthandler.register(signal.SIGALRM, os.dup(2), chain=True)  # pytest redirects descriptor 2
     for test, following in itertools.zip_longest(tests, tests[1:]):
         deadline = time.monotonic() + timeout_seconds
         signal.setitimer(signal.ITIMER_REAL, timeout_seconds, 15)  # its teardown may hang too

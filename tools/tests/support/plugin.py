@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
+import hangs
 from support.environment import clean_environment
 from support.servers import HERE
 
@@ -29,9 +29,7 @@ def run_pytest(directory: Path, *options: str) -> str:
     # Without its own directory, pytest would delete the old directories of other runs as it exits.
     temporary = f"--basetemp={directory / 'temporary'}"
     command = [sys.executable, "-m", "pytest", "-q", temporary, *plugins, *options]
-    done = subprocess.run(
-        command, cwd=directory, env=environment, capture_output=True, text=True, check=False
-    )
+    done = hangs.run(command, cwd=directory, env=environment)
     return done.stdout + done.stderr
 
 
