@@ -1,4 +1,4 @@
-"""Compile OpenZFS for Debian 12's kernel, and pack it for a guest. Nothing is installed."""
+"""Pack Debian 12's kernel for a guest, and compile OpenZFS for it. Nothing is installed."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from private_apt import private_apt
 CACHE = Path(__file__).resolve().parents[3] / "build/nas-lab"
 RELEASE = "bookworm"  # the machine must run it too, because its gcc compiles the modules
 SUITES = {"stable": RELEASE, "newest": "trixie-backports"}  # where each OpenZFS comes from
+WITHOUT_ZFS = "plain"  # the name of the build that needs no compiler
 KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
 # In the order of their dependencies. Since OpenZFS 2.2, spl and zfs contain its other modules.
 MODULES = (
@@ -71,6 +72,12 @@ def download_kernel(lab: Path) -> None:
         unpack(Path(state).glob("*.deb"), lab / "root")
 
 
+def index_modules(lab: Path) -> None:
+    """Let the guest's modprobe find the modules that are not in MODULES."""
+    (modules,) = lab.glob("root/lib/modules/*")
+    subprocess.run(["/sbin/depmod", "--basedir", lab / "root", modules.name], check=True)
+
+
 def download_zfs(lab: Path) -> None:
     """Unpack OpenZFS's source into `root`, and its programs with their libc into `programs`."""
     suite = SUITES[lab.name]
@@ -123,10 +130,11 @@ def pack_initrd(lab: Path, initrd_path: Path) -> None:
 
 
 def build(version: str) -> Path:
-    """Run the steps that haven't finished for one of SUITES, and return its directory."""
+    """Run the unfinished steps for WITHOUT_ZFS or one of SUITES, and return its directory."""
     lab = CACHE.resolve() / version
     lab.mkdir(parents=True, exist_ok=True)
-    for step in (download_kernel, download_zfs, compile_modules):
+    zfs_steps = (download_zfs, compile_modules) if version in SUITES else ()
+    for step in (download_kernel, index_modules, *zfs_steps):
         done = lab / f"{step.__name__}.done"
         if not done.exists():
             print(f"{version}: {step.__name__}", flush=True)

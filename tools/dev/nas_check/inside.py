@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import hashlib
 import http.client
 import re
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 import zs3
 from signing import sign_request
 
 CREDENTIAL = ("minioadmin", "minioadmin")
+VERSIONING = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
+LOCKING = (
+    "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>"
+    "</ObjectLockConfiguration>"
+)
 
 
 def shell(command: str) -> str:
@@ -39,40 +45,54 @@ class Reply(NamedTuple):
 class Site:
     """A server in this process, which flushes as the command does, and its client."""
 
-    def __init__(self, data_dir: str) -> None:
+    def __init__(
+        self, data_dir: str, extension: str = "object-lock", min_part_size: int = zs3.MIN_PART_BYTES
+    ) -> None:
         self.data_dir = data_dir
-        self.server = zs3.start(data_dir=data_dir, fsync=True, extension="object-lock")
+        self.server = zs3.start(
+            data_dir=data_dir, fsync=True, extension=extension, min_part_size=min_part_size
+        )
+        self._host = self.server.url.removeprefix("http://")
+        self._connection = http.client.HTTPConnection(self._host)
+        self._stays_connected = False
+
+    @contextlib.contextmanager
+    def one_connection(self) -> Iterator[None]:
+        """Reuse the connection. That is faster, but the server closes it after a long pause."""
+        self._stays_connected = True
+        with contextlib.closing(self._connection):
+            yield
+        self._stays_connected = False
 
     def send(
         self,
         method: str,
         target: str,
-        text: str = "",
+        content: str | bytes = "",
         headers: Mapping[str, str] = {},
-        is_signed: bool = True,
+        credential: tuple[str, str] | None = CREDENTIAL,
     ) -> Reply:
         """Send a request. `target` is percent-encoded."""
-        host = self.server.url.removeprefix("http://")
-        body = text.encode()
+        body = content.encode() if isinstance(content, str) else content
         md5 = base64.b64encode(hashlib.md5(body).digest()).decode()
-        headers = {"host": host, "content-md5": md5, **headers}
-        if is_signed:
+        headers = {"host": self._host, "content-md5": md5, **headers}
+        if credential:
             path, _, query = target.partition("?")
-            headers = sign_request(method, path, query, headers, body, CREDENTIAL)
-        connection = http.client.HTTPConnection(host)
+            headers = sign_request(method, path, query, headers, body, credential)
         try:
-            connection.request(method, target, body, dict(headers))
-            response = connection.getresponse()
+            self._connection.request(method, target, body, dict(headers))
+            response = self._connection.getresponse()
             found = {name.lower(): value for name, value in response.getheaders()}
             return Reply(response.status, found, response.read().decode())
         finally:
-            connection.close()
+            if not self._stays_connected:
+                self._connection.close()
 
     def request(
-        self, method: str, target: str, text: str = "", headers: Mapping[str, str] = {}
+        self, method: str, target: str, content: str | bytes = "", headers: Mapping[str, str] = {}
     ) -> Reply:
         """Like send(), but raise RuntimeError unless the request succeeds."""
-        reply = self.send(method, target, text, headers)
+        reply = self.send(method, target, content, headers)
         if reply.status >= 300:
             raise RuntimeError(f"{method} {target}: {reply}")
         return reply

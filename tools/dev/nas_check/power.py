@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import zs3
-from nas_check.inside import Site, shell
+from nas_check.inside import LOCKING, VERSIONING, Site, shell
 
 EXPECTED = Path("/tank/notes/expected")
 # ZFS saves a whole pool every 5 seconds, or once enough has been written. Postpone that.
@@ -22,11 +22,6 @@ echo 3600 > zfs_txg_timeout
 echo 1000000000 > zfs_dirty_data_max
 """
 HEADERS = ("etag", "content-type", "x-amz-meta-owner", "x-amz-object-lock-legal-hold")
-VERSIONING = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
-LOCKING = (
-    "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>"
-    "</ObjectLockConfiguration>"
-)
 TAGS = "<Tagging><TagSet><Tag><Key>a</Key><Value>b</Value></Tag></TagSet></Tagging>"
 METADATA = {"content-type": "text/csv", "x-amz-meta-owner": "accounts", "x-amz-acl": "private"}
 HOLD = {"x-amz-object-lock-legal-hold": "ON"}
@@ -93,7 +88,7 @@ def observe(site: Site) -> list[object]:
     for path in ("/plain/key", "/locked/key", "/locked/copied-in?versionId=null"):
         reply = site.send("GET", path)
         seen += [reply.status, reply.status == 200 and reply.text, *map(reply.headers.get, HEADERS)]
-        seen.append(site.send("GET", path, is_signed=False).status)
+        seen.append(site.send("GET", path, credential=None).status)
     seen.append(site.send("GET", "/plain/key?tagging").all("Value"))
     seen.append(site.send("GET", "/locked?versions").all("VersionId"))
     for upload_id in site.send("GET", "/plain?uploads").all("UploadId"):

@@ -44,7 +44,7 @@ def try_requests(site: Site, bucket: str) -> Results:
     """Try to reach the snapshot of a filled bucket."""
     site.request("DELETE", f"/{bucket}/gone")
     for key in ("index", f"{OLD}/drafts/plan", f"{OLD}/gone"):
-        reply = site.send("GET", f"/{bucket}/{key}", is_signed=False)
+        reply = site.send("GET", f"/{bucket}/{key}", credential=None)
         yield f"{bucket}: an anonymous GET of {key}", reply.status == 200, key == "index"
     source = {"x-amz-copy-source": f"{bucket}/{OLD}/gone"}
     yield f"{bucket}: a copy", site.send("PUT", "/plain/copy", "", source).status, 404
