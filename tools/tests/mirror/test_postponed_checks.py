@@ -2,6 +2,7 @@
 
 import importlib
 import random
+import shutil
 
 import pytest
 
@@ -30,6 +31,14 @@ def fail_from_the_first_check_of_tags(site):
     site.reject("ServiceUnavailable", is_cut_off)
 
 
+def stop_with_tags_and_a_queued_deletion(site):
+    site.here.put("a", b"1", x_amz_tagging="album=family").ok()
+    site.put(deleted=b"2")
+    site.reject("ServiceUnavailable")
+    site.put(deleted=None)
+    site.stop()
+
+
 def test_files_in_all_buckets_are_sent_although_no_check_of_tags_finishes(site):
     site.here.put("a", b"1", x_amz_tagging="album=family").ok()
     site.stop()
@@ -47,11 +56,7 @@ def test_files_in_all_buckets_are_sent_although_no_check_of_tags_finishes(site):
 
 
 def test_a_deletion_waits_for_the_checks_of_its_bucket(site):
-    site.here.put("a", b"1", x_amz_tagging="album=family").ok()
-    site.put(deleted=b"2")
-    site.reject("ServiceUnavailable")
-    site.put(deleted=None)
-    site.stop()
+    stop_with_tags_and_a_queued_deletion(site)
     (site.data / "videos").mkdir()
     (site.data / "videos/z").write_bytes(b"3")
     fail_from_the_first_check_of_tags(site)
@@ -89,6 +94,8 @@ def test_each_key_is_sent_or_checked_once(site, monkeypatch, limit):
     package = zs3.package_for(str(HERE / "tools/extensions/mirror.py"))
     module = importlib.import_module(f"{package}._mirror.postponed")
     monkeypatch.setattr(module, "MAX_EXCLUDED_KEYS", limit)
+    resync = importlib.import_module(f"{package}._mirror.resync")
+    monkeypatch.setattr(resync, "MAX_RESYNC_KEYS", 2)
     dice = random.Random(limit)
     keys = [f"{number:02}" for number in range(20)]
     tagged = set(dice.sample(keys, 15))
@@ -101,3 +108,30 @@ def test_each_key_is_sent_or_checked_once(site, monkeypatch, limit):
     first_upload = min(tagged & missing)  # it shows whether the target keeps tags
     assert sorted(checked) == sorted([first_upload, *tagged - missing])
     assert site.there.keys() == keys and site.status()["mirror"]["same"] == len(keys)
+
+
+def test_a_deletion_does_not_wait_for_all_uploads_of_another_bucket(site):
+    stop_with_tags_and_a_queued_deletion(site)
+    (site.data / "videos").mkdir()
+    for number in range(300):
+        (site.data / f"videos/{number:03}").touch()
+    keys = [request.key for request in requests_of_a_start(site) if request.method != "HEAD"]
+    assert site.there.keys() == ["a"] and site.status()["mirror"]["same"] == 301
+    assert keys.index("deleted") < keys.index("299")
+
+
+def test_a_bucket_that_is_removed_before_its_checks_is_not_created_again(site):
+    site.here.put("a", b"1", x_amz_tagging="album=family").ok()
+    site.stop()
+    (site.data / "videos").mkdir()
+    copy = site.top / "target" / site.bucket.name
+
+    def remove_on_both_sides(request):
+        if request.bucket == "videos" and site.bucket.exists():
+            shutil.rmtree(site.bucket)
+            shutil.rmtree(copy)
+            site.clock.seconds += 600  # the mirror forgets that the target has the bucket
+
+    site.target.set_gate(remove_on_both_sides)
+    site.start()
+    assert not copy.exists()
