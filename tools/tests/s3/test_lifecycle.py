@@ -405,10 +405,10 @@ def test_each_bucket_is_swept_once_a_day(s3: Expiring) -> None:
 
 
 def test_the_status_says_when_the_current_rules_were_last_applied(s3: Expiring) -> None:
-    def screen() -> str:
+    def screen(**changes: bool) -> str:
         report = json.loads(s3.request("GET", zs3.STATUS_PATH).ok().body)
         assert "lifecycle" not in str(report["problems"])
-        return "\n".join(status.screen_lines(report | {"reachable": True, "url": ""}))
+        return "\n".join(status.screen_lines(report | {"reachable": True, "url": ""} | changes))
 
     s3.service.ready = True
     assert "Lifecycle" not in screen()
@@ -420,6 +420,7 @@ def test_the_status_says_when_the_current_rules_were_last_applied(s3: Expiring) 
         assert f"photos: the rules were last applied on {day}" in screen()
     s3.rules(rule(action=days(2)))
     assert "never been applied" in screen() and "run for an hour" in screen()
+    assert "a read-only server applies no lifecycle rules" in screen(read_only=True)
     with pytest.MonkeyPatch.context() as patch, pytest.raises(SystemExit):
         patch.setattr(s3.service.store, "scan", lambda *_: sys.exit())  # the server is stopped
         zs3.sweep_buckets(s3.service, then)
