@@ -12,7 +12,6 @@ import contextlib
 import datetime
 import json
 import re
-import shutil
 import signal
 
 import pytest
@@ -24,7 +23,7 @@ from support.docs import read
 from support.servers import HERE, NODE, Server, distributed, run_zs3, wait_for_peers, wait_until
 from support.signatures import ADMIN
 from support.webhooks import Receiver
-from tools.tests.extensions.alert_rules import check_rules, rule_test
+from tools.tests.extensions.alert_rules import check_rules, needs_promtool, rule_test
 
 PHASE_MINUTES = 75  # longer than any rule's `for`
 MONITOR_ROLE = re.search(r'echo "(\S+):monitor:', read("docs/guides/deployment.md"))[1]
@@ -43,11 +42,15 @@ class Site(contextlib.ExitStack):
         self.credentials = top / "credentials"
         self.credentials.write_text(CREDENTIALS)
 
-    def start(self, *options, data="data", command="server", credentials=None):
+    def start(self, *options, data="data", command="server", credentials=None, disk=""):
         options = "--bucket=photos", "--workers=1", "--host=127.0.0.1", *options
         environment = {"ZS3_ACL_FILE": str(credentials or self.credentials)}
         server = Server(
-            *options, data=self.top / data, environment=environment, command=command, prelude=NODE
+            *options,
+            data=self.top / data,
+            environment=environment,
+            command=command,
+            prelude=disk + NODE,
         )
         self.servers.append(self.enter_context(server))
         self.s3 = self.enter_context(contextlib.closing(server.client("photos")))
@@ -317,7 +320,7 @@ def as_series(scrapes):
 
 @pytest.mark.slow
 @pytest.mark.heavy_after_first
-@pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is not installed")
+@needs_promtool
 @pytest.mark.parametrize("story", STORIES)
 def test_a_problem_raises_one_alert_until_its_remedy(story, tmp_path):
     section, alert = STORIES[story]
@@ -330,6 +333,33 @@ def test_a_problem_raises_one_alert_until_its_remedy(story, tmp_path):
     alerts[3 * PHASE_MINUTES - 1] = []
     ignored = "Zs3DiskNearlyFull"  # it depends on this machine
     check_rules([rule_test(as_series(scrapes), alerts, ignored)], tmp_path)
+
+
+FULL_DISK = """
+import os
+os.statvfs = lambda _: os.statvfs_result((4096, 4096, 1000, 0, 0, 0, 0, 0, {flags}, 255))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.heavy_after_first
+@needs_promtool
+@pytest.mark.parametrize(
+    ("flags", "options", "alerts"),
+    [
+        ("os.ST_RDONLY", ["--read-only"], []),
+        ("os.ST_RDONLY", [], ["Zs3NeedsAttention"]),
+        ("0", [], ["Zs3DiskNearlyFull"]),
+    ],
+)
+def test_a_full_disk_alerts_unless_it_is_read_only_on_purpose(flags, options, alerts, tmp_path):
+    with Site(tmp_path) as site:
+        (site.data / "photos").mkdir(parents=True)
+        site.start("--extension=metrics", *options, command="", disk=FULL_DISK.format(flags=flags))
+        site.wait_for_problems({"server"} if alerts else set())
+        series = as_series([site.scrape()])
+    assert series['minio_node_drive_free_bytes{job="zs3",instance="data",}'].startswith("0.")
+    check_rules([rule_test(series, {20: alerts})], tmp_path)
 
 
 def sections_in_the_source():
