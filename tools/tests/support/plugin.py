@@ -7,9 +7,9 @@ import shutil
 import sys
 from pathlib import Path
 
-import hangs
 from support.environment import clean_environment
 from support.servers import HERE
+from tools.dev import hangs
 
 
 def run_pytest(directory: Path, *options: str) -> str:
