@@ -110,11 +110,12 @@ def test_each_key_is_sent_or_checked_once(site, monkeypatch, limit):
     assert site.there.keys() == keys and site.status()["mirror"]["same"] == len(keys)
 
 
-def test_a_deletion_does_not_wait_for_all_uploads_of_another_bucket(site):
+def test_a_deletion_does_not_wait_for_all_uploads_of_other_buckets(site):
     stop_with_tags_and_a_queued_deletion(site)
-    (site.data / "videos").mkdir()
     for number in range(300):
-        (site.data / f"videos/{number:03}").touch()
+        bucket = site.data / f"videos-{number // 100}"
+        bucket.mkdir(exist_ok=True)
+        (bucket / f"{number:03}").touch()
     keys = [request.key for request in requests_of_a_start(site) if request.method != "HEAD"]
     assert site.there.keys() == ["a"] and site.status()["mirror"]["same"] == 301
     assert keys.index("deleted") < keys.index("299")
