@@ -82,6 +82,24 @@ raise SystemExit(1)
     assert "The request is anonymous" in first and "The request is anonymous" in last
 
 
+def test_the_earlier_refusals_include_a_bad_request_but_no_injected_fault():
+    program = """
+import boto3, os, unittest, urllib.request
+s3 = boto3.client("s3", endpoint_url=os.environ["AWS_ENDPOINT_URL_S3"])
+raises = unittest.TestCase().assertRaisesRegex
+urllib.request.urlopen(s3.meta.endpoint_url + "/_zs3/test/fail", b'{"error": "AccessDenied"}')
+raises(Exception, "AccessDenied", s3.list_objects, Bucket="photos")
+raises(Exception, "InvalidBucketName", s3.create_bucket, Bucket="my_videos")
+for _ in range(50):
+    s3.list_buckets()
+raise SystemExit(7)
+"""
+    done = run("--bucket=photos", *python(program))
+    assert done.returncode == 7, done.stderr
+    (earlier,) = [line for line in done.stderr.splitlines() if "earlier:" in line]
+    assert "400 InvalidBucketName (A bucket name" in earlier
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "status", "message"),

@@ -150,8 +150,16 @@ def test_no_alert_begins_after_its_server_has_been_removed(tmp_path):
     for _, delay, values in [*PROBLEMS, ("Zs3ServerErrors", 11, errors)]:
         steps = {name: f"{value}x{delay - 1} stale" for name, value in (values | {"up": 1}).items()}
         series = scraped(POD, steps) | scraped(heir, {"up": f"_x{delay} 0 1"})
+        series |= scraped(SECOND_POD, {"up": f"1x{delay - 1} 0 1"})
         tests.append(rule_test(series, {delay: [], delay + 1: []}))
     check_rules(tests, tmp_path)
+
+
+def test_a_read_only_disk_does_not_change_the_alerts_of_another_server(tmp_path):
+    full = {"minio_node_drive_free_bytes": "0 0", "minio_node_drive_total_bytes": "100 100"}
+    series = scraped(POD, full | {'zs3_problems{section="server"}': "1 1"})
+    series |= scraped(SECOND_POD, full | {"zs3_drive_read_only": "1 1"})
+    check_rules([rule_test(series, {60: ["Zs3DiskNearlyFull"]})], tmp_path, step="1h")
 
 
 def test_the_kubernetes_guide_loads_exactly_the_shipped_rules():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import hmac
 import json
 import os
@@ -10,6 +11,7 @@ import re
 import shutil
 import signal
 import subprocess
+import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,11 +19,13 @@ from typing import Any
 
 import pytest
 
+import zs3
 from ports import reserve_port
+from support.boto import raw_client
 from support.client import Answer, signed_put
 from support.corruption import flip_bit
 from support.processes import LISTS_CHILDREN, children
-from support.servers import ACL, Server, distributed, run_zs3, wait_until, with_mounts
+from support.servers import ACL, MEMORY, Server, distributed, run_zs3, wait_until, with_mounts
 from support.signatures import ADMIN, READER, presign
 from support.usage import stored_count
 
@@ -384,3 +388,22 @@ def test_a_replaced_data_directory_is_unhealthy_and_stays_empty(tmp_path: Path) 
         assert "minio_node_drive_free_bytes" not in found
         assert page(server, "/_zs3/usage").status == 503
         assert list(server.data.iterdir()) == []
+
+
+@pytest.mark.skipif(not MEMORY, reason="needs a second disk")
+def test_a_read_only_disk_of_a_bucket_does_not_count_as_the_servers_drive(tmp_path, monkeypatch):
+    def statvfs(path):
+        flags = os.ST_RDONLY if str(path).endswith("/archive") else 0
+        return os.statvfs_result((4096, 4096, 1000, 500, 500, 0, 0, 0, flags, 255))
+
+    with tempfile.TemporaryDirectory(dir=MEMORY) as disk:
+        (tmp_path / "archive").symlink_to(disk)
+        with (
+            zs3.start(data_dir=tmp_path, extension="metrics") as server,
+            contextlib.closing(raw_client(server)) as admin,
+        ):
+            monkeypatch.setattr(os, "statvfs", statvfs)
+            login = {"authorization": basic(("admin", "minioadmin", "minioadmin"))}
+            text = admin.unsigned("GET", "/_zs3/metrics", login).ok().body.decode()
+    assert re.search(r"^zs3_disk_writable\S+/archive\S+ 0$", text, re.MULTILINE)
+    assert re.search(r"^zs3_drive_read_only\S+ 0$", text, re.MULTILINE)
