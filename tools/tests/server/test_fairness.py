@@ -4,13 +4,18 @@ The quick tests check the order of requests, and measure no time."""
 
 import contextlib
 import os
+import re
 import select
+import ssl
 import sys
 import threading
 
 import pytest
 
+import zs3
+from certificates import NODE_NAME, Authority
 from support.client import head_bytes, signed_get, signed_put
+from support.docs import read
 from support.servers import ACL, CHANGED, QUICK_KEY, Server, distributed, run_zs3, wait_until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="does not apply: needs epoll")
@@ -72,6 +77,15 @@ class Crowd(contextlib.ExitStack):
         self.read(connection, name, "is-held", *traits)
         self.server.wait_for_line(f"turn {name}")
 
+    def hold_round(self):
+        """Keep a round under way until "pause" and "last" are released."""
+        gate, pause, last = (self.established() for _ in range(3))
+        self.hold_leader(gate, "gate")
+        self.read(pause, "pause", "is-held")
+        self.read(last, "last", "is-held")
+        self.release("gate")
+        wait_until(lambda: len(self.turns()) == 2)
+
     def release(self, name):
         (self.files / name).touch()
 
@@ -131,14 +145,20 @@ def test_only_after_a_slow_round_does_the_next_round_wait_for_newcomers(folder, 
         (crowd.files / "stop").unlink(missing_ok=True)
 
 
+def test_a_newcomer_that_cannot_be_accepted_does_not_stop_the_rounds(folder):
+    with Crowd(folder, change=SLOW_ACCEPT + "zs3.LEAD_SECONDS = 0.05") as crowd:
+        reader = crowd.established()
+        crowd.release("stop")
+        crowd.connect()
+        for name in "first", "second":
+            crowd.read(reader, name, "is-slow")
+            reader.answer()
+        os.unlink(crowd.files / "stop")
+
+
 def test_a_new_connection_from_another_node_skips_the_line(folder):
     with Crowd(folder, *distributed([]), change=SLOW_ACCEPT + QUICK_KEY) as crowd:
-        gate, pause, last = (crowd.established() for _ in range(3))
-        crowd.hold_leader(gate, "gate")
-        crowd.read(pause, "pause", "is-held")
-        crowd.read(last, "last", "is-held")
-        crowd.release("gate")
-        wait_until(lambda: len(crowd.turns()) == 2)
+        crowd.hold_round()
         crowd.release("stop")
         node, client = crowd.connect(), crowd.connect()
         headers = {"host": "zs3", "x-zs3-seal": "forged", "content-length": "0"}
@@ -149,6 +169,42 @@ def test_a_new_connection_from_another_node_skips_the_line(folder):
         assert not has_response(client)
         crowd.release("pause")
         crowd.release("last")
+
+
+def test_the_tls_handshake_of_another_node_skips_the_line(folder, tmp_path):
+    Authority(tmp_path / "ca.pem").issue(tmp_path / "node.pem")
+    files = f"--cluster-ca={tmp_path}/ca.pem", f"--cluster-certificate={tmp_path}/node.pem"
+    flags = *distributed([]), "--extension=cluster-tls", *files
+    hello = ssl.MemoryBIO()
+    tls = ssl.create_default_context().wrap_bio(ssl.MemoryBIO(), hello, server_hostname=NODE_NAME)
+    with contextlib.suppress(ssl.SSLWantReadError):
+        tls.do_handshake()
+    with Crowd(folder, *flags, change=SLOW_ACCEPT + QUICK_KEY) as crowd:
+        crowd.hold_round()
+        crowd.release("stop")
+        node = crowd.connect()
+        node.send(hello.read())
+        os.unlink(crowd.files / "stop")
+        assert node.socket.recv(1) == b"\x16"  # a handshake record
+        crowd.release("pause")
+        crowd.release("last")
+
+
+def test_docker_waits_longer_than_the_command_for_health_checks():
+    [seconds] = re.findall(r"HEALTHCHECK .*--timeout=(\d+)s", read("tools/image/Dockerfile"))
+    assert int(seconds) > zs3.CHECK_SECONDS
+
+
+def test_the_command_for_health_checks_gives_up_at_its_own_limit(folder, monkeypatch):
+    monkeypatch.setattr(zs3, "CHECK_SECONDS", 0.01)
+    with Crowd(folder) as crowd:
+        crowd.hold_leader(crowd.established(), "gate")
+        late = threading.Timer(4, crowd.release, ["gate"])  # within the limit for connecting
+        late.start()
+        status = zs3.main(["--check", f"--port={crowd.server.port}"])
+        late.cancel()
+        crowd.release("gate")
+    assert status == 1
 
 
 @pytest.mark.slow

@@ -61,6 +61,16 @@ def test_a_file_gets_its_name_with_its_final_permissions_flushed(folder, monkeyp
         assert encoded.stat().st_mode & 0o007 == 0
 
 
+def test_an_encoded_file_stays_private_when_it_is_replaced(folder, monkeypatch):
+    with Flash(folder, monkeypatch, "ubifs") as flash:
+        flash.client("plain").put("odd//key").ok()
+        [encoded] = filter(os.path.isfile, (folder / ".keys/plain").rglob("*"))
+        encoded.chmod(0o600)
+        flash.client("plain").put("odd//key", b"new").ok()
+        assert flash.unflushed == []
+    assert encoded.stat().st_mode & 0o777 == 0o600
+
+
 def test_the_later_date_of_an_overwrite_in_the_same_second_is_flushed(folder, monkeypatch):
     with Flash(folder, monkeypatch, "ubifs") as flash:
         monkeypatch.delattr(os, "setxattr")
