@@ -9,21 +9,41 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 VARIABLES = {"PYTHONFAULTHANDLER": "1"}
 DUMP_SECONDS = 5
 
 
+def running_in(group: int) -> list[int]:
+    """Return the processes of a group that have not exited, with its leader last. Needs Linux."""
+    found = []
+    for name in filter(str.isdecimal, os.listdir("/proc")):
+        with suppress(OSError):  # it has just exited
+            state, _, its_group, *_ = (
+                Path(f"/proc/{name}/stat").read_bytes().split(b")")[-1].split()
+            )
+            if int(its_group) == group and state != b"Z":
+                found.append(int(name))
+    return sorted(found, key=lambda pid: pid == group)
+
+
 def abort(process: subprocess.Popen[Any]) -> None:
-    """End a process and its children. Each Python first writes its stacks to standard error."""
-    if sys.platform != "win32":
-        # They have all exited, or one of them ignores the signal.
-        with suppress(ProcessLookupError, PermissionError, subprocess.TimeoutExpired):
-            os.killpg(process.pid, signal.SIGABRT)
-            process.wait(DUMP_SECONDS)
+    """End a process and its children. On Linux, each Python first writes its stacks to stderr."""
+    if sys.platform == "linux":
+        with suppress(ProcessLookupError):  # they have all exited
+            os.killpg(process.pid, signal.SIGSTOP)  # they take turns, or their letters would mix
+            for pid in running_in(process.pid):
+                with suppress(ProcessLookupError):  # it was about to exit
+                    os.kill(pid, signal.SIGABRT)
+                    os.kill(pid, signal.SIGCONT)
+                deadline = time.monotonic() + DUMP_SECONDS
+                while pid in running_in(process.pid) and time.monotonic() < deadline:
+                    time.sleep(0.01)
     process.kill()
 
 

@@ -8,7 +8,7 @@ import pytest
 import hangs
 from support.servers import CHANGED, Server
 
-pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="does not apply: needs signals")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="does not apply: needs /proc")
 
 STUCK_THREAD = """
 import threading
