@@ -206,6 +206,7 @@ def use_everything(server):
 )
 def test_nothing_that_a_response_depends_on_changes_after_its_flush(folder, kind, change):
     prepare_directories(folder)
+    (folder / ".mirror/notes").mkdir(parents=True)  # or the sender may do so during a response
     existing = [*folder.rglob("*")]
     offline = f"127.0.0.1:{reserve_port()}"  # so that the queues keep their entries
     flags = ["--workers=1", "--extension=object-lock,users,events,usage,mirror"]
@@ -213,6 +214,18 @@ def test_nothing_that_a_response_depends_on_changes_after_its_flush(folder, kind
     calls = trace(folder, use_everything, on_disk(kind, folder.with_name("mounts")) + change, flags)
     assert any("/.mirror/notes/" in call.text for call in calls)
     assert harmful(calls, existing, has_journal=kind == "ext4") == []
+
+
+def test_a_write_that_comes_before_the_sender_flushes_the_new_queue_directory(folder):
+    def upload(server):
+        with contextlib.closing(server.client("plain")) as s3:
+            s3.put("new").ok()
+
+    prepare_directories(folder)
+    existing = [*folder.rglob("*")]
+    without_sender = "zs3.prepare = lambda *_: None"
+    flags = ["--workers=1", "--extension=mirror", f"--mirror=http://a:b@127.0.0.1:{reserve_port()}"]
+    assert harmful(trace(folder, upload, without_sender, flags), existing) == []
 
 
 def by_request(calls):
