@@ -71,6 +71,19 @@ def test_an_encoded_file_stays_private_when_it_is_replaced(folder, monkeypatch):
     assert encoded.stat().st_mode & 0o777 == 0o600
 
 
+def test_a_subclass_that_sets_modes_does_not_expose_a_closed_bucket(folder, monkeypatch):
+    class SharedFiles(zs3.FileStore.kind):
+        def rename(self, temp, path, bucket):
+            os.chmod(temp, 0o664)
+            return super().rename(temp, path, bucket)
+
+    monkeypatch.setattr(zs3.FileStore, "kind", SharedFiles)
+    with Flash(folder, monkeypatch, "ext4") as flash:
+        flash.client("closed").put("odd//key").ok()
+    [encoded] = filter(os.path.isfile, (folder / ".keys/closed").rglob("*"))
+    assert encoded.stat().st_mode & 0o777 == 0o600
+
+
 def test_the_later_date_of_an_overwrite_in_the_same_second_is_flushed(folder, monkeypatch):
     with Flash(folder, monkeypatch, "ubifs") as flash:
         monkeypatch.delattr(os, "setxattr")
