@@ -117,14 +117,28 @@ def test_a_reader_gets_no_second_turn_in_a_round(folder):
 @pytest.mark.parametrize("traits", [(), ("is-slow",)], ids=["quick", "slow"])
 def test_only_an_uploader_whose_requests_are_quick_skips_the_line(folder, traits):
     with Crowd(folder) as crowd:
-        gate, writer = crowd.established(), crowd.established()
-        crowd.write(writer, "first", *traits)
-        writer.answer().ok()
+        gate, writer, pause, last = (crowd.established() for _ in range(4))
         crowd.hold_leader(gate, "gate")
+        crowd.write(writer, "first", *traits)
+        crowd.read(pause, "pause", "is-held")
+        crowd.read(last, "last")
+        crowd.release("gate")
+        writer.answer().ok()
         crowd.write(writer, "second")
         if traits:
             assert not has_response(writer)
-            crowd.release("gate")
+            crowd.release("pause")
+        writer.answer().ok()
+        crowd.release("pause")
+
+
+def test_a_slow_uploader_keeps_its_thread_if_nobody_is_waiting(folder):
+    with Crowd(folder) as crowd:
+        gate, writer = crowd.established(), crowd.established()
+        crowd.write(writer, "first", "is-slow")
+        writer.answer().ok()
+        crowd.hold_leader(gate, "gate")
+        crowd.write(writer, "second")
         writer.answer().ok()
         crowd.release("gate")
 
