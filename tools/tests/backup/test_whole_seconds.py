@@ -40,6 +40,16 @@ def test_a_backup_with_whole_seconds_needs_only_whole_seconds(home, seconds, sta
     assert status or served_from(home.restored) == served_by(home.s3)
 
 
+def test_the_disk_of_a_linked_bucket_also_needs_only_whole_seconds(home, tmp_path):
+    back_up_from_ubifs(home)
+    round_dates(home.patch)
+    (tmp_path / "flash").mkdir()
+    (tmp_path / "new").mkdir()
+    (tmp_path / "new/photos").symlink_to(tmp_path / "flash")
+    assert home.restore(into=tmp_path / "new") == 0, home.output
+    assert (tmp_path / "flash/cat").read_bytes() == b"meow"
+
+
 @pytest.mark.parametrize("key", ["dog", "odd//dog", "cat"], ids=["plain", "encoded", "noncurrent"])
 def test_one_finer_date_needs_nanoseconds(home, key):
     home.s3.put(key).ok()

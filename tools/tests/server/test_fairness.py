@@ -143,6 +143,24 @@ def test_a_slow_uploader_keeps_its_thread_if_nobody_is_waiting(folder):
         crowd.release("gate")
 
 
+def test_a_slow_uploader_goes_back_in_line_while_a_newcomer_is_waiting(folder):
+    with Crowd(folder, change=SLOW_ACCEPT) as crowd:
+        gate, writer = crowd.established(), crowd.established()
+        crowd.write(writer, "first", "is-slow", "is-held")
+        crowd.server.wait_for_line("turn first")
+        crowd.hold_leader(gate, "gate")
+        crowd.release("stop")
+        crowd.connect()
+        crowd.release("first")
+        writer.answer().ok()
+        crowd.write(writer, "second")
+        has_skipped_the_line = has_response(writer)
+        os.unlink(crowd.files / "stop")
+        crowd.release("gate")
+        writer.answer().ok()
+    assert not has_skipped_the_line
+
+
 @pytest.mark.parametrize("traits", [(), ("is-slow",)], ids=["quick", "slow"])
 def test_only_after_a_slow_round_does_the_next_round_wait_for_newcomers(folder, traits):
     with Crowd(folder, change=SLOW_ACCEPT) as crowd:

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 import zs3
-from support.flushes import replace_syncfs
+from support.flushes import Disk, replace_syncfs
 from support.steps import record_steps
 from support.stores import raises, stored
 from tools.extensions._shared.durable_queue import DurableQueue
@@ -103,3 +103,11 @@ def test_a_running_batch_holds_back_only_later_messages(tmp_path):
         queue.add("later")
         queue.settled_names()
         assert [entry.message for entry in map(queue.read, queue.names()) if entry] == ["earlier"]
+
+
+def test_an_unflushed_first_message_still_flushes_the_directory_of_its_queue(tmp_path):
+    with Disk(tmp_path) as disk:
+        settings = zs3.Settings({}, options={"data_dir": str(tmp_path), "fsync": True})
+        with DurableQueue(settings, "q").unflushed().adding("first"):
+            pass
+        assert disk.paths == ["."]

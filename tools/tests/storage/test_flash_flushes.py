@@ -8,6 +8,7 @@ import pytest
 
 import zs3
 from support.flushes import WHOLE_DISK, Disk
+from support.versions import delete, id_of, set_versioning
 from support.writes import WRITES
 from tools.tests.storage.careful_owner import prepare_directories
 from tools.tests.storage.nas_disks import mount_as
@@ -71,11 +72,38 @@ def test_an_encoded_file_stays_private_when_it_is_replaced(folder, monkeypatch):
     assert encoded.stat().st_mode & 0o777 == 0o600
 
 
-def test_a_subclass_that_sets_modes_does_not_expose_a_closed_bucket(folder, monkeypatch):
+@pytest.mark.skipif(sys.platform != "linux" or os.geteuid(), reason="needs root")
+def test_the_owner_that_an_overwrite_keeps_is_flushed(folder, monkeypatch):
+    with Flash(folder, monkeypatch, "ubifs") as flash:
+        os.chown(folder / "plain/secret", 2600, -1)
+        flash.callback(os.umask, os.umask(0o077))  # so that only the owner has to change
+        flash.client("plain").put("secret", b"new").ok()
+        assert flash.unflushed == []
+    assert (folder / "plain/secret").stat().st_uid == 2600
+
+
+def test_a_version_that_becomes_current_again_keeps_its_own_mode(folder, monkeypatch):
+    with Flash(folder, monkeypatch, "ubifs") as flash:
+        s3 = flash.client("plain")
+        set_versioning(s3, "Enabled")
+        s3.put("k", b"old").ok()
+        (folder / "plain/k").chmod(0o400)
+        latest = id_of(s3.put("k", b"new"))
+        (folder / "plain/k").chmod(0o640)
+        delete(s3, "k", latest).ok()
+    assert (folder / "plain/k").stat().st_mode & 0o777 == 0o400
+
+
+@pytest.mark.parametrize("moment", ["before", "after"])
+def test_a_subclass_that_sets_modes_does_not_expose_a_closed_bucket(folder, monkeypatch, moment):
     class SharedFiles(zs3.FileStore.kind):
         def rename(self, temp, path, bucket):
-            os.chmod(temp, 0o664)
-            return super().rename(temp, path, bucket)
+            if moment == "before":
+                os.chmod(temp, 0o664)
+            is_renamed = super().rename(temp, path, bucket)
+            if moment == "after":
+                os.chmod(path, 0o664)
+            return is_renamed
 
     monkeypatch.setattr(zs3.FileStore, "kind", SharedFiles)
     with Flash(folder, monkeypatch, "ext4") as flash:
