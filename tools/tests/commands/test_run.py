@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -98,6 +99,32 @@ raise SystemExit(7)
     assert done.returncode == 7, done.stderr
     (earlier,) = [line for line in done.stderr.splitlines() if "earlier:" in line]
     assert "400 InvalidBucketName (A bucket name" in earlier
+
+
+def test_a_failure_shows_only_the_first_50_of_the_earlier_refusals():
+    program = """
+import http.client, os
+connection = http.client.HTTPConnection(os.environ["AWS_ENDPOINT_URL_S3"][7:])
+for number in range(120):
+    connection.request("GET", f"/photos/{number}")
+    connection.getresponse().read()
+raise SystemExit(1)
+"""
+    report = run("--bucket=photos", *python(program)).stderr
+    shown = [int(number) for number in re.findall(r"/photos/(\d+) -> 403", report)]
+    assert shown == [*range(50), *range(70, 120)]
+
+
+def test_a_reason_that_quotes_a_client_shows_no_control_character():
+    program = r"""
+import http.client, os
+connection = http.client.HTTPConnection(os.environ["AWS_ENDPOINT_URL_S3"][7:])
+connection.request("GET", "/photos/cat", headers={"Origin": "http://a\tb"})
+connection.getresponse().read()
+raise SystemExit(1)
+"""
+    report = run("--bucket=photos", *python(program)).stderr
+    assert r"from the origin http://a\tb." in report and "\t" not in report
 
 
 @pytest.mark.slow

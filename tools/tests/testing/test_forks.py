@@ -1,0 +1,29 @@
+"""A test that forks, as multiprocessing does, leaves its server undisturbed."""
+
+from __future__ import annotations
+
+import os
+import time
+
+import pytest
+
+import zs3
+from support.servers import wait_until
+
+pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="the system has no fork()")
+
+
+def is_idle() -> bool:
+    """Return whether this process uses next to no CPU time while this thread sleeps."""
+    before = time.process_time()
+    time.sleep(0.1)
+    return time.process_time() - before < 0.002
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of a fork with threads
+def test_a_server_stays_idle_after_its_process_has_forked():
+    with zs3.start():
+        if not (child := os.fork()):
+            os._exit(0)
+        os.waitpid(child, 0)
+        wait_until(is_idle)
