@@ -407,3 +407,15 @@ def test_a_read_only_disk_of_a_bucket_does_not_count_as_the_servers_drive(tmp_pa
             text = admin.unsigned("GET", "/_zs3/metrics", login).ok().body.decode()
     assert re.search(r"^zs3_disk_writable\S+/archive\S+ 0$", text, re.MULTILINE)
     assert re.search(r"^zs3_drive_read_only\S+ 0$", text, re.MULTILINE)
+
+
+def test_a_disk_that_turns_read_only_shows_in_the_metrics(tmp_path, monkeypatch):
+    disk = os.statvfs_result((4096, 4096, 1000, 500, 500, 0, 0, 0, os.ST_RDONLY, 255))
+    with (
+        zs3.start(data_dir=tmp_path, extension="metrics") as server,
+        contextlib.closing(raw_client(server)) as admin,
+    ):
+        monkeypatch.setattr(os, "statvfs", lambda _: disk)
+        login = {"authorization": basic(("admin", "minioadmin", "minioadmin"))}
+        text = admin.unsigned("GET", "/_zs3/metrics", login).ok().body.decode()
+    assert re.search(r"^zs3_drive_read_only\S+ 1$", text, re.MULTILINE)

@@ -121,6 +121,19 @@ def test_a_deletion_does_not_wait_for_all_uploads_of_other_buckets(site):
     assert keys.index("deleted") < keys.index("299")
 
 
+def test_uploads_continue_after_each_batch_of_checks(site, monkeypatch):
+    package = zs3.package_for(str(HERE / "tools/extensions/mirror.py"))
+    monkeypatch.setattr(importlib.import_module(f"{package}._mirror.resync"), "MAX_RESYNC_KEYS", 2)
+    for number in range(10):
+        site.here.put(f"tagged-{number}", b"1", x_amz_tagging="album=family").ok()
+    site.stop()
+    (site.data / "videos").mkdir()
+    for number in range(6):
+        (site.data / f"videos/missing-{number}").touch()
+    keys = [request.key for request in requests_of_a_start(site)]
+    assert keys.index("tagged-2") < keys.index("missing-5") < keys.index("tagged-9")
+
+
 def test_a_bucket_that_is_removed_before_its_checks_is_not_created_again(site):
     site.here.put("a", b"1", x_amz_tagging="album=family").ok()
     site.stop()

@@ -427,6 +427,18 @@ def test_the_status_says_when_the_current_rules_were_last_applied(s3: Expiring) 
     assert f"photos: the last run began on {day}, and has not finished" in screen()
 
 
+def test_the_status_dates_the_last_run_while_the_clock_is_behind(
+    s3: Expiring, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    s3.service.ready = True
+    s3.rules(rule(action=days(3)))
+    then = time.time() + 10 * DAY
+    zs3.sweep_buckets(s3.service, then)
+    monkeypatch.setattr(zs3.CLOCK, "last", then - 6 * HOUR)  # recorded before the power failed
+    (run,) = json.loads(s3.request("GET", zs3.STATUS_PATH).ok().body)["lifecycle"]
+    assert run["last_run"] == time.strftime("%Y-%m-%d", time.gmtime(then)) and run["finished"]
+
+
 HOUR = 3600
 CLOCKS: dict[str, tuple[list[tuple[float, float]], list[bool]]] = {
     # (hours of the system clock, hours since the start) -> whether objects may be deleted
