@@ -46,6 +46,19 @@ def accept(self, real=socket.socket.accept):
     return real(self)
 socket.socket.accept = accept
 """
+# While the file "stop" exists, accept() fails, and no idle connection can be closed.
+NO_DESCRIPTORS = """
+import errno, socket
+def accept(self, real=socket.socket.accept):
+    if os.path.exists("stop"):
+        raise OSError(errno.EMFILE, "Too many open files")
+    return real(self)
+socket.socket.accept = accept
+def shutdown(self, how, real=socket.socket.shutdown):
+    if not os.path.exists("stop"):
+        real(self, how)
+socket.socket.shutdown = shutdown
+"""
 
 
 class Crowd(contextlib.ExitStack):
@@ -179,6 +192,17 @@ def test_only_after_a_slow_round_does_the_next_round_wait_for_newcomers(folder, 
 
 def test_a_newcomer_that_cannot_be_accepted_does_not_stop_the_rounds(folder):
     with Crowd(folder, change=SLOW_ACCEPT + "zs3.LEAD_SECONDS = 0.05") as crowd:
+        reader = crowd.established()
+        crowd.release("stop")
+        crowd.connect()
+        for name in "first", "second":
+            crowd.read(reader, name, "is-slow")
+            reader.answer()
+        os.unlink(crowd.files / "stop")
+
+
+def test_without_a_descriptor_for_a_newcomer_the_next_round_does_not_wait(folder):
+    with Crowd(folder, change=NO_DESCRIPTORS) as crowd:
         reader = crowd.established()
         crowd.release("stop")
         crowd.connect()
