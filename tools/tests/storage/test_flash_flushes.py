@@ -112,6 +112,19 @@ def test_a_subclass_that_sets_modes_does_not_expose_a_closed_bucket(folder, monk
     assert encoded.stat().st_mode & 0o777 == 0o600
 
 
+def test_a_subclass_that_renames_by_itself_never_exposes_a_closed_bucket(folder, monkeypatch):
+    class PlainFiles(zs3.FileStore.kind):
+        rename = zs3.Files.rename
+
+    monkeypatch.setattr(zs3.FileStore, "kind", PlainFiles)
+    with Flash(folder, monkeypatch, "ubifs") as flash:
+        flash.client("closed").put("odd//key").ok()
+        [encoded] = filter(os.path.isfile, (folder / ".keys/closed").rglob("*"))
+        assert flash.named[str(encoded)] == inode_of(encoded)
+        assert flash.unflushed == []
+    assert encoded.stat().st_mode & 0o777 == 0o600
+
+
 def test_the_later_date_of_an_overwrite_in_the_same_second_is_flushed(folder, monkeypatch):
     with Flash(folder, monkeypatch, "ubifs") as flash:
         monkeypatch.delattr(os, "setxattr")
