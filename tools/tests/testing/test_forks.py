@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
+import threading
 import time
 
 import pytest
@@ -26,4 +28,16 @@ def test_a_server_stays_idle_after_its_process_has_forked():
         if not (child := os.fork()):
             os._exit(0)
         os.waitpid(child, 0)
+        wait_until(is_idle)
+
+
+def test_a_server_stays_idle_after_a_c_librarys_fork_has_stopped_its_copy():
+    with zs3.start() as server:
+        if not (child := ctypes.PyDLL(None).fork()):  # this runs none of Python's handlers
+            threading.Thread.join = lambda *_: os._exit(0)  # the fork lacks the server's threads
+            try:
+                server.stop()
+            finally:
+                os._exit(1)
+        assert os.waitpid(child, 0)[1] == 0
         wait_until(is_idle)
