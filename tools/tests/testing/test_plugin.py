@@ -161,10 +161,11 @@ def test_a_wrong_setting_is_a_usage_error(tmp_path, line):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("autostart", ["true", "false"])
-def test_a_port_in_use_gets_advice_instead_of_a_traceback(tmp_path, autostart):
+@pytest.mark.parametrize("own_process", ["true", "false"])
+def test_a_port_in_use_gets_advice_instead_of_a_traceback(tmp_path, autostart, own_process):
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
-        ini = f"zs3_autostart = {autostart}\nzs3_options = port={port}"
+        ini = f"zs3_autostart = {autostart}\nzs3_options = port={port}\n  own_process={own_process}"
         write(tmp_path, ini, test_a="def test(zs3_server): pass")
         output = run_pytest(tmp_path)
     assert re.search(f"zs3: cannot listen on .*:{port}: .* port=NUMBER in zs3_options", output)
