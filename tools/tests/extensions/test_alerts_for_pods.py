@@ -60,6 +60,12 @@ def with_failures(values):
     return series | {"up": " ".join(["1x2 0"] * 16)}
 
 
+def test_a_server_with_the_same_instance_in_another_namespace_silences_nothing(tmp_path):
+    series = scraped(POD, {'zs3_problems{section="server"}': "1x20"})
+    series |= scraped(POD | {"namespace": "test"}, {"minio_cluster_health_status": "0x20"})
+    check_rules([rule_test(series, {20: ["Zs3NeedsAttention", "Zs3NotReady"]})], tmp_path)
+
+
 @pytest.mark.heavy_after_first
 @pytest.mark.parametrize(
     ("fault", "alert"),
