@@ -190,19 +190,13 @@ def test_only_after_a_slow_round_does_the_next_round_wait_for_newcomers(folder, 
         (crowd.files / "stop").unlink(missing_ok=True)
 
 
-def test_a_newcomer_that_cannot_be_accepted_does_not_stop_the_rounds(folder):
-    with Crowd(folder, change=SLOW_ACCEPT + "zs3.LEAD_SECONDS = 0.05") as crowd:
-        reader = crowd.established()
-        crowd.release("stop")
-        crowd.connect()
-        for name in "first", "second":
-            crowd.read(reader, name, "is-slow")
-            reader.answer()
-        os.unlink(crowd.files / "stop")
-
-
-def test_without_a_descriptor_for_a_newcomer_the_next_round_does_not_wait(folder):
-    with Crowd(folder, change=NO_DESCRIPTORS) as crowd:
+@pytest.mark.parametrize(
+    "change",
+    [SLOW_ACCEPT + "zs3.LEAD_SECONDS = 0.05", NO_DESCRIPTORS],
+    ids=["the pause runs out", "no descriptors"],
+)
+def test_a_newcomer_that_cannot_be_accepted_does_not_stop_the_rounds(folder, change):
+    with Crowd(folder, change=change) as crowd:
         reader = crowd.established()
         crowd.release("stop")
         crowd.connect()
