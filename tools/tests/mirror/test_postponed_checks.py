@@ -12,6 +12,15 @@ from support.mirror_site import contents
 from support.servers import HERE
 
 
+def mirror_module(name):
+    package = zs3.package_for(str(HERE / "tools/extensions/mirror.py"))
+    return importlib.import_module(f"{package}._mirror.{name}")
+
+
+def shorten_batches(monkeypatch, keys):
+    monkeypatch.setattr(mirror_module("resync"), "MAX_RESYNC_KEYS", keys)
+
+
 def requests_of_a_start(site, **options):
     requests = []
     site.target.set_gate(requests.append)
@@ -91,11 +100,8 @@ def test_tags_cost_a_start_no_additional_listing(site):
 
 @pytest.mark.parametrize("limit", [1, 3, 100])
 def test_each_key_is_sent_or_checked_once(site, monkeypatch, limit):
-    package = zs3.package_for(str(HERE / "tools/extensions/mirror.py"))
-    module = importlib.import_module(f"{package}._mirror.postponed")
-    monkeypatch.setattr(module, "MAX_EXCLUDED_KEYS", limit)
-    resync = importlib.import_module(f"{package}._mirror.resync")
-    monkeypatch.setattr(resync, "MAX_RESYNC_KEYS", 2)
+    monkeypatch.setattr(mirror_module("postponed"), "MAX_EXCLUDED_KEYS", limit)
+    shorten_batches(monkeypatch, 2)
     dice = random.Random(limit)
     keys = [f"{number:02}" for number in range(20)]
     tagged = set(dice.sample(keys, 15))
@@ -121,9 +127,30 @@ def test_a_deletion_does_not_wait_for_all_uploads_of_other_buckets(site):
     assert keys.index("deleted") < keys.index("299")
 
 
+@pytest.mark.parametrize("deleted_in", ["tagged bucket", "later bucket"])
+def test_checks_interrupt_a_long_listing_only_for_a_deletion_that_needs_them(
+    site, monkeypatch, deleted_in
+):
+    videos = site.data / "videos"
+    videos.mkdir()
+    for name in "abcdefgh":
+        (videos / name).touch()
+    site.start()
+    site.here.put("tagged", b"1", x_amz_tagging="album=family").ok()
+    path = f"/{site.bucket.name if deleted_in == 'tagged bucket' else videos.name}/deleted"
+    site.here.request("PUT", path).ok()
+    site.reject("ServiceUnavailable")
+    site.here.request("DELETE", path).ok()
+    site.stop()
+    (videos / "missing").touch()
+    shorten_batches(monkeypatch, 8)
+    keys = [request.key for request in requests_of_a_start(site)]
+    assert (keys.index("tagged") < keys.index("missing")) == (deleted_in == "tagged bucket")
+    assert site.there.request("HEAD", path).status == 404
+
+
 def test_uploads_continue_after_each_batch_of_checks(site, monkeypatch):
-    package = zs3.package_for(str(HERE / "tools/extensions/mirror.py"))
-    monkeypatch.setattr(importlib.import_module(f"{package}._mirror.resync"), "MAX_RESYNC_KEYS", 2)
+    shorten_batches(monkeypatch, 2)
     for number in range(10):
         site.here.put(f"tagged-{number}", b"1", x_amz_tagging="album=family").ok()
     site.stop()
