@@ -3,13 +3,15 @@
 import importlib
 import random
 import shutil
+import threading
 
 import pytest
 
 import zs3
 from support.checksums import md5_base64
 from support.mirror_site import contents
-from support.servers import HERE
+from support.recorders import KEEP
+from support.servers import HERE, wait_until
 
 
 def mirror_module(name):
@@ -147,6 +149,96 @@ def test_checks_interrupt_a_long_listing_only_for_a_deletion_that_needs_them(
     keys = [request.key for request in requests_of_a_start(site)]
     assert (keys.index("tagged") < keys.index("missing")) == (deleted_in == "tagged bucket")
     assert site.there.request("HEAD", path).status == 404
+
+
+def test_checks_interrupt_the_scan_of_an_archive_for_a_deletion(site, monkeypatch):
+    site.options |= {"mirror": site.url + KEEP, "evict": "videos=1M", "bucket": "photos,videos"}
+    site.start()
+    for name in "abcdefgh":
+        site.here.request("PUT", f"/videos/{name}").ok()
+    stop_with_tags_and_a_queued_deletion(site)
+    (site.data / "videos/missing").touch()
+    shorten_batches(monkeypatch, 8)
+    keys = [request.key for request in requests_of_a_start(site) if request.method != "HEAD"]
+    assert site.there.keys() == ["a"]
+    assert keys.index("a") < keys.index("missing")
+
+
+def test_checks_do_not_interrupt_a_listing_for_a_rejected_upload(site, monkeypatch):
+    site.here.put("tagged", b"1", x_amz_tagging="album=family").ok()
+    site.here.request("PUT", "/videos").ok()
+    for name in "abcdefgh":
+        site.here.request("PUT", f"/videos/{name}").ok()
+    site.stop()
+    site.write("rejected", b"2")
+    (site.data / "videos/missing").touch()
+    shorten_batches(monkeypatch, 8)
+    keys = []
+
+    def is_rejected(request):
+        keys.append(request.key)
+        return request.key == "rejected"
+
+    site.reject("AccessDenied", is_rejected)
+    site.start()
+    assert keys.index("rejected") < keys.index("missing") < keys.index("tagged")
+
+
+def test_checks_from_before_an_outage_do_not_release_a_deletion(site, monkeypatch):
+    """During the outage, the bucket gets a file that must arrive before the deletion."""
+    site.here.request("PUT", "/videos").ok()
+    for name in "a", "b", "deleted":
+        site.here.request("PUT", f"/videos/{name}", headers={"x-amz-tagging": "album=family"}).ok()
+    site.reject("ServiceUnavailable")
+    site.here.request("DELETE", "/videos/deleted").ok()
+    site.stop()
+    fail_from_the_first_check_of_tags(site)
+    site.start()
+    for name in "cdef":
+        site.write(name, b"1")
+    (site.data / "videos/missing").touch()
+    shorten_batches(monkeypatch, 2)
+    requests = []
+    site.target.set_gate(requests.append)
+    site.wait(61)
+    keys = [request.key for request in requests if request.method in ("PUT", "DELETE")]
+    assert keys.index("missing") < keys.index("deleted")
+
+
+@pytest.mark.slow
+def test_a_listing_does_not_wait_for_senders_that_are_busy_with_checks(pair):
+    batch = 20  # more than there are senders
+    is_held = threading.Event()
+    may_answer = threading.Event()
+    provider = pair.provider()
+    pair.callback(may_answer.set)
+    pair.start_first("--bucket=videos,zoo", url=provider.url)
+    for number in range(2 * batch):
+        pair.here.put(f"tagged-{number}", x_amz_tagging="album=family").ok()
+        pair.here.request("PUT", f"/videos/{number}").ok()
+    pair.here.put("deleted").ok()
+    pair.settle()
+    pair.first.stop()
+
+    def is_listing(asked, bucket):
+        return asked.target.startswith(f"/{bucket}") and "list-type" in asked.target
+
+    def answer(asked):
+        if "tagging" in asked.target:
+            may_answer.wait(60)
+        elif is_listing(asked, "videos"):
+            is_held.wait(60)
+        return provider.forward(asked)
+
+    provider.answer = answer
+    provider.requests.clear()
+    pair.start_first(url=provider.url, MAX_RESYNC_KEYS=batch)
+    pair.here.delete("deleted").ok()
+    wait_until(lambda: pair.report()["held_deletions"])
+    is_held.set()
+    wait_until(lambda: any("tagging" in asked.target for asked in provider.requests))
+    wait_until(lambda: any(is_listing(asked, "zoo") for asked in provider.requests))
+    assert pair.there.head("deleted").status == 200
 
 
 def test_uploads_continue_after_each_batch_of_checks(site, monkeypatch):
