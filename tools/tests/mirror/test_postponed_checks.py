@@ -21,6 +21,7 @@ def mirror_module(name):
 
 def shorten_batches(monkeypatch, keys):
     monkeypatch.setattr(mirror_module("resync"), "MAX_RESYNC_KEYS", keys)
+    monkeypatch.setattr(mirror_module("resync"), "PAGE_KEYS", keys)
 
 
 def requests_of_a_start(site, **options):
@@ -232,7 +233,7 @@ def test_a_listing_does_not_wait_for_senders_that_are_busy_with_checks(pair):
 
     provider.answer = answer
     provider.requests.clear()
-    pair.start_first(url=provider.url, MAX_RESYNC_KEYS=batch)
+    pair.start_first(url=provider.url, MAX_RESYNC_KEYS=batch, PAGE_KEYS=batch)
     pair.here.delete("deleted").ok()
     wait_until(lambda: pair.report()["held_deletions"])
     is_held.set()
