@@ -124,7 +124,8 @@ class Life:
     def on_device(self, key: str = "*") -> dict[str, bytes]:
         clips = {}
         for path in self.disk.glob(f"clips/{key}"):
-            with contextlib.suppress(FileNotFoundError):  # it has just been evicted
+            # A clip can be evicted at any time, and is_on_other_disk briefly adds a directory.
+            with contextlib.suppress(FileNotFoundError, IsADirectoryError):
                 clips[path.name] = path.read_bytes()
         return clips
 
