@@ -61,7 +61,9 @@ class Life:
         return contextlib.closing(self.server.client("clips"))
 
     def stored(self) -> set[str]:
-        return {path.name for path in self.bucket.iterdir()} - {"home", "photos"}
+        names = {path.name for path in self.bucket.iterdir()} - {"home", "photos"}
+        # is_on_other_disk briefly adds an empty directory, which a crash can leave behind.
+        return {name for name in names if not name.startswith(".zs3-tmp-")}
 
     def size(self) -> int:
         return sum(len(self.contents[key]) for key in self.stored())
