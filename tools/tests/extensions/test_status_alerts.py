@@ -189,6 +189,11 @@ def node_with_a_revoked_key(site):
     port = site.servers[-1].port
     site.stop()
     site.start(*distributed(site.servers), f"--port={port}", data="3", credentials=outdated)
+
+    def reports_only_the_key(server):  # at first, it also reports that the node is offline
+        return all("revoked key" in text for text in sections_of(server)["cluster"]["problems"])
+
+    wait_until(lambda: all(map(reports_only_the_key, site.servers)), 60)
     yield
     outdated.write_text(CREDENTIALS)
     site.reload()
