@@ -313,6 +313,21 @@ def test_a_queued_message_is_flushed_and_unreadable_while_its_writer_holds_it(di
         assert not outbox.read(path.name)
 
 
+def test_a_message_is_written_ahead_while_another_message_is_being_flushed(tmp_path, monkeypatch):
+    def change_meanwhile(_file):
+        monkeypatch.undo()
+        with outbox.adding("second") as file:
+            written_ahead.append(os.pread(file, 100, 0))
+
+    written_ahead = []
+    outbox = zs3.Outbox(zs3.Settings({}, options={"data_dir": str(tmp_path), "fsync": True}), "q")
+    outbox.make_directory()
+    monkeypatch.setattr(os, "fsync", change_meanwhile)
+    outbox.add("first")
+    assert written_ahead == [b'"second"\n']
+    assert [message for message, _ in outbox] == ["first", "second"]
+
+
 def test_an_encoded_key_in_a_bucket_on_another_disk_keeps_its_metadata_and_leaves_nothing(
     store, tmp_path, other_disk, monkeypatch
 ):
