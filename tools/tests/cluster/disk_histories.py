@@ -98,12 +98,12 @@ class History(FaultyMachines):
             add_entry(member, commands)
             self.created.add(member.log.pending[1])
 
-        def watched_commit(log: zs3_dist.Log, entry: str) -> None:
-            is_first = log.applied == zs3_dist.START and '"found"' in entry
-            assert entry in self.created or is_first, (
+        def watched_commit(log: zs3_dist.Log, *entries: str) -> None:
+            is_first = log.applied == zs3_dist.START and '"found"' in entries[0]
+            assert self.created.issuperset(entries[is_first:]), (
                 "a node applies an entry that no leader created"
             )
-            commit(log, entry)
+            commit(log, *entries)
 
         for name in self.machines:
             log = self.log_of(name)

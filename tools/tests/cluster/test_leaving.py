@@ -255,9 +255,9 @@ def test_its_status_is_1_until_the_other_node_knows_that_it_has_left(sites, monk
     leaver.run(leaver.campaign())  # the leader applies an entry first
     commit = leaver.log.commit
 
-    def commit_and_disconnect(entry):
-        commit(entry)
-        if '"leave"' in entry:
+    def commit_and_disconnect(*entries):
+        commit(*entries)
+        if '"leave"' in "".join(entries):
             cluster.apart = {"n1"}
 
     monkeypatch.setattr(leaver.log, "commit", commit_and_disconnect)

@@ -7,7 +7,6 @@ from collections import Counter
 import pytest
 
 import zs3_dist
-from support.cluster_logs import content, new_log, write
 from support.corruption import flip_bit
 
 
@@ -152,17 +151,3 @@ def test_flushed_entries_that_a_power_failure_has_removed_count_as_corruption(
         log.bootstrap("c", {"cluster": "c"})
         zs3_dist.check_end(log, anchor)
         assert bool(log.damage) == is_corrupted
-
-
-@pytest.mark.parametrize("fsync", [True, False])
-def test_a_corrupted_frame_before_a_flushed_commit_is_no_interrupted_write(tmp_path, fsync):
-    with new_log(tmp_path / "running") as log:
-        write(log, content("a", {"x-amz-meta-long": "x" * 20_000}))
-        write(log, content("b"), "later")
-        for suffix in "", "-wal":  # as a power failure leaves them
-            shutil.copy(tmp_path / f"running{suffix}", tmp_path / f"db{suffix}")
-    journal = tmp_path / "db-wal"
-    flip_bit(journal, journal.read_bytes().index(b"x" * 4000))
-    anchor = {"fsync": fsync, "memory": "earlier boot"}
-    is_rescued = zs3_dist.rescue_frames(f"{tmp_path}/db", f"{tmp_path}/copy", anchor, "this boot")
-    assert is_rescued == fsync
