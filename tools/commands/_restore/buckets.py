@@ -15,7 +15,8 @@ from collections.abc import Iterator, Mapping
 import zs3
 
 from ..._shared.listings import join
-from ..._shared.remote_server import FAILURES, RemoteServer, describe_error
+from ..._shared.remote_errors import FAILURES, describe_error
+from ..._shared.remote_server import RemoteServer
 from ..._shared.reserved_keys import CONFIGURATION_NAMES, LOCK_NAME
 from .configuration import Configuration, unconfirmed_settings
 from .destination import JOURNAL, Destination, Journal

@@ -14,15 +14,9 @@ from collections.abc import Mapping, Sequence
 
 import zs3
 
-from ..._shared.remote_server import (
-    FAILURES,
-    RemoteError,
-    describe_error,
-    md5_of,
-    parse_date,
-    tolerating,
-    version_query,
-)
+from ..._shared.remote_errors import FAILURES, RemoteError, describe_error, tolerating
+from ..._shared.remote_responses import parse_date, version_query
+from ..._shared.remote_server import md5_of
 from ..._shared.reserved_keys import (
     CONFIGURATION_NAMES,
     CONFIGURATION_PREFIX,

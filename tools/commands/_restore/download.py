@@ -11,14 +11,9 @@ from typing import NamedTuple
 
 import zs3
 
-from ..._shared.remote_server import (
-    RemoteError,
-    RemoteServer,
-    is_encrypted,
-    is_gzip,
-    md5_of,
-    version_query,
-)
+from ..._shared.remote_errors import RemoteError
+from ..._shared.remote_responses import is_encrypted, is_gzip, version_query
+from ..._shared.remote_server import RemoteServer, md5_of
 from .._shared.stored_files import part_md5s
 
 MD5_ETAG = re.compile(r"[0-9a-f]{32}")

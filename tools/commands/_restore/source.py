@@ -12,20 +12,10 @@ import zs3
 
 from ..._shared.listings import COMPLETE_LISTERS, HISTORY_PAGE_ITEMS, join
 from ..._shared.origins import latest_of
-from ..._shared.remote_server import (
-    GENERATION,
-    UNSUPPORTED,
-    RemoteError,
-    RemoteServer,
-    object_info,
-    tolerating,
-)
-from ..._shared.reserved_keys import (
-    PROBE_KEY,
-    UNLISTED_PREFIX,
-    is_reserved,
-    unlisted_key,
-)
+from ..._shared.remote_errors import UNSUPPORTED, RemoteError, tolerating
+from ..._shared.remote_responses import GENERATION, object_info
+from ..._shared.remote_server import RemoteServer
+from ..._shared.reserved_keys import PROBE_KEY, UNLISTED_PREFIX, is_reserved, unlisted_key
 from .history import with_distinct_dates
 from .options import Options
 from .report import Report

@@ -7,7 +7,7 @@ import time
 
 from zs3 import LOG, check_data_directory
 
-from ..._shared.remote_server import FAILURES, RemoteError, describe_error
+from ..._shared.remote_errors import FAILURES, RemoteError, describe_error
 from .evidence import Sides
 
 CHECK_SECONDS = 60.0  # how often an idle mirror checks that the target is still there

@@ -9,7 +9,7 @@ from collections import deque
 from zs3 import LOG, LOW_SPACE_BYTES, LOW_SPACE_SHARE, ObjectInfo, existing
 
 from ..._shared.origins import object_of
-from ..._shared.remote_server import ARCHIVED, RemoteError
+from ..._shared.remote_errors import ARCHIVED, RemoteError
 from ..._shared.replaced_files import ReplacedFiles
 from .changes import Place, shown
 from .evidence import Evidence, Sides

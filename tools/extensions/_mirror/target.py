@@ -18,18 +18,9 @@ from zs3 import ENABLED, VERSION_ID, Content, ObjectInfo, Version, multipart_eta
 
 from ..._shared.listings import HISTORY_PAGE_ITEMS
 from ..._shared.origins import stored_origin
-from ..._shared.remote_server import (
-    ARCHIVED,
-    PAGE_ITEMS,
-    RemoteError,
-    RemoteServer,
-    is_encrypted,
-    is_gzip,
-    md5_of,
-    object_info,
-    tolerating,
-    version_query,
-)
+from ..._shared.remote_errors import ARCHIVED, RemoteError, tolerating
+from ..._shared.remote_responses import is_encrypted, is_gzip, object_info, version_query
+from ..._shared.remote_server import PAGE_ITEMS, RemoteServer, md5_of
 from ..._shared.reserved_keys import is_reserved
 from ..._shared.uploader import Uploader, equal_parts, hashed_parts
 

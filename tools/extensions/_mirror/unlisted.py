@@ -14,7 +14,7 @@ from zs3 import Store, Versions, existing
 
 from ..._shared.listings import COMPLETE_LISTERS
 from ..._shared.origins import scan_local
-from ..._shared.remote_server import tolerating
+from ..._shared.remote_errors import tolerating
 from ..._shared.reserved_keys import unlisted_key
 from .target import Target
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from zs3 import S3Error, Version, Versions, existing
 
 from ..._shared.origins import latest_of
-from ..._shared.remote_server import RemoteError
+from ..._shared.remote_errors import RemoteError
 from ..._shared.uploader import tags_of
 from .changes import Outcome
 from .evidence import TICK_SECONDS

@@ -11,7 +11,7 @@ import time
 
 from zs3 import LOG, Settings, Store, check_data_directory, existing, start_thread
 
-from ..._shared.remote_server import FAILURES, describe_error, may_pass, tolerating
+from ..._shared.remote_errors import FAILURES, describe_error, may_pass, tolerating
 from ..._shared.reserved_keys import PROBE_PREFIX
 from .._shared.polling import Poller
 from .backlog import READ_AHEAD_PASSES, Backlog

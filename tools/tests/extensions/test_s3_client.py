@@ -20,7 +20,10 @@ from support.mirrors import CREDENTIALS, Answered, Asked, Line, Provider, error
 from support.servers import ACL, HERE, Server
 from support.signatures import ADMIN
 from tools._shared import remote_server
-from tools._shared.remote_server import RemoteError, RemoteServer, parse_url
+from tools._shared.remote_addresses import parse_url
+from tools._shared.remote_errors import RemoteError
+from tools._shared.remote_responses import parse_page
+from tools._shared.remote_server import RemoteServer
 
 KEYS = ["a +b", "c%2F", "d", "e/é"]
 
@@ -229,7 +232,7 @@ def test_versions_and_markers_that_are_listed_apart_are_merged_by_date() -> None
     row = "<{0}><Key>k</Key><IsLatest>false</IsLatest><LastModified>{1}</LastModified></{0}>"
     rows = [("Version", 3), ("Version", 1), ("DeleteMarker", 2)]
     text = "".join(row.format(tag, f"2026-01-01T00:00:00.{n}00Z") for tag, n in rows)
-    found = remote_server.parse_page(zs3.parse_xml(f"<Page>{text}</Page>".encode(), "Page"))
+    found = parse_page(zs3.parse_xml(f"<Page>{text}</Page>".encode(), "Page"))
     assert [each.is_marker for each in found] == [False, True, False]
 
 

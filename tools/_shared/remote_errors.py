@@ -1,0 +1,112 @@
+"""The errors of requests to another S3 server, what they mean, and how to log them."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import re
+import ssl
+from collections.abc import Iterator
+
+from zs3 import S3Error
+
+MAX_MESSAGE_CHARS = 300
+
+TEMPORARY_STATUSES = {408, 429, 500, 502, 503, 504}
+TEMPORARY_CODES = {"InternalError", "OperationAborted", "RequestTimeout", "SlowDown"}
+CREDENTIAL_CODES = {
+    "AuthorizationHeaderMalformed",
+    "ExpiredToken",
+    "InvalidAccessKeyId",
+    "InvalidToken",
+    "RequestTimeTooSkewed",
+    "SignatureDoesNotMatch",
+    "Unauthorized",
+}
+UNSUPPORTED = (405, 501, "NotImplemented", "NotSupported")
+ARCHIVED = "InvalidObjectState"
+GARAGE_CREDENTIAL_MESSAGE = re.compile("Invalid signature|No such key:")  # its code is AccessDenied
+
+
+class RemoteError(http.client.HTTPException):
+    """An error response, with the server's own error code and message."""
+
+    def __init__(self, status: int, code: str, message: str = "") -> None:
+        super().__init__(status, code)
+        self.status = status
+        self.code = code
+        self.message = message
+
+    def __str__(self) -> str:
+        return f"{self.status} {self.code}" + (f": {self.message}" if self.message else "")
+
+    @property
+    def is_temporary(self) -> bool:
+        """Whether the same request may succeed a moment later."""
+        if self.code == "ObjectCorrupted":  # zs3 reports it with the status 500
+            return False
+        return self.status in TEMPORARY_STATUSES or self.code in TEMPORARY_CODES
+
+    @property
+    def is_unsupported(self) -> bool:
+        """Whether the server says that it lacks the requested feature."""
+        return self.status in UNSUPPORTED or self.code in UNSUPPORTED
+
+    @property
+    def is_about_credentials(self) -> bool:
+        """Whether the server would reject any request with these credentials."""
+        if self.status == 403 and GARAGE_CREDENTIAL_MESSAGE.search(self.message):
+            return True
+        return self.code in CREDENTIAL_CODES
+
+
+class RetryNowError(http.client.HTTPException):
+    """An attempt failed for a reason that the next attempt won't have."""
+
+
+class RedirectError(RetryNowError):
+    """The server wants a request to go to another host and path."""
+
+    def __init__(self, text: str, location: tuple[str, str]) -> None:
+        super().__init__(text)
+        self.location = location
+
+
+# Network errors, error responses, responses that make no sense, and errors of the local store.
+FAILURES = (OSError, http.client.HTTPException, ValueError, S3Error)
+
+
+def may_pass(error: BaseException) -> bool:
+    """Return whether a request may succeed if it is just sent again."""
+    if isinstance(error, RemoteError):
+        return error.is_temporary
+    is_network_error = isinstance(error, OSError | http.client.HTTPException)
+    return is_network_error and not isinstance(error, ssl.SSLCertVerificationError)
+
+
+@contextlib.contextmanager
+def tolerating(*expected: int | str) -> Iterator[None]:
+    """Skip the rest of a block after an error with one of these statuses or codes, or else any.
+
+    An outage and wrong credentials are never tolerated."""
+    try:
+        yield
+    except RemoteError as error:
+        is_expected = not expected or error.status in expected or error.code in expected
+        if error.is_temporary or error.is_about_credentials or not is_expected:
+            raise
+
+
+class AdviceError(ValueError):
+    """An error whose message must not be shortened, because it can contain a command to run."""
+
+
+def printable(text: str, max_chars: int | None = MAX_MESSAGE_CHARS) -> str:
+    """Return text from another server as one short line that is safe to log."""
+    return "".join(char if char.isprintable() else " " for char in text[:max_chars]).strip()
+
+
+def describe_error(error: BaseException) -> str:
+    """Return an error as one line for the log."""
+    max_chars = None if isinstance(error, AdviceError) else MAX_MESSAGE_CHARS
+    return printable(str(error), max_chars) or type(error).__name__
