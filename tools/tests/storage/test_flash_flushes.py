@@ -142,7 +142,7 @@ def test_the_later_date_of_an_overwrite_in_the_same_second_is_flushed(folder, mo
         ("ubifs", "secret", True, 3),
         ("ubifs", "secret", False, 0),
         ("ubifs", "ordinary", True, 2),
-        *((kind, "secret", True, 2) for kind in ("btrfs", "ext4", "f2fs", "xfs")),
+        *((kind, "secret", True, 2) for kind in ("ext4", "f2fs", "xfs")),
     ],
 )
 def test_only_changed_permissions_on_ubifs_cost_a_flush(

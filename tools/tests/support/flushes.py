@@ -44,6 +44,7 @@ class Disk(contextlib.ExitStack):
         slots = collections.defaultdict(itertools.cycle(range(len(zs3.NEW_DIRECTORIES))).__next__)
         patch.setattr(zs3, "hash", slots.__getitem__, raising=False)
         patch.setattr(zs3, "NEW_DIRECTORIES", bytearray(zs3.NO_NEW_DIRECTORIES))
+        patch.setattr(zs3, "BATCHED_KEYS", bytearray(len(zs3.BATCHED_KEYS)))
 
     def start(self, **options):
         options = {"acl": ACL.removeprefix("--acl="), "extension": "object-lock"} | options
