@@ -20,10 +20,13 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 import zs3
+from nas_check.comparison import compare
 from nas_check.disks import MOUNT_POINT, BlockDisk, Disk, Log, NandChip
 from nas_check.inside import Site, shell
-from nas_check.model import View, differences, observe
-from nas_check.workload import Step, Workload
+from nas_check.model import Model
+from nas_check.observation import observe
+from nas_check.series import Series, Step
+from nas_check.workload import Workload
 
 DATA_DIR = f"{MOUNT_POINT}/data"
 CUTS_DURING_REQUEST = 2  # at most, so that the restarts cover more requests
@@ -33,11 +36,11 @@ Result = TypeVar("Result")
 
 
 class Cut(NamedTuple):
-    """A moment, and the states that a power cut at that moment may leave."""
+    """A moment, and the requests that had been sent and acknowledged by then."""
 
     moment: str  # "during" or "after"
     request: str
-    allowed: list[View]
+    model: Model
 
 
 def in_new_process(function: Callable[[], Result]) -> Result:
@@ -61,7 +64,7 @@ def serving(data_dir: str) -> Iterator[Site]:
 
 def record(data_dir: str, seed: str, mark: Callable[[], object]) -> list[Step]:
     with serving(data_dir) as site:
-        return Workload(site, seed, mark).run()
+        return Series(site, seed, mark).run()
 
 
 def verify(data_dir: str) -> list[str]:
@@ -71,11 +74,16 @@ def verify(data_dir: str) -> list[str]:
     return [f"zs3 verify exits with {status}: {output.getvalue()}"] if status else []
 
 
-def restart(data_dir: str, allowed: list[View]) -> list[str]:
+def restart(data_dir: str, model: Model) -> list[str]:
     """Start a server, and return what is wrong with its data."""
     try:
         with serving(data_dir) as site:
-            return verify(data_dir) + differences(observe(site), allowed)
+            problems = verify(data_dir)
+            view = observe(site, model, data_dir)
+            problems += map(str, compare(model, view))
+            if not problems:
+                Workload(site, model.settled(view), "").finish_uploads(view)
+            return problems
     except (OSError, RuntimeError, ValueError) as error:
         return [repr(error)]
 
@@ -84,7 +92,7 @@ def warm_up() -> None:
     """Import and compile once what every fork needs, because that is slow under emulation."""
     with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
         steps = record(directory, "", lambda: None)
-        if problems := restart(directory, [steps[-1].before]):
+        if problems := restart(directory, steps[-1].before):
             raise RuntimeError(f"zs3 differs from the model without a power cut: {problems}")
     gc.freeze()
 
@@ -103,9 +111,9 @@ def replay(disk: Disk, log: Log, steps: list[Step], seed: str) -> Iterator[Cut]:
         for done, batch in enumerate(batches, 1):
             disk.replay(batch)
             if done in chosen:
-                allowed = [step.before, *step.halfway, following.before]
-                yield Cut("during", f"{name} ({done} of {len(batches)} batches written)", allowed)
-        yield Cut("after", name, [following.before])
+                written = f"{done} of {len(batches)} batches written"
+                yield Cut("during", f"{name} ({written})", step.during)
+        yield Cut("after", name, following.before)
 
 
 def run_round(setup: str, seed: int) -> Counter[str]:
@@ -117,7 +125,7 @@ def run_round(setup: str, seed: int) -> Counter[str]:
     counts = Counter[str]()
     for cut in replay(disk, disk.stop_recording(), steps, own_seed):
         with disk.recovered():
-            problems = in_new_process(partial(restart, DATA_DIR, cut.allowed))
+            problems = in_new_process(partial(restart, DATA_DIR, cut.model))
         counts[cut.moment] += 1
         if problems:
             counts["failed"] += 1

@@ -1,35 +1,66 @@
-"""What a server should hold, and what clients see of a real server, in the same form."""
+"""The changes that clients have requested, and when each was sent and acknowledged.
+
+Each subject has its own history. After a power cut, a subject may have the value of any change
+that no acknowledged change has followed. With a single client, that leaves the last acknowledged
+change, and the change that was waiting for its response.
+"""
 
 from __future__ import annotations
 
+import copy
 import hashlib
-import html
-import re
+import math
+import time
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
-from nas_check.inside import Site
-
-FILES = ("/plain/file", "/plain/a/b/c")  # these objects are stored at their own paths
-PLAIN = (*FILES, "/plain/odd//key")
-LOCKED = ("/locked/file", "/locked/a/b")
-VERSIONED = (*LOCKED, "/history/file")
-PATHS = (*PLAIN, *VERSIONED)
-BUCKETS = ("history", "locked", "plain")
+NEVER = math.inf
+NULL = "null"  # the version ID of an object that was written without versioning
+EDITABLE = ("tags", "is_public", "is_held")  # the fields of a version that requests can change
 USER = ("camera", "the-secret-key-of-the-camera")
 
-View = dict[str, object]  # facts by their descriptions
+# The subjects other than objects are called facts. A fact without a change has the value None.
+POLICY = "the policy of /history"  # it denies listing a prefix
+USER_ACCESS = "the user's access"
+
+
+def existence_of(bucket: str) -> str:
+    return f"the existence of /{bucket}"
+
+
+def versioning_of(bucket: str) -> str:
+    return f"the versioning of /{bucket}"
+
+
+def privacy_of(path: str) -> str:
+    return f"the mode 0600 of {path}"
+
+
+def parts_of(path: str) -> str:
+    return f"the uploaded parts of {path}"
+
+
+def field_of(path: str, version_id: str, name: str) -> str:
+    return f"{name} of {path}?versionId={version_id}"
+
+
+def bucket_of(path: str) -> str:
+    return path.split("/")[1]
+
+
+def md5(text: str) -> str:
+    return hashlib.md5(text.encode()).hexdigest()
 
 
 class Version(NamedTuple):
     """An object's version. A delete marker has only an ID."""
 
-    id: str = "null"
+    id: str = NULL
     md5: str = ""
     etag: str = ""
-    note: str = ""  # user metadata
+    note: str = ""  # user metadata, which differs for each write
     tags: tuple[str, ...] = ()
     is_public: bool = False
     is_held: bool = False
@@ -39,164 +70,165 @@ class Version(NamedTuple):
     def is_locked(self) -> bool:
         return self.is_held or self.is_retained
 
+    @property
+    def is_marker(self) -> bool:
+        return not self.etag
 
-def md5(text: str) -> str:
-    return hashlib.md5(text.encode()).hexdigest()
+    def __repr__(self) -> str:
+        if self.is_marker:
+            return f"marker {self.id}"
+        flags = [name for name in self._fields if getattr(self, name) is True]
+        tags = [tag[:8] for tag in self.tags]
+        content = f"MD5 {self.md5}, ETag {self.etag}"
+        return f"version {self.id} (note {self.note[:8]}, {content}, tags {tags}, {flags})"
 
 
-def multipart_etag(etags: Sequence[str]) -> str:
-    return f"{hashlib.md5(bytes.fromhex(''.join(etags))).hexdigest()}-{len(etags)}"
+MARKER = Version()
 
 
-def completion(etags: Iterable[str]) -> str:
-    """Return the body of CompleteMultipartUpload."""
-    parts = "".join(
-        f"<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>"
-        for number, etag in enumerate(etags, 1)
-    )
-    return f"<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>"
+@dataclass(eq=False)
+class Change:
+    """A request's effect on one subject."""
+
+    subject: str
+    value: Any
+    request: str = "the last check"
+    start: float = 0.0
+    end: float = NEVER  # when it was acknowledged
+
+    def __repr__(self) -> str:
+        return f"{self.start:.4f} to {self.end:.4f}, {self.request}: {self.value!r:.200}"
+
+
+@dataclass(eq=False, repr=False)
+class Write(Change):
+    """A change of an object's versions. Its value is a Version, or None if it removes a version."""
+
+    version_id: str | None = None  # unknown until the response
+    request_id: str = ""
+    shown: float = NEVER  # when a read returned it
+    ends_upload: bool = False
+    source: str = ""  # the path that a CopyObject has read
+
+    def __repr__(self) -> str:
+        return f"{super().__repr__()}, as {self.version_id}"
+
+
+@dataclass(eq=False, repr=False)
+class Edit(Change):
+    """A change of one of a version's EDITABLE fields."""
+
+    path: str = ""
+
+
+AnyChange = TypeVar("AnyChange", bound=Change)
+
+
+def survivors(history: Sequence[AnyChange], before: float = NEVER) -> list[AnyChange]:
+    """Return the changes that no change had followed and been acknowledged, by a certain time."""
+    latest = max((change.start for change in history if change.end < before), default=-NEVER)
+    return [change for change in history if change.end >= latest]
+
+
+def latest_value(history: Sequence[Change], default: object) -> Any:
+    return next((change.value for change in reversed(history) if change.end < NEVER), default)
+
+
+class Upload(NamedTuple):
+    """An incomplete multipart upload, and the parts that have been sent."""
+
+    version: Version
+    parts: list[str]
+
+
+class View(NamedTuple):
+    """What clients see."""
+
+    facts: dict[str, object]
+    versions: dict[str, list[Version]]  # by path, newest first
+    uploads: dict[str, str]  # the IDs of incomplete uploads, by path
 
 
 @dataclass
 class Model:
-    """The state that the acknowledged requests have led to. Versions are listed newest first."""
+    """The changes since the last check. Threads can record changes at the same time."""
 
-    versions: dict[str, list[Version]] = field(default_factory=lambda: {p: [] for p in PATHS})
-    uploads: dict[str, list[str]] = field(default_factory=dict)  # the parts, by the object's path
-    buckets: set[str] = field(default_factory=lambda: set(BUCKETS))
-    private_files: set[str] = field(default_factory=set)  # those of FILES with mode 0600
-    has_policy: bool = False  # it denies listing a prefix of `history`
-    versioning: str = ""  # the status of `history`
-    user_has_access: bool = False
+    facts: dict[str, list[Change]] = field(default_factory=lambda: defaultdict(list))
+    edits: dict[str, list[Change]] = field(default_factory=lambda: defaultdict(list))
+    writes: dict[str, list[Write]] = field(default_factory=lambda: defaultdict(list))
+    uploads: dict[str, Upload] = field(default_factory=dict)  # at most one for each path
+    touched: set[str] = field(default_factory=set)  # the paths that requests may have changed
+    rejected: set[str] = field(default_factory=set)  # request IDs
+    # By path: how many deletions had no response and no effect at earlier checks.
+    open_deletions: dict[str, int] = field(default_factory=dict)
+
+    def history_of(self, change: Change) -> list[Any]:
+        if isinstance(change, Write):
+            return self.writes[change.subject]
+        return (self.edits if isinstance(change, Edit) else self.facts)[change.subject]
+
+    def begin(self, request: str, changes: Iterable[Change]) -> None:
+        """Record the changes of a request that is about to be sent."""
+        for change in changes:
+            change.request = request
+            change.start = time.monotonic()
+            self.history_of(change).append(change)
+            if isinstance(change, Write | Edit):
+                self.touched.add(change.path if isinstance(change, Edit) else change.subject)
+
+    def withdraw(self, change: Change) -> None:
+        """Forget a change that the server has rejected."""
+        self.history_of(change).remove(change)
+
+    def latest(self, fact: str) -> Any:
+        """Return a fact's last acknowledged value."""
+        return latest_value(self.facts.get(fact, []), None)
+
+    def versions(self, path: str) -> list[Version]:
+        """Return the acknowledged versions, newest first. After a race, this is only a guess."""
+        newest: dict[str, Write] = {}
+        for write in self.writes[path]:
+            if write.end < NEVER and write.version_id:
+                newest.pop(write.version_id, None)
+                newest[write.version_id] = write
+        return [self._edited(write) for write in reversed(newest.values()) if write.value]
+
+    def _edited(self, write: Write) -> Version:
+        version: Version = write.value._replace(id=write.version_id)
+        for name in EDITABLE:
+            if edits := self.edits_of(write, name):
+                version = version._replace(**{name: latest_value(edits, getattr(version, name))})
+        return version
+
+    def edits_of(self, write: Write, name: str) -> list[Change]:
+        """Return the edits of a field that may have been applied to this write's version."""
+        edits = self.edits.get(field_of(write.subject, str(write.version_id), name), [])
+        return [edit for edit in edits if edit.end >= write.start]
 
     def current(self, path: str) -> Version | None:
-        """Return the version that a GET finds."""
-        return next((version for version in self.versions[path][:1] if version.etag), None)
+        """Return the version that a GET should find."""
+        return next((each for each in self.versions(path)[:1] if not each.is_marker), None)
 
-    def remove(self, path: str, version_id: str = "null") -> None:
-        self.versions[path] = [old for old in self.versions[path] if old.id != version_id]
+    def snapshot(self) -> Model:
+        """Return a copy that later requests and responses don't change."""
+        result = Model(touched=set(self.touched), open_deletions=dict(self.open_deletions))
+        for histories in (self.facts, self.edits, self.writes):
+            for history in histories.values():
+                for change in history:
+                    result.history_of(change).append(copy.copy(change))
+        for path, (version, parts) in self.uploads.items():
+            result.uploads[path] = Upload(version, parts.copy())
+        return result
 
-    def add(self, path: str, version: Version) -> None:
-        self.remove(path, version.id)
-        self.versions[path].insert(0, version)
-
-    def view(self) -> View:
-        """Return what observe() should return."""
-        view: View = {
-            "buckets": sorted(self.buckets),
-            "private files": {path for path in self.private_files if self.current(path)},
-            "anonymous listing": 403 if self.has_policy else 200,
-            "versioning": self.versioning,
-            "user's access": self.user_has_access,
-        }
-        for path, versions in self.versions.items():
-            for age, version in enumerate(versions):
-                view[f"{path}, version {age}"] = version
-                if version.is_locked:
-                    view[f"{path}, deletion of version {age}"] = 403
-            if not self.current(path):
-                view[f"{path}, GET"] = 404
-        for path, parts in self.uploads.items():
-            view[f"{path}, parts"] = [*map(md5, parts)]
-            if parts:
-                view[f"{path}, joined parts"] = md5("".join(parts))
-        return view
-
-
-def unquoted(etag: str) -> str:
-    return html.unescape(etag).strip('"')
-
-
-def list_versions(site: Site, bucket: str) -> dict[str, list[Version]]:
-    """Return the IDs and ETags of each object's versions."""
-    found: dict[str, list[Version]] = {}
-    text = site.request("GET", f"/{bucket}?versions").text
-    for _, entry in re.findall(r"<(Version|DeleteMarker)>(.*?)</\1>", text):
-        fields = dict(re.findall(r"<(\w+)>([^<]*)</", entry))
-        version = Version(fields["VersionId"], etag=unquoted(fields.get("ETag", "")))
-        found.setdefault(f"/{bucket}/{fields['Key']}", []).append(version)
-    return found
-
-
-def read_version(site: Site, path: str, listed: Version, is_current: bool) -> Version:
-    """Read a version that is not a delete marker. Raises RuntimeError."""
-    target = path if is_current else f"{path}?versionId={listed.id}"
-    _, headers, text = site.request("GET", target)
-    if unquoted(headers["etag"]) != listed.etag:
-        raise RuntimeError(f"{target} has the ETag {headers['etag']}, but {listed.etag} is listed")
-    tags = []
-    if "x-amz-tagging-count" in headers:
-        tags = site.request("GET", f"{path}?tagging&versionId={listed.id}").all("Value")
-    return listed._replace(
-        md5=md5(text),
-        note=headers.get("x-amz-meta-note", ""),
-        tags=tuple(tags),
-        is_public=site.send("HEAD", target, credential=None).status == 200,
-        is_held=headers.get("x-amz-object-lock-legal-hold") == "ON",
-        is_retained="x-amz-object-lock-mode" in headers,
-    )
-
-
-def observe_object(site: Site, path: str, versions: list[Version]) -> View:
-    """Read an object's versions, and try to delete the locked versions."""
-    view: View = {}
-    for age, listed in enumerate(versions):
-        version = read_version(site, path, listed, age == 0) if listed.etag else listed
-        view[f"{path}, version {age}"] = version
-        if version.is_locked:
-            reply = site.send("DELETE", f"{path}?versionId={version.id}")
-            view[f"{path}, deletion of version {age}"] = reply.status
-    if not (versions and versions[0].etag):
-        view[f"{path}, GET"] = site.send("GET", path).status
-    return view
-
-
-def observe_uploads(site: Site, bucket: str) -> View:
-    """Complete a bucket's multipart uploads, which is the only way to read their parts."""
-    view: View = {}
-    uploads = site.request("GET", f"/{bucket}?uploads")
-    for key, upload_id in zip(uploads.all("Key"), uploads.all("UploadId"), strict=True):
-        path = f"/{bucket}/{key}"
-        target = f"{path}?uploadId={upload_id}"
-        etags = [*map(unquoted, site.request("GET", target).all("ETag"))]
-        view[f"{path}, parts"] = etags
-        if etags:
-            site.request("POST", target, completion(etags))
-            view[f"{path}, joined parts"] = md5(site.request("GET", path).text)
-    return view
-
-
-def is_private(file: Path) -> bool:
-    return file.exists() and not file.stat().st_mode & 0o077
-
-
-def observe(site: Site) -> View:
-    """Return what clients see. This completes the uploads. Raises RuntimeError."""
-    view: View = {
-        "buckets": site.request("GET", "/").all("Name"),
-        "private files": {path for path in FILES if is_private(Path(site.data_dir + path))},
-        "anonymous listing": site.send("GET", "/history?prefix=secret", credential=None).status,
-        "versioning": "".join(site.request("GET", "/history?versioning").all("Status")),
-        "user's access": site.send("HEAD", "/plain", credential=USER).status == 200,
-    }
-    listed: dict[str, list[Version]] = {path: [] for path in PATHS}
-    for bucket in BUCKETS:
-        listed |= list_versions(site, bucket)
-    for path, versions in listed.items():
-        view |= observe_object(site, path, versions)
-    for bucket in BUCKETS:
-        view |= observe_uploads(site, bucket)
-    return view
-
-
-def differences(found: View, allowed: Iterable[View]) -> list[str]:
-    """Describe how a view differs from the closest allowed view."""
-
-    def compare(wanted: View) -> list[str]:
-        return [
-            re.sub(r"\.{4,}", "...", f"{name}: {found.get(name)}, but expected {wanted.get(name)}")
-            for name in sorted(found | wanted)
-            if found.get(name) != wanted.get(name)
-        ]
-
-    return min(map(compare, allowed), key=len)
+    def settled(self, view: View, open_deletions: dict[str, int] | None = None) -> Model:
+        """Return a model whose histories begin with what a check has found."""
+        result = Model(open_deletions=open_deletions or {})
+        for fact, value in view.facts.items():
+            result.facts[fact] = [Change(fact, value, end=0.0)]
+        for path, versions in view.versions.items():
+            result.writes[path] = [
+                Write(path, version, start=-age, end=-age, version_id=version.id)
+                for age, version in reversed([*enumerate(versions)])
+            ]
+        result.uploads = {path: self.uploads[path] for path in view.uploads if path in self.uploads}
+        return result

@@ -1,33 +1,41 @@
-"""Send seeded requests to a server, and keep a model up to date."""
+"""The operations of one client. Each records its changes in a model that clients can share."""
 
 from __future__ import annotations
 
-import copy
+import hashlib
 import json
-import os
 import random
-from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple
+import time
+from collections.abc import Mapping, Sequence
 
-from nas_check.inside import LOCKING, VERSIONING, Reply, Site
+from nas_check.client import Client, Reply, RequestFailed
+from nas_check.inside import LOCKING, VERSIONING
 from nas_check.model import (
-    BUCKETS,
-    FILES,
-    LOCKED,
-    PATHS,
-    PLAIN,
-    USER,
-    VERSIONED,
+    MARKER,
+    NEVER,
+    NULL,
+    POLICY,
+    Change,
+    Edit,
     Model,
+    Upload,
     Version,
     View,
-    completion,
+    Write,
+    bucket_of,
+    existence_of,
+    field_of,
     md5,
-    multipart_etag,
+    parts_of,
+    privacy_of,
+    versioning_of,
 )
+from nas_check.observation import BUCKETS
 
+FILES = ("/plain/file", "/plain/a/b/c")  # these objects are stored at their own paths
+PATHS = (*FILES, "/plain/odd//key", "/locked/file", "/locked/a/b", "/history/file")
+VERSIONED_BUCKETS = ("history", "locked")
 SIZES_BYTES = (0, 20, 20, 20, 5000, 70_000)
-LARGE_PART_BYTES = 5 * 2**20  # from this size, zs3 writes parts in place
 ACLS = {True: "public-read", False: "private"}
 HOLDS = {True: "ON", False: "OFF"}
 DENY_LISTING = {
@@ -43,14 +51,6 @@ RETENTION = {
 }
 
 
-class Step(NamedTuple):
-    """A request, and what clients may see after a power cut before its response."""
-
-    name: str
-    before: View
-    halfway: list[View]  # for the requests that make two changes
-
-
 def headers_of(version: Version) -> dict[str, str]:
     """Return the headers that create a version."""
     headers = {"x-amz-acl": ACLS[version.is_public], "x-amz-meta-note": version.note}
@@ -59,48 +59,84 @@ def headers_of(version: Version) -> dict[str, str]:
     return headers | RETENTION if version.is_retained else headers
 
 
+def key_of(path: str) -> str:
+    return path.split("/", 2)[2]
+
+
 class Workload:
-    """Each operation sends its requests one by one, and changes the model after each response."""
+    """Operations raise RequestFailed or one of NO_RESPONSE. After a race, a 4xx is normal."""
 
-    def __init__(self, site: Site, seed: str, mark: Callable[[], object]) -> None:
-        self.site = site
+    def __init__(
+        self, client: Client, model: Model, seed: str, paths: Sequence[str] = PATHS
+    ) -> None:
+        self.client = client
+        self.model = model
         self.random = random.Random(seed)
-        self.mark = mark
-        self.model = Model()
-        self.steps: list[Step] = []
+        self.paths = paths  # at least one in each bucket
 
-    def run(self) -> list[Step]:
-        """Run every operation, in a random order. Call mark() before each step.
+    def prepare(self) -> None:
+        """Create the buckets. An object that loses its metadata inherits their ACL."""
+        for bucket in BUCKETS:
+            if self.client.send("HEAD", f"/{bucket}").status == 404:
+                self.client.request("PUT", f"/{bucket}")
+            self.client.request("PUT", f"/{bucket}?acl", "", {"x-amz-acl": "public-read"})
+        self.client.request("PUT", "/locked?versioning", VERSIONING)
+        self.client.request("PUT", "/locked?object-lock", LOCKING)
+        facts = {existence_of(name): True for name in BUCKETS}
+        for fact, value in (facts | {versioning_of("locked"): "Enabled"}).items():
+            self.model.facts[fact].append(Change(fact, value, "the preparation", end=0.0))
 
-        The last step has no request, and holds the final state.
-        """
-        for bucket in BUCKETS:  # an object that loses its metadata inherits this ACL
-            self.site.request("PUT", f"/{bucket}", "", {"x-amz-acl": "public-read"})
-        self.site.request("PUT", "/locked?versioning", VERSIONING)
-        self.site.request("PUT", "/locked?object-lock", LOCKING)
-        operations: list[Callable[[], object]] = [
-            *(self.overwrite_at_once, self.overwrite_private_file, self.copy, self.delete_batch),
-            *(self.upload_in_parts, self.abort_upload, self.switch_acl, self.set_tags),
-            *(self.add_and_revoke_key, self.switch_hold),
-            *(self.add_version, self.delete, self.delete_version) * 2,
-            *(self.switch_bucket, self.switch_policy, self.switch_versioning) * 2,
-        ]
-        self.random.shuffle(operations)
-        for operation in operations:
-            operation()
-        self.upload_in_parts(LARGE_PART_BYTES)  # last, because it slows down every later restart
-        self.begin("the end")
-        return self.steps
+    # --- Requests ---
 
-    def begin(self, name: str) -> None:
-        self.mark()
-        self.steps.append(Step(name, self.model.view(), []))
+    def begin(self, request: str, changes: Sequence[Change]) -> None:
+        """Called before each request that changes something."""
+        self.model.begin(request, changes)
+
+    def acknowledge(self, changes: Sequence[Change], reply: Reply) -> None:
+        """Called with the changes that a response has confirmed."""
+        for change in changes:
+            change.end = time.monotonic()
+            if isinstance(change, Write):
+                change.request_id = reply.headers["x-amz-request-id"]
+
+    def attempt(
+        self,
+        changes: Sequence[Change],
+        method: str,
+        target: str,
+        text: str = "",
+        headers: Mapping[str, str] = {},
+    ) -> Reply:
+        """Send a request. Its changes stay open, unless the server rejects it."""
+        self.begin(f"{method} {target}", changes)
+        try:
+            return self.client.request(method, target, text, headers)
+        except RequestFailed as error:
+            if 400 <= error.reply.status < 500:
+                self.model.rejected.add(error.reply.headers["x-amz-request-id"])
+                for change in changes:
+                    self.model.withdraw(change)
+            raise
 
     def request(
-        self, method: str, target: str, text: str = "", headers: Mapping[str, str] = {}
+        self,
+        changes: Sequence[Change],
+        method: str,
+        target: str,
+        text: str = "",
+        headers: Mapping[str, str] = {},
     ) -> Reply:
-        self.begin(f"{method} {target}")
-        return self.site.request(method, target, text, headers)
+        """Send a request that makes all of its changes or none."""
+        reply = self.attempt(changes, method, target, text, headers)
+        for change in changes:
+            if isinstance(change, Write) and not change.version_id:
+                if change.value == MARKER and "x-amz-delete-marker" not in reply.headers:
+                    change.value = None
+                # A slow completion sends its headers before it knows the ID.
+                default = None if change.ends_upload else NULL
+                change.version_id = reply.headers.get("x-amz-version-id", default)
+        self.acknowledge(changes, reply)
+        return reply
 
     # --- Choices ---
 
@@ -109,175 +145,241 @@ class Workload:
         pieces = (self.random.randbytes(4).hex().ljust(1000, ".") for _ in range(0, size, 1000))
         return "".join(pieces)[:size]
 
+    def content(self) -> str:
+        """Some content returns, so that versions share an ETag, or a cluster's block."""
+        size = self.random.choice(SIZES_BYTES)
+        return "=" * size if self.random.random() < 0.25 else self.text(size)
+
     def new_version(self, path: str, digest: str = "") -> Version:
+        is_lockable = bucket_of(path) == "locked"
         return Version(
             md5=digest,
             etag=digest,
             note=self.text(self.random.choice((8, 1900))),  # the longer note fits into no inode
             is_public=self.random.random() < 0.3,
-            is_held=path in LOCKED and self.random.random() < 0.4,
-            is_retained=path in LOCKED and self.random.random() < 0.2,
+            is_held=is_lockable and self.random.random() < 0.4,
+            is_retained=is_lockable and self.random.random() < 0.2,
         )
 
-    def existing(self, paths: Sequence[str]) -> str:
+    def paths_in(self, *buckets: str) -> list[str]:
+        return [path for path in self.paths if bucket_of(path) in buckets]
+
+    def existing(self, paths: Sequence[str]) -> tuple[str, Version]:
         """Return one of these objects that exists. Upload it first if there is none."""
-        path = self.random.choice([*filter(self.model.current, paths)] or paths)
-        if not self.model.current(path):
-            self.upload(path, self.random.choice(SIZES_BYTES))
-        return path
+        for path in self.random.sample(paths, len(paths)):
+            if version := self.model.current(path):
+                return path, version
+        return path, self.put(path, self.content())
+
+    def unlocked_version(self, paths: Sequence[str]) -> tuple[str, str] | None:
+        """Return a path and a version ID, mostly of a recent version."""
+        unlocked = [
+            (path, version.id)
+            for path in paths
+            for version in [each for each in self.model.versions(path) if not each.is_locked][:3]
+        ]
+        return self.random.choice(unlocked) if unlocked else None
 
     # --- Objects ---
 
-    def add(self, path: str, version: Version, reply: Reply) -> None:
-        if not self.model.current(path):
-            self.model.private_files.discard(path)
-        self.model.add(path, version._replace(id=reply.headers.get("x-amz-version-id", "null")))
-
-    def upload(self, path: str, size: int, is_public: bool = False) -> None:
-        text = self.text(size)
+    def put(
+        self, path: str, text: str, headers: Mapping[str, str] = {}, is_public: bool = False
+    ) -> Version:
         version = self.new_version(path, md5(text))._replace(is_public=is_public)
-        self.add(path, version, self.request("PUT", path, text, headers_of(version)))
+        write = Write(path, version)
+        self.request([write], "PUT", path, text, {**headers_of(version), **headers})
+        return version._replace(id=str(write.version_id))
+
+    def upload(self) -> None:
+        self.put(self.random.choice(self.paths), self.content())
+
+    def upload_conditionally(self) -> None:
+        path = self.random.choice(self.paths)
+        current = self.model.current(path)
+        condition = {"if-match": f'"{current.etag}"'} if current else {"if-none-match": "*"}
+        self.put(path, self.content(), condition)
 
     def add_version(self) -> None:
-        self.upload(self.existing(VERSIONED), self.random.choice(SIZES_BYTES))
+        path, _ = self.existing(self.paths_in(*VERSIONED_BUCKETS))
+        self.put(path, self.content())
 
     def overwrite_at_once(self) -> None:
         """On a disk with whole seconds, both files usually get the same size and date."""
-        path = self.random.choice(PATHS)
-        self.upload(path, 30, is_public=True)
-        self.upload(path, 30)
-
-    def overwrite_private_file(self) -> None:
-        path = self.existing(FILES)
-        self.begin(f"chmod 600 {path}")
-        with open(self.site.data_dir + path, "rb") as file:
-            os.fchmod(file.fileno(), 0o600)
-            os.fsync(file)
-        self.model.private_files.add(path)
-        self.upload(path, self.random.choice(SIZES_BYTES))
+        path = self.random.choice(self.paths)
+        self.put(path, self.text(30), is_public=True)
+        self.put(path, self.text(30))
 
     def copy(self) -> None:
-        source = self.existing(PATHS)
-        original = self.model.versions[source][0]
-        path = self.random.choice(PATHS)
-        version = self.new_version(path, original.md5)._replace(tags=original.tags)
-        headers = {"x-amz-copy-source": source, "x-amz-metadata-directive": "REPLACE"}
-        reply = self.request("PUT", path, "", headers_of(version) | headers)
-        self.add(path, version, reply)
+        """The condition and the directives decide the result, whatever other clients do."""
+        source, original = self.existing(self.paths)
+        path = self.random.choice(self.paths)
+        version = self.new_version(path, original.md5)
+        headers = headers_of(version) | {
+            "x-amz-copy-source": source,
+            "x-amz-copy-source-if-match": f'"{original.etag}"',
+            "x-amz-metadata-directive": "REPLACE",
+            "x-amz-tagging-directive": "REPLACE",
+        }
+        self.request([Write(path, version, source=source)], "PUT", path, "", headers)
+
+    def read(self) -> None:
+        """Note it if a read returns a write that has not been acknowledged."""
+        path = self.random.choice(self.paths)
+        note = self.client.request("HEAD", path).headers.get("x-amz-meta-note")
+        for write in self.model.writes[path]:
+            is_shown = write.value and write.value.note == note
+            if is_shown and write.end == NEVER and not write.ends_upload:  # it may be a repetition
+                write.shown = min(write.shown, time.monotonic())
+
+    def deletion(self, path: str) -> list[Change]:
+        """Return the changes of DeleteObject."""
+        if self.model.latest(privacy_of(path)):
+            return [Write(path, MARKER), Change(privacy_of(path), None)]
+        return [Write(path, MARKER)]
 
     def delete(self) -> None:
-        path = self.existing(PATHS)
-        reply = self.request("DELETE", path)
-        if path in LOCKED or (path in VERSIONED and self.model.versioning):
-            self.add(path, Version(), reply)
-        else:
-            self.model.remove(path)
+        path, _ = self.existing(self.paths)
+        self.request(self.deletion(path), "DELETE", path)
 
     def delete_version(self) -> None:
-        unlocked = [
-            (path, version.id)
-            for path in VERSIONED
-            for version in self.model.versions[path]
-            if not version.is_locked
-        ]
-        if unlocked:
-            path, version_id = self.random.choice(unlocked)
-            self.request("DELETE", f"{path}?versionId={version_id}")
-            self.model.remove(path, version_id)
+        if chosen := self.unlocked_version(self.paths_in(*VERSIONED_BUCKETS)):
+            path, version_id = chosen
+            write = Write(path, None, version_id=version_id)
+            self.request([write], "DELETE", f"{path}?versionId={version_id}")
 
     def delete_batch(self) -> None:
-        """Delete two objects. Either deletion can survive without the other."""
-        paths = [self.existing([path]) for path in self.random.sample(PLAIN, 2)]
-        keys = (path.removeprefix("/plain/") for path in paths)
-        objects = "".join(f"<Object><Key>{key}</Key></Object>" for key in keys)
-        self.request("POST", "/plain?delete", f"<Delete>{objects}</Delete>")
-        for path in paths:
-            halfway = copy.deepcopy(self.model)
-            halfway.remove(path)
-            self.steps[-1].halfway.append(halfway.view())
-        for path in paths:
-            self.model.remove(path)
+        """Delete a few objects or versions. Each deletion can survive without the others."""
+        bucket = self.random.choice(("plain", *BUCKETS))
+        paths = self.paths_in(bucket)
+        changes: dict[str, list[Change]] = {}
+        objects = ""
+        for path in self.random.sample(paths, min(len(paths), 3)):
+            names_version = bucket in VERSIONED_BUCKETS and self.random.random() < 0.4
+            if names_version and (chosen := self.unlocked_version([path])):
+                changes[key_of(path)] = [Write(path, None, version_id=chosen[1])]
+                fields = f"<VersionId>{chosen[1]}</VersionId>"
+            else:
+                self.existing([path])
+                changes[key_of(path)] = self.deletion(path)
+                fields = ""
+            objects += f"<Object><Key>{key_of(path)}</Key>{fields}</Object>"
+        everything = [change for each in changes.values() for change in each]
+        reply = self.attempt(everything, "POST", f"/{bucket}?delete", f"<Delete>{objects}</Delete>")
+        for row in reply.rows("Deleted"):
+            write = changes[row["Key"]][0]
+            if isinstance(write, Write) and not write.version_id:
+                write.value = MARKER if "DeleteMarker" in row else None
+                write.version_id = row.get("DeleteMarkerVersionId", NULL)
+            self.acknowledge(changes[row["Key"]], reply)
+        for row in reply.rows("Error"):
+            if row["Code"] == "AccessDenied":  # another client has just locked the version
+                self.model.withdraw(changes[row["Key"]][0])
+            elif row["Code"] != "SlowDown":
+                raise RequestFailed(f"POST /{bucket}?delete", reply._replace(status=500))
 
     # --- Multipart uploads ---
 
-    def start_upload(self, path: str, version: Version, sizes: Sequence[int]) -> str:
-        """Upload parts, and return the target for the upload's further requests."""
-        reply = self.request("POST", f"{path}?uploads", "", headers_of(version))
-        self.model.uploads[path] = []
-        target = f"{path}?uploadId={reply.all('UploadId')[0]}"
+    def start_upload(self, sizes: Sequence[int]) -> tuple[str, str] | None:
+        """Upload parts, and return the path and the upload's ID, unless the path has an upload."""
+        path = self.random.choice(self.paths)
+        upload = Upload(self.new_version(path), [])
+        if self.model.uploads.setdefault(path, upload) is not upload:
+            return None
+        change = Change(parts_of(path), ())
+        reply = self.request([change], "POST", f"{path}?uploads", "", headers_of(upload.version))
+        [upload_id] = reply.all("UploadId")
         for number, part in enumerate(map(self.text, sizes), 1):
-            self.request("PUT", f"{target}&partNumber={number}", part)
-            self.model.uploads[path].append(part)
-        return target
+            upload.parts.append(part)
+            change = Change(parts_of(path), tuple(map(md5, upload.parts)))
+            self.request([change], "PUT", f"{path}?uploadId={upload_id}&partNumber={number}", part)
+        return path, upload_id
+
+    def complete(self, path: str, upload_id: str, parts: Sequence[str]) -> None:
+        etags = [*map(md5, parts)]
+        etag = f"{hashlib.md5(bytes.fromhex(''.join(etags))).hexdigest()}-{len(etags)}"
+        version = self.model.uploads[path].version._replace(md5=md5("".join(parts)), etag=etag)
+        rows = "".join(
+            f"<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>"
+            for number, etag in enumerate(etags, 1)
+        )
+        changes = [Write(path, version, ends_upload=True), Change(parts_of(path), None)]
+        body = f"<CompleteMultipartUpload>{rows}</CompleteMultipartUpload>"
+        self.request(changes, "POST", f"{path}?uploadId={upload_id}", body)
+        del self.model.uploads[path]
+
+    def abort(self, path: str, upload_id: str) -> None:
+        self.request([Change(parts_of(path), None)], "DELETE", f"{path}?uploadId={upload_id}")
+        del self.model.uploads[path]
 
     def upload_in_parts(self, part_bytes: int = 5000) -> None:
-        path = self.random.choice(PATHS)
-        version = self.new_version(path)
-        target = self.start_upload(path, version, (part_bytes, 20))
-        parts = self.model.uploads[path]
-        etags = [*map(md5, parts)]
-        version = version._replace(md5=md5("".join(parts)), etag=multipart_etag(etags))
-        self.add(path, version, self.request("POST", target, completion(etags)))
-        self.steps[-1].halfway.append(self.model.view())  # the upload ends after the object appears
-        del self.model.uploads[path]
+        if started := self.start_upload((part_bytes, 20)):
+            path, upload_id = started
+            self.complete(path, upload_id, self.model.uploads[path].parts)
 
     def abort_upload(self) -> None:
-        path = self.random.choice(PATHS)
-        self.request("DELETE", self.start_upload(path, self.new_version(path), [20]))
-        del self.model.uploads[path]
+        if started := self.start_upload([20]):
+            self.abort(*started)
+
+    def finish_uploads(self, view: View) -> None:
+        """Complete the uploads that a cut has left, which is the only way to read their parts."""
+        for path, upload_id in view.uploads.items():
+            parts = self.model.uploads[path].parts[: len(self.model.latest(parts_of(path)))]
+            if not parts:
+                self.abort(path, upload_id)
+                continue
+            self.complete(path, upload_id, parts)
+            if self.client.request("GET", path).text != "".join(parts):
+                raise RuntimeError(f"the parts of {path} have other content than was uploaded")
 
     # --- Metadata ---
 
+    def edit(self, path: str, version: Version, name: str, value: object) -> tuple[Edit, str]:
+        """Return the change of a version's field, and the start of its request's target."""
+        query = f"versionId={version.id}&" if bucket_of(path) in VERSIONED_BUCKETS else ""
+        return Edit(field_of(path, version.id, name), value, path=path), f"{path}?{query}"
+
     def switch_acl(self) -> None:
-        path = self.existing(PATHS)
-        old = self.model.versions[path][0]
-        self.request("PUT", f"{path}?acl", "", {"x-amz-acl": ACLS[not old.is_public]})
-        self.model.add(path, old._replace(is_public=not old.is_public))
+        path, old = self.existing(self.paths)
+        edit, target = self.edit(path, old, "is_public", not old.is_public)
+        self.request([edit], "PUT", f"{target}acl", "", {"x-amz-acl": ACLS[edit.value]})
 
     def set_tags(self) -> None:
         """With a long note, ten tags need a sidecar file on most file systems."""
-        path = self.existing(PATHS)
         values = tuple(self.text(256) for _ in range(self.random.choice((1, 10))))
+        edit, target = self.edit(*self.existing(self.paths), "tags", values)
         tags = "".join(
             f"<Tag><Key>{number}</Key><Value>{value}</Value></Tag>"
             for number, value in enumerate(values)
         )
-        self.request("PUT", f"{path}?tagging", f"<Tagging><TagSet>{tags}</TagSet></Tagging>")
-        self.model.add(path, self.model.versions[path][0]._replace(tags=values))
+        body = f"<Tagging><TagSet>{tags}</TagSet></Tagging>"
+        self.request([edit], "PUT", f"{target}tagging", body)
 
     def switch_hold(self) -> None:
-        path = self.existing(LOCKED)
-        versions = self.model.versions[path]
-        old = self.random.choice([version for version in versions if version.etag])
-        hold = f"<LegalHold><Status>{HOLDS[not old.is_held]}</Status></LegalHold>"
-        self.request("PUT", f"{path}?legal-hold&versionId={old.id}", hold)
-        versions[versions.index(old)] = old._replace(is_held=not old.is_held)
+        path, current = self.existing(self.paths_in("locked"))
+        versions = [each for each in self.model.versions(path) if not each.is_marker]
+        old = self.random.choice(versions or [current])
+        edit, target = self.edit(path, old, "is_held", not old.is_held)
+        body = f"<LegalHold><Status>{HOLDS[edit.value]}</Status></LegalHold>"
+        self.request([edit], "PUT", f"{target}legal-hold", body)
 
-    # --- Buckets and access keys ---
+    # --- Buckets ---
 
     def switch_bucket(self) -> None:
-        self.request("DELETE" if "spare" in self.model.buckets else "PUT", "/spare")
-        self.model.buckets ^= {"spare"}
+        fact = existence_of("spare")
+        if self.model.latest(fact):
+            self.request([Change(fact, None)], "DELETE", "/spare")
+        else:
+            self.request([Change(fact, True)], "PUT", "/spare")
 
     def switch_versioning(self) -> None:
-        status = "Suspended" if self.model.versioning == "Enabled" else "Enabled"
-        self.request("PUT", "/history?versioning", VERSIONING.replace("Enabled", status))
-        self.model.versioning = status
+        fact = versioning_of("history")
+        status = "Suspended" if self.model.latest(fact) == "Enabled" else "Enabled"
+        body = VERSIONING.replace("Enabled", status)
+        self.request([Change(fact, status)], "PUT", "/history?versioning", body)
 
     def switch_policy(self) -> None:
-        if self.model.has_policy:
-            self.request("DELETE", "/history?policy")
+        if self.model.latest(POLICY):
+            self.request([Change(POLICY, None)], "DELETE", "/history?policy")
         else:
-            policy = {"Version": "2012-10-17", "Statement": [DENY_LISTING]}
-            self.request("PUT", "/history?policy", json.dumps(policy))
-        self.model.has_policy = not self.model.has_policy
-
-    def add_and_revoke_key(self) -> None:
-        access, secret = USER
-        scope = {"preset": "read-only", "buckets": ["plain"]}
-        key = {"access_key": access, "secret_key": secret, **scope}
-        self.request("POST", "/_zs3/users", json.dumps(key))
-        self.model.user_has_access = True
-        method, query = self.random.choice([("DELETE", ""), ("PUT", "&status=disabled")])
-        self.request(method, f"/_zs3/users?accessKey={access}{query}")
-        self.model.user_has_access = False
+            policy = json.dumps({"Version": "2012-10-17", "Statement": [DENY_LISTING]})
+            self.request([Change(POLICY, True)], "PUT", "/history?policy", policy)

@@ -31,7 +31,7 @@ def recording(tmp_path_factory):
 
 
 def problems_of(copy, step, directory):
-    return restart(str(shutil.copytree(copy, directory)), [step.before])
+    return restart(str(shutil.copytree(copy, directory)), step.before)
 
 
 def test_intact_data_agrees_with_the_model(recording, tmp_path):
@@ -55,6 +55,6 @@ def test_changed_content_is_noticed_by_the_model_and_by_verify(recording, tmp_pa
     status = largest.stat()
     largest.write_bytes(bytes(status.st_size))
     os.utime(largest, ns=(status.st_atime_ns, status.st_mtime_ns))
-    verification, difference = restart(str(data), [steps[-1].before])
+    verification, difference = restart(str(data), steps[-1].before)
     assert "zs3 verify exits with 1" in verification
     assert "but expected" in difference
