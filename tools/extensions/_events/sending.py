@@ -7,7 +7,7 @@ import os
 import time
 from collections.abc import Callable
 
-from zs3 import LOG, S3Error, Service, Settings, Store, start_thread
+from zs3 import LOG, S3Error, Service, Settings, Store, start_job
 
 from ..._shared.remote_server import describe_error
 from .._shared.durable_queue import DurableQueue, Entry
@@ -124,11 +124,14 @@ class Senders:
         started: set[str] = set()
         poller = Poller(service.settings)
         while True:
+            is_waiting = False  # for a thread
             for name, queue in self._queues.all_queues(service.settings).items():
                 sender = name if name in entries else OVERFLOW_QUEUE
                 if sender not in started:
-                    start_thread(self.keep_sending, service, sender)
-                    started.add(sender)
+                    if start_job("send_events", self.keep_sending, service, sender):
+                        started.add(sender)
+                    else:
+                        is_waiting = True
                 if sender != name:
                     queue.save_unsaved()  # another process may be its sender
-            poller.wait(POLL_SECONDS)
+            poller.wait(POLL_SECONDS, is_idle=not is_waiting)

@@ -1,0 +1,217 @@
+"""A shortage of threads delays a background job, and the status names a job that has crashed.
+
+The server's threads fail as they do at a container's limit on processes."""
+
+import contextlib
+import itertools
+import json
+import os
+import sys
+
+import pytest
+
+from support.eviction import upload
+from support.servers import ACL, CHANGED, QUICK_KEY, Server, distributed, wait_until
+from support.signatures import ADMIN
+from support.webhooks import Receiver
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs worker processes")
+
+# Each attempt to start a thread adds a byte to the file `attempts`. While the file `shortage`
+# exists, an attempt fails if its number is in `failing`, and its thread's name contains `name`.
+SHORTAGE = """
+import threading
+zs3.JOB_DELAY_SECONDS = 1.5
+def start(thread, start=threading.Thread.start):
+    with open("attempts", "ab", buffering=0) as file:
+        file.write(b".")
+        number = file.tell()
+    if os.path.exists("shortage") and number in {failing} and {name!r} in thread.name:
+        with open("failures", "a") as file:
+            print(thread.name, file=file)
+        raise RuntimeError("can't start new thread")
+    start(thread)
+threading.Thread.start = start
+"""
+ALWAYS = range(10**9)
+WAITING = "A background job has to wait"
+
+
+def short_of_threads(directory, failing=ALWAYS, name="", change=""):
+    """Return the options for a Server whose data directory is in `directory`."""
+    directory.mkdir(exist_ok=True)
+    (directory / "shortage").touch()
+    prelude = CHANGED.format(SHORTAGE.format(failing=failing, name=name) + change)
+    return {"data": directory / "data", "prelude": prelude, "ready": False}
+
+
+def problems(server):
+    """Return all problems in the status, as a new connection gets it."""
+    with contextlib.closing(server.client()) as s3:
+        report = json.loads(s3.request("GET", "/_zs3/status").ok().body)
+    sections = [report, *(each for each in report.values() if isinstance(each, dict))]
+    return " ".join(text for section in sections for text in section.get("problems") or ())
+
+
+@pytest.fixture
+def receiver():
+    receiver = Receiver()
+    yield receiver
+    receiver.stop()
+
+
+@pytest.mark.parametrize("job", ["start_senders", "send_events"])
+def test_events_wait_for_their_thread_and_the_status_says_so(tmp_path, receiver, job):
+    flags = ACL, "--bucket=bucket", "--workers=1", f"--events={receiver.url}"
+    with Server(*flags, **short_of_threads(tmp_path, name=job)) as server:
+        with contextlib.closing(server.client("bucket")) as s3:
+            s3.put("k").ok()
+        wait_until(lambda: WAITING in problems(server))
+        (tmp_path / "shortage").unlink()
+        assert receiver.seen(1)
+
+
+@pytest.mark.slow
+def test_eviction_begins_without_a_further_request_once_it_gets_its_thread(tmp_path):
+    (tmp_path / "data/clips").mkdir(parents=True)
+    for name in "abc":
+        (tmp_path / "data/clips" / name).write_bytes(bytes(600_000))
+    flags = ACL, "--workers=1", "--evict=clips=1M"
+    with Server(*flags, **short_of_threads(tmp_path, name="evict clips")) as server:
+        wait_until(lambda: WAITING in problems(server))
+        (tmp_path / "shortage").unlink()
+        wait_until(lambda: len(os.listdir(tmp_path / "data/clips")) == 1)
+        wait_until(lambda: not problems(server))
+
+
+def test_the_status_and_a_stop_need_no_thread(tmp_path):
+    flags = ACL, "--workers=1", "--extension=usage"
+    with Server(*flags, **short_of_threads(tmp_path, range(6, 10**9))) as server:
+        wait_until(lambda: WAITING in problems(server))
+        assert server.stop() == 0
+
+
+@pytest.mark.parametrize("number", [1, 5])
+def test_a_server_without_its_first_threads_exits_with_advice(tmp_path, number):
+    with Server(ACL, "--workers=1", **short_of_threads(tmp_path, [number])) as server:
+        assert server.process.wait(20) == 1
+        assert "TasksMax=" in server.wait_for_line("cannot start")
+
+
+# --- Crashes ---
+
+EXTENSION = """
+import os, threading
+from zs3 import STARTED, step
+
+def fail():
+    os.mkdir("crashed")  # only the first worker gets past this line
+    raise ValueError("a bug")
+
+@step(STARTED)
+def make_thumbnails(service):
+    if not os.path.exists("crashed"):
+        {call}
+"""
+OWN_HOOK = """
+import threading
+threading.excepthook = lambda crash: zs3.LOG.error("own hook: %s", crash.exc_value)
+"""
+
+
+def with_extension(directory, call):
+    (directory / "thumbnails.py").write_text(EXTENSION.format(call=call))
+    flags = ACL, "--workers=2", "--extension=./thumbnails.py"
+    return Server(*flags, data=directory / "data", prelude=CHANGED.format(OWN_HOOK))
+
+
+def test_every_worker_reports_a_job_that_has_crashed(tmp_path):
+    with with_extension(tmp_path, "fail()") as server, contextlib.ExitStack() as stack:
+        server.wait_for_line("own hook: a bug")
+        for _ in range(10):  # the worker with the fewest connections accepts the next
+            s3 = stack.enter_context(contextlib.closing(server.client()))
+            [problem] = json.loads(s3.request("GET", "/_zs3/status").ok().body)["problems"]
+            assert "make_thumbnails has crashed" in problem
+
+
+def test_the_crash_of_an_extensions_own_thread_is_no_problem(tmp_path):
+    with with_extension(tmp_path, "threading.Thread(target=fail).start()") as server:
+        server.wait_for_line("own hook: a bug")
+        assert not problems(server)
+
+
+# --- Each start of a thread, in turn ---
+
+
+def eventually_put(server, bucket, key):
+    """Upload as a client that retries does."""
+
+    def is_stored():
+        with contextlib.suppress(OSError), contextlib.closing(server.client(bucket)) as s3:
+            return s3.put(key, bytes(300_000)).status == 200
+        return server.process.poll() is not None
+
+    wait_until(is_stored)
+
+
+def with_each_failure(tmp_path, flags, check, change="", **options):
+    """Fail the first start of a thread, then the second, and so on, each in a new server."""
+    for number in itertools.count(1):
+        directory = tmp_path / str(number)
+        shortage = short_of_threads(directory, [number], change=change)
+        try:
+            server = Server(ACL, *flags(number), **shortage, **options)
+        except AssertionError as error:  # it has exited before it listened
+            assert "cannot start" in str(error)
+            continue
+        with server:
+            eventually_put(server, f"bucket-{number}", "k")
+            if server.process.poll() is None:
+                check(server, number)
+                wait_until(lambda: not problems(server))  # noqa: B023
+            else:
+                assert server.process.returncode == 1 and server.wait_for_line("cannot start")
+        if not (directory / "failures").exists():
+            assert number > 5
+            return
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("workers", [1, 2])
+def test_whichever_thread_fails_to_start_all_jobs_do_their_work(tmp_path, receiver, workers):
+    def flags(number):
+        (target.data / f"bucket-{number}").mkdir()
+        (tmp_path / f"{number}/data/bucket-{number}").mkdir(parents=True)
+        (tmp_path / f"{number}/data/bucket-{number}/copied-in").touch()  # only a resync sends it
+        return [
+            f"--workers={workers}",
+            f"--mirror=http://{':'.join(ADMIN[1:])}@127.0.0.1:{target.port}",
+            f"--events={receiver.url}",
+            "--evict=clips=1M",
+        ]
+
+    def check(server, number):
+        with contextlib.closing(server.client("clips")) as s3:
+            upload(s3, "clip", 12)
+            wait_until(lambda: len(s3.keys()) < 10)
+        wait_until(lambda: {"k", "copied-in"} <= {*os.listdir(target.data / f"bucket-{number}")})
+        wait_until(lambda: f"bucket-{number}" in str(receiver.records))
+
+    with Server(ACL, "--workers=1", data=tmp_path / "target") as target:
+        with_each_failure(tmp_path, flags, check, command="server")
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+@pytest.mark.timeout(900)
+def test_whichever_thread_fails_to_start_a_node_serves_or_exits(tmp_path):
+    def check(server, number):
+        with contextlib.closing(server.client(f"bucket-{number}")) as s3:
+            wait_until(lambda: len(s3.get("k").body) == 300_000)
+
+    change = f"{QUICK_KEY}; zs3_dist.FOUND_PROBES = 0"
+    with_each_failure(
+        tmp_path, lambda number: [*distributed([]), f"--bucket=bucket-{number}"], check, change
+    )
