@@ -1,11 +1,15 @@
-"""The URL of another S3 server, with its credentials and its region."""
+"""The URL of another S3 server, with its credentials and its region, and a request to it."""
 
 from __future__ import annotations
 
 import os
 import re
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from urllib.parse import unquote
+from typing import NamedTuple
+from urllib.parse import quote, unquote
+
+Blocks = Callable[[], Iterable[bytes | memoryview]]  # yields a request body, once for each attempt
 
 DEFAULT_REGION = "us-east-1"
 
@@ -42,6 +46,11 @@ class Endpoint:
 
     def __str__(self) -> str:
         return f"{self.scheme}://{self.host}/{self.prefix}".removesuffix("/")
+
+    @property
+    def secrets(self) -> tuple[str, ...]:
+        """The texts that no message may repeat."""
+        return self.secret_key, self.session_token, quote(self.session_token, "")
 
 
 def parse_url(url: str) -> Endpoint:
@@ -89,3 +98,18 @@ def parse_url(url: str) -> Endpoint:
         session_token=token,
         keeps_evicted="evicted" in parameters,
     )
+
+
+class Call(NamedTuple):
+    """A request before it is signed. The bucket's name lacks the endpoint's prefix."""
+
+    method: str
+    bucket: str
+    key: str
+    query: Mapping[str, str]
+    headers: Mapping[str, str]
+    body: bytes | Blocks = b""
+    is_repeatable: bool = True  # otherwise, its body can be read only once
+    needs_proof: bool = False  # see remote_proof.py. If so, it is not confirmed by asking again
+    location: tuple[str, str] | None = None  # the host and path to which it was redirected
+    failing_since: float = 0.0  # the monotonic time at which it ran out of attempts

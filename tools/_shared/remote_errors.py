@@ -6,7 +6,7 @@ import contextlib
 import http.client
 import re
 import ssl
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from zs3 import S3Error
 
@@ -25,6 +25,7 @@ CREDENTIAL_CODES = {
 }
 UNSUPPORTED = (405, 501, "NotImplemented", "NotSupported")
 ARCHIVED = "InvalidObjectState"
+NOT_FROM_S3 = "something other than an S3 server responds, such as a login page or a proxy"
 GARAGE_CREDENTIAL_MESSAGE = re.compile("Invalid signature|No such key:")  # its code is AccessDenied
 
 
@@ -72,6 +73,14 @@ class RedirectError(RetryNowError):
         self.location = location
 
 
+class UnprovenError(http.client.HTTPException):
+    """Nothing shows that an S3 server has sent a response. This counts as an outage."""
+
+    def __init__(self, status: int, reason: str) -> None:
+        super().__init__(f"{NOT_FROM_S3} ({status} {reason})")
+        self.status = status
+
+
 # Network errors, error responses, responses that make no sense, and errors of the local store.
 FAILURES = (OSError, http.client.HTTPException, ValueError, S3Error)
 
@@ -104,6 +113,27 @@ class AdviceError(ValueError):
 def printable(text: str, max_chars: int | None = MAX_MESSAGE_CHARS) -> str:
     """Return text from another server as one short line that is safe to log."""
     return "".join(char if char.isprintable() else " " for char in text[:max_chars]).strip()
+
+
+@contextlib.contextmanager
+def hiding(secrets: Iterable[str]) -> Iterator[None]:
+    """Make the error of an exchange with another server safe to log.
+
+    The server can quote our request in its status line, its reason phrase or its error page."""
+
+    def redacted(text: str) -> str:
+        for secret in sorted(filter(None, secrets), key=len, reverse=True):
+            text = text.replace(secret, "[hidden]")
+        return printable(text)  # last, because a secret that is cut short would not be found
+
+    try:
+        yield
+    except (OSError, http.client.HTTPException) as error:
+        error.args = tuple(redacted(each) if isinstance(each, str) else each for each in error.args)
+        if isinstance(error, RemoteError):
+            error.code = redacted(error.code)
+            error.message = redacted(error.message)
+        raise
 
 
 def describe_error(error: BaseException) -> str:

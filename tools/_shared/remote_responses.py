@@ -15,7 +15,7 @@ from xml.etree.ElementTree import Element
 
 from zs3 import ObjectInfo, S3Error, Version, parse_http_date, parse_xml
 
-from .remote_errors import TEMPORARY_STATUSES
+from .remote_errors import TEMPORARY_STATUSES, RemoteError
 
 MAX_RETRY_AFTER_SECONDS = 300.0
 EMPTY_MD5 = "d41d8cd98f00b204e9800998ecf8427e"
@@ -52,6 +52,27 @@ def without_echoed_key(body: bytes) -> bytes:
     return re.sub(rb"<(Key|Resource)>[^<]*</\1>", b"", body)
 
 
+class Received(NamedTuple):
+    """A response, which may not be from an S3 server. Header names are in lower case."""
+
+    status: int
+    reason: str
+    headers: dict[str, str]
+    body: bytes
+
+    def error(self, method: str) -> RemoteError | None:
+        """Return the error that this response reports, if any."""
+        if self.status < 300 and method != "POST":
+            return None
+        fields = error_fields(self.body)
+        if self.status < 300 and not fields:  # CompleteMultipartUpload can fail after its 200
+            return None
+        code = fields.get("Code") or self.reason
+        if self.status == 404 and self.headers.get("x-amz-delete-marker") == "true":
+            code = "DeleteMarker"
+        return RemoteError(self.status, code, fields.get("Message", ""))
+
+
 class Reply(NamedTuple):
     """A successful response. Header names are in lower case."""
 
@@ -65,9 +86,9 @@ class Reply(NamedTuple):
                 return parse_xml(self.body.strip(), root)
         raise ValueError(f"the server's response is not a valid {roots[0]} document")
 
-    def result(self, root: str) -> Element:
+    def result(self, *roots: str) -> Element:
         """Like `document`, for the result of an operation on a single key."""
-        return self._replace(body=without_echoed_key(self.body)).document(root)
+        return self._replace(body=without_echoed_key(self.body)).document(*roots)
 
 
 def retry_after_seconds(status: int, headers: Mapping[str, str]) -> float:

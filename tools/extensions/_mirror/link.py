@@ -7,7 +7,7 @@ import time
 
 from zs3 import LOG, check_data_directory
 
-from ..._shared.remote_errors import FAILURES, RemoteError, describe_error
+from ..._shared.remote_errors import FAILURES, RemoteError, UnprovenError, describe_error
 from .evidence import Sides
 
 CHECK_SECONDS = 60.0  # how often an idle mirror checks that the target is still there
@@ -22,6 +22,8 @@ def describe_outage(error: BaseException) -> str:
             return f"{CLOCKS_DIFFER} ({error})"
         what = "rejected the credentials" if error.is_about_credentials else "is unavailable"
         return f"the target {what} ({error})"
+    if isinstance(error, UnprovenError):
+        return describe_error(error)
     return f"cannot reach the target ({describe_error(error)})"
 
 

@@ -17,12 +17,13 @@ from typing import NamedTuple
 from zs3 import ENABLED, VERSION_ID, Content, ObjectInfo, Version, multipart_etag
 
 from ..._shared.listings import HISTORY_PAGE_ITEMS
-from ..._shared.origins import stored_origin
+from ..._shared.origins import object_of, stored_origin
+from ..._shared.part_sizes import TooLargeError, equal_parts
 from ..._shared.remote_errors import ARCHIVED, RemoteError, tolerating
 from ..._shared.remote_responses import is_encrypted, is_gzip, object_info, version_query
 from ..._shared.remote_server import PAGE_ITEMS, RemoteServer, md5_of
 from ..._shared.reserved_keys import is_reserved
-from ..._shared.uploader import Uploader, equal_parts, hashed_parts
+from ..._shared.uploader import Uploader, hashed_parts
 
 BUCKET_CHECK_SECONDS = 60.0  # a bucket is checked again after this time: it may have been replaced
 OFFSET_ERROR_SECONDS = 2.0  # the target's clock is read from Date headers, which have whole seconds
@@ -50,9 +51,9 @@ class FileChangedError(ValueError):
 
 
 def is_about_key(error: Exception) -> bool:
-    """Return whether an error says that the target cannot store one particular key."""
+    """Return whether an error says that the target cannot store one particular key or object."""
     if isinstance(error, RemoteError):
-        return error.status == 414 or error.code in KEY_ERRORS
+        return error.status == 414 or error.code in KEY_ERRORS or isinstance(error, TooLargeError)
     return isinstance(error, UnsafeKeyError | FileChangedError)
 
 
@@ -116,11 +117,13 @@ class Target(Uploader):
             return has_versions
 
     def _create_if_missing(self, bucket: str, is_archive: bool) -> None:
-        if self.create_bucket(bucket):
-            if bucket in self._known_buckets:
+        if not self.client.has_bucket(bucket):
+            if bucket in self._known_buckets:  # first, because an outage may hide the response
+                self._known_buckets.remove(bucket)
                 self.doubts += 1
             if is_archive:
                 self._new_archives.add(bucket)
+            self._put_bucket(bucket)
         self._known_buckets.add(bucket)
         if bucket in self._new_archives:  # an outage may have interrupted the last attempt
             with tolerating():  # then the status warns
@@ -205,6 +208,30 @@ class Target(Uploader):
         text = f"the target does not allow deleting the empty test object {f'{bucket}/{key}'!r}"
         self.note_limitation("probes", f"{text}; `zs3 restore` ignores it")
 
+    # --- Second looks, where a mistake would be final ---
+
+    def _accept_opaque_etag(
+        self, bucket: str, info: ObjectInfo, content: Content, etag: str
+    ) -> None:
+        """Look whether the upload has arrived, until the bucket is known to have such ETags.
+
+        An archive's object is evicted on the strength of its upload, so it always gets the look."""
+        if self.client.endpoint.keeps_evicted or bucket not in self._opaque_buckets:
+            copy = object_of(self.current(bucket, info.key))
+            is_named = copy and (copy.etag, copy.size) == (etag, info.size)
+            if not (copy and (is_named or self.has_content(bucket, info, content, copy))):
+                raise ConnectionError("the target lacks the object whose upload was acknowledged")
+        super()._accept_opaque_etag(bucket, info, content, etag)
+
+    def confirm_current(self, bucket: str, remote: ObjectInfo) -> None:
+        """Raise an error if a listing contradicts what current() has returned.
+
+        The response to HEAD doesn't name its key, so it may describe a page that a bucket hosts."""
+        with tolerating():  # the credentials may not list, or the target rejects the prefix
+            listed = self.client.listed(bucket, remote.key)
+            if listed and listed.etag != remote.etag and listed.size != remote.size:
+                raise ConnectionError("the target's listing and its response to HEAD disagree")
+
     # --- Reading ---
 
     def _with_our_clock(self, info: ObjectInfo) -> ObjectInfo:
@@ -284,7 +311,7 @@ class Target(Uploader):
                 if block != b"".join(content.chunks(start, len(block))):
                     return False
                 start += len(block)
-            return True
+            return start == local.size
         return False
 
     def download(

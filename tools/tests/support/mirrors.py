@@ -55,7 +55,7 @@ modules = [importlib.import_module(f"{{package}}.{{name}}") for name in (
     "_mirror.backlog", "_mirror.link", "_mirror.queues", "_mirror.resync", "_mirror.target",
     "_mirror.worker", "_shared.durable_queue", "_shared.polling")]
 modules += [importlib.import_module(f".._shared.{{name}}", package) for name in (
-    "connections", "remote_server", "uploader")]
+    "connections", "part_sizes", "remote_server", "uploader")]
 for name, value in {constants!r}.items():
     [module] = [module for module in modules if hasattr(module, name)]
     setattr(module, name, value)
