@@ -15,7 +15,7 @@ from zs3 import TAGS, ObjectInfo, Settings, existing
 from ..._shared.origins import object_of
 from ..._shared.uploader import has_same_metadata, tags_of
 from .changes import Outcome
-from .evidence import Sides
+from .evidence import Sides, wait_for_flush
 from .records import digest, target_name
 
 MARK = "zs3-sent"  # a stored header. Clients neither see it nor copy it, and the target gets none
@@ -92,6 +92,7 @@ def archive_object(sides: Sides, bucket: str, key: str) -> Outcome:
         return Outcome.UNCHANGED
     local, content = found
     with contextlib.closing(content):
+        wait_for_flush(sides, (bucket, key))
         target.check_key(bucket, key)
         remote = object_of(target.current(bucket, key))
         if receipts.get((bucket, key)):  # it was sent before the URL had evicted=keep

@@ -12,7 +12,7 @@ from typing import Any
 
 from zs3 import NO_CONDITION, Request, S3Error
 
-from .durable_queue import REHEARSED, DurableQueue
+from .durable_queue import REHEARSED, DurableQueue, Plan
 
 MIN_KEYS = 4  # with fewer keys, a plan would save no flushes
 
@@ -24,20 +24,21 @@ def change_nothing(*arguments: object) -> None:
 
 def rehearse(
     queue_change: Callable[..., Any], requests: Sequence[Request]
-) -> dict[DurableQueue, list[Any]]:
+) -> dict[DurableQueue, Plan]:
     """Return the messages that a CHANGING step would add to each queue."""
+    plans: dict[DurableQueue, Plan] = {}
     rehearsed: list[tuple[DurableQueue, Any]] = []
     token = REHEARSED.set(rehearsed)
     try:
         for request in requests:
             with contextlib.suppress(S3Error, OSError):  # the real request reports its own error
                 queue_change(request, change_nothing, NO_CONDITION)
+            for queue, message in rehearsed:
+                plans.setdefault(queue, {}).setdefault(request.key, []).append(message)
+            rehearsed.clear()
     finally:
         REHEARSED.reset(token)
-    messages: dict[DurableQueue, list[Any]] = {}
-    for queue, message in rehearsed:
-        messages.setdefault(queue, []).append(message)
-    return messages
+    return plans
 
 
 @contextlib.contextmanager
@@ -45,7 +46,7 @@ def plan_batch(queue_change: Callable[..., Any], requests: Sequence[Request]) ->
     """The BATCHED step for a CHANGING step that has no effects other than queueing messages."""
     with contextlib.ExitStack() as stack:
         if len(requests) >= MIN_KEYS and requests[0].settings.options["fsync"]:
-            for queue, messages in rehearse(queue_change, requests).items():
+            for queue, plan in rehearse(queue_change, requests).items():
                 with contextlib.suppress(OSError):  # go on, because the deletions may free space
-                    stack.enter_context(queue.planning(messages))
+                    stack.enter_context(queue.planning(plan))
         yield

@@ -22,6 +22,7 @@ from tools._shared.remote_server import RemoteServer
 
 TIMEOUT_SECONDS = 1.0
 BODY = bytes(300_000)
+RESPONSE = b"HTTP/1.1 200 OK\r\nx-amz-request-id: 1\r\ncontent-length: 0\r\n\r\n"
 
 
 @contextlib.contextmanager
@@ -37,7 +38,7 @@ def slow_server(bytes_to_read: int, context: ssl.SSLContext | None) -> Iterator[
                 received += connection.recv(4096).count(0)
                 time.sleep(0.05)
             if received == len(BODY):
-                connection.sendall(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n")
+                connection.sendall(RESPONSE)
             has_ended.wait(60)
 
     with socket.socket() as listener:

@@ -45,7 +45,8 @@ def test_a_download_is_checked_as_far_as_the_server_allows(remote, etag, headers
     provider, client = remote
 
     def read(content, keeps_mismatch=False):
-        provider.answer = lambda _: Answered(200, headers | {"etag": etag}, content)
+        fields = headers | {"etag": etag, "x-amz-request-id": "1"}
+        provider.answer = lambda _: Answered(200, fields, content)
         downloader = Downloader(client, "photos", zs3.ObjectInfo("k", 4, etag, 0, headers), "")
         return downloader.read(bytearray().extend, None, keeps_mismatch)
 
