@@ -83,6 +83,19 @@ raise SystemExit(1)
     assert "The request is anonymous" in first and "The request is anonymous" in last
 
 
+def test_a_failure_gives_the_reason_for_a_bad_request():
+    program = """
+import boto3, os
+s3 = boto3.client("s3", endpoint_url=os.environ["AWS_ENDPOINT_URL_S3"])
+try:
+    s3.put_bucket_policy(Bucket="photos", Policy='{"Statement": [{"Effect": "Maybe"}]}')
+except s3.exceptions.ClientError as error:
+    raise SystemExit(error.response["Error"]["Message"])
+"""
+    message, *_, last = run("--bucket=photos", *python(program)).stderr.splitlines()
+    assert last.endswith(f"400 MalformedPolicy ({message})")
+
+
 def test_the_earlier_refusals_include_a_bad_request_but_no_injected_fault():
     program = """
 import boto3, os, unittest, urllib.request
