@@ -96,7 +96,10 @@ def test_only_a_clients_overwrite_counts_as_a_clients_wish(evidence):
     overwrite = Change(*PLACE, replaced=SENT.etag)
     expiration = overwrite._replace(expired=True)
     assert evidence().cause([], SENT) is Cause.RESYNC
-    assert evidence().cause([Change(*PLACE), overwrite], SENT) is Cause.CREATION
+    creation = Change(*PLACE, began=300)
+    assert evidence().cause([creation, overwrite], SENT) is Cause.CREATION
+    assert evidence(other(301)).cause([creation], SENT) is Cause.CREATION
+    assert evidence(other(301)).cause([creation, overwrite], SENT) is Cause.CLIENT
     assert evidence().cause([expiration], None) is Cause.EXPIRATION
     assert evidence().cause([expiration, overwrite], SENT) is Cause.CLIENT
 

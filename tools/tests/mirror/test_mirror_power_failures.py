@@ -120,7 +120,7 @@ def test_a_batch_corrects_its_plan_on_disk_before_it_deletes_another_object(site
         disk.during_flush[site.bucket] = note_entries
 
     disk.during_flush[site.data / ".mirror/notes/.plans"] = upload_and_watch
-    site.here.delete_objects(*"abcd").ok()
+    site.here.delete_objects("abcd").ok()
     assert any(between in entry and b"deletion" in entry for entry in flushed)
 
 
