@@ -40,11 +40,11 @@ from cuts_check.processes import compile_slow_flush
 from cuts_check.server import Server
 from cuts_check.setup import Options, Setup, replace_boot_id
 from cuts_check.tally import LOGS, Tally
-from nas_check.client import NO_RESPONSE
 from nas_check.comparison import Problem
+from small_client import NO_RESPONSE
 
 SETUPS: dict[str, type[Setup]] = {"cluster": Cluster, "server": Server}
-PROGRAMS = ("dmesg", "findmnt", "gcc", "ip", "setpriv", "unshare")
+PROGRAMS = ("dmesg", "findmnt", "gcc")
 SERIES_CUTS = 20  # then the disks are replaced, so that there is little to read back
 
 
@@ -53,8 +53,8 @@ def missing_requirement() -> str:
     if os.geteuid() or not os.path.exists("/dev/loop-control"):
         return "root and loop devices"
     programs = [*PROGRAMS, *(command[0] for command in MKFS.values())]
-    if missing := [each for each in programs if not shutil.which(each, path=isolation.SEARCH_PATH)]:
-        return ", ".join(missing)
+    if missing := isolation.missing_programs(programs):
+        return missing
     try:
         with open(__file__, "rb") as file:
             dirty_pages(file.fileno())

@@ -7,10 +7,11 @@ devices, even if the lab or its parent is killed.
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -38,6 +39,12 @@ def wait_for(find: Callable[[], Result], seconds: float, pause_seconds: float = 
     while not (result := find()) and time.monotonic() < deadline:
         time.sleep(pause_seconds)
     return result
+
+
+def missing_programs(programs: Iterable[str]) -> str:
+    """Name those of these programs, and of the programs for isolation, that are not installed."""
+    needed = ["ip", "setpriv", "unshare", *programs]
+    return ", ".join(name for name in needed if not shutil.which(name, path=SEARCH_PATH))
 
 
 def run_isolated(script: str, arguments: Sequence[str]) -> int:

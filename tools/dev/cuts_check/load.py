@@ -7,11 +7,11 @@ import threading
 from collections.abc import Callable, Sequence
 
 from cuts_check.tally import Tally
-from nas_check.client import NO_RESPONSE, Client, Reply, RequestFailed
 from nas_check.comparison import Problem
 from nas_check.model import Change, Model
 from nas_check.observation import BUCKETS
 from nas_check.workload import Workload
+from small_client import NO_RESPONSE, Client, Reply, RequestFailed
 
 # Each burst uses one group in each bucket, and the other groups must stay as they are. Some keys
 # share directories, clash with a directory, or cannot be a file's path.

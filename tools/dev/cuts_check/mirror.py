@@ -10,10 +10,10 @@ from typing import Any
 
 from cuts_check.processes import Process
 from isolation import wait_for
-from nas_check.client import Client
 from nas_check.comparison import Problem
-from nas_check.model import Model, View, md5
+from nas_check.model import Model, View, bucket_of, key_of, md5
 from nas_check.observation import BUCKETS, list_objects
+from small_client import Client
 
 OTHER_ETAG = "the mirror saved its own copy of a replaced object, whose ETag differs on the target"
 SPARE_ORIGINAL = "the mirror saved the original of a CopyObject, without an alarm"
@@ -58,6 +58,15 @@ def describe(text: str, model: Model, path: str) -> str:
     return "\n    ".join([f"{text}, after:", *map(repr, model.writes.get(path, []))])
 
 
+def original_path(saved: str, model: Model) -> str:
+    """If a key cannot be a file's name in .replaced, the name begins with the key's hash."""
+    for path in model.writes:
+        digest = hashlib.sha256(key_of(path).encode()).hexdigest()
+        if saved.startswith(f"/{bucket_of(path)}/{digest[:16]}-"):
+            return path
+    return saved
+
+
 def judge_saved_copies(data_dir: Path, model: Model, state: dict[str, Any]) -> Iterator[Problem]:
     """Explain each file in .replaced by its content. Then remove the files, as the status advises.
 
@@ -66,7 +75,7 @@ def judge_saved_copies(data_dir: Path, model: Model, state: dict[str, Any]) -> I
     directory = data_dir / ".replaced"
     writes = [write for history in model.writes.values() for write in history if write.value]
     for file in [each for each in directory.rglob("*") if each.is_file()]:
-        path = "/" + "/".join(file.relative_to(directory).parts[1:])
+        path = original_path("/" + "/".join(file.relative_to(directory).parts[1:]), model)
         digest = hashlib.md5(file.read_bytes()).hexdigest()
         origins = [write for write in writes if write.value.md5 == digest]
         has_alarm = str(file) == state["unknown_object"]

@@ -15,7 +15,7 @@ from typing import Any
 
 from cuts_check.tally import LOGS
 from isolation import SCRATCH, run
-from nas_check.client import NO_RESPONSE, Client
+from small_client import NO_RESPONSE, Client
 
 SLOW_FLUSH = SCRATCH / "slow_flush.so"
 TIMEOUT_SECONDS = 60

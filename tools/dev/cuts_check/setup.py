@@ -15,11 +15,11 @@ from cuts_check.load import Load
 from cuts_check.processes import Process
 from cuts_check.tally import LOGS, Tally
 from isolation import SCRATCH, run, wait_for
-from nas_check.client import Client
 from nas_check.comparison import compare_and_settle
 from nas_check.model import Model, View
 from nas_check.observation import observe
 from nas_check.workload import Workload
+from small_client import Client
 
 BOOT_ID = SCRATCH / "boot_id"
 RECOVERY_SECONDS = 90

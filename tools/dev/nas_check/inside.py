@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 
 import zs3
-from nas_check.client import Client
+from small_client import Client
 
 VERSIONING = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
 LOCKING = (

@@ -50,6 +50,10 @@ def bucket_of(path: str) -> str:
     return path.split("/")[1]
 
 
+def key_of(path: str) -> str:
+    return path.split("/", 2)[2]
+
+
 def md5(text: str) -> str:
     return hashlib.md5(text.encode()).hexdigest()
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import html
 from pathlib import Path
 
-from nas_check.client import Client, RequestFailed
 from nas_check.model import (
     POLICY,
     USER,
@@ -19,6 +18,7 @@ from nas_check.model import (
     privacy_of,
     versioning_of,
 )
+from small_client import Client, RequestFailed
 
 BUCKETS = ("history", "locked", "plain")
 

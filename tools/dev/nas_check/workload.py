@@ -8,7 +8,6 @@ import random
 import time
 from collections.abc import Mapping, Sequence
 
-from nas_check.client import Client, Reply, RequestFailed
 from nas_check.inside import LOCKING, VERSIONING
 from nas_check.model import (
     MARKER,
@@ -25,12 +24,14 @@ from nas_check.model import (
     bucket_of,
     existence_of,
     field_of,
+    key_of,
     md5,
     parts_of,
     privacy_of,
     versioning_of,
 )
 from nas_check.observation import BUCKETS
+from small_client import Client, Reply, RequestFailed
 
 FILES = ("/plain/file", "/plain/a/b/c")  # these objects are stored at their own paths
 PATHS = (*FILES, "/plain/odd//key", "/locked/file", "/locked/a/b", "/history/file")
@@ -57,10 +58,6 @@ def headers_of(version: Version) -> dict[str, str]:
     if version.is_held:
         headers["x-amz-object-lock-legal-hold"] = "ON"
     return headers | RETENTION if version.is_retained else headers
-
-
-def key_of(path: str) -> str:
-    return path.split("/", 2)[2]
 
 
 class Workload:

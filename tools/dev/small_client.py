@@ -1,4 +1,4 @@
-"""A small S3 client for the checks. boto3 would be too slow."""
+"""A small S3 client for the labs. boto3 would take more time than the servers."""
 
 from __future__ import annotations
 
