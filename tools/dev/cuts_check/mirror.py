@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from cuts_check.processes import Process
-from isolation import wait_for
+from isolation import SCRATCH, wait_for
 from nas_check.comparison import Problem
 from nas_check.model import Model, View, bucket_of, key_of, md5
 from nas_check.observation import BUCKETS, list_objects
@@ -17,6 +17,7 @@ from small_client import Client
 
 OTHER_ETAG = "the mirror saved its own copy of a replaced object, whose ETag differs on the target"
 SPARE_ORIGINAL = "the mirror saved the original of a CopyObject, without an alarm"
+ORIGINALS = SCRATCH / "originals"  # see launch.py
 DRAIN_SECONDS = 75
 
 
@@ -68,22 +69,23 @@ def original_path(saved: str, model: Model) -> str:
 
 
 def judge_saved_copies(data_dir: Path, model: Model, state: dict[str, Any]) -> Iterator[Problem]:
-    """Explain each file in .replaced by its content. Then remove the files, as the status advises.
+    """Explain each file in .replaced. Then remove the files, as the status advises.
 
     The target joins small parts, so only the copy of a multipart upload has another ETag.
     """
     directory = data_dir / ".replaced"
-    writes = [write for history in model.writes.values() for write in history if write.value]
+    originals = ORIGINALS.read_text().splitlines() if ORIGINALS.exists() else []
     for file in [each for each in directory.rglob("*") if each.is_file()]:
         path = original_path("/" + "/".join(file.relative_to(directory).parts[1:]), model)
         digest = hashlib.md5(file.read_bytes()).hexdigest()
-        origins = [write for write in writes if write.value.md5 == digest]
+        versions = [write.value for write in model.writes.get(path, []) if write.value]
         has_alarm = str(file) == state["unknown_object"]
-        if any(write.source == path for write in origins) and not has_alarm:
+        if str(file) in originals and not has_alarm:
             kind = SPARE_ORIGINAL
-        elif any(write.subject == path and write.value.etag != digest for write in origins):
+        elif any(version.md5 == digest != version.etag for version in versions):
             kind = OTHER_ETAG
         else:
             kind = "the mirror took its own copy for an unknown object"
         yield Problem(kind, describe(f"{file} (MD5 {digest}, alarm: {has_alarm})", model, path))
     shutil.rmtree(directory, ignore_errors=True)
+    ORIGINALS.unlink(missing_ok=True)

@@ -19,15 +19,7 @@ from small_client import NO_RESPONSE, Client
 
 SLOW_FLUSH = SCRATCH / "slow_flush.so"
 TIMEOUT_SECONDS = 60
-SERVER = "import zs3; zs3.command()"
-# With a short log, a node compacts it often, and needs a snapshot after a short absence.
-NODE = """
-import zs3, zs3_dist
-for name, value in {"KEPT_BYTES": 40_000, "BATCH": 100, "KEY_ROUNDS": 1}.items():
-    getattr(zs3_dist, name)
-    setattr(zs3_dist, name, value)
-zs3.command()
-"""
+ZS3 = (sys.executable, str(Path(__file__).with_name("launch.py")))
 
 
 def compile_slow_flush() -> None:
@@ -40,12 +32,11 @@ class Process:
     def __init__(self, name: str, source: Path, port: int, words: Sequence[str]) -> None:
         self.port = port
         self.log = LOGS / f"{name}.log"
-        program = NODE if "--distributed" in words else SERVER
         environment = os.environ | {"PYTHONPATH": str(source), "LD_PRELOAD": str(SLOW_FLUSH)}
         with open(self.log, "a") as log:
             print(f"--- started at {time.monotonic():.4f}", file=log, flush=True)
             self._child = subprocess.Popen(
-                [sys.executable, "-c", program, *words, f"--port={port}", "--min-part-size=1024"],
+                [*ZS3, *words, f"--port={port}", "--min-part-size=1024"],
                 stdout=log,
                 stderr=log,
                 cwd=SCRATCH,

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import os
 import shutil
-import sys
 import time
 
 from cuts_check import mirror
 from cuts_check.disks import Disk
 from cuts_check.events import Webhook
-from cuts_check.processes import SERVER, Process, problems_in
+from cuts_check.processes import ZS3, Process, problems_in
 from cuts_check.setup import Options, Setup
 from cuts_check.tally import Tally
 from isolation import SCRATCH, run
@@ -97,7 +96,7 @@ class Server(Setup):
     def finish(self) -> None:
         self.read_everything(self.server.client())
         source = f"PYTHONPATH={self.options.source}"
-        run("env", "-C", SCRATCH, source, sys.executable, "-c", SERVER, "verify", self.data_dir)
+        run("env", "-C", SCRATCH, source, *ZS3, "verify", self.data_dir)
 
     def close(self) -> None:
         for process in (self.server, self.target):

@@ -112,7 +112,6 @@ class Write(Change):
     request_id: str = ""
     shown: float = NEVER  # when a read returned it
     ends_upload: bool = False
-    source: str = ""  # the path that a CopyObject has read
 
     def __repr__(self) -> str:
         return f"{super().__repr__()}, as {self.version_id}"

@@ -217,7 +217,7 @@ class Workload:
             "x-amz-metadata-directive": "REPLACE",
             "x-amz-tagging-directive": "REPLACE",
         }
-        self.request([Write(path, version, source=source)], "PUT", path, "", headers)
+        self.request([Write(path, version)], "PUT", path, "", headers)
 
     def read(self) -> None:
         """Note it if a read returns a write that has not been acknowledged."""
