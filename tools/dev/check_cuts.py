@@ -17,7 +17,7 @@ Each start has a new boot ID. The seed decides the requests and the kinds of cut
 interleave freely, so a seed does not repeat a finding. Instead, each finding keeps its requests,
 the images from the last two cuts, the servers' logs and the kernel's messages.
 
-What the manual names as a limit is counted, and is not a finding: see LIMITS in each setup.
+A known limit is counted, and is not a finding: see LIMITS in each setup.
 """
 
 from __future__ import annotations

@@ -48,6 +48,15 @@ def test_the_loss_of_any_request_is_noticed(recording, tmp_path):
         assert problems_of(copy, following, tmp_path / f"lost-{number}"), step.name
 
 
+@pytest.mark.heavy
+def test_a_request_without_a_response_may_or_may_not_have_happened(recording, tmp_path):
+    copies, steps = recording
+    for number, step in enumerate(steps[:-1]):
+        for name, copy in ("before", copies[number]), ("after", copies[number + 1]):
+            data = shutil.copytree(copy, tmp_path / f"{name}-{number}")
+            assert restart(str(data), step.during) == [], step.name
+
+
 def test_changed_content_is_noticed_by_the_model_and_by_verify(recording, tmp_path):
     copies, steps = recording
     data = shutil.copytree(copies[-1], tmp_path / "data")
