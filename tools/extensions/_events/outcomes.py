@@ -12,13 +12,13 @@ the event is queued first. If that deletion fails, both are repeated later.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 # On Windows, zs3 replaces `os` with a version that behaves as it does on POSIX systems.
 from zs3 import discard, json_text, os, warn_once, write_all
 
-from .._shared.durable_queue import PLANNED, DurableQueue
+from .._shared.durable_queue import PLANNED, DurableQueue, Plan
 from .._shared.polling import wake_senders
 
 
@@ -37,9 +37,9 @@ class EventQueue(DurableQueue):
         return Proposal(queue, name, file, message)
 
     @contextlib.contextmanager
-    def planning(self, messages: Sequence[Any]) -> Iterator[None]:
+    def planning(self, plan: Plan) -> Iterator[None]:
         """Also flush the plan's removal, because the plan has the deletions that failed too."""
-        with super().planning(messages):
+        with super().planning(plan):
             yield
         self.flush(self._plans().directory)
 

@@ -6,10 +6,12 @@ import contextlib
 import itertools
 import json
 import os
+import shutil
 import sys
 
 import pytest
 
+from support.equipped import wait_until_caught_up
 from support.eviction import upload
 from support.servers import ACL, CHANGED, QUICK_KEY, Server, distributed, wait_until
 from support.signatures import ADMIN
@@ -154,6 +156,12 @@ def eventually_put(server, bucket, key):
     wait_until(is_stored)
 
 
+def wait_until_healthy(server):
+    with contextlib.suppress(AssertionError):  # the next line shows what is wrong
+        wait_until(lambda: not problems(server))
+    assert not problems(server)
+
+
 def with_each_failure(tmp_path, flags, check, change="", **options):
     """Fail the first start of a thread, then the second, and so on, each in a new server."""
     for number in itertools.count(1):
@@ -168,7 +176,7 @@ def with_each_failure(tmp_path, flags, check, change="", **options):
             eventually_put(server, f"bucket-{number}", "k")
             if server.process.poll() is None:
                 check(server, number)
-                wait_until(lambda: not problems(server))  # noqa: B023
+                wait_until_healthy(server)
             else:
                 assert server.process.returncode == 1 and server.wait_for_line("cannot start")
         if not (directory / "failures").exists():
@@ -182,19 +190,23 @@ def with_each_failure(tmp_path, flags, check, change="", **options):
 @pytest.mark.parametrize("workers", [1, 2])
 def test_whichever_thread_fails_to_start_all_jobs_do_their_work(tmp_path, receiver, workers):
     def flags(number):
-        (target.data / f"bucket-{number}").mkdir()
+        for bucket in target.data.glob("[!.]*"):  # the previous server's copies
+            shutil.rmtree(bucket)
         (tmp_path / f"{number}/data/bucket-{number}").mkdir(parents=True)
         (tmp_path / f"{number}/data/bucket-{number}/copied-in").touch()  # only a resync sends it
         return [
             f"--workers={workers}",
             f"--mirror=http://{':'.join(ADMIN[1:])}@127.0.0.1:{target.port}",
             f"--events={receiver.url}",
-            "--evict=clips=1M",
+            f"--evict=clips-{number}=1M",
         ]
 
     def check(server, number):
-        with contextlib.closing(server.client("clips")) as s3:
-            upload(s3, "clip", 12)
+        with contextlib.closing(server.client(f"clips-{number}")) as s3:
+            upload(s3, "early", 6)  # these clips are evicted, so they must have been sent by then
+            wait_until(lambda: len([*target.data.glob(f"{s3.bucket}/early*")]) == 6)
+            wait_until_caught_up(server)
+            upload(s3, "late", 5)
             wait_until(lambda: len(s3.keys()) < 10)
         wait_until(lambda: {"k", "copied-in"} <= {*os.listdir(target.data / f"bucket-{number}")})
         wait_until(lambda: f"bucket-{number}" in str(receiver.records))

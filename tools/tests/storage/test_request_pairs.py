@@ -124,6 +124,7 @@ REQUESTS = {
     "delete the older version": lambda site, s3: delete(s3, site.key, site.ids[0]),
     "batch": lambda site, s3: s3.delete_objects([site.key]),
     "batch of the latest version": lambda site, s3: delete_versions(s3, [(site.key, site.ids[1])]),
+    "batch of the older version": lambda site, s3: delete_versions(s3, [(site.key, site.ids[0])]),
     "batch of all versions": lambda site, s3: delete_versions(
         s3, [(site.key, version) for version in site.ids]
     ),
@@ -143,6 +144,7 @@ QUICK = [
     ("plain", "a/b/k", "batch", "put"),
     ("versioned", "k", "batch of the latest version", "delete the latest version"),
     ("versioned", "a/b/k", "batch of all versions", "delete the older version"),
+    ("versioned", "k", "batch of the older version", "tag"),
     ("suspended", "k", "batch", "delete the latest version"),
     ("locked", "k", "batch of the latest version", "hold the older version"),
 ]
@@ -164,6 +166,7 @@ def test_a_response_during_a_batch_survives_a_power_failure(tmp_path, state, key
 
 @pytest.mark.slow
 @pytest.mark.heavy
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("first", FIRSTS)
 @pytest.mark.parametrize(("state", "key"), SITUATIONS)
 def test_a_response_during_any_other_request_survives_a_power_failure(tmp_path, state, key, first):
