@@ -88,7 +88,7 @@ def test_a_large_batch_flushes_each_path_unless_every_disk_was_flushed(
 
 def test_a_plan_stays_until_the_messages_of_its_batch_are_flushed(steps, tmp_path):
     queue = DurableQueue(zs3.Settings({}, options={"data_dir": str(tmp_path), "fsync": True}), "q")
-    with queue.planning([{}]):
+    with queue.planning({"k": [{}]}):
         assert steps.has("flush .q/.plans/*, flush .q/.plans")
         steps.clear()
         with queue.adding({}):
@@ -99,7 +99,7 @@ def test_a_plan_stays_until_the_messages_of_its_batch_are_flushed(steps, tmp_pat
 def test_a_running_batch_holds_back_only_later_messages(tmp_path):
     queue = DurableQueue(zs3.Settings({}, options={"data_dir": str(tmp_path), "fsync": False}), "q")
     queue.add("earlier")
-    with queue.planning(["later"]):
+    with queue.planning({"k": ["later"]}):
         queue.add("later")
         queue.settled_names()
         assert [entry.message for entry in map(queue.read, queue.names()) if entry] == ["earlier"]
