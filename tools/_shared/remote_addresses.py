@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping
@@ -10,6 +11,7 @@ from typing import NamedTuple
 from urllib.parse import quote, unquote
 
 Blocks = Callable[[], Iterable[bytes | memoryview]]  # yields a request body, once for each attempt
+Admission = Callable[[], contextlib.AbstractContextManager[object]]  # surrounds each attempt
 
 DEFAULT_REGION = "us-east-1"
 
@@ -110,6 +112,7 @@ class Call(NamedTuple):
     headers: Mapping[str, str]
     body: bytes | Blocks = b""
     is_repeatable: bool = True  # otherwise, its body can be read only once
+    admission: Admission = contextlib.nullcontext
     needs_proof: bool = False  # see remote_proof.py. If so, it is not confirmed by asking again
     location: tuple[str, str] | None = None  # the host and path to which it was redirected
     failing_since: float = 0.0  # the monotonic time at which it ran out of attempts

@@ -73,6 +73,10 @@ class RedirectError(RetryNowError):
         self.location = location
 
 
+class SilenceError(TimeoutError):
+    """A connection was established, but then nothing moved."""
+
+
 class UnprovenError(http.client.HTTPException):
     """Nothing shows that an S3 server has sent a response. This counts as an outage."""
 

@@ -1,17 +1,34 @@
-"""Whether the target accepts requests, and the last error."""
+"""Whether a failure is an outage, the fault of one bucket, or the rejection of one key.
+
+README.md explains the rule, under "Outages"."""
 
 from __future__ import annotations
 
+import contextlib
+import math
 import threading
 import time
+from collections.abc import Iterator
+from dataclasses import dataclass
 
 from zs3 import LOG, check_data_directory
 
-from ..._shared.remote_errors import FAILURES, RemoteError, UnprovenError, describe_error
+from ..._shared.remote_errors import (
+    FAILURES,
+    RemoteError,
+    SilenceError,
+    UnprovenError,
+    describe_error,
+    may_pass,
+    tolerating,
+)
+from ..._shared.remote_server import FIRST_KEY, Supervisor
 from .evidence import Sides
 
 CHECK_SECONDS = 60.0  # how often an idle mirror checks that the target is still there
-MAX_OUTAGE_PAUSE_SECONDS = 10.0
+MAX_OUTAGE_PAUSE_SECONDS = 10.0  # between two checks of the target, or of a failing bucket
+PAUSED_POLL_SECONDS = 0.2
+MAX_WITNESSES = 2  # if so many other buckets fail too, the target is down
 CLOCKS_DIFFER = "the clocks of this machine and the target differ too much"
 
 
@@ -27,27 +44,117 @@ def describe_outage(error: BaseException) -> str:
     return f"cannot reach the target ({describe_error(error)})"
 
 
-class Link:
-    """Tells an outage from the rejection of one key. Thread-safe."""
+class MustWaitError(ConnectionError):
+    """A request was not sent, because the target is offline or its bucket is being checked."""
+
+
+class FailingBucketError(ConnectionError):
+    """A request was not sent, because its bucket fails while other buckets work."""
+
+
+@dataclass
+class Trouble:
+    """A bucket's failure. Until it is confirmed, it may have been the end of an outage."""
+
+    error: BaseException
+    is_confirmed: bool = False
+    next_check: float = 0.0  # it is infinite while a thread checks the bucket
+
+
+class Link(Supervisor):
+    """Decides which requests go to the target, and what a failure means. Thread-safe."""
 
     def __init__(self, sides: Sides) -> None:
         self._sides = sides
+        self._client = sides.target.client
         self.is_online: bool | None = None
         self.pause = 0.0  # between two checks during an outage
+        self.troubles: dict[str, Trouble] = {}  # by bucket
         self._next_check = 0.0
+        self._failed_bucket = ""  # whose check has shown the outage
+        self._pausing_thread = 0  # see pausing()
         self._outage = ""  # the texts that were last logged
         self._fault = ""
-        self._lock = threading.Lock()  # guards the change to being offline
+        self._lock = threading.Lock()  # guards the change to being offline, and each next_check
+
+    # --- Before a request ---
+
+    def admit(self, bucket: str, last_error: BaseException | None = None) -> None:
+        """Return if a request may be sent. Raises MustWaitError or FailingBucketError."""
+        # Otherwise, a bucket that never responds would keep all threads for all their attempts.
+        if bucket and last_error and isinstance(last_error.__cause__ or last_error, SilenceError):
+            self.troubles.setdefault(bucket, Trouble(last_error))
+        while self._must_wait(bucket):
+            if not self._is_pausing():
+                raise MustWaitError("the target is unavailable")
+            time.sleep(PAUSED_POLL_SECONDS)
+
+    def _must_wait(self, bucket: str) -> bool:
+        if self.is_online and bucket in self.troubles:
+            self._check_trouble(bucket)
+        trouble = self.troubles.get(bucket)
+        if self.is_online and trouble and trouble.is_confirmed:
+            text = f"the target's bucket fails, while others work ({describe_error(trouble.error)})"
+            raise FailingBucketError(text)
+        return not self.is_online or trouble is not None
+
+    def _check_trouble(self, bucket: str) -> None:
+        """Check a troubled bucket if that is due, and no other thread is doing it."""
+        with self._lock:
+            trouble = self.troubles.get(bucket)
+            if not trouble or time.monotonic() < trouble.next_check:
+                return
+            trouble.next_check = math.inf
+        try:
+            if not trouble.is_confirmed:
+                self._client.close()  # silence on an old connection would say nothing
+            if self._ask(bucket):
+                trouble.is_confirmed = True
+        finally:
+            has_pause = trouble.is_confirmed and not self._sides.settings.is_for_tests
+            trouble.next_check = time.monotonic() + MAX_OUTAGE_PAUSE_SECONDS if has_pause else 0.0
+
+    # --- After a failure ---
+
+    def is_outage(self, bucket: str, error: BaseException) -> bool:
+        """Return whether a failure may not be the fault of its key or bucket, so that it waits."""
+        if isinstance(error, MustWaitError | FailingBucketError):
+            return isinstance(error, MustWaitError)
+        if self.is_online:
+            check_data_directory(self._sides.settings)
+            self._ask(bucket)
+        trouble = self.troubles.get(bucket)
+        return not self.is_online or (trouble is not None and not trouble.is_confirmed)
+
+    @contextlib.contextmanager
+    def pausing(self) -> Iterator[None]:
+        """Let this thread's requests wait for the end of an outage, instead of failing."""
+        self._pausing_thread = threading.get_ident()
+        try:
+            yield
+        finally:
+            self._pausing_thread = 0
+
+    def _is_pausing(self) -> bool:
+        if self._pausing_thread != threading.get_ident() or self._sides.settings.is_for_tests:
+            return False
+        return self._sides.queues.waiting.is_sender()
+
+    def outlasts(self, bucket: str, error: BaseException) -> bool:
+        is_expired = isinstance(error, RemoteError) and error.is_about_credentials
+        may_be_outage = may_pass(error) or is_expired
+        return may_be_outage and self._is_pausing() and self.is_outage(bucket, error)
+
+    # --- Asking the target ---
 
     def check(self, is_urgent: bool) -> None:
         """Ask the target if that is due, and resume sending if it is back."""
         if time.monotonic() < self._next_check and (self.is_online or not is_urgent):
             return
-        buckets = self._sides.store.list_buckets()  # in a cluster, this needs a quorum
-        try:
-            self._sides.target.client.check(buckets[0].name if buckets else "")
-        except FAILURES as error:
-            self._go_offline(error)
+        buckets = self._buckets()
+        # A target can deny access to another bucket even while it is down.
+        is_repeated = not self.is_online and self._failed_bucket in buckets
+        if not self._ask(self._failed_bucket if is_repeated else next(iter(buckets), "")):
             return
         self._next_check = time.monotonic() + CHECK_SECONDS
         if self.is_online is False:
@@ -55,25 +162,51 @@ class Link:
         self.is_online = True
         self._outage = ""
 
-    def is_outage(self, bucket: str) -> bool:
-        """After a failure, find out whether other keys would fail too. If so, go offline."""
-        if self.is_online:
-            check_data_directory(self._sides.settings)
-            self._sides.store.list_buckets()  # raises if the cause is a cluster without a quorum
-            try:
-                self._sides.target.client.check(bucket)
-            except FAILURES as error:
-                if self.is_online:  # otherwise, another thread has just found the same
-                    self._go_offline(error)
-        return not self.is_online
+    def _buckets(self) -> list[str]:
+        """Return the source's buckets, with the troubled buckets last. A cluster needs a quorum."""
+        names = [info.name for info in self._sides.store.list_buckets()]
+        return sorted(names, key=self.troubles.__contains__)
 
-    def _go_offline(self, error: BaseException) -> None:
+    def _ask(self, bucket: str) -> bool:
+        """Check a bucket, and return whether the target is up. If it isn't, go offline."""
+        others = [name for name in self._buckets() if name != bucket]
+        try:
+            self._client.check(bucket)
+        except FAILURES as error:
+            # If no connection comes about, each other bucket would only cost another timeout.
+            is_unreachable = isinstance(error, TimeoutError) and not isinstance(error, SilenceError)
+            if is_unreachable or not self._serves_any(others):
+                self._go_offline(bucket, error)
+                return False
+            self.troubles.setdefault(bucket, Trouble(error)).error = error
+        else:
+            self.troubles.pop(bucket, None)
+        return True
+
+    def _serves_any(self, buckets: list[str]) -> bool:
+        """Return whether the target lists any of these buckets, or knows that it is missing."""
+        failures = 0
+        for bucket in buckets:
+            try:
+                with tolerating():  # a denial says nothing, so the next bucket is asked
+                    with tolerating(404):
+                        self._client.request("GET", bucket, query=FIRST_KEY, attempts=1)
+                    return True
+            except FAILURES:
+                failures += 1
+                if failures == MAX_WITNESSES:
+                    break
+        return False
+
+    def _go_offline(self, bucket: str, error: BaseException) -> None:
         text = describe_outage(error)
         self._sides.queues.state.set_error(text)
         with self._lock:
+            if self.is_online is not False or time.monotonic() >= self._next_check:
+                self.pause = min(2 * self.pause + 0.2, MAX_OUTAGE_PAUSE_SECONDS)
+                self._next_check = time.monotonic() + self.pause
             self.is_online = False
-            self.pause = min(2 * self.pause + 0.2, MAX_OUTAGE_PAUSE_SECONDS)
-            self._next_check = time.monotonic() + self.pause
+            self._failed_bucket = bucket
             is_new = text != self._outage
             self._outage = text
         self._sides.target.forget_buckets()

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import threading
 import time
 import unicodedata
@@ -24,7 +25,11 @@ from ..._shared.remote_responses import is_encrypted, is_gzip, object_info, vers
 from ..._shared.remote_server import PAGE_ITEMS, RemoteServer, md5_of
 from ..._shared.reserved_keys import is_reserved
 from ..._shared.uploader import Uploader, hashed_parts
+from .window import MIN_WINDOW_BYTES, Window
 
+LARGE_BYTES = 8 * 2**20
+FIRST_WINDOW_BYTES = 8 * 2**20  # of the smaller objects, until an upload has shown the line's pace
+LOCK_POLL_SECONDS = 0.5
 BUCKET_CHECK_SECONDS = 60.0  # a bucket is checked again after this time: it may have been replaced
 OFFSET_ERROR_SECONDS = 2.0  # the target's clock is read from Date headers, which have whole seconds
 NULL_IDS = ("null", "00000000-0000-0000-0000-000000000000")  # the latter in older RustFS releases
@@ -57,6 +62,11 @@ def is_about_key(error: Exception) -> bool:
     return isinstance(error, UnsafeKeyError | FileChangedError)
 
 
+def is_large(info: ObjectInfo) -> bool:
+    """Return whether an object is sent apart from the others, so that it holds none of them up."""
+    return info.size >= LARGE_BYTES
+
+
 class KeyQuirk(NamedTuple):
     """A kind of key that some servers rewrite. `probe` and `alias` are formats for a test."""
 
@@ -86,8 +96,13 @@ class Target(Uploader):
 
     resumes_uploads = True
 
-    def __init__(self, client: RemoteServer, probe_name: str, max_bytes_per_second: int) -> None:
-        super().__init__(client, max_bytes_per_second)
+    def __init__(
+        self, client: RemoteServer, probe_name: str, max_rate: int, was_crowded: bool = False
+    ) -> None:
+        """`was_crowded` says that the last run has ended during several uploads."""
+        super().__init__(client, max_rate)
+        self._small_window = Window(FIRST_WINDOW_BYTES, was_crowded)
+        self._large_window = Window(math.inf, was_crowded)
         self.doubts = 0  # counts the outages and lost buckets, after which objects may be missing
         self.versioned: dict[str, bool] = {}  # by bucket, as it was last seen
         self._probe_name = probe_name
@@ -98,7 +113,32 @@ class Target(Uploader):
         # By bucket. It keeps all threads from creating or probing the same bucket at once.
         self._bucket_locks: dict[str, threading.Lock] = defaultdict(threading.Lock)
 
+    # --- Sharing the line ---
+
+    def _admitting(self, info: ObjectInfo, size: int) -> contextlib.AbstractContextManager[None]:
+        if size < MIN_WINDOW_BYTES:
+            return contextlib.nullcontext()
+        window = self._large_window if is_large(info) else self._small_window
+        return window.admitting(size)
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether several uploads share the line, or wait for it."""
+        return self._small_window.is_crowded or self._large_window.is_crowded
+
     # --- Buckets ---
+
+    @contextlib.contextmanager
+    def _locking(self, bucket: str) -> Iterator[None]:
+        """Hold a bucket's lock, but don't wait for a thread whose bucket never responds."""
+        lock = self._bucket_locks[bucket]
+        self.client.supervisor.admit(bucket)
+        while not lock.acquire(timeout=LOCK_POLL_SECONDS):
+            self.client.supervisor.admit(bucket)
+        try:
+            yield
+        finally:
+            lock.release()
 
     def forget_buckets(self) -> None:
         """Make prepare() look at each bucket again."""
@@ -106,7 +146,7 @@ class Target(Uploader):
 
     def prepare(self, bucket: str, wants_versions: bool, is_archive: bool = False) -> bool:
         """Create a bucket if it is missing. Return whether it keeps versions, if that is wanted."""
-        with self._bucket_locks[bucket]:
+        with self._locking(bucket):
             expiry, has_versions = self._prepared.get((bucket, wants_versions), (0.0, False))
             if time.monotonic() >= expiry:
                 self._create_if_missing(bucket, is_archive)
@@ -150,7 +190,7 @@ class Target(Uploader):
             raise UnsafeKeyError("the mirror reserves this key for its own data")
         for quirk in KEY_QUIRKS:
             if quirk.applies(key):
-                with self._bucket_locks[bucket]:
+                with self._locking(bucket):
                     if (bucket, quirk.probe) not in self._quirks:
                         is_safe = self._is_stored_apart(bucket, key)
                         problem = "" if is_safe else self._probe(bucket, quirk)

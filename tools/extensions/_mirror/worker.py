@@ -24,11 +24,10 @@ from .queues import QueueReader, Queues
 from .records import Found, Pairing, target_name
 from .replicator import Replicator
 from .resync import Resyncs, RoutineResyncs
-from .target import Target, is_about_key
+from .target import Target, is_about_key, is_large
 
 SMALL_THREADS = 16
 LARGE_THREADS = 4
-LARGE_BYTES = 8 * 2**20  # larger objects have their own threads, so that they block no small ones
 MAX_LOADED = 2000  # keys that are in line for a thread
 # Beyond so many rejected keys of a bucket, or changes of a key, uploads are left to a later resync.
 MAX_REJECTED = 100_000
@@ -44,7 +43,8 @@ def open_sides(store: Store, settings: Settings, queues: Queues) -> tuple[Sides,
     pairing, found = Pairing.load(f"{queues.directory}/pairing", target_name(settings))
     # The name stays the same across restarts, but differs between the nodes of a cluster.
     probe_name = PROBE_PREFIX + hashlib.sha256(str(pairing.since).encode()).hexdigest()[:15]
-    target = Target(client, probe_name, settings.options["mirror_max_rate"])
+    was_crowded = bool(queues.state.read().get("crowded"))
+    target = Target(client, probe_name, settings.options["mirror_max_rate"], was_crowded)
     if found is Found.DAMAGED:
         text = ".mirror/pairing was damaged, so this directory is treated as a restored backup"
         target.note_limitation("pairing", text)
@@ -62,6 +62,7 @@ class Worker:
         self._backlog = Backlog()
         self._reader = QueueReader(queues, self._backlog)
         self._link = Link(self._sides)
+        self._sides.target.client.supervisor = self._link
         self._resyncs = Resyncs(self._sides, self._backlog, self._link, routine)
         self._replicator = Replicator(self._sides)
         self._large: queue.SimpleQueue[Place] = queue.SimpleQueue()
@@ -177,6 +178,7 @@ class Worker:
             fields = self._resyncs.findings.fields() | {
                 "online": self._link.is_online,
                 "resyncing": not self._resyncs.is_complete(),
+                "crowded": self._sides.target.is_crowded,  # a power failure is a break too
                 "held_deletions": count(lambda lane: lane.state is Outcome.HELD),
                 # What only a resync has found is in neither directory.
                 "found_queued": count(lambda lane: lane.is_gone and not lane.last_change().name),
@@ -208,7 +210,7 @@ class Worker:
             info = existing(self._sides.store.stat_object, *place)
         except FAILURES:  # sending it will fail too, and report the error
             return False
-        return info is not None and info.size >= LARGE_BYTES
+        return info is not None and is_large(info)
 
     def _take_turn(self, turn: Turn) -> Outcome:
         outcome = Outcome.FAILED
@@ -229,7 +231,7 @@ class Worker:
         try:
             outcome = self._replicate(turn)
         except Exception as error:
-            if is_about_key(error) or not self._link.is_outage(turn.place[0]):
+            if is_about_key(error) or not self._link.is_outage(turn.place[0], error):
                 return self._reject(turn, error, time.monotonic() - began)
             return Outcome.FAILED
         check_data_directory(self._sides.settings)  # without the disk, every key seems finished

@@ -53,7 +53,7 @@ import importlib
 package = zs3.package_for(os.path.dirname(zs3.__file__) + "/tools/extensions/mirror.py")
 modules = [importlib.import_module(f"{{package}}.{{name}}") for name in (
     "_mirror.backlog", "_mirror.link", "_mirror.queues", "_mirror.resync", "_mirror.target",
-    "_mirror.worker", "_shared.durable_queue", "_shared.polling")]
+    "_mirror.window", "_mirror.worker", "_shared.durable_queue", "_shared.polling")]
 modules += [importlib.import_module(f".._shared.{{name}}", package) for name in (
     "connections", "part_sizes", "remote_server", "uploader")]
 for name, value in {constants!r}.items():
@@ -178,9 +178,8 @@ class ProviderHandler(http.server.BaseHTTPRequestHandler):
         if self.command != "HEAD":
             headers["content-length"] = str(len(answered.body))
         lines = "".join(f"{name}: {text}\r\n" for name, text in headers.items())
-        head = (
-            f"HTTP/1.1 {answered.status} {http.HTTPStatus(answered.status).phrase}\r\n{lines}\r\n"
-        )
+        reason = http.client.responses.get(answered.status, "Other")
+        head = f"HTTP/1.1 {answered.status} {reason}\r\n{lines}\r\n"
         body = b"" if self.command == "HEAD" else answered.body[: answered.cut]
         self.wfile.write(head.encode("latin-1") + body)
         self.close_connection = answered.cut is not None

@@ -1,0 +1,90 @@
+"""How many bytes of uploads may be under way at once.
+
+Uploads that share a short-lived line all break off unfinished, and begin again. So while uploads
+keep breaking off, fewer run at once. This file uses no disk or network."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator
+
+from ..._shared.remote_errors import RetryNowError
+
+MIN_WINDOW_BYTES = 128 * 2**10  # a smaller upload doesn't wait, because it wastes little
+QUICK_SECONDS = 10.0  # after such an upload, the line has time for more
+CALM_SECONDS = 300.0  # so long after a break, the line counts as stable again
+STALE_SECONDS = 1.0  # an idle connection that the server has closed fails sooner than this
+
+
+def has_broken_off(error: Exception, seconds: float) -> bool:
+    """Return whether an upload has lost its line. A response, even a rejection, is no break."""
+    if isinstance(error, RetryNowError):
+        return isinstance(error.__cause__, OSError) and seconds > STALE_SECONDS
+    return isinstance(error, OSError)
+
+
+class Window:
+    """Admits uploads in order, as far as their sizes fit, and always at least one. Thread-safe."""
+
+    def __init__(self, first_bytes: float, after_break: bool) -> None:
+        self._limit = 0 if after_break else first_bytes
+        self._running: list[int] = []  # sizes
+        self._waiting: deque[object] = deque()
+        self._calm_at = time.monotonic() + CALM_SECONDS if after_break else 0.0
+        self._lock = threading.Condition()  # guards all of the above
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether several uploads share the line, or wait for it."""
+        return len(self._running) + len(self._waiting) > 1
+
+    @contextlib.contextmanager
+    def admitting(self, size: int) -> Iterator[None]:
+        """Wait until an attempt at an upload may begin, and learn from its end."""
+        self._enter(size)
+        began = time.monotonic()
+        try:
+            yield
+        except Exception as error:
+            if has_broken_off(error, time.monotonic() - began):
+                self._narrow(size)
+            raise
+        else:
+            self._widen(size, time.monotonic() - began)
+        finally:
+            with self._lock:
+                self._running.remove(size)
+                self._lock.notify_all()
+
+    def _enter(self, size: int) -> None:
+        def may_begin() -> bool:
+            fits = not self._running or sum(self._running) + size <= self._limit
+            return fits and self._waiting[0] is ticket
+
+        ticket = object()
+        with self._lock:
+            self._waiting.append(ticket)
+            self._lock.wait_for(may_begin)
+            self._waiting.popleft()
+            self._running.append(size)
+            self._lock.notify_all()
+
+    def _narrow(self, size: int) -> None:
+        """Take a broken upload's place away. If the line has failed, the others will follow."""
+        with self._lock:
+            self._limit = min(self._limit, sum(self._running)) - size
+            self._calm_at = time.monotonic() + CALM_SECONDS
+
+    def _widen(self, size: int, seconds: float) -> None:
+        """Make room for one more upload if the line is quick or stable, and for all if both."""
+        with self._lock:
+            is_quick = seconds < QUICK_SECONDS
+            is_calm = time.monotonic() >= self._calm_at
+            if is_quick and is_calm:
+                self._limit = math.inf
+            elif is_quick or is_calm:
+                self._limit = max(self._limit, size) + size
