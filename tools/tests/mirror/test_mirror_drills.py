@@ -19,24 +19,20 @@ import socket
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
-import boto3
 import pytest
-from botocore.config import Config
 from botocore.exceptions import ClientError
 
-from ports import reserve_port
+from mirror.real_targets import DEFAULT, Remote, garage, minio, other_zs3, skip_without
 from support.client import Client
 from support.mirrors import ENABLED, MIB, Line, report_of, restore, setup_code
-from support.real_minio import SECRET, running_minio
-from support.servers import CHANGED, HERE, Server, reachable, running_program, wait_until
+from support.servers import CHANGED, HERE, Server, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
-DEFAULT = "minioadmin"
 BUCKETS = {"plain": 1600, "versioned": 400}  # with the number of keys
 HEADERS = [
     {},
@@ -54,77 +50,6 @@ ODD_KEYS = [
     " space ",
     "logo.png", "/logo.png", "two//slashes", "report", "report/2026.pdf", "n" * 200, "<&'\">",
 ]  # fmt: skip
-
-
-class Remote(NamedTuple):
-    port: int
-    access: str = DEFAULT
-    secret: str = DEFAULT
-    region: str = "us-east-1"
-
-    @property
-    def url(self) -> str:
-        return f"http://{self.access}:{self.secret}@127.0.0.1:{self.port}"
-
-    def client(self) -> Any:
-        return boto3.client(
-            "s3",
-            endpoint_url=f"http://127.0.0.1:{self.port}",
-            aws_access_key_id=self.access,
-            aws_secret_access_key=self.secret,
-            region_name=self.region,
-            config=Config(proxies={}, request_checksum_calculation="when_required"),
-        )
-
-
-def skip_without(program: str) -> None:
-    if not shutil.which(program):
-        pytest.skip(f"{program} is not installed")
-
-
-@contextlib.contextmanager
-def minio(folder: Path, **variables: str) -> Iterator[Remote]:
-    skip_without("minio")
-    with running_minio(folder / "minio", **variables) as server:
-        yield Remote(server.port, "root", SECRET)
-
-
-@contextlib.contextmanager
-def garage(folder: Path) -> Iterator[Remote]:
-    skip_without("garage")
-    remote = Remote(reserve_port(), "GK" + "1" * 24, "2" * 64, "garage")
-    address = f"127.0.0.1:{reserve_port()}"
-    (folder / "garage.toml").write_text(f"""
-metadata_dir = "{folder}/garage-meta"
-data_dir = "{folder}/garage-data"
-replication_factor = 1
-rpc_bind_addr = "{address}"
-rpc_public_addr = "{address}"
-rpc_secret = "{"3" * 64}"
-[s3_api]
-s3_region = "garage"
-api_bind_addr = "127.0.0.1:{remote.port}"
-""")
-    command = ["garage", "-c", str(folder / "garage.toml")]
-
-    def run(*arguments: str) -> str:
-        return subprocess.run(
-            [*command, *arguments], check=True, capture_output=True
-        ).stdout.decode()
-
-    with running_program([*command, "server"], stderr=subprocess.DEVNULL):
-        wait_until(lambda: reachable("127.0.0.1", remote.port))
-        run("layout", "assign", "-z", "a", "-c", "1G", run("node", "id", "-q")[:16])
-        run("layout", "apply", "--version", "1")
-        run("key", "import", "--yes", remote.access, remote.secret)
-        run("key", "allow", "--create-bucket", remote.access)
-        yield remote
-
-
-@contextlib.contextmanager
-def other_zs3(folder: Path) -> Iterator[Remote]:
-    with Server("--quiet", "--workers=1", data=folder / "target") as server:
-        yield Remote(server.port)
 
 
 def start_source(data: Path, url: str, *others: str) -> Server:

@@ -1,0 +1,98 @@
+"""Real servers give enough evidence, also behind nginx. Run pytest with -s to see the figures."""
+
+import contextlib
+import random
+
+import pytest
+
+from mirror import real_targets
+from mirror.portals import Portal
+from releases import RELEASES
+from support.mirrors import MIB, objects, report_of, restore, setup_code, tag
+from support.releases import unpack
+from support.servers import ACL, CHANGED, Server, wait_until
+
+pytestmark = [pytest.mark.heavy, pytest.mark.timeout(1200)]
+
+SERVERS = ["other_zs3", "minio", "garage", "rclone", "moto"]
+WITHOUT_TAGS = ("garage", "rclone")
+WITHOUT_EVIDENCE = RELEASES["1.20.0"]  # the last release that believed every response
+
+
+@pytest.fixture(params=[False, True], ids=["direct", "nginx"])
+def remote(request, name, tmp_path):
+    with contextlib.ExitStack() as stack:
+        remote = stack.enter_context(getattr(real_targets, name)(tmp_path))
+        if request.param:
+            remote = stack.enter_context(real_targets.behind_nginx(tmp_path, remote))
+        yield remote
+
+
+@contextlib.contextmanager
+def serving(data, *options, **others):
+    with (
+        Server(ACL, "--bucket=photos", "--workers=1", *options, data=data, **others) as server,
+        contextlib.closing(server.client("photos")) as s3,
+    ):
+        yield server, s3
+
+
+@pytest.mark.parametrize("name", SERVERS)
+def test_a_real_server_takes_each_kind_of_change_and_serves_a_restore(name, remote, tmp_path):
+    def settle():
+        wait_until(lambda: report_of(source)["caught_up"], 120)
+        assert report_of(source)["last_error"] == ""
+
+    prelude = CHANGED.format(setup_code())
+    with serving(tmp_path / "source", f"--mirror={remote.url}", prelude=prelude) as (source, s3):
+        for key in "deleted", "overwritten", "retagged", "a b/ü":
+            s3.put(key, key.encode(), x_amz_tagging="t=1").ok()
+        s3.put("empty").ok()
+        s3.multipart("parts", [random.randbytes(5 * MIB), b"end"], x_amz_tagging="t=1").ok()
+        settle()
+        s3.delete("deleted").ok()
+        s3.put("overwritten", b"new").ok()
+        tag(s3, "retagged", "2").ok()
+        settle()
+        expected = objects(s3)
+    done = restore(remote.url, tmp_path / "restored")
+    assert done.returncode == 0, done
+    with serving(tmp_path / "restored") as (_, s3):
+        restored = objects(s3)
+    assert {key: each[0] for key, each in restored.items()} == {
+        key: each[0] for key, each in expected.items()
+    }
+    for key, (_, _, *tags) in restored.items():
+        assert tags == ([[], []] if name in WITHOUT_TAGS else [*expected[key][2:]]), key
+
+
+def count_requests(remote, prefix, data, **program):
+    """Return how many requests the target gets for 500 uploads, 200 overwrites, and so on."""
+
+    def settle():
+        wait_until(lambda: not [*data.glob(".mirror/notes/0*")], 600)
+
+    with Portal(remote.port) as proxy:
+        url = f"{remote._replace(port=proxy.server_port).url}/{prefix}?region={remote.region}"
+        with serving(data, f"--mirror={url}", **program) as (source, s3):
+            source.wait_for_line("resync finished", 120)
+            for number in range(500):
+                s3.put(str(number), b"old").ok()
+            settle()
+            for number in range(200):
+                s3.put(str(number), b"new").ok()
+            for number in range(200, 300):
+                tag(s3, str(number), "1").ok()
+            s3.delete_objects(map(str, range(300, 500))).ok()
+            settle()
+            assert "cannot replicate" not in source.log
+        return len(proxy.requests)
+
+
+@pytest.mark.parametrize("name", SERVERS)
+def test_the_evidence_costs_at_most_one_percent_more_requests(name, remote, tmp_path):
+    unpack(WITHOUT_EVIDENCE, tmp_path / "release", "zs3.py", "tools", ":!tools/tests")
+    now = count_requests(remote, "now-", tmp_path / "now")
+    before = count_requests(remote, "old-", tmp_path / "old", script=tmp_path / "release/zs3.py")
+    print(f"\n{name}: {now} requests instead of {before}")
+    assert now <= 1.01 * before

@@ -1,0 +1,125 @@
+"""Targets that lack tags, or that limit the number or the size of parts."""
+
+import itertools
+
+import pytest
+
+import zs3
+from mirror.portals import PAGES
+from support.mirror_site import contents
+from support.mirrors import MIB, error
+from tools._shared.part_sizes import PartLimits
+from tools._shared.remote_errors import RemoteError
+
+TOO_LARGE = PAGES["403-html"]._replace(status=413)  # as nginx says it
+TOO_MANY = "Part number must be an integer between 1 and {}, inclusive"
+GIB = 2**30
+
+
+def restored(site, portal):
+    site.url = portal.url
+    assert site.restore(into=site.top / "new") == 0, site.output
+    site.switch_to(site.top / "new", mirror="")
+    return contents(site.here)
+
+
+@pytest.mark.parametrize("size", [4, 100_000])
+def test_a_target_that_sends_the_object_for_its_tags_keeps_the_object(site, portal, size):
+    def answer(asked):
+        path, _, query = asked.target.partition("?")
+        if not query.startswith("tagging"):
+            return portal.forward(asked)
+        assert asked.method == "GET"
+        found = site.there.get(path.rpartition("/")[2]).ok()
+        return PAGES["200-empty"]._replace(headers={"etag": found.etag}, body=found.body)
+
+    portal.answer = answer
+    site.here.put("k", bytes(size), x_amz_tagging="t=1").ok()
+    site.here.on_key("DELETE", "k", "tagging").ok()
+    assert site.status()["mirror"]["caught_up"]
+    assert restored(site, portal) == {"k": bytes(size)}
+
+
+def test_NoSuchTagSet_means_no_tags(site, portal):
+    portal.replace(error(404, "NoSuchTagSet"), lambda asked: "?tagging" in asked.target)
+    site.put(k=b"1")
+    site.put(k=b"1")
+    assert site.status()["mirror"]["caught_up"] and restored(site, portal) == {"k": b"1"}
+
+
+def test_a_multipart_upload_can_begin_with_the_root_element_of_rclone(site, portal):
+    def answer(asked):
+        answered = portal.forward(asked)
+        body = answered.body.replace(b"InitiateMultipartUploadResult", b"InitiateMultipartUpload")
+        return answered._replace(body=body)
+
+    portal.answer = answer
+    etag = site.here.multipart("k", [b"part"]).ok().text("ETag")
+    assert site.there.head("k").etag == etag
+
+
+def test_after_one_refusal_objects_with_too_many_parts_are_sent_in_fewer(site, portal):
+    portal.replace(
+        error(400, "InvalidArgument", TOO_MANY.format(1)),
+        lambda asked: "partNumber=2" in asked.target,
+    )
+    for key in "ab":
+        site.here.multipart(key, [bytes(5 * MIB), b"end"]).ok()
+        assert site.there.get(key).body == bytes(5 * MIB) + b"end"
+    assert sum("?uploads" in each for each in portal.writes()) == 1
+    assert not site.there.on_bucket("GET", "uploads").texts("Upload/Key")
+
+
+@pytest.mark.parametrize(("size", "suffix"), [(6 * MIB, '-1"'), (6 * MIB + 1, '-2"')])
+def test_a_part_that_is_too_large_is_sent_in_smaller_parts(site, portal, size, suffix):
+    portal.replace(TOO_LARGE, lambda asked: len(asked.body) > 6 * MIB)
+    site.here.multipart("k", [bytes(size)]).ok()
+    answer = site.there.get("k").ok()
+    assert answer.body == bytes(size) and answer.etag.endswith(suffix)
+
+
+@pytest.mark.parametrize(
+    "is_refused",
+    [lambda asked: asked.body == b"too large", lambda asked: b"<Part>" in asked.body],
+    ids=["each part", "the completion"],
+)
+def test_an_object_that_never_fits_holds_back_no_deletion_and_arrives_later(
+    site, portal, is_refused
+):
+    site.put(deleted=b"", kept=b"")
+    portal.replace(TOO_LARGE, is_refused)
+    site.here.multipart("k", [b"too large"]).ok()
+    site.put(deleted=None)
+    assert contents(site.there) == {"kept": b""} and "size limit" in site.problems()
+    portal.heal()
+    site.wait(61)
+    assert site.there.head("k").etag == site.here.head("k").etag and site.problems() == ""
+
+
+def test_a_full_target_still_holds_back_deletions(site, portal):
+    site.put(deleted=b"")
+    portal.replace(error(413, "EntityTooLarge", "Upload exceeds quota."), lambda asked: asked.body)
+    site.put(k=b"replacement", deleted=None)
+    assert contents(site.there) == {"deleted": b""}
+
+
+@pytest.mark.parametrize(
+    ("max_parts", "max_bytes", "size", "is_stated"),
+    list(itertools.product([1000, 10_000], [100 * 10**6, 5 * GIB], [9 * GIB, 90 * GIB], [0, 1])),
+)
+def test_a_few_refusals_lead_to_parts_that_fit(max_parts, max_bytes, size, is_stated):
+    for part_bytes in 8 * MIB, 16 * MIB, 512 * MIB:
+        count = size // part_bytes
+        parts = (zs3.PartInfo(part_bytes),) * count
+        info = zs3.ObjectInfo("k", size, f"etag-{count}", 0, parts=parts)
+        limits = PartLimits()
+        for _ in range(8):
+            sizes = limits.part_sizes(info)
+            if sizes is None or (max(sizes) <= max_bytes and len(sizes) <= max_parts):
+                break
+            message = TOO_MANY.format(max_parts) if is_stated else "Too many parts"
+            refusal = RemoteError(413 if max(sizes) > max_bytes else 400, "Invalid", message)
+            limits, _ = limits.learn(refusal, sizes)
+        # Without the number, halving can miss a narrow range of sizes that would fit.
+        if is_stated or size < max_parts * max_bytes / 2:
+            assert sum(sizes) == size and max(sizes) <= max_bytes and len(sizes) <= max_parts
