@@ -9,7 +9,7 @@ import queue
 import threading
 import time
 
-from zs3 import LOG, Settings, Store, check_data_directory, existing, start_thread
+from zs3 import LOG, Settings, Store, check_data_directory, existing, start_job
 
 from ..._shared.remote_errors import FAILURES, describe_error, may_pass, tolerating
 from ..._shared.reserved_keys import PROBE_PREFIX
@@ -66,6 +66,11 @@ class Worker:
         self._resyncs = Resyncs(self._sides, self._backlog, self._link, routine)
         self._replicator = Replicator(self._sides)
         self._large: queue.SimpleQueue[Place] = queue.SimpleQueue()
+        self._senders: list[threading.Thread] = []
+        # Each thread's line. If threads are short, the first two serve both kinds of object.
+        self._lines = [self._backlog.ready, self._large]
+        self._lines += [self._backlog.ready] * (SMALL_THREADS - 1)
+        self._lines += [self._large] * (LARGE_THREADS - 1)
         self._publishing = threading.Lock()  # keeps an older state from replacing a newer one
         self._draining = threading.Lock()  # lets one request at a time run drain()
 
@@ -74,13 +79,11 @@ class Worker:
     def run(self) -> None:
         """Send changes while this process is the queue's sender. Return when all threads end."""
         self._publish()
-        lines = [self._backlog.ready] * SMALL_THREADS + [self._large] * LARGE_THREADS
-        senders = [start_thread(self._keep_sending, line, name="mirror-sender") for line in lines]
         resync = self._keep_scheduling()
         self._resyncs.findings.abandon()
-        for line in lines:
+        for line in self._lines:
             line.put(STOP)
-        for thread in filter(None, (*senders, resync)):
+        for thread in filter(None, (*self._senders, resync)):
             thread.join()
 
     def _keep_scheduling(self) -> threading.Thread | None:
@@ -89,10 +92,13 @@ class Worker:
         resync = None
         while self._queues.waiting.is_sender():
             try:
+                self._start_senders()
                 self._check_sides(is_urgent=False)
                 self._schedule()
                 if comparison := self._begin_resync():
-                    resync = start_thread(self._resync, comparison, name="mirror-resync")
+                    resync = start_job("mirror-resync", self._resync, comparison)
+                    if not resync:
+                        self._resyncs.routine.is_running = False  # so it is due again
                 self._publish()
             except Exception as error:  # such as a failing disk; the mirror must outlive it
                 self._link.record_fault(error)
@@ -100,6 +106,14 @@ class Worker:
             is_busy = self._link.is_online and (keys or self._resyncs.routine.is_running)
             poller.wait(POLL_SECONDS + keys / KEYS_PER_SECOND, is_idle=not is_busy)
         return resync
+
+    def _start_senders(self) -> None:
+        """Start the missing senders, as far as the system allows more threads."""
+        for line in self._lines[len(self._senders) :]:
+            sender = start_job("mirror-sender", self._keep_sending, line)
+            if not sender:
+                return
+            self._senders.append(sender)
 
     def drain(self) -> None:
         """Send everything that is due in the calling thread. This is for servers in tests."""
@@ -167,6 +181,8 @@ class Worker:
         try:
             self._resyncs.run(comparison)
             self._publish()
+        except Exception as error:  # such as a failing disk; the next resync gets a new thread
+            self._link.record_fault(error)
         finally:
             self._resyncs.routine.is_running = False
 

@@ -86,6 +86,19 @@ def test_eviction_begins_without_a_further_request_once_it_gets_its_thread(tmp_p
         wait_until(lambda: not problems(server))
 
 
+@pytest.mark.parametrize("job", ["mirror-sender", "mirror-resync"])
+def test_the_mirror_waits_for_its_threads_and_the_status_says_so(tmp_path, job):
+    (tmp_path / "source/data/bucket").mkdir(parents=True)
+    (tmp_path / "source/data/bucket/copied-in").touch()  # only a resync sends it
+    with Server(ACL, "--workers=1", data=tmp_path / "target") as target:
+        url = f"http://{':'.join(ADMIN[1:])}@127.0.0.1:{target.port}"
+        shortage = short_of_threads(tmp_path / "source", name=job)
+        with Server(ACL, "--workers=1", f"--mirror={url}", **shortage) as server:
+            wait_until(lambda: WAITING in problems(server))
+            (tmp_path / "source/shortage").unlink()
+            wait_until((target.data / "bucket/copied-in").exists)
+
+
 def test_the_status_and_a_stop_need_no_thread(tmp_path):
     flags = ACL, "--workers=1", "--extension=usage"
     with Server(*flags, **short_of_threads(tmp_path, range(6, 10**9))) as server:
