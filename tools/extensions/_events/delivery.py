@@ -18,7 +18,8 @@ from urllib.parse import quote, unquote, unquote_plus, urljoin
 
 from zs3 import warn_once
 
-from ..._shared.remote_server import printable, retry_after_seconds
+from ..._shared.remote_errors import hiding
+from ..._shared.remote_responses import retry_after_seconds
 from ..._shared.tls import client_context
 
 TIMEOUT_SECONDS = 30.0
@@ -135,7 +136,7 @@ class Receiver:
     def _send(self, post: Post) -> tuple[http.client.HTTPResponse, bytes]:
         """Send a request, and return its response and the beginning of the response's body."""
         self._connection.request("POST", post.path, post.body, post.headers)
-        with contextlib.closing(self._connection.getresponse()) as response:
+        with hiding(self._secrets), contextlib.closing(self._connection.getresponse()) as response:
             body = response.read(MAX_RESPONSE_BYTES)
             if not response.isclosed() and response.read(1):
                 self.close()  # the rest of the body is not worth reading
@@ -163,10 +164,8 @@ class Receiver:
             return False
         if not 200 <= response.status < 300:
             text = f"{response.reason}: {body.decode('utf-8', 'backslashreplace')}"
-            for secret in sorted(self._secrets, key=len, reverse=True):  # error pages quote the URL
-                text = text.replace(secret, "[hidden]")
-            text = printable(text).removesuffix(":")
             headers = {name.lower(): value for name, value in response.getheaders()}
             seconds = retry_after_seconds(response.status, headers)
-            raise ReceiverError(response.status, text, seconds)
+            with hiding(self._secrets):
+                raise ReceiverError(response.status, text.rstrip().removesuffix(":"), seconds)
         return True

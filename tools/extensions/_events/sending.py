@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from zs3 import LOG, S3Error, Service, Settings, Store, start_job
 
-from ..._shared.remote_server import describe_error
+from ..._shared.remote_errors import describe_error
 from .._shared.durable_queue import DurableQueue, Entry
 from .._shared.polling import Poller
 from .delivery import Receiver, ReceiverError, object_path
