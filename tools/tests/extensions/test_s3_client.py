@@ -180,6 +180,16 @@ def test_retry_after_is_honored(provider: Provider, client: RemoteServer) -> Non
     assert times[1] - times[0] >= 1
 
 
+def test_one_buckets_retry_after_stalls_no_other_bucket(
+    provider: Provider, client: RemoteServer
+) -> None:
+    provider.answer = lambda _: error(503, "SlowDown", retry_after="300")
+    with pytest.raises(RemoteError):
+        client.check("failing")
+    provider.answer = provider.forward
+    assert client.has_bucket("photos")
+
+
 def test_the_region_is_learned_from_an_error(provider: Provider, client: RemoteServer) -> None:
     wrong = b"<Error><Code>AuthorizationHeaderMalformed</Code><Region>garage</Region></Error>"
     provider.answer = lambda asked: (
