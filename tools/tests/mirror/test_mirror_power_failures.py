@@ -127,6 +127,7 @@ def test_a_batch_corrects_its_plan_on_disk_before_it_deletes_another_object(site
 def test_the_deletion_of_a_version_is_sent_although_the_version_below_has_its_etag(site, disk):
     site.enable_versioning()
     site.here.put("k", b"same", x_amz_meta_state="old").ok()
+    site.wait(20)
     version = site.here.put("k", b"same", x_amz_meta_state="new").ok().headers["x-amz-version-id"]
     site.wait(20)
     site.reject("SlowDown")

@@ -66,7 +66,7 @@ def test_a_real_server_takes_each_kind_of_change_and_serves_a_restore(name, remo
         assert tags == ([[], []] if name in WITHOUT_TAGS else [*expected[key][2:]]), key
 
 
-def count_requests(remote, prefix, data, **program):
+def count_requests(remote, prefix, data, takes_tags, **program):
     """Return how many requests the target gets for 500 uploads, 200 overwrites, and so on."""
 
     def settle():
@@ -82,7 +82,7 @@ def count_requests(remote, prefix, data, **program):
             for number in range(200):
                 s3.put(str(number), b"new").ok()
             for number in range(200, 300):
-                tag(s3, str(number), "1").ok()
+                (tag(s3, str(number), "1") if takes_tags else s3.put(str(number), b"new")).ok()
             s3.delete_objects(map(str, range(300, 500))).ok()
             settle()
             assert "cannot replicate" not in source.log
@@ -92,7 +92,9 @@ def count_requests(remote, prefix, data, **program):
 @pytest.mark.parametrize("name", SERVERS)
 def test_the_evidence_costs_at_most_one_percent_more_requests(name, remote, tmp_path):
     unpack(WITHOUT_EVIDENCE, tmp_path / "release", "zs3.py", "tools", ":!tools/tests")
-    now = count_requests(remote, "now-", tmp_path / "now")
-    before = count_requests(remote, "old-", tmp_path / "old", script=tmp_path / "release/zs3.py")
+    takes_tags = name != "rclone"  # its response stops that release
+    now = count_requests(remote, "now-", tmp_path / "now", takes_tags)
+    script = tmp_path / "release/zs3.py"
+    before = count_requests(remote, "old-", tmp_path / "old", takes_tags, script=script)
     print(f"\n{name}: {now} requests instead of {before}")
     assert now <= 1.01 * before
