@@ -4,6 +4,7 @@ A model knows which blocks are needed, and for how long the cluster has been und
 block was last referenced. It judges every deletion of a block's file."""
 
 import contextlib
+import math
 import random
 from pathlib import Path
 
@@ -20,17 +21,27 @@ TEXTS = [letter * 5000 for letter in "uvwxyz"]  # few, so that garbage is often 
 BLOCKS = {zs3_dist.block_hash(text.encode()): text for text in TEXTS}
 
 
-class History(Cluster):
-    """Three nodes. With `old_release`, node c runs that module."""
+def limit_garbage(monkeypatch, blocks):
+    """Let nodes that start from now on see only enough memory to track this much garbage."""
+    monkeypatch.setattr(zs3_dist, "GARBAGE_BYTES", zs3.memory_limit_bytes() / (blocks - 0.5))
 
-    def __init__(self, monkeypatch, seed, old_release=None):
+
+class History(Cluster):
+    """Three nodes. With `old_release`, node c runs that module.
+
+    With `most_garbage`, each node has memory for the grace periods of that many blocks."""
+
+    def __init__(self, monkeypatch, seed, old_release=None, most_garbage=1000):
         self.old_release = old_release
+        self.most_garbage = most_garbage
+        limit_garbage(monkeypatch, most_garbage)
         super().__init__(monkeypatch)
         self.dice = random.Random(seed)
         self.held = set()  # the copies that a backup or a late write needs, as (node, text)
         self.waited = dict.fromkeys(TEXTS, 0.0)  # undisturbed seconds, before `calm_since`
         self.calm_since = self.now  # None during an interruption
         self.deletions = 0
+        self.leaver = ""  # it may delete the copies that it has handed over
         self.mistakes = []
 
         def unlink(path, *arguments, real=Path.unlink, **options):
@@ -53,6 +64,8 @@ class History(Cluster):
     def judge(self, name, text):
         self.deletions += 1
         waited = self.waited[text] + self.calm_seconds()
+        if name == self.leaver and text in self.written.values():
+            return
         if text in self.written.values() or (name, text) in self.held:
             self.mistakes.append(f"{name} deleted the needed block {text[0]}")
         elif waited < GRACE_SECONDS and name not in self.releases:
@@ -162,7 +175,23 @@ class History(Cluster):
             event(victim, other)
             self.settle()
             assert not self.mistakes, event.__name__
-        self.run(GRACE_SECONDS + 40)
+        self.check_end()
+
+    def leave(self):
+        """A node hands its blocks over and leaves, while garbage waits."""
+        self.change_objects("a")
+        self.leaver = "c"
+        self.restart("c", f"--forget={self.identity('c')}")
+        has_left = []
+        self.arguments["c"].stop_server = lambda: has_left.append(True)
+        assert self.run(300, lambda: has_left)
+        self.stop("c")
+        self.settle()
+        self.check_end()
+
+    def check_end(self):
+        turns = math.ceil(len(TEXTS) / self.most_garbage)
+        self.run(turns * (GRACE_SECONDS + 40))
         assert self.deletions and not self.mistakes
         needed = {block for block, text in BLOCKS.items() if text in self.written.values()}
         for name in self.stores:

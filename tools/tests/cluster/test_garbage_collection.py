@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+from pathlib import Path
 
 import pytest
 
@@ -9,8 +10,8 @@ import zs3_dist
 from releases import RELEASES
 from support.releases import load_module
 from tools.commands._status.cluster import block_lines
-from tools.tests.cluster.garbage_histories import History
-from tools.tests.cluster.machines import COMMANDS
+from tools.tests.cluster.garbage_histories import GRACE_SECONDS, History, limit_garbage
+from tools.tests.cluster.machines import COMMANDS, QUICK
 
 TEXT = "garbage" * 1000
 BLOCK = zs3_dist.block_hash(TEXT.encode())
@@ -28,6 +29,52 @@ SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.heavy) for seed in range(1, 8
 def test_no_block_is_deleted_early_and_no_garbage_stays(monkeypatch, seed):
     with contextlib.closing(History(monkeypatch, seed)) as history:
         history.live(rounds=3 if seed else 1)
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("seed", range(6))
+def test_with_little_memory_no_block_is_deleted_early_and_no_garbage_stays(monkeypatch, seed):
+    history = History(monkeypatch, f"small {seed}", most_garbage=1 + seed % 2)
+    with contextlib.closing(history):
+        history.live(rounds=2)
+        history.leave()
+
+
+def test_garbage_that_exceeds_a_nodes_memory_waits_for_its_turn_and_is_reported(
+    monkeypatch, machines
+):
+    limit_garbage(monkeypatch, 2)
+    machines.start("a", QUICK, f"--gc-grace={GRACE_SECONDS}")
+    assert machines.run(300, machines.whole)
+    for number in range(7):
+        assert machines.put("a", f"key{number}", f"{number}{TEXT}")
+    for number in range(5):
+        machines.delete("a", f"key{number}")
+    machines.run(20)
+    store = machines.stores["a"]
+    counts = set()
+    deleted_at = []
+
+    def unlink(path, *arguments, real=Path.unlink, **options):
+        real(path, *arguments, **options)
+        if path.suffix == ".blob":
+            deleted_at.append(machines.now)
+
+    def walk(*arguments, real=store.cluster.blocks.walk):
+        note_status()  # the tracked garbage has just gone
+        return real(*arguments)
+
+    def note_status():
+        if is_waiting := len(machines.block_files("a")) > 2:
+            counts.add(store.cluster.overview.report()["unreferenced_blocks"])
+        return not is_waiting
+
+    monkeypatch.setattr(Path, "unlink", unlink)
+    monkeypatch.setattr(store.cluster.blocks, "walk", walk)
+    assert machines.run(3 * (GRACE_SECONDS + 40), note_status)
+    assert counts == {1, 2}
+    assert deleted_at[2] - deleted_at[1] > GRACE_SECONDS, "each block has a whole grace period"
+    assert machines.objects("a").keys() == {"key5", "key6"}
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -61,6 +108,19 @@ def test_by_default_garbage_goes_although_a_node_is_away_every_eight_minutes(mac
             machines.stop(victim)
             machines.start(victim, *COMMANDS[victim])
     assert machines.now < deadline
+
+
+def test_the_scrub_queues_no_garbage_for_which_there_is_no_memory(monkeypatch, machines):
+    limit_garbage(monkeypatch, 1)
+    machines.start("a", "--scrub-interval=1s")
+    assert machines.run(300, machines.whole)
+    for number in range(4):
+        assert machines.put("a", "key", f"{number}{TEXT}")
+    machines.run(70)
+    queued = []
+    overview = machines.stores["a"].cluster.overview
+    machines.run(70, lambda: queued.append(overview.report()["repair"]["queued_blocks"]))
+    assert max(queued) == 1
 
 
 def test_the_status_shows_unreferenced_blocks_as_neither_repairs_nor_problems(cluster):

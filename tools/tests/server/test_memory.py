@@ -111,7 +111,7 @@ def settled_memory(server):
     return size
 
 
-# docs/reference/limits.md has these figures.
+# docs/reference/limits.md has these figures. A node needs more while it is slower than its client.
 @pytest.mark.slow
 @pytest.mark.heavy_after_first
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ def settled_memory(server):
         ("HTTP", begin_download, 0.1),
         ("HTTP", begin_upload, 0.6),
         ("cluster with HTTPS", begin_download, 2.5),
-        ("cluster with HTTPS", begin_upload, 3.5),
+        ("cluster with HTTPS", begin_upload, 2.5),
     ],
 )
 def test_a_stalled_transfer_holds_little_memory(folder, setup, begin, most_mib):
