@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import zs3_dist
-from tools.tests.cluster import simulation, splits
+from tools.tests.cluster import congestion, simulation, splits
 
 
 @pytest.mark.parametrize("size", [3, 5])
@@ -27,6 +27,33 @@ def test_a_leader_that_cannot_connect_costs_no_more_than_twice_a_silent_leader(
 @pytest.mark.parametrize("start", [0, 20])
 def test_simulated_histories_are_linearizable(start, tmp_path):
     found = {seed: simulation.check(seed, str(tmp_path)) for seed in range(start, start + 20)}
+    assert not any(found.values()), found
+
+
+def test_a_sample_of_the_simulated_histories_is_linearizable(tmp_path):
+    assert not any(simulation.check(seed, str(tmp_path), size=3) for seed in (1, 2))
+
+
+@pytest.mark.parametrize("start", [0, 8])
+def test_a_connected_majority_soon_commits_whichever_links_break(start, tmp_path):
+    for seed in range(start, start + 8):
+        assert not simulation.lack_of_progress(simulation.World(seed, 3, str(tmp_path))), seed
+
+
+@pytest.mark.parametrize(
+    "check", [congestion.missing_election, congestion.needless_election, congestion.failed_write]
+)
+@pytest.mark.parametrize(
+    "seeds", [range(9), pytest.param(range(9, 100), marks=pytest.mark.heavy)], ids=["few", "many"]
+)
+def test_congested_lines_only_make_a_cluster_slow(check, seeds, tmp_path):
+    for seed in seeds:
+        assert not check(congestion.CongestedWorld(seed, 3, str(tmp_path))), seed
+
+
+@pytest.mark.heavy
+def test_histories_on_congested_lines_are_linearizable(tmp_path):
+    found = {seed: congestion.check(seed, str(tmp_path)) for seed in range(20)}
     assert not any(found.values()), found
 
 
