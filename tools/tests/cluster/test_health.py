@@ -364,7 +364,7 @@ def test_a_dropped_node_stays_listed(cluster, ending):
 
 
 def test_a_node_that_cannot_apply_changes_makes_the_cluster_incomplete(cluster, monkeypatch):
-    def fail(entry):
+    def fail(*entries):
         raise sqlite3.OperationalError("database or disk is full")
 
     assert cluster.put("a", "first", "x")
