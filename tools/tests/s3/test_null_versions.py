@@ -1,0 +1,86 @@
+"""The version ID "null" names the same version before and after versioning is enabled."""
+
+import contextlib
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import zs3
+from support.checksums import md5_base64
+from support.client import Client, head_bytes, tagging
+from support.marks import quick_on_cluster
+from support.servers import ACL
+from support.versions import delete, delete_versions, id_of, set_versioning, versions
+
+
+@contextlib.contextmanager
+def waiting_for_its_body(s3, method, query, body):
+    """Begin a request for the key `k`, and finish it after the block."""
+    path = f"/{s3.bucket}/k"
+    given = {"expect": "100-continue", "content-length": str(len(body))}
+    headers = s3.signed_head(method, path, query, given | {"content-md5": md5_base64(body)})
+    with s3.connect() as connection:
+        connection.send(head_bytes(method, f"{path}?{query}", headers))
+        assert connection.file.readline() == b"HTTP/1.1 100 Continue\r\n"
+        assert connection.file.readline() == b"\r\n"
+        yield
+        connection.send(body)
+        connection.answer().ok()
+
+
+@quick_on_cluster
+def test_deleting_null_while_versioning_is_enabled_spares_a_newer_version(s3):
+    s3.put("k", b"null").ok()
+    with waiting_for_its_body(s3, "DELETE", "versionId=null", b"ignored"):
+        set_versioning(s3, "Enabled")
+        newer = id_of(s3.put("k", b"newer"))
+    assert [row.id for row in versions(s3)] == [newer]
+
+
+def test_tagging_null_while_versioning_is_enabled_spares_a_newer_version(s3):
+    s3.put("k", b"null").ok()
+    with waiting_for_its_body(s3, "PUT", "tagging=&versionId=null", tagging([("a", "b")])):
+        set_versioning(s3, "Enabled")
+        s3.put("k", b"newer").ok()
+    assert s3.get("k", "tagging=&versionId=null").texts("TagSet/Tag/Key") == ["a"]
+    assert s3.get("k", "tagging").texts("TagSet/Tag/Key") == []
+
+
+def test_deleting_null_in_a_batch_while_versioning_is_enabled_adds_no_marker(tmp_path, monkeypatch):
+    is_waiting = threading.Event()
+    monkeypatch.setattr(zs3, "LOCK_WAITS", [lambda *_: is_waiting.set()])
+    with (
+        contextlib.closing(zs3.FileStore(str(tmp_path))) as store,
+        zs3.start(data_dir=tmp_path, acl=ACL.removeprefix("--acl=")) as server,
+        contextlib.closing(Client([int(server.url.rpartition(":")[2])], "bucket")) as s3,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        s3.on_bucket("PUT").ok()
+        s3.put("k", b"null").ok()
+        with store.lock("bucket", "k"):
+            is_waiting.clear()
+            batch = pool.submit(delete_versions, s3, [("k", "null")])
+            assert is_waiting.wait(20)
+            store.versions.set_state("bucket", zs3.ENABLED)
+        assert batch.result().texts("Deleted/Key") == ["k"]
+        assert versions(s3) == []
+
+
+@quick_on_cluster
+def test_deleting_null_in_a_missing_bucket_is_NoSuchBucket(s3):
+    s3.on_bucket("DELETE").ok()
+    assert delete(s3, "k", "null").error == "NoSuchBucket"
+
+
+@pytest.mark.skipif(not hasattr(os, "getxattr"), reason="needs extended attributes")
+def test_without_versioning_a_version_that_the_owner_has_moved_in_is_null(disk):
+    other = Client(disk.ports, f"{disk.bucket}-versioned")
+    with contextlib.closing(other):
+        other.on_bucket("PUT").ok()
+        set_versioning(other, "Enabled")
+        other.put("k", b"moved").ok()
+    (disk.folder.parent / other.bucket / "k").rename(disk.folder / "k")
+    delete(disk, "k", "null").ok()
+    assert disk.keys() == []
