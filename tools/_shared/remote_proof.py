@@ -19,6 +19,7 @@ S3_HEADERS = {
     "x-amz-id-2",
     "x-amz-request-id",
     "x-amz-version-id",
+    "x-amzn-requestid",  # from moto
 }
 S3_ETAG = re.compile(r'"?[0-9a-fA-F]{32}(-\d+)?"?')  # also with SSE-KMS; not nginx's or Apache's
 # XML whose root element is in CamelCase, unlike <html> and <HTML>
