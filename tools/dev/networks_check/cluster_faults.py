@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -13,6 +14,7 @@ from networks_check.sites import Site
 
 IDLE_SECONDS = 65  # then spare connections have closed, so a handshake meets the delay
 GRACE_SECONDS = 60
+CONGESTED_SECONDS = 150
 FAILOVERS = 10
 
 
@@ -40,30 +42,36 @@ def nothing_is_lost(cluster: Cluster) -> Verdict:
 
 
 def congestion(options: Options, at_leader: bool, tls: bool) -> Iterator[Verdict]:
-    """Another upload fills a modem's queue, which delays the site's packets by three seconds."""
+    """Another upload fills a modem's queue, which delays the site's packets by three seconds.
+
+    A second cluster shows the usual times. It works at the same time, under the same other load.
+    """
     cluster = Cluster([options.source] * 3, tls=tls)
-    usual = cluster.use(15)
+    control = None if at_leader else Cluster([options.source] * 3, tls=tls)
+    cluster.use(5)
     time.sleep(IDLE_SECONDS)
     congested = cluster.leader() if at_leader else cluster.followers()[0]
-    requests = use_with_delay(cluster, congested, 3, GRACE_SECONDS + 90)
+    others = [site for site in cluster.sites if site is not congested]
+    with ThreadPoolExecutor() as pool:
+        usual = pool.submit(control.use, CONGESTED_SECONDS) if control else None
+        requests = use_with_delay(cluster, congested, 3, CONGESTED_SECONDS)
     late = [request for request in requests if request.start >= GRACE_SECONDS]
     local = [request for request in late if request.site is congested]
     yield none_fails(local, "at the congested site, after the first minute")
-    yield none_fails([each for each in late if each not in local], "at the other sites")
-    for kind in () if at_leader else WRITES:
-        ratios = [
-            median_seconds(requests, site, kind) / median_seconds(usual, site, kind)
-            for site in cluster.sites
-            if site is not congested
-        ]
-        yield at_most(
-            2, max(ratios), f"the median {kind} at another site, relative to its usual time"
-        )
+    yield none_fails([each for each in late if each.site in others], "at the other sites")
+    if usual:
+        for kind in WRITES:
+            seconds = [median_seconds(requests, site.number, kind) for site in others]
+            usual_seconds = [median_seconds(usual.result(), site.number, kind) for site in others]
+            ratio = max(map(operator.truediv, seconds, usual_seconds))
+            yield at_most(2, ratio, f"the median {kind} at another site, relative to the usual")
     yield nothing_is_lost(cluster)
 
 
-def median_seconds(requests: Sequence[Request], site: Site, kind: str) -> float:
-    return median(each.seconds for each in requests if each.site is site and each.kind == kind)
+def median_seconds(requests: Sequence[Request], site: int, kind: str) -> float:
+    return median(
+        each.seconds for each in requests if (each.site.number, each.kind) == (site, kind)
+    )
 
 
 def failover(options: Options) -> Iterator[Verdict]:
