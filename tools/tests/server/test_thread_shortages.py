@@ -7,13 +7,14 @@ import itertools
 import json
 import os
 import shutil
+import subprocess
 import sys
 
 import pytest
 
 from support.equipped import wait_until_caught_up
 from support.eviction import upload
-from support.servers import ACL, CHANGED, QUICK_KEY, Server, distributed, wait_until
+from support.servers import ACL, CHANGED, HERE, QUICK_KEY, Server, distributed, wait_until
 from support.signatures import ADMIN
 from support.webhooks import Receiver
 
@@ -73,13 +74,13 @@ def test_events_wait_for_their_thread_and_the_status_says_so(tmp_path, receiver,
         assert receiver.seen(1)
 
 
-@pytest.mark.slow
 def test_eviction_begins_without_a_further_request_once_it_gets_its_thread(tmp_path):
     (tmp_path / "data/clips").mkdir(parents=True)
     for name in "abc":
         (tmp_path / "data/clips" / name).write_bytes(bytes(600_000))
     flags = ACL, "--workers=1", "--evict=clips=1M"
-    with Server(*flags, **short_of_threads(tmp_path, name="evict clips")) as server:
+    shortage = short_of_threads(tmp_path, name="evict clips", change="zs3.JOB_DELAY_SECONDS = 0.6")
+    with Server(*flags, **shortage) as server:
         wait_until(lambda: WAITING in problems(server))
         (tmp_path / "shortage").unlink()
         wait_until(lambda: len(os.listdir(tmp_path / "data/clips")) == 1)
@@ -111,6 +112,25 @@ def test_a_server_without_its_first_threads_exits_with_advice(tmp_path, number):
     with Server(ACL, "--workers=1", **short_of_threads(tmp_path, [number])) as server:
         assert server.process.wait(20) == 1
         assert "TasksMax=" in server.wait_for_line("cannot start")
+
+
+FORKING = """
+import os, signal, socket, sys, urllib.request, zs3
+listener = socket.create_server(("127.0.0.1", 0))
+service = zs3.Service(zs3.FileStore(sys.argv[1]), zs3.Settings({}), ready=True)
+server = zs3.Server(listener, service)
+if not (child := os.fork()):
+    server.serve_forever()
+try:
+    urllib.request.urlopen(f"http://127.0.0.1:{listener.getsockname()[1]}/_zs3/health", timeout=20)
+finally:
+    os.kill(child, signal.SIGKILL)
+    os.waitpid(child, 0)
+"""
+
+
+def test_a_program_can_fork_between_creating_a_server_and_serving(tmp_path):
+    subprocess.run([sys.executable, "-c", FORKING, tmp_path], cwd=HERE, env={}, check=True)
 
 
 # --- Crashes ---

@@ -1,6 +1,8 @@
 """A server flushes its own files, its batches and its queues in the right order."""
 
 import contextlib
+import errno
+import fcntl
 import json
 import os
 import shutil
@@ -84,6 +86,79 @@ def test_a_large_batch_flushes_each_path_unless_every_disk_was_flushed(
     flushed = set()
     zs3.sync_together(paths, flushed.add)
     assert len(flushed) == (1 if is_flushed else len(paths))
+
+
+def batch_of_k(store):
+    return store.files.deleting(store, "bucket", [("k", "null", zs3.NO_CONDITION)])
+
+
+def fail_with(code):
+    def fail(*_):
+        raise OSError(code, os.strerror(code))
+
+    return fail
+
+
+def test_a_batch_that_ends_with_an_exception_still_flushes_its_deletions(store, steps):
+    with pytest.raises(zs3.ClientDisconnected), batch_of_k(store) as view:
+        view.delete_object("bucket", "k", zs3.NO_CONDITION)
+        raise zs3.ClientDisconnected
+    assert steps.has("flush bucket")
+
+
+def test_without_file_locks_a_lock_flushes_a_batch_that_began_during_the_wait(
+    store, steps, monkeypatch
+):
+    monkeypatch.setattr(fcntl, "flock", fail_with(errno.ENOLCK))
+    lock = store.lock("bucket", "k")  # unlike a file lock, it isn't held yet
+    with batch_of_k(store) as view:
+        view.delete_object("bucket", "k", zs3.NO_CONDITION)
+        assert not steps
+        with lock:
+            assert steps.has("flush bucket")
+
+
+@pytest.mark.parametrize("state", ["", zs3.ENABLED])
+def test_a_batch_keeps_a_sidecar_file_until_the_objects_removal_is_flushed(
+    store, steps, monkeypatch, tmp_path, state
+):
+    def sidecars():
+        return [*tmp_path.glob(".meta/**/??/*")]
+
+    monkeypatch.setattr(os, "setxattr", fail_with(errno.ENOTSUP))
+    stored(store, b"private")
+    if state:  # delete a saved version instead
+        store.versions.set_state("bucket", state)
+        stored(store, b"newer")
+    before = sidecars()
+    steps.clear()
+    with batch_of_k(store) as view:
+        view.versions.select("bucket", "k", "null").delete_object("bucket", "k", zs3.NO_CONDITION)
+        assert not steps and sidecars() == before
+    assert len(sidecars()) == len(before) - 1
+
+
+def test_a_batch_spares_the_sidecar_file_of_an_object_that_was_uploaded_meanwhile(
+    store, monkeypatch
+):
+    monkeypatch.setattr(os, "setxattr", fail_with(errno.ENOTSUP))
+    stored(store, b"deleted")
+    with batch_of_k(store) as view:
+        view.delete_object("bucket", "k", zs3.NO_CONDITION)
+        etag = stored(store, b"new").etag
+    assert store.stat_object("bucket", "k").etag == etag
+
+
+def test_a_subclass_can_create_a_buckets_directory_in_its_own_way(tmp_path):
+    class OwnFiles(zs3.FileStore.kind):
+        def create_bucket(self, bucket):
+            os.mkdir(self.directory(bucket), 0o700)
+
+    class OwnStore(zs3.FileStore):
+        kind = OwnFiles
+
+    with contextlib.closing(OwnStore(str(tmp_path), fsync=True)) as store:
+        assert store.create_bucket("bucket")
 
 
 def test_a_plan_stays_until_the_messages_of_its_batch_are_flushed(steps, tmp_path):
