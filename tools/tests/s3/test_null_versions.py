@@ -82,5 +82,6 @@ def test_without_versioning_a_version_that_the_owner_has_moved_in_is_null(disk):
         set_versioning(other, "Enabled")
         other.put("k", b"moved").ok()
     (disk.folder.parent / other.bucket / "k").rename(disk.folder / "k")
+    disk.on_key("PUT", "k", "tagging=&versionId=null", tagging([("a", "b")])).ok()
     delete(disk, "k", "null").ok()
     assert disk.keys() == []

@@ -149,6 +149,42 @@ def test_a_batch_spares_the_sidecar_file_of_an_object_that_was_uploaded_meanwhil
     assert store.stat_object("bucket", "k").etag == etag
 
 
+@pytest.mark.parametrize("is_batch", [False, True])
+@pytest.mark.parametrize("has_previous", [False, True])
+def test_a_current_version_goes_only_after_the_removal_of_its_saved_link_is_flushed(
+    store, steps, monkeypatch, is_batch, has_previous
+):
+    """Otherwise, a crash in between would leave the version behind as a noncurrent version."""
+
+    def unlink(path, unlink=os.unlink):
+        unlink(path)
+        steps.note("unlink", path)
+
+    store.versions.set_state("bucket", zs3.ENABLED)
+    if not has_previous:
+        store.files.delete_version("bucket", "k", "null")
+    version = stored(store, b"current").headers[zs3.VERSION_ID]
+    marker = store.delete_object("bucket", "k", zs3.NO_CONDITION)[zs3.VERSION_ID]
+    store.files.delete_version("bucket", "k", marker)  # the version keeps its saved link
+    monkeypatch.setattr(os, "unlink", unlink)
+    steps.clear()
+    with batch_of_k(store) if is_batch else contextlib.nullcontext(store) as view:
+        view.files.delete_version("bucket", "k", version)
+    saved = ".versions/bucket/!/k!!"
+    change = "name" if has_previous else "unlink"
+    assert steps.has(f"unlink {saved}/*, flush {saved}, {change} bucket/k")
+
+
+def test_a_batch_that_fails_to_delete_a_version_does_not_make_another_batch_lose_it(store):
+    store.versions.set_state("bucket", zs3.ENABLED)
+    version = stored(store, b"locked").headers[zs3.VERSION_ID]
+    with store.files.deleting(store, "bucket", [("k", "", zs3.NO_CONDITION)]) as view:
+        with store.files.deleting(store, "bucket", [("k", version, zs3.NO_CONDITION)]):
+            pass  # as if Object Lock had refused the deletion
+        view.delete_object("bucket", "k", zs3.NO_CONDITION)
+    assert store.versions.find("bucket", "k", version)
+
+
 def test_a_subclass_can_create_a_buckets_directory_in_its_own_way(tmp_path):
     class OwnFiles(zs3.FileStore.kind):
         def create_bucket(self, bucket):

@@ -37,7 +37,7 @@ MOST_FLUSHES = {
     "abort":               (1, 1, 1, 1, 1),
     "delete many":         (1, 3, 6, 7, 14),
     "undelete many":       (2, 2, 6, 7, 11),
-    "delete all versions": (2, 2, 6, 7, 11),
+    "delete all versions": (2, 4, 6, 7, 13),
     "configure":           (2, 2, 2, 2, 2),
     "create a bucket":     (4, 4, 4, 4, 4),
     "delete a bucket":     (1, 1, 1, 1, 1),
