@@ -10,7 +10,7 @@ import pytest
 
 from mirror.portals import Portal
 from support.mirror_site import contents
-from support.mirrors import MIB, error
+from support.mirrors import MIB, Answered, error
 from support.servers import wait_until
 from tools._shared import connections
 from tools._shared.remote_server import RemoteServer
@@ -18,6 +18,7 @@ from tools.extensions._mirror import window
 
 CLIP = bytes(200_000)
 DOWN = error(503, "ServiceUnavailable")
+ONLY_HEADERS = Answered(200, {"Transfer-Encoding": "chunked"}, b"")  # no chunk ever follows
 QUICK = {"FIRST_RETRY_SECONDS": 0.02, "MAX_RETRY_SECONDS": 0.1, "MAX_OUTAGE_PAUSE_SECONDS": 0.05}
 
 
@@ -42,11 +43,15 @@ def wait_for_mirror(pair):
 # --- Dead connections ---
 
 
-@pytest.mark.parametrize("attempts", [1, 5])
-def test_one_timeout_discards_all_idle_connections(pair, proxy, released, monkeypatch, attempts):
+@pytest.mark.parametrize(("attempts", "sends_headers"), [(1, False), (5, False), (5, True)])
+def test_one_timeout_discards_all_idle_connections(
+    pair, proxy, released, monkeypatch, attempts, sends_headers
+):
     def answer(asked):
         if threading.current_thread() in old_connections:
             stalled.append(asked)
+            if sends_headers:
+                return ONLY_HEADERS
             released.wait(60)
         elif not together.broken:
             together.wait(30)
@@ -120,6 +125,16 @@ def test_a_crash_during_several_uploads_counts_as_a_break(pair, proxy, released)
     state = pair.folder / "first/.mirror/notes.state"
     wait_until(lambda: state.exists() and re.search('"crowded": ?true', state.read_text()))
     pair.first.kill()
+    uploads = Uploads(proxy)
+    pair.start_first(url=proxy.url, QUICK_SECONDS=0)
+    wait_for_mirror(pair)
+    assert uploads.most == 1
+
+
+def test_a_start_after_several_unfinished_uploads_sends_one_at_a_time(pair, proxy):
+    record_clips(pair, 4)
+    (pair.folder / "first/.mirror").mkdir()
+    (pair.folder / "first/.mirror/notes.state").write_text('{"crowded": true}')
     uploads = Uploads(proxy)
     pair.start_first(url=proxy.url, QUICK_SECONDS=0)
     wait_for_mirror(pair)

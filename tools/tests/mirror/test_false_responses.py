@@ -81,6 +81,22 @@ def test_a_clip_whose_upload_got_another_etag_counts_only_after_a_second_look(
     assert site.here.head("k").status == 404 and site.status()["mirror"]["evicted_unsent"] == 1
 
 
+def test_a_download_that_ends_early_does_not_confirm_a_clip(site, portal):
+    def answer(asked):
+        answered = portal.forward(asked)
+        if asked.target != "/photos/k" or answered.status != 200:
+            return answered
+        headers = answered.headers | OTHER_ETAG | {"x-amz-server-side-encryption": "aws:kms"}
+        return answered._replace(headers=headers, body=answered.body[:4])
+
+    site.enable_versioning(only_on_target=True)
+    site.there.put("k", b"clip 1").ok()
+    site.start(mirror=f"{portal.url}?evicted=keep", evict="photos=1M")
+    portal.answer = answer
+    site.put(k=b"clip 2")
+    assert site.there.get("k").body == b"clip 2"
+
+
 def test_a_false_etag_does_not_count_as_an_upload(site, portal):
     portal.replace(Answered(200, OTHER_ETAG, b""), once(is_upload))
     site.put(k=b"1")
@@ -114,6 +130,16 @@ def test_a_false_404_overwrites_no_only_copy_although_real_404s_look_the_same(
         PAGES["404-html"]
         if asked.target == "/photos/k" and asked.method in replaced
         else own_pages(asked)
+    )
+    site.put(k=b"new")
+    assert site.there.get("k").body == b"only copy"
+
+
+def test_a_false_404_is_not_believed_when_the_listing_is_denied(site, portal):
+    site.there.put("k", b"only copy").ok()
+    site.reject("AccessDenied", lambda request: "prefix" in request.query)
+    portal.replace(
+        PAGES["404-html"], lambda asked: asked.target == "/photos/k" and not is_upload(asked)
     )
     site.put(k=b"new")
     assert site.there.get("k").body == b"only copy"
@@ -206,6 +232,14 @@ def test_a_kind_of_response_without_evidence_is_confirmed_only_once(terse):
     for key in "abc":
         client.ask("DELETE", ("photos", key))
     assert [each.method for each in portal.requests] == ["DELETE", "GET", *["DELETE"] * 3]
+
+
+def test_two_responses_from_different_senders_do_not_confirm_each_other(terse):
+    client, portal = terse
+    pages = (Answered(204, {"server": name}, b"") for name in ("portal", "proxy"))
+    portal.answer = lambda asked: next(pages) if asked.method == "DELETE" else portal.forward(asked)
+    with pytest.raises(FAILURES, match="other than an S3 server"):
+        client.request("DELETE", "photos", "k", attempts=1)
 
 
 def test_an_extension_can_create_and_delete_a_bucket_on_a_server_without_request_ids(site, terse):

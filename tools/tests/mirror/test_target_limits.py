@@ -96,6 +96,14 @@ def test_an_object_that_never_fits_holds_back_no_deletion_and_arrives_later(
     assert site.there.head("k").etag == site.here.head("k").etag and site.problems() == ""
 
 
+def test_an_object_keeps_its_etag_once_the_owner_has_raised_a_limit(site, portal):
+    portal.replace(TOO_LARGE, lambda asked: len(asked.body) > MIB)
+    site.put(k=bytes(5 * MIB + 1))
+    portal.heal()
+    site.wait(61)
+    assert site.there.head("k").etag == site.here.head("k").etag
+
+
 def test_a_full_target_still_holds_back_deletions(site, portal):
     site.put(deleted=b"")
     portal.replace(error(413, "EntityTooLarge", "Upload exceeds quota."), lambda asked: asked.body)
