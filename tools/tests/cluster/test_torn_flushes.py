@@ -67,7 +67,7 @@ class Machine:
         Path(f"{path}-wal").write_bytes(wal)
         anchor = {"fsync": fsync, "memory": boots[0]}
         is_rescued = zs3_dist.rescue_frames(str(path), f"{path}-copy", anchor, boots[1])
-        assert Path(f"{path}-wal").read_bytes() == wal
+        assert not is_rescued or Path(f"{path}-wal").read_bytes() == wal
         return is_rescued
 
 
@@ -118,6 +118,18 @@ def test_any_sectors_of_a_flush_may_keep_their_old_frames(machine, seed):
                 wal = without(wal, old, start, size)
             assert not machine.is_rescued(wal)
         old = machine.run("" if machine.log.pending else "accept")
+
+
+@pytest.mark.parametrize(("boots", "pages"), [(BOOTS[0], 4), (("same", "same"), 1)])
+def test_a_dropped_write_does_not_return_after_another_crash(machine, boots, pages):
+    wal = machine.run("catch_up")
+    start = len(wal) - pages * PAGE_SIZE
+    assert not machine.is_rescued(without(wal, b"", start, PAGE_SIZE), boots)
+    path = f"{machine.directory}/db"
+    with contextlib.closing(zs3_dist.Log(path, fsync=True)) as log:
+        log.advance_term(zs3_dist.next_term(log.term, 1))
+        anchor = {"fsync": True, "memory": "same"}
+        assert not zs3_dist.rescue_frames(path, f"{path}-copy", anchor, "same")
 
 
 def test_the_start_of_an_old_frame_proves_no_commit(machine):
@@ -185,3 +197,11 @@ def test_entries_have_the_same_effect_together_and_one_by_one(machine):
         for table in "log", "results", "versions":
             query = f"SELECT * FROM {table}"
             assert machine.log.rows(query) == other.rows(query)
+
+
+def test_the_log_is_compacted_by_its_size_before_the_entry(machine, monkeypatch):
+    """So do earlier releases. Otherwise, nodes would disagree on which commands are too old."""
+    monkeypatch.setattr(zs3_dist, "BATCH", 5)
+    monkeypatch.setattr(zs3_dist, "KEPT_BYTES", 1)
+    machine.catch_up()
+    assert (machine.log.first_index, machine.log.applied.position) == (4, 7)
