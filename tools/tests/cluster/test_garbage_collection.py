@@ -77,6 +77,35 @@ def test_garbage_that_exceeds_a_nodes_memory_waits_for_its_turn_and_is_reported(
     assert machines.objects("a").keys() == {"key5", "key6"}
 
 
+def start_with_little_memory(monkeypatch, machines, most_garbage):
+    """Start a node, and upload four blocks. The keys "0" to "3" follow the order of the hashes."""
+    limit_garbage(monkeypatch, most_garbage)
+    machines.start("a", QUICK, f"--gc-grace={GRACE_SECONDS}")
+    assert machines.run(300, machines.whole)
+    texts = [f"{number}{TEXT}" for number in range(4)]
+    for number, text in enumerate(sorted(texts, key=lambda t: zs3_dist.block_hash(t.encode()))):
+        assert machines.put("a", str(number), text)
+    machines.run(40)
+
+
+def test_garbage_that_gets_its_turn_restarts_no_other_grace_period(monkeypatch, machines):
+    start_with_little_memory(monkeypatch, machines, most_garbage=3)
+    for keys, seconds in ("23", GRACE_SECONDS / 2), ("1", 10), ("0", GRACE_SECONDS + 10):
+        for key in keys:
+            machines.delete("a", key)
+        machines.run(seconds)
+    assert len(machines.block_files("a")) == 1
+
+
+def test_garbage_that_waits_for_memory_is_collected_after_a_repair(monkeypatch, machines):
+    start_with_little_memory(monkeypatch, machines, most_garbage=2)
+    for key in "0123":
+        machines.delete("a", key)
+    machines.run(20)
+    machines.stores["a"].cluster.log.generation += 1  # a repair has replaced the database
+    assert machines.run(3 * GRACE_SECONDS, lambda: not machines.block_files("a"))
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 def test_garbage_is_collected_safely_beside_a_node_of_the_last_release(monkeypatch, seed):
     old = load_module(monkeypatch, "zs3_dist", next(iter(RELEASES.values())))
