@@ -43,9 +43,9 @@ def is_about_size(error: RemoteError) -> bool:
 class TooLargeError(RemoteError):
     """The target takes an object neither in one request nor in any parts."""
 
-    def __init__(self) -> None:
+    def __init__(self, last_error: str) -> None:
         text = "the object exceeds a size limit of the target or its proxy, also in other parts"
-        super().__init__(413, "EntityTooLarge", text)
+        super().__init__(413, "EntityTooLarge", f"{text} ({last_error})")
 
 
 class PartLimits(NamedTuple):

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from zs3 import S3Error
 
 MAX_MESSAGE_CHARS = 300
+MIN_SECRET_CHARS = 4  # a shorter text would also be found in error codes
 
 TEMPORARY_STATUSES = {408, 429, 500, 502, 503, 504}
 TEMPORARY_CODES = {"InternalError", "OperationAborted", "RequestTimeout", "SlowDown"}
@@ -37,6 +38,7 @@ class RemoteError(http.client.HTTPException):
         self.status = status
         self.code = code
         self.message = message
+        self.retry_seconds = 0.0  # how long its Retry-After asks us to wait
 
     def __str__(self) -> str:
         return f"{self.status} {self.code}" + (f": {self.message}" if self.message else "")
@@ -73,10 +75,6 @@ class RedirectError(RetryNowError):
         self.location = location
 
 
-class SilenceError(TimeoutError):
-    """A connection was established, but then nothing moved."""
-
-
 class UnprovenError(http.client.HTTPException):
     """Nothing shows that an S3 server has sent a response. This counts as an outage."""
 
@@ -95,6 +93,11 @@ def may_pass(error: BaseException) -> bool:
         return error.is_temporary
     is_network_error = isinstance(error, OSError | http.client.HTTPException)
     return is_network_error and not isinstance(error, ssl.SSLCertVerificationError)
+
+
+def is_timeout(error: BaseException) -> bool:
+    """Return whether an attempt has timed out, on a new or an idle connection."""
+    return isinstance(error.__cause__ if isinstance(error, RetryNowError) else error, TimeoutError)
 
 
 @contextlib.contextmanager
@@ -126,8 +129,9 @@ def hiding(secrets: Iterable[str]) -> Iterator[None]:
     The server can quote our request in its status line, its reason phrase or its error page."""
 
     def redacted(text: str) -> str:
-        for secret in sorted(filter(None, secrets), key=len, reverse=True):
-            text = text.replace(secret, "[hidden]")
+        for secret in sorted(secrets, key=len, reverse=True):
+            if len(secret) >= MIN_SECRET_CHARS:
+                text = text.replace(secret, "[hidden]")
         return printable(text)  # last, because a secret that is cut short would not be found
 
     try:

@@ -44,8 +44,10 @@ def proof_in(call: Call, response: Received) -> Proof:
         if has_s3_header or S3_ROOT.fullmatch(document["root"]):
             return Proof.S3
     elif response.body.strip() and not (is_success and may_return_any_text(call)):
-        # The headers don't count, because a bucket may be hosting this page.
-        return Proof.NOT_S3 if is_success else Proof.NONE
+        if not is_success:
+            return Proof.NONE
+        # With an ETag, it is an object: a page that the proxy has fetched from a bucket.
+        return Proof.S3 if has_s3_header and "etag" not in headers else Proof.NOT_S3
     if has_s3_header or (is_success and S3_ETAG.fullmatch(headers.get("etag", ""))):
         return Proof.S3
     if call.method == "HEAD" and not is_success and "/xml" in headers.get("content-type", ""):

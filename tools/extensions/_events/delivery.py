@@ -115,7 +115,7 @@ class Receiver:
         elif header := unquote(authorization, "latin-1").split():
             self._headers["Authorization"] = " ".join(header)
             words.append(header[-1])
-        self._secrets = {form for word in words for form in (word, unquote(word)) if len(form) > 3}
+        self._secrets = {form for word in words for form in (word, unquote(word))}
         self._connection = http.client.HTTPConnection(self.host, timeout=TIMEOUT_SECONDS)
         if found["scheme"] == "https":
             self._connection = http.client.HTTPSConnection(

@@ -16,9 +16,9 @@ from zs3 import LOG, check_data_directory
 from ..._shared.remote_errors import (
     FAILURES,
     RemoteError,
-    SilenceError,
     UnprovenError,
     describe_error,
+    is_timeout,
     may_pass,
     tolerating,
 )
@@ -42,6 +42,11 @@ def describe_outage(error: BaseException) -> str:
     if isinstance(error, UnprovenError):
         return describe_error(error)
     return f"cannot reach the target ({describe_error(error)})"
+
+
+def is_slow_failure(error: BaseException) -> bool:
+    """Return whether a bucket that keeps failing like this would occupy all threads."""
+    return is_timeout(error) or (isinstance(error, RemoteError) and error.retry_seconds > 0)
 
 
 class MustWaitError(ConnectionError):
@@ -81,8 +86,7 @@ class Link(Supervisor):
 
     def admit(self, bucket: str, last_error: BaseException | None = None) -> None:
         """Return if a request may be sent. Raises MustWaitError or FailingBucketError."""
-        # Otherwise, a bucket that never responds would keep all threads for all their attempts.
-        if bucket and last_error and isinstance(last_error.__cause__ or last_error, SilenceError):
+        if bucket and last_error and is_slow_failure(last_error):
             self.troubles.setdefault(bucket, Trouble(last_error))
         while self._must_wait(bucket):
             if not self._is_pausing():
@@ -173,9 +177,7 @@ class Link(Supervisor):
         try:
             self._client.check(bucket)
         except FAILURES as error:
-            # If no connection comes about, each other bucket would only cost another timeout.
-            is_unreachable = isinstance(error, TimeoutError) and not isinstance(error, SilenceError)
-            if is_unreachable or not self._serves_any(others):
+            if not self._serves_any(others):
                 self._go_offline(bucket, error)
                 return False
             self.troubles.setdefault(bucket, Trouble(error)).error = error

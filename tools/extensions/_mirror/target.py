@@ -115,11 +115,13 @@ class Target(Uploader):
 
     # --- Sharing the line ---
 
-    def _admitting(self, info: ObjectInfo, size: int) -> contextlib.AbstractContextManager[None]:
+    def _admitting(
+        self, bucket: str, info: ObjectInfo, size: int
+    ) -> contextlib.AbstractContextManager[None]:
         if size < MIN_WINDOW_BYTES:
             return contextlib.nullcontext()
         window = self._large_window if is_large(info) else self._small_window
-        return window.admitting(size)
+        return window.admitting(bucket, size)
 
     @property
     def is_crowded(self) -> bool:

@@ -12,16 +12,20 @@ import time
 from collections import deque
 from collections.abc import Iterator
 
-from ..._shared.remote_errors import RetryNowError
+from ..._shared import connections
+from ..._shared.remote_errors import RetryNowError, is_timeout
 
 MIN_WINDOW_BYTES = 128 * 2**10  # a smaller upload doesn't wait, because it wastes little
 QUICK_SECONDS = 10.0  # after such an upload, the line has time for more
 CALM_SECONDS = 300.0  # so long after a break, the line counts as stable again
+HUNG_TIMEOUTS = 4 / 3  # an upload that hardly moves times out sooner than this
 STALE_SECONDS = 1.0  # an idle connection that the server has closed fails sooner than this
 
 
 def has_broken_off(error: Exception, seconds: float) -> bool:
     """Return whether an upload has lost its line. A response, even a rejection, is no break."""
+    if is_timeout(error):  # unless it has hung from its start, and so has wasted nothing
+        return seconds > connections.TIMEOUT_SECONDS * HUNG_TIMEOUTS
     if isinstance(error, RetryNowError):
         return isinstance(error.__cause__, OSError) and seconds > STALE_SECONDS
     return isinstance(error, OSError)
@@ -33,6 +37,7 @@ class Window:
     def __init__(self, first_bytes: float, after_break: bool) -> None:
         self._limit = 0 if after_break else first_bytes
         self._running: list[int] = []  # sizes
+        self._buckets: list[str] = []  # of the running uploads
         self._waiting: deque[object] = deque()
         self._calm_at = time.monotonic() + CALM_SECONDS if after_break else 0.0
         self._lock = threading.Condition()  # guards all of the above
@@ -43,9 +48,9 @@ class Window:
         return len(self._running) + len(self._waiting) > 1
 
     @contextlib.contextmanager
-    def admitting(self, size: int) -> Iterator[None]:
+    def admitting(self, bucket: str, size: int) -> Iterator[None]:
         """Wait until an attempt at an upload may begin, and learn from its end."""
-        self._enter(size)
+        self._enter(bucket, size)
         began = time.monotonic()
         try:
             yield
@@ -58,10 +63,13 @@ class Window:
         finally:
             with self._lock:
                 self._running.remove(size)
+                self._buckets.remove(bucket)
                 self._lock.notify_all()
 
-    def _enter(self, size: int) -> None:
+    def _enter(self, bucket: str, size: int) -> None:
         def may_begin() -> bool:
+            if bucket not in self._buckets and time.monotonic() >= self._calm_at:
+                return True  # the other uploads may be hanging, because their bucket fails
             fits = not self._running or sum(self._running) + size <= self._limit
             return fits and self._waiting[0] is ticket
 
@@ -69,7 +77,8 @@ class Window:
         with self._lock:
             self._waiting.append(ticket)
             self._lock.wait_for(may_begin)
-            self._waiting.popleft()
+            self._waiting.remove(ticket)
+            self._buckets.append(bucket)
             self._running.append(size)
             self._lock.notify_all()
 

@@ -171,6 +171,9 @@ def versions(trial):
     trial.change(act, has_history)
 
 
+# --- Scenarios for a standalone source ---
+
+
 def conflict(trial):
     """The target has an object that the source never had, and a client uses its key."""
     trial.settle()
@@ -181,9 +184,6 @@ def conflict(trial):
     trial.portal.heal()
     saved = [path.read_bytes() for path in trial.data.glob(f".replaced/*/*/{trial.key}")]
     assert b"only copy" in (trial.copy(), *saved)
-
-
-# --- Scenarios for a standalone source ---
 
 
 def archive(trial):
@@ -260,8 +260,9 @@ def repair(trial):
         assert trial.fault.count == FOR_A_WHILE and "other than an S3 server" in site.output
 
 
-CHANGES = (upload, multipart, overwrite, deletion, new_tags, no_tags, versions, conflict)
-STANDALONE = (*CHANGES, archive, first_start, resync, idle, restore, repair)
+CHANGES = (upload, multipart, overwrite, deletion, new_tags, no_tags, versions)
+# A node has no conflicts: it takes any recent object on the target for another node's work.
+STANDALONE = (*CHANGES, conflict, archive, first_start, resync, idle, restore, repair)
 
 
 def faults(responses):

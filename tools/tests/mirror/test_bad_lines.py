@@ -164,7 +164,7 @@ def admitted_at_once(uploads, size=MIB, most=16):
     """Return how many uploads a window lets begin now. They end without a verdict."""
 
     def upload():
-        with contextlib.suppress(ValueError), uploads.admitting(size):
+        with contextlib.suppress(ValueError), uploads.admitting("photos", size):
             begun.append(size)
             may_end.wait(30)
             raise ValueError
@@ -192,12 +192,38 @@ def test_a_success_makes_room_if_the_line_is_quick_or_stable(
     skipped = [0.0]
     monkeypatch.setattr(time, "monotonic", lambda real=time.monotonic: real() + skipped[0])
     uploads = window.Window(8 * MIB, after_break=False)
-    with contextlib.suppress(OSError), uploads.admitting(MIB):
+    with contextlib.suppress(OSError), uploads.admitting("photos", MIB):
         raise ConnectionResetError
     skipped[0] += since_break
-    with uploads.admitting(MIB):
+    with uploads.admitting("photos", MIB):
         skipped[0] += seconds
     wait_until(lambda: admitted_at_once(uploads) in admitted, 3)
+
+
+@pytest.mark.parametrize(("seconds", "admitted"), [(70, range(2, 17)), (200, range(1, 2))])
+def test_a_timeout_is_a_break_only_if_the_upload_had_been_moving(monkeypatch, seconds, admitted):
+    skipped = [0.0]
+    monkeypatch.setattr(time, "monotonic", lambda real=time.monotonic: real() + skipped[0])
+    uploads = window.Window(8 * MIB, after_break=False)
+    with contextlib.suppress(OSError), uploads.admitting("photos", MIB):
+        skipped[0] += seconds
+        raise TimeoutError
+    wait_until(lambda: admitted_at_once(uploads) in admitted, 3)
+
+
+def test_uploads_that_hang_in_one_bucket_hold_up_no_other_bucket(pair, proxy, released):
+    def answer(asked):
+        if asked.body and bucket_of(asked) == "photos":
+            released.wait(60)
+        return proxy.forward(asked)
+
+    record_clips(pair, 3)
+    proxy.answer = answer
+    pair.start_first("--bucket=other", url=proxy.url, FIRST_WINDOW_BYTES=len(CLIP))
+    wait_until(lambda: any("/photos/" in each for each in proxy.writes()))
+    pair.here.bucket = "other"
+    pair.here.put("k", CLIP).ok()
+    wait_until((pair.folder / "second/other/k").exists)
 
 
 # --- A resync during outages ---
@@ -298,6 +324,18 @@ def test_a_bucket_that_never_responds_holds_back_no_other_bucket(pair, proxy, re
     wait_until(lambda: f"the bucket {bucket}" in str(pair.report()["problems"]), 20)
     released.set()
     wait_for_mirror(pair)
+
+
+def test_a_bucket_that_asks_for_a_long_pause_keeps_only_one_thread(pair, proxy):
+    pair.start_first("--bucket=other", url=proxy.url)
+    pair.settle()
+    paused = error(503, "SlowDown", retry_after="300")
+    proxy.replace(paused, lambda asked: bucket_of(asked) == "photos")
+    for number in range(40):
+        pair.here.put(str(number)).ok()
+    pair.here.bucket = "other"
+    pair.here.put("k").ok()
+    wait_until((pair.folder / "second/other/k").exists)
 
 
 @pytest.mark.parametrize("denied", [(), ("aaa",), ("aaa", "mmm", "photos")])

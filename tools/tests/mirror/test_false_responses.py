@@ -172,6 +172,24 @@ def test_pages_that_alternate_with_real_responses_lose_nothing(site, portal, pag
     assert site.there.get("added").body == b"2"
 
 
+@pytest.mark.parametrize("page", ["200-empty", "204"])
+def test_an_empty_success_that_alternates_with_the_target_drops_no_deletion(site, portal, page):
+    site.put(k=b"1", kept=b"")
+    portal.replace(PAGES[page], lambda asked: asked.method == "DELETE")
+    site.put(k=None)
+    portal.heal()
+    site.wait(61)
+    assert contents(site.there) == {"kept": b""}
+
+
+def test_an_empty_success_does_not_pass_for_a_bucket_without_versioning(site, portal):
+    site.enable_versioning()
+    site.put(k=b"1")
+    portal.replace(PAGES["200-empty"], lambda asked: "?versioning" in asked.target)
+    status, output = run_command(restore, portal.url, f"--data-dir={site.top}/new")
+    assert status == 1, output
+
+
 def test_a_hosted_page_with_a_version_id_does_not_pass_for_a_version_that_stays(site, portal):
     site.put(k=b"old")
     site.there.put("k", b"only copy").ok()
@@ -217,6 +235,36 @@ def test_a_missing_bucket_is_created_behind_a_proxy_with_its_own_404_page(site, 
     assert contents(site.there) == {"k": b"1"} and site.problems() == ""
 
 
+def test_a_target_that_omits_its_request_id_only_from_a_204_gets_deletions(site, portal):
+    def answer(asked):
+        answered = portal.forward(asked)
+        return PAGES["204"] if answered.status == 204 else answered
+
+    portal.answer = answer
+    site.put(k=b"1", kept=b"")
+    site.put(k=None)
+    assert contents(site.there) == {"kept": b""} and site.status()["mirror"]["caught_up"]
+
+
+def test_a_proxy_that_passes_on_only_buckets_causes_no_warning(site, portal, caplog):
+    portal.replace(PAGES["404-html"], lambda asked: asked.target == "/")
+    site.start()
+    assert "mirror: cannot" not in caplog.text and site.status()["mirror"]["caught_up"]
+
+
+def test_an_extension_can_read_a_response_that_is_not_xml(portal):
+    portal.replace(Answered(200, {"x-amz-request-id": "1"}, b'{"quota": 1}'))
+    with contextlib.closing(S3Client(portal.url)) as client:
+        assert client.request("GET", "photos", query={"quota": ""}).body == b'{"quota": 1}'
+
+
+def test_a_short_secret_key_does_not_garble_error_codes(portal):
+    portal.replace(error(404, "NoSuchKey"))
+    client = S3Client(f"http://x:y@127.0.0.1:{portal.server_port}")
+    with contextlib.closing(client), pytest.raises(FAILURES, match="NoSuchKey"):
+        client.ask("GET", ("photos", "k"))
+
+
 @pytest.fixture
 def terse(site):
     """A client of a server that sends no request IDs, and the proxy before that server."""
@@ -231,7 +279,7 @@ def test_a_kind_of_response_without_evidence_is_confirmed_only_once(terse):
     client, portal = terse
     for key in "abc":
         client.ask("DELETE", ("photos", key))
-    assert [each.method for each in portal.requests] == ["DELETE", "GET", *["DELETE"] * 3]
+    assert [each.method for each in portal.requests] == ["DELETE", "HEAD", "DELETE", "DELETE"]
 
 
 def test_two_responses_from_different_senders_do_not_confirm_each_other(terse):
@@ -250,7 +298,7 @@ def test_an_extension_can_create_and_delete_a_bucket_on_a_server_without_request
     assert site.there.on_bucket("HEAD", bucket="other").status == 404
 
 
-def test_an_extension_can_stream_to_a_server_with_other_etags_and_no_request_ids(site, terse):
+def test_an_extension_can_write_to_a_server_with_other_etags_and_no_request_ids(site, terse):
     client, portal = terse
 
     def answer(asked):
@@ -259,7 +307,8 @@ def test_an_extension_can_stream_to_a_server_with_other_etags_and_no_request_ids
 
     portal.answer = answer
     client.ask("PUT", ("photos", "k"), "", iter([b"a", b"b"]), **{"content-length": "2"})
-    assert contents(site.there) == {"k": b"ab"}
+    client.ask("PUT", ("photos", "lock"), "", b"1", **{"if-none-match": "*"})
+    assert contents(site.there) == {"k": b"ab", "lock": b"1"}
 
 
 @pytest.mark.parametrize("method", ["HEAD", "GET", "PUT", "DELETE"])

@@ -14,6 +14,7 @@ from tools._shared.remote_errors import RemoteError
 TOO_LARGE = PAGES["403-html"]._replace(status=413)  # as nginx says it
 TOO_MANY = "Part number must be an integer between 1 and {}, inclusive"
 GIB = 2**30
+TAGGING = b"<Tagging><TagSet><Tag><Key>not</Key><Value>tags</Value></Tag></TagSet></Tagging>"
 
 
 def restored(site, portal):
@@ -23,8 +24,8 @@ def restored(site, portal):
     return contents(site.here)
 
 
-@pytest.mark.parametrize("size", [4, 100_000])
-def test_a_target_that_sends_the_object_for_its_tags_keeps_the_object(site, portal, size):
+@pytest.mark.parametrize("body", [b"a <Tagging>", TAGGING, bytes(100_000)], ids=len)
+def test_a_target_that_sends_the_object_for_its_tags_keeps_the_object(site, portal, body):
     def answer(asked):
         path, _, query = asked.target.partition("?")
         if not query.startswith("tagging"):
@@ -34,10 +35,11 @@ def test_a_target_that_sends_the_object_for_its_tags_keeps_the_object(site, port
         return PAGES["200-empty"]._replace(headers={"etag": found.etag}, body=found.body)
 
     portal.answer = answer
-    site.here.put("k", bytes(size), x_amz_tagging="t=1").ok()
+    site.here.put("k", body, x_amz_tagging="t=1").ok()
     site.here.on_key("DELETE", "k", "tagging").ok()
     assert site.status()["mirror"]["caught_up"]
-    assert restored(site, portal) == {"k": bytes(size)}
+    assert restored(site, portal) == {"k": body}
+    assert not site.here.get("k", "tagging").texts("TagSet/Tag/Key")
 
 
 def test_NoSuchTagSet_means_no_tags(site, portal):
