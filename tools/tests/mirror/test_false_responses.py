@@ -287,7 +287,7 @@ def test_two_responses_from_different_senders_do_not_confirm_each_other(terse):
     pages = (Answered(204, {"server": name}, b"") for name in ("portal", "proxy"))
     portal.answer = lambda asked: next(pages) if asked.method == "DELETE" else portal.forward(asked)
     with pytest.raises(FAILURES, match="other than an S3 server"):
-        client.request("DELETE", "photos", "k", attempts=1)
+        client.request("DELETE", "photos", "k", {"tagging": ""}, attempts=1)
 
 
 def test_an_extension_can_create_and_delete_a_bucket_on_a_server_without_request_ids(site, terse):
