@@ -68,6 +68,31 @@ def test_deleting_null_in_a_batch_while_versioning_is_enabled_adds_no_marker(tmp
         assert versions(s3) == []
 
 
+OVERTAKING = """
+from zs3 import CHANGING, ENABLED, NO_CONDITION, step
+
+@step(CHANGING)
+def overtake(request, change, *arguments):
+    result = change(*arguments)
+    if request.operation == "CopyObject":  # as another client can, just before the response
+        request.store.versions.set_state(request.bucket, ENABLED)
+        request.store.delete_object(request.bucket, request.key, NO_CONDITION)
+    return result
+"""
+
+
+def test_a_copy_that_became_null_does_not_get_the_id_of_a_later_version(tmp_path):
+    (tmp_path / "overtaking.py").write_text(OVERTAKING)
+    options = {"acl": ACL.removeprefix("--acl="), "extension": str(tmp_path / "overtaking.py")}
+    with (
+        zs3.start(bucket="bucket", **options) as server,
+        contextlib.closing(Client([int(server.url.rpartition(":")[2])], "bucket")) as s3,
+    ):
+        set_versioning(s3, "Suspended")
+        s3.put("original", b"1").ok()
+        assert s3.copy("original", "k").ok().headers.get(zs3.VERSION_ID, "null") == "null"
+
+
 @quick_on_cluster
 def test_deleting_null_in_a_missing_bucket_is_NoSuchBucket(s3):
     s3.on_bucket("DELETE").ok()
