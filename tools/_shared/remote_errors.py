@@ -113,6 +113,10 @@ def tolerating(*expected: int | str) -> Iterator[None]:
             raise
 
 
+class ObjectChangedError(ValueError):
+    """An object has been replaced since its ETag was read."""
+
+
 class AdviceError(ValueError):
     """An error whose message must not be shortened, because it can contain a command to run."""
 

@@ -9,7 +9,7 @@ from collections import deque
 from zs3 import LOG, LOW_SPACE_BYTES, LOW_SPACE_SHARE, ObjectInfo, existing
 
 from ..._shared.origins import object_of
-from ..._shared.remote_errors import ARCHIVED, RemoteError
+from ..._shared.remote_errors import ARCHIVED, ObjectChangedError, RemoteError, tolerating
 from ..._shared.replaced_files import ReplacedFiles
 from .changes import Place, shown
 from .evidence import Evidence, Sides
@@ -61,4 +61,6 @@ class Saver:
                 return
             local = existing(self._sides.store.stat_object, *place)
             if not (local and Evidence(self._sides, place, found).is_copy_of(local.etag)):
-                self.save(place, found, is_edit=False, is_unknown=False)
+                # That key's own turn may pass the gate meanwhile, which leaves nothing to save.
+                with contextlib.suppress(ObjectChangedError), tolerating("NoSuchKey"):
+                    self.save(place, found, is_edit=False, is_unknown=False)

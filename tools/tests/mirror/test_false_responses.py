@@ -201,6 +201,19 @@ def test_a_hosted_page_with_a_version_id_does_not_pass_for_a_version_that_stays(
     assert site.there.get("k").body == b"new" and saved(site) == [b"only copy"]
 
 
+def test_several_versions_are_sent_on_top_of_an_unknown_object(site):
+    site.enable_versioning()
+    site.put(k=b"known")
+    site.there.put("k", b"unknown").ok()
+    site.wait(20)
+    site.reject("ServiceUnavailable")
+    for body in b"1", b"22":
+        site.put(k=body)
+    site.heal()
+    site.wait(61)
+    assert site.there.get("k").body == b"22" and "cannot replicate" not in str(site.status())
+
+
 def test_a_hosted_page_is_an_outage(site, portal):
     portal.replace(HOSTED)
     site.put(k=b"1")
