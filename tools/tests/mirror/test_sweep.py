@@ -2,6 +2,8 @@
 
 import itertools
 import random
+import tempfile
+from pathlib import Path
 
 import pytest
 
@@ -26,12 +28,12 @@ def run(scenario, trial, fault):
 
 def sweep_standalone(scenario, hides_ids, directory, choose):
     def run_on_new_site(fault):
-        top = directory / str(next(numbers))
-        top.mkdir()
-        with sweep.StandaloneTrial(top, hides_ids) as trial:
+        with (
+            tempfile.TemporaryDirectory(dir=directory) as top,
+            sweep.StandaloneTrial(Path(top), hides_ids) as trial,
+        ):
             return run(scenario, trial, fault)
 
-    numbers = itertools.count()
     responses = run_on_new_site(sweep.NO_FAULT)
     assert responses
     for fault in choose(sweep.faults(responses)):
