@@ -321,6 +321,8 @@ class History(FaultyMachines):
             self.say(f"power failure at {name}: {kind}")
             if kind == "empty":
                 self.forget_holder(name, [])
+            if kind == "short" and name in self.flushed and not self.fsync:
+                self.forget_holder(name, self.flushed[name][1])  # its write-ahead log goes too
             if kind == "stale" and name in self.flushed and not self.fsync:
                 files, held = self.flushed[name]
                 self.restore(name, files)
