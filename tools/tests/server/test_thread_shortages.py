@@ -190,9 +190,10 @@ def eventually_put(server, bucket, key):
 
 
 def wait_until_healthy(server):
-    with contextlib.suppress(AssertionError):  # the next line shows what is wrong
+    try:
         wait_until(lambda: not problems(server))
-    assert not problems(server)
+    except AssertionError:
+        pytest.fail(problems(server))
 
 
 def with_each_failure(tmp_path, flags, check, change="", **options):
