@@ -38,7 +38,6 @@ class RemoteError(http.client.HTTPException):
         self.status = status
         self.code = code
         self.message = message
-        self.retry_seconds = 0.0  # how long its Retry-After asks us to wait
 
     def __str__(self) -> str:
         return f"{self.status} {self.code}" + (f": {self.message}" if self.message else "")
@@ -73,6 +72,10 @@ class RedirectError(RetryNowError):
     def __init__(self, text: str, location: tuple[str, str]) -> None:
         super().__init__(text)
         self.location = location
+
+
+class ConnectTimeoutError(TimeoutError):
+    """A host has not even accepted the connection, so no request to it would get further."""
 
 
 class UnprovenError(http.client.HTTPException):

@@ -15,10 +15,10 @@ from zs3 import LOG, check_data_directory
 
 from ..._shared.remote_errors import (
     FAILURES,
+    ConnectTimeoutError,
     RemoteError,
     UnprovenError,
     describe_error,
-    is_timeout,
     may_pass,
     tolerating,
 )
@@ -44,11 +44,6 @@ def describe_outage(error: BaseException) -> str:
     return f"cannot reach the target ({describe_error(error)})"
 
 
-def is_slow_failure(error: BaseException) -> bool:
-    """Return whether a bucket that keeps failing like this would occupy all threads."""
-    return is_timeout(error) or (isinstance(error, RemoteError) and error.retry_seconds > 0)
-
-
 class MustWaitError(ConnectionError):
     """A request was not sent, because the target is offline or its bucket is being checked."""
 
@@ -61,7 +56,7 @@ class FailingBucketError(ConnectionError):
 class Trouble:
     """A bucket's failure. Until it is confirmed, it may have been the end of an outage."""
 
-    error: BaseException
+    reason: str = ""  # why its last check has failed
     is_confirmed: bool = False
     next_check: float = 0.0  # it is infinite while a thread checks the bucket
 
@@ -84,10 +79,10 @@ class Link(Supervisor):
 
     # --- Before a request ---
 
-    def admit(self, bucket: str, last_error: BaseException | None = None) -> None:
+    def admit(self, bucket: str, is_slow: bool = False) -> None:
         """Return if a request may be sent. Raises MustWaitError or FailingBucketError."""
-        if bucket and last_error and is_slow_failure(last_error):
-            self.troubles.setdefault(bucket, Trouble(last_error))
+        if bucket and is_slow:  # or its requests could occupy all threads
+            self.troubles.setdefault(bucket, Trouble())
         while self._must_wait(bucket):
             if not self._is_pausing():
                 raise MustWaitError("the target is unavailable")
@@ -98,7 +93,7 @@ class Link(Supervisor):
             self._check_trouble(bucket)
         trouble = self.troubles.get(bucket)
         if self.is_online and trouble and trouble.is_confirmed:
-            text = f"the target's bucket fails, while others work ({describe_error(trouble.error)})"
+            text = f"the target's bucket fails, while others work ({trouble.reason})"
             raise FailingBucketError(text)
         return not self.is_online or trouble is not None
 
@@ -177,10 +172,13 @@ class Link(Supervisor):
         try:
             self._client.check(bucket)
         except FAILURES as error:
+            if isinstance(error, ConnectTimeoutError):  # the same host would cost another timeout
+                host = self._client.host(bucket)
+                others = [name for name in others if self._client.host(name) != host]
             if not self._serves_any(others):
                 self._go_offline(bucket, error)
                 return False
-            self.troubles.setdefault(bucket, Trouble(error)).error = error
+            self.troubles.setdefault(bucket, Trouble()).reason = describe_error(error)
         else:
             self.troubles.pop(bucket, None)
         return True

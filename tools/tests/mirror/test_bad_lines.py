@@ -3,6 +3,7 @@
 import contextlib
 import os
 import re
+import socket
 import threading
 import time
 
@@ -327,10 +328,13 @@ def test_a_bucket_that_never_responds_holds_back_no_other_bucket(pair, proxy, re
 
 
 def test_a_bucket_that_asks_for_a_long_pause_keeps_only_one_thread(pair, proxy):
-    pair.start_first("--bucket=other", url=proxy.url)
+    # All other threads find work while the first thread is between two attempts.
+    pair.start_first("--bucket=other", url=proxy.url, FIRST_BACKOFF_SECONDS=3)
     pair.settle()
     paused = error(503, "SlowDown", retry_after="300")
     proxy.replace(paused, lambda asked: bucket_of(asked) == "photos")
+    pair.here.put("first").ok()
+    wait_until(lambda: any("/photos/first" in each.target for each in proxy.requests))
     for number in range(40):
         pair.here.put(str(number)).ok()
     pair.here.bucket = "other"
@@ -350,6 +354,24 @@ def test_an_outage_rejects_no_key_even_if_some_buckets_are_denied(site, portal, 
         site.wait(61)
         report = site.status()["mirror"]
         assert (report["online"], report["rejected"]) == (False, 0)
+
+
+def test_a_host_that_accepts_no_connection_is_offline_after_one_timeout(site, portal, monkeypatch):
+    def time_out(address, *arguments, connect=socket.create_connection, **options):
+        if address[1] != portal.server_port:
+            return connect(address, *arguments, **options)
+        attempts.append(address)
+        raise TimeoutError("timed out")
+
+    attempts = []
+    fill(site.here)
+    monkeypatch.setattr(socket, "create_connection", time_out)
+    site.start()
+    site.wait(61)
+    attempts.clear()
+    site.wait(61)
+    assert site.status()["mirror"]["online"] is False
+    assert len(attempts) == 1
 
 
 def test_an_outage_that_ends_between_two_checks_rejects_no_key(site, portal):
