@@ -11,6 +11,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from ..._shared import connections
 from ..._shared.remote_errors import RetryNowError, is_timeout
@@ -31,13 +32,19 @@ def has_broken_off(error: Exception, seconds: float) -> bool:
     return isinstance(error, OSError)
 
 
+class Upload(NamedTuple):
+    """An attempt at an upload that is under way."""
+
+    bucket: str
+    size: int
+
+
 class Window:
     """Admits uploads in order, as far as their sizes fit, and always at least one. Thread-safe."""
 
     def __init__(self, first_bytes: float, after_break: bool) -> None:
         self._limit = 0 if after_break else first_bytes
-        self._running: list[int] = []  # sizes
-        self._buckets: list[str] = []  # of the running uploads
+        self._running: list[Upload] = []
         self._waiting: deque[object] = deque()
         self._calm_at = time.monotonic() + CALM_SECONDS if after_break else 0.0
         self._lock = threading.Condition()  # guards all of the above
@@ -62,15 +69,18 @@ class Window:
             self._widen(size, time.monotonic() - began)
         finally:
             with self._lock:
-                self._running.remove(size)
-                self._buckets.remove(bucket)
+                self._running.remove(Upload(bucket, size))
                 self._lock.notify_all()
+
+    def _running_bytes(self) -> int:
+        return sum(upload.size for upload in self._running)
 
     def _enter(self, bucket: str, size: int) -> None:
         def may_begin() -> bool:
-            if bucket not in self._buckets and time.monotonic() >= self._calm_at:
+            is_first = all(upload.bucket != bucket for upload in self._running)
+            if is_first and time.monotonic() >= self._calm_at:
                 return True  # the other uploads may be hanging, because their bucket fails
-            fits = not self._running or sum(self._running) + size <= self._limit
+            fits = not self._running or self._running_bytes() + size <= self._limit
             return fits and self._waiting[0] is ticket
 
         ticket = object()
@@ -78,14 +88,13 @@ class Window:
             self._waiting.append(ticket)
             self._lock.wait_for(may_begin)
             self._waiting.remove(ticket)
-            self._buckets.append(bucket)
-            self._running.append(size)
+            self._running.append(Upload(bucket, size))
             self._lock.notify_all()
 
     def _narrow(self, size: int) -> None:
         """Take a broken upload's place away. If the line has failed, the others will follow."""
         with self._lock:
-            self._limit = min(self._limit, sum(self._running)) - size
+            self._limit = min(self._limit, self._running_bytes()) - size
             self._calm_at = time.monotonic() + CALM_SECONDS
 
     def _widen(self, size: int, seconds: float) -> None:
