@@ -94,6 +94,13 @@ def test_a_copy_that_became_null_does_not_get_the_id_of_a_later_version(tmp_path
 
 
 @quick_on_cluster
+def test_without_versioning_the_deletion_of_null_returns_no_version_id(s3):
+    s3.put("k", b"null").ok()
+    assert zs3.VERSION_ID not in delete(s3, "k", "null").ok().headers
+    assert s3.keys() == []
+
+
+@quick_on_cluster
 def test_deleting_null_in_a_missing_bucket_is_NoSuchBucket(s3):
     s3.on_bucket("DELETE").ok()
     assert delete(s3, "k", "null").error == "NoSuchBucket"
