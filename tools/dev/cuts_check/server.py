@@ -13,7 +13,7 @@ from cuts_check.processes import ZS3, Process, problems_in
 from cuts_check.setup import Options, Setup
 from cuts_check.tally import Tally
 from isolation import SCRATCH, run
-from nas_check.comparison import LATE_MARKER, UNDONE_READ, Problem
+from nas_check.comparison import UNDONE_READ, Problem
 from nas_check.observation import BUCKETS
 from nas_check.workload import Workload
 
@@ -23,7 +23,7 @@ QUEUES = (".events", ".mirror/notes")
 
 
 class Server(Setup):
-    LIMITS = (UNDONE_READ, LATE_MARKER, mirror.OTHER_ETAG, mirror.SPARE_ORIGINAL)
+    LIMITS = (UNDONE_READ, mirror.OTHER_ETAG, mirror.SPARE_ORIGINAL)
 
     def __init__(self, options: Options, seed: str, tally: Tally) -> None:
         super().__init__(options, seed, tally)

@@ -15,7 +15,7 @@ from cuts_check.load import Load
 from cuts_check.processes import Process
 from cuts_check.tally import LOGS, Tally
 from isolation import SCRATCH, run, wait_for
-from nas_check.comparison import compare_and_settle
+from nas_check.comparison import compare
 from nas_check.model import Model, View
 from nas_check.observation import observe
 from nas_check.workload import Workload
@@ -96,9 +96,9 @@ class Setup(abc.ABC):
         """Report what the model doesn't explain, and continue with what the server has."""
         with client.one_connection():
             view = observe(client, self.model)
-        problems, self.model = compare_and_settle(self.model, view)
-        for problem in problems:
+        for problem in compare(self.model, view):
             self.tally.report(problem)
+        self.model = self.model.settled(view)
         return view
 
     def read_everything(self, client: Client) -> None:

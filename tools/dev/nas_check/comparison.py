@@ -23,8 +23,7 @@ from nas_check.model import (
     versioning_of,
 )
 
-# Nothing that was acknowledged is lost in these two kinds of problem, so a setup may allow them.
-LATE_MARKER = "an unanswered deletion left a noncurrent delete marker later"
+# Nothing that was acknowledged is lost in this kind of problem, so a setup may allow it.
 UNDONE_READ = "a read showed an unacknowledged write that the cut undid"
 
 
@@ -55,8 +54,6 @@ class ObjectComparison:
         self.path = path
         self.found = view.versions.get(path, [])
         self.writes = [replace(write) for write in model.writes.get(path, [])]
-        self.earlier_deletions = model.open_deletions.get(path, 0)
-        self.new_deletions = 0
         for write in self.writes:
             if write.ends_upload and path not in view.uploads:  # the object must have come first
                 write.end = min(write.end, time.monotonic())
@@ -64,11 +61,6 @@ class ObjectComparison:
                 write.end = min(write.end, write.shown)
         self._assign_new_ids()
         self._assign_remaining_ids()
-
-    @property
-    def open_deletions(self) -> int:
-        """How many unanswered deletions have no marker. Valid after problems()."""
-        return self.earlier_deletions + self.new_deletions
 
     def _statuses(self, write: Write) -> set[str | None]:
         """Return the states of the bucket's versioning that a write may have met."""
@@ -89,8 +81,6 @@ class ObjectComparison:
     def _assign_remaining_ids(self) -> None:
         for write in [each for each in self.writes if each.version_id is None]:
             statuses = self._statuses(write)
-            if write.value == MARKER and statuses != {None}:
-                self.new_deletions += 1
             if statuses == {"Enabled"}:
                 write.version_id = f"unknown-{write.start}"
                 continue
@@ -119,12 +109,6 @@ class ObjectComparison:
         history += [write for write in self.writes if write.version_id == version_id]
         return [write for write in survivors(history) if self._explains(write, found)]
 
-    def _is_late_marker(self, version: Version) -> bool:
-        """A marker that was deleted or has displaced an acknowledged version is not just late."""
-        is_new = version.id == NULL or all(each.version_id != version.id for each in self.writes)
-        is_harmless = version != self.found[0] and self._origins(version.id, None)
-        return bool(version.is_marker and self.earlier_deletions and is_new and is_harmless)
-
     def _problem(self, kind: str, version_id: str) -> Problem:
         edits = [
             edit
@@ -141,9 +125,6 @@ class ObjectComparison:
         for version in self.found:
             if writes := self._origins(version.id, version):
                 origins[version.id] = writes
-            elif self._is_late_marker(version):
-                self.earlier_deletions -= 1
-                yield self._problem(LATE_MARKER, version.id)
             else:
                 yield self._problem("unexpected version", version.id)
         listed = {version.id for version in self.found}
@@ -158,13 +139,7 @@ class ObjectComparison:
 
 def compare(model: Model, view: View) -> list[Problem]:
     """Return what the requests don't explain."""
-    return compare_and_settle(model, view)[0]
-
-
-def compare_and_settle(model: Model, view: View) -> tuple[list[Problem], Model]:
-    """Return what the requests don't explain, and the model for the next requests."""
     problems: list[Problem] = []
-    open_deletions = {}
     for fact in sorted({*model.facts, *view.facts}):
         problems += compare_fact(fact, model.facts.get(fact, []), view.facts.get(fact))
     for path in sorted({*model.writes, *view.versions}):
@@ -174,5 +149,4 @@ def compare_and_settle(model: Model, view: View) -> tuple[list[Problem], Model]:
             stricter = ObjectComparison(model, view, path, trusts_reads=True)
             found = [Problem(UNDONE_READ, text) for _, text in stricter.problems()][:1]
         problems += found
-        open_deletions[path] = comparison.open_deletions
-    return problems, model.settled(view, open_deletions)
+    return problems

@@ -162,8 +162,6 @@ class Model:
     uploads: dict[str, Upload] = field(default_factory=dict)  # at most one for each path
     touched: set[str] = field(default_factory=set)  # the paths that requests may have changed
     rejected: set[str] = field(default_factory=set)  # request IDs
-    # By path: how many deletions had no response and no effect at earlier checks.
-    open_deletions: dict[str, int] = field(default_factory=dict)
 
     def history_of(self, change: Change) -> list[Any]:
         if isinstance(change, Write):
@@ -214,7 +212,7 @@ class Model:
 
     def snapshot(self) -> Model:
         """Return a copy that later requests and responses don't change."""
-        result = Model(touched=set(self.touched), open_deletions=dict(self.open_deletions))
+        result = Model(touched=set(self.touched))
         for histories in (self.facts, self.edits, self.writes):
             for history in histories.values():
                 for change in history:
@@ -223,9 +221,9 @@ class Model:
             result.uploads[path] = Upload(version, parts.copy())
         return result
 
-    def settled(self, view: View, open_deletions: dict[str, int] | None = None) -> Model:
+    def settled(self, view: View) -> Model:
         """Return a model whose histories begin with what a check has found."""
-        result = Model(open_deletions=open_deletions or {})
+        result = Model()
         for fact, value in view.facts.items():
             result.facts[fact] = [Change(fact, value, end=0.0)]
         for path, versions in view.versions.items():

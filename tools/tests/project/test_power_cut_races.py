@@ -2,7 +2,7 @@
 
 import pytest
 
-from nas_check.comparison import LATE_MARKER, UNDONE_READ, compare, compare_and_settle
+from nas_check.comparison import UNDONE_READ, compare
 from nas_check.model import (
     MARKER,
     NEVER,
@@ -90,18 +90,7 @@ def test_a_write_that_only_a_read_has_shown_is_told_from_a_lost_write():
     assert kinds(model) == {"lost version"}
 
 
-def after_a_check(*writes):
-    """Return a model whose first check found nothing, and which then acknowledged an upload."""
-    problems, model = compare_and_settle(model_of(*writes, facts=ENABLED), view_of(facts=ENABLED))
-    assert problems == []
+def test_an_unanswered_deletion_explains_no_marker_that_appears_after_a_check():
+    model = model_of(write(MARKER, 1), facts=ENABLED).settled(view_of(facts=ENABLED))
     model.writes[PATH].append(write(version("a"), 5, 6, "v1"))
-    return model
-
-
-def test_a_late_marker_needs_its_own_unanswered_deletion_and_must_not_be_current():
-    upload, first, second = version("a", "v1"), Version("m1"), Version("m2")
-    model = after_a_check(write(MARKER, 1))
-    assert kinds(model, upload, first, facts=ENABLED) == {LATE_MARKER}
-    assert "unexpected version" in kinds(model, first, upload, facts=ENABLED)
-    assert "unexpected version" in kinds(model, upload, first, second, facts=ENABLED)
-    assert kinds(after_a_check(), upload, first, facts=ENABLED) == {"unexpected version"}
+    assert kinds(model, version("a", "v1"), Version("m1"), facts=ENABLED) == {"unexpected version"}
