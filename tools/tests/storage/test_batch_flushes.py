@@ -7,6 +7,8 @@ import json
 import os
 import shutil
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -147,6 +149,41 @@ def test_a_batch_spares_the_sidecar_file_of_an_object_that_was_uploaded_meanwhil
         view.delete_object("bucket", "k", zs3.NO_CONDITION)
         etag = stored(store, b"new").etag
     assert store.stat_object("bucket", "k").etag == etag
+
+
+def test_a_batch_spares_the_sidecar_file_of_a_version_that_an_upload_is_saving_again(
+    store, monkeypatch, tmp_path
+):
+    """The batch removes the saved link of a current version, which Object Lock then protects."""
+
+    def upload_after_the_flush(file, fsync=os.fsync):
+        fsync(file)
+        if not uploads and not [*saved.glob("**/*!!/*")][1:]:  # only the oldest version is left
+            uploads.append(pool.submit(stored, store, b"newer"))
+            assert has_sidecar.wait(20)
+
+    def pause_before_the_link(source, target, rename=os.rename, **options):
+        if str(source).endswith(".link") and ".versions" in str(target):
+            has_sidecar.set()
+            assert may_link.wait(20)
+        rename(source, target, **options)
+
+    monkeypatch.setattr(os, "setxattr", fail_with(errno.ENOTSUP))
+    store.versions.set_state("bucket", zs3.ENABLED)
+    locked = stored(store, b"locked")
+    version = locked.headers[zs3.VERSION_ID]
+    marker = store.delete_object("bucket", "k", zs3.NO_CONDITION)[zs3.VERSION_ID]
+    store.files.delete_version("bucket", "k", marker)  # the version keeps its saved link
+    saved = tmp_path / ".versions"
+    uploads, has_sidecar, may_link = [], threading.Event(), threading.Event()
+    monkeypatch.setattr(zs3, "LOCK_WAITS", [lambda *_: may_link.set()])
+    monkeypatch.setattr(os, "fsync", upload_after_the_flush)
+    monkeypatch.setattr(os, "rename", pause_before_the_link)
+    wanted = [("k", version, zs3.NO_CONDITION)]
+    with ThreadPoolExecutor(1) as pool, store.files.deleting(store, "bucket", wanted):
+        may_link.set()
+    uploads[0].result()
+    assert store.versions.find("bucket", "k", version).info.etag == locked.etag
 
 
 @pytest.mark.parametrize("is_batch", [False, True])
