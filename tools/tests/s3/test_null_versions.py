@@ -93,6 +93,30 @@ def test_a_copy_that_became_null_does_not_get_the_id_of_a_later_version(tmp_path
         assert s3.copy("original", "k").ok().headers.get(zs3.VERSION_ID, "null") == "null"
 
 
+GUARDING = """
+import zs3
+
+class GuardingStore(zs3.API.store_class or zs3.FileStore):
+    def delete_object(self, bucket, key, condition):
+        raise zs3.S3Error("AccessDenied")
+
+zs3.API.store_class = GuardingStore
+"""
+
+
+def test_without_versioning_the_deletion_of_null_goes_through_a_subclass(tmp_path):
+    (tmp_path / "guarding.py").write_text(GUARDING)
+    options = {"acl": ACL.removeprefix("--acl="), "extension": str(tmp_path / "guarding.py")}
+    with (
+        zs3.start(bucket="bucket", **options) as server,
+        contextlib.closing(Client([int(server.url.rpartition(":")[2])], "bucket")) as s3,
+    ):
+        s3.put("k", b"guarded").ok()
+        assert delete(s3, "k", "null").error == "AccessDenied"
+        assert delete_versions(s3, [("k", "null")]).texts("Error/Code") == ["AccessDenied"]
+        assert s3.keys() == ["k"]
+
+
 @quick_on_cluster
 def test_without_versioning_the_deletion_of_null_returns_no_version_id(s3):
     s3.put("k", b"null").ok()
