@@ -72,6 +72,7 @@ class Link(Supervisor):
         self.troubles: dict[str, Trouble] = {}  # by bucket
         self._next_check = 0.0
         self._failed_bucket = ""  # whose check has shown the outage
+        self._failed_witnesses: dict[str, float] = {}  # by bucket: when _serves_any() failed
         self._pausing_thread = 0  # see pausing()
         self._outage = ""  # the texts that were last logged
         self._fault = ""
@@ -186,13 +187,15 @@ class Link(Supervisor):
     def _serves_any(self, buckets: list[str]) -> bool:
         """Return whether the target lists any of these buckets, or knows that it is missing."""
         failures = 0
-        for bucket in buckets:
+        # They take turns, or a few failing buckets would hide the working buckets forever.
+        for bucket in sorted(buckets, key=lambda name: self._failed_witnesses.get(name, 0.0)):
             try:
                 with tolerating():  # a denial says nothing, so the next bucket is asked
                     with tolerating(404):
                         self._client.request("GET", bucket, query=FIRST_KEY, attempts=1)
                     return True
             except FAILURES:
+                self._failed_witnesses[bucket] = time.monotonic()
                 failures += 1
                 if failures == MAX_WITNESSES:
                     break

@@ -1,6 +1,7 @@
 """The mirror makes progress on a line that is slow, comes and goes, and changes its address."""
 
 import contextlib
+import itertools
 import os
 import re
 import socket
@@ -9,7 +10,7 @@ import time
 
 import pytest
 
-from mirror.portals import Portal
+from mirror.portals import PAGES, Portal
 from support.mirror_site import contents
 from support.mirrors import MIB, Answered, error
 from support.servers import wait_until
@@ -340,6 +341,30 @@ def test_a_bucket_that_asks_for_a_long_pause_keeps_only_one_thread(pair, proxy):
     pair.here.bucket = "other"
     pair.here.put("k").ok()
     wait_until((pair.folder / "second/other/k").exists)
+
+
+def test_a_short_pause_is_neither_an_outage_nor_a_failing_bucket(pair, proxy):
+    def is_throttled(asked):
+        return "location" in asked.target or (asked.body and next(uploads) == 0)
+
+    pair.start_first(url=proxy.url)
+    pair.settle()
+    uploads = itertools.count()
+    proxy.replace(error(503, "SlowDown", retry_after="1"), is_throttled)
+    pair.here.put("k", b"1").ok()
+    wait_until((pair.folder / "second/photos/k").exists)
+    assert "retrying" not in pair.first.log
+
+
+def test_many_failing_buckets_do_not_hide_the_bucket_that_works(site, portal):
+    """A proxy routes only one bucket, and has its own page for all other paths."""
+    fill(site.here)
+    portal.replace(PAGES["404-html"], lambda asked: bucket_of(asked) != "zzz")
+    site.start()
+    change(site.here)
+    for _ in range(2):
+        site.wait(61)
+    assert converged(site.top / "target") == {"zzz"}
 
 
 @pytest.mark.parametrize("denied", [(), ("aaa",), ("aaa", "mmm", "photos")])
