@@ -156,10 +156,12 @@ def test_a_batch_spares_the_sidecar_file_of_a_version_that_an_upload_is_saving_a
 ):
     """The batch removes the saved link of a current version, which Object Lock then protects."""
 
-    def upload_after_the_flush(file, fsync=os.fsync):
-        fsync(file)
-        if not uploads and not [*saved.glob("**/*!!/*")][1:]:  # only the oldest version is left
-            uploads.append(pool.submit(stored, store, b"newer"))
+    def upload_after_the_removal(file, operation, flock=fcntl.flock):
+        flock(file, operation)
+        is_removed = len([*saved.glob("**/*!!/*")]) == 1  # only the oldest version is left
+        if operation == fcntl.LOCK_UN and is_removed and not has_begun.is_set():
+            has_begun.set()
+            pool.submit(stored, store, b"newer")
             assert has_sidecar.wait(20)
 
     def pause_before_the_link(source, target, rename=os.rename, **options):
@@ -175,14 +177,14 @@ def test_a_batch_spares_the_sidecar_file_of_a_version_that_an_upload_is_saving_a
     marker = store.delete_object("bucket", "k", zs3.NO_CONDITION)[zs3.VERSION_ID]
     store.files.delete_version("bucket", "k", marker)  # the version keeps its saved link
     saved = tmp_path / ".versions"
-    uploads, has_sidecar, may_link = [], threading.Event(), threading.Event()
+    has_begun, has_sidecar, may_link = threading.Event(), threading.Event(), threading.Event()
     monkeypatch.setattr(zs3, "LOCK_WAITS", [lambda *_: may_link.set()])
-    monkeypatch.setattr(os, "fsync", upload_after_the_flush)
+    monkeypatch.setattr(fcntl, "flock", upload_after_the_removal)
     monkeypatch.setattr(os, "rename", pause_before_the_link)
     wanted = [("k", version, zs3.NO_CONDITION)]
     with ThreadPoolExecutor(1) as pool, store.files.deleting(store, "bucket", wanted):
         may_link.set()
-    uploads[0].result()
+    assert store.stat_object("bucket", "k").size == len(b"newer")
     assert store.versions.find("bucket", "k", version).info.etag == locked.etag
 
 
