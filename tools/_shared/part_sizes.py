@@ -43,9 +43,15 @@ def is_about_size(error: RemoteError) -> bool:
 class TooLargeError(RemoteError):
     """The target takes an object neither in one request nor in any parts."""
 
-    def __init__(self, last_error: str) -> None:
+    def __init__(self, refusal: RemoteError | None) -> None:
         text = "the object exceeds a size limit of the target or its proxy, also in other parts"
-        super().__init__(413, "EntityTooLarge", f"{text} ({last_error})")
+        reason = refusal or "as its earlier errors have shown"
+        # A bare 413 is from a proxy. Its owner can raise that limit, which in nginx is only 1 MiB.
+        self.is_permanent = refusal is not None and (
+            refusal.status != 413 or refusal.code == "EntityTooLarge"
+        )
+        code = "EntityTooLarge" if self.is_permanent else "ContentTooLarge"
+        super().__init__(413, code, f"{text} ({reason})")
 
 
 class PartLimits(NamedTuple):

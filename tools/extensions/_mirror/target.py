@@ -57,8 +57,10 @@ class FileChangedError(ValueError):
 
 def is_about_key(error: Exception) -> bool:
     """Return whether an error says that the target cannot store one particular key or object."""
+    if isinstance(error, TooLargeError):
+        return error.is_permanent
     if isinstance(error, RemoteError):
-        return error.status == 414 or error.code in KEY_ERRORS or isinstance(error, TooLargeError)
+        return error.status == 414 or error.code in KEY_ERRORS
     return isinstance(error, UnsafeKeyError | FileChangedError)
 
 

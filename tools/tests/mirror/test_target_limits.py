@@ -89,7 +89,7 @@ def test_an_object_that_never_fits_holds_back_no_deletion_and_arrives_later(
     site, portal, is_refused
 ):
     site.put(deleted=b"", kept=b"")
-    portal.replace(TOO_LARGE, is_refused)
+    portal.replace(error(400, "EntityTooLarge"), is_refused)
     site.here.multipart("k", [b"too large"]).ok()
     site.put(deleted=None)
     assert contents(site.there) == {"kept": b""} and "size limit" in site.problems()
@@ -106,9 +106,12 @@ def test_an_object_keeps_its_etag_once_the_owner_has_raised_a_limit(site, portal
     assert site.there.head("k").etag == site.here.head("k").etag
 
 
-def test_a_full_target_still_holds_back_deletions(site, portal):
+@pytest.mark.parametrize(
+    "refusal", [error(413, "EntityTooLarge", "Upload exceeds quota."), TOO_LARGE]
+)
+def test_a_full_target_or_a_proxys_limit_still_holds_back_deletions(site, portal, refusal):
     site.put(deleted=b"")
-    portal.replace(error(413, "EntityTooLarge", "Upload exceeds quota."), lambda asked: asked.body)
+    portal.replace(refusal, lambda asked: asked.body)
     site.put(k=b"replacement", deleted=None)
     assert contents(site.there) == {"deleted": b""}
 
