@@ -33,6 +33,7 @@ def test_a_server_stays_idle_after_its_process_has_forked():
 
 def test_a_server_stays_idle_after_a_c_librarys_fork_has_stopped_its_copy():
     with zs3.start() as server:
+        wait_until(is_idle)  # the child would hang if another thread were waiting for the GIL
         if not (child := ctypes.PyDLL(None).fork()):  # this runs none of Python's handlers
             threading.Thread.join = lambda *_: os._exit(0)  # the fork lacks the server's threads
             try:
