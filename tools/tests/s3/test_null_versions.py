@@ -68,6 +68,18 @@ def test_deleting_null_in_a_batch_while_versioning_is_enabled_adds_no_marker(tmp
         assert versions(s3) == []
 
 
+@contextlib.contextmanager
+def client_with_extension(directory, source):
+    """Yield a client of a new server that has loaded an extension with this source code."""
+    (extension := directory / "own_extension.py").write_text(source)
+    options = {"acl": ACL.removeprefix("--acl="), "extension": str(extension)}
+    with (
+        zs3.start(bucket="bucket", **options) as server,
+        contextlib.closing(Client([int(server.url.rpartition(":")[2])], "bucket")) as s3,
+    ):
+        yield s3
+
+
 OVERTAKING = """
 from zs3 import CHANGING, ENABLED, NO_CONDITION, step
 
@@ -82,12 +94,7 @@ def overtake(request, change, *arguments):
 
 
 def test_a_copy_that_became_null_does_not_get_the_id_of_a_later_version(tmp_path):
-    (tmp_path / "overtaking.py").write_text(OVERTAKING)
-    options = {"acl": ACL.removeprefix("--acl="), "extension": str(tmp_path / "overtaking.py")}
-    with (
-        zs3.start(bucket="bucket", **options) as server,
-        contextlib.closing(Client([int(server.url.rpartition(":")[2])], "bucket")) as s3,
-    ):
+    with client_with_extension(tmp_path, OVERTAKING) as s3:
         set_versioning(s3, "Suspended")
         s3.put("original", b"1").ok()
         assert s3.copy("original", "k").ok().headers.get(zs3.VERSION_ID, "null") == "null"
@@ -105,12 +112,7 @@ zs3.API.store_class = GuardingStore
 
 
 def test_without_versioning_the_deletion_of_null_goes_through_a_subclass(tmp_path):
-    (tmp_path / "guarding.py").write_text(GUARDING)
-    options = {"acl": ACL.removeprefix("--acl="), "extension": str(tmp_path / "guarding.py")}
-    with (
-        zs3.start(bucket="bucket", **options) as server,
-        contextlib.closing(Client([int(server.url.rpartition(":")[2])], "bucket")) as s3,
-    ):
+    with client_with_extension(tmp_path, GUARDING) as s3:
         s3.put("k", b"guarded").ok()
         assert delete(s3, "k", "null").error == "AccessDenied"
         assert delete_versions(s3, [("k", "null")]).texts("Error/Code") == ["AccessDenied"]
