@@ -151,6 +151,20 @@ def test_a_batch_spares_the_sidecar_file_of_an_object_that_was_uploaded_meanwhil
     assert store.stat_object("bucket", "k").etag == etag
 
 
+def test_a_batch_deletes_an_undeleted_object_that_has_a_sidecar_file(store, monkeypatch):
+    """Saving the version again replaces its saved link, which the batch has not deleted."""
+    monkeypatch.setattr(os, "setxattr", fail_with(errno.ENOTSUP))
+    store.versions.set_state("bucket", zs3.ENABLED)
+    kept = stored(store, b"kept")
+    marker = store.delete_object("bucket", "k", zs3.NO_CONDITION)[zs3.VERSION_ID]
+    store.files.delete_version("bucket", "k", marker)  # the version keeps its saved link
+    zs3.forget_buckets()  # or the store may not know yet that the bucket has sidecar files
+    with store.files.deleting(store, "bucket", [("k", "", zs3.NO_CONDITION)]) as view:
+        view.delete_object("bucket", "k", zs3.NO_CONDITION)
+    assert store.versions.find("bucket", "k", "").is_marker
+    assert store.versions.find("bucket", "k", kept.headers[zs3.VERSION_ID]).info.etag == kept.etag
+
+
 def test_a_batch_spares_the_sidecar_file_of_a_version_that_an_upload_is_saving_again(
     store, monkeypatch, tmp_path
 ):
