@@ -119,11 +119,26 @@ def test_without_versioning_the_deletion_of_null_goes_through_a_subclass(tmp_pat
         assert s3.keys() == ["k"]
 
 
+def test_with_versioning_and_a_subclass_null_is_not_the_current_version(tmp_path):
+    with client_with_extension(tmp_path, GUARDING) as s3:
+        s3.put("k", b"null").ok()
+        set_versioning(s3, "Enabled")
+        s3.put("k", b"newer").ok()
+        assert s3.get("k", "versionId=null").ok().body == b"null"
+
+
 @quick_on_cluster
 def test_without_versioning_the_deletion_of_null_returns_no_version_id(s3):
     s3.put("k", b"null").ok()
     assert zs3.VERSION_ID not in delete(s3, "k", "null").ok().headers
     assert s3.keys() == []
+
+
+@quick_on_cluster
+def test_with_suspended_versioning_the_deletion_of_null_returns_its_version_id(s3):
+    set_versioning(s3, "Suspended")
+    s3.put("k", b"null").ok()
+    assert id_of(delete(s3, "k", "null")) == "null"
 
 
 @quick_on_cluster
