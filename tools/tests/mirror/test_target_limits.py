@@ -85,11 +85,12 @@ def test_a_part_that_is_too_large_is_sent_in_smaller_parts(site, portal, size, s
     [lambda asked: asked.body == b"too large", lambda asked: b"<Part>" in asked.body],
     ids=["each part", "the completion"],
 )
+@pytest.mark.parametrize("status", [400, 413])
 def test_an_object_that_never_fits_holds_back_no_deletion_and_arrives_later(
-    site, portal, is_refused
+    site, portal, is_refused, status
 ):
     site.put(deleted=b"", kept=b"")
-    portal.replace(error(400, "EntityTooLarge"), is_refused)
+    portal.replace(error(status, "EntityTooLarge"), is_refused)
     site.here.multipart("k", [b"too large"]).ok()
     site.put(deleted=None)
     assert contents(site.there) == {"kept": b""} and "size limit" in site.problems()
@@ -114,6 +115,22 @@ def test_a_full_target_or_a_proxys_limit_still_holds_back_deletions(site, portal
     portal.replace(refusal, lambda asked: asked.body)
     site.put(k=b"replacement", deleted=None)
     assert contents(site.there) == {"deleted": b""}
+
+
+def test_the_status_does_not_give_a_proxys_limit_the_targets_error_code(site, portal):
+    portal.replace(TOO_LARGE, lambda asked: asked.body)
+    site.put(k=b"1")
+    assert "size limit" in site.problems() and "EntityTooLarge" not in site.problems()
+
+
+def test_an_object_that_only_earlier_errors_rule_out_holds_back_deletions(site, portal):
+    too_many = error(400, "InvalidArgument", TOO_MANY.format(2))
+    portal.replace(too_many, lambda asked: "partNumber=3" in asked.target)
+    site.here.multipart("three parts", [bytes(5 * MIB), bytes(5 * MIB), b"end"]).ok()
+    portal.replace(TOO_LARGE, lambda asked: len(asked.body) > 5 * MIB)
+    site.put(deleted=b"", halved=bytes(5 * MIB + 1))
+    site.put(replacement=bytes(11 * MIB), deleted=None)
+    assert "earlier errors" in site.problems() and "deleted" in contents(site.there)
 
 
 @pytest.mark.parametrize(
