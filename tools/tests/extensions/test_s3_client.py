@@ -168,7 +168,11 @@ def test_only_temporary_errors_are_retried_and_at_most_four_times(
     assert len(provider.requests) == requests
 
 
-def test_retry_after_is_honored(provider: Provider, client: RemoteServer) -> None:
+@pytest.mark.parametrize("is_download", [False, True])
+def test_retry_after_is_honored(
+    provider: Provider, client: RemoteServer, is_download: bool
+) -> None:
+    etag = next(client.scan("photos", "d")).info.etag
     times = []
 
     def answer(asked: Asked) -> Answered:
@@ -176,7 +180,7 @@ def test_retry_after_is_honored(provider: Provider, client: RemoteServer) -> Non
         return provider.forward(asked) if times[1:] else error(503, "SlowDown", retry_after="1")
 
     provider.answer = answer
-    client.list_buckets()
+    assert list(client.download("photos", "d", etag) if is_download else client.list_buckets())
     assert times[1] - times[0] >= 1
 
 

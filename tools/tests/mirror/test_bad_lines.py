@@ -399,6 +399,26 @@ def test_a_host_that_accepts_no_connection_is_offline_after_one_timeout(site, po
     assert len(attempts) == 1
 
 
+def test_a_buckets_own_host_that_accepts_no_connection_stops_no_other_bucket(site, monkeypatch):
+    def time_out(address, *arguments, connect=socket.create_connection, **options):
+        if address[0] == "aaa.s3.test":
+            raise TimeoutError("timed out")
+        return connect(("127.0.0.1", address[1]), *arguments, **options)
+
+    def as_path_style(asked):
+        bucket = asked.headers["host"].rpartition("s3.test")[0].rstrip(".")
+        target = f"/{bucket}{asked.target}".replace("/?", "?") if bucket else asked.target
+        return provider.forward(asked._replace(target=target))
+
+    provider = site.enter_context(site.provider())
+    provider.answer = as_path_style
+    fill(site.here)
+    monkeypatch.setattr(socket, "create_connection", time_out)
+    site.start(mirror=provider.url.replace("127.0.0.1", "s3.test") + "?addressing=virtual")
+    change(site.here)
+    assert converged(site.top / "target") == {"mmm", "zzz"}
+
+
 def test_an_outage_that_ends_between_two_checks_rejects_no_key(site, portal):
     def answer(asked):
         if bucket_of(asked) == "aaa":
