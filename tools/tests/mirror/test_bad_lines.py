@@ -419,6 +419,23 @@ def test_a_buckets_own_host_that_accepts_no_connection_stops_no_other_bucket(sit
     assert converged(site.top / "target") == {"mmm", "zzz"}
 
 
+def test_a_redirect_to_a_host_that_accepts_no_connection_stops_no_other_bucket(
+    site, portal, monkeypatch
+):
+    def time_out(address, *arguments, connect=socket.create_connection, **options):
+        if address[0] == "down.test":
+            raise TimeoutError("timed out")
+        return connect(address, *arguments, **options)
+
+    fill(site.here)
+    monkeypatch.setattr(socket, "create_connection", time_out)
+    moved = Answered(307, {"location": "http://down.test/mmm"}, b"")
+    portal.replace(moved, lambda asked: bucket_of(asked) == "mmm")
+    change(site.here)
+    site.wait(61)
+    assert converged(site.top / "target") == {"aaa", "zzz"}
+
+
 def test_an_outage_that_ends_between_two_checks_rejects_no_key(site, portal):
     def answer(asked):
         if bucket_of(asked) == "aaa":
