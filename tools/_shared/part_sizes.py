@@ -46,10 +46,8 @@ class TooLargeError(RemoteError):
     def __init__(self, refusal: RemoteError | None) -> None:
         text = "the object exceeds a size limit of the target or its proxy, also in other parts"
         reason = refusal or "as its earlier errors have shown"
-        # A bare 413 is from a proxy. Its owner can raise that limit, which in nginx is only 1 MiB.
-        self.is_permanent = refusal is not None and (
-            refusal.status != 413 or refusal.code == "EntityTooLarge"
-        )
+        # Any other error may be due to a proxy, whose limit you can raise. In nginx, it is 1 MiB.
+        self.is_permanent = refusal is not None and refusal.code == "EntityTooLarge"
         code = "EntityTooLarge" if self.is_permanent else "ContentTooLarge"
         super().__init__(413, code, f"{text} ({reason})")
 

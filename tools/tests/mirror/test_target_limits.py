@@ -123,6 +123,20 @@ def test_the_status_does_not_give_a_proxys_limit_the_targets_error_code(site, po
     assert "size limit" in site.problems() and "EntityTooLarge" not in site.problems()
 
 
+def test_a_proxys_limit_that_leads_to_too_many_parts_holds_back_deletions(site, portal):
+    def answer(asked):
+        if len(asked.body) > 5 * MIB:
+            return TOO_LARGE
+        if "partNumber=3" in asked.target:
+            return error(400, "InvalidArgument", TOO_MANY.format(2))
+        return portal.forward(asked)
+
+    site.put(deleted=b"")
+    portal.answer = answer
+    site.put(replacement=bytes(11 * MIB), deleted=None)
+    assert "size limit" in site.problems() and site.there.keys() == ["deleted"]
+
+
 def test_an_object_that_only_earlier_errors_rule_out_holds_back_deletions(site, portal):
     too_many = error(400, "InvalidArgument", TOO_MANY.format(2))
     portal.replace(too_many, lambda asked: "partNumber=3" in asked.target)
