@@ -157,6 +157,11 @@ def test_deleting_null_in_a_missing_bucket_is_NoSuchBucket(s3):
     assert delete(s3, "k", "null").error == "NoSuchBucket"
 
 
+@pytest.mark.parametrize("path", ["/", "/_zs3/status"])
+def test_a_request_that_needs_no_bucket_ignores_null(s3, path):
+    s3.request("GET", path, "versionId=null").ok()
+
+
 @pytest.mark.skipif(not hasattr(os, "getxattr"), reason="needs extended attributes")
 def test_without_versioning_a_version_that_the_owner_has_moved_in_is_null(disk):
     other = Client(disk.ports, f"{disk.bucket}-versioned")
