@@ -129,8 +129,8 @@ class Workload:
             if isinstance(change, Write) and not change.version_id:
                 if change.value == MARKER and "x-amz-delete-marker" not in reply.headers:
                     change.value = None
-                # A slow completion sends its headers before it knows the ID.
-                default = None if change.ends_upload else NULL
+                # A slow request sends its headers before it knows the ID.
+                default = None if "transfer-encoding" in reply.headers else NULL
                 change.version_id = reply.headers.get("x-amz-version-id", default)
         self.acknowledge(changes, reply)
         return reply

@@ -9,7 +9,9 @@ import pytest
 if sys.platform != "linux":
     pytest.skip("does not apply: the lab needs Linux", allow_module_level=True)
 
-from nas_check.cuts import record, restart
+from nas_check.cuts import record, restart, serving
+from nas_check.model import Model
+from nas_check.workload import Workload
 
 pytestmark = pytest.mark.slow
 
@@ -37,6 +39,15 @@ def problems_of(copy, step, directory):
 def test_intact_data_agrees_with_the_model(recording, tmp_path):
     copies, steps = recording
     assert problems_of(copies[-1], steps[-1], tmp_path / "data") == []
+
+
+def test_a_condition_can_name_a_multipart_object_without_a_version_id(tmp_path):
+    with serving(str(tmp_path)) as site:
+        workload = Workload(site, Model(), "test", ["/plain/file"])
+        workload.prepare()
+        workload.upload_in_parts()
+        assert workload.model.current("/plain/file").etag.endswith("-2")
+        workload.upload_conditionally()
 
 
 @pytest.mark.heavy
