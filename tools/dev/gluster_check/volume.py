@@ -109,4 +109,7 @@ class Volume:
             subprocess.run(["gluster", "volume", "heal", "s3"], capture_output=True, check=False)
             return gluster_volume("heal", "s3", "info").count("entries: 0\n") == len(BRICKS)
 
-        wait_for("the volume to heal", is_healed)
+        try:
+            wait_for("the volume to heal", is_healed)
+        except CheckError as error:
+            raise CheckError(f"{error}:\n{gluster_volume('heal', 's3', 'info')}") from None
