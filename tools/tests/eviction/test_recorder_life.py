@@ -332,6 +332,10 @@ def live(top: Path, kind: str, mode: str, seed: int, counts: dict) -> None:
                 print(step.__name__)
                 step(life)
                 life.check_disk()
+        except AssertionError:
+            status = life.camera.request("GET", "/_zs3/status").body.decode()
+            print(status, *life.server.lines, sep="\n")
+            raise
         finally:
             life.uplink.listener.close()
             life.kill()
