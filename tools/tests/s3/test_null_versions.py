@@ -158,8 +158,8 @@ def test_deleting_null_in_a_missing_bucket_is_NoSuchBucket(s3):
 
 
 @pytest.mark.parametrize("path", ["/", "/_zs3/status"])
-def test_a_request_that_needs_no_bucket_ignores_null(s3, path):
-    s3.request("GET", path, "versionId=null").ok()
+def test_a_standalone_server_ignores_null_in_a_request_that_needs_no_bucket(disk, path):
+    disk.request("GET", path, "versionId=null").ok()
 
 
 @pytest.mark.skipif(not hasattr(os, "getxattr"), reason="needs extended attributes")
