@@ -103,6 +103,15 @@ def test_each_write_takes_few_flushes(disk, setup):
     assert not unexpected, json.dumps(unexpected, indent=1)
 
 
+def test_a_batch_takes_few_flushes_for_undeleted_keys_whose_paths_are_taken(disk):
+    s3 = start(disk, "versioning")
+    keys = [f"{key}/below" for key in KEYS]
+    pairs = [(key, id_of(s3.put(key))) for key in keys]
+    delete_versions(s3, [(key, id_of(s3.delete(key))) for key in keys]).ok()
+    assert len(disk.flushes_of(lambda: delete_versions(s3, pairs))) < len(keys)
+    assert s3.keys() == sorted(KEYS)
+
+
 @pytest.mark.parametrize("has_syncfs", [True, False])
 def test_a_batch_flushes_the_saved_versions_before_it_removes_a_file(disk, has_syncfs):
     s3 = start(disk, "versioning")
