@@ -48,7 +48,15 @@ zs3.check_skew = lambda *_, **__: None  # the camera has the same clock
 class Uplink(Line):
     """A line that can also be slow."""
 
-    is_slow = False
+    def __init__(self) -> None:
+        self.is_slow = False
+        self.connections: set[socket.socket] = set()
+        super().__init__()
+
+    def connect(self, near: socket.socket) -> None:
+        self.connections.add(near)
+        super().connect(near)
+        self.connections.remove(near)
 
     def pass_on(self, source: socket.socket, target: socket.socket) -> None:
         with contextlib.suppress(OSError):
@@ -192,6 +200,9 @@ class Life:
                 self.upload()
         killer.join()
         self.kill()
+        # A boot takes longer than a line's delay. An older upload could otherwise overwrite a
+        # newer object on the target, which no client of S3 can prevent.
+        wait_until(lambda: not self.uplink.connections)
         self.set_clock(behind_ns)
         self.start()
 
@@ -333,8 +344,9 @@ def live(top: Path, kind: str, mode: str, seed: int, counts: dict) -> None:
                 step(life)
                 life.check_disk()
         except AssertionError:
-            status = life.camera.request("GET", "/_zs3/status").body.decode()
-            print(status, *life.server.lines, sep="\n")
+            print(*life.server.lines, sep="\n")
+            with contextlib.suppress(ConnectionError):  # the recorder has died
+                print(life.camera.request("GET", "/_zs3/status").body.decode())
             raise
         finally:
             life.uplink.listener.close()
