@@ -1,6 +1,7 @@
 """The mirror makes progress on a line that is slow, comes and goes, and changes its address."""
 
 import contextlib
+import http.client
 import itertools
 import os
 import re
@@ -431,6 +432,19 @@ def test_a_redirect_to_a_host_that_accepts_no_connection_stops_no_other_bucket(
     monkeypatch.setattr(socket, "create_connection", time_out)
     moved = Answered(307, {"location": "http://down.test/mmm"}, b"")
     portal.replace(moved, lambda asked: bucket_of(asked) == "mmm")
+    change(site.here)
+    site.wait(61)
+    assert converged(site.top / "target") == {"aaa", "zzz"}
+
+
+def test_a_bucket_whose_requests_time_out_stops_no_other_bucket(site, portal, monkeypatch):
+    def time_out(self, method, target, *arguments, send=http.client.HTTPConnection.request, **more):
+        if self.port == portal.server_port and target.startswith("/mmm"):
+            raise TimeoutError("timed out")
+        return send(self, method, target, *arguments, **more)
+
+    fill(site.here)
+    monkeypatch.setattr(http.client.HTTPConnection, "request", time_out)
     change(site.here)
     site.wait(61)
     assert converged(site.top / "target") == {"aaa", "zzz"}

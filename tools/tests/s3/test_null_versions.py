@@ -157,6 +157,16 @@ def test_deleting_null_in_a_missing_bucket_is_NoSuchBucket(s3):
     assert delete(s3, "k", "null").error == "NoSuchBucket"
 
 
+@quick_on_cluster
+@pytest.mark.parametrize("method", ["GET", "DELETE"])
+def test_another_version_in_a_missing_bucket_is_NoSuchBucket(s3, method):
+    set_versioning(s3, "Enabled")
+    version = id_of(s3.put("k", b"1"))
+    delete(s3, "k", version).ok()
+    s3.on_bucket("DELETE").ok()
+    assert s3.on_key(method, "k", f"versionId={version}").error == "NoSuchBucket"
+
+
 @pytest.mark.parametrize("path", ["/", "/_zs3/status"])
 def test_a_standalone_server_ignores_null_in_a_request_that_needs_no_bucket(disk, path):
     disk.request("GET", path, "versionId=null").ok()
