@@ -42,11 +42,18 @@ UNNAMED = "Sections that the security page does not name"
 # Runs in the server before its start. Coverage has to begin that early, to follow every thread.
 # Each time that the pipe is opened and closed, the server takes the next step of the measurement.
 MEASURE = """
-import coverage, threading
+import coverage, signal, threading
 measured = coverage.Coverage({data!r}, config_file=False, include={include!r})
 measured.start()
+has_started = threading.Event()
+
+def sigwait(signals, sigwait=signal.sigwait):
+    has_started.set()  # the server responds before its main thread gets this far
+    return sigwait(signals)
+signal.sigwait = sigwait
 
 def control():
+    has_started.wait()
     open({pipe!r}).read()
     measured.switch_context("requests")
     os.write(2, b"coverage: measuring\\n")
