@@ -27,6 +27,12 @@ def replace_syncfs(patch, syncfs):
     patch.setattr(zs3, "is_on_local_disk", lambda _: True)
 
 
+def avoid_equal_hashes(patch):
+    """Give each directory its own slot. Two directories with the same hash can cost a flush."""
+    slots = collections.defaultdict(itertools.cycle(range(len(zs3.NEW_DIRECTORIES))).__next__)
+    patch.setattr(zs3, "hash", slots.__getitem__, raising=False)
+
+
 class Disk(contextlib.ExitStack):
     """Takes the place of fsync and syncfs for a server in this process."""
 
@@ -40,9 +46,7 @@ class Disk(contextlib.ExitStack):
         patch.delenv("ZS3_FSYNC", raising=False)
         patch.setattr(os, "fsync", self.fsync)
         replace_syncfs(patch, self.syncfs)
-        # Two directories with the same hash can cost one more flush, so give each its own slot.
-        slots = collections.defaultdict(itertools.cycle(range(len(zs3.NEW_DIRECTORIES))).__next__)
-        patch.setattr(zs3, "hash", slots.__getitem__, raising=False)
+        avoid_equal_hashes(patch)
         patch.setattr(zs3, "NEW_DIRECTORIES", bytearray(zs3.NO_NEW_DIRECTORIES))
         patch.setattr(zs3, "BATCHED_KEYS", bytearray(len(zs3.BATCHED_KEYS)))
 

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 import zs3
+from support.flushes import avoid_equal_hashes
 
 # The start of a program that kills a function at each of its system calls in turn, and checks the
 # files after each kill.
@@ -86,6 +87,7 @@ def part_of_an_upload(store: zs3.Store) -> tuple[zs3.ObjectInfo, zs3.ObjectInfo]
 
 def flushes(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Replace os.fsync() by a recorder. Returns the list of the paths that get flushed."""
+    avoid_equal_hashes(monkeypatch)
     paths: list[str] = []
     monkeypatch.setattr(os, "fsync", lambda fd: paths.append(os.readlink(f"/proc/self/fd/{fd}")))
     return paths
