@@ -1,4 +1,4 @@
-# Publishes a release when the owner pushes a tag such as v1.21.0, with the repository's own token.
+# Publishes a release when the owner pushes a tag such as v2.0.0, with the repository's own token.
 # This workflow has not run yet. See "Make a release" in tools/dev/README.md.
 name: Release
 

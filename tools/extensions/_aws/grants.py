@@ -40,6 +40,7 @@ from zs3 import (
     is_published,
     make_change,
     parse_xml,
+    stored_acl,
     when,
     xml,
 )
@@ -192,7 +193,7 @@ def put_acl(operation: Operation, store: Store, request: Request) -> Response:
     body = peek_body(request).strip()
     if body and ACL not in request.headers:
         use_grants(store, request, grants_in_document(request, body))
-        make_change(request, store.change, ACL, request.headers[ACL])
+        make_change(request, store.change, ACL, stored_acl(store, request))
     else:
         operation(store, request)
     store.change(request.bucket, request.key, STORED, request.header(STORED))

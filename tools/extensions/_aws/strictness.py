@@ -10,14 +10,11 @@ import re
 from dataclasses import replace
 
 from zs3 import (
-    ACL,
     COPY,
     OWNERSHIP_HEADER,
     OWNERSHIPS,
     REGION,
-    ObjectInfo,
     Operation,
-    Places,
     Request,
     Response,
     S3Error,
@@ -81,19 +78,6 @@ def accept_url_as_source(service: Service, request: Request) -> None:
     """Reduce a copy source that is a path-style URL of this server to its path."""
     host = re.escape(request.header("host"))
     request.headers[COPY] = re.sub(f"^https?://{host}/", "/", request.headers[COPY])
-
-
-@on_test_servers
-def make_private(operation: Operation, store: Store, request: Request) -> Response:
-    """Wrap a write so that its object does not inherit a public ACL from the bucket."""
-    request.headers[ACL] = request.header(ACL) or "private"
-    return operation(store, request)
-
-
-@when(is_test_server)
-def make_upload_private(store: Store, request: Request, info: ObjectInfo, parts: Places) -> None:
-    """Like make_private, for the object of a multipart upload."""
-    info.headers.setdefault(ACL, "private")
 
 
 @on_test_servers
