@@ -118,7 +118,7 @@ class VolumeImport:
         self.needed_bytes = inventory.needed_bytes
         check_space(self.root, self.needed_bytes)
         say(f"the whole copy takes about {format_bytes(self.needed_bytes)}")
-        target.mkdir(exist_ok=True)
+        target.mkdir(zs3.PRIVATE_MODE, exist_ok=True)
         if not self.keeps_locks:
             (target / WITHOUT_LOCKS).touch()
         write_record(target, inventory)
