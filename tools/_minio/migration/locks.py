@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 import zs3
 
@@ -43,3 +43,14 @@ def lock_headers(metadata: Mapping[str, str]) -> dict[str, str]:
     if hold := metadata.get(LEGAL_HOLD):
         headers[LEGAL_HOLD] = "OFF" if hold.upper() == "OFF" else "ON"
     return headers
+
+
+def stricter_locks(new: Mapping[str, str], old: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield the stored headers that protect a version more in `new` than in `old`."""
+    if new.get(LEGAL_HOLD) == "ON" != old.get(LEGAL_HOLD):
+        yield LEGAL_HOLD, "ON"
+    if retentions := [headers[LOCK_MODE].split() for headers in (new, old) if LOCK_MODE in headers]:
+        modes, dates = zip(*retentions, strict=True)
+        strictest = f"{'COMPLIANCE' if 'COMPLIANCE' in modes else 'GOVERNANCE'} {max(dates)}"
+        if strictest != old.get(LOCK_MODE):
+            yield LOCK_MODE, strictest

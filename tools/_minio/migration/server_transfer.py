@@ -1,4 +1,4 @@
-"""Copy what only a server with extensions can enforce: event rules, Object Lock and quotas."""
+"""Copy what only a server with extensions can enforce: event rules and quotas."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ..._shared.event_rules import check_configuration
 from ..server.variables import ON_WORDS, WEBHOOK
 from ..volume.errors import NotCopied
 from ..volume.volume import Volume
-from .locks import OBJECT_LOCK, lock_configuration
+from .locks import OBJECT_LOCK
 from .transfer import Transfer
 
 MAX_QUOTA_BYTES = 10**15  # the limit of --quota
@@ -63,21 +63,12 @@ class ServerTransfer(Transfer):
             self.quotas[bucket] = size
 
     def store_setting(self, bucket: str, subresource: str, text: bytes) -> None:
-        if subresource == OBJECT_LOCK:
-            self.store_lock(bucket, text)
-        elif subresource == "notification":
+        if subresource == OBJECT_LOCK and not self.keeps_locks:
+            raise NotCopied("ZS3_IMPORT_WITHOUT names locks")
+        if subresource == "notification":
             self.store_event_rules(bucket, text)
         elif subresource != "quota":
             super().store_setting(bucket, subresource, text)
-
-    def store_lock(self, bucket: str, text: bytes) -> None:
-        """Enable Object Lock, with the default retention. Raises NotCopied or S3Error."""
-        if not self.keeps_locks:
-            raise NotCopied("ZS3_IMPORT_WITHOUT names locks")
-        configuration = lock_configuration(text)
-        self.versions.set_state(bucket, zs3.ENABLED)
-        self.store.change(bucket, "", zs3.NEEDS + OBJECT_LOCK, "1")
-        self.store.change(bucket, "", OBJECT_LOCK, configuration)
 
     def store_event_rules(self, bucket: str, text: bytes) -> None:
         """Store a notification configuration. Raises NotCopied or S3Error."""

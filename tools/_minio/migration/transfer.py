@@ -23,7 +23,7 @@ from ..volume.errors import Loss, NotCopied
 from ..volume.metadata import NULL, Stored, nanoseconds
 from ..volume.names import client_headers
 from ..volume.volume import Version, Volume, read_part
-from .locks import OBJECT_LOCK, lock_headers
+from .locks import OBJECT_LOCK, lock_configuration, lock_headers, stricter_locks
 from .settings import AT_STAKE, NO_SETTING, SETTINGS, put_setting, translate
 
 FOLDER_SUFFIX = "__XLDIR__"  # in place of the "/" at the end of a key
@@ -205,9 +205,19 @@ class Transfer:
         """Store a translated setting, or remove it if the text is empty. Raises S3Error."""
         if subresource == "versioning" and OBJECT_LOCK in self.store.stat_bucket(bucket).settings:
             return  # it has to stay enabled
+        if subresource == OBJECT_LOCK:
+            self.store_lock(bucket, text)
+            return
         put_setting(self.store, bucket, subresource, text)
         if subresource == "policy" and text:
             self.store.change(bucket, "", IMPORTED_POLICY, fingerprint(text.decode()))
+
+    def store_lock(self, bucket: str, text: bytes) -> None:
+        """Enable Object Lock, with the default retention. Raises NotCopied or S3Error."""
+        configuration = lock_configuration(text)
+        self.versions.set_state(bucket, zs3.ENABLED)
+        self.store.change(bucket, "", zs3.NEEDS + OBJECT_LOCK, "1")
+        self.store.change(bucket, "", OBJECT_LOCK, configuration)
 
     def origin(self, bucket: str, key: str, stored: Stored) -> str:
         """The header COPIED for a version."""
@@ -235,7 +245,7 @@ class Transfer:
             date, is_null = version[0].date / 1e9, version[0].id == NULL
             with self.attempt(shown_name(bucket, key, date, is_null)):
                 if date in own:
-                    self.copy_tags(bucket, version[0], *own[date])
+                    self.update_copy(bucket, version[0], *own[date])
                 elif is_null and nulls and date < nulls[0]:
                     self.counts[SKIPPED] += 1
                 elif is_null and nulls and self.is_locked:
@@ -303,9 +313,13 @@ class Transfer:
             name = self.versions.find(bucket, key, "").mark[:-1]
         return self.files.saved_place(bucket, key, name + "m" * (not stored.sizes)), name
 
-    def copy_tags(self, bucket: str, stored: Stored, found: zs3.Version, tags: str) -> None:
-        """Change the tags of a copy if they have changed in the volume."""
+    def update_copy(self, bucket: str, stored: Stored, found: zs3.Version, tags: str) -> None:
+        """Give a copy the tags and the stricter locks that its original has got in the volume."""
         self.counts[SKIPPED] += 1
+        if tags and self.is_locked and not found.is_marker:
+            store = self.versions.select(bucket, found.key, found.id)
+            for name, value in stricter_locks(lock_headers(stored.metadata), found.info.headers):
+                store.change(bucket, found.key, name, value)
         origin = self.origin(bucket, found.key, stored)
         if tags and not origin.endswith(tags):
             store = self.versions.select(bucket, found.key, found.id)

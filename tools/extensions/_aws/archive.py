@@ -15,6 +15,7 @@ from typing import NamedTuple
 from urllib.parse import unquote, unquote_plus
 
 from zs3 import (
+    ANY_ELEMENTS,
     ERRORS,
     STORAGE_CLASS,
     ObjectInfo,
@@ -112,7 +113,7 @@ def restore_object(store: Store, request: Request) -> Response:
 
     Raises InvalidObjectState if the object is not archived, and RestoreAlreadyInProgress.
     """
-    tree = parse_xml(request.body.read_all(), "RestoreRequest")
+    tree = parse_xml(request.body.read_all(), "RestoreRequest", ANY_ELEMENTS)
     if SELECT_ELEMENTS & {child.tag for child in tree}:
         raise S3Error("NotImplemented", "Restores of the type SELECT are not supported.")
     check_schema(tree, SCHEMA)
