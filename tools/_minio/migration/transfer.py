@@ -357,8 +357,9 @@ class Transfer:
             else:
                 raise NotCopied(f"it is damaged: its ETag is {etag}, that of its content {right}")
         checksums = {}
+        whole_crc = base64.b64encode(crc.digest()).decode()
         if etag not in ("", right):  # `zs3 verify` needs something that the content matches
-            checksums["CRC32"] = base64.b64encode(crc.digest()).decode()
+            checksums["CRC32"] = whole_crc
         return zs3.ObjectInfo(
             key,
             sum(sizes),
@@ -368,4 +369,5 @@ class Transfer:
             checksums,
             "FULL_OBJECT" if checksums else "",
             parts=tuple(map(zs3.PartInfo, sizes)) if "-" in etag else (),
+            crcs="" if checksums else whole_crc,
         )
