@@ -22,7 +22,8 @@ rounds, the first server's middle turn would come after the second server's midd
 cN means N concurrent connections.
 
     objects SIZE cN    PUT new objects for a limited time, then GET them and DELETE them;
-                       with 1KB c50, also HEAD and overwrite them
+                       with 1KB c50, also HEAD and overwrite them; from 1MB, the first GET of
+                       each object, which zs3 verifies, has its own row
     misses cN          GET keys that don't exist, as a cold build cache does
     crowd cN           upload 300 KB about four times on each connection, and send health checks,
                        while the server may run for only 5 ms of every 100 ms

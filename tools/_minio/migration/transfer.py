@@ -22,7 +22,7 @@ from ..volume.compression import decompress
 from ..volume.errors import Loss, NotCopied
 from ..volume.metadata import NULL, Stored, nanoseconds
 from ..volume.names import client_headers
-from ..volume.volume import Version, Volume, read_part
+from ..volume.volume import IMPORTED, Version, Volume, read_part
 from .locks import OBJECT_LOCK, lock_configuration, lock_headers, stricter_locks
 from .settings import AT_STAKE, NO_SETTING, SETTINGS, put_setting, translate
 
@@ -32,6 +32,7 @@ FLUSHED_AT_ONCE = 10_000  # directories
 OBJECTS = "objects copied, with old versions"
 SKIPPED = "skipped, since the data folder has the same or newer ones"
 NOT_COPIED = "not copied, see above"
+IGNORE_PUBLIC_ACLS = {zs3.BLOCK: zs3.block_document({"IgnorePublicAcls": "true"})}
 
 COMPRESSION = "x-minio-internal-compression"
 UNREADABLE = {  # the beginning of a name in the metadata -> the reason
@@ -96,6 +97,8 @@ class Transfer:
         self.is_locked = False  # the current bucket has Object Lock, so no version may be removed
         self.volume = volume
         self.deletes = deletes
+        # MinIO ignores the public ACLs that applications send. So does a server with its rules.
+        self.acl_block = {} if os.path.basename(folder) == IMPORTED else IGNORE_PUBLIC_ACLS
         # Each copy is flushed before it gets its name, because a later run trusts what it finds.
         self.store = zs3.FileStore(folder, fsync=True, api=api)
         self.files = cast(ImportedFiles, self.store.files)
@@ -177,7 +180,9 @@ class Transfer:
             row = self.volume.bucket_fields(bucket)
             settings = SETTINGS
         self.files.date = nanoseconds(row.get("created") or time.time_ns())
-        self.store.create_bucket(bucket, {COPIED: self.volume.id, OWN_ACCESS: "1"})
+        self.store.create_bucket(
+            bucket, {COPIED: self.volume.id, OWN_ACCESS: "1", **self.acl_block}
+        )
         for field, (file, subresource, setting) in settings.items():
             kind = AT_STAKE.get(subresource, Loss.SETTINGS)
             with self.attempt(f"{subresource} of the bucket {bucket}", kind):

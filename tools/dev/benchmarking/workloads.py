@@ -414,8 +414,13 @@ class Runner:
         cell, sent = self.measure(row, puts, connections, self.seconds, size)
         yield row, cell
 
-        row = f"GET {details}"
         stored = [targets[index] for index in sent]
+        if size >= MB and not server.is_cluster:  # only an object's first read is verified
+            row = f"GET {details} first"
+            gets = [request("GET", target) for target in stored]
+            yield row, self.measure(row, gets, connections, TIMEOUT_SECONDS, size)[0]
+
+        row = f"GET {details}"
         status, body = server.ask("GET", stored[0])
         if status != 200 or len(body) != size:
             raise RuntimeError(f"GET returned status {status} and {len(body)} of {size} bytes")

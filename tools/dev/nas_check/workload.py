@@ -72,7 +72,7 @@ class Workload:
         self.paths = paths  # at least one in each bucket
 
     def prepare(self) -> None:
-        """Create the buckets. An object that loses its metadata inherits their ACL."""
+        """Create the buckets."""
         for bucket in BUCKETS:
             if self.client.send("HEAD", f"/{bucket}").status == 404:
                 self.client.request("PUT", f"/{bucket}")

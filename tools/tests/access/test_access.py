@@ -24,6 +24,7 @@ import zs3
 from support.checksums import md5_base64
 from support.client import Client
 from support.forms import post_form
+from support.public_buckets import publish_as_1_21
 from support.servers import ACL, BUCKET_NUMBERS, Server, distributed, without_tracebacks
 from support.signatures import ADMIN, READER, WRITER, presign_v2
 from support.stores import raises
@@ -109,7 +110,7 @@ def own(s3: Client, ownership: str) -> Any:
 
 READ = "list img cat open own dog none"
 ALL = f"{READ} put delete"
-PUBLIC = "list img cat open dog none"  # by the ACL of the bucket: `own` is private
+PUBLIC = "list img open"  # by the ACL of the bucket, which allows only listing
 GETS = "cat open own dog"  # without ListBucket, a missing key is AccessDenied
 # The bucket's ACL, its policy's statements, and the Block Public Access flags that are set
 # afterwards -> what an anonymous client, a user of another bucket, a reader and a writer may do
@@ -146,7 +147,7 @@ ACCESS: list[tuple[str, str, str, str, str]] = [
     ("Deny * Put*,Delete* /*; Allow * * .,/*", READ, READ, READ, READ),
     ("Deny AKIAREADER GetObject /*", "open", "open", "list img", ALL),
     ("Deny * ListBucket .", "open", "open", GETS, f"{GETS} put delete"),
-    ("public-read; Deny * GetObject /img/*", "list img cat open none", "list img cat open none",
+    ("public-read; Deny * GetObject /img/*", PUBLIC, PUBLIC,
      "list img cat open own none", "list img cat open own none put delete"),
     ("Deny * * .,/* Bool aws:SecureTransport false", "open", "open", READ, ALL),  # on localhost
     ("Deny * * .,/* Bool aws:SecureTransport true", "", "", "", ""),
@@ -576,7 +577,7 @@ def test_a_changed_object_acl_overrides_the_bucket_acl(s3: Client) -> None:
     s3.on_bucket("PUT", "acl", headers={"x-amz-acl": "public-read"}).ok()
     s3.on_key("PUT", "cat", "acl", headers={"x-amz-acl": "private"}).ok()
     s3.on_key("PUT", "own", "acl", headers={"x-amz-acl": "public-read"}).ok()
-    assert allowed(s3) == "list img open own dog none"
+    assert allowed(s3) == "list img open own"
     assert "AllUsers" not in s3.on_key("GET", "cat", "acl").ok().body.decode()
     assert "x-amz-acl" not in s3.get("cat").ok().headers
 
@@ -610,7 +611,7 @@ def test_terraforms_requests_for_a_public_bucket_succeed(server: Server) -> None
         if not value:
             s3.put_bucket_acl(Bucket=bucket, ACL="public-read")
             assert "AllUsers" in str(s3.get_bucket_acl(Bucket=bucket)["Grants"])
-            s3.put_object(Bucket=bucket, Key="cat", Body=b"meow")
+            s3.put_object(Bucket=bucket, Key="cat", Body=b"meow", ACL="public-read")
         client = server.client(bucket)
         assert client.unsigned("GET", f"/{bucket}/cat").status == (403 if value else 200)
         client.close()
@@ -632,7 +633,8 @@ def test_a_file_without_an_acl_is_public_in_a_public_read_bucket(tmp_path: Path)
     """An object without an ACL is readable in a bucket that earlier releases made public."""
     with Server(ACL, data=tmp_path / "data") as server:
         s3 = server.client("photos")
-        s3.on_bucket("PUT", headers={"x-amz-acl": "public-read"}).ok()
+        s3.on_bucket("PUT").ok()
+        publish_as_1_21(tmp_path / "data", "photos")
         (tmp_path / "data/photos/cat").write_bytes(b"meow")
         assert s3.unsigned("GET", "/photos/cat").body == b"meow"
         s3.close()

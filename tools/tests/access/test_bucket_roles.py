@@ -37,7 +37,7 @@ def server(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S
             location = "<LocationConstraint>eu-north-1</LocationConstraint>"
             document = f"<CreateBucketConfiguration>{location}</CreateBucketConfiguration>"
             s3.on_bucket("PUT", "", document.encode(), acl, bucket).ok()
-            s3.request("PUT", f"/{bucket}/cat", body=b"meow").ok()
+            s3.request("PUT", f"/{bucket}/cat", body=b"meow", headers=acl).ok()
         status = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
         s3.on_bucket("PUT", "versioning", status.encode(), bucket="secret")  # not in a cluster
         s3.close()

@@ -19,6 +19,7 @@ from support.client import Client
 from support.commands import ZS3, started
 from support.minio_policies import VERSIONING
 from support.presets import add_key
+from support.public_buckets import publish_as_1_21
 from support.real_minio import released_command
 from support.sessions import assume_role
 from support.users import Admin, allow, deny, policy
@@ -32,9 +33,14 @@ PUBLIC = {"x-amz-acl": "public-read"}
 
 
 @pytest.fixture
-def root():
+def server():
     with zs3.start(extension="users,temporary-keys") as server:
-        yield raw_client(server)
+        yield server
+
+
+@pytest.fixture
+def root(server):
+    return raw_client(server)
 
 
 def set_policy(root, *statements):
@@ -255,9 +261,9 @@ def test_uploads_under_the_folders_name_are_only_those_in_the_folder(root):
 # --- Public buckets ---
 
 
-def test_a_key_repeats_an_objects_public_acl_without_storing_it(root):
+def test_a_key_repeats_an_objects_public_acl_without_storing_it(server, root):
     app = add_key(root, "app")
-    root.on_bucket("PUT", "acl", headers=PUBLIC).ok()
+    publish_as_1_21(server.data_dir, "photos")
     app.put("inherits").ok()
     app.put("private", x_amz_acl="private").ok()
     public = app.on_key("GET", "inherits", "acl").ok().body

@@ -126,6 +126,7 @@ def test_to_a_stranger_a_bucket_with_a_policy_looks_like_a_missing_bucket(s3):
 def test_an_anonymous_write_to_an_unknown_subresource_is_not_the_plain_write(s3):
     s3.on_bucket("PUT", "acl", headers={"x-amz-acl": "public-read-write"}).ok()
     s3.unsigned("PUT", f"/{s3.bucket}/k", body=b"kept").ok()
+    s3.on_key("PUT", "k", "acl", headers={"x-amz-acl": "public-read"}).ok()
     assert s3.unsigned("PUT", f"/{s3.bucket}/k?unknown", body=b"other").error == "AccessDenied"
     assert s3.unsigned("GET", f"/{s3.bucket}/k?unknown").body == b"kept"
 

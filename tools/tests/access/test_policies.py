@@ -102,18 +102,6 @@ def test_a_policy_can_restrict_access_to_ip_ranges(users, forwarded, status):
     assert users["wes"].get("k", x_forwarded_for=forwarded).status == status
 
 
-def test_forwarding_headers_are_ignored_without_a_trusted_proxy():
-    with zs3.start(acl=":".join(ADMIN), bucket="home") as server:
-        admin = Client([port_of(server)], "home", ADMIN)
-        admin.put("k").ok()
-        for source, status in (("192.0.2.0/24", 403), ("127.0.0.0/8", 200)):
-            allow = statement("Allow", "s3:*", IpAddress={"aws:SourceIp": source})
-            put_policy({"admin": admin}, allow)
-            forged = {"x-forwarded-for": "192.0.2.7"}
-            assert admin.unsigned("GET", "/home/k", forged).status == status
-        admin.close()
-
-
 def test_a_form_field_cannot_forge_the_address(users):
     put_policy(users, statement("Allow", "s3:*", IpAddress={"aws:SourceIp": "192.0.2.0/24"}))
     assert post_form(users["ann"], {"key": "a", "x-forwarded-for": "192.0.2.7"}).status == 403

@@ -14,6 +14,7 @@ import zs3
 from support.boto import raw_client
 from support.environment import clean_environment
 from support.presets import add_key
+from support.public_buckets import publish_as_1_21
 
 pytestmark = pytest.mark.slow
 
@@ -152,7 +153,7 @@ def test_s3cmd_with_the_printed_settings(server, folder, tmp_path, capsys):
     options = (f"--host={host}", f"--host-bucket={host}", "--no-ssl")  # it has no variable for them
     run = runner(tmp_path, "s3cmd", *options, **settings)
     (tmp_path / "dog").write_text("woof")
-    raw_client(server).on_bucket("PUT", "acl", headers={"x-amz-acl": "public-read"}).ok()
+    publish_as_1_21(server.data_dir, "photos")
     place = f"s3://photos/{folder}"
     for line in (f"put dog {place}", f"cp {place}dog {place}a", f"mv {place}a {place}b"):
         assert run(line) is not None

@@ -21,6 +21,7 @@ import zs3
 from certificates import NODE_NAME, Authority
 from cluster import ROOT, Client, Cluster, wait_until
 from support.commands import ZS3
+from support.servers import Program
 
 pytestmark = pytest.mark.slow
 
@@ -335,7 +336,7 @@ def test_a_node_does_not_start_with_a_zs3_dist_that_would_ignore_the_option(tmp_
         ("--cluster-ca=", "needs --cluster-certificate and --cluster-ca"),
         ("--cluster-ca=missing.pem", "cannot use --cluster-ca: No such file"),
         (f"--cluster-ca={Path(__file__)}", "it has no certificate in PEM format"),
-        ("--cluster-encryption=off", "is not required or optional"),
+        ("--cluster-encryption=no", "is not required, optional or off"),
         ("--discover", "--discover sends clear text"),
     ],
     ids=["no CA", "missing CA", "malformed CA", "unknown mode", "discovery"],
@@ -349,3 +350,23 @@ def test_a_node_does_not_start_with_a_wrong_option(tmp_path, flag, message):
     )
     assert done.returncode
     assert message in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("flags", "starts"),
+    [
+        ("--host=0.0.0.0", False),
+        ("--host=127.0.0.1 --advertise=node.example:9000", False),
+        ("--host=127.0.0.1 --bootstrap=node.example:9000", False),
+        ("--host=127.0.0.1", True),
+        ("--host=0.0.0.0 --cluster-encryption=off", True),
+        ("--host=0.0.0.0 --cluster-certificate=node.pem --cluster-ca=ca.pem", True),
+    ],
+)
+def test_a_node_with_https_uses_clear_text_only_by_choice(tmp_path, flags, starts):
+    Authority(tmp_path / "ca.pem").issue(tmp_path / "node.pem")
+    words = [*ZS3, "--distributed", "--port=0", "--certificate=node.pem", *flags.split()]
+    with Program() as node:
+        node.launch([*words, "--acl=admin:ann:the-secret-of-ann"], {}, tmp_path)
+        line = node.wait_for_line("https://|clear text")
+    assert ("--cluster-encryption=off" not in line) == starts

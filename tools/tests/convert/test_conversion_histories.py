@@ -14,6 +14,7 @@ import pytest
 
 import zs3
 from support.client import tagging, upload_with_checksums
+from support.public_buckets import publish_as_1_21
 from support.servers import Server, distributed, wait_until
 from tools.tests.convert.answers import answers, differences
 from tools.tests.convert.moving import (
@@ -45,7 +46,8 @@ class History:
         self.move = move
         self.pick = random.Random(seed)
         self.clients = [move.s3, locked_bucket(move), move.client("plain")]
-        self.clients[2].on_bucket("PUT", headers={"x-amz-acl": "public-read"}).ok()
+        self.clients[2].on_bucket("PUT").ok()
+        publish_as_1_21(move.old, "plain")
         set_versioning(move.s3).ok()
         self.copies = {}  # a file -> a copy that the owner has made with `cp -a`
         steps = {

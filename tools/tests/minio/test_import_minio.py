@@ -727,3 +727,38 @@ def test_a_tilde_in_a_path_is_the_home_directory(tmp_path: Path, monkeypatch) ->
         monkeypatch.setenv(name, str(tmp_path))
     assert import_minio.main(["~/drive0", "~/data"]) == 0
     assert (tmp_path / "data/photos/cat").read_bytes() == b"meow"
+
+
+def test_a_new_directory_is_private_and_ignores_public_acls(tmp_path: Path, folder: Path) -> None:
+    old = Old(tmp_path)
+    old.put("photos/k", b"meow")
+    assert old.copy(folder) == 0 and folder.stat().st_mode & 0o777 == 0o700
+    with serve(folder) as s3:
+        s3.put("k", b"private in MinIO", x_amz_acl="public-read").ok()
+        assert "IgnorePublicAcls" in s3.unsigned("GET", "/photos/k").text("Message")
+
+
+@pytest.mark.parametrize("is_locked_later", [False, True])
+def test_locks_are_imported_also_if_they_are_newer_than_the_copy(
+    tmp_path: Path, folder: Path, is_locked_later: bool
+) -> None:
+    old = Old(tmp_path)
+    locks = {
+        "held": {"x-amz-object-lock-legal-hold": "ON"},
+        "kept": {
+            "x-amz-object-lock-mode": "COMPLIANCE",
+            "x-amz-object-lock-retain-until-date": "2099-01-01T00:00:00Z",
+        },
+    }
+    if is_locked_later:
+        for key in locks:
+            old.put(f"photos/{key}", b"x")
+        assert old.copy(folder) == 0
+        old.remove("photos/held", "photos/kept")
+    old.put_settings("photos", ObjectLockConfigXML=b"<ObjectLockConfiguration/>")
+    for key, metadata in locks.items():
+        old.put(f"photos/{key}", b"x", **metadata)
+    assert old.copy(folder) == 0
+    with serve(folder) as s3:
+        for key in locks:
+            assert s3.on_key("DELETE", key, "versionId=null").error == "AccessDenied"

@@ -113,16 +113,15 @@ def test_an_unsigned_request_can_only_read_a_public_read_object(s3: Client) -> N
     assert s3.unsigned("GET", path).error == "AccessDenied"
 
 
-def test_an_unsigned_request_can_read_and_list_a_public_read_bucket(s3: Client) -> None:
+def test_an_unsigned_request_can_list_a_public_read_bucket(s3: Client) -> None:
     s3.put("k", b"x").ok()
     s3.on_bucket("PUT", {"acl": ""}, headers={"x-amz-acl": "public-read"}).ok()
-    assert s3.unsigned("GET", f"/{s3.bucket}/k").ok().body == b"x"
     s3.unsigned("GET", f"/{s3.bucket}").ok()
     assert s3.unsigned("PUT", f"/{s3.bucket}/k", body=b"new").error == "AccessDenied"
     other = s3.on_bucket("PUT", {"acl": ""}, headers={"x-amz-acl": "authenticated-read"})
     assert other.error == "AccessControlListNotSupported"
     s3.on_bucket("PUT", {"acl": ""}, headers={"x-amz-acl": "private"}).ok()
-    assert s3.unsigned("GET", f"/{s3.bucket}/k").error == "AccessDenied"
+    assert s3.unsigned("GET", f"/{s3.bucket}").error == "AccessDenied"
 
 
 @one_store

@@ -14,9 +14,19 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 
 import zs3
+import zs3_dist
 from support.client import head_bytes
 from support.processes import children
-from support.servers import CHANGED, Server, run_zs3, wait_until, with_mounts
+from support.servers import (
+    CHANGED,
+    NODE,
+    QUICK_KEY,
+    Server,
+    distributed,
+    run_zs3,
+    wait_until,
+    with_mounts,
+)
 from support.signatures import ADMIN
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGHUP")
@@ -274,3 +284,39 @@ def test_replacing_a_file_that_is_mounted_by_itself_is_a_problem(tmp_path):
         (tmp_path / "new").write_text("admin:alice:correct-horse\n")
         (tmp_path / "new").replace(original)
         wait_until(lambda: "has been replaced" in " ".join(problems(server)))
+
+
+def test_an_edit_whose_declared_key_needs_a_restart_still_revokes_and_rotates(tmp_path):
+    declared = ("read-write@photos", "app", "the-secret-of-app")
+    rotated = (*ADMIN[:2], "a-new-secret-key")
+    with serve(tmp_path, "--workers=1", prelude=QUICKLY) as server:
+        write_credentials(tmp_path / "users", rotated, declared)
+        server.wait_for_line("don't work yet.*Restart")
+        assert [status(server, each) for each in (user(0), ADMIN, declared)] == [403] * 3
+        assert status(server, rotated) == 200
+        write_credentials(tmp_path / "users", ADMIN, declared)
+        wait_until(lambda: status(server, ADMIN) == 200)
+        assert "don't work yet" in problems(server)[0]
+        write_credentials(tmp_path / "users", ADMIN)
+        wait_until(lambda: problems(server) == [])
+
+
+def test_a_cluster_secret_ends_with_the_admin_from_whom_it_came(tmp_path):
+    def accepts(credential):
+        """Return whether the node accepts a message from someone who has these credentials."""
+        seal = zs3_dist.Seal(zs3_dist.Contact(1, "127.0.0.1:1"), "\0".join(credential[1:]))
+        head, _ = seal.request(zs3_dist.Question(zs3_dist.Contact(0, ""), "unknown", b""))
+        with contextlib.closing(node.client()) as s3:
+            return "x-zs3-proof" in s3.exchange("POST", head).headers
+
+    earlier = ("admin", "AAA", "sorts-before-the-first-admin")
+    with serve(
+        tmp_path, *distributed([]), prelude=NODE.replace(QUICK_KEY, "import zs3_dist")
+    ) as node:
+        write_credentials(tmp_path / "users", ADMIN, earlier)
+        hang_up(node)
+        assert accepts(ADMIN) and not accepts(earlier)
+        write_credentials(tmp_path / "users", earlier)
+        hang_up(node)
+        node.wait_for_line("cluster secret came from the revoked admin")
+        assert accepts(earlier) and not accepts(ADMIN)

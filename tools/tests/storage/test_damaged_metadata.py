@@ -8,6 +8,7 @@ from support.checksums import md5_base64
 from support.client import tagging
 from support.corruption import keeping_times
 from support.owners import Owner
+from support.public_buckets import publish_as_1_21
 from support.servers import BUCKET_NUMBERS, wait_until
 from support.versions import delete, id_of, set_versioning, versions
 from support.writes import LOCKABLE, NO_ATTRIBUTES, configure, deny_reading
@@ -64,7 +65,8 @@ def test_a_touched_file_keeps_the_lock_and_the_acl_in_its_sidecar_file(tmp_path,
     with Owner(tmp_path, change=NO_ATTRIBUTES) as owner:
         owner.start()
         s3 = owner.client("vault")
-        s3.on_bucket("PUT", headers=LOCKABLE | {"x-amz-acl": "public-read"}).ok()
+        s3.on_bucket("PUT", headers=LOCKABLE).ok()
+        publish_as_1_21(owner.data, "vault")
         version = put_locked(s3, x_amz_acl=acl)
         DAMAGES["touched"](owner.data / "vault/k")
         try_to_delete_all_versions(s3, version)

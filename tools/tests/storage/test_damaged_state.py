@@ -15,6 +15,7 @@ from support import docs
 from support.corruption import keeping_times
 from support.mirrors import CREDENTIALS, EXPIRED, OFTEN
 from support.owners import Owner
+from support.public_buckets import publish_as_1_21
 from support.servers import MEMORY, wait_until
 from support.versions import id_of, set_versioning
 from support.writes import LARGE_PART, configure, deny_reading
@@ -75,7 +76,8 @@ def list_encoded_key(s3, _data):
     return lambda s3: str(s3.on_bucket("GET").status)
 
 
-def read_private_object_anonymously(s3, _data, **headers):
+def read_private_object_anonymously(s3, data, **headers):
+    publish_as_1_21(data, s3.bucket)
     s3.on_bucket("PUT", "acl", headers={"x-amz-acl": "public-read"}).ok()
     s3.put("k", BODY, x_amz_acl="private", **headers).ok()
     return lambda s3: result_of(s3.unsigned("GET", f"/{s3.bucket}/k"))

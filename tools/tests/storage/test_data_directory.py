@@ -21,7 +21,7 @@ import zs3
 from support.checksums import checksum, multipart_etag
 from support.client import Answer, Client, race, signed_put, unchanged
 from support.samples import MIN_PART, PARTS
-from support.servers import ACL, HERE, Server, wait_until, with_mounts
+from support.servers import ACL, CHANGED, HERE, Server, distributed, wait_until, with_mounts
 from support.signatures import ADMIN
 from support.stores import stored
 
@@ -552,3 +552,13 @@ def test_list_parts_returns_all_documented_elements(disk: Client) -> None:
         assert page.texts("Part/PartNumber") == [shown]
         assert page.texts("Part/ChecksumSHA256") == [checksum("SHA256", shown.encode())]
         assert page.texts("Owner/ID") == page.texts("Initiator/ID") != []
+
+
+@pytest.mark.parametrize("flags", [[], distributed([])], ids=["server", "node"])
+@pytest.mark.parametrize("exists", [False, True])
+def test_only_a_data_directory_that_zs3_creates_becomes_private(folder, exists, flags):
+    if exists:
+        folder.mkdir()
+        folder.chmod(0o755)
+    with Server(ACL, *flags, data=folder, prelude=CHANGED.format("os.umask(0o022)"), ready=False):
+        assert folder.stat().st_mode & 0o777 == (0o755 if exists else 0o700)

@@ -231,7 +231,7 @@ def test_accepting_a_different_disk_does_not_publish_its_files(new_machine):
     machine.assert_needs_attention(".disks/usb")
     (machine.data / ".disks/usb").unlink()
     wait_until(lambda: machine.usb.get("other").status == 200)
-    assert machine.usb.unsigned("GET", "/usb/other").status == 403
+    assert machine.usb.unsigned("GET", "/usb").status == 403
     machine.assert_needs_attention("was replaced")
 
 

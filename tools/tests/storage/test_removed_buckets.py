@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import re
 
 import pytest
@@ -118,7 +119,7 @@ def test_CreateBucket_inherits_no_acl_lifecycle_rule_or_upload(owner, s3):
     assert s3.on_bucket("GET", "lifecycle").error == "NoSuchLifecycleConfiguration"
     assert s3.on_bucket("GET", "uploads").ok().texts("Upload") == []
     (kept,) = owner.data.glob(f".removed/{s3.bucket}/**/created")
-    assert "public-read" in kept.read_text() and problems_of(owner, s3) == []
+    assert "public-list" in kept.read_text() and problems_of(owner, s3) == []
     owner.server.wait_for_line(f".removed/{s3.bucket}")
 
 
@@ -262,3 +263,66 @@ def test_an_unknown_directory_gets_only_what_neither_publishes_nor_deletes(
     store.files.note_if_gone("bucket")
     (tmp_path / "bucket").mkdir()
     assert store.stat_bucket("bucket").settings.get(name, "") == kept
+
+
+UNSEEN = {
+    "mkdir": "rm -r $new; mkdir $new; echo secret > $new/k",
+    "a link": "mv $new $old; mkdir $old-2; echo secret > $old-2/k; ln -s ../$old-2 $new",
+    "another bucket": "rm -r $new; mv $new-2 $new",
+}
+
+
+@pytest.mark.parametrize("name", RISKS)
+@pytest.mark.parametrize("command", UNSEEN)
+def test_a_replacement_that_no_request_has_seen_is_held_back_each_time(owner, s3, name, command):
+    add, applies = RISKS[name]
+    other = owner.client(f"{s3.bucket}-2")
+    other.on_bucket("PUT").ok()
+    other.put("k", b"secret").ok()
+    add(other)
+    add(s3)
+    for script in UNSEEN[command], UNSEEN["mkdir"]:
+        with owner.paused():
+            owner.shell(f"old={s3.bucket} new=data/{s3.bucket}; {script}")
+        assert not applies(s3)
+        [problem] = [text for text in problems_of(owner, s3) if other.bucket not in text]
+        owner.shell(re.findall("`(.*?)`", problem)[0])
+        assert applies(s3)
+
+
+@pytest.mark.parametrize("option", ["-a", "-R"])
+def test_a_copy_of_the_whole_data_directory_raises_no_alarm(owner, s3, tmp_path, option):
+    set_policy(s3)
+    enable_object_lock(s3)
+    with Owner(tmp_path) as heir:
+        heir.shell(f"mkdir -p data/.meta; cp {option} {owner.data}/{s3.bucket} data")
+        heir.shell(f"cp {option} {owner.data}/.meta/{s3.bucket} data/.meta")
+        heir.start()
+        assert heir.client().unsigned("GET", f"/{s3.bucket}/k").ok() and heir.problems() == []
+
+
+@pytest.mark.parametrize("way", ["mv", "mv, and the name is used again", "a second link"])
+def test_a_locked_directory_is_not_served_under_another_name(owner, s3, way):
+    enable_object_lock(s3)
+    moved = owner.client(f"moved-{s3.bucket}")
+    owner.shell(f"cd data; {'ln -s' if 'link' in way else 'mv'} {s3.bucket} {moved.bucket}")
+    if "again" in way:
+        s3.on_bucket("PUT").ok()
+    assert moved.delete("k").error == "ServiceUnavailable"
+    assert any(f"Name that directory {s3.bucket} again" in each for each in owner.problems())
+    os.removexattr(owner.data / moved.bucket, f"user.zs3.{s3.bucket}")  # as the status advises
+    assert moved.keys() == ["k"]
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "cp -a $old $new",
+        "for at in . .meta .versions; do [ ! -e $at/$old ] || mv $at/$old $at/$new; done",
+    ],
+)
+def test_a_locked_bucket_can_be_copied_or_renamed_with_its_hidden_state(owner, s3, script):
+    enable_object_lock(s3)
+    with owner.paused():
+        owner.shell(f"cd data; old={s3.bucket} new=moved-{s3.bucket}; {script}")
+    assert owner.client(f"moved-{s3.bucket}").keys() == ["k"] and problems_of(owner, s3) == []

@@ -18,7 +18,7 @@ import pytest
 import zs3
 from support.client import signed_put
 from support.mirror_site import serve
-from support.servers import ACL, CHANGED, Server, wait_until, with_mounts
+from support.servers import ACL, CHANGED, Program, Server, program, wait_until, with_mounts
 from support.stores import stored
 
 NFS = "rw,vers={},rsize=262144,namlen=255,{}hard,proto=tcp,sec=sys,local_lock={},addr=10.0.0.1"
@@ -320,3 +320,13 @@ def test_a_directory_is_cached_only_after_it_has_been_unchanged_for_a_while(fold
         monkeypatch.setattr(time, "monotonic", lambda moment=moment: moment)
         reads.clear()
         assert not list(store.scan("bucket", "", "", "")) and bool(reads) == is_read
+
+
+@linux
+@pytest.mark.parametrize("is_safe", [False, True])
+def test_a_second_server_starts_only_on_a_safe_mount(folder, is_safe):
+    prelude = CHANGED.format(ON_NFS if is_safe else ON_NFS.replace(UNCACHED, ""))
+    with Server(ACL, data=folder, prelude=prelude), Program() as second:
+        second.launch([*program(prelude), ACL, "--port=0", f"--data-dir={folder}"], {})
+        line = second.wait_for_line("http://|cannot use")
+    assert ("another server is using it, but /mnt (nfs4) is not mounted" in line) != is_safe

@@ -527,7 +527,8 @@ def test_a_repair_uses_no_copy_that_differs(
     flip_bit(tmp_path / "target/photos/rotten", 1)
     run = verify("--repair", option)
     assert (run.status, run.count("corrupted")) == (1, 3)
-    assert run.text.count("no copy on the mirror's target matches") == 2
+    assert run.text.count("no copy on the mirror's target matches") == 1
+    assert "ObjectCorrupted" in run.text  # the target has noticed its own bit rot
     assert "has no object with this key" in run.text
     assert {path.read_bytes() for path in (data / "photos").iterdir()} == {b"sight"}
     assert list((data / ".tmp").iterdir()) == []

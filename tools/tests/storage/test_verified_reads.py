@@ -1,0 +1,153 @@
+"""A download never delivers bit rot as a success, and an edited file is no rot."""
+
+import contextlib
+import http.client
+import json
+import os
+import random
+
+import pytest
+
+import zs3
+from support.boto import raw_client
+from support.checksums import checksum
+from support.corruption import find_file, flip_bit
+from support.servers import BUCKET_NUMBERS, CHANGED, FLAGS, Server
+from support.signatures import presign
+from support.versions import set_versioning
+
+MiB = 2**20
+DATA = random.Random(0).randbytes(7 * MiB)
+PARTS = [DATA[:1_500_000], DATA[1_500_000:3_000_000], DATA[3_000_000:3_001_000]]
+# 1.21.0 stored no hidden CRC32.
+SETUPS = {
+    "attributes": "",
+    "sidecar files": "vars(os).pop('setxattr', None)",
+    "stored by 1.21.0": "zs3.Body.want_crc = lambda _: None",
+}
+
+
+@pytest.fixture(scope="module", params=SETUPS)
+def server(request, tmp_path_factory):
+    data = tmp_path_factory.mktemp("rot") / "data"
+    with Server(*FLAGS, data=data, prelude=CHANGED.format(SETUPS[request.param])) as started:
+        started.has_crcs = request.param != "stored by 1.21.0"
+        yield started
+
+
+@pytest.fixture
+def s3(server):
+    with contextlib.closing(server.client(f"rot-{next(BUCKET_NUMBERS)}-x")) as client:
+        client.folder = server.data / client.bucket
+        client.on_bucket("PUT").ok()
+        yield client
+
+
+def download(s3, key, query=None, **headers):
+    """Return the body that a browser would save, or None if the download fails."""
+    with contextlib.closing(http.client.HTTPConnection(s3.host, timeout=20)) as connection:
+        target = presign("GET", s3.host, f"/{s3.bucket}/{key}", query)
+        connection.request("GET", target, headers=headers)
+        response = connection.getresponse()
+        with contextlib.suppress(http.client.IncompleteRead):
+            body = response.read()
+            assert response.status < 300 or b"ObjectCorrupted" in body
+            return body if response.status < 300 else None
+    return None
+
+
+def problems(s3):
+    report = json.loads(s3.request("GET", "/_zs3/status").ok().body)
+    return [text for text in report["problems"] if s3.bucket in text]
+
+
+def upload_parts(s3, algorithm):
+    named = {"x_amz_checksum_algorithm": algorithm} if algorithm else {}
+    upload = s3.create_upload("k", **named)
+    rows = ""
+    for number, part in enumerate(PARTS, 1):
+        value = algorithm and checksum(algorithm, part)
+        headers = {f"x_amz_checksum_{algorithm.lower()}": value} if algorithm else {}
+        etag = s3.put_part("k", upload, number, part, **headers).ok().etag
+        field = f"<Checksum{algorithm}>{value}</Checksum{algorithm}>" if algorithm else ""
+        rows += f"<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag>{field}</Part>"
+    document = f"<CompleteMultipartUpload>{rows}</CompleteMultipartUpload>"
+    s3.on_key("POST", "k", {"uploadId": upload}, document.encode()).ok()
+
+
+@pytest.mark.parametrize("algorithm", ["", "CRC32", "SHA256"])
+@pytest.mark.parametrize("size", [1, 70_000, MiB, 2 * MiB, 2 * MiB + 1])
+def test_a_flipped_bit_fails_each_download_until_a_new_upload(s3, size, algorithm):
+    body = DATA[:size]
+    headers = (
+        {f"x_amz_checksum_{algorithm.lower()}": checksum(algorithm, body)} if algorithm else {}
+    )
+    s3.put("k", body, **headers).ok()
+    assert download(s3, "k") == body and problems(s3) == []
+    flip_bit(s3.folder / "k", random.Random(size).choice([0, size - 1]))
+    assert download(s3, "k") is None
+    assert download(s3, "k", Range="bytes=0-") is None
+    assert s3.get("k").error == "ObjectCorrupted"  # by now, also for a large object
+    [problem] = problems(s3)
+    assert f"{s3.bucket}/k" in problem and "touch" in problem
+    s3.put("k", body).ok()
+    assert download(s3, "k") == body and problems(s3) == []
+
+
+@pytest.mark.parametrize("algorithm", ["", "CRC32", "SHA256", "CRC64NVME"])
+def test_a_rotten_part_fails_alone_and_in_the_whole_object(server, s3, algorithm):
+    upload_parts(s3, algorithm)
+    assert download(s3, "k") == b"".join(PARTS)
+    flip_bit(s3.folder / "k", 2_000_000)
+    assert download(s3, "k") is None
+    assert download(s3, "k", {"partNumber": 1}) == PARTS[0]
+    assert download(s3, "k", Range="bytes=3000000-") == PARTS[2]
+    if algorithm or server.has_crcs:
+        assert download(s3, "k", {"partNumber": 2}) is None
+        assert download(s3, "k", Range="bytes=1500000-2999999") is None
+
+
+def test_a_noncurrent_version_and_a_copy_are_verified(s3):
+    set_versioning(s3, "Enabled")
+    body = os.urandom(100_000)
+    version = s3.put("k", body).ok().headers["x-amz-version-id"]
+    s3.put("k", b"newer").ok()
+    flip_bit(find_file(s3.folder.parent / ".versions" / s3.bucket, body))
+    assert download(s3, "k", {"versionId": version}) is None and problems(s3)
+    upload_parts(s3, "")
+    s3.copy("k", "copy").ok()
+    assert download(s3, "copy") == b"".join(PARTS)
+    flip_bit(s3.folder / "copy")
+    assert download(s3, "copy") is None
+
+
+@pytest.mark.parametrize("edit", ["write", "touch"])
+def test_a_file_that_its_owner_has_edited_is_served(s3, edit):
+    s3.put("k", DATA[:100_000]).ok()
+    if edit == "write":
+        with open(s3.folder / "k", "r+b") as file:
+            file.write(b"edited")
+    else:
+        flip_bit(s3.folder / "k")
+        assert download(s3, "k") is None
+    os.utime(s3.folder / "k", (1e9, 1e9))
+    assert download(s3, "k") == (s3.folder / "k").read_bytes() and problems(s3) == []
+
+
+def test_clients_never_see_the_hidden_crc(s3):
+    s3.put("k", DATA[:100_000]).ok()
+    headers = s3.head("k", x_amz_checksum_mode="ENABLED").ok().headers
+    assert not [name for name in headers if "checksum" in name or "crc" in name]
+
+
+@pytest.mark.parametrize("sizes", [[20_000], [6 * MiB, 1000]])
+def test_a_new_object_without_a_checksum_is_verified_without_md5(monkeypatch, sizes):
+    """MD5 would make a first read several times as expensive."""
+    with zs3.start(bucket="photos") as server:
+        s3 = raw_client(server)
+        parts = [DATA[:size] for size in sizes]
+        (s3.multipart("k", parts) if parts[1:] else s3.put("k", parts[0])).ok()
+        md5 = zs3.OWN_DIGESTS["MD5"]
+        hashed = []
+        monkeypatch.setitem(zs3.OWN_DIGESTS, "MD5", lambda: hashed.append(1) or md5())
+        assert s3.get("k").ok().body == b"".join(parts) and not hashed
