@@ -1430,11 +1430,11 @@ def test_a_client_that_was_idle_for_long_may_send_a_head_in_pieces(folder: Path)
             assert connection.answer().error == "NoSuchKey"
 
 
-@pytest.mark.parametrize("kind", ["upload", "download"])
+@pytest.mark.parametrize(("kind", "limit"), [("upload", "STALL"), ("download", "SHUTDOWN")])
 def test_a_client_that_has_stalled_does_not_keep_a_server_from_stopping(
-    folder: Path, kind: str
+    folder: Path, kind: str, limit: str
 ) -> None:
-    run = CHANGED.format("zs3.STALL_SECONDS = 0.5")
+    run = CHANGED.format(f"zs3.{limit}_SECONDS = 0.5")
     with Server(ACL, "--bucket=bucket", data=folder, prelude=run) as server:
         s3 = server.client("bucket")
         s3.put("large", bytes(30_000_000)).ok()

@@ -48,3 +48,23 @@ def test_a_client_that_reads_nothing_is_disconnected(download):
     download.read(1)
     time.sleep(10 * TIMEOUT_SECONDS)
     assert len(download.read()) < len(CONTENT)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sends_files", [True, False])
+@pytest.mark.parametrize("size", [224_000, len(CONTENT)])  # the first fits into the buffers
+def test_a_download_may_pause_after_sigterm(folder, sends_files, size):
+    """To the server, a slow client looks like this, because its window opens in large steps."""
+    change = f"zs3.STALL_SECONDS = 0.2; zs3.Connection.sends_files = {sends_files}"
+    with (
+        Server(ACL, "--bucket=bucket", data=folder, prelude=CHANGED.format(change)) as server,
+        contextlib.closing(server.client("bucket")) as s3,
+        socket.create_connection(("127.0.0.1", server.port), 30) as client,
+        client.makefile("rb") as download,
+    ):
+        (folder / "bucket/k").write_bytes(CONTENT[:size])
+        client.sendall(signed_get(s3, "k"))
+        received = download.read(1)
+        server.process.terminate()
+        time.sleep(2)
+        assert (received + download.read()).endswith(CONTENT[:size])
