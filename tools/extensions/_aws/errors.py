@@ -72,7 +72,8 @@ MESSAGES = (
     ("MalformedPolicy", "Policies must be valid JSON",
      "Policies must be valid JSON and the first byte must be '{{'"),
     ("MalformedXML", "", MALFORMED_XML),
-    ("NotImplemented", "On a write, If-None-Match|This condition is not supported on a write",
+    ("NotImplemented", "On a write, If-None-Match|This condition is not supported on a write"
+     "|Amazon S3 does not support If-Match",
      "A header you provided implies functionality that is not implemented"),
     ("RequestTimeTooSkewed", "",
      "The difference between the request time and the current time is too large."),

@@ -200,3 +200,17 @@ def test_lifecycle_rules_with_a_prefix_cannot_have_features_of_filters(s3, boto)
     put = boto.put_bucket_lifecycle_configuration
     for rules, code in ([old], ""), ([old, new], "InvalidRequest"), ([keeps], "InvalidRequest"):
         assert error_of(put, **PHOTOS, LifecycleConfiguration={"Rules": rules}) == code
+
+
+@pytest.mark.parametrize("etag", [zs3.EMPTY_MD5, "*"])
+@pytest.mark.parametrize("is_versioned", [True, False])
+def test_a_conditional_delete_of_a_version_is_NotImplemented(s3, boto, etag, is_versioned):
+    if is_versioned:
+        boto.put_bucket_versioning(**PHOTOS, VersioningConfiguration={"Status": "Enabled"})
+    version = {"Key": "k", "VersionId": boto.put_object(**PHOTOS, Key="k").get("VersionId", "null")}
+    assert error_of(boto.delete_object, **PHOTOS, **version, IfMatch=etag) == "NotImplemented"
+    batch = boto.delete_objects(**PHOTOS, Delete={"Objects": [version | {"ETag": etag}]})
+    assert [error["Code"] for error in batch["Errors"]] == ["NotImplemented"]
+    assert s3.keys() == ["k"]
+    boto.delete_object(**PHOTOS, Key="k", IfMatch=etag)
+    assert s3.keys() == []
