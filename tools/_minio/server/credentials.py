@@ -55,12 +55,15 @@ def drop_image_defaults() -> None:
 def read_assignments(path: str, source: str) -> dict[str, str]:
     """Return the variables in a file, which errors call `source`. Raises OSError or ValueError."""
     note_startup_file(path)
+    try:
+        lines = zs3.read_numbered_lines(path, may_be_password=False)
+    except ValueError as error:
+        raise ValueError(f"{source}: {error}") from None
     variables = {}
-    for number, line in zs3.read_numbered_lines(path).items():
-        if found := ASSIGNMENT.fullmatch(line):
-            variables[found[1]] = zs3.unquoted(found[2])
-        elif not line.startswith("#"):
+    for number, line in lines.items():
+        if not (found := ASSIGNMENT.fullmatch(line)):
             raise ValueError(f"{source}: line {number} is not NAME=VALUE")
+        variables[found[1]] = zs3.unquoted(found[2])
     return variables
 
 
