@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import sqlite3
 import threading
 import types
 from pathlib import Path
@@ -78,3 +79,14 @@ def test_a_removed_database_is_saved_once_there_is_room_and_not_called_saved_bef
     [directory] = index.glob("set-aside/*")
     with contextlib.closing(zs3_dist.Log(str(directory / "records.db"))) as copy:
         assert copy.find("bucket", "the-only-photo")
+
+
+def test_a_new_database_has_pages_of_4096_bytes_whatever_sqlites_default(tmp_path, monkeypatch):
+    def connect(*given, real=sqlite3.connect, **named):
+        db = real(*given, **named)
+        db.execute("PRAGMA page_size=8192")
+        return db
+
+    monkeypatch.setattr(sqlite3, "connect", connect)
+    zs3_dist.Log(str(tmp_path / "records.db")).close()
+    assert int.from_bytes((tmp_path / "records.db").read_bytes()[16:18], "big") == 4096
