@@ -112,6 +112,31 @@ def test_a_batch_takes_few_flushes_for_undeleted_keys_whose_paths_are_taken(disk
     assert s3.keys() == sorted(KEYS)
 
 
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("null_at", [0, 15, 30])
+@pytest.mark.parametrize("adds_marker", [False, True])
+def test_a_batch_with_a_null_version_takes_few_flushes(disk, order, null_at, adds_marker):
+    s3 = start(disk, "versioning")
+    pairs = []
+    for number in range(31):
+        if number in (null_at, null_at + 1):
+            set_versioning(s3, "Suspended" if number == null_at else "Enabled")
+        pairs.append(("k", id_of(s3.put("k")) or "null"))
+    set_versioning(s3, "Enabled")
+    pairs += [("k", None)] if adds_marker else []
+    assert len(disk.flushes_of(lambda: delete_versions(s3, pairs[::order]))) <= 8
+    assert [row.size for row in versions(s3, prefix="k")] == [None] * adds_marker
+
+
+def test_emptying_a_bucket_takes_few_flushes_for_deleted_objects_from_before_versioning(disk):
+    s3 = start(disk, "plain")
+    set_versioning(s3, "Enabled")
+    s3.delete_objects(KEYS).ok()
+    pairs = sorted(((row.key, row.id) for row in versions(s3)), key=lambda pair: pair[1] != "null")
+    assert len(disk.flushes_of(lambda: delete_versions(s3, pairs))) <= 8
+    assert versions(s3) == []
+
+
 @pytest.mark.parametrize("has_syncfs", [True, False])
 def test_a_batch_flushes_the_saved_versions_before_it_removes_a_file(disk, has_syncfs):
     s3 = start(disk, "versioning")
