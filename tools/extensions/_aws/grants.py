@@ -143,7 +143,7 @@ def acl_action(request: Request) -> str:
 def check_allowed(store: Store, request: Request, grants: Sequence[Grant]) -> None:
     """Raise an error unless the client and the bucket's configuration allow these grants."""
     if len(grants) > MAX_GRANTS:
-        raise S3Error("MalformedACLError")
+        raise S3Error("MalformedACLError", f"An ACL can have at most {MAX_GRANTS} grants.")
     authorize(store, request, acl_action(request))
     if set(grants) <= {OWNER_GRANT}:
         return
