@@ -4,6 +4,7 @@ import base64
 
 import pytest
 
+import zs3
 from support.client import decode_words, head_bytes
 
 NAME = "x-amz-meta-a"
@@ -17,9 +18,9 @@ ENCODINGS = {
 
 def put(s3, value, encoding="utf-8"):
     path = f"/{s3.bucket}/k"
-    headers = s3.signed_head("PUT", path, "", {NAME: value, "content-length": "0"})
-    headers[NAME] = value.encode(encoding).decode("latin-1")
-    return s3.exchange("PUT", head_bytes("PUT", path, headers))
+    given = {"host": s3.host, NAME: value.encode(encoding).decode("latin-1")}
+    signed = zs3.sign_request("PUT", path, "", given, zs3.Credential(*s3.credential), "us-east-1")
+    return s3.exchange("PUT", head_bytes("PUT", path, signed | {"content-length": "0"}))
 
 
 @pytest.mark.parametrize("encode", ENCODINGS.values(), ids=ENCODINGS)
