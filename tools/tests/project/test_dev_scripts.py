@@ -14,6 +14,7 @@ pytestmark = [pytest.mark.heavy, pytest.mark.skipif(sys.platform != "linux", rea
 COMMANDS = {
     "benchmarking/convert.py --objects=100,200 --large=1 --rounds=1": r"MiB.*\d",
     "benchmarking/eviction.py --objects=1000": r"Evicted [1-9]",
+    "benchmarking/growth.py --of keys --all": r"\| 3 \| 200 keys \| HeadObject .*\d",
     "benchmarking/many_objects.py --objects=1000": r"1,000 in one folder.*\d",
     "chaos.py contention --seeds=1 --seconds=4 --nodes=3 --faults=kill": "no violation",
     "chaos.py gc-race --times=50": "no violation",
