@@ -75,6 +75,7 @@ def test_a_read_does_not_pay_for_the_other_parts(client, counter):
         return {
             "ListParts": listing,
             "range": counter.work(lambda: client.get("k", range="bytes=7-17")),
+            "end": counter.work(lambda: client.get("k", range="bytes=-7")),
             "part": counter.work(lambda: client.get("k", {"partNumber": count})),
             "version": counter.work(lambda: client.head("k", {"versionId": version})),
             "HEAD": counter.work(lambda: client.head("k")),
