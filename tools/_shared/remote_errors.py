@@ -33,11 +33,12 @@ GARAGE_CREDENTIAL_MESSAGE = re.compile("Invalid signature|No such key:")  # its 
 class RemoteError(http.client.HTTPException):
     """An error response, with the server's own error code and message."""
 
-    def __init__(self, status: int, code: str, message: str = "") -> None:
+    def __init__(self, status: int, code: str, message: str = "", version_id: str = "") -> None:
         super().__init__(status, code)
         self.status = status
         self.code = code
         self.message = message
+        self.version_id = version_id  # of the delete marker that has caused a 404
 
     def __str__(self) -> str:
         return f"{self.status} {self.code}" + (f": {self.message}" if self.message else "")

@@ -19,6 +19,7 @@ from .remote_errors import TEMPORARY_STATUSES, RemoteError
 
 MAX_RETRY_AFTER_SECONDS = 300.0
 EMPTY_MD5 = "d41d8cd98f00b204e9800998ecf8427e"
+ENTRIES = ("Contents", "Version", "DeleteMarker")  # the elements of a listing
 GENERATION = "generation "  # begins the version IDs of Google Cloud Storage, which are numbers
 
 # All responses within a second have the same Date header.
@@ -70,7 +71,8 @@ class Received(NamedTuple):
         code = fields.get("Code") or self.reason
         if self.status == 404 and self.headers.get("x-amz-delete-marker") == "true":
             code = "DeleteMarker"
-        return RemoteError(self.status, code, fields.get("Message", ""))
+        version_id = self.headers.get("x-amz-version-id", "")
+        return RemoteError(self.status, code, fields.get("Message", ""), version_id)
 
 
 class Reply(NamedTuple):
@@ -139,7 +141,7 @@ def parse_date(text: str) -> float:
 
 
 def page_text(page: Element, node: Element, name: str) -> str:
-    """Return a key or marker from a listing. Some servers ignore the request to encode them."""
+    """Return a key from a listing. Some servers ignore the request to encode keys."""
     text = node.findtext(name, "")
     return unquote_plus(text) if page.findtext("EncodingType") == "url" else text
 
@@ -148,7 +150,7 @@ def parse_page(page: Element) -> list[Version]:
     """Return the objects or versions on a page, sorted by key and then newest first."""
     found = []
     for node in page:
-        if node.tag in ("Contents", "Version", "DeleteMarker"):
+        if node.tag in ENTRIES:
             key = page_text(page, node, "Key")
             size = int(node.findtext("Size") or 0)
             etag = parse_etag(node.findtext("ETag", ""))
@@ -175,26 +177,3 @@ def version_query(version: str) -> dict[str, str]:
     if version.startswith(GENERATION):
         return {"generation": version.removeprefix(GENERATION)}
     return {"versionId": version} if version else {}
-
-
-def next_objects_page(page: Element) -> dict[str, str] | None:
-    """Return the query for the page after a truncated page of objects."""
-    if token := page.findtext("NextContinuationToken"):
-        return {"list-type": "2", "continuation-token": token}
-    keys = [page_text(page, node, "Key") for node in page.iter("Contents")]
-    marker = page_text(page, page, "NextMarker") or (keys[-1] if keys else "")
-    return {"marker": marker} if marker else None
-
-
-def next_versions_page(page: Element) -> dict[str, str] | None:
-    """Return the query for the page after a truncated page of versions."""
-    if generation := page.findtext("NextGenerationMarker"):  # Google
-        marker = page_text(page, page, "NextMarker")
-        return {"versions": "", "marker": marker, "generation-marker": generation}
-    key = page_text(page, page, "NextKeyMarker")
-    if not key:
-        return None
-    query = {"versions": "", "key-marker": key}
-    if version := page.findtext("NextVersionIdMarker"):
-        query["version-id-marker"] = version
-    return query

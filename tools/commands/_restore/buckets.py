@@ -204,11 +204,20 @@ class Restore:
     ) -> None:
         """Hand the keys of both sides to the threads, and wait until they are done."""
         local = self.destination.scan(job.source.name) if has_local_keys else iter(())
+        only_local: dict[
+            str, None
+        ] = {}  # they come last, because the server's keys may be unsorted
         try:
             for key, _, remote in join(local, itertools.chain.from_iterable(keys)):
                 if self._stop_reason:
                     break
-                self._keys.put(KeyJob(job, key, remote))
+                if remote:
+                    only_local.pop(key, None)
+                    self._keys.put(KeyJob(job, key, remote))
+                else:
+                    only_local[key] = None
+            for key in only_local:
+                self._keys.put(KeyJob(job, key, []))
         except FAILURES:
             self._keys.join()
             raise

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Iterator
 from dataclasses import replace
@@ -10,7 +9,7 @@ from urllib.parse import quote, urlencode
 
 import zs3
 
-from ..._shared.listings import COMPLETE_LISTERS, HISTORY_PAGE_ITEMS, join
+from ..._shared.listings import COMPLETE_LISTERS, join
 from ..._shared.origins import latest_of
 from ..._shared.remote_errors import UNSUPPORTED, RemoteError, tolerating
 from ..._shared.remote_responses import GENERATION, object_info
@@ -36,6 +35,7 @@ NO_HISTORY = (
     "--as-of needs a bucket with versioning, and permission to list that, to find the objects that"
     " were replaced or deleted later. Only the others are copied"
 )
+SCATTERED = "the server has listed some of its versions without the current version"
 CORRUPTED_RECORD = "it should name a key that the server does not list, but it is corrupted"
 CHANGED_WITHOUT_VERSIONING = (
     "it was changed after the time of --as-of while versioning was not enabled, so the object of"
@@ -105,6 +105,9 @@ class SourceBucket:
                 if not (self.options.saved_configuration or key.startswith(UNLISTED_PREFIX)):
                     self.report.note(HAS_SAVED_CONFIGURATION)
                 continue
+            if listed and not latest_of(listed) and self.client.head(self.name, key):
+                self.report.fail(f"{self.name}/{key}", SCATTERED)  # it must not look deleted
+                continue
             versions = in_order(listed, self.options.as_of) if listed else self._find_unlisted(key)
             if PROBE_KEY.fullmatch(key) and not any(each.info.size for each in versions):
                 continue
@@ -160,8 +163,7 @@ class SourceBucket:
 
     def versions_of(self, key: str) -> list[zs3.Version]:
         """List one key again. Raises ValueError if the server has it, but does not list it."""
-        listing = self.client.scan(self.name, key, bool(self.versioning), HISTORY_PAGE_ITEMS)
-        if listed := list(itertools.takewhile(lambda version: version.key == key, listing)):
+        if listed := list(self.client.scan_key(self.name, key, bool(self.versioning))):
             return self._until_as_of(in_order(listed, self.options.as_of))
         if self.client.head(self.name, key):
             raise ValueError("the server has this key, but leaves it out of its listings")

@@ -1,0 +1,110 @@
+"""Follow the pages of another S3 server's listing, so that no key is skipped or repeated.
+
+A server that encodes its keys may leave its markers unencoded, as Ceph 16 and SeaweedFS do, and a
+marker that is read the wrong way skips keys. So the page's own entries say what a marker means."""
+
+from __future__ import annotations
+
+from urllib.parse import unquote, unquote_plus
+from xml.etree.ElementTree import Element
+
+from zs3 import Version
+
+from .remote_responses import ENTRIES, page_text, parse_page
+
+Query = dict[str, str]
+
+
+def readings(marker: str) -> set[str]:
+    """Return what a marker can mean."""
+    return {marker, unquote(marker), unquote_plus(marker)}
+
+
+def continuation(page: Element, key: str, version: str, earlier_key: str) -> tuple[str, str]:
+    """Return the key and the version ID after which a listing goes on, given a page's markers."""
+    entries = [
+        (
+            page_text(page, node, "Key"),
+            node.findtext("VersionId") or node.findtext("Generation", ""),
+        )
+        for node in page
+        if node.tag in ENTRIES
+    ]
+    for entry_key, entry_version in reversed(entries):
+        if entry_key in readings(key) and (not version or entry_version in readings(version)):
+            return entry_key, entry_version if version else ""
+    if len(readings(key)) == 1:
+        return key, version
+    if entries:  # the marker has a suffix, as in MinIO, or names an entry of the next page
+        return entries[-1]
+    return min((each for each in readings(key) if each >= earlier_key), default=key), version
+
+
+def next_objects_page(page: Element, position: Query) -> Query | None:
+    """Return the query for the page after a truncated page of objects."""
+    if token := page.findtext("NextContinuationToken"):
+        return {"list-type": "2", "continuation-token": token}
+    if marker := page.findtext("NextMarker"):
+        return {"marker": continuation(page, marker, "", position.get("marker", ""))[0]}
+    keys = [page_text(page, node, "Key") for node in page.iter("Contents")]
+    return {"marker": keys[-1]} if keys else None
+
+
+def next_versions_page(page: Element, position: Query) -> Query | None:
+    """Return the query for the page after a truncated page of versions."""
+    if version := page.findtext("NextGenerationMarker"):  # Google
+        key = page.findtext("NextMarker", "")
+        key_name, version_name = "marker", "generation-marker"
+    else:
+        key = page.findtext("NextKeyMarker", "")
+        version = page.findtext("NextVersionIdMarker", "")
+        key_name, version_name = "key-marker", "version-id-marker"
+    if not key:
+        return None
+    key, version = continuation(page, key, version, position.get(key_name, ""))
+    return {"versions": "", key_name: key} | ({version_name: version} if version else {})
+
+
+class Pages:
+    """The state of one listing. Send `position`, and give the response to read()."""
+
+    def __init__(self, versions: bool, after: str) -> None:
+        self._versions = versions
+        first = {"versions": ""} if versions else {"list-type": "2"}
+        if after:
+            first["key-marker" if versions else "start-after"] = after
+        self.position: Query | None = first  # None after the last page
+        self.is_sorted = True  # so far. Storj's encrypted keys are not, nor SeaweedFS's directories
+        self._last_keys: dict[str, str] = {}  # by tag, because delete markers may be listed apart
+        self._visited: set[int] = set()  # a hash of each position
+        self._previous: set[tuple[str, str]] = set()  # the keys and version IDs of the last page
+
+    def read(self, page: Element) -> list[Version]:
+        """Return a page's new entries, and advance. Raises ValueError if the listing is broken.
+
+        They are sorted, except that the versions of a key that spans two pages stay together."""
+        position = self.position or {}
+        self._check_order(page)
+        self.position = self._following(page, position)
+        entries = parse_page(page)
+        new = [each for each in entries if (each.key, each.id) not in self._previous]
+        self._previous = {(each.key, each.id) for each in entries} or self._previous
+        first = position.get("key-marker")
+        last = (self.position or {}).get("key-marker")
+        return sorted(new, key=lambda each: (each.key != first, each.key == last))
+
+    def _check_order(self, page: Element) -> None:
+        for node in page:
+            if node.tag in ENTRIES:
+                key = page_text(page, node, "Key")
+                self.is_sorted &= key >= self._last_keys.get(node.tag, "")
+                self._last_keys[node.tag] = key
+
+    def _following(self, page: Element, position: Query) -> Query | None:
+        if page.findtext("IsTruncated") != "true":
+            return None
+        self._visited.add(hash(str(position)))
+        following = (next_versions_page if self._versions else next_objects_page)(page, position)
+        if not following or hash(str(following)) in self._visited:
+            raise ValueError("the server's listing is truncated, but has no next page")
+        return following
