@@ -34,10 +34,15 @@ def has_equal_parts(sizes: list[int]) -> bool:
     return len(set(sizes[:-1])) <= 1 and sizes[-1] <= sizes[0]
 
 
+def is_about_quota(error: Exception) -> bool:
+    """Return whether an error says that the target is full, whatever its code."""
+    return "quota" in str(error).lower()
+
+
 def is_about_size(error: RemoteError) -> bool:
     """Return whether an error says that a request is too large, and not that the target is full."""
     is_too_large = error.status == 413 or error.code == "EntityTooLarge"
-    return is_too_large and "quota" not in str(error).lower()
+    return is_too_large and not is_about_quota(error)
 
 
 class TooLargeError(RemoteError):

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from zs3 import LOG, check_data_directory
+from zs3 import LOG, check_data_directory, existing
 
 from ..._shared.remote_errors import (
     FAILURES,
@@ -89,6 +89,9 @@ class Link(Supervisor):
                 raise MustWaitError("the target is unavailable")
             time.sleep(PAUSED_POLL_SECONDS)
 
+    def before_rewrite(self, bucket: str, key: str) -> None:
+        self._sides.target.check_top(bucket, key)
+
     def _must_wait(self, bucket: str) -> bool:
         if self.is_online and bucket in self.troubles:
             self._check_trouble(bucket)
@@ -121,7 +124,10 @@ class Link(Supervisor):
         if isinstance(error, MustWaitError | FailingBucketError):
             return isinstance(error, MustWaitError)
         if self.is_online:
+            # Neither a missing disk nor a missing quorum is the key's fault, so both raise.
             check_data_directory(self._sides.settings)
+            if not self._sides.store.local_files:
+                existing(self._sides.store.stat_bucket, bucket)
             self._ask(bucket)
         trouble = self.troubles.get(bucket)
         return not self.is_online or (trouble is not None and not trouble.is_confirmed)
@@ -169,10 +175,10 @@ class Link(Supervisor):
 
     def _ask(self, bucket: str) -> bool:
         """Check a bucket, and return whether the target is up. If it isn't, go offline."""
-        others = [name for name in self._buckets() if name != bucket]
         try:
             self._client.check(bucket)
         except FAILURES as error:
+            others = [name for name in self._buckets() if name != bucket]
             if isinstance(error, ConnectTimeoutError):  # the same host would cost another timeout
                 host = self._client.host(bucket)
                 others = [name for name in others if self._client.host(name) != host]

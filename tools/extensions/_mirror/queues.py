@@ -14,6 +14,7 @@ from zs3 import Settings
 from .._shared.durable_queue import DurableQueue, queued_at
 from .backlog import Backlog
 from .changes import parse_entry
+from .left_out import LeftOut
 from .records import Receipts, target_name
 
 MAX_QUEUED = 100_000  # beyond this, uploads are left to a resync
@@ -30,6 +31,7 @@ class Queues:
         self.directory = f"{settings.options['data_dir']}/.mirror"
         self.waiting = DurableQueue(settings, "mirror/notes")
         self.rejected = DurableQueue(settings, "mirror/refused")
+        self.left_out = LeftOut(settings)
         self.state = self.waiting.state
         sizes = settings.options.get("evict") or {}
         is_shared = bool(sizes)  # see evicting.py

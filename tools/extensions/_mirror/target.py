@@ -7,6 +7,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import math
+import string
 import threading
 import time
 import unicodedata
@@ -22,7 +23,7 @@ from ..._shared.origins import object_of, stored_origin
 from ..._shared.part_sizes import TooLargeError, equal_parts
 from ..._shared.remote_errors import ARCHIVED, RemoteError, tolerating
 from ..._shared.remote_responses import is_encrypted, is_gzip, object_info, version_query
-from ..._shared.remote_server import PAGE_ITEMS, RemoteServer, md5_of
+from ..._shared.remote_server import RemoteServer, md5_of
 from ..._shared.reserved_keys import is_reserved
 from ..._shared.uploader import Uploader, hashed_parts
 from .window import MIN_WINDOW_BYTES, Window
@@ -33,7 +34,16 @@ LOCK_POLL_SECONDS = 0.5
 BUCKET_CHECK_SECONDS = 60.0  # a bucket is checked again after this time: it may have been replaced
 OFFSET_ERROR_SECONDS = 2.0  # the target's clock is read from Date headers, which have whole seconds
 NULL_IDS = ("null", "00000000-0000-0000-0000-000000000000")  # the latter in older RustFS releases
+OTHER_CASE = str.maketrans(string.ascii_letters, string.ascii_letters.swapcase())
 DIGEST_ERRORS = {"BadDigest", "InvalidDigest"}
+NO_VERSION_LISTING = (
+    "the target's access key may not list versions, so noncurrent versions keep the tags that they"
+    " were sent with, and `zs3 restore` needs another key to get them"
+)
+NO_VERSIONING = (
+    "the target's access key may neither read nor enable versioning, and the bucket shows none, so"
+    " it gets only current objects"
+)
 KEY_ERRORS = {
     "InvalidObjectName",
     "InvalidURI",
@@ -53,6 +63,15 @@ class UnsafeKeyError(ValueError):
 
 class FileChangedError(ValueError):
     """Another application has written to a file during its upload. A database may never stop."""
+
+
+class ArrivedError(Exception):
+    """A version is not sent again, because an attempt without a response may have stored it."""
+
+
+def state_name(top: Version | None) -> str:
+    """Return a text that changes whenever current() finds a new version."""
+    return f"{top.info.headers.get(VERSION_ID)} {top.info.etag}" if top else ""
 
 
 def is_about_key(error: Exception) -> bool:
@@ -99,17 +118,20 @@ class Target(Uploader):
     resumes_uploads = True
 
     def __init__(
-        self, client: RemoteServer, probe_name: str, max_rate: int, was_crowded: bool = False
+        self, client: RemoteServer, probe_name: str, max_rate: int, after_break: bool = False
     ) -> None:
-        """`was_crowded` says that the last run has ended during several uploads."""
+        """`after_break` is the last run's `expects_breaks`."""
         super().__init__(client, max_rate)
-        self._small_window = Window(FIRST_WINDOW_BYTES, was_crowded)
-        self._large_window = Window(math.inf, was_crowded)
+        self._small_window = Window(FIRST_WINDOW_BYTES, after_break)
+        self._large_window = Window(math.inf, after_break)
         self.doubts = 0  # counts the outages and lost buckets, after which objects may be missing
         self.versioned: dict[str, bool] = {}  # by bucket, as it was last seen
         self._probe_name = probe_name
         self._known_buckets: set[str] = set()  # that the target has had while we ran
         self._new_archives: set[str] = set()  # that we have created, and that need versioning
+        self._probed_versioning: set[str] = set()  # see _shows_versioning
+        self._tops: dict[tuple[str, str], str] = {}  # by bucket and key: see adding_version
+        self._case_sensitive: set[str] = set()  # buckets that are known to be
         self._quirks: dict[tuple[str, str], str] = {}  # by bucket and probe: the problem, or ""
         self._prepared: dict[tuple[str, bool], tuple[float, bool]] = {}  # see prepare
         # By bucket. It keeps all threads from creating or probing the same bucket at once.
@@ -126,9 +148,15 @@ class Target(Uploader):
         return window.admitting(bucket, size)
 
     @property
-    def is_crowded(self) -> bool:
-        """Whether several uploads share the line, or wait for it."""
-        return self._small_window.is_crowded or self._large_window.is_crowded
+    def expects_breaks(self) -> bool:
+        """Whether the next start should send one upload at a time, if the power fails now.
+
+        Several uploads would then break off, or the line has not been stable since some did."""
+        windows = self._small_window, self._large_window
+        has_broken = max(each.broken_at for each in windows) > max(
+            each.stable_at for each in windows
+        )
+        return has_broken or any(each.is_crowded for each in windows)
 
     # --- Buckets ---
 
@@ -154,7 +182,7 @@ class Target(Uploader):
             expiry, has_versions = self._prepared.get((bucket, wants_versions), (0.0, False))
             if time.monotonic() >= expiry:
                 self._create_if_missing(bucket, is_archive)
-                has_versions = wants_versions and self.enable_versioning(bucket)
+                has_versions = wants_versions and self._provide_versioning(bucket)
                 self.has_versioning(bucket)  # for the status
                 expiry = time.monotonic() + BUCKET_CHECK_SECONDS
                 self._prepared[bucket, wants_versions] = expiry, has_versions
@@ -164,6 +192,7 @@ class Target(Uploader):
         if not self.client.has_bucket(bucket):
             if bucket in self._known_buckets:  # first, because an outage may hide the response
                 self._known_buckets.remove(bucket)
+                self._probed_versioning.discard(bucket)
                 self.doubts += 1
             if is_archive:
                 self._new_archives.add(bucket)
@@ -174,17 +203,77 @@ class Target(Uploader):
                 self.enable_versioning(bucket)
             self._new_archives.remove(bucket)
 
+    # --- Versioning ---
+
+    def _ask_versioning(self, bucket: str) -> bool | None:
+        """Return whether versioning is enabled for all keys, or None if we may not ask."""
+        is_enabled = None
+        with tolerating():
+            is_enabled = self.client.versioning(bucket, of_all_keys=True) == ENABLED
+        self.versioned[bucket] = bool(is_enabled) or (
+            is_enabled is None and bucket in self._probed_versioning
+        )
+        return is_enabled
+
     def has_versioning(self, bucket: str) -> bool:
         """Return whether a bucket is known to have versioning enabled for all keys right now."""
-        state = ""
-        with tolerating():
-            state = self.client.versioning(bucket, of_all_keys=True)
-        self.versioned[bucket] = state == ENABLED
-        return state == ENABLED
+        return bool(self._ask_versioning(bucket))
 
     def keeps(self, bucket: str, remote: ObjectInfo) -> bool:
-        """Return whether an object that current() has returned would stay as a version."""
-        return remote.headers.get(VERSION_ID, "null") not in NULL_IDS or self.has_versioning(bucket)
+        """Return whether an object that current() has returned would stay as a version.
+
+        Its version ID alone proves nothing: OVHcloud and Storj send one without versioning."""
+        if (is_enabled := self._ask_versioning(bucket)) is not None:
+            return is_enabled
+        if remote.headers.get(VERSION_ID, "null") in NULL_IDS:
+            return False
+        with self._locking(bucket):
+            return self._shows_versioning(bucket)
+
+    def _shows_versioning(self, bucket: str) -> bool:
+        """Return whether deleting a test object leaves a delete marker, as only versioning does."""
+        if bucket not in self._probed_versioning:
+            key = f"{self._probe_name}f"
+            with tolerating():
+                written = self.client.request("PUT", bucket, key).headers
+                deleted = self.client.request("DELETE", bucket, key).headers
+                if deleted.get("x-amz-delete-marker") == "true":
+                    ids = [each.get(VERSION_ID, "null") for each in (written, deleted)]
+                    if set(ids).isdisjoint(NULL_IDS):
+                        self._probed_versioning.add(bucket)
+                    for version in ids:
+                        self.client.request("DELETE", bucket, key, version_query(version))
+        return bucket in self._probed_versioning
+
+    def _provide_versioning(self, bucket: str) -> bool:
+        """Enable versioning, also with credentials that may not ask. Return whether it is on."""
+        try:
+            return self.enable_versioning(bucket)
+        except RemoteError as error:
+            if error.status != 403 or self._ask_versioning(bucket) is not None:
+                raise
+        if not self._shows_versioning(bucket):
+            with tolerating(403):
+                self.put_versioning(bucket)
+        if self._shows_versioning(bucket):
+            return True
+        self.note_limitation(f"versions of {bucket}", f"{bucket}: {NO_VERSIONING}")
+        return False
+
+    @contextlib.contextmanager
+    def adding_version(self, bucket: str, key: str, top: Version | None) -> Iterator[None]:
+        """Repeat a key's failed write only while `top` is its current version."""
+        self._tops[bucket, key] = state_name(top)
+        try:
+            yield
+        finally:
+            del self._tops[bucket, key]
+
+    def check_top(self, bucket: str, key: str) -> None:
+        """Raise ArrivedError if a key has got a new version during adding_version()."""
+        name = self._tops.get((bucket, key))
+        if name is not None and name != state_name(self.current(bucket, key)):
+            raise ArrivedError
 
     # --- Keys that the target may rewrite ---
 
@@ -201,6 +290,16 @@ class Target(Uploader):
                         self._quirks[bucket, quirk.probe] = problem
                 if problem := self._quirks[bucket, quirk.probe]:
                     raise UnsafeKeyError(problem)
+
+    def check_case(self, bucket: str, key: str) -> None:
+        """Raise UnsafeKeyError if the object that current() has found belongs to another key."""
+        if bucket in self._case_sensitive or key == key.translate(OTHER_CASE):
+            return
+        with tolerating():  # then the target has not shown that it ignores case
+            if self.client.head(bucket, key.translate(OTHER_CASE)) is None:
+                self._case_sensitive.add(bucket)
+            elif not any(self.scan(bucket, False, key)):
+                raise UnsafeKeyError("the target ignores letter case, and has another such key")
 
     def _is_stored_apart(self, bucket: str, key: str) -> bool:
         """Return whether the target already has this very key, which saves a probe."""
@@ -292,17 +391,31 @@ class Target(Uploader):
             if error.status != 404:
                 raise
             if error.code == "DeleteMarker":
-                return Version(key, ObjectInfo(key, 0, "", 0.0), id="", is_marker=True)
+                marker = ObjectInfo(key, 0, "", 0.0, {VERSION_ID: error.version_id})
+                return Version(key, marker, id="", is_marker=True)
             return None
         if is_encrypted(info.headers):
             self._opaque_buckets.add(bucket)
         return Version(key, self._with_our_clock(info), id="")
 
     def scan(self, bucket: str, versions: bool, key: str = "") -> Iterator[Version]:
-        """Yield the objects or versions of a bucket, or those from one key on, with our dates."""
-        page_items = HISTORY_PAGE_ITEMS if key else PAGE_ITEMS
-        for version in self.client.scan(bucket, key, versions, page_items):
+        """Yield the objects or versions of a bucket, or of one key, with our dates."""
+        client = self.client
+        listing = (
+            client.scan_key(bucket, key, versions) if key else client.scan(bucket, "", versions)
+        )
+        for version in listing:
             yield version._replace(info=self._with_our_clock(version.info))
+
+    def may_list_versions(self, bucket: str) -> bool:
+        """Return False if credentials that may not read a bucket's versioning may not list it."""
+        if bucket not in self._probed_versioning:
+            return True
+        with tolerating(403):
+            next(self.client.scan(bucket, versions=True, page_items=1), None)
+            return True
+        self.note_limitation("listing versions", NO_VERSION_LISTING)
+        return False
 
     def can_compare_etags(self, bucket: str, local: ObjectInfo, remote: ObjectInfo) -> bool:
         """Return whether the two ETags would be equal if the contents were."""

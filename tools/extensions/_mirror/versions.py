@@ -8,20 +8,29 @@ import contextlib
 import itertools
 from collections.abc import Iterable
 
-from zs3 import S3Error, Version, Versions, existing
+from zs3 import S3Error, Version, Versions, existing, verify_source
 
 from ..._shared.origins import latest_of
-from ..._shared.remote_errors import RemoteError
+from ..._shared.part_sizes import TooLargeError, is_about_quota
+from ..._shared.remote_errors import RemoteError, describe_error
 from ..._shared.uploader import tags_of
 from .changes import Outcome
 from .evidence import TICK_SECONDS
 from .gate import Cause
+from .progress import Position, Progress
 from .sync import KeyJob, unlabeled
 from .target import DIGEST_ERRORS
 
 HISTORY_SECONDS = 10.0  # how far before a change its key's versions are compared; dates are coarse
 CONTEXT_VERSIONS = 10  # older versions that are matched too, to tell equal versions apart
-VERSION_ERRORS = {"ObjectCorrupted", "EntityTooLarge", "InvalidArgument", "MetadataTooLarge"}
+VERSION_ERRORS = {"ObjectCorrupted", "InvalidArgument", "MetadataTooLarge"}
+
+
+def is_hopeless(error: RemoteError | S3Error) -> bool:
+    """Return whether a version can never arrive. A quota or a proxy's limit can be raised."""
+    if isinstance(error, TooLargeError):
+        return error.is_permanent
+    return error.code in VERSION_ERRORS and not is_about_quota(error)
 
 
 def history(versions: Iterable[Version], key: str, after: float, context: int) -> list[Version]:
@@ -45,13 +54,14 @@ class VersionsJob:
         self.target = job.target
         self.bucket, self.key = job.turn.place
         self.changes = job.turn.changes
+        self.progress = Progress(job.sides, job.turn.place)
 
     def send(self, latest: Version) -> Outcome:
         """Send the versions that the target lacks, oldest first."""
         if wait := self._wait_for_marker(latest):
             return wait
         if self._is_only_new_version(latest):
-            self._send_version(latest)
+            self._send_in_order([latest])
             return Outcome.SENT
         return self._send_since(min(change.began for change in self.changes))
 
@@ -60,22 +70,35 @@ class VersionsJob:
         after = began - HISTORY_SECONDS - self.job.sides.settings.skipped()
         listed = self.versions.scan(self.bucket, self.key, "", "", "")
         local = history(listed, self.key, after, CONTEXT_VERSIONS)
-        listed = self.target.scan(self.bucket, True, self.key)
-        remote = history(listed, self.key, after - HISTORY_SECONDS, 3 * CONTEXT_VERSIONS)
+        remote = []
+        if may_list := self.target.may_list_versions(self.bucket):
+            listed = self.target.scan(self.bucket, True, self.key)
+            remote = history(listed, self.key, after - HISTORY_SECONDS, 3 * CONTEXT_VERSIONS)
         if not (latest := latest_of(local)):
             return Outcome.UNCHANGED  # the versions have just been deleted
         if wait := self._wait_for_marker(latest):
             return wait
-        if self.job.remote and not remote:  # the target's listing hides the key
+        is_absent = may_list and not (self.job.current or remote)  # the target may have lost it
+        position = None if is_absent else self._position(local, remote)
+        if self.job.remote and not (remote or position):  # the target's listing hides the key
             return self._send_latest(latest)
 
         missing, copies = self._match(local, remote)
-        if began and not copies and len(local) > CONTEXT_VERSIONS:  # the target is further behind
+        if position:  # a cluster's other nodes send too, so the listing may show more
+            missing = min(missing, local[position.count :], key=len)
+        if began and len(missing) == len(local) > CONTEXT_VERSIONS:  # the target is further behind
             return self._send_since(0.0)
         for version, copy in copies:
             if version.id in self.job.tagged and not version.is_marker:
                 self.target.set_tags(self.bucket, self.key, tags_of(version.info), copy.id)
-        if remote and not self.job.requests:
+        is_interrupted = self.progress.stands_at_any(local[:-1])
+        if is_interrupted and not missing:
+            self.progress.forget()
+        if is_interrupted and missing and position and position.is_certain:
+            self._finish_tags(local[: position.count])
+            if not self.job.requests:
+                self.job.cause = Cause.CLIENT  # an earlier turn has begun to send these versions
+        elif remote and not self.job.requests:
             # Where ETags cannot tell, all versions of one size look like the latest.
             own = latest.info
             is_exact = latest.is_marker or own.is_foreign or self.job.evidence.is_copy_of(own.etag)
@@ -87,9 +110,30 @@ class VersionsJob:
             self.job.cause = Cause.CLIENT  # the versions are the record of what clients did
         if not missing:
             return self._send_latest(latest)
-        self._send_noncurrent(missing[:-1])
-        self._send_version(latest)
+        self._send_in_order([*self._without_expired(missing[:-1]), latest])
         return Outcome.SENT
+
+    def _position(self, local: list[Version], remote: list[Version]) -> Position | None:
+        """Return how far the receipts say that the versions have been sent."""
+        top = self.job.current
+
+        def is_copy(version: Version) -> bool:
+            is_receipted = self.job.evidence.is_copy_of(version.info.etag)
+            return top is not None and (is_receipted or self._is_copy(version, top))
+
+        position = self.progress.position(local, top, is_copy)
+        receipt = self.job.evidence.receipt
+        if position or remote or not receipt:
+            return position
+        count = sum(version.info.modified <= receipt.changed for version in local)
+        return Position(count, is_certain=False)
+
+    def _finish_tags(self, sent: list[Version]) -> None:
+        """Tag the last copy if its upload has no receipt. Some targets get the tags afterward."""
+        tags = tags_of(sent[-1].info) if sent else {}
+        receipt = self.job.evidence.receipt
+        if tags and self.job.remote and not (receipt and receipt.changed == sent[-1].info.modified):
+            self.target.set_tags(self.bucket, self.key, tags)
 
     def _wait_for_marker(self, latest: Version) -> Outcome | None:
         """Return the turn's outcome if a delete marker must wait, or None if the turn can go on."""
@@ -173,23 +217,48 @@ class VersionsJob:
             return Outcome.UNCHANGED
         if self.job.cause is Cause.RESYNC:
             return Outcome.DIFFERENT
-        self._send_version(latest)
+        self._send_in_order([latest])
         return Outcome.SENT
 
-    def _send_noncurrent(self, missing: list[Version]) -> None:
-        """Send versions in order. A version that can never be sent must not stop the latest."""
+    def _without_expired(self, missing: list[Version]) -> list[Version]:
+        """Leave out the versions that were sent long ago, which the target may have expired."""
         receipt = self.job.evidence.receipt
         queued = [change.began - TICK_SECONDS for change in self.job.requests]
         sent_until = min([receipt.changed if receipt else 0.0, *queued])
-        for version in missing:
-            try:
-                if version.info.modified > sent_until:
+        return [version for version in missing if version.info.modified > sent_until]
+
+    def _send_in_order(self, versions: list[Version]) -> None:
+        """Send versions. Each waits for the earlier versions, unless they can never arrive."""
+        top = self.job.current
+        is_flushed = len(versions) > 1
+        has_skipped = False
+        for version in versions:
+            if not has_skipped:  # a retry begins with a skipped version, until a later one arrives
+                self.progress.begin(version, top, is_flushed)
+            with self.target.adding_version(self.bucket, self.key, top):
+                if version.is_latest:
                     self._send_version(version)
-            except (RemoteError, S3Error) as error:
-                if error.code not in VERSION_ERRORS | DIGEST_ERRORS and error.status != 413:
-                    raise
-                text = f"some noncurrent versions were left out, first of {self.key!r} ({error})"
-                self.target.note_limitation(f"versions of {self.bucket}", f"{self.bucket}: {text}")
+                elif not self._send_noncurrent(version):
+                    has_skipped = True
+                    continue
+            if has_skipped:
+                self.progress.begin(version, top, is_flushed)
+                has_skipped = False
+            if not version.is_latest:
+                top = self.target.current(self.bucket, self.key)
+
+    def _send_noncurrent(self, version: Version) -> bool:
+        """Send a version. If it can never arrive, report it and return False."""
+        left_out = self.job.sides.queues.left_out
+        try:
+            self._send_version(version)
+        except (RemoteError, S3Error) as error:
+            if not is_hopeless(error):
+                raise
+            left_out.add(self.job.turn.place, version.id, describe_error(error))
+            return False
+        left_out.remove(self.job.turn.place, version.id)
+        return True
 
     def _send_version(self, version: Version) -> None:
         if version.is_marker:
@@ -198,4 +267,9 @@ class VersionsJob:
         store = self.versions.select(self.bucket, self.key, version.id)
         if found := existing(store.open_object, self.bucket, self.key):
             with contextlib.closing(found[1]) as content:
-                self.job.upload(unlabeled(found[0]), content)
+                try:
+                    self.job.upload(unlabeled(found[0]), content)
+                except RemoteError as error:
+                    if error.code in DIGEST_ERRORS:  # the file is corrupted, or else the line
+                        verify_source(found[0], content)
+                    raise

@@ -46,7 +46,8 @@ class Window:
         self._limit = 0 if after_break else first_bytes
         self._running: list[Upload] = []
         self._waiting: deque[object] = deque()
-        self._calm_at = time.monotonic() + CALM_SECONDS if after_break else 0.0
+        self.broken_at = time.monotonic() if after_break else -math.inf
+        self.stable_at = -math.inf  # when an upload last arrived over a stable line
         self._lock = threading.Condition()  # guards all of the above
 
     @property
@@ -72,13 +73,16 @@ class Window:
                 self._running.remove(Upload(bucket, size))
                 self._lock.notify_all()
 
+    def _is_calm(self) -> bool:
+        return time.monotonic() >= self.broken_at + CALM_SECONDS
+
     def _running_bytes(self) -> int:
         return sum(upload.size for upload in self._running)
 
     def _enter(self, bucket: str, size: int) -> None:
         def may_begin() -> bool:
             is_first = all(upload.bucket != bucket for upload in self._running)
-            if is_first and time.monotonic() >= self._calm_at:
+            if is_first and self._is_calm():
                 return True  # the other uploads may be hanging, because their bucket fails
             fits = not self._running or self._running_bytes() + size <= self._limit
             return fits and self._waiting[0] is ticket
@@ -95,13 +99,15 @@ class Window:
         """Take a broken upload's place away. If the line has failed, the others will follow."""
         with self._lock:
             self._limit = min(self._limit, self._running_bytes()) - size
-            self._calm_at = time.monotonic() + CALM_SECONDS
+            self.broken_at = time.monotonic()
 
     def _widen(self, size: int, seconds: float) -> None:
         """Make room for one more upload if the line is quick or stable, and for all if both."""
         with self._lock:
             is_quick = seconds < QUICK_SECONDS
-            is_calm = time.monotonic() >= self._calm_at
+            is_calm = self._is_calm()
+            if is_calm:
+                self.stable_at = time.monotonic()
             if is_quick and is_calm:
                 self._limit = math.inf
             elif is_quick or is_calm:

@@ -43,8 +43,8 @@ def open_sides(store: Store, settings: Settings, queues: Queues) -> tuple[Sides,
     pairing, found = Pairing.load(f"{queues.directory}/pairing", target_name(settings))
     # The name stays the same across restarts, but differs between the nodes of a cluster.
     probe_name = PROBE_PREFIX + hashlib.sha256(str(pairing.since).encode()).hexdigest()[:15]
-    was_crowded = bool(queues.state.read().get("crowded"))
-    target = Target(client, probe_name, settings.options["mirror_max_rate"], was_crowded)
+    after_break = bool(queues.state.read().get("crowded"))
+    target = Target(client, probe_name, settings.options["mirror_max_rate"], after_break)
     if found is Found.DAMAGED:
         text = ".mirror/pairing was damaged, so this directory is treated as a restored backup"
         target.note_limitation("pairing", text)
@@ -194,7 +194,7 @@ class Worker:
             fields = self._resyncs.findings.fields() | {
                 "online": self._link.is_online,
                 "resyncing": not self._resyncs.is_complete(),
-                "crowded": self._sides.target.is_crowded,  # a power failure is a break too
+                "crowded": self._sides.target.expects_breaks,
                 "held_deletions": count(lambda lane: lane.state is Outcome.HELD),
                 # What only a resync has found is in neither directory.
                 "found_queued": count(lambda lane: lane.is_gone and not lane.last_change().name),
