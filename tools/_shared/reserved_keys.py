@@ -1,6 +1,7 @@
 """The keys on a target that hold the mirror's own data. `zs3 restore` does not copy them.
 
-With --mirror-configuration, each bucket on the target has these objects:
+With --mirror-configuration, each bucket on the target has these objects. Without it, a bucket has
+only the locks, and the settings that protect something:
 
     .zs3-mirror/configuration/NAME   the body of PUT ?NAME, or nothing if that is not configured
     .zs3-mirror/locks/SHA256_OF_KEY  the versions of a key with their locks, newest first, as JSON
@@ -25,6 +26,13 @@ LOCK_NAME = "object-lock"
 # The subresources of a bucket that are saved and restored, in the order in which they are applied.
 CONFIGURATION_NAMES = (LOCK_NAME, "cors", "lifecycle", "website", BLOCK, POLICY)
 SAVED_NAMES = (*CONFIGURATION_NAMES, VERSIONING_NAME)
+# These are saved and restored without an option, if they have the text that protects something.
+PROTECTIVE_TEXTS = {
+    LOCK_NAME: b"ObjectLockEnabled>Enabled<",
+    BLOCK: b"PublicAccessBlock",
+    POLICY: b'"Deny"',
+}
+PROTECTION_NAMES = tuple(PROTECTIVE_TEXTS)
 RISKY_NAMES = (POLICY, "lifecycle")  # these settings can expose or expire restored objects
 DIGEST = "x-amz-meta-md5"  # with SSE-KMS, the ETag would not show whether a document is current
 # Metadata of saved locks: a digest of the source's versions, if the document has just their locks.
@@ -39,6 +47,11 @@ GONE = "gone"  # its value for one of RISKY_NAMES that the source no longer has
 UNSAVED = "unsaved"  # its value for these once the source runs without --mirror-configuration
 PROBE_PREFIX = "zs3-probe-"
 PROBE_KEY = re.compile(rf"[/ ]?{PROBE_PREFIX}[0-9a-f]{{16}}(//?x|\\x|/| |e\u0301|\u00e9)?")
+
+
+def protects(name: str, document: bytes) -> bool:
+    """Return whether a bucket's setting locks objects, or denies access."""
+    return name in PROTECTIVE_TEXTS and PROTECTIVE_TEXTS[name] in document
 
 
 def is_configuration_key(key: str) -> bool:

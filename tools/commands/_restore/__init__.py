@@ -8,5 +8,6 @@ history.py         matches the local and the remote versions of a key
 download.py        downloads and verifies one object
 destination.py     reads and changes a bucket in the data directory
 configuration.py   copies bucket configuration and locks
+protections.py     copies the part of them that needs no option
 report.py          counts and prints the result
 """

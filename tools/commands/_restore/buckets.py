@@ -17,15 +17,21 @@ import zs3
 from ..._shared.listings import join
 from ..._shared.remote_errors import FAILURES, describe_error
 from ..._shared.remote_server import RemoteServer
-from ..._shared.reserved_keys import CONFIGURATION_NAMES, LOCK_NAME
+from ..._shared.reserved_keys import CONFIGURATION_NAMES, CONFIGURATION_PREFIX, LOCK_NAME
 from .configuration import Configuration, unconfirmed_settings
 from .destination import JOURNAL, Destination, Journal
 from .keys import BucketJob, KeyJob
 from .options import Options
+from .protections import Protections
 from .report import Count, Report
 from .source import CANNOT_LIST_VERSIONS, SourceBucket
 
 DISK_ERRORS = (errno.ENOSPC, errno.EROFS, getattr(errno, "EDQUOT", errno.ENOSPC))
+IGNORE_ACLS = zs3.xml(PublicAccessBlockConfiguration=zs3.xml(IgnorePublicAcls="true"))
+IGNORES_ACLS = (
+    "MinIO ignores public ACLs, so the new buckets do too. To let ACLs publish objects, delete a"
+    " bucket's Block Public Access setting."
+)
 
 
 class Restore:
@@ -65,7 +71,7 @@ class Restore:
         source = SourceBucket(self.client, bucket, self.options, self.report)
         keys = source.keys()
         first = list(itertools.islice(keys, 1))  # fails before anything is created
-        configuration = Configuration(source) if self.options.configuration else None
+        configuration = self._configuration(source)
         versioning = self._wanted_versioning(source, configuration)
         settings = self.destination.settings(bucket)
         is_new = settings is None
@@ -80,12 +86,12 @@ class Restore:
         self._restore_keys(job, itertools.chain(first, keys), has_local_keys=not is_new)
         if self._stop_reason:
             return
-        if settings is not None:
-            self._check_own_settings(job, settings, self.report.changes() > changes_before)
         lacks_versions = source.may_hide_versions and source.has_shown_version_id
         if lacks_versions:  # the journal stays unfinished, so a later run can enable versioning
             self.report.fail(bucket, CANNOT_LIST_VERSIONS)
         self._configure(configuration, bucket, list(CONFIGURATION_NAMES[1:]))
+        if settings is not None:
+            self._check_own_settings(job, settings, self.report.changes() > changes_before)
         journal = self.destination.journal(bucket)
         if self.options.writes and journal and not (journal.is_finished or lacks_versions):
             if versioning == zs3.SUSPENDED:
@@ -93,11 +99,26 @@ class Restore:
             self.destination.update_journal(bucket, is_finished=True)
         self.report.add(Count.BUCKETS)
 
+    def _configuration(self, source: SourceBucket) -> Configuration | None:
+        """Return what is to be copied besides the objects."""
+        if self.options.configuration:
+            return Configuration(source)
+        if self.options.check:
+            return None
+        journal = self.destination.journal(source.name)
+        if journal:
+            return Protections(
+                source, not journal.is_finished or self.destination.is_unused(source.name)
+            )
+        return Protections(source, may_configure=self.destination.settings(source.name) is None)
+
     def _check_own_settings(
         self, job: BucketJob, settings: Mapping[str, str], has_changed: bool
     ) -> None:
         """Report the settings of an existing bucket that may be older than its new objects."""
-        names = [] if job.configuration else unconfirmed_settings(job.source, settings)
+        names = [] if self.options.configuration else unconfirmed_settings(job.source, settings)
+        if job.configuration:
+            names = [name for name in names if name not in job.configuration.settled]
         if job.has_public_acl:
             names.append("ACL")
         if names:
@@ -129,7 +150,11 @@ class Restore:
     def _prepare(self, bucket: str, enables_versioning: bool, now: float) -> None:
         """Create a bucket, or continue with a bucket that an earlier run has created."""
         server = str(self.client.endpoint)
-        self.destination.store.create_bucket(bucket, {JOURNAL: Journal(server, now).text()})
+        settings = {JOURNAL: Journal(server, now).text()}
+        if self._has_ignored_acls(bucket):
+            settings[zs3.BLOCK] = IGNORE_ACLS
+            self.report.note(IGNORES_ACLS)
+        self.destination.store.create_bucket(bucket, settings)
         journal = self.destination.journal(bucket)
         if journal is None:
             return
@@ -138,6 +163,15 @@ class Restore:
         if enables_versioning:
             self.destination.update_journal(bucket, is_finished=False)  # it may be suspended later
             self.destination.versions.set_state(bucket, zs3.ENABLED)
+
+    def _has_ignored_acls(self, bucket: str) -> bool:
+        """Return whether a new bucket's clients may send public ACLs that MinIO has ignored."""
+        is_new = self.destination.settings(bucket) is None
+        if self.options.is_from_target or not (
+            is_new and self.client.server_name.startswith("MinIO")
+        ):
+            return False
+        return self.client.head(bucket, CONFIGURATION_PREFIX + zs3.BLOCK) is None  # no mirror's
 
     def _describe(
         self, source: SourceBucket, configuration: Configuration | None, enables_versioning: bool

@@ -1,7 +1,8 @@
 """Copy bucket configuration and Object Lock settings, for `zs3 restore --configuration`.
 
-With --saved-configuration, they come from the objects that the mirror has saved. That is never
-guessed, because on any other server, a client could have written such objects."""
+With --saved-configuration, they come from the objects that the mirror has saved. On any other
+server, a client could have written such objects, so without the option, they can only protect: see
+protections.py."""
 
 from __future__ import annotations
 
@@ -140,18 +141,21 @@ class Configuration:
         self.documents: dict[str, bytes] = {}  # by subresource; empty if it is not configured
         self._is_saved = source.options.saved_configuration
         self._is_as_of = source.options.as_of is not None
-        if self._is_as_of:
-            self._report.note(NOT_AS_OF)
         self.has_local_objects = False  # the local bucket keeps objects that the server lacks
         self._labels: dict[str, str] = {}  # what the labels of saved documents say, by name
-        self._settled: set[str] = set()  # the documents that the local bucket agrees with
-        for name in SAVED_NAMES if self._is_saved else CONFIGURATION_NAMES:
+        self.settled: set[str] = set()  # the documents that the local bucket agrees with
+        for name in self._names():
             try:
                 self.documents[name] = self._read_document(name)
             except FAILURES as error:
                 reason = f"cannot read it: {describe_error(error)}"
                 self._report.fail(f"{source.name}?{name}", reason)
         self.has_locks = bool(self.documents.get(LOCK_NAME))
+        if self._is_as_of and (source.options.configuration or any(self.documents.values())):
+            self._report.note(NOT_AS_OF)
+
+    def _names(self) -> tuple[str, ...]:
+        return SAVED_NAMES if self._is_saved else CONFIGURATION_NAMES
 
     def versioning(self) -> str | None:
         """Return the versioning state that the bucket should have, or None if that is open."""
@@ -192,6 +196,9 @@ class Configuration:
             if body is None:
                 raise ValueError("the mirror has not saved it")
             return body
+        return self._read_own(name)
+
+    def _read_own(self, name: str) -> bytes:
         body = self._read_subresource("", {name: ""})
         if name == "policy":  # the bucket loses the URL's prefix
             bucket = self._source.name
@@ -242,7 +249,7 @@ class Configuration:
         body = self.documents.get(name)
         if body is None:
             return
-        if name == zs3.POLICY and zs3.BLOCK not in self._settled and self._is_public():
+        if name == zs3.POLICY and zs3.BLOCK not in self.settled and self._is_public():
             raise ValueError("it is public, and Block Public Access could not be restored")
         settings = destination.settings(self._source.name)
         stored = (settings or {}).get(name, "").encode()
@@ -258,7 +265,7 @@ class Configuration:
             self._store(destination, name, body, writes)
         if doubt:
             raise ValueError(f"{doubt}. {UNCONFIRMED} {CHECK_YOURSELF}")
-        self._settled.add(name)
+        self.settled.add(name)
 
     def _compare(self, destination: Destination, name: str, stored: bytes, is_new: bool) -> Local:
         body = self.documents[name]

@@ -20,6 +20,7 @@ class Options(NamedTuple):
     keep_mismatched: bool
     dry_run: bool
     check: bool
+    is_from_target: bool  # the URL was given as the server gets it, and not as an argument
 
     @property
     def writes(self) -> bool:

@@ -39,7 +39,7 @@ class Count(enum.Enum):
 
 
 NO_CONFIGURATION = (
-    "Bucket policies, CORS rules, lifecycle rules and Object Lock settings were not restored."
+    "Allow statements of policies, CORS rules, lifecycle rules and websites were not restored."
     " See --configuration and --saved-configuration."
 )
 NEVER_RESTORED = "A restore never copies ACLs, bucket tags, quotas, notification rules or users."

@@ -14,15 +14,26 @@ from ..._shared.origins import latest_of
 from ..._shared.remote_errors import UNSUPPORTED, RemoteError, tolerating
 from ..._shared.remote_responses import GENERATION, object_info
 from ..._shared.remote_server import RemoteServer
-from ..._shared.reserved_keys import PROBE_KEY, UNLISTED_PREFIX, is_reserved, unlisted_key
+from ..._shared.reserved_keys import (
+    CONFIGURATION_PREFIX,
+    PROBE_KEY,
+    PROTECTION_NAMES,
+    SAVED_NAMES,
+    UNLISTED_PREFIX,
+    is_reserved,
+    unlisted_key,
+)
 from .history import with_distinct_dates
 from .options import Options
 from .report import Report
 
 HAS_SAVED_CONFIGURATION = (
-    "The configuration and locks that a mirror has saved under .zs3-mirror/ were left out."
-    " --saved-configuration applies them."
+    "Of the configuration that a mirror has saved under .zs3-mirror/, only the protections were"
+    " restored. --saved-configuration applies the rest."
 )
+OPTIONAL_KEYS = {
+    CONFIGURATION_PREFIX + name for name in SAVED_NAMES if name not in PROTECTION_NAMES
+}
 CANNOT_LIST_VERSIONS = (
     "the server did not allow listing its versions, so only current objects were copied. Grant"
     " s3:ListBucketVersions and s3:GetObjectVersion, or use --current-only"
@@ -102,7 +113,7 @@ class SourceBucket:
         unlisted = (zs3.Version(key, zs3.ObjectInfo(key, 0, "", 0.0)) for key in self._unlisted())
         for key, listed, _ in join(listing, unlisted):
             if is_reserved(key):
-                if not (self.options.saved_configuration or key.startswith(UNLISTED_PREFIX)):
+                if key in OPTIONAL_KEYS and not (self.options.configuration or self.options.check):
                     self.report.note(HAS_SAVED_CONFIGURATION)
                 continue
             if listed and not latest_of(listed) and self.client.head(self.name, key):

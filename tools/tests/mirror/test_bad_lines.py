@@ -134,6 +134,40 @@ def test_a_crash_during_several_uploads_counts_as_a_break(pair, proxy, released)
     assert uploads.most == 1
 
 
+@pytest.mark.slow
+def test_uploads_that_broke_off_before_the_crash_are_remembered_across_offline_starts(pair, proxy):
+    def answer(asked):
+        if is_down or asked.body:
+            broken.append(asked)
+            raise ConnectionError
+        return proxy.forward(asked)
+
+    record_clips(pair)
+    broken, is_down = [], False
+    proxy.answer = answer
+    pair.start_first(url=proxy.url)
+    wait_until(lambda: len(broken) >= 6)
+    is_down = True
+    for _ in range(2):
+        wait_until(lambda: pair.report()["online"] is False)
+        pair.first.kill()
+        pair.start_first(url=proxy.url)
+    pair.first.kill()
+    uploads = Uploads(proxy)
+    pair.start_first(url=proxy.url, QUICK_SECONDS=0)
+    wait_for_mirror(pair)
+    assert uploads.most == 1
+
+
+def test_an_upload_over_a_stable_line_ends_the_memory_of_a_break(pair, proxy):
+    record_clips(pair, 1)
+    state = pair.folder / "first/.mirror/notes.state"
+    state.parent.mkdir()
+    state.write_text('{"crowded": true}')
+    pair.start_first(url=proxy.url, CALM_SECONDS=0)
+    wait_until(lambda: re.search('"crowded": ?false', state.read_text()))
+
+
 def test_a_start_after_several_unfinished_uploads_sends_one_at_a_time(pair, proxy):
     record_clips(pair, 4)
     (pair.folder / "first/.mirror").mkdir()

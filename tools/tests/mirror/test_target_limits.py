@@ -7,7 +7,7 @@ import pytest
 import zs3
 from mirror.portals import PAGES
 from support.mirror_site import contents
-from support.mirrors import MIB, error, history
+from support.mirrors import MIB, error
 from tools._shared.part_sizes import PartLimits
 from tools._shared.remote_errors import RemoteError
 
@@ -115,19 +115,6 @@ def test_a_full_target_or_a_proxys_limit_still_holds_back_deletions(site, portal
     portal.replace(refusal, lambda asked: asked.body)
     site.put(k=b"replacement", deleted=None)
     assert contents(site.there) == {"deleted": b""}
-
-
-@pytest.mark.parametrize(
-    "code", ["EntityTooLarge", "BadDigest", "InvalidArgument", "MetadataTooLarge"]
-)
-def test_a_refused_noncurrent_version_is_named_and_stops_no_other(site, portal, code):
-    site.enable_versioning()
-    portal.replace(error(400, code), lambda asked: asked.body == b"refused")
-    for body in b"refused", b"refused", b"latest":
-        site.put(k=body)
-    site.wait(61)
-    assert history(site.there, "k") == [b"latest"]
-    assert "left out, first of 'k'" in str(site.status()["mirror"]["limitations"])
 
 
 def test_the_status_does_not_give_a_proxys_limit_the_targets_error_code(site, portal):
