@@ -29,7 +29,7 @@ SAVED_NAMES = (*CONFIGURATION_NAMES, VERSIONING_NAME)
 # These are saved and restored without an option, if they have the text that protects something.
 PROTECTIVE_TEXTS = {
     LOCK_NAME: b"ObjectLockEnabled>Enabled<",
-    BLOCK: b"PublicAccessBlock",
+    BLOCK: b">true<",
     POLICY: b'"Deny"',
 }
 PROTECTION_NAMES = tuple(PROTECTIVE_TEXTS)

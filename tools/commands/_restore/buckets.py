@@ -18,7 +18,7 @@ from ..._shared.listings import join
 from ..._shared.remote_errors import FAILURES, describe_error
 from ..._shared.remote_server import RemoteServer
 from ..._shared.reserved_keys import CONFIGURATION_NAMES, CONFIGURATION_PREFIX, LOCK_NAME
-from .configuration import Configuration, unconfirmed_settings
+from .configuration import Configuration, block_document, unconfirmed_settings
 from .destination import JOURNAL, Destination, Journal
 from .keys import BucketJob, KeyJob
 from .options import Options
@@ -27,7 +27,6 @@ from .report import Count, Report
 from .source import CANNOT_LIST_VERSIONS, SourceBucket
 
 DISK_ERRORS = (errno.ENOSPC, errno.EROFS, getattr(errno, "EDQUOT", errno.ENOSPC))
-IGNORE_ACLS = zs3.xml(PublicAccessBlockConfiguration=zs3.xml(IgnorePublicAcls="true"))
 IGNORES_ACLS = (
     "MinIO ignores public ACLs, so the new buckets do too. To let ACLs publish objects, delete a"
     " bucket's Block Public Access setting."
@@ -152,7 +151,7 @@ class Restore:
         server = str(self.client.endpoint)
         settings = {JOURNAL: Journal(server, now).text()}
         if self._has_ignored_acls(bucket):
-            settings[zs3.BLOCK] = IGNORE_ACLS
+            settings[zs3.BLOCK] = block_document(["IgnorePublicAcls"]).decode()
             self.report.note(IGNORES_ACLS)
         self.destination.store.create_bucket(bucket, settings)
         journal = self.destination.journal(bucket)

@@ -116,6 +116,12 @@ def put_configuration(
     zs3.find_route(request).operation(store, request)
 
 
+def block_document(blocks: list[str]) -> bytes:
+    """Return a document that turns on some fields of Block Public Access, or nothing."""
+    fields = zs3.xml(**dict.fromkeys(blocks, "true"))
+    return zs3.xml(PublicAccessBlockConfiguration=fields).encode() if blocks else b""
+
+
 def make_lock(retention: str, legal_hold: str) -> Lock:
     """Return the stored headers for a lock. Raises ValueError."""
     if retention and not STORED_RETENTION.fullmatch(retention):
@@ -205,6 +211,10 @@ class Configuration:
             arn = f"{zs3.ARN}{self._source.client.endpoint.prefix}{bucket}"
             pattern = re.escape(arn.encode()) + rb'(?=\\?/|")'
             return re.sub(pattern, f"{zs3.ARN}{bucket}".encode(), body)
+        if name == zs3.BLOCK:  # Ceph has another root element, and lists the unset fields too
+            return block_document(
+                [each for each in zs3.BLOCKS if f"<{each}>true<".encode() in body]
+            )
         # Some servers return a document without content for what is not configured.
         return body if body.count(b"</") > 1 else b""
 

@@ -27,7 +27,7 @@ def local_name(version: Version) -> bytes:
 class Position(NamedTuple):
     """A place in a key's history."""
 
-    count: int  # of the oldest versions that need not be sent
+    done: int  # so many of the oldest versions need not be sent
     is_certain: bool  # what follows them may go on top of the target's current version
 
 

@@ -85,7 +85,7 @@ class VersionsJob:
 
         missing, copies = self._match(local, remote)
         if position:  # a cluster's other nodes send too, so the listing may show more
-            missing = min(missing, local[position.count :], key=len)
+            missing = min(missing, local[position.done :], key=len)
         if began and len(missing) == len(local) > CONTEXT_VERSIONS:  # the target is further behind
             return self._send_since(0.0)
         for version, copy in copies:
@@ -95,7 +95,7 @@ class VersionsJob:
         if is_interrupted and not missing:
             self.progress.forget()
         if is_interrupted and missing and position and position.is_certain:
-            self._finish_tags(local[: position.count])
+            self._finish_tags(local[: position.done])
             if not self.job.requests:
                 self.job.cause = Cause.CLIENT  # an earlier turn has begun to send these versions
         elif remote and not self.job.requests:

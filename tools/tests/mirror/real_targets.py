@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import shutil
 import subprocess
 import sys
@@ -21,6 +22,7 @@ from support.real_minio import SECRET, running_minio
 from support.servers import Server, reachable, running_program, wait_until
 
 DEFAULT = "minioadmin"
+QUIET = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
 
 
 class Remote(NamedTuple):
@@ -96,8 +98,7 @@ def other_zs3(folder: Path) -> Iterator[Remote]:
 
 @contextlib.contextmanager
 def listening(command: list[str], remote: Remote, folder: Path) -> Iterator[Remote]:
-    quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-    with running_program(command, env=clean_environment(HOME=str(folder)), **quiet):
+    with running_program(command, env=clean_environment(HOME=str(folder)), **QUIET):
         wait_until(lambda: reachable("127.0.0.1", remote.port), 120)
         yield remote
 
@@ -115,6 +116,96 @@ def moto(folder: Path) -> contextlib.AbstractContextManager[Remote]:
     remote = Remote(reserve_port())
     command = [sys.executable, "-m", "moto.server", "--host=127.0.0.1", f"--port={remote.port}"]
     return listening(command, remote, folder)
+
+
+def seaweedfs(folder: Path) -> contextlib.AbstractContextManager[Remote]:
+    skip_without("weed")
+    remote = Remote(reserve_port())
+    keys = [{"accessKey": remote.access, "secretKey": remote.secret}]
+    identity = {"name": "owner", "credentials": keys, "actions": ["Admin"]}
+    (folder / "seaweed").mkdir()
+    (folder / "seaweed.json").write_text(json.dumps({"identities": [identity]}))
+    ports = [
+        f"{part}.port{kind}" for part in ("master", "volume", "filer") for kind in ("", ".grpc")
+    ]
+    command = [
+        *("weed", "server", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", f"-dir={folder}/seaweed"),
+        *("-master.volumeSizeLimitMB=64", "-volume.max=100", "-volume.preStopSeconds=0"),
+        *("-s3", f"-s3.port={remote.port}", f"-s3.config={folder}/seaweed.json"),
+        *(
+            "-master.telemetry=false",
+            "-s3.port.iceberg=0",
+        ),
+        *(f"-{part}.localSocket={folder}/{part}" for part in ("filer", "s3")),
+        *(f"-{name}={reserve_port()}" for name in (*ports, "s3.port.grpc")),
+    ]
+    return listening(command, remote, folder)
+
+
+CEPH_ID = "11111111-1111-1111-1111-111111111111"
+CEPH_CONFIGURATION = """[global]
+fsid = {fsid}
+mon host = {monitor}
+public addr = 127.0.0.1
+cluster addr = 127.0.0.1
+auth cluster required = none
+auth service required = none
+auth client required = none
+ms mon client mode = crc
+run dir = {top}
+crash dir = {top}
+admin socket =
+log file = {top}/$name.log
+mon cluster log file = {top}/cluster.log
+mon data = {top}/mon
+mon data avail crit = 0
+plugin dir = {libraries}/ceph
+erasure code dir = {libraries}/ceph/erasure-code
+osd class dir = {libraries}/rados-classes
+osd data = {top}/osd
+osd objectstore = memstore
+osd crush chooseleaf type = 0
+osd pool default size = 1
+osd pool default pg num = 1
+osd pool default pg autoscale mode = off
+rgw data = {top}
+rgw frontends = beast endpoint=127.0.0.1:{port}
+"""
+
+
+@contextlib.contextmanager
+def ceph(folder: Path) -> Iterator[Remote]:
+    """Start a monitor, a disk in memory, and the RADOS Gateway. They may be only unpacked."""
+    skip_without("radosgw")
+    remote = Remote(reserve_port())
+    prefix = Path(shutil.which("radosgw")).parent.parent
+    libraries = next(prefix.glob("lib/*/rados-classes")).parent
+    searched = [libraries, libraries / "ceph", prefix.parent / "lib" / libraries.name]
+    top = folder / "ceph"
+    (top / "osd").mkdir(parents=True)
+    monitor = f"[v2:127.0.0.1:{reserve_port()}]"
+    places = {"top": top, "libraries": libraries, "monitor": monitor, "port": remote.port}
+    (top / "ceph.conf").write_text(CEPH_CONFIGURATION.format(fsid=CEPH_ID, **places))
+    environment = clean_environment(
+        CEPH_CONF=str(top / "ceph.conf"), LD_LIBRARY_PATH=":".join(map(str, searched))
+    )
+
+    def run(*command: str) -> None:
+        subprocess.run(command, env=environment, check=True, capture_output=True, timeout=120)
+
+    def running(*command: str) -> contextlib.AbstractContextManager[object]:
+        return running_program([*command, "-f"], env=environment, **QUIET)
+
+    run("monmaptool", "--create", "--addv", "a", monitor, "--fsid", CEPH_ID, f"{top}/map")
+    run("ceph-mon", "--mkfs", "--id=a", f"--monmap={top}/map")
+    with running("ceph-mon", "--id=a"):
+        run("ceph-osd", "--mkfs", "--id=0")
+        with running("ceph-osd", "--id=0"):
+            keys = f"--access-key={remote.access}", f"--secret={remote.secret}"
+            run("radosgw-admin", "user", "create", "--uid=owner", "--display-name=owner", *keys)
+            with running("radosgw"):
+                wait_until(lambda: reachable("127.0.0.1", remote.port), 120)
+                yield remote
 
 
 def behind_nginx(folder: Path, remote: Remote) -> contextlib.AbstractContextManager[Remote]:

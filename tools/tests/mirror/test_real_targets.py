@@ -8,14 +8,28 @@ import pytest
 from mirror import real_targets
 from mirror.portals import Portal
 from releases import RELEASES
-from support.mirrors import MIB, objects, report_of, restore, setup_code, tag
+from support.mirrors import (
+    ENABLED,
+    MIB,
+    history,
+    objects,
+    report_of,
+    restore,
+    setup_code,
+    shown,
+    tag,
+)
 from support.releases import unpack
 from support.servers import ACL, CHANGED, Server, wait_until
+from tools._shared.remote_server import PAGE_ITEMS, RemoteServer
 
 pytestmark = [pytest.mark.heavy, pytest.mark.timeout(1200)]
 
-SERVERS = ["other_zs3", "minio", "garage", "rclone", "moto"]
+SERVERS = ["other_zs3", "minio", "garage", "rclone", "moto", "ceph", "seaweedfs"]
 WITHOUT_TAGS = ("garage", "rclone")
+WITHOUT_VERSIONS = ("garage", "rclone")
+# Each would be another key if it were decoded, so each page ends with a doubtful marker.
+AWKWARD = "hour=10%3A00/{}", "hour=10:00/{}", "a+b c/{}", "a b+c/{}", "ü&<%/{}", "ü&<%-{}"
 WITHOUT_EVIDENCE = RELEASES["1.20.0"]  # the last release that believed every response
 
 
@@ -64,6 +78,55 @@ def test_a_real_server_takes_each_kind_of_change_and_serves_a_restore(name, remo
     }
     for key, (_, _, *tags) in restored.items():
         assert tags == ([[], []] if name in WITHOUT_TAGS else [*expected[key][2:]]), key
+
+
+@pytest.mark.parametrize("is_versioned", [False, True], ids=["objects", "versions"])
+@pytest.mark.parametrize("name", SERVERS)
+def test_several_pages_of_awkward_keys_come_back(name, is_versioned, tmp_path):
+    def settle():
+        wait_until(lambda: report_of(source)["caught_up"], 600)
+        assert report_of(source)["last_error"] == ""
+
+    def state(s3):
+        histories = {key: history(s3, key) for key in changed if keeps_versions}
+        listed = [key for prefix in ("a", "h", "p", "ü") for key in s3.keys(prefix)]
+        found = {key: shown(s3, key) for key in listed}
+        tags = {key: each[2:] for key, each in found.items() if name not in WITHOUT_TAGS}
+        return {key: each[0] for key, each in found.items()}, tags, histories
+
+    keeps_versions = is_versioned and name not in WITHOUT_VERSIONS
+    keys = [form.format(number) for form in AWKWARD for number in range(PAGE_ITEMS // 5)]
+    changed = keys[::10]
+    with getattr(real_targets, name)(tmp_path) as remote:
+        arguments = tmp_path / "source", f"--mirror={remote.url}", "--no-fsync"
+        prelude = CHANGED.format(setup_code())
+        with serving(*arguments, prelude=prelude) as (source, s3):
+            if is_versioned:
+                s3.on_bucket("PUT", "versioning", ENABLED).ok()
+            for key in keys:
+                s3.put(key, key.encode()).ok()
+            for key in "parts 1", "parts 2":
+                s3.multipart(key, [random.randbytes(5 * MIB), b"end"], x_amz_tagging="t=1").ok()
+            for number, key in enumerate(changed):
+                s3.put(key, b"second", x_amz_tagging="t=2").ok()
+                (s3.delete(key) if number % 2 else s3.put(key, b"third")).ok()
+            settle()
+            expected = state(s3)
+        with serving(*arguments, prelude=prelude) as (source, _):
+            source.wait_for_line("resync finished: .* sent 0, 0 differ, 0 only", 600)
+            settle()
+        with contextlib.closing(RemoteServer(remote.url)) as client:
+            listings = [
+                sorted(
+                    (each.key, each.id) for each in client.scan("photos", "", keeps_versions, size)
+                )
+                for size in (PAGE_ITEMS, 47)
+            ]
+        assert listings[0] == listings[1] and len(set(listings[0])) == len(listings[0]) > PAGE_ITEMS
+        done = restore(remote.url, tmp_path / "restored")
+    assert done.returncode == 0, done
+    with serving(tmp_path / "restored") as (_, s3):
+        assert state(s3) == expected
 
 
 def count_requests(remote, prefix, data, takes_tags, **program):
