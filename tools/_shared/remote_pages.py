@@ -5,6 +5,8 @@ marker that is read the wrong way skips keys. So the page's own entries say what
 
 from __future__ import annotations
 
+import heapq
+from collections.abc import Callable, Iterator
 from urllib.parse import unquote, unquote_plus
 from xml.etree.ElementTree import Element
 
@@ -13,6 +15,7 @@ from zs3 import Version
 from .remote_responses import ENTRIES, page_text, parse_page
 
 Query = dict[str, str]
+BEFORE_SLASH = " !\"#$%&'()*+,-."  # the printable characters that sort before a slash
 
 
 def readings(marker: str) -> set[str]:
@@ -65,11 +68,26 @@ def next_versions_page(page: Element, position: Query) -> Query | None:
     return {"versions": "", key_name: key} | ({version_name: version} if version else {})
 
 
+def passed_prefixes(marker: str, earlier_marker: str) -> list[str]:
+    """Return the prefixes that sort just before the directories that a listing has newly entered.
+
+    SeaweedFS collects the versions in `a/` before those of `a.txt`, and then sorts the page. So
+    once a page ends in `a/`, no later page has `a.txt`."""
+    directories = (marker[:end] for end, char in enumerate(marker) if char == "/")
+    entered = [each for each in directories if not earlier_marker.startswith(f"{each}/")]
+    return [directory + char for directory in entered for char in BEFORE_SLASH]
+
+
 class Pages:
     """The state of one listing. Send `position`, and give the response to read()."""
 
-    def __init__(self, versions: bool, after: str) -> None:
+    def __init__(
+        self, prefix: str, versions: bool, after: str, scan: Callable[[str], Iterator[Version]]
+    ) -> None:
+        """scan(prefix) lists a longer prefix, in the same way."""
+        self._prefix = prefix
         self._versions = versions
+        self._scan = scan
         first = {"versions": ""} if versions else {"list-type": "2"}
         if after:
             first["key-marker" if versions else "start-after"] = after
@@ -79,7 +97,7 @@ class Pages:
         self._visited: set[int] = set()  # a hash of each position
         self._previous: set[tuple[str, str]] = set()  # the keys and version IDs of the last page
 
-    def read(self, page: Element) -> list[Version]:
+    def read(self, page: Element) -> Iterator[Version]:
         """Return a page's new entries, and advance. Raises ValueError if the listing is broken.
 
         They are sorted, except that the versions of a key that spans two pages stay together."""
@@ -89,9 +107,21 @@ class Pages:
         entries = parse_page(page)
         new = [each for each in entries if (each.key, each.id) not in self._previous]
         self._previous = {(each.key, each.id) for each in entries} or self._previous
-        first = position.get("key-marker")
-        last = (self.position or {}).get("key-marker")
-        return sorted(new, key=lambda each: (each.key != first, each.key == last))
+        first = position.get("key-marker", "")
+        last = (self.position or {}).get("key-marker", "")
+        # A proxy can hide the name of SeaweedFS, but not that its version listings are unencoded.
+        if self.is_sorted and page.find("EncodingType") is None:
+            return self._with_passed_keys(new, first, last)
+        return iter(sorted(new, key=lambda each: (each.key != first, each.key == last)))
+
+    def _with_passed_keys(self, entries: list[Version], first: str, last: str) -> Iterator[Version]:
+        """Add what the server may have passed over between two key markers."""
+        passed = tuple(
+            each for each in passed_prefixes(last, first) if each.startswith(self._prefix)
+        )
+        kept = (each for each in entries if each.key == first or not each.key.startswith(passed))
+        added = (each for prefix in passed for each in self._scan(prefix) if each.key > first)
+        return heapq.merge(kept, added, key=lambda each: each.key)
 
     def _check_order(self, page: Element) -> None:
         for node in page:

@@ -69,3 +69,30 @@ def paging(provider, size, marker="encoded", order="sorted", overlaps=False):
         return answered._replace(body=body.encode())
 
     return answer
+
+
+def paging_like_seaweedfs(provider, size):
+    """Return an `answer` that collects versions directory by directory, and then sorts the page."""
+
+    def answer(asked):
+        path, _, text = asked.target.partition("?")
+        query = dict(parse_qsl(text, keep_blank_values=True))
+        answered = provider.forward(
+            asked._replace(target=f"{path}?versions&prefix={quote(query['prefix'], '')}")
+        )
+        entries = [each[0] for each in ENTRY.finditer(answered.body.decode())]
+        if marker := query.get("key-marker"):
+            entries = entries[
+                [*map(place_of, entries)].index((marker, query["version-id-marker"])) + 1 :
+            ]
+        collected = sorted(entries, key=lambda entry: place_of(entry)[0].split("/"))[: size + 1]
+        page = sorted(collected, key=entries.index)[:size]
+        rest = ""
+        if len(collected) > size:
+            key, version = place_of(page[-1])
+            rest = f"<IsTruncated>true</IsTruncated><NextKeyMarker>{key}</NextKeyMarker>"
+            rest += f"<NextVersionIdMarker>{version}</NextVersionIdMarker>"
+        body = f"<ListVersionsResult>{rest}{''.join(page)}</ListVersionsResult>"
+        return answered._replace(body=body.encode())
+
+    return answer

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from mirror.providers import MARKERS, ORDERS, paging
+from mirror.providers import MARKERS, ORDERS, paging, paging_like_seaweedfs
 from support.mirror_scenarios import histories
 from support.mirror_site import Site
 from support.mirrors import Answered
@@ -50,6 +50,34 @@ def test_each_entry_comes_once_and_a_keys_versions_stay_together(filled, version
         keys = [key for key, _ in found]
         assert keys == sorted(keys, key=keys.index)
         assert sorted(found, key=lambda entry: entry[0]) == expected
+
+
+@pytest.mark.slow
+def test_the_keys_that_seaweedfs_passes_over_after_a_directory_are_found(tmp_path):
+    keys = (
+        "a",
+        "a/1",
+        "a/2",
+        "a/b/1",
+        "a/b/2",
+        "a/b.txt",
+        "a-1",
+        "a-x/1",
+        "a-x/2",
+        "a-x.y",
+        "a.z",
+        "b/1",
+        "b-1",
+        "b-2",
+        "c",
+    )
+    with Site(tmp_path) as site, site.provider() as provider:
+        site.enable_versioning(only_on_target=True)
+        for key in *keys, *keys[::2]:
+            site.there.put(key, b"1").ok()
+        for size in 2, 3, 5, 8:
+            provider.answer = paging_like_seaweedfs(provider, size)
+            assert listed(provider.url, versions=True) == listed(site.url, versions=True)
 
 
 def test_pages_that_go_round_in_a_circle_are_an_error(filled):
