@@ -20,6 +20,7 @@ from .source import SourceBucket
 NOT_READ = (
     "The server did not allow reading ?{}, so a bucket that has this setting there did not get it."
 )
+LOCK_NOT_READ = "cannot read its lock. Grant s3:GetObjectRetention and s3:GetObjectLegalHold"
 NOT_ADDED = "The bucket {} was in use, so it did not get the server's ?{}."
 
 
@@ -84,10 +85,15 @@ class Protections(Configuration):
         locks = self._saved_locks(objects) if objects and LOCK_NAME in self._saved else {}
         for version in objects if LOCK_NAME in self._own else ():
             lock = locks.setdefault(version.id, {})
-            for name, value in self._own_lock(version).items():
+            for name, value in self._required_lock(version).items():
                 if is_stronger(name, value, lock.get(name, "")):
                     lock[name] = value
         return locks
+
+    def _required_lock(self, version: zs3.Version) -> Lock:
+        with tolerating(403):
+            return self._own_lock(version)
+        raise ValueError(LOCK_NOT_READ)
 
     def apply(self, destination: Destination, name: str, writes: bool) -> None:
         """Add a setting that the bucket lacks, or update the Deny statements of an earlier run."""

@@ -116,8 +116,8 @@ class SourceBucket:
                 if key in OPTIONAL_KEYS and not (self.options.configuration or self.options.check):
                     self.report.note(HAS_SAVED_CONFIGURATION)
                 continue
-            if listed and not latest_of(listed) and self.client.head(self.name, key):
-                self.report.fail(f"{self.name}/{key}", SCATTERED)  # it must not look deleted
+            if listed and self._only_looks_deleted(listed):
+                self.report.fail(f"{self.name}/{key}", SCATTERED)
                 continue
             versions = in_order(listed, self.options.as_of) if listed else self._find_unlisted(key)
             if PROBE_KEY.fullmatch(key) and not any(each.info.size for each in versions):
@@ -129,6 +129,12 @@ class SourceBucket:
                 self.report.fail(f"{self.name}/{key}", CHANGED_WITHOUT_VERSIONING)
             if past:
                 yield past
+
+    def _only_looks_deleted(self, listed: list[zs3.Version]) -> bool:
+        """Return whether a key has an object, although no listed version is the latest."""
+        if latest_of(listed) or listed[0].id.startswith(GENERATION):  # Google's form of a deletion
+            return False
+        return self.client.head(self.name, listed[0].key) is not None
 
     def _until_as_of(self, versions: list[zs3.Version]) -> list[zs3.Version]:
         as_of = math.inf if self.options.as_of is None else self.options.as_of

@@ -218,8 +218,7 @@ class Link(Supervisor):
             self._failed_bucket = bucket
             is_new = text != self._outage
             self._outage = text
-        self._sides.target.forget_buckets()
-        self._sides.target.doubts += 1
+        self._sides.target.note_outage()
         if is_new:
             LOG.warning("mirror: %s; retrying", text)
 

@@ -147,16 +147,24 @@ class Target(Uploader):
         window = self._large_window if is_large(info) else self._small_window
         return window.admitting(bucket, size)
 
+    def note_outage(self) -> None:
+        """Learn that the target is unavailable, after which it may lack buckets and objects."""
+        self.forget_buckets()
+        self.doubts += 1
+        if self._has_broken():
+            self._small_window.note_outage()
+            self._large_window.note_outage()
+
+    def _has_broken(self) -> bool:
+        windows = self._small_window, self._large_window
+        return max(each.broken_at for each in windows) > max(each.stable_at for each in windows)
+
     @property
     def expects_breaks(self) -> bool:
         """Whether the next start should send one upload at a time, if the power fails now.
 
         Several uploads would then break off, or the line has not been stable since some did."""
-        windows = self._small_window, self._large_window
-        has_broken = max(each.broken_at for each in windows) > max(
-            each.stable_at for each in windows
-        )
-        return has_broken or any(each.is_crowded for each in windows)
+        return self._has_broken() or self._small_window.is_crowded or self._large_window.is_crowded
 
     # --- Buckets ---
 

@@ -73,6 +73,12 @@ class Window:
                 self._running.remove(Upload(bucket, size))
                 self._lock.notify_all()
 
+    def note_outage(self) -> None:
+        """Learn that the line is down. After a break, that time doesn't count as stable."""
+        with self._lock:
+            if self.broken_at > self.stable_at:
+                self.broken_at = time.monotonic()
+
     def _is_calm(self) -> bool:
         return time.monotonic() >= self.broken_at + CALM_SECONDS
 

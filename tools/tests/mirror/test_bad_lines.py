@@ -237,6 +237,17 @@ def test_a_success_makes_room_if_the_line_is_quick_or_stable(
     wait_until(lambda: admitted_at_once(uploads) in admitted, 3)
 
 
+def test_a_long_outage_after_a_break_does_not_make_the_line_stable(monkeypatch):
+    skipped = [0.0]
+    monkeypatch.setattr(time, "monotonic", lambda real=time.monotonic: real() + skipped[0])
+    uploads = window.Window(8 * MIB, after_break=True)
+    skipped[0] += 600
+    uploads.note_outage()
+    with uploads.admitting("photos", MIB):
+        skipped[0] += 1
+    assert admitted_at_once(uploads) <= 2
+
+
 @pytest.mark.parametrize(("seconds", "admitted"), [(70, range(2, 17)), (200, range(1, 2))])
 def test_a_timeout_is_a_break_only_if_the_upload_had_been_moving(monkeypatch, seconds, admitted):
     skipped = [0.0]

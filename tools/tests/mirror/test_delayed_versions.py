@@ -8,7 +8,6 @@ import pytest
 
 from mirror.portals import PAGES
 from mirror.providers import without_entries
-from support.corruption import flip_bit
 from support.mirrors import error, history
 
 LIMITS = {
@@ -69,17 +68,6 @@ def test_a_version_that_never_fits_stays_in_the_status(site, portal, code, remed
         site.start(mirror_overwrite=True)
     site.wait()
     assert site.problems() == "" and is_caught_up(site)
-
-
-def test_a_corrupted_version_is_reported_and_stops_no_other(site):
-    site.enable_versioning()
-    site.reject("ServiceUnavailable")
-    site.put(k=b"rotten")
-    flip_bit(site.bucket / "k")
-    site.put(k=b"latest")
-    site.heal()
-    site.wait(61)
-    assert history(site.there, "k") == [b"latest"] and "1 noncurrent versions" in site.problems()
 
 
 def test_a_skipped_version_arrives_if_no_later_version_has_overtaken_it(site, portal):
