@@ -15,6 +15,7 @@ from zs3 import Version
 from .remote_responses import ENTRIES, page_text, parse_page
 
 Query = dict[str, str]
+MINIO_SUFFIX = "[minio_cache:"  # follows the key in its markers, and must be sent back
 BEFORE_SLASH = " !\"#$%&'()*+,-."  # the printable characters that sort before a slash
 
 
@@ -33,12 +34,13 @@ def continuation(page: Element, key: str, version: str, earlier_key: str) -> tup
         for node in page
         if node.tag in ENTRIES
     ]
+    markers = {each.partition(MINIO_SUFFIX)[0]: each for each in readings(key)}
     for entry_key, entry_version in reversed(entries):
-        if entry_key in readings(key) and (not version or entry_version in readings(version)):
-            return entry_key, entry_version if version else ""
+        if entry_key in markers and (not version or entry_version in readings(version)):
+            return markers[entry_key], entry_version if version else ""
     if len(readings(key)) == 1:
         return key, version
-    if entries:  # the marker has a suffix, as in MinIO, or names an entry of the next page
+    if entries:  # the marker has another suffix, or names an entry of the next page
         return entries[-1]
     return min((each for each in readings(key) if each >= earlier_key), default=key), version
 
@@ -66,6 +68,11 @@ def next_versions_page(page: Element, position: Query) -> Query | None:
         return None
     key, version = continuation(page, key, version, position.get(key_name, ""))
     return {"versions": "", key_name: key} | ({version_name: version} if version else {})
+
+
+def marked_key(position: Query) -> str:
+    """Return the key at which a page of versions begins, or ""."""
+    return position.get("key-marker", "").partition(MINIO_SUFFIX)[0]
 
 
 def passed_prefixes(marker: str, earlier_marker: str) -> list[str]:
@@ -107,8 +114,8 @@ class Pages:
         entries = parse_page(page)
         new = [each for each in entries if (each.key, each.id) not in self._previous]
         self._previous = {(each.key, each.id) for each in entries} or self._previous
-        first = position.get("key-marker", "")
-        last = (self.position or {}).get("key-marker", "")
+        first = marked_key(position)
+        last = marked_key(self.position or {})
         # A proxy can hide the name of SeaweedFS, but not that its version listings are unencoded.
         if self.is_sorted and page.find("EncodingType") is None:
             return self._with_passed_keys(new, first, last)

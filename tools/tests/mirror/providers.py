@@ -6,11 +6,12 @@ from urllib.parse import parse_qsl, quote, quote_plus, unquote_plus, urlencode
 from xml.sax.saxutils import escape
 
 ENTRY = re.compile(r"<(Version|DeleteMarker|Contents)>.*?</\1>")
+SUFFIX = "[minio_cache:v2,return:]"
 MARKERS = {
     "plain": str,  # Ceph 16
     "encoded": quote_plus,
     "percent": quote,
-    "suffix": lambda key: quote_plus(f"{key}[minio_cache:v2,return:]"),
+    "suffix": lambda key: quote_plus(key + SUFFIX),
 }
 ORDERS = {"sorted": str.encode, "unsorted": lambda key: hashlib.md5(key.encode()).digest()}
 
@@ -52,6 +53,9 @@ def paging(provider, size, marker="encoded", order="sorted", overlaps=False):
         entries = [each[0] for each in ENTRY.finditer(answered.body.decode())]
         entries.sort(key=lambda entry: rank(place_of(entry)[0]))
         key = query.get("key-marker") or query.get("marker") or query.get("start-after", "")
+        if key and marker == "suffix" and "start-after" not in query:
+            assert key.endswith(SUFFIX)  # or MinIO can end its listing early
+        key = key.removesuffix(SUFFIX)
         place = key, query.get("version-id-marker", "")
         if place in (places := [*map(place_of, entries)]):
             entries = entries[places.index(place) + (not overlaps) :]
