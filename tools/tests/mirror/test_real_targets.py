@@ -113,7 +113,8 @@ def test_several_pages_of_awkward_keys_come_back(name, is_versioned, tmp_path):
             settle()
             expected = state(s3)
         with serving(*arguments, prelude=prelude) as (source, _):
-            source.wait_for_line("resync finished: .* sent 0, 0 differ, 0 only", 600)
+            source.wait_for_line("resync finished", 600)
+            assert "sent 0, 0 differ, 0 only on the target" in source.log
             settle()
         with contextlib.closing(RemoteServer(remote.url)) as client:
             listings = [
