@@ -28,8 +28,8 @@ from .options import Options
 from .report import Report
 
 HAS_SAVED_CONFIGURATION = (
-    "Of the configuration that a mirror has saved under .zs3-mirror/, only the protections were"
-    " restored. --saved-configuration applies the rest."
+    "Settings that a mirror has saved under .zs3-mirror/ were left out."
+    " --saved-configuration applies them."
 )
 OPTIONAL_KEYS = {
     CONFIGURATION_PREFIX + name for name in SAVED_NAMES if name not in PROTECTION_NAMES
@@ -113,7 +113,7 @@ class SourceBucket:
         unlisted = (zs3.Version(key, zs3.ObjectInfo(key, 0, "", 0.0)) for key in self._unlisted())
         for key, listed, _ in join(listing, unlisted):
             if is_reserved(key):
-                if key in OPTIONAL_KEYS and not (self.options.configuration or self.options.check):
+                if self._is_left_out(key):
                     self.report.note(HAS_SAVED_CONFIGURATION)
                 continue
             if listed and self._only_looks_deleted(listed):
@@ -129,6 +129,12 @@ class SourceBucket:
                 self.report.fail(f"{self.name}/{key}", CHANGED_WITHOUT_VERSIONING)
             if past:
                 yield past
+
+    def _is_left_out(self, reserved_key: str) -> bool:
+        """Return whether the options leave out something that a mirror has saved."""
+        if self.options.saved_configuration or reserved_key.startswith(UNLISTED_PREFIX):
+            return False
+        return self.options.configuration or reserved_key in OPTIONAL_KEYS
 
     def _only_looks_deleted(self, listed: list[zs3.Version]) -> bool:
         """Return whether a key has an object, although no listed version is the latest."""
