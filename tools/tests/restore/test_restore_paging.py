@@ -26,9 +26,9 @@ def fill(site, seed, count):
             site.there.delete(key).ok()
 
 
-@pytest.fixture(scope="module")
-def filled(tmp_path_factory):
-    with Site(tmp_path_factory.mktemp("paging")) as site, site.provider() as provider:
+@pytest.fixture
+def filled(tmp_path):
+    with Site(tmp_path) as site, site.provider() as provider:
         fill(site, 0, 30)
         yield site, provider
 
