@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 
 import zs3
-from zs3 import Access, PolicyContext, Request, RequestNames, Service, Traits
+from zs3 import Access, PolicyContext, Request, RequestNames, Response, Service, Traits
 
 from ..marks import COPIED, IMPORTED_POLICY, OWN_ACCESS, fingerprint
 from .decisions import TAGLESS_READS, UPLOADS, minio_actions, server_action, without_tags
@@ -63,6 +63,12 @@ def name_for_imported_policy(access: Access, names: RequestNames) -> None:
             names.needed.append([without_tags(PolicyContext(access.store, request, action, {}))])
 
 
+def show_dialect(service: Service, request: Request, response: Response) -> None:
+    """Tell the web console that its edit of the bucket policy would end MinIO's rules."""
+    if request.operation == "GetBucketPolicy" and response.status == 200:
+        response.headers["x-zs3-dialect"] = "minio" if unchanged_policy(request) else "amazon"
+
+
 def has_other_address(traits: Traits) -> bool:
     """Return whether a proxy has named its client, but not in X-Forwarded-For."""
     names = traits.headers
@@ -78,5 +84,6 @@ def use_other_address(service: Service, request: Request) -> None:
 def decide_as_minio() -> None:
     """Add this file's functions to the server of this process."""
     zs3.API.step(zs3.NAMED)(name_for_imported_policy)
+    zs3.API.step(zs3.SERVED, lambda traits: "x-zs3-permissions" in traits.headers)(show_dialect)
     zs3.API.step(zs3.RECEIVED, has_other_address, first=True)(use_other_address)
     zs3.API.step(zs3.ROUTED, lambda traits: zs3.ACL in traits.headers, first=True)(ignore_acl)

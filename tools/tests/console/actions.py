@@ -226,7 +226,7 @@ ACTIONS = {
         lambda before, after: "old a" not in after.contents(), ("locked",),
     ),
     "new bucket": Action("", create("New bucket", "fresh", is_public=True), "fresh:*",
-                         lambda before, after: "fresh" in after.listable, target="fresh/a"),
+                         lambda before, after: bool(after.statements("fresh")), target="fresh/a"),
     "existing bucket": Action("", create("New bucket", "docs", is_public=True), "",
                               lambda *_: False, EVERY_KIND),
     "delete a bucket": Action(

@@ -248,7 +248,7 @@ def untrue_statements(trial: Trial) -> Iterator[str]:
         if is_open == trial.was_checked:
             yield "the box does not match the bucket"
     is_reloaded = trial.final_place == "#/docs/" and changed_names(trial)
-    if is_reloaded and trial.final_badge == "Public" and "docs" not in after.listable:
+    if is_reloaded and trial.final_badge == "Public" and not after.current("docs/z").is_public:
         yield "the bucket is not public"
     shows_buckets = trial.final_place == "#/" and not errors and scenario.identity == "admin"
     if shows_buckets and set(trial.final_rows) != after.buckets():

@@ -139,6 +139,7 @@ def create_buckets(root: Client, kind: str, advance: Callable | None) -> None:
         set_rules(root, expiry_rule("gone", PAST_DATE), expiry_rule("new", PAST_DATE))
     elif kind == "blocked":
         text = "<IgnorePublicAcls>true</IgnorePublicAcls>"
+        text += "<RestrictPublicBuckets>true</RestrictPublicBuckets>"
         configure(root, "publicAccessBlock", "PublicAccessBlockConfiguration", text)
 
 

@@ -23,7 +23,7 @@ def test_a_bucket_can_be_created_and_deleted(tab: Tab, s3: Any) -> None:
     tab.answer("new", "New bucket")
     tab.see("Nothing here yet")
     assert s3.get_bucket_versioning(Bucket="new")["Status"] == "Enabled"
-    assert len(s3.get_bucket_acl(Bucket="new")["Grants"]) == 2
+    assert "s3:GetObject" in s3.get_bucket_policy(Bucket="new")["Policy"]
     for _ in range(2):
         s3.put_object(Bucket="new", Key="k")
     tab.click("Buckets")

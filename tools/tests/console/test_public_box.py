@@ -1,0 +1,109 @@
+"""The box in a bucket's settings publishes its files with a statement of the bucket policy."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+
+import pytest
+
+import zs3
+from support.servers import ACL, Server
+from support.users import allow, deny
+from tools._minio.marks import IMPORTED_POLICY, fingerprint
+from tools.tests.console import situations
+from tools.tests.console.situations import set_policy
+from tools.tests.console.visits import Visit, is_public
+
+pytestmark = pytest.mark.slow
+
+ANYONE = {"Principal": "*"}
+STATEMENT = ANYONE | {
+    "Effect": "Allow",
+    "Action": "s3:GetObject",
+    "Resource": "arn:aws:s3:::docs/*",
+}
+
+
+def toggle_box(user):
+    user.click("Settings")
+    user.toggle(1)
+    user.click("Save")
+    return user
+
+
+def statements(root):
+    answer = root.on_bucket("GET", "policy")
+    return json.loads(answer.body)["Statement"] if answer.status == 200 else []
+
+
+def block(root, name):
+    text = f"<{name}>true</{name}>"
+    situations.configure(root, "publicAccessBlock", "PublicAccessBlockConfiguration", text)
+
+
+@pytest.mark.parametrize("others", [[], situations.OTHER_STATEMENTS], ids=["alone", "with others"])
+def test_the_box_adds_and_removes_one_statement(visit, root, others):
+    root.put("a", x_amz_acl="private").ok()
+    if others:
+        set_policy(root, *others)
+    user = visit("docs/")
+    user.click("Settings")
+    assert "includes files whose own ACL is private" in user.dialog()
+    user.click("Cancel")
+    toggle_box(user)
+    assert statements(root) == [*others, STATEMENT]
+    assert is_public(root, "a") and root.unsigned("GET", "/docs").status == 403
+    assert user.tab.run("$('badge').innerText") == "Public"
+    toggle_box(user)
+    assert statements(root) == others and not is_public(root, "a")
+
+
+@pytest.mark.parametrize("name", ["BlockPublicPolicy", "RestrictPublicBuckets"])
+def test_a_blocked_bucket_gets_no_statement_that_would_publish_it_later(visit, root, name):
+    block(root, name)
+    dialog = toggle_box(visit("docs/")).dialog()
+    assert "Nothing was changed. Block Public Access" in dialog and statements(root) == []
+
+
+@pytest.mark.parametrize("name", ["BlockPublicAcls", "IgnorePublicAcls"])
+def test_blocking_only_acls_does_not_stop_the_box(visit, root, name):
+    root.put("a").ok()
+    block(root, name)
+    assert not toggle_box(visit("docs/")).dialog() and is_public(root, "a")
+
+
+def test_a_deny_of_all_files_stops_the_box(visit, root):
+    listing = allow("ListBucket", "docs", IpAddress={"aws:SourceIp": "192.0.2.0/24"})
+    others = [deny("GetObject", "docs/*") | ANYONE, listing | ANYONE]
+    set_policy(root, *others)
+    assert "keeps this bucket private" in toggle_box(visit("docs/")).dialog()
+    assert statements(root) == others
+
+
+def test_a_deny_of_some_files_leaves_the_bucket_partly_public(visit, root):
+    for key in ("a", "secret/a"):
+        root.put(key).ok()
+    set_policy(root, deny("GetObject", "docs/secret/*") | ANYONE)
+    assert toggle_box(visit("docs/")).tab.run("$('badge').innerText") == "Partly public"
+    assert is_public(root, "a") and not is_public(root, "secret/a")
+
+
+@pytest.mark.heavy
+def test_editing_a_policy_from_minio_needs_an_answer(browser, first_tab, tmp_path):
+    others = [deny("DeleteObject", "docs/*") | {"Principal": {"AWS": ["*"]}}]
+    text = json.dumps({"Version": "2012-10-17", "Statement": others})
+    with contextlib.closing(zs3.FileStore(str(tmp_path))) as store:
+        store.create_bucket("docs")
+        store.change("docs", "", zs3.POLICY, text)
+        store.change("docs", "", IMPORTED_POLICY, fingerprint(text))
+    with (
+        Server(ACL, "--extension=minio-policies", data=tmp_path) as server,
+        contextlib.closing(server.client("docs")) as root,
+    ):
+        user = toggle_box(Visit(first_tab, root, "docs/"))
+        assert "imported from MinIO" in user.dialog() and statements(root) == others
+        root.delete("a").ok()
+        user.click("Save")
+        assert statements(root) == [*others, STATEMENT] and root.delete("a").status == 403
+        assert not toggle_box(user).dialog() and statements(root) == others
