@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 from support.client import Client
 from support.presets import add_key
+from support.public_buckets import public_policy, publish_as_1_21
 from support.signatures import ADMIN, READER, WRITER
 from support.users import Admin, allow, deny, keys_of
 
@@ -16,7 +17,7 @@ from support.users import Admin, allow, deny, keys_of
 
 KINDS = (
     "plain", "public", "private files", "versioned", "suspended", "locked", "evicting",
-    "another tool", "blocked", "public files",
+    "another tool", "blocked", "public files", "public policy",
 )  # fmt: skip
 # In these kinds, a lifecycle rule is due for the deleted file gone, whose only version is null.
 EXPIRED = ("expired", "expired and suspended", "past date")
@@ -74,7 +75,8 @@ def set_policy(root: Client, *statements: dict) -> None:
 
 
 def publish(root: Client, bucket: str = "docs") -> None:
-    root.on_bucket("PUT", "acl", headers={"x-amz-acl": "public-read"}, bucket=bucket).ok()
+    """Give a bucket the public ACL of 1.21.0, which its files inherit."""
+    publish_as_1_21(json.loads(root.request("GET", "/_zs3/status").body)["data_dir"], bucket)
 
 
 def padded(content: str, kind: str) -> bytes:
@@ -128,6 +130,8 @@ def create_buckets(root: Client, kind: str, advance: Callable | None) -> None:
     fill_bucket(root, kind, advance)
     if kind in ("public", "private files", "locked"):
         publish(root)
+    elif kind == "public policy":
+        root.on_bucket("PUT", "policy", public_policy("docs").encode()).ok()
     elif kind == "versioned":
         set_rules(root, OWN_RULE)
     elif kind == "another tool":

@@ -41,7 +41,7 @@ def set_policy(s3, **statement) -> None:
 @pytest.mark.heavy
 def test_a_new_bucket_has_none_of_them(tab):
     assert summary(tab) == dict.fromkeys(SUBJECTS, "None")
-    tab.see("Allow anyone to read all files and list their names")
+    tab.see("Allow anyone to read all files")
 
 
 @pytest.mark.heavy

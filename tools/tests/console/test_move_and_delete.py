@@ -8,6 +8,7 @@ import pytest
 
 import zs3
 from support.browser import Tab
+from support.public_buckets import publish_as_1_21
 from support.servers import wait_until
 from tools.tests.console.pages import SCRIPT, object_keys, select_all, send_unsigned, settle
 
@@ -135,7 +136,7 @@ def test_a_renamed_file_keeps_the_cache_control_that_a_client_set(tab: Tab, s3: 
 def test_renaming_in_a_public_bucket_does_not_make_a_file_more_public(
     tab: Tab, s3: Any, server: zs3.RunningServer
 ) -> None:
-    s3.put_bucket_acl(Bucket="photos", ACL="public-read")
+    publish_as_1_21(server.data_dir, "photos")
     s3.put_object(Bucket="photos", Key="old/inherits")
     s3.put_object(Bucket="photos", Key="old/private", ACL="private")
     tab.click("photos")

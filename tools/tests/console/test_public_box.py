@@ -107,3 +107,10 @@ def test_editing_a_policy_from_minio_needs_an_answer(browser, first_tab, tmp_pat
         user.click("Save")
         assert statements(root) == [*others, STATEMENT] and root.delete("a").status == 403
         assert not toggle_box(user).dialog() and statements(root) == others
+
+
+def test_clearing_the_box_removes_the_acl_that_published_a_bucket_in_1_21(visit, root):
+    root.put("a").ok()
+    situations.publish(root)
+    assert not toggle_box(visit("docs/")).dialog()
+    assert not is_public(root, "a") and root.unsigned("GET", "/docs").status == 403

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from support.public_buckets import public_policy
 from support.users import allow, deny
 from tools.tests.console import situations
 from tools.tests.console.pages import settle
@@ -11,6 +12,7 @@ from tools.tests.console.situations import (
     set_policy,
     set_versioning,
 )
+from tools.tests.console.visits import is_public
 
 ANYONE = {"Principal": "*"}
 WARNING = "Anyone will be able to read this"
@@ -57,7 +59,8 @@ def test_a_public_bucket_that_requires_https_needs_no_question(visit, root, chan
 
 def test_moving_a_public_file_to_a_partly_public_bucket_is_announced(visit, root):
     set_policy(root, allow("GetObject", "docs/a") | ANYONE)
-    root.request("PUT", "/site", headers={"x-amz-acl": "public-read"}).ok()
+    root.request("PUT", "/site").ok()
+    situations.publish(root, "site")
     root.request("PUT", "/site/a").ok()
     user = visit("site/")
     user.act_on("a", "Move")
@@ -65,6 +68,30 @@ def test_moving_a_public_file_to_a_partly_public_bucket_is_announced(visit, root
     settle(user.tab)
     user.click("Move here")
     assert WARNING in user.dialog() and root.keys() == []
+
+
+def test_a_private_version_that_replaces_an_inherited_acl_stays_private(visit, root):
+    set_versioning(root, "Enabled")
+    situations.publish(root)
+    root.put("a", b"private", x_amz_acl="private").ok()
+    root.put("a", b"public").ok()
+    user = visit("docs/a?versions")
+    user.act_on(1, "Restore")
+    assert "no longer be public" in user.dialog() and WARNING not in user.dialog()
+    user.click("Restore")
+    assert root.get("a").body == b"private" and not is_public(root, "a")
+
+
+def test_moving_a_private_file_under_a_public_policy_is_announced(visit, root):
+    root.put("a", x_amz_acl="private").ok()
+    root.request("PUT", "/site").ok()
+    root.on_bucket("PUT", "policy", public_policy("site").encode(), bucket="site").ok()
+    user = visit("docs/")
+    user.act_on("a", "Move")
+    user.tab.run("location.hash = '#/site/'")
+    settle(user.tab)
+    user.click("Move here")
+    assert WARNING in user.dialog() and root.keys() == ["a"]
 
 
 def test_undo_asks_if_the_acl_is_unreadable(visit, root):

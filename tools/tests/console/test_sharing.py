@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from support.browser import Browser, Tab, named
+from support.public_buckets import publish_as_1_21
 
 
 @pytest.mark.heavy
@@ -56,10 +58,11 @@ def close_share_dialog(tab: Tab) -> None:
 
 
 @pytest.mark.heavy
-def test_public_buckets_are_marked_in_the_list_and_inside(tab: Tab, s3: Any) -> None:
-    for bucket in ("acl", "blocked", "policy", "prefix"):
+def test_public_buckets_are_marked_in_the_list_and_inside(tab: Tab, s3: Any, data: Path) -> None:
+    for bucket in ("acl", "blocked", "listing", "policy", "prefix"):
         s3.create_bucket(Bucket=bucket)
-    s3.put_bucket_acl(Bucket="acl", ACL="public-read")
+    publish_as_1_21(data, "acl")
+    s3.put_bucket_acl(Bucket="listing", ACL="public-read")
     allow_reads(s3, "blocked", "*")
     block = {"RestrictPublicBuckets": True}
     s3.put_public_access_block(Bucket="blocked", PublicAccessBlockConfiguration=block)
@@ -67,12 +70,13 @@ def test_public_buckets_are_marked_in_the_list_and_inside(tab: Tab, s3: Any) -> 
     allow_reads(s3, "prefix", "open/*")
     tab.reload()
     labels = "[...document.querySelectorAll('#list .label')]"
-    tab.wait(f"{labels}.filter(label => label.childNodes.length === 2).length === 5")  # all loaded
+    tab.wait(f"{labels}.filter(label => label.childNodes.length === 2).length === 6")  # all loaded
     assert dict(
         tab.run(f"{labels}.map(label => [...label.childNodes].map(e => e.textContent))")
     ) == {
         "acl": "Public",
         "blocked": "",
+        "listing": "Partly public",
         "photos": "",
         "policy": "Public",
         "prefix": "Partly public",
