@@ -1,6 +1,19 @@
-// The page "Status", for admins of all buckets. It has the same facts as `zs3 status`.
+// The page "Status", for admins of all buckets. It shows the report that `zs3 status` prints, and
+// test_status_facts.py fails if the command shows a field that this page leaves out.
 
-const MAX_STATUS_BUCKETS = 20; // the list of buckets has the sizes of all buckets
+const MIRROR_COUNTS = {
+  same: "The same on the target",
+  differences: "Different, and left alone",
+  unreadable: "Unreadable",
+  only_on_target: "Only on the target",
+  evicted_unsent: "Evicted, and may not have been sent",
+  saved: "Saved to .replaced",
+};
+const MIRROR_BUCKETS = {
+  archived_buckets: "Archived, so nothing is deleted on the target",
+  unversioned_buckets: "Without versioning on the target",
+  other_buckets: "Buckets only on the target",
+};
 
 function card(title, facts) {
   return element("section", { className: "card" }, element("h2", {}, title), factList(facts));
@@ -27,23 +40,45 @@ function describeDisk(disk) {
 
 function serverCard(report) {
   const { certificate } = report;
+  const isExpired = 1000 * certificate?.expires < Date.now();
+  const expiry = formatUnixTime(certificate?.expires);
+  const isUnflushed = report.fsync === false && !report.read_only;
   return card("Server", [
     ["State", report.ready ? "Ready" : bad("Not ready")],
+    ["Read-only", report.read_only && bad("Clients cannot change anything")],
+    ["Flushing", isUnflushed && bad("Off (--no-fsync), so a power failure can lose recent writes")],
     ["Version", report.version],
     ["Directory", report.data_dir],
-    ["Disk", describeDisk(report.disk) || "Not available"],
+    ["Disk", !report.disks?.length && (describeDisk(report.disk) || "Not available")],
     ["Extensions", report.extensions.join(", ")],
-    ["Certificate", certificate && `Valid until ${formatUnixTime(certificate.expires)}`],
+    ["Access rules", report.lacks_minio_rules && "Amazon's, although the data is from MinIO"],
+    [
+      "Certificate",
+      certificate && (isExpired ? bad(`Expired on ${expiry}`) : `Valid until ${expiry}`),
+    ],
     ["Updated", formatTime(Date.now(), "medium")],
   ]);
 }
 
-function describeUsage({ bytes, objects, quota }) {
-  if (bytes === null) {
-    return "Not counted yet";
-  }
-  const limit = quota === null ? "" : ` of ${formatBytes(quota)}`;
-  return `${formatBytes(bytes)}${limit}, ${plural(objects, "object")}`;
+function diskCard(disk) {
+  const inodes = disk.total_inodes && Math.round(100 * (1 - disk.free_inodes / disk.total_inodes));
+  const facts = [
+    ["Space", describeDisk(disk) || "Unknown"],
+    ["Inodes", disk.total_inodes && `${inodes}% used`],
+    ["Reading", !disk.readable && bad("Fails")],
+    ["Writing", !disk.writable && bad("Not possible")],
+  ];
+  return card("Disk", [
+    ["Path", disk.path],
+    ["Buckets", disk.buckets?.join(", ")],
+    ...(disk.mounted ? facts : [["State", bad("Not mounted")]]),
+  ]);
+}
+
+function describeUsage({ bytes = null, objects, quota = null }) {
+  const size =
+    bytes === null ? "Not counted yet" : `${formatBytes(bytes)}, ${plural(objects, "object")}`;
+  return quota === null ? size : `${size}, quota ${formatBytes(quota)}`;
 }
 
 function bucketCard({ buckets, usage }) {
@@ -53,13 +88,29 @@ function bucketCard({ buckets, usage }) {
   const total = ["Total", plural(buckets.length, "bucket")];
   if (!usage) {
     const advice = "Start zs3 with --extension=usage, from a clone, the package or zs3.pyz";
-    return card("Buckets", [total, ["Sizes", advice]]);
+    return card("Buckets", [total, ["Names", buckets.join(", ")], ["Sizes", advice]]);
   }
-  const largest = Object.entries(usage.buckets)
-    .sort(([, a], [, b]) => b.bytes - a.bytes)
-    .slice(0, MAX_STATUS_BUCKETS)
+  const counted = new Map(Object.entries(usage.buckets));
+  const rows = buckets
+    .map((name) => [name, counted.get(name) ?? {}])
+    .sort(([, a], [, b]) => (b.bytes ?? 0) - (a.bytes ?? 0))
     .map(([name, numbers]) => [name, describeUsage(numbers)]);
-  return card("Buckets", [total, ...largest]);
+  return card("Buckets", [total, ["Note", "Sizes and counts include previous versions."], ...rows]);
+}
+
+function describeLifecycleRun({ finished, last_run }) {
+  if (finished) {
+    return `Last applied on ${last_run}`;
+  }
+  return last_run ? `The run of ${last_run} has not finished` : "Never applied";
+}
+
+function lifecycleCard({ lifecycle, read_only }) {
+  const note = read_only
+    ? "A read-only server applies no lifecycle rules."
+    : lifecycle.some((run) => !run.finished) && "A server begins after it has run for an hour.";
+  const rows = lifecycle.map((run) => [run.bucket, describeLifecycleRun(run)]);
+  return card("Lifecycle rules", [...rows, ["Note", note]]);
 }
 
 function evictionCard([name, numbers]) {
@@ -79,10 +130,8 @@ function queueState(queue) {
   if (queue.online === false) {
     return bad("Failing");
   }
-  if (queue.caught_up) {
-    return "Caught up";
-  }
-  return queue.online ? "Online" : "Not contacted yet";
+  const state = queue.online ? "Online" : "Not contacted yet";
+  return queue.caught_up ? `${state}, caught up` : state;
 }
 
 function queueFacts(queue) {
@@ -99,10 +148,16 @@ function queueFacts(queue) {
 
 function mirrorCard(mirror) {
   const pending = mirror.resyncing ? "; a resync is pending" : "";
+  const gap = mirror.last_resync ? "" : ", so the target may lack older objects";
   return card("Mirror", [
     ["Target", mirror.target],
     ...queueFacts(mirror),
-    ["Last resync", formatUnixTime(mirror.last_resync) + pending],
+    ["Last resync", formatUnixTime(mirror.last_resync) + gap + pending],
+    ...Object.entries(MIRROR_COUNTS).map(([name, label]) => [
+      label,
+      mirror[name]?.toLocaleString(),
+    ]),
+    ...Object.entries(MIRROR_BUCKETS).map(([name, label]) => [label, mirror[name]?.join(", ")]),
     ...mirror.limitations.map((text) => ["Note", text]),
   ]);
 }
@@ -110,6 +165,11 @@ function mirrorCard(mirror) {
 function eventCard(target) {
   const name = target.name === "*" ? target.host : `${target.name} (${target.host})`;
   return card("Event notifications", [["Target", name], ...queueFacts(target)]);
+}
+
+function eventCards(events) {
+  const withoutTarget = () => card("Event notifications", queueFacts(events));
+  return events.targets.length > 0 ? events.targets.map(eventCard) : [withoutTarget()];
 }
 
 function verificationCard(result) {
@@ -124,6 +184,7 @@ function verificationCard(result) {
     ["Repaired", result.repaired && result.repaired.toLocaleString()],
     ["Unreadable", result.unreadable && badUnlessZero(result.unreadable)],
     ["No checksum", result.unchecked && result.unchecked.toLocaleString()],
+    ["Changed by another application", result.edited && result.edited.toLocaleString()],
   ]);
 }
 
@@ -143,66 +204,6 @@ function backupCard({ backup, cluster }) {
   return card("Backup", backup.destinations.flatMap(backupFacts));
 }
 
-function deduplicationCard(sizes) {
-  if (!sizes) {
-    return card("Deduplication", [["Counted", "Not yet"]]);
-  }
-  return card("Deduplication", [
-    ["Objects", formatBytes(sizes.object_bytes)],
-    ["Distinct data", formatBytes(sizes.distinct_bytes)],
-    ["Saved", formatBytes(sizes.saved_bytes)],
-    ["Counted", formatTime(1000 * sizes.counted, "medium")],
-  ]);
-}
-
-function clusterCard(cluster) {
-  const online = cluster.nodes.filter((node) => node.state === "online");
-  const isCounting = !cluster.ready || online.some(({ repair }) => !repair || repair.running);
-  const note = "The true numbers may be higher, because not every node has finished counting.";
-  return card("Cluster", [
-    ["Nodes online", `${online.length} of ${cluster.nodes.length}`],
-    ["Copies of each block", String(cluster.replicas)],
-    ["Blocks with too few copies", badUnlessZero(cluster.under_replicated_blocks)],
-    ["Unavailable blocks", badUnlessZero(cluster.unavailable_blocks)],
-    ["Lost blocks", badUnlessZero(cluster.lost_blocks)],
-    ["Note", isCounting && note],
-  ]);
-}
-
-/** Describe a node's repair or scrub: its progress while it runs, and `idleText` otherwise. */
-function describeJob(job, idleText) {
-  return job.running ? `Running, ${Math.round(100 * job.progress)}%` : idleText;
-}
-
-function onlineNodeFacts(node) {
-  const { repair, scrub, metadata } = node;
-  return [
-    ["State", node.full ? bad("Online, but full") : "Online"],
-    ["Version", node.version],
-    ["Disk", describeDisk(node)],
-    ["Blocks", node.blocks?.toLocaleString()],
-    ["Metadata", ["corrupted", "diverged"].includes(metadata) && bad(metadata)],
-    ["Repair", repair && describeJob(repair, "Idle")],
-    ["Last scrub", scrub && describeJob(scrub, formatUnixTime(scrub.last_finished))],
-    ["Corrupted blocks", scrub?.corrupted_blocks && badUnlessZero(scrub.corrupted_blocks)],
-  ];
-}
-
-/** The last numbers that an offline node reported are left out, because they may be outdated. */
-function offlineNodeFacts(node) {
-  const seconds = node.last_contact_seconds;
-  return [
-    ["State", bad(node.state === "offline" ? "Offline" : "Dropped")],
-    ["Last contact", seconds && `${formatDuration(seconds)} ago`],
-  ];
-}
-
-function nodeCard(node) {
-  const title = `Node ${node.address}${node.self ? " (this node)" : ""}`;
-  const facts = node.state === "online" ? onlineNodeFacts(node) : offlineNodeFacts(node);
-  return card(title, [...facts, ["ID", node.id.slice(0, 8)]]);
-}
-
 function renderProblems(problems) {
   const items = [...new Set(problems)].map((text) => element("li", {}, text));
   const heading = items.length > 0 ? "Needs attention" : "Nothing needs attention";
@@ -211,29 +212,32 @@ function renderProblems(problems) {
 
 function renderStatus(report) {
   const { cluster, mirror, events } = report;
-  const sections = [report, ...Object.values(report)];
-  renderProblems(sections.flatMap((section) => section?.problems ?? []));
+  const problems = [report, ...Object.values(report)].flatMap((section) => section?.problems ?? []);
+  renderProblems(report.ready || problems.length > 0 ? problems : [report.unready_reason]);
   $("facts").replaceChildren(
     serverCard(report),
+    ...(report.disks ?? []).map(diskCard),
     bucketCard(report),
+    report.lifecycle?.length > 0 ? lifecycleCard(report) : "",
     ...Object.entries(report.eviction?.buckets ?? {}).map(evictionCard),
-    cluster ? clusterCard(cluster) : verificationCard(report.verification),
-    cluster ? deduplicationCard(cluster.deduplication) : "",
+    cluster || !report.ready ? "" : verificationCard(report.verification),
     backupCard(report),
     mirror ? mirrorCard(mirror) : "",
-    ...(events?.targets ?? []).map(eventCard),
+    ...(events ? eventCards(events) : []),
   );
-  $("nodes").replaceChildren(...(cluster?.nodes ?? []).map(nodeCard));
+  $("nodes").replaceChildren(...(cluster ? clusterCards(report) : []));
 }
 
 /** Return the status. In a cluster, a ping first makes this node contact the other nodes. */
 async function getCurrentStatus() {
-  const report = await getStatus();
-  if (!report.cluster) {
-    return report;
+  const first = await getStatus();
+  if (!first.cluster) {
+    return first;
   }
-  const ping = await send("GET", "_zs3/ping", { isLogged: false }).catch(() => null);
-  return ping ? getStatus() : report;
+  const read = (name) => send("GET", `_zs3/${name}`, { isLogged: false }).catch(() => null);
+  const report = (await read("ping")) ? await getStatus() : first;
+  const lost = report.cluster.lost_blocks > 0 && (await read("lost")); // the problems say so anyway
+  return lost ? { ...report, lost: JSON.parse(lost.text) } : report;
 }
 
 async function loadStatusPage() {
