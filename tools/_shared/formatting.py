@@ -22,7 +22,7 @@ def plural(number: int, noun: str) -> str:
 def format_bytes(size: float) -> str:
     """Return a size such as "12 bytes" or "3.4 GiB"."""
     for power, unit in reversed(list(enumerate(BYTE_UNITS, 1))):
-        if size >= 1024**power:
+        if size >= 1023.95 * 1024 ** (power - 1):  # which would round to 1024.0 of a smaller unit
             return f"{size / 1024**power:.1f} {unit}"
     return plural(int(size), "byte")
 

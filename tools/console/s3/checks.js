@@ -66,7 +66,7 @@ async function sendChecks(batch) {
 
 /** Send a check as a request of its own, to a URL that no cache has and no visitor will ask for. */
 async function sendAlone({ method, name, options }) {
-  const query = { ...options.query, "x-id": hex(crypto.getRandomValues(new Uint8Array(8))) };
+  const query = { ...options.query, "x-id": randomHex(8) };
   const alone = { ...options, query, isCheck: false };
   const response = await sendOnce(method, name, alone);
   const lacksForecast = options.headers?.["x-zs3-plan"] && !response.headers.has("x-zs3-forecast");

@@ -9,6 +9,10 @@ function hex(bytes) {
   return Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
 }
 
+function randomHex(byteCount) {
+  return hex(crypto.getRandomValues(new Uint8Array(byteCount)));
+}
+
 /** Percent-encode every character except A-Z, a-z, 0-9 and - _ . ~ */
 function uriEncode(text) {
   const escapeCharacter = (character) => "%" + hex(utf8(character)).toUpperCase();

@@ -4,11 +4,12 @@ const REGION = "us-east-1";
 const ALGORITHM = "AWS4-HMAC-SHA256";
 const UNSIGNED_PAYLOAD = "UNSIGNED-PAYLOAD";
 
-// The S3 client knows nothing of the page. It reports "response" and "expired" events here.
+// The S3 client knows nothing of the page. It reports "response" events here, and "ended" with
+// a reason when the credentials no longer work.
 const s3Events = new EventTarget();
 
-// {accessKey, secretKey, signingKeys: {day: keys}}, or null. The secret key does not survive a
-// reload. Stored HTML documents cannot read any of this: see isolate_document() in zs3.py.
+// {accessKey, secretKey, signingKeys: {day: keys}, sessionId}, or null. The secret key does not
+// survive a reload. Stored HTML documents cannot read any of this: see isolate_document().
 let credentials = null;
 
 /** Return the current time as YYYYMMDDTHHMMSSZ. */
@@ -35,13 +36,18 @@ function deriveSigningKeys(secretKey, scope) {
   return keys;
 }
 
-/** Return the day's signing keys. Throws if only an earlier day's keys survived a reload. */
+/** Throw if only an earlier day's signing keys survived a reload. */
+function checkNotExpired([day] = scopeOf(amzDate())) {
+  if (!credentials.signingKeys[day] && !credentials.secretKey) {
+    const detail = "Your session expired at midnight (UTC). Sign in again.";
+    s3Events.dispatchEvent(new CustomEvent("ended", { detail }));
+    throw new Error(detail);
+  }
+}
+
 function signingKeysFor(scope) {
   const [day] = scope;
-  if (!credentials.signingKeys[day] && !credentials.secretKey) {
-    s3Events.dispatchEvent(new Event("expired"));
-    throw new Error("Your session expired at midnight (UTC). Enter your secret key again.");
-  }
+  checkNotExpired(scope);
   credentials.signingKeys[day] ??= deriveSigningKeys(credentials.secretKey, scope);
   return credentials.signingKeys[day];
 }
@@ -86,7 +92,7 @@ function withAuthorization(request) {
 }
 
 /** Return a URL with which anyone can read an object or a version until the URL expires. */
-function presignedUrl({ name, version }, seconds = 3600) {
+function presignedUrl({ name, version }, seconds = 3600, parameters = {}) {
   const date = amzDate();
   const query = {
     "X-Amz-Algorithm": ALGORITHM,
@@ -95,6 +101,7 @@ function presignedUrl({ name, version }, seconds = 3600) {
     "X-Amz-Expires": seconds,
     "X-Amz-SignedHeaders": "host",
     versionId: version,
+    ...parameters,
   };
   const request = {
     method: "GET",

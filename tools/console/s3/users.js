@@ -10,7 +10,7 @@ async function listKeys() {
   return (await callUsers("GET")).keys;
 }
 
-/** Create a user from {access_key, buckets, prefix, preset}, and return it with its secret_key. */
+/** Create a user from {access_key, secret_key, buckets, prefix, preset}. This can be repeated. */
 function addKey(fields) {
   return callUsers("POST", { body: JSON.stringify(fields) });
 }

@@ -66,9 +66,28 @@ function possibleActions(entries) {
   return Object.keys(ENTRY_ACTIONS).filter((name) => ENTRY_ACTIONS[name].isPossible(entries));
 }
 
+const runningActions = new Set();
+
+/** Run a button's action, unless an earlier click is still running it for the same entries. */
+async function runOnce(name, entries, run) {
+  const key = JSON.stringify([name, view.hash, entries.map(keyOf)]);
+  if (!runningActions.has(key)) {
+    runningActions.add(key);
+    try {
+      await run(entries);
+    } finally {
+      runningActions.delete(key);
+    }
+  }
+}
+
+function runEntryAction(name, entries) {
+  return runOnce(name, entries, ENTRY_ACTIONS[name].run);
+}
+
 /** Return a button that runs an action on the entries that getEntries() returns at the click. */
 function entryButton(name, getEntries) {
-  const onclick = () => ENTRY_ACTIONS[name].run(getEntries());
+  const onclick = () => runEntryAction(name, getEntries());
   return element("button", { value: name, onclick }, name);
 }
 
@@ -76,14 +95,15 @@ function renderButtons() {
   for (const button of $("folder-buttons").children) {
     button.hidden = !FOLDER_ACTIONS[button.value].isPossible();
   }
-  const possible = possibleActions([...selection]);
+  const possible = selection.size > 0 ? possibleActions([...selection]) : [];
   for (const button of $("entry-buttons").children) {
     button.hidden = !possible.includes(button.value);
   }
 }
 
 for (const [name, { run }] of Object.entries(FOLDER_ACTIONS)) {
-  $("folder-buttons").append(element("button", { value: name, onclick: run, hidden: true }, name));
+  const onclick = () => runOnce(name, [], run);
+  $("folder-buttons").append(element("button", { value: name, onclick, hidden: true }, name));
 }
 for (const name of Object.keys(ENTRY_ACTIONS)) {
   $("entry-buttons").append(entryButton(name, () => [...selection]));

@@ -11,6 +11,13 @@ function askToDestroy(title, text, [action, cancel]) {
   return openDialog(title, [text], [button, answerButton(cancel)]).answer;
 }
 
+function showDialog(dialog) {
+  dialog.open = false; // a dialog that was taken out of the page still counts as open
+  document.body.append(dialog);
+  dialog.showModal();
+  placeMessages();
+}
+
 /**
  * Open a dialog, and return {dialog, answer}. The first button is the main button, and the last
  * button cancels. `answer` resolves to the name of the clicked button, or to "" on canceling.
@@ -27,13 +34,18 @@ function openDialog(title, content, buttons) {
     element("div", { className: "row" }, ...buttons),
   );
   const dialog = element("dialog", { ariaLabel: title }, form);
-  document.body.append(dialog);
-  dialog.showModal();
+  const covered = document.querySelector("dialog.saving"); // a question takes its place for a while
+  covered?.remove();
+  showDialog(dialog);
   (dialog.querySelector("[required]") ?? cancelButton).focus({ preventScroll: true });
-  dialog.scrollTop = 0; // showModal() has scrolled to the buttons, past the start of a long text
+  form.querySelector(".content").scrollTop = 0; // showModal() has scrolled to the first field
   const answer = new Promise((resolve) => {
     dialog.onclose = () => {
       dialog.remove();
+      if (covered?.open) {
+        showDialog(covered);
+      }
+      placeMessages();
       resolve(dialog.returnValue);
     };
   });
@@ -45,24 +57,17 @@ function ask(title, content, buttonNames) {
   return openDialog(title, content, buttonNames.map(answerButton)).answer;
 }
 
-/** Ask for a text that matches a pattern, and return it, or "" if the user cancels. */
-async function askForName(title, options = {}) {
-  const { value = "", label = "Name (no slashes)", pattern = "[^\\/]+" } = options;
-  const { content = [], moreFields = [] } = options; // before and after the field for the name
-  const input = element("input", { value, pattern, required: true });
-  const fields = [...content, element("label", {}, label, input), ...moreFields];
-  const answer = await ask(title, fields, [title, "Cancel"]);
-  return answer ? input.value : "";
-}
-
 /** Report an error that an async function threw and nothing caught. */
 function showError(event) {
   event.preventDefault();
   const error = event.reason;
-  const isCanceled = error.name === "AbortError";
+  if (isPageCleared) {
+    return; // the work of an ended session fails, and its messages can name files
+  }
   const dialogs = [...document.querySelectorAll("dialog")];
-  const isShown = dialogs.some((dialog) => dialog.textContent.includes(error.message));
-  if (!isCanceled && !isShown) {
+  if (isCancellation(error)) {
+    notify(error.message);
+  } else if (!dialogs.some((dialog) => dialog.textContent.includes(error.message))) {
     ask("Error", [error.message], ["Close"]);
   }
 }

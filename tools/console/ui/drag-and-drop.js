@@ -60,12 +60,13 @@ async function* childrenOf(directory) {
   }
 }
 
-/** Yield a [path, file] pair for each file in or below some FileSystemEntry objects. */
+/** Yield [path, file] for each file and each empty folder in or below FileSystemEntry objects. */
 async function* droppedFiles(items, parentPath = "") {
-  for await (const item of items) {
+  for (const item of items) {
     const path = parentPath + item.name;
     if (item.isDirectory) {
-      yield* droppedFiles(childrenOf(item), `${path}/`);
+      const children = await Array.fromAsync(childrenOf(item));
+      yield* children.length > 0 ? droppedFiles(children, `${path}/`) : [[`${path}/`, new Blob()]];
     } else {
       yield [path, await new Promise((resolve, reject) => item.file(resolve, reject))];
     }

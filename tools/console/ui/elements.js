@@ -27,3 +27,23 @@ function showPage(id) {
     page.hidden = page.id !== id;
   }
 }
+
+/** Return the message of a failed load, with a button that loads again. */
+function problemWithRetry(text, retry) {
+  const button = element("button", { type: "button", onclick: retry }, "Try again");
+  return element("div", { className: "problem", role: "alert" }, element("div", {}, text), button);
+}
+
+/** Replace a table's rows. The focus stays in the row with the same `key`, or in the same place. */
+function replaceRows(body, rows) {
+  const controlsOf = (row) => [...(row?.querySelectorAll("a, button, input") ?? [])];
+  const focused = document.activeElement;
+  const old = body.contains(focused) && focused.closest("tr");
+  const row = old && (rows.find(({ key }) => key === old.key) ?? rows[old.sectionRowIndex]);
+  body.replaceChildren(...rows);
+  if (old) {
+    controlsOf(row ?? rows.at(-1))[controlsOf(old).indexOf(focused)]?.focus({
+      preventScroll: true,
+    });
+  }
+}

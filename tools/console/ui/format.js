@@ -10,7 +10,8 @@ function plural(number, noun) {
 
 function formatBytes(size) {
   for (let power = BYTE_UNITS.length; power > 0; power--) {
-    if (size >= 1024 ** power) {
+    // A size that would round to 1024.0 of the smaller unit counts as 1.0 of this unit.
+    if (size >= 1023.95 * 1024 ** (power - 1)) {
       return `${(size / 1024 ** power).toFixed(1)} ${BYTE_UNITS[power - 1]}`;
     }
   }
@@ -32,7 +33,29 @@ function formatTime(date, timeStyle = "short") {
   return date ? new Date(date).toLocaleString([], { dateStyle: "medium", timeStyle }) : "";
 }
 
-/** Return the first few names, one on each line, and the total. */
-function formatNames(names, total = names.length) {
-  return [...names.slice(0, 5), `${total.toLocaleString()} in total`].join("\n");
+/** Join the phrases that are not empty. */
+function joinPhrases(phrases, separator) {
+  return phrases.filter(Boolean).join(separator);
+}
+
+/** Return the first few lines, and a line that counts the others. */
+function firstLines(lines, count) {
+  const hidden = lines.length - count;
+  return hidden > 0 ? [...lines.slice(0, count), `and ${hidden.toLocaleString()} more`] : lines;
+}
+
+/** Return a text such as "2 files and 1 folder" for {noun: number}, or "" if all numbers are 0. */
+function formatCounts(counts) {
+  const phrases = Object.entries(counts).map(([noun, number]) => number && plural(number, noun));
+  return new Intl.ListFormat("en").format(phrases.filter(Boolean));
+}
+
+function countFiles(objects) {
+  const folder = objects.filter(({ name }) => name.endsWith("/")).length;
+  return formatCounts({ file: objects.length - folder, folder }) || "0 files";
+}
+
+/** Return the first few names, one on each line, and the words for the total. */
+function formatNames(names, total) {
+  return [...firstLines(names, 5), `${total} in total`].join("\n");
 }

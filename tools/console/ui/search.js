@@ -8,7 +8,7 @@ function simplify(text) {
 }
 
 function searchText() {
-  return view.mode === "versions" ? "" : simplify($("filter").value);
+  return view.mode === "versions" ? "" : simplify($("filter").value.trim());
 }
 
 /** Return a name without the folder of the view. */
@@ -23,7 +23,7 @@ function labelOf(entry) {
   return relativeName(entry.name).replace(/(.)\/$/, "$1");
 }
 
-/** Return the view's entries. A search adds the files in subfolders that don't match themselves. */
+/** Return the view's entries. A search adds the files in subfolders. */
 function candidateEntries(text) {
   if (view.mode !== "folder") {
     const findEntries = view.mode === "versions" ? versionsIn : deletedFilesIn;
@@ -31,12 +31,7 @@ function candidateEntries(text) {
     return view.history;
   }
   const entries = entriesOf(view.listing);
-  if (!text || !view.filesBelow) {
-    return entries;
-  }
-  const subfolderOf = (file) => relativeName(file.name).split("/")[0];
-  const files = view.filesBelow.filter((file) => !simplify(subfolderOf(file)).includes(text));
-  return [...entries, ...files];
+  return text && view.filesBelow ? [...entries, ...view.filesBelow] : entries;
 }
 
 /** Compare by the field "date" or "size" in descending order, and then by label. */
@@ -70,13 +65,13 @@ function entriesToShow() {
   return matches.sort((a, b) => compareEntries(a, b, order));
 }
 
-/** If the user is searching, list the subfolders too. That happens only once for each view. */
-async function searchSubfolders() {
-  const searched = view;
+/** Return whether a search has yet to list the subfolders. That happens once for each view. */
+function needsSubfolders() {
   const canSearch = view.folder && view.mode === "folder" && !view.search && !view.filesBelow;
-  if (!$("filter").value || !canSearch || !entriesOf(view.listing).some(isFolder)) {
-    return;
-  }
+  return canSearch && searchText() && !view.problem && entriesOf(view.listing).some(isFolder);
+}
+
+async function listSubfolders(searched) {
   searched.search = newListing(searched.folder, "tree");
   try {
     const objects = await readAllPages(searched.search);
@@ -85,5 +80,4 @@ async function searchSubfolders() {
   } finally {
     searched.search = null;
   }
-  renderIfCurrent(searched);
 }

@@ -6,26 +6,27 @@ const selection = new Set();
 let lastClickedEntry = null; // where a range begins
 let lastFocusedRow = null; // for the Tab key, the selection's buttons follow this row
 
+/** Select all entries. While the list is incomplete, nothing is selected yet. */
 function selectAll() {
-  for (const entry of view.shown) {
-    selection.add(entry);
-  }
+  view.selectsAll = true;
+  updateSelection();
   renderSelection();
 }
 
 function clearSelection() {
+  view.selectsAll = false;
   selection.clear();
   renderSelection();
 }
 
-/** Deselect the entries that a search hides, so that no action changes them unseen. */
-function deselectHiddenEntries() {
-  const shown = new Set(view.shown);
-  for (const entry of selection) {
-    if (!shown.has(entry)) {
-      selection.delete(entry);
-    }
-  }
+/** Carry the selection over to the entries that are shown now, so that no action changes others. */
+function updateSelection() {
+  const keys = new Set([...selection].map(keyOf));
+  const isComplete = isListComplete();
+  const isSelected = (entry) => (view.selectsAll ? isComplete : keys.has(keyOf(entry)));
+  selection.clear();
+  view.shown.filter(isSelected).forEach((entry) => selection.add(entry));
+  view.selectsAll &&= !isComplete;
 }
 
 /** Show the selection. Its buttons are in the dock, so that selecting a row moves no other row. */
@@ -33,8 +34,10 @@ function renderSelection() {
   for (const row of $("list").rows) {
     row.querySelector("input").checked = selection.has(row.entry);
   }
-  $("selection").hidden = selection.size === 0;
-  $("selection-count").textContent = `${selection.size.toLocaleString()} selected`;
+  $("selection").hidden = selection.size === 0 && !view.selectsAll;
+  $("selection-count").textContent = view.selectsAll
+    ? "Selecting all once the list is complete"
+    : `${selection.size.toLocaleString()} selected`;
   renderButtons();
 }
 
@@ -44,6 +47,7 @@ function toggleSelection(entry, isRange) {
   const anchor = isRange ? Math.max(0, view.shown.indexOf(lastClickedEntry)) : position;
   const range = view.shown.slice(Math.min(anchor, position), Math.max(anchor, position) + 1);
   const wasSelected = selection.has(entry);
+  view.selectsAll = false;
   for (const each of range) {
     if (wasSelected) {
       selection.delete(each);
@@ -104,12 +108,18 @@ function handleShortcut(event) {
     return;
   }
   const next = event.key === "Tab" ? tabTarget(event) : arrowTarget(event);
+  const entry = event.target.closest("#list tr")?.entry;
   if (next) {
     event.preventDefault();
     next.focus();
   } else if (event.key === "a" && (event.ctrlKey || event.metaKey)) {
     event.preventDefault();
     selectAll();
+  } else if (event.key === " " && event.target.matches(".name")) {
+    event.preventDefault(); // or a file would open, or the page would scroll
+    toggleSelection(entry, event.shiftKey);
+  } else if (event.key === "F2" && entry && selection.size === 0 && canWriteHere()) {
+    runEntryAction("Rename", [entry]);
   } else if (SHORTCUTS[event.key]) {
     $("selection").querySelector(`[value=${SHORTCUTS[event.key]}]:not([hidden])`)?.click();
   }
@@ -119,3 +129,5 @@ $("list").onclick = handleListClick;
 $("select-all").onclick = selectAll;
 $("clear").onclick = clearSelection;
 addEventListener("keydown", handleShortcut);
+// Firefox clicks a button when Space is released, even if its keydown event was canceled.
+$("list").onkeyup = (event) => !(event.key === " " && event.target.matches(".name"));

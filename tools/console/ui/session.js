@@ -3,16 +3,20 @@
 // {access, isServerAdmin} while a user is signed in. `access` is getAccess() for the list of
 // buckets, and a server admin is an admin who is not limited to certain buckets.
 let session = null;
+let isPageCleared = false;
+
+const EXPIRY_CHECK_SECONDS = 10;
+const STOPPED_WORK = "Work that was still running has stopped, and may be incomplete.";
 
 /** Ask the server who the user is. Throws if it rejects the credentials. */
-async function startSession() {
+async function startSession(signal) {
   try {
-    const access = await getAccess("");
+    const access = await getAccess("", { signal });
     const report = access.role === "user" && (await getStatus().catch(() => null));
     return { access, isServerAdmin: access.role === "admin" || Boolean(report) };
   } catch (error) {
     // A server that is not ready cannot list its buckets, but it can tell an admin why.
-    const report = await getStatus().catch(() => null);
+    const report = await getStatus({ signal }).catch(() => null);
     if (!report || report.ready) {
       throw error;
     }
@@ -45,36 +49,61 @@ function renderAccount() {
   $("top-bar").hidden = false;
 }
 
-function showSignIn() {
-  session = null;
-  $("top-bar").hidden = true;
-  $("access").value ||= credentials?.accessKey ?? "";
-  showPage("signin");
-}
-
 async function signIn(newCredentials) {
   credentials = newCredentials;
   $("signin").hidden = true;
+  $("signin-note").textContent = "";
+  messages.replaceChildren();
+  clearSigningPage(); // it can have the signing keys of someone else's failed attempt
   try {
-    session = await startSession();
+    session = await whileReading(startSession, "Signing in");
   } catch (error) {
-    showSignIn();
+    if (!newCredentials.secretKey) {
+      endSession(`Your session could not be resumed. ${error.message}`);
+    }
+    credentials = null;
+    showPage("signin");
     throw error;
   }
-  sessionStorage.credentials = JSON.stringify({ ...credentials, secretKey: undefined });
-  view = newView(""); // so that the list is loaded again, with this user's permissions
+  $("signin").reset();
+  storeSession();
   renderAccount();
   await showCurrentPage();
 }
 
 function submitSignIn(event) {
   event.preventDefault();
-  signIn({ accessKey: $("access").value, secretKey: $("secret").value, signingKeys: {} });
+  const accessKey = $("access").value.trim();
+  signIn({ accessKey, secretKey: $("secret").value, signingKeys: {}, sessionId: randomHex(8) });
 }
 
-function signOut() {
-  sessionStorage.clear();
-  location.reload();
+/** Make this page useless and empty. It lingers while it reloads, or in the browser's history. */
+function clearPage() {
+  isPageCleared = true;
+  credentials = null;
+  session = null;
+  document.body.replaceChildren(element("p", {}, "Loading..."));
+}
+
+/** Forget the user and the address, and load a new page, which shows the reason. */
+function endSession(reason) {
+  if (credentials) {
+    const isWorking = session && document.querySelector("progress");
+    forgetSession(credentials);
+    clearPage();
+    if (reason) {
+      sessionStorage.note = joinPhrases([reason, isWorking && STOPPED_WORK], " ");
+    }
+    history.replaceState(null, "", location.pathname);
+    location.reload();
+  }
+}
+
+async function signOut() {
+  const text = "Work is still running. If you sign out, it stops, and may be incomplete.";
+  if (!document.querySelector("progress") || (await askTo("Sign out")([text]))) {
+    endSession(document.querySelector("progress") && "You have signed out.");
+  }
 }
 
 async function showFolderPage() {
@@ -86,14 +115,18 @@ async function showFolderPage() {
   showPage("folder");
   if (hash !== view.hash) {
     $("filter").value = "";
-    await openView(hash);
-    $("path").focus();
+    const opening = openView(hash);
+    $("path").focus(); // not later, when the user may be scrolling or typing
+    await opening;
   } else if (view.isOutdated) {
     await reloadView();
   }
 }
 
 async function showCurrentPage() {
+  if (session) {
+    checkNotExpired();
+  }
   if (location.hash === "#signing") {
     showPage("signing-page");
     renderSigningPage();
@@ -127,14 +160,25 @@ function returnToList() {
 
 history.scrollRestoration = "manual";
 addEventListener("hashchange", handleHashChange);
-s3Events.addEventListener("expired", showSignIn);
+// A browser keeps a page that the user has left, despite no-store, and Back would revive it.
+addEventListener("pagehide", (event) => event.persisted && clearPage());
+addEventListener("pageshow", (event) => event.persisted && location.reload());
+s3Events.addEventListener(
+  "ended",
+  ({ detail }) => (session || !credentials?.secretKey) && endSession(detail),
+);
+addEventListener("storage", () => session && hasSessionEnded(credentials) && endSession());
+// An idle page expires too. The function is async, so that its error reaches showError().
+setInterval(async () => session && checkNotExpired(), 1000 * EXPIRY_CHECK_SECONDS);
 $("signin").onsubmit = submitSignIn;
 $("sign-out").onclick = signOut;
 $("close-status").onclick = returnToList;
 $("close-users").onclick = returnToList;
 
-if (sessionStorage.credentials) {
-  signIn(JSON.parse(sessionStorage.credentials));
+if (storedCredentials()) {
+  signIn(storedCredentials());
 } else {
+  $("signin-note").textContent = sessionStorage.note ?? "";
+  sessionStorage.clear();
   showCurrentPage();
 }

@@ -10,6 +10,12 @@ function logRequest({ request, response }) {
   renderSigningPage();
 }
 
+function clearSigningPage() {
+  for (const node of $("signing-page").querySelectorAll("select, pre")) {
+    node.replaceChildren();
+  }
+}
+
 /** Return the nodes of a text in which each of `values` has its own color. */
 function colored(text, values) {
   const parts = text.split(new RegExp(`\\b(${values.join("|")})\\b`));
@@ -67,6 +73,6 @@ function renderSigningPage() {
   $("received").textContent = `${head}\n\n${response.text}`;
 }
 
-s3Events.addEventListener("response", (event) => logRequest(event.detail));
+s3Events.addEventListener("response", (event) => credentials && logRequest(event.detail));
 $("request").onchange = renderSigningPage;
 $("close-signing").onclick = () => history.back();

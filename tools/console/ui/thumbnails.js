@@ -14,8 +14,9 @@ function isMostlyImages(entries) {
 
 /** Return the JPEG that is embedded in the first bytes of a photo, or null. */
 function embeddedJpeg(bytes) {
-  const start = new TextDecoder("latin1").decode(bytes).indexOf(JPEG_START, 2);
-  if (start < 0) {
+  const text = new TextDecoder("latin1").decode(bytes);
+  const start = text.indexOf(JPEG_START, 2);
+  if (!text.startsWith(JPEG_START) || start < 0) {
     return null;
   }
   // Keep the photo's segments up to the end of the Exif segment, which also has the orientation.
@@ -29,10 +30,13 @@ function embeddedJpeg(bytes) {
 
 async function loadThumbnail(image, file) {
   const loading = view;
-  const jpeg = embeddedJpeg(await readFirstBytes(file, PREVIEW_BYTES));
-  if (loading !== view) {
+  const icon = element("i", { className: "object" });
+  image.onerror = () => image.replaceWith(icon); // the viewer says why
+  const bytes = await readFirstBytes(file, PREVIEW_BYTES).catch(() => image.onerror());
+  if (!bytes || loading !== view) {
     return;
   }
+  const jpeg = embeddedJpeg(bytes);
   if (jpeg) {
     image.onload = () => URL.revokeObjectURL(image.src);
     image.src = URL.createObjectURL(jpeg);
@@ -42,7 +46,6 @@ async function loadThumbnail(image, file) {
   if (view.imageBytes < MAX_IMAGE_BYTES || view.loadsAllImages) {
     image.src = presignedUrl(file);
   } else {
-    const icon = element("i", { className: "object" });
     image.replaceWith(icon);
     view.skippedImages.push({ file, icon });
     renderSkippedImages();

@@ -12,10 +12,19 @@ const ROWS_PER_STEP = 500; // more rows are added as the user scrolls
 
 let view = newView("");
 
+/** Decode the path in a URL fragment. A path that someone has typed can have a % of its own. */
+function decodePath(path) {
+  try {
+    return decodeURIComponent(path);
+  } catch {
+    return path;
+  }
+}
+
 function newView(hash) {
   const [path, query] = hash.slice(2).split("?");
   const mode = ["deleted", "versions"].includes(query) ? query : "folder";
-  const name = decodeURIComponent(path);
+  const name = decodePath(path);
   const folder = mode === "versions" ? name : name.replace(/[^/]$/, "$&/");
   return {
     hash,
@@ -27,6 +36,8 @@ function newView(hash) {
     search: null, // the listing of the subfolders, while it is being read
     filesBelow: null, // the files that this listing has found
     shown: [], // the entries that match the search, in order
+    problem: "", // why the list is incomplete
+    selectsAll: false, // whether "Select all" is waiting for the rest of the list
     maxRows: ROWS_PER_STEP,
     imageBytes: 0, // the size of the images that were loaded in full as thumbnails
     skippedImages: [], // {file, icon} for each image beyond MAX_IMAGE_BYTES
@@ -50,16 +61,22 @@ function goTo(name, mode) {
 /** Make the place that a URL fragment names the view. The old list stays visible, but inactive. */
 function replaceView(hash) {
   const previous = view;
-  clearSelection();
   previous.listing.isAbandoned = true;
   if (previous.search) {
     previous.search.isAbandoned = true;
   }
   view = newView(hash);
+  if (hash === previous.hash) {
+    const { shown, maxRows, selectsAll } = previous;
+    Object.assign(view, { shown, maxRows, selectsAll });
+  } else {
+    clearSelection();
+  }
   if (bucketOf(view.folder) === bucketOf(previous.folder)) {
     view.access = previous.access; // until the server has answered again
   }
   $("folder").ariaBusy = true;
+  $("count").textContent = "Loading...";
   renderPath();
 }
 
@@ -74,39 +91,46 @@ async function loadAccess(loading) {
   }
 }
 
-async function loadRemainingPages(loading) {
+/** Wait for a part of a view, and then show it, with the reason if that part is missing. */
+async function showWhenLoaded(loading, promise) {
   try {
-    await readAllPages(loading.listing);
-  } finally {
-    loading.history = null; // a search may have derived it from only the first pages
+    await promise;
+  } catch (error) {
+    const cause = isCancellation(error) ? "Canceled." : error.message;
+    loading.problem = `${cause} The list is incomplete.`;
+  }
+  loading.history = null; // a search may have derived it from only the first pages
+  renderIfCurrent(loading);
+}
+
+/** Read a view. A folder appears with its first page, unless that would lose the user's place. */
+async function loadView(loading, isReload) {
+  const { listing, mode } = loading;
+  await Promise.all([readPage(listing), loadAccess(loading)]);
+  if (!isReload && loading === view) {
+    $("grid").checked = mode === "folder" && isMostlyImages(entriesOf(listing));
+  }
+  const hasPlace = isReload && (scrollY > 0 || selection.size > 0);
+  if (mode === "folder" && !hasPlace) {
     renderIfCurrent(loading);
+  }
+  if (listing.nextPage) {
+    await readAllPages(listing);
+  }
+  if (loading === view && needsSubfolders()) {
+    await listSubfolders(loading);
   }
 }
 
-/** Open the place that a URL fragment names. A folder appears as soon as its first page arrives. */
+/** Open the place that a URL fragment names. */
 async function openView(hash) {
-  const previous = view;
+  const isReload = hash === view.hash && view.shown.length > 0;
   replaceView(hash);
   const loading = view;
-  const { listing, mode } = loading;
-  const isNewPlace = hash !== previous.hash || previous.listing.entries.size === 0;
-  try {
-    await Promise.all([readPage(listing), loadAccess(loading)]);
-  } finally {
-    if (isNewPlace && loading === view) {
-      $("grid").checked = mode === "folder" && isMostlyImages(entriesOf(listing));
-    }
-    if (mode === "folder") {
-      renderIfCurrent(loading);
-    }
-  }
+  await showWhenLoaded(loading, loadView(loading, isReload));
   if (!loading.folder) {
     showBucketSizes(loading);
   }
-  if (mode !== "folder" || listing.nextPage) {
-    await loadRemainingPages(loading);
-  }
-  await searchSubfolders();
 }
 
 function reloadView() {
@@ -119,21 +143,30 @@ function renderIfCurrent(loaded) {
   }
 }
 
-/** Wait for a change, and then reload. If both fail, the user needs to see the change's error. */
+/** Wait for a change, and then reload. An error does not wait for a server that may hang. */
 async function reloadAfter(change) {
   try {
     await change;
   } catch (error) {
-    await reloadView().catch(() => {});
+    reloadView();
     throw error;
   }
   await reloadView();
 }
 
-/** Wait for a change to some entries. Then reload, and keep the focus in place. */
+/** Wait for a change to entries, and reload. If the focus has gone with them, put it nearby. */
 async function changeEntries(entries, change) {
-  const position = entries[0]?.row?.sectionRowIndex ?? -1;
+  const keys = new Set(entries.map(keyOf));
+  const position = view.shown.findIndex((entry) => keys.has(keyOf(entry)));
   await reloadAfter(change);
-  const link = $("list").rows[position]?.querySelector(".name") ?? $("path");
-  link.focus({ preventScroll: true });
+  if (document.activeElement === document.body || !document.activeElement.checkVisibility()) {
+    const { rows } = $("list");
+    const link = rows[Math.min(position, rows.length - 1)]?.querySelector(".name") ?? $("path");
+    link.focus({ preventScroll: true });
+  }
+}
+
+/** Return whether the list has all entries that match the search. */
+function isListComplete() {
+  return !(view.listing.nextPage || view.search || view.problem || needsSubfolders());
 }

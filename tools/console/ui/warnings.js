@@ -112,7 +112,7 @@ async function addEvictionWarnings(steps) {
     return;
   }
   const { name, acl, evictsAt } = growing[0].growth;
-  const [{ room }] = await processAll("Checking", [{ name }], (file, options) =>
+  const [{ room }] = await readAll([{ name }], (file, options) =>
     forecast(file, { actions: ["PutObject"], acl, room: "" }, options),
   );
   if (addedSpace(growing.map((step) => step.growth)) > room) {

@@ -31,7 +31,7 @@ class User:
         self.was_checked = False  # the box that toggle() has changed
 
     def need(self, element: str) -> str:
-        if not self.tab.run(f"Boolean(({element})?.checkVisibility())"):
+        if not self.tab.run(f"Boolean(({element})?.checkVisibility() && !({element}).disabled)"):
             raise Hidden
         return element
 
@@ -80,12 +80,8 @@ class User:
             buttons = "[...document.querySelectorAll('dialog .row button')]"
             self.tab.run(f"{buttons}.find(each => each.type === 'submit').click()")
             settle(self.tab)
-            if text.startswith("Add user") and self.tab.run(
-                "Boolean(document.querySelector('dialog .bad')?.innerText)"
-            ):
-                self.on_dialog(
-                    "Error\n" + self.tab.run("document.querySelector('dialog').innerText")
-                )
+            if outcome := self.tab.run("document.querySelector('dialog .outcome')?.innerText"):
+                self.on_dialog(f"Error\n{outcome}")
                 self.click("Cancel")
         raise AssertionError(f"the questions do not end: {text}")
 

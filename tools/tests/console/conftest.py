@@ -15,6 +15,8 @@ from support.boto import raw_client
 from support.browser import Browser, Tab, running_chromium
 from support.client import Client
 from support.signatures import ADMIN
+from tools.tests.console.faulty_proxy import FaultyProxy, faulty_proxy
+from tools.tests.console.pages import console_host
 from tools.tests.console.visits import Visit
 
 
@@ -129,3 +131,16 @@ def root(docs_server: zs3.RunningServer) -> Iterator[Client]:
 def visit(browser: Browser, first_tab: Tab, root: Client) -> Any:
     """A function that opens a place of `docs_server`, as an admin or another identity."""
     return lambda *arguments: Visit(first_tab, root, *arguments)
+
+
+@pytest.fixture
+def proxy(docs_server: zs3.RunningServer, root: Client) -> Iterator[FaultyProxy]:
+    """A proxy in front of `docs_server`, to which a test adds faults."""
+    with faulty_proxy(console_host(docs_server)) as running:
+        yield running
+
+
+@pytest.fixture
+def visit_by_proxy(browser: Browser, first_tab: Tab, root: Client, proxy: FaultyProxy) -> Any:
+    """Like `visit`, but through `proxy`."""
+    return lambda *arguments: Visit(first_tab, root, *arguments, proxy=proxy.host)

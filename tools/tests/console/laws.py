@@ -84,7 +84,7 @@ def run_scenario(
         (files / name).write_bytes(situations.padded(UPLOADED, scenario.kind) + b" " * 9)
     _, access, secret = situations.create_identity(root, scenario.identity)
     open_console(tab, f"http://{proxy or root.host}/#/{action.place}", access, secret)
-    if tab.run("Boolean(document.querySelector('dialog'))"):
+    if tab.run("Boolean(document.querySelector('dialog, .problem'))"):
         return None  # the user may not list this place
     trial = Trial(scenario, take_snapshot(root), badge=tab.run("$('badge').innerText"))
 
@@ -225,6 +225,17 @@ def expired_results(trial: Trial) -> Iterator[str]:
 # --- Law 2 ---
 
 
+def failed_and_total(report: str) -> tuple[int, int] | None:
+    """Return the numbers in the report of an incomplete deletion."""
+    if counts := re.search(r"(\d+) of (\d+) failed", report):  # as earlier releases say it
+        return int(counts[1]), int(counts[2])
+    done, failed = (
+        sum(map(int, re.findall(r"\d+", "".join(re.findall(f"{label}: .*", report)))))
+        for label in ("Deleted", "Not deleted")
+    )
+    return (failed, done + failed) if failed else None
+
+
 def untrue_statements(trial: Trial) -> Iterator[str]:
     scenario, before, after = trial.scenario, trial.before, trial.after
     errors = "\n".join(trial.errors)
@@ -236,10 +247,10 @@ def untrue_statements(trial: Trial) -> Iterator[str]:
         yield "it cannot be undone"
     if scenario.action != "undo" and "Nothing was" in errors and changed_names(trial):
         yield "something was changed"
-    if scenario.action == "delete" and (counts := re.search(r"(\d+) of (\d+) failed", errors)):
+    if scenario.action == "delete" and (counts := failed_and_total(errors)):
         left = [name for name in FILES if after.current(name)]
-        if tuple(map(int, counts.groups())) != (len(left), len(FILES)):
-            yield f"{counts[0]}, but these are left: {left}"
+        if counts != (len(left), len(FILES)):
+            yield f"{counts[0]} of {counts[1]} have failed, but these are left: {left}"
     is_undone = scenario.action == "undo" and "Undo" in trial.notes and not trial.has_rival_acted
     if is_undone and before.current_versions() != after.current_versions():
         yield "Undo has not restored everything"

@@ -6,7 +6,9 @@ import base64
 import hashlib
 import json
 from collections.abc import Callable
+from pathlib import Path
 
+import zs3
 from support.client import Client
 from support.presets import add_key
 from support.public_buckets import public_policy, publish_as_1_21
@@ -203,3 +205,11 @@ RIVALS = {
     "suspends": (lambda root, name: set_versioning(root, "Suspended"), ("versioned",)),
     "reconfigures": (reconfigure, ("versioned",)),
 }
+
+
+def copy_in(server: zs3.RunningServer, folder: str, count: int) -> None:
+    """Create empty files, named 0000 and so on, in a folder of the bucket docs."""
+    path = Path(server.data_dir, "docs", folder)
+    path.mkdir(exist_ok=True)
+    for number in range(count):
+        (path / f"{number:04}").touch()

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import zs3
-from support.browser import Browser, Tab
+from support.browser import Browser, Tab, named
 from tools.tests.console.pages import reloading, send_unsigned
 
 
@@ -31,7 +31,7 @@ def test_a_bucket_can_be_created_and_deleted(tab: Tab, s3: Any) -> None:
     tab.press("$('list').querySelector('input')")
     for button in ("Cancel", "Delete"):
         tab.click("Delete")
-        tab.see("new\n2 in total\nThis cannot be undone.\nTo confirm, type new")
+        tab.see("the bucket new, with 1 file and 1 previous version. This cannot be undone.")
         tab.answer("photos", "Delete")
         assert tab.run("document.querySelector('dialog input:invalid') !== null")
         tab.answer("new", button)
@@ -47,7 +47,7 @@ def test_settings_turn_versioning_and_public_access_on_and_off(
     tab.click("photos")
     for status, state in ((200, "Enabled"), (403, "Suspended")):
         tab.click("Settings")
-        tab.see("Save")
+        tab.see("Settings of")
         for box in range(2):
             tab.press(f"document.querySelectorAll('dialog [type=checkbox]')[{box}]")
         with reloading(tab):
@@ -72,11 +72,14 @@ def test_a_new_bucket_expires_noncurrent_versions_after_30_days(tab: Tab, s3: An
     assert days() == [30]
     for text, left in (("7", [7]), ("", [])):
         tab.click("Settings")
-        tab.see("Save")
+        tab.see("Settings of")
         tab.press("document.querySelector('dialog [type=checkbox]')")  # old versions are left
         tab.write("document.querySelector('dialog [type=number]')", text)
         with reloading(tab):
             tab.click("Save")
+            if left:
+                tab.see("more than 7 days ago")
+                tab.click("Save")
         assert days() == left
     rule = {
         "ID": "a",
@@ -86,8 +89,9 @@ def test_a_new_bucket_expires_noncurrent_versions_after_30_days(tab: Tab, s3: An
     }
     s3.put_bucket_lifecycle_configuration(Bucket="new", LifecycleConfiguration={"Rules": [rule]})
     tab.click("Settings")
-    tab.see("Save")
-    assert tab.run("document.querySelector('dialog [type=number]').offsetParent") is None
+    tab.see("Settings of")
+    assert tab.run("document.querySelector('dialog [type=number]')") is None
+    assert "would replace lifecycle rules" in tab.text()
     tab.click("Save")
     tab.wait("!document.querySelector('dialog')")
     assert days() == [5]
@@ -109,7 +113,7 @@ def test_a_bucket_made_private_keeps_the_rest_of_its_policy(tab: Tab, s3: Any) -
         policy = json.dumps({"Statement": statements})
         s3.put_bucket_policy(Bucket="constructor", Policy=policy)
         tab.click("Settings")
-        tab.see("Save")
+        tab.see("Settings of")
         share = "document.querySelectorAll('dialog [type=checkbox]')[1]"
         assert tab.run(f"{share}.checked") == is_public
         tab.run(f"{share}.checked = false")
@@ -128,7 +132,15 @@ def test_settings_report_that_the_option_public_read_keeps_a_bucket_public(
         tab.sign_in()
         for name in ("photos", "Settings"):
             tab.click(name)
-        tab.see("Save")
+        tab.see("Settings of")
         tab.press("document.querySelectorAll('dialog [type=checkbox]')[1]")
         tab.click("Save")
         tab.see("This bucket is still public")
+
+
+@pytest.mark.slow
+def test_save_is_in_view_on_a_phone(phone: Tab) -> None:
+    for name in ("photos", "Settings"):
+        phone.click(name)
+    phone.see("Save")
+    assert phone.run(f"{named('Save')}.getBoundingClientRect().bottom < innerHeight")

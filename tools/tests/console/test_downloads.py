@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import os
 import time
 import zipfile
@@ -27,7 +28,8 @@ def test_a_file_is_downloaded_under_its_name(tab: Tab, s3: Any, tmp_path: Path) 
 @pytest.mark.heavy
 def test_a_folder_is_downloaded_as_an_archive(tab: Tab, s3: Any, tmp_path: Path) -> None:
     files = {"trip/é 1.jpg": os.urandom(300_000), "trip/a/b.txt": b"b" * 99, "trip/empty": b""}
-    for key, body in (files | {"trip/folder/": b"", "other": b"x"}).items():
+    files |= {"trip/empty folder/": b"", "trip/large": os.urandom(5 * 2**20)}
+    for key, body in (files | {"other": b"x"}).items():
         s3.put_object(Bucket="photos", Key=key, Body=body)
     tab.click("photos")
     for chosen, name, more in (("trip", "trip.zip", {}), ("other", "photos.zip", {"other": b"x"})):
@@ -55,3 +57,18 @@ def test_files_that_are_too_large_for_an_archive_are_downloaded_one_by_one(
         tab.click("Download")
         tab.see("Download 2 files (2.0 GiB) one by one, without their folders?")
     assert [path.name for path in tab.download(tmp_path / "saved", len(names))] == names
+
+
+@pytest.mark.slow
+def test_a_file_with_a_content_encoding_is_downloaded_as_it_is_stored(
+    tab: Tab, s3: Any, tmp_path: Path
+) -> None:
+    body = gzip.compress(b"text")
+    for key in ("a.gz", "b"):
+        s3.put_object(Bucket="photos", Key=key, Body=body, ContentEncoding="gzip")
+    tab.click("photos")
+    tab.select("a.gz")
+    assert [path.read_bytes() for path in tab.download(tmp_path / "alone")] == [body]
+    tab.select("b")
+    with zipfile.ZipFile(*tab.download(tmp_path / "together")) as archive:
+        assert archive.read("a.gz") == body

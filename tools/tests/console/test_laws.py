@@ -106,10 +106,8 @@ def test_an_action_keeps_the_laws(
     is_for_all = scenario.action in ("upload", "replace", "rename", "drag", "delete")
     if scenario.identity in ("writer", "read-write") and is_for_all:
         assert trial, "the page does not offer the action"
-    if scenario.identity == "admin" and (scenario.action, scenario.kind) != (
-        "days",
-        "another tool",
-    ):
+    lacks_days = scenario.action == "days" and scenario.kind in ("another tool", *UNVERSIONED)
+    if scenario.identity == "admin" and not lacks_days:
         assert trial or scenario.moment == "list", "the page does not offer the action"
 
 

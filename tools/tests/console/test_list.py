@@ -5,6 +5,8 @@ from __future__ import annotations
 import base64
 import json
 import os
+import struct
+import zlib
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +14,7 @@ import pytest
 
 from support.browser import Browser, Tab, named
 from tools._shared.formatting import format_bytes
-from tools.tests.console.pages import object_keys, rows
+from tools.tests.console.pages import object_keys, rows, select_all
 
 SMALL_JPEG = (  # 4 x 2 pixels
     "/9j/2wBDAFA3PEY8MlBGQUZaVVBfeMiCeG5uePWvuZHI////////////////////////////////////////////"
@@ -43,7 +45,7 @@ def test_a_long_list_can_be_scrolled_sorted_and_searched(tab: Tab, s3: Any, data
     tab.run("$('order').value = $('filter').value = ''; history.back()")
     tab.select("a b")
     tab.click("Delete")
-    tab.see("a b\n505 in total")
+    tab.see("a b\n505 files in total")
     tab.click("Delete")
     tab.see("Nothing here yet")
     assert object_keys(s3) == []
@@ -72,11 +74,11 @@ def test_a_search_finds_files_in_subfolders(tab: Tab, s3: Any) -> None:
     tab.click("photos")
     tab.see("cats")
     tab.write("$('filter')", "cat")
-    tab.wait(f"{labels} === 'cats,a/b/Cat 1,cat 2'")
+    tab.wait(f"{labels} === 'cats,a/b/Cat 1,cat 2,cats/cat'")
     tab.click("a/b/Cat 1")
     tab.click("Rename")
     tab.answer("cat 3", "Rename")
-    tab.wait(f"{labels} === 'cats,a/b/cat 3,cat 2'")
+    tab.wait(f"{labels} === 'cats,a/b/cat 3,cat 2,cats/cat'")
     tab.select("a/b/cat 3")
     tab.click("Move")
     tab.write("$('filter')", "to")
@@ -196,7 +198,7 @@ def test_selecting_a_row_on_a_phone_moves_no_other_row(phone: Tab, s3: Any) -> N
         phone.press_at(place)
     phone.see("4 selected")
     phone.click("Delete")
-    phone.see("a\nb\nc\nd\n4 in total")
+    phone.see("a\nb\nc\nd\n4 files in total")
     phone.click("Delete")
     phone.wait("$('list').rows.length === 1")
     assert object_keys(s3) == ["e"]
@@ -218,7 +220,7 @@ def test_a_range_or_all_rows_can_be_selected(tab: Tab, data: Path) -> None:
     tab.wait("$('list').querySelector(':checked') === null && $('selection').hidden")
     tab.key("a", modifiers=2)  # Ctrl
     tab.key("Delete")
-    tab.see("1,200 in total")
+    tab.see("1,200 files in total")
     tab.click("Cancel")
     tab.wait("!document.querySelector('dialog')")
     tab.key("Escape")
@@ -245,6 +247,7 @@ def test_a_list_has_column_headings_and_counts_its_entries(tab: Tab, s3: Any) ->
 def test_sizes_have_the_same_units_as_in_zs3_status(tab: Tab) -> None:
     for size in (0, 1, 999, 1024, 1500, 2**20 - 1, 2**20, 270_600_000_000, 2**50):
         assert tab.run(f"formatBytes({size})") == format_bytes(size)
+    assert format_bytes(1_048_570) == "1.0 MiB"
 
 
 @pytest.mark.slow
@@ -295,3 +298,30 @@ def test_the_tab_key_leads_from_any_row_to_the_buttons_of_the_selection(tab: Tab
     assert focused(tab) == "Select c"
     tab.run("$('more').click()")  # as when more rows scroll into view
     assert focused(tab) == "Select c"
+
+
+@pytest.mark.slow
+def test_a_search_finds_the_files_in_a_folder_that_matches_too(tab: Tab, s3: Any) -> None:
+    for key in ("invoices/invoice-7.txt", "other"):
+        s3.put_object(Bucket="photos", Key=key)
+    tab.click("photos")
+    tab.see("other")
+    tab.write("$('filter')", "invoice ")
+    tab.see("1 folder, 1 file")
+    assert rows(tab) == ["invoices", "invoices/invoice-7.txt"]
+    select_all(tab)
+    tab.click("Delete")
+    tab.see("1 file in total")
+
+
+@pytest.mark.slow
+def test_a_png_that_contains_the_start_of_a_jpeg_has_a_thumbnail(tab: Tab, s3: Any) -> None:
+    def chunk(data: bytes) -> bytes:
+        return struct.pack(">I", len(data) - 4) + data + struct.pack(">I", zlib.crc32(data))
+
+    header = b"IHDR" + struct.pack(">IIBBBBB", 1, 1, 8, 2, 0, 0, 0)
+    pixel = b"IDAT" + zlib.compress(b"\0\xff\xd8\xff", level=0)
+    png = b"\x89PNG\r\n\x1a\n" + b"".join(map(chunk, (header, pixel, b"IEND")))
+    s3.put_object(Bucket="photos", Key="a.png", Body=png)
+    tab.click("photos")
+    tab.wait("$('list').querySelector('img')?.naturalWidth === 1")

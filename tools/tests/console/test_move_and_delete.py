@@ -117,7 +117,7 @@ def test_a_row_that_a_search_hides_is_not_deleted(tab: Tab, s3: Any) -> None:
     tab.write("$('filter')", "cat")
     tab.see("1 selected")
     tab.click("Delete")
-    tab.see("1 in total")
+    tab.see("1 file in total")
     tab.click("Delete")
     wait_until(lambda: object_keys(s3) == ["dogs/a"])
 

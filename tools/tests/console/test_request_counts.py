@@ -45,7 +45,8 @@ def test_emptying_deleted_files_takes_few_requests(visit, root, count):
             root.on_key(method, f"file-{number}").ok()
     user = visit("docs/?deleted")
     select_all(user.tab)
-    assert requests_for(user, lambda: user.act_on("", "Delete")) <= 20
+    batches = 3 * count // 100
+    assert requests_for(user, lambda: user.act_on("", "Delete")) <= batches + 12
     assert b"<Key>" not in root.on_bucket("GET", "versions").body
 
 

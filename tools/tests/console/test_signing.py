@@ -49,7 +49,6 @@ def test_a_line_that_a_proxy_changed_is_marked(tab: Tab) -> None:
         fetch(target.replace("prefix=", "prefix=x"), options))(fetch))""")
     tab.run("void reloadView()")
     tab.see("The secret key is wrong, or a proxy is modifying requests")
-    tab.click("Close")
     steps(tab)
     assert tab.run("[...document.querySelectorAll('mark')].map(line => line.textContent)") == [
         "prefix=\nOn the server: prefix=x\n"

@@ -99,20 +99,19 @@ def test_a_reloaded_console_asks_for_the_secret_key_on_the_next_day(tab: Tab) ->
     """It does so whether or not the console was open at midnight."""
     tab.click("photos")
     tab.see("Drop files")
+    outdated = "Object.assign(credentials, {secretKey: undefined, signingKeys: {}})"
     for script in (
-        "credentials = {accessKey: 'minioadmin', signingKeys: {}}; void reloadView()",
-        "sessionStorage.credentials = JSON.stringify({accessKey: 'minioadmin', signingKeys: {}})",
+        f"{outdated}; void reloadView()",
+        f"{outdated}; storeSession(); location.reload()",
     ):
-        tab.run(script)
-        if "sessionStorage" in script:
-            tab.reload()
-        tab.see("Enter your secret key again.")
-        tab.click("Close")
-        assert tab.run("$('access').value") == "minioadmin"
+        with tab.loading():
+            tab.run(script)
+        tab.see("Your session expired at midnight (UTC). Sign in again.")
         tab.sign_in(secret="wrong")
         tab.see("The secret key is wrong")
         tab.click("Close")
         tab.sign_in()
+        tab.click("photos")
         tab.see("Drop files")
 
 

@@ -72,7 +72,7 @@ def test_admins_and_writers_can_restore_deleted_files(
     tab.press("$('list').rows[1].querySelector('input')")
     tab.click("Delete")
     if access == "WIM":
-        tab.see("3 in total\nThis can be undone.")
+        tab.see("3 files in total\nThis can be undone.")
         tab.click("Delete")
     tab.wait("$('list').rows.length === 1")
     assert object_keys(s3) == ["kept"]
@@ -106,7 +106,7 @@ def test_undo_restores_only_the_files_that_were_just_deleted(
     tab.click("photos")
     tab.select("f")
     tab.click("Delete")
-    tab.see("2 deleted")
+    tab.see("Deleted: 2 files.")
     assert object_keys(s3) == []
     tab.click("Undo")
     tab.wait("$('list').rows.length === 1")
@@ -136,7 +136,7 @@ def test_deleted_files_can_be_deleted_permanently(
     tab.click("Close")
     select_all(tab)
     tab.click("Delete")
-    tab.see("a\nfolder\nonly a marker\n3 in total")
+    tab.see("a\nfolder\nonly a marker\n3 previous versions in total")
     tab.click("Delete")
     tab.see("No deleted files.")
     s3.delete_bucket(Bucket="photos")
@@ -186,7 +186,7 @@ def test_with_versioning_suspended_deleting_and_restoring_ask_first(
     tab.sign_in("ANN", "first")
     for name in ("photos", "a", "Delete"):
         tab.click(name)
-    tab.see("1 in total\nThis cannot be undone.")
+    tab.see("1 file in total\nThis cannot be undone.")
     for name in ("Cancel", "a", "Versions"):
         tab.click(name)
     tab.wait("$('list').rows.length === 2")
@@ -221,7 +221,7 @@ def test_an_unversioned_bucket_has_no_buttons_for_versions(tab: Tab, s3: Any) ->
         "Clear",
     ]
     tab.click("Delete")
-    tab.see("a\n1 in total\nThis cannot be undone.")
+    tab.see("a\n1 file in total\nThis cannot be undone.")
     tab.click("Cancel")
     assert "versions" not in str(requests(tab))
 

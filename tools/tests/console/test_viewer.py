@@ -183,3 +183,21 @@ def test_a_preview_says_if_it_shows_only_the_beginning(tab: Tab, s3: Any, size: 
     tab.click("log")
     tab.see("xxx")
     assert ("Only the first 64.0 KiB" in tab.text()) == (size > 2**16)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("encoding", "kind", "shown"),
+    [
+        ("utf-16", "text/plain; charset=utf-8", "café;1"),
+        ("cp1252", "text/csv; charset=windows-1252", "café;1"),
+        ("cp1252", "text/csv", "caf\ufffd;1"),
+    ],
+)
+def test_a_text_in_another_encoding_has_a_preview(
+    tab: Tab, s3: Any, encoding: str, kind: str, shown: str
+) -> None:
+    s3.put_object(Bucket="photos", Key="a", Body="café;1".encode(encoding), ContentType=kind)
+    tab.click("photos")
+    tab.click("a")
+    assert tab.wait("document.querySelector('.viewer pre')?.textContent") == shown

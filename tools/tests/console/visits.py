@@ -16,11 +16,13 @@ from tools.tests.console.pages import open_console, settle
 class Visit(User):
     """A user who has opened a place of the console."""
 
-    def __init__(self, tab: Tab, root: Client, place: str, identity: str = "admin") -> None:
+    def __init__(
+        self, tab: Tab, root: Client, place: str, identity: str = "admin", proxy: str = ""
+    ) -> None:
         self.said: list[str] = []
         super().__init__(tab, Path(), self.said.append)
         _, access, secret = situations.create_identity(root, identity)
-        open_console(tab, f"http://{root.host}/#/{place}", access, secret)
+        open_console(tab, f"http://{proxy or root.host}/#/{place}", access, secret)
 
     def upload(self, *names: str) -> None:
         self.tab.run(
@@ -35,6 +37,9 @@ class Visit(User):
 
     def dialog(self) -> str:
         return self.tab.run("document.querySelector('dialog')?.innerText ?? ''")
+
+    def dock(self) -> str:
+        return self.tab.run("$('messages').innerText")
 
     def before_request(self, method: str, act: Any) -> None:
         """Have another client act after the checks, just before the first request of a method."""
