@@ -146,7 +146,7 @@ class DataDirectory:
             with contextlib.suppress(FileNotFoundError):
                 for found in list(os.scandir(f"{self.root}/{prefix}")):
                     path = prefix + found.name
-                    if path != zs3.AS_S3 and (prefix or path in AREAS or zs3.is_bucket_name(path)):
+                    if prefix or path in AREAS or zs3.is_bucket_name(path):
                         tree[path] = self._describe(path, found)
                         if tree[path] is DIRECTORY:
                             prefixes.append(f"{path}/")

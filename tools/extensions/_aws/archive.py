@@ -12,7 +12,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple
-from urllib.parse import unquote, unquote_plus
+from urllib.parse import unquote_plus
 
 from zs3 import (
     ANY_ELEMENTS,
@@ -151,7 +151,7 @@ def restore_status(store: Store, request: Request, entry: str) -> str:
     fields = dict(re.findall("<(Key|VersionId)>([^<]*)<", entry))
     key = html.unescape(fields["Key"])
     if request.query.get("encoding-type"):
-        key = unquote_plus(key) if request.settings.as_s3 else unquote(key)
+        key = unquote_plus(key)
     query = {"versionId": fields["VersionId"]} if "VersionId" in fields else {}
     version = store_of_version(store, replace(request, key=key, query=query))
     info = existing(version.stat_object, request.bucket, key)

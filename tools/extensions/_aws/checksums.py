@@ -99,7 +99,7 @@ def check_declared_checksum(upload: Upload, request: Request) -> None:
 @on_test_servers
 def complete_upload(operation: Operation, store: Store, request: Request) -> Response:
     """Wrap CompleteMultipartUpload to check its checksums against the upload's algorithm."""
-    listed = parse_part_list(peek_body(request), request.settings.as_s3)
+    listed = parse_part_list(peek_body(request))
     if upload := existing(requested_upload, store, request):  # or it was completed before
         check_declared_checksum(upload, request)
         check_listed_checksums(upload, listed)

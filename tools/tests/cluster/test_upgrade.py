@@ -41,42 +41,6 @@ OBJECTS = int(os.environ.get("ZS3_OBJECTS", "20"))  # and versions, in the old c
 
 
 @pytest.mark.slow
-def test_a_new_directory_validates_like_s3_and_an_old_directory_stays_lenient(folder: Path) -> None:
-    """Otherwise, a test passes and production fails. But a server with data takes what it took."""
-    order, missing = "InvalidPartOrder", "InvalidRequest"
-    for is_old in (False, True):
-        if is_old:
-            shutil.rmtree(folder / ".meta/.as-s3")
-            shutil.rmtree(folder / ".tmp")  # as in a backup
-        for _ in range(2):  # also after a restart
-            with Server(ACL, "--bucket=photos", data=folder) as server:
-                s3 = server.client("photos")
-                s3.put("a b+c", b"x").ok()
-                listed = s3.list(encoding_type="url", prefix="a b").texts("Contents/Key")
-                assert listed == ["a%20b%2Bc" if is_old else "a+b%2Bc"]
-                # Type of the checksum, number of the part, whether its checksum is listed, error
-                for kind, number, is_listed, error in (
-                    ("COMPOSITE", 1, False, missing),
-                    ("COMPOSITE", 2, True, order),
-                    ("COMPOSITE", 1, True, ""),
-                    ("FULL_OBJECT", 2, False, ""),
-                    ("", 2, False, ""),
-                ):
-                    algorithm = {"x_amz_checksum_algorithm": "CRC32", "x_amz_checksum_type": kind}
-                    upload = s3.create_upload("k", **(algorithm if kind else {}))
-                    etag = s3.put_part("k", upload, number, b"x").ok().etag
-                    shown = f"<ChecksumCRC32>{checksum('CRC32', b'x')}</ChecksumCRC32>"
-                    extra = {number: shown} if is_listed else {}
-                    answer = s3.on_key(
-                        "POST",
-                        "k",
-                        {"uploadId": upload},
-                        complete_document([(number, etag)], extra),
-                    )
-                    assert answer.status == 200 if is_old or not error else answer.error == error
-                s3.close()
-
-
 # --- Clusters ---
 
 ENABLED = zs3.ENABLED
