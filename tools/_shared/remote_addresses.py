@@ -25,7 +25,7 @@ URL_PARAMETERS = {
     "region": r"[\w-]+",
     "addressing": "path|virtual",
     "session-token": "[!-~]+",
-    "evicted": "keep",  # earlier releases reject the URL, instead of deleting the archive
+    "evicted": "keep",
 }
 HOST_REGION = re.compile(r"(?:^|\.)s3(?:-fips)?[.-](?:dualstack\.)?([a-z]+-[a-z-]+-\d+)\.")
 HETZNER_REGION = re.compile(r"(?:^|\.)(\w+)\.your-objectstorage\.com(?::\d+)?$")

@@ -1,6 +1,6 @@
 {{/*
-`helm upgrade --reuse-values` keeps the installed chart's defaults, so a value that an earlier release
-lacked can be missing. That is why the templates say (.Values.service).type.
+`helm upgrade --reuse-values` keeps the installed chart's defaults, so a value that the installed chart
+lacks can be missing. That is why the templates say (.Values.service).type.
 */}}
 
 {{/* The name of the StatefulSet, the Service and the Secret. As a subchart, .Chart.Name is the alias. */}}

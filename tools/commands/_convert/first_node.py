@@ -1,4 +1,4 @@
-"""Write the database of a cluster's first node, with commands that every node since 1.5.0 knows."""
+"""Write the database of a cluster's first node."""
 
 from __future__ import annotations
 

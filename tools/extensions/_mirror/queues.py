@@ -25,7 +25,7 @@ BUCKET_BYTES_PER_ENTRY = 400 * 1024
 
 
 class Queues:
-    """The mirror's files in a data directory. The names are those of earlier releases."""
+    """The mirror's files in a data directory."""
 
     def __init__(self, settings: Settings) -> None:
         self.directory = f"{settings.options['data_dir']}/.mirror"
