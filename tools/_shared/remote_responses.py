@@ -8,12 +8,12 @@ import itertools
 import re
 import time
 from collections.abc import Mapping
-from datetime import datetime
+from datetime import timezone
 from typing import NamedTuple
 from urllib.parse import unquote_plus
 from xml.etree.ElementTree import Element
 
-from zs3 import ObjectInfo, S3Error, Version, parse_http_date, parse_xml
+from zs3 import ObjectInfo, S3Error, Version, parse_http_date, parse_iso_date, parse_xml
 
 from .remote_errors import TEMPORARY_STATUSES, RemoteError
 
@@ -135,9 +135,7 @@ def object_info(key: str, headers: dict[str, str]) -> ObjectInfo:
 
 def parse_date(text: str) -> float:
     """Parse the date in a listing, such as 2026-01-31T12:00:00.123Z. Raises ValueError."""
-    seconds = datetime.fromisoformat(text[:19] + "+00:00").timestamp()
-    fraction = re.match(r"\.\d+", text[19:])
-    return seconds + float(fraction[0]) if fraction else seconds
+    return parse_iso_date(text, timezone.utc)
 
 
 def page_text(page: Element, node: Element, name: str) -> str:

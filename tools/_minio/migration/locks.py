@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping
 
 import zs3
@@ -38,7 +37,7 @@ def lock_headers(metadata: Mapping[str, str]) -> dict[str, str]:
     """Return the stored headers for a version's locks. Raises NotCopied or ValueError."""
     headers = {}
     if mode := metadata.get(LOCK_MODE):
-        until = zs3.to_number(re.sub(r"\.[0-9]+", "", metadata.get(RETAIN_UNTIL, "")))
+        until = zs3.parse_iso_date(metadata.get(RETAIN_UNTIL, ""))
         headers[LOCK_MODE] = f"{retention_mode(mode)} {zs3.iso_date(int(until))}"
     if hold := metadata.get(LEGAL_HOLD):
         headers[LEGAL_HOLD] = "OFF" if hold.upper() == "OFF" else "ON"

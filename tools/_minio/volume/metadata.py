@@ -6,7 +6,6 @@ import calendar
 import io
 import json
 import os
-import time
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -113,8 +112,7 @@ def nanoseconds(date: int | str | Sequence[int]) -> int:
         return date
     if isinstance(date, str):  # 2020-05-01T12:00:00.123456789Z
         second, _, fraction = date.rstrip("Z").partition(".")
-        parsed = time.strptime(second, "%Y-%m-%dT%H:%M:%S")
-        return calendar.timegm(parsed) * 10**9 + int(fraction.ljust(9, "0"))
+        return int(zs3.parse_iso_date(f"{second}Z")) * 10**9 + int(fraction.ljust(9, "0"))
     year, day, hour, minute, second_, rest, *_ = date  # the day of the year
     return calendar.timegm((year, 1, day, hour, minute, second_)) * 10**9 + rest
 

@@ -10,7 +10,6 @@ import contextlib
 import math
 import time
 from collections.abc import Iterator
-from datetime import datetime
 
 import zs3
 
@@ -59,7 +58,7 @@ class Deadlines:
         if not (delay and RETENTION in info.headers):
             return {}
         mode, _, date = info.headers[RETENTION].partition(" ")
-        until = datetime.fromisoformat(date.replace("Z", "+00:00")).timestamp() + math.ceil(delay)
+        until = zs3.parse_iso_date(date) + math.ceil(delay)
         if until <= self._now:
             return {}
         self._extended_locks += 1
