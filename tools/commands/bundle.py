@@ -13,13 +13,12 @@ from __future__ import annotations
 
 import argparse
 import ast
-import importlib.util
 import io
-import marshal
 import os
 import re
 import subprocess
 import sys
+import tempfile
 import zipapp
 import zipfile
 from collections.abc import Collection, Iterator
@@ -32,7 +31,6 @@ from ._shared.admin_client import parse_options
 TOOLS = Path(__file__).parent.parent
 PACKAGE = "zs3_tools"  # the name of TOOLS in the archive, as in the wheel
 ENTRY_DATE = (1980, 1, 1, 0, 0, 0)  # the earliest date that a ZIP file can have
-UNCHECKED_HASH = (1).to_bytes(4, "little")  # the flags of a .pyc file that has no date (PEP 552)
 
 # File names are object keys, so Python must run in UTF-8 mode unless the locale is UTF-8 already.
 MAIN = """\
@@ -49,15 +47,6 @@ except ImportError as error:
     sys.exit(f"zs3: {error}")
 
 zs3.exit_with(zs3.main())
-"""
-
-COMPILER = """\
-import marshal, sys
-
-codes = []
-for name, source in marshal.loads(sys.stdin.buffer.read()):
-    codes.append(marshal.dumps(compile(source, name.decode(), "exec", optimize=0)))
-sys.stdout.buffer.write(marshal.dumps(codes))
 """
 
 Sources = dict[str, bytes]  # the content of each file, by its name in the archive
@@ -108,26 +97,25 @@ def bytecode(sources: Sources) -> Sources:
     """Return a .pyc file for each module. Another version of Python compiles the source instead.
 
     The output of marshal depends on the hash seed, and on the strings that the process already has.
-    So a new process, which has imported nothing, does the work.
+    So a new process does the work.
     """
-    names = sorted(name for name in sources if name.endswith(".py"))
-    modules = [(f"zs3.pyz/{name}".encode(), sources[name]) for name in names]
-    done = subprocess.run(
-        [zs3.PYTHON, "-S", "-X", "utf8", "-c", COMPILER],
-        input=marshal.dumps(modules),
-        stdout=subprocess.PIPE,
-        env=os.environ | {"PYTHONHASHSEED": "0"},
-        check=True,
-    )
-    header = importlib.util.MAGIC_NUMBER + UNCHECKED_HASH
-    return {
-        f"{name}c": header + importlib.util.source_hash(sources[name]) + code
-        for name, code in zip(names, marshal.loads(done.stdout), strict=True)
-    }
+    with tempfile.TemporaryDirectory() as directory:
+        for name, content in sources.items():
+            Path(directory, name).parent.mkdir(parents=True, exist_ok=True)
+            Path(directory, name).write_bytes(content)
+        # -b writes the files where zipimport looks for them, and -d names them in tracebacks.
+        options = "-q", "-b", "-d", "zs3.pyz", "-o", "0", "--invalidation-mode=unchecked-hash"
+        command = [zs3.PYTHON, "-S", "-X", "utf8", "-m", "compileall", *options, "."]
+        subprocess.run(command, cwd=directory, env=os.environ | {"PYTHONHASHSEED": "0"}, check=True)
+        compiled = (f"{name}c" for name in sources if name.endswith(".py"))
+        return {name: Path(directory, name).read_bytes() for name in compiled}
 
 
 def archive_of(sources: Sources) -> io.BytesIO:
-    """Return a ZIP file that depends on nothing but the sources: no dates, owners or order."""
+    """Return a ZIP file that depends on nothing but the sources.
+
+    Given a directory, zipapp would store the files' dates, modes and order.
+    """
     files = sources | bytecode(sources)
     for name in sources:
         for parent in Path(name).parents[:-1]:  # without an entry, it is no namespace package

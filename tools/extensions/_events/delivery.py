@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import encodings.idna  # noqa: F401 - connections need it, and would not name a missing module
 import http.client
 import json
 import os

@@ -27,10 +27,10 @@ import zs3_dist
 from ports import reserve_port
 from releases import RELEASES
 from support.checksums import checksum, md5_base64
-from support.client import Answer, Client, complete_document
+from support.client import Answer, Client
 from support.nodes import BIG, Process, start_cluster
 from support.releases import released
-from support.servers import ACL, QUICK_KEY, Server, program, wait_until
+from support.servers import QUICK_KEY, program, wait_until
 from support.signatures import query_string
 from tools.tests.cluster.machines import Machines
 
@@ -39,9 +39,6 @@ pytestmark = pytest.mark.usefixtures("no_process_stays")
 RELEASE = RELEASES["1.4.0"]  # the last release with registers instead of a log
 OBJECTS = int(os.environ.get("ZS3_OBJECTS", "20"))  # and versions, in the old cluster
 
-
-@pytest.mark.slow
-# --- Clusters ---
 
 ENABLED = zs3.ENABLED
 SETTINGS = {  # of the bucket "settings"

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import pytest
 
+import zs3
 from support.client import Client
 from support.signatures import presign_v2
 
@@ -100,3 +103,21 @@ def test_a_presigned_v2_url_ignores_unsigned_headers_in_its_query(disk: Client) 
     headers = disk.head("k").ok().headers
     assert {"cache-control", "content-disposition", "content-encoding"}.isdisjoint(headers)
     assert disk.unsigned("GET", presign_v2("GET", path) + "&Range=bytes%3D1-1").ok().status == 200
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [
+        ("1970-01-02T00:00:00Z", 86400),
+        ("1970-01-02T00:00:00.5Z", 86400.5),
+        ("1970-01-02T01:00:00.250000000+01:00", 86400.25),
+        ("1970-01-01T23:00:00-0100", 86400),
+        ("1970-01-02T00:00:00", None),
+        ("1970-01-02", None),
+        ("1970-01-02T00:00:00.1.2Z", None),
+        ("", None),
+    ],
+)
+def test_an_iso_date_needs_a_time_zone(text, seconds):
+    with contextlib.nullcontext() if seconds else pytest.raises(ValueError):
+        assert zs3.parse_iso_date(text) == seconds
