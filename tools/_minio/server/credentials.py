@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
-import re
 
 import zs3
 
+from ..._shared.env_files import read_env_file
 from .startup_files import note_startup_file
 from .variables import warn
 
@@ -29,7 +29,6 @@ IMAGE_DEFAULTS = {
     "MINIO_SSE_MASTER_KEY_FILE": "sse_master_key",
     "MINIO_CONFIG_ENV_FILE": "config.env",
 }
-ASSIGNMENT = re.compile(r"(?:export\s+)?([\w.-]+)\s*=\s*(.*)")
 
 
 def secret_path(name: str) -> str:
@@ -56,15 +55,12 @@ def read_assignments(path: str, source: str) -> dict[str, str]:
     """Return the variables in a file, which errors call `source`. Raises OSError or ValueError."""
     note_startup_file(path)
     try:
-        lines = zs3.read_numbered_lines(path, may_be_password=False)
+        found = read_env_file(path)
     except ValueError as error:
         raise ValueError(f"{source}: {error}") from None
-    variables = {}
-    for number, line in lines.items():
-        if not (found := ASSIGNMENT.fullmatch(line)):
-            raise ValueError(f"{source}: line {number} is not NAME=VALUE")
-        variables[found[1]] = zs3.unquoted(found[2])
-    return variables
+    if found.other_lines:
+        raise ValueError(f"{source}: line {found.other_lines[0]} is not NAME=VALUE")
+    return {name: zs3.unquoted(value) for name, value in found.values.items()}
 
 
 def read_environment_file() -> None:

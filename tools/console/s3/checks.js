@@ -61,7 +61,7 @@ async function sendChecks(batch) {
   if (BUSY_STATUSES.includes(response.status)) {
     return batch.map(() => response); // for an upload, send() tries again
   }
-  return Promise.all(batch.map(sendAlone)); // to an older node, or a proxy that allows only reads
+  return Promise.all(batch.map(sendAlone)); // for a proxy that allows only reads
 }
 
 /** Send a check as a request of its own, to a URL that no cache has and no visitor will ask for. */

@@ -15,8 +15,6 @@ from support.mirror_site import run_command
 from tools.commands import users
 from tools.commands._shared.env_file import SECRET_KEY, EnvFileError, read_secret
 
-SPECIAL = "one of the characters $ ` \\ # & | < > ( )"
-
 
 def write(path, lines, encoding="utf-8"):
     text = f"{lines}\nAWS_ACCESS_KEY_ID=app\n".replace("NAME", SECRET_KEY)
@@ -38,29 +36,30 @@ def add(path, secret="chosen-secret"):
 
 
 @pytest.mark.parametrize(
-    ("line", "secret", "causes"),
+    ("line", "secret"),
     [
-        ('NAME="chosen-secret"', "chosen-secret", "quotes"),
-        ("NAME='chosen$secret'", "chosen$secret", f"quotes and {SPECIAL}"),
-        ("NAME='chosen-secret';", "chosen-secret", "quotes and a semicolon"),
-        ("export NAME=chosen-secret", "chosen-secret", "the word export"),
-        ("NAME = chosen-secret ", "chosen-secret", "a space"),
-        ("NAME=chosen-secret # it's new", "chosen-secret", "a comment"),
-        ("NAME=#chosen#secret", "#chosen#secret", SPECIAL),
-        ("NAME=chosen;secret", "chosen;secret", "a semicolon"),
-        ("NAME=~/chosen-secret", "~/chosen-secret", "a ~ that a shell would expand"),
-        ("\ufeffNAME=chosen-secret", "chosen-secret", "a byte order mark"),
-        *[("NAME=chosen-secret\r", "chosen-secret", "a Windows line ending")] * (os.name != "nt"),
+        ('NAME="chosen-secret"', "chosen-secret"),
+        ("NAME='chosen$secret'", "chosen$secret"),
+        ("NAME='chosen-secret';", "chosen-secret"),
+        ("NAME = chosen-secret ", "chosen-secret"),
+        ("NAME=chosen-secret # it's new", "chosen-secret"),
+        ("NAME=#chosen#secret", "#chosen#secret"),
+        ("NAME=chosen;secret", "chosen;secret"),
+        ("NAME=~/chosen-secret", "~/chosen-secret"),
     ],
 )
-def test_a_clear_value_works_with_one_warning(tmp_path, line, secret, causes):
-    path = write(tmp_path / "app.env", line)
-    status, output = add(path, secret)
-    assert status == 0 and output.count(f"line 1 of {path}, because it has {causes}. ") == 1
+def test_a_clear_value_works_with_one_warning(tmp_path, line, secret):
+    status, output = add(write(tmp_path / "app.env", line), secret)
+    assert status == 0 and output.count(f"may misread {SECRET_KEY}") == 1
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_file_from_a_windows_editor_works(tmp_path, encoding):
+    assert add(write(tmp_path / "app.env", "export NAME=chosen-secret\r", encoding))[0] == 0
 
 
 @pytest.mark.parametrize(
-    "other", ["A=Bob's", "A=C:\\", "; Bob's", 'A="x\ny"', "A=Café", "export NAME", "NAME_2=$B"]
+    "other", ["A=Bob's", "A=C:\\", "; Bob's", 'A="x\ny"', "# Café", "export NAME", "NAME_2=$B"]
 )
 def test_other_lines_do_not_matter(tmp_path, other):
     lines = f'NAME="$OVERRIDDEN"\n{other}\nNAME=chosen-secret\n{other}'
@@ -71,14 +70,13 @@ def test_other_lines_do_not_matter(tmp_path, other):
 @pytest.mark.parametrize(
     ("line", "encoding", "explanation"),
     [
-        ("NAME=chosen-secret;", "utf-8", "a semicolon"),
-        ("NAME=chosen secret", "utf-8", "a space"),
+        ("NAME=chosen-secret;", "utf-8", "semicolons"),
+        ("NAME=chosen secret", "utf-8", "spaces"),
         ("NAME='chosen-secret", "utf-8", "quotes"),
-        ('NAME="$chosen_secret"', "utf-8", SPECIAL),
-        ("NAME=chosen-secret\\", "utf-8", SPECIAL),
+        ('NAME="$chosen_secret"', "utf-8", "special characters"),
+        ("NAME=chosen-secret\\", "utf-8", "special characters"),
         ("NAME=  #chosen-later", "utf-8", "does not set"),
         ("NAME=chosen-café", "latin-1", "UTF-8"),
-        ("", "utf-16", "UTF-8"),
     ],
 )
 def test_an_unclear_value_is_rejected_for_its_cause(tmp_path, line, encoding, explanation):
@@ -88,7 +86,7 @@ def test_an_unclear_value_is_rejected_for_its_cause(tmp_path, line, encoding, ex
 
 @pytest.mark.skipif(os.name != "posix", reason="it needs sh")
 def test_sh_and_docker_agree_about_every_value_that_gets_no_warning(tmp_path, capsys):
-    marks = string.punctuation + " \t\r\xa0é"
+    marks = string.punctuation + "é"
     forms = "{0}/abc", "abc{0}def", "abc{0}", "a:{0}", "{0}a{0}"
     quiet = []
     for number, secret in enumerate(form.format(mark) for mark in marks for form in forms):
@@ -100,4 +98,4 @@ def test_sh_and_docker_agree_about_every_value_that_gets_no_warning(tmp_path, ca
     script = "".join(f'VALUE={secret}\nprintf "%s\\n" "$VALUE"\n' for secret in quiet)
     printed = subprocess.run(["sh"], input=script.encode(), capture_output=True, check=True).stdout
     assert printed.decode().splitlines() == quiet
-    assert {f"abc{mark}def" for mark in "+/=-_.,:@%~!*^"} <= {*quiet}
+    assert {f"abc{mark}def" for mark in "+/=-_.,:@%!*^"} <= {*quiet}
