@@ -33,6 +33,7 @@ class ServerTransfer(Transfer):
 
     def __init__(self, volume: Volume, folder: str, keeps_locks: bool) -> None:
         super().__init__(volume, folder, deletes=False)
+        self.acl_block = {}  # the directory gets its final name, and so MinIO's rules, later
         self.keeps_locks = keeps_locks
         self.quotas: dict[str, int] = {}  # in bytes
         self.configured: set[str] = set()

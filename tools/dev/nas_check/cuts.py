@@ -17,6 +17,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
+from http.client import IncompleteRead
 from typing import NamedTuple, TypeVar
 
 import zs3
@@ -76,16 +77,17 @@ def verify(data_dir: str) -> list[str]:
 
 def restart(data_dir: str, model: Model) -> list[str]:
     """Start a server, and return what is wrong with its data."""
+    problems: list[str] = []
     try:
         with serving(data_dir) as site:
-            problems = verify(data_dir)
+            problems += verify(data_dir)
             view = observe(site, model, data_dir)
             problems += map(str, compare(model, view))
             if not problems:
                 Workload(site, model.settled(view), "").finish_uploads(view)
             return problems
-    except (OSError, RuntimeError, ValueError) as error:
-        return [repr(error)]
+    except (IncompleteRead, OSError, RuntimeError, ValueError) as error:
+        return [*problems, repr(error)]
 
 
 def warm_up() -> None:

@@ -14,9 +14,9 @@ from tools.tests.console.situations import (
     set_versioning,
 )
 
-# Like a node of 1.17.0, the server seems to know neither the POST nor the plan `current`.
+# A proxy rejects the POST, and the plan `current` tells nothing, as for a user who may not read.
 # advance() does not move the Date header, so this script moves it by the test's 30 days.
-OLDER_NODE = """void (fetch = (fetch => async (target, options) => {
+NO_FORECAST = """void (fetch = (fetch => async (target, options) => {
     if (target.includes("x-zs3-ask")) return new Response(null, {status: 405});
     const response = await fetch(target, options);
     const headers = new Headers(response.headers);
@@ -44,8 +44,8 @@ def hide_only_version(root, expiration, versioning="Suspended"):
 
 @pytest.mark.parametrize(
     ("versioning", "script"),
-    [("Enabled", ""), ("Suspended", ""), ("Suspended", OLDER_NODE)],
-    ids=["enabled", "suspended", "older node"],
+    [("Enabled", ""), ("Suspended", ""), ("Suspended", NO_FORECAST)],
+    ids=["enabled", "suspended", "no forecast"],
 )
 def test_an_expired_file_is_restored_as_a_copy(visit, root, docs_server, versioning, script):
     hide_only_version(root, THIRTY_DAYS, versioning)

@@ -68,7 +68,7 @@ def test_a_request_without_a_response_may_or_may_not_have_happened(recording, tm
             assert restart(str(data), step.during) == [], step.name
 
 
-def test_changed_content_is_noticed_by_the_model_and_by_verify(recording, tmp_path):
+def test_changed_content_is_noticed_by_the_reader_and_by_verify(recording, tmp_path):
     copies, steps = recording
     data = shutil.copytree(copies[-1], tmp_path / "data")
     largest = max(data.rglob("*"), key=os.path.getsize)
@@ -77,4 +77,4 @@ def test_changed_content_is_noticed_by_the_model_and_by_verify(recording, tmp_pa
     os.utime(largest, ns=(status.st_atime_ns, status.st_mtime_ns))
     verification, difference = restart(str(data), steps[-1].before)
     assert "zs3 verify exits with 1" in verification
-    assert "but expected" in difference
+    assert "IncompleteRead" in difference

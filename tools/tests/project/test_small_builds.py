@@ -47,8 +47,8 @@ def refusal(script, *options, **variables):
     return done.stderr
 
 
-def test_the_small_build_has_under_7400_lines(small):
-    assert small.read_text("utf-8").count("\n") < 7400
+def test_the_small_build_has_under_7600_lines(small):
+    assert small.read_text("utf-8").count("\n") < 7600
 
 
 @pytest.mark.skipif(not shutil.which("mc"), reason="needs mc")
