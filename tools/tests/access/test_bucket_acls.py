@@ -25,8 +25,8 @@ def old(disk):
     return disk
 
 
-def copy_in_parts(s3, source, key):
-    upload = s3.create_upload(key)
+def copy_in_parts(s3, source, key, **headers):
+    upload = s3.create_upload(key, **headers)
     part = s3.put_part(key, upload, 1, x_amz_copy_source=f"{s3.bucket}/{source}").ok()
     s3.complete(key, upload, [(1, part.text("ETag"))]).ok()
 
@@ -66,7 +66,8 @@ def test_a_copy_of_a_private_object_stays_private_in_an_old_public_bucket(old, a
         found = {is_public(old, source + suffix) for suffix in ("", "-copy", "-parts")}
         assert found == {source == "inherits"}
     old.copy("own", "wanted", **PUBLIC).ok()
-    assert is_public(old, "wanted")
+    copy_in_parts(old, "own", "wanted-parts", **PUBLIC)
+    assert is_public(old, "wanted") and is_public(old, "wanted-parts")
 
 
 def test_a_version_inherits_no_acl_by_its_id_but_does_once_it_is_restored(old):

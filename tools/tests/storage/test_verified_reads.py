@@ -1,6 +1,7 @@
 """A download never delivers bit rot as a success, and an edited file is no rot."""
 
 import contextlib
+import hashlib
 import http.client
 import json
 import os
@@ -151,3 +152,15 @@ def test_a_new_object_without_a_checksum_is_verified_without_md5(monkeypatch, si
         hashed = []
         monkeypatch.setitem(zs3.OWN_DIGESTS, "MD5", lambda: hashed.append(1) or md5())
         assert s3.get("k").ok().body == b"".join(parts) and not hashed
+
+
+def test_an_etag_that_is_no_digest_raises_no_alarm_if_the_checksum_matches(monkeypatch):
+    """An imported object can have such an ETag."""
+    body = DATA[:1000]  # too small for a hidden CRC32
+    with zs3.start(bucket="photos") as server:
+        s3 = raw_client(server)
+        with monkeypatch.context() as patch:
+            patch.setitem(zs3.OWN_DIGESTS, "MD5", lambda: hashlib.md5(b"another ETag"))
+            etag = s3.put("k", body, x_amz_checksum_sha256=checksum("SHA256", body)).ok().etag
+        assert hashlib.md5(body).hexdigest() not in etag
+        assert s3.get("k").ok().body == body
