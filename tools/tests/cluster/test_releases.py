@@ -85,6 +85,13 @@ def test_the_last_release_joins_and_an_older_release_is_refused_until_it_is_upgr
     third.members(3)
 
 
+def test_a_new_node_says_why_it_cannot_join_an_older_cluster(tmp_path):
+    first = process_of(TOO_OLD, tmp_path / "older")(tmp_path / "a")
+    first.members(1)
+    second = Process(tmp_path / "b", bootstrap=first)
+    second.wait(lambda ping: "its release is too far" in ping["waiting"])
+
+
 def test_a_member_that_skips_a_release_names_the_older_member(tmp_path):
     older = process_of(TOO_OLD, tmp_path / "older")
     first = older(tmp_path / "a", "--bucket=photos")

@@ -18,6 +18,7 @@ BLOCK = (
     b"<PublicAccessBlockConfiguration><IgnorePublicAcls>true</IgnorePublicAcls>"
     b"</PublicAccessBlockConfiguration>"
 )
+RECREATE = "rm -r $new; mkdir $new; echo secret > $new/k"  # ext4 reuses the inode number
 LOCK = (
     b"<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>"
     b"</ObjectLockConfiguration>"
@@ -326,3 +327,35 @@ def test_a_locked_bucket_can_be_copied_or_renamed_with_its_hidden_state(owner, s
     with owner.paused():
         owner.shell(f"cd data; old={s3.bucket} new=moved-{s3.bucket}; {script}")
     assert owner.client(f"moved-{s3.bucket}").keys() == ["k"] and problems_of(owner, s3) == []
+
+
+@pytest.mark.parametrize("mode", ["755", "555"])
+def test_a_renewed_setting_does_not_pass_to_an_unseen_second_replacement(owner, s3, mode):
+    set_policy(s3)
+    make_public(s3)  # which stays held back
+    is_readable = RISKS["policy"][1]
+    for _ in range(2):
+        with owner.paused():
+            owner.shell(f"new=data/{s3.bucket}; chmod 755 $new; {RECREATE}; chmod {mode} $new")
+        assert not is_readable(s3)
+        set_policy(s3)
+        assert is_readable(s3) and not is_public(s3)
+
+
+def test_a_directory_that_zs3_may_not_write_is_recognized_until_it_is_replaced(tmp_path):
+    is_readable = RISKS["policy"][1]
+    with Owner(tmp_path) as owner:
+        owner.shell("mkdir -p data/share; echo text > data/share/k; chmod 555 data/share")
+        owner.start()
+        set_policy(owner.client("share"))
+        for script in "", "mv data old; cp -a old data":
+            owner.close()
+            owner.shell(script)
+            owner.start()
+            assert is_readable(owner.client("share")) and owner.problems() == []
+        for _ in range(2):
+            with owner.paused():
+                owner.shell(f"new=data/share; chmod 755 $new; {RECREATE}; chmod 555 $new")
+            assert not is_readable(owner.client("share"))
+            owner.shell(owner.problems()[0].split("`")[1])
+            assert is_readable(owner.client("share"))

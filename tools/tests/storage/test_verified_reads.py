@@ -6,6 +6,7 @@ import http.client
 import json
 import os
 import random
+from pathlib import Path
 
 import pytest
 
@@ -101,11 +102,11 @@ def test_a_rotten_part_fails_alone_and_in_the_whole_object(server, s3, algorithm
     assert download(s3, "k") == b"".join(PARTS)
     flip_bit(s3.folder / "k", 2_000_000)
     assert download(s3, "k") is None
-    assert download(s3, "k", {"partNumber": 1}) == PARTS[0]
-    assert download(s3, "k", Range="bytes=3000000-") == PARTS[2]
+    assert download(s3, "k", {"partNumber": 2}) is None
+    assert download(s3, "k", Range="bytes=1500000-2999999") is None
     if algorithm or server.has_crcs:
-        assert download(s3, "k", {"partNumber": 2}) is None
-        assert download(s3, "k", Range="bytes=1500000-2999999") is None
+        assert download(s3, "k", {"partNumber": 1}) == PARTS[0]
+        assert download(s3, "k", Range="bytes=3000000-") == PARTS[2]
 
 
 def test_a_noncurrent_version_and_a_copy_are_verified(s3):
@@ -164,3 +165,20 @@ def test_an_etag_that_is_no_digest_raises_no_alarm_if_the_checksum_matches(monke
             etag = s3.put("k", body, x_amz_checksum_sha256=checksum("SHA256", body)).ok().etag
         assert hashlib.md5(body).hexdigest() not in etag
         assert s3.get("k").ok().body == body
+
+
+def test_no_range_is_served_from_a_file_that_is_known_to_be_corrupted(s3):
+    s3.put("k", DATA[:100_000]).ok()
+    assert download(s3, "k", Range="bytes=0-9") == DATA[:10]
+    flip_bit(s3.folder / "k")
+    assert download(s3, "k") is None
+    assert download(s3, "k", Range="bytes=0-9") is None
+
+
+def test_rot_is_found_on_a_disk_with_coarse_timestamps(monkeypatch):
+    with zs3.start(bucket="photos") as server:
+        s3 = raw_client(server)
+        s3.put("k", DATA[:60_000]).ok()
+        flip_bit(Path(server.data_dir, "photos/k"))
+        monkeypatch.setattr(zs3, "may_hide_edit", lambda status: True)
+        assert s3.get("k").error == "ObjectCorrupted"
