@@ -237,9 +237,7 @@ class Restore:
     ) -> None:
         """Hand the keys of both sides to the threads, and wait until they are done."""
         local = self.destination.scan(job.source.name) if has_local_keys else iter(())
-        only_local: dict[
-            str, None
-        ] = {}  # they come last, because the server's keys may be unsorted
+        only_local: dict[str, None] = {}  # they come last: the server's keys may be unsorted
         try:
             for key, _, remote in join(local, itertools.chain.from_iterable(keys)):
                 if self._stop_reason:

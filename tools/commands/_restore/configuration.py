@@ -116,6 +116,11 @@ def put_configuration(
     zs3.find_route(request).operation(store, request)
 
 
+def blocks_in(document: bytes) -> list[str]:
+    """Return the fields of Block Public Access that a document turns on."""
+    return [each for each in zs3.BLOCKS if f"<{each}>true<".encode() in document]
+
+
 def block_document(blocks: list[str]) -> bytes:
     """Return a document that turns on some fields of Block Public Access, or nothing."""
     fields = zs3.xml(**dict.fromkeys(blocks, "true"))
@@ -212,9 +217,7 @@ class Configuration:
             pattern = re.escape(arn.encode()) + rb'(?=\\?/|")'
             return re.sub(pattern, f"{zs3.ARN}{bucket}".encode(), body)
         if name == zs3.BLOCK:  # Ceph has another root element, and lists the unset fields too
-            return block_document(
-                [each for each in zs3.BLOCKS if f"<{each}>true<".encode() in body]
-            )
+            return block_document(blocks_in(body))
         # Some servers return a document without content for what is not configured.
         return body if body.count(b"</") > 1 else b""
 
@@ -248,9 +251,12 @@ class Configuration:
             for at, version in match_rows(rows, objects[::-1]).items()
         }
         if objects[-1].id not in locks:
-            name = f"{self._source.name}/{objects[0].key}"
-            self._report.fail(name, "the mirror has not saved the lock of its latest version")
+            self._report_unsaved_lock(objects[0].key, has_document=body is not None)
         return locks
+
+    def _report_unsaved_lock(self, key: str, has_document: bool) -> None:
+        name = f"{self._source.name}/{key}"
+        self._report.fail(name, "the mirror has not saved the lock of its latest version")
 
     # --- Applying ---
 
