@@ -216,6 +216,31 @@ def test_settings_keep_their_edits_after_a_failure(visit_by_proxy, proxy, root, 
     assert b"Suspended" in root.on_bucket("GET", "versioning").body
 
 
+def test_giving_up_on_versioning_after_a_failure_does_not_suspend_it(visit_by_proxy, proxy, root):
+    user = visit_by_proxy("docs/")
+    user.click("Settings")
+    lost = proxy.add("cut", "PUT")
+    for _ in ("check the box", "clear it"):
+        user.toggle(0)
+        user.click("Save")
+        lost.end()
+    assert not user.dialog() and b"Status" not in root.on_bucket("GET", "versioning").body
+
+
+def test_a_new_bucket_whose_settings_failed_can_be_finished(visit_by_proxy, proxy, root):
+    user = visit_by_proxy("")
+    user.click("New bucket")
+    user.type("fresh")
+    lost = proxy.add("fail", r"PUT /fresh\?versioning")
+    user.click("New bucket")
+    assert "Saved: the new bucket." in user.dialog()
+    lost.end()
+    user.click("New bucket")
+    assert not user.dialog()
+    assert b"Enabled" in root.on_bucket("GET", "versioning", bucket="fresh").body
+    assert b">30<" in root.on_bucket("GET", "lifecycle", bucket="fresh").body
+
+
 def test_a_second_click_on_settings_opens_no_second_dialog(visit_by_proxy, proxy):
     user = visit_by_proxy("docs/")
     held = proxy.add("delay", "lifecycle")

@@ -114,3 +114,20 @@ def test_clearing_the_box_removes_the_acl_that_published_a_bucket_in_1_21(visit,
     situations.publish(root)
     assert not toggle_box(visit("docs/")).dialog()
     assert not is_public(root, "a") and root.unsigned("GET", "/docs").status == 403
+
+
+@pytest.mark.parametrize("fault", ["cut", "drop"])
+def test_keeping_a_bucket_partly_public_after_a_failure_publishes_no_more(
+    visit_by_proxy, proxy, root, fault
+):
+    root.put("private").ok()
+    set_policy(root, situations.PUBLIC_STATEMENT)
+    lost = proxy.add(fault, "DELETE")
+    user = toggle_box(visit_by_proxy("docs/"))
+    assert "Keep this bucket partly public" in user.dialog() and "Unknown whether" in user.dialog()
+    lost.end()
+    user.toggle(1)
+    user.click("Save")
+    assert not is_public(root, "private")
+    assert statements(root) == ([situations.PUBLIC_STATEMENT] if fault == "cut" else [])
+    assert ("no longer public" in user.dialog()) == (fault == "drop")
