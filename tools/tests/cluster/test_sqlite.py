@@ -90,3 +90,13 @@ def test_a_new_database_has_pages_of_4096_bytes_whatever_sqlites_default(tmp_pat
     monkeypatch.setattr(sqlite3, "connect", connect)
     zs3_dist.Log(str(tmp_path / "records.db")).close()
     assert int.from_bytes((tmp_path / "records.db").read_bytes()[16:18], "big") == 4096
+
+
+def test_a_version_that_is_replaced_in_place_refers_only_to_its_new_blocks(lonely):
+    """The garbage collector deletes every block to which no version refers."""
+    log = lonely.cluster.log
+    for block, etag in (("a" * 64, "first"), ("b" * 64, "second"), ("b" * 64, "same blocks")):
+        value = {"info": {"size": 9, "etag": etag, "modified": 1.0}, "blocks": [[9, block]]}
+        with log.lock:
+            log.add("bucket", "key", "null", value)
+        assert list(log.used_blocks()) == [block]

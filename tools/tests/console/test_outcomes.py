@@ -156,6 +156,31 @@ def test_undo_can_be_tried_again(visit_by_proxy, proxy, root):
     assert root.keys() == ["a"]
 
 
+def test_undo_leaves_a_file_that_another_client_has_deleted_again(visit, root):
+    set_versioning(root, "Enabled")
+    root.put("a").ok()
+    user = visit("docs/")
+    user.act_on("a", "Delete")
+    marker = root.on_bucket("GET", "versions").text("DeleteMarker/VersionId")
+    root.on_key("DELETE", "a", {"versionId": marker}).ok()
+    root.delete("a").ok()
+    user.click("Undo")
+    assert "Another client has changed it" in user.dialog() and root.keys() == []
+
+
+def test_a_bucket_stays_if_it_is_unknown_whether_its_files_have_gone(visit_by_proxy, proxy, root):
+    for key in "ab":
+        root.put(key).ok()
+    user = visit_by_proxy("")
+    user.act_on("docs", "Delete")
+    proxy.add("fail", BATCH)
+    removal = proxy.add("fail", "DELETE /docs ")
+    user.type("docs")
+    user.click("Delete")
+    assert "Not deleted: the bucket docs.\nUnknown whether deleted: 2 files." in user.dialog()
+    assert not removal.seen
+
+
 def test_a_move_whose_deletion_is_lost_says_that_both_names_may_exist(visit_by_proxy, proxy, root):
     root.put("a").ok()
     user = visit_by_proxy("docs/")

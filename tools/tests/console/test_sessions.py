@@ -12,8 +12,9 @@ from tools.tests.console.pages import console_host
 
 pytestmark = pytest.mark.slow
 
-# Leaves a mark if Chromium revives the page from its back/forward cache.
-NOTE_REVIVAL = "addEventListener('pageshow', (e) => e.persisted && (localStorage.revived = 1))"
+# Notes what the page shows if Chromium revives it from its back/forward cache.
+NOTE_REVIVAL = """addEventListener("pageshow", ({ persisted }) =>
+    persisted && (localStorage.revived = document.body.innerText))"""
 TOMORROW = """void (Date = class extends Date {
     constructor(...given) { super(...(given.length ? given : [Date.now() + 86400000])); }
 })"""
@@ -53,6 +54,7 @@ def test_back_after_signing_out_revives_no_session(browser, docs_server, root):
         tab.call("Page.navigateToHistoryEntry", entryId=first["id"])
     kept = see_sign_in(tab)
     assert tab.run("localStorage.revived"), "Chromium has not used its back/forward cache"
+    assert "payroll" not in tab.run("localStorage.revived")
     assert "payroll" not in kept and ADMIN[1] not in kept
 
 

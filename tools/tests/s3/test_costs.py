@@ -97,6 +97,15 @@ def test_a_change_of_a_multipart_object_shows_in_the_next_read(client):
     assert client.get("k").error == "NoSuchKey"
 
 
+def test_a_listing_does_not_change_what_the_next_read_gets(client):
+    set_versioning(client, "Enabled")
+    version = id_of(client.complete("k", *upload_parts(client, range(1, 200))))
+    for _ in ("the current version", "a noncurrent version"):
+        client.on_bucket("GET", "versions").ok()
+        assert client.get("k", {"versionId": version, "partNumber": 199}).body == b"00199"
+        client.put("k").ok()
+
+
 def test_pages_of_parts_go_on_after_a_gap(client):
     numbers = [1, 2, 3, 7, 8, 9999, 10000]
     upload, _ = upload_parts(client, numbers)
