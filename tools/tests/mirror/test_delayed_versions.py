@@ -141,3 +141,23 @@ def test_each_history_arrives_in_order_and_exactly_once(site, portal, edit, seed
     site.wait()
     assert {key: history(site.there, key) for key in model} == model
     assert site.problems() == "" and is_caught_up(site)
+
+
+def test_a_version_whose_response_was_lost_is_not_sent_again(site, portal):
+    def answer(asked):
+        answered = without_entries(portal.forward(asked))  # so only the receipt can tell
+        if asked.body == b"2" and not lost:
+            lost.append(asked)
+            return error(504, "GatewayTimeout")
+        return answered
+
+    lost = []
+    site.enable_versioning()
+    site.put(k=b"1")
+    site.reject("ServiceUnavailable")
+    site.put(k=b"2")
+    site.put(k=b"3")
+    portal.answer = answer
+    site.heal()
+    site.wait(61)
+    assert lost and history(site.there, "k") == [b"1", b"2", b"3"] and is_caught_up(site)

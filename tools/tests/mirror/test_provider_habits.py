@@ -6,6 +6,8 @@ import re
 import pytest
 
 from mirror.providers import paging, with_version_id
+from support.client import decode_words
+from support.forms import post_form, signed_form
 from support.mirror_scenarios import files_in
 from support.mirror_site import contents
 from support.mirrors import MIB, error, history, shown
@@ -156,3 +158,9 @@ def test_a_bucket_that_was_emptied_and_written_to_is_reported_after_a_restart(si
     site.put(new=b"2")
     site.start()
     assert "lacks objects" in site.problems()
+
+
+@pytest.mark.parametrize("text", ["ж" * 1023, "é" * 1023], ids=["Cyrillic", "Latin-1"])
+def test_metadata_from_a_form_arrives_although_its_encoded_words_exceed_the_limit(site, text):
+    post_form(site.here, signed_form("photos", {"key": "k", "x-amz-meta-a": text})).ok()
+    assert decode_words(site.there.head("k").ok().headers["x-amz-meta-a"]) == text

@@ -119,3 +119,15 @@ def test_a_key_that_is_listed_without_its_current_version_does_not_look_deleted(
         site.url = provider.url
         assert site.restore(into=tmp_path / "copy") == 1
         assert "without the current version" in site.output
+
+
+def test_a_second_restore_from_unsorted_listings_takes_no_key_for_deleted(tmp_path):
+    with Site(tmp_path) as site, site.provider() as provider:
+        for key in "abcdef":
+            site.there.put(key, b"1").ok()
+        provider.answer = paging(provider, 2, order="unsorted")
+        site.url = provider.url
+        for _ in range(2):
+            assert site.restore(into=tmp_path / "copy") == 0
+        assert "6 keys were already present" in site.output
+        assert "only in the data directory" not in site.output

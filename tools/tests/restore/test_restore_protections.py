@@ -24,6 +24,7 @@ LOCKS = {
 READING = {"Principal": "*", "Action": "s3:GetObject"}
 ALLOW = READING | {"Effect": "Allow", "Resource": "arn:aws:s3:::photos/*"}
 DENY = READING | {"Effect": "Deny", "Resource": "arn:aws:s3:::photos/secret"}
+SAVED_POLICY = ".zs3-mirror/configuration/policy"
 
 
 @pytest.fixture
@@ -152,3 +153,105 @@ def test_an_acl_that_minio_has_ignored_publishes_nothing_after_a_migration(site)
     assert s3.on_bucket("GET", "publicAccessBlock").text("IgnorePublicAcls") == "true"
     s3.on_bucket("DELETE", "publicAccessBlock").ok()
     assert s3.unsigned("GET", "/photos/k").status == 200
+
+
+def test_a_server_that_was_restored_without_its_grants_has_caught_up(site):
+    protect(site)
+    site.recover()
+    site.wait()
+    assert site.problems() == "" and site.status()["mirror"]["caught_up"]
+    assert b"Allow" in site.there.get(SAVED_POLICY).body
+
+
+def test_a_server_that_has_lost_one_of_its_denials_is_reported(site):
+    set_policy(site.here, DENY)
+    assert site.restore(into=site.top / "new") == 0
+    set_policy(site.here, DENY, DENY | {"Action": "s3:DeleteObject"})
+    site.switch_to(site.top / "new")
+    assert SAVED_POLICY in site.problems()
+
+
+def test_keys_from_before_the_mirror_saved_locks_fail_no_restore(site):
+    site.enable_versioning()
+    site.put(kept=b"1")
+    version = site.here.put("expired", b"1").ok().headers["x-amz-version-id"]
+    site.here.on_key("DELETE", "expired", {"versionId": version}).ok()
+    configure(site.here, "object-lock", LOCKING).ok()
+    assert site.restore(into=site.top / "new") == 0, site.output
+    assert "2 keys got no lock" in site.output
+
+
+def test_a_denial_that_zs3_cannot_evaluate_is_reported_and_costs_no_other_denial(site):
+    def answer(asked):
+        answered = provider.forward(asked)
+        body = json.dumps({"Statement": [DENY | {"Condition": outside_vpc}, DENY]}).encode()
+        return answered._replace(body=body) if "?policy" in asked.target else answered
+
+    outside_vpc = {"StringNotEquals": {"aws:SourceVpce": "vpce-1"}}
+    set_policy(site.there, DENY)
+    with site.provider() as provider:
+        provider.answer = answer
+        site.url = provider.url
+        for _ in range(2):
+            assert site.restore(into=site.top / "new") == 1 and "aws:SourceVpce" in site.output
+        s3 = restored(site)
+        assert policy_of(s3) == [DENY]
+        set_policy(s3, DENY, DENY | {"Action": "s3:DeleteObject"})
+        assert site.restore(into=site.top / "new") == 0, site.output
+
+
+@pytest.mark.parametrize("body", [b'"Deny"', b"[" * 10**5 + b'"Deny"'], ids=["text", "nested"])
+def test_an_invalid_saved_policy_does_not_cost_the_servers_own_denials(site, body):
+    set_policy(site.there, DENY)
+    site.there.put(SAVED_POLICY, body).ok()
+    assert site.restore(into=site.top / "new") == 1 and SAVED_POLICY in site.output
+    assert policy_of(restored(site)) == [DENY]
+
+
+def test_protections_that_a_client_could_have_written_get_a_note(site):
+    site.there.put(SAVED_POLICY, json.dumps({"Statement": [DENY]}).encode()).ok()
+    assert site.restore(into=site.top / "new") == 0 and "a client has put them" in site.output
+
+
+def test_saved_protections_that_cannot_be_read_get_a_note(site):
+    set_policy(site.here, DENY)
+    site.reject("AccessDenied", lambda request: request.key == SAVED_POLICY)
+    assert site.restore(into=site.top / "new") == 0
+    assert f"did not allow reading {SAVED_POLICY}" in site.output
+
+
+def test_an_object_whose_lock_cannot_be_read_is_restored_and_a_later_run_locks_it(site):
+    protect(site)
+    site.reject("AccessDenied", lambda request: request.key.startswith(".zs3-mirror/locks/"))
+    assert site.restore(into=site.top / "new") == 1 and "photos/held?retention" in site.output
+    assert (site.top / "new/photos/held").read_bytes() == b"1"
+    site.heal()
+    assert site.restore(into=site.top / "new") == 0, site.output
+    assert restored(site).head("held").headers["x-amz-object-lock-legal-hold"] == "ON"
+
+
+def test_a_target_with_its_own_mirror_is_not_alarmed_by_saved_protections(site):
+    site.here.put(SAVED_POLICY, b"from the first server").ok()
+    site.wait()
+    assert site.there.keys("") == [] and site.problems() == ""
+    assert "reserves this key" in str(site.status()["mirror"])
+
+
+def test_the_servers_shorter_retention_does_not_replace_the_saved_retention(site):
+    protect(site)
+    site.url = own_url(site)  # which has both its own locks and, from here on, saved locks
+    for key in site.there.keys(".zs3-mirror/"):
+        saved = site.there.get(key).body.replace(b"2099-", b"2100-")
+        site.here.on_key("PUT", key, "", saved, {"content-md5": md5_base64(saved)}).ok()
+    assert site.restore(into=site.top / "new") == 0, site.output
+    headers = restored(site).head("retained").headers
+    assert headers["x-amz-object-lock-retain-until-date"].startswith("2100-")
+
+
+def test_the_targets_block_public_access_does_not_displace_the_saved_setting(site):
+    ignoring = BLOCKING.replace(b"BlockPublicAcls", b"IgnorePublicAcls")
+    configure(site.here, "publicAccessBlock", ignoring).ok()
+    configure(site.there, "publicAccessBlock", BLOCKING).ok()
+    assert site.restore(into=site.top / "new") == 0
+    answer = restored(site).on_bucket("GET", "publicAccessBlock")
+    assert answer.text("IgnorePublicAcls") == answer.text("BlockPublicAcls") == "true"
