@@ -108,7 +108,9 @@ def test_garbage_that_waits_for_memory_is_collected_after_a_repair(monkeypatch, 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_garbage_is_collected_safely_beside_a_node_of_the_last_release(monkeypatch, seed):
-    old = load_module(monkeypatch, "zs3_dist", next(iter(RELEASES.values())))
+    version, commit = next(iter(RELEASES.items()))
+    monkeypatch.setattr("zs3.VERSION", version)  # the old module reports it to the other nodes
+    old = load_module(monkeypatch, "zs3_dist", commit)
     with contextlib.closing(History(monkeypatch, f"mixed {seed}", old)) as history:
         history.live(rounds=1)
 

@@ -40,7 +40,7 @@ MOST_FLUSHES = {
     "delete all versions": (2, 4, 6, 7, 13),
     "configure":           (2, 2, 2, 2, 2),
     "create a bucket":     (4, 4, 4, 4, 4),
-    "delete a bucket":     (1, 1, 1, 1, 1),
+    "delete a bucket":     (1, 1, 7, 1, 7),  # the mirror also removes three saved protections
 }  # fmt: skip
 
 
