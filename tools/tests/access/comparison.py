@@ -78,7 +78,7 @@ class Difference(NamedTuple):
     step: Step
     old: Outcome
     new: Outcome
-    policies: dict[str, dict]  # by client; the bucket policy is under "bucket"
+    policies: dict[str, dict]  # by client; also under "bucket" and "bucket ACL"
 
     def kind(self) -> str:
         return f"{self.step.client}: {self.old!s:.40} -> {self.new!s:.40}"
@@ -156,6 +156,8 @@ class Comparison:
         has_effect = not is_read and min(old.status, new.status) < 300
         if has_effect and Outcome.of(old)[:2] != Outcome.of(new)[:2]:
             raise Diverged
+        if has_effect and re.match(r"PUT /BUCKET/?\?(.*&)?acl", step.example.line):
+            self.policies["bucket ACL"] = step.example.headers
         return answers
 
     def as_root(self, line: str, body: str = "", headers: dict | None = None) -> list[Answer]:
