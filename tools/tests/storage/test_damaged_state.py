@@ -250,7 +250,7 @@ def test_damage_in_a_bucket_has_the_outcome_in_the_table(tmp_path):
 
 # The files that belong to no bucket. They hold no object, so one server gets all their damage.
 SERVER_FILES = (
-    ".replaced/*/bucket/k", ".tmp/*", ".locks/key-*", ".locks/time", ".events/*/*",
+    ".meta/.as-s3", ".replaced/*/bucket/k", ".tmp/*", ".locks/key-*", ".locks/time", ".events/*/*",
     ".events/*.state", ".watch/0/*", ".watch/.listeners/bucket/*", ".mirror/notes/*",
     ".mirror/refused/*", ".mirror/pairing", ".mirror/notes.state", ".usage/*", ".verify/last.json",
     ".backups/*",

@@ -154,6 +154,7 @@ HARMLESS = {
     r"/(part-size|joined|seen-\d+|\d+\.claim): (create|link)|/part-size": "hints for parts",
     r"/\.meta/.*: (unlink|rmdir)": "a sidecar file that comes back matches no file",
     r"/data/[^/]+/.*: rmdir": "an empty directory is no object",
+    r"/\.meta/\.as-s3": "the first bucket flushes .meta",
     r"/\.(events|mirror)/.*\.(state|lock):": "a queue's report and its file lock",
     r"/\.(events|mirror)/.*: .*rename": "the entry was flushed as unconfirmed",
     r"/\.plans/.*: unlink": "a batch's changes are sent again",

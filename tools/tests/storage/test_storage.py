@@ -918,7 +918,7 @@ def test_objects_keep_their_metadata_where_system_calls_are_missing(
         assert s3.service().texts("Buckets/Bucket/Name") == []
         s3.close()
     files = [path.relative_to(folder) for path in folder.rglob("*") if path.is_file()]
-    assert [path for path in files if path.parts[0] != ".locks"] == []
+    assert [path for path in files if path.parts[0] != ".locks"] == [Path(zs3.PLUS_MARK, "keep")]
 
 
 @pytest.mark.heavy

@@ -189,7 +189,7 @@ def test_versioning_works_on_limited_file_systems(
         s3.on_bucket("DELETE").ok()
         s3.close()
     left = [path for path in folder.rglob("*") if path.is_file() and ".locks" not in path.parts]
-    assert left == []
+    assert left == [folder / zs3.PLUS_MARK / "keep"]
 
 
 @pytest.mark.slow
