@@ -33,9 +33,10 @@ STATUSES = UNSUPPORTED | {"/_zs3/blocks/": 503}  # for those who may ask; no nod
 OWN_PATHS = {
     **dict.fromkeys([*HEALTH, "/_zs3/health", "/_zs3/ready", "/_localstack/health"], ANYONE),
     **dict.fromkeys(["/_localstack/init", "/_localstack/init/ready"], ANYONE),
-    **dict.fromkeys(["/_zs3/ping", "/_zs3/peers", "/_zs3/providers/", *UNSUPPORTED], ANYONE),
+    **dict.fromkeys(["/_zs3/ping", "/_zs3/peers", *UNSUPPORTED], ANYONE),
     **dict.fromkeys([*METRICS, "/_zs3/metrics", "/_zs3/usage"], SCRAPERS),
     **dict.fromkeys(["/_zs3/status", "/_zs3/lost", *BACKUP_PATHS], frozenset(["root"])),
+    "/_zs3/providers/": frozenset(["root"]),  # anyone, with the default credentials
     "/_zs3/": set(),  # only nodes
 }
 # The other paths need only a GET.
