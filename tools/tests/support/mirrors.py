@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import calendar
 import contextlib
 import http.client
 import http.server
@@ -284,4 +285,7 @@ def tag(s3: Client, key: str, value: str, **query: str) -> Any:
 
 def next_second() -> None:
     """Dates in lists have whole seconds."""
+    second = int(time.time())
     time.sleep(1.01 - time.time() % 1)
+    # Like a file's date, gmtime() follows the kernel's coarse clock, which lags on a busy machine.
+    wait_until(lambda: calendar.timegm(time.gmtime()) > second)
