@@ -5,9 +5,9 @@ import pytest
 from support.guards import request_by
 from support.stores import raises
 from support.users import allow, policy
-from tools._shared.accounts import Accounts, Group, ServiceAccount, User
-from tools.extensions._users.admin import ROUTES
-from tools.extensions._users.operations import Call
+from zs3_tools._shared.accounts import Accounts, Group, ServiceAccount, User
+from zs3_tools.extensions._users.admin import ROUTES
+from zs3_tools.extensions._users.operations import Call
 
 READ = policy(allow("GetObject"))
 WRITE = policy(allow("PutObject"))

@@ -5,11 +5,11 @@ import pytest
 import zs3
 from support.guards import request_by
 from support.stores import stored
-from tools._minio.policy.decisions import minio_names
-from tools._minio.policy.policies import S3_ACTIONS
-from tools._shared.accounts import Accounts, User
-from tools.extensions._users.admin import ROUTES
-from tools.extensions._users.identities import make_identity
+from zs3_tools._minio.policy.decisions import minio_names
+from zs3_tools._minio.policy.policies import S3_ACTIONS
+from zs3_tools._shared.accounts import Accounts, User
+from zs3_tools.extensions._users.admin import ROUTES
+from zs3_tools.extensions._users.identities import make_identity
 
 # An action -> the action of the same request with a version ID.
 ON_VERSIONS = {

@@ -23,8 +23,8 @@ from support.public_buckets import publish_as_1_21
 from support.real_minio import released_command
 from support.sessions import assume_role
 from support.users import Admin, allow, deny, policy
-from tools._minio.policy.presets import PRESETS
-from tools.extensions._users.implied import IMPLIED_RIGHTS
+from zs3_tools._minio.policy.presets import PRESETS
+from zs3_tools.extensions._users.implied import IMPLIED_RIGHTS
 
 CASES = int(os.environ.get("IMPLIED_CASES", "30"))
 RELEASE = os.environ.get("IMPLIED_RELEASE")

@@ -15,7 +15,7 @@ from support.client import Client, delete_document, tagging
 from support.real_minio import SECRET, running_minio
 from support.servers import Server
 from support.users import HOME_FOLDER, Admin, allow, deny, policy
-from tools._minio.policy.policies import BUILT_IN_POLICIES, S3_ACTIONS
+from zs3_tools._minio.policy.policies import BUILT_IN_POLICIES, S3_ACTIONS
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("minio"), reason="no MinIO")]
 

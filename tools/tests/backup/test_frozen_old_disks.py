@@ -12,7 +12,7 @@ import pytest
 from support.backup_site import in_child, inside
 from support.mounts import private_mounts
 from support.users import Admin
-from tools.commands import backup, restore_backup
+from zs3_tools.commands import backup, restore_backup
 
 pytestmark = pytest.mark.skipif(not os.access("/dev/fuse", os.W_OK), reason="it needs FUSE")
 

@@ -10,7 +10,7 @@ import pytest
 
 from support.backup_site import NOBODY, become, in_child
 from support.mirror_site import run_command
-from tools.commands import backup, restore_backup
+from zs3_tools.commands import backup, restore_backup
 
 
 def refusal(module, *arguments):

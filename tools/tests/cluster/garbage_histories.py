@@ -13,8 +13,8 @@ import pytest
 import zs3
 import zs3_dist
 from support.stores import raises
-from tools.commands._backup.cluster_backup import BlockLock
 from tools.tests.cluster.machines import Cluster
+from zs3_tools.commands._backup.cluster_backup import BlockLock
 
 GRACE_SECONDS = 80
 TEXTS = [letter * 5000 for letter in "uvwxyz"]  # few, so that garbage is often used again

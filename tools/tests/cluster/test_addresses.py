@@ -7,8 +7,8 @@ import sys
 import pytest
 
 import zs3_dist
-from tools.commands._status.cluster import node_lines
 from tools.tests.cluster.simulated_lan import SimulatedLan
+from zs3_tools.commands._status.cluster import node_lines
 
 USUAL = {"a": "10.0.0.1", "b": "10.0.0.2"}
 OFFLINE = {"a": "", "b": ""}

@@ -9,9 +9,9 @@ import pytest
 import zs3_dist
 from releases import RELEASES
 from support.releases import load_module
-from tools.commands._status.cluster import block_lines
 from tools.tests.cluster.garbage_histories import GRACE_SECONDS, History, limit_garbage
 from tools.tests.cluster.machines import COMMANDS, QUICK
+from zs3_tools.commands._status.cluster import block_lines
 
 TEXT = "garbage" * 1000
 BLOCK = zs3_dist.block_hash(TEXT.encode())

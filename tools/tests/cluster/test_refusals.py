@@ -5,8 +5,8 @@ import pytest
 import zs3
 from support.servers import ACL, NODE, Server, distributed
 from support.users import Admin
-from tools.commands._restore.destination import Destination
-from tools.commands._restore.options import Options
+from zs3_tools.commands._restore.destination import Destination
+from zs3_tools.commands._restore.options import Options
 
 
 def test_mc_admin_info_points_to_zs3_status_and_only_commands_for_users_mention_users(tmp_path):

@@ -12,8 +12,8 @@ import pytest
 import zs3
 from support.client import Client
 from support.mirror_site import run_command
-from tools.commands import users
-from tools.commands._shared.env_file import SECRET_KEY, EnvFileError, read_secret
+from zs3_tools.commands import users
+from zs3_tools.commands._shared.env_file import SECRET_KEY, EnvFileError, read_secret
 
 
 def write(path, lines, encoding="utf-8"):

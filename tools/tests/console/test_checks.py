@@ -12,12 +12,12 @@ from support.boto import raw_client
 from support.servers import ACL, Server
 from support.signatures import ADMIN, READER
 from support.users import deny
-from tools.testing import start
 from tools.tests.console import situations
 from tools.tests.console.situations import (
     set_policy,
 )
 from tools.tests.console.visits import Visit, is_public
+from zs3_tools.testing import start
 
 ASKING = {"x-zs3-permissions": ""}
 ANYONE = {"Principal": "*"}

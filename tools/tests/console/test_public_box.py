@@ -10,10 +10,10 @@ import pytest
 import zs3
 from support.servers import ACL, Server
 from support.users import allow, deny
-from tools._minio.marks import IMPORTED_POLICY, fingerprint
 from tools.tests.console import situations
 from tools.tests.console.situations import set_policy
 from tools.tests.console.visits import Visit, is_public
+from zs3_tools._minio.marks import IMPORTED_POLICY, fingerprint
 
 pytestmark = pytest.mark.slow
 

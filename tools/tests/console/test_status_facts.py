@@ -15,9 +15,9 @@ from ports import reserve_port
 from support.browser import Browser, Tab
 from support.servers import ACL, Server
 from support.signatures import ADMIN
-from tools.commands.status import all_problems, screen_lines
 from tools.tests.commands.earlier_reports import REPORTS
 from tools.tests.console.situations import OWN_RULE, set_rules
+from zs3_tools.commands.status import all_problems, screen_lines
 
 pytestmark = pytest.mark.slow
 

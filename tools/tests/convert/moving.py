@@ -19,7 +19,7 @@ from support.client import Client
 from support.flushes import replace_syncfs
 from support.mirror_site import run_command
 from support.signatures import ADMIN
-from tools.commands import convert
+from zs3_tools.commands import convert
 
 DAY = 86400
 LIMITED = ("read-write@photos+locked/pets/", "keeper", "keeper-secret")

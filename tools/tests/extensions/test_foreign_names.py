@@ -9,7 +9,7 @@ import pytest
 import zs3
 import zs3_dist
 from support.servers import ACL, Server, wait_until
-from tools.extensions._shared.durable_queue import DurableQueue
+from zs3_tools.extensions._shared.durable_queue import DurableQueue
 
 FOREIGN_FILES = ["Thumbs.db", f"{'0' * 20}-0123.sync-conflict"]
 

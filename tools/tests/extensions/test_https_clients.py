@@ -14,7 +14,7 @@ import zs3
 from support.chains import issue
 from support.docs import read
 from support.mirror_site import run_command
-from tools.commands import restore, status
+from zs3_tools.commands import restore, status
 
 ROOT = issue("root", is_ca=True)
 MIDDLE = issue("middle", ROOT, is_ca=True)

@@ -12,7 +12,7 @@ import zs3
 from support.boto import raw_client
 from support.minio_clients import admin_client, admin_error, running_zs3, s3_client
 from support.users import Admin, keys_of
-from tools.extensions._users.admin import ROUTES
+from zs3_tools.extensions._users.admin import ROUTES
 
 WEBHOOK = "http://127.0.0.1:1/hook"
 

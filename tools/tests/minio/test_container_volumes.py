@@ -21,7 +21,7 @@ from support.environment import clean_environment
 from support.minio_volumes import Old
 from support.releases import unpack
 from support.servers import HERE, program
-from tools.commands._server import container, volumes
+from zs3_tools.commands._server import container, volumes
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the image runs on Linux")
 
@@ -57,7 +57,7 @@ TABLE = {
 # Prints a release's choice for each container. It gets their directories and tables of mounts.
 CHOOSE = """
 import json, pathlib, sys, zs3
-from tools.commands._server import container
+from zs3_tools.commands._server import container
 module = sys.modules[container.default_volume.__module__]
 for module.DEFAULT_VOLUME, module.BITNAMI_VOLUME, mounts in json.load(sys.stdin):
     zs3.MOUNTINFO = sys.argv[1]

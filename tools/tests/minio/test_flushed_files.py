@@ -9,8 +9,8 @@ import pytest
 import zs3
 from support.minio_volumes import Old
 from support.steps import record_steps
-from tools._minio.migration import first_start, inventory, stored_variables
-from tools._minio.migration.first_start import EarlyOptions
+from zs3_tools._minio.migration import first_start, inventory, stored_variables
+from zs3_tools._minio.migration.first_start import EarlyOptions
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 

@@ -24,8 +24,8 @@ from support.checksums import checksum, md5_hex, multipart_etag
 from support.client import Client
 from support.minio_volumes import DAY, FORMS, Old
 from support.servers import ACL, Server
-from tools._minio.migration.transfer import Transfer
-from tools.commands import import_minio
+from zs3_tools._minio.migration.transfer import Transfer
+from zs3_tools.commands import import_minio
 
 CAT = {"content-type": "image/png", "X-Amz-Meta-Name": "Töm", "X-Amz-Tagging": "a=1&b=2"}
 TAGGING = b"<Tagging><TagSet><Tag><Key>a</Key><Value>%s</Value></Tag></TagSet></Tagging>"

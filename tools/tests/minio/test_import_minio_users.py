@@ -19,8 +19,8 @@ from support.minio_policies import policy_of
 from support.minio_volumes import Old
 from support.real_minio import SECRET, needs_minio, running_minio
 from support.servers import Server
-from tools.commands import import_minio
 from tools.tests.minio.minio_accounts import OldAccounts
+from zs3_tools.commands import import_minio
 
 BUCKETS = ("logs", "photos", "photos-old")
 READ = ["s3:Get*", "s3:List*"]

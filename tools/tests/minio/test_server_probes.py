@@ -15,7 +15,7 @@ import trustme
 from ports import reserve_port
 from support.servers import reachable, wait_until
 from support.visits import visit
-from tools._minio.server.probes import MAX_CLIENTS, Address, answering_probes
+from zs3_tools._minio.server.probes import MAX_CLIENTS, Address, answering_probes
 
 
 @contextlib.contextmanager

@@ -6,10 +6,10 @@ import pytest
 
 import zs3
 from support.minio_volumes import Old
-from tools._minio.migration import inventory
-from tools._minio.migration.accounts import AccountImport
-from tools._minio.volume.volume import Volume
 from tools.tests.minio.minio_accounts import OldAccounts
+from zs3_tools._minio.migration import inventory
+from zs3_tools._minio.migration.accounts import AccountImport
+from zs3_tools._minio.volume.volume import Volume
 
 CREDENTIALS = zs3.parse_acl("admin:root:secret,admin:namesake:secret,reader:guest:secret")
 

@@ -15,7 +15,7 @@ from support.corruption import flip_bit
 from support.mirror_site import Site, contents, run_command
 from support.mirrors import ENABLED, Pair, history, tag
 from support.servers import QUICK_KEY, distributed
-from tools.commands import restore as restore_command
+from zs3_tools.commands import restore as restore_command
 
 ONCE = 1
 FOR_A_WHILE = 12  # responses: more than a request's attempts

@@ -15,9 +15,9 @@ from mirror.portals import PAGES, Portal
 from support.mirror_site import contents
 from support.mirrors import MIB, Answered, error
 from support.servers import wait_until
-from tools._shared import connections
-from tools._shared.remote_server import RemoteServer
-from tools.extensions._mirror import window
+from zs3_tools._shared import connections
+from zs3_tools._shared.remote_server import RemoteServer
+from zs3_tools.extensions._mirror import window
 
 CLIP = bytes(200_000)
 DOWN = error(503, "ServiceUnavailable")

@@ -8,8 +8,8 @@ import pytest
 from mirror.portals import HOSTED, PAGES, Portal
 from support.mirror_site import contents, run_command
 from support.mirrors import Answered, error
-from tools.commands import restore
-from tools.extensions.s3_client import FAILURES, S3Client
+from zs3_tools.commands import restore
+from zs3_tools.extensions.s3_client import FAILURES, S3Client
 
 OTHER_ETAG = {"etag": f'"{"0" * 32}"'}
 

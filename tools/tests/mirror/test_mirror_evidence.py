@@ -6,15 +6,15 @@ import pytest
 
 import zs3
 from support.peers import Lonely
-from tools._shared.origins import latest_of
-from tools._shared.remote_server import RemoteServer
-from tools.extensions._mirror.changes import ANY_OBJECT, Change
-from tools.extensions._mirror.evidence import TICK_SECONDS, Evidence, shows_change
-from tools.extensions._mirror.gate import Cause, Copy
-from tools.extensions._mirror.queues import Queues
-from tools.extensions._mirror.records import Pairing, Receipt, digest
-from tools.extensions._mirror.worker import open_sides
 from zs3 import ObjectInfo
+from zs3_tools._shared.origins import latest_of
+from zs3_tools._shared.remote_server import RemoteServer
+from zs3_tools.extensions._mirror.changes import ANY_OBJECT, Change
+from zs3_tools.extensions._mirror.evidence import TICK_SECONDS, Evidence, shows_change
+from zs3_tools.extensions._mirror.gate import Cause, Copy
+from zs3_tools.extensions._mirror.queues import Queues
+from zs3_tools.extensions._mirror.records import Pairing, Receipt, digest
+from zs3_tools.extensions._mirror.worker import open_sides
 
 PLACE = ("bucket", "k")
 PAIRED = 100  # when the source began to replicate

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tools.extensions._mirror.gate import Cause, Copy, Verdict, decide
+from zs3_tools.extensions._mirror.gate import Cause, Copy, Verdict, decide
 
 
 @pytest.mark.parametrize("cause", Cause)

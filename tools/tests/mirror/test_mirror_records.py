@@ -7,11 +7,17 @@ import shutil
 import pytest
 
 import zs3
-from tools._shared import reserved_keys
-from tools._shared.origins import ORIGIN, origin_of, stored_origin
-from tools.extensions._mirror import records
-from tools.extensions._mirror.changes import ANY_OBJECT, DELETION, RESYNC, Change, parse_entry
-from tools.extensions._mirror.records import Pairing, Receipt, Receipts, digest, unconfirmed_place
+from zs3_tools._shared import reserved_keys
+from zs3_tools._shared.origins import ORIGIN, origin_of, stored_origin
+from zs3_tools.extensions._mirror import records
+from zs3_tools.extensions._mirror.changes import ANY_OBJECT, DELETION, RESYNC, Change, parse_entry
+from zs3_tools.extensions._mirror.records import (
+    Pairing,
+    Receipt,
+    Receipts,
+    digest,
+    unconfirmed_place,
+)
 
 
 @pytest.mark.parametrize("is_confirmed", [True, False])

@@ -5,9 +5,9 @@ import math
 
 import pytest
 
-from tools.extensions._mirror.backlog import Backlog, Lane
-from tools.extensions._mirror.changes import DELETION, SETTING, TAGGING, WRITE, Change, Outcome
-from tools.extensions._mirror.resync import Findings
+from zs3_tools.extensions._mirror.backlog import Backlog, Lane
+from zs3_tools.extensions._mirror.changes import DELETION, SETTING, TAGGING, WRITE, Change, Outcome
+from zs3_tools.extensions._mirror.resync import Findings
 
 PLACE = ("photos", "k")
 

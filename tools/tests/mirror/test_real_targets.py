@@ -21,7 +21,7 @@ from support.mirrors import (
 )
 from support.releases import unpack
 from support.servers import ACL, CHANGED, Server, wait_until
-from tools._shared.remote_server import PAGE_ITEMS, RemoteServer
+from zs3_tools._shared.remote_server import PAGE_ITEMS, RemoteServer
 
 pytestmark = [pytest.mark.heavy, pytest.mark.timeout(1200)]
 

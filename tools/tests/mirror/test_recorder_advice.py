@@ -13,7 +13,7 @@ from support.mirrors import ENABLED, tag
 from support.recorders import KEEP, Recorder
 from support.servers import ACL
 from support.versions import set_versioning, state_of, versions
-from tools.commands import status
+from zs3_tools.commands import status
 
 both_modes = pytest.mark.parametrize("query", ["", KEEP], ids=["mirror", "archive"])
 

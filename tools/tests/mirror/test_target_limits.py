@@ -8,8 +8,8 @@ import zs3
 from mirror.portals import PAGES
 from support.mirror_site import contents
 from support.mirrors import MIB, error
-from tools._shared.part_sizes import PartLimits
-from tools._shared.remote_errors import RemoteError
+from zs3_tools._shared.part_sizes import PartLimits
+from zs3_tools._shared.remote_errors import RemoteError
 
 TOO_LARGE = PAGES["403-html"]._replace(status=413)  # as nginx says it
 TOO_MANY = "Part number must be an integer between 1 and {}, inclusive"

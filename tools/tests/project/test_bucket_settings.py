@@ -13,7 +13,7 @@ import zs3
 import zs3_dist
 from support.access_matrix import EXTENSIONS, tables_of
 from support.boto import raw_client
-from tools._shared.reserved_keys import RISKY_NAMES, SAVED_NAMES
+from zs3_tools._shared.reserved_keys import RISKY_NAMES, SAVED_NAMES
 
 
 class Setting(NamedTuple):

@@ -3,7 +3,7 @@
 import re
 
 from support import docs
-from tools.commands._copying.layout import LAYOUT
+from zs3_tools.commands._copying.layout import LAYOUT
 
 ONLY_IN_COPIES = {".backup.json", ".included", ".unfinished-restore"}
 

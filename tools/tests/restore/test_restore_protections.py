@@ -9,7 +9,7 @@ from support.checksums import md5_base64
 from support.mirror_site import Site, run_command, serve
 from support.mirrors import EXPIRED, error
 from support.writes import configure
-from tools.commands import restore
+from zs3_tools.commands import restore
 
 LOCKING = b"<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled></ObjectLockConfiguration>"  # noqa: E501
 BLOCKING = b"<PublicAccessBlockConfiguration><BlockPublicAcls>true</BlockPublicAcls></PublicAccessBlockConfiguration>"  # noqa: E501

@@ -8,8 +8,8 @@ import pytest
 
 import zs3
 from support.mirrors import Answered, Provider
-from tools._shared.remote_server import RemoteServer
-from tools.commands._restore.download import Downloader, MismatchError
+from zs3_tools._shared.remote_server import RemoteServer
+from zs3_tools.commands._restore.download import Downloader, MismatchError
 
 MD5 = hashlib.md5(b"abcd").hexdigest()
 TWO_PARTS = zs3.multipart_etag([hashlib.md5(part).hexdigest() for part in (b"ab", b"cd")])

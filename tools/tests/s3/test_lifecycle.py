@@ -26,7 +26,7 @@ from support.servers import ACL, CHANGED, Server
 from support.signatures import ADMIN, READER, WRITER, http_date
 from support.stores import body_of
 from support.versions import set_versioning, versions
-from tools.commands import status
+from zs3_tools.commands import status
 
 
 def rule(

@@ -5,7 +5,7 @@ import pytest
 import zs3
 from support.guards import request_by
 from support.stores import stored
-from tools._minio.migration.locks import LOCK_MODE, OBJECT_LOCK, lock_configuration
+from zs3_tools._minio.migration.locks import LOCK_MODE, OBJECT_LOCK, lock_configuration
 
 
 @pytest.mark.parametrize(("unit", "days"), [("Days", 2), ("Years", 2 * 366)])

@@ -16,7 +16,7 @@ import zs3
 from support.flushes import Disk, replace_syncfs
 from support.steps import record_steps
 from support.stores import raises, stored
-from tools.extensions._shared.durable_queue import DurableQueue
+from zs3_tools.extensions._shared.durable_queue import DurableQueue
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 

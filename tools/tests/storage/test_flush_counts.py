@@ -15,7 +15,7 @@ from support.client import tagging
 from support.flushes import WHOLE_DISK, Disk, replace_syncfs
 from support.versions import delete_versions, id_of, set_versioning, versions
 from support.writes import configure
-from tools.extensions._shared.durable_queue import DurableQueue
+from zs3_tools.extensions._shared.durable_queue import DurableQueue
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 

@@ -15,8 +15,8 @@ from support.mounts import private_mounts
 from support.processes import children
 from support.servers import ACL, Server, wait_until
 from support.stores import raises
-from tools.extensions._shared.durable_queue import SharedState
-from tools.extensions._usage.counts import counting_turn
+from zs3_tools.extensions._shared.durable_queue import SharedState
+from zs3_tools.extensions._usage.counts import counting_turn
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="it cannot move an open directory")
 

@@ -17,9 +17,9 @@ from support.mirrors import ENABLED
 from support.servers import program
 from support.users import Admin
 from support.writes import WRITES
-from tools._shared.accounts import read_accounts
-from tools.commands import backup, verify
 from tools.tests.storage.unmounts import Disk, StoppedClock, each_disk, with_own_mounts
+from zs3_tools._shared.accounts import read_accounts
+from zs3_tools.commands import backup, verify
 
 # A path cannot spell the last two keys, so they are on the data directory's disk.
 KEYS = ["a/1", "a/2", "b/c/3", "d", "x//1", "x//2"]

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from support.checksums import md5_hex, multipart_etag
-from tools.commands import import_minio
+from zs3_tools.commands import import_minio
 
 DAY = 1_600_000_000 * 10**9  # 13 September 2020, in nanoseconds since the epoch
 FORMS = ("fs", "xl.json", "1.0", "1.1", "1.2", "1.3", "RustFS", "RustFS 1.3")

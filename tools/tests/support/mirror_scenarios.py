@@ -35,7 +35,7 @@ from support.client import Client
 from support.corruption import flip_bit, keeping_times
 from support.mirrors import CREDENTIALS, ENABLED, tag
 from support.servers import ACL
-from tools.commands import restore, verify
+from zs3_tools.commands import restore, verify
 
 BUCKET = "photos"
 KEYS = ("a", "b", "c", "dir/d")

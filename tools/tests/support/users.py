@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 
 from support.client import Answer, Client
-from tools.extensions._users.admin import ADMIN_PATH, ROUTES
-from tools.extensions._users.encryption import PBKDF2_AES, decrypt, encrypt
+from zs3_tools.extensions._users.admin import ADMIN_PATH, ROUTES
+from zs3_tools.extensions._users.encryption import PBKDF2_AES, decrypt, encrypt
 
 MC_HEADERS = {"user-agent": "MinIO (linux; amd64) madmin-go/3.0.70"}
 

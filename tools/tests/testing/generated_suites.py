@@ -257,7 +257,7 @@ class Generator:
         if self.maybe(0.5):
             order = self.chance.randrange(1000)
             suite.arguments += ["-p", "pytest_randomly", f"--randomly-seed={order}"]
-        suite.zs3_arguments += ["-p", "tools.testing.plugin", "-ozs3_options=extension=events"]
+        suite.zs3_arguments += ["-p", "zs3_tools.testing.plugin", "-ozs3_options=extension=events"]
         suite.zs3_arguments.append(f"-ozs3_autostart={suite.protection == 'autostart'}")
 
 

@@ -17,8 +17,8 @@ import sys
 from pathlib import Path
 
 from support.servers import HERE
-from tools.testing import start
 from tools.tests.testing.generated_suites import generate
+from zs3_tools.testing import start
 
 STEPS = Path(__file__).with_name("suite_steps.py")
 

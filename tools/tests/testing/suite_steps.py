@@ -32,7 +32,7 @@ def use_zs3(**options):
     """Return the decorator, or in the run without zs3, a decorator that changes nothing."""
     if not has_zs3():
         return lambda target: target
-    testing = importlib.import_module("tools.testing")
+    testing = importlib.import_module("zs3_tools.testing")
     return testing.use_zs3(**options) if options else testing.use_zs3
 
 
@@ -92,7 +92,7 @@ def tear_down(step):
 def findings(step):
     found = {"region": [os.environ.get(name) for name in REGION_VARIABLES]}
     with contextlib.suppress(RuntimeError, ValueError):  # it has no server, or no events
-        server = importlib.import_module("tools.testing").current_server()
+        server = importlib.import_module("zs3_tools.testing").current_server()
         found["requests"] = [str(request) for request in server.requests()]
         found["events"] = [event["s3"]["object"]["key"] for event in server.events()]
     return found | {"data": keys(step)}
@@ -128,7 +128,7 @@ def main():
     """For each line of input, run pytest or unittest in a fork, which has the slow imports."""
     for name in SLOW_IMPORTS:
         importlib.import_module(name)
-    importlib.import_module("tools.testing").start(extension="events").stop()  # fills caches
+    importlib.import_module("zs3_tools.testing").start(extension="events").stop()  # fills caches
     gc.freeze()
     for line in sys.stdin:
         runner, arguments, variables = json.loads(line)

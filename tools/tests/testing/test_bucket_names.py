@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from botocore.exceptions import ClientError
 
-from tools.testing import start
+from zs3_tools.testing import start
 
 
 @pytest.fixture(scope="module")

@@ -11,8 +11,8 @@ from pathlib import Path
 import boto3
 import pytest
 
-from tools.testing import current_server, use_zs3
-from tools.testing.shared import SHARED
+from zs3_tools.testing import current_server, use_zs3
+from zs3_tools.testing.shared import SHARED
 
 PHOTOS = {"Bucket": "photos"}
 CAT = {**PHOTOS, "Key": "pets/cat"}

@@ -7,7 +7,7 @@ from botocore.config import Config
 
 from support.boto import error_of
 from support.visits import visit
-from tools.testing import start
+from zs3_tools.testing import start
 
 CAT = {"Bucket": "photos", "Key": "cat"}
 EMPTY = {"aws_access_key_id": "", "aws_secret_access_key": ""}

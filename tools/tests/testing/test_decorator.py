@@ -13,8 +13,8 @@ from urllib.parse import urlsplit
 import boto3
 import pytest
 
-from tools.testing import current_server, use_zs3
-from tools.testing.shared import SHARED, SharedServer
+from zs3_tools.testing import current_server, use_zs3
+from zs3_tools.testing.shared import SHARED, SharedServer
 
 
 @pytest.fixture(autouse=True)

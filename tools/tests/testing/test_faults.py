@@ -13,7 +13,7 @@ from botocore.config import Config
 from support.boto import NO_RETRIES, error_of, raw_client
 from support.client import post_presigned
 from support.servers import wait_until
-from tools import testing
+from zs3_tools import testing
 
 PHOTOS = {"Bucket": "photos"}
 CAT = {"Bucket": "photos", "Key": "cat"}

@@ -20,7 +20,7 @@ from botocore.httpsession import URLLib3Session
 
 import zs3
 from support.visits import visit
-from tools.testing.guard import GUARD, WrongEndpointError
+from zs3_tools.testing.guard import GUARD, WrongEndpointError
 
 HOST = "photos.s3.amazonaws.com"
 PUT = f"PUT /cat HTTP/1.1\r\nAccept: */*\r\nhost: {HOST}:80\r\n\r\n".encode()

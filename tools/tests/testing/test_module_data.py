@@ -12,8 +12,8 @@ import pytest
 
 from support.plugin import assert_passes
 from support.servers import HERE
-from tools.testing import current_server, use_zs3
-from tools.testing.shared import SHARED
+from zs3_tools.testing import current_server, use_zs3
+from zs3_tools.testing.shared import SHARED
 
 
 @pytest.fixture
@@ -109,7 +109,7 @@ def test_a_setup_with_options_keeps_its_data_within_another_decorator(run_module
 
 WITHOUT_CLEANUPS = """
 import os
-from tools.testing import current_server, use_zs3
+from zs3_tools.testing import current_server, use_zs3
 
 @use_zs3
 def setUpModule():

@@ -14,8 +14,8 @@ from unittest import mock
 
 import pytest
 
-from tools.testing import current_server, use_zs3
-from tools.testing.shared import SHARED
+from zs3_tools.testing import current_server, use_zs3
+from zs3_tools.testing.shared import SHARED
 
 REAL = "http://127.0.0.1:1"  # stands for the real S3; nothing is sent to it
 
