@@ -359,3 +359,24 @@ def test_a_directory_that_zs3_may_not_write_is_recognized_until_it_is_replaced(t
             assert not is_readable(owner.client("share"))
             owner.shell(owner.problems()[0].split("`")[1])
             assert is_readable(owner.client("share"))
+
+
+@pytest.mark.parametrize("mode", ["755", "555"])
+def test_a_copy_of_the_data_directory_keeps_what_was_renewed_and_what_was_not(tmp_path, mode):
+    is_readable = RISKS["policy"][1]
+    with Owner(tmp_path) as owner:
+        owner.start("--bucket=share")
+        s3 = owner.client("share")
+        set_policy(s3)
+        make_public(s3)  # which stays held back
+        with owner.paused():
+            owner.shell(f"new=data/share; {RECREATE}; chmod {mode} $new")
+        assert not is_readable(s3)
+        set_policy(s3)
+        owner.close()
+        owner.shell("mv data old; cp -a old data; chmod 755 data/share")
+        owner.start()
+        s3 = owner.client("share")
+        assert is_readable(s3) and not is_public(s3)
+        make_public(s3)
+        assert is_readable(s3) and is_public(s3) and owner.problems() == []
