@@ -4,11 +4,14 @@ import contextlib
 import json
 import os
 import re
+import shutil
 
 import pytest
 
 import zs3
+from support.checksums import md5_base64
 from support.mirrors import EXPIRED
+from support.mounts import private_mounts
 from support.owners import Owner
 from support.servers import ACL, BUCKET_NUMBERS, Server
 from support.versions import set_versioning, state_of, versions
@@ -380,3 +383,36 @@ def test_a_copy_of_the_data_directory_keeps_what_was_renewed_and_what_was_not(tm
         assert is_readable(s3) and not is_public(s3)
         make_public(s3)
         assert is_readable(s3) and is_public(s3) and owner.problems() == []
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("mkfs.ext4"), reason="mkfs.ext4 is not installed")
+def test_a_link_to_the_root_of_another_disk_is_not_public(tmp_path):
+    """The roots of all ext4 disks have the same inode, and zs3 cannot stamp a read-only root."""
+    is_readable = RISKS["policy"][1]
+    with private_mounts() as mounts, Owner(tmp_path, mounts) as owner:
+        owner.shell("""for d in public private; do
+            truncate -s 8M $d.img; mkfs.ext4 -q $d.img; mkdir $d; mount -o loop $d.img $d
+            echo $d > $d/k; chmod 555 $d; done; mkdir data; ln -s ../public data/share""")
+        owner.start()
+        set_policy(owner.client("share"))
+        assert is_readable(owner.client("share"))
+        owner.close()
+        owner.shell("ln -sfn ../private data/share")
+        owner.start()
+        assert owner.client("share").get("k").body == b"private\n"
+        assert not is_readable(owner.client("share"))
+
+
+def test_a_directory_that_was_unwritable_at_first_keeps_its_locks_when_renamed(tmp_path):
+    with Owner(tmp_path) as owner:
+        owner.shell("mkdir -p data/vault; chmod 555 data/vault")  # as after `sudo mkdir`
+        owner.start()
+        enable_object_lock(owner.client("vault"))
+        owner.shell("chmod 755 data/vault")
+        owner.start()
+        hold = {"x_amz_object_lock_legal_hold": "ON", "content_md5": md5_base64(b"held")}
+        owner.client("vault").put("k", b"held", **hold).ok()
+        owner.shell("mv data/vault data/moved")
+        assert owner.client("moved").delete("k").status == 503
+        assert (owner.data / "moved/k").exists()

@@ -6,6 +6,7 @@ import http.client
 import json
 import os
 import random
+import time
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ import zs3
 from support.boto import raw_client
 from support.checksums import checksum
 from support.corruption import find_file, flip_bit
+from support.owners import Owner
 from support.servers import BUCKET_NUMBERS, CHANGED, FLAGS, Server
 from support.signatures import presign
 from support.versions import set_versioning
@@ -182,3 +184,19 @@ def test_rot_is_found_on_a_disk_with_coarse_timestamps(monkeypatch):
         flip_bit(Path(server.data_dir, "photos/k"))
         monkeypatch.setattr(zs3, "may_hide_edit", lambda status: True)
         assert s3.get("k").error == "ObjectCorrupted"
+
+
+@pytest.mark.slow
+def test_a_slow_download_of_rot_cannot_be_resumed(tmp_path):
+    with Owner(tmp_path, change="zs3.VERIFIED_SECONDS = 0.5") as owner:
+        owner.start("--bucket=photos")
+        s3 = owner.client("photos")
+        s3.put("k", bytes(24 << 20)).ok()
+        flip_bit(owner.data / "photos/k")
+        with contextlib.closing(http.client.HTTPConnection(s3.host)) as connection:
+            connection.request("GET", presign("GET", s3.host, "/photos/k", None))
+            response = connection.getresponse()
+            time.sleep(0.6)  # the download outlasts the period in which it began
+            with pytest.raises(http.client.IncompleteRead) as broken:
+                response.read()
+        assert download(s3, "k", Range=f"bytes={len(broken.value.partial)}-") is None
