@@ -1,0 +1,259 @@
+"""The table of the full server's options, and how each gets its value."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import sys
+from typing import Any
+
+from zs3 import (
+    DEFAULT_SECRET,
+    LOG,
+    MAX_PUT_BYTES,
+    MIN_PART_BYTES,
+    PORT,
+    Credential,
+    Credentials,
+    MiB,
+    Option,
+    bounded,
+    check_no_secret,
+    checked,
+    clean_text,
+    environment,
+    memory_limit_bytes,
+    one_of,
+    parse_acl,
+    parse_buckets,
+    parse_domain,
+    parse_duration,
+    parse_host_name,
+    parse_path,
+    parse_value,
+    source_variable,
+    variable_of,
+)
+
+from ..server.assembly import API
+from ..server.serving.json_log import LOG_FORMATS
+from .option_values import (
+    Warn,
+    is_page_port,
+    parse_hosts,
+    parse_networks,
+    parse_origins,
+    parse_secret,
+    parse_words,
+    read_value,
+)
+
+# A Python process runs one thread at a time, so more cores need more processes. Only Linux can stop
+# the workers when their parent dies.
+WORKERS = 1
+WORKER_BYTES = 30 * MiB  # the memory that each worker needs under load
+if sys.platform == "linux" and hasattr(os, "sched_getaffinity"):  # PyPy lacks the function
+    WORKERS = min(4, len(os.sched_getaffinity(0)))
+    WORKERS = max(1, int(min(WORKERS, memory_limit_bytes() / WORKER_BYTES)))
+SERVER_OPTIONS = (
+    Option("port", "port to listen on; 0 picks a free port", "PORT", bounded(0, 65535), str(PORT)),
+    Option(
+        "host",
+        "address to listen on (localhost with the default credentials, otherwise all addresses)",
+        "ADDRESS",
+        parse_host_name,
+    ),
+    Option(
+        "data-dir",
+        "data directory, created if missing (data)",
+        "PATH",
+        parse_path,
+    ),
+    Option(
+        "acl",
+        "credentials and their roles (admin:minioadmin:minioadmin)",
+        "ROLE:ACCESS:SECRET,...",
+        parse_acl,
+    ),
+    Option("public-read", "buckets that allow anonymous reads", "BUCKET,...", parse_buckets),
+    Option("bucket", "buckets to create at startup", "BUCKET,...", parse_buckets),
+    Option(
+        "cors-origin",
+        "origins allowed to make cross-origin (CORS) requests; * allows all",
+        "ORIGIN,...",
+        parse_origins,
+    ),
+    Option(
+        "domain", "domain for virtual-hosted-style requests (BUCKET.DOMAIN)", "DOMAIN", parse_domain
+    ),
+    Option(
+        "signed-host",
+        "also accept presigned URLs that were signed for these hosts, such as minio:9000",
+        "HOST:PORT,...",
+        parse_hosts,
+    ),
+    Option(
+        "trusted-proxy",
+        "reverse proxies whose X-Forwarded-For header sets aws:SourceIp in policies",
+        "ADDRESS|CIDR,...",
+        parse_networks,
+    ),
+    Option("workers", "number of server processes", "N", bounded(1, 64), str(WORKERS)),
+    Option("fsync", "flush every write to disk before responding", default="on"),
+    Option("no-fsync", "do not flush: faster, but a power failure can lose recent writes"),
+    Option("read-only", "reject all writes, and change nothing in the data directory"),
+    Option(
+        "min-part-size",
+        "minimum size of each part of a multipart upload, except the last",
+        "BYTES",
+        bounded(1, MAX_PUT_BYTES),
+        str(MIN_PART_BYTES),
+    ),
+    Option(
+        "cloud-headers",
+        "accept and return S3's encryption and storage class headers; they have no effect, and"
+        " nothing is encrypted",
+    ),
+    Option("no-page", "disable the web console"),
+    Option(
+        "page-port",
+        "serve the web console on a separate port; stored HTML is then no longer sandboxed",
+        "[ADDRESS:]PORT",
+        checked(is_page_port, "is not a port such as 9001"),
+    ),
+    Option(
+        "extension",
+        "extensions to enable: names from the list below, or paths of your own files",
+        "NAME|PATH,...",
+        parse_words,
+    ),
+    Option(
+        "upload-expiry",
+        "delete incomplete multipart uploads that are idle for this long; 0 keeps them",
+        "DURATION",
+        parse_duration,
+        "7d",
+    ),
+    Option("log-format", "format of the request log", "text|json", one_of(LOG_FORMATS), "text"),
+    Option("quiet", "do not log requests"),
+    Option("check", "check a running server; exit with 0 if it is healthy, otherwise 1"),
+)
+ZONE_NAME = re.compile(r"[A-Za-z0-9._-]{0,63}")
+CLUSTER_OPTIONS = (
+    Option(
+        "distributed",
+        "run as a cluster node (requires blake3); on other ports than 9000, the data directory"
+        " defaults to data-PORT",
+    ),
+    Option(
+        "bootstrap",
+        "nodes of the cluster to join; omit it for the first node of a new cluster",
+        "HOST:PORT,...",
+        parse_words,
+    ),
+    Option("discover", "find nodes by multicast on the local network"),
+    Option("advertise", "address at which other nodes reach this node", "HOST:PORT", clean_text),
+    Option(
+        "cluster-secret",
+        "secret that all nodes share (derived from the admin's secret key)",
+        "SECRET",
+        parse_secret,
+    ),
+    Option(
+        "zone",
+        "the machine, rack or site of this node; copies and voters are spread over the zones",
+        "NAME",
+        checked(
+            ZONE_NAME.fullmatch,
+            "is not a name of up to 63 letters, digits, dots, hyphens and underscores",
+        ),
+    ),
+    # An even number would not tolerate more failures.
+    Option(
+        "replicas",
+        "number of nodes that store each block; must be odd",
+        "N",
+        one_of({str(n): n for n in range(1, 20, 2)}),
+        "3",
+    ),
+    Option(
+        "gossip-interval-ms",
+        "interval of background work in milliseconds",
+        "N",
+        bounded(50, 10**9),
+        "30000",
+    ),
+    Option(
+        "gc-grace",
+        "age at which an unreferenced block is deleted",
+        "DURATION",
+        parse_duration,
+        "10m",
+    ),
+    Option(
+        "tombstone-grace",
+        "time after which an unresponsive node is removed",
+        "DURATION",
+        parse_duration,
+        "24h",
+    ),
+    Option(
+        "scrub-interval",
+        "how often each node reads all its blocks to find corrupted ones",
+        "DURATION",
+        parse_duration,
+        "30d",
+    ),
+    Option("forget", "permanently remove these nodes from the cluster", "NODE_ID,...", clean_text),
+)
+BUILT_IN_OPTIONS = {option.name: option for option in (*SERVER_OPTIONS, *CLUSTER_OPTIONS)}
+OPTIONS = API.options = list(BUILT_IN_OPTIONS.values())  # extensions add more
+ALIASES = {"distributed": ["-d"], "page-port": ["--console-address"]}  # the second is MinIO's name
+
+
+def read_option(option: Option | str, given: str | None = None, warn: Warn = LOG.warning) -> Any:
+    """Return an option's value: from the text `given` as an argument, its variable or its default.
+
+    A command can pass the name of a server option, such as "data-dir". Raises ValueError.
+    """
+    if isinstance(option, str):
+        option = BUILT_IN_OPTIONS[option]
+    text = given
+    source = f"argument --{option.name}"
+    if text is None:
+        text = environment(variable_of(option.name), option.kind is parse_secret)
+        source = source_variable(variable_of(option.name))
+    if text is None or (option.name.endswith("port") and text.startswith("tcp://")):
+        text = option.default  # Kubernetes sets ZS3_PORT if a service is called zs3
+    check_no_secret(option.name, text, source)
+    return read_value(option.kind, text, source, warn)
+
+
+def minio_credentials(warn: Warn = LOG.warning) -> Credentials:
+    """Return the admin of MinIO's environment variables, or else the default credentials."""
+
+    user = (environment("MINIO_ROOT_USER") or "").strip("\r\n")  # no header can have a line break
+    password = environment("MINIO_ROOT_PASSWORD") or ""
+    access = read_value(parse_secret, user, source_variable("MINIO_ROOT_USER"), warn)
+    secret = read_value(parse_secret, password, source_variable("MINIO_ROOT_PASSWORD"), warn)
+    access = access or "minioadmin"
+    secret = secret or DEFAULT_SECRET
+    if "," in access:
+        # A comma would end the access key in an Authorization header.
+        raise ValueError("MINIO_ROOT_USER must not contain a comma")
+    return {access: Credential("admin", access, secret)}
+
+
+def read_minio_variables(args: argparse.Namespace, warn: Warn = LOG.warning) -> None:
+    """Set `args.credentials` and the buckets, falling back to MinIO's environment variables.
+
+    MINIO_DEFAULT_BUCKETS looks like `photos:download,uploads`.
+    """
+    args.credentials = args.acl or minio_credentials(warn)
+    if not args.bucket:
+        source = "MINIO_DEFAULT_BUCKETS"
+        text = clean_text(environment(source) or "")
+        entries = [entry.partition(":") for entry in re.split(r"[,;\s]+", text)]
+        args.bucket = parse_value(parse_buckets, ",".join(entry[0] for entry in entries), source)
+        args.public_read += [entry[0] for entry in entries if entry[2] in ("download", "public")]

@@ -1,0 +1,74 @@
+"""Makes DeleteObjects fast: one round in a cluster, and shared flushes on a disk."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterable, Sequence
+from typing import TypeAlias
+
+from zs3 import (
+    BATCHED,
+    CHANGING,
+    Deletion,
+    FileStore,
+    Outcome,
+    Request,
+    S3Error,
+    Store,
+    delete_each,
+    request_for,
+)
+
+# A row of Api.batch_forms has a CHANGING step, and a function that does the same for a whole batch.
+# form(request, delete, wanted) returns delete(wanted), or None if it needs single deletions.
+DeleteBatch: TypeAlias = "Callable[[Sequence[Deletion]], Iterable[Outcome] | None]"
+
+
+def delete_many(store: Store, request: Request, wanted: Sequence[Deletion]) -> list[Outcome]:
+    """Delete objects. Return, for each, the result of Store.delete_object or the error."""
+    with contextlib.ExitStack() as batch:
+        for enclose in request.steps.get(BATCHED, ()):
+            requests = [request_for(request, key, version) for key, version, _ in wanted]
+            batch.enter_context(enclose(requests))
+        skips_forms = store.local_files and CHANGING in request.steps  # they are for clusters
+        outcomes = None if skips_forms else delete_at_once(store, request, wanted)
+        if outcomes is not None:
+            return list(outcomes)
+        if isinstance(store, FileStore) and store.waits:
+            store = batch.enter_context(store.files.deleting(store, request.bucket, wanted))
+        return delete_each(store, request, wanted)
+
+
+def delete_at_once(
+    store: Store, request: Request, wanted: Sequence[Deletion]
+) -> Iterable[Outcome] | None:
+    """Call Store.delete_objects through the batch forms of the steps, nested as in make_change.
+
+    Return None, without deleting anything, if a step or the store needs single deletions.
+    """
+    delete: DeleteBatch = functools.partial(store.delete_objects, request.bucket)
+    for take_part in reversed(request.steps.get(CHANGING, ())):
+        forms = [form for run, form in request.settings.api.batch_forms if run is take_part]
+        if not forms:
+            return None
+        delete = functools.partial(forms[0], request, delete)
+    return delete(wanted)
+
+
+def _deletion_order(store: Store, bucket: str, wanted: Sequence[Deletion]) -> list[int]:
+    """Return the positions of a batch's entries, in the order in which to delete them.
+
+    Deleting the latest version makes the next version current, which costs a listing and a flush.
+    So the oldest versions, whose IDs sort last, go first. Before them come the entries without an
+    ID, and "null" unless it is the latest.
+    """
+    named = {key for key, version, _ in wanted if version not in ("", "null")}
+    marked = {key for key, version, _ in wanted if not version}  # a marker becomes their latest
+    ranks = [(key, version or "null") if key in named else () for key, version, _ in wanted]
+    for at, (key, version, _) in enumerate(wanted):
+        if version == "null" and key in named and key not in marked and store.versions:
+            with contextlib.suppress(S3Error, OSError):  # the deletion reports that
+                if (latest := store.versions.find(bucket, key, "")) and latest.id == "null":
+                    ranks[at] = key, ""
+    return sorted(range(len(wanted)), key=ranks.__getitem__)[::-1]

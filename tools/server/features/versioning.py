@@ -1,0 +1,200 @@
+"""The S3 API for object versions, independent of how a store keeps them.
+
+In a bucket that has never had versioning, each object is the only version of its key, and has the
+version ID "null".
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from zs3 import (
+    CONFIGURATIONS,
+    COPY,
+    ENABLED,
+    ERRORS,
+    MARKER,
+    OWNER,
+    SUSPENDED,
+    VERSION_ID,
+    VERSIONING,
+    ListQuery,
+    Request,
+    Response,
+    S3Error,
+    Schema,
+    Service,
+    Store,
+    Traits,
+    Version,
+    Xml,
+    document,
+    existing,
+    http_date,
+    invalid,
+    iso_date,
+    list_entry,
+    make_change,
+    parse_xml,
+    recent,
+    store_of_version,
+    versions_in,
+    when,
+    xml,
+)
+
+ERRORS["IllegalVersioningConfigurationException"] = (400, "The Status element must be specified")
+VERSION_PARAMETER = "versionId"  # selects a version, not an operation: see select_version
+VERSION_LIST_PARAMETERS = {"versionid", "key-marker", "version-id-marker"}
+MFA = "zs3-mfa-delete"  # a bucket setting: "Disabled" if a client has sent that value
+VERSIONING_SCHEMA: Schema = {
+    "VersioningConfiguration": "Status? MfaDelete?",
+    "Status": (ENABLED, SUSPENDED),
+    "MfaDelete": ("Enabled", "Disabled", ""),
+}
+
+
+@when(lambda t: "versionId" in t.parameters)
+def select_version(service: Service, request: Request) -> None:
+    """Make the operation act on the version that ?versionId= names."""
+    request.store = store_of_version(service.store, request)
+    changes_metadata = "restore" in request.query or CONFIGURATIONS.intersection(request.query)
+    is_write = request.method in ("PUT", "POST") and not changes_metadata
+    if is_write or "uploadId" in request.query:
+        if request.store is not service.store:
+            raise S3Error("InvalidArgument", "This operation does not accept a version-id.")
+    elif request.store is service.store and request.method not in ("GET", "HEAD"):
+        request.store = _store_of_null(service.store, request)
+
+
+def _store_of_null(store: Store, request: Request) -> Store:
+    """Return the store for a change of the version "null" in a bucket without versioning.
+
+    If versioning is enabled before the change takes effect, it must not affect a newer version.
+    """
+    if request.operation == "DeleteObject":
+        store.stat_bucket(request.bucket)  # raises NoSuchBucket
+    elif not request.key or not existing(store.stat_object, request.bucket, request.key):
+        return store  # the operation reports NoSuchKey, and not NoSuchVersion
+    return store.versions.select(request.bucket, request.key, "null") if store.versions else store
+
+
+def returns_version_id(traits: Traits) -> bool:
+    """Return whether the response to a request names the object's version."""
+    is_read = traits.method in ("GET", "HEAD") and not traits.is_own
+    subresources = traits.settings.api.subresources.intersection(traits.parameters)
+    is_about_object = subresources <= {"attributes", "partNumber", "tagging"}
+    return is_about_object and (is_read or "tagging" in subresources or COPY in traits.headers)
+
+
+@when(returns_version_id)
+def show_version(service: Service, request: Request, response: Response) -> None:
+    """Add the version ID to a response, and say whether that version is a delete marker."""
+    if (
+        not response.error
+        and request.bucket_info
+        and VERSIONING not in request.bucket_info.settings
+    ):
+        return
+    if VERSION_ID in response.headers or not request.key or response.status >= 500:
+        return
+    version = request.query.get("versionId", "")
+    with contextlib.suppress(S3Error, OSError):  # the response is valid without these headers
+        versions = recent(versions_in, service.store, request.bucket)
+        # After an error, this look also tells the status about a version that is unreadable.
+        # A copy without an ID is the null version, whatever another client has written since.
+        is_unknown = response.error or not (version or COPY in request.headers)
+        found = versions and is_unknown and versions.find(request.bucket, request.key, version)
+        if versions and not response.error:
+            response.headers[VERSION_ID] = version or (found.id if found else "null")
+        elif found and found.is_marker and response.error in ("NoSuchKey", "MethodNotAllowed"):
+            response.headers |= {MARKER: "true", VERSION_ID: found.id}
+            if version:
+                response.headers["Last-Modified"] = http_date(int(found.info.modified))
+
+
+def all_versions(store: Store, query: ListQuery, marker: str, mark: str) -> Iterator[Version]:
+    """Return a bucket's versions after a key marker and a version ID marker."""
+    after = marker + "\0" if marker else ""
+    if versions := versions_in(store, query.bucket):
+        start = marker if mark else after
+        return versions.scan(query.bucket, query.prefix, start, mark, query.delimiter)
+    objects = store.scan(query.bucket, query.prefix, after, query.delimiter)
+    return (Version(info.key, info) for info in objects)
+
+
+def version_entry(query: ListQuery, version: Version) -> str:
+    """Render one version or delete marker of a listing."""
+    fields = {"VersionId": version.id, "IsLatest": version.is_latest}
+    if not version.is_marker:
+        return f"<Version>{list_entry(query, version.info, OWNER, **fields)}</Version>"
+    fields |= {"LastModified": iso_date(int(version.info.modified)), "Owner": OWNER}
+    return xml(DeleteMarker=xml(Key=query.show(version.key), **fields))
+
+
+def listed_versions(query: ListQuery, versions: Iterable[Version]) -> Xml:
+    """Like listed_contents, for versions and delete markers."""
+    elements = []
+    for version in versions:
+        style = query.encoding, version.id, version.is_latest
+        listed = version.info.listed
+        if not listed or listed[0] != style:
+            listed = version.info.listed = style, version_entry(query, version)
+        elements.append(listed[1])
+    return Xml("".join(elements))
+
+
+def list_object_versions(store: Store, request: Request) -> Response:
+    """GET /bucket?versions: list versions and delete markers.
+
+    Tools use this to empty a bucket. Raises InvalidArgument.
+    """
+    query = ListQuery(request, "max-keys")
+    marker = request.query.get("key-marker", "")
+    mark = request.query.get("version-id-marker")
+    if mark is not None and not (marker and mark):
+        wrong = "be empty" if marker else "be specified without a key marker"
+        raise invalid("version-id-marker", mark, f"A version-id marker cannot {wrong}.")
+    store.stat_bucket(request.bucket)
+    found: Any = all_versions(store, query, marker, mark or "")
+    page: Any = query.page_of(store, found, marker)
+    following = query.show(page.last) if page.is_truncated else None
+    has_mark = following and page.last not in page.prefixes
+    return document(
+        "ListVersionsResult",
+        listed_versions(query, page.contents),
+        *(xml(CommonPrefixes=xml(Prefix=query.show(prefix))) for prefix in page.prefixes),
+        Name=query.bucket,
+        **query.fields,
+        KeyMarker=query.show(marker),
+        VersionIdMarker=mark or "",
+        NextKeyMarker=following,
+        NextVersionIdMarker=page.contents[-1].mark if has_mark else None,
+        MaxKeys=query.limit,
+        IsTruncated=page.is_truncated,
+    )
+
+
+def get_bucket_versioning(store: Store, request: Request) -> Response:
+    """GET ?versioning: return the bucket's versioning state, if it has ever had one."""
+    state = store.versions.state(request.bucket) if store.versions else ""
+    settings = store.stat_bucket(request.bucket).settings  # last, to notice a disk that has gone
+    return document("VersioningConfiguration", Status=state or None, MfaDelete=settings.get(MFA))
+
+
+def put_bucket_versioning(store: Store, request: Request) -> Response:
+    """PUT ?versioning. Raises MalformedXML, and NotImplemented for MFA Delete."""
+    settings = store.stat_bucket(request.bucket).settings
+    tree = parse_xml(request.body.read_all(), "VersioningConfiguration", VERSIONING_SCHEMA)
+    if not (state := tree.findtext("Status")):
+        raise S3Error("IllegalVersioningConfigurationException")
+    if "x-amz-mfa" in request.headers or tree.findtext("MfaDelete") == "Enabled":
+        raise S3Error("NotImplemented", "MFA Delete is not supported.")
+    if not (versions := store.versions):
+        raise S3Error("NotImplemented", "This server does not support versioning.")
+    make_change(request, lambda bucket, _, value: versions.set_state(bucket, value), state)
+    if (mfa_delete := tree.findtext("MfaDelete", "")) or MFA in settings:
+        store.change(request.bucket, "", MFA, mfa_delete)
+    return Response(200)

@@ -1,0 +1,21 @@
+"""The stages outside of requests, at which the server calls steps. zs3.py has the other stages."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from zs3 import Credential, Service, Stage
+
+# The server has started. Each step runs in its own thread, in every worker process.
+STARTED: Stage[Callable[[Service], None]] = Stage("started")
+# The credentials have been read or reloaded. Return the credential that an entry stands for.
+USER_LISTED: Stage[Callable[[Credential], Credential]] = Stage("user listed")
+# The server has read its credentials again, after SIGHUP or because a file has changed.
+RELOADED: Stage[Callable[[Service], None]] = Stage("reloaded")
+# Return facts about this server's state, by name, for status reports and metrics.
+REPORTED: Stage[Callable[[Service], dict[str, Any]]] = Stage("reported")
+# A test has moved the clock forward. Called for each midnight that passed, and for the new time.
+DUE: Stage[Callable[[Service, float], None]] = Stage("due")
+# A test has deleted all buckets.
+RESET: Stage[Callable[[Service], object]] = Stage("reset")

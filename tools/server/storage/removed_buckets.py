@@ -1,0 +1,333 @@
+"""Keeps an earlier bucket's configuration from publishing or deleting a new directory's files.
+
+A bucket's directory and its directory in .meta get the same stamp, an extended attribute. When
+zs3 finds that the stamped directory is gone, it only creates the file .meta/BUCKET/gone, because
+the owner may be about to restore the directory. Once the name is used again:
+
+  CreateBucket                   the hidden state is set aside in .removed
+  a directory with the stamp     it keeps the hidden state
+  another directory              it keeps the hidden state too, but public ACLs, Allow statements
+                                 and expiration are held back for as long as `gone` exists
+
+Holding back changes nothing on disk. `gone` has a line "@STAMP NAME" for each setting that a
+client has set again since. With `gone`, the stamp in .meta gets the prefix NOTED, so that the
+owner can delete that file.
+
+A directory that zs3 may not write cannot store a stamp. Its stamp is "META=DIRECTORY", the inodes
+of both directories. If the first differs, the data directory was copied, and the stamp is void.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import re
+import secrets
+import shlex
+import shutil
+import struct
+from collections.abc import Iterator
+
+from zs3 import (
+    BUCKET_AREAS,
+    LOG,
+    REMOVED,
+    UPLOADS,
+    XATTR,
+    BucketInfo,
+    BucketUnavailable,
+    FileStore,
+    NewValue,
+    Request,
+    Response,
+    S3Error,
+    Service,
+    _attribute_names,
+    _copy_flushed,
+    _has_content,
+    _is_closed,
+    _make_flushed,
+    _mark_configured,
+    discard,
+    forget_buckets,
+    is_bucket_name,
+    json_text,
+    read_settings,
+    save,
+    sorted_names,
+    sync,
+    sync_attribute,
+    to_date,
+    unix_time,
+    warn_once,
+    with_change,
+)
+
+from ..system import fcntl, open, os
+from .bucket_disks import disk_identity
+from .files import EditableFiles
+
+NOTED = b"?"
+FS_IOC_GETVERSION = 0x80007601 | struct.calcsize("l") << 16  # returns an inode's generation
+
+
+def _harmless_part(name: str, text: str) -> str:
+    """Return a bucket setting without anything that could publish or delete files."""
+    if name == "policy":
+        # A policy that cannot be read denies everything already.
+        with contextlib.suppress(ValueError, LookupError, TypeError):
+            policy = json.loads(text)
+            statements = policy["Statement"]
+            if isinstance(statements, dict):
+                statements = [statements]
+            denials = [each for each in statements if each["Effect"] != "Allow"]
+            if denials != statements:
+                return json_text(policy | {"Statement": denials}) if denials else ""
+    is_public_acl = name == "x-amz-acl" and text.startswith("public")
+    expires = name == "lifecycle" and "Expiration>" in text
+    return "" if is_public_acl or expires else text
+
+
+def _read_stamp(directory: str, bucket: str) -> bytes:
+    """Return the stamp that a directory has for a bucket, or b""."""
+    try:
+        return os.getxattr(directory, f"{XATTR}.{bucket}")
+    except (AttributeError, OSError):  # it has none, or its disk has no extended attributes
+        return b""
+
+
+def _write_stamp(directory: str, bucket: str, stamp: bytes, flags: int = 0) -> None:
+    """Give a directory a stamp. Raises OSError."""
+    os.setxattr(directory, f"{XATTR}.{bucket}", stamp, flags)
+    sync_attribute(directory, f"{XATTR}.{bucket}")
+
+
+def _inode_of(directory: str) -> bytes:
+    """Return a directory's inode number and generation, or b"" if its disk has no lasting ones."""
+    with contextlib.suppress(AttributeError, OSError), contextlib.ExitStack() as stack:  # no ioctl
+        stack.callback(os.close, file := os.open(directory, os.O_RDONLY))
+        generation = fcntl.ioctl(file, FS_IOC_GETVERSION, bytes(8))
+        # The roots of all ext4 or XFS disks have the same number, and the generation 0.
+        detail = generation.hex() if any(generation) else disk_identity(directory)
+        return f"{os.fstat(file).st_ino}.{detail}".encode()
+    return b""
+
+
+class _StampedFiles(EditableFiles):
+    """Files that notice when another program removes, replaces or renames a bucket's directory."""
+
+    def gone_path(self, bucket: str) -> str:
+        """Return the path of the file that says that a bucket's directory was removed."""
+        return f"{self.directory(bucket, '.meta')}/gone"
+
+    def _stamps(self, bucket: str) -> tuple[bytes, bytes]:
+        """Return the stamps of a bucket's directory and of its hidden state."""
+        return self._compared(bucket, _read_stamp(self.directory(bucket, ".meta"), bucket))
+
+    def _compared(self, bucket: str, wanted: bytes) -> tuple[bytes, bytes]:
+        """Return the stamp of a bucket's directory, and `wanted` unless that is void."""
+        if b"=" in wanted:
+            prefix = _inode_of(self.directory(bucket, ".meta")) + b"="
+            if wanted.removeprefix(NOTED).startswith(prefix):
+                return prefix + _inode_of(self.directory(bucket)), wanted
+            wanted = b""
+        return _read_stamp(self.directory(bucket), bucket), wanted
+
+    def _ensure_stamp(self, bucket: str) -> bytes:
+        """Return the stamp of a bucket's directory, which gets one if it can, or b""."""
+        directory = self.directory(bucket)
+        with contextlib.suppress(AttributeError, OSError):  # of two workers, the first stamp counts
+            _write_stamp(directory, bucket, secrets.token_hex(8).encode(), os.XATTR_CREATE)
+        if stamp := _read_stamp(directory, bucket):
+            return stamp
+        inodes = [_inode_of(self.directory(bucket, ".meta")), _inode_of(directory)]
+        return b"=".join(inodes) if all(inodes) else b""
+
+    def _has_stamp(self, bucket: str) -> bool:
+        """Return whether a bucket's hidden state is known to belong to its directory."""
+        own, wanted = self._stamps(bucket)
+        return bool(own) and own == wanted.removeprefix(NOTED)
+
+    def _is_replaced(self, bucket: str) -> bool:
+        """Return whether the stamped directory has gone, and the owner has not confirmed that."""
+        own, wanted = self._stamps(bucket)
+        if wanted in (b"", own) or wanted.startswith(NOTED) or not self._is_present(bucket):
+            return os.path.exists(self.gone_path(bucket))
+        if not self.read_only:
+            with contextlib.suppress(OSError):  # the disk is read-only or full
+                self._note_gone(bucket)
+        return True
+
+    def _is_present(self, bucket: str) -> bool:
+        """Return whether a bucket has a readable directory, and not only an empty mount point."""
+        with contextlib.suppress(OSError, S3Error):  # the status report names the cause
+            return bool(self.bucket_status(bucket)) and not _is_closed(self.directory(bucket))
+        return False
+
+    def _note_gone(self, bucket: str) -> None:
+        """Create or empty the file `gone`. Raises OSError."""
+        save(self.gone_path(bucket), "", sync)
+        if wanted := self._stamps(bucket)[1].removeprefix(NOTED):
+            _write_stamp(self.directory(bucket, ".meta"), bucket, NOTED + wanted)
+        forget_buckets()
+        LOG.warning("the directory of the bucket %s has been removed or renamed", bucket)
+
+    def stamp(self, bucket: str) -> None:
+        """Mark a bucket's directory as the owner of the bucket's hidden state."""
+        own, wanted = self._stamps(bucket)
+        is_final = own and own == wanted and b"=" not in own  # only an attribute shows a rename
+        if is_final or self._is_replaced(bucket) or not self._has_state(bucket):
+            return
+        if wanted and not self._is_present(bucket):
+            return
+        with contextlib.suppress(AttributeError, OSError):  # a disk cannot store the stamp
+            _make_flushed(self.directory(bucket, ".meta"), sync)
+            if (stamp := self._ensure_stamp(bucket)) != wanted:
+                _write_stamp(self.directory(bucket, ".meta"), bucket, stamp)
+
+    def _check_renamed(self, bucket: str) -> None:
+        """Raise BucketUnavailable if the directory has Object Lock under another name."""
+        directory = self.directory(bucket)
+        for attribute in _attribute_names(directory):
+            old = attribute.removeprefix(f"{XATTR}.")
+            if old not in (attribute, bucket) and self._has_left_lock(directory, old):
+                problem = f"The bucket {bucket} has the directory of a bucket with Object Lock"
+                advice = (
+                    f"{problem}, so its requests get 503. Name that directory {old} again. To"
+                    ' rename a bucket with its locks, see "Remove, rename or restore a bucket" in'
+                    " docs/reference/storage-format.md. To give up the locks, run `setfattr -x"
+                    f" {attribute} {shlex.quote(directory)}`."
+                )
+                raise BucketUnavailable(bucket, f"{problem}.", advice)
+
+    def _has_left_lock(self, directory: str, old: str) -> bool:
+        """Return whether a directory is, and is not a copy of, the locked bucket `old`."""
+        if not is_bucket_name(old):
+            return False
+        stamp = _read_stamp(directory, old)
+        original = self.directory(old)
+        if _read_stamp(original, old) == stamp and not os.path.samefile(original, directory):
+            return False
+        removed = self.directory(old, REMOVED)
+        states = [f"{removed}/{name}.meta/{old}" for name in sorted_names(removed)]
+        return any(
+            _read_stamp(state, old).removeprefix(NOTED) == stamp
+            and "object-lock" in read_settings(f"{state}/created")
+            for state in (self.directory(old, ".meta"), *states)
+        )
+
+    def _has_state(self, bucket: str) -> bool:
+        return any(os.path.isdir(self.directory(bucket, area)) for area in BUCKET_AREAS)
+
+    def edit(self, store: FileStore, bucket: str, key: str, name: str, value: NewValue) -> None:
+        super().edit(store, bucket, key, name, value)
+        if key:
+            return
+        if name in self.held_back(bucket):
+            with open(self.gone_path(bucket), "a", encoding="ascii") as file:
+                file.write(f"\n@{self._ensure_stamp(bucket).decode()} {name}")
+            sync(self.gone_path(bucket))
+        self.stamp(bucket)
+
+    def bucket_names(self) -> list[str]:
+        """Like Files.bucket_names, but also notice which buckets are gone."""
+        names = super().bucket_names()
+        areas = (sorted_names(f"{self.root}/{area}") for area in BUCKET_AREAS)
+        for bucket in {name[:-1] for name in itertools.chain(*areas) if name[-1] == "/"} - {*names}:
+            self.note_if_gone(bucket)
+        return names
+
+    def note_if_gone(self, bucket: str) -> None:
+        """Create or empty the file `gone` if a bucket has hidden state, but no directory."""
+        if self.read_only or not is_bucket_name(bucket):
+            return
+        with contextlib.suppress(OSError):  # the removal has not been noted yet
+            if os.path.getsize(self.gone_path(bucket)) == 0:
+                return
+        if not any(_has_content(self.directory(bucket, area)) for area in BUCKET_AREAS):
+            return
+        # The disk is read-only or full. The next listing tries again.
+        with contextlib.suppress(OSError), self.lock("bucket"):
+            if self._has_state(bucket) and not os.path.exists(self.directory(bucket)):
+                self._note_gone(bucket)
+
+    def read_bucket(self, bucket: str, created: float) -> BucketInfo:
+        info = super().read_bucket(bucket, created)
+        if "object-lock" not in info.settings:
+            self._check_renamed(bucket)
+        own, wanted = self._stamps(bucket)
+        if wanted in (b"", own) and not os.access(self.gone_path(bucket), os.F_OK):
+            return info
+        held = self.held_back(bucket)
+        if held:
+            warn_once("%s", self.advice(bucket))
+        elif not self.read_only and os.path.isdir(self.directory(bucket)):
+            with contextlib.suppress(OSError):  # the disk is read-only
+                os.unlink(self.gone_path(bucket))
+            self.stamp(bucket)
+        for name in held:
+            harmless = _harmless_part(name, info.settings.get(name, ""))
+            info = info._replace(settings=with_change(info.settings, name, harmless))
+        return info
+
+    def held_back(self, bucket: str) -> set[str]:
+        """Return the names of the settings that do not fully apply. Raises BucketUnavailable."""
+        if not self._is_replaced(bucket) or self._has_stamp(bucket):
+            return set()
+        settings = read_settings(self.settings_path(bucket))
+        risky = {name for name, text in settings.items() if _harmless_part(name, text) != text}
+        return risky.difference(self._renewed(bucket))
+
+    def _renewed(self, bucket: str) -> Iterator[str]:
+        """Yield the settings that clients have set again for the bucket's current directory."""
+        # If the file cannot be read, everything stays held back.
+        with contextlib.suppress(OSError), open(self.gone_path(bucket), "rb") as file:
+            for stamp, name in re.findall(rb"(?:@(\S*) )?(\S+)", file.read()):
+                own, wanted = self._compared(bucket, stamp)
+                if wanted in (b"", own):
+                    yield name.decode("latin-1")
+
+    def advice(self, bucket: str) -> str:
+        """Tell the operator what to do about settings that are held back."""
+        return (
+            f"The directory of the bucket {bucket} was replaced, so any public ACL, Allow"
+            " statements and expiration rules are turned off. If they are meant for the new files,"
+            f" run `rm {shlex.quote(self.gone_path(bucket))}`. Otherwise, set or delete them with"
+            " your S3 client."
+        )
+
+    def set_aside(self, bucket: str) -> None:
+        """Move a bucket's hidden state to .removed/BUCKET/TIME. Raises OSError."""
+        shutil.rmtree(self.directory(bucket, UPLOADS), ignore_errors=True)
+        name = f"{to_date(unix_time()):%Y%m%dT%H%M%SZ}-{secrets.token_hex(2)}"
+        target = f"{self.directory(bucket, REMOVED)}/{name}"
+        for area in BUCKET_AREAS:
+            source = self.directory(bucket, area)
+            if _has_content(source) or _is_closed(source):
+                _make_flushed(f"{target}/{area}", sync)
+                shutil.move(source, f"{target}/{area}/{bucket}", _copy_flushed)
+                sync(f"{target}/{area}", os.path.dirname(source))
+            else:
+                shutil.rmtree(source, ignore_errors=True)
+        if os.path.exists(target):
+            discard(f"{target}/.meta/{bucket}/gone")
+            LOG.warning("the hidden state of the removed bucket %s is now in %s", bucket, target)
+
+
+def _stamp_buckets(service: Service) -> None:
+    """Stamp the buckets that an earlier release created, or whose directory was rebuilt."""
+    files = service.store.local_files
+    if isinstance(files, _StampedFiles) and not files.read_only:
+        with contextlib.suppress(S3Error, OSError):  # the data directory is missing
+            for info in service.store.list_buckets():
+                with contextlib.suppress(S3Error, OSError):  # the bucket cannot be served
+                    if service.store.stat_bucket(info.name).settings:
+                        _mark_configured(files.settings_path(info.name))
+                    files.stamp(info.name)
+
+
+def _note_removed_bucket(service: Service, request: Request, response: Response) -> None:
+    """Remember that a bucket is gone once a client has been told so."""
+    if response.error == "NoSuchBucket" and isinstance(service.store.local_files, _StampedFiles):
+        service.store.local_files.note_if_gone(request.bucket)

@@ -1,0 +1,592 @@
+"""Stores object versions as files, once PutBucketVersioning has been called.
+
+Each version is a file with a permanent NAME. The NAME is the time of the write, inverted so that
+the newest sorts first, followed by random digits or, for the null version, by "null". A delete
+marker is an empty file whose NAME ends with "m". The version ID is the NAME, or "null".
+
+- The current version is the object's ordinary file, so all other code works as it does without
+  versioning. Its metadata record holds the NAME, as VERSION_ID or NULL_NAME.
+- Other versions are "saved" as .versions/BUCKET/KEY!!/NAME. Their records hold the NAME and
+  SINCE, the time when they became noncurrent.
+
+A change locks the key, and takes effect with a single rename or unlink of the object's file:
+
+- A write saves the current version (as a hard link), and then replaces the file.
+- A delete saves the current version, adds a delete marker, and then removes the file.
+- Permanently deleting the latest version links the previous version to the object's path.
+
+There is no index, so these requests read all of a key's NAMEs: listing its versions, reading it
+while it is deleted, deleting its latest version, and naming the version "null". While the key is
+deleted or its current version is null, so does a worker's first request for a saved version, and
+with a mirror or a listener, each deletion of a version.
+
+A crash, a power failure, a backup or another program can leave any combination of these files.
+Reads, writes and lifecycle rules all interpret each state the same way, so no repair is needed:
+
+- The object's file is the current version. A saved version with the same ID is a leftover.
+- A file without a NAME is the null version. If there is another null version, it gets a new NAME.
+- If several null versions are saved, the newest counts.
+- A delete marker that is newer than the current version is left over from an unfinished change.
+- A saved version without SINCE counts as noncurrent from the first sweep that finds it.
+- A bucket with a directory in .versions is versioned, even if its configuration is lost.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+import itertools
+import secrets
+import stat
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, cast
+
+from zs3 import (
+    APPEND_ONLY,
+    ENABLED,
+    ERRORS,
+    LOST_RECORD,
+    MARKER,
+    OLD_CODES,
+    RACE_TRIES,
+    SMALL_BYTES,
+    SUSPENDED,
+    VERSION_ID,
+    VERSIONING,
+    XATTR,
+    Deletion,
+    FileStore,
+    Found,
+    Names,
+    ObjectInfo,
+    S3Error,
+    Versions,
+    _attribute_names,
+    _bucket_directory,
+    _check_open,
+    _make_flushed,
+    _no_sync,
+    check_appendable,
+    discard,
+    encode_key,
+    encoded_files,
+    extra_flush,
+    file_state,
+    find_mount,
+    id_of,
+    is_bucket_name,
+    names_from,
+    read_settings,
+    recent,
+    sha256_hex,
+    sync,
+    sync_attribute,
+)
+
+from ..system import open, os
+from .batches import FEW_FLUSHES
+from .files import PortableFiles, copy_content
+from .permissions import exclude_users, excluded_from_key, keep_private
+from .version_names import (
+    MARKER_SUFFIX,
+    NULL_NAME,
+    SINCE,
+    Place,
+    _as_versions_directory,
+    _leftover_markers,
+    _saved_names,
+    in_folders,
+    name_header,
+    new_name,
+    time_of,
+)
+from .version_reads import FileVersions
+
+PREPARE_SECONDS = 20.0  # the time limit for the first step of a batch, which may copy files
+
+
+def _has_other_links(path: str) -> bool:
+    """Return whether a file has several hard links, as a current version does once it is saved."""
+    try:
+        return os.stat(path).st_nlink > 1
+    except OSError:  # the key may be at another of its paths
+        return False
+
+
+def read_versioning(path: str, directory: str) -> str:
+    """Read the versioning state from a bucket's settings file and its directory of versions."""
+    if state := read_settings(path).get(VERSIONING):
+        return state
+    # The versions may have been restored without the settings.
+    return ENABLED if os.access(directory, os.F_OK) else ""
+
+
+@functools.lru_cache(maxsize=256)
+def _cached_versioning(
+    path: str, directory: str, seen: tuple[int, ...], _second: int
+) -> str | None:
+    """Like read_versioning, but return None unless the file_state() is still `seen` afterward.
+
+    If the disk went in between, a cached "" would let writes destroy versions once it is back. The
+    result lasts only a second, because restoring a backup can bring the versions back.
+    """
+    state = read_versioning(path, directory)
+    return state if file_state(os.stat(path)) == seen else None
+
+
+def versioning(root: str, bucket: str) -> str:
+    """Return ENABLED, SUSPENDED, or "" if the bucket has never had versioning."""
+    if not is_bucket_name(bucket):
+        return ""
+    path = _bucket_directory(root, bucket, ".meta") + "/created"
+    directory = _bucket_directory(root, bucket, ".versions")
+    try:
+        seen = file_state(os.stat(path))
+        state = _cached_versioning(path, directory, seen, int(time.monotonic()))
+    except FileNotFoundError:
+        return ENABLED if os.access(directory, os.F_OK) else ""
+    return read_versioning(path, directory) if state is None else state
+
+
+class VersionedFiles(PortableFiles):
+    """Files that keep the versions of replaced and deleted objects. Callers must lock the key."""
+
+    unknown_directories = ()
+    # In a batch: a key and a versioning state -> its marker's NAME, and the object that was saved.
+    prepared: Mapping[tuple[str, str], tuple[str, ObjectInfo | None]] = {}
+    _last_newest = ""  # the NAME that newer_name() has found last, for any key
+
+    @functools.cached_property
+    def has_links(self) -> bool:
+        """Whether hard links are safe. On ceph-fuse, replacing one link hides the other link."""
+        return find_mount(self.root)[0] != "fuse.ceph-fuse"
+
+    def versions_for(self, store: FileStore) -> Versions:
+        return FileVersions(store)
+
+    def versioning_for_write(self, bucket: str) -> str:
+        """Return the state that the next write follows. `zs3 import-minio` overrides this."""
+        state = versioning(self.root, bucket)
+        if APPEND_ONLY.get() and is_bucket_name(bucket):
+            check_appendable(bucket, state)
+        return state
+
+    def saved_place(self, bucket: str, key: str, name: str = "") -> Place:
+        """Return the internal bucket and key of a saved version. They sort like the object keys."""
+        place = f".versions/{bucket}"
+        directory = self.encoded(place, key, _as_versions_directory)
+        return place, f"{directory}/{name}"
+
+    def saved_directory(self, bucket: str, key: str) -> str:
+        """Return the path of the directory that holds a key's saved versions."""
+        place, name = self.saved_place(bucket, key)
+        return f"{self.directory(place)}/{name.removesuffix('/')}"
+
+    def key_directories(self, bucket: str, key: str) -> list[str]:
+        old = _as_versions_directory(encode_key(key, OLD_CODES))
+        saved = self.saved_directory(bucket, key), f"{self.directory(bucket, '.versions')}/{old}"
+        return [*super().key_directories(bucket, key), *saved]
+
+    def saved(self, bucket: str, key: str) -> list[str]:
+        """Return the NAMEs of a key's saved versions and delete markers, newest first."""
+        return _saved_names(self.saved_directory(bucket, key))
+
+    def saved_keys(self, bucket: str, prefix: str) -> Callable[[str], Iterator[Found]]:
+        """Like Files.keys, but for the keys that have saved versions, with their directories."""
+
+        @functools.lru_cache(64)
+        def names_of(directory: str) -> Names:  # treat a key's directory as a file
+            names = self.directories.names(directory, lambda: self.is_exact("."))
+            return lambda first: (
+                name[:-1] if name[-3:] == "!!/" else name for name in names_from(names, first)
+            )
+
+        directory = f"{self.directory(bucket, '.versions')}/"
+        _check_open(directory)
+        return lambda start: encoded_files(names_of, directory, prefix, start, in_folders)
+
+    def current_name(
+        self,
+        bucket: str,
+        key: str,
+        info: ObjectInfo,
+        is_locked: bool = True,
+        saved: list[str] | None = None,
+    ) -> str:
+        """Return the NAME of the current version, or "null" for a null version without a NAME.
+
+        If another version has that NAME, derive a new NAME. A caller that has locked the key stores
+        it, because the other versions may change next. Pass the `saved` NAMEs if you have them.
+        """
+        if not (name := info.headers.get(VERSION_ID, "")):  # the null version
+            own = info.headers.get(NULL_NAME, "")
+            own = own[:20] if name_header(own[:20], key).get(NULL_NAME) == own else "null"
+            names = self.saved(bucket, key) if saved is None else saved
+            name = min([own, *(each for each in names if id_of(each) == "null")])  # the newest
+            name = "null" if name.endswith(MARKER_SUFFIX) else name
+        if saved is not None and name not in saved:
+            return name
+        other = self.find(*self.saved_place(bucket, key, name), self.stat)
+        if other and other.etag != info.etag:
+            newest = max(map(time_of, self.saved(bucket, key)), default=0)
+            name = new_name(newest + 1, sha256_hex(info.etag.encode())[:8])
+            if is_locked and LOST_RECORD not in info.headers:
+                self.find(bucket, key, functools.partial(self.change, name=VERSION_ID, value=name))
+        return name
+
+    def versions(
+        self, bucket: str, key: str, is_locked: bool = True
+    ) -> tuple[ObjectInfo | None, list[str]]:
+        """Return the current version's metadata, if any, and all NAMEs, newest first."""
+        info = self.find(bucket, key, self.stat)
+        return info, self.counted_names(bucket, key, info, self.saved(bucket, key), is_locked)
+
+    def counted_names(
+        self, bucket: str, key: str, info: ObjectInfo | None, saved: list[str], is_locked: bool
+    ) -> list[str]:
+        """Return the NAME of the current version `info`, and the saved NAMEs without leftovers."""
+        names = saved
+        if info:
+            current = self.current_name(bucket, key, info, is_locked, saved)
+            names = [current, *saved[len(_leftover_markers(saved, current)) :]]
+        found: dict[str, str] = {}
+        for name in names:
+            found.setdefault(id_of(name), name)
+        return [*found.values()]
+
+    def undone(self, bucket: str, key: str, current: str) -> list[str]:
+        """Return the leftover delete markers that are newer than the NAME `current`."""
+        if current == "null":  # without a NAME, it is as new as any marker
+            return []
+        # Don't rely on newest_time() alone: btrfs can recover a name without its directory's date.
+        # But a delete saves the current version before it adds its marker, unless both are null.
+        is_saved = os.path.lexists(f"{self.saved_directory(bucket, key)}/{current}")
+        if id_of(current) == "null" or is_saved or self.newest_time(bucket, key) > time_of(current):
+            return _leftover_markers(self.saved(bucket, key), current)
+        return []  # the usual case, which needs no directory listing
+
+    def name_if_current(
+        self, place: Place, info: ObjectInfo | None, version: str, is_locked: bool
+    ) -> str:
+        """Return the NAME of the current version `info` if it has this ID, and otherwise ""."""
+        if info and version == "null" and not versioning(self.root, place[0]):
+            return version  # even if the file is a copy of a version, and has that version's record
+        # The NAME of a null version takes a listing. But a derived NAME is newer than all others.
+        needs_listing = info and VERSION_ID not in info.headers and version != "null"
+        if not info or (needs_listing and self.newer_name(*place, version)):
+            return ""
+        name = self.current_name(*place, info, is_locked)
+        return name if id_of(name) == version else ""
+
+    def latest_and(self, bucket: str, key: str, name: str) -> tuple[ObjectInfo | None, list[str]]:
+        """Like versions, but return only the NAME `name`, after a newer NAME if there is any."""
+        info = self.find(bucket, key, self.stat)
+        if self.name_if_current((bucket, key), info, name, is_locked=False):
+            return info, [name]
+        newer = info.headers.get(VERSION_ID, "null") if info else self.newer_name(bucket, key, name)
+        # The file may be an edited copy of the version `newer`, and then has a derived NAME.
+        if name == newer or (info and name < newer and name in self.undone(bucket, key, newer)):
+            return self.versions(bucket, key, is_locked=False)
+        return info, [newer, name] if newer else [name]
+
+    def newer_name(self, bucket: str, key: str, name: str) -> str:
+        """Return a saved NAME of a key that is newer than `name`, or "" if there is none.
+
+        DeleteObjects asks for each delete marker. Any newer file will do, so try the last NAME that
+        was found before listing a directory that can have thousands of names.
+        """
+        directory = self.saved_directory(bucket, key)
+        newest = self._last_newest
+        if not ("" < newest < name and os.path.lexists(f"{directory}/{newest}")):
+            newest = self._last_newest = min(_saved_names(directory), default="")
+        return newest if newest < name else ""
+
+    def newest_time(self, bucket: str, key: str) -> int:
+        """Return an upper bound for the times in a key's saved NAMEs, or 0 if there are none.
+
+        The bound is kept as the mtime of their directory, so that choosing a new NAME needs no
+        listing, which can be long. The directory is listed after all if mtime equals ctime (the
+        server crashed before keep_newest_time) or if the file system rounds times.
+        """
+        with contextlib.suppress(FileNotFoundError):  # there are none
+            status = os.stat(self.saved_directory(bucket, key))
+            if status.st_mtime_ns != status.st_ctime_ns and status.st_mtime_ns % 100:
+                return status.st_mtime_ns
+            return max(map(time_of, self.saved(bucket, key)[:1]), default=0)
+        return 0
+
+    def keep_newest_time(self, bucket: str, key: str, nanoseconds: int) -> None:
+        """Restore that bound after changing the directory. The clock may have been set back."""
+        if nanoseconds:
+            nanoseconds += nanoseconds % 100 == 0  # or it would look like a rounded time
+            with contextlib.suppress(FileNotFoundError):  # the last saved version is gone
+                os.utime(self.saved_directory(bucket, key), ns=(nanoseconds, nanoseconds))
+
+    def add_name(self, source: Place, target: Place, headers: dict[str, str]) -> None:
+        """Hard-link the object `source` as the object `target`, with additional stored headers.
+
+        Copy it instead if the disk has no hard links, or if another program has linked the file.
+        """
+        if not (found := self.find(*source, lambda path, *place: (path, self.stat(path, *place)))):
+            return  # another program has just deleted it
+        path, info = found
+        # A batch need not flush a record that has had its NAME since the upload. But on btrfs, the
+        # link needs a flush, because it may replace a newer file.
+        is_named = (
+            self.unflushed is not None
+            and VERSION_ID in info.headers
+            and recent(extra_flush, self, self.temp_folder(target[0])) != "overwrites"
+        )
+        info = replace(info, key=target[1], headers=info.headers | headers)
+        temp = f"{self.temp_folder(target[0])}/{secrets.token_hex(8)}.link"
+        status = os.lstat(path)
+        try:
+            old = self.find(*target, lambda other, *_: os.stat(other))
+            has_date = old and old.st_mtime_ns == status.st_mtime_ns  # add_side may change it
+            names = 1  # how many links the file has if no other program has linked it
+            if old and has_date:
+                names = 2 if os.path.samestat(old, status) else 0
+            with contextlib.suppress(OSError):  # another disk, or one without hard links
+                if stat.S_ISREG(status.st_mode) and status.st_nlink == names and self.has_links:
+                    os.link(path, temp)
+            is_copy = not os.access(temp, os.F_OK)
+            if is_copy:
+                copy_content(path, temp)
+                with contextlib.suppress(AttributeError, OSError):  # the disk has no permissions
+                    keep_private(temp, path, os.stat(path))
+            self.unchanged(path, info)  # raises if the file changed during the copy
+            record = {}
+            if LOST_RECORD not in info.headers or XATTR not in _attribute_names(temp):
+                record = self.write(temp, info, os.stat(temp).st_mtime_ns)
+            if is_copy:  # the original goes next, so flush even with --no-fsync
+                sync(temp)
+            elif SINCE not in headers and not is_named:  # only its record names a current version
+                self.sync(temp)
+            elif self.sync is not _no_sync and len(self.unflushed or ()) <= FEW_FLUSHES:
+                sync_attribute(temp)  # a larger batch ends with syncfs; see sync_together
+            super().place(temp, target[0], info, record)
+            if is_copy and self.sync is _no_sync:
+                self.find(*target, lambda placed, *_: sync(os.path.dirname(placed)))
+        finally:
+            discard(temp)
+
+    def add_side(self, bucket: str, info: ObjectInfo, temp: str, current: str) -> None:
+        """Also cover a saved link of the file, which shares the attribute that update() removes."""
+        super().add_side(bucket, info, temp, current)
+        if _has_other_links(temp) and versioning(self.root, bucket):
+            name = self.current_name(bucket, info.key, info, is_locked=False)
+            place, key = self.saved_place(bucket, info.key, name)
+            if self.find(place, key, lambda link, *_: os.path.samefile(link, temp)):
+                super().add_side(place, replace(info, key=key), temp, "")
+
+    def make_place(self, bucket: str) -> None:
+        """Create the directory for a bucket's saved versions."""
+        if not os.access(directory := self.directory(bucket, ".versions"), os.F_OK):
+            # A version must not be readable by people who cannot enter its bucket.
+            mode = stat.S_IMODE(self.bucket_status(bucket).st_mode) | stat.S_IRWXU
+            _make_flushed(directory, sync, mode)
+
+    def _hide_versions(self, bucket: str, key: str) -> None:
+        """Hide a key's saved versions from the people who cannot enter the key's directory."""
+        excluded = excluded_from_key(self, bucket, key)
+        if not excluded:
+            return
+        directory = self.saved_directory(bucket, key)
+        for _ in range(RACE_TRIES):
+            with contextlib.suppress(FileNotFoundError):  # a DELETE has removed an empty parent
+                self._make_directories(directory, f".versions/{bucket}")
+                exclude_users(directory, excluded)
+                return
+
+    def save(self, bucket: str, key: str, state: str) -> str:
+        """Save the current version, and return the NAME for the next version.
+
+        A null version is not saved if the next version will be null too.
+        """
+        self._versioned.add(bucket)
+        self.make_place(bucket)
+        now = self.now()
+        newest = self.newest_time(bucket, key)
+        if info := self.find(bucket, key, self.stat):
+            name = self.current_name(bucket, key, info)
+            if name == "null":
+                name = new_name(max(newest + 1, int(info.modified * 1e9)), "null")
+            if newest and (markers := self.undone(bucket, key, name)):
+                self.forget(bucket, key, markers)
+            newest = max(newest, time_of(name))
+            if state == ENABLED or id_of(name) != "null":
+                headers = name_header(name, key) | {SINCE: str(now // 10**9)}
+                self._hide_versions(bucket, key)
+                self.add_name((bucket, key), self.saved_place(bucket, key, name), headers)
+                self.keep_newest_time(bucket, key, newest)
+        return new_name(max(now, newest + 1), "null" if state == SUSPENDED else "")
+
+    def named(self, bucket: str, key: str, version: str) -> list[str]:
+        """Return the NAMEs that a saved version or delete marker with this ID can have."""
+        if version != "null":
+            return [version]
+        return [name for name in self.saved(bucket, key) if id_of(name) == "null"]
+
+    def forget(self, bucket: str, key: str, names: Iterable[str]) -> None:
+        """Delete saved versions."""
+        newest = self.newest_time(bucket, key)
+        for name in names:
+            place, internal_key = self.saved_place(bucket, key, name)
+            if self.unflushed is not None:
+                self.owners[internal_key] = key
+            self.delete(place, internal_key)
+        self.keep_newest_time(bucket, key, newest)
+
+    def forget_leftovers(self, bucket: str, key: str, version: str) -> None:
+        """If a version is current, delete its saved copy, after any newer delete markers.
+
+        Flush that before you delete the version, or a crash in between would make them count.
+        """
+        info = self.find(bucket, key, self.stat)
+        if name := self.name_if_current((bucket, key), info, version, is_locked=True):
+            saved = self.saved(bucket, key)
+            copies = [each for each in saved if id_of(each) == version]
+            self.forget(bucket, key, _leftover_markers(saved, name) + copies)
+
+    def sync_upload(self, file: int, bucket: str) -> None:
+        """Leave a small version to place(), which has to flush it once it has its NAME."""
+        is_small_version = (
+            bucket in self._versioned
+            and os.fstat(file).st_size <= SMALL_BYTES
+            and self.versioning_for_write(bucket)
+        )
+        if not is_small_version:
+            self.sync(file)
+
+    @functools.cached_property
+    def _versioned(self) -> set[str]:
+        """The buckets in which this process has written versions."""
+        return set()
+
+    def place(self, temp: str, bucket: str, info: ObjectInfo, record: dict[str, Any]) -> None:
+        if state := self.versioning_for_write(bucket):
+            info.headers |= name_header(self.save(bucket, info.key, state), info.key)
+            record = self.write(temp, info, os.stat(temp).st_mtime_ns)
+            if record:  # any existing attribute holds the record without the NAME
+                with contextlib.suppress(AttributeError, OSError):  # there is none
+                    os.removexattr(temp, XATTR)
+            self.sync(temp)
+        super().place(temp, bucket, info, record)
+        if state == SUSPENDED:
+            self.forget(bucket, info.key, self.named(bucket, info.key, "null"))
+
+    def add_marker(self, bucket: str, key: str, state: str) -> str:
+        """Save the current version, add a delete marker, and return the marker's NAME."""
+        name = self.save(bucket, key, state) + MARKER_SUFFIX
+        place, path = self.saved_place(bucket, key, name)
+        temp = f"{self.temp_folder(place)}/{secrets.token_hex(8)}.marker"
+        open(temp, "xb").close()
+        # NFS can report this on success; see rename(2).
+        with contextlib.suppress(FileNotFoundError):
+            self.rename(temp, f"{self.directory(place)}/{path}", place)
+        self.keep_newest_time(bucket, key, time_of(name))
+        return name
+
+    @contextlib.contextmanager
+    def deleting(
+        self, store: FileStore, bucket: str, wanted: Sequence[Deletion]
+    ) -> Iterator[FileStore]:
+        """Like _FlushingFiles.deleting, but first add and flush the delete markers of all keys.
+
+        No client sees a marker until delete() removes the object's file. That first step also
+        deletes the leftovers of current versions, for which delete_version() would flush each key.
+        """
+        prepared = {}
+        if state := self.versioning_for_write(bucket):
+            deadline = time.monotonic() + PREPARE_SECONDS
+            keys = {key for key, version, _ in wanted if not version}
+            with super().deleting(store, bucket, wanted) as view:
+                files = cast(VersionedFiles, view.files)
+                for key, version in [(key, version) for key, version, _ in wanted if version]:
+                    with contextlib.suppress(S3Error, OSError):  # delete_version() tries again
+                        if any(map(_has_other_links, self.paths(bucket, key))):
+                            with view.lock(bucket, key):
+                                files.forget_leftovers(bucket, key, version)
+                for key in itertools.takewhile(lambda _: time.monotonic() < deadline, keys):
+                    # delete() tries again, and reports the error for this key.
+                    with contextlib.suppress(S3Error, OSError), view.lock(bucket, key):
+                        if self.find(bucket, key, self.stat):
+                            name = files.add_marker(bucket, key, state)
+                            prepared[key, state] = name, self.find(bucket, key, self.stat)
+        with super().deleting(store, bucket, wanted) as view:
+            files = cast(VersionedFiles, view.files)
+            files.prepared = prepared
+            yield view
+            # An unused marker would look like a client's deletion if the object's file were lost.
+            for (key, _), (name, saved) in prepared.items():
+                # If this fails, the key's next write removes the marker.
+                with contextlib.suppress(S3Error, OSError), view.lock(bucket, key):
+                    if saved and self.find(bucket, key, self.stat) == saved:
+                        files.forget(bucket, key, {name}.intersection(self.saved(bucket, key)[:1]))
+
+    def _flushed_marker(self, bucket: str, key: str, state: str) -> str:
+        """Like add_marker, but in a batch, use the prepared marker unless the key has changed."""
+        current = None if self.unflushed is None else self.find(bucket, key, self.stat)
+        if current is None:
+            return self.add_marker(bucket, key, state)
+        name, saved = self.prepared.get((key, state), ("", None))
+        if saved == current and self.saved(bucket, key)[:1] == [name]:
+            return name
+        # The saved version must be on disk before the file is removed.
+        return self._unbatched().add_marker(bucket, key, state)
+
+    def _unbatched(self) -> VersionedFiles:
+        """Return a view that flushes each change at once, even during a batch."""
+        files = copy.copy(self)
+        files.unflushed = None
+        return files
+
+    def delete(self, bucket: str, key: str) -> Mapping[str, str] | None:
+        """Delete an object. In a versioned bucket, save it and add a delete marker."""
+        if not (state := self.versioning_for_write(bucket)):
+            return super().delete(bucket, key)
+        name = self._flushed_marker(bucket, key, state)
+        super().delete(bucket, key)  # only now does the marker count
+        if state == SUSPENDED:
+            self.forget(bucket, key, {*self.named(bucket, key, "null")} - {name})
+        return {MARKER: "true", VERSION_ID: id_of(name)}
+
+    def delete_version(self, bucket: str, key: str, version: str) -> Mapping[str, str]:
+        """Permanently delete a version. If it was the latest, the previous one becomes current."""
+        if version == "null" and not versioning(self.root, bucket):  # tools empty buckets this way
+            return super().delete(bucket, key) or {}
+        info = self.find(bucket, key, self.stat)
+        same = self.named(bucket, key, version)
+        name = self.name_if_current((bucket, key), info, version, is_locked=True)
+        is_current = bool(name)
+        is_old = same and not is_current
+        saved = self.find(*self.saved_place(bucket, key, same[0]), self.stat) if is_old else None
+        is_marker = saved is not None and same[0].endswith(MARKER_SUFFIX)
+        is_latest_marker = is_marker and not info and not self.newer_name(bucket, key, same[0])
+        if is_current or is_latest_marker:
+            names = self.saved(bucket, key)
+            same += _leftover_markers(names, name) if is_current else []
+            if is_current and not set(same).isdisjoint(names):
+                self._unbatched().forget_leftovers(bucket, key, version)
+            before = next((name for name in names if name not in same), "")
+            if before and not before.endswith(MARKER_SUFFIX):
+                # Keep the saved link too, because a listing could miss a file that moves.
+                place = self.saved_place(bucket, key, before)
+                self.add_name(place, (bucket, key), name_header(before, key))
+            elif is_current:
+                super().delete(bucket, key)
+        elif not saved:
+            self._sync_deletion(bucket, key)
+        self.forget(bucket, key, same)
+        return {VERSION_ID: version} | ({MARKER: "true"} if is_marker else {})
+
+    def delete_bucket(self, bucket: str) -> None:
+        """Delete a bucket. Raises BucketNotEmpty if it has saved versions or delete markers."""
+        if any(names for _, _, names in os.walk(self.directory(bucket, ".versions"))):
+            text = f"{ERRORS['BucketNotEmpty'][1]}. You must delete all versions in the bucket."
+            raise S3Error("BucketNotEmpty", text, BucketName=bucket)
+        super().delete_bucket(f".versions/{bucket}")
+        super().delete_bucket(bucket)
