@@ -14,7 +14,6 @@ from zs3 import (
     UNFINISHED_RESTORE,
     BucketUnavailable,
     DataDirectory,
-    FileStore,
     Store,
     _make_flushed,
     _no_sync,
@@ -26,7 +25,6 @@ from zs3 import (
     sync,
 )
 
-from ..server.storage.files import PortableFiles
 from ..server.storage.minio_marks import (
     AMAZON_MARK,
     MINIO_MARK,
@@ -42,6 +40,7 @@ from ..server.storage.shared_directories import (
     mount_problems,
     other_server_names,
 )
+from ..server.storage.store import ServerStore
 from ..server.system import open, os
 from .arguments import Arguments
 from .extensions import _add_advice, load_object_lock
@@ -56,7 +55,7 @@ def open_store(args: Arguments) -> Store:
             missing = "distributed mode requires zs3_dist.py in the same directory as zs3.py"
             sys.exit(f"zs3: {missing if error.name == 'zs3_dist' else error}")
         return zs3_dist.open_store(args)
-    store_class = args.api.store_class or FileStore
+    store_class = args.api.store_class
     store = store_class(args.data_dir, args.fsync, args.api, args.read_only)
     if args.data_directory:
         args.data_directory.check()  # or mark() could take a bare mount point for our directory
@@ -174,10 +173,9 @@ def prepare_folder(args: Arguments) -> None:
                     load_object_lock(
                         args.api, read_settings(f"{args.data_dir}/.meta/{name}/created")
                     )
-            store = FileStore(args.data_dir, args.fsync, args.api, args.read_only)
+            store = ServerStore(args.data_dir, args.fsync, args.api, args.read_only)
             args.workers = args.workers if store.in_use else 1
-            if isinstance(store.files, PortableFiles):
-                store.files.is_exact(".")  # the workers inherit the result, and write nothing
+            store.files.is_exact(".")  # the workers inherit the result, and write nothing
             store.close()
         for bucket in args.bucket if args.read_only else ():
             if not os.path.lexists(f"{args.data_dir}/{bucket}"):

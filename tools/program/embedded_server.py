@@ -27,16 +27,16 @@ from zs3 import (
     walk_tree,
 )
 
-from ..server.serving.leader import ThreadedServer
+from ..server.serving.connections import ThreadedServer
 from ..server.stages import DUE, RESET
 from ..server.storage.clock import CLOCK_SECONDS, DAY_SECONDS
-from ..server.storage.files import PortableFiles
+from ..server.storage.files import ServerFiles
 from ..server.system import os
 
 JOIN_SECONDS = 1.0  # how long to wait for unfinished work when a store or a test server closes
 
 
-def remove_links(files: PortableFiles, pattern: str = "*") -> None:
+def remove_links(files: ServerFiles, pattern: str = "*") -> None:
     """Remove all links to directories, so that emptying the buckets deletes nothing elsewhere."""
     for bucket in [name for name in files.bucket_names() if fnmatchcase(name, pattern)]:
         top = files.directory(bucket)
@@ -88,7 +88,7 @@ class EmbeddedServer(ThreadedServer):
         settings = self.service.settings
         if settings.read_only:
             raise ValueError("reset() cannot be used with read_only")
-        if isinstance(store.local_files, PortableFiles):
+        if isinstance(store.local_files, ServerFiles):
             remove_links(store.local_files, pattern)
         buckets = [info.name for info in store.list_buckets() if fnmatchcase(info.name, pattern)]
         for bucket in buckets:

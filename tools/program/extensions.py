@@ -19,9 +19,10 @@ from types import ModuleType
 from typing import Any
 from zipimport import zipimporter
 
-from zs3 import LOG, NEEDS, Api, Route, parse_path, sha256_hex, variable_of, without_secrets
+from zs3 import LOG, Api, Route, parse_path, sha256_hex, variable_of, without_secrets
 
 from ..server.assembly import API
+from ..server.storage.store import NEEDS
 from ..server.system import open
 from .options import read_option
 

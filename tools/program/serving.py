@@ -25,8 +25,8 @@ from zs3 import (
     well_known,
 )
 
+from ..server.serving.connections import Server
 from ..server.serving.jobs import run_job, start_job
-from ..server.serving.leader import Server
 from ..server.stages import STARTED
 from ..server.storage.clock import note_time, record_time, uptime
 from ..server.storage.files import probe_disks

@@ -38,7 +38,6 @@ from zs3 import (
     Request,
     S3Error,
     Service,
-    _look_up_for_long,
     _wants_flushes,
     find_user,
     look_up,
@@ -47,6 +46,7 @@ from zs3 import (
 )
 
 from ..server.assembly import API
+from ..server.storage.files import _look_up_for_long
 from .arguments import Arguments, make_settings, read_arguments
 from .data_directory import open_store, prepare_folder
 from .embedded_server import EmbeddedServer

@@ -11,6 +11,7 @@ from typing import cast
 from zs3 import (
     COPY,
     MARKER,
+    POLICY_ROLE,
     VERSION_ID,
     Request,
     Response,
@@ -34,6 +35,7 @@ from ..policy.context import PolicyContext, requested_action
 from ..policy.evaluation import Refusal, RequestNames, enforce, evaluate
 from ..policy.parser import is_public, parse_bucket_policy
 from ..policy.statements import Policy, Statement
+from ..storage.store import check_served
 from .public_access import ACL_ACTIONS, POLICY, PUBLIC_READ, is_blocked, is_published, public_grants
 
 # --- Decisions (S3 "How Amazon S3 authorizes a request") ---
@@ -45,9 +47,7 @@ from .public_access import ACL_ACTIONS, POLICY, PUBLIC_READ, is_blocked, is_publ
 #
 # A decision that returns False has noted its error with `refuse`, and `authorize` raises it.
 
-# The role of clients that have policies of their own, as with the extension users. It allows
-# nothing. Only a GRANTED step can allow such a client an action, by returning True.
-POLICY_ROLE = "user"
+# Return whether the policies of a client with POLICY_ROLE allow an action.
 GRANTED: Stage[Callable[[Store, Request, str], bool]] = Stage("granted")
 # The bucket policy is about to be evaluated. Add the names that the request has in another dialect.
 NAMED: Stage[Callable[[Access, RequestNames], None]] = Stage("named")
@@ -118,10 +118,11 @@ def decide(store: Store, request: Request, action: str) -> bool:
             return False
         role = "admin"  # for this one action, which now only the bucket policy can deny
     has_role = _role_grants(role, request, action)
-    bucket_has_say = request.bucket and (has_role or action != "CreateBucket")
-    info = _load_bucket(store, request, has_role) if bucket_has_say else None
+    info = _load_bucket(store, request, action, has_role)
     if not info:  # the role decides, and the operation will report a missing bucket
         return has_role or refuse(request, action, role_cause(request.credential))
+    if info.settings:
+        check_served(info, request.settings.api)
     if "versionId" in request.query:
         action = requested_action(store, request, action)
         has_role = key_allows(role, request.bucket, action)

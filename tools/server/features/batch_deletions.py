@@ -11,22 +11,30 @@ from zs3 import (
     BATCHED,
     CHANGING,
     Deletion,
-    FileStore,
     Outcome,
     Request,
+    Response,
     S3Error,
     Store,
     delete_each,
+    delete_objects,
     request_for,
 )
+
+from ..storage.store import ServerStore
 
 # A row of Api.batch_forms has a CHANGING step, and a function that does the same for a whole batch.
 # form(request, delete, wanted) returns delete(wanted), or None if it needs single deletions.
 DeleteBatch: TypeAlias = "Callable[[Sequence[Deletion]], Iterable[Outcome] | None]"
 
 
+def delete_batch(store: Store, request: Request) -> Response:
+    """POST /bucket?delete."""
+    return delete_objects(store, request, delete_many)
+
+
 def delete_many(store: Store, request: Request, wanted: Sequence[Deletion]) -> list[Outcome]:
-    """Delete objects. Return, for each, the result of Store.delete_object or the error."""
+    """Like delete_each, but as one batch if the store and the steps allow that."""
     with contextlib.ExitStack() as batch:
         for enclose in request.steps.get(BATCHED, ()):
             requests = [request_for(request, key, version) for key, version, _ in wanted]
@@ -35,9 +43,12 @@ def delete_many(store: Store, request: Request, wanted: Sequence[Deletion]) -> l
         outcomes = None if skips_forms else delete_at_once(store, request, wanted)
         if outcomes is not None:
             return list(outcomes)
-        if isinstance(store, FileStore) and store.waits:
-            store = batch.enter_context(store.files.deleting(store, request.bucket, wanted))
-        return delete_each(store, request, wanted)
+        if isinstance(store, ServerStore) and store.waits:
+            store = batch.enter_context(store.deleting(request.bucket, wanted))
+        order = _deletion_order(store, request.bucket, wanted)
+        ordered = delete_each(store, request, [wanted[at] for at in order])
+        by_position = dict(zip(order, ordered, strict=True))
+        return [by_position[at] for at in range(len(wanted))]
 
 
 def delete_at_once(

@@ -31,7 +31,6 @@ from zs3 import (
     sha256_hex,
     steps_for,
     unix_time,
-    upload_ids,
     versions_in,
 )
 

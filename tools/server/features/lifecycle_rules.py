@@ -28,7 +28,6 @@ from zs3 import (
     get_bucket_configuration,
     http_date,
     make_change,
-    missing_extension,
     parse_integer,
     parse_iso_date,
     parse_xml,
@@ -40,6 +39,7 @@ from zs3 import (
 
 from ..documents import _document_cache
 from ..storage.clock import CLOCK, DAY_SECONDS
+from ..storage.store import missing_extension
 from .cloud_headers import STORAGE_CLASSES
 from .tags import MAX_OBJECT_TAGS, parse_tags
 

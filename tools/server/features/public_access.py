@@ -31,10 +31,6 @@ ACL_SCHEMA = {
     "Grant": "Grantee? Permission?",
     "Grantee": "ID? DisplayName? URI? EmailAddress? Type?",  # minio-go repeats xsi:type as Type
 }
-GRANT = (
-    '<Grant><Grantee xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="{}">{}'
-    "</Grantee><Permission>{}</Permission></Grant>"
-)
 # A canned ACL, or a value of BUCKET_ACLS -> the permissions that it grants to all users.
 GRANTS: dict[str, tuple[str, ...]] = {
     "private": (),

@@ -27,6 +27,8 @@ from zs3 import (
     when,
 )
 
+ERRORS["InvalidTag"] = (400, "The tag provided was not a valid tag.")
+
 ERRORS["BadRequest"] = (400, "The request is not valid.")
 
 

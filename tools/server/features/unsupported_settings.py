@@ -5,14 +5,47 @@ from __future__ import annotations
 from zs3 import (
     ANY_ELEMENTS,
     BUCKET_CONFIGURATIONS,
-    EMPTY_LIST,
+    ERRORS,
     Request,
     Response,
     S3Error,
     Store,
     configuration_name,
+    get_bucket_configuration,
     parse_xml,
+    xml,
 )
+
+ERRORS["NoSuchConfiguration"] = (404, "The specified configuration does not exist.")
+
+
+EMPTY_LIST = xml(IsTruncated=False)  # an empty list of the configurations that have IDs
+BUCKET_CONFIGURATIONS |= {
+    "accelerate": ("AccelerateConfiguration", "", "AccelerateConfiguration"),
+    "analytics": ("ListBucketAnalyticsConfigurationResult", EMPTY_LIST, "AnalyticsConfiguration"),
+    "intelligent-tiering": (
+        "ListBucketIntelligentTieringConfigurationsOutput",
+        EMPTY_LIST,
+        "IntelligentTieringConfiguration",
+    ),
+    "inventory": ("ListInventoryConfigurationsResult", EMPTY_LIST, "InventoryConfiguration"),
+    "logging": ("BucketLoggingStatus", "", "BucketLogging"),
+    "metrics": ("ListMetricsConfigurationsResult", EMPTY_LIST, "MetricsConfiguration"),
+    "ownershipControls": (
+        "OwnershipControls",
+        xml(Rule=xml(ObjectOwnership="BucketOwnerEnforced")),
+        "BucketOwnershipControls",
+    ),
+    "policyStatus": ("NoSuchBucketPolicy", "", "BucketPolicyStatus"),
+}
+
+
+def list_configurations(store: Store, request: Request) -> Response:
+    """Return an empty list of the configurations that have IDs. Raises NoSuchConfiguration."""
+    response = get_bucket_configuration(store, request)
+    if "id" in request.query:
+        raise S3Error("NoSuchConfiguration")
+    return response
 
 
 def put_default_configuration(store: Store, request: Request) -> Response:

@@ -31,18 +31,21 @@ from zs3 import (
     is_from_internet,
     is_locked,
     json_text,
-    missing_extension,
     read_settings,
     sorted_names,
     unix_time,
 )
 
 from ..features.access_decisions import policies_allow
+from ..features.cors import parse_cors
+from ..features.lifecycle_rules import parse_lifecycle
+from ..policy.parser import parse_bucket_policy
 from ..stages import REPORTED
 from ..storage.damaged_files import _damaged_objects
+from ..storage.files import ServerFiles
 from ..storage.guards import check_data_directory
 from ..storage.minio_marks import _lacks_minio_rules
-from ..storage.removed_buckets import _StampedFiles
+from ..storage.store import missing_extension
 from ..system import open, os
 from .disk_status import disk_reports
 from .jobs import job_problems
@@ -50,8 +53,12 @@ from .own_paths import _admit_nodes
 from .refusal_reasons import _LOCKED_OUT, _locks_users_out
 
 # A bucket setting -> a function that takes its text and the bucket, and raises S3Error if the text
-# is malformed. The section "Assembly" adds the rows.
-_SETTING_PARSERS: dict[str, Callable[[str, str], object]] = {}
+# is malformed.
+_SETTING_PARSERS: dict[str, Callable[[str, str], object]] = {
+    "policy": parse_bucket_policy,
+    "lifecycle": lambda text, _: parse_lifecycle(text),
+    "cors": lambda text, _: parse_cors(text),
+}
 
 
 def _damaged_settings(bucket: BucketInfo) -> Iterator[str]:
@@ -179,8 +186,8 @@ def _bucket_problems(files: Files, bucket: BucketInfo) -> Iterator[str]:
             yield f"The server may not read {path}. Check its owner and its permissions."
     if UNAVAILABLE in bucket.settings:
         return
-    if isinstance(files, _StampedFiles) and files.held_back(bucket.name):
-        yield files.advice(bucket.name)
+    if isinstance(files, ServerFiles) and files.stamps.held_back(bucket.name):
+        yield files.stamps.advice(bucket.name)
     removed = files.directory(bucket.name, REMOVED)
     earlier = set[str]()
     for name in sorted_names(removed):

@@ -15,6 +15,7 @@ import functools
 import json
 import secrets
 import select
+import shutil
 import sys
 import time
 import weakref
@@ -44,6 +45,7 @@ from zs3 import (
     sorted_names,
     sync,
     sync_attribute,
+    walk_tree,
 )
 
 from ..system import fcntl, open, os
@@ -395,3 +397,29 @@ def is_on_other_disk(directory: str, temp: str, *_identity: int) -> bool:
             with contextlib.suppress(FileNotFoundError):  # only one of the two exists
                 os.rmdir(path)
     return False
+
+
+def remove_empty_folders(directory: str) -> None:
+    """Remove a directory, or a symlink to one, that has only empty directories and temporary files.
+
+    Raises OSError, with ENOTEMPTY if there are other files.
+    """
+    temp = os.path.join(directory, TEMP_DIRECTORY)  # joined the same way as in os.walk
+    for path in reversed([path for path, _, _ in walk_tree(directory)]):
+        if path != directory and temp not in (path, os.path.dirname(path)):
+            with contextlib.suppress(FileNotFoundError):  # removed by a concurrent DELETE
+                os.rmdir(path)
+    with contextlib.suppress(FileNotFoundError):  # the directory does not exist
+        is_empty = os.path.exists(temp) and os.listdir(directory) == [TEMP_DIRECTORY]
+        if is_empty and not is_disk_at(directory):  # a mount point stays, and needs its marker
+            shutil.rmtree(temp, ignore_errors=True)
+        if not os.path.islink(directory):
+            return os.rmdir(directory)
+        target = os.readlink(directory)
+        path = os.path.realpath(directory)
+        os.unlink(directory)  # from now on, no file can be added
+        with contextlib.suppress(OSError):  # the directory is unreadable
+            if not os.listdir(path):
+                return None
+        os.symlink(target, directory)
+        raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), directory)

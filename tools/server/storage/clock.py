@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 
 from zs3 import (
     MAX_SKEW_SECONDS,
-    NEEDS,
     Files,
     Request,
     Response,
@@ -25,6 +24,7 @@ from zs3 import (
 )
 
 from ..system import open, os
+from .store import NEEDS
 
 CLOCK_SECONDS = 2 * MAX_SKEW_SECONDS  # allowance for clock error, at upload and at deletion
 DAY_SECONDS = 86_400

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import errno
+from collections.abc import Sequence
 
-from zs3 import KiB
+from zs3 import BLOCK_BYTES, KiB
 
-from ..system import os
+from ..system import fcntl, os
 
 FICLONE = 0x40049409  # the Linux ioctl that shares another file's blocks (a reflink)
 SHARED_BYTES = 64 * KiB  # a multiple of every block size that reflinks use
@@ -37,3 +39,21 @@ def allocate(file: int, size: int, start: int = 0) -> None:
     disk = os.statvfs(file)
     if disk.f_blocks and disk.f_bavail * disk.f_frsize < size:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+
+def reserve_space(file: int, sizes: Sequence[int], source: int | None = None) -> None:
+    """Allocate the space for a copy, to detect a full disk before a slow operation sends 200.
+
+    On btrfs and XFS, a kernel copy needs no space: it shares the source's blocks, provided that
+    it starts at a multiple of the block size (ioctl_ficlonerange(2)).
+    """
+    if (size := sum(sizes)) <= BLOCK_BYTES:
+        return  # a small copy finishes before the status is sent
+    has_kernel_copy = hasattr(os, "copy_file_range")  # conda's builds of Python lack it
+    is_aligned = not any(part % SHARED_BYTES for part in sizes[:-1])
+    if source is not None and has_kernel_copy and is_aligned:
+        with contextlib.suppress(OSError):  # the file system cannot share blocks
+            fcntl.ioctl(file, FICLONE, source)
+            return
+    allocate(file, size + RECORD_BYTES)
+    os.ftruncate(file, size)

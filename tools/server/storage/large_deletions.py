@@ -9,13 +9,11 @@ from __future__ import annotations
 import contextlib
 import shutil
 import threading
-from collections.abc import Iterator, Sequence
-from typing import cast
+from collections.abc import Iterator
 
-from zs3 import Deletion, FileStore, GiB, MiB, is_on_local_disk
+from zs3 import GiB, MiB, is_on_local_disk
 
 from ..system import os, resource
-from .versioned_files import VersionedFiles
 
 LARGE_FILE_BYTES = 32 * MiB
 AMPLE_SPACE_BYTES = 5 * GiB  # with less free space than this, the next upload may need the blocks,
@@ -64,36 +62,22 @@ def _hold(path: str, held: list[int]) -> None:
             held.append(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
 
 
-class QuickFiles(VersionedFiles):
-    """Files whose deletion does not wait until the file system has freed their blocks."""
+@contextlib.contextmanager
+def freeing_later(path: str, status: os.stat_result, held: list[int] | None) -> Iterator[None]:
+    """Keep a file open while a `with` block deletes it, if that is worthwhile.
 
-    held: list[int] | None = None  # in the view for a batch: the files to close after it
-
-    @contextlib.contextmanager
-    def deleting(
-        self, store: FileStore, bucket: str, wanted: Sequence[Deletion]
-    ) -> Iterator[FileStore]:
-        """Free even small files after the batch: with the mount option `discard`, each waits."""
-        held: list[int] = []
-        try:
-            with super().deleting(store, bucket, wanted) as view:
-                if has_ample_space(self.directory(bucket), LARGE_FILE_BYTES):
-                    cast(QuickFiles, view.files).held = held
-                yield view
-        finally:
-            if held:
-                close_later(*held)
-
-    def remove_file(self, path: str, status: os.stat_result) -> None:
-        file = None
-        if status.st_size >= LARGE_FILE_BYTES:
-            if has_ample_space(path, status.st_size):
-                with contextlib.suppress(OSError):  # the server may not read it
-                    file = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
-        elif self.held is not None and status.st_blocks:
-            _hold(path, self.held)
-        try:
-            super().remove_file(path, status)
-        finally:
-            if file is not None:
-                close_later(file)
+    A batch passes `held`, and closes those files afterward. It holds even small files, because with
+    the mount option `discard`, each of them waits.
+    """
+    file = None
+    if status.st_size >= LARGE_FILE_BYTES:
+        if has_ample_space(path, status.st_size):
+            with contextlib.suppress(OSError):  # the server may not read it
+                file = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+    elif held is not None and status.st_blocks:
+        _hold(path, held)
+    try:
+        yield
+    finally:
+        if file is not None:
+            close_later(file)

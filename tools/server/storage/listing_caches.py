@@ -23,14 +23,14 @@ import math
 import stat
 import threading
 import time
-from collections.abc import Callable, Iterator
+import weakref
+from collections.abc import Callable
 
 from zs3 import (
     LOCAL_DISK_TYPES,
-    MAX_KEY_BYTES,
     MAX_SKEW_SECONDS,
     UPLOADS,
-    Found,
+    Files,
     Names,
     ObjectInfo,
     file_name,
@@ -46,7 +46,6 @@ from zs3 import (
 )
 
 from ..system import os
-from .files import EditableFiles
 from .large_directories import (
     WINDOW_NAMES,
     AllNames,
@@ -256,37 +255,15 @@ class DirectoryCache:
         self._limit_watches(0)
 
 
-def any_files(
-    directory: str, base: str, is_loop: Callable[[str], bool] = lambda _: False
-) -> Iterator[Found]:
-    """Yield the files under `directory`, whose key prefix is `base`, in any order.
+class ObjectCache:
+    """Caches the metadata of listed objects."""
 
-    Not sorting makes the first result fast.
-    """
-    if is_loop(directory):
-        return
-    visited = set()
-    for name in read_changing(file_name("", directory)):
-        if name[-1] != "/":
-            yield base + name, directory + name
-        elif len(base) < MAX_KEY_BYTES and name not in visited:
-            visited.add(name)
-            yield from any_files(directory + name, base + name, is_loop)
-
-
-class _CachingFiles(EditableFiles):
-    """Files that cache the names in directories, and the metadata of listed objects."""
-
-    def __init__(self, root: str, sync: Callable[..., None]) -> None:
-        super().__init__(root, sync)
-        self.directories = DirectoryCache()
+    def __init__(self, files: Files) -> None:
+        self._files: Files = weakref.proxy(files)
         # Path -> its file's state, when that state was first seen, and its metadata once that is
         # safe to reuse.
         self._objects: dict[str, tuple[tuple[int, ...], float, ObjectInfo | None]] = {}
         self._renewal = 0.0  # when a full cache of objects may be emptied again
-
-    def close(self) -> None:
-        self.directories.close()
 
     def describer(self, bucket: str) -> Callable[[str, str, str], ObjectInfo]:
         """Use the cache, unless metadata may be in sidecar files, which stat() does not cover."""
@@ -294,12 +271,12 @@ class _CachingFiles(EditableFiles):
             self._objects = {}
             self._renewal = time.monotonic() + RENEWAL_SECONDS
         with contextlib.suppress(OSError):  # without an answer, do without the cache
-            if bucket != UPLOADS and not has_sides(self, bucket):
+            if bucket != UPLOADS and not has_sides(self._files, bucket):
                 return self._stat_cached
-        return self.stat
+        return self._files.stat
 
     def _stat_cached(self, path: str, bucket: str, key: str) -> ObjectInfo:
-        """Like stat(), with one system call if the file is unchanged. Don't modify the result.
+        """Like Files.stat, with one system call if the file is unchanged. Don't modify the result.
 
         Changing a file's content or its extended attributes changes its ctime, so an edit by
         another program shows at once.
@@ -314,15 +291,15 @@ class _CachingFiles(EditableFiles):
             if has_room:
                 since = since if known == state else time.monotonic()
                 is_reusable = has_settled(status, since)
-            info = parse_record(key, status, self.read(path, status, bucket, key))
+            info = parse_record(key, status, self._files.read(path, status, bucket, key))
             # Without a record, the file may have been replaced between the two calls.
             is_sure = has_valid_record(info) or (
                 not info.is_damaged and file_state(os.stat(path)) == file_state(status)
             )
         except OSError:
-            return self.stat(path, bucket, key)  # retries or raises the error
+            return self._files.stat(path, bucket, key)  # retries or raises the error
         if not (is_sure and stat.S_ISREG(status.st_mode)):
-            return self.stat(path, bucket, key)
+            return self._files.stat(path, bucket, key)
         if has_room:
             is_small = not info.parts and len(info.headers) <= 4
             self._objects[path] = state, since, info if is_reusable and is_small else None

@@ -37,7 +37,6 @@ from zs3 import (
     Condition,
     Content,
     FileContent,
-    FileStore,
     ObjectInfo,
     S3Error,
     _sync_copy,
@@ -56,6 +55,7 @@ from zs3 import (
 
 from ..system import fcntl, open, os
 from .disk_space import allocate, fallocate
+from .store import ServerStore
 
 SLOT = "zs3-slot"  # the stored header of a stub
 EMPTY_MD5 = "d41d8cd98f00b204e9800998ecf8427e"  # a stub's own ETag
@@ -161,7 +161,7 @@ class SlotClaim(NamedTuple):
     slot_size: int
 
 
-class JoiningStore(FileStore):
+class JoiningStore(ServerStore):
     """A FileStore that writes the parts of multipart uploads to their slots."""
 
     def _directory_of(self, key: str) -> str:

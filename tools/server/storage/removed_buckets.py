@@ -25,31 +25,23 @@ import json
 import re
 import secrets
 import shlex
-import shutil
 import struct
-from collections.abc import Iterator
+import weakref
+from collections.abc import Iterator, Sequence
 
 from zs3 import (
     BUCKET_AREAS,
     LOG,
     REMOVED,
-    UPLOADS,
     XATTR,
     BucketInfo,
     BucketUnavailable,
-    FileStore,
-    NewValue,
-    Request,
-    Response,
+    Files,
     S3Error,
-    Service,
     _attribute_names,
-    _copy_flushed,
     _has_content,
     _is_closed,
     _make_flushed,
-    _mark_configured,
-    discard,
     forget_buckets,
     is_bucket_name,
     json_text,
@@ -58,15 +50,12 @@ from zs3 import (
     sorted_names,
     sync,
     sync_attribute,
-    to_date,
-    unix_time,
     warn_once,
     with_change,
 )
 
 from ..system import fcntl, open, os
 from .bucket_disks import disk_identity
-from .files import EditableFiles
 
 NOTED = b"?"
 FS_IOC_GETVERSION = 0x80007601 | struct.calcsize("l") << 16  # returns an inode's generation
@@ -114,8 +103,12 @@ def _inode_of(directory: str) -> bytes:
     return b""
 
 
-class _StampedFiles(EditableFiles):
-    """Files that notice when another program removes, replaces or renames a bucket's directory."""
+class BucketStamps:
+    """Notices when another program removes, replaces or renames a bucket's directory."""
+
+    def __init__(self, files: Files) -> None:
+        self._files = weakref.proxy(files)
+        self.directory = files.directory
 
     def gone_path(self, bucket: str) -> str:
         """Return the path of the file that says that a bucket's directory was removed."""
@@ -154,7 +147,7 @@ class _StampedFiles(EditableFiles):
         own, wanted = self._stamps(bucket)
         if wanted in (b"", own) or wanted.startswith(NOTED) or not self._is_present(bucket):
             return os.path.exists(self.gone_path(bucket))
-        if not self.read_only:
+        if not self._files.read_only:
             with contextlib.suppress(OSError):  # the disk is read-only or full
                 self._note_gone(bucket)
         return True
@@ -162,7 +155,9 @@ class _StampedFiles(EditableFiles):
     def _is_present(self, bucket: str) -> bool:
         """Return whether a bucket has a readable directory, and not only an empty mount point."""
         with contextlib.suppress(OSError, S3Error):  # the status report names the cause
-            return bool(self.bucket_status(bucket)) and not _is_closed(self.directory(bucket))
+            return bool(self._files.bucket_status(bucket)) and not _is_closed(
+                self.directory(bucket)
+            )
         return False
 
     def _note_gone(self, bucket: str) -> None:
@@ -220,27 +215,9 @@ class _StampedFiles(EditableFiles):
     def _has_state(self, bucket: str) -> bool:
         return any(os.path.isdir(self.directory(bucket, area)) for area in BUCKET_AREAS)
 
-    def edit(self, store: FileStore, bucket: str, key: str, name: str, value: NewValue) -> None:
-        super().edit(store, bucket, key, name, value)
-        if key:
-            return
-        if name in self.held_back(bucket):
-            with open(self.gone_path(bucket), "a", encoding="ascii") as file:
-                file.write(f"\n@{self._ensure_stamp(bucket).decode()} {name}")
-            sync(self.gone_path(bucket))
-        self.stamp(bucket)
-
-    def bucket_names(self) -> list[str]:
-        """Like Files.bucket_names, but also notice which buckets are gone."""
-        names = super().bucket_names()
-        areas = (sorted_names(f"{self.root}/{area}") for area in BUCKET_AREAS)
-        for bucket in {name[:-1] for name in itertools.chain(*areas) if name[-1] == "/"} - {*names}:
-            self.note_if_gone(bucket)
-        return names
-
     def note_if_gone(self, bucket: str) -> None:
         """Create or empty the file `gone` if a bucket has hidden state, but no directory."""
-        if self.read_only or not is_bucket_name(bucket):
+        if self._files.read_only or not is_bucket_name(bucket):
             return
         with contextlib.suppress(OSError):  # the removal has not been noted yet
             if os.path.getsize(self.gone_path(bucket)) == 0:
@@ -248,34 +225,15 @@ class _StampedFiles(EditableFiles):
         if not any(_has_content(self.directory(bucket, area)) for area in BUCKET_AREAS):
             return
         # The disk is read-only or full. The next listing tries again.
-        with contextlib.suppress(OSError), self.lock("bucket"):
+        with contextlib.suppress(OSError), self._files.lock("bucket"):
             if self._has_state(bucket) and not os.path.exists(self.directory(bucket)):
                 self._note_gone(bucket)
-
-    def read_bucket(self, bucket: str, created: float) -> BucketInfo:
-        info = super().read_bucket(bucket, created)
-        if "object-lock" not in info.settings:
-            self._check_renamed(bucket)
-        own, wanted = self._stamps(bucket)
-        if wanted in (b"", own) and not os.access(self.gone_path(bucket), os.F_OK):
-            return info
-        held = self.held_back(bucket)
-        if held:
-            warn_once("%s", self.advice(bucket))
-        elif not self.read_only and os.path.isdir(self.directory(bucket)):
-            with contextlib.suppress(OSError):  # the disk is read-only
-                os.unlink(self.gone_path(bucket))
-            self.stamp(bucket)
-        for name in held:
-            harmless = _harmless_part(name, info.settings.get(name, ""))
-            info = info._replace(settings=with_change(info.settings, name, harmless))
-        return info
 
     def held_back(self, bucket: str) -> set[str]:
         """Return the names of the settings that do not fully apply. Raises BucketUnavailable."""
         if not self._is_replaced(bucket) or self._has_stamp(bucket):
             return set()
-        settings = read_settings(self.settings_path(bucket))
+        settings = read_settings(self._files.settings_path(bucket))
         risky = {name for name, text in settings.items() if _harmless_part(name, text) != text}
         return risky.difference(self._renewed(bucket))
 
@@ -297,37 +255,36 @@ class _StampedFiles(EditableFiles):
             " your S3 client."
         )
 
-    def set_aside(self, bucket: str) -> None:
-        """Move a bucket's hidden state to .removed/BUCKET/TIME. Raises OSError."""
-        shutil.rmtree(self.directory(bucket, UPLOADS), ignore_errors=True)
-        name = f"{to_date(unix_time()):%Y%m%dT%H%M%SZ}-{secrets.token_hex(2)}"
-        target = f"{self.directory(bucket, REMOVED)}/{name}"
-        for area in BUCKET_AREAS:
-            source = self.directory(bucket, area)
-            if _has_content(source) or _is_closed(source):
-                _make_flushed(f"{target}/{area}", sync)
-                shutil.move(source, f"{target}/{area}/{bucket}", _copy_flushed)
-                sync(f"{target}/{area}", os.path.dirname(source))
-            else:
-                shutil.rmtree(source, ignore_errors=True)
-        if os.path.exists(target):
-            discard(f"{target}/.meta/{bucket}/gone")
-            LOG.warning("the hidden state of the removed bucket %s is now in %s", bucket, target)
+    def note_change(self, bucket: str, name: str) -> None:
+        """Note that a client has just set this part of a bucket's configuration."""
+        if name in self.held_back(bucket):
+            with open(self.gone_path(bucket), "a", encoding="ascii") as file:
+                file.write(f"\n@{self._ensure_stamp(bucket).decode()} {name}")
+            sync(self.gone_path(bucket))
+        self.stamp(bucket)
 
+    def note_missing(self, names: Sequence[str]) -> None:
+        """Notice which buckets are gone, given the names of those that exist."""
+        areas = (sorted_names(f"{self._files.root}/{area}") for area in BUCKET_AREAS)
+        for bucket in {name[:-1] for name in itertools.chain(*areas) if name[-1] == "/"} - {*names}:
+            self.note_if_gone(bucket)
 
-def _stamp_buckets(service: Service) -> None:
-    """Stamp the buckets that an earlier release created, or whose directory was rebuilt."""
-    files = service.store.local_files
-    if isinstance(files, _StampedFiles) and not files.read_only:
-        with contextlib.suppress(S3Error, OSError):  # the data directory is missing
-            for info in service.store.list_buckets():
-                with contextlib.suppress(S3Error, OSError):  # the bucket cannot be served
-                    if service.store.stat_bucket(info.name).settings:
-                        _mark_configured(files.settings_path(info.name))
-                    files.stamp(info.name)
-
-
-def _note_removed_bucket(service: Service, request: Request, response: Response) -> None:
-    """Remember that a bucket is gone once a client has been told so."""
-    if response.error == "NoSuchBucket" and isinstance(service.store.local_files, _StampedFiles):
-        service.store.local_files.note_if_gone(request.bucket)
+    def in_force(self, info: BucketInfo) -> BucketInfo:
+        """Return a bucket without the settings that are held back. Raises BucketUnavailable."""
+        bucket = info.name
+        if "object-lock" not in info.settings:
+            self._check_renamed(bucket)
+        own, wanted = self._stamps(bucket)
+        if wanted in (b"", own) and not os.access(self.gone_path(bucket), os.F_OK):
+            return info
+        held = self.held_back(bucket)
+        if held:
+            warn_once("%s", self.advice(bucket))
+        elif not self._files.read_only and os.path.isdir(self.directory(bucket)):
+            with contextlib.suppress(OSError):  # the disk is read-only
+                os.unlink(self.gone_path(bucket))
+            self.stamp(bucket)
+        for name in held:
+            harmless = _harmless_part(name, info.settings.get(name, ""))
+            info = info._replace(settings=with_change(info.settings, name, harmless))
+        return info

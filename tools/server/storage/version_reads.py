@@ -242,11 +242,6 @@ class FileVersions:
         return next(_VersionReader(self._store, bucket).read(key, "", wanted=version), None)
 
     def select(self, bucket: str, key: str, version: str) -> Any:
-        kind = type(self._store)
-        methods = kind.change, kind.delete_object, type(self._files).delete
-        is_plain = methods == (FileStore.change, FileStore.delete_object, VersionedFiles.delete)
-        if version == "null" and not (is_plain or self.state(bucket)):
-            return self._store  # a subclass may guard its objects, and knows nothing of versions
         return OneVersion(self._store, (bucket, key), version)
 
     def _versions_of(self, bucket: str, key: str, mark: str) -> Iterator[Version]:
@@ -267,7 +262,7 @@ class FileVersions:
             )
             position = None
             for _, same in itertools.groupby(found, lambda row: row[0]):
-                # As in PortableFiles.encoded, the earlier encoding wins, because it sorts last.
+                # As in Files.encoded, the earlier encoding wins, because it sorts last.
                 key, path, directory = map(max, zip(*same, strict=True))
                 if group := common_prefix(key, prefix, delimiter):
                     if not directory and not os.path.isfile(path):

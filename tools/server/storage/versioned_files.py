@@ -42,7 +42,7 @@ import stat
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any
 
 from zs3 import (
     APPEND_ONLY,
@@ -58,12 +58,10 @@ from zs3 import (
     VERSIONING,
     XATTR,
     Deletion,
-    FileStore,
     Found,
     Names,
     ObjectInfo,
     S3Error,
-    Versions,
     _attribute_names,
     _bucket_directory,
     _check_open,
@@ -88,7 +86,7 @@ from zs3 import (
 
 from ..system import open, os
 from .batches import FEW_FLUSHES
-from .files import PortableFiles, copy_content
+from .files import ServerFiles, copy_content
 from .permissions import exclude_users, excluded_from_key, keep_private
 from .version_names import (
     MARKER_SUFFIX,
@@ -103,7 +101,6 @@ from .version_names import (
     new_name,
     time_of,
 )
-from .version_reads import FileVersions
 
 PREPARE_SECONDS = 20.0  # the time limit for the first step of a batch, which may copy files
 
@@ -151,10 +148,9 @@ def versioning(root: str, bucket: str) -> str:
     return read_versioning(path, directory) if state is None else state
 
 
-class VersionedFiles(PortableFiles):
+class VersionedFiles(ServerFiles):
     """Files that keep the versions of replaced and deleted objects. Callers must lock the key."""
 
-    unknown_directories = ()
     # In a batch: a key and a versioning state -> its marker's NAME, and the object that was saved.
     prepared: Mapping[tuple[str, str], tuple[str, ObjectInfo | None]] = {}
     _last_newest = ""  # the NAME that newer_name() has found last, for any key
@@ -163,9 +159,6 @@ class VersionedFiles(PortableFiles):
     def has_links(self) -> bool:
         """Whether hard links are safe. On ceph-fuse, replacing one link hides the other link."""
         return find_mount(self.root)[0] != "fuse.ceph-fuse"
-
-    def versions_for(self, store: FileStore) -> Versions:
-        return FileVersions(store)
 
     def versioning_for_write(self, bucket: str) -> str:
         """Return the state that the next write follows. `zs3 import-minio` overrides this."""
@@ -336,7 +329,7 @@ class VersionedFiles(PortableFiles):
         # A batch need not flush a record that has had its NAME since the upload. But on btrfs, the
         # link needs a flush, because it may replace a newer file.
         is_named = (
-            self.unflushed is not None
+            self.batch
             and VERSION_ID in info.headers
             and recent(extra_flush, self, self.temp_folder(target[0])) != "overwrites"
         )
@@ -361,11 +354,12 @@ class VersionedFiles(PortableFiles):
             record = {}
             if LOST_RECORD not in info.headers or XATTR not in _attribute_names(temp):
                 record = self.write(temp, info, os.stat(temp).st_mtime_ns)
+            waiting = len(self.batch.unflushed) if self.batch else 0
             if is_copy:  # the original goes next, so flush even with --no-fsync
                 sync(temp)
             elif SINCE not in headers and not is_named:  # only its record names a current version
                 self.sync(temp)
-            elif self.sync is not _no_sync and len(self.unflushed or ()) <= FEW_FLUSHES:
+            elif self.sync is not _no_sync and waiting <= FEW_FLUSHES:
                 sync_attribute(temp)  # a larger batch ends with syncfs; see sync_together
             super().place(temp, target[0], info, record)
             if is_copy and self.sync is _no_sync:
@@ -435,8 +429,8 @@ class VersionedFiles(PortableFiles):
         newest = self.newest_time(bucket, key)
         for name in names:
             place, internal_key = self.saved_place(bucket, key, name)
-            if self.unflushed is not None:
-                self.owners[internal_key] = key
+            if self.batch:
+                self.batch.owners[internal_key] = key
             self.delete(place, internal_key)
         self.keep_newest_time(bucket, key, newest)
 
@@ -491,10 +485,8 @@ class VersionedFiles(PortableFiles):
         return name
 
     @contextlib.contextmanager
-    def deleting(
-        self, store: FileStore, bucket: str, wanted: Sequence[Deletion]
-    ) -> Iterator[FileStore]:
-        """Like _FlushingFiles.deleting, but first add and flush the delete markers of all keys.
+    def deleting(self, bucket: str, wanted: Sequence[Deletion]) -> Iterator[VersionedFiles]:
+        """Like ServerFiles.deleting, but first add and flush the delete markers of all keys.
 
         No client sees a marker until delete() removes the object's file. That first step also
         deletes the leftovers of current versions, for which delete_version() would flush each key.
@@ -503,33 +495,31 @@ class VersionedFiles(PortableFiles):
         if state := self.versioning_for_write(bucket):
             deadline = time.monotonic() + PREPARE_SECONDS
             keys = {key for key, version, _ in wanted if not version}
-            with super().deleting(store, bucket, wanted) as view:
-                files = cast(VersionedFiles, view.files)
+            with super().deleting(bucket, wanted) as files:
                 for key, version in [(key, version) for key, version, _ in wanted if version]:
                     with contextlib.suppress(S3Error, OSError):  # delete_version() tries again
                         if any(map(_has_other_links, self.paths(bucket, key))):
-                            with view.lock(bucket, key):
+                            with files.lock_key(bucket, key):
                                 files.forget_leftovers(bucket, key, version)
                 for key in itertools.takewhile(lambda _: time.monotonic() < deadline, keys):
                     # delete() tries again, and reports the error for this key.
-                    with contextlib.suppress(S3Error, OSError), view.lock(bucket, key):
+                    with contextlib.suppress(S3Error, OSError), files.lock_key(bucket, key):
                         if self.find(bucket, key, self.stat):
                             name = files.add_marker(bucket, key, state)
                             prepared[key, state] = name, self.find(bucket, key, self.stat)
-        with super().deleting(store, bucket, wanted) as view:
-            files = cast(VersionedFiles, view.files)
+        with super().deleting(bucket, wanted) as files:
             files.prepared = prepared
-            yield view
+            yield files
             # An unused marker would look like a client's deletion if the object's file were lost.
             for (key, _), (name, saved) in prepared.items():
                 # If this fails, the key's next write removes the marker.
-                with contextlib.suppress(S3Error, OSError), view.lock(bucket, key):
+                with contextlib.suppress(S3Error, OSError), files.lock_key(bucket, key):
                     if saved and self.find(bucket, key, self.stat) == saved:
                         files.forget(bucket, key, {name}.intersection(self.saved(bucket, key)[:1]))
 
     def _flushed_marker(self, bucket: str, key: str, state: str) -> str:
         """Like add_marker, but in a batch, use the prepared marker unless the key has changed."""
-        current = None if self.unflushed is None else self.find(bucket, key, self.stat)
+        current = self.find(bucket, key, self.stat) if self.batch else None
         if current is None:
             return self.add_marker(bucket, key, state)
         name, saved = self.prepared.get((key, state), ("", None))
@@ -541,7 +531,7 @@ class VersionedFiles(PortableFiles):
     def _unbatched(self) -> VersionedFiles:
         """Return a view that flushes each change at once, even during a batch."""
         files = copy.copy(self)
-        files.unflushed = None
+        files.batch = None
         return files
 
     def delete(self, bucket: str, key: str) -> Mapping[str, str] | None:

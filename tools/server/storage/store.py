@@ -1,0 +1,93 @@
+"""The store of a standalone server: zs3.FileStore, with versions, changes in place and batches."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import errno
+import functools
+from collections.abc import Collection, Iterator, Sequence
+
+from zs3 import (
+    Api,
+    BucketInfo,
+    Deletion,
+    FileStore,
+    NewValue,
+    S3Error,
+    _write_settings,
+    read_settings,
+    sync,
+    unix_time,
+    with_change,
+)
+
+from .version_reads import FileVersions
+from .versioned_files import VersionedFiles
+
+NEEDS = "zs3-needs-"  # a bucket with the setting NEEDS + NAME requires --extension=NAME
+
+
+def missing_extension(bucket: BucketInfo, extensions: Collection[str]) -> str:
+    """Return the option for an extension that a bucket needs, if it is not among these, or ""."""
+    for name in bucket.settings:
+        if name.startswith(NEEDS) and name.removeprefix(NEEDS) not in extensions:
+            return f"--extension={name.removeprefix(NEEDS)}"
+    return ""
+
+
+def check_served(bucket: BucketInfo, api: Api) -> None:
+    """Raise NotImplemented if this server would ignore a bucket's configuration."""
+    if missing := missing_extension(bucket, api.extensions):
+        raise S3Error("NotImplemented", f"This bucket can only be served with {missing}.")
+
+
+class ServerStore(FileStore):
+    """Opens a data directory. Raises OSError if a bucket needs an extension that `api` lacks.
+
+    For example, serving a bucket without Object Lock would let locked objects be deleted.
+    """
+
+    files: VersionedFiles
+
+    def __init__(
+        self, root: str, fsync: bool = False, api: Api | None = None, read_only: bool = False
+    ) -> None:
+        super().__init__(root, fsync, (api and api.files_class) or VersionedFiles, read_only)
+        self.versions = FileVersions(self)
+        with contextlib.ExitStack() as opened:
+            opened.callback(self.close)
+            for info in self.list_buckets():
+                if missing := missing_extension(info, api.extensions if api else ()):
+                    problem = f"one of its buckets requires {missing} ({info.name})"
+                    raise OSError(errno.EPERM, problem)
+            opened.pop_all()
+
+    def close(self) -> None:
+        self.files.directories.close()
+        super().close()
+
+    def change(self, bucket: str, key: str, name: str, value: NewValue) -> None:
+        files = self.files
+        if key:
+            files.bucket_status(bucket)
+            change = functools.partial(files.change, name=name, value=value)
+            with self.lock(bucket, key):
+                if not files.find(bucket, key, change):
+                    raise S3Error("NoSuchKey", Key=key)
+            return
+        with files.lock("bucket"):
+            info = self.stat_bucket(bucket)
+            settings = with_change(read_settings(files.settings_path(bucket)), name, value)
+            # The mtime is the creation date. A new fraction shows rsync that the file has changed.
+            mtime = int(info.created) + unix_time() % 1
+            _write_settings(files.settings_path(bucket), settings, sync, mtime)  # always flushed
+        files.stamps.note_change(bucket, name)
+
+    @contextlib.contextmanager
+    def deleting(self, bucket: str, wanted: Sequence[Deletion]) -> Iterator[ServerStore]:
+        """Yield a view of the store in which these deletions share their flushes."""
+        view = copy.copy(self)
+        with self.files.deleting(bucket, wanted) as view.files:
+            view.versions = FileVersions(view)
+            yield view
