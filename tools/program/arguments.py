@@ -7,7 +7,6 @@ import os
 import re
 import sys
 from collections.abc import Callable, Sequence
-from typing import Any
 
 from zs3 import (
     PLUS_MARK,
@@ -17,27 +16,29 @@ from zs3 import (
     Credentials,
     DataDirectory,
     Settings,
+    _is_directory_argument,
     _is_loopback,
     _wants_flushes,
+    add_option,
     as_sent,
+    check_core_options,
     environment,
     exit_with_usage,
     has_preset,
     no_guard,
+    parse_flags,
     well_known,
-    without_secrets,
 )
 
 from ..server.assembly import API
 from ..server.serving.json_log import log_json
 from ..server.stages import USER_LISTED
-from .commands import BUNDLED_COMMANDS, find_commands
+from .commands import BUNDLED_COMMANDS, command_summaries
+from .current import configuring
 from .extensions import (
     BUNDLED_EXTENSIONS,
-    CONFIGURING,
     _add_advice,
     _load_if_installed,
-    configuring,
     load_extensions,
     unload_extensions,
 )
@@ -92,12 +93,8 @@ class OptionParser(argparse.ArgumentParser):
     """The parser of the server's options. Its help also lists the extensions and commands."""
 
     def format_help(self) -> str:
-        lines = [INTRODUCTION]
-        if commands := find_commands():
-            lines.append("commands (zs3 COMMAND --help shows a command's options):")
-            lines += [f"  {name:22}{summary}" for name, (_, summary) in commands.items()]
-        else:
-            lines.append("Commands and extensions need a clone of zs3, its package or zs3.pyz.")
+        lines = [INTRODUCTION, "commands (zs3 COMMAND --help shows a command's options):"]
+        lines += [f"  {name:22}{summary}" for name, summary in command_summaries().items()]
         self.description = "\n".join(lines)
         lines = ["extensions (--extension=NAME --help shows an extension's options):"]
         for name, (text, options) in BUNDLED_EXTENSIONS.items():
@@ -107,7 +104,7 @@ class OptionParser(argparse.ArgumentParser):
         return super().format_help() + "\n" + "\n".join(lines) + "\n"
 
 
-def read_flags(argv: Sequence[str] | None) -> dict[str, str]:
+def read_flags(api: Api, argv: Sequence[str] | None) -> dict[str, str]:
     """Return the text of each option on the command line, or "1" for a flag. Raises ValueError."""
     parser = OptionParser(
         "zs3",
@@ -118,49 +115,32 @@ def read_flags(argv: Sequence[str] | None) -> dict[str, str]:
         argument_default=argparse.SUPPRESS,
         exit_on_error=False,
     )
-    parser.add_argument("--version", action="version", version=f"zs3 {VERSION}")
+    parser.add_argument("--version", action="version", version=f"zs3 {VERSION} (full server)")
     server, cluster = map(parser.add_argument_group, ("server", "distributed mode"))
-    for option in API.options:
-        names = [f"--{option.name}", *ALIASES.get(option.name, ())]
-        flag: dict[str, Any] = {"action": "store_const", "const": "1"}
-        action = "append" if option.name == "bucket" else "store"
-        (cluster if option in CLUSTER_OPTIONS else server).add_argument(
-            *names,
-            dest=option.name,
-            help=f"{option.help} ({option.default})" if option.default else option.help,
-            **({"metavar": option.metavar, "action": action} if option.metavar else flag),
-        )
-    try:
-        flags, unknown = parser.parse_known_args(argv)
-    except argparse.ArgumentError as error:
-        raise ValueError(without_secrets(str(error))) from None
+    for option in api.options:
+        group = cluster if option in CLUSTER_OPTIONS else server
+        add_option(group, option, *ALIASES.get(option.name, ()))
+    flags, unknown = parse_flags(parser, argv)
     word = unknown[0] if unknown else ""
     is_late_command = word in BUNDLED_COMMANDS and argv and argv[0] != word
     if "data-dir" not in flags and _is_directory_argument(word) and not is_late_command:
-        setattr(flags, "data-dir", unknown.pop(0))
-    if "bucket" in flags:
-        flags.bucket = ",".join(flags.bucket)
+        flags["data-dir"] = unknown.pop(0)
     if unknown:
-        hints = {_hint_for(each.partition("=")[0]) for each in unknown} - {""}
+        hints = {_hint_for(api, each.partition("=")[0]) for each in unknown} - {""}
         if not (hints or unknown[0].startswith("-") or "data-dir" in flags):
             hints = {"write a port as --port=9001, and a new data directory as a path: ./data"}
         message = f"unrecognized arguments: {shown_arguments(unknown)}"
         raise ValueError("; ".join([message, *sorted(hints)]))
-    return vars(flags)
+    return flags
 
 
-def _is_directory_argument(word: str) -> bool:
-    """Return whether an argument is meant as a path. Any other word may be a mistyped command."""
-    return re.match(r"[.~]|([A-Za-z]:)?(\w[\w .-]*)?[/\\]", word) is not None or os.path.isdir(word)
-
-
-def _hint_for(word: str) -> str:
+def _hint_for(api: Api, word: str) -> str:
     """Return what the user may have meant by an unrecognized argument, or ""."""
     import difflib  # noqa: PLC0415 - a server that starts does not need this module
 
     if word in HINTS:
         return HINTS[word]
-    known = [*BUNDLED_COMMANDS, "--help", "--version", *(f"--{each.name}" for each in API.options)]
+    known = [*BUNDLED_COMMANDS, "--help", "--version", *(f"--{each.name}" for each in api.options)]
     if word in known:
         return "a command must be the first argument"
     if _is_directory_argument(word):
@@ -184,7 +164,7 @@ def shown_arguments(arguments: Sequence[str]) -> str:
 class Arguments(argparse.Namespace):
     """The value of each option, as in `args.data_dir`, and the following facts about the server."""
 
-    api: Api = API  # with this server's extensions
+    api: Api  # with this server's extensions
     flags: set[str]  # the options that were given on the command line
     credentials: Credentials  # from --acl or from MinIO's variables
     own_public_read: list[str]  # --public-read, without the buckets of MINIO_DEFAULT_BUCKETS
@@ -207,20 +187,21 @@ def read_arguments(argv: Sequence[str] | None, api: Api | None = None) -> Argume
     The extensions go into `api`, by default a copy of API. The result has it as `args.api`.
     """
     is_command = api is API  # a server in a test must not pick up a real mirror, for example
-    with CONFIGURING, configuring(api or API.copy()):
+    api = api or API.copy()
+    with configuring(api):
         try:
-            load_extensions(argv, reads_variables=is_command)
-            return read_options(argv)
+            load_extensions(api, argv, reads_variables=is_command)
+            return read_options(api, argv)
         except ValueError:
-            unload_extensions(API)
+            unload_extensions(api)
             raise
 
 
-def read_options(argv: Sequence[str] | None) -> Arguments:
-    """Parse each of API.options from its flag, its variable or its default. Raises ValueError."""
-    flags = read_flags(argv)
-    args = Arguments(api=API, flags=set(flags), warnings=[])
-    for option in API.options:
+def read_options(api: Api, argv: Sequence[str] | None) -> Arguments:
+    """Parse each option from its flag, its variable or its default. Raises ValueError."""
+    flags = read_flags(api, argv)
+    args = Arguments(api=api, flags=set(flags), warnings=[])
+    for option in api.options:
         value = read_option(option, flags.get(option.name), args.warnings.append)
         setattr(args, option.name.replace("-", "_"), value)
     check_combination(args)
@@ -234,18 +215,17 @@ def read_options(argv: Sequence[str] | None) -> Arguments:
     args.own_public_read = [*args.public_read]
     read_minio_variables(args, args.warnings.append)
     if any(each.role.startswith("append-only-object-lock@") for each in args.credentials.values()):
-        _load_if_installed(API, "object-lock")
+        _load_if_installed(api, "object-lock")
     if any(map(has_preset, args.credentials.values())):
-        _load_if_installed(API, "users")
+        _load_if_installed(api, "users")
     check_enforced(args)
-    API.add_advice = _add_advice
+    api.add_advice = _add_advice
     return args
 
 
 def check_combination(args: Arguments) -> None:
     """Raise ValueError for options that contradict each other or this system."""
-    if {"fsync", "no-fsync"} <= args.flags:
-        raise ValueError("--fsync cannot be used with --no-fsync")
+    check_core_options(args)
     for option in CLUSTER_OPTIONS:
         if option.name in args.flags and not args.distributed:
             raise ValueError(f"--{option.name} needs --distributed")
@@ -257,35 +237,18 @@ def check_combination(args: Arguments) -> None:
             raise ValueError(f"--{name} cannot be used with --read-only")
     if sys.platform == "win32" and (args.distributed or args.workers > 1):
         raise ValueError("--distributed and --workers need a Unix system such as Linux")
-    if not args.acl and ("acl" in args.flags or environment("ZS3_ACL") is not None):
-        raise ValueError("--acl has no entries")
 
 
 def check_enforced(args: Arguments) -> None:
     """Raise ValueError for an option that this server would accept but not enforce."""
-    used = {
-        "--acl with buckets": any(each.is_limited() for each in args.credentials.values()),
-        "--cloud-headers": args.cloud_headers,
-        "--cors-origin": args.cors_origin,
-        "--domain": args.domain,
-        "--page-port": args.page_port,
-        "--public-read": args.public_read,
-        "--read-only": args.read_only,
-        "--signed-host": args.signed_host,
-        "--trusted-proxy": args.trusted_proxy,
-    }
-    for name, value in used.items():
-        if value and name not in args.api.enforcers:
-            raise ValueError(f"{name} needs a section that was removed from this zs3.py")
     if declared := list(filter(has_preset, args.credentials.values())):
-        if not callable(check := args.api.enforcers.get("--acl with presets")):
+        if not (check := args.api.enforcers.get("--acl with presets")):
             raise ValueError(
-                f"the role {declared[0].role} needs the extension users of this release. Restart"
-                " zs3 with --extension=users. If you use copied files, replace them with the"
-                " zs3.pyz that `python3 zs3.py bundle` builds in the zs3 repository"
+                f"the role {declared[0].role} needs the extension users. Restart zs3 with"
+                " --extension=users"
             )
         check(args, declared)
-    if callable(apply_eviction := args.api.enforcers.get("--evict")):
+    if apply_eviction := args.api.enforcers.get("--evict"):
         apply_eviction(args)
 
 

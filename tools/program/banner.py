@@ -11,6 +11,7 @@ from zs3 import (
     BUCKET_RULE,
     DEFAULT_SECRET,
     LOG_FILE,
+    SERVICE_VARIABLE,
     ST_RDONLY,
     VERSION,
     _is_loopback,
@@ -41,8 +42,6 @@ def variable_without_extension(args: Arguments) -> str:
     return ""
 
 
-# Kubernetes sets variables such as ZS3_SERVICE_HOST and MINIO_PORT_9000_TCP for each Service.
-SERVICE_VARIABLE = re.compile(".*_(SERVICE_(HOST|PORT.*)|PORT|PORT_[0-9]+_.*)")
 _REPEATABLE = {"--bucket", "--extension"}
 MINIO_VARIABLES = ("MINIO_ROOT_USER", "MINIO_ROOT_PASSWORD", "MINIO_DEFAULT_BUCKETS")
 
@@ -95,10 +94,10 @@ def _address_lines(args: Arguments) -> Iterator[str]:
     if args.page_port:
         yield f"web console at {url(args.page_host, args.page_port, scheme)}"
     yield f"data in {args.data_dir}"
-    if not (args.page_port or args.no_page) and "--page-port" in args.api.enforcers:
+    if not (args.page_port or args.no_page):
         yield f"web console: open {url(args.host, args.port, scheme)} in a browser"
-    if args.api.extensions:
-        yield f"extensions: {', '.join(sorted(args.api.extensions))}"
+    names = ", ".join(sorted(args.api.extensions))
+    yield f"full server, with the extensions: {names}" if names else "full server, no extensions"
 
 
 def _access_lines(args: Arguments) -> Iterator[str]:
@@ -122,8 +121,6 @@ def _access_lines(args: Arguments) -> Iterator[str]:
     else:
         place = "all addresses" if hosts[0] in ALL_ADDRESSES else hosts[0]
         yield f"Other machines can connect, because zs3 listens on {place}. See --host."
-    if known and "default credentials" not in args.api.enforcers:
-        yield "WARNING: this trimmed zs3.py cannot keep web pages from using them"
 
 
 def _option_warnings(args: Arguments, argv: Sequence[str]) -> Iterator[str]:

@@ -2,29 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
-import ctypes
 import functools
 import gc
-import logging
+import os
 import sys
-import threading
 from collections.abc import Sequence
 
-from zs3 import (
-    LOG,
-    LOG_FILE,
-    MAX_CONNECTIONS,
-    RELOAD_SIGNALS,
-    STOP_SIGNALS,
-    CredentialFiles,
-    MiB,
-    exit_with_usage,
-)
+from zs3 import LOG, CredentialFiles, block_signals, exit_with_usage, is_traced, prepare_process
 
 from ..server.assembly import API
 from ..server.serving.jobs import NO_THREADS
-from ..server.system import os, resource, signal
 from .arguments import parse_arguments
 from .banner import print_banner, variable_without_extension
 from .commands import run_command
@@ -49,40 +36,23 @@ def main(argv: Sequence[str] | None = None) -> int:
             return check_health(address)
     except ValueError as error:
         exit_with_usage(error)
+    if is_traced():
+        os.environ.setdefault("ZS3_WORKERS", "1")
     files = CredentialFiles()
     args = parse_arguments(argv, API)  # this process is one server, so it needs no copy
     if problem := variable_without_extension(args):
         print(f"zs3: error: {problem}", file=sys.stderr)
         return 2
-    logging.basicConfig(stream=LOG_FILE, level=logging.INFO, format="zs3: %(message)s")
-    with contextlib.suppress(OSError):  # there is no /dev/null
-        while (null := os.open(os.devnull, os.O_RDWR)) <= 2:
-            pass  # fill descriptors 0 to 2 if closed, or the log could be written into an object
-        os.close(null)
-    # Listing a key 512 directories deep nests 512 generators, which needs 1 MiB. Python 3.12 and
-    # 3.13 can recurse deeper than that in C, such as in JSON, before they raise RecursionError.
-    threading.stack_size(4 * MiB if (3, 12) <= sys.version_info < (3, 14) else MiB)
+    prepare_process()
     try:
         listeners = open_listeners(args)
         prepare_folder(args)
     except OSError as error:
         print(f"zs3: {error.strerror}", file=sys.stderr)
         return 1
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)  # -1: no limit
-    # A connection needs up to 6 descriptors, during a copy.
-    wanted = 6 * MAX_CONNECTIONS if hard < 0 else min(6 * MAX_CONNECTIONS, hard)
-    if 0 <= soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-    with contextlib.suppress(AttributeError, OSError, TypeError):  # not glibc
-        libc = ctypes.CDLL(None)
-        libc.malloc_trim(0)  # frees about 5 MB left over from compiling this module
-        libc.mallopt(-8, 1)  # M_ARENA_MAX: otherwise, each thread keeps the memory of large bodies
     if hasattr(gc, "freeze"):  # not PyPy
         gc.freeze()  # or each worker's garbage collector would copy the memory that they share
-    # Block the signals for sigwait. Threads and workers inherit the mask.
-    signal.pthread_sigmask(signal.SIG_BLOCK, [*STOP_SIGNALS, *RELOAD_SIGNALS])
-    for number in RELOAD_SIGNALS:
-        signal.signal(number, signal.SIG_DFL)  # nohup ignores it, and then some systems discard it
+    block_signals()
     try:
         store = open_store(args) if args.distributed else None  # prepare_folder tried a FileStore
         print_banner(args, argv)

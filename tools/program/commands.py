@@ -5,19 +5,10 @@ from __future__ import annotations
 import contextlib
 import importlib
 import os
-import re
+import pkgutil
 import sys
 
-from zs3 import sorted_names
-
-from .extensions import (
-    BUNDLE_ADVICE,
-    archived,
-    bundled_directories,
-    compile_once,
-    package_for,
-    read_source,
-)
+from .extensions import BUNDLE_ADVICE, TOOLS, code_of
 
 BUNDLED_COMMANDS = (
     "backup", "bundle", "convert", "import-minio", "restore", "restore-backup", "run", "server",
@@ -25,41 +16,29 @@ BUNDLED_COMMANDS = (
 )  # fmt: skip
 
 
-def command_files() -> dict[str, str]:
-    """Return the path of each command by its name: import_minio.py is `zs3 import-minio`."""
-    paths: dict[str, str] = {}
-    for directory in bundled_directories("commands"):
-        index = archived(f"{directory}/index.txt") or b""  # an archive has no directories to list
-        for entry in sorted_names(directory) or index.decode().split():
-            file = entry.removesuffix("c")  # see installed_file
-            if re.fullmatch(r"[^\W_][\w-]*\.py", file):
-                name = file.removesuffix(".py").replace("_", "-")
-                paths.setdefault(name, os.path.join(directory, file))
-    return paths
+def command_modules() -> dict[str, str]:
+    """Return the module of each command by its name: import_minio is `zs3 import-minio`."""
+    found = pkgutil.iter_modules([os.path.join(TOOLS, "commands")])
+    names = sorted(each.name for each in found if not (each.ispkg or each.name.startswith("_")))
+    return {name.replace("_", "-"): name for name in names}
 
 
-def docstring_of(path: str) -> str:
-    """Return a file's docstring, without running the file."""
-    code = compile_once(read_source(path), path)
-    return str(code.co_consts[0]).strip() if "__doc__" in code.co_names else ""
-
-
-def find_commands() -> dict[str, tuple[str, str]]:
-    """Return each command's path and the first line of its docstring, by name, for --help."""
-    commands = {}
-    for name, path in command_files().items():
+def command_summaries() -> dict[str, str]:
+    """Return the first line of each command's docstring, for --help, without running the files."""
+    summaries = {}
+    for name, module in command_modules().items():
         with contextlib.suppress(OSError, SyntaxError, ValueError):  # it is not a Python file
-            docstring = docstring_of(path)
-            commands[name] = path, docstring.partition("\n")[0]
-    return commands
+            code = code_of(os.path.join(TOOLS, "commands", f"{module}.py"))
+            docstring = code.co_consts[0] if "__doc__" in code.co_names else ""
+            summaries[name] = docstring.strip().partition("\n")[0]
+    return summaries
 
 
 def run_command(name: str, arguments: list[str]) -> int | None:
     """Run a file of tools/commands. Return its exit status, or None if there is no such command."""
-    if path := command_files().get(name):
-        file = os.path.basename(path).removesuffix(".py")
+    if file := command_modules().get(name):
         try:
-            module = importlib.import_module(f"{package_for(path)}.{file}")
+            module = importlib.import_module(f"zs3_tools.commands.{file}")
             if hasattr(module, "main"):  # otherwise, it is a library of the user's own command
                 return int(module.main(arguments))
         except KeyboardInterrupt:

@@ -8,21 +8,20 @@ import shlex
 import sys
 
 from zs3 import (
-    PLUS_MARK,
-    PRIVATE_MODE,
     ST_RDONLY,
     UNFINISHED_RESTORE,
     BucketUnavailable,
     DataDirectory,
+    FileStore,
     Store,
-    _make_flushed,
-    _no_sync,
+    claim_data_directory,
     is_bucket_name,
     is_locked,
+    is_new_directory,
     is_on_network,
+    make_data_directory,
     other_server,
     read_settings,
-    sync,
 )
 
 from ..server.storage.minio_marks import (
@@ -41,26 +40,23 @@ from ..server.storage.shared_directories import (
     other_server_names,
 )
 from ..server.storage.store import ServerStore
-from ..server.system import open, os
+from ..server.system import os
 from .arguments import Arguments
 from .extensions import _add_advice, load_object_lock
 
 
 def open_store(args: Arguments) -> Store:
-    """Open a FileStore or, with --distributed, the cluster store of zs3_dist."""
+    """Open a FileStore or, with --distributed, the store of a cluster's node."""
     if args.distributed:
         try:
-            import zs3_dist  # noqa: PLC0415 - a standalone server does not need this module
+            from ..cluster import opening  # noqa: PLC0415 - a standalone server needs no blake3
         except ImportError as error:
             missing = "distributed mode requires zs3_dist.py in the same directory as zs3.py"
             sys.exit(f"zs3: {missing if error.name == 'zs3_dist' else error}")
-        return zs3_dist.open_store(args)
-    store_class = args.api.store_class
-    store = store_class(args.data_dir, args.fsync, args.api, args.read_only)
+        return opening.open_store(args)
+    store: FileStore = args.api.store_class(args.data_dir, args.fsync, args.api, args.read_only)
     if args.data_directory:
-        args.data_directory.check()  # or mark() could take a bare mount point for our directory
-        args.data_directory.mark()
-        store.files.guard = args.data_directory.check
+        args.data_directory.protect(store)
     return store
 
 
@@ -112,28 +108,16 @@ def check_owner(directory: str, distributed: bool) -> None:
 def create_data_directory(args: Arguments) -> None:
     """Create the data directory if it is missing, and check that it is writable. Raises OSError."""
     root = args.data_dir
-    is_new = not (os.path.exists(f"{root}/.meta") or os.path.exists(f"{root}/.node_id"))
-    if is_new and (point := missing_mount(root)):
+    if is_new_directory(root) and (point := missing_mount(root)):
         raise OSError(errno.ENODEV, f"/etc/fstab has a disk for {point}, which is not mounted")
-    if os.path.islink(root) and not os.path.exists(root):
-        raise OSError(errno.ENODEV, "it is a link to a missing directory. Is its disk mounted?")
-    _make_flushed(os.path.abspath(root), sync if args.fsync else _no_sync, PRIVATE_MODE)
+    make_data_directory(root, args.fsync)
     check_owner(root, args.distributed)
     if not args.distributed and os.statvfs(root).f_flag & ST_RDONLY:
         return
     # Other backups share its files. A node that 1.21.0 or earlier restored has such a directory.
     if os.path.isfile(f"{root}/.backup.json"):
         raise OSError(errno.EROFS, "it is a backup; add --read-only, or run `zs3 restore-backup`")
-    if is_new and not args.distributed:
-        os.makedirs(f"{root}/{PLUS_MARK}", exist_ok=True)
-    with contextlib.suppress(OSError):  # it exists, or the data directory has no such mark
-        open(f"{root}/{PLUS_MARK}/keep", "xb").close()  # Git would drop an empty directory
-    temp = os.path.join(root, ".tmp")
-    os.makedirs(temp, exist_ok=True)
-    for directory in (root, temp):
-        if not os.access(directory, os.R_OK | os.W_OK | os.X_OK):
-            problem = f"no permission to read and write in {directory}"
-            raise PermissionError(errno.EACCES, problem, directory)
+    claim_data_directory(root, is_node=args.distributed)
 
 
 def check_access_rules(args: Arguments) -> None:
@@ -197,7 +181,7 @@ def prepare_folder(args: Arguments) -> None:
         raise type(error)(error.errno, _add_advice(message)) from None
     if _lacks_minio_rules(args.api, args.data_dir):  # its clients may rely on Amazon's rules by now
         args.warnings.append(f"WARNING: {_choices(args.data_dir, args.read_only)}")
-    elif callable(mark := args.api.enforcers.get(MINIO_RULES)) and not args.read_only:
+    elif (mark := args.api.enforcers.get(MINIO_RULES)) and not args.read_only:
         mark(args.data_dir)  # only now, because a start that fails must not stop another server
     args.knows_time = os.path.exists(f"{args.data_dir}/.locks/time")  # before a worker writes it
     args.data_dir = os.path.abspath(args.data_dir)  # a program may change the working directory

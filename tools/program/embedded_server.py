@@ -19,7 +19,6 @@ from zs3 import (
     Request,
     S3Error,
     delete_bucket,
-    delete_uploads,
     forget_buckets,
     to_date,
     unix_time,
@@ -32,6 +31,7 @@ from ..server.stages import DUE, RESET
 from ..server.storage.clock import CLOCK_SECONDS, DAY_SECONDS
 from ..server.storage.files import ServerFiles
 from ..server.system import os
+from .serving import delete_uploads
 
 JOIN_SECONDS = 1.0  # how long to wait for unfinished work when a store or a test server closes
 

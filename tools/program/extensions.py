@@ -4,26 +4,23 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import copy
 import functools
+import importlib
 import itertools
-import marshal
 import os
 import re
 import sys
-import threading
 from collections.abc import Iterator, Mapping, Sequence
-from importlib.machinery import ModuleSpec, SourcelessFileLoader
-from importlib.util import MAGIC_NUMBER
+from importlib import machinery, util
 from types import ModuleType
-from typing import Any
-from zipimport import zipimporter
+from typing import Any, cast
 
-from zs3 import LOG, Api, Route, parse_path, sha256_hex, variable_of, without_secrets
+from zs3 import BUNDLE, LOG, Api, Route, parse_path, variable_of, without_secrets
 
-from ..server.assembly import API
 from ..server.storage.store import NEEDS
 from ..server.system import open
+from . import current  # for the Api that is being configured
+from .current import NEIGHBORS, configuring
 from .options import read_option
 
 # The extensions that come with zs3 -> what each adds, and its options.
@@ -47,126 +44,11 @@ BUNDLED_EXTENSIONS: dict[str, tuple[str, tuple[str, ...]]] = {
     "watch": ("live changes for `mc watch`", ()),
 }
 
-
-def bundled_directories(kind: str) -> list[str]:
-    """Return where an installed package and a clone keep their "extensions" or "commands"."""
-    here = os.path.dirname(os.path.abspath(__file__))
-    return [os.path.join(here, parent, kind) for parent in ("zs3_tools", "tools")]
-
-
-def archived(path: str) -> bytes | None:
-    """Return a file inside zs3.pyz, if that is where this module comes from, or else None."""
-    loader = globals().get("__loader__")
-    if isinstance(loader, zipimporter):
-        archive = os.path.abspath(loader.archive) + os.sep
-        path = os.path.abspath(path)
-        if path.startswith(archive):
-            with contextlib.suppress(OSError):  # the archive has no such file
-                return loader.get_data(path.removeprefix(archive))
-    return None
-
-
-def installed_file(path: str) -> str:
-    """Return the path of a Python file, or of the .pyc file that replaces it in some images."""
-    return f"{path}c" if not os.path.exists(path) and os.path.exists(f"{path}c") else path
-
-
-def read_source(path: str) -> bytes:
-    """Return the content of a Python file, which may be inside zs3.pyz. Raises OSError."""
-    source = archived(path)
-    if source is None:
-        with open(installed_file(path), "rb") as file:
-            return file.read()
-    return source
-
-
-# --- Extensions ---
-
-CONFIGURING = threading.RLock()  # guards the names that `configuring` binds
-PACKAGES = "zs3_files_"  # begins the names of the packages that package_for makes
-BUNDLE_ADVICE = (
-    "Use a zs3.pyz that has it, which `python3 zs3.py bundle` builds in the zs3 repository"
-)
+TOOLS = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+BUNDLE_ADVICE = f"Use {BUNDLE}"
 NOT_EXTENSIONS = ("benchmark", "s3-client", "test-zs3", "zs3", "zs3-dist")  # files near extensions
-# The bundled extensions that need no library, and so also work next to a lone zs3.py.
-SINGLE_FILE_EXTENSIONS = ("https", "object-lock", "temporary-keys", "watch")
-
-
-@contextlib.contextmanager
-def configuring(api: Api) -> Iterator[None]:
-    """Make the names API and `step` refer to `api` within a `with` block.
-
-    This is how an extension that imports these names reaches the server that loads it. Running
-    servers are not affected, because they use Settings.api.
-    """
-    names = {"API": api, "step": api.step, "OPTIONS": api.options}
-    with CONFIGURING:
-        before = {name: globals()[name] for name in names}
-        globals().update(names)
-        try:
-            yield
-        finally:
-            globals().update(before)
-            forget_modules_using(names)
-
-
-def forget_modules_using(names: Mapping[str, object]) -> None:
-    """Have extensions' neighbor modules run again for the next server if any imported these names.
-
-    Such a module has registered with one server, and Python would not run it a second time.
-    """
-    modules = {name: each for name, each in sys.modules.copy().items() if name.startswith(PACKAGES)}
-    imported = (vars(each).items() for each in modules.values())
-    if any(name in names and value is names[name] for name, value in itertools.chain(*imported)):
-        for name in modules:
-            del sys.modules[name]
-
-
-@contextlib.contextmanager
-def extending(api: Api) -> Iterator[None]:
-    """Run an extension's file in a `with` block. If it fails, restore the tables it can change."""
-    values = [*globals().values(), *vars(api).values()]
-    tables = [(value, copy.copy(value)) for value in values if type(value) in (dict, list, set)]
-    fields = dict(vars(api))
-    try:
-        yield
-    except BaseException:
-        vars(api).update(fields)
-        for table, content in tables:
-            restore_table(table, content)
-        raise
-    finally:
-        api.select_steps.cache_clear()
-
-
-def restore_table(table: Any, content: Any) -> None:
-    """Give a dict, list or set its earlier content, without emptying it for running servers."""
-    if isinstance(table, list):
-        table[:] = content
-    elif isinstance(table, set):
-        table.intersection_update(content)
-        table.update(content)
-    else:
-        for key in table.keys() - content.keys():
-            del table[key]
-        table.update(content)
-
-
-def package_for(path: str) -> str:
-    """Return the name of a package in which the file at `path` can use relative imports.
-
-    Extensions and commands are loaded by path, from directories that are not on sys.path. The
-    package has a parent, so that a command can import from ..extensions. For a file that was copied
-    out of tools/, such as s3_client.py, the parent still has the bundled libraries.
-    """
-    directory = os.path.dirname(path)
-    above, name = os.path.split(directory)
-    parent = f"{PACKAGES}{sha256_hex(os.fsencode(above))[:12]}"
-    package = f"{parent}.{name if name.isidentifier() else sha256_hex(os.fsencode(name))[:12]}"
-    sys.modules.setdefault(parent, ModuleType(parent)).__path__ = [above, *bundled_directories("")]
-    sys.modules.setdefault(package, ModuleType(package)).__path__ = [directory]
-    sys.modules.setdefault("zs3", sys.modules[__name__])  # this file may have another name
-    return package
+_PACKAGES: dict[str, str] = {}  # a directory with an owner's extension -> its package
+_NUMBERS = itertools.count()  # each server's copy of an extension has a name of its own
 
 
 def extension_name(path: str) -> str:
@@ -174,48 +56,59 @@ def extension_name(path: str) -> str:
     return os.path.basename(path).removesuffix(".py").replace("_", "-")
 
 
-def new_module(path: str) -> ModuleType:
-    """Register an empty module for an extension. Each server's copy has a name of its own."""
-    first_name = "zs3_extension_" + re.sub(r"\W", "_", extension_name(path))
-    names = itertools.chain([first_name], (f"{first_name}_{n}" for n in itertools.count(2)))
-    module = ModuleType(next(name for name in names if name not in sys.modules))
-    module.__file__ = path
-    module.__package__ = package_for(path)
-    name = f"{module.__package__}.{module.__name__}"  # Python 3.15 warns if a spec is missing
-    module.__spec__ = ModuleSpec(name, SourcelessFileLoader(name, path), origin=path)
-    sys.modules[module.__name__] = module
-    return module
+def find_module(path: str) -> machinery.ModuleSpec | None:
+    """Find a Python file as an import would: also inside zs3.pyz, or as bytecode without source."""
+    directory, file = os.path.split(path)
+    spec = machinery.PathFinder.find_spec(os.path.splitext(file)[0], [directory])
+    return spec if spec and spec.submodule_search_locations is None else None
 
 
-@functools.lru_cache(maxsize=32)
-def compile_once(source: bytes, path: str) -> Any:
-    """Return the code of a file, given its source or its bytecode."""
-    if source.startswith(MAGIC_NUMBER):
-        return marshal.loads(source[16:])  # after the header (PEP 552)
-    return compile(source, path, "exec", annotations.compiler_flag)
+def code_of(path: str) -> CodeType:
+    """Return the code of an extension or a command. Raises OSError, SyntaxError or ImportError."""
+    spec = find_module(path)
+    if not spec or (os.path.isfile(path) and not (path.startswith(TOOLS) or path.endswith(".pyc"))):
+        with open(path, "rb") as file:  # an owner's file, which inherits lazy annotations from here
+            return compile(file.read(), path, "exec")
+    return cast(CodeType, cast(InspectLoader, spec.loader).get_code(spec.name))
+
+
+def import_package(directory: str) -> str:
+    """Import the package in which an extension's relative imports begin, and return its name.
+
+    An owner's directory becomes a package inside zs3_tools. So a copy of a bundled file, such as
+    s3_client.py, still finds the bundled libraries.
+    """
+    if os.path.realpath(os.path.dirname(directory)) == os.path.realpath(TOOLS):
+        return importlib.import_module(f"zs3_tools.{os.path.basename(directory)}").__name__
+    name = _PACKAGES.setdefault(directory, f"{NEIGHBORS}{len(_PACKAGES)}")
+    sys.modules.setdefault(name, ModuleType(name)).__path__ = [directory]
+    return name
 
 
 def load_extension(path: str) -> dict[str, Any]:
     """Run an extension's file, once for each server, and return its globals. Raises ValueError."""
-    if path in API.modules:
-        return API.modules[path]
-    routes = dict(API.routes)
-    wrappers = len(API.wrappers)
-    with CONFIGURING:
-        module = new_module(path)
-        try:
-            source = read_source(path)
-            with extending(API):
-                exec(compile_once(source, path), vars(module))
-        except Exception as error:
-            del sys.modules[module.__name__]
-            raise ValueError(f"--extension={path}: {type(error).__name__}: {error}") from error
-    wrapped = {name for name, _ in API.wrappers[wrappers:]}
-    for key, route in routes.items():
-        if API.routes.get(key) != route and route.name not in wrapped:
-            warn_if_replaced(route, path)
-    API.extensions.add(extension_name(path))
-    API.modules[path] = vars(module)
+    api = current.API
+    if path in api.modules:
+        return api.modules[path]
+    before = api.copy()
+    name = f"{import_package(os.path.dirname(os.path.abspath(path)))}.extension_{next(_NUMBERS)}"
+    spec = machinery.ModuleSpec(name, machinery.SourceFileLoader(name, path), origin=path)
+    module = sys.modules[name] = util.module_from_spec(spec)
+    module.__file__ = path
+    try:
+        exec(code_of(path), vars(module))
+    except Exception as error:
+        del sys.modules[name]
+        vars(api).update(vars(before), select_steps=api.select_steps)
+        raise ValueError(f"--extension={path}: {type(error).__name__}: {error}") from error
+    finally:
+        api.select_steps.cache_clear()
+    wrapped = {name for name, _ in api.wrappers[len(before.wrappers) :]}
+    for key, route in before.routes.items():
+        if api.routes.get(key) != route and route.name not in wrapped:
+            warn_if_replaced(api, route, path)
+    api.extensions.add(extension_name(path))
+    api.modules[path] = vars(module)
     return vars(module)
 
 
@@ -225,13 +118,13 @@ def unload_extensions(api: Api) -> None:
         sys.modules.pop(names["__name__"], None)
 
 
-def warn_if_replaced(route: Route, path: str) -> None:
+def warn_if_replaced(api: Api, route: Route, path: str) -> None:
     """Log a warning if the route that the extension at `path` replaced came from another one."""
     operation = route.operation
     while isinstance(operation, functools.partial) and operation.args:  # skip the wrappers
         operation = operation.args[0]
     owner = getattr(operation, "__globals__", {}).get("__file__")
-    if owner in API.modules:
+    if owner in api.modules:
         LOG.warning(
             "WARNING: %s replaces the operation %s of %s; use API.wrap to combine them",
             path,
@@ -245,7 +138,7 @@ def find_extension(name: str) -> str:
 
     A path has a slash or ends with .py. A name is never looked up in the working directory.
     """
-    here = os.path.dirname(os.path.abspath(__file__))
+    here = os.path.dirname(TOOLS)
     if os.path.isfile(here):  # zs3.pyz
         here = os.path.dirname(here)
     file = name.removesuffix(".py").replace("-", "_") + ".py"
@@ -253,13 +146,13 @@ def find_extension(name: str) -> str:
     if os.path.dirname(name) or name.endswith(".py"):
         paths.append(parse_path(name))
     if extension_name(name) not in NOT_EXTENSIONS and not name.startswith(("_", ".")):
-        paths += [os.path.join(each, file) for each in bundled_directories("extensions")]
-        if name in SINGLE_FILE_EXTENSIONS or name not in BUNDLED_EXTENSIONS:
+        paths.append(os.path.join(TOOLS, "extensions", file))
+        if name.replace("_", "-") not in BUNDLED_EXTENSIONS:
             paths.append(os.path.join(here, file))
-    for path in paths:
-        if os.path.isfile(installed_file(path)) or archived(path):
-            return os.path.abspath(path)
-    if name in BUNDLED_EXTENSIONS or os.path.dirname(name) in bundled_directories("extensions"):
+    for path in map(os.path.abspath, paths):
+        if os.path.isfile(path) or find_module(path):
+            return path
+    if name in BUNDLED_EXTENSIONS or os.path.dirname(name) == os.path.join(TOOLS, "extensions"):
         raise ValueError(
             f"--extension={extension_name(name)}: zs3's {os.path.basename(file)} was not found."
             f" {BUNDLE_ADVICE}. To load an extension that you wrote, give its path"
@@ -277,7 +170,7 @@ def _add_advice(message: str) -> str:
     try:
         if found and found[1] in BUNDLED_EXTENSIONS:
             find_extension(found[1])
-    except (NameError, OSError, ValueError):  # an embedded zs3.py may have no __file__
+    except ValueError:
         return f"{message.rstrip('.')}. This copy of zs3 lacks that extension. {BUNDLE_ADVICE}."
     return message
 
@@ -285,8 +178,7 @@ def _add_advice(message: str) -> str:
 def _load_if_installed(api: Api, name: str) -> None:
     """Load an extension that is needed. Without it, a later check refuses, and names the option."""
     if name not in api.extensions:
-        # The extension may be missing or broken, and an embedded zs3.py may have no __file__.
-        with configuring(api), contextlib.suppress(NameError, ValueError):
+        with configuring(api), contextlib.suppress(ValueError):  # it is missing or broken
             load_extension(find_extension(name))
 
 
@@ -325,10 +217,11 @@ def _variable_in_use(option: str) -> str:
     return ""
 
 
-def load_extensions(argv: Sequence[str] | None, reads_variables: bool = False) -> None:
+def load_extensions(api: Api, argv: Sequence[str] | None, reads_variables: bool = False) -> None:
     """Load the extensions before the other options are read, because extensions add options.
 
-    An option of a bundled extension loads it too. So does its variable, with `reads_variables`.
+    Call this while configuring(api). An option of a bundled extension loads it too. So does its
+    variable, with `reads_variables`.
     """
     early, others = early_flags(argv)
     given = early.extension
@@ -345,7 +238,7 @@ def load_extensions(argv: Sequence[str] | None, reads_variables: bool = False) -
             raise ValueError(str(error).replace(f"={name}:", " or ZS3_EXTENSION_FILE:")) from None
         load_extension(path)
     flags = {word.partition("=")[0] for word in others}
-    for extension, option in _missing_options(API):
+    for extension, option in _missing_options(api):
         has_variable = reads_variables and "" not in given and _variable_in_use(option)
-        if extension not in API.extensions and (f"--{option}" in flags or has_variable):
+        if extension not in api.extensions and (f"--{option}" in flags or has_variable):
             load_extension(find_extension(extension))

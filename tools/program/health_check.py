@@ -13,7 +13,7 @@ from zs3 import SMALL_BYTES
 
 from ..server.assembly import API
 from .arguments import read_flags
-from .extensions import CONFIGURING, configuring, early_flags, load_extensions
+from .extensions import early_flags, load_extensions
 from .options import read_option
 
 
@@ -27,12 +27,11 @@ def check_arguments(argv: Sequence[str]) -> argparse.Namespace | None:
     if not read_option("check", flags.check):
         return None
     if others:  # a mistyped --port must not make this check another server
-        with CONFIGURING, configuring(API):
-            try:
-                read_flags(argv)
-            except ValueError:
-                load_extensions(argv)  # they add options
-                read_flags(argv)
+        try:
+            read_flags(API, argv)
+        except ValueError:
+            load_extensions(API, argv)  # they add options
+            read_flags(API, argv)
     host = read_option("host", flags.host)
     return argparse.Namespace(host=host, port=read_option("port", flags.port))
 

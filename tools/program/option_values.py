@@ -17,6 +17,7 @@ from zs3 import (
     parse_acl,
     parse_names,
     parse_path,
+    parse_secret,
     parse_value,
     read_numbered_lines,
     unquoted,
@@ -27,11 +28,6 @@ def parse_words(text: str) -> list[str]:
     """Split a list of names, with or without quotes around the list or around each name."""
     names = parse_names(COMMENT.sub("", INVISIBLE.sub("", text).strip()))
     return list(filter(None, (name.strip("".join(QUOTES) + " ") for name in names)))
-
-
-def parse_secret(text: str) -> str:
-    """Return a secret exactly as it was given, since others may already be using it like that."""
-    return text
 
 
 # Clients leave the ports 80 and 443 out of the host that they sign. Browsers send origins in lower

@@ -9,11 +9,9 @@ import sys
 from typing import Any
 
 from zs3 import (
+    CORE_OPTIONS,
     DEFAULT_SECRET,
     LOG,
-    MAX_PUT_BYTES,
-    MIN_PART_BYTES,
-    PORT,
     Credential,
     Credentials,
     MiB,
@@ -25,18 +23,14 @@ from zs3 import (
     environment,
     memory_limit_bytes,
     one_of,
-    parse_acl,
+    option_text,
     parse_buckets,
-    parse_domain,
     parse_duration,
-    parse_host_name,
-    parse_path,
+    parse_secret,
     parse_value,
     source_variable,
-    variable_of,
 )
 
-from ..server.assembly import API
 from ..server.serving.json_log import LOG_FORMATS
 from .option_values import (
     Warn,
@@ -44,7 +38,6 @@ from .option_values import (
     parse_hosts,
     parse_networks,
     parse_origins,
-    parse_secret,
     parse_words,
     read_value,
 )
@@ -57,36 +50,19 @@ if sys.platform == "linux" and hasattr(os, "sched_getaffinity"):  # PyPy lacks t
     WORKERS = min(4, len(os.sched_getaffinity(0)))
     WORKERS = max(1, int(min(WORKERS, memory_limit_bytes() / WORKER_BYTES)))
 SERVER_OPTIONS = (
-    Option("port", "port to listen on; 0 picks a free port", "PORT", bounded(0, 65535), str(PORT)),
-    Option(
-        "host",
-        "address to listen on (localhost with the default credentials, otherwise all addresses)",
-        "ADDRESS",
-        parse_host_name,
-    ),
-    Option(
-        "data-dir",
-        "data directory, created if missing (data)",
-        "PATH",
-        parse_path,
-    ),
-    Option(
-        "acl",
-        "credentials and their roles (admin:minioadmin:minioadmin)",
-        "ROLE:ACCESS:SECRET,...",
-        parse_acl,
-    ),
+    CORE_OPTIONS["port"],
+    CORE_OPTIONS["host"],
+    CORE_OPTIONS["data-dir"],
+    CORE_OPTIONS["acl"],
     Option("public-read", "buckets that allow anonymous reads", "BUCKET,...", parse_buckets),
-    Option("bucket", "buckets to create at startup", "BUCKET,...", parse_buckets),
+    CORE_OPTIONS["bucket"],
     Option(
         "cors-origin",
         "origins allowed to make cross-origin (CORS) requests; * allows all",
         "ORIGIN,...",
         parse_origins,
     ),
-    Option(
-        "domain", "domain for virtual-hosted-style requests (BUCKET.DOMAIN)", "DOMAIN", parse_domain
-    ),
+    CORE_OPTIONS["domain"],
     Option(
         "signed-host",
         "also accept presigned URLs that were signed for these hosts, such as minio:9000",
@@ -100,16 +76,10 @@ SERVER_OPTIONS = (
         parse_networks,
     ),
     Option("workers", "number of server processes", "N", bounded(1, 64), str(WORKERS)),
-    Option("fsync", "flush every write to disk before responding", default="on"),
-    Option("no-fsync", "do not flush: faster, but a power failure can lose recent writes"),
+    CORE_OPTIONS["fsync"],
+    CORE_OPTIONS["no-fsync"],
     Option("read-only", "reject all writes, and change nothing in the data directory"),
-    Option(
-        "min-part-size",
-        "minimum size of each part of a multipart upload, except the last",
-        "BYTES",
-        bounded(1, MAX_PUT_BYTES),
-        str(MIN_PART_BYTES),
-    ),
+    CORE_OPTIONS["min-part-size"],
     Option(
         "cloud-headers",
         "accept and return S3's encryption and storage class headers; they have no effect, and"
@@ -128,15 +98,9 @@ SERVER_OPTIONS = (
         "NAME|PATH,...",
         parse_words,
     ),
-    Option(
-        "upload-expiry",
-        "delete incomplete multipart uploads that are idle for this long; 0 keeps them",
-        "DURATION",
-        parse_duration,
-        "7d",
-    ),
+    CORE_OPTIONS["upload-expiry"],
     Option("log-format", "format of the request log", "text|json", one_of(LOG_FORMATS), "text"),
-    Option("quiet", "do not log requests"),
+    CORE_OPTIONS["quiet"],
     Option("check", "check a running server; exit with 0 if it is healthy, otherwise 1"),
 )
 ZONE_NAME = re.compile(r"[A-Za-z0-9._-]{0,63}")
@@ -208,7 +172,6 @@ CLUSTER_OPTIONS = (
     Option("forget", "permanently remove these nodes from the cluster", "NODE_ID,...", clean_text),
 )
 BUILT_IN_OPTIONS = {option.name: option for option in (*SERVER_OPTIONS, *CLUSTER_OPTIONS)}
-OPTIONS = API.options = list(BUILT_IN_OPTIONS.values())  # extensions add more
 ALIASES = {"distributed": ["-d"], "page-port": ["--console-address"]}  # the second is MinIO's name
 
 
@@ -219,14 +182,8 @@ def read_option(option: Option | str, given: str | None = None, warn: Warn = LOG
     """
     if isinstance(option, str):
         option = BUILT_IN_OPTIONS[option]
-    text = given
-    source = f"argument --{option.name}"
-    if text is None:
-        text = environment(variable_of(option.name), option.kind is parse_secret)
-        source = source_variable(variable_of(option.name))
-    if text is None or (option.name.endswith("port") and text.startswith("tcp://")):
-        text = option.default  # Kubernetes sets ZS3_PORT if a service is called zs3
-    check_no_secret(option.name, text, source)
+    text, source = option_text(option, given)
+    check_no_secret(option.name, text, source, takes_urls=option.name not in BUILT_IN_OPTIONS)
     return read_value(option.kind, text, source, warn)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 import time
+from typing import cast
 
 from zs3 import (
     CREDENTIAL_VARIABLES,
@@ -15,8 +16,8 @@ from zs3 import (
     Service,
     file_status,
     has_preset,
+    replace_credentials,
     variable_file,
-    well_known,
 )
 
 from ..server.stages import RELOADED
@@ -34,29 +35,22 @@ def is_orphaned(variable: str) -> bool:
     return status.st_nlink == 0 and os.path.realpath(path) in mount_points()
 
 
-def reread_credentials(
-    args: Arguments, is_cut_off: bool = False, is_requested: bool = True
-) -> bool:
-    """Read `args.credentials` from their files again. Return False if they do not come from files.
+def reread_credentials(args: Arguments, files: CredentialFiles, is_requested: bool) -> bool:
+    """Read `args.credentials` from their files again. Return False if there was nothing to read.
 
-    `is_requested` says that the operator has asked for it. Raises ValueError, and changes nothing,
-    if a file is invalid or would probably lock somebody out by mistake.
+    `is_requested` says that the operator has asked for it. Raises the errors of files.load().
     """
     variables = CREDENTIAL_VARIABLES[:1] if args.acl else CREDENTIAL_VARIABLES[1:]
-    if "acl" in args.flags or not any(map(variable_file, variables)):
+    from_files = "acl" not in args.flags and any(map(variable_file, variables))
+
+    def read() -> Credentials:
+        if not from_files:
+            return args.credentials
+        return cast(Credentials, read_option("acl")) if args.acl else minio_credentials(warn=str)
+
+    new = files.load(args.credentials, read, is_requested)
+    if new is None or not from_files:
         return False
-    new: Credentials = read_option("acl") if args.acl else minio_credentials(warn=str)
-    if not new:
-        raise ValueError("ZS3_ACL_FILE has no entries")
-    if well_known(new) and not well_known(args.credentials):
-        # Only at startup can the server limit itself to localhost for them.
-        raise ValueError("the default secret key can only be set with a restart")
-    lost = args.credentials.items() - new.items()
-    if lost and is_cut_off and not is_requested:
-        raise ValueError("the file seems to be cut off. If it is complete, send SIGHUP")
-    has_admin = any(each.is_root() for each in new.values())
-    if any(each.is_root() for _, each in lost) and not has_admin and not is_requested:
-        raise ValueError("the file has no admin. If you mean that, send SIGHUP")
     args.waiting_reason = ""
     try:
         check_enforced(Arguments(**vars(args) | {"credentials": new}))
@@ -75,18 +69,14 @@ def reload_credentials(
     files: CredentialFiles | None = None,
     is_requested: bool = True,
 ) -> None:
-    """Replace a running server's credentials, without a moment in which valid ones are missing."""
+    """Give a running server the credentials in its files. Raises ValueError."""
     previous = args.credentials
-    from_files = (files or CredentialFiles()).load(args, is_requested)
+    from_files = reread_credentials(args, files or CredentialFiles(), is_requested)
     if is_requested and not from_files:
         LOG.info("SIGHUP: the credentials stay the same; only ZS3_ACL_FILE can be reloaded")
     if not from_files or (args.credentials == previous and not is_requested):
         return
-    current = service.settings.credentials
-    new = served_credentials(args)
-    current.update(new)
-    for access in current.keys() - new.keys():
-        del current[access]
+    replace_credentials(service.settings.credentials, served_credentials(args))
     LOG.info("process %d reloaded the credentials: %d in force", os.getpid(), len(args.credentials))
 
 

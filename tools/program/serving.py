@@ -7,6 +7,7 @@ import functools
 import math
 import os
 import socket
+import sys
 import time
 
 from zs3 import (
@@ -17,7 +18,7 @@ from zs3 import (
     S3Error,
     Service,
     Store,
-    delete_uploads,
+    delete_idle_uploads,
     listen,
     start_thread,
     unix_time,
@@ -25,10 +26,10 @@ from zs3 import (
     well_known,
 )
 
-from ..server.serving.connections import Server
+from ..server.serving.connections import Server, ThreadedServer
 from ..server.serving.jobs import run_job, start_job
 from ..server.stages import STARTED
-from ..server.storage.clock import note_time, record_time, uptime
+from ..server.storage.clock import CLOCK, note_time, record_time, uptime
 from ..server.storage.files import probe_disks
 from ..server.storage.shared_directories import SWEEP_SECONDS
 from ..server.system import signal
@@ -58,6 +59,18 @@ def open_listeners(args: Arguments) -> list[socket.socket]:
         args.page_host, args.page_port = map(str, pages[0].getsockname()[:2])
         listeners += pages
     return listeners
+
+
+def delete_uploads(store: Store, before: float, idle: frozenset[int] = frozenset()) -> list[int]:
+    """Delete the uploads that have received no part since `before`, or whose fingerprint is `idle`.
+
+    Return as delete_idle_uploads does.
+    """
+
+    def is_expired(fingerprint: int, dates: list[float]) -> bool:
+        return fingerprint in idle or max(date + CLOCK.delay(date) for date in dates) < before
+
+    return [] if store.clock_is_wrong() else delete_idle_uploads(store, is_expired)
 
 
 def sweep_uploads(store: Store, expiry: float, waits: bool = False) -> None:
@@ -133,7 +146,8 @@ def serve(
     if store.local_files:
         create_buckets(store, args)  # now, so that the first successful health check finds them
     service = Service(store, make_settings(args), ready=not args.bucket)
-    server = Server(listeners[0], service, args.log_format, args.workers > 1, listeners[1:])
+    kind = ThreadedServer if sys.platform == "win32" else Server
+    server = kind(listeners[0], service, args.log_format, args.workers > 1, listeners[1:])
     server.start_threads()  # in `accepting`, a failure would leave clients waiting
     store.start()
     server.accepting.start()

@@ -23,8 +23,9 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime, timedelta
-from typing import Any, Literal, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict
 
+import zs3
 from zs3 import (
     LOG,
     LOG_FILE,
@@ -45,13 +46,15 @@ from zs3 import (
     to_date,
 )
 
-from ..server.assembly import API
 from ..server.storage.files import _look_up_for_long
 from .arguments import Arguments, make_settings, read_arguments
 from .data_directory import open_store, prepare_folder
 from .embedded_server import EmbeddedServer
 from .extensions import unload_extensions
 from .serving import open_listeners
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack  # type checkers provide it, even for Python 3.10
 
 Strings: TypeAlias = "str | Iterable[str] | None"
 
@@ -103,7 +106,10 @@ class ServerProcess(subprocess.Popen[str]):
 
     stdin: io.TextIOWrapper
     stdout: io.TextIOWrapper
-    program = "import sys; sys.path.insert(0, sys.argv[1]); import zs3; zs3.serve_parent()"
+    program = (
+        "import sys; sys.path.insert(0, sys.argv[1]); import zs3;"
+        " from zs3_tools.program.test_servers import serve_parent; serve_parent()"
+    )
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         super().__init__(  # in its own session, so the terminal's signals do not reach it
@@ -113,7 +119,7 @@ class ServerProcess(subprocess.Popen[str]):
                 "utf8",
                 "-c",
                 self.program,
-                os.path.dirname(__file__),
+                os.path.dirname(zs3.__file__),
                 str(os.getpid()),
             ],
             stdin=subprocess.PIPE,
@@ -393,8 +399,7 @@ def start(
     The server ignores `host`, so that a configuration for production cannot expose it. Only
     `listen_on` changes its address.
     """
-    chosen: dict[str, Any] = {"port": 0, "quiet": True, "upload_expiry": 0}
-    chosen["cloud_headers"] = "--cloud-headers" in API.enforcers
+    chosen: dict[str, Any] = {"port": 0, "quiet": True, "upload_expiry": 0, "cloud_headers": True}
     if own_process and sys.platform == "win32":
         raise ValueError("own_process needs a Unix system such as Linux")
     if any_credentials:  # not minioadmin, which applications use with secrets of their own

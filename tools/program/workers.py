@@ -15,6 +15,7 @@ from ..server.serving.jobs import NO_THREADS
 from ..server.system import signal
 from .arguments import Arguments
 from .data_directory import open_store
+from .reloading import reread_credentials
 from .serving import create_buckets, serve
 
 RESPAWN_SECONDS = 1.0  # delay before restarting a worker, since the cause may persist
@@ -99,7 +100,7 @@ def serve_workers(
             is_requested = received in RELOAD_SIGNALS
             if is_requested or files.have_changed():
                 with contextlib.suppress(ValueError):  # the workers will log the same error
-                    files.load(args, is_requested)
+                    reread_credentials(args, files, is_requested)
             if is_requested:
                 for pid in workers:
                     os.kill(pid, received)

@@ -49,7 +49,6 @@ from zs3 import (
     show_headers,
     show_part,
     show_region,
-    signed_for_other_hosts,
     use_host,
 )
 
@@ -97,6 +96,7 @@ from .features.lifecycle_rules import (
 from .features.list_parameters import refuse_parameters
 from .features.presigned_post import answer_form, put_form_object
 from .features.public_access import OWNERSHIP_HEADER
+from .features.signed_hosts import signed_for_other_hosts
 from .features.tags import MAX_BUCKET_TAGS, change_tagging, check_headers, parse_tag_set
 from .features.unsupported_settings import (
     delete_missing_configuration,

@@ -118,7 +118,7 @@ def sweep_bucket(service: Service, bucket: BucketInfo, now: float) -> None:
                 expire_object(sweep, bucket, info, now)
             except (S3Error, OSError) as error:
                 LOG.info("cannot delete the expired object %s/%s: %s", bucket.name, info.key, error)
-    for upload_id in upload_ids(store, bucket.name):
+    for upload_id in store.upload_ids(bucket.name):
         upload = find_upload(store, bucket.name, upload_id)
         if (
             upload

@@ -23,7 +23,6 @@ from zs3 import (
     Response,
     S3Error,
     Service,
-    Store,
     _is_closed,
     authenticate,
     check_host,
@@ -38,6 +37,7 @@ from zs3 import (
 
 from ..features.access_decisions import policies_allow
 from ..features.cors import parse_cors
+from ..features.expiration import _report_sweep
 from ..features.lifecycle_rules import parse_lifecycle
 from ..policy.parser import parse_bucket_policy
 from ..stages import REPORTED
@@ -76,8 +76,7 @@ def _damaged_settings(bucket: BucketInfo) -> Iterator[str]:
 
 
 # A bucket setting -> a function that describes the background work for a bucket with that setting.
-# The section "Assembly" adds the rows.
-_SETTING_REPORTS: dict[str, Callable[[Store, BucketInfo], dict[str, Any]]] = {}
+_SETTING_REPORTS = {"lifecycle": _report_sweep}
 
 
 def is_from_admin(service: Service, request: Request, action: str = "admin:*") -> bool:
