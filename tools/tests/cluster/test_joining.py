@@ -473,7 +473,7 @@ def test_new_nodes_that_discover_each_other_create_only_one_cluster(
                 if self.cluster.own not in store.cluster.log.members:
                     store.cluster.requests.to_meet.add(address)
 
-    monkeypatch.setattr(zs3_dist.Lookups, "discover", discover)
+    monkeypatch.setattr(zs3_dist.Discovery, "discover", discover)
     caplog.set_level("INFO", "zs3")
     machines.pick.seed(seed)
     for name in "abcde":

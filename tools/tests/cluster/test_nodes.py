@@ -41,7 +41,7 @@ def test_a_node_follows_only_a_signed_announcement(lonely, monkeypatch, secret):
     network = MagicMock(wraps=socket, socket=lambda *_: group)
     monkeypatch.setattr(zs3_dist, "socket", network)
     monkeypatch.setattr(zs3_dist, "DISCOVERY_SECONDS", 3600)
-    zs3_dist.Lookups(lonely.store, options()).discover()
+    zs3_dist.Discovery(lonely.store, options()).discover()
     assert (PEER.address in lonely.cluster.requests.to_meet) == (secret == "secret")
 
 
