@@ -80,7 +80,7 @@ def collect(extensions: Collection[str]) -> Sources:
     if program.with_name("zs3_dist.py").exists():
         sources["zs3_dist.py"] = program.with_name("zs3_dist.py").read_bytes()
     commands = [path for path in python_files(TOOLS / "commands") if path != Path(__file__)]
-    wanted = [*commands, *python_files(TOOLS / "testing")]
+    wanted = [*commands, *python_files(TOOLS / "cluster"), *python_files(TOOLS / "testing")]
     wanted += [TOOLS / f"extensions/{name.replace('-', '_')}.py" for name in extensions]
     while wanted:
         path = wanted.pop()

@@ -210,7 +210,7 @@ def try_servers(version: str, scratch: Path, output: Path) -> None:
     python = scratch / "venv/bin/python"
     commands: dict[str, Command] = {
         "zs3.py": [python, alone / "zs3.py"],
-        "zs3_dist.py": [sys.executable, output / "zs3.py", "--distributed"],
+        "a node": [sys.executable, output / "zs3.pyz", "--distributed"],
         "zs3_small.py": [python, output / "zs3_small.py"],
         "zs3.pyz": [python, output / "zs3.pyz", "--extension=users"],
         "the sdist": [python, scratch / f"zs3-{version}/zs3.py", "--extension=users"],

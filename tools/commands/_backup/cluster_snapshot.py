@@ -15,6 +15,7 @@ from typing import IO, NamedTuple
 
 import zs3_dist
 
+from ...cluster.node.identity import RESTORED
 from .._copying.cluster_files import DATABASE, database, uri
 
 # The rows keep their checksums, and the settings have the fingerprint of all rows, so that the copy
@@ -90,7 +91,7 @@ def snapshot(
 def copy_rows(path: str, db: sqlite3.Connection, key_fingerprint: str) -> None:
     zs3_dist.run_script(db, zs3_dist.SCHEMA)
     # A node with this setting refuses the cluster's secret, and moves into no other cluster.
-    name = zs3_dist.RESTORED
+    name = RESTORED
     second = zs3_dist.COPY_OF + name, zs3_dist.second_row(name, key_fingerprint)
     db.executemany("INSERT INTO meta VALUES (?, ?)", [(name, key_fingerprint), second])
     db.execute("ATTACH ? AS node", [uri(path, "mode=ro")])

@@ -11,6 +11,8 @@ from pathlib import Path
 import zs3
 import zs3_dist
 
+from ...cluster.directory_lock import lock_directory
+from ...cluster.node.identity import RESTORED
 from .._copying import disks
 from .._copying.cluster_files import DATABASE, block_name, for_each_block
 from .._copying.errors import WriteError
@@ -106,14 +108,14 @@ def first_node(root: str, replicas: int) -> Iterator[FirstNode]:
     for name in (".cas", ".index"):
         disks.make_directories(root, name)
     try:
-        zs3_dist.lock_directory(Path(root)).close()
+        lock_directory(Path(root)).close()
     except SystemExit as refusal:  # no node would start on this disk, as on NFS
         raise WriteError(f"{str(refusal).removeprefix('zs3: ')}. Choose another disk") from None
     found_cluster(root, replicas=replicas)
     try:
         with contextlib.closing(zs3_dist.Log(f"{root}/{DATABASE}")) as log:
             # Like a restored node, it must never merge: the other cluster's policies would win.
-            log.set_meta(zs3_dist.RESTORED, "converted")
+            log.set_meta(RESTORED, "converted")
             yield FirstNode(root, log)
     except sqlite3.Error as error:
         raise WriteError(

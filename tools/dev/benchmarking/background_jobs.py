@@ -39,6 +39,10 @@ import zs3_dist
 from benchmarking.launcher import Process
 from cluster import ROOT, Client, ClusterError, OtherServer, mount
 from ports import reserve_port
+from zs3_tools.cluster import opening
+from zs3_tools.cluster.managed.store import ManagedStore
+from zs3_tools.cluster.upkeep.audit import Audit
+from zs3_tools.cluster.upkeep.scrub import Scrub
 
 MIB = 1 << 20
 FREE_BYTES = 1024 * MIB
@@ -59,12 +63,12 @@ HEADER = """\
 class Driver:
     """Takes the long jobs away from a node, and runs them when standard input names them."""
 
-    def __init__(self, store: zs3_dist.ManagedStore, options: argparse.Namespace) -> None:
+    def __init__(self, store: ManagedStore, options: argparse.Namespace) -> None:
         self.cluster = store.cluster
         usual_jobs = store.jobs.copy()
-        self.auditor = zs3_dist.Audit(store, options)
+        self.auditor = Audit(store, options)
         self.housekeeping = zs3_dist.Housekeeping(store, options)
-        self.scrubber = zs3_dist.Scrub(store, options)
+        self.scrubber = Scrub(store, options)
         long_jobs = "audit", "count_bytes", "check_blocks_when_due", "scrub"
         store.jobs = [job for job in usual_jobs if job[0].__name__ not in long_jobs]
         self.auditor.check_metadata()  # a node serves only after its first check
@@ -133,7 +137,7 @@ class Driver:
 
 def serve() -> None:
     """Run zs3 with this process's arguments, and with a Driver."""
-    vars(zs3_dist)["JOBS"] = (*zs3_dist.JOBS, Driver)
+    vars(opening)["JOBS"] = (*opening.JOBS, Driver)
     zs3.main()
 
 

@@ -18,7 +18,16 @@ from support.checksums import md5_base64
 from support.client import signed_put
 from support.forms import post_form, signed_form
 from support.presets import add_key
-from support.servers import CHANGED, HERE, QUICK_KEY, Server, distributed, single_server, wait_until
+from support.servers import (
+    CHANGED,
+    HERE,
+    QUICK_FOUNDING,
+    QUICK_KEY,
+    Server,
+    distributed,
+    single_server,
+    wait_until,
+)
 from support.sessions import assume_role
 from support.signatures import ADMIN
 from support.versions import delete, delete_versions, set_versioning, state_of, versions
@@ -158,7 +167,6 @@ def test_no_version_is_lost_while_an_admin_switches_versioning(root):
 # Holds back a node's next command while the file `hold` exists, as a slow link to the leader would.
 SLOW_LINK = """
 import time
-zs3_dist.FOUND_PROBES = 0
 change = zs3_dist.Cluster.change
 def delayed(*arguments, **fields):
     if os.path.exists("hold"):
@@ -171,7 +179,7 @@ zs3_dist.Cluster.change = delayed
 
 
 def test_a_suspension_that_overtakes_a_nodes_command_costs_no_version(tmp_path):
-    prelude = CHANGED.format(QUICK_KEY + SLOW_LINK)
+    prelude = CHANGED.format(f"{QUICK_KEY}; {QUICK_FOUNDING}{SLOW_LINK}")
     cases = itertools.product(["put", "batch"], [True, False])
     with (
         ThreadPoolExecutor(1) as thread,

@@ -6,7 +6,8 @@ import base64
 import random
 
 import zs3
-from zs3_dist import LEGAL_HOLD, LOCK_SETTING, RETENTION, Log, Message, Value, revision
+from zs3_dist import Log, Message, Value, revision
+from zs3_tools.cluster.database.protections import LEGAL_HOLD, LOCK_SETTING, RETENTION
 
 BUCKETS = ("photos", "photos", "backups", "backups", "scratch")
 KEYS = ("one", "two", "three")

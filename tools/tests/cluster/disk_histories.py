@@ -44,6 +44,7 @@ import zs3_dist
 from tools.tests.cluster.disks import FaultyMachines, flip_in_file
 from zs3 import S3Error
 from zs3_dist import Place, block_hash
+from zs3_tools.cluster.status.overview import FORGET_ADVICE_SECONDS
 
 NAMES = "abcdef"
 KEYS = tuple(f"key{number}" for number in range(6))
@@ -607,7 +608,7 @@ class History(FaultyMachines):
             assert self.has_lost_database or self.refusals, f"nothing was lost: {said}"
             return False
         else:
-            self.rounds(1, zs3_dist.FORGET_ADVICE_SECONDS)  # some advice comes only after a while
+            self.rounds(1, FORGET_ADVICE_SECONDS)  # some advice comes only after a while
         return True
 
     def may_have_lost_deletion(self, name: str) -> bool:

@@ -24,8 +24,10 @@ import pytest
 
 import zs3
 import zs3_dist
+from support.cluster_patches import patch_cluster
 from tools.tests.cluster.machines import Machines, Wire
 from zs3 import S3Error
+from zs3_tools.cluster.opening import open_store
 
 RESERVED_BYTES = 8000  # so that giving up two blocks is enough
 PLENTY_BYTES = 1 << 30
@@ -240,7 +242,7 @@ class FaultyMachines(Machines):
             "sync": lambda *paths, flush=None: None,
             "memory_of": lambda data: f"boot{self.disk_at(data).boots} {data.name}",
         }.items():
-            monkeypatch.setattr(zs3_dist, name, value)
+            patch_cluster(monkeypatch, name, value)
         monkeypatch.setattr(zs3, "find_mount", lambda path: ("tmpfs", ""))
         # A checkpoint only matters for a power failure, which `Disk` does not derive from it.
         monkeypatch.setattr(zs3_dist.Records, "checkpoint", lambda *_: None)
@@ -316,7 +318,7 @@ class FaultyMachines(Machines):
         }
         self.refusals.pop(name, None)
         try:
-            self.add(name, zs3_dist.open_store(argparse.Namespace(**vars(OPTIONS) | changes)))
+            self.add(name, open_store(argparse.Namespace(**vars(OPTIONS) | changes)))
         except SystemExit as refusal:
             self.refusals[name] = str(refusal)
 

@@ -24,8 +24,10 @@ import pytest
 
 import zs3
 import zs3_dist
+from support.cluster_patches import patch_cluster
 from support.servers import MEMORY
 from zs3 import S3Error
+from zs3_tools.cluster import opening
 
 STEP_SECONDS = 0.1  # between two looks at the jobs that are due
 
@@ -141,8 +143,8 @@ class Machines:
             "SCRUB_BYTES_PER_SECOND": 1e15,
         }
         for name, value in self._replacements.items():
-            monkeypatch.setattr(zs3_dist, name, value)
-        monkeypatch.setattr(zs3_dist, "Peers", type("Wire", (self.wire,), {"machines": self}))
+            patch_cluster(monkeypatch, name, value)
+        patch_cluster(monkeypatch, "Peers", type("Wire", (self.wire,), {"machines": self}))
         monkeypatch.setattr(
             zs3_dist.threading, "Condition", type("Waits", (Waits,), {"machines": self})
         )
@@ -185,7 +187,7 @@ class Machines:
         data = self.folder / name
         own = [f"--data-dir={data}", f"--advertise={name}:9000", "--port=9000"]
         self.arguments[name] = zs3.parse_arguments(["--distributed", *own, *flags])
-        self.add(name, self.releases.get(name, zs3_dist).open_store(self.arguments[name]))
+        self.add(name, self.releases.get(name, opening).open_store(self.arguments[name]))
 
     def add(self, name: str, store: zs3_dist.DistributedStore) -> None:
         """Let a node that has just been opened take part."""

@@ -10,8 +10,10 @@ import socket
 import types
 
 import zs3
-import zs3_dist
+from support.cluster_patches import patch_cluster
 from tools.tests.cluster.machines import QUICK, Machines, Wire
+from zs3_tools.cluster.membership import joining
+from zs3_tools.cluster.opening import open_store
 
 CREDENTIALS = "--acl=admin:alice:a secret key of the tests"
 
@@ -112,9 +114,9 @@ class SimulatedLan(Machines):
         self.inboxes = collections.defaultdict(list)
         self.blocks_multicast = False
         network = types.SimpleNamespace(**vars(socket) | {"socket": lambda *_: Datagrams(self)})
-        monkeypatch.setattr(zs3_dist, "socket", network)
-        monkeypatch.setattr(zs3_dist, "DISCOVERY_SECONDS", 0.1)  # all nodes share one clock
-        monkeypatch.setattr(zs3_dist, "FOUND_PROBES", 0)
+        patch_cluster(monkeypatch, "socket", network)
+        patch_cluster(monkeypatch, "DISCOVERY_SECONDS", 0.1)  # all nodes share one clock
+        monkeypatch.setattr(joining, "FOUND_PROBES", 0)
 
     def resolve(self, host, name):
         """Return the address of a name, as with Debian's /etc/hosts. Raises OSError."""
@@ -148,7 +150,7 @@ class SimulatedLan(Machines):
         usual = ["--distributed", f"--data-dir={self.folder / name}", "--host=0.0.0.0", QUICK]
         given = [] if any(flag.startswith("--acl") for flag in self.flags[name]) else [CREDENTIALS]
         self.arguments[name] = zs3.parse_arguments([*usual, *given, *self.flags[name]])
-        self.add(name, zs3_dist.open_store(self.arguments[name]))
+        self.add(name, open_store(self.arguments[name]))
 
     def _run_jobs(self, name):
         self.running = name

@@ -6,8 +6,10 @@ import sys
 
 import pytest
 
-import zs3_dist
+from support.cluster_patches import patch_cluster
 from tools.tests.cluster.simulated_lan import SimulatedLan
+from zs3_tools.cluster.membership import discovery
+from zs3_tools.cluster.membership.discovery import join_group
 from zs3_tools.commands._status.cluster import node_lines
 
 USUAL = {"a": "10.0.0.1", "b": "10.0.0.2"}
@@ -258,9 +260,9 @@ def test_two_nodes_share_the_discovery_port_on_every_platform(monkeypatch, optio
     port = 0
     with contextlib.ExitStack() as stack:
         for _ in range(2):
-            monkeypatch.setattr(zs3_dist, "DISCOVERY_GROUP", (zs3_dist.DISCOVERY_GROUP[0], port))
+            patch_cluster(monkeypatch, "DISCOVERY_GROUP", (discovery.DISCOVERY_GROUP[0], port))
             group = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
-            zs3_dist.join_group(group, "127.0.0.1")
+            join_group(group, "127.0.0.1")
             port = group.getsockname()[1]
 
 

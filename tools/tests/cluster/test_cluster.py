@@ -18,9 +18,13 @@ import pytest
 import zs3
 import zs3_dist
 from ports import reserve_port
+from support.cluster_patches import patch_cluster
 from support.nodes import BIG, Process, start_cluster
 from support.processes import pause
 from support.servers import CHANGED, QUICK_KEY, program, wait_until
+from zs3_tools.cluster.membership.discovery import interface_of
+from zs3_tools.cluster.membership.own_address import advertised
+from zs3_tools.cluster.node_id import node_id as id_of_directory
 
 pytestmark = pytest.mark.usefixtures("no_process_stays")
 
@@ -148,7 +152,7 @@ def test_a_corrupted_node_id_is_restored_from_the_database(tmp_path: Path, junk:
     log.set_meta("node", f"{7:040x}")
     log.close()
     (tmp_path / ".node_id").write_bytes(junk)
-    assert zs3_dist.node_id(tmp_path, "sim:1") == (7, True)
+    assert id_of_directory(tmp_path, "sim:1") == (7, True)
     assert (tmp_path / ".node_id").read_text() == f"{7:040x}\n"
 
 
@@ -160,15 +164,15 @@ def test_a_corrupted_node_id_is_restored_from_the_database(tmp_path: Path, junk:
 def test_the_kernel_chooses_the_interface_if_the_address_is_not_local(
     host: str, interface: str
 ) -> None:
-    assert zs3_dist.interface_of(host) == interface
+    assert interface_of(host) == interface
 
 
 def test_without_a_network_the_log_suggests_advertise(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(zs3_dist, "DISCOVERY_GROUP", ("256.0.0.1", 9083))
+    patch_cluster(monkeypatch, "DISCOVERY_GROUP", ("256.0.0.1", 9083))
     arguments = zs3.parse_arguments(["--distributed", "--host=0.0.0.0", "--port=9000"])
-    assert zs3_dist.advertised(arguments) == "127.0.0.1:9000"
+    assert advertised(arguments) == "127.0.0.1:9000"
     assert "set --advertise" in caplog.text
 
 

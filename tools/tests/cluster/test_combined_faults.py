@@ -11,9 +11,12 @@ import pytest
 
 import zs3
 import zs3_dist
+from support.cluster_patches import patch_cluster
 from support.stores import raises
 from tools.tests.cluster.disks import Disk
 from tools.tests.cluster.machines import Cluster
+from zs3_tools.cluster.database import free_space
+from zs3_tools.cluster.database.protections import BLOCK_ALL
 
 PAGE_BYTES = 4096
 
@@ -210,7 +213,7 @@ def test_no_replay_undoes_an_accepted_loss(nodes, then):
         cluster.start("a")
     cluster.settle()
     for store in cluster.stores.values():
-        assert store.stat_bucket("bucket").settings["publicAccessBlock"] == zs3_dist.BLOCK_ALL
+        assert store.stat_bucket("bucket").settings["publicAccessBlock"] == BLOCK_ALL
 
 
 def test_a_stale_database_does_not_form_a_quorum_with_a_node_that_is_behind(cluster):
@@ -452,7 +455,7 @@ def test_a_leader_that_has_forgotten_its_term_learns_it_from_the_node_that_it_fo
 def test_the_cluster_is_not_complete_and_says_why_until_a_new_member_votes(nodes, monkeypatch):
     cluster = nodes(2)
     with monkeypatch.context() as patch:
-        patch.setattr(zs3_dist, "may_become_voter", lambda *_: False)
+        patch_cluster(patch, "may_become_voter", lambda *_: False)
         cluster.start("c")
         cluster.run(30)
         assert cluster.ping("a")["members"] == 3 and not cluster.ping("a")["complete"]
@@ -632,7 +635,7 @@ def test_mending_a_database_needs_room_for_one_copy_and_says_so(nodes, monkeypat
     path = disk(cluster).records
     before = path.read_bytes()
     inode = path.stat().st_ino
-    needed = len(before) + 4 * zs3_dist.SPARE_BYTES
+    needed = len(before) + 4 * free_space.SPARE_BYTES
     usage = shutil.disk_usage(path)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=needed - 1))
     with pytest.raises(SystemExit, match=r"needs \d+ MiB of free space\. Free some space"):

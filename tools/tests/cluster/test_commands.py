@@ -11,6 +11,7 @@ import zs3
 import zs3_dist
 from support.cluster_logs import NODES, commit, configure, content, erase, etags, new_log, write
 from support.stores import raises
+from zs3_tools.cluster.database.protections import LEGAL_HOLD
 
 
 @pytest.fixture
@@ -61,7 +62,7 @@ def test_a_noncurrent_version_expires_only_if_nothing_has_changed_since_the_deci
     old, latest = (write(log, content(etag)) for etag in "ab")
     seen = zs3_dist.revision(log.find("bucket", "key", old))
     if change == "legal hold":
-        configure(log, zs3_dist.LEGAL_HOLD, "ON", "key", version=old)
+        configure(log, LEGAL_HOLD, "ON", "key", version=old)
     elif change == "upload":
         write(log, content("c"))
     elif change == "deletion":

@@ -3,9 +3,9 @@
 import pytest
 
 import zs3
-import zs3_dist
 from support.cluster_logs import NODES, commit, content, erase, etags, new_log, write
 from support.stores import raises, stored
+from zs3_tools.cluster.database.replaceable_log import finish_swap
 
 
 @pytest.fixture
@@ -109,7 +109,7 @@ def test_an_import_from_release_1_4_keeps_the_object_with_the_highest_ballot():
 
 def test_a_swap_that_was_never_begun_leaves_the_write_ahead_log_alone(tmp_path):
     (tmp_path / "db-wal").write_text("the latest changes")
-    zs3_dist.finish_swap(f"{tmp_path}/db")
+    finish_swap(f"{tmp_path}/db")
     assert (tmp_path / "db-wal").exists()
 
 

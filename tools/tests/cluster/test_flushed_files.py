@@ -11,6 +11,13 @@ import pytest
 import zs3_dist
 from support.cluster_logs import connection_of, new_log
 from support.steps import record_steps
+from zs3_tools.cluster.database.replaceable_log import ReplaceableLog, swap_database
+from zs3_tools.cluster.database.set_aside import UNREADABLE
+from zs3_tools.cluster.mending import mend, set_unreadable_aside
+from zs3_tools.cluster.merging.rejoin import Rejoin
+from zs3_tools.cluster.node.adopting import CAUGHT_UP, MERGED, adopt
+from zs3_tools.cluster.node_id import node_id
+from zs3_tools.cluster.repair.anchor import write_anchor
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
@@ -55,21 +62,21 @@ def node_steps(machines, monkeypatch):
 
 @pytest.fixture
 def log(tmp_path):
-    log = zs3_dist.ReplaceableLog(f"{tmp_path}/records.db", memory="boot directory")
+    log = ReplaceableLog(f"{tmp_path}/records.db", memory="boot directory")
     with contextlib.closing(log):
         yield log
 
 
 def test_each_step_of_swapping_a_database_is_flushed(steps, tmp_path):
     (tmp_path / "new").touch()
-    zs3_dist.swap_database(tmp_path / "new", f"{tmp_path}/db")
+    swap_database(tmp_path / "new", f"{tmp_path}/db")
     assert steps.has("flush new, name db.next, flush ., flush ., name db, flush .")
 
 
 def test_the_original_is_flushed_before_a_mended_copy_replaces_it(steps, tmp_path, monkeypatch):
     (tmp_path / "db").touch()
     monkeypatch.setattr(os, "link", fail)
-    assert zs3_dist.mend(tmp_path / "db", "a page", lambda copy: Path(copy).write_bytes(b"mended"))
+    assert mend(tmp_path / "db", "a page", lambda copy: Path(copy).write_bytes(b"mended"))
     assert steps.has(
         "flush set-aside/*/reason.txt, flush set-aside/*, flush set-aside, flush ., "
         "flush set-aside/*/db, flush set-aside/*, name db.next"
@@ -80,9 +87,9 @@ def test_an_intact_database_is_saved_and_flushed_before_a_lossy_one_is_adopted(
     node, node_steps, tmp_path
 ):
     node.log.save_as(tmp_path / "other")
-    with contextlib.closing(zs3_dist.ReplaceableLog(f"{tmp_path}/other")) as other:
+    with contextlib.closing(ReplaceableLog(f"{tmp_path}/other")) as other:
         other.flush(lossy=7)
-        zs3_dist.adopt(node, other, zs3_dist.CAUGHT_UP, node.log.applied)
+        adopt(node, other, CAUGHT_UP, node.log.applied)
     assert node_steps.has(
         "flush set-aside/*/records.db, flush set-aside/*, flush set-aside/*, name records.db"
     )
@@ -90,8 +97,8 @@ def test_an_intact_database_is_saved_and_flushed_before_a_lossy_one_is_adopted(
 
 def test_a_marker_is_flushed_before_an_unreadable_database_is_moved(steps, tmp_path):
     (tmp_path / "records.db").touch()
-    zs3_dist.set_unreadable_aside(tmp_path / "records.db", "id", [])
-    marker = f"set-aside/*/{zs3_dist.UNREADABLE}"
+    set_unreadable_aside(tmp_path / "records.db", "id", [])
+    marker = f"set-aside/*/{UNREADABLE}"
     assert steps.has(f"flush {marker}, flush set-aside/*, name set-aside/*/records.db")
 
 
@@ -118,7 +125,7 @@ def test_a_rejoin_is_durable_and_flushes_what_it_sets_aside_before_it_ends(copie
 
 def test_a_node_that_starts_over_saves_its_metadata_first(machines, node, node_steps):
     machines.upload("a", "key", "only here")
-    zs3_dist.Rejoin(node).start_over()
+    Rejoin(node).start_over()
     assert not node.log.members
     assert node_steps.has("flush set-aside/*, name records.db")
     [saved] = machines.folder.glob("a/.index/set-aside/*/records.db")
@@ -126,8 +133,8 @@ def test_a_node_that_starts_over_saves_its_metadata_first(machines, node, node_s
 
 
 def test_a_nodes_id_and_its_anchor_are_flushed(steps, log, tmp_path):
-    zs3_dist.node_id(tmp_path, "a:9000")
-    zs3_dist.write_anchor(log, tmp_path / "anchor")
+    node_id(tmp_path, "a:9000")
+    write_anchor(log, tmp_path / "anchor")
     assert steps.has("flush .node_id, flush ., flush anchor.tmp, name anchor")
 
 
@@ -136,7 +143,7 @@ def test_the_removal_of_an_anchor_is_flushed_before_a_shorter_log_is_adopted(
 ):
     with new_log(tmp_path / "shorter") as shorter:
         assert shorter.applied.position < node.log.applied.position
-        zs3_dist.adopt(node, shorter, zs3_dist.MERGED, node.log.applied)
+        adopt(node, shorter, MERGED, node.log.applied)
     assert node_steps.has("flush ., name records.db.next")
     assert not (machines.folder / "a/.index/anchor").exists()
 
@@ -182,7 +189,7 @@ def test_forgetting_a_log_is_flushed_even_with_no_fsync(log):
 def test_a_replaced_database_keeps_the_nodes_term(log, tmp_path):
     with log.lock:
         log.advance_term(term := zs3_dist.next_term(log.term, 1))
-    with contextlib.closing(zs3_dist.ReplaceableLog(f"{tmp_path}/other.db")) as other:
+    with contextlib.closing(ReplaceableLog(f"{tmp_path}/other.db")) as other:
         log.replace_with(other, lost="yes")
     assert log.term == term and log.has_amnesia
 

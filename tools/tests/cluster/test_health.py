@@ -19,6 +19,7 @@ from support.nodes import BIG, start_cluster
 from support.stores import raises
 from tools.tests.cluster.machines import start
 from zs3_dist import RESERVED_BYTES, block_hash
+from zs3_tools.cluster.status.cluster_status import BLOCK_COUNTS
 
 
 def files(cluster, text):
@@ -92,7 +93,7 @@ def test_a_block_that_only_an_offline_node_has_is_unavailable_but_not_lost(clust
         path.unlink()
     cluster.run(20)
     ping = cluster.ping("a")
-    assert [ping[name] for name in zs3_dist.BLOCK_COUNTS] == [2, 1, 0]
+    assert [ping[name] for name in BLOCK_COUNTS] == [2, 1, 0]
     cluster.start("c")
     cluster.settle()
     assert copies(cluster) == {3: 3}
@@ -286,7 +287,7 @@ def test_the_scrub_waits_for_its_interval_and_reports_what_it_repaired(cluster):
 @pytest.mark.slow
 def test_the_scrub_resumes_after_a_restart(cluster, monkeypatch):
     write_blocks(cluster)
-    monkeypatch.setattr(zs3_dist, "SCRUB_STEP_BYTES", 1)
+    monkeypatch.setattr("zs3_tools.cluster.upkeep.scrub.SCRUB_STEP_BYTES", 1)
     verified = []
 
     def read_bytes(path, read=Path.read_bytes):

@@ -12,6 +12,9 @@ import pytest
 import zs3
 import zs3_dist
 from tools.tests.cluster.machines import QUICK, STEP_SECONDS, Cluster, Machines, start
+from zs3_tools.cluster.membership.discovery import DISCOVERY_SECONDS, Discovery
+from zs3_tools.cluster.merging.merge import Merge
+from zs3_tools.cluster.merging.rejoin import Rejoin
 
 
 def forget_long_log(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, name: str = "a") -> None:
@@ -126,7 +129,7 @@ def test_objects_that_are_deleted_during_an_import_stay_deleted(
     monkeypatch.setattr(zs3_dist, "PAGE_BYTES", 1)
     cluster.stop("d")
     start(cluster, "d", "--bootstrap=a:9000")
-    propose = zs3_dist.Rejoin.propose_to
+    propose = Rejoin.propose_to
     keys = [key for key in cluster.written if key[0] == "d"]
 
     def propose_to(self: Any, answer: Any, commands: Any) -> bool:
@@ -139,7 +142,7 @@ def test_objects_that_are_deleted_during_an_import_stay_deleted(
             return False
         return propose(self, answer, commands)
 
-    monkeypatch.setattr(zs3_dist.Rejoin, "propose_to", propose_to)
+    monkeypatch.setattr(Rejoin, "propose_to", propose_to)
     cluster.settle()
     assert not keys
 
@@ -151,7 +154,7 @@ def test_a_write_that_ends_while_the_node_joins_is_kept(
     alone(cluster)
     cluster.stop("d")
     start(cluster, "d", "--bootstrap=a:9000")
-    copied, late = zs3_dist.Merge.commands, ["late"]
+    copied, late = Merge.commands, ["late"]
 
     def copied_before_a_write(merge: Any) -> Any:
         commands = list(copied(merge))
@@ -164,7 +167,7 @@ def test_a_write_that_ends_while_the_node_joins_is_kept(
             monkeypatch.undo()
 
     with monkeypatch.context() as patch:
-        patch.setattr(zs3_dist.Merge, "commands", copied_before_a_write)
+        patch.setattr(Merge, "commands", copied_before_a_write)
         cluster.settle()
 
 
@@ -381,14 +384,14 @@ def test_a_forgotten_node_gets_past_the_entries_of_both_logs_before_it_asks_to_j
     cluster.restart("a", f"--forget={cluster.identity('c')}")
     assert cluster.run(60, lambda: cluster.ping("b")["members"] == 2)
     forget_long_log(cluster, monkeypatch)
-    cluster.apart, propose_to, missing = set(), zs3_dist.Rejoin.propose_to, []
+    cluster.apart, propose_to, missing = set(), Rejoin.propose_to, []
 
     def watched(self, answer, commands):
         if commands[0]["do"] == "join":
             missing.append(answer["done"][0] > self.log.applied.position)
         return propose_to(self, answer, commands)
 
-    monkeypatch.setattr(zs3_dist.Rejoin, "propose_to", watched)
+    monkeypatch.setattr(Rejoin, "propose_to", watched)
     cluster.settle()
     assert missing and not any(missing)
 
@@ -468,12 +471,12 @@ def test_new_nodes_that_discover_each_other_create_only_one_cluster(
     def discover(self: Any) -> None:
         address = self.cluster.own.address
         if machines.now >= next_announcement.get(address, 0):
-            next_announcement[address] = machines.now + zs3_dist.DISCOVERY_SECONDS
+            next_announcement[address] = machines.now + DISCOVERY_SECONDS
             for store in machines.stores.values():
                 if self.cluster.own not in store.cluster.log.members:
                     store.cluster.requests.to_meet.add(address)
 
-    monkeypatch.setattr(zs3_dist.Discovery, "discover", discover)
+    monkeypatch.setattr(Discovery, "discover", discover)
     caplog.set_level("INFO", "zs3")
     machines.pick.seed(seed)
     for name in "abcde":

@@ -8,6 +8,7 @@ import types
 import pytest
 
 import zs3_dist
+from support.cluster_patches import patch_cluster
 from zs3_dist import BLOCK_BYTES, SMALL_BYTES, Call, Contact, Question
 
 PEER = Contact(7, "127.0.0.1:7")  # no call to it is ever sent
@@ -18,7 +19,7 @@ BLOCK = "0" * 64
 def clock(monkeypatch):
     """A clock that stands still, and calls that begin without a connection."""
     clock = types.SimpleNamespace(now=1000.0, monotonic=lambda: clock.now, time=time.time)
-    monkeypatch.setattr(zs3_dist, "time", clock)
+    patch_cluster(monkeypatch, "time", clock)
     monkeypatch.setattr(Call, "finish_in_thread", lambda call: None)
     return clock
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-import zs3_dist
 from tools.tests.cluster import congestion, simulation, splits
+from zs3_tools.cluster.merging.merge import Merge
 
 
 @pytest.mark.parametrize("size", [3, 5])
@@ -67,5 +67,5 @@ def test_nodes_that_return_with_their_own_changes_undo_nothing(start, tmp_path):
 @pytest.mark.slow
 def test_the_simulation_notices_a_broken_merge(tmp_path, monkeypatch):
     """This checks the simulation. For bugs in the rules of a merge, see planted_bugs/table.py."""
-    monkeypatch.setattr(zs3_dist.Merge, "commands", lambda _: (yield from ()))
+    monkeypatch.setattr(Merge, "commands", lambda _: (yield from ()))
     assert any("dropped a new version" in splits.check(seed, str(tmp_path)) for seed in range(500))

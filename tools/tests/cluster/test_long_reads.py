@@ -11,10 +11,12 @@ from pathlib import Path
 import pytest
 
 import zs3_dist
+from support.cluster_patches import patch_cluster
 from support.mounts import private_mounts
 from support.peers import Lonely
 from support.servers import ACL, HERE, QUICK_KEY, Server, distributed, wait_for_peers, wait_until
 from tools.tests.cluster.statements import watch_connections
+from zs3_tools.cluster.upkeep import audit
 
 MIB = 1 << 20
 HOLD_READ = """
@@ -99,7 +101,7 @@ def test_the_figures_become_exact_after_an_object_that_existed_only_during_a_cou
         if "refs" in query and changes:
             write(node, "a copy", changes.pop(0))
 
-    monkeypatch.setattr(zs3_dist, "COUNT_REST_FACTOR", 0)
+    monkeypatch.setattr(audit, "COUNT_REST_FACTOR", 0)
     watch_connections(monkeypatch, change_meanwhile)
     assert count(node) != (3600, 1400)
     assert count(node) == (3600, 1400)
@@ -165,7 +167,7 @@ def test_a_start_deletes_the_copy_of_an_interrupted_check_and_nothing_else(tmp_p
 def test_without_fsync_changes_are_flushed_during_a_long_read(node, tmp_path, monkeypatch):
     wal = Path(f"{node.cluster.log.path}-wal")
     flushed = []
-    monkeypatch.setattr(zs3_dist, "sync", lambda *paths: flushed.extend(map(str, paths)))
+    patch_cluster(monkeypatch, "sync", lambda *paths: flushed.extend(map(str, paths)))
     with long_read(tmp_path):
         write(node, "new", [])
         node.store.flush()

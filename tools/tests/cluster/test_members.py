@@ -15,12 +15,13 @@ from typing import Any
 import pytest
 
 import zs3
-import zs3_dist
 from cluster import Client, wait_until
 from cluster import Cluster as Processes
+from support.cluster_patches import patch_cluster
 from support.stores import raises, stored
 from tools.tests.cluster.machines import Cluster, Machines, start
 from zs3 import S3Error
+from zs3_tools.cluster.status.overview import FORGET_ADVICE_SECONDS
 
 
 def restart_all(cluster: Cluster, *flags: str) -> None:
@@ -132,7 +133,7 @@ def test_the_error_names_the_missing_node_that_still_has_its_disk(cluster: Clust
         cluster.stop(name)
     cluster.replace("a")
     cluster.start("a")
-    cluster.run(zs3_dist.FORGET_ADVICE_SECONDS + 10)
+    cluster.run(FORGET_ADVICE_SECONDS + 10)
     for text in (cluster.ping(name)["waiting"] for name in "ac"):
         assert "b:9000" in text and "a:9000" not in text and order in text
     cluster.start("b")
@@ -212,7 +213,7 @@ def test_two_nodes_that_lost_power_wait_for_the_third_unless_with_fsync(
         cluster.start(name, *flags)
     cluster.run(60)
     if flags:
-        cluster.run(zs3_dist.FORGET_ADVICE_SECONDS)
+        cluster.run(FORGET_ADVICE_SECONDS)
         assert all(order in cluster.ping(name)["waiting"] for name in "ab")
         with raises("SlowDown"):
             cluster.objects("a")
@@ -257,7 +258,7 @@ def test_a_full_disk_takes_deletions_but_no_objects(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The last RESERVED_BYTES are for deletions: without them, nothing could make room."""
-    monkeypatch.setattr(zs3_dist, "RESERVED_BYTES", 1 << 60)
+    patch_cluster(monkeypatch, "RESERVED_BYTES", 1 << 60)
     for size in (5000, 1):
         with raises("InsufficientStorage"):
             stored(cluster.stores["a"], b"x" * size)

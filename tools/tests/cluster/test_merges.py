@@ -9,7 +9,9 @@ import pytest
 import zs3
 import zs3_dist
 from support.cluster_logs import commit, configure, content, erase, etags, new_log, write
-from zs3_dist import LEGAL_HOLD, RETENTION
+from zs3_tools.cluster.database.protections import BLOCK_ALL, LEGAL_HOLD, RETENTION
+from zs3_tools.cluster.merging.merge import CHANGED_BY_CLUSTER, MAYBE_LOST, Merge
+from zs3_tools.cluster.merging.sides import Side
 
 
 @pytest.fixture
@@ -26,7 +28,7 @@ def theirs():
 
 def merge(ours, theirs, meanwhile=lambda: None):
     """Run one round of a merge, and return the reasons for which it has set changes aside."""
-    plan = zs3_dist.Merge(ours, theirs, lambda _: True)
+    plan = Merge(ours, theirs, lambda _: True)
     commands = list(plan.commands())
     meanwhile()
     for command in commands:
@@ -58,7 +60,7 @@ def objects(log):
 def test_exactly_one_side_keeps_its_log():
     nodes = frozenset("abcd")
     sides = [
-        zs3_dist.Side(frozenset(members), nodes.difference(members), majority)
+        Side(frozenset(members), nodes.difference(members), majority)
         for count in range(1, 5)
         for members in itertools.combinations(nodes, count)
         for majority in range(count + 1)
@@ -74,7 +76,7 @@ def test_access_settings_of_both_sides_are_never_combined(ours, theirs, changed)
     for name in zs3.POLICY, zs3.ACL, "publicAccessBlock", zs3.OWNERSHIP, "cors":
         configure(ours, name, "ours")
     configure(theirs, changed, "theirs")
-    assert merge(ours, theirs) == [zs3_dist.CHANGED_BY_CLUSTER] * 4
+    assert merge(ours, theirs) == [CHANGED_BY_CLUSTER] * 4
     assert theirs.bucket("bucket")["settings"] == {changed: "theirs", "cors": "ours"}
 
 
@@ -101,7 +103,7 @@ def test_a_merge_removes_no_locked_version(ours, theirs, headers, is_locked, val
 def test_a_merge_publishes_no_object_whose_acl_was_blocked(ours, theirs, bucket_acl, object_acl):
     for log in ours, theirs:
         configure(log, zs3.ACL, bucket_acl)
-        configure(log, "publicAccessBlock", zs3_dist.BLOCK_ALL)
+        configure(log, "publicAccessBlock", BLOCK_ALL)
     configure(theirs, "publicAccessBlock", "")
     write(ours, content("a", {zs3.ACL: object_acl}))
     is_public = (object_acl or bucket_acl) == "public-read"
@@ -131,7 +133,7 @@ def test_a_node_that_has_lost_rows_brings_no_deletion(ours, theirs, has_lost_row
     commit(ours, "drop", bucket="empty")
     if has_lost_rows:
         ours.set_meta("lossy", ours.applied.position)
-    assert merge(ours, theirs) == [zs3_dist.MAYBE_LOST] * 2 * has_lost_rows
+    assert merge(ours, theirs) == [MAYBE_LOST] * 2 * has_lost_rows
     assert bool(etags(theirs)) == bool(theirs.bucket("empty")) == has_lost_rows
 
 
@@ -248,7 +250,7 @@ def test_an_upload_replaces_an_untouched_object_only_if_its_blocks_arrive(ours, 
     for log in ours, theirs:
         write(log, content("a"))
     write(ours, content("b"))
-    for command in list(zs3_dist.Merge(ours, theirs, lambda _: is_found).commands()):
+    for command in list(Merge(ours, theirs, lambda _: is_found).commands()):
         commit(theirs, **command)
     assert etags(theirs) == ["b" if is_found else "a"]
 

@@ -7,8 +7,12 @@ import pytest
 
 import zs3
 import zs3_dist
+from support.cluster_patches import patch_cluster
 from support.peers import options
 from support.stores import raises
+from zs3_tools.cluster.directory_lock import lock_directory
+from zs3_tools.cluster.membership.discovery import Discovery
+from zs3_tools.cluster.secret import cluster_secret
 
 PEER = zs3_dist.Contact(7, "b:9000")
 
@@ -16,7 +20,7 @@ PEER = zs3_dist.Contact(7, "b:9000")
 def test_the_clusters_secret_comes_only_from_an_admin_of_all_buckets():
     args = options(credentials=zs3.parse_acl("admin@bucket:KEY:secret"))
     with pytest.raises(SystemExit, match="--cluster-secret"):
-        zs3_dist.cluster_secret(args)
+        cluster_secret(args)
 
 
 def test_a_node_that_requires_encryption_rejects_clear_text(lonely):
@@ -39,15 +43,15 @@ def test_a_node_follows_only_a_signed_announcement(lonely, monkeypatch, secret):
     group = MagicMock(recv=receive, getsockname=lambda: ("127.0.0.1", 0))
     group.__enter__.return_value = group
     network = MagicMock(wraps=socket, socket=lambda *_: group)
-    monkeypatch.setattr(zs3_dist, "socket", network)
-    monkeypatch.setattr(zs3_dist, "DISCOVERY_SECONDS", 3600)
-    zs3_dist.Discovery(lonely.store, options()).discover()
+    patch_cluster(monkeypatch, "socket", network)
+    patch_cluster(monkeypatch, "DISCOVERY_SECONDS", 3600)
+    Discovery(lonely.store, options()).discover()
     assert (PEER.address in lonely.cluster.requests.to_meet) == (secret == "secret")
 
 
 def test_a_node_locks_its_directory(tmp_path):
     (tmp_path / ".index").mkdir()
-    with zs3_dist.lock_directory(tmp_path), pytest.raises(BlockingIOError):
+    with lock_directory(tmp_path), pytest.raises(BlockingIOError):
         zs3.flocked(f"{tmp_path}/.index/lock", zs3.fcntl.LOCK_SH | zs3.fcntl.LOCK_NB)
 
 

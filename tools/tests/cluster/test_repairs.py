@@ -8,6 +8,8 @@ import pytest
 
 import zs3_dist
 from support.corruption import flip_bit
+from zs3_tools.cluster.node.members import wanted_voters
+from zs3_tools.cluster.repair.anchor import check_end
 
 
 @pytest.mark.parametrize(
@@ -21,7 +23,7 @@ def test_the_voters_keep_a_majority_without_any_one_zone(zones, count):
     }
     with contextlib.closing(zs3_dist.Log(":memory:")) as log:
         log.bootstrap("c", record)
-        voters = Counter(log.zones[node] for node in zs3_dist.wanted_voters(log))
+        voters = Counter(log.zones[node] for node in wanted_voters(log))
     assert voters.total() == count and voters.keys() == set(zones)
 
 
@@ -149,5 +151,5 @@ def test_flushed_entries_that_a_power_failure_has_removed_count_as_corruption(
     anchor = {"members": '{"cluster": "c"}', "done": [2, ""], "fsync": fsync, "memory": memory}
     with contextlib.closing(zs3_dist.Log(":memory:", memory="now here")) as log:
         log.bootstrap("c", {"cluster": "c"})
-        zs3_dist.check_end(log, anchor)
+        check_end(log, anchor)
         assert bool(log.damage) == is_corrupted

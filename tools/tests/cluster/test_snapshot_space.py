@@ -6,6 +6,7 @@ import errno
 import pytest
 
 import zs3_dist
+from support.cluster_patches import patch_cluster
 from support.peers import Lonely
 
 
@@ -37,8 +38,8 @@ def test_the_requested_space_is_enough_and_not_excessive(
         used.append(sum(path.stat().st_size for path in tmp_path.glob("receiver/.index/*")))
 
     remove = zs3_dist.remove_database
-    monkeypatch.setattr(zs3_dist, "remove_database", lambda path: measure() or remove(path))
-    monkeypatch.setattr(zs3_dist, "sync", measure)
+    patch_cluster(monkeypatch, "remove_database", lambda path: measure() or remove(path))
+    patch_cluster(monkeypatch, "sync", measure)
     monkeypatch.setattr(receiver.blocks, "ask_for_room", lambda n: requested.append(n) or True)
     measure()
     assert receiver.snapshot.fetch(lonely.own, receiver.install_snapshot)

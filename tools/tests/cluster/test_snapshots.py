@@ -2,6 +2,7 @@
 
 import zs3_dist
 from support.cluster_logs import NODES, commit, content, new_log, write
+from zs3_tools.cluster.node.members import DROPPED, note_id
 
 
 def test_a_snapshot_has_every_row_stamp_and_shared_setting(tmp_path):
@@ -21,7 +22,7 @@ def test_a_snapshot_has_every_row_stamp_and_shared_setting(tmp_path):
 def test_compaction_keeps_the_results_of_merges_marks_and_notes(monkeypatch):
     monkeypatch.setattr(zs3_dist, "BATCH", 1)
     monkeypatch.setattr(zs3_dist, "KEPT_BYTES", 0)
-    kept = ["bring change 1", f"{zs3_dist.MARK}1", zs3_dist.note_id(NODES[0], zs3_dist.DROPPED)]
+    kept = ["bring change 1", f"{zs3_dist.MARK}1", note_id(NODES[0], DROPPED)]
     with new_log() as log:
         for identity in *kept, "ordinary", "later", "last":
             commit(log, "none", id=identity)

@@ -10,7 +10,8 @@ import pytest
 
 import zs3_dist
 from support.cluster_logs import NODES, connection_of, content
-from zs3_dist import PAGE_SIZE, SECTOR_BYTES, pack
+from zs3_dist import PAGE_SIZE, pack
+from zs3_tools.cluster.repair.write_ahead_log import SECTOR_BYTES, rescue_frames
 
 HEADER_BYTES = 32
 FRAME_BYTES = 24 + PAGE_SIZE
@@ -66,7 +67,7 @@ class Machine:
         path.write_bytes(Path(self.log.path).read_bytes())
         Path(f"{path}-wal").write_bytes(wal)
         anchor = {"fsync": fsync, "memory": boots[0]}
-        is_rescued = zs3_dist.rescue_frames(str(path), f"{path}-copy", anchor, boots[1])
+        is_rescued = rescue_frames(str(path), f"{path}-copy", anchor, boots[1])
         assert not is_rescued or Path(f"{path}-wal").read_bytes() == wal
         return is_rescued
 
@@ -129,7 +130,7 @@ def test_a_dropped_write_does_not_return_after_another_crash(machine, boots, pag
     with contextlib.closing(zs3_dist.Log(path, fsync=True)) as log:
         log.advance_term(zs3_dist.next_term(log.term, 1))
         anchor = {"fsync": True, "memory": "same"}
-        assert not zs3_dist.rescue_frames(path, f"{path}-copy", anchor, "same")
+        assert not rescue_frames(path, f"{path}-copy", anchor, "same")
 
 
 def test_the_start_of_an_old_frame_proves_no_commit(machine):

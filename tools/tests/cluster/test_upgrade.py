@@ -23,7 +23,6 @@ from typing import Any
 import pytest
 
 import zs3
-import zs3_dist
 from ports import reserve_port
 from releases import RELEASES
 from support.checksums import checksum, md5_base64
@@ -33,6 +32,7 @@ from support.releases import released
 from support.servers import QUICK_KEY, program, wait_until
 from support.signatures import query_string
 from tools.tests.cluster.machines import Machines
+from zs3_tools.cluster.old_formats.registers_1_4 import read_view
 
 pytestmark = pytest.mark.usefixtures("no_process_stays")
 
@@ -487,7 +487,7 @@ def test_a_node_that_lost_its_log_does_not_use_the_metadata_of_release_1_4(
     cluster.compare()
     assert first.ask("PUT", "/plain/last", b"x")[0] == 200
     # A background job marks the old metadata as out of date, shortly after clients are served.
-    wait_until(lambda: not any(zs3_dist.read_view(node.data) for node in cluster.nodes))
+    wait_until(lambda: not any(read_view(node.data) for node in cluster.nodes))
     cluster.stop()
     for node in (first, second):
         if is_copy:

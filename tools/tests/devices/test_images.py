@@ -86,7 +86,7 @@ def bytecode(top):
     """The installed package, as Buildroot leaves it: with .pyc files in place of the sources."""
     site = top / "site-packages"
     ignore = shutil.ignore_patterns("__pycache__")
-    for name in "_minio", "_shared", "commands", "extensions", "testing":
+    for name in "_minio", "_shared", "cluster", "commands", "extensions", "testing":
         shutil.copytree(HERE / "tools" / name, site / "zs3_tools" / name, ignore=ignore)
     for name in "zs3.py", "zs3_dist.py":
         shutil.copy(HERE / name, site)

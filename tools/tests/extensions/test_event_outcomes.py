@@ -212,7 +212,7 @@ def test_a_successful_retry_does_not_revive_the_event_of_a_failure(faults, fault
 @pytest.mark.skipif(sys.platform == "win32", reason="does not apply: clusters need Unix")
 def test_a_node_does_not_withdraw_an_event_after_a_server_error(faults, monkeypatch):
     monkeypatch.setattr("zs3_dist.KEY_ROUNDS", 1)
-    monkeypatch.setattr("zs3_dist.FOUND_PROBES", 0)
+    monkeypatch.setattr("zs3_tools.cluster.membership.joining.FOUND_PROBES", 0)
     with (
         zs3.start(distributed=True, bucket="photos", extension=f"events,{faults}") as server,
         contextlib.closing(raw_client(server)) as s3,

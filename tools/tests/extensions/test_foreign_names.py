@@ -7,8 +7,8 @@ import os
 import pytest
 
 import zs3
-import zs3_dist
 from support.servers import ACL, Server, wait_until
+from zs3_tools.cluster.membership.leaving import unsent_queues
 from zs3_tools.extensions._shared.durable_queue import DurableQueue
 
 FOREIGN_FILES = ["Thumbs.db", f"{'0' * 20}-0123.sync-conflict"]
@@ -37,7 +37,7 @@ def test_a_queue_counts_only_its_own_messages(queue):
 
 def test_foreign_names_keep_no_node_from_leaving(queue, tmp_path):
     (tmp_path / f".zfs/snapshot/{'0' * 20}-daily").mkdir(parents=True)
-    assert zs3_dist.unsent_queues(str(tmp_path)) == []
+    assert unsent_queues(str(tmp_path)) == []
 
 
 def test_foreign_directories_become_no_queue_and_stop_no_cleanup(folder):

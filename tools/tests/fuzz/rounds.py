@@ -26,7 +26,7 @@ from fuzz.mutations import mutate_bytes
 from ports import reserve_port
 from support.checksums import md5_base64
 from support.client import Answer, Connection
-from support.servers import ACL, CHANGED, QUICK_KEY, Server, distributed
+from support.servers import ACL, CHANGED, QUICK_FOUNDING, QUICK_KEY, Server, distributed
 from support.signatures import ADMIN
 
 MAX_CPU_SECONDS = 3.0  # the most expensive valid documents need a few tenths of a second
@@ -78,7 +78,7 @@ def running(kind: str, directory: Path, change: str = "") -> Iterator[Server]:
             options += "--workers=1", f"--mirror=http://target:secret@127.0.0.1:{target.port}"
         elif kind == "cluster":
             options += *distributed([]), f"--cluster-secret={CLUSTER_SECRET}", "--cloud-headers"
-            prelude = CHANGED.format(f"{QUICK_KEY}; zs3_dist.FOUND_PROBES = 0\n{change}")
+            prelude = CHANGED.format(f"{QUICK_KEY}; {QUICK_FOUNDING}\n{change}")
         else:
             prelude = START.format(change)
         server = Server(*options, data=directory / "data", prelude=prelude)

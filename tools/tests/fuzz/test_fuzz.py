@@ -51,6 +51,7 @@ def test_every_operation_with_a_body_has_an_example_that_succeeds(tmp_path):
 
 def test_every_message_between_nodes_has_an_example():
     zs3_dist = pytest.importorskip("zs3_dist")
+    pytest.importorskip("zs3_tools.cluster.opening")  # its files add their messages
     for name, check in zs3_dist.MESSAGES.items():
         check(examples.PEER_MESSAGES[name])
 

@@ -14,7 +14,7 @@ from mirror.portals import PAGES, Portal
 from support.corruption import flip_bit
 from support.mirror_site import Site, contents, run_command
 from support.mirrors import ENABLED, Pair, history, tag
-from support.servers import QUICK_KEY, distributed
+from support.servers import QUICK_FOUNDING, QUICK_KEY, distributed
 from zs3_tools.commands import restore as restore_command
 
 ONCE = 1
@@ -102,7 +102,7 @@ class ClusterTrial(Trial):
         super().__init__()
         self.pair = self.enter_context(Pair(top))
         self.portal = self.enter_context(Portal(self.pair.second.port, hides_ids))
-        code = f"{QUICK_KEY}; zs3_dist.FOUND_PROBES = 0"
+        code = f"{QUICK_KEY}; {QUICK_FOUNDING}"
         self.pair.start_first(*distributed([]), url=self.portal.url, code=code, **QUICK)
         self.here, self.there = self.pair.here, self.pair.there
         self.data = top / "first"

@@ -10,10 +10,10 @@ from typing import NamedTuple
 import pytest
 
 import zs3
-import zs3_dist
 from support.access_matrix import EXTENSIONS, tables_of
 from support.boto import raw_client
 from zs3_tools._shared.reserved_keys import RISKY_NAMES, SAVED_NAMES
+from zs3_tools.cluster.database.protections import ACCESS_SETTINGS
 
 
 class Setting(NamedTuple):
@@ -83,7 +83,7 @@ def test_a_smaller_build_knows_which_settings_it_must_not_ignore():
 
 
 def test_a_cluster_keeps_the_settings_for_access_together():
-    assert {*zs3_dist.ACCESS_SETTINGS} == stored_names("is_for_access")
+    assert {*ACCESS_SETTINGS} == stored_names("is_for_access")
 
 
 def test_the_mirror_saves_every_setting_that_has_no_excuse():

@@ -81,7 +81,7 @@ def test_the_wheel_has_the_modules_their_stubs_and_the_licence(wheel: Path) -> N
         text = (HERE / f"{module}.py").read_bytes()
         assert files.pop(f"{module}.py") == files.pop(f"{module}-stubs/__init__.pyi") == text
     tools = HERE / "tools"
-    packages = ("_minio", "_shared", "commands", "extensions", "testing")
+    packages = ("_minio", "_shared", "cluster", "commands", "extensions", "testing")
     for pattern in (
         *(f"{name}/**/*.py" for name in packages),
         "extensions/alerts.yml",

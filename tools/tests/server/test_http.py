@@ -24,7 +24,6 @@ from typing import Any
 import pytest
 
 import zs3
-import zs3_dist
 from ports import reserve_port
 from support.checksums import md5_hex, multipart_etag
 from support.client import (
@@ -40,6 +39,7 @@ from support.client import (
     signed_put,
     unchanged,
 )
+from support.cluster_patches import cluster_modules
 from support.processes import children
 from support.samples import DATA, FRAMING_ERRORS, MISSING_KEY
 from support.servers import ACL, CHANGED, Server, program, reachable
@@ -375,7 +375,7 @@ def patterns(module: types.ModuleType) -> Iterator[re.Pattern[Any]]:
 @pytest.mark.heavy
 def test_no_regular_expression_is_slow_on_hostile_input() -> None:
     """A pattern with catastrophic backtracking would stall the whole process."""
-    for module in (zs3, zs3_dist):
+    for module in (zs3, *cluster_modules()):
         for pattern in patterns(module):
             text = pattern.pattern if isinstance(pattern.pattern, str) else pattern.pattern.decode()
             literal = re.sub(r"(?:\\s| )[*?+]?", "", text)

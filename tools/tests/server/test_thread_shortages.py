@@ -14,7 +14,16 @@ import pytest
 
 from support.equipped import wait_until_caught_up
 from support.eviction import upload
-from support.servers import ACL, CHANGED, HERE, QUICK_KEY, Server, distributed, wait_until
+from support.servers import (
+    ACL,
+    CHANGED,
+    HERE,
+    QUICK_FOUNDING,
+    QUICK_KEY,
+    Server,
+    distributed,
+    wait_until,
+)
 from support.signatures import ADMIN
 from support.webhooks import Receiver
 
@@ -257,7 +266,7 @@ def test_whichever_thread_fails_to_start_a_node_serves_or_exits(tmp_path):
         with contextlib.closing(server.client(f"bucket-{number}")) as s3:
             wait_until(lambda: len(s3.get("k").body) == 300_000)
 
-    change = f"{QUICK_KEY}; zs3_dist.FOUND_PROBES = 0"
+    change = f"{QUICK_KEY}; {QUICK_FOUNDING}"
     with_each_failure(
         tmp_path, lambda number: [*distributed([]), f"--bucket=bucket-{number}"], check, change
     )

@@ -23,7 +23,7 @@ from ports import reserve_port
 from support import forms
 from support.checksums import md5_base64
 from support.client import Answer
-from support.servers import ACL, CHANGED, QUICK_KEY, Server, distributed
+from support.servers import ACL, CHANGED, QUICK_FOUNDING, QUICK_KEY, Server, distributed
 from support.signatures import ADMIN, READER, WRITER
 from support.users import admin_body, allow, keys_of, policy
 
@@ -338,7 +338,7 @@ def start_server(kind: str, directory: Path, change: str, stack: contextlib.Exit
         stack.callback(target.kill)
         options.append(f"--mirror=http://target:secret@127.0.0.1:{target.port}")
     if kind == "cluster":
-        change += f"\n{QUICK_KEY}; zs3_dist.FOUND_PROBES = 0"
+        change += f"\n{QUICK_KEY}; {QUICK_FOUNDING}"
     options += distributed([]) if kind == "cluster" else ["--workers=1"]
     prelude = (START if kind == "start" else CHANGED).format(SPY + change)
     server = Server(*options, data=directory / "data", prelude=prelude)

@@ -4,6 +4,7 @@ import contextlib
 import sqlite3
 
 import zs3_dist
+from zs3_tools.cluster.database.replaceable_log import ReplaceableLog
 
 NODES = [zs3_dist.node_hex(node) for node in (1, 2, 3)]
 
@@ -11,7 +12,7 @@ NODES = [zs3_dist.node_hex(node) for node in (1, 2, 3)]
 @contextlib.contextmanager
 def new_log(path=":memory:"):
     """Open the log of a cluster with two voters, a third member, and an empty bucket."""
-    with contextlib.closing(zs3_dist.ReplaceableLog(str(path))) as log:
+    with contextlib.closing(ReplaceableLog(str(path))) as log:
         members = {node: f"node{node[-1]}:9000" for node in NODES}
         log.bootstrap("c", {"cluster": "c", "members": members, "voters": NODES[:2]})
         log.confirm()

@@ -10,6 +10,7 @@ import zs3
 import zs3_dist
 from support.cluster_logs import connection_of
 from zs3_dist import Contact, pack
+from zs3_tools.cluster.opening import open_store
 
 DEFAULTS = zs3.parse_arguments(["--distributed"])
 
@@ -25,7 +26,7 @@ class Lonely:
     def __init__(self, folder: Path, fsync: bool = True) -> None:
         given = options(data_dir=str(folder), advertise="127.0.0.1:9", cluster_secret="secret")
         given.fsync = fsync
-        self.store = zs3_dist.open_store(given)
+        self.store = open_store(given)
         self.cluster = self.store.cluster
         self.own, self.peers = self.cluster.own, self.cluster.peers
         own, address = self.own.as_json()

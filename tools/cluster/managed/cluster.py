@@ -1,0 +1,180 @@
+"""The node that a server runs, and its responses to hellos."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Collection
+
+from zs3_dist import (
+    SKIP_SECONDS,
+    Blocks,
+    Contact,
+    Corrupted,
+    Due,
+    Hello,
+    Message,
+    Peer,
+    Peers,
+    Place,
+    applied_index,
+    node_hex,
+    remove_database,
+)
+
+from ..database.download import Download
+from ..database.replaceable_log import ReplaceableLog
+from ..node.adopting import CAUGHT_UP, adopt
+from ..node.phased_cluster import PhasedCluster
+from ..status.overview import Overview
+
+
+class ManagedCluster(PhasedCluster):
+    """A node that explains its state, and compares its log and its metadata with its peers'."""
+
+    def __init__(self, own: Contact, log: ReplaceableLog, blocks: Blocks, peers: Peers) -> None:
+        super().__init__(own, log, blocks, peers)
+        self.overview = Overview(self)
+        self._installing = Download(self, "repair-snapshot.db")
+
+    def install_snapshot(self, path: str) -> None:
+        """Replace this node's database with a downloaded snapshot, if the snapshot is ahead."""
+        # Loading it into the node's own database would hold `Log.lock` long enough to look like a
+        # hanging disk. So it goes into a second database first.
+        try:
+            other = self._installing.open()
+            other.install_offline(path)
+            remove_database(path)  # `adopt` needs the space
+            end = self.log.applied
+            if other.applied.position > end.position:
+                adopt(self, other, CAUGHT_UP, end)
+        finally:
+            self._installing.discard()
+
+    def explain(self, missing: Collection[Contact] = ()) -> str:
+        """Return the most specific reason why a request has failed, for the client's error."""
+        if reason := self.overview.advice(missing) or self.overview.waiting():
+            return reason
+        if not self.is_member():
+            return "This node has not joined yet."
+        return " ".join(self.overview.slowness()) or "Too few nodes are responding."
+
+    # --- Comparing states ---
+
+    def describe(self, sender: Contact, fields: Message) -> Hello:
+        """Return the response to a hello, and note how the sender compares with this node."""
+        log = self.log
+        their_end = Place(*fields["done"])  # "done" is a node's last applied entry
+        is_joinable = fields["cluster"] not in ("", *self.joining.refused)
+        if is_joinable and sender.node not in log.member_ids:
+            self.meet(sender.address)  # one of the two nodes may have to join the other
+        applied = log.applied
+        from_tables = self._describe_tables(sender, their_end, applied)
+        has_same_metadata = self.compare(their_end, fields.get("fingerprint", ""))
+        self.note_comparison(self.known[sender.node], has_same_metadata)
+        return {
+            **super().describe(sender, fields),
+            "cluster": log.cluster,
+            "members": [contact.as_json() for contact in log.members],
+            "former": [address for address, _ in log.former.values()],
+            "done": applied,
+            "forgot": fields["cluster"] == log.cluster and node_hex(sender.node) in log.former,
+            **from_tables,
+            "complete": self.overview.is_complete(),
+            "waiting": self.overview.waiting(),
+            "replicas": log.replicas,
+            "upgrades": self.upgrade.epoch,
+            "is_failing": bool(log.failure or self.blocks.failure or self.awaits_snapshot()),
+            "fingerprint": self.fingerprint(applied),
+            "has_same_metadata": has_same_metadata,
+            "former_ids": list(log.former),
+            "majority": self.majority(),
+            "withdrawn": self.is_withdrawn(),
+            "epoch": log.epoch,
+            "report": self.overview.report(),
+            "slow_links": self.overview.slow_links(),
+            "block_problem": self.overview.block_problem(),
+            "is_copying": self.overview.is_copying(),
+            "declared_keys": self.declared_keys(),
+        }
+
+    def _describe_tables(self, sender: Contact, their_end: Place, own_end: Place) -> Hello:
+        """Return the fields of a hello response that need an intact database.
+
+        If the database is corrupted, the response has no mark, and both flags are False."""
+        if not self.log.damage:
+            with contextlib.suppress(Corrupted):  # a corrupted node must still respond
+                return {
+                    "differs": self._has_other_log(sender, their_end),
+                    "mark": self.log.mark(min(their_end.position, own_end.position)),
+                    "seeks": self.joining.seeks_cluster or self.is_empty(),
+                }
+        return {"differs": False, "seeks": False}
+
+    def _has_other_log(self, sender: Contact, end: Place) -> bool:
+        """Return whether a node whose log ends at `end` has entries that contradict this log."""
+        if not self.log.is_compacted_past(end):
+            return not self.log.is_consistent_with(end)
+        # Compaction has deleted our digest at `end`, so we cannot compare the entries. One clue
+        # remains: if the sender was removed, its entries after the removal count as another log.
+        # Logs of release 1.5.0 need this clue, because `Log.mark` cannot compare them either.
+        never_removed = ["", math.inf]
+        _address, removed_at = self.log.former.get(node_hex(sender.node), never_removed)
+        return bool(end.position > removed_at)
+
+    def _note_hello(self, contact: Contact, answer: Hello) -> None:
+        """Record a peer's hello response, and compare its log and metadata with this node's."""
+        super()._note_hello(contact, answer)
+        peer = self.known[contact.node]
+        # "forgot": the peer lists this node as a former member. "differs": the logs have diverged.
+        if answer["forgot"] or (answer["differs"] and answer["cluster"] == self.log.cluster):
+            self.meet(contact.address)  # other nodes have continued without this node
+        if self.is_withdrawn():  # this node's metadata is no basis for a comparison
+            peer.has_same_log = False
+            peer.has_other_log = False
+            peer.has_same_metadata = None
+            return
+        peer.has_other_log = self.log.contradicts(answer)
+        peer.has_same_log = not peer.has_other_log
+        self._note_fingerprint(peer, answer)
+        self._note_progress(peer, applied_index(answer))
+
+    def _note_fingerprint(self, peer: Peer, answer: Hello) -> None:
+        """Note whether a peer has derived the same metadata from the same entries."""
+        their_end = Place(*answer["done"])  # how far the peer has applied its log
+        theirs = answer.get("fingerprint", "")
+        if answer.get("withdrawn"):  # the peer distrusts its log, so forget the last comparison
+            peer.has_same_metadata = None
+        # Only the node that is ahead can compare the fingerprints at the same position. That may be
+        # either node, so take the peer's result and then our own. None (unknown) is ignored.
+        self.note_comparison(peer, answer.get("has_same_metadata"))
+        self.note_comparison(peer, self.compare(their_end, theirs))
+        if ours := self.fingerprint(their_end):
+            # The bits in which the fingerprints differ, or 0 if the peer sent none. `Recovery`
+            # concludes that peers who differ from this node in the same bits agree with each other.
+            peer.difference = int(ours, 16) ^ int(theirs, 16) if theirs else 0
+
+    def _note_progress(self, peer: Peer, their_index: int) -> None:
+        """Mark a peer as behind if its applied position lags by more than SKIP_SECONDS."""
+        # In a busy cluster, peers always lag a little. So the peer gets a fixed goal: the position
+        # that this node had applied at the time `set_at`. Once it is there, it gets the next goal.
+        goal, set_at = peer.due
+        peer.is_behind = their_index < goal and self.clock() - set_at > SKIP_SECONDS
+        own_index = self.log.applied.position
+        was_log_replaced = own_index < goal  # nothing else makes a log shorter
+        if their_index >= goal or was_log_replaced:
+            peer.due = Due(own_index, self.clock())
+
+    def compare(self, place: Place, fingerprint: str) -> bool | None:
+        """Return whether this node had the same fingerprint at `place`, or None if unknown."""
+        own = self.fingerprint(place)
+        return own == fingerprint if own and fingerprint else None
+
+    def note_comparison(self, peer: Peer, is_same: bool | None) -> None:
+        """Remember whether a peer has the same metadata. A new difference triggers a check."""
+        if is_same is None:  # the fingerprints could not be compared
+            return
+        differed_before = peer.has_same_metadata is False
+        if not is_same and not differed_before:
+            self.log.is_suspect = True  # makes `Audit` check this node's metadata
+        peer.has_same_metadata = is_same

@@ -1,0 +1,143 @@
+"""The store that a node's server uses, and its status pages."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import threading
+from collections.abc import Callable
+from typing import IO
+
+import zs3
+import zs3_dist
+from zs3 import LOG, S3Error
+from zs3_dist import (
+    DISK_ERRORS,
+    HASH,
+    SLOW_SECONDS,
+    Corrupted,
+    DistributedStore,
+    Message,
+    on_disk,
+    pack,
+)
+
+from ..node.phased_cluster import phase_of
+from ..node.phases import UNOCCUPIED
+from ..status.cluster_status import ClusterStatus
+from .cluster import ManagedCluster
+from .versions import StoredVersions
+
+
+class ManagedStore(DistributedStore):
+    """A store that runs the background jobs, keeps versions, and reports on its cluster."""
+
+    cluster: ManagedCluster
+
+    def __init__(self, cluster: ManagedCluster, lock: IO[bytes]) -> None:
+        super().__init__(cluster, lock)
+        self.overview = cluster.overview
+        self.nodes = ClusterStatus(cluster, cluster.overview)
+        self.versions: StoredVersions = StoredVersions(self)
+
+    def start(self) -> None:
+        for job in self.jobs:
+            name = job[0].__name__
+            zs3.start_thread(zs3.run_job, name, self._repeat, *job, name=f"zs3-{name}")
+
+    def _repeat(self, step: Callable[[], None], interval: float) -> None:
+        """Run a background job until the store is closed."""
+        while not self.closing.is_set():
+            try:
+                self.run_job(step)
+            except S3Error as error:
+                LOG.debug("%s: %s", step.__name__, error)  # no quorum, or no disk
+            except Exception as error:
+                if self.closing.is_set():
+                    return  # the database has been closed
+                is_bug = not isinstance(error, DISK_ERRORS)
+                LOG.warning("%s: %s", step.__name__, error, exc_info=is_bug)
+            self.closing.wait(min(interval, threading.TIMEOUT_MAX))
+
+    def internal(self, request: zs3.Request) -> zs3.Response:
+        """Handle a request below /_zs3/: a read of a status page, or else a peer's message.
+
+        `zs3.Api.own_routes` has already decided whether the client may read the page."""
+        if request.method not in ("GET", "HEAD"):
+            return super().internal(request)
+        if HASH.fullmatch(block := request.path.removeprefix("/_zs3/blocks/")):  # for `zs3 backup`
+            return zs3.Response(200, {}, bytes(self.cluster.storage.fetch(block)))
+        status, page = self._page(request)
+        return zs3.Response(status, {"Content-Type": "application/json"}, pack(page) + b"\n")
+
+    def _page(self, request: zs3.Request) -> tuple[int, Message]:
+        """Return the HTTP status and the JSON of a status page under /_zs3/."""
+        # Compare the whole path, because only this exact path is restricted to admins.
+        if request.path == "/_zs3/lost":
+            if request.query.get("check") == "true":
+                nodes = map(self.cluster.locate, self.cluster.log.members)
+                self.cluster.call_all("check_files", {}, nodes)
+            return 200, self.lost_objects()
+        if request.path == "/_zs3/key-fingerprint":  # for `zs3 backup`
+            return 200, {"fingerprint": self.cluster.peers.seal.fingerprint(secrets.token_hex(8))}
+        name, _, argument = request.path.removeprefix("/_zs3/").partition("/")
+        if name == "ping" and not argument:
+            return 200, self.status()
+        if name == "peers" and not argument:
+            return 200, {"peers": self.nodes.peers()}
+        if name == "providers" and HASH.fullmatch(argument):
+            return 200, {"hash": argument, "providers": self._providers(argument)}
+        return 404, {"error": "no such page"}
+
+    def _providers(self, block: str) -> list[list[str]]:
+        """Return the ID and address of each member that has a block."""
+        members = self.cluster.log.members
+        answers = self.cluster.call_all("have", {"hashes": [block], "touch": False}, members)
+        holders = {node for node, answer in answers.items() if any(on_disk([block], answer))}
+        return [contact.as_json() for contact in members if contact.node in holders]
+
+    def status(self) -> Message:
+        """Ask all reachable members for their state, and then describe all nodes."""
+        self._ask_members()
+        # Compare clocks leniently: a member that has not reported its time counts as agreeing.
+        return self.nodes.status(self.clock_is_wrong(unknown=False))
+
+    def _ask_members(self) -> None:
+        """Ask all reachable members for their state."""
+        cluster = self.cluster
+        may_ask_peers = phase_of(cluster) in UNOCCUPIED  # any phase but MERGING and STOPPED
+        if may_ask_peers and not cluster.disk.hangs(SLOW_SECONDS):
+            with contextlib.suppress(Corrupted):  # the status reports the corruption
+                reachable = [other for other in cluster.others() if not cluster.is_down(other)]
+                cluster.hello(reachable)
+
+    def cluster_status(self) -> Message:
+        """Return the state of all nodes from memory. It contains no bucket or object names."""
+        # While someone is watching, `Membership` asks the members for their state more often.
+        self.overview.watched_at = self.cluster.clock()
+        # With unknown=False, a member whose time is unknown does not count against our clock.
+        return self.nodes.status(self.clock_is_wrong(unknown=False))
+
+    def unready_reason(self) -> str:
+        """Return why this node cannot serve both reads and writes now, or "". Does not block."""
+        self.overview.watched_at = self.cluster.clock()
+        return self.overview.unready_reason()
+
+    def unreplicated_reason(self) -> str:
+        """Return why this node is still waiting for its seat or blocks, or "". Does not block."""
+        if self.cluster.joining.filled_as == self.overview.membership():
+            # Forgotten nodes that return together have a quorum, but lack the survivor's objects.
+            return self.overview.removal_problem()
+        problem = self.overview.fill_problem()
+        return f"This node is still taking its place in the cluster. {problem}".strip()
+
+    def maintenance_reason(self) -> str:
+        """Return why the cluster needs this node to keep running, or ""."""
+        self._ask_members()  # another node may have stopped a moment ago
+        return self.overview.maintenance_reason() or self.nodes.peer_problem()
+
+    def lost_objects(self, limit: int = zs3_dist.BATCH) -> Message:
+        """Ask all members for lost blocks, and list up to `limit` versions that refer to them.
+
+        The result names buckets and keys, so it is only for administrators."""
+        return self.nodes.lost_objects(limit)

@@ -1,0 +1,204 @@
+"""Hands a node's data over to the other members, and ends its membership."""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import math
+import os
+from pathlib import Path
+
+import zs3
+import zs3_dist
+from zs3 import LOG
+from zs3_dist import PROBE_SECONDS, SKIP_SECONDS, Peer, ids, node_hex, warn_once
+
+from ..database.set_aside import may_be_only_copy
+from ..managed.job import Job
+from ..managed.store import ManagedStore
+from ..node.contacts import members_of
+from .forgetting import HANDED_OVER
+
+HAS_NOT_LEFT = "this node has not left its cluster: start it again, and keep its disk"
+
+# The queues in .watch only serve connections, which end with the process anyway.
+WITHOUT_QUEUES = (".cas", ".index", ".tmp", ".watch", ".zfs")
+
+
+def unsent_queues(data_directory: str) -> list[str]:
+    """Return the directories in which a `zs3.Outbox` has messages. Raises OSError.
+
+    No other node sends them. It does not matter whether their extension is loaded."""
+    root = Path(data_directory)
+    # Messages can wait in memory, or as files in a hidden directory or its subdirectories.
+    unsent = {path for path in map(Path, zs3.Outbox.waiting.copy()) if path.is_relative_to(root)}
+    for hidden in root.glob(".*"):
+        if hidden.is_dir() and hidden.name not in WITHOUT_QUEUES:
+            for directory in [hidden, *filter(Path.is_dir, hidden.iterdir())]:
+                if any(map(zs3.MESSAGE_NAME.fullmatch, os.listdir(directory))):
+                    unsent.add(directory)
+    return sorted(str(directory.relative_to(root)) for directory in unsent)
+
+
+class Departure(Job):
+    """A background job that ends the membership of a node whose own ID is in --forget.
+
+    The node's copies do not count, so `Housekeeping` makes new copies, and deletes each block here
+    once the other nodes have verified theirs. This job only waits for that, and for the queues."""
+
+    def __init__(self, store: ManagedStore, args: argparse.Namespace) -> None:
+        super().__init__(store, args)
+        self.state = store.cluster.joining
+        # Each member that was asked to verify its metadata, and whether it has done so.
+        self._verified: dict[int, bool] = {}
+        self._rest_until = -math.inf  # before this time, block copies are not counted again
+        self._count_seconds = 0.0  # how long the last count took
+        self._logged = -math.inf  # when the progress was last logged
+        if self.state.leaves:
+            args.unfinished = HAS_NOT_LEFT  # the error to report if the server stops too early
+            store.jobs.append((self.depart, PROBE_SECONDS))
+
+    def depart(self) -> None:
+        """Take the next step towards leaving the cluster.
+
+        The node waits until the other members have its data (the *handover*), and then proposes
+        "leave". It stops once the other members know that it has left."""
+        cluster = self.cluster
+        # `_verified` records which members have verified their metadata. Those checks must be
+        # recent, so they start over after any run that does not reach `_others_have_verified`.
+        previous_results = self._verified
+        self._verified = {}
+        # `to_forget` has only the other nodes in --forget, which are removed first.
+        if not self.state.leaves or cluster.requests.to_forget or cluster.is_withdrawn():
+            return
+        self.state.unsent = unsent_queues(self.args.data_dir)
+        if cluster.own.node not in self.log.member_ids:
+            # If the others removed this node before it handed its data over, it must join again.
+            if self.state.has_handed_over and self._is_known_to_have_left():
+                self._stop_or_return()
+        elif obstacle := self._obstacle():
+            self.state.leaves = False
+            self.state.hint = f"--forget was not applied: {obstacle}. Restart it to try again."
+            LOG.error("%s", self.state.hint)
+        elif any(map(may_be_only_copy, cluster.audit.saved)):
+            warn_once("this node leaves once you have dealt with its saved files: see `zs3 status`")
+        elif self._must_wait():
+            self._log_progress()
+        elif self._others_have_verified(previous_results):
+            # Record the handover first, so that the node does not join again after a crash.
+            self.log.flush(forget=self.args.forget + HANDED_OVER)
+            self.state.has_handed_over = True
+            cluster.submit("leave", nodes=[node_hex(cluster.own.node)])
+
+    def _obstacle(self) -> str:
+        """Return why this node cannot leave without the operator's help, or ""."""
+        return "" if self.cluster.others() else "the only node of a cluster cannot leave"
+
+    def _stop_or_return(self) -> None:
+        """Stop the server now that this node has left, or return to the cluster if work remains.
+
+        A `zs3.Outbox` may have queued a message at the last moment. Sending the message may need an
+        object, which only a member can read."""
+        if self.state.unsent:
+            # Erase the record of leaving, so that `Joining` makes this node a member again.
+            self.log.flush(forget="")
+            self.state.has_handed_over = False
+            return
+        # Record --forget as carried out, so that the next start does not repeat it.
+        self.log.set_meta("forget", self.args.forget)
+        self.state.leaves = False
+        self.args.unfinished = ""  # stopping the server no longer counts as a failure
+        LOG.warning("this node has left its cluster, and the other nodes have its blocks")
+        if self.args.stop_server:
+            self.args.stop_server()
+
+    def _log_progress(self) -> None:
+        if self.cluster.clock() - self._logged >= SKIP_SECONDS:
+            self._logged = self.cluster.clock()
+            text = "leaving: up to %d blocks (%d MiB) are left to hand over"
+            LOG.info(text, self.cluster.blocks.count, self.cluster.blocks.total_bytes >> 20)
+            if self.state.unsent:
+                LOG.info(
+                    "leaving: waiting for the queues in %s. To discard their messages, restart"
+                    " this node without their extensions, and delete those directories.",
+                    ", ".join(self.state.unsent),
+                )
+
+    def _must_wait(self) -> bool:
+        """Return whether messages or blocks are left, or the others are not all connected."""
+        cluster = self.cluster
+        if (
+            self.state.unsent
+            or not cluster.other_voters()
+            or cluster.absent()
+            or cluster.broken_links()
+        ):
+            return True
+        return self._has_needed_blocks() or not self._others_have_all_copies()
+
+    def _has_needed_blocks(self) -> bool:
+        """Return whether an object, or an upload on any node, may need a block on this disk."""
+        self.cluster.refresh()  # apply every acknowledged change first
+        blocks = (block for block, _ in self.cluster.blocks.walk())
+        while batch := list(itertools.islice(blocks, zs3_dist.BATCH)):
+            if any(map(self.log.used, batch)):  # an object refers to a block
+                return True
+            if self.cluster.storage.unneeded(batch) != batch:  # a member needs some, or is silent
+                return True
+        return False
+
+    def _others_have_all_copies(self) -> bool:
+        """Return whether the nodes that stay have enough copies of every referenced block.
+
+        This node may seem to have no blocks left only because a read error hides them, so ask the
+        other nodes. That is slow: after a failed check, return False for a while without asking."""
+        began = self.cluster.clock()
+        if began < self._rest_until:
+            return False
+        blocks = self.log.used_blocks()
+        while batch := list(itertools.islice(blocks, zs3_dist.BATCH)):
+            holders = self.cluster.storage.have(batch, touch=False)
+            staying = self.cluster.storage.staying()
+            if not all(self.cluster.storage.is_safe(nodes, staying) for nodes in holders.values()):
+                # Spend about a tenth of the time checking. Use the shorter of the last two
+                # durations, or one wait for a hanging disk could postpone the next check for hours.
+                seconds = self.cluster.clock() - began
+                self._rest_until = began + 10 * min(seconds, self._count_seconds)
+                self._count_seconds = seconds
+                return False
+        return True
+
+    def _others_have_verified(self, verified: dict[int, bool]) -> bool:
+        """Ask all other members to verify their metadata. Return whether they have done so.
+
+        `verified` has the members that were already asked, and whether each has finished. The
+        result is also False if this node cannot leave, or if one member cannot reach another."""
+        cluster = self.cluster
+        others = cluster.others()
+        unasked = [contact for contact in others if contact.node not in verified]
+        for node in cluster.call_all("check_files", {}, unasked):
+            verified[node] = False
+        for node in cluster.hello(others):
+            if self._has_verified(cluster.known[node], was_asked=node in verified):
+                verified[node] = True
+        self._verified = verified  # `depart` passes these results back at its next run
+        have_all_finished = all(verified.get(node) for node in ids(others))
+        return have_all_finished and not self._obstacle() and not cluster.broken_links()
+
+    def _has_verified(self, peer: Peer, was_asked: bool) -> bool:
+        """Return whether a member has finished its check, and has the same intact metadata."""
+        repair = peer.report.get("repair")
+        has_finished = was_asked and repair is not None and not repair["running"]
+        return has_finished and peer.is_in_step and peer.report.get("metadata", "ok") == "ok"
+
+    def _is_known_to_have_left(self) -> bool:
+        """Return whether all responding voters have applied this node's removal, and have a quorum.
+
+        Until then, they may need this node in order to apply the removal."""
+        own = node_hex(self.cluster.own.node)
+        answers = self.cluster.hello(self.cluster.other_voters())
+        aware = [node for node, answer in answers.items() if own not in members_of(answer)]
+        # This log lacks the voters that have joined since this node left, so also believe a voter
+        # that reports that a majority shares its log.
+        has_quorum = self.log.is_quorum(aware) or any(a.get("majority") for a in answers.values())
+        return len(aware) == len(answers) and has_quorum
