@@ -36,7 +36,7 @@ from .database.set_aside import (
 )
 from .node_id import memory_of, node_id
 from .old_formats.database_1_7 import ConvertedLog, copy_old_rows
-from .repair.anchor import _anchored_record, check_end, read_anchor
+from .repair.anchor import anchored_record, check_end, read_anchor
 from .repair.first_page import reopen
 from .repair.write_ahead_log import remove_foreign_frames, rescue_frames
 
@@ -79,7 +79,7 @@ def _mend_or_set_aside(
     path = Path(args.data_dir) / ".index" / "records.db"
     write_mended_copy = functools.partial(write_reopened, path, anchor)
     if not mend(path, "its database", write_mended_copy):
-        members = _anchored_record(anchor).get("members", {})
+        members = anchored_record(anchor).get("members", {})
         others = {*args.bootstrap, *members.values()} - {address}
         if not others:
             raise Corrupted(finding)

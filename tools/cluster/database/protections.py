@@ -27,7 +27,7 @@ VERSIONING_SETTINGS = (zs3.VERSIONING, zs3.NEEDS + LOCK_SETTING, LOCK_SETTING)
 ACCESS_SETTINGS = ("policy", "x-amz-acl", "publicAccessBlock", "ownershipControls")
 
 
-def _settings_related_to(name: str) -> Sequence[str]:
+def settings_related_to(name: str) -> Sequence[str]:
     """Return the group to which a bucket setting belongs. Most settings stand alone."""
     for group in VERSIONING_SETTINGS, ACCESS_SETTINGS:
         if name in group:

@@ -20,10 +20,10 @@ from ..database.protections import (
     LOCK_SETTING,
     RETENTION,
     VERSIONING_SETTINGS,
-    _settings_related_to,
     bucket_settings,
     is_locked,
     public_policy,
+    settings_related_to,
     weakens_lock,
 )
 from ..database.replaceable_log import ReplaceableLog
@@ -263,7 +263,7 @@ class Merge:
         # After a loss of metadata, our value may be outdated. Only blocking public access is safe.
         if self.has_lost_rows and value != BLOCK_ALL:
             return MAYBE_LOST
-        related = _settings_related_to(name)
+        related = settings_related_to(name)
         cluster_may_have_changed = (
             self._has_changed_settings(bucket, related) or not self.their_history.is_whole
         )

@@ -47,7 +47,7 @@ def check_end(log: Log, anchor: Message) -> None:
 
     Entries may also be missing from a copy of the directory, or after a power failure with
     --no-fsync. That is not corruption, and `Log.has_amnesia` covers it."""
-    if _anchored_record(anchor).get("cluster") != log.cluster:
+    if anchored_record(anchor).get("cluster") != log.cluster:
         return
     incarnation = anchor.get("memory", "")  # "BOOT_ID DIRECTORY_ID" when the anchor was written
     _boot, _, directory = incarnation.partition(" ")
@@ -58,6 +58,6 @@ def check_end(log: Log, anchor: Message) -> None:
         log.corrupted("its last changes are missing")
 
 
-def _anchored_record(anchor: Message) -> Message:
+def anchored_record(anchor: Message) -> Message:
     """Return the cluster's ID and members as an anchor has them (`Log.record`), or {}."""
     return cast(Message, parse_json(anchor.get("members") or "{}"))

@@ -50,7 +50,7 @@ def _possible_rowids(db: sqlite3.Connection, table: str) -> Iterable[int]:
     return ()  # the summary or the index is corrupted too
 
 
-def _created_at(rowid: int) -> int:
+def created_at(rowid: int) -> int:
     """Return the position of the entry that created a bucket or a version: see STAMP_SHIFT."""
     return rowid >> STAMP_SHIFT
 
@@ -73,7 +73,7 @@ def rows_after(log: Log) -> list[tuple[str, int, int]]:
         (table, rowid, crc)
         for table in ("buckets", "versions")
         for rowid, _, crc in intact_rows(log, table)
-        if _created_at(rowid) > log.applied.position
+        if created_at(rowid) > log.applied.position
     ]
 
 
@@ -97,7 +97,7 @@ def lacks_rows(log: Log, rows: Iterable[tuple[str, int, int]]) -> bool:
     at which the row was created. A corrupted rowid can make an old row look new, so each row is
     also looked up by its checksum."""
     missing = {
-        (table, crc) for table, rowid, crc in rows if _created_at(rowid) > log.applied.position
+        (table, crc) for table, rowid, crc in rows if created_at(rowid) > log.applied.position
     }
     for table in {table for table, _ in missing}:
         present = {(table, crc) for [crc] in log.rows(f"SELECT checksum FROM {table}")}

@@ -24,7 +24,7 @@ from zs3_dist import (
 
 from ..database.protections import BLOCK_ALL, LOCK_SETTING
 from ..database.replaceable_log import ReplaceableLog, apply_all, entry_after
-from .intact_rows import _created_at, is_malformed, readable_rows
+from .intact_rows import created_at, is_malformed, readable_rows
 
 # The buckets that have versions but no row, and whether those versions have IDs or Object Locks.
 ORPHANS = """
@@ -99,7 +99,7 @@ class Salvage(ReplaceableLog):
                 self.rows("INSERT OR IGNORE INTO log VALUES (?, ?, ?, ?, ?)", *row)
             else:
                 # No checksum covers the rowid, so keep it only if it names a position in the log.
-                is_plausible = 0 <= _created_at(rowid) <= end.position
+                is_plausible = 0 <= created_at(rowid) <= end.position
                 self.add_verified_row(table, rowid if is_plausible else None, values)
         if not self._has_row_count(db, table, count):  # some rows may have been unreadable
             self.lacks_results |= table == "results"

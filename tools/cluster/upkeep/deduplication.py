@@ -12,7 +12,7 @@ import zs3_dist
 from zs3 import UPLOADS
 from zs3_dist import WHOLE, VersionColumns, need, pages, slices
 
-COUNTED_AT_ONCE = 128  # blocks in one query of that count; older SQLite allows 999 parameters
+COUNTED_AT_ONCE = 128  # blocks in one query; older SQLite allows 999 parameters
 
 LAST_OF_BATCH = """
 SELECT MAX(rowid) FROM (SELECT rowid FROM versions WHERE rowid > ? ORDER BY rowid LIMIT ?)

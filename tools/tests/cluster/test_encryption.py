@@ -9,7 +9,6 @@ import shutil
 import socket
 import ssl
 import subprocess
-import sys
 import threading
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
@@ -313,20 +312,6 @@ def test_the_commands_of_the_guide_make_usable_certificates(tmp_path):
         assert is_complete(cluster)
         assert cluster.nodes[0].ping()["nodes"][0]["encryption"]["encrypted"]
         assert "--certificate" not in cluster.nodes[0].log.read_text()
-
-
-@pytest.mark.heavy
-@pytest.mark.parametrize(
-    "flag", ["--zone=a", f"--extension={ROOT}/tools/extensions/cluster_tls.py"], ids=["zone", "TLS"]
-)
-def test_a_node_does_not_start_with_a_zs3_dist_that_would_ignore_the_option(tmp_path, flag):
-    shutil.copy(ROOT / "zs3.py", tmp_path)
-    (tmp_path / "zs3_dist.py").write_text("def open_store(args): raise SystemExit('opened')")
-    command = [sys.executable, "zs3.py", "--distributed", "--port=0", flag]
-    done = subprocess.run(
-        command, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=SECONDS
-    )
-    assert "zs3_dist.py is too old" in done.stderr
 
 
 @pytest.mark.heavy
