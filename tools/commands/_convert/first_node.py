@@ -12,6 +12,7 @@ import zs3
 import zs3_dist
 
 from ...cluster.directory_lock import lock_directory
+from ...cluster.merging import conflicts  # noqa: F401 - it adds the command "bring"
 from ...cluster.node.identity import RESTORED
 from .._copying import disks
 from .._copying.cluster_files import DATABASE, block_name, for_each_block

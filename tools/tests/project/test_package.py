@@ -84,8 +84,10 @@ def test_the_wheel_has_the_modules_their_stubs_and_the_licence(wheel: Path) -> N
     packages = ("_minio", "_shared", "cluster", "commands", "extensions", "testing")
     for pattern in (
         *(f"{name}/**/*.py" for name in packages),
+        "__init__.py",
         "extensions/alerts.yml",
         "from_minio.py",
+        "zs3-version",
     ):
         for path in tools.glob(pattern):
             name = path.relative_to(tools).as_posix()
