@@ -56,7 +56,7 @@ JOBS = (
     Departure,
     Recovery,
     Reclaim,
-    Housekeeping,
+    lambda store, args: Housekeeping(store, args, zs3.memory_limit_bytes()),
     Scrub,
     Lookups,
     Discovery,

@@ -12,7 +12,6 @@ from zs3 import (
     PLUS_MARK,
     PORT,
     VERSION,
-    Api,
     Credentials,
     DataDirectory,
     Settings,
@@ -30,6 +29,7 @@ from zs3 import (
     well_known,
 )
 
+from ..server.api import ServerApi
 from ..server.assembly import API
 from ..server.serving.json_log import log_json
 from ..server.stages import USER_LISTED
@@ -104,7 +104,7 @@ class OptionParser(argparse.ArgumentParser):
         return super().format_help() + "\n" + "\n".join(lines) + "\n"
 
 
-def read_flags(api: Api, argv: Sequence[str] | None) -> dict[str, str]:
+def read_flags(api: ServerApi, argv: Sequence[str] | None) -> dict[str, str]:
     """Return the text of each option on the command line, or "1" for a flag. Raises ValueError."""
     parser = OptionParser(
         "zs3",
@@ -134,7 +134,7 @@ def read_flags(api: Api, argv: Sequence[str] | None) -> dict[str, str]:
     return flags
 
 
-def _hint_for(api: Api, word: str) -> str:
+def _hint_for(api: ServerApi, word: str) -> str:
     """Return what the user may have meant by an unrecognized argument, or ""."""
     import difflib  # noqa: PLC0415 - a server that starts does not need this module
 
@@ -164,7 +164,7 @@ def shown_arguments(arguments: Sequence[str]) -> str:
 class Arguments(argparse.Namespace):
     """The value of each option, as in `args.data_dir`, and the following facts about the server."""
 
-    api: Api  # with this server's extensions
+    api: ServerApi  # with this server's extensions
     flags: set[str]  # the options that were given on the command line
     credentials: Credentials  # from --acl or from MinIO's variables
     own_public_read: list[str]  # --public-read, without the buckets of MINIO_DEFAULT_BUCKETS
@@ -181,7 +181,7 @@ class Arguments(argparse.Namespace):
     stop_server: Callable[[], None] | None = None  # for a node that has left; set by serve()
 
 
-def read_arguments(argv: Sequence[str] | None, api: Api | None = None) -> Arguments:
+def read_arguments(argv: Sequence[str] | None, api: ServerApi | None = None) -> Arguments:
     """Load the extensions, and parse the command line and environment. Raises ValueError.
 
     The extensions go into `api`, by default a copy of API. The result has it as `args.api`.
@@ -197,7 +197,7 @@ def read_arguments(argv: Sequence[str] | None, api: Api | None = None) -> Argume
             raise
 
 
-def read_options(api: Api, argv: Sequence[str] | None) -> Arguments:
+def read_options(api: ServerApi, argv: Sequence[str] | None) -> Arguments:
     """Parse each option from its flag, its variable or its default. Raises ValueError."""
     flags = read_flags(api, argv)
     args = Arguments(api=api, flags=set(flags), warnings=[])
@@ -252,7 +252,7 @@ def check_enforced(args: Arguments) -> None:
         apply_eviction(args)
 
 
-def parse_arguments(argv: Sequence[str] | None = None, api: Api | None = None) -> Arguments:
+def parse_arguments(argv: Sequence[str] | None = None, api: ServerApi | None = None) -> Arguments:
     """Like read_arguments, but on an error, print it to standard error and exit."""
     try:
         return read_arguments(argv, api)

@@ -10,22 +10,22 @@ from zs3 import (
     ALL_ADDRESSES,
     BUCKET_RULE,
     DEFAULT_SECRET,
-    LOG_FILE,
-    SERVICE_VARIABLE,
     ST_RDONLY,
     VERSION,
     _is_loopback,
     environment,
     is_bucket_name,
+    os,
     other_server,
+    server_url,
     variable_of,
     well_known,
 )
 
+from ..server.serving.held_log import HELD_LOG
 from ..server.serving.refusal_reasons import _LOCKED_OUT, _locks_users_out, _stored_keys
 from ..server.storage.mounts import READ_ONLY_ADVICE
 from ..server.storage.shared_directories import mount_problems
-from ..server.system import os
 from .arguments import HINTS, Arguments
 from .extensions import _add_advice, _missing_options, _variable_in_use
 from .options import CLUSTER_OPTIONS
@@ -40,6 +40,10 @@ def variable_without_extension(args: Arguments) -> str:
         if name := _variable_in_use(option):
             return _add_advice(f"{name} is set, but it needs --extension={extension}")
     return ""
+
+
+# Kubernetes sets variables such as ZS3_SERVICE_HOST and MINIO_PORT_9000_TCP for each Service.
+SERVICE_VARIABLE = re.compile(".*_(SERVICE_(HOST|PORT.*)|PORT|PORT_[0-9]+_.*)")
 
 
 _REPEATABLE = {"--bucket", "--extension"}
@@ -81,21 +85,16 @@ def ignored_flags(argv: Sequence[str]) -> Iterator[tuple[str, str]]:
 
 def _address_lines(args: Arguments) -> Iterator[str]:
     """Yield the lines of the banner that say where the server and its data are."""
-
-    def url(host: str, port: object, scheme: str = "http") -> str:
-        host = "localhost" if host in ALL_ADDRESSES else host
-        return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
-
-    yield f"zs3 {VERSION} at {url(args.host, args.port)}"
+    yield f"zs3 {VERSION} at {server_url(args.host, args.port)}"
     scheme = "http"
     if getattr(args, "certificate", None):  # an option of the https extension
         scheme = "https"
-        yield f"HTTPS at {url(args.host, args.port, scheme)}; other machines cannot use plain HTTP"
+        yield f"HTTPS at {server_url(args.host, args.port, scheme)}; other machines cannot use plain HTTP"
     if args.page_port:
-        yield f"web console at {url(args.page_host, args.page_port, scheme)}"
+        yield f"web console at {server_url(args.page_host, args.page_port, scheme)}"
     yield f"data in {args.data_dir}"
     if not (args.page_port or args.no_page):
-        yield f"web console: open {url(args.host, args.port, scheme)} in a browser"
+        yield f"web console: open {server_url(args.host, args.port, scheme)} in a browser"
     names = ", ".join(sorted(args.api.extensions))
     yield f"full server, with the extensions: {names}" if names else "full server, no extensions"
 
@@ -180,4 +179,4 @@ def print_banner(args: Arguments, argv: Sequence[str] = ()) -> None:
         _storage_lines(args),
         args.notices,
     )
-    LOG_FILE.write("".join(f"{_add_advice(line)}\n" for line in lines))
+    HELD_LOG.write("".join(f"{_add_advice(line)}\n" for line in lines))

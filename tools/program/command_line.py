@@ -8,20 +8,22 @@ import os
 import sys
 from collections.abc import Sequence
 
-from zs3 import LOG, CredentialFiles, block_signals, exit_with_usage, is_traced, prepare_process
+from zs3 import LOG, block_signals, exit_with_usage, is_traced, prepare_process
 
 from ..server.assembly import API
+from ..server.serving.held_log import HELD_LOG
 from ..server.serving.jobs import NO_THREADS
 from .arguments import parse_arguments
 from .banner import print_banner, variable_without_extension
 from .commands import run_command
 from .data_directory import open_store, prepare_folder
 from .health_check import check_arguments, check_health
+from .reloading import WatchedFiles
 from .serving import open_listeners, serve
 from .workers import serve_workers
 
 
-def main(argv: Sequence[str] | None = None) -> int:
+def run_program(argv: Sequence[str] | None) -> int:
     """Run the server, or the command that the first argument names. Return the exit status."""
     if argv is None:
         argv = sys.argv[1:]
@@ -38,12 +40,12 @@ def main(argv: Sequence[str] | None = None) -> int:
         exit_with_usage(error)
     if is_traced():
         os.environ.setdefault("ZS3_WORKERS", "1")
-    files = CredentialFiles()
+    files = WatchedFiles()
     args = parse_arguments(argv, API)  # this process is one server, so it needs no copy
     if problem := variable_without_extension(args):
         print(f"zs3: error: {problem}", file=sys.stderr)
         return 2
-    prepare_process()
+    prepare_process(HELD_LOG)
     try:
         listeners = open_listeners(args)
         prepare_folder(args)

@@ -10,9 +10,8 @@ import sys
 import threading
 from collections.abc import Iterator, Sequence
 
-from zs3 import Api
-
 from ..server import assembly  # its API stays as it is
+from ..server.api import ServerApi
 from .options import BUILT_IN_OPTIONS
 
 API = assembly.API
@@ -25,7 +24,7 @@ _BINDING = threading.RLock()  # guards the three names
 
 
 @contextlib.contextmanager
-def configuring(api: Api) -> Iterator[None]:
+def configuring(api: ServerApi) -> Iterator[None]:
     """Make the names refer to `api` within a `with` block. Running servers use Settings.api."""
     global API, OPTIONS, step  # noqa: PLW0603
     with _BINDING:

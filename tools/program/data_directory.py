@@ -20,6 +20,7 @@ from zs3 import (
     is_new_directory,
     is_on_network,
     make_data_directory,
+    os,
     other_server,
     read_settings,
 )
@@ -40,7 +41,6 @@ from ..server.storage.shared_directories import (
     other_server_names,
 )
 from ..server.storage.store import ServerStore
-from ..server.system import os
 from .arguments import Arguments
 from .extensions import _add_advice, load_object_lock
 

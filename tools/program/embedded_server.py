@@ -20,9 +20,9 @@ from zs3 import (
     S3Error,
     delete_bucket,
     forget_buckets,
+    os,
     to_date,
     unix_time,
-    versions_in,
     walk_tree,
 )
 
@@ -30,7 +30,7 @@ from ..server.serving.connections import ThreadedServer
 from ..server.stages import DUE, RESET
 from ..server.storage.clock import CLOCK_SECONDS, DAY_SECONDS
 from ..server.storage.files import ServerFiles
-from ..server.system import os
+from ..server.storage.versions import versions_in
 from .serving import delete_uploads
 
 JOIN_SECONDS = 1.0  # how long to wait for unfinished work when a store or a test server closes

@@ -12,13 +12,14 @@ import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from importlib import machinery, util
-from types import ModuleType
+from importlib.abc import InspectLoader
+from types import CodeType, ModuleType
 from typing import Any, cast
 
-from zs3 import BUNDLE, LOG, Api, Route, parse_path, variable_of, without_secrets
+from zs3 import BUNDLE, LOG, Route, open, parse_path, variable_of, without_secrets
 
+from ..server.api import ServerApi
 from ..server.storage.store import NEEDS
-from ..server.system import open
 from . import current  # for the Api that is being configured
 from .current import NEIGHBORS, configuring
 from .options import read_option
@@ -112,13 +113,13 @@ def load_extension(path: str) -> dict[str, Any]:
     return vars(module)
 
 
-def unload_extensions(api: Api) -> None:
+def unload_extensions(api: ServerApi) -> None:
     """Remove the modules of a server that has stopped, or has not started, from sys.modules."""
     for names in api.modules.values():
         sys.modules.pop(names["__name__"], None)
 
 
-def warn_if_replaced(api: Api, route: Route, path: str) -> None:
+def warn_if_replaced(api: ServerApi, route: Route, path: str) -> None:
     """Log a warning if the route that the extension at `path` replaced came from another one."""
     operation = route.operation
     while isinstance(operation, functools.partial) and operation.args:  # skip the wrappers
@@ -175,14 +176,14 @@ def _add_advice(message: str) -> str:
     return message
 
 
-def _load_if_installed(api: Api, name: str) -> None:
+def _load_if_installed(api: ServerApi, name: str) -> None:
     """Load an extension that is needed. Without it, a later check refuses, and names the option."""
     if name not in api.extensions:
         with configuring(api), contextlib.suppress(ValueError):  # it is missing or broken
             load_extension(find_extension(name))
 
 
-def load_object_lock(api: Api, settings: Mapping[str, str]) -> None:
+def load_object_lock(api: ServerApi, settings: Mapping[str, str]) -> None:
     """Load the extension object-lock, if it is installed and a bucket's settings need it."""
     if f"{NEEDS}object-lock" in settings:
         _load_if_installed(api, "object-lock")
@@ -201,7 +202,7 @@ def early_flags(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[st
         raise ValueError(without_secrets(str(error))) from None
 
 
-def _missing_options(api: Api) -> Iterator[tuple[str, str]]:
+def _missing_options(api: ServerApi) -> Iterator[tuple[str, str]]:
     """Yield the extension and the name of each bundled option that a server lacks."""
     for extension, (_, options) in BUNDLED_EXTENSIONS.items():
         for option in options:
@@ -217,7 +218,9 @@ def _variable_in_use(option: str) -> str:
     return ""
 
 
-def load_extensions(api: Api, argv: Sequence[str] | None, reads_variables: bool = False) -> None:
+def load_extensions(
+    api: ServerApi, argv: Sequence[str] | None, reads_variables: bool = False
+) -> None:
     """Load the extensions before the other options are read, because extensions add options.
 
     Call this while configuring(api). An option of a bundled extension loads it too. So does its

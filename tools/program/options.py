@@ -21,7 +21,6 @@ from zs3 import (
     checked,
     clean_text,
     environment,
-    memory_limit_bytes,
     one_of,
     option_text,
     parse_buckets,
@@ -31,6 +30,7 @@ from zs3 import (
     source_variable,
 )
 
+from ..server.memory import memory_limit_bytes
 from ..server.serving.json_log import LOG_FORMATS
 from .option_values import (
     Warn,

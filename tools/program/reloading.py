@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import threading
 import time
 from typing import cast
@@ -14,8 +15,10 @@ from zs3 import (
     CredentialFiles,
     Credentials,
     Service,
+    fcntl,
     file_status,
     has_preset,
+    open,
     replace_credentials,
     variable_file,
 )
@@ -24,6 +27,35 @@ from ..server.stages import RELOADED
 from ..server.storage.mounts import mount_points
 from .arguments import Arguments, check_enforced, served_credentials
 from .options import minio_credentials, read_option
+
+WRITER_SECONDS = 60.0  # how long a file must settle if a program still has it open for writing
+
+
+def has_writer(path: str) -> bool:
+    """Return whether a program has a file open for writing, where Linux lets us find that out."""
+    try:
+        with open(path, "rb") as file:
+            fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # SIGIO would end this process
+            fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)  # see "Leases" in fcntl(2)
+    except (AttributeError, OSError) as error:  # also on other systems, or if it is not our file
+        return isinstance(error, BlockingIOError)
+    return False
+
+
+class WatchedFiles(CredentialFiles):
+    """The files of the _FILE variables, for a server that can have several workers."""
+
+    def look_again(self) -> None:
+        """Make a new worker try the files itself, so that it reports the same errors as others."""
+        if self._tried != self._first:
+            self._tried = {}
+
+    def have_changed(self) -> bool:
+        if not super().have_changed():
+            return False
+        paths = [variable_file(name) for name, copy in self._seen.items() if copy.content]
+        has_waited = time.monotonic() - self._seen_since >= WRITER_SECONDS
+        return has_waited or not any(map(has_writer, paths))
 
 
 def is_orphaned(variable: str) -> bool:
@@ -35,7 +67,7 @@ def is_orphaned(variable: str) -> bool:
     return status.st_nlink == 0 and os.path.realpath(path) in mount_points()
 
 
-def reread_credentials(args: Arguments, files: CredentialFiles, is_requested: bool) -> bool:
+def reread_credentials(args: Arguments, files: WatchedFiles, is_requested: bool) -> bool:
     """Read `args.credentials` from their files again. Return False if there was nothing to read.
 
     `is_requested` says that the operator has asked for it. Raises the errors of files.load().
@@ -66,12 +98,12 @@ def reread_credentials(args: Arguments, files: CredentialFiles, is_requested: bo
 def reload_credentials(
     args: Arguments,
     service: Service,
-    files: CredentialFiles | None = None,
+    files: WatchedFiles | None = None,
     is_requested: bool = True,
 ) -> None:
     """Give a running server the credentials in its files. Raises ValueError."""
     previous = args.credentials
-    from_files = reread_credentials(args, files or CredentialFiles(), is_requested)
+    from_files = reread_credentials(args, files or WatchedFiles(), is_requested)
     if is_requested and not from_files:
         LOG.info("SIGHUP: the credentials stay the same; only ZS3_ACL_FILE can be reloaded")
     if not from_files or (args.credentials == previous and not is_requested):
@@ -80,13 +112,13 @@ def reload_credentials(
     LOG.info("process %d reloaded the credentials: %d in force", os.getpid(), len(args.credentials))
 
 
-RELOADING = threading.Lock()  # guards a server's CredentialFiles, and keeps reloads in order
+RELOADING = threading.Lock()  # guards a server's WatchedFiles, and keeps reloads in order
 
 
 def reload(
     args: Arguments,
     service: Service,
-    files: CredentialFiles | None = None,
+    files: WatchedFiles | None = None,
     is_requested: bool = True,
 ) -> None:
     """Reload the credentials, and run the RELOADED steps. Failures stay in the status report."""
@@ -112,7 +144,7 @@ def reload(
     service.problems["reload"] = problems
 
 
-def watch_files(args: Arguments, service: Service, files: CredentialFiles) -> None:
+def watch_files(args: Arguments, service: Service, files: WatchedFiles) -> None:
     """Reload whenever the files have changed. Runs forever."""
     while True:
         time.sleep(WATCH_SECONDS)

@@ -14,28 +14,27 @@ from zs3 import (
     LOG,
     RELOAD_SIGNALS,
     STOP_SIGNALS,
-    CredentialFiles,
     S3Error,
     Service,
     Store,
     delete_idle_uploads,
     listen,
-    start_thread,
+    signal,
     unix_time,
     warn_once,
     well_known,
 )
 
 from ..server.serving.connections import Server, ThreadedServer
-from ..server.serving.jobs import run_job, start_job
+from ..server.serving.jobs import run_job, start_job, start_thread
 from ..server.stages import STARTED
 from ..server.storage.clock import CLOCK, note_time, record_time, uptime
 from ..server.storage.files import probe_disks
+from ..server.storage.nodes import node_of
 from ..server.storage.shared_directories import SWEEP_SECONDS
-from ..server.system import signal
 from .arguments import Arguments, make_settings
 from .data_directory import open_store
-from .reloading import RELOADING, reload, watch_files
+from .reloading import RELOADING, WatchedFiles, reload, watch_files
 
 RETRY_SECONDS = 0.5  # delay between attempts to create the --bucket buckets, or to start a job
 NODE_START_SECONDS = 15.0  # for this long, it is normal that a node has no cluster yet
@@ -70,7 +69,7 @@ def delete_uploads(store: Store, before: float, idle: frozenset[int] = frozenset
     def is_expired(fingerprint: int, dates: list[float]) -> bool:
         return fingerprint in idle or max(date + CLOCK.delay(date) for date in dates) < before
 
-    return [] if store.clock_is_wrong() else delete_idle_uploads(store, is_expired)
+    return [] if node_of(store).clock_is_wrong() else delete_idle_uploads(store, is_expired)
 
 
 def sweep_uploads(store: Store, expiry: float, waits: bool = False) -> None:
@@ -133,14 +132,14 @@ def prepare(args: Arguments, service: Service) -> None:
 def serve(
     args: Arguments,
     *listeners: socket.socket,
-    files: CredentialFiles | None = None,
+    files: WatchedFiles | None = None,
     store: Store | None = None,
 ) -> None:
     """Serve until SIGTERM or SIGINT, then finish the requests in progress.
 
     SIGHUP reloads the credentials. The caller must have blocked these signals, as main() does.
     """
-    files = files or CredentialFiles()
+    files = files or WatchedFiles()
     args.stop_server = functools.partial(os.kill, os.getpid(), signal.SIGTERM)
     store = store or open_store(args)
     if store.local_files:

@@ -28,12 +28,10 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict
 import zs3
 from zs3 import (
     LOG,
-    LOG_FILE,
     PYTHON,
     REGION,
     SESSION_WANTED,
     USER_WANTED,
-    Api,
     Credential,
     LogFile,
     Request,
@@ -46,6 +44,8 @@ from zs3 import (
     to_date,
 )
 
+from ..server.api import ServerApi
+from ..server.serving.held_log import HELD_LOG
 from ..server.storage.files import _look_up_for_long
 from .arguments import Arguments, make_settings, read_arguments
 from .data_directory import open_store, prepare_folder
@@ -302,7 +302,9 @@ def leave_all() -> None:
     for server in RUNNING.values():
         server.leave()
     RUNNING.clear()
-    vars(LOG_FILE).update(vars(LogFile()))  # a thread of the parent may have held its lock
+    vars(HELD_LOG).update(
+        vars(LogFile()), _held=""
+    )  # a thread of the parent may have held its lock
 
 
 # Stop the servers that a program or a failed test has not stopped.
@@ -339,7 +341,7 @@ def accept_any_credentials(args: Arguments) -> None:
     if args.distributed:
         raise ValueError("any_credentials cannot be used with distributed")
     args.any_credentials = True
-    api: Api = args.api
+    api: ServerApi = args.api
     issuers = api.steps_of(SESSION_WANTED)  # such as the temporary-keys extension
 
     def find_session(request: Request, access: str, token: str) -> Credential | None:

@@ -9,13 +9,12 @@ import socket
 import time
 from collections.abc import Sequence
 
-from zs3 import LOG, RELOAD_SIGNALS, STOP_SIGNALS, WATCH_SECONDS, CredentialFiles, S3Error
+from zs3 import LOG, RELOAD_SIGNALS, STOP_SIGNALS, WATCH_SECONDS, S3Error, signal
 
 from ..server.serving.jobs import NO_THREADS
-from ..server.system import signal
 from .arguments import Arguments
 from .data_directory import open_store
-from .reloading import reread_credentials
+from .reloading import WatchedFiles, reread_credentials
 from .serving import create_buckets, serve
 
 RESPAWN_SECONDS = 1.0  # delay before restarting a worker, since the cause may persist
@@ -25,7 +24,7 @@ def run_worker(
     args: Arguments,
     listeners: Sequence[socket.socket],
     parent: int,
-    files: CredentialFiles | None = None,
+    files: WatchedFiles | None = None,
 ) -> None:
     """Serve in a forked process until SIGTERM or, on Linux, until the parent exits."""
     with contextlib.suppress(AttributeError):  # not Linux
@@ -67,14 +66,14 @@ def _cores_for_workers(count: int) -> list[int]:
 
 
 def serve_workers(
-    args: Arguments, *listeners: socket.socket, files: CredentialFiles | None = None
+    args: Arguments, *listeners: socket.socket, files: WatchedFiles | None = None
 ) -> None:
     """Run --workers processes that share the listeners and data, and restart any that exit."""
     store = open_store(args)
     create_buckets(store, args)  # only once, or a restarted worker would recreate a deleted bucket
     parent = os.getpid()
     workers: dict[int, int] = {}  # process ID -> the worker's number
-    files = files or CredentialFiles()  # a restarted worker must not inherit revoked credentials
+    files = files or WatchedFiles()  # a restarted worker must not inherit revoked credentials
     signal.signal(signal.SIGCHLD, lambda *_: None)  # sigwait and waitpid fail if it is ignored
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD, signal.SIGALRM])
     cores = _cores_for_workers(args.workers) if args.fsync else []

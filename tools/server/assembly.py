@@ -9,12 +9,16 @@ stages, which Service._serve and Service.perform call:
 
 from __future__ import annotations
 
+from typing import cast
+
 from zs3 import (
     ACL,
     ANSWERED,
     CHANGING,
     CHECKSUMS,
     COMPLETED,
+    COPYING,
+    DECIDED,
     ENCRYPTION,
     FAILED,
     LOCK_WAITS,
@@ -40,18 +44,18 @@ from zs3 import (
     expect_trailer,
     forget_settings,
     get_bucket_configuration,
+    get_object,
     guard_data_directory,
+    head_object,
     may_know,
     refuse_headers,
-    refuse_keys,
     remove_chunked,
     require_checksum,
     show_headers,
-    show_part,
-    show_region,
     use_host,
 )
 
+from .api import ServerApi
 from .features.access_decisions import decide, hide_missing
 from .features.access_settings import (
     change_block,
@@ -73,11 +77,17 @@ from .features.amazon_in_tests import (
     get_default_encryption,
     hide_regions,
     refuse_misplaced_headers,
+    refuse_version_condition,
     show_default_encryption,
 )
-from .features.attributes import get_object_attributes
+from .features.attributes import get_object_attributes, show_part
 from .features.batch_deletions import delete_batch
-from .features.cloud_headers import STORAGE_CLASSES, change_encryption, use_default_encryption
+from .features.cloud_headers import (
+    STORAGE_CLASSES,
+    change_encryption,
+    refuse_keys,
+    use_default_encryption,
+)
 from .features.cors import (
     add_cors_headers,
     change_cors,
@@ -94,25 +104,30 @@ from .features.lifecycle_rules import (
     show_new_expiry,
 )
 from .features.list_parameters import refuse_parameters
+from .features.media_types import object_headers
+from .features.other_signatures import check_authorization_v2, signed_for_other_hosts
 from .features.presigned_post import answer_form, put_form_object
-from .features.public_access import OWNERSHIP_HEADER
-from .features.signed_hosts import signed_for_other_hosts
-from .features.tags import MAX_BUCKET_TAGS, change_tagging, check_headers, parse_tag_set
-from .features.unsupported_settings import (
+from .features.probes import (
+    HINTS_FOR_REFUSALS,
     delete_missing_configuration,
     get_missing_object_lock,
     list_configurations,
     put_default_configuration,
+    show_region,
 )
+from .features.public_access import OWNERSHIP_HEADER, keep_copy_private
+from .features.tags import MAX_BUCKET_TAGS, change_tagging, check_headers, parse_tag_set
 from .features.upload_conflicts import EXISTED, check_condition, check_conflict, note_existing
 from .features.versioning import (
     VERSION_LIST_PARAMETERS,
     VERSION_PARAMETER,
     get_bucket_versioning,
     list_object_versions,
+    open_source_version,
     put_bucket_versioning,
     select_version,
     show_version,
+    store_of_upload,
 )
 from .features.websites import (
     change_website,
@@ -132,8 +147,10 @@ from .serving.own_paths import (
     _admit_nodes,
     _answer_own_path,
     answer_node,
+    claim_own_path,
     is_own_path,
 )
+from .serving.readiness import check_readiness
 from .serving.refusal_reasons import explain_credentials
 from .serving.status_report import (
     _admit_root,
@@ -150,7 +167,7 @@ from .storage.parts_in_place import JoiningStore
 from .storage.shared_directories import meet_servers, poll_lock_on_nfs, sweep_leftovers
 from .storage.versioned_files import VersionedFiles
 
-API = base_api()
+API = cast(ServerApi, base_api(ServerApi))
 
 # --- Routes ---
 # These rows add to those of base_api(), or replace them. It also explains the columns.
@@ -162,6 +179,8 @@ API.add_routes(
              list_object_versions, "ListBucketVersions"),
     Route.of("GetObjectAttributes", "GET /bucket/key?attributes", get_object_attributes),
     Route.of("DeleteObjects", "POST /bucket?delete", delete_batch, "DeleteObject"),
+    Route.of("GetObject", "GET /bucket/key?partNumber", get_object),
+    Route.of("HeadObject", "HEAD /bucket/key?partNumber", head_object, "GetObject"),
     Route.of("PostObject", "POST form", put_form_object, "PutObject"),  # via answer_form
     # Tags, ACLs and other details of objects
     Route.of("GetObjectAcl", "GET /bucket/key?acl", get_acl),
@@ -193,6 +212,8 @@ API.add_routes(
     Route.of("PutBucketPolicy", "PUT /bucket?policy", change_policy),
     Route.of("DeleteBucketPolicy", "DELETE /bucket?policy", change_policy),
     Route.of("GetBucketPolicyStatus", "GET /bucket?policyStatus", get_policy_status),
+    Route.of("GetPublicAccessBlock", "GET /bucket?publicAccessBlock",
+             get_bucket_configuration, "GetBucketPublicAccessBlock"),
     Route.of("PutPublicAccessBlock", "PUT /bucket?publicAccessBlock",
              change_block, "PutBucketPublicAccessBlock"),
     Route.of("DeletePublicAccessBlock", "DELETE /bucket?publicAccessBlock",
@@ -201,6 +222,7 @@ API.add_routes(
     Route.of("DeleteBucketTagging", "DELETE /bucket?tagging", change_tagging, "PutBucketTagging"),
     Route.of("GetBucketVersioning", "GET /bucket?versioning", get_bucket_versioning),
     Route.of("PutBucketVersioning", "PUT /bucket?versioning", put_bucket_versioning),
+    Route.of("GetBucketWebsite", "GET /bucket?website", get_bucket_configuration),
     Route.of("PutBucketWebsite", "PUT /bucket?website", change_website),
     Route.of("DeleteBucketWebsite", "DELETE /bucket?website", change_website),
     # Bucket features that are always off, unless an extension provides them
@@ -226,9 +248,13 @@ API.add_routes(
              list_configurations, "GetMetricsConfiguration"),
     Route.of("DeleteBucketMetricsConfiguration", "DELETE /bucket?metrics",
              delete_missing_configuration, "PutMetricsConfiguration"),
+    Route.of("GetBucketNotification", "GET /bucket?notification", get_bucket_configuration),
     Route.of("PutBucketNotification", "PUT /bucket?notification", put_default_configuration),
+    Route.of("GetBucketReplication", "GET /bucket?replication",
+             get_bucket_configuration, "GetReplicationConfiguration"),
     Route.of("DeleteBucketReplication", "DELETE /bucket?replication",
              delete_missing_configuration, "PutReplicationConfiguration"),
+    Route.of("GetBucketRequestPayment", "GET /bucket?requestPayment", get_bucket_configuration),
     Route.of("PutBucketRequestPayment", "PUT /bucket?requestPayment", put_default_configuration),
 )  # fmt: skip
 
@@ -236,6 +262,7 @@ API.add_routes(
 # The columns: path, who may use it, and function. A path that ends with a slash covers all paths
 # below it that have no row. Besides, anyone may read the health checks in API.health_paths.
 
+API.health_paths["/_localstack/health"] = b'{"services": {"s3": "running"}}\n'
 API.own_routes[STATUS_PATH] = _admit_root, answer_status
 API.own_routes["/_zs3/lost"] = _admit_root_or_nodes, answer_node
 API.own_routes["/_zs3/blocks/"] = _admit_root, answer_node
@@ -250,11 +277,13 @@ API.own_routes["/minio/admin/"] = _admit_anyone, refuse_minio_admin
 # The steps of a stage run in this order. The @when above a step's definition selects its requests,
 # and the comments here repeat those conditions. A write is any request except GET and HEAD.
 
-API.own_paths.append(is_own_path)  # sets Request.is_own, which the conditions of steps can test
+API.claim_path = claim_own_path  # sets Request.is_own, which the conditions of steps can test
+API.own_paths.append(is_own_path)
 API.add_steps(
     RECEIVED,
     use_host,  # if the host name contains the bucket
     find_origin,  # with Origin, and for OPTIONS
+    check_readiness,  # for anonymous reads
     answer_health,  # for anonymous reads
     answer_control,  # with x-amz-account-id
     _answer_own_path,  # for the server's own paths
@@ -271,6 +300,10 @@ API.add_steps(
     signed_for_other_hosts,  # if the signature does not match
 )
 API.decisions.append(decide)  # for every request: roles, bucket policies and ACLs
+API.add_steps(
+    DECIDED,
+    refuse_version_condition,  # in tests
+)
 API.add_steps(
     REVEALED,
     may_know,  # if a response would show that a bucket exists
@@ -298,6 +331,10 @@ API.add_steps(
     refuse_parameters,  # for GET with ?marker, ?start-after or ?continuation-token
     note_existing,  # for CreateMultipartUpload
     check_integrity_as_s3,  # in tests, for PUT
+)
+API.add_steps(
+    COPYING,  # within CopyObject and UploadPartCopy
+    keep_copy_private,
 )
 API.add_steps(
     CHANGING,  # around the change that an operation makes
@@ -372,11 +409,15 @@ API.store_class = JoiningStore
 API.files_class = VersionedFiles
 LOCK_WAITS.append(poll_lock_on_nfs)
 
-# --- Digests, headers and parameters ---
+# --- Digests, signatures, versions, headers and parameters ---
 
 CHECKSUMS.update(LONG_CHECKSUMS)
 OWN_DIGESTS["MD5"] = BackgroundMd5
 
+API.schemes["AWS"] = check_authorization_v2
+API.open_source = open_source_version
+API.store_of_upload = store_of_upload
+API.object_headers = object_headers
 API.subresources.remove(VERSION_PARAMETER)
 API.parameters.update(VERSION_LIST_PARAMETERS)
 API.stored_names.add(EXISTED)
@@ -386,19 +427,7 @@ del API.refused_headers[ACL]  # check_headers validates it
 del API.refused_headers[OWNERSHIP_HEADER]  # create_bucket_with_access validates it
 # Header -> the values that --cloud-headers accepts.
 API.cloud_headers = {STORAGE_CLASS: STORAGE_CLASSES, ENCRYPTION: ("AES256",)}
-# Canned ACL -> a function that raises an error if the bucket does not allow that ACL.
 API.acl_checks = dict.fromkeys(("private", "bucket-owner-full-control"), lambda *_: None)
 API.acl_checks |= dict.fromkeys(("public-read", "public-read-write"), check_public_acl)
 
-# --- The fields of Api that tools/program, extensions and `zs3 server` fill ---
-#
-#     options           the rows of the command line
-#     extensions        the names of the loaded extensions
-#     modules           their globals, by path
-#     methods           the functions that tests can call on a running server
-#     batch_forms       see features/batch_deletions.py
-#     enforcers         a rule, such as "--evict" -> the function with which an extension applies it
-#     transport_class   takes a node's options, and returns its zs3_dist.Transport, or None
-#     replaces_minio    whether the command is `zs3 server`
-#     server_label      the host LABEL.DOMAIN names the server instead of a bucket
-#     trusted_paths     files, and directories of files, with more certificate authorities
+API.hints = HINTS_FOR_REFUSALS

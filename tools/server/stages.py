@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
-from zs3 import Credential, Service, Stage
+from zs3 import Credential, Lock, Request, Service, Stage
+
+# DeleteObjects is about to make these DeleteObject requests. Return a context to make them in.
+BATCHED: Stage[Callable[[Sequence[Request]], Lock]] = Stage("batched")
 
 # The server has started. Each step runs in its own thread, in every worker process.
 STARTED: Stage[Callable[[Service], None]] = Stage("started")

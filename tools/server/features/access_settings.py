@@ -70,9 +70,6 @@ ERRORS |= {
 }
 
 
-# --- Operations ---
-
-
 def check_public_acl(store: Store, request: Request) -> None:
     """Raise AccessControlListNotSupported or AccessDenied unless a public ACL may be set."""
     authorize(store, request, "PutObjectAcl" if request.key else "PutBucketAcl")

@@ -1,4 +1,8 @@
-"""Amazon S3's restrictions and defaults that only test servers have."""
+"""Amazon S3's restrictions and defaults that only test servers have.
+
+Code that passes its tests should also work on AWS. Other servers accept these requests, because
+clients that were written for MinIO send them.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +26,10 @@ from zs3 import (
     Response,
     S3Error,
     Service,
+    Store,
     Traits,
     document,
     invalid,
-    lacks_encryption,
     parse_integer,
     parse_xml,
     require_digest,
@@ -33,6 +37,7 @@ from zs3 import (
     xml,
 )
 
+from .cloud_headers import lacks_encryption
 from .lifecycle_rules import SIZES, TRANSITIONS, parse_expiry_rule, parse_midnight
 
 ERRORS["IllegalLocationConstraintException"] = (400, "The location constraint is incompatible.")
@@ -85,6 +90,17 @@ def check_upload_as_s3(service: Service, request: Request) -> None:
         error = S3Error("RequestHeaderSectionTooLarge", MaxSizeAllowed=PUT_HEADER_BYTES)
         error.status = 400  # as in S3
         raise error
+
+
+@when(lambda t: t.settings.is_for_tests and t.method in ("DELETE", "POST"))
+def refuse_version_condition(store: Store, request: Request, action: str) -> bool:
+    """Raise NotImplemented if a deletion, also in a batch, has both If-Match and a version ID."""
+    is_console = "x-zs3-match-version" in request.headers  # it must work on a test server too
+    has_both = "versionId" in request.query and request.header("if-match")
+    if action == "DeleteObject" and has_both and not is_console:
+        text = "Amazon S3 does not support If-Match together with a version ID."
+        raise S3Error("NotImplemented", text, Header="If-Match")
+    return True
 
 
 @when(lambda t: t.settings.is_for_tests and t.method == "PUT")

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TypeAlias
 
 from zs3 import (
-    BATCHED,
     CHANGING,
     Deletion,
     Outcome,
@@ -21,6 +20,7 @@ from zs3 import (
     request_for,
 )
 
+from ..stages import BATCHED
 from ..storage.store import ServerStore
 
 # A row of Api.batch_forms has a CHANGING step, and a function that does the same for a whole batch.

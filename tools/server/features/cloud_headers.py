@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 
 from zs3 import (
-    AWS_HINT,
     ENCRYPTION,
     S3_NAMESPACE,
     Request,
@@ -13,13 +12,14 @@ from zs3 import (
     Schema,
     Service,
     Store,
-    lacks_encryption,
+    Traits,
     parse_xml,
     when,
     xml,
 )
 
 from ..documents import setting_of
+from .probes import AWS_HINT
 
 STORAGE_CLASSES = (
     "DEEP_ARCHIVE",
@@ -42,6 +42,17 @@ ENCRYPTION_SCHEMA: Schema = {
     "ApplyServerSideEncryptionByDefault": "SSEAlgorithm KMSMasterKeyID?",
     "BlockedEncryptionTypes": "EncryptionType?",
 }
+
+
+def lacks_encryption(traits: Traits) -> bool:
+    """Return whether the server has no extension that takes care of the encryption headers."""
+    return ENCRYPTION in traits.settings.api.refused_headers
+
+
+@when(lambda t: lacks_encryption(t) and "encryption-customer-" in str(t.headers))
+def refuse_keys(service: Service, request: Request) -> None:
+    """Raise InvalidRequest for a read with an SSE-C key, since no object is encrypted."""
+    raise S3Error("InvalidRequest", "The encryption parameters are not applicable to this object.")
 
 
 def requested_encryption(store: Store, request: Request) -> str:

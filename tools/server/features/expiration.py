@@ -19,23 +19,23 @@ from zs3 import (
     S3Error,
     Service,
     Store,
-    Version,
     _no_sync,
     discard_upload,
     existing,
     find_upload,
     iso_date,
     make_change,
+    open,
     request_for,
     save,
     sha256_hex,
     steps_for,
     unix_time,
-    versions_in,
 )
 
 from ..storage.clock import CLOCK, CLOCK_SECONDS, DAY_SECONDS, note_time, uptime
-from ..system import open
+from ..storage.nodes import node_of
+from ..storage.versions import Version, versions_in
 from .lifecycle_rules import (
     FOUND,
     MAX_REPORTED_DAYS,
@@ -209,7 +209,7 @@ def expire_objects(service: Service) -> None:
     while not service.settings.read_only:
         steady = note_time(service.store, unix_time(), uptime())
         try:
-            if steady is not None and not service.store.clock_is_wrong():
+            if steady is not None and not node_of(service.store).clock_is_wrong():
                 sweep_buckets(service, steady)
         except (S3Error, OSError) as error:
             LOG.info("cannot delete all expired objects, will try again in an hour: %s", error)

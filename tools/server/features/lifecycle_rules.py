@@ -29,7 +29,6 @@ from zs3 import (
     http_date,
     make_change,
     parse_integer,
-    parse_iso_date,
     parse_xml,
     requested_upload,
     split_query,
@@ -37,6 +36,7 @@ from zs3 import (
     xml,
 )
 
+from ..dates import parse_iso_date
 from ..documents import _document_cache
 from ..storage.clock import CLOCK, DAY_SECONDS
 from ..storage.store import missing_extension

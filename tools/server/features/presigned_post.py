@@ -1,4 +1,4 @@
-"""Presigned POST: uploads from HTML forms."""
+"""Presigned POST: uploads from HTML forms, which carry a signed policy instead of credentials."""
 
 from __future__ import annotations
 
@@ -40,7 +40,6 @@ from zs3 import (
     is_bucket_name,
     mismatch,
     parse_credential,
-    parse_iso_date,
     parse_xml,
     put_object,
     request_url,
@@ -52,6 +51,7 @@ from zs3 import (
     xml,
 )
 
+from ..dates import parse_iso_date
 from .tags import MAX_OBJECT_TAGS, TAGS_SCHEMA, parse_tag_set
 
 MAX_FORM_BYTES = 20 * KiB  # everything before the file's content; S3 "HTML form fields"

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from zs3 import ACL, BUCKET_ACLS, LOST_RECORD, Request, Schema, Store
+from zs3 import ACL, LOST_RECORD, UPLOADS, ObjectInfo, Request, Schema, Store, requested_upload
+
+from ..storage.versions import BUCKET_ACLS, NOT_INHERITED
 
 # These name both bucket settings and sub-resources.
 POLICY = "policy"
@@ -20,6 +22,7 @@ OWNERSHIP_SCHEMA: Schema = {
 }
 NO_OWNERSHIP = "none"  # the setting after DeleteBucketOwnershipControls
 OWNERSHIP_HEADER = "x-amz-object-ownership"  # sent with CreateBucket
+
 
 # --- ACLs (S3 "Access control list (ACL) overview") ---
 
@@ -86,3 +89,20 @@ def is_published(request: Request, settings: Mapping[str, str]) -> bool:
     if settings.get("zs3-own-access") == "converted":  # its old server ignored that variable
         return request.bucket in request.settings.options.get("own_public_read", ())
     return request.bucket in request.settings.public_read
+
+
+def would_publish(store: Store, request: Request, source: ObjectInfo) -> bool:
+    """Return whether a copy without an ACL would be public, although its source's ACL is not."""
+    has_private_acl = source.headers.get(ACL, NOT_INHERITED) not in (NOT_INHERITED, *BUCKET_ACLS)
+    return has_private_acl and store.stat_bucket(request.bucket).settings.get(ACL) in BUCKET_ACLS
+
+
+def keep_copy_private(store: Store, request: Request, source: ObjectInfo) -> None:
+    """Give a copy without an ACL the ACL private, if it would otherwise be published."""
+    if request.operation == "CopyObject":
+        if not request.header(ACL) and would_publish(store, request, source):
+            request.headers[ACL] = "private"
+    elif would_publish(store, request, source):
+        upload = requested_upload(store, request)
+        if ACL not in upload.headers:
+            store.change(UPLOADS, upload.record.key, ACL, "private")

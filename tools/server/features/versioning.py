@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from typing import Any
 
 from zs3 import (
@@ -16,11 +17,13 @@ from zs3 import (
     ENABLED,
     ERRORS,
     MARKER,
+    MAX_SKEW_SECONDS,
     OWNER,
-    SUSPENDED,
     VERSION_ID,
     VERSIONING,
+    Content,
     ListQuery,
+    ObjectInfo,
     Request,
     Response,
     S3Error,
@@ -28,22 +31,22 @@ from zs3 import (
     Service,
     Store,
     Traits,
-    Version,
     Xml,
     document,
     existing,
     http_date,
     invalid,
+    is_issued,
     iso_date,
     list_entry,
     make_change,
     parse_xml,
     recent,
-    store_of_version,
-    versions_in,
     when,
     xml,
 )
+
+from ..storage.versions import SUSPENDED, Version, store_of_version, versions_in
 
 ERRORS["IllegalVersioningConfigurationException"] = (400, "The Status element must be specified")
 VERSION_PARAMETER = "versionId"  # selects a version, not an operation: see select_version
@@ -54,6 +57,39 @@ VERSIONING_SCHEMA: Schema = {
     "Status": (ENABLED, SUSPENDED),
     "MfaDelete": ("Enabled", "Disabled", ""),
 }
+
+
+def store_of_upload(store: Store, request: Request) -> Store:
+    """Return a view of the store that selects the version that an upload has made, if any."""
+    bucket = request.bucket
+    key = request.key
+    upload_id = request.query["uploadId"]
+    if store.versions and is_issued(bucket, key, upload_id) and store.versions.state(bucket):
+        began = int(upload_id[:16], 16) / 1e9 - MAX_SKEW_SECONDS  # see create_multipart_upload
+        for version in store.versions.scan(bucket, key, "", "", ""):
+            if version.key != key or version.info.modified < began:
+                break
+            is_plain = version.is_latest and version.id == "null"  # its response names no version
+            if version.info.upload_id == upload_id and not is_plain:
+                return store.versions.select(bucket, key, version.id)
+    return store
+
+
+def open_source_version(store: Store, asked: Request) -> tuple[ObjectInfo, Content]:
+    """Open the object or version that a copy names as its source."""
+    try:
+        return store_of_version(store, asked).open_object(asked.bucket, asked.key)
+    except S3Error as error:
+        if error.code == "MethodNotAllowed":
+            raise S3Error(
+                "InvalidRequest",
+                "The source of a copy request may not specifically refer to a delete marker "
+                "by version id.",
+            ) from None
+        # boto3 encodes an empty version ID as part of the key.
+        if error.code == "NoSuchKey" and asked.key.endswith("?versionId="):
+            store_of_version(store, replace(asked, query={"versionId": ""}))
+        raise
 
 
 @when(lambda t: "versionId" in t.parameters)

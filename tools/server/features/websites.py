@@ -1,4 +1,7 @@
-"""Static websites: index and error documents."""
+"""Static websites: index and error documents.
+
+S3 serves websites on separate endpoints, whereas zs3 recognizes their requests with is_page().
+"""
 
 from __future__ import annotations
 

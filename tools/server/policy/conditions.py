@@ -7,20 +7,11 @@ import re
 from datetime import timezone
 from typing import Literal, NamedTuple
 
-from zs3 import (
-    ACL,
-    ENCRYPTION,
-    MAX_PAGE_ITEMS,
-    STORAGE_CLASS,
-    S3Error,
-    _bounded_cache,
-    parse_iso_date,
-)
+from zs3 import ACL, ENCRYPTION, MAX_PAGE_ITEMS, STORAGE_CLASS, S3Error, _bounded_cache
 
+from ..dates import parse_iso_date
 from .actions import PLAIN_ACTIONS
 from .statements import matches
-
-# --- Conditions ---
 
 # A condition operator, optionally with IfExists. (IAM "Condition operators")
 OPERATOR = re.compile(
@@ -103,9 +94,6 @@ TYPED_KEYS = {
 # because matching them with \s* would take cubic time.
 VARIABLE = re.compile(r"\$\{([^{}]*?)(?:,\s*'([^']*)'\s*)?\}")
 LITERAL_VARIABLES = ("*", "?", "$")  # ${*} stands for an asterisk that is not a wildcard
-
-
-# --- Parsing ---
 
 
 def condition_key(name: str) -> str:

@@ -25,10 +25,9 @@ from zs3 import (
     iso_date,
     parse_amz_date,
     split_query,
-    store_of_version,
-    versions_in,
 )
 
+from ..storage.versions import store_of_version, versions_in
 from .actions import VERSION_ALIASES, is_on_object, version_action
 from .addresses import client_address, is_address_unknown, is_secure
 from .conditions import (

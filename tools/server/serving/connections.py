@@ -6,8 +6,10 @@ import contextlib
 import errno
 import math
 import os
+import select
 import selectors
 import socket
+import sys
 import threading
 import time
 import weakref
@@ -19,7 +21,6 @@ from typing import Any, cast
 from zs3 import (
     COPY,
     DONT_WAIT,
-    LOG_FILE,
     PEEK_AND_WAIT,
     SMALL_BYTES,
     SOCKET_SECONDS,
@@ -30,11 +31,12 @@ from zs3 import (
     Response,
     S3Error,
     Service,
-    start_thread,
+    resource,
 )
 
-from ..system import resource
-from .jobs import run_job
+from ..storage.nodes import node_of
+from .held_log import HELD_LOG
+from .jobs import large_stacks, run_job, start_thread
 
 PEEK = PEEK_AND_WAIT | DONT_WAIT
 LEAD_SECONDS = 0.05  # a leader that stalls for this long may be waiting for a disk; see Server
@@ -47,6 +49,7 @@ SPARE_THREADS = 32  # the most threads that are kept waiting for work
 NODE_THREADS = 100
 SHARE_SECONDS = 0.00002  # delay before accept(), per open connection, to balance --workers
 SHARED_CONNECTIONS = 25  # the delay stops growing here, because new clients have to wait for it
+POLL_SECONDS = 0.05  # see ThreadedServer._serve
 
 
 class FairConnection(Connection):
@@ -153,7 +156,7 @@ class FairConnection(Connection):
     def _read_from_cluster(self, request: Request) -> Response:
         """Serve a read without leaving the leader, unless the store has to fetch data."""
         self.needs_thread = False
-        with self.server.service.store.reading(self.read_arrived, self.will_wait):
+        with node_of(self.server.service.store).reading(self.read_arrived, self.will_wait):
             return super().respond(request)
 
     def finish_request(self, request: Request, response: Response) -> bool:
@@ -199,6 +202,7 @@ class Server(HttpServer):
     """
 
     handler = FairConnection
+    starting_threads = staticmethod(large_stacks)
 
     def __init__(
         self,
@@ -268,7 +272,7 @@ class Server(HttpServer):
         self.close(connection)
 
     def close(self, connection: Connection) -> None:
-        LOG_FILE.flush()  # a client that sees the connection end finds its requests in the log
+        HELD_LOG.flush()  # a client that sees the connection end finds its requests in the log
         with contextlib.suppress(KeyError):  # hand_over has already unregistered it
             self._idle.unregister(connection.socket)
         super().close(connection)
@@ -278,7 +282,7 @@ class Server(HttpServer):
         while self._leads.acquire():
             while self._lead():
                 pass
-            LOG_FILE.flush()  # this thread may have held a line just as it was replaced
+            HELD_LOG.flush()  # this thread may have held a line just as it was replaced
             with self._handing_over:
                 if self._followers == SPARE_THREADS:
                     return
@@ -315,7 +319,7 @@ class Server(HttpServer):
 
     def _lead(self) -> bool:
         """Serve the rest of a round. Return whether this thread is still the leader."""
-        LOG_FILE.flush()
+        HELD_LOG.flush()
         self._poll()
         while self._round:
             connection = self._served = self._round.popleft()
@@ -390,7 +394,11 @@ class Server(HttpServer):
     def log(self, request: Request, response: Response, length: int, seconds: float) -> None:
         if self.format and request.is_logged:
             is_leader = request.wire.source is self._served  # it flushes the log after each batch
-            LOG_FILE.write(self.format(request, response, length, seconds) + "\n", is_leader)
+            HELD_LOG.write(self.format(request, response, length, seconds) + "\n", is_leader)
+
+    def finish(self) -> None:
+        super().finish()
+        HELD_LOG.flush()
 
 
 class ThreadedServer(Server):
@@ -411,3 +419,16 @@ class ThreadedServer(Server):
         except RuntimeError:  # Python 3.12 starts no threads during shutdown; serve one request
             self.answer(connection)
             self.close(connection)
+
+    def _serve(self, connection: Connection) -> None:
+        """On Windows, poll for a request, because shutdown() may not wake a waiting thread."""
+        if sys.platform != "win32":
+            return super()._serve(connection)
+        pauses = 0
+        while pauses * POLL_SECONDS < SOCKET_SECONDS and not (pauses and self.stopping):
+            pauses += 1
+            if connection.buffer or select.select([connection.socket], [], [], POLL_SECONDS)[0]:
+                pauses = 0
+                if not self.answer(connection):
+                    break
+        self.close(connection)

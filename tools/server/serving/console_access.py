@@ -28,7 +28,6 @@ from zs3 import (
     split_query,
     steps_for,
     uri_encode,
-    versions_in,
     when,
 )
 
@@ -42,6 +41,7 @@ from ..policy.evaluation import RequestNames
 from ..policy.parser import is_public, validate_policy
 from ..policy.statements import Statement
 from ..storage.version_names import as_version
+from ..storage.versions import versions_in
 
 
 class UnknownValue(Exception):

@@ -19,13 +19,15 @@ from zs3 import (
     Service,
     WireBody,
     authenticate,
-    claim_own_path,
     http_date,
     open_body,
     split_query,
     unix_time,
     when,
 )
+
+from ..storage.nodes import node_of
+from .own_paths import claim_own_path
 
 MAX_CHECKS = 100  # in one request
 # The reads that can be checks, as (method, pattern of the target). None has a large response.
@@ -53,7 +55,8 @@ def answer_checks(service: Service, request: Request) -> Response | None:
     checks = [parse_check(request, line) for line in body.decode("latin-1").split("\n")]
     answers = []
     for check in checks:
-        with service.store.reading(request.began, lambda: None):  # they share one quorum read
+        # They share one quorum read.
+        with node_of(service.store).reading(request.began, lambda: None):
             answers.append(serve_check(check))
         if answers[-1]["status"] == 503:
             break  # each of the others might wait just as long, so the console sends them again

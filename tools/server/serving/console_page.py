@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import base64
+import functools
 import hashlib
+import pkgutil
 import re
 from dataclasses import replace
 
@@ -50,7 +52,7 @@ def show_page(service: Service, request: Request) -> Response | None:
         return None
     check_host_bucket(service, request)
     if request.settings.page:
-        return replace(WEB_PAGE)
+        return replace(console_response())
     host = parse_host(request.header("host"), "").name
     port = request.settings.options["page_port"]
     return Response(302, {"Location": f"http://{host}:{port}/"})
@@ -81,11 +83,35 @@ def isolate_document(request: Request, info: ObjectInfo, headers: dict[str, str]
         headers["Content-Security-Policy"] = SANDBOX
 
 
-def console_response(page: str) -> Response:
+STYLESHEET_TAG = re.compile(r' *<link rel="stylesheet" href="(.+)" />')
+SCRIPT_TAG = re.compile(r' *<script src="(.+)"></script>\n')
+
+
+def console_file(name: str) -> str:
+    """Return the text of a file in tools/console, which may be inside zs3.pyz. Raises OSError."""
+    content = pkgutil.get_data("zs3_tools", f"console/{name}") or b""
+    return content.decode().replace("\r\n", "\n")  # a browser would, before it checks the hashes
+
+
+def console_page() -> str:
+    """Return index.html with its style sheet and scripts inside it, so that it needs no paths."""
+
+    def joined_scripts(tags: re.Match[str]) -> str:
+        names = SCRIPT_TAG.findall(tags[0])
+        scripts = "".join(f"\n// ---- {name} ----\n{console_file(name)}" for name in names)
+        return f'<script>\n"use strict";\n{scripts}</script>\n'
+
+    page = re.sub(f"(?:{SCRIPT_TAG.pattern})+", joined_scripts, console_file("index.html"))
+    return STYLESHEET_TAG.sub(lambda tag: f"<style>\n{console_file(tag[1])}</style>", page, 1)
+
+
+@functools.cache
+def console_response() -> Response:
     """Return the response that carries the console's page.
 
     Its Content Security Policy allows only the page's own style and script, by their hashes.
     """
+    page = console_page()
     sources = "; ".join(
         f"{tag}-src 'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"
         for tag, text in re.findall(r"<(style|script)>(.*?)</\1>", page, re.S)

@@ -27,7 +27,7 @@ from zs3 import (
     discard,
     is_bucket_name,
     json_text,
-    mount_point_of,
+    os,
     parse_json,
     sorted_names,
     sync,
@@ -36,8 +36,7 @@ from zs3 import (
 )
 
 from ..storage.bucket_disks import MissingDisk
-from ..storage.mounts import READ_ONLY_ADVICE
-from ..system import os
+from ..storage.mounts import READ_ONLY_ADVICE, mount_point_of
 
 LOW_SPACE_SHARE = 0.05  # a disk is nearly full if less than this share of it is free,
 LOW_SPACE_BYTES = 5 * GiB  # and also less than this

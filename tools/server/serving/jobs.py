@@ -2,13 +2,47 @@
 
 from __future__ import annotations
 
+import contextlib
 import mmap
+import os
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from zs3 import start_thread, warn_once
+from zs3 import MiB, warn_once
+
+_STACK_LOCK = threading.RLock()  # guards threading.stack_size(), a setting of the whole process
+if sys.platform == "linux":  # a fork must not wait for it while it holds ThreadPoolExecutor's lock
+    os.register_at_fork(after_in_child=_STACK_LOCK._at_fork_reinit)  # type: ignore[attr-defined]
+
+
+@contextlib.contextmanager
+def large_stacks() -> Iterator[None]:
+    """Give the threads that start in this block glibc's usual stack, unless a size was chosen.
+
+    musl gives a thread 128 KiB, which is too little for a key that is 400 directories deep.
+    """
+    if sys.platform != "linux":
+        yield
+        return
+    with _STACK_LOCK:
+        chosen = threading.stack_size(8 * MiB) or 0  # the size cannot be read without setting it
+        threading.stack_size(chosen or 8 * MiB)
+        try:
+            yield
+        finally:
+            threading.stack_size(chosen)
+
+
+def start_thread(run: Callable[..., Any], *arguments: Any, name: str = "") -> threading.Thread:
+    """Start a daemon thread whose stack has room for any key. Raises RuntimeError."""
+    thread = threading.Thread(target=run, args=arguments, name=name, daemon=True)
+    with large_stacks():
+        thread.start()
+    return thread
+
 
 # A job is a thread that the server needs, such as a STARTED step or a sender of events. The workers
 # share these two values, so that each worker's status reports the jobs of all.

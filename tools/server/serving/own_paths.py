@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+from typing import cast
 
 from zs3 import Request, Response, S3Error, Service, Traits, host_bucket, is_anonymous_read, when
 
 from ..storage.guards import check_data_directory
+from ..storage.nodes import node_of
 
 STATUS_PATH = "/_zs3/status"  # see the section "Status report"
 
@@ -44,6 +46,14 @@ def is_own_path(request: Request) -> bool:
     return request.path.startswith("/_") and not host_bucket(request)
 
 
+def claim_own_path(request: Request) -> None:
+    """Decide, before any step runs, whether a request is for the server instead of a bucket."""
+    request.is_own = any(is_own(request) for is_own in request.settings.api.own_paths)
+    if request.is_own and request.bucket == "minio":  # no step may look it up as a bucket
+        request.bucket = ""
+        request.key = ""
+
+
 @when(lambda t: t.is_own)
 def _answer_own_path(service: Service, request: Request) -> Response | None:
     """Find a request's row in Api.own_routes, check who may use it, and respond."""
@@ -55,7 +65,7 @@ def _answer_own_path(service: Service, request: Request) -> Response | None:
         return None  # an extension may serve it with a step
     admit, respond = routes[path]
     admit(service, request)
-    return respond(service, request)
+    return cast(Response | None, respond(service, request))
 
 
 def _admit_anyone(service: Service, request: Request) -> None:
@@ -72,4 +82,4 @@ def answer_node(service: Service, request: Request) -> Response | None:
     """Pass a request to the cluster's store. A standalone server rejects it."""
     request.is_logged = False
     check_data_directory(request.settings)
-    return service.store.internal(request)
+    return node_of(service.store).internal(request)

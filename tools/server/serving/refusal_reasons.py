@@ -6,9 +6,7 @@ import functools
 import json
 from collections.abc import Mapping
 
-from zs3 import ERRORS, Api, Credential, Request, S3Error, file_state
-
-from ..system import open, os
+from zs3 import ERRORS, Api, Credential, Request, S3Error, file_state, open, os
 
 SWAP_CHECKS = 100  # the secret keys that an unknown access key is compared with, for the log
 

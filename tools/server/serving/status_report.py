@@ -26,10 +26,11 @@ from zs3 import (
     _is_closed,
     authenticate,
     check_host,
-    check_ready,
     is_from_internet,
     is_locked,
     json_text,
+    open,
+    os,
     read_settings,
     sorted_names,
     unix_time,
@@ -45,11 +46,12 @@ from ..storage.damaged_files import _damaged_objects
 from ..storage.files import ServerFiles
 from ..storage.guards import check_data_directory
 from ..storage.minio_marks import _lacks_minio_rules
+from ..storage.nodes import node_of
 from ..storage.store import missing_extension
-from ..system import open, os
 from .disk_status import disk_reports
 from .jobs import job_problems
 from .own_paths import _admit_nodes
+from .readiness import check_ready
 from .refusal_reasons import _LOCKED_OUT, _locks_users_out
 
 # A bucket setting -> a function that takes its text and the bucket, and raises S3Error if the text
@@ -139,7 +141,7 @@ def status_report(
         "lacks_minio_rules": _lacks_minio_rules(settings.api, settings.options.get("data_dir")),
         "buckets": None,
         **dict.fromkeys(_SETTING_REPORTS),
-        "cluster": service.store.cluster_status(),
+        "cluster": node_of(service.store).cluster_status(),
         "verification": None,
         "backup": None,
         "users": [{"access_key": user.access, "role": user.role} for user in users],

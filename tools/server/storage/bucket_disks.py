@@ -31,15 +31,15 @@ from zs3 import (
     Files,
     S3Error,
     Service,
-    current_mounts,
     directory_status,
+    fcntl,
     find_mount,
     forget_buckets,
     is_bucket_name,
     is_zfs_control,
     json_text,
-    mount_point_of,
-    mount_table,
+    open,
+    os,
     recent,
     save,
     sorted_names,
@@ -48,8 +48,16 @@ from zs3 import (
     walk_tree,
 )
 
-from ..system import fcntl, open, os
-from .mounts import FSTAB, is_disk_at, missing_mount, missing_mounts, mount_points
+from .mounts import (
+    FSTAB,
+    current_mounts,
+    is_disk_at,
+    missing_mount,
+    missing_mounts,
+    mount_point_of,
+    mount_points,
+    mount_table,
+)
 
 FS_IOC_GETFSUUID = 0x80111500  # the ioctl that returns a file system's UUID, since Linux 6.9
 LINK_MARK = f"{XATTR}._link"  # tells commands that a directory elsewhere is served as a bucket

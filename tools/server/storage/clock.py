@@ -18,12 +18,13 @@ from zs3 import (
     S3Error,
     Service,
     Store,
+    open,
+    os,
     replace_text,
     unix_time,
     when,
 )
 
-from ..system import open, os
 from .store import NEEDS
 
 CLOCK_SECONDS = 2 * MAX_SKEW_SECONDS  # allowance for clock error, at upload and at deletion
@@ -43,6 +44,8 @@ def has_hardware_clock() -> bool:
 
 def uptime() -> float:
     """Return monotonic seconds, including the time during which the machine was suspended."""
+    if sys.platform == "win32":
+        return time.monotonic()
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 

@@ -7,9 +7,7 @@ import mmap
 import zlib
 from collections.abc import Iterator, Sequence
 
-from zs3 import UPLOADS, Files, KiB, S3Error, corrupted, file_state, json_text, parse_json
-
-from ..system import os
+from zs3 import UPLOADS, Files, KiB, S3Error, corrupted, file_state, json_text, os, parse_json
 
 DAMAGE_BYTES = 32 * KiB  # fits the longest encoded key
 # Each slot has the data directory, bucket and key of a damaged file as JSON. All workers share

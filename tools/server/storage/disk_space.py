@@ -5,11 +5,10 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
+import sys
 from collections.abc import Sequence
 
-from zs3 import BLOCK_BYTES, KiB
-
-from ..system import fcntl, os
+from zs3 import BLOCK_BYTES, KiB, fcntl, os
 
 FICLONE = 0x40049409  # the Linux ioctl that shares another file's blocks (a reflink)
 SHARED_BYTES = 64 * KiB  # a multiple of every block size that reflinks use
@@ -47,6 +46,8 @@ def reserve_space(file: int, sizes: Sequence[int], source: int | None = None) ->
     On btrfs and XFS, a kernel copy needs no space: it shares the source's blocks, provided that
     it starts at a multiple of the block size (ioctl_ficlonerange(2)).
     """
+    if sys.platform == "win32":
+        return os.ftruncate(file, sum(sizes))  # extending a file allocates its space
     if (size := sum(sizes)) <= BLOCK_BYTES:
         return  # a small copy finishes before the status is sent
     has_kernel_copy = hasattr(os, "copy_file_range")  # conda's builds of Python lack it

@@ -18,9 +18,11 @@ from zs3 import (
     OLD_CODES,
     TEMP_DIRECTORY,
     XATTR,
+    AnyOf,
     BucketInfo,
     Deletion,
     Files,
+    Found,
     Lock,
     Names,
     NewValue,
@@ -30,23 +32,21 @@ from zs3 import (
     S3Error,
     Service,
     _mark_configured,
-    _slot,
+    _no_sync,
     closest_directory,
     corrupted,
     directory_status,
     discard,
     encode_key,
     flocked,
-    is_on_local_disk,
     is_zfs_control,
     keeps_names,
     look_up,
+    os,
     recent,
     with_change,
 )
 
-from ..system import os
-from .batches import BATCHED_KEYS, Batch, sync_together
 from .bucket_disks import (
     BucketDisks,
     _inode,
@@ -56,8 +56,10 @@ from .bucket_disks import (
 )
 from .damaged_files import _note_damage
 from .disk_space import reserve_space
+from .flushes import BATCHED_KEYS, Batch, SharedFlushes, _slot
 from .large_deletions import LARGE_FILE_BYTES, close_later, freeing_later, has_ample_space
-from .listing_caches import DirectoryCache, ObjectCache
+from .listing_caches import DirectoryCache, ObjectCache, any_files
+from .mounts import is_on_local_disk
 from .permissions import excluded_from_key, settle_permissions
 from .removed_buckets import BucketStamps
 
@@ -91,6 +93,7 @@ class ServerFiles(Files):
         super().__init__(root, sync)
         self.disks = BucketDisks(self)
         self.stamps = BucketStamps(self)
+        self.flushes = SharedFlushes(self)
         self.directories = DirectoryCache()
         self._objects = ObjectCache(self)
         self._excluded: dict[str, int] = {}  # a file on its way to .keys -> the mode bits it loses
@@ -122,6 +125,7 @@ class ServerFiles(Files):
         return self.stamps.in_force(super().read_bucket(bucket, created))
 
     def create_bucket(self, bucket: str) -> None:
+        self.flushes.count_new([self.directory(bucket)], 1)  # others can upload to it at once
         super().create_bucket(bucket)
         self.stamps.stamp(bucket)
         self.temp_folder(bucket)  # detects whether the bucket is on another disk
@@ -137,6 +141,13 @@ class ServerFiles(Files):
 
     def names(self, directory: str, bucket: str = "") -> Names:
         return self.directories.names(directory, lambda: bool(bucket) and self.is_exact(bucket))
+
+    def unsorted(self, bucket: str, is_loop: Callable[[str], bool]) -> AnyOf:
+        def files(path: str, name: str) -> Iterator[Found]:
+            yield from any_files(path, name, is_loop)
+            self.confirm_disk(bucket)
+
+        return files
 
     def describer(self, bucket: str) -> Callable[[str, str, str], ObjectInfo]:
         return self._objects.describer(bucket)
@@ -235,6 +246,40 @@ class ServerFiles(Files):
             os.unlink(temp)
         return needs_side
 
+    # --- Flushing ---
+
+    def _make_directories(self, directory: str, bucket: str) -> None:
+        """Like Files._make_directories, but flush all the new names in one step."""
+        missing = []
+        tops = self.directory(bucket), f"{self.root}/.keys"
+        while directory not in tops and not os.path.lexists(directory):
+            missing.append(directory)
+            directory = os.path.dirname(directory)
+        self.flushes.count_new(missing, 1)
+        try:
+            for path in reversed(missing):
+                with contextlib.suppress(FileExistsError):  # another request has just created it
+                    os.mkdir(path)
+        except OSError:
+            self.flushes.count_new([path for path in missing if not os.path.lexists(path)], -1)
+            raise
+        self.sync_directories({*map(os.path.dirname, missing)}, missing)
+
+    def sync_new_bucket(self, bucket: str) -> None:
+        self.sync_directories({self.root}, [self.directory(bucket)])
+
+    def sync_directory(self, directory: str) -> None:
+        if self.sync is not _no_sync:
+            self.sync_directories({directory})
+
+    def sync_directories(self, directories: set[str], created: Sequence[str] = ()) -> None:
+        """Like SharedFlushes.sync. In a batch, that waits until its end: see deleting()."""
+        if self.batch:
+            self.batch.unflushed |= directories
+            self.batch.created += created
+        else:
+            self.flushes.sync(directories, created)
+
     # --- Changing metadata ---
 
     def change(self, path: str, bucket: str, key: str, name: str, value: NewValue) -> bool:
@@ -291,30 +336,24 @@ class ServerFiles(Files):
         if has_ample_space(self.directory(bucket), LARGE_FILE_BYTES):
             batch.held = []
         slots = [*{_slot(BATCHED_KEYS, (bucket, key)) for key, _, _ in wanted}]
-        self._count(BATCHED_KEYS, slots, 1)
+        self.flushes.count(BATCHED_KEYS, slots, 1)
         try:
             yield view
         finally:
             try:
                 remaining = {closest_directory(path)[0] for path in batch.unflushed}
                 self.sync_directories(remaining, batch.created)
-                self._count(BATCHED_KEYS, slots, -1)
+                self.flushes.count(BATCHED_KEYS, slots, -1)
             finally:
                 if batch.held:
                     close_later(*batch.held)
         self._delete_unused_sides(bucket, batch)
 
-    def sync_directories(self, directories: set[str], created: Sequence[str] = ()) -> None:
-        if self.batch:
-            self.batch.unflushed |= directories
-            self.batch.created += created
-        else:
-            super().sync_directories(directories, created)
-
-    def _sync_each(self, directories: set[str]) -> None:
-        sync_together(directories, lambda path: self._flush_of(path).run())
-
     def lock_key(self, bucket: str, key: str) -> Lock:
+        """Also flush what a batch that is still running, in any worker, has done to the key.
+
+        So an extension can make what it has read durable by taking the lock afterward.
+        """
         lock = super().lock_key(bucket, key)
         # The usual case. A file lock is held already, so no batch can change the key from now on.
         if isinstance(lock, flocked) and not self._is_in_other_batch(bucket, key):

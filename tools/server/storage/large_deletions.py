@@ -11,9 +11,9 @@ import shutil
 import threading
 from collections.abc import Iterator
 
-from zs3 import GiB, MiB, is_on_local_disk
+from zs3 import GiB, MiB, os, resource
 
-from ..system import os, resource
+from .mounts import is_on_local_disk
 
 LARGE_FILE_BYTES = 32 * MiB
 AMPLE_SPACE_BYTES = 5 * GiB  # with less free space than this, the next upload may need the blocks,

@@ -11,7 +11,9 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple, TypeAlias
 
-from zs3 import MiB, Names, memory_limit_bytes, names_from, read_changing
+from zs3 import MiB, Names, names_from, read_changing
+
+from ..memory import memory_limit_bytes
 
 WINDOW_NAMES = 4096  # a larger directory is packed, or a listing holds only this many of its names,
 WIDEST_WINDOW_NAMES = 65_536  # or up to this many if it goes on for long

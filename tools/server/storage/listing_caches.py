@@ -24,13 +24,14 @@ import stat
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from zs3 import (
-    LOCAL_DISK_TYPES,
+    MAX_KEY_BYTES,
     MAX_SKEW_SECONDS,
     UPLOADS,
     Files,
+    Found,
     Names,
     ObjectInfo,
     file_name,
@@ -38,6 +39,7 @@ from zs3 import (
     find_mount,
     has_sides,
     has_valid_record,
+    os,
     parse_record,
     read_changing,
     read_names,
@@ -45,7 +47,6 @@ from zs3 import (
     warn_once,
 )
 
-from ..system import os
 from .large_directories import (
     WINDOW_NAMES,
     AllNames,
@@ -54,6 +55,7 @@ from .large_directories import (
     max_packed_bytes,
     sort_and_pack,
 )
+from .mounts import LOCAL_DISK_TYPES
 from .watched_directories import IDLE_WATCH_SECONDS, WatchedNames
 
 MAX_CACHED_NAMES = 2_000_000  # the names of unchanged directories; up to about 100 bytes each
@@ -253,6 +255,24 @@ class DirectoryCache:
     def close(self) -> None:
         """End all watches."""
         self._limit_watches(0)
+
+
+def any_files(
+    directory: str, base: str, is_loop: Callable[[str], bool] = lambda _: False
+) -> Iterator[Found]:
+    """Yield the files under `directory`, whose key prefix is `base`, in any order.
+
+    Not sorting makes the first result fast.
+    """
+    if is_loop(directory):
+        return
+    visited = set()
+    for name in read_changing(file_name("", directory)):
+        if name[-1] != "/":
+            yield base + name, directory + name
+        elif len(base) < MAX_KEY_BYTES and name not in visited:
+            visited.add(name)
+            yield from any_files(directory + name, base + name, is_loop)
 
 
 class ObjectCache:

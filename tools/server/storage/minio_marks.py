@@ -7,7 +7,6 @@ import shlex
 
 from zs3 import Api
 
-# --- Data from MinIO ---
 # `zs3 server VOLUME` serves an import, VOLUME/.zs3, with MinIO's access rules. Any other server has
 # Amazon's rules. Each set allows something that the other denies, so only the owner may switch.
 

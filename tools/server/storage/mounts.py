@@ -4,16 +4,58 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import os
 import time
+from typing import NamedTuple
 
-from zs3 import MountTable, _read_table, _table_path, mount_table
+from zs3 import MOUNTINFO, Mount, _parse_mounts, _read_table, _table_text, find_mount, os
 
 READ_ONLY_ADVICE = (
     "Under systemd, add the directory to the unit's ReadWritePaths. Otherwise, check the disk for"
     " errors and mount it for writing, or start zs3 with --read-only"
 )
 FSTAB = "/etc/fstab"  # the disks that the system expects
+
+
+# The local file systems that are known to have holes, hard links and reliable locks.
+LOCAL_DISK_TYPES = ("btrfs", "ext3", "ext4", "f2fs", "overlay", "tmpfs", "xfs", "zfs")
+
+
+class MountTable(NamedTuple):
+    """What is mounted. Callers share one table, so they must not change it."""
+
+    mounts: dict[str, Mount]  # the top mount at each mount point
+    # The mount points except self-binds, which show the very directory that they cover. systemd
+    # creates those for ReadWritePaths and similar settings.
+    disks: set[str]
+    remote: list[str]  # the mount points that may hang, each with a final slash
+
+    def unrelated(self, *paths: str) -> tuple[str, ...]:
+        """Return the `remote` mount points that hold none of the paths, such as a sleeping NAS."""
+        return tuple(top for top in self.remote if not any(f"{p}/".startswith(top) for p in paths))
+
+
+def mount_table() -> MountTable:
+    """Return the current mounts. The table is empty if it cannot be read."""
+    return _mount_table(_read_table(MOUNTINFO))
+
+
+@functools.lru_cache(maxsize=1)
+def _mount_table(text: bytes) -> MountTable:
+    rows = _parse_mounts(text)
+    by_number = {mount.number: mount for mount in rows}
+    disks = {"/"} if text else set()
+    for mount in rows:
+        outer = by_number.get(mount.parent, Mount("/"))
+        covered = os.path.join(outer.source, mount.point.removeprefix(outer.point).lstrip("/"))
+        is_subvolume = f"subvol={mount.source}" in mount.options.split(",")
+        if is_subvolume or (mount.device, mount.source) != (
+            outer.device,
+            os.path.normpath(covered),
+        ):
+            disks.add(mount.point)  # fstab can list a btrfs subvolume too
+    mounts = {mount.point: mount for mount in rows}
+    remote = [os.path.join(top, "") for top in mounts if mounts[top].kind not in LOCAL_DISK_TYPES]
+    return MountTable(mounts, disks, remote)
 
 
 def mount_points() -> dict[str, tuple[str, str]]:
@@ -24,6 +66,33 @@ def mount_points() -> dict[str, tuple[str, str]]:
 def is_disk_at(path: str) -> bool:
     """Return whether a disk, or a directory from elsewhere, is mounted at a path without links."""
     return os.path.ismount(path) or path in mount_table().disks
+
+
+@functools.lru_cache(maxsize=1)
+def current_mounts(_second: int, *_devices: int) -> set[str]:
+    """Return the mount points of disks. They are cached, because a listing asks for each bucket."""
+    return mount_table().disks
+
+
+def mount_point_of(path: str) -> str:
+    """Return the directory at which the file system of a path is mounted. Raises OSError."""
+    path = os.path.realpath(path)
+    device = os.stat(path).st_dev
+    mounts = current_mounts(int(time.monotonic()), device)  # these include bind mounts
+    while path not in mounts and (parent := os.path.dirname(path)) != path:
+        if not mounts and os.stat(parent).st_dev != device:  # a btrfs subvolume is no mount point
+            break
+        path = parent
+    return path
+
+
+def is_on_local_disk(path: str) -> bool:
+    """Return whether a path is on one of LOCAL_DISK_TYPES."""
+    return find_mount(path)[0] in LOCAL_DISK_TYPES
+
+
+def _table_path(field: bytes) -> str:
+    return os.path.normpath(_table_text(field))
 
 
 @functools.lru_cache(maxsize=1)

@@ -44,17 +44,19 @@ from zs3 import (
     copy_range,
     discard,
     existing,
+    fcntl,
     is_locked,
-    is_on_local_disk,
     json_text,
     lock_file,
+    open,
+    os,
     part_key,
     sync_attribute,
     write_all,
 )
 
-from ..system import fcntl, open, os
 from .disk_space import allocate, fallocate
+from .mounts import is_on_local_disk
 from .store import ServerStore
 
 SLOT = "zs3-slot"  # the stored header of a stub

@@ -13,11 +13,10 @@ from zs3 import (
     _no_sync,
     closest_directory,
     extra_flush,
+    os,
     recent,
     sync_attribute,
 )
-
-from ..system import os
 
 DEFAULT_ACL = "system.posix_acl_default"
 _permissions = attrgetter("st_mode", "st_uid", "st_gid")

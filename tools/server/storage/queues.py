@@ -20,16 +20,18 @@ from zs3 import (
     _make_flushed,
     _no_sync,
     discard,
+    fcntl,
     flocked,
     is_on_network,
     json_text,
+    open,
+    os,
     sync,
     unix_time,
     warn_once,
     write_all,
 )
 
-from ..system import fcntl, open, os
 from .guards import check_data_directory, check_writable
 from .shared_directories import drop_cached_content, renew_lock
 

@@ -42,9 +42,12 @@ from zs3 import (
     _has_content,
     _is_closed,
     _make_flushed,
+    fcntl,
     forget_buckets,
     is_bucket_name,
     json_text,
+    open,
+    os,
     read_settings,
     save,
     sorted_names,
@@ -54,7 +57,6 @@ from zs3 import (
     with_change,
 )
 
-from ..system import fcntl, open, os
 from .bucket_disks import disk_identity
 
 NOTED = b"?"

@@ -18,17 +18,19 @@ from zs3 import (
     S3Error,
     Service,
     delete_leftovers,
+    fcntl,
     find_mount,
     flocked,
     has_locks,
     is_locked,
     is_on_network,
-    mount_table,
+    open,
+    os,
     server_names,
     warn_once,
 )
 
-from ..system import fcntl, open, os
+from .mounts import mount_point_of, mount_table
 
 SWEEP_SECONDS = 3600.0  # how often to remove incomplete uploads and temporary files
 MEET_SECONDS = 5.0  # how often servers on a network file system check for each other
@@ -130,7 +132,8 @@ def renew_lock(file: int | io.FileIO) -> bool:
 
 def mount_problems(root: str) -> Iterator[str]:
     """Yield the reasons why other servers must not share this data directory."""
-    kind, point, options = find_mount(root)
+    kind, _, options = find_mount(root)
+    point = mount_point_of(root) if kind else ""  # and not a self-bind inside that mount
     if os.access(root, os.W_OK) and not has_locks(root):
         yield "file locks do not work on it"
     mount = mount_table().mounts.get(point)

@@ -6,9 +6,11 @@ import contextlib
 import copy
 import errno
 import functools
+import os
 from collections.abc import Collection, Iterator, Sequence
 
 from zs3 import (
+    UPLOADS,
     Api,
     BucketInfo,
     Deletion,
@@ -17,6 +19,7 @@ from zs3 import (
     S3Error,
     _write_settings,
     read_settings,
+    sorted_names,
     sync,
     unix_time,
     with_change,
@@ -66,6 +69,12 @@ class ServerStore(FileStore):
     def close(self) -> None:
         self.files.directories.close()
         super().close()
+
+    def upload_ids(self, bucket: str) -> set[str]:
+        if os.path.exists(f"{self._root}/.keys/{UPLOADS}"):  # some paths were too long for the disk
+            return super().upload_ids(bucket)
+        names = sorted_names(self.files.directory(bucket, UPLOADS))
+        return {name[:-1] for name in names if name.endswith("/")}
 
     def change(self, bucket: str, key: str, name: str, value: NewValue) -> None:
         files = self.files

@@ -5,10 +5,11 @@ from __future__ import annotations
 import itertools
 import os
 import re
-import secrets
 from collections.abc import Mapping
 
-from zs3 import ACL, NOT_INHERITED, VERSION_ID, id_of, sha256_hex
+from zs3 import ACL, VERSION_ID, id_of, sha256_hex
+
+from .versions import NOT_INHERITED
 
 
 def as_version(headers: Mapping[str, str]) -> dict[str, str]:
@@ -22,19 +23,7 @@ SINCE = "zs3-noncurrent"
 MARKER_SUFFIX = "m"  # ends the NAME of a delete marker
 MAX_FOLDERS = 400  # how many of a key's slashes become directories; paths and recursion are limited
 NAME_FORM = re.compile("[0-9a-f]{16}([0-9a-f]{8}|null)m?")
-LAST_NS = 2**64 - 1  # the latest time that a NAME can encode, in nanoseconds since the epoch
 Place = tuple[str, str]  # a bucket and a key
-
-
-def new_name(nanoseconds: int, suffix: str = "") -> str:
-    """Return a NAME for a version that is written at this time."""
-    inverted = LAST_NS - min(max(nanoseconds, 0), LAST_NS)
-    return f"{inverted:016x}{suffix or secrets.token_hex(4)}"
-
-
-def time_of(name: str) -> int:
-    """Return the time in a NAME, in nanoseconds since the epoch."""
-    return LAST_NS - int(name[:16], 16)
 
 
 def name_header(name: str, key: str) -> dict[str, str]:

@@ -24,7 +24,6 @@ from zs3 import (
     ObjectInfo,
     S3Error,
     Seen,
-    Version,
     common_prefix,
     existing,
     file_state,
@@ -32,10 +31,12 @@ from zs3 import (
     has_locks,
     id_of,
     successor,
+    time_of,
 )
 
-from .version_names import MARKER_SUFFIX, NAME_FORM, SINCE, Place, _saved_names, as_version, time_of
+from .version_names import MARKER_SUFFIX, NAME_FORM, SINCE, Place, _saved_names, as_version
 from .versioned_files import VersionedFiles, versioning
+from .versions import Version
 
 
 def _read_key(

@@ -53,7 +53,6 @@ from zs3 import (
     OLD_CODES,
     RACE_TRIES,
     SMALL_BYTES,
-    SUSPENDED,
     VERSION_ID,
     VERSIONING,
     XATTR,
@@ -77,16 +76,19 @@ from zs3 import (
     id_of,
     is_bucket_name,
     names_from,
+    new_name,
+    open,
+    os,
     read_settings,
     recent,
     sha256_hex,
     sync,
     sync_attribute,
+    time_of,
 )
 
-from ..system import open, os
-from .batches import FEW_FLUSHES
 from .files import ServerFiles, copy_content
+from .flushes import FEW_FLUSHES
 from .permissions import exclude_users, excluded_from_key, keep_private
 from .version_names import (
     MARKER_SUFFIX,
@@ -98,9 +100,8 @@ from .version_names import (
     _saved_names,
     in_folders,
     name_header,
-    new_name,
-    time_of,
 )
+from .versions import SUSPENDED
 
 PREPARE_SECONDS = 20.0  # the time limit for the first step of a batch, which may copy files
 

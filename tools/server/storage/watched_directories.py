@@ -13,9 +13,18 @@ import threading
 import time
 from collections.abc import Iterator
 
-from zs3 import HIDDEN, LOG, QUOTED, SMALL_BYTES, _listed_name, file_name, file_state, read_names
+from zs3 import (
+    HIDDEN,
+    LOG,
+    QUOTED,
+    SMALL_BYTES,
+    _listed_name,
+    file_name,
+    file_state,
+    os,
+    read_names,
+)
 
-from ..system import os
 from .large_directories import PackedNames, sort_and_pack
 
 IDLE_WATCH_SECONDS = 20.0  # a watch ends if no listing has used it for this long

@@ -1,11 +1,18 @@
-"""Accepts signatures that were made for another spelling of the host, as with --signed-host."""
+"""Less common signatures: for another spelling of the host, and Version 2 in a header."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
 
-from zs3 import Request, host_bucket
+from zs3 import (
+    Request,
+    check_signature_v2,
+    check_skew,
+    host_bucket,
+    parse_amz_date,
+    parse_http_date,
+)
 
 
 def signed_for_other_hosts(request: Request, canonical: str) -> Iterator[str]:
@@ -19,3 +26,12 @@ def signed_for_other_hosts(request: Request, canonical: str) -> Iterator[str]:
     others = [f"{bucket}.{name}" if bucket else name for name in request.settings.signed_hosts]
     for other in (re.sub(r":\d+$", "", host), *others):
         yield canonical.replace(f"\nhost:{host}\n", f"\nhost:{other}\n", 1)
+
+
+def check_authorization_v2(request: Request, text: str, now: float) -> None:
+    """Verify the Version 2 header of older clients: `Authorization: AWS ACCESS:SIGNATURE`."""
+    access, _, given = text.rpartition(":")
+    date = request.header("x-amz-date") or request.header("date")
+    seconds = parse_http_date(date) or -1.0
+    check_skew(date, seconds if seconds > 0 else parse_amz_date(date), now)
+    check_signature_v2(request, access, given, "" if "x-amz-date" in request.headers else date)

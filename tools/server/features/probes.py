@@ -1,26 +1,67 @@
-"""The answers to requests for bucket features that are always off."""
+"""Answers to clients' probes: for missing settings, for features that are off, and the region."""
 
 from __future__ import annotations
+
+import contextlib
 
 from zs3 import (
     ANY_ELEMENTS,
     BUCKET_CONFIGURATIONS,
     ERRORS,
+    REGION,
     Request,
     Response,
     S3Error,
+    Service,
     Store,
     configuration_name,
     get_bucket_configuration,
+    head_bucket,
+    is_bucket_name,
+    may_reveal,
     parse_xml,
+    when,
     xml,
 )
 
 ERRORS["NoSuchConfiguration"] = (404, "The specified configuration does not exist.")
 
+LOCK_HINT = " Start zs3 with --extension=object-lock to use Object Lock."
+AWS_HINT = " In tests, --extension=aws emulates it."
+# A refused header or sub-resource -> the extension that supports it.
+HINTS_FOR_REFUSALS = {
+    **dict.fromkeys(("object-lock", "retention", "legal-hold"), LOCK_HINT),
+    "x-amz-bucket-object-lock-enabled": LOCK_HINT,
+    "x-amz-bypass-governance-retention": LOCK_HINT,
+    "x-amz-object-lock-": LOCK_HINT,
+    "x-amz-copy-source-server-side-encryption": AWS_HINT,
+    "x-amz-server-side-encryption": AWS_HINT,
+    "x-amz-website-redirect-location": AWS_HINT,
+}
+
 
 EMPTY_LIST = xml(IsTruncated=False)  # an empty list of the configurations that have IDs
+ERRORS |= {
+    "NoSuchPublicAccessBlockConfiguration": (
+        404,
+        "The public access block configuration was not found",
+    ),
+    "NoSuchWebsiteConfiguration": (
+        404,
+        "The specified bucket does not have a website configuration",
+    ),
+    "ReplicationConfigurationNotFoundError": (404, "The replication configuration was not found"),
+}
 BUCKET_CONFIGURATIONS |= {
+    "notification": ("NotificationConfiguration", "", "BucketNotification"),
+    "publicAccessBlock": ("NoSuchPublicAccessBlockConfiguration", "", "BucketPublicAccessBlock"),
+    "replication": ("ReplicationConfigurationNotFoundError", "", "ReplicationConfiguration"),
+    "requestPayment": (
+        "RequestPaymentConfiguration",
+        xml(Payer="BucketOwner"),
+        "BucketRequestPayment",
+    ),
+    "website": ("NoSuchWebsiteConfiguration", "", "BucketWebsite"),
     "accelerate": ("AccelerateConfiguration", "", "AccelerateConfiguration"),
     "analytics": ("ListBucketAnalyticsConfigurationResult", EMPTY_LIST, "AnalyticsConfiguration"),
     "intelligent-tiering": (
@@ -75,3 +116,17 @@ def get_missing_object_lock(store: Store, request: Request) -> Response:
     """Raise the error that S3 returns for ?retention and ?legal-hold without Object Lock."""
     store.stat_object(request.bucket, request.key)
     raise S3Error("InvalidRequest", "Bucket is missing Object Lock Configuration")
+
+
+@when(lambda t: t.method == "HEAD")
+def show_region(service: Service, request: Request, response: Response) -> None:
+    """Add the region to a failed HeadBucket, since SDKs look it up without credentials.
+
+    If the client may not learn that the bucket exists, it gets the default REGION.
+    """
+    if response.error and not request.key and is_bucket_name(request.bucket):
+        headers = {"x-amz-bucket-region": REGION, "x-amz-access-point-alias": "false"}
+        with contextlib.suppress(S3Error, OSError):  # the response is already an error
+            if may_reveal(request, request.bucket):
+                headers = head_bucket(service.store, request).headers
+            response.headers |= headers

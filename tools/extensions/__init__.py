@@ -1,0 +1,1 @@
+"""One file for each feature that --extension loads. Names that begin with _ are their libraries."""

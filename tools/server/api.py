@@ -1,0 +1,79 @@
+"""The Api of the full server, which extensions can change without affecting other servers."""
+
+from __future__ import annotations
+
+import copy
+import functools
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, TypeAlias, cast
+
+from zs3 import Api, Files, Operation, Option, Request, Response, Route, Run, Service, Stage, Store
+
+Wrapper: TypeAlias = "Callable[[Operation, Store, Request], Response]"
+# For one of the server's own paths: a function that raises an S3Error unless the client may use the
+# path, and the function that responds.
+OwnRoute: TypeAlias = (
+    "tuple[Callable[[Service, Request], None], Callable[[Service, Request], Response | None]]"
+)
+
+
+def operation_name(route: Route) -> str:
+    """Return a route's name."""
+    return route.name
+
+
+@dataclass(eq=False)
+class ServerApi(Api):
+    """An Api whose operations can be wrapped. A test's server loads its extensions into a copy."""
+
+    wrappers: list[tuple[str, Wrapper]] = field(default_factory=list)  # by operation name
+    # Canned ACL -> a function that raises an error if the bucket does not allow that ACL.
+    acl_checks: dict[str, Callable[[Store, Request], None]] = field(default_factory=dict)
+    # See features/batch_deletions.py.
+    batch_forms: list[tuple[object, Callable[..., Any]]] = field(default_factory=list)
+    own_paths: list[Callable[[Request], bool]] = field(default_factory=list)  # see assembly.py
+    own_routes: dict[str, OwnRoute] = field(default_factory=dict)
+    # A rule, such as "--evict" -> the function with which an extension applies it.
+    enforcers: dict[str, Callable[..., None]] = field(default_factory=dict)
+    options: list[Option] = field(default_factory=list)
+    extensions: set[str] = field(default_factory=set)  # the names of the loaded extensions
+    modules: dict[str, dict[str, Any]] = field(default_factory=dict)  # their globals, by path
+    methods: dict[str, Callable[..., Any]] = field(default_factory=dict)  # that tests can call
+    files_class: type[Files] | None = None
+    store_class: Any = None
+    # Takes a node's options, and returns what replaces zs3_dist.Transport, or None.
+    transport_class: Callable[[Any], Any] | None = None
+    # Files, and directories of files, with more certificate authorities for webhooks.
+    trusted_paths: list[str] = field(default_factory=list)
+
+    def steps_of(self, stage: Stage[Run]) -> list[Run]:
+        """Return the steps of a stage that runs outside of requests, such as STARTED."""
+        return [cast(Run, run) for name, _, run in self.steps if name == stage]
+
+    def copy(self) -> ServerApi:
+        """Return an Api whose tables can be changed without affecting this one."""
+        return ServerApi(
+            **{name: copy.copy(getattr(self, name)) for name in self.__dataclass_fields__}
+        )
+
+    def wrap(self, name: str, wrapper: Wrapper) -> None:
+        """Serve the operation `name` by calling wrapper(operation, store, request).
+
+        Raises ValueError if there is no such operation.
+        """
+        routes = {key: route for key, route in self.routes.items() if route.name == name}
+        if not routes:
+            raise ValueError(f"there is no operation {name!r} to wrap")
+        self.wrappers.append((name, wrapper))
+        for key, route in routes.items():
+            self.routes[key] = route._replace(operation=functools.partial(wrapper, route.operation))
+
+    def add_routes(self, *routes: Route) -> None:
+        """Add routes. A route that replaces another inherits its wrappers."""
+        for route in routes:
+            operation = route.operation
+            for wrapped, wrapper in self.wrappers:
+                if wrapped == route.name:
+                    operation = functools.partial(wrapper, operation)
+            super().add_routes(route._replace(operation=operation))

@@ -1,0 +1,99 @@
+"""What the operations know about the versions of objects, whichever store keeps them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from typing import NamedTuple, Protocol
+
+from zs3 import VERSION_FORM, NewValue, ObjectInfo, Request, Store, invalid
+
+# A public ACL -> the value that a bucket stores for it. Up to 1.21.0, a bucket stored the
+# ACL's own name. Such a bucket still publishes its objects that have no ACL, unlike in S3.
+BUCKET_ACLS = {"public-read": "public-list", "public-read-write": "public-list-write"}
+NOT_INHERITED = "none"  # the ACL of an object that has none, if it is requested by its version ID
+
+SUSPENDED = "Suspended"  # the other value of the bucket setting VERSIONING
+
+
+class Version(NamedTuple):
+    """A version of an object, or a delete marker.
+
+    `mark` is the version-id-marker that continues a listing after this version. `since` is when the
+    version became noncurrent; it is infinite for the latest version, or if the time is unknown.
+    """
+
+    key: str
+    info: ObjectInfo
+    id: str = "null"
+    mark: str = "null"
+    is_latest: bool = True
+    is_marker: bool = False
+    since: float = math.inf
+
+
+class Versions(Protocol):
+    """Access to object versions. A store that supports versioning has it as `store.versions`."""
+
+    def state(self, bucket: str) -> str:
+        """Return ENABLED, SUSPENDED, or "" if the bucket has never had versioning."""
+
+    def set_state(self, bucket: str, state: NewValue) -> None:
+        """Set a bucket's versioning state to ENABLED or SUSPENDED.
+
+        Raises NoSuchBucket, or NotImplemented if the store cannot keep versions.
+        """
+
+    def find(self, bucket: str, key: str, version: str) -> Version | None:
+        """Return the version or delete marker with this ID, or the latest if the ID is ""."""
+
+    def select(self, bucket: str, key: str, version: str) -> Store:
+        """Return a view of the store in which this key refers to the given version.
+
+        The view's methods raise NoSuchVersion, or MethodNotAllowed for a delete marker. The
+        exception is delete_object, which deletes the version permanently and returns the header
+        VERSION_ID, plus MARKER if it was a delete marker. As long as the bucket has never had
+        versioning, the version "null" is the object itself.
+        """
+
+    def scan(
+        self, bucket: str, prefix: str, start: str, mark: str, delimiter: str
+    ) -> Iterator[Version]:
+        """Like Store.scan, but yield all versions of each key, newest first.
+
+        If `mark` is given, the key `start` resumes after that version or, if that version has been
+        deleted, after the position that it had.
+        """
+
+    def prune(self, bucket: str, choose: Callable[[list[Version]], set[str]]) -> None:
+        """Permanently delete versions of each key that has noncurrent versions or a delete marker.
+
+        `choose` gets the key's versions, newest first, and returns the `mark` of each version to
+        delete. If the key changes in the meantime, `choose` is asked again before anything is
+        deleted.
+        """
+
+
+def versions_in(store: Store, bucket: str) -> Versions | None:
+    """Return the store's Versions if the bucket has ever had versioning, otherwise None."""
+    versions: Versions | None = store.versions
+    return versions if versions and versions.state(bucket) else None
+
+
+def store_of_version(store: Store, request: Request) -> Store:
+    """Return a view of the store that selects the version in ?versionId=, if there is any.
+
+    Raises InvalidArgument or NoSuchBucket.
+    """
+    bucket = request.bucket
+    version = request.query.get("versionId")
+    if version and VERSION_FORM.fullmatch(version) and (versions := versions_in(store, bucket)):
+        return versions.select(bucket, request.key, version)
+    if version not in (None, "null"):
+        store.stat_bucket(bucket)  # raises NoSuchBucket
+        raise invalid(
+            "versionId",
+            version,
+            "Invalid version id specified" if version else "Version id cannot be the empty string",
+        )
+    return store
