@@ -14,7 +14,7 @@ from typing import NamedTuple
 from urllib.parse import unquote_plus
 from xml.etree.ElementTree import Element
 
-from zs3 import S3Error, _document_cache, as_patterns, matches, parse_xml
+from zs3 import S3Error, document_cache, as_patterns, matches, parse_xml
 
 MAX_RULES = 100  # S3 "Amazon Simple Storage Service endpoints and quotas"
 MAX_FILTER_CHARS = 1024  # S3 "FilterRule"
@@ -130,7 +130,7 @@ def parse_rule(node: Element) -> EventRule:
     )
 
 
-@_document_cache
+@document_cache
 def stored_rules(text: str) -> list[EventRule]:
     """Return the rules of a stored configuration. An earlier release may have stored it."""
     return [parse_rule(node) for node in parse_xml(f"<Rules>{text}</Rules>".encode(), "Rules")]

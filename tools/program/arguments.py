@@ -15,17 +15,17 @@ from zs3 import (
     Credentials,
     DataDirectory,
     Settings,
-    _is_directory_argument,
-    _is_loopback,
-    _wants_flushes,
     add_option,
     as_sent,
     check_core_options,
     environment,
     exit_with_usage,
     has_preset,
+    is_directory_argument,
+    is_loopback,
     no_guard,
     parse_flags,
+    wants_flushes,
     well_known,
 )
 
@@ -37,9 +37,9 @@ from .commands import BUNDLED_COMMANDS, command_summaries
 from .current import configuring
 from .extensions import (
     BUNDLED_EXTENSIONS,
-    _add_advice,
-    _load_if_installed,
+    add_bundle_advice,
     load_extensions,
+    load_if_installed,
     unload_extensions,
 )
 from .options import ALIASES, CLUSTER_OPTIONS, read_minio_variables, read_option
@@ -123,7 +123,7 @@ def read_flags(api: ServerApi, argv: Sequence[str] | None) -> dict[str, str]:
     flags, unknown = parse_flags(parser, argv)
     word = unknown[0] if unknown else ""
     is_late_command = word in BUNDLED_COMMANDS and argv and argv[0] != word
-    if "data-dir" not in flags and _is_directory_argument(word) and not is_late_command:
+    if "data-dir" not in flags and is_directory_argument(word) and not is_late_command:
         flags["data-dir"] = unknown.pop(0)
     if unknown:
         hints = {_hint_for(api, each.partition("=")[0]) for each in unknown} - {""}
@@ -143,7 +143,7 @@ def _hint_for(api: ServerApi, word: str) -> str:
     known = [*BUNDLED_COMMANDS, "--help", "--version", *(f"--{each.name}" for each in api.options)]
     if word in known:
         return "a command must be the first argument"
-    if _is_directory_argument(word):
+    if is_directory_argument(word):
         return "name only one data directory, as an argument or with --data-dir"
     similar = difflib.get_close_matches(word, known, 1, cutoff=0.75)
     return f"did you mean `zs3 {similar[0]}`?" if similar else ""
@@ -205,7 +205,7 @@ def read_options(api: ServerApi, argv: Sequence[str] | None) -> Arguments:
         value = read_option(option, flags.get(option.name), args.warnings.append)
         setattr(args, option.name.replace("-", "_"), value)
     check_combination(args)
-    args.fsync = _wants_flushes(args, by_default=True)
+    args.fsync = wants_flushes(args, by_default=True)
     args.workers = 1 if args.distributed else args.workers
     if not args.data_dir:  # nodes started in the same place get separate data directories
         args.data_dir = f"data-{args.port}" if args.distributed and args.port != PORT else "data"
@@ -215,11 +215,11 @@ def read_options(api: ServerApi, argv: Sequence[str] | None) -> Arguments:
     args.own_public_read = [*args.public_read]
     read_minio_variables(args, args.warnings.append)
     if any(each.role.startswith("append-only-object-lock@") for each in args.credentials.values()):
-        _load_if_installed(api, "object-lock")
+        load_if_installed(api, "object-lock")
     if any(map(has_preset, args.credentials.values())):
-        _load_if_installed(api, "users")
+        load_if_installed(api, "users")
     check_enforced(args)
-    api.add_advice = _add_advice
+    api.add_advice = add_bundle_advice
     return args
 
 
@@ -276,7 +276,7 @@ def make_settings(args: Arguments) -> Settings:
         public_read=frozenset(args.public_read),
         cors_origins=tuple(args.cors_origin),
         domain=args.domain,
-        only_local=_is_loopback(args.host) and is_open,
+        only_local=is_loopback(args.host) and is_open,
         has_known_secret=is_open,
         min_part_bytes=args.min_part_size,
         cloud_headers=args.cloud_headers,

@@ -12,9 +12,9 @@ from zs3 import (
     DEFAULT_SECRET,
     ST_RDONLY,
     VERSION,
-    _is_loopback,
     environment,
     is_bucket_name,
+    is_loopback,
     os,
     other_server,
     server_url,
@@ -23,11 +23,11 @@ from zs3 import (
 )
 
 from ..server.serving.held_log import HELD_LOG
-from ..server.serving.refusal_reasons import _LOCKED_OUT, _locks_users_out, _stored_keys
+from ..server.serving.refusal_reasons import LOCKED_OUT, locks_users_out, stored_access_keys
 from ..server.storage.mounts import READ_ONLY_ADVICE
 from ..server.storage.shared_directories import mount_problems
 from .arguments import HINTS, Arguments
-from .extensions import _add_advice, _missing_options, _variable_in_use
+from .extensions import add_bundle_advice, missing_options, variable_in_use
 from .options import CLUSTER_OPTIONS
 
 
@@ -36,9 +36,9 @@ def variable_without_extension(args: Arguments) -> str:
 
     Otherwise, an operator would rely on a mirror, a quota or HTTPS that does not exist.
     """
-    for extension, option in _missing_options(args.api):
-        if name := _variable_in_use(option):
-            return _add_advice(f"{name} is set, but it needs --extension={extension}")
+    for extension, option in missing_options(args.api):
+        if name := variable_in_use(option):
+            return add_bundle_advice(f"{name} is set, but it needs --extension={extension}")
     return ""
 
 
@@ -108,11 +108,11 @@ def _access_lines(args: Arguments) -> Iterator[str]:
     else:
         keys = ", ".join(f"{each.access} ({each.role})" for each in args.credentials.values())
         yield f"access keys: {keys}"
-    if _locks_users_out(args.api, args.data_dir, args.credentials):
-        yield f"WARNING: {_LOCKED_OUT}"
-    elif "users" in args.api.extensions and (stored := _stored_keys(args.data_dir)):
+    if locks_users_out(args.api, args.data_dir, args.credentials):
+        yield f"WARNING: {LOCKED_OUT}"
+    elif "users" in args.api.extensions and (stored := stored_access_keys(args.data_dir)):
         yield f"stored access keys: {len(stored)} (`zs3 users list` shows them)"
-    hosts = [host for host in (args.host, args.page_host) if host and not _is_loopback(host)]
+    hosts = [host for host in (args.host, args.page_host) if host and not is_loopback(host)]
     if not hosts:
         yield "Only this machine or container can connect. Use --host to allow other machines."
     elif known:
@@ -179,4 +179,4 @@ def print_banner(args: Arguments, argv: Sequence[str] = ()) -> None:
         _storage_lines(args),
         args.notices,
     )
-    HELD_LOG.write("".join(f"{_add_advice(line)}\n" for line in lines))
+    HELD_LOG.write("".join(f"{add_bundle_advice(line)}\n" for line in lines))

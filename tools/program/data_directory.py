@@ -29,9 +29,9 @@ from ..server.storage.minio_marks import (
     AMAZON_MARK,
     MINIO_MARK,
     MINIO_RULES,
-    _lacks_minio_rules,
     amazon_command,
     import_mark,
+    lacks_minio_rules,
     volume_command,
 )
 from ..server.storage.mounts import missing_mount
@@ -42,7 +42,7 @@ from ..server.storage.shared_directories import (
 )
 from ..server.storage.store import ServerStore
 from .arguments import Arguments
-from .extensions import _add_advice, load_object_lock
+from .extensions import add_bundle_advice, load_object_lock
 
 
 def open_store(args: Arguments) -> Store:
@@ -178,8 +178,8 @@ def prepare_folder(args: Arguments) -> None:
                 message += ". To serve existing files without writing, add --read-only"
         elif error.errno == errno.EROFS and not args.read_only:
             message += ". Under systemd, add the directory to the unit's ReadWritePaths"
-        raise type(error)(error.errno, _add_advice(message)) from None
-    if _lacks_minio_rules(args.api, args.data_dir):  # its clients may rely on Amazon's rules by now
+        raise type(error)(error.errno, add_bundle_advice(message)) from None
+    if lacks_minio_rules(args.api, args.data_dir):  # its clients may rely on Amazon's rules by now
         args.warnings.append(f"WARNING: {_choices(args.data_dir, args.read_only)}")
     elif (mark := args.api.enforcers.get(MINIO_RULES)) and not args.read_only:
         mark(args.data_dir)  # only now, because a start that fails must not stop another server

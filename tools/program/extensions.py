@@ -165,7 +165,7 @@ def find_extension(name: str) -> str:
     )
 
 
-def _add_advice(message: str) -> str:
+def add_bundle_advice(message: str) -> str:
     """If a message recommends an extension that is not installed, add where to get it."""
     found = "--extension=" in message and re.search("--extension=([a-z-]+)", message)
     try:
@@ -176,7 +176,7 @@ def _add_advice(message: str) -> str:
     return message
 
 
-def _load_if_installed(api: ServerApi, name: str) -> None:
+def load_if_installed(api: ServerApi, name: str) -> None:
     """Load an extension that is needed. Without it, a later check refuses, and names the option."""
     if name not in api.extensions:
         with configuring(api), contextlib.suppress(ValueError):  # it is missing or broken
@@ -186,7 +186,7 @@ def _load_if_installed(api: ServerApi, name: str) -> None:
 def load_object_lock(api: ServerApi, settings: Mapping[str, str]) -> None:
     """Load the extension object-lock, if it is installed and a bucket's settings need it."""
     if f"{NEEDS}object-lock" in settings:
-        _load_if_installed(api, "object-lock")
+        load_if_installed(api, "object-lock")
 
 
 def early_flags(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[str]]:
@@ -202,7 +202,7 @@ def early_flags(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[st
         raise ValueError(without_secrets(str(error))) from None
 
 
-def _missing_options(api: ServerApi) -> Iterator[tuple[str, str]]:
+def missing_options(api: ServerApi) -> Iterator[tuple[str, str]]:
     """Yield the extension and the name of each bundled option that a server lacks."""
     for extension, (_, options) in BUNDLED_EXTENSIONS.items():
         for option in options:
@@ -210,7 +210,7 @@ def _missing_options(api: ServerApi) -> Iterator[tuple[str, str]]:
                 yield extension, option
 
 
-def _variable_in_use(option: str) -> str:
+def variable_in_use(option: str) -> str:
     """Return the name of the environment variable that sets an option, or ""."""
     for name in (variable_of(option), f"{variable_of(option)}_FILE"):
         if os.environ.get(name) and not os.environ[name].startswith("tcp://"):  # not Kubernetes'
@@ -241,7 +241,7 @@ def load_extensions(
             raise ValueError(str(error).replace(f"={name}:", " or ZS3_EXTENSION_FILE:")) from None
         load_extension(path)
     flags = {word.partition("=")[0] for word in others}
-    for extension, option in _missing_options(api):
-        has_variable = reads_variables and "" not in given and _variable_in_use(option)
+    for extension, option in missing_options(api):
+        has_variable = reads_variables and "" not in given and variable_in_use(option)
         if extension not in api.extensions and (f"--{option}" in flags or has_variable):
             load_extension(find_extension(extension))

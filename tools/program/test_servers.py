@@ -37,11 +37,11 @@ from zs3 import (
     Request,
     S3Error,
     Service,
-    _wants_flushes,
     find_user,
     look_up,
     names_to_store,
     to_date,
+    wants_flushes,
 )
 
 from ..server.api import ServerApi
@@ -377,7 +377,7 @@ def _test_arguments(chosen: Mapping[str, object], running: contextlib.ExitStack)
     ]
     args = read_arguments(flags)
     running.callback(unload_extensions, args.api)
-    args.fsync = _wants_flushes(args, by_default=False)
+    args.fsync = wants_flushes(args, by_default=False)
     return args
 
 

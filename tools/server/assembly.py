@@ -143,19 +143,19 @@ from .serving.disk_status import note_failure, note_success
 from .serving.other_services import answer_control, refuse_minio_admin, refuse_service
 from .serving.own_paths import (
     STATUS_PATH,
-    _admit_anyone,
-    _admit_nodes,
-    _answer_own_path,
+    admit_anyone,
+    admit_nodes,
     answer_node,
+    answer_own_path,
     claim_own_path,
     is_own_path,
 )
 from .serving.readiness import check_readiness
 from .serving.refusal_reasons import explain_credentials
 from .serving.status_report import (
-    _admit_root,
-    _admit_root_or_learners,
-    _admit_root_or_nodes,
+    admit_root,
+    admit_root_or_learners,
+    admit_root_or_nodes,
     answer_status,
 )
 from .stages import DUE, STARTED
@@ -263,15 +263,15 @@ API.add_routes(
 # below it that have no row. Besides, anyone may read the health checks in API.health_paths.
 
 API.health_paths["/_localstack/health"] = b'{"services": {"s3": "running"}}\n'
-API.own_routes[STATUS_PATH] = _admit_root, answer_status
-API.own_routes["/_zs3/lost"] = _admit_root_or_nodes, answer_node
-API.own_routes["/_zs3/blocks/"] = _admit_root, answer_node
-API.own_routes["/_zs3/key-fingerprint"] = _admit_root, answer_node
-API.own_routes["/_zs3/ping"] = _admit_anyone, answer_node
-API.own_routes["/_zs3/peers"] = _admit_anyone, answer_node
-API.own_routes["/_zs3/providers/"] = _admit_root_or_learners, answer_node
-API.own_routes["/_zs3/"] = _admit_nodes, answer_node
-API.own_routes["/minio/admin/"] = _admit_anyone, refuse_minio_admin
+API.own_routes[STATUS_PATH] = admit_root, answer_status
+API.own_routes["/_zs3/lost"] = admit_root_or_nodes, answer_node
+API.own_routes["/_zs3/blocks/"] = admit_root, answer_node
+API.own_routes["/_zs3/key-fingerprint"] = admit_root, answer_node
+API.own_routes["/_zs3/ping"] = admit_anyone, answer_node
+API.own_routes["/_zs3/peers"] = admit_anyone, answer_node
+API.own_routes["/_zs3/providers/"] = admit_root_or_learners, answer_node
+API.own_routes["/_zs3/"] = admit_nodes, answer_node
+API.own_routes["/minio/admin/"] = admit_anyone, refuse_minio_admin
 
 # --- Steps ---
 # The steps of a stage run in this order. The @when above a step's definition selects its requests,
@@ -286,7 +286,7 @@ API.add_steps(
     check_readiness,  # for anonymous reads
     answer_health,  # for anonymous reads
     answer_control,  # with x-amz-account-id
-    _answer_own_path,  # for the server's own paths
+    answer_own_path,  # for the server's own paths
     check_host,  # with the default credentials, for public host names or with Origin
     authenticate_query,  # for presigned URLs
     answer_form,  # for POST without a query or an Authorization header

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Mapping
 
-from zs3 import MiB, Operation, Request, Response, S3Error, Seen, Store, _bounded_cache, make_change
+from zs3 import MiB, Operation, Request, Response, S3Error, Seen, Store, bounded_cache, make_change
 
 
 def strict_text(body: bytes, code: str) -> str:
@@ -16,9 +16,9 @@ def strict_text(body: bytes, code: str) -> str:
     raise S3Error(code, "The document is not valid UTF-8. Save the file as UTF-8.")
 
 
-def _document_cache(parse: Callable[..., Seen]) -> Callable[..., Seen]:
+def document_cache(parse: Callable[..., Seen]) -> Callable[..., Seen]:
     """Cache the parser of a bucket configuration, with room for the documents of many buckets."""
-    return _bounded_cache(parse, max_bytes=MiB)
+    return bounded_cache(parse, max_bytes=MiB)
 
 
 class ObservedText(str):

@@ -19,14 +19,14 @@ from zs3 import (
     Service,
     Stage,
     Store,
-    _load_bucket,
-    _role_grants,
     as_s3_error,
     authorize,
     error_response,
     key_allows,
+    load_bucket,
     refuse,
     role_cause,
+    role_grants,
     source_of,
     when,
 )
@@ -117,8 +117,8 @@ def decide(store: Store, request: Request, action: str) -> bool:
         if not policies_allow(store, request, action):
             return False
         role = "admin"  # for this one action, which now only the bucket policy can deny
-    has_role = _role_grants(role, request, action)
-    info = _load_bucket(store, request, action, has_role)
+    has_role = role_grants(role, request, action)
+    info = load_bucket(store, request, action, has_role)
     if not info:  # the role decides, and the operation will report a missing bucket
         return has_role or refuse(request, action, role_cause(request.credential))
     if info.settings:

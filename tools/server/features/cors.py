@@ -27,7 +27,7 @@ from zs3 import (
     xml,
 )
 
-from ..documents import _document_cache, setting_of, strict_text
+from ..documents import document_cache, setting_of, strict_text
 
 MAX_CORS_BYTES = 64 * KiB  # S3 PutBucketCors
 MAX_CORS_RULES = 100  # S3 "Elements of a CORS configuration"
@@ -91,7 +91,7 @@ def allows(patterns: Iterable[str], text: str) -> bool:
     return combined_pattern(*patterns).fullmatch(text) is not None
 
 
-@_document_cache
+@document_cache
 def parse_cors(document: str) -> list[CorsRule]:
     """Parse a CORSConfiguration. Raises MalformedXML."""
     rules: list[CorsRule] = [

@@ -19,12 +19,12 @@ from zs3 import (
     S3Error,
     Service,
     Store,
-    _no_sync,
     discard_upload,
     existing,
     find_upload,
     iso_date,
     make_change,
+    no_sync,
     open,
     request_for,
     save,
@@ -151,7 +151,7 @@ def _note_sweep(store: Store, bucket: str, text: str) -> None:
     """Store a bucket's SWEPT. Raises S3Error or OSError."""
     if files := store.local_files:
         files.guard()
-        save(files.directory(bucket, ".locks/swept"), text, _no_sync)
+        save(files.directory(bucket, ".locks/swept"), text, no_sync)
     else:
         store.change(bucket, "", SWEPT, text)
 
@@ -189,7 +189,7 @@ def _day_of_sweep(swept: str, rules: str, last_day: int) -> str | None:
     return None
 
 
-def _report_sweep(store: Store, bucket: BucketInfo) -> dict[str, Any]:
+def report_sweep(store: Store, bucket: BucketInfo) -> dict[str, Any]:
     """Return on which day a bucket's current rules were last applied, and whether to the end."""
     swept, began = _last_sweep(store, bucket)
     # After a start, the clock may be behind the recorded time, which can itself be hours old.

@@ -37,7 +37,7 @@ from zs3 import (
 )
 
 from ..dates import parse_iso_date
-from ..documents import _document_cache
+from ..documents import document_cache
 from ..storage.clock import CLOCK, DAY_SECONDS
 from ..storage.store import missing_extension
 from .cloud_headers import STORAGE_CLASSES
@@ -168,7 +168,7 @@ def parse_expiry_rule(node: Element) -> ExpiryRule:
     return rule
 
 
-@_document_cache
+@document_cache
 def parse_lifecycle(text: str) -> tuple[ExpiryRule, ...]:
     """Return the enabled rules of a LifecycleConfiguration.
 

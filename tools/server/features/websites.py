@@ -21,7 +21,7 @@ from zs3 import (
     Service,
     Store,
     Traits,
-    _bounded_cache,
+    bounded_cache,
     check_key,
     error_response,
     existing,
@@ -56,7 +56,7 @@ LINK_WORDS = LISTING_WORDS | {
 }  # fmt: skip
 
 
-@_bounded_cache
+@bounded_cache
 def parse_website(document: str) -> tuple[str, str]:
     """Return a WebsiteConfiguration's index suffix and its error document's key (or "").
 

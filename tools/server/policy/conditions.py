@@ -7,7 +7,7 @@ import re
 from datetime import timezone
 from typing import Literal, NamedTuple
 
-from zs3 import ACL, ENCRYPTION, MAX_PAGE_ITEMS, STORAGE_CLASS, S3Error, _bounded_cache
+from zs3 import ACL, ENCRYPTION, MAX_PAGE_ITEMS, STORAGE_CLASS, S3Error, bounded_cache
 
 from ..dates import parse_iso_date
 from .actions import PLAIN_ACTIONS
@@ -124,7 +124,7 @@ def complete_date(text: str) -> str:
     return text
 
 
-@_bounded_cache
+@bounded_cache
 def parse_network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
     """Parse an address or a CIDR range. Raises ValueError."""
     # ipaddress permanently remembers each spelling of a prefix length, such as /008.

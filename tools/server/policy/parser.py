@@ -17,11 +17,11 @@ from zs3 import (
     USER_WANTED,
     S3Error,
     Settings,
-    _bounded_cache,
+    bounded_cache,
     shallow,
 )
 
-from ..documents import _document_cache
+from ..documents import document_cache
 from .actions import ACTIONS, FOREIGN_ACTION, is_on_object, version_action
 from .conditions import (
     CONDITION_KEYS,
@@ -167,7 +167,7 @@ def parse_statement(statement: Any, bucket: str | None, served: Iterable[str] = 
     return parsed
 
 
-@_bounded_cache
+@bounded_cache
 def actions_matching(pattern: str, served: frozenset[str]) -> frozenset[str]:
     """Return the S3 actions that a lower-case pattern matches."""
     known = {*ACTIONS, *served, *map(version_action, served)}
@@ -218,7 +218,7 @@ def parse_stored_statement(
         return Statement(effect, ["*"], [name.lower() for name in actions], ["*"], [])
 
 
-@_document_cache
+@document_cache
 def parse_bucket_policy(
     text: str,
     bucket: str | None,

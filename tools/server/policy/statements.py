@@ -8,9 +8,9 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
-from zs3 import ERRORS, KiB, S3Error, _bounded_cache
+from zs3 import ERRORS, KiB, S3Error, bounded_cache
 
-from ..documents import _document_cache
+from ..documents import document_cache
 
 MAX_POLICY_BYTES = 20 * KiB  # S3 "Bucket policies"
 # The values of all variables in one decision. A client chooses some, and they become patterns.
@@ -59,7 +59,7 @@ def statement_label(number: int, statement: Any) -> str:
     return f"statement {number} ({str(sid)[:MAX_SID_CHARS]})" if sid else f"statement {number}"
 
 
-@_bounded_cache
+@bounded_cache
 def _matcher(pattern: str) -> Callable[[str], object]:
     """Return a function that tells whether a text matches an fnmatch pattern.
 
@@ -78,7 +78,7 @@ def matches(text: str, patterns: Iterable[str]) -> bool:
     return any(_matcher(pattern)(text) for pattern in patterns)
 
 
-@_document_cache
+@document_cache
 def _is_listed(action: str, *patterns: str) -> bool:
     """Like matches. There are few actions, and every request asks about them again."""
     return matches(action, patterns)

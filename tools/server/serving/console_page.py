@@ -16,7 +16,7 @@ from zs3 import (
     Response,
     Service,
     Traits,
-    _bounded_cache,
+    bounded_cache,
     check_host_bucket,
     host_bucket,
     is_local,
@@ -66,7 +66,7 @@ SANDBOX = "sandbox " + " ".join([f"allow-{name}" for name in (
 )])  # fmt: skip
 
 
-@_bounded_cache
+@bounded_cache
 def is_document(content_type: str) -> bool:
     """Return whether browsers may run scripts in this type: HTML, SVG, XML or a sniffed type."""
     is_type = re.fullmatch(r"[\w.+-]+/[\w.+-]+\s*(;[^,]*)?", content_type)

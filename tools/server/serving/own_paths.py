@@ -55,7 +55,7 @@ def claim_own_path(request: Request) -> None:
 
 
 @when(lambda t: t.is_own)
-def _answer_own_path(service: Service, request: Request) -> Response | None:
+def answer_own_path(service: Service, request: Request) -> Response | None:
     """Find a request's row in Api.own_routes, check who may use it, and respond."""
     routes = request.settings.api.own_routes
     path = request.path
@@ -68,11 +68,11 @@ def _answer_own_path(service: Service, request: Request) -> Response | None:
     return cast(Response | None, respond(service, request))
 
 
-def _admit_anyone(service: Service, request: Request) -> None:
+def admit_anyone(service: Service, request: Request) -> None:
     """Admit clients without credentials."""
 
 
-def _admit_nodes(service: Service, request: Request) -> None:
+def admit_nodes(service: Service, request: Request) -> None:
     """Admit only messages of other nodes, which Store.internal verifies with the cluster's key."""
     if request.method != "POST" and not service.store.local_files:  # a page needs its own row
         raise S3Error("NoSuchKey", Key=request.path)

@@ -13,7 +13,7 @@ SWAP_CHECKS = 100  # the secret keys that an unknown access key is compared with
 
 # The extension users owns this file. Without it, the server only says who is locked out.
 _ACCOUNTS_FILE = ".users/accounts.json"
-_LOCKED_OUT = (
+LOCKED_OUT = (
     f"The users in {_ACCOUNTS_FILE} cannot sign in, because the extension users is not loaded."
     " Restart zs3 with --extension=users, or add users to ZS3_EXTENSION."
 )
@@ -27,7 +27,7 @@ def _read_stored_keys(path: str, *_state: int) -> frozenset[str]:
     return frozenset([*accounts["users"], *accounts["service_accounts"]])
 
 
-def _stored_keys(data_dir: str | None) -> frozenset[str] | None:
+def stored_access_keys(data_dir: str | None) -> frozenset[str] | None:
     """Return the access keys of the extension users, or None if their file is unreadable."""
     path = f"{data_dir}/{_ACCOUNTS_FILE}"
     if not (data_dir and os.path.exists(path)):
@@ -38,11 +38,11 @@ def _stored_keys(data_dir: str | None) -> frozenset[str] | None:
         return None
 
 
-def _locks_users_out(api: Api, data_dir: str | None, credentials: Mapping[str, Credential]) -> bool:
+def locks_users_out(api: Api, data_dir: str | None, credentials: Mapping[str, Credential]) -> bool:
     """Return whether any stored access key is unknown, because its extension is not loaded."""
     if "users" in api.extensions:
         return False
-    keys = _stored_keys(data_dir)
+    keys = stored_access_keys(data_dir)
     return keys is None or not all(access in credentials for access in keys)
 
 
@@ -71,8 +71,8 @@ def explain_credentials(request: Request, error: S3Error) -> None:
         data_dir = request.settings.options.get("data_dir")
         if access and swapped:
             error.reason = f"The access key is the secret key of {swapped[0]}. Swap the two keys."
-        elif not has_users and access in (_stored_keys(data_dir) or ()):
-            error.reason = f"{access} is a stored user. {_LOCKED_OUT}"
+        elif not has_users and access in (stored_access_keys(data_dir) or ()):
+            error.reason = f"{access} is a stored user. {LOCKED_OUT}"
         elif access.startswith("ASIA"):
             error.reason = (
                 "Temporary credentials need their session token (AWS_SESSION_TOKEN), and a server"

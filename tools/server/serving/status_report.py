@@ -23,11 +23,11 @@ from zs3 import (
     Response,
     S3Error,
     Service,
-    _is_closed,
     authenticate,
     check_host,
     is_from_internet,
     is_locked,
+    is_unreadable,
     json_text,
     open,
     os,
@@ -38,21 +38,21 @@ from zs3 import (
 
 from ..features.access_decisions import policies_allow
 from ..features.cors import parse_cors
-from ..features.expiration import _report_sweep
+from ..features.expiration import report_sweep
 from ..features.lifecycle_rules import parse_lifecycle
 from ..policy.parser import parse_bucket_policy
 from ..stages import REPORTED
-from ..storage.damaged_files import _damaged_objects
+from ..storage.damaged_files import damaged_objects
 from ..storage.files import ServerFiles
 from ..storage.guards import check_data_directory
-from ..storage.minio_marks import _lacks_minio_rules
+from ..storage.minio_marks import lacks_minio_rules
 from ..storage.nodes import node_of
 from ..storage.store import missing_extension
 from .disk_status import disk_reports
 from .jobs import job_problems
-from .own_paths import _admit_nodes
+from .own_paths import admit_nodes
 from .readiness import check_ready
-from .refusal_reasons import _LOCKED_OUT, _locks_users_out
+from .refusal_reasons import LOCKED_OUT, locks_users_out
 
 # A bucket setting -> a function that takes its text and the bucket, and raises S3Error if the text
 # is malformed.
@@ -78,7 +78,7 @@ def _damaged_settings(bucket: BucketInfo) -> Iterator[str]:
 
 
 # A bucket setting -> a function that describes the background work for a bucket with that setting.
-_SETTING_REPORTS = {"lifecycle": _report_sweep}
+_SETTING_REPORTS = {"lifecycle": report_sweep}
 
 
 def is_from_admin(service: Service, request: Request, action: str = "admin:*") -> bool:
@@ -91,23 +91,23 @@ def is_from_admin(service: Service, request: Request, action: str = "admin:*") -
     return request.credential.is_root() or policies_allow(service.store, request, action)
 
 
-def _admit_root(service: Service, request: Request) -> None:
+def admit_root(service: Service, request: Request) -> None:
     """Admit only reads by an admin."""
     if not is_from_admin(service, request) or request.method not in ("GET", "HEAD"):
         raise S3Error("AccessDenied", "Reading this path needs the credentials of an admin.")
 
 
-def _admit_root_or_learners(service: Service, request: Request) -> None:
+def admit_root_or_learners(service: Service, request: Request) -> None:
     """Admit an admin, and anyone else who could sign as an admin with the default credentials."""
     check_host(service, request)
     admins = (each for each in request.settings.credentials.copy().values() if each.is_root())
     if is_from_internet(request) or all(each.secret != DEFAULT_SECRET for each in admins):
-        _admit_root(service, request)
+        admit_root(service, request)
 
 
-def _admit_root_or_nodes(service: Service, request: Request) -> None:
+def admit_root_or_nodes(service: Service, request: Request) -> None:
     """Admit clients to a path that is both a page for admins and a message between nodes."""
-    admit = _admit_nodes if request.method == "POST" else _admit_root
+    admit = admit_nodes if request.method == "POST" else admit_root
     admit(service, request)
 
 
@@ -138,7 +138,7 @@ def status_report(
         "read_only": settings.read_only,
         "fsync": settings.options.get("fsync"),
         "extensions": sorted(settings.api.extensions),
-        "lacks_minio_rules": _lacks_minio_rules(settings.api, settings.options.get("data_dir")),
+        "lacks_minio_rules": lacks_minio_rules(settings.api, settings.options.get("data_dir")),
         "buckets": None,
         **dict.fromkeys(_SETTING_REPORTS),
         "cluster": node_of(service.store).cluster_status(),
@@ -168,8 +168,8 @@ def status_report(
         reason = error.message if isinstance(error, S3Error) else f"The disk fails: {error}."
         report |= {"ready": False, "unready_reason": reason}
         report["problems"].insert(0, reason)
-    if _locks_users_out(settings.api, report["data_dir"], settings.credentials):
-        report["problems"].append(settings.api.add_advice(_LOCKED_OUT))
+    if locks_users_out(settings.api, report["data_dir"], settings.credentials):
+        report["problems"].append(settings.api.add_advice(LOCKED_OUT))
     for run in settings.api.steps_of(REPORTED):
         try:
             report |= {} if run in skipped_steps else run(service)
@@ -183,7 +183,7 @@ def _bucket_problems(files: Files, bucket: BucketInfo) -> Iterator[str]:
     """Yield what is wrong with a bucket's configuration and its other hidden state."""
     yield from _damaged_settings(bucket)
     for area in ("", *BUCKET_AREAS):
-        if _is_closed(path := files.directory(bucket.name, area)):
+        if is_unreadable(path := files.directory(bucket.name, area)):
             yield f"The server may not read {path}. Check its owner and its permissions."
     if UNAVAILABLE in bucket.settings:
         return
@@ -274,7 +274,7 @@ def report_disk(report: dict[str, Any], service: Service | None = None) -> None:
     if service and (files := service.store.local_files):
         for info in service.store.list_buckets():
             report["problems"] += _bucket_problems(files, info)
-        report["problems"] += _damaged_objects(files)
+        report["problems"] += damaged_objects(files)
     report["backup"] = _backup_report(directory)
     path = f"{directory}/.verify/last.json"
     try:

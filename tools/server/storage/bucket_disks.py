@@ -150,7 +150,7 @@ def make_temp_directory(path: str, status: os.stat_result, name: str = TEMP_DIRE
             os.rmdir(f"{path}/{name}")
 
 
-def _inode(status: os.stat_result | None) -> tuple[int, int] | None:
+def inode_key(status: os.stat_result | None) -> tuple[int, int] | None:
     """Return what identifies a directory. Unmounting a bind mount may not change the device."""
     return (status.st_dev, status.st_ino) if status else None
 
@@ -239,7 +239,7 @@ class BucketDisks:
         if not is_bucket_name(bucket):
             return
         disk, is_missing, inode = recent(BucketDisks._look_at, self, bucket)
-        found = _inode(status or directory_status(self._files.directory(bucket)))
+        found = inode_key(status or directory_status(self._files.directory(bucket)))
         # A missing disk is looked at again, so that a remedy works at once in every worker.
         if is_missing or inode != found or not is_cached:
             if disk or inode or not is_cached:  # skip this for new buckets, because it is slow
@@ -288,11 +288,13 @@ class BucketDisks:
             # If the bucket or its disk goes in the meantime, look again.
             with contextlib.suppress(FileNotFoundError, NotADirectoryError):
                 if _follow_path(path, disk) in DISK_IS_MISSING:
-                    return _DiskState(disk or KnownDisk(missing_mount(path)), True, _inode(status))
+                    return _DiskState(
+                        disk or KnownDisk(missing_mount(path)), True, inode_key(status)
+                    )
                 found = self._present_disk(path, status, disk) if status else disk
-                if _inode(status) == _inode(directory_status(path)):
+                if inode_key(status) == inode_key(directory_status(path)):
                     self._record(bucket, disk, found if os.path.lexists(path) else None)
-                    return _DiskState(found, False, _inode(status))
+                    return _DiskState(found, False, inode_key(status))
         raise S3Error("SlowDown", "The bucket's directory keeps changing.")
 
     def _present_disk(

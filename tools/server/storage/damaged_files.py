@@ -15,7 +15,7 @@ DAMAGE_BYTES = 32 * KiB  # fits the longest encoded key
 DAMAGES = mmap.mmap(-1, 64 * DAMAGE_BYTES)
 
 
-def _note_damage(files: Files, bucket: str, key: str, rotten: Sequence[int] = ()) -> None:
+def remember_damage(files: Files, bucket: str, key: str, rotten: Sequence[int] = ()) -> None:
     """Remember a damaged object or version. It may take the slot of another.
 
     `rotten` is the file_state() of a file whose damage shows only in its content.
@@ -26,7 +26,7 @@ def _note_damage(files: Files, bucket: str, key: str, rotten: Sequence[int] = ()
         DAMAGES[offset : offset + len(text)] = text
 
 
-def _damaged_objects(files: Files) -> Iterator[str]:
+def damaged_objects(files: Files) -> Iterator[str]:
     """Yield a sentence for each noted object that is still damaged."""
     for offset in range(0, len(DAMAGES), DAMAGE_BYTES):
         if not DAMAGES[offset]:

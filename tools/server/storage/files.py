@@ -31,8 +31,6 @@ from zs3 import (
     Response,
     S3Error,
     Service,
-    _mark_configured,
-    _no_sync,
     closest_directory,
     corrupted,
     directory_status,
@@ -42,6 +40,8 @@ from zs3 import (
     is_zfs_control,
     keeps_names,
     look_up,
+    mark_configured,
+    no_sync,
     os,
     recent,
     with_change,
@@ -49,14 +49,14 @@ from zs3 import (
 
 from .bucket_disks import (
     BucketDisks,
-    _inode,
+    inode_key,
     is_on_other_disk,
     make_temp_directory,
     remove_empty_folders,
 )
-from .damaged_files import _note_damage
+from .damaged_files import remember_damage
 from .disk_space import reserve_space
-from .flushes import BATCHED_KEYS, Batch, SharedFlushes, _slot
+from .flushes import BATCHED_KEYS, Batch, SharedFlushes, slot_in
 from .large_deletions import LARGE_FILE_BYTES, close_later, freeing_later, has_ample_space
 from .listing_caches import DirectoryCache, ObjectCache, any_files
 from .mounts import is_on_local_disk
@@ -163,11 +163,11 @@ class ServerFiles(Files):
         except PermissionError:  # the other file systems reserve their name in every directory
             return keeps_names(self.temp_folder(bucket), (name,))
         # The directory may be large and changing. An inode that it has listed once stays ordinary.
-        was_listed = _look_up_for_long(type(self)._is_listed, self, path, _inode(status))
+        was_listed = _look_up_for_long(type(self)._is_listed, self, path, inode_key(status))
         return was_listed or self._is_listed(path)
 
     def note_damage(self, bucket: str, key: str, rotten: Sequence[int] = ()) -> None:
-        _note_damage(self, bucket, key, rotten)
+        remember_damage(self, bucket, key, rotten)
 
     # --- Writing ---
 
@@ -178,7 +178,9 @@ class ServerFiles(Files):
         directory = f"{self.root}/.tmp"
         try:
             is_apart = is_on_other_disk(path, directory, status.st_dev, status.st_ino)
-            if _inode(directory_status(path)) != _inode(status):  # it may be the mount point now
+            if inode_key(directory_status(path)) != inode_key(
+                status
+            ):  # it may be the mount point now
                 is_on_other_disk.cache_clear()
                 self.confirm_disk(bucket)
             if is_apart:
@@ -269,7 +271,7 @@ class ServerFiles(Files):
         self.sync_directories({self.root}, [self.directory(bucket)])
 
     def sync_directory(self, directory: str) -> None:
-        if self.sync is not _no_sync:
+        if self.sync is not no_sync:
             self.sync_directories({directory})
 
     def sync_directories(self, directories: set[str], created: Sequence[str] = ()) -> None:
@@ -335,7 +337,7 @@ class ServerFiles(Files):
         view.batch = batch = Batch()
         if has_ample_space(self.directory(bucket), LARGE_FILE_BYTES):
             batch.held = []
-        slots = [*{_slot(BATCHED_KEYS, (bucket, key)) for key, _, _ in wanted}]
+        slots = [*{slot_in(BATCHED_KEYS, (bucket, key)) for key, _, _ in wanted}]
         self.flushes.count(BATCHED_KEYS, slots, 1)
         try:
             yield view
@@ -362,7 +364,7 @@ class ServerFiles(Files):
 
     def _is_in_other_batch(self, bucket: str, key: str) -> bool:
         own_count = 1 if self.batch else 0
-        return BATCHED_KEYS[_slot(BATCHED_KEYS, (bucket, key))] > own_count
+        return BATCHED_KEYS[slot_in(BATCHED_KEYS, (bucket, key))] > own_count
 
     @contextlib.contextmanager
     def _lock_and_sync(self, lock: Lock, bucket: str, key: str) -> Iterator[None]:
@@ -409,7 +411,7 @@ def stamp_buckets(service: Service) -> None:
             for info in service.store.list_buckets():
                 with contextlib.suppress(S3Error, OSError):  # the bucket cannot be served
                     if service.store.stat_bucket(info.name).settings:
-                        _mark_configured(files.settings_path(info.name))
+                        mark_configured(files.settings_path(info.name))
                     files.stamps.stamp(info.name)
 
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
-from zs3 import Files, KiB, _no_sync, closest_directory, os, syncfs
+from zs3 import Files, KiB, closest_directory, no_sync, os, syncfs
 
 from .mounts import is_on_local_disk
 
@@ -33,7 +33,7 @@ BATCHED_KEYS = mmap.mmap(-1, 256 * KiB)
 MAX_NEW_DIRECTORIES = 255  # in both tables, a count that gets this high stays there
 
 
-def _slot(counts: mmap.mmap, name: object) -> int:
+def slot_in(counts: mmap.mmap, name: object) -> int:
     """Return the position of a directory in NEW_DIRECTORIES, or of a key in BATCHED_KEYS."""
     return hash(name) % len(counts)
 
@@ -109,7 +109,7 @@ class SharedFlushes:
 
     def __init__(self, files: Files) -> None:
         self._files: Files = weakref.proxy(files)
-        self._is_on = files.sync is not _no_sync
+        self._is_on = files.sync is not no_sync
         new_flush = functools.partial(_DirectoryFlush, functools.partial(_sync_closest, files.sync))
         self._flush_of = functools.lru_cache(maxsize=1024)(new_flush)
 
@@ -140,11 +140,11 @@ class SharedFlushes:
         }:
             way |= directories
             directories = {*map(os.path.dirname, directories)}
-        return [path for path in way if NEW_DIRECTORIES[_slot(NEW_DIRECTORIES, path)]]
+        return [path for path in way if NEW_DIRECTORIES[slot_in(NEW_DIRECTORIES, path)]]
 
     def count_new(self, directories: Sequence[str], step: int) -> None:
         """Add `step` to the counts of these directories in NEW_DIRECTORIES."""
-        self.count(NEW_DIRECTORIES, [_slot(NEW_DIRECTORIES, path) for path in directories], step)
+        self.count(NEW_DIRECTORIES, [slot_in(NEW_DIRECTORIES, path) for path in directories], step)
 
     def count(self, counts: mmap.mmap, slots: Sequence[int], step: int) -> None:
         """Add `step` to some counts in NEW_DIRECTORIES or BATCHED_KEYS."""

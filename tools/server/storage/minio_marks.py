@@ -22,7 +22,7 @@ def import_mark(data_dir: str | None) -> str:
     return next((name for name in IMPORT_MARKS if os.path.exists(f"{data_dir}/{name}")), "")
 
 
-def _lacks_minio_rules(api: Api, data_dir: str | None) -> bool:
+def lacks_minio_rules(api: Api, data_dir: str | None) -> bool:
     """Return whether a server has Amazon's rules for an import, without its owner's consent."""
     return MINIO_RULES not in api.enforcers and import_mark(data_dir) in (MINIO_MARK, MINIO_RECORD)
 

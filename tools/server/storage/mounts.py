@@ -7,7 +7,7 @@ import functools
 import time
 from typing import NamedTuple
 
-from zs3 import MOUNTINFO, Mount, _parse_mounts, _read_table, _table_text, find_mount, os
+from zs3 import MOUNTINFO, Mount, find_mount, os, parse_mounts, read_table, table_text
 
 READ_ONLY_ADVICE = (
     "Under systemd, add the directory to the unit's ReadWritePaths. Otherwise, check the disk for"
@@ -36,12 +36,12 @@ class MountTable(NamedTuple):
 
 def mount_table() -> MountTable:
     """Return the current mounts. The table is empty if it cannot be read."""
-    return _mount_table(_read_table(MOUNTINFO))
+    return _mount_table(read_table(MOUNTINFO))
 
 
 @functools.lru_cache(maxsize=1)
 def _mount_table(text: bytes) -> MountTable:
-    rows = _parse_mounts(text)
+    rows = parse_mounts(text)
     by_number = {mount.number: mount for mount in rows}
     disks = {"/"} if text else set()
     for mount in rows:
@@ -92,14 +92,14 @@ def is_on_local_disk(path: str) -> bool:
 
 
 def _table_path(field: bytes) -> str:
-    return os.path.normpath(_table_text(field))
+    return os.path.normpath(table_text(field))
 
 
 @functools.lru_cache(maxsize=1)
 def missing_mounts(fstab: str, *_state: int) -> tuple[set[str], set[str], MountTable]:
     """Return the missing mount points of a file such as FSTAB, the present ones, and all mounts."""
     table = mount_table()
-    rows = map(bytes.split, _read_table(fstab).splitlines() if table.mounts else ())
+    rows = map(bytes.split, read_table(fstab).splitlines() if table.mounts else ())
     entries = (row for row in rows if len(row) > 2 and not row[0].startswith(b"#"))
     listed = {_table_path(point): _table_path(source) for source, point, *_ in entries}
     listed_binds = {point for point, source in listed.items() if point == source}

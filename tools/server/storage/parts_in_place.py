@@ -39,7 +39,6 @@ from zs3 import (
     FileContent,
     ObjectInfo,
     S3Error,
-    _sync_copy,
     content_digest,
     copy_range,
     discard,
@@ -52,6 +51,7 @@ from zs3 import (
     os,
     part_key,
     sync_attribute,
+    sync_copy,
     write_all,
 )
 
@@ -292,7 +292,7 @@ class JoiningStore(ServerStore):
             # A stub is only an inode, which a journaling file system flushes with its directory.
             if self.waits:
                 sync_attribute(stub)
-            (_sync_copy if body.is_copy else self.files.sync_upload)(claim.joined.file, UPLOADS)
+            (sync_copy if body.is_copy else self.files.sync_upload)(claim.joined.file, UPLOADS)
 
         return as_part(self.write(UPLOADS, key, condition, fill, flush=flush))
 
@@ -379,7 +379,7 @@ class JoiningStore(ServerStore):
             discard(f"{joined.directory}/part-size")  # no flush: a second link seals the file too
             return replace(info)
 
-        flush = None if all(map(slot_of, parts[1:])) else _sync_copy
+        flush = None if all(map(slot_of, parts[1:])) else sync_copy
         ending = self.end_upload(parts[0].key)
         return self.write(bucket, info.key, condition, fill, ending, link, flush)
 

@@ -10,9 +10,9 @@ from zs3 import (
     ACCESS_ACL,
     NO_PERMISSIONS,
     Files,
-    _no_sync,
     closest_directory,
     extra_flush,
+    no_sync,
     os,
     recent,
     sync_attribute,
@@ -172,7 +172,7 @@ def settle_permissions(
         if error.errno not in NO_PERMISSIONS:
             raise
     exclude_users(temp, excluded)  # last, because inherited permissions can be wider
-    if (source or old) and files.sync is not _no_sync:
+    if (source or old) and files.sync is not no_sync:
         sync_attribute(temp, ACCESS_ACL)
     if flushed and _permissions(flushed) != _permissions(os.stat(temp)):
         files.sync(temp)

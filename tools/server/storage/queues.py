@@ -17,13 +17,13 @@ from zs3 import (
     ClientDisconnected,
     S3Error,
     Settings,
-    _make_flushed,
-    _no_sync,
     discard,
     fcntl,
     flocked,
     is_on_network,
     json_text,
+    make_flushed,
+    no_sync,
     open,
     os,
     sync,
@@ -88,7 +88,7 @@ class Outbox:
     def __init__(self, settings: Settings, name: str) -> None:
         self.settings = settings
         self.directory = f"{settings.options['data_dir']}/.{name}"
-        self.flush = sync if settings.options["fsync"] else _no_sync
+        self.flush = sync if settings.options["fsync"] else no_sync
 
     @classmethod
     def new_name(cls, suffix: str = "") -> str:
@@ -101,7 +101,7 @@ class Outbox:
     def make_directory(self) -> None:
         """Create the directory, unless the data directory's disk is unmounted. Raises OSError."""
         check_writable(self.settings)
-        _make_flushed(self.directory, self.flush)
+        make_flushed(self.directory, self.flush)
 
     def _create(self, name: str, text: str, stack: contextlib.ExitStack) -> int:
         """Write a new file, which stays locked until `stack` is closed. Raises OSError."""

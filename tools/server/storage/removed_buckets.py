@@ -38,14 +38,14 @@ from zs3 import (
     BucketUnavailable,
     Files,
     S3Error,
-    _attribute_names,
-    _has_content,
-    _is_closed,
-    _make_flushed,
+    attribute_names,
     fcntl,
     forget_buckets,
+    has_own_files,
     is_bucket_name,
+    is_unreadable,
     json_text,
+    make_flushed,
     open,
     os,
     read_settings,
@@ -157,7 +157,7 @@ class BucketStamps:
     def _is_present(self, bucket: str) -> bool:
         """Return whether a bucket has a readable directory, and not only an empty mount point."""
         with contextlib.suppress(OSError, S3Error):  # the status report names the cause
-            return bool(self._files.bucket_status(bucket)) and not _is_closed(
+            return bool(self._files.bucket_status(bucket)) and not is_unreadable(
                 self.directory(bucket)
             )
         return False
@@ -179,14 +179,14 @@ class BucketStamps:
         if wanted and not self._is_present(bucket):
             return
         with contextlib.suppress(AttributeError, OSError):  # a disk cannot store the stamp
-            _make_flushed(self.directory(bucket, ".meta"), sync)
+            make_flushed(self.directory(bucket, ".meta"), sync)
             if (stamp := self._ensure_stamp(bucket)) != wanted:
                 _write_stamp(self.directory(bucket, ".meta"), bucket, stamp)
 
     def _check_renamed(self, bucket: str) -> None:
         """Raise BucketUnavailable if the directory has Object Lock under another name."""
         directory = self.directory(bucket)
-        for attribute in _attribute_names(directory):
+        for attribute in attribute_names(directory):
             old = attribute.removeprefix(f"{XATTR}.")
             if old not in (attribute, bucket) and self._has_left_lock(directory, old):
                 problem = f"The bucket {bucket} has the directory of a bucket with Object Lock"
@@ -224,7 +224,7 @@ class BucketStamps:
         with contextlib.suppress(OSError):  # the removal has not been noted yet
             if os.path.getsize(self.gone_path(bucket)) == 0:
                 return
-        if not any(_has_content(self.directory(bucket, area)) for area in BUCKET_AREAS):
+        if not any(has_own_files(self.directory(bucket, area)) for area in BUCKET_AREAS):
             return
         # The disk is read-only or full. The next listing tries again.
         with contextlib.suppress(OSError), self._files.lock("bucket"):

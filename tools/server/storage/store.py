@@ -17,12 +17,12 @@ from zs3 import (
     FileStore,
     NewValue,
     S3Error,
-    _write_settings,
     read_settings,
     sorted_names,
     sync,
     unix_time,
     with_change,
+    write_settings,
 )
 
 from .version_reads import FileVersions
@@ -90,7 +90,7 @@ class ServerStore(FileStore):
             settings = with_change(read_settings(files.settings_path(bucket)), name, value)
             # The mtime is the creation date. A new fraction shows rsync that the file has changed.
             mtime = int(info.created) + unix_time() % 1
-            _write_settings(files.settings_path(bucket), settings, sync, mtime)  # always flushed
+            write_settings(files.settings_path(bucket), settings, sync, mtime)  # always flushed
         files.stamps.note_change(bucket, name)
 
     @contextlib.contextmanager

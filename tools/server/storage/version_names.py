@@ -41,12 +41,12 @@ def in_folders(encoded: str) -> str:
     return encoded.replace("+2F", "+2F/", MAX_FOLDERS)
 
 
-def _as_versions_directory(encoded: str) -> str:
+def as_versions_directory(encoded: str) -> str:
     """Return the path of the directory for an encoded key's saved versions."""
     return in_folders(encoded) + "!!"
 
 
-def _saved_names(directory: str) -> list[str]:
+def saved_names(directory: str) -> list[str]:
     """Return the NAMEs in a key's directory of saved versions, newest first."""
     try:
         names = os.listdir(directory)
@@ -55,7 +55,7 @@ def _saved_names(directory: str) -> list[str]:
     return sorted(filter(NAME_FORM.fullmatch, names))  # other programs can add files
 
 
-def _leftover_markers(saved: list[str], current: str) -> list[str]:
+def leftover_markers(saved: list[str], current: str) -> list[str]:
     """Return the delete markers among saved NAMEs that are newer than the NAME `current`."""
     if current == "null":
         return []

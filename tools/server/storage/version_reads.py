@@ -34,7 +34,7 @@ from zs3 import (
     time_of,
 )
 
-from .version_names import MARKER_SUFFIX, NAME_FORM, SINCE, Place, _saved_names, as_version
+from .version_names import MARKER_SUFFIX, NAME_FORM, SINCE, Place, as_version, saved_names
 from .versioned_files import VersionedFiles, versioning
 from .versions import Version
 
@@ -192,7 +192,7 @@ class _VersionReader:
             read = functools.partial(self._files.latest_and, self._bucket, key, wanted)
             return _read_key(self._store, (self._bucket, key), read)
         info = self._describe(self._bucket, key, path)
-        saved = _saved_names(directory)
+        saved = saved_names(directory)
         # A write or a delete first saves the current version. So if all saved versions are still
         # older, none has come in between. A null version's age is known only from saved versions.
         if info:

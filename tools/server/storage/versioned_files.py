@@ -61,12 +61,10 @@ from zs3 import (
     Names,
     ObjectInfo,
     S3Error,
-    _attribute_names,
-    _bucket_directory,
-    _check_open,
-    _make_flushed,
-    _no_sync,
+    attribute_names,
+    bucket_directory,
     check_appendable,
+    check_open,
     discard,
     encode_key,
     encoded_files,
@@ -75,8 +73,10 @@ from zs3 import (
     find_mount,
     id_of,
     is_bucket_name,
+    make_flushed,
     names_from,
     new_name,
+    no_sync,
     open,
     os,
     read_settings,
@@ -95,11 +95,11 @@ from .version_names import (
     NULL_NAME,
     SINCE,
     Place,
-    _as_versions_directory,
-    _leftover_markers,
-    _saved_names,
+    as_versions_directory,
     in_folders,
+    leftover_markers,
     name_header,
+    saved_names,
 )
 from .versions import SUSPENDED
 
@@ -139,8 +139,8 @@ def versioning(root: str, bucket: str) -> str:
     """Return ENABLED, SUSPENDED, or "" if the bucket has never had versioning."""
     if not is_bucket_name(bucket):
         return ""
-    path = _bucket_directory(root, bucket, ".meta") + "/created"
-    directory = _bucket_directory(root, bucket, ".versions")
+    path = bucket_directory(root, bucket, ".meta") + "/created"
+    directory = bucket_directory(root, bucket, ".versions")
     try:
         seen = file_state(os.stat(path))
         state = _cached_versioning(path, directory, seen, int(time.monotonic()))
@@ -171,7 +171,7 @@ class VersionedFiles(ServerFiles):
     def saved_place(self, bucket: str, key: str, name: str = "") -> Place:
         """Return the internal bucket and key of a saved version. They sort like the object keys."""
         place = f".versions/{bucket}"
-        directory = self.encoded(place, key, _as_versions_directory)
+        directory = self.encoded(place, key, as_versions_directory)
         return place, f"{directory}/{name}"
 
     def saved_directory(self, bucket: str, key: str) -> str:
@@ -180,13 +180,13 @@ class VersionedFiles(ServerFiles):
         return f"{self.directory(place)}/{name.removesuffix('/')}"
 
     def key_directories(self, bucket: str, key: str) -> list[str]:
-        old = _as_versions_directory(encode_key(key, OLD_CODES))
+        old = as_versions_directory(encode_key(key, OLD_CODES))
         saved = self.saved_directory(bucket, key), f"{self.directory(bucket, '.versions')}/{old}"
         return [*super().key_directories(bucket, key), *saved]
 
     def saved(self, bucket: str, key: str) -> list[str]:
         """Return the NAMEs of a key's saved versions and delete markers, newest first."""
-        return _saved_names(self.saved_directory(bucket, key))
+        return saved_names(self.saved_directory(bucket, key))
 
     def saved_keys(self, bucket: str, prefix: str) -> Callable[[str], Iterator[Found]]:
         """Like Files.keys, but for the keys that have saved versions, with their directories."""
@@ -199,7 +199,7 @@ class VersionedFiles(ServerFiles):
             )
 
         directory = f"{self.directory(bucket, '.versions')}/"
-        _check_open(directory)
+        check_open(directory)
         return lambda start: encoded_files(names_of, directory, prefix, start, in_folders)
 
     def current_name(
@@ -245,7 +245,7 @@ class VersionedFiles(ServerFiles):
         names = saved
         if info:
             current = self.current_name(bucket, key, info, is_locked, saved)
-            names = [current, *saved[len(_leftover_markers(saved, current)) :]]
+            names = [current, *saved[len(leftover_markers(saved, current)) :]]
         found: dict[str, str] = {}
         for name in names:
             found.setdefault(id_of(name), name)
@@ -259,7 +259,7 @@ class VersionedFiles(ServerFiles):
         # But a delete saves the current version before it adds its marker, unless both are null.
         is_saved = os.path.lexists(f"{self.saved_directory(bucket, key)}/{current}")
         if id_of(current) == "null" or is_saved or self.newest_time(bucket, key) > time_of(current):
-            return _leftover_markers(self.saved(bucket, key), current)
+            return leftover_markers(self.saved(bucket, key), current)
         return []  # the usual case, which needs no directory listing
 
     def name_if_current(
@@ -295,7 +295,7 @@ class VersionedFiles(ServerFiles):
         directory = self.saved_directory(bucket, key)
         newest = self._last_newest
         if not ("" < newest < name and os.path.lexists(f"{directory}/{newest}")):
-            newest = self._last_newest = min(_saved_names(directory), default="")
+            newest = self._last_newest = min(saved_names(directory), default="")
         return newest if newest < name else ""
 
     def newest_time(self, bucket: str, key: str) -> int:
@@ -353,17 +353,17 @@ class VersionedFiles(ServerFiles):
                     keep_private(temp, path, os.stat(path))
             self.unchanged(path, info)  # raises if the file changed during the copy
             record = {}
-            if LOST_RECORD not in info.headers or XATTR not in _attribute_names(temp):
+            if LOST_RECORD not in info.headers or XATTR not in attribute_names(temp):
                 record = self.write(temp, info, os.stat(temp).st_mtime_ns)
             waiting = len(self.batch.unflushed) if self.batch else 0
             if is_copy:  # the original goes next, so flush even with --no-fsync
                 sync(temp)
             elif SINCE not in headers and not is_named:  # only its record names a current version
                 self.sync(temp)
-            elif self.sync is not _no_sync and waiting <= FEW_FLUSHES:
+            elif self.sync is not no_sync and waiting <= FEW_FLUSHES:
                 sync_attribute(temp)  # a larger batch ends with syncfs; see sync_together
             super().place(temp, target[0], info, record)
-            if is_copy and self.sync is _no_sync:
+            if is_copy and self.sync is no_sync:
                 self.find(*target, lambda placed, *_: sync(os.path.dirname(placed)))
         finally:
             discard(temp)
@@ -382,7 +382,7 @@ class VersionedFiles(ServerFiles):
         if not os.access(directory := self.directory(bucket, ".versions"), os.F_OK):
             # A version must not be readable by people who cannot enter its bucket.
             mode = stat.S_IMODE(self.bucket_status(bucket).st_mode) | stat.S_IRWXU
-            _make_flushed(directory, sync, mode)
+            make_flushed(directory, sync, mode)
 
     def _hide_versions(self, bucket: str, key: str) -> None:
         """Hide a key's saved versions from the people who cannot enter the key's directory."""
@@ -444,7 +444,7 @@ class VersionedFiles(ServerFiles):
         if name := self.name_if_current((bucket, key), info, version, is_locked=True):
             saved = self.saved(bucket, key)
             copies = [each for each in saved if id_of(each) == version]
-            self.forget(bucket, key, _leftover_markers(saved, name) + copies)
+            self.forget(bucket, key, leftover_markers(saved, name) + copies)
 
     def sync_upload(self, file: int, bucket: str) -> None:
         """Leave a small version to place(), which has to flush it once it has its NAME."""
@@ -559,7 +559,7 @@ class VersionedFiles(ServerFiles):
         is_latest_marker = is_marker and not info and not self.newer_name(bucket, key, same[0])
         if is_current or is_latest_marker:
             names = self.saved(bucket, key)
-            same += _leftover_markers(names, name) if is_current else []
+            same += leftover_markers(names, name) if is_current else []
             if is_current and not set(same).isdisjoint(names):
                 self._unbatched().forget_leftovers(bucket, key, version)
             before = next((name for name in names if name not in same), "")

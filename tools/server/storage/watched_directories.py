@@ -13,17 +13,7 @@ import threading
 import time
 from collections.abc import Iterator
 
-from zs3 import (
-    HIDDEN,
-    LOG,
-    QUOTED,
-    SMALL_BYTES,
-    _listed_name,
-    file_name,
-    file_state,
-    os,
-    read_names,
-)
+from zs3 import HIDDEN, LOG, QUOTED, SMALL_BYTES, file_name, file_state, listed_name, os, read_names
 
 from .large_directories import PackedNames, sort_and_pack
 
@@ -111,7 +101,7 @@ class WatchedNames:
             while end < len(data):
                 at = end + EVENT_HEAD.size
                 end = at + EVENT_HEAD.unpack_from(data, end)[0]
-                names.add(_listed_name(os.fsdecode(data[at:end].rstrip(b"\0"))))
+                names.add(listed_name(os.fsdecode(data[at:end].rstrip(b"\0"))))
             if "" in names:  # the queue has overflowed, or the directory is gone
                 break
         raise OSError(errno.EOVERFLOW, "it changes too fast")
