@@ -14,7 +14,10 @@ from typing import NamedTuple
 from urllib.parse import unquote_plus
 from xml.etree.ElementTree import Element
 
-from zs3 import S3Error, document_cache, as_patterns, matches, parse_xml
+from zs3 import S3Error, parse_xml
+
+from ..server.documents import document_cache
+from ..server.policy.statements import as_patterns, matches
 
 MAX_RULES = 100  # S3 "Amazon Simple Storage Service endpoints and quotas"
 MAX_FILTER_CHARS = 1024  # S3 "FilterRule"

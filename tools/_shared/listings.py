@@ -6,7 +6,7 @@ import heapq
 import itertools
 from collections.abc import Iterator
 
-from zs3 import Version
+from ..server.storage.versions import Version
 
 COMPLETE_LISTERS = ("AmazonS3", "zs3")  # the Server headers of targets that list every key
 HISTORY_PAGE_ITEMS = 50  # the newest versions of a key are usually enough

@@ -5,7 +5,9 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Iterator
 
-from zs3 import ObjectInfo, Store, Version, Versions
+from zs3 import ObjectInfo, Store
+
+from ..server.storage.versions import Version, Versions
 
 # Clients never see the stored headers that begin with zs3-.
 ORIGIN = "zs3-restored"  # marks what `zs3 restore` has copied, and names the original

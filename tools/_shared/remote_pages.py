@@ -10,8 +10,7 @@ from collections.abc import Callable, Iterator
 from urllib.parse import unquote, unquote_plus
 from xml.etree.ElementTree import Element
 
-from zs3 import Version
-
+from ..server.storage.versions import Version
 from .remote_responses import ENTRIES, page_text, parse_page
 
 Query = dict[str, str]

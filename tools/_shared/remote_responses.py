@@ -13,8 +13,10 @@ from typing import NamedTuple
 from urllib.parse import unquote_plus
 from xml.etree.ElementTree import Element
 
-from zs3 import ObjectInfo, S3Error, Version, parse_http_date, parse_iso_date, parse_xml
+from zs3 import ObjectInfo, S3Error, parse_http_date, parse_xml
 
+from ..server.dates import parse_iso_date
+from ..server.storage.versions import Version
 from .remote_errors import TEMPORARY_STATUSES, RemoteError
 
 MAX_RETRY_AFTER_SECONDS = 300.0

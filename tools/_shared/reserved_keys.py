@@ -15,7 +15,9 @@ from __future__ import annotations
 
 import re
 
-from zs3 import BLOCK, POLICY, sha256_hex
+from zs3 import sha256_hex
+
+from ..server.features.public_access import BLOCK, POLICY
 
 CONFIGURATION_PREFIX = ".zs3-mirror/configuration/"
 LOCKS_PREFIX = ".zs3-mirror/locks/"

@@ -16,8 +16,9 @@ import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from zs3 import NO_RECORD, Version
+from zs3 import NO_RECORD
 
+from ..server.storage.versions import Version
 from .origins import identity_of, restored_from
 from .reserved_keys import LEGAL_HOLD, RETENTION
 

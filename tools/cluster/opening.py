@@ -9,7 +9,6 @@ import functools
 import shutil
 from pathlib import Path
 
-import zs3
 from zs3_dist import (
     CLEAR_TEXT,
     DISK_ERRORS,
@@ -25,6 +24,9 @@ from zs3_dist import (
     parse_address,
 )
 
+from ..program.extensions import load_object_lock
+from ..server.memory import memory_limit_bytes
+from ..server.stages import RELOADED
 from .database.free_space import SPARE_BYTES
 from .directory_lock import lock_directory
 from .managed.cluster import ManagedCluster
@@ -56,7 +58,7 @@ JOBS = (
     Departure,
     Recovery,
     Reclaim,
-    lambda store, args: Housekeeping(store, args, zs3.memory_limit_bytes()),
+    lambda store, args: Housekeeping(store, args, memory_limit_bytes()),
     Scrub,
     Lookups,
     Discovery,
@@ -139,8 +141,8 @@ def open_node(args: argparse.Namespace) -> ManagedStore:
             add_jobs(store, args)
         with contextlib.suppress(Corrupted, *MALFORMED):  # the node repairs itself once it runs
             for bucket in log.buckets().values():
-                zs3.load_object_lock(args.api, bucket["settings"])
+                load_object_lock(args.api, bucket["settings"])
         undo.pop_all()  # success, so everything stays open
     add_steps(args.api)
-    args.api.add_steps(zs3.RELOADED, functools.partial(revoke_secret, seal, args))
+    args.api.add_steps(RELOADED, functools.partial(revoke_secret, seal, args))
     return store

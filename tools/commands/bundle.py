@@ -26,27 +26,24 @@ from pathlib import Path
 
 import zs3
 
+from ..program.extensions import BUNDLED_EXTENSIONS
+from ..program.option_values import parse_words
 from ._shared.admin_client import parse_options
 
 TOOLS = Path(__file__).parent.parent
 PACKAGE = "zs3_tools"  # the name of TOOLS in the archive, as in the wheel
+CONSOLE_FILES = ("html", "css", "js")
 ENTRY_DATE = (1980, 1, 1, 0, 0, 0)  # the earliest date that a ZIP file can have
 
-# File names are object keys, so Python must run in UTF-8 mode unless the locale is UTF-8 already.
 MAIN = """\
-import locale, os, sys
-
-encodings = sys.getfilesystemencoding(), locale.getpreferredencoding(False).lower()
-if encodings != ("utf-8", "utf-8") and sys.version_info >= (3, 10) and os.name == "posix":
-    python = sys.executable or sys.orig_argv[0]  # without PATH, Python may not know where it is
-    os.execvp(python, [python, "-X", "utf8", *sys.orig_argv[1:]])
+import sys
 
 try:
     import zs3
 except ImportError as error:
     sys.exit(f"zs3: {error}")
 
-zs3.exit_with(zs3.main())
+zs3.command()
 """
 
 Sources = dict[str, bytes]  # the content of each file, by its name in the archive
@@ -77,19 +74,20 @@ def collect(extensions: Collection[str]) -> Sources:
     """Return the server, the commands, these extensions, and every file that those need."""
     program = Path(zs3.__file__)
     sources = {"__main__.py": MAIN.encode(), "zs3.py": program.read_bytes()}
+    wanted = [TOOLS / "__init__.py", TOOLS / "extensions/__init__.py", TOOLS / "zs3-version"]
+    wanted += [path for kind in CONSOLE_FILES for path in TOOLS.glob(f"console/**/[!.]*.{kind}")]
+    for directory in "server", "program", "commands", "testing":
+        wanted += [path for path in python_files(TOOLS / directory) if path != Path(__file__)]
     if program.with_name("zs3_dist.py").exists():
         sources["zs3_dist.py"] = program.with_name("zs3_dist.py").read_bytes()
-    commands = [path for path in python_files(TOOLS / "commands") if path != Path(__file__)]
-    wanted = [*commands, *python_files(TOOLS / "cluster"), *python_files(TOOLS / "testing")]
+        wanted += python_files(TOOLS / "cluster")
     wanted += [TOOLS / f"extensions/{name.replace('-', '_')}.py" for name in extensions]
     while wanted:
         path = wanted.pop()
         name = f"{PACKAGE}/{path.relative_to(TOOLS).as_posix()}"
         if name not in sources:
             sources[name] = path.read_bytes()
-            wanted += [each for each in needed_files(path) if each.is_file()]
-    index = [path.name for path in commands if path.parent.name == "commands"]
-    sources[f"{PACKAGE}/commands/index.txt"] = "\n".join(index).encode()
+            wanted += filter(Path.is_file, needed_files(path) if path.suffix == ".py" else ())
     return sources
 
 
@@ -152,12 +150,12 @@ def main(arguments: list[str]) -> int:
     )
     parser.add_argument("--extension", metavar="NAME,...", help="the extensions to include (all)")
     options = parse_options(parser, arguments)
-    extensions = list(zs3.BUNDLED_EXTENSIONS)
+    extensions = list(BUNDLED_EXTENSIONS)
     if options.extension is not None:
-        extensions = [name.replace("_", "-") for name in zs3.parse_words(options.extension)]
+        extensions = [name.replace("_", "-") for name in parse_words(options.extension)]
     for name in extensions:
-        if name not in zs3.BUNDLED_EXTENSIONS:
-            parser.error(f"there is no extension {name!r}: use {', '.join(zs3.BUNDLED_EXTENSIONS)}")
+        if name not in BUNDLED_EXTENSIONS:
+            parser.error(f"there is no extension {name!r}: use {', '.join(BUNDLED_EXTENSIONS)}")
     if __file__.endswith(".pyc"):
         print("zs3 bundle: this installation has only bytecode. Use a clone.", file=sys.stderr)
         return 1

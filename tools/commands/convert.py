@@ -13,6 +13,7 @@ import os
 
 import zs3
 
+from ..program.options import read_option
 from ._copying.errors import exit_status
 from ._shared.admin_client import parse_options
 from ._shared.data_directory import find_data_directory
@@ -43,7 +44,7 @@ def convert(options: argparse.Namespace) -> int:
     """Convert a directory, and return the exit status. Raises ValueError, OSError or WriteError."""
     if not (options.old and options.new):  # a script's variable is not set
         raise ValueError("OLD and NEW must not be empty. Name both directories")
-    replicas = zs3.read_option("replicas", options.replicas)
+    replicas = read_option("replicas", options.replicas)
     from ._convert.conversion import Conversion  # noqa: PLC0415 - it needs blake3, unlike --help
 
     old = os.path.abspath(find_data_directory(options.old))

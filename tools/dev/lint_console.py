@@ -8,18 +8,29 @@ from __future__ import annotations
 
 import argparse
 import json
+import re
 import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from embed_console import CONSOLE, ROOT, script_names
-
+ROOT = Path(__file__).resolve().parents[2]
+CONSOLE = ROOT / "tools/console"
 SETTINGS = ROOT / "tools/dev/eslint"
 INSTALLATION = ROOT / "build/eslint"
 ESLINT = INSTALLATION / "node_modules/eslint/bin/eslint.js"
 PRETTIER = INSTALLATION / "node_modules/prettier/bin/prettier.cjs"
+
+
+def script_names(console: Path) -> list[str]:
+    """Return the scripts in the order of index.html. Raises ValueError unless it names them all."""
+    page = (console / "index.html").read_text(encoding="utf-8")
+    names: list[str] = re.findall(r'<script src="(.+)"></script>', page)
+    files = {path.relative_to(console).as_posix() for path in console.rglob("*.js")}
+    if mismatched := files.symmetric_difference(names):
+        raise ValueError(f"index.html must name exactly the existing scripts: {min(mismatched)}")
+    return names
 
 
 def install() -> None:

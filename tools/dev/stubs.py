@@ -1,7 +1,8 @@
 """Build hook for hatchling: adds a stub package for each module to the wheel.
 
 Type checkers read the annotations of an installed package only if it has a py.typed file or a stub
-package. A single module cannot have py.typed, so zs3.py is copied to `zs3-stubs/__init__.pyi`.
+package. A single module cannot have py.typed, so zs3.py is copied to `zs3-stubs/__init__.pyi`,
+with an import of the names that it forwards.
 
 An editable wheel also gets a package zs3_tools that refers to the directory tools. Without it,
 pytest could not import the plugin that the wheel registers, and would not start.
@@ -9,12 +10,13 @@ pytest could not import the plugin that the wheel registers, and would not start
 
 from __future__ import annotations
 
-import shutil
 import tempfile
 from pathlib import Path
 from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+
+INTERFACE = "\nfrom zs3_tools.program.interface import *\n"
 
 
 class Stubs(BuildHookInterface[Any]):
@@ -26,8 +28,12 @@ class Stubs(BuildHookInterface[Any]):
         # Temporary copies, since hatchling puts each file of the project into the wheel only once.
         self.temporary = tempfile.TemporaryDirectory()  # removed with this object
         for module in ("zs3", "zs3_dist"):
-            copy = shutil.copy(Path(self.root, f"{module}.py"), self.temporary.name)
-            build_data["force_include"][copy] = f"{module}-stubs/__init__.pyi"
+            text = Path(self.root, f"{module}.py").read_text(encoding="utf-8")
+            if module == "zs3":  # a name that is not documented should be an error
+                text = text.replace("def __getattr__(name", "def _forward(name") + INTERFACE
+            copy = Path(self.temporary.name, f"{module}.pyi")
+            copy.write_text(text, encoding="utf-8")
+            build_data["force_include"][str(copy)] = f"{module}-stubs/__init__.pyi"
         if version == "editable":
             package = Path(self.temporary.name, "zs3_tools.py")
             package.write_text(f"__path__ = [{str(Path(self.root, 'tools'))!a}]\n")

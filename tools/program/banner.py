@@ -89,7 +89,8 @@ def _address_lines(args: Arguments) -> Iterator[str]:
     scheme = "http"
     if getattr(args, "certificate", None):  # an option of the https extension
         scheme = "https"
-        yield f"HTTPS at {server_url(args.host, args.port, scheme)}; other machines cannot use plain HTTP"
+        url = server_url(args.host, args.port, scheme)
+        yield f"HTTPS at {url}; other machines cannot use plain HTTP"
     if args.page_port:
         yield f"web console at {server_url(args.page_host, args.page_port, scheme)}"
     yield f"data in {args.data_dir}"

@@ -26,7 +26,7 @@ _BINDING = threading.RLock()  # guards the three names
 @contextlib.contextmanager
 def configuring(api: ServerApi) -> Iterator[None]:
     """Make the names refer to `api` within a `with` block. Running servers use Settings.api."""
-    global API, OPTIONS, step  # noqa: PLW0603
+    global API, OPTIONS, step
     with _BINDING:
         before = API, OPTIONS, step
         API, OPTIONS, step = bound = api, api.options, api.step

@@ -10,6 +10,7 @@ from typing import Any
 import zs3
 
 from ..._shared.accounts import Accounts, Group, ServiceAccount, User
+from ...server.policy.conditions import to_number
 from ..policy.policies import Document, policy_problems, with_built_in
 from ..policy.statements import as_list
 from ..volume.errors import NotCopied
@@ -111,7 +112,7 @@ class AccountImport:
             secret_of(identity),
             parent,
             policy=own_policy(identity),
-            expires=zs3.to_number(expiration) if expiration else None,
+            expires=to_number(expiration) if expiration else None,
             is_enabled=is_enabled(identity),
             name=str(identity.get("name") or ""),
             description=str(identity.get("description") or identity.get("comment") or ""),

@@ -13,6 +13,7 @@ import zs3
 
 from ..._shared.accounts import Accounts, accounts_path, changing_accounts
 from ..._shared.formatting import format_bytes, plural, printable
+from ...server.features.public_access import POLICY
 from ..server.options import EarlyOptions
 from ..server.variables import say, warn
 from ..volume.errors import Loss
@@ -159,7 +160,7 @@ class VolumeImport:
         """Note the policies and variables under which zs3 would allow what MinIO denied."""
         options = self.options
         policies = {
-            f"policy of the bucket {each.name}": each.settings.get(zs3.POLICY, "")
+            f"policy of the bucket {each.name}": each.settings.get(POLICY, "")
             for each in transfer.store.list_buckets()
         }
         has_accounts = bool(found.accounts.users or found.accounts.service_accounts)

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import zs3
 
+from ...server.storage.minio_marks import MINIO_RECORD
 from ..marks import fingerprint
 from ..volume.errors import NotCopied
 from ..volume.volume import SYSTEMS, Volume
@@ -22,7 +23,7 @@ from .users import IAM, Accounts
 
 USERS = "(users)"  # appears among the bucket names, and is not a valid one
 PERMISSIONS = "(permissions)"  # likewise; the records of 1.9.0 lack it
-RECORD = zs3.MINIO_RECORD
+RECORD = MINIO_RECORD
 DISK_BLOCK_BYTES = 4096
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 
 import zs3
 
+from ...server.dates import parse_iso_date
 from ..volume.errors import NotCopied
 
 OBJECT_LOCK = "object-lock"  # the name of the extension, its sub-resource and its bucket setting
@@ -37,7 +38,7 @@ def lock_headers(metadata: Mapping[str, str]) -> dict[str, str]:
     """Return the stored headers for a version's locks. Raises NotCopied or ValueError."""
     headers = {}
     if mode := metadata.get(LOCK_MODE):
-        until = zs3.parse_iso_date(metadata.get(RETAIN_UNTIL, ""))
+        until = parse_iso_date(metadata.get(RETAIN_UNTIL, ""))
         headers[LOCK_MODE] = f"{retention_mode(mode)} {zs3.iso_date(int(until))}"
     if hold := metadata.get(LEGAL_HOLD):
         headers[LEGAL_HOLD] = "OFF" if hold.upper() == "OFF" else "ON"

@@ -8,6 +8,8 @@ from collections.abc import Iterator, Mapping
 import zs3
 
 from ..._shared.formatting import printable
+from ...program.option_values import parse_words, read_lines
+from ...program.options import minio_credentials
 from ..server.credentials import secret_path
 from ..server.variables import OFF_WORDS, take_variable
 from ..volume.errors import Loss
@@ -43,7 +45,7 @@ def shown(names: list[str]) -> str:
 def accepted_losses() -> set[str]:
     """Return the words in the variable ACCEPT. Raises ValueError."""
     known = [*(loss.value for loss in (*SERIOUS, Loss.USERS)), CHANGES]
-    words = set(zs3.parse_words(zs3.clean_text(take_variable(ACCEPT))))
+    words = set(parse_words(zs3.clean_text(take_variable(ACCEPT))))
     if not words.issubset(known):
         raise ValueError(f"{ACCEPT} must be a list of these words: {','.join(known)}")
     return words
@@ -70,11 +72,11 @@ def unenforced_variables(credentials: zs3.Credentials, has_accounts: bool) -> It
     """Yield the variables because of which MinIO rejected credentials that zs3 would accept."""
     if has_accounts:
         yield from filter(os.environ.get, AUTHORITIES)
-    if not set(zs3.minio_credentials(warn=str).values()) <= set(credentials.values()):
+    if not set(minio_credentials(warn=str).values()) <= set(credentials.values()):
         return  # --acl has replaced the root user
     if zs3.clean_text(os.environ.get("MINIO_API_ROOT_ACCESS", "")).lower() in OFF_WORDS:
         yield "MINIO_API_ROOT_ACCESS=off"
     for name in ("MINIO_ROOT_USER", "MINIO_ROOT_PASSWORD"):
         path = secret_path(os.environ.get(f"{name}_FILE", ""))
-        if path and os.environ.get(name) and zs3.read_lines(path) != [os.environ[name]]:
+        if path and os.environ.get(name) and read_lines(path) != [os.environ[name]]:
             yield f"{name}_FILE (MinIO prefers it to {name}, so remove that variable)"

@@ -9,6 +9,7 @@ import re
 import zs3
 
 from ..._shared.event_rules import check_configuration
+from ...server.features.lifecycle_rules import render_element
 from ..server.variables import ON_WORDS, WEBHOOK
 from ..volume.errors import NotCopied
 from ..volume.volume import Volume
@@ -77,4 +78,4 @@ class ServerTransfer(Transfer):
         for rule in check_configuration(tree, emulates_cloud=False):
             if not has_webhook(rule.arn):
                 raise NotCopied(f"no {WEBHOOK} variable defines {rule.arn}")
-        self.store.change(bucket, "", "notification", "".join(map(zs3.render_element, tree)))
+        self.store.change(bucket, "", "notification", "".join(map(render_element, tree)))

@@ -12,6 +12,15 @@ from xml.etree.ElementTree import Element
 
 import zs3
 
+from ...program import current
+from ...server.features.lifecycle_rules import (
+    NEW_LIFECYCLE_ELEMENTS,
+    check_transitions,
+    parse_lifecycle,
+    render_element,
+)
+from ...server.policy.parser import actions_matching, validate_policy
+from ...server.policy.statements import ARN
 from ..policy.dialect import without_wider_access
 from ..policy.statements import as_list, covers_objects, describe, is_match
 from ..volume.errors import Loss
@@ -36,7 +45,7 @@ NO_SETTING = re.compile(rb'.*"Statement":\[\].*|<ExpiryUpdatedAt>[^<]*</ExpiryUp
 # An anonymous request has no value for these condition keys, but a signed request to zs3 has.
 USER_KEYS = re.compile("aws:(username|userid|principal)", re.IGNORECASE)
 # The import does not know the server's users, so it accepts every name in a Deny.
-ANY_USERS = zs3.Settings({}, any_credentials=True)
+ANY_USERS = zs3.Settings({}, current.API, any_credentials=True)
 
 
 class Translation(NamedTuple):
@@ -91,7 +100,7 @@ def translate_policy(bucket: str, text: bytes) -> Translation:
         try:
             if translated := translate_statement(bucket, statement, changes):
                 single = json.dumps(policy | {"Statement": translated})
-                zs3.validate_policy(single, bucket, ANY_USERS)
+                validate_policy(single, bucket, ANY_USERS)
                 statements += translated
         except zs3.S3Error as error:
             losses.append(f"{describe(statement)}: {error.message}")
@@ -140,19 +149,19 @@ def translate_statement(
 
 def is_action(pattern: str) -> bool:
     """Return whether a pattern matches any action that zs3 knows."""
-    return bool(zs3.actions_matching(pattern.lower(), zs3.API.actions))
+    return bool(actions_matching(pattern.lower(), current.API.actions))
 
 
 def within_bucket(bucket: str, resource: str, statement: dict[str, Any]) -> list[str]:
     """Replace a resource such as `photos*`, which MinIO accepts, with resources in the bucket."""
-    pattern = resource.removeprefix(zs3.ARN)
+    pattern = resource.removeprefix(ARN)
     name, slash, rest = pattern.partition("/")
     if name == bucket or not is_match(bucket, name):
         return [resource]
     if not slash and covers_objects(pattern, bucket):
-        return [f"{zs3.ARN}{bucket}", f"{zs3.ARN}{bucket}/*"]
+        return [f"{ARN}{bucket}", f"{ARN}{bucket}/*"]
     if statement.get("Effect") == "Allow" or covers_objects(pattern, bucket):
-        return [f"{zs3.ARN}{bucket}{slash}{rest}"]
+        return [f"{ARN}{bucket}{slash}{rest}"]
     return [resource]  # the wildcard can also match a part of a key, so this Deny would shrink
 
 
@@ -169,13 +178,13 @@ def translate_lifecycle(text: bytes) -> Translation:
         single = Element(tree.tag)
         single.append(rule)
         try:
-            zs3.check_transitions(single, is_accepted=False)
-            zs3.parse_lifecycle(zs3.render_element(single))
-            zs3.check_schema(single, zs3.NEW_LIFECYCLE_ELEMENTS)
+            check_transitions(single, is_accepted=False)
+            parse_lifecycle(render_element(single))
+            zs3.check_schema(single, NEW_LIFECYCLE_ELEMENTS)
         except zs3.S3Error as error:
             losses.append(f"rule {rule.findtext('ID') or number}: {error.message}")
             tree.remove(rule)
-    return Translation(zs3.render_element(tree).encode() if len(tree) else b"", losses, [])
+    return Translation(render_element(tree).encode() if len(tree) else b"", losses, [])
 
 
 def translate_versioning(text: bytes) -> Translation:
@@ -187,4 +196,4 @@ def translate_versioning(text: bytes) -> Translation:
     for node in exceptions:
         tree.remove(node)
     change = "zs3 also keeps the versions of the prefixes and folders that MinIO excluded"
-    return Translation(zs3.render_element(tree).encode(), [], [change])
+    return Translation(render_element(tree).encode(), [], [change])

@@ -17,6 +17,15 @@ import zs3
 
 from ..._shared.formatting import format_bytes, plural
 from ..._shared.progress import ProgressLine
+from ...program import current
+from ...server.features.access_settings import block_document
+from ...server.features.public_access import BLOCK
+from ...server.storage import versions as storage_versions
+from ...server.storage.flushes import sync_together
+from ...server.storage.store import NEEDS, ServerStore
+from ...server.storage.version_names import SINCE, Place, name_header
+from ...server.storage.versioned_files import VersionedFiles
+from ...server.storage.versions import SUSPENDED
 from ..marks import COPIED, IMPORTED_POLICY, OWN_ACCESS, fingerprint
 from ..volume.compression import decompress
 from ..volume.errors import Loss, NotCopied
@@ -32,7 +41,7 @@ FLUSHED_AT_ONCE = 10_000  # directories
 OBJECTS = "objects copied, with old versions"
 SKIPPED = "skipped, since the data folder has the same or newer ones"
 NOT_COPIED = "not copied, see above"
-IGNORE_PUBLIC_ACLS = {zs3.BLOCK: zs3.block_document({"IgnorePublicAcls": "true"})}
+IGNORE_PUBLIC_ACLS = {BLOCK: block_document({"IgnorePublicAcls": "true"})}
 
 COMPRESSION = "x-minio-internal-compression"
 UNREADABLE = {  # the beginning of a name in the metadata -> the reason
@@ -68,11 +77,11 @@ def flush_names(directory: str | os.PathLike[str]) -> None:
     trees = map(zs3.walk_tree, itertools.filterfalse(zs3.is_zfs_control, tops))
     paths = (path for tree in trees for path, _, _ in tree)
     while batch := set(itertools.islice(paths, FLUSHED_AT_ONCE)):
-        zs3.sync_together(batch, flush)
+        sync_together(batch, flush)
     zs3.sync(directory)
 
 
-class ImportedFiles(zs3.VersionedFiles):
+class ImportedFiles(VersionedFiles):
     """Files that write each version with the date and the versioning state of its original.
 
     The bucket's state on the disk does not change, because a server may be using the bucket."""
@@ -91,7 +100,7 @@ class Transfer:
     """Copies a volume to a data directory. Prints and counts what it does."""
 
     def __init__(self, volume: Volume, folder: str, deletes: bool) -> None:
-        api = zs3.API.copy()
+        api = current.API.copy()
         api.files_class = ImportedFiles
         api.extensions = {OBJECT_LOCK, *api.extensions}  # see `is_locked`
         self.is_locked = False  # the current bucket has Object Lock, so no version may be removed
@@ -100,7 +109,7 @@ class Transfer:
         # MinIO ignores the public ACLs that applications send. So does a server with its rules.
         self.acl_block = {} if os.path.basename(folder) == IMPORTED else IGNORE_PUBLIC_ACLS
         # Each copy is flushed before it gets its name, because a later run trusts what it finds.
-        self.store = zs3.FileStore(folder, fsync=True, api=api)
+        self.store = ServerStore(folder, fsync=True, api=api)
         self.files = cast(ImportedFiles, self.store.files)
         self.versions: Any = self.store.versions
         self.counts: Counter[str] = Counter(buckets=0)
@@ -221,7 +230,7 @@ class Transfer:
         """Enable Object Lock, with the default retention. Raises NotCopied or S3Error."""
         configuration = lock_configuration(text)
         self.versions.set_state(bucket, zs3.ENABLED)
-        self.store.change(bucket, "", zs3.NEEDS + OBJECT_LOCK, "1")
+        self.store.change(bucket, "", NEEDS + OBJECT_LOCK, "1")
         self.store.change(bucket, "", OBJECT_LOCK, configuration)
 
     def origin(self, bucket: str, key: str, stored: Stored) -> str:
@@ -229,7 +238,9 @@ class Transfer:
         tags = fingerprint(stored.metadata.get(zs3.TAGS, ""))
         return f"{fingerprint(self.volume.id, bucket, key)} {stored.date} {tags}"
 
-    def own_versions(self, bucket: str, key: str) -> dict[float, tuple[zs3.Version, str]]:
+    def own_versions(
+        self, bucket: str, key: str
+    ) -> dict[float, tuple[storage_versions.Version, str]]:
         """The versions of an object in the data folder, by date in seconds since the epoch. With a
         copy is the fingerprint of its tags, with a version from a client an empty text."""
         place, versions = fingerprint(self.volume.id, bucket, key), {}
@@ -281,15 +292,15 @@ class Transfer:
         if reason := why_unreadable(first):
             raise NotCopied(reason)
         self.files.date = first.date
-        self.files.state = zs3.SUSPENDED if first.id == NULL else zs3.ENABLED
+        self.files.state = SUSPENDED if first.id == NULL else zs3.ENABLED
         place, headers = (bucket, key), {COPIED: self.origin(bucket, key, first)}
         if self.is_locked:
             headers |= lock_headers(first.metadata)
         if not (is_latest and first.sizes):
             place, name = self.saved_place(bucket, key, first, is_latest)
-            headers |= zs3.name_header(name, key)
+            headers |= name_header(name, key)
             if newer:
-                headers[zs3.SINCE] = str(newer[0].date // 10**9)
+                headers[SINCE] = str(newer[0].date // 10**9)
         errors = []
         # If the data of one drive is damaged, the others can be sufficient.
         others = itertools.combinations(version, len(version) - 1)
@@ -309,7 +320,7 @@ class Transfer:
 
     def saved_place(
         self, bucket: str, key: str, stored: Stored, is_latest: bool
-    ) -> tuple[zs3.Place, str]:
+    ) -> tuple[Place, str]:
         """The place and the name of an old version or a delete marker."""
         self.files.make_place(bucket)
         name = zs3.new_name(stored.date, "null" * (stored.id == NULL))
@@ -318,7 +329,9 @@ class Transfer:
             name = self.versions.find(bucket, key, "").mark[:-1]
         return self.files.saved_place(bucket, key, name + "m" * (not stored.sizes)), name
 
-    def update_copy(self, bucket: str, stored: Stored, found: zs3.Version, tags: str) -> None:
+    def update_copy(
+        self, bucket: str, stored: Stored, found: storage_versions.Version, tags: str
+    ) -> None:
         """Give a copy the tags and the stricter locks that its original has got in the volume."""
         self.counts[SKIPPED] += 1
         if tags and self.is_locked and not found.is_marker:

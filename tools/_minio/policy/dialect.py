@@ -11,6 +11,12 @@ from typing import Any
 
 import zs3
 
+from ...program import current
+from ...server.policy.actions import PLAIN_ACTIONS, is_on_object
+from ...server.policy.conditions import condition_key
+from ...server.policy.context import passes
+from ...server.policy.parser import parse_policy_condition
+from ...server.policy.statements import Statement, as_patterns
 from .differences import MINIO_ACTIONS, MINIO_TAGS, UNSENT_VALUES, is_unknown_to_minio, minio_action
 from .policies import RETENTION_KEYS, passes_in_minio, with_implied_actions
 from .statements import as_list, resources_of
@@ -28,16 +34,16 @@ def names_action(statement: dict[str, Any], action: str, in_minio: bool) -> bool
     """Return whether a statement is about an action such as GetObject."""
     patterns = as_list(statement.get("Action") or statement.get("NotAction"))
     actions = [pattern.lower() for pattern in patterns]
-    rule = zs3.Statement("Deny", [], actions, [], [], not_action="Action" not in statement)
+    rule = Statement("Deny", [], actions, [], [], not_action="Action" not in statement)
     return (with_implied_actions(rule) if in_minio else rule).is_about(action)
 
 
 def required_in_minio(action: str) -> list[str]:
     """Return the actions that a statement had to name in MinIO, to cover an action of zs3."""
-    if zs3.is_on_object(action) and is_unknown_to_minio(action):
+    if is_on_object(action) and is_unknown_to_minio(action):
         return [action]  # a statement about objects cannot name the bucket policy's actions
     is_listed = action in MINIO_ACTIONS
-    row = minio_action(action if is_listed else zs3.PLAIN_ACTIONS.get(action, action))
+    row = minio_action(action if is_listed else PLAIN_ACTIONS.get(action, action))
     return [row.choices[0], *row.also, *row.on_delete]
 
 
@@ -47,15 +53,15 @@ def should_name(statement: dict[str, Any], action: str) -> bool:
     answers = [names_action(statement, name, in_minio=True) for name in required]
     answers.append(names_action(statement, action, in_minio=False))
     if statement.get("Effect") == "Allow":
-        return all(answers) and zs3.PLAIN_ACTIONS.get(action, action) not in OBJECT_ACLS
+        return all(answers) and PLAIN_ACTIONS.get(action, action) not in OBJECT_ACLS
     return any(answers)
 
 
 def with_minio_actions(statement: dict[str, Any]) -> dict[str, Any]:
     """List a statement's actions, if its own list would allow more or deny less in zs3."""
     on_objects = {"/" in name for name in resources_of(statement)} or {True, False}
-    known = sorted({*zs3.API.actions, *LOCK_ACTIONS, *zs3.PLAIN_ACTIONS})
-    possible = [name for name in known if zs3.is_on_object(name) in on_objects]
+    known = sorted({*current.API.actions, *LOCK_ACTIONS, *PLAIN_ACTIONS})
+    possible = [name for name in known if is_on_object(name) in on_objects]
     wanted = [name for name in possible if should_name(statement, name)]
     if wanted == [name for name in possible if names_action(statement, name, in_minio=False)]:
         return statement
@@ -77,9 +83,9 @@ def equivalent_tests(test: Test) -> list[list[Test]]:
     if key.lower() not in UNSENT_VALUES:
         return [[test]]
     in_minio, in_zs3 = UNSENT_VALUES[key.lower()]
-    _, _, patterns = zs3.parse_policy_condition(*test)
+    _, _, patterns = parse_policy_condition(*test)
     passed = passes_in_minio(operator, in_minio, patterns)
-    if passed == zs3.passes(operator, None if operator == "Null" else in_zs3, patterns):
+    if passed == passes(operator, None if operator == "Null" else in_zs3, patterns):
         return [[test]]
     if passed:
         return [[test], [("Null", key, "true")]]
@@ -91,7 +97,7 @@ def as_condition(tests: list[Test]) -> dict[str, Any] | None:
     condition: dict[str, Any] = {}
     for operator, key, values in tests:
         earlier = condition.setdefault(operator, {}).setdefault(key, values)
-        if zs3.as_patterns(earlier) != zs3.as_patterns(values):
+        if as_patterns(earlier) != as_patterns(values):
             return None
     return condition
 
@@ -101,7 +107,7 @@ def check_translatable(statement: dict[str, Any], tests: list[Test]) -> None:
     if re.search(r"\$\{(?!aws:(SourceIp|Referer|UserAgent)\})", json.dumps(statement)):
         raise zs3.S3Error("NotImplemented", "MinIO gives this policy variable another value.")
     for _, key, _ in tests:
-        row = zs3.condition_key(key)
+        row = condition_key(key)
         has_other_tags = row in MINIO_TAGS.values() and any(
             names_action(statement, action, in_minio=True)
             for action, tag_key in MINIO_TAGS.items()

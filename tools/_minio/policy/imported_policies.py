@@ -6,8 +6,13 @@ import re
 from collections.abc import Mapping
 
 import zs3
-from zs3 import Access, PolicyContext, Request, RequestNames, Response, Service, Traits
+from zs3 import Request, Response, Service, Traits
 
+from ...program import current
+from ...server.features.access_decisions import NAMED, Access
+from ...server.features.public_access import BLOCK, POLICY
+from ...server.policy.context import PolicyContext
+from ...server.policy.evaluation import RequestNames
 from ..marks import COPIED, IMPORTED_POLICY, OWN_ACCESS, fingerprint
 from .decisions import TAGLESS_READS, UPLOADS, minio_actions, server_action, without_tags
 
@@ -24,13 +29,13 @@ def bucket_settings(request: Request) -> Mapping[str, str]:
 def unchanged_policy(request: Request) -> str:
     """Return the imported bucket policy, unless a client has since replaced it."""
     settings = bucket_settings(request)
-    text = settings.get(zs3.POLICY, "")
+    text = settings.get(POLICY, "")
     return text if settings.get(IMPORTED_POLICY) == fingerprint(text) else ""
 
 
 def imported_policy(request: Request) -> str:
     """Return the imported bucket policy for an anonymous request, if the bucket may be public."""
-    if request.credential is not zs3.ANYONE or zs3.BLOCK in bucket_settings(request):
+    if request.credential is not zs3.ANYONE or BLOCK in bucket_settings(request):
         return ""
     return unchanged_policy(request)
 
@@ -83,7 +88,7 @@ def use_other_address(service: Service, request: Request) -> None:
 
 def decide_as_minio() -> None:
     """Add this file's functions to the server of this process."""
-    zs3.API.step(zs3.NAMED)(name_for_imported_policy)
-    zs3.API.step(zs3.SERVED, lambda traits: "x-zs3-permissions" in traits.headers)(show_dialect)
-    zs3.API.step(zs3.RECEIVED, has_other_address, first=True)(use_other_address)
-    zs3.API.step(zs3.ROUTED, lambda traits: zs3.ACL in traits.headers, first=True)(ignore_acl)
+    current.API.step(NAMED)(name_for_imported_policy)
+    current.API.step(zs3.SERVED, lambda traits: "x-zs3-permissions" in traits.headers)(show_dialect)
+    current.API.step(zs3.RECEIVED, has_other_address, first=True)(use_other_address)
+    current.API.step(zs3.ROUTED, lambda traits: zs3.ACL in traits.headers, first=True)(ignore_acl)

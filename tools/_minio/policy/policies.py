@@ -11,18 +11,18 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from zs3 import (
+from zs3 import S3Error
+
+from ...server.policy.conditions import CONDITION_KEYS
+from ...server.policy.context import passes
+from ...server.policy.parser import parse_policy_condition, require
+from ...server.policy.statements import (
     ARN,
-    CONDITION_KEYS,
     ELEMENTS,
     PolicyCondition,
-    S3Error,
     Statement,
     as_patterns,
     matches,
-    parse_policy_condition,
-    passes,
-    require,
     statement_label,
 )
 

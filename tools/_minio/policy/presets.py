@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from zs3 import ARN, is_bucket_name
+from zs3 import is_bucket_name
 
+from ...server.policy.statements import ARN
 from .policies import VERSION, Document, statements_of
 
 BUCKET_ACTIONS = ("GetBucketLocation", "GetBucketVersioning")

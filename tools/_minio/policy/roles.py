@@ -8,6 +8,11 @@ from typing import NamedTuple
 
 import zs3
 
+from ...program import current
+from ...server.policy.context import PolicyContext
+from ...server.policy.evaluation import RequestNames, evaluate
+from ...server.policy.parser import actions_matching
+from ...server.policy.statements import Policy
 from .statements import EVERY_BUCKET, StatementJson, WholeBucket, describe, parsed, resources_of
 
 ROLE_NAMES = ("admin", "writer", "reader")  # the most powerful role first
@@ -41,7 +46,7 @@ NO_ROLE = Role("anyone")
 @functools.cache
 def actions_of(name: str) -> list[str]:
     """Return the actions that a role allows, with or without extensions."""
-    known = {*zs3.actions_matching("*", zs3.API.actions), "ListenBucketNotification"}
+    known = {*actions_matching("*", current.API.actions), "ListenBucketNotification"}
     return sorted(action for action in known if zs3.role_allows(name, action))
 
 
@@ -51,16 +56,16 @@ class Permissions:
     def __init__(self, policies: Sequence[Sequence[StatementJson]], buckets: Sequence[str]) -> None:
         # Each policy must allow a request. A service account can have a second policy of its own.
         self.policies = policies
-        self.parsed = [zs3.Policy("", [*map(parsed, policy)]) for policy in policies]
+        self.parsed = [Policy("", [*map(parsed, policy)]) for policy in policies]
         self.buckets = buckets  # that a role could name
 
     def has(self, action: str, bucket: str) -> bool:
         """Return whether the user had an action of zs3, such as GetObject, in all of a bucket."""
-        needed: list[list[zs3.PolicyContext]] = [[WholeBucket(action, bucket)]]
+        needed: list[list[PolicyContext]] = [[WholeBucket(action, bucket)]]
         if action.startswith("Put") and action.endswith("Acl"):
             # This is the only way to make objects public in MinIO.
             needed.append([WholeBucket("PutBucketPolicy", bucket)])
-        refusal = zs3.evaluate(self.parsed, zs3.RequestNames(needed, []))
+        refusal = evaluate(self.parsed, RequestNames(needed, []))
         # Both servers show users their own buckets, without an Allow.
         needs_allow = action != "ListAllMyBuckets" or bucket == EVERY_BUCKET
         return not (refusal and (needs_allow or refusal.denial))
@@ -91,7 +96,7 @@ class Permissions:
                 return None
             added = [
                 action
-                for action in dict.fromkeys([*NOTABLE_ACTIONS, *sorted(zs3.API.actions)])
+                for action in dict.fromkeys([*NOTABLE_ACTIONS, *sorted(current.API.actions)])
                 if zs3.role_allows(name, action)
                 and not all(self.has(action, bucket) for bucket in role.buckets)
             ]
@@ -115,7 +120,7 @@ def is_covered(statement: StatementJson, role: Role) -> bool:
     is_unsupported = not rule.actions
     if is_unsupported or any(map(rule.is_about, ADMINISTRATION)):
         return False
-    actions = set(filter(rule.is_about, zs3.API.actions))
+    actions = set(filter(rule.is_about, current.API.actions))
     if role != NO_ROLE:
         actions.discard("ListAllMyBuckets")
     if not all(zs3.role_allows(role.name, action) for action in actions):

@@ -9,8 +9,9 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-import zs3
-
+from ...server.policy.actions import is_on_object
+from ...server.policy.context import PolicyContext
+from ...server.policy.statements import ARN, Statement, as_patterns, matches, unescaped
 from .policies import parse_statement
 
 StatementJson = Mapping[str, Any]
@@ -26,15 +27,15 @@ def as_list(value: Any) -> list[Any]:
 
 def is_match(text: str, pattern: str) -> bool:
     """Return whether a text matches a pattern with the wildcards * and ?."""
-    return zs3.matches(text, zs3.as_patterns(pattern))
+    return matches(text, as_patterns(pattern))
 
 
 def resources_of(statement: StatementJson) -> list[str]:
     """Return a statement's resources, as patterns for BUCKET or BUCKET/KEY."""
-    return [name.removeprefix(zs3.ARN) for name in as_list(statement.get("Resource"))]
+    return [name.removeprefix(ARN) for name in as_list(statement.get("Resource"))]
 
 
-def parsed(statement: StatementJson) -> zs3.Statement:
+def parsed(statement: StatementJson) -> Statement:
     """Parse a statement for no user in particular, so that its variables stay."""
     return parse_statement(statement, "${aws:username}")[0]
 
@@ -54,22 +55,22 @@ def touches(pattern: str, bucket: str) -> bool:
     return bool(wildcards) and bucket.startswith(start)
 
 
-class WholeBucket(zs3.PolicyContext):
+class WholeBucket(PolicyContext):
     """The name of all requests for an action in a bucket, or in EVERY_BUCKET."""
 
     def __init__(self, action: str, bucket: str) -> None:
         self.action = action
         self.bucket = bucket
 
-    def applies(self, statement: zs3.Statement) -> bool:
+    def applies(self, statement: Statement) -> bool:
         """Return whether an Allow applies to all of these requests, or a Deny to any."""
         if not statement.is_about(self.action):
             return False
-        patterns = [*map(zs3.unescaped, statement.resources)]
+        patterns = [*map(unescaped, statement.resources)]
         if statement.effect == "Deny":
             return statement.not_resource or any(touches(each, self.bucket) for each in patterns)
         # MinIO matches a request for a bucket as both BUCKET and BUCKET/.
-        is_named = self.bucket in patterns and not zs3.is_on_object(self.action)
+        is_named = self.bucket in patterns and not is_on_object(self.action)
         is_covered = is_named or any(covers_objects(each, self.bucket) for each in patterns)
         return is_covered and not (statement.conditions or statement.not_resource)
 

@@ -14,7 +14,10 @@ import functools
 from dataclasses import replace
 
 import zs3
-from zs3 import CorsRule, Request, S3Error, Service, Store, Traits
+from zs3 import Request, S3Error, Service, Store, Traits
+
+from ...program import current
+from ...server.features.cors import CorsRule, allows, cors_rules, find_origin
 
 
 def needs_cors_rules(traits: Traits) -> bool:
@@ -30,7 +33,7 @@ def without_default(settings: zs3.Settings) -> zs3.Settings:
 
 def bucket_rules(store: Store, request: Request) -> list[CorsRule]:
     """Return the CORS rules of a request's bucket. A missing bucket has none."""
-    return zs3.cors_rules(store, replace(request, settings=without_default(request.settings)))
+    return cors_rules(store, replace(request, settings=without_default(request.settings)))
 
 
 def has_own_rules(store: Store, bucket: str) -> bool:
@@ -46,7 +49,7 @@ def drop_default_origins(service: Service, request: Request) -> None:
     if not has_own_rules(service.store, request.bucket):
         return
     rules = bucket_rules(service.store, request)
-    is_named = any(zs3.allows(rule["AllowedOrigin"], request.header("origin")) for rule in rules)
+    is_named = any(allows(rule["AllowedOrigin"], request.header("origin")) for rule in rules)
     if is_named or zs3.may_reveal(request, request.bucket):
         request.settings = without_default(request.settings)
 
@@ -62,13 +65,15 @@ def enforce_hidden_rules(service: Service, request: Request) -> None:
     has_default = bool(request.settings.cors_origins)
     if has_default and has_own_rules(service.store, request.bucket):
         request.settings = without_default(request.settings)
-        zs3.find_origin(service, request)
+        find_origin(service, request)
         if request.cors_rule is None and needed_preflight(request):
             raise S3Error("AccessForbidden")
 
 
 def prefer_bucket_cors() -> None:
     """Make the server's origins a default, which a bucket's own CORS rules replace."""
-    before_find_origin = [run for _, _, run in zs3.API.steps].index(zs3.find_origin)
-    zs3.API.steps.insert(before_find_origin, (zs3.RECEIVED, needs_cors_rules, drop_default_origins))
-    zs3.API.step(zs3.ROUTED, needs_cors_rules, first=True)(enforce_hidden_rules)
+    before_find_origin = [run for _, _, run in current.API.steps].index(find_origin)
+    current.API.steps.insert(
+        before_find_origin, (zs3.RECEIVED, needs_cors_rules, drop_default_origins)
+    )
+    current.API.step(zs3.ROUTED, needs_cors_rules, first=True)(enforce_hidden_rules)

@@ -7,6 +7,7 @@ import os
 import zs3
 
 from ..._shared.env_files import read_env_file
+from ...program.options import minio_credentials, read_option
 from .startup_files import note_startup_file
 from .variables import warn
 
@@ -125,8 +126,8 @@ def check_credentials() -> None:
 
 def server_credentials(acl: str | None = None) -> zs3.Credentials:
     """Return the users that the server will have, given the text of --acl. Raises ValueError."""
-    own: zs3.Credentials = zs3.read_option("acl", acl, warn=str)  # the server prints the warnings
-    return own or zs3.minio_credentials(warn=str)
+    own: zs3.Credentials = read_option("acl", acl, warn=str)  # the server prints the warnings
+    return own or minio_credentials(warn=str)
 
 
 def find_credentials(acl: str | None = None) -> zs3.Credentials:

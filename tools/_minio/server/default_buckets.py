@@ -16,6 +16,9 @@ from typing import Any
 import zs3
 from zs3 import Operation, Request, Response, S3Error, Store
 
+from ...program import current
+from ...server.features.public_access import POLICY
+from ...server.policy.statements import ARN
 from ..marks import COPIED, OWN_ACCESS
 from .variables import take_variable, warn
 
@@ -33,7 +36,7 @@ def stored_settings(data_dir: str, bucket: str) -> Mapping[str, str]:
 def download_policy(bucket: str) -> str:
     """Return the policy that `mc anonymous set download` stores."""
     allow = {"Effect": "Allow", "Principal": {"AWS": ["*"]}}
-    arn = zs3.ARN + bucket
+    arn = ARN + bucket
     statements = [
         allow | {"Action": ["s3:GetBucketLocation", "s3:ListBucket"], "Resource": [arn]},
         allow | {"Action": ["s3:GetObject"], "Resource": [f"{arn}/*"]},
@@ -43,7 +46,7 @@ def download_policy(bucket: str) -> str:
 
 def create_with_policies(buckets: list[str]) -> None:
     """Have the server create each bucket together with its policy, when it opens its store."""
-    base: Any = zs3.API.store_class or zs3.FileStore
+    base: Any = current.API.store_class
 
     class StoreWithBuckets(base):  # type: ignore[misc]
         def __init__(self, *arguments: Any) -> None:
@@ -51,10 +54,10 @@ def create_with_policies(buckets: list[str]) -> None:
             while buckets:
                 bucket = buckets.pop()
                 with contextlib.suppress(S3Error, OSError):  # the server retries, and logs why
-                    settings = {zs3.POLICY: download_policy(bucket), OWN_ACCESS: "1"}
+                    settings = {POLICY: download_policy(bucket), OWN_ACCESS: "1"}
                     self.create_bucket(bucket, settings)
 
-    zs3.API.store_class = StoreWithBuckets
+    current.API.store_class = StoreWithBuckets
 
 
 def refuse_to_seem_private(buckets: list[str]) -> None:
@@ -62,18 +65,18 @@ def refuse_to_seem_private(buckets: list[str]) -> None:
 
     def delete_policy(operation: Operation, store: Store, request: Request) -> Response:
         bucket = request.bucket
-        if bucket in buckets and zs3.POLICY not in store.stat_bucket(bucket).settings:
+        if bucket in buckets and POLICY not in store.stat_bucket(bucket).settings:
             text = f"This bucket has no policy. It is public because of the server's {VARIABLE}."
             raise S3Error("InvalidRequest", text)
         return operation(store, request)
 
-    zs3.API.wrap("DeleteBucketPolicy", delete_policy)
+    current.API.wrap("DeleteBucketPolicy", delete_policy)
 
 
 def stays_public(bucket: str, settings: Mapping[str, str]) -> bool:
     """Return whether the variable makes an existing bucket public, and tell the operator."""
     if OWN_ACCESS in settings:
-        if zs3.POLICY not in settings:
+        if POLICY not in settings:
             warn(f"{VARIABLE} does not make the existing bucket {bucket} public: use mc anonymous")
         return False
     doubt = " It may have been private in MinIO." if COPIED in settings else ""

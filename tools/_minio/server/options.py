@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 import zs3
 
+from ...program.options import read_option
 from .probes import Address
 
 
@@ -24,7 +25,7 @@ def early_options(given: dict[str, list[str]], credentials: zs3.Credentials) -> 
     last = {name: texts[-1] for name, texts in given.items()}
 
     def option(name: str) -> Any:
-        return zs3.read_option(name, last.get(name), warn=str)  # the server prints the warnings
+        return read_option(name, last.get(name), warn=str)  # the server prints the warnings
 
     certificate = last.get("certificate") or zs3.environment("ZS3_CERTIFICATE") or ""
     return EarlyOptions(

@@ -13,6 +13,7 @@ from typing import Any, BinaryIO, NamedTuple
 
 import zs3
 
+from ...server.dates import parse_iso_date
 from .errors import NotCopied
 from .msgpack import unpack
 
@@ -112,7 +113,7 @@ def nanoseconds(date: int | str | Sequence[int]) -> int:
         return date
     if isinstance(date, str):  # 2020-05-01T12:00:00.123456789Z
         second, _, fraction = date.rstrip("Z").partition(".")
-        return int(zs3.parse_iso_date(f"{second}Z")) * 10**9 + int(fraction.ljust(9, "0"))
+        return int(parse_iso_date(f"{second}Z")) * 10**9 + int(fraction.ljust(9, "0"))
     year, day, hour, minute, second_, rest, *_ = date  # the day of the year
     return calendar.timegm((year, 1, day, hour, minute, second_)) * 10**9 + rest
 

@@ -28,6 +28,7 @@ from typing import Any, BinaryIO
 
 import zs3
 
+from ...server.features.media_types import object_headers
 from .erasure import combine, decoding_factors
 from .errors import NotCopied
 from .metadata import JSON, Stored, parse_version, read_versions
@@ -203,7 +204,7 @@ class Volume:
     def _file(self, path: str) -> Stored:
         """An object that is a file, or an empty folder."""
         file, added = f"{self.drives[0]}/{path}", zs3.ObjectInfo(path, 0, zs3.NO_RECORD, 0.0)
-        row: Any = {"meta": zs3.object_headers(added)}  # of a file that another program has added
+        row: Any = {"meta": object_headers(added)}  # of a file that another program has added
         with contextlib.suppress(OSError, ValueError):
             record = Path(self.drives[0], SYSTEMS[-1], "buckets", path, "fs.json")
             check_file(str(record), self.drives[0], SYSTEMS[-1])

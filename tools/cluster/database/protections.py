@@ -10,6 +10,10 @@ import zs3
 from zs3 import S3Error
 from zs3_dist import Log, Value
 
+from ...server.features.public_access import POLICY, is_blocked
+from ...server.policy.parser import is_public, parse_bucket_policy
+from ...server.storage.store import NEEDS
+
 BLOCK_ALL = (
     "<PublicAccessBlockConfiguration><BlockPublicAcls>true</BlockPublicAcls>"
     "<IgnorePublicAcls>true</IgnorePublicAcls><BlockPublicPolicy>true</BlockPublicPolicy>"
@@ -23,7 +27,7 @@ RETENTION = "x-amz-object-lock-mode"  # for example "COMPLIANCE 2030-01-01T00:00
 LEGAL_HOLD = "x-amz-object-lock-legal-hold"
 # Bucket settings that only make sense together. If the cluster has changed one setting of a group,
 # a returning node changes none.
-VERSIONING_SETTINGS = (zs3.VERSIONING, zs3.NEEDS + LOCK_SETTING, LOCK_SETTING)
+VERSIONING_SETTINGS = (zs3.VERSIONING, NEEDS + LOCK_SETTING, LOCK_SETTING)
 ACCESS_SETTINGS = ("policy", "x-amz-acl", "publicAccessBlock", "ownershipControls")
 
 
@@ -61,9 +65,9 @@ def weakens_lock(header: str, old: str, new: str) -> bool:
 
 def public_policy(bucket: str, settings: Mapping[str, str]) -> str:
     """Return a bucket's policy if it lets everyone in, or ""."""
-    text = settings.get(zs3.POLICY, "")
-    if text and not zs3.is_blocked(settings, "RestrictPublicBuckets"):
+    text = settings.get(POLICY, "")
+    if text and not is_blocked(settings, "RestrictPublicBuckets"):
         with contextlib.suppress(S3Error):  # a malformed policy allows nothing
-            if any(map(zs3.is_public, zs3.parse_bucket_policy(text, bucket))):
+            if any(map(is_public, parse_bucket_policy(text, bucket))):
                 return text
     return ""

@@ -22,6 +22,7 @@ from zs3_dist import (
     pack,
 )
 
+from ...server.serving.jobs import run_job, start_thread
 from ..node.phased_cluster import phase_of
 from ..node.phases import UNOCCUPIED
 from ..status.cluster_status import ClusterStatus
@@ -43,7 +44,7 @@ class ManagedStore(DistributedStore):
     def start(self) -> None:
         for job in self.jobs:
             name = job[0].__name__
-            zs3.start_thread(zs3.run_job, name, self._repeat, *job, name=f"zs3-{name}")
+            start_thread(run_job, name, self._repeat, *job, name=f"zs3-{name}")
 
     def _repeat(self, step: Callable[[], None], interval: float) -> None:
         """Run a background job until the store is closed."""

@@ -12,13 +12,16 @@ import zs3
 from zs3 import Condition, ObjectInfo, S3Error
 from zs3_dist import DistributedStore, Row, StoredContent, Value, info_of, revision, shown
 
+from ...server.storage.version_names import as_version
+from ...server.storage.versions import Version
 
-def version_of(row: Row, newer: str) -> zs3.Version:
+
+def version_of(row: Row, newer: str) -> Version:
     """Return a row as an entry of a listing. `newer` names the version that replaced it, if any."""
     since = zs3.time_of(newer) / 1e9 if newer else math.inf
     info = replace(info_of(row), parts=())
     version = zs3.id_of(row.name)
-    return zs3.Version(row.key, info, version, row.name, not newer, row.is_marker, since)
+    return Version(row.key, info, version, row.name, not newer, row.is_marker, since)
 
 
 class OneVersion(NamedTuple):
@@ -43,7 +46,7 @@ class OneVersion(NamedTuple):
             text = {"Method": "GET", "ResourceType": "DeleteMarker"}
             raise S3Error("MethodNotAllowed", AllowedMethods="DELETE", **text)
         info = info_of(row)
-        info.headers = zs3.as_version(info.headers) | {zs3.VERSION_ID: self.version}
+        info.headers = as_version(info.headers) | {zs3.VERSION_ID: self.version}
         return info, row.value
 
     def stat_object(self, bucket: str, key: str) -> ObjectInfo:
@@ -82,12 +85,12 @@ class StoredVersions:
     def select(self, bucket: str, key: str, version: str) -> zs3.Store:
         return cast(zs3.Store, OneVersion(self.store, version))
 
-    def find(self, bucket: str, key: str, version: str) -> zs3.Version | None:
+    def find(self, bucket: str, key: str, version: str) -> Version | None:
         with self.cluster.current() as log, log.lock:
             row = log.find(bucket, key, version, is_read=True)
             return row and version_of(row, log.newer_name(bucket, key, row.name))
 
-    def _shown(self, rows: Iterable[Row]) -> Iterator[zs3.Version]:
+    def _shown(self, rows: Iterable[Row]) -> Iterator[Version]:
         """Convert rows, with the newest of each key first, to the entries of a listing."""
         before = Row("", "", {})
         for row in rows:
@@ -96,7 +99,7 @@ class StoredVersions:
 
     def scan(
         self, bucket: str, prefix: str, start: str, mark: str, delimiter: str
-    ) -> Iterator[zs3.Version]:
+    ) -> Iterator[Version]:
         with self.cluster.current() as log:
             if mark == "null":  # a version ID, which has to be turned into a name
                 row = log.find(bucket, start, "null")
@@ -106,7 +109,7 @@ class StoredVersions:
                 is_latest = version.is_latest and not (mark and version.key == start)
                 yield version._replace(is_latest=is_latest)
 
-    def prune(self, bucket: str, choose: Callable[[list[zs3.Version]], Collection[str]]) -> None:
+    def prune(self, bucket: str, choose: Callable[[list[Version]], Collection[str]]) -> None:
         """Permanently delete the versions that `choose` selects, key by key.
 
         No lock keeps clients from changing a key between the choice and the deletion. So each

@@ -8,11 +8,11 @@ import math
 import os
 from pathlib import Path
 
-import zs3
 import zs3_dist
 from zs3 import LOG
 from zs3_dist import PROBE_SECONDS, SKIP_SECONDS, Peer, ids, node_hex, warn_once
 
+from ...server.storage.queues import MESSAGE_NAME, Outbox
 from ..database.set_aside import may_be_only_copy
 from ..managed.job import Job
 from ..managed.store import ManagedStore
@@ -31,11 +31,11 @@ def unsent_queues(data_directory: str) -> list[str]:
     No other node sends them. It does not matter whether their extension is loaded."""
     root = Path(data_directory)
     # Messages can wait in memory, or as files in a hidden directory or its subdirectories.
-    unsent = {path for path in map(Path, zs3.Outbox.waiting.copy()) if path.is_relative_to(root)}
+    unsent = {path for path in map(Path, Outbox.waiting.copy()) if path.is_relative_to(root)}
     for hidden in root.glob(".*"):
         if hidden.is_dir() and hidden.name not in WITHOUT_QUEUES:
             for directory in [hidden, *filter(Path.is_dir, hidden.iterdir())]:
-                if any(map(zs3.MESSAGE_NAME.fullmatch, os.listdir(directory))):
+                if any(map(MESSAGE_NAME.fullmatch, os.listdir(directory))):
                     unsent.add(directory)
     return sorted(str(directory.relative_to(root)) for directory in unsent)
 

@@ -14,6 +14,7 @@ import zs3_dist
 from zs3 import LOG, UPLOADS
 from zs3_dist import AFTER_ALL, Log, Message, Value, current_revision, is_delete_marker, revision
 
+from ...server.features.public_access import public_grants
 from ..database.protections import (
     BLOCK_ALL,
     LEGAL_HOLD,
@@ -402,7 +403,7 @@ class Merge:
         if their_public_policy and their_public_policy != our_public_policy:
             return True  # their policy may expose keys that our policy does not
         headers = value["info"].get("headers", {})
-        return bool(zs3.public_grants(theirs, headers) and not zs3.public_grants(ours, headers))
+        return bool(public_grants(theirs, headers) and not public_grants(ours, headers))
 
     def _steps_to_add(self, bucket: str, key: str, name: str, value: Value) -> list[Message]:
         """Return the commands that give a key a version with exactly this name.

@@ -10,6 +10,7 @@ import zs3
 from zs3 import LOG
 from zs3_dist import Blocks, Cluster, Contact, Message, Peers, SharedFile, ids, node_hex
 
+from ...server.serving.status_report import block_locks
 from ..database.replaceable_log import ReplaceableLog
 from .members import DISMISSED, DROPPED, has_note
 from .phases import (
@@ -91,7 +92,7 @@ class PhasedCluster(Cluster):
 
     def keeps_all_blocks(self) -> bool:
         """Return whether garbage collection must wait for complete metadata, or for a backup."""
-        is_backed_up = bool(zs3.block_locks(str(self.blocks.root.parent)))
+        is_backed_up = bool(block_locks(str(self.blocks.root.parent)))
         return self.is_withdrawn() or self.audit.keeps_blocks or is_backed_up
 
     def request_check(self, since: float) -> None:

@@ -22,6 +22,7 @@ from zs3_dist import (
     skipping_corruption,
 )
 
+from ...server.storage.store import NEEDS
 from ..database.protections import BLOCK_ALL, LOCK_SETTING
 from ..database.replaceable_log import ReplaceableLog, apply_all, entry_after
 from .intact_rows import created_at, is_malformed, readable_rows
@@ -277,5 +278,5 @@ class Salvage(ReplaceableLog):
                 settings[zs3.VERSIONING] = zs3.ENABLED
             if is_versioned and has_locks:
                 # The NEEDS setting marks the bucket as requiring the Object Lock extension.
-                settings |= {zs3.NEEDS + LOCK_SETTING: "1", LOCK_SETTING: LOCK_ENABLED}
+                settings |= {NEEDS + LOCK_SETTING: "1", LOCK_SETTING: LOCK_ENABLED}
             self.set_bucket(bucket, {"created": 0.0, "settings": settings})

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 import zs3
 import zs3_dist
 
+from ...server.serving.status_report import BLOCK_LOCKS
 from .._copying.cluster_files import block_name, for_each_block, read_block, store_block
 from .._copying.errors import write_error
 from .._shared.admin_client import AdminClient
@@ -33,7 +34,7 @@ class BlockLock:
     The file's date shows the backup's last progress, so that `zs3 status` can report a stall."""
 
     def __init__(self, root: str, destination: str) -> None:
-        self._path = f"{root}/.locks/{zs3.BLOCK_LOCKS}{records.short_name(destination)}"
+        self._path = f"{root}/.locks/{BLOCK_LOCKS}{records.short_name(destination)}"
         self._due = 0.0
 
     @contextlib.contextmanager

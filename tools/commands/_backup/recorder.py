@@ -12,6 +12,7 @@ from typing import Any
 import zs3
 
 from ..._shared.formatting import printable
+from ...server.serving.status_report import BACKUP_LOCK
 from .._copying import disks
 from .._copying.errors import describe
 from . import records
@@ -36,7 +37,7 @@ class Recorder:
         with contextlib.ExitStack() as stack:
             with contextlib.suppress(OSError):  # finish() reports that the disk is not writable
                 disks.make_directories(self._root, ".locks")
-                lock = f"{self._root}/.locks/{zs3.BACKUP_LOCK}"
+                lock = f"{self._root}/.locks/{BACKUP_LOCK}"
                 stack.enter_context(zs3.flocked(lock, zs3.fcntl.LOCK_SH))
                 self._begin()
             try:

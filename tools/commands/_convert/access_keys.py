@@ -10,6 +10,8 @@ import zs3
 
 from ..._minio.policy.presets import PRESETS, Scope, scope_of
 from ..._shared.accounts import Accounts, UnreadableAccounts, accounts_path, read_accounts
+from ...server.storage.versioned_files import versioning
+from ...server.storage.versions import SUSPENDED
 
 
 class NoDeclaredForm(Exception):
@@ -63,7 +65,7 @@ def declaration(role: str, access: str, secret: str) -> str:
 def is_suspended(root: str, bucket: str) -> bool:
     """Return whether a bucket's versioning is suspended."""
     with contextlib.suppress(zs3.BucketUnavailable):  # the copy names the damage
-        return zs3.versioning(root, bucket) == zs3.SUSPENDED
+        return versioning(root, bucket) == SUSPENDED
     return False
 
 

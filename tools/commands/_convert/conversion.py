@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import zs3
 
 from ..._shared.formatting import format_bytes, plural, printable
+from ...server.storage.clock import Clock
 from .._copying.listing import naming_long_paths
 from .._copying.new_directory import NewDirectory
 from .._shared.stored_files import DataDirectory
@@ -82,7 +83,7 @@ class Conversion:
         with showing("listing", "file") as step:
             return survey(self._old, self._new, step)
 
-    def _fill(self, found: Survey, clock: zs3.Clock) -> list[zs3.BucketInfo]:
+    def _fill(self, found: Survey, clock: Clock) -> list[zs3.BucketInfo]:
         with first_node(self._new, self._replicas) as node:
             with showing("copying", "file", found.files) as step:
                 copier = BucketCopier(self._old, self._new, node, step, clock)

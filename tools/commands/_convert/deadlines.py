@@ -14,6 +14,17 @@ from collections.abc import Iterator
 import zs3
 
 from ..._shared.formatting import format_duration, plural
+from ...server.dates import parse_iso_date
+from ...server.features.lifecycle_rules import (
+    ExpiryRule,
+    age_start,
+    midnight_after,
+    parse_midnight,
+    render_element,
+    rules_for,
+    rules_of,
+)
+from ...server.storage.clock import DAY_SECONDS, Clock, read_time_record, uptime
 from .histories import NewVersion
 
 RETENTION = "x-amz-object-lock-mode"  # see MODE in the extension object-lock
@@ -24,16 +35,16 @@ DATE = "Expiration/Date"
 NONCURRENT_DAYS = "NoncurrentVersionExpiration/NoncurrentDays"
 
 
-def recorded_clock(root: str) -> tuple[zs3.Clock, float]:
+def recorded_clock(root: str) -> tuple[Clock, float]:
     """Return a clock with the old server's jumps, and the seconds since its record. Raises OSError.
 
     The time since the record is no jump here. If the clock is wrong now, the old server would
     forget that jump after a correction, but a longer retention period could never be taken back.
     """
     now = time.time()
-    record = zs3.read_time_record(f"{root}/.locks/time", now)
-    clock = zs3.Clock()
-    clock.note(now, zs3.uptime(), record.passed, record.last, record.leaps)
+    record = read_time_record(f"{root}/.locks/time", now)
+    clock = Clock()
+    clock.note(now, uptime(), record.passed, record.last, record.leaps)
     clock.leaps = tuple((after, seconds) for after, seconds in clock.leaps if after != now)
     return clock, now - record.last
 
@@ -41,13 +52,13 @@ def recorded_clock(root: str) -> tuple[zs3.Clock, float]:
 class Deadlines:
     """Finds out how much later one bucket's deadlines must be, while its versions are copied."""
 
-    def __init__(self, bucket: zs3.BucketInfo, clock: zs3.Clock) -> None:
+    def __init__(self, bucket: zs3.BucketInfo, clock: Clock) -> None:
         self._bucket = bucket
         self._clock = clock
         self._now = time.time()
         self._has_rules = False
         with contextlib.suppress(zs3.S3Error):  # malformed rules delete nothing, on either side
-            self._has_rules = bool(zs3.rules_of(bucket))
+            self._has_rules = bool(rules_of(bucket))
         self._extra_days: dict[tuple[str, str], int] = {}  # by a rule's ID and its element
         self._extended_locks = 0
         self._longest_extension = 0.0
@@ -58,7 +69,7 @@ class Deadlines:
         if not (delay and RETENTION in info.headers):
             return {}
         mode, _, date = info.headers[RETENTION].partition(" ")
-        until = zs3.parse_iso_date(date) + math.ceil(delay)
+        until = parse_iso_date(date) + math.ceil(delay)
         if until <= self._now:
             return {}
         self._extended_locks += 1
@@ -68,22 +79,22 @@ class Deadlines:
     def add(self, version: NewVersion) -> None:
         """Compare when the old server and the cluster would expire a version."""
         old = version.old
-        for rule in zs3.rules_for(self._bucket, old.info) if self._has_rules else ():
+        for rule in rules_for(self._bucket, old.info) if self._has_rules else ():
             if not old.is_marker:  # a noncurrent version can become current again
-                start = zs3.age_start(self._bucket, old.info)
+                start = age_start(self._bucket, old.info)
                 delay = self._clock.delay(start)
-                by_age = zs3.midnight_after(start, rule.days)
+                by_age = midnight_after(start, rule.days)
                 self._compare(rule, DAYS, by_age + delay, by_age)
                 self._compare(rule, DATE, rule.date + delay, rule.date)
             if not old.is_latest:
                 since = old.since(self._now)
-                was_due = zs3.midnight_after(since, rule.noncurrent_days) + self._clock.delay(since)
-                is_due = zs3.midnight_after(version.since, rule.noncurrent_days)
+                was_due = midnight_after(since, rule.noncurrent_days) + self._clock.delay(since)
+                is_due = midnight_after(version.since, rule.noncurrent_days)
                 self._compare(rule, NONCURRENT_DAYS, was_due, is_due)
 
-    def _compare(self, rule: zs3.ExpiryRule, element: str, was_due: float, is_due: float) -> None:
+    def _compare(self, rule: ExpiryRule, element: str, was_due: float, is_due: float) -> None:
         if was_due > max(is_due, self._now):
-            days = math.ceil((was_due - is_due) / zs3.DAY_SECONDS)
+            days = math.ceil((was_due - is_due) / DAY_SECONDS)
             place = rule.id, element
             self._extra_days[place] = max(days, self._extra_days.get(place, 0))
 
@@ -97,10 +108,10 @@ class Deadlines:
             node = rules[rule].find(element)
             assert node is not None and node.text
             if element == DATE:
-                node.text = zs3.iso_date(zs3.parse_midnight(node.text) + days * zs3.DAY_SECONDS)
+                node.text = zs3.iso_date(parse_midnight(node.text) + days * DAY_SECONDS)
             else:
                 node.text = str(min(int(node.text) + days, MAX_DAYS))
-        content = "".join(map(zs3.render_element, tree))
+        content = "".join(map(render_element, tree))
         return f"<{tree.tag}{zs3.S3_NAMESPACE}>{content}</{tree.tag}>"
 
     def change_lines(self) -> Iterator[str]:

@@ -14,6 +14,7 @@ import zs3_dist
 from ...cluster.directory_lock import lock_directory
 from ...cluster.merging import conflicts  # noqa: F401 - it adds the command "bring"
 from ...cluster.node.identity import RESTORED
+from ...server.storage.version_names import NULL_NAME, SINCE
 from .._copying import disks
 from .._copying.cluster_files import DATABASE, block_name, for_each_block
 from .._copying.errors import WriteError
@@ -23,7 +24,7 @@ from .histories import NewVersion
 
 # The log is compacted once in BATCH entries, so with this size it stays below twice KEPT_BYTES.
 ENTRY_BYTES = zs3_dist.KEPT_BYTES // zs3_dist.BATCH
-IN_NAME = (zs3.VERSION_ID, zs3.NULL_NAME, zs3.SINCE)  # a cluster derives these from the names
+IN_NAME = (zs3.VERSION_ID, NULL_NAME, SINCE)  # a cluster derives these from the names
 
 
 def stored_value(

@@ -15,6 +15,7 @@ import zs3
 import zs3_dist
 
 from ..._shared.formatting import format_bytes, object_name, plural
+from ...program.data_directory import check_owner
 from .._copying import disks
 from .._copying.errors import run_as
 from .._copying.layout import MANIFEST
@@ -39,7 +40,7 @@ def check_source(root: str) -> None:
         )
     os.listdir(root)  # its error is about the path or the permissions, unlike the next error
     try:
-        zs3.check_owner(root, distributed=False)
+        check_owner(root, distributed=False)
     except FileExistsError as error:
         raise ValueError(f"cannot convert {root}: {error.strerror}") from None
     status = zs3.directory_status(f"{root}/.locks") or zs3.directory_status(f"{root}/.meta")

@@ -7,9 +7,8 @@ import json
 import os
 from collections.abc import Iterator
 
-import zs3
-
 from ..._shared.formatting import plural
+from ...server.storage.queues import MESSAGE_NAME
 
 # A directory of queues -> what each entry is, and what it waits for.
 QUEUES = {
@@ -27,7 +26,7 @@ def count_entries(directory: str) -> int:
             raise error
 
     names = (name for _, _, files in os.walk(directory, onerror=fail) for name in files)
-    return sum(1 for name in names if zs3.MESSAGE_NAME.fullmatch(name))
+    return sum(1 for name in names if MESSAGE_NAME.fullmatch(name))
 
 
 def waits_for_resync(root: str) -> bool:

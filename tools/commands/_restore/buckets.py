@@ -18,6 +18,9 @@ from ..._shared.listings import join
 from ..._shared.remote_errors import FAILURES, describe_error
 from ..._shared.remote_server import RemoteServer
 from ..._shared.reserved_keys import CONFIGURATION_NAMES, CONFIGURATION_PREFIX, LOCK_NAME
+from ...server.features.public_access import BLOCK, public_grants
+from ...server.serving.jobs import start_thread
+from ...server.storage.versions import SUSPENDED, Version
 from .configuration import Configuration, block_document, unconfirmed_settings
 from .destination import JOURNAL, Destination, Journal
 from .keys import BucketJob, KeyJob
@@ -46,7 +49,7 @@ class Restore:
         self._stop_reason = ""
         self._keys: queue.Queue[KeyJob | None] = queue.Queue(options.jobs * 4)
         for _ in range(options.jobs):
-            zs3.start_thread(self._work)
+            start_thread(self._work)
 
     def close(self) -> None:
         """Let the idle threads exit, without waiting for the others."""
@@ -93,7 +96,7 @@ class Restore:
             self._check_own_settings(job, settings, self.report.changes() > changes_before)
         journal = self.destination.journal(bucket)
         if self.options.writes and journal and not (journal.is_finished or lacks_versions):
-            if versioning == zs3.SUSPENDED:
+            if versioning == SUSPENDED:
                 self.destination.versions.set_state(bucket, versioning)
             self.destination.update_journal(bucket, is_finished=True)
         self.report.add(Count.BUCKETS)
@@ -151,7 +154,7 @@ class Restore:
         server = str(self.client.endpoint)
         settings = {JOURNAL: Journal(server, now).text()}
         if self._has_ignored_acls(bucket):
-            settings[zs3.BLOCK] = block_document(["IgnorePublicAcls"]).decode()
+            settings[BLOCK] = block_document(["IgnorePublicAcls"]).decode()
             self.report.note(IGNORES_ACLS)
         self.destination.store.create_bucket(bucket, settings)
         journal = self.destination.journal(bucket)
@@ -170,7 +173,7 @@ class Restore:
             is_new and self.client.server_name.startswith("MinIO")
         ):
             return False
-        return self.client.head(bucket, CONFIGURATION_PREFIX + zs3.BLOCK) is None  # no mirror's
+        return self.client.head(bucket, CONFIGURATION_PREFIX + BLOCK) is None  # no mirror's
 
     def _describe(
         self, source: SourceBucket, configuration: Configuration | None, enables_versioning: bool
@@ -190,7 +193,7 @@ class Restore:
             versioning=state,
             exists=settings is not None,
             has_locks=settings is None or LOCK_NAME in settings,
-            has_public_acl=bool(zs3.public_grants(settings or {}, {})),
+            has_public_acl=bool(public_grants(settings or {}, {})),
             may_remove=False,
             began=journal.began if journal else 0.0,
         )
@@ -233,7 +236,7 @@ class Restore:
     # --- Keys ---
 
     def _restore_keys(
-        self, job: BucketJob, keys: Iterator[list[zs3.Version]], has_local_keys: bool
+        self, job: BucketJob, keys: Iterator[list[Version]], has_local_keys: bool
     ) -> None:
         """Hand the keys of both sides to the threads, and wait until they are done."""
         local = self.destination.scan(job.source.name) if has_local_keys else iter(())

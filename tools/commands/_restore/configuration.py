@@ -34,6 +34,11 @@ from ..._shared.reserved_keys import (
     locks_key,
 )
 from ..._shared.saved_locks import match_rows, parse_rows
+from ...program.arguments import make_settings, read_arguments
+from ...server.features.public_access import BLOCK, BLOCKS, POLICY
+from ...server.policy.parser import is_public, validate_policy
+from ...server.policy.statements import ARN, Statement
+from ...server.storage.versions import SUSPENDED, Version
 from .destination import Destination
 from .download import Downloader
 from .source import SourceBucket
@@ -76,7 +81,7 @@ class Local(enum.Enum):
 def unconfirmed_settings(source: SourceBucket, settings: Mapping[str, str]) -> list[str]:
     """Return a local bucket's risky settings, unless the mirror's saved copy confirms them."""
     names = []
-    for name in (*RISKY_NAMES, zs3.BLOCK):
+    for name in (*RISKY_NAMES, BLOCK):
         own = settings.get(name, "").encode()
         saved = None
         with tolerating():
@@ -92,10 +97,10 @@ def unconfirmed_settings(source: SourceBucket, settings: Mapping[str, str]) -> l
 @functools.cache
 def server_settings() -> zs3.Settings:
     """Return the settings of a server that validates configuration. It opens no port."""
-    arguments = zs3.read_arguments(["--extension=", "--extension=object-lock"])
+    arguments = read_arguments(["--extension=", "--extension=object-lock"])
     arguments.any_credentials = True  # a policy can name access keys that only the real server has
     arguments.cloud_headers = True  # what the other server has accepted does no harm here
-    return zs3.make_settings(arguments)
+    return make_settings(arguments)
 
 
 def put_configuration(
@@ -103,9 +108,9 @@ def put_configuration(
 ) -> None:
     """Validate and store a document, as PUT /bucket?NAME does. Raises S3Error."""
     # If the policy comes with its own Block Public Access, it may be older than BlockPublicPolicy.
-    if name == zs3.POLICY and has_own_block:
+    if name == POLICY and has_own_block:
         text = body.decode().strip()
-        zs3.validate_policy(text, bucket, server_settings())
+        validate_policy(text, bucket, server_settings())
         store.change(bucket, "", name, text)
         return
     request = zs3.Request("PUT", f"/{bucket}", name, {}, server_settings())
@@ -118,7 +123,7 @@ def put_configuration(
 
 def blocks_in(document: bytes) -> list[str]:
     """Return the fields of Block Public Access that a document turns on."""
-    return [each for each in zs3.BLOCKS if f"<{each}>true<".encode() in document]
+    return [each for each in BLOCKS if f"<{each}>true<".encode() in document]
 
 
 def block_document(blocks: list[str]) -> bytes:
@@ -135,7 +140,7 @@ def make_lock(retention: str, legal_hold: str) -> Lock:
     return {name: value for name, value in headers.items() if value}
 
 
-def needs_tags(statement: zs3.Statement) -> bool:
+def needs_tags(statement: Statement) -> bool:
     """Return whether a statement uses an object's tags, as condition keys or as variables."""
     texts = list(statement.resources)
     for _, key, values in statement.conditions:
@@ -173,7 +178,7 @@ class Configuration:
         if self.has_locks:
             return zs3.ENABLED
         state = self.documents.get(VERSIONING_NAME, b"unknown").decode()
-        return state if state in ("", zs3.ENABLED, zs3.SUSPENDED) else None
+        return state if state in ("", zs3.ENABLED, SUSPENDED) else None
 
     # --- Reading ---
 
@@ -213,15 +218,15 @@ class Configuration:
         body = self._read_subresource("", {name: ""})
         if name == "policy":  # the bucket loses the URL's prefix
             bucket = self._source.name
-            arn = f"{zs3.ARN}{self._source.client.endpoint.prefix}{bucket}"
+            arn = f"{ARN}{self._source.client.endpoint.prefix}{bucket}"
             pattern = re.escape(arn.encode()) + rb'(?=\\?/|")'
-            return re.sub(pattern, f"{zs3.ARN}{bucket}".encode(), body)
-        if name == zs3.BLOCK:  # Ceph has another root element, and lists the unset fields too
+            return re.sub(pattern, f"{ARN}{bucket}".encode(), body)
+        if name == BLOCK:  # Ceph has another root element, and lists the unset fields too
             return block_document(blocks_in(body))
         # Some servers return a document without content for what is not configured.
         return body if body.count(b"</") > 1 else b""
 
-    def locks(self, versions: list[zs3.Version]) -> dict[str, Lock]:
+    def locks(self, versions: list[Version]) -> dict[str, Lock]:
         """Return the locks of a key's versions, which begin with the oldest, by version ID."""
         objects = [version for version in versions if not version.is_marker]
         if not (self.has_locks and objects):
@@ -230,7 +235,7 @@ class Configuration:
             return self._saved_locks(objects)
         return {version.id: self._own_lock(version) for version in objects}
 
-    def _own_lock(self, version: zs3.Version) -> Lock:
+    def _own_lock(self, version: Version) -> Lock:
         """Ask for a version's lock. HeadObject would leave it out if we may not read it."""
         fields: dict[str, str] = {}
         for name, root in (("retention", "Retention"), ("legal-hold", "LegalHold")):
@@ -242,7 +247,7 @@ class Configuration:
             retention = f"{fields['Mode']} {zs3.iso_date(until)}"
         return make_lock(retention, fields.get("Status", ""))
 
-    def _saved_locks(self, objects: list[zs3.Version]) -> dict[str, Lock]:
+    def _saved_locks(self, objects: list[Version]) -> dict[str, Lock]:
         """Return the locks that the mirror has saved for some versions, by version ID."""
         body = self._read_saved(locks_key(objects[0].key))
         rows = parse_rows(body) if body else []
@@ -265,7 +270,7 @@ class Configuration:
         body = self.documents.get(name)
         if body is None:
             return
-        if name == zs3.POLICY and zs3.BLOCK not in self.settled and self._is_public():
+        if name == POLICY and BLOCK not in self.settled and self._is_public():
             raise ValueError("it is public, and Block Public Access could not be restored")
         settings = destination.settings(self._source.name)
         stored = (settings or {}).get(name, "").encode()
@@ -305,10 +310,10 @@ class Configuration:
             return self._labels[name]
         if self._is_as_of and self.documents.get(name):
             return AFTER_AS_OF
-        if name != zs3.POLICY:
+        if name != POLICY:
             return ""
-        if zs3.BLOCK in self._labels and self._grants_access():
-            return self._labels[zs3.BLOCK]
+        if BLOCK in self._labels and self._grants_access():
+            return self._labels[BLOCK]
         # The target can reject or ignore tags, and a saved policy does not wait for tag changes.
         may_lack_tags = self._is_saved or not self._source.has_tags
         return NEEDS_TAGS if may_lack_tags and any(map(needs_tags, self._statements())) else ""
@@ -319,19 +324,19 @@ class Configuration:
         if name == "lifecycle" and self.documents[name]:
             return self._doubt(name) or local_objects
         # Changing an existing Block Public Access could let an earlier public policy take effect.
-        if name == zs3.POLICY or (name == zs3.BLOCK and is_replacing):
+        if name == POLICY or (name == BLOCK and is_replacing):
             if self._is_public():
-                return self._doubt(zs3.POLICY) or local_objects
+                return self._doubt(POLICY) or local_objects
             if is_replacing or self._grants_access():  # a doubtful Deny is better than no policy
-                return self._doubt(zs3.POLICY)
+                return self._doubt(POLICY)
         return ""
 
-    def _statements(self) -> Sequence[zs3.Statement]:
-        policy = self.documents.get(zs3.POLICY, b"").decode()
-        return zs3.validate_policy(policy, self._source.name, server_settings()) if policy else ()
+    def _statements(self) -> Sequence[Statement]:
+        policy = self.documents.get(POLICY, b"").decode()
+        return validate_policy(policy, self._source.name, server_settings()) if policy else ()
 
     def _is_public(self) -> bool:
-        return any(map(zs3.is_public, self._statements()))
+        return any(map(is_public, self._statements()))
 
     def _grants_access(self) -> bool:
         return any(statement.effect == "Allow" for statement in self._statements())
@@ -345,7 +350,7 @@ class Configuration:
             applied = ""
             try:
                 if body:
-                    has_own_block = bool(self.documents.get(zs3.BLOCK))
+                    has_own_block = bool(self.documents.get(BLOCK))
                     put_configuration(destination.store, bucket, name, body, has_own_block)
                 else:
                     destination.store.change(bucket, "", name, "")

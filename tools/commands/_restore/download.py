@@ -14,6 +14,7 @@ import zs3
 from ..._shared.remote_errors import RemoteError
 from ..._shared.remote_responses import is_encrypted, is_gzip, version_query
 from ..._shared.remote_server import RemoteServer, md5_of
+from ...server.storage.parts_in_place import EMPTY_MD5
 from .._shared.stored_files import part_md5s
 
 MD5_ETAG = re.compile(r"[0-9a-f]{32}")
@@ -80,7 +81,7 @@ class Downloader:
 
     def _download(self) -> Iterable[bytes]:
         remote = self.remote
-        if remote.etag == zs3.EMPTY_MD5 and not remote.size:
+        if remote.etag == EMPTY_MD5 and not remote.size:
             return []
         return self.client.download(
             self.bucket, remote.key, remote.etag, self.version, is_gzip(remote)

@@ -13,6 +13,9 @@ from ..._shared.denials import denials_of, statements_of
 from ..._shared.remote_errors import FAILURES, describe_error, may_pass, tolerating
 from ..._shared.reserved_keys import CONFIGURATION_PREFIX, LOCK_NAME, PROTECTION_NAMES, protects
 from ..._shared.saved_locks import is_stronger
+from ...server.features.public_access import BLOCK, POLICY
+from ...server.policy.parser import validate_policy
+from ...server.storage.versions import Version
 from .configuration import Configuration, Local, Lock, block_document, blocks_in, server_settings
 from .destination import Destination
 from .report import Count
@@ -54,9 +57,9 @@ class Protections(Configuration):
         if self._saved and not self._source.options.is_from_target:
             self._report.note(FROM_OBJECTS)
         found = [each[name] for each in (self._own, self._saved) if name in each]
-        if name == zs3.POLICY:
+        if name == POLICY:
             return self._supported(denials_of(found))
-        if name == zs3.BLOCK and len(found) > 1:
+        if name == BLOCK and len(found) > 1:
             return block_document(blocks_in(b"".join(found)))
         return next(iter(found), b"")
 
@@ -66,7 +69,7 @@ class Protections(Configuration):
         try:
             with tolerating(403):  # the credentials may read only other keys, or it is archived
                 body = self._read_saved(key) or b""
-                if name == zs3.POLICY and protects(name, body):
+                if name == POLICY and protects(name, body):
                     statements_of(body)
                 return body
             self._report.note(NOT_READ.format(key))
@@ -83,7 +86,7 @@ class Protections(Configuration):
         for statement in statements_of(policy):
             text = json.dumps(document | {"Statement": [statement]})
             try:
-                zs3.validate_policy(text, self._source.name, server_settings())
+                validate_policy(text, self._source.name, server_settings())
                 kept.append(statement)
             except zs3.S3Error as error:
                 self._unsupported.append(describe_error(error))
@@ -99,7 +102,7 @@ class Protections(Configuration):
         self._report.note(NOT_READ.format(f"?{name}"))
         return b""
 
-    def locks(self, versions: list[zs3.Version]) -> dict[str, Lock]:
+    def locks(self, versions: list[Version]) -> dict[str, Lock]:
         """Report a lock that cannot be read, and go on: a later run can add it to the copy."""
         objects = [version for version in versions if not version.is_marker]
         locks: dict[str, Lock] = {}
@@ -124,7 +127,7 @@ class Protections(Configuration):
         else:  # it was sent, and perhaps deleted, before the mirror saved this bucket's locks
             self._report.add(Count.NO_SAVED_LOCK)
 
-    def _required_lock(self, version: zs3.Version) -> Lock:
+    def _required_lock(self, version: Version) -> Lock:
         with tolerating(403):
             return self._own_lock(version)
         raise ValueError(LOCK_NOT_READ)
@@ -132,7 +135,7 @@ class Protections(Configuration):
     def apply(self, destination: Destination, name: str, writes: bool) -> None:
         """Add a setting that the bucket lacks, or update the Deny statements of an earlier run."""
         body = self.documents.get(name)
-        unsupported = self._unsupported if name == zs3.POLICY else []
+        unsupported = self._unsupported if name == POLICY else []
         if body is None or not (body or unsupported):
             return
         settings = destination.settings(self._source.name)
@@ -140,7 +143,7 @@ class Protections(Configuration):
         local = self._compare(destination, name, stored, is_new=settings is None)
         for reason in unsupported if self._may_configure and local is not Local.OWN else ():
             self._report.fail(f"{self._source.name}?{name}", UNSUPPORTED_DENIAL.format(reason))
-        is_partial = name == zs3.POLICY and stored and denials_of([stored]) == stored
+        is_partial = name == POLICY and stored and denials_of([stored]) == stored
         if body and local is Local.RESTORED and self._may_configure and (is_partial or not stored):
             self._store(destination, name, body, writes)
         elif local is not Local.CURRENT or not body:

@@ -23,6 +23,8 @@ from ..._shared.reserved_keys import (
     is_reserved,
     unlisted_key,
 )
+from ...server.storage.parts_in_place import EMPTY_MD5
+from ...server.storage.versions import Version
 from .history import with_distinct_dates
 from .options import Options
 from .report import Report
@@ -54,7 +56,7 @@ CHANGED_WITHOUT_VERSIONING = (
 )
 
 
-def in_order(versions: list[zs3.Version], as_of: float | None) -> list[zs3.Version]:
+def in_order(versions: list[Version], as_of: float | None) -> list[Version]:
     """Return the listed versions of a key, oldest first, and ending with its current state."""
     ordered = versions[::-1]
     # Google lists them oldest first, and a deleted key just has no latest version.
@@ -64,7 +66,7 @@ def in_order(versions: list[zs3.Version], as_of: float | None) -> list[zs3.Versi
     if not latest_of(ordered) and (is_google or as_of is None):  # others don't say when it went
         date = last.since if last.since < math.inf else last.info.modified
         info = zs3.ObjectInfo(last.key, 0, "", date)
-        ordered.append(zs3.Version(last.key, info, id="deleted", is_marker=True))
+        ordered.append(Version(last.key, info, id="deleted", is_marker=True))
     return ordered
 
 
@@ -107,10 +109,10 @@ class SourceBucket:
         )
         return ""
 
-    def keys(self) -> Iterator[list[zs3.Version]]:
+    def keys(self) -> Iterator[list[Version]]:
         """Yield the versions of each key, oldest first. With --as-of, later ones are left out."""
         listing = self.client.scan(self.name, "", bool(self.versioning))
-        unlisted = (zs3.Version(key, zs3.ObjectInfo(key, 0, "", 0.0)) for key in self._unlisted())
+        unlisted = (Version(key, zs3.ObjectInfo(key, 0, "", 0.0)) for key in self._unlisted())
         for key, listed, _ in join(listing, unlisted):
             if is_reserved(key):
                 if self._is_left_out(key):
@@ -136,13 +138,13 @@ class SourceBucket:
             return False
         return self.options.configuration or reserved_key in OPTIONAL_KEYS
 
-    def _only_looks_deleted(self, listed: list[zs3.Version]) -> bool:
+    def _only_looks_deleted(self, listed: list[Version]) -> bool:
         """Return whether a key has an object, although no listed version is the latest."""
         if latest_of(listed) or listed[0].id.startswith(GENERATION):  # Google's form of a deletion
             return False
         return self.client.head(self.name, listed[0].key) is not None
 
-    def _until_as_of(self, versions: list[zs3.Version]) -> list[zs3.Version]:
+    def _until_as_of(self, versions: list[Version]) -> list[Version]:
         as_of = math.inf if self.options.as_of is None else self.options.as_of
         return with_distinct_dates([each for each in versions if each.info.modified <= as_of])
 
@@ -159,13 +161,13 @@ class SourceBucket:
                     self.report.fail(f"{self.name}/{record.key}", CORRUPTED_RECORD)
         return sorted(keys)
 
-    def _find_unlisted(self, key: str) -> list[zs3.Version]:
+    def _find_unlisted(self, key: str) -> list[Version]:
         """Return the current object of an unlisted key, and report what else it may have."""
         versions = []
         try:
             info = object_info(key, self.client.request_head(self.name, key, {}))
             version_id = info.headers.get(zs3.VERSION_ID, "null") if self.versioning else ""
-            versions.append(zs3.Version(key, info, id=version_id))
+            versions.append(Version(key, info, id=version_id))
         except RemoteError as error:
             if error.status != 404:  # the other keys are still worth having
                 self.report.fail(f"{self.name}/{key}", str(error))
@@ -177,14 +179,14 @@ class SourceBucket:
             self.report.fail(f"{self.name}/{key}", CANNOT_LIST_KEY)
         return versions
 
-    def find_hidden(self, key: str) -> list[zs3.Version]:
+    def find_hidden(self, key: str) -> list[Version]:
         """Ask by name for a key that an earlier run has copied, if a listing could hide it."""
         lists_all = self.client.server_name.startswith(COMPLETE_LISTERS)
         if lists_all or "/" not in key.strip("/") or self.options.as_of is not None:
             return []
         return self._find_unlisted(key)
 
-    def versions_of(self, key: str) -> list[zs3.Version]:
+    def versions_of(self, key: str) -> list[Version]:
         """List one key again. Raises ValueError if the server has it, but does not list it."""
         if listed := list(self.client.scan_key(self.name, key, bool(self.versioning))):
             return self._until_as_of(in_order(listed, self.options.as_of))
@@ -192,23 +194,23 @@ class SourceBucket:
             raise ValueError("the server has this key, but leaves it out of its listings")
         return []
 
-    def head(self, version: zs3.Version) -> zs3.ObjectInfo:
+    def head(self, version: Version) -> zs3.ObjectInfo:
         """Return the metadata of a listed version."""
         found = self.client.head(self.name, version.key, version.id)
         if found is None:
             raise ValueError("it is in the server's listing, but the server cannot find it")
         if found.headers.get(zs3.VERSION_ID, "null") != "null":
             self.has_shown_version_id = True
-        if found.size == 0 and version.info.etag == zs3.EMPTY_MD5:
-            return replace(found, etag=zs3.EMPTY_MD5)  # it needs no download, whatever its ETag
-        is_empty = found.etag == zs3.EMPTY_MD5 and not version.info.size
+        if found.size == 0 and version.info.etag == EMPTY_MD5:
+            return replace(found, etag=EMPTY_MD5)  # it needs no download, whatever its ETag
+        is_empty = found.etag == EMPTY_MD5 and not version.info.size
         if version.info.etag and found.etag != version.info.etag and not is_empty:
             raise ValueError(
                 "the server returned another object than it listed; it may have changed"
             )
         return found
 
-    def tags(self, version: zs3.Version) -> str | None:
+    def tags(self, version: Version) -> str | None:
         """Return a version's tags as zs3 stores them, or None if tags are not restored."""
         # The header x-amz-tagging-count is no shortcut: S3 omits it if we may not read tags.
         if not self.has_tags:

@@ -7,6 +7,9 @@ from collections.abc import Collection
 
 import zs3
 
+from ...program.extensions import BUNDLED_EXTENSIONS
+from ...program.options import ALIASES, BUILT_IN_OPTIONS, read_option
+
 # An option of a bundled extension -> whether it takes a value. The options that are only in
 # zs3.BUNDLED_EXTENSIONS all take a value.
 EXTENSION_OPTIONS = {
@@ -20,8 +23,8 @@ Given = dict[str, list[str]]  # an option's name -> its text, each time that it 
 
 def known_options() -> dict[str, bool]:
     """Return whether each option of the server and of the bundled extensions takes a value."""
-    known = {name: bool(option.metavar) for name, option in zs3.BUILT_IN_OPTIONS.items()}
-    for _, names in zs3.BUNDLED_EXTENSIONS.values():
+    known = {name: bool(option.metavar) for name, option in BUILT_IN_OPTIONS.items()}
+    for _, names in BUNDLED_EXTENSIONS.values():
         known |= dict.fromkeys(names, True)
     return known | EXTENSION_OPTIONS
 
@@ -34,7 +37,7 @@ def split_own_options(
     Raises ValueError."""
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     for name, takes_value in known_options().items():
-        aliases = [alias for alias in zs3.ALIASES.get(name, ()) if alias not in reserved]
+        aliases = [alias for alias in ALIASES.get(name, ()) if alias not in reserved]
         if takes_value:
             parser.add_argument(f"--{name}", *aliases, dest=name, action="append")
         else:
@@ -49,8 +52,8 @@ def split_own_options(
 def check_values(given: Given) -> None:
     """Raise ValueError now for a value that the server would reject only after a long import."""
     for name, texts in given.items():
-        if name in zs3.BUILT_IN_OPTIONS:
-            zs3.read_option(name, texts[-1], warn=str)  # the server prints the warnings
+        if name in BUILT_IN_OPTIONS:
+            read_option(name, texts[-1], warn=str)  # the server prints the warnings
 
 
 def add_translated(given: Given, name: str, text: str, source: str) -> None:

@@ -17,6 +17,7 @@ import zs3
 from ..._minio.migration.takeover import has_own_data
 from ..._minio.server.variables import say, take_variable, warn
 from ..._minio.volume.volume import IMPORTED, SYSTEMS
+from ...server.storage.mounts import mount_table
 
 DEFAULT_VOLUME = "/data"  # as in the Dockerfile
 BITNAMI_VOLUME = "/bitnami/minio/data"
@@ -26,7 +27,7 @@ ANONYMOUS_VOLUME = re.compile(r".*/[0-9a-f]{64}(/_data)?")  # of Docker, Podman 
 def mount_of(directory: str) -> zs3.Mount:
     """Return the mount that holds a directory, which need not exist yet."""
     path = Path(directory).resolve()
-    mounts = zs3.mount_table().mounts
+    mounts = mount_table().mounts
     places = map(str, (path, *path.parents))
     return next((mounts[place] for place in places if place in mounts), zs3.Mount("/"))
 

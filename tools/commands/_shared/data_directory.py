@@ -10,10 +10,13 @@ from pathlib import Path
 
 import zs3
 
+from ...program.options import read_option
+from ...server.storage.mounts import follow_links, mount_table
+
 
 def find_data_directory(option: str | None) -> str:
     """Return --data-dir or its default, or .zs3 in it if `zs3 server` took it over from MinIO."""
-    directory: str = zs3.read_option("data-dir", option) or "data"
+    directory: str = read_option("data-dir", option) or "data"
     imported = os.path.join(directory, ".zs3")
     return imported if os.path.isdir(imported) else directory
 
@@ -34,9 +37,9 @@ def entries_of(directory: str) -> list[os.DirEntry[str]]:
 def linked_buckets(root: str, *paths: str) -> list[str]:
     """Return where a data directory's links lead. Only network mounts of the `paths` are read."""
     root = os.path.realpath(root)
-    avoided = zs3.mount_table().unrelated(root, *paths)
+    avoided = mount_table().unrelated(root, *paths)
     buckets = (entry for entry in entries_of(root) if zs3.is_bucket_name(entry.name))
-    return [zs3.follow_links(entry.path, avoided) for entry in buckets if entry.is_symlink()]
+    return [follow_links(entry.path, avoided) for entry in buckets if entry.is_symlink()]
 
 
 def is_locked_by_others(path: str) -> bool:

@@ -150,7 +150,7 @@ class Life:
     def check_shared_value(self) -> None:
         """Each machine sees the other's update of a file, as quotas and the status require."""
         for expected, machine in enumerate(self.machines * 2, 1):
-            settings = zs3.Settings({}, options={"data_dir": f"{machine.point}/data"})
+            settings = zs3.Settings({}, zs3.API, options={"data_dir": f"{machine.point}/data"})
             count = zs3.shared_value(settings, "count", lambda count: (count or 0) + 1)
             expect(count == expected, f"machine {machine.number} has read an outdated value")
 

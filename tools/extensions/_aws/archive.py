@@ -29,13 +29,14 @@ from zs3 import (
     existing,
     http_date,
     iso_date,
-    midnight_after,
     open_copy_source,
     parse_integer,
     parse_xml,
-    store_of_version,
     xml,
 )
+
+from ...server.features.lifecycle_rules import midnight_after
+from ...server.storage.versions import store_of_version
 
 ERRORS |= {
     "InvalidObjectState": (403, "The operation is not valid for the object's storage class"),

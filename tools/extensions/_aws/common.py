@@ -6,7 +6,9 @@ import functools
 import io
 import re
 
-from zs3 import MAX_DOCUMENT_BYTES, Body, Operation, Request, Response, Store, Traits, Wrapper
+from zs3 import MAX_DOCUMENT_BYTES, Body, Operation, Request, Response, Store, Traits
+
+from ...server.api import Wrapper
 
 
 def is_test_server(traits: Traits) -> bool:

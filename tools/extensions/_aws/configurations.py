@@ -18,7 +18,6 @@ from zs3 import (
     ERRORS,
     REGION,
     S3_NAMESPACE,
-    STORAGE_CLASSES,
     VERSIONING,
     Request,
     Response,
@@ -36,10 +35,12 @@ from zs3 import (
     is_bucket_name,
     parse_integer,
     parse_xml,
-    render_element,
-    setting_of,
     when,
 )
+
+from ...server.documents import setting_of
+from ...server.features.cloud_headers import STORAGE_CLASSES
+from ...server.features.lifecycle_rules import render_element
 
 ERRORS |= {
     "CrossLocationLoggingProhibitted": (403, "Cross S3 location logging not allowed. "),  # sic

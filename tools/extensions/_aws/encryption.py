@@ -15,10 +15,7 @@ from xml.etree.ElementTree import Element
 from zs3 import (
     ANYONE,
     ENCRYPTION,
-    ENCRYPTION_SCHEMA,
     ERRORS,
-    OBJECT_WRITES,
-    PART_WRITES,
     S3_NAMESPACE,
     BucketInfo,
     ObjectInfo,
@@ -35,11 +32,14 @@ from zs3 import (
     invalid,
     open_copy_source,
     parse_xml,
-    render_element,
     requested_upload,
-    setting_of,
     when,
 )
+
+from ...server.documents import setting_of
+from ...server.features.amazon_in_tests import OBJECT_WRITES, PART_WRITES
+from ...server.features.cloud_headers import ENCRYPTION_SCHEMA
+from ...server.features.lifecycle_rules import render_element
 
 ERRORS["InvalidEncryptionAlgorithmError"] = (
     400,

@@ -15,7 +15,6 @@ from zs3 import (
     BUCKET_RULE,
     COPY,
     ERRORS,
-    MINIMUM_SIZE,
     STORAGE_CLASS,
     Request,
     Response,
@@ -27,10 +26,11 @@ from zs3 import (
     escape,
     find_bucket,
     is_bucket_name,
-    versions_in,
     when,
 )
 
+from ...server.features.lifecycle_rules import MINIMUM_SIZE
+from ...server.storage.versions import versions_in
 from .common import is_test_server
 
 MALFORMED_XML = (

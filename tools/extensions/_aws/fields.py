@@ -12,7 +12,6 @@ import quopri
 import re
 
 from zs3 import (
-    ARN,
     REGION,
     ObjectInfo,
     Operation,
@@ -26,6 +25,7 @@ from zs3 import (
     when,
 )
 
+from ...server.policy.statements import ARN
 from .common import edit_document, is_test_server, on_test_servers
 
 BUCKET_ARN = "x-amz-bucket-arn"

@@ -14,15 +14,9 @@ from xml.etree.ElementTree import Element
 
 from zs3 import (
     ACL,
-    ACL_SCHEMA,
-    ALL_USERS,
-    BUCKET_OWNER_ENFORCED,
     GRANT,
-    OBJECT_WRITES,
     OWNER,
     OWNER_ID,
-    OWNERSHIP,
-    OWNERSHIP_HEADER,
     Operation,
     Request,
     Response,
@@ -32,19 +26,27 @@ from zs3 import (
     Xml,
     attributes_of,
     authorize,
-    check_public_acl,
     document,
     find_bucket,
     invalid,
-    is_blocked,
-    is_published,
     make_change,
     parse_xml,
-    stored_acl,
     when,
     xml,
 )
 
+from ...server.features.access_settings import check_public_acl
+from ...server.features.amazon_in_tests import OBJECT_WRITES
+from ...server.features.public_access import (
+    ACL_SCHEMA,
+    ALL_USERS,
+    BUCKET_OWNER_ENFORCED,
+    OWNERSHIP,
+    OWNERSHIP_HEADER,
+    is_blocked,
+    is_published,
+    stored_acl,
+)
 from .common import peek_body
 
 STORED = "zs3-grants"  # PERMISSION=GRANTEE for each grant, separated by spaces; "-" for no grants

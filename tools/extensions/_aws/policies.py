@@ -18,27 +18,14 @@ import json
 import re
 from typing import Any
 
-from zs3 import (
-    MAX_POLICY_BYTES,
-    OPERATOR,
-    POLICY,
-    USER_ARN,
-    Operation,
-    Request,
-    Response,
-    S3Error,
-    Store,
-    as_patterns,
-    check_public_policy,
-    compare,
-    make_change,
-    parse_bucket_policy,
-    shallow,
-    strict_text,
-    validate_policy,
-    without_repetition,
-)
+from zs3 import Operation, Request, Response, S3Error, Store, make_change, shallow
 
+from ...server.documents import strict_text
+from ...server.features.access_settings import check_public_policy
+from ...server.features.public_access import POLICY
+from ...server.policy.conditions import OPERATOR, compare
+from ...server.policy.parser import parse_bucket_policy, validate_policy, without_repetition
+from ...server.policy.statements import MAX_POLICY_BYTES, USER_ARN, as_patterns
 from .common import peek_body
 
 ORIGINAL = "zs3-original:"  # begins the Id of a translated policy

@@ -11,8 +11,6 @@ from dataclasses import replace
 
 from zs3 import (
     COPY,
-    OWNERSHIP_HEADER,
-    OWNERSHIPS,
     REGION,
     Operation,
     Request,
@@ -28,6 +26,7 @@ from zs3 import (
     when,
 )
 
+from ...server.features.public_access import OWNERSHIP_HEADER, OWNERSHIPS
 from .common import is_test_server, on_test_servers, peek_body
 
 BYPASS = "x-amz-bypass-governance-retention"

@@ -12,26 +12,12 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from zs3 import (
-    DAY_SECONDS,
-    LOG,
-    MINIMUM_SIZE,
-    STORAGE_CLASS,
-    TRANSITION_CLASSES,
-    TRANSITIONS,
-    BucketInfo,
-    ExpiryRule,
-    KiB,
-    S3Error,
-    Service,
-    Store,
-    Version,
-    action_time,
-    existing,
-    parse_xml,
-    rules_for,
-    versions_in,
-)
+from zs3 import LOG, STORAGE_CLASS, BucketInfo, KiB, S3Error, Service, Store, existing, parse_xml
+
+from ...server.features.amazon_in_tests import TRANSITION_CLASSES, action_time
+from ...server.features.lifecycle_rules import MINIMUM_SIZE, TRANSITIONS, ExpiryRule, rules_for
+from ...server.storage.clock import DAY_SECONDS
+from ...server.storage.versions import Version, versions_in
 
 SMALL_OBJECT_BYTES = 128 * KiB  # by default, smaller objects are not moved
 SWEEP_SECONDS = 3600.0  # how often a server that tests do not control looks for objects to move

@@ -12,8 +12,6 @@ from xml.etree.ElementTree import Element
 
 from zs3 import (
     S3_NAMESPACE,
-    WEBSITE,
-    WEBSITE_SCHEMA,
     Request,
     Response,
     S3Error,
@@ -28,15 +26,15 @@ from zs3 import (
     host_bucket,
     invalid,
     is_bucket_name,
-    is_page,
     make_change,
-    parse_website,
     parse_xml,
-    render_element,
     request_url,
     uri_decode,
     when,
 )
+
+from ...server.features.lifecycle_rules import render_element
+from ...server.features.websites import WEBSITE, WEBSITE_SCHEMA, is_page, parse_website
 
 REDIRECT = "x-amz-website-redirect-location"
 # A bucket setting with RedirectAllRequestsTo or RoutingRules. The setting WEBSITE has only the

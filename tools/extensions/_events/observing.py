@@ -11,7 +11,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from zs3 import VERSION_ID, Body, Condition, NewValue, ObjectInfo, ObservedText, Request, S3Error
+from zs3 import VERSION_ID, Body, Condition, NewValue, ObjectInfo, Request, S3Error
+
+from ...server.documents import ObservedText
 
 
 class Observation(NamedTuple):

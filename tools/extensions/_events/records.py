@@ -15,12 +15,12 @@ from zs3 import (
     bucket_region,
     header_text,
     iso_date,
-    object_headers,
     request_url,
-    versions_in,
 )
 
 from ..._shared.event_rules import EventRule
+from ...server.features.media_types import object_headers
+from ...server.storage.versions import versions_in
 
 EMPTY_ETAG = "d41d8cd98f00b204e9800998ecf8427e"  # S3 reports it for a new delete marker
 

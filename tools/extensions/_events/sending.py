@@ -7,9 +7,10 @@ import os
 import time
 from collections.abc import Callable
 
-from zs3 import LOG, S3Error, Service, Settings, Store, start_job
+from zs3 import LOG, S3Error, Service, Settings, Store
 
 from ..._shared.remote_errors import describe_error
+from ...server.serving.jobs import start_job
 from .._shared.durable_queue import DurableQueue, Entry
 from .._shared.polling import Poller
 from .delivery import Receiver, ReceiverError, object_path

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Any
 from urllib.parse import unquote_plus
 
-from zs3 import VERSION_ID, ObjectInfo, Store, existing, versions_in
+from zs3 import VERSION_ID, ObjectInfo, Store, existing
 
+from ...server.storage.versions import versions_in
 from .._shared.durable_queue import Entry
 from .records import DELETION_EVENTS, add_object
 

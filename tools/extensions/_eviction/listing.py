@@ -17,11 +17,12 @@ from zs3 import (
     Files,
     encoded_files,
     file_name,
-    mount_points,
     os,
     read_names,
     sorted_names,
 )
+
+from ...server.storage.mounts import mount_points
 
 DISK_BLOCK_BYTES = 4096  # a directory counts as one block
 JUNCTION = 0xA0000003  # the st_reparse_tag of Windows' other kind of link

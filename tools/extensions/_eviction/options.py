@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import argparse
 
-from zs3 import PRESET_ROLE, Arguments, is_bucket_name, parse_names
+from zs3 import PRESET_ROLE, is_bucket_name, parse_names
 
+from ...program.arguments import Arguments
 from .._shared.sizes import parse_size
 from .._usage.quota import quota_in
 

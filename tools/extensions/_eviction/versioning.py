@@ -8,7 +8,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any, cast
 
-from zs3 import FileStore, S3Error, Versions
+from zs3 import FileStore, S3Error
+
+from ...server.storage.versions import Versions
 
 
 class RestrictedVersions:
@@ -32,10 +34,10 @@ class RestrictedVersions:
         self._versions.set_state(bucket, state)
 
 
-def restricted_store(base: type[FileStore] | None, buckets: Collection[str]) -> type[FileStore]:
+def restricted_store(base: type[FileStore], buckets: Collection[str]) -> type[FileStore]:
     """Return a subclass of a server's store in which these buckets cannot get versioning."""
 
-    class RestrictedStore(base or FileStore):  # type: ignore[misc]
+    class RestrictedStore(base):  # type: ignore[misc, valid-type]
         versions: Versions | None
 
         def __init__(self, *arguments: Any, **options: Any) -> None:

@@ -10,9 +10,10 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from zs3 import Condition, ObjectInfo, Request, S3Error, Version, existing
+from zs3 import Condition, ObjectInfo, Request, S3Error, existing
 
 from ..._shared.origins import stored_origin
+from ...server.storage.versions import Version
 from .._shared.durable_queue import LOSS_WARNING_SECONDS, State
 from .archive import MARK, archived_buckets, valid_mark
 from .queues import Queues

@@ -10,8 +10,9 @@ import json
 import os
 from typing import Any
 
-from zs3 import LOG, Settings, Store, discard, existing, versions_in
+from zs3 import LOG, Settings, Store, discard, existing
 
+from ...server.storage.versions import versions_in
 from .._shared.durable_queue import DurableQueue
 from .changes import Place, shown
 from .records import digest, target_name

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from zs3 import LOG, check_data_directory, existing
+from zs3 import LOG, existing
 
 from ..._shared.remote_errors import (
     FAILURES,
@@ -23,6 +23,7 @@ from ..._shared.remote_errors import (
     tolerating,
 )
 from ..._shared.remote_server import FIRST_KEY, Supervisor
+from ...server.storage.guards import check_data_directory
 from .evidence import Sides
 
 CHECK_SECONDS = 60.0  # how often an idle mirror checks that the target is still there

@@ -8,7 +8,9 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterable, Iterator
 
-from zs3 import TAGS, Version
+from zs3 import TAGS
+
+from ...server.storage.versions import Version
 
 MAX_EXCLUDED_KEYS = 10_000  # beyond this, no more of a bucket's checks are postponed
 

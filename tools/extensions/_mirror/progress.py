@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from zs3 import Version
-
+from ...server.storage.versions import Version
 from .changes import Place
 from .evidence import Sides
 from .records import Receipt, digest

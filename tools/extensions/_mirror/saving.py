@@ -6,11 +6,12 @@ import contextlib
 import shutil
 from collections import deque
 
-from zs3 import LOG, LOW_SPACE_BYTES, LOW_SPACE_SHARE, ObjectInfo, existing
+from zs3 import LOG, ObjectInfo, existing
 
 from ..._shared.origins import object_of
 from ..._shared.remote_errors import ARCHIVED, ObjectChangedError, RemoteError, tolerating
 from ..._shared.replaced_files import ReplacedFiles
+from ...server.serving.disk_status import LOW_SPACE_BYTES, LOW_SPACE_SHARE
 from .changes import Place, shown
 from .evidence import Evidence, Sides
 from .target import UnsafeKeyError

@@ -16,7 +16,7 @@ from collections.abc import Callable, Generator, Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
-from zs3 import ENABLED, VERSION_ID, Content, ObjectInfo, Version, multipart_etag
+from zs3 import ENABLED, VERSION_ID, Content, ObjectInfo, multipart_etag
 
 from ..._shared.listings import HISTORY_PAGE_ITEMS
 from ..._shared.origins import object_of, stored_origin
@@ -26,6 +26,7 @@ from ..._shared.remote_responses import is_encrypted, is_gzip, object_info, vers
 from ..._shared.remote_server import RemoteServer, md5_of
 from ..._shared.reserved_keys import is_reserved
 from ..._shared.uploader import Uploader, hashed_parts
+from ...server.storage.versions import Version
 from .window import MIN_WINDOW_BYTES, Window
 
 LARGE_BYTES = 8 * 2**20

@@ -10,12 +10,13 @@ import itertools
 import time
 from collections.abc import Iterator
 
-from zs3 import Store, Versions, existing
+from zs3 import Store, existing
 
 from ..._shared.listings import COMPLETE_LISTERS
 from ..._shared.origins import scan_local
 from ..._shared.remote_errors import tolerating
 from ..._shared.reserved_keys import unlisted_key
+from ...server.storage.versions import Versions
 from .target import Target
 
 MAX_CACHED_PARENTS = 100_000

@@ -9,10 +9,12 @@ import queue
 import threading
 import time
 
-from zs3 import LOG, Settings, Store, check_data_directory, existing, start_job
+from zs3 import LOG, Settings, Store, existing
 
 from ..._shared.remote_errors import FAILURES, describe_error, may_pass, tolerating
 from ..._shared.reserved_keys import PROBE_PREFIX
+from ...server.serving.jobs import start_job
+from ...server.storage.guards import check_data_directory
 from .._shared.polling import Poller
 from .backlog import READ_AHEAD_PASSES, Backlog
 from .changes import DELETION, FINAL, RESYNC, SETTING, WRITE, Outcome, Place, Turn, shown

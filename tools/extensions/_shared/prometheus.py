@@ -24,9 +24,10 @@ from zs3 import (
     check_host,
     find_user,
     key_allows,
-    policies_allow,
     shallow,
 )
+
+from ...server.features.access_decisions import policies_allow
 
 LABEL_ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 PUBLIC_READER = Credential("reader", "", "")  # what anonymous clients may see on a public page

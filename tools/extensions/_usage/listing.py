@@ -13,20 +13,12 @@ import math
 from collections.abc import Iterator
 from typing import Any, NamedTuple, cast
 
-from zs3 import (
-    FileStore,
-    Names,
-    NameWindow,
-    ObjectInfo,
-    Store,
-    few_names,
-    file_name,
-    os,
-    read_changing,
-    read_names,
-    sort_and_pack,
-    versions_in,
-)
+from zs3 import FileStore, Names, ObjectInfo, Store, file_name, os, read_changing, read_names
+
+from ...server.storage.large_directories import NameWindow, sort_and_pack
+from ...server.storage.listing_caches import few_names
+from ...server.storage.version_reads import FileVersions
+from ...server.storage.versions import versions_in
 
 FEW_NAMES = 1000  # a directory with up to this many names is sorted without compression
 RANGE_NAMES = 125_000  # a larger directory is sorted in ranges of about this many names,
@@ -108,7 +100,7 @@ def without_caches(store: FileStore) -> FileStore:
     """Return a copy of a store whose listings use no caches."""
     view = copy.copy(store)
     view.files = cast(Any, UncachedFiles(store.files))
-    view.versions = store.files.versions_for(view)
+    view.versions = FileVersions(view)
     return view
 
 

@@ -9,11 +9,12 @@ from __future__ import annotations
 import math
 import re
 
-from zs3 import LOG, Response, S3Error, Settings, parse_names, status_report, unquoted
+from zs3 import LOG, Response, S3Error, Settings, parse_names, unquoted
 
 from ..._minio.server.variables import OFF_WORDS, ON_WORDS, WEBHOOK, webhook_url
 from ..._shared.accounts import Accounts
 from ..._shared.event_rules import entry_for
+from ...server.serving.status_report import status_report
 from .._usage.quota import quota_of
 from .operations import Call, Json, check
 

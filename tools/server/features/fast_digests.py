@@ -9,7 +9,7 @@ import weakref
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from zs3 import BLOCK_BYTES, CRCS, Crc, CrcDigest, KiB, crc_function
+from zs3 import BLOCK_BYTES, CRCS, Crc, KiB, crc_digest, crc_function
 
 MD5_BLOCKS = 3  # blocks of one body that may be waiting to be hashed
 MD5_THREADS = (os.cpu_count() or 1) // 2  # any more large uploads keep all cores busy anyway
@@ -97,10 +97,8 @@ class _WordCrcDigest:
 
 def _fastest_digest(algorithm: str) -> Any:
     """Return a hashlib-style object for CRC32C or CRC64NVME. awscrt's CRC needs no help."""
-    function = crc_function(algorithm)
-    if isinstance(function, Crc):
-        return _WordCrcDigest(algorithm)
-    return CrcDigest(function, CRCS[algorithm].width // 8)
+    has_awscrt = not isinstance(crc_function(algorithm), Crc)
+    return crc_digest(algorithm) if has_awscrt else _WordCrcDigest(algorithm)
 
 
 LONG_CHECKSUMS = {name: functools.partial(_fastest_digest, name) for name in _WordCrcDigest.HOPS}

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 from zs3 import (
     CONFIGURATIONS,
@@ -71,7 +71,7 @@ def store_of_upload(store: Store, request: Request) -> Store:
                 break
             is_plain = version.is_latest and version.id == "null"  # its response names no version
             if version.info.upload_id == upload_id and not is_plain:
-                return store.versions.select(bucket, key, version.id)
+                return cast(Store, store.versions.select(bucket, key, version.id))
     return store
 
 

@@ -1,4 +1,4 @@
-"""A client's address and protocol, for aws:SourceIp and aws:SecureTransport, also behind a proxy."""
+"""A client's address and protocol, for aws:SourceIp and aws:SecureTransport."""
 
 from __future__ import annotations
 

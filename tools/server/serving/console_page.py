@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import base64
+import errno
 import functools
 import hashlib
-import pkgutil
 import re
+import sys
 from dataclasses import replace
 
 from zs3 import (
@@ -21,6 +22,7 @@ from zs3 import (
     host_bucket,
     is_local,
     parse_host,
+    read_own_file,
     when,
 )
 
@@ -89,7 +91,9 @@ SCRIPT_TAG = re.compile(r' *<script src="(.+)"></script>\n')
 
 def console_file(name: str) -> str:
     """Return the text of a file in tools/console, which may be inside zs3.pyz. Raises OSError."""
-    content = pkgutil.get_data("zs3_tools", f"console/{name}") or b""
+    content = read_own_file(sys.modules["zs3_tools"].__path__[0], "console", *name.split("/"))
+    if content is None:
+        raise FileNotFoundError(errno.ENOENT, "A file of the web console is missing", name)
     return content.decode().replace("\r\n", "\n")  # a browser would, before it checks the hashes
 
 

@@ -20,7 +20,6 @@ from botocore import UNSIGNED
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
-import zs3
 from support.checksums import md5_base64
 from support.client import Client
 from support.forms import post_form
@@ -28,6 +27,7 @@ from support.public_buckets import publish_as_1_21
 from support.servers import ACL, BUCKET_NUMBERS, Server, distributed, without_tracebacks
 from support.signatures import ADMIN, READER, WRITER, presign_v2
 from support.stores import raises
+from zs3_tools.server.policy.parser import parse_statement
 
 BLOCKS = ("BlockPublicAcls", "IgnorePublicAcls", "BlockPublicPolicy", "RestrictPublicBuckets")
 OTHER = ("writer@other", "AKIAOTHER", "other-secret")  # a user of another bucket
@@ -678,11 +678,11 @@ def test_each_action_of_s3_can_be_denied() -> None:
     for actions, kind, other in ((BUCKET_ACTIONS, "", "/*"), (OBJECT_ACTIONS, "/*", "")):
         for action in actions.split():
             deny = {"Effect": "Deny", "Principal": "*", "Action": f"s3:{action}"}
-            zs3.parse_statement(deny | {"Resource": f"arn:aws:s3:::photos{kind}"}, "photos")
+            parse_statement(deny | {"Resource": f"arn:aws:s3:::photos{kind}"}, "photos")
             with raises("MalformedPolicy"):
-                zs3.parse_statement(deny | {"Resource": f"arn:aws:s3:::photos{other}"}, "photos")
+                parse_statement(deny | {"Resource": f"arn:aws:s3:::photos{other}"}, "photos")
     with raises("NotImplemented"):
-        zs3.parse_statement(deny | {"Action": "s3:PutObjct", "Resource": "arn:aws:s3:::a/*"}, "a")
+        parse_statement(deny | {"Action": "s3:PutObjct", "Resource": "arn:aws:s3:::a/*"}, "a")
 
 
 def test_a_policy_can_deny_the_deletion_of_versions(s3: Client) -> None:

@@ -154,7 +154,7 @@ BUGS = {
     ),
     "a route has the wrong action": (WRONG_ACTION, "check_decisions", "wrong decision: writer"),
     "a step runs for rejected requests": (
-        "zs3.API.add_steps(zs3.ANSWERED, zs3.show_version)",
+        "zs3.API.add_steps(zs3.ANSWERED, find_name('show_version'))",
         "check_secrecy",
         "revealed bucket",
     ),

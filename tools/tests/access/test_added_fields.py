@@ -10,6 +10,7 @@ from support.forms import post_form, signed_form
 from support.guards import request_by
 from support.signatures import ADMIN, presign_v2
 from support.users import allow, policy
+from zs3_tools.server.features.presigned_post import check_policy
 
 
 def is_accepted(check, *arguments):
@@ -20,7 +21,7 @@ def is_accepted(check, *arguments):
 
 
 def test_a_version_2_signature_admits_no_added_subresource_or_version():
-    settings = zs3.Settings({ADMIN[1]: zs3.Credential(*ADMIN)})
+    settings = zs3.Settings({ADMIN[1]: zs3.Credential(*ADMIN)}, zs3.API)
     path, _, query = presign_v2("GET", "/bucket/k").partition("?")
 
     def is_valid(name):
@@ -52,7 +53,7 @@ def test_a_signed_form_admits_only_the_fields_that_its_policy_names():
         for signed in {}, {name: "val"}, {name: "value"}:
             encoded = signed_form("bucket", signed)["policy"]
             fields = {"bucket": "bucket", "policy": encoded, name: "value"}
-            assert is_accepted(zs3.check_policy, fields, 0) == (signed == {name: "value"}), name
+            assert is_accepted(check_policy, fields, 0) == (signed == {name: "value"}), name
 
 
 def test_a_field_of_a_form_does_not_meet_a_condition_on_its_client(disk):

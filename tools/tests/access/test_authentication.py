@@ -674,7 +674,7 @@ def test_signature_version_2_has_the_result_published_by_aws(
     method: str, path: str, query: str, headers: dict[str, str], signature: str
 ) -> None:
     credentials = {EXAMPLE[1]: zs3.Credential("admin", *EXAMPLE[1:])}
-    settings = zs3.Settings(credentials, domain="us-west-1.s3.amazonaws.com")
+    settings = zs3.Settings(credentials, zs3.API, domain="us-west-1.s3.amazonaws.com")
     headers = headers | {"host": "awsexamplebucket1.us-west-1.s3.amazonaws.com"}
     request = zs3.Request(method, path, query, headers, settings, key=path[1:])
     request.query = dict(zs3.split_query(query))

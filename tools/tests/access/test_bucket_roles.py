@@ -16,6 +16,7 @@ from support.forms import post_form, signed_form
 from support.samples import MIN_PART
 from support.servers import Server, single_server, without_tracebacks
 from support.signatures import ADMIN, presign, presign_v2
+from zs3_tools.program.arguments import parse_arguments
 
 Credential = tuple[str, str, str]
 OWN_ADMIN = ("admin@photos+fresh", "AKIAOWN", "own:secret")
@@ -215,7 +216,7 @@ def test_credentials_are_read_from_ZS3_ACL_FILE(
     path = tmp_path / "keys"
     path.write_text('# keys\nadmin:A:one\n"writer@photos+videos:B:two"\n')
     monkeypatch.setenv("ZS3_ACL_FILE", str(path))
-    found = zs3.parse_arguments([]).credentials
+    found = parse_arguments([]).credentials
     assert [credential.role for credential in found.values()] == ["admin", "writer@photos+videos"]
 
 

@@ -95,7 +95,7 @@ def test_a_trusted_proxy_has_to_name_its_client(folder):
     ],
 )
 def test_the_default_secret_key_depends_on_the_peers_address(address, is_public):
-    settings = zs3.Settings({each[1]: zs3.Credential(*each) for each in (DEFAULT, OWN)})
+    settings = zs3.Settings({each[1]: zs3.Credential(*each) for each in (DEFAULT, OWN)}, zs3.API)
     request = zs3.Request("GET", "/", "", {}, settings, client=address)
     assert zs3.find_user(request, "app")
     with pytest.raises(zs3.S3Error, match="--acl") if is_public else contextlib.nullcontext():

@@ -5,6 +5,9 @@ import itertools
 import zs3
 from support.guards import request_by
 from support.stores import stored
+from zs3_tools.server.policy.context import PolicyContext
+from zs3_tools.server.policy.parser import parse_policy_condition
+from zs3_tools.server.policy.statements import Statement
 
 LISTINGS = {"ListBucket", "ListBucketVersions"}
 PUT_ACL = {"PutObjectAcl", "PutObjectVersionAcl"}
@@ -50,21 +53,21 @@ def test_each_condition_key_has_its_own_value_for_exactly_its_actions(store):
     query = "delimiter=/&max-keys=7&prefix=home"
     request = request_by("writer", query, method="PUT", key="k", headers=headers)
     for action in ACTIONS:
-        context = zs3.PolicyContext(store, request, action, {})
+        context = PolicyContext(store, request, action, {})
         for key, (value, actions) in KEYS.items():
             assert context.value(key, None) == (value if action in actions else None), (key, action)
 
 
 def test_a_condition_that_an_anonymous_client_meets_leaves_a_statement_public():
-    stranger = zs3.PolicyContext(None, request_by("", headers={"referer": "ann"}), "GetObject", {})
+    stranger = PolicyContext(None, request_by("", headers={"referer": "ann"}), "GetObject", {})
     parts = ["String"], ["", "Not"], ["Equals", "Like", "EqualsIgnoreCase"], ["", "IfExists"]
     operators = map("".join, itertools.product(*parts))
     keys = "aws:principalarn", "aws:referer", "aws:userid", "aws:username"
     values = "ann", "*", "anonymou?", "ANONYMOUS", ["ann", "anonymous"], "${aws:userid}"
     statements = [
-        zs3.Statement("Allow", ["*"], ["*"], ["*"], [condition], has_variables=True)
+        Statement("Allow", ["*"], ["*"], ["*"], [condition], has_variables=True)
         for condition in itertools.starmap(
-            zs3.parse_policy_condition, itertools.product(operators, keys, values)
+            parse_policy_condition, itertools.product(operators, keys, values)
         )
     ]
     met = list(filter(stranger.applies, statements))

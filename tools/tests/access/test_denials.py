@@ -37,6 +37,7 @@ from support.minio_volumes import Old
 from support.real_minio import released_command
 from support.sessions import SessionClient, request_session
 from support.users import Admin, keys_of
+from zs3_tools.server.features.presigned_post import FORM
 
 CASES = int(os.environ.get("DENIAL_CASES", "2"))  # for each server, kind of client and law
 RELEASE = os.environ.get("DENIAL_RELEASE")
@@ -67,7 +68,7 @@ KINDS = {
 def probes_of_routes():
     """Yield a harmless request for each route. Malformed bodies are rejected after the decision."""
     for route in tables_of("object-lock").routes.values():
-        if route.resource == zs3.FORM:
+        if route.resource == FORM:
             continue  # it is authorized as PutObject, like the other uploads
         name = "doc" if route.method in ("GET", "HEAD") else "new"
         path = {zs3.SERVICE: "/", zs3.BUCKET: "/@", zs3.OBJECT: f"/@/{name}"}[route.resource]

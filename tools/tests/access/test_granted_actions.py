@@ -10,6 +10,9 @@ from zs3_tools._minio.policy.policies import S3_ACTIONS
 from zs3_tools._shared.accounts import Accounts, User
 from zs3_tools.extensions._users.admin import ROUTES
 from zs3_tools.extensions._users.identities import make_identity
+from zs3_tools.server.features.access_decisions import Access, decide, decide_by_policy
+from zs3_tools.server.policy.context import requested_action
+from zs3_tools.server.policy.evaluation import evaluate
 
 # An action -> the action of the same request with a version ID.
 ON_VERSIONS = {
@@ -67,9 +70,11 @@ def test_each_role_grants_exactly_its_actions():
     ],
 )
 def test_a_public_bucket_grants_exactly_its_actions(store, acl, public_buckets, expected):
-    request = request_by("", settings=zs3.Settings({}, public_read=frozenset(public_buckets)))
-    asked = [zs3.Access(store, request, action, {zs3.ACL: acl}) for action in ACTIONS]
-    assert {each.action for each in asked if zs3.decide_by_policy(each, False)} == expected
+    request = request_by(
+        "", settings=zs3.Settings({}, zs3.API, public_read=frozenset(public_buckets))
+    )
+    asked = [Access(store, request, action, {zs3.ACL: acl}) for action in ACTIONS]
+    assert {each.action for each in asked if decide_by_policy(each, False)} == expected
 
 
 def test_a_deleted_version_in_a_public_bucket_is_public_only_by_its_own_acl(store):
@@ -79,7 +84,7 @@ def test_a_deleted_version_in_a_public_bucket_is_public_only_by_its_own_acl(stor
         version = stored(store, b"data", **headers).headers[zs3.VERSION_ID]
         store.delete_object("bucket", "k", zs3.NO_CONDITION)
         request = request_by("", f"versionId={version}", key="k")
-        assert zs3.decide(store, request, "GetObject") == bool(headers)
+        assert decide(store, request, "GetObject") == bool(headers)
 
 
 def test_each_built_in_policy_grants_exactly_its_actions():
@@ -94,7 +99,7 @@ def test_each_built_in_policy_grants_exactly_its_actions():
     }.items():
         policies = make_identity(Accounts({"ann": User("secret", [name])}), "ann").policies
         names = {each: minio_names(None, request, each.removeprefix("s3:")) for each in everything}
-        assert {each for each in names if not zs3.evaluate(policies, names[each])} == expected
+        assert {each for each in names if not evaluate(policies, names[each])} == expected
 
 
 def test_only_the_listed_reads_of_the_admin_api_need_less_than_everything():
@@ -105,7 +110,7 @@ def test_only_the_listed_reads_of_the_admin_api_need_less_than_everything():
 
 def test_a_request_for_a_version_needs_the_same_action_as_in_s3():
     request = request_by("writer", f"versionId={'0' * 24}")
-    assert {each: zs3.requested_action(None, request, each) for each in ON_VERSIONS} == ON_VERSIONS
+    assert {each: requested_action(None, request, each) for each in ON_VERSIONS} == ON_VERSIONS
 
 
 def test_the_routes_of_object_lock_need_the_same_actions_as_in_s3(extension):

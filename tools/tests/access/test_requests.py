@@ -10,13 +10,14 @@ import pytest
 import zs3
 from support.boto import raw_client
 from support.checksums import md5_base64
+from support.patches import patch_zs3
 from support.stores import raises
 from support.users import deny, policy
 
 
 def upload(data, headers):
     wire = zs3.WireBody(io.BytesIO(data), len(data))
-    return zs3.open_body(zs3.Request("PUT", "/", "", headers, zs3.Settings({}), wire=wire))
+    return zs3.open_body(zs3.Request("PUT", "/", "", headers, zs3.Settings({}, zs3.API), wire=wire))
 
 
 @pytest.mark.parametrize(("signed", "sent"), [(b"", b"added"), (b"removed", b""), (b"a", b"b")])
@@ -36,7 +37,7 @@ def test_a_date_may_be_off_by_15_minutes_and_no_more(sign):
 
 @pytest.mark.parametrize("size", [0, 1, 7, 8, 9, 16, 17])
 def test_a_body_of_any_number_of_blocks_has_exactly_its_declared_length(size, monkeypatch):
-    monkeypatch.setattr(zs3, "BLOCK_BYTES", 8)
+    patch_zs3(monkeypatch, "BLOCK_BYTES", 8)
     data = bytes(range(size))
     for declared in size, None:
         assert zs3.Body(io.BytesIO(data), declared).read_all() == data
@@ -46,7 +47,9 @@ def test_a_body_of_any_number_of_blocks_has_exactly_its_declared_length(size, mo
 
 
 def request_for(method, key="k", headers=None, **query):
-    request = zs3.Request(method, "/", "", headers or {}, zs3.Settings({}), bucket="bucket")
+    request = zs3.Request(
+        method, "/", "", headers or {}, zs3.Settings({}, zs3.API), bucket="bucket"
+    )
     request.key, request.query, request.credential = key, query, zs3.Credential("admin", "KEY", "")
     return request
 
@@ -108,7 +111,7 @@ def test_a_test_server_needs_consecutive_parts_with_checksums(number, has_checks
 
 def test_a_server_is_not_ready_before_it_has_created_its_buckets(store):
     with raises("SlowDown"):
-        zs3.check_ready(zs3.Service(store, zs3.Settings({})))
+        zs3.check_ready(zs3.Service(store, zs3.Settings({}, zs3.API)))
 
 
 def test_an_upload_without_a_checksum_type_counts_as_FULL_OBJECT():

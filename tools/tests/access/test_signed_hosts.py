@@ -16,10 +16,10 @@ from typing import Any
 
 import pytest
 
-import zs3
 from support.client import Answer, Client, head_bytes
 from support.servers import HERE, Server
 from support.signatures import ADMIN, Signer, key_path, presign, presign_v2
+from zs3_tools.program.arguments import read_arguments
 
 DOCKER_GUIDE = (HERE / "docs/guides/docker.md").read_text()
 OPTIONS = [f"--acl={':'.join(ADMIN)}", "--signed-host=Minio:9000,s3.example.com:443"]
@@ -164,7 +164,7 @@ def test_presigned_posts_of_boto3_work_at_another_host(
 def test_the_documented_compose_file_names_the_host_that_its_application_uses() -> None:
     (command,) = re.findall(r"command: python /zs3.py (.*--signed-host.*)", DOCKER_GUIDE)
     (app,) = re.findall(r"AWS_ENDPOINT_URL_S3: http://(.*)", DOCKER_GUIDE)
-    assert zs3.read_arguments(command.split()).signed_host == [app]
+    assert read_arguments(command.split()).signed_host == [app]
 
 
 AWS_SDK = """
@@ -214,6 +214,6 @@ def test_signed_host_is_a_list_of_hosts_with_optional_ports(
 ) -> None:
     if hosts is None:
         with pytest.raises(ValueError, match="is not a host such as minio:9000"):
-            zs3.read_arguments([f"--signed-host={text}"])
+            read_arguments([f"--signed-host={text}"])
     else:
-        assert zs3.read_arguments([f"--signed-host={text}"]).signed_host == hosts
+        assert read_arguments([f"--signed-host={text}"]).signed_host == hosts

@@ -15,9 +15,10 @@ from hypothesis import strategies as st
 import zs3
 from support import forms
 from support.signatures import ADMIN
+from zs3_tools.server.features.presigned_post import parse_policy
 
 CREDENTIAL = zs3.Credential(*ADMIN)
-SETTINGS = zs3.Settings({CREDENTIAL.access: CREDENTIAL})
+SETTINGS = zs3.Settings({CREDENTIAL.access: CREDENTIAL}, zs3.API)
 EXPIRES = "4000000000"
 PIECES = [
     "a", "\n", ":", "&", "=", "?", " ", ";", "%0A", "&versionId=1", "\nx-amz-tagging:a",
@@ -130,9 +131,9 @@ def test_a_version_4_signature_fits_exactly_one_request(key, value):
 def test_the_signed_text_of_a_request_is_never_a_post_policy(start):
     """Both are signed with the same key, and Base64 decoders skip line breaks."""
     policy = forms.signed_form("bucket", {"key": "k"})["policy"]
-    assert succeeds(zs3.parse_policy, policy)
+    assert succeeds(parse_policy, policy)
     for padding in ("", "g", "Ag", "CAg", "=", "=="):
-        assert not succeeds(zs3.parse_policy, f"{start}\n{padding}{policy}")
+        assert not succeeds(parse_policy, f"{start}\n{padding}{policy}")
 
 
 @GENERATED

@@ -11,13 +11,22 @@ import zs3
 from support.boto import raw_client
 from support.guards import denying, request_by
 from support.stores import body_of, raises, stored
+from zs3_tools.program.arguments import read_arguments
+from zs3_tools.program.reloading import reread_credentials
+from zs3_tools.server.features.access_decisions import GRANTED, decide, policies_allow
+from zs3_tools.server.features.cors import find_origin
+from zs3_tools.server.features.websites import find_index
+from zs3_tools.server.policy.addresses import client_address, is_secure
+from zs3_tools.server.policy.conditions import parse_network
+from zs3_tools.server.serving.console_access import show_permissions
+from zs3_tools.server.serving.own_paths import STATUS_PATH
 
 SECRET_NAMES = {zs3.REVEALED: [lambda *_: False]}
 
 
 @pytest.fixture
 def running(store):
-    return zs3.Service(store, zs3.Settings({}))
+    return zs3.Service(store, zs3.Settings({}, zs3.API))
 
 
 FOREIGN_POST = {"host": "localhost", "origin": "http://example.com"}
@@ -40,14 +49,14 @@ FOREIGN_POST = {"host": "localhost", "origin": "http://example.com"}
 def test_a_web_page_is_kept_out_only_while_the_credentials_are_well_known(mode, headers):
     request = request_by("", method="POST", headers=headers)
     zs3.check_host(None, request)
-    request.settings = zs3.Settings({}, **{mode: True})
+    request.settings = zs3.Settings({}, zs3.API, **{mode: True})
     with raises("AccessDenied"):
         zs3.check_host(None, request)
 
 
 def test_the_console_learns_that_a_reader_cannot_write_and_a_bucket_is_private(running):
     request = request_by("reader", operation="ListObjects")
-    zs3.show_permissions(running, request, response := zs3.Response(200))
+    show_permissions(running, request, response := zs3.Response(200))
     assert response.headers["x-zs3-permissions"] == "versions"
     assert response.headers["x-zs3-public"] == "no"
 
@@ -55,15 +64,15 @@ def test_the_console_learns_that_a_reader_cannot_write_and_a_bucket_is_private(r
 def test_an_option_that_a_trimmed_server_cannot_enforce_is_rejected(tmp_path, monkeypatch):
     (tmp_path / "acl").write_text("reader:OLD:secret\n")
     monkeypatch.setenv("ZS3_ACL_FILE", f"{tmp_path}/acl")
-    args = zs3.read_arguments([])
+    args = read_arguments([])
     args.api.enforcers = {}
     (tmp_path / "acl").write_text("reader:NEW:secret\n")
-    assert zs3.reread_credentials(args, is_requested=False)
+    assert reread_credentials(args, is_requested=False)
     (tmp_path / "acl").write_text("reader@bucket:NEW:secret\n")
     with pytest.raises(ValueError, match="needs a section"):
-        zs3.reread_credentials(args)
+        reread_credentials(args)
     with pytest.raises(ValueError, match="needs a section"):
-        zs3.read_arguments([], args.api)
+        read_arguments([], args.api)
 
 
 def test_an_embedded_server_hands_out_the_credentials_of_an_admin():
@@ -73,13 +82,13 @@ def test_an_embedded_server_hands_out_the_credentials_of_an_admin():
 
 @pytest.mark.parametrize("query", ["x-amz-acl=private&x-amz-acl=public-read", "publicAccessBlock"])
 def test_a_parameter_that_version_2_cannot_cover_is_AccessDenied(query):
-    settings = zs3.Settings({"KEY": zs3.Credential("admin", "KEY", "secret")})
+    settings = zs3.Settings({"KEY": zs3.Credential("admin", "KEY", "secret")}, zs3.API)
     with raises("AccessDenied"):
         zs3.check_signature_v2(request_by("", query, settings=settings), "KEY", "signature", "60")
 
 
 def test_a_version_2_signature_for_a_folder_does_not_fit_the_key_without_its_slash():
-    settings = zs3.Settings({"KEY": zs3.Credential("admin", "KEY", "secret")})
+    settings = zs3.Settings({"KEY": zs3.Credential("admin", "KEY", "secret")}, zs3.API)
     folder, other = (
         request_by("", path=f"/bucket/{key}", key=key, settings=settings) for key in ("k/", "k")
     )
@@ -102,7 +111,7 @@ def test_signed_chunks_in_an_unsigned_request_are_AccessDenied():
 
 def test_a_malformed_address_or_number_in_a_condition_is_AccessDenied():
     with raises("AccessDenied"):
-        zs3.client_address(request_by("", client="unknown"))
+        client_address(request_by("", client="unknown"))
     with raises("AccessDenied"):
         zs3.compare("NumericLessThan", "ten", "10")
 
@@ -133,7 +142,7 @@ def test_an_extension_for_access_keys_gets_the_token_of_a_query_or_a_form():
 
 
 def test_one_objection_keeps_a_buckets_name_secret():
-    settings = zs3.Settings(zs3.parse_acl("reader@other:OTHER:secret"))
+    settings = zs3.Settings(zs3.parse_acl("reader@other:OTHER:secret"), zs3.API)
     request = request_by(zs3.POLICY_ROLE, settings=settings, steps={zs3.REVEALED: [zs3.may_know]})
     assert zs3.may_reveal(request, "bucket")
     request.steps[zs3.REVEALED] += SECRET_NAMES[zs3.REVEALED]
@@ -141,8 +150,8 @@ def test_one_objection_keeps_a_buckets_name_secret():
 
 
 def test_a_role_gets_nothing_from_the_policies_of_a_user_with_its_access_key():
-    request = request_by("reader", steps={zs3.GRANTED: [lambda *_: True]})
-    assert not zs3.policies_allow(None, request, "admin:*")
+    request = request_by("reader", steps={GRANTED: [lambda *_: True]})
+    assert not policies_allow(None, request, "admin:*")
 
 
 def test_a_public_acl_for_a_bucket_needs_PutBucketAcl(store):
@@ -152,16 +161,16 @@ def test_a_public_acl_for_a_bucket_needs_PutBucketAcl(store):
 
 def test_each_of_several_trusted_proxies_can_claim_https():
     settings = zs3.Settings(
-        {}, options={"trusted_proxy": [*map(zs3.parse_network, ["192.0.2.1", "192.0.2.2"])]}
+        {}, zs3.API, options={"trusted_proxy": [*map(parse_network, ["192.0.2.1", "192.0.2.2"])]}
     )
     headers = {"x-forwarded-proto": "https"}
-    assert zs3.is_secure(request_by("", client="192.0.2.2", headers=headers, settings=settings))
+    assert is_secure(request_by("", client="192.0.2.2", headers=headers, settings=settings))
 
 
 def test_even_an_admin_can_only_read_the_status():
     with zs3.start() as server, contextlib.closing(raw_client(server)) as s3:
-        assert s3.request("GET", zs3.STATUS_PATH).status == 200
-        assert s3.request("PUT", zs3.STATUS_PATH).error == "AccessDenied"
+        assert s3.request("GET", STATUS_PATH).status == 200
+        assert s3.request("PUT", STATUS_PATH).error == "AccessDenied"
 
 
 def test_the_server_of_part_1_enforces_roles(store):
@@ -172,7 +181,7 @@ def test_the_server_of_part_1_enforces_roles(store):
 def test_a_private_object_that_replaces_a_public_object_during_a_read_is_AccessDenied(store):
     stored(store, b"public", **{zs3.ACL: "public-read"})
     request = request_by("", key="k")
-    assert zs3.decide(store, request, "GetObject")
+    assert decide(store, request, "GetObject")
     with raises("AccessDenied"):
         request.check_found(stored(store, b"private"))
 
@@ -181,8 +190,8 @@ def test_a_stranger_learns_nothing_about_a_buckets_website_or_cors_rules(store, 
     website = zs3.xml(WebsiteConfiguration=zs3.xml(IndexDocument=zs3.xml(Suffix="index")))
     store.change("bucket", "", zs3.WEBSITE, website)
     request = request_by("", steps=SECRET_NAMES)
-    zs3.find_index(running, request)
+    find_index(running, request)
     assert not request.key
     preflight = request_by("", method="OPTIONS", headers={"origin": "null"}, steps=SECRET_NAMES)
     with raises("BadRequest"):  # as if the bucket had rules
-        zs3.find_origin(running, preflight)
+        find_origin(running, preflight)

@@ -144,7 +144,7 @@ def test_a_service_account_without_a_user_needs_an_admin_as_its_parent(data, par
 
 @pytest.mark.heavy
 def test_changes_reach_all_workers_at_once_and_survive_a_crash(data):
-    coarse_disk = "zs3.file_state = lambda status: ()"
+    coarse_disk = "patch_names(file_state=lambda status: ())"
     with contextlib.ExitStack() as stack:
         server = serve(data, "--workers=3", change=coarse_disk)
         stack.callback(server.kill)

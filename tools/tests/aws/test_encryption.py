@@ -16,6 +16,7 @@ from support.boto import error_of, raw_client
 from support.checksums import md5_base64
 from support.client import post_presigned
 from support.servers import Server
+from zs3_tools.server.storage.store import ServerStore
 
 PHOTOS = {"Bucket": "photos"}
 CAT = {"Bucket": "photos", "Key": "cat"}
@@ -185,7 +186,7 @@ def test_invalid_headers_are_rejected_without_showing_the_key(server, s3, header
 def test_the_file_is_plain_and_the_key_is_not_stored(server, s3):
     s3.put_object(**CAT, Body=b"meow", **KEY)
     assert Path(server.data_dir, "photos/cat").read_bytes() == b"meow"
-    with contextlib.closing(zs3.FileStore(server.data_dir)) as store:
+    with contextlib.closing(ServerStore(server.data_dir)) as store:
         assert VALID[f"{SSE}-customer-key"] not in str(store.stat_object("photos", "cat"))
 
 

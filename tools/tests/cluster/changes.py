@@ -8,6 +8,7 @@ import random
 import zs3
 from zs3_dist import Log, Message, Value, revision
 from zs3_tools.cluster.database.protections import LEGAL_HOLD, LOCK_SETTING, RETENTION
+from zs3_tools.server.storage.versions import SUSPENDED
 
 BUCKETS = ("photos", "photos", "backups", "backups", "scratch")
 KEYS = ("one", "two", "three")
@@ -52,7 +53,7 @@ def change_bucket(pick: random.Random, kind: str, record: Value, identity: str) 
     if kind == "configure":
         return fields | {"name": pick.choice(SETTINGS), "value": pick.choice(("", identity))}
     if kind == "versioning" and LOCK_SETTING not in settings:
-        return fields | {"name": zs3.VERSIONING, "value": pick.choice((zs3.ENABLED, zs3.SUSPENDED))}
+        return fields | {"name": zs3.VERSIONING, "value": pick.choice((zs3.ENABLED, SUSPENDED))}
     if kind == "lock" and settings.get(zs3.VERSIONING) == zs3.ENABLED:
         return fields | {"name": LOCK_SETTING, "value": identity}
     return {}

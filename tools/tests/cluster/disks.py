@@ -22,17 +22,17 @@ from typing import Any
 
 import pytest
 
-import zs3
 import zs3_dist
-from support.cluster_patches import patch_cluster
+from support.patches import patch_cluster, patch_zs3
 from tools.tests.cluster.machines import Machines, Wire
 from zs3 import S3Error
 from zs3_tools.cluster.opening import open_store
+from zs3_tools.program.arguments import parse_arguments
 
 RESERVED_BYTES = 8000  # so that giving up two blocks is enough
 PLENTY_BYTES = 1 << 30
 WRITES = ("INSERT", "UPDATE", "DELETE", "CREATE", "ALTER", "DROP")
-OPTIONS = zs3.parse_arguments(
+OPTIONS = parse_arguments(
     [
         "--distributed",
         "--gossip-interval-ms=20000",
@@ -243,7 +243,7 @@ class FaultyMachines(Machines):
             "memory_of": lambda data: f"boot{self.disk_at(data).boots} {data.name}",
         }.items():
             patch_cluster(monkeypatch, name, value)
-        monkeypatch.setattr(zs3, "find_mount", lambda path: ("tmpfs", ""))
+        patch_zs3(monkeypatch, "find_mount", lambda path: ("tmpfs", ""))
         # A checkpoint only matters for a power failure, which `Disk` does not derive from it.
         monkeypatch.setattr(zs3_dist.Records, "checkpoint", lambda *_: None)
         self._make_disks_fail(monkeypatch)

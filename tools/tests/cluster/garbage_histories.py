@@ -15,6 +15,7 @@ import zs3_dist
 from support.stores import raises
 from tools.tests.cluster.machines import Cluster
 from zs3_tools.commands._backup.cluster_backup import BlockLock
+from zs3_tools.server.memory import memory_limit_bytes
 
 GRACE_SECONDS = 80
 TEXTS = [letter * 5000 for letter in "uvwxyz"]  # few, so that garbage is often used again
@@ -23,7 +24,7 @@ BLOCKS = {zs3_dist.block_hash(text.encode()): text for text in TEXTS}
 
 def limit_garbage(monkeypatch, blocks):
     """Let nodes that start from now on see only enough memory to track this much garbage."""
-    monkeypatch.setattr(zs3_dist, "GARBAGE_BYTES", zs3.memory_limit_bytes() / (blocks - 0.5))
+    monkeypatch.setattr(zs3_dist, "GARBAGE_BYTES", memory_limit_bytes() / (blocks - 0.5))
 
 
 class History(Cluster):

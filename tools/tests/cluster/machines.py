@@ -24,10 +24,11 @@ import pytest
 
 import zs3
 import zs3_dist
-from support.cluster_patches import patch_cluster
+from support.patches import patch_cluster
 from support.servers import MEMORY
 from zs3 import S3Error
 from zs3_tools.cluster import opening
+from zs3_tools.program.arguments import Arguments, parse_arguments
 
 STEP_SECONDS = 0.1  # between two looks at the jobs that are due
 
@@ -87,7 +88,7 @@ class Wire(zs3_dist.Peers):
         head, mac = self.seal.request(question)
         method, path, query, _, headers = zs3.parse_head(head)
         wire = received_body(bytes(question.body), self.machines.open_socket)
-        request = zs3.Request(method, path, query, headers, zs3.Settings({}), wire=wire)
+        request = zs3.Request(method, path, query, headers, zs3.Settings({}, zs3.API), wire=wire)
         with as_another_thread():
             answer = store.internal(request)
         data = bytes(answer.body)  # type: ignore[arg-type]
@@ -124,7 +125,7 @@ class Machines:
         self.broken: set[tuple[str, str]] = set()  # links from one node to another that fail
         self.stores: dict[str, Any] = {}
         self.releases: dict[str, types.ModuleType] = {}  # of the nodes that run an older zs3_dist
-        self.arguments: dict[str, zs3.Arguments] = {}
+        self.arguments: dict[str, Arguments] = {}
         self.jobs: dict[str, list[tuple[float, Callable[[], None], float]]] = {}  # next time first
         self.begun: list[tuple[zs3_dist.Cluster, Any]] = []  # steps for other threads of nodes
         self.open_socket, self._other_end = socket.socketpair()  # of each request
@@ -186,7 +187,7 @@ class Machines:
         """Run `zs3 --distributed`, with this name as the host name."""
         data = self.folder / name
         own = [f"--data-dir={data}", f"--advertise={name}:9000", "--port=9000"]
-        self.arguments[name] = zs3.parse_arguments(["--distributed", *own, *flags])
+        self.arguments[name] = parse_arguments(["--distributed", *own, *flags])
         self.add(name, self.releases.get(name, opening).open_store(self.arguments[name]))
 
     def add(self, name: str, store: zs3_dist.DistributedStore) -> None:
@@ -220,7 +221,7 @@ class Machines:
 
     def ping(self, name: str) -> dict[str, Any]:
         answer = self.stores[name].internal(
-            zs3.Request("GET", "/_zs3/ping", "", {}, zs3.Settings({}))
+            zs3.Request("GET", "/_zs3/ping", "", {}, zs3.Settings({}, zs3.API))
         )
         status: dict[str, Any] = json.loads(answer.body)
         return status

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from support.cluster_patches import patch_cluster
+from support.patches import patch_cluster
 from tools.tests.cluster.simulated_lan import SimulatedLan
 from zs3_tools.cluster.membership import discovery
 from zs3_tools.cluster.membership.discovery import join_group

@@ -15,16 +15,16 @@ from pathlib import Path
 
 import pytest
 
-import zs3
 import zs3_dist
 from ports import reserve_port
-from support.cluster_patches import patch_cluster
 from support.nodes import BIG, Process, start_cluster
+from support.patches import patch_cluster
 from support.processes import pause
 from support.servers import CHANGED, QUICK_KEY, program, wait_until
 from zs3_tools.cluster.membership.discovery import interface_of
 from zs3_tools.cluster.membership.own_address import advertised
 from zs3_tools.cluster.node_id import node_id as id_of_directory
+from zs3_tools.program.arguments import parse_arguments
 
 pytestmark = pytest.mark.usefixtures("no_process_stays")
 
@@ -171,7 +171,7 @@ def test_without_a_network_the_log_suggests_advertise(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     patch_cluster(monkeypatch, "DISCOVERY_GROUP", ("256.0.0.1", 9083))
-    arguments = zs3.parse_arguments(["--distributed", "--host=0.0.0.0", "--port=9000"])
+    arguments = parse_arguments(["--distributed", "--host=0.0.0.0", "--port=9000"])
     assert advertised(arguments) == "127.0.0.1:9000"
     assert "set --advertise" in caplog.text
 

@@ -11,12 +11,14 @@ import pytest
 
 import zs3
 import zs3_dist
-from support.cluster_patches import patch_cluster
+from support.patches import patch_cluster
 from support.stores import raises
 from tools.tests.cluster.disks import Disk
 from tools.tests.cluster.machines import Cluster
 from zs3_tools.cluster.database import free_space
 from zs3_tools.cluster.database.protections import BLOCK_ALL
+from zs3_tools.server.features.lifecycle_rules import rules_of
+from zs3_tools.server.features.public_access import BLOCKS
 
 PAGE_BYTES = 4096
 
@@ -290,7 +292,7 @@ def test_a_loss_of_unknown_extent_blocks_public_access(nodes):
     advice = problems(cluster)
     accept_loss(cluster)
     settings = cluster.stores["a"].stat_bucket("bucket").settings
-    assert all(zs3.is_blocked(settings, block) for block in zs3.BLOCKS)
+    assert all(zs3.is_blocked(settings, block) for block in BLOCKS)
     assert "bucket configurations: unknown" in advice
 
 
@@ -303,7 +305,7 @@ def test_the_loss_of_a_known_object_blocks_public_access_too(nodes):
     cluster.run(5)
     accept_loss(cluster)
     settings = cluster.stores["a"].stat_bucket("bucket").settings
-    assert all(zs3.is_blocked(settings, block) for block in zs3.BLOCKS)
+    assert all(zs3.is_blocked(settings, block) for block in BLOCKS)
 
 
 def test_an_accepted_loss_does_not_bring_back_a_lifecycle_rule(nodes):
@@ -311,7 +313,7 @@ def test_an_accepted_loss_does_not_bring_back_a_lifecycle_rule(nodes):
     rule = "<ID>all</ID><Filter/><Status>Enabled</Status><Expiration><Days>1</Days></Expiration>"
     rules = f"<LifecycleConfiguration><Rule>{rule}</Rule></LifecycleConfiguration>"
     cluster.stores["a"].change("bucket", "", "lifecycle", rules)
-    assert zs3.rules_of(cluster.stores["a"].stat_bucket("bucket"))
+    assert rules_of(cluster.stores["a"].stat_bucket("bucket"))
     cluster.stop("a")
     compact(cluster)
     stale = pages(cluster, "buckets")
@@ -323,7 +325,7 @@ def test_an_accepted_loss_does_not_bring_back_a_lifecycle_rule(nodes):
     cluster.run(5)
     accept_loss(cluster)
     bucket = cluster.stores["a"].stat_bucket("bucket")
-    assert not zs3.rules_of(bucket) and "<Days>1</Days>" in bucket.settings["lifecycle"]
+    assert not rules_of(bucket) and "<Days>1</Days>" in bucket.settings["lifecycle"]
 
 
 def test_a_deletion_stays_although_it_fails_when_it_is_replayed_on_a_corrupted_node(cluster):

@@ -16,11 +16,12 @@ from pathlib import Path
 import pytest
 import trustme
 
-import zs3
 from certificates import NODE_NAME, Authority
 from cluster import ROOT, Client, Cluster, wait_until
 from support.commands import ZS3
 from support.servers import Program
+from zs3_tools.program.arguments import parse_arguments
+from zs3_tools.program.extensions import find_extension
 
 pytestmark = pytest.mark.slow
 
@@ -224,8 +225,8 @@ def test_a_new_certificate_is_used_without_a_restart_unless_it_is_unusable(clust
 
 
 def test_a_slow_reload_does_not_bring_back_a_ca_that_was_removed(tmp_path, monkeypatch):
-    api = zs3.parse_arguments(["--extension=cluster-tls"]).api
-    extension = api.modules[zs3.find_extension("cluster-tls")]
+    api = parse_arguments(["--extension=cluster-tls"]).api
+    extension = api.modules[find_extension("cluster-tls")]
     old = Authority(tmp_path / "old.pem")
     new = Authority(tmp_path / "new.pem")
     trusted = tmp_path / "ca.pem"

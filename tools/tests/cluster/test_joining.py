@@ -15,6 +15,7 @@ from tools.tests.cluster.machines import QUICK, STEP_SECONDS, Cluster, Machines,
 from zs3_tools.cluster.membership.discovery import DISCOVERY_SECONDS, Discovery
 from zs3_tools.cluster.merging.merge import Merge
 from zs3_tools.cluster.merging.rejoin import Rejoin
+from zs3_tools.server.storage.versions import SUSPENDED
 
 
 def forget_long_log(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, name: str = "a") -> None:
@@ -239,7 +240,7 @@ def test_a_bucket_keeps_its_versions_when_a_node_joins_that_has_suspended_them(
     cluster: Cluster,
 ) -> None:
     alone(cluster)
-    for name, state in ("a", zs3.ENABLED), ("d", zs3.SUSPENDED):
+    for name, state in ("a", zs3.ENABLED), ("d", SUSPENDED):
         cluster.stores[name].versions.set_state("bucket", state)
     cluster.stop("d")
     start(cluster, "d", "--bootstrap=a:9000")

@@ -8,7 +8,7 @@ import types
 import pytest
 
 import zs3_dist
-from support.cluster_patches import patch_cluster
+from support.patches import patch_cluster
 from zs3_dist import BLOCK_BYTES, SMALL_BYTES, Call, Contact, Question
 
 PEER = Contact(7, "127.0.0.1:7")  # no call to it is ever sent

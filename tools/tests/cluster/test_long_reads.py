@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 import zs3_dist
-from support.cluster_patches import patch_cluster
 from support.mounts import private_mounts
+from support.patches import patch_cluster
 from support.peers import Lonely
 from support.servers import ACL, HERE, QUICK_KEY, Server, distributed, wait_for_peers, wait_until
 from tools.tests.cluster.statements import watch_connections

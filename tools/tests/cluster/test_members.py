@@ -17,7 +17,7 @@ import pytest
 import zs3
 from cluster import Client, wait_until
 from cluster import Cluster as Processes
-from support.cluster_patches import patch_cluster
+from support.patches import patch_cluster
 from support.stores import raises, stored
 from tools.tests.cluster.machines import Cluster, Machines, start
 from zs3 import S3Error

@@ -7,7 +7,7 @@ import pytest
 
 import zs3
 import zs3_dist
-from support.cluster_patches import patch_cluster
+from support.patches import patch_cluster
 from support.peers import options
 from support.stores import raises
 from zs3_tools.cluster.directory_lock import lock_directory
@@ -29,7 +29,7 @@ def test_a_node_that_requires_encryption_rejects_clear_text(lonely):
             return False
 
     lonely.peers.transport = OnlyEncrypted()
-    request = zs3.Request("POST", "/_zs3/hello", "", {}, zs3.Settings({}))
+    request = zs3.Request("POST", "/_zs3/hello", "", {}, zs3.Settings({}, zs3.API))
     assert lonely.store.internal(request).status == zs3_dist.NEEDS_TLS
 
 

@@ -3,6 +3,7 @@
 import pytest
 
 import zs3
+from support.patches import patch_zs3
 from support.servers import ACL, NODE, Server, distributed
 from support.users import Admin
 from zs3_tools.commands._restore.destination import Destination
@@ -29,7 +30,7 @@ def test_restore_into_a_node_suggests_no_option_that_it_lacks(tmp_path, dry_run)
 
 
 def test_a_node_on_jffs2_names_the_file_system_and_what_to_do(machines, monkeypatch):
-    monkeypatch.setattr(zs3, "find_mount", lambda _: ("jffs2", "/", "rw"))
+    patch_zs3(monkeypatch, "find_mount", lambda _: ("jffs2", "/", "rw"))
     with pytest.raises(SystemExit, match=r"is on JFFS2.* another file system, or .* standalone"):
         machines.start("a")
     zs3.start(data_dir=machines.folder / "a").stop()

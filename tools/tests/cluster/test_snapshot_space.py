@@ -6,7 +6,7 @@ import errno
 import pytest
 
 import zs3_dist
-from support.cluster_patches import patch_cluster
+from support.patches import patch_cluster
 from support.peers import Lonely
 
 

@@ -15,7 +15,7 @@ SLOW_EXIT = f"""import os, time, zs3
 {QUICK_KEY}
 sleep = time.sleep
 time.sleep = lambda seconds: sleep(min(seconds, 0.1))
-zs3.STEADY_SECONDS = 0
+patch_names(STEADY_SECONDS=0)
 status = zs3.main()
 sleep(1)
 os._exit(status)"""

@@ -33,6 +33,7 @@ from support.servers import QUICK_KEY, program, wait_until
 from support.signatures import query_string
 from tools.tests.cluster.machines import Machines
 from zs3_tools.cluster.old_formats.registers_1_4 import read_view
+from zs3_tools.server.storage.versions import SUSPENDED
 
 pytestmark = pytest.mark.usefixtures("no_process_stays")
 
@@ -105,7 +106,7 @@ def fill(ports: list[int]) -> list[tuple[str, str, str]]:
     set_versioning("versions", ENABLED)
     set_versioning("suspended", ENABLED)
     put("/suspended/a", b"version", s3)
-    set_versioning("suspended", zs3.SUSPENDED)
+    set_versioning("suspended", SUSPENDED)
     put("/suspended/a", b"null", s3)
     s3.request("DELETE", "/suspended/b").ok()
     # Old versions of more than 16 KB are in pages: those of hundreds, or of 20 with long headers.

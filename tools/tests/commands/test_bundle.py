@@ -8,9 +8,9 @@ import zipfile
 
 import pytest
 
-import zs3
 from support.servers import ACL, HERE, Server
 from support.signatures import ADMIN
+from zs3_tools.program.extensions import BUNDLED_EXTENSIONS
 
 
 def run(program, *arguments, **variables):
@@ -38,7 +38,7 @@ def serve(program, data, *flags, **variables):
 
 @pytest.mark.heavy
 def test_it_serves_with_every_extension_and_runs_the_commands(bundle, tmp_path):
-    extensions = ",".join(zs3.BUNDLED_EXTENSIONS)
+    extensions = ",".join(BUNDLED_EXTENSIONS)
     ascii_locale = {"LC_ALL": "POSIX", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     with serve(bundle, tmp_path / "data", f"--extension={extensions}", **ascii_locale) as server:
         s3 = server.client("photos")

@@ -63,7 +63,7 @@ def test_the_console_is_self_contained_and_has_a_strict_content_security_policy(
 
 @pytest.mark.parametrize("host", ["localhost:9000", "192.168.1.5:9000", "nas.local", "[::1]:9000"])
 def test_the_console_can_use_the_default_credentials_on_a_local_host(host: str) -> None:
-    settings = zs3.Settings({}, only_local=True)
+    settings = zs3.Settings({}, zs3.API, only_local=True)
     service = zs3.Service(None, settings)
     for method in ("GET", "PUT", "POST", "DELETE"):
         headers = {"host": host, "origin": f"http://{host}"}

@@ -12,6 +12,8 @@ import pytest
 import zs3
 from support.client import Answer, Client
 from support.servers import ACL, Server
+from zs3_tools.program.arguments import read_arguments
+from zs3_tools.program.serving import open_listeners
 
 BROWSER = {"accept": "text/html,*/*"}
 
@@ -70,13 +72,13 @@ def test_a_test_server_has_a_console_and_does_not_sandbox_documents() -> None:
 @pytest.mark.parametrize("text", ["9001/tcp", "localhost", "65536", "localhost:"])
 def test_an_invalid_port_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="is not a port such as 9001"):
-        zs3.read_arguments([f"--page-port={text}"])
+        read_arguments([f"--page-port={text}"])
 
 
 def test_port_65535_is_accepted_and_a_kubernetes_service_variable_is_ignored(monkeypatch) -> None:
-    assert zs3.read_arguments(["--page-port=65535"]).page_port == "65535"
+    assert read_arguments(["--page-port=65535"]).page_port == "65535"
     monkeypatch.setenv("ZS3_PAGE_PORT", "tcp://10.0.0.1:9001")  # of a service zs3-page
-    assert zs3.read_arguments([]).page_port == ""
+    assert read_arguments([]).page_port == ""
 
 
 @pytest.mark.parametrize(
@@ -91,7 +93,7 @@ def test_with_default_credentials_the_console_port_listens_on_loopback(
     options: list[str], asked: str, address: str
 ) -> None:
     """The console's port also serves the whole S3 API."""
-    args = zs3.read_arguments([*options, "--port=0", f"--console-address={asked}:0"])
-    for listener in zs3.open_listeners(args):
+    args = read_arguments([*options, "--port=0", f"--console-address={asked}:0"])
+    for listener in open_listeners(args):
         listener.close()
     assert args.page_host == address

@@ -14,6 +14,7 @@ from tools.tests.console import situations
 from tools.tests.console.situations import set_policy
 from tools.tests.console.visits import Visit, is_public
 from zs3_tools._minio.marks import IMPORTED_POLICY, fingerprint
+from zs3_tools.server.storage.store import ServerStore
 
 pytestmark = pytest.mark.slow
 
@@ -93,7 +94,7 @@ def test_a_deny_of_some_files_leaves_the_bucket_partly_public(visit, root):
 def test_editing_a_policy_from_minio_needs_an_answer(browser, first_tab, tmp_path):
     others = [deny("DeleteObject", "docs/*") | {"Principal": {"AWS": ["*"]}}]
     text = json.dumps({"Version": "2012-10-17", "Statement": others})
-    with contextlib.closing(zs3.FileStore(str(tmp_path))) as store:
+    with contextlib.closing(ServerStore(str(tmp_path))) as store:
         store.create_bucket("docs")
         store.change("docs", "", zs3.POLICY, text)
         store.change("docs", "", IMPORTED_POLICY, fingerprint(text))

@@ -20,6 +20,10 @@ from support.flushes import replace_syncfs
 from support.mirror_site import run_command
 from support.signatures import ADMIN
 from zs3_tools.commands import convert
+from zs3_tools.program.test_servers import RUNNING
+from zs3_tools.server.features.expiration import sweep_at_once
+from zs3_tools.server.storage import clock
+from zs3_tools.server.storage.clock import record_time
 
 DAY = 86400
 LIMITED = ("read-write@photos+locked/pets/", "keeper", "keeper-secret")
@@ -61,8 +65,8 @@ class Move(contextlib.ExitStack):
         self.patch.setattr(time, "time_ns", lambda: time_ns() + int(self.ahead * 1e9))
         self.patch.setattr(time, "time", lambda: time.time_ns() / 1e9)
         self.patch.setattr(time, "clock_gettime", lambda kind: clock_gettime(kind) + self.waited)
-        self.callback(vars(zs3.CLOCK).update, vars(zs3.CLOCK).copy())
-        self.callback(vars(zs3.CLOCK).clear)
+        self.callback(vars(clock.CLOCK).update, vars(clock.CLOCK).copy())
+        self.callback(vars(clock.CLOCK).clear)
 
     def wait(self, days):
         """Let time pass."""
@@ -73,17 +77,17 @@ class Move(contextlib.ExitStack):
         """Set the system clock, which a running server notices."""
         self.ahead += days * DAY
         zs3.forget_buckets()
-        zs3.record_time(self.service.store)
+        record_time(self.service.store)
 
     def stop(self):
         self.running.close()
 
     def _start(self, data, **options):
         self.stop()
-        vars(zs3.CLOCK).clear()  # as in a new process
+        vars(clock.CLOCK).clear()  # as in a new process
         options = {"acl": ACL, "extension": EXTENSIONS, "min_part_size": 1} | options
         self.server = self.running.enter_context(zs3.start(data_dir=data, no_page=True, **options))
-        self.service = zs3.RUNNING[self.server].service
+        self.service = RUNNING[self.server].service
         self.port = int(self.server.url.rpartition(":")[2])
         self.s3 = self.client("photos")
         self.jump(0)
@@ -115,7 +119,7 @@ class Move(contextlib.ExitStack):
 
     def sweep(self):
         """Apply the lifecycle rules."""
-        zs3.sweep_at_once(self.service, time.time())
+        sweep_at_once(self.service, time.time())
 
     def is_refused_by_nodes(self):
         try:

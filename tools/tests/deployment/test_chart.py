@@ -27,6 +27,7 @@ from tools.tests.deployment.charts import (
     selects,
     variables_of,
 )
+from zs3_tools.program.arguments import read_arguments
 
 pytestmark = NEEDS_HELM
 
@@ -44,7 +45,7 @@ def node_options(monkeypatch):
         monkeypatch.setattr(os, "environ", variables)
         try:
             words = container_of(resources)["args"]
-            return zs3.read_arguments([expanded(word, variables) for word in words])
+            return read_arguments([expanded(word, variables) for word in words])
         finally:
             monkeypatch.undo()
 

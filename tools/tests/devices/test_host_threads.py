@@ -13,12 +13,13 @@ import zs3
 from support.client import Client
 from support.servers import HERE
 from support.signatures import ADMIN
+from zs3_tools.server.serving.jobs import start_thread
 
 FORKING_HOST = """
 import os, signal, threading, zs3
 
 def start_slowly():
-    with zs3.large_stacks():
+    with find_name("large_stacks")():
         is_starting.set()
         has_forked.wait()
 
@@ -28,7 +29,7 @@ threading.Thread(target=start_slowly).start()
 is_starting.wait()
 if not os.fork():
     signal.alarm(30)
-    zs3.start_thread(os._exit, 0).join()
+    find_name("start_thread")(os._exit, 0).join()
 has_forked.set()
 assert os.wait()[1] == 0
 """
@@ -64,7 +65,7 @@ def test_the_servers_threads_get_a_size_of_stack_that_the_program_has_chosen():
     sizes = []
     earlier = threading.stack_size(chosen)
     try:
-        zs3.start_thread(lambda: sizes.append(own_stack_bytes())).join()
+        start_thread(lambda: sizes.append(own_stack_bytes())).join()
     finally:
         threading.stack_size(earlier)
     assert sizes[0] >= chosen

@@ -108,7 +108,8 @@ def test_an_extension_finds_its_neighbor_without_sources(top, remote, bytecode):
     device = Device(top, remote)
     device.variables["PYTHONPATH"] = str(bytecode)
     load = (
-        "import zs3; zs3.load_extension(zs3.find_extension('events')); print(*zs3.API.extensions)"
+        "import zs3; from zs3_tools.program.extensions import find_extension;"
+        " zs3.load_extension(find_extension('events')); print(*zs3.API.extensions)"
     )
     assert "watch" in device.run_python("-c", load).split()
 

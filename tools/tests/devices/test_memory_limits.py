@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-import zs3
 from support.client import race
 from support.processes import all_workers_serve, children
 from support.servers import wait_until
 from tools.tests.devices.devices import Device
+from zs3_tools.server.memory import memory_limit_bytes
 
 MB = 10**6
 FOUR_CORES = "import os; os.sched_getaffinity = lambda _: {0, 1, 2, 3}"
@@ -83,7 +83,7 @@ def test_only_the_limits_of_its_own_memory_groups_apply(monkeypatch, groups, fil
 
     with monkeypatch.context() as patched:
         patched.setattr(builtins, "open", open_file)
-        limit = zs3.memory_limit_bytes.__wrapped__()
+        limit = memory_limit_bytes.__wrapped__()
     assert (limit == 48 * MB) == applies
 
 

@@ -18,6 +18,7 @@ from support.marks import long_keys
 from support.servers import ACL, CHANGED, Server, run_zs3, wait_until
 from support.signatures import ADMIN
 from support.stores import body_of
+from zs3_tools.program.serving import delete_uploads
 
 
 @pytest.fixture
@@ -132,7 +133,7 @@ WITHOUT_CLOCK = CHANGED.format("""
 import time
 boot = time.time_ns() - START_SECONDS * 10**9
 time.time_ns = lambda real=time.time_ns: real() - boot
-zs3.check_skew = lambda *_, **__: None""")
+patch_names(check_skew=lambda *_, **__: None)""")
 
 
 @pytest.mark.parametrize("had_clock", [True, False])
@@ -166,9 +167,9 @@ def test_an_upload_that_gets_a_part_is_not_idle(store: zs3.FileStore) -> None:
 
     add_part("abandoned", 1)
     add_part("running", 1)
-    fingerprints = zs3.delete_uploads(store, before=0)
+    fingerprints = delete_uploads(store, before=0)
     add_part("running", 2)
-    zs3.delete_uploads(store, before=0, idle=frozenset(fingerprints))
+    delete_uploads(store, before=0, idle=frozenset(fingerprints))
     assert store.upload_ids("clips") == {"running"}
 
 

@@ -13,6 +13,7 @@ import zs3
 from support.eviction import serving, upload
 from support.servers import ACL, Server, run_zs3
 from support.versions import set_versioning, state_of
+from zs3_tools.program.arguments import read_arguments
 
 SIZES = {
     "1048576": 2**20,
@@ -32,15 +33,13 @@ BAD_VALUES = ("clips", "10G", "*=1G", "Clips=1G", "clips/a=1G", "clips=1G,clips=
 @pytest.mark.parametrize("option", ["evict", "quota"])
 def test_sizes_work_as_people_type_them(option: str) -> None:
     text = ",".join(f"bucket{number}={size}" for number, size in enumerate(SIZES))
-    assert [*getattr(zs3.read_arguments([f"--{option}={text}"]), option).values()] == [
-        *SIZES.values()
-    ]
+    assert [*getattr(read_arguments([f"--{option}={text}"]), option).values()] == [*SIZES.values()]
 
 
 @pytest.mark.parametrize("value", [*BAD_VALUES, *(f"clips={size}" for size in BAD_SIZES)])
 def test_a_bad_value_stops_the_start(value: str) -> None:
     with pytest.raises(ValueError, match="argument --evict"):
-        zs3.read_arguments([f"--evict={value}"])
+        read_arguments([f"--evict={value}"])
 
 
 @pytest.mark.parametrize(
@@ -54,13 +53,13 @@ def test_a_bad_value_stops_the_start(value: str) -> None:
 )
 def test_an_option_that_prevents_eviction_stops_the_start(other: str) -> None:
     with pytest.raises(ValueError, match=r"--evict|Unix"):
-        zs3.read_arguments(["--evict=clips=1M", other])
+        read_arguments(["--evict=clips=1M", other])
 
 
 def test_harmless_options_are_accepted() -> None:
     keys = "--acl=append-only@clips2:backup:backup-secret,read-write@clips:camera:camera-secret"
-    assert zs3.read_arguments(["--evict=clips=1M", "--quota=*=1M,clips=2M", keys]).evict
-    assert not zs3.read_arguments(["--evict=", "--read-only"]).evict
+    assert read_arguments(["--evict=clips=1M", "--quota=*=1M,clips=2M", keys]).evict
+    assert not read_arguments(["--evict=", "--read-only"]).evict
 
 
 def test_every_way_to_enable_versioning_is_rejected_until_the_option_is_gone(

@@ -41,7 +41,7 @@ with open({path!r}, "r+b") as file:
     behind = ctypes.c_int64.from_buffer(mmap.mmap(file.fileno(), 8))
 time.time_ns = lambda real=time.time_ns: real() - behind.value
 time.time = lambda: time.time_ns() / 1e9
-zs3.check_skew = lambda *_, **__: None  # the camera has the same clock
+patch_names(check_skew=lambda *_, **__: None)  # the camera has the same clock
 """
 
 

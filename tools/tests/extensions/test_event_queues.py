@@ -14,6 +14,7 @@ import zs3
 from support.boto import raw_client
 from support.servers import ACL, Server, wait_until
 from support.webhooks import Receiver, event_rule, notification, webhook
+from zs3_tools.server.serving.own_paths import STATUS_PATH
 
 THUMBNAILS = notification(event_rule("thumbnails"))
 UNCHECKED = {"x-amz-skip-destination-validation": "true"}
@@ -36,7 +37,7 @@ def by_prefix(names):
 
 
 def status_of(s3):
-    return json.loads(s3.request("GET", zs3.STATUS_PATH).ok().body)["events"]
+    return json.loads(s3.request("GET", STATUS_PATH).ok().body)["events"]
 
 
 @pytest.mark.parametrize(

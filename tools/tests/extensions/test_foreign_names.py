@@ -17,7 +17,7 @@ FOREIGN_FILES = ["Thumbs.db", f"{'0' * 20}-0123.sync-conflict"]
 @pytest.fixture
 def queue(tmp_path):
     options = {"data_dir": str(tmp_path), "fsync": False}
-    queue = DurableQueue(zs3.Settings({}, options=options), "queue")
+    queue = DurableQueue(zs3.Settings({}, zs3.API, options=options), "queue")
     os.makedirs(f"{queue.directory}/@eaDir")
     for name in FOREIGN_FILES:
         (tmp_path / ".queue" / name).write_text('"foreign"\n' * 2)

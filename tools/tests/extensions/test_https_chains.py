@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 
 import zs3
 from support.servers import ACL, Server, run_zs3
+from zs3_tools.program.arguments import read_arguments
 
 ROOT = trustme.CA()
 INTERMEDIATE = ROOT.create_child_ca()
@@ -145,5 +146,5 @@ def test_a_tilde_in_a_path_is_the_home_directory(tmp_path, monkeypatch):
     (tmp_path / "key.pem").write_text(KEY)
     for name in ("HOME", "USERPROFILE"):
         monkeypatch.setenv(name, str(tmp_path))
-    args = zs3.read_arguments(["--extension=https", "--certificate=~/chain.pem, ~/key.pem\n"])
+    args = read_arguments(["--extension=https", "--certificate=~/chain.pem, ~/key.pem\n"])
     assert args.certificate.paths == [str(tmp_path / "chain.pem"), str(tmp_path / "key.pem")]

@@ -14,6 +14,8 @@ import zs3
 from support.chains import issue
 from support.client import Client
 from support.servers import ACL
+from zs3_tools.program.arguments import read_arguments
+from zs3_tools.server.serving.own_paths import STATUS_PATH
 
 DAY = 86400
 ROOT = issue("root", days=(-999, 999), is_ca=True)
@@ -29,7 +31,7 @@ def problems(directory, content, written_days=-1):
     with zs3.start(extension="https", certificate=str(path), acl=ACL.partition("=")[2]) as server:
         port = int(server.url.rpartition(":")[2])
         with contextlib.closing(Client([port], "photos")) as client:
-            report = json.loads(client.request("GET", zs3.STATUS_PATH).ok().body)
+            report = json.loads(client.request("GET", STATUS_PATH).ok().body)
     return " ".join(report["certificate"]["problems"])
 
 
@@ -129,6 +131,6 @@ def test_cluster_certificates_follow_the_same_rule(tmp_path, part, days, is_due)
     (tmp_path / "ca.pem").write_text(root.pem)
     (tmp_path / "node.pem").write_text(own.pem + issuer.pem + own.key_pem)
     files = f"--cluster-certificate={tmp_path}/node.pem", f"--cluster-ca={tmp_path}/ca.pem"
-    args = zs3.read_arguments(["--distributed", "--extension=cluster-tls", *files])
+    args = read_arguments(["--distributed", "--extension=cluster-tls", *files])
     text = " ".join(args.api.transport_class(args).report([])["problems"])
     assert_says(text, f"{'CA' if part == 'CA' else 'certificate'} that expires on" * is_due)

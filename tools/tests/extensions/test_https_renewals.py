@@ -10,6 +10,7 @@ import pytest
 import zs3
 from support.boto import raw_client
 from support.chains import issue
+from zs3_tools.server.serving.own_paths import STATUS_PATH
 
 OLD = issue("localhost")
 NEW = issue("localhost")
@@ -29,7 +30,7 @@ def certificate_of(s3):
 
 
 def problems_of(s3):
-    return json.loads(s3.request("GET", zs3.STATUS_PATH).ok().body)["certificate"]["problems"]
+    return json.loads(s3.request("GET", STATUS_PATH).ok().body)["certificate"]["problems"]
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="does not apply: symlinks need privileges")

@@ -9,6 +9,7 @@ import pytest
 import zs3
 from support.boto import raw_client
 from support.chains import issue
+from zs3_tools.server.serving.own_paths import STATUS_PATH
 
 OWN = issue("localhost")
 PUBLIC_ADDRESS = "192.0.2.1"
@@ -41,7 +42,7 @@ def client_at(address, tmp_path):
 
 def test_through_a_port_forwarder_objects_and_new_keys_need_https(tmp_path):
     with client_at(PUBLIC_ADDRESS, tmp_path) as s3:
-        s3.request("GET", zs3.STATUS_PATH).ok()
+        s3.request("GET", STATUS_PATH).ok()
         for target in ("/photos/cat", "/photos/_zs3/status", "/_zs3/users"):
             assert b"requires https://" in s3.request("GET", target).body
 
@@ -56,7 +57,7 @@ def test_a_loopback_address_may_use_plain_http(tmp_path, address):
 def test_no_header_and_no_object_key_lets_another_machine_use_plain_http(tmp_path, address):
     claims = {"x-forwarded-for": "127.0.0.1", "x-forwarded-proto": "https"}
     with client_at(address, tmp_path) as s3:
-        assert b"requires https://" in s3.request("GET", zs3.STATUS_PATH, headers=claims).body
+        assert b"requires https://" in s3.request("GET", STATUS_PATH, headers=claims).body
         for target in ("/photos/_zs3/health", "/photos/minio/health/live"):
             assert b"requires https://" in s3.unsigned("GET", target).body
 

@@ -11,13 +11,13 @@ from typing import NamedTuple
 
 import pytest
 
-import zs3
 from support.servers import ACL, CHANGED, NODE, Server, distributed, running_program
+from zs3_tools.program.extensions import BUNDLED_EXTENSIONS
 
 pytestmark = [pytest.mark.slow, pytest.mark.heavy_after_first]
 
 ALL_OF_SERVER = "zs3 server"  # with the extensions that this command loads
-SETUPS = [ALL_OF_SERVER, *zs3.BUNDLED_EXTENSIONS]
+SETUPS = [ALL_OF_SERVER, *BUNDLED_EXTENSIONS]
 BATCH = [f"batch/{number}" for number in range(10)]
 OPERATIONS = {
     "put": lambda s3: s3.put("folder/k", b"x"),

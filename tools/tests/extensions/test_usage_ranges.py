@@ -17,7 +17,7 @@ MAX_RANGES = 4
 # A few names make a large directory.
 SMALL_RANGES = f"""
 import importlib
-package = zs3.package_for(os.path.dirname(zs3.__file__) + "/tools/extensions/usage.py")
+package = "zs3_tools.extensions"
 listing = importlib.import_module(package + "._usage.listing")
 listing.FEW_NAMES = 3
 listing.RANGE_NAMES = 2
@@ -25,12 +25,12 @@ listing.SAMPLE_STEP = 2
 listing.MAX_RANGES = {MAX_RANGES}
 """
 LOW_MEMORY = """
-zs3.MAX_PACKED_BYTES = 0
-zs3.WINDOW_NAMES = 2
+patch_names(MAX_PACKED_BYTES=0)
+patch_names(WINDOW_NAMES=2)
 """
 # The server logs what it reads, and its caches accept new files.
 LOG_READS = """
-zs3.has_settled = lambda *_: True
+patch_names(has_settled=lambda *_: True)
 def log_read(event, details):
     if event in ("os.scandir", "os.getxattr"):
         zs3.LOG.warning("%s %a", event, str(details[0]).rpartition("/data/")[2])

@@ -166,7 +166,9 @@ def sign_v2(call: Call, in_query: bool, credential: Credential = ADMIN) -> None:
         call.headers["x-amz-security-token"] = token
     date = "4000000000" if in_query else zs3.http_date(int(time.time()))
     headers = {name: latin1(text) for name, text in call.headers.items()}
-    request = zs3.Request(call.method, call.path, "", headers, zs3.Settings({}), query=call.query)
+    request = zs3.Request(
+        call.method, call.path, "", headers, zs3.Settings({}, zs3.API), query=call.query
+    )
     text = ""
     with contextlib.suppress(zs3.S3Error):  # the server will reject the request
         text = zs3.string_to_sign_v2(request, call.encoded_path, encode_query(call.query), date)

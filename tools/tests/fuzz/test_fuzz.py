@@ -14,6 +14,8 @@ from fuzz.memory import measure_memory
 from fuzz.messages import Call
 from fuzz.rounds import SERVERS, Sender, new_scene, run_round, running
 from support.marks import seeds
+from zs3_tools.program.arguments import read_arguments
+from zs3_tools.server.features.presigned_post import FORM
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="it includes a cluster node")
 
@@ -32,8 +34,8 @@ def test_the_server_copes_with_changed_requests(kind, seed, tmp_path):
 @pytest.mark.slow
 def test_every_operation_with_a_body_has_an_example_that_succeeds(tmp_path):
     """An invalid example would test only the first check of its operation."""
-    api = zs3.read_arguments([f"--extension={SERVERS['start']}"]).api
-    untested = {key for key in api.routes if key[0] in ("PUT", "POST") and key[1] != zs3.FORM}
+    api = read_arguments([f"--extension={SERVERS['start']}"]).api
+    untested = {key for key in api.routes if key[0] in ("PUT", "POST") and key[1] != FORM}
     with (
         running("standalone", tmp_path) as server,
         contextlib.closing(Sender(server.port)) as sender,
@@ -66,7 +68,7 @@ def shallow(text):
     if max(itertools.accumulate(steps), default=0) > 100:
         raise ValueError("nested too deeply")
     return text
-zs3.shallow = shallow
+patch_names(shallow=shallow)
 threading.stack_size(zs3.MiB)
 threading.stack_size = int  # keep the small stacks that go with this bug
 """,
@@ -99,5 +101,5 @@ def test_a_form_with_a_long_file_name_takes_little_memory(tmp_path):
 
 @pytest.mark.heavy
 def test_the_fuzzer_finds_a_cache_without_a_bound(tmp_path):
-    change = "zs3.is_bucket_name = zs3.functools.cache(zs3.is_bucket_name.__wrapped__)"
+    change = "patch_names(is_bucket_name=zs3.functools.cache(zs3.is_bucket_name.__wrapped__))"
     assert "retained" in measure_memory(0, tmp_path, change, only="bucket").findings[0]

@@ -19,6 +19,7 @@ from support.boto import client
 from support.commands import started
 from support.environment import clean_environment
 from support.minio_volumes import Old
+from support.patches import patch_zs3
 from support.releases import unpack
 from support.servers import HERE, program
 from zs3_tools.commands._server import container, volumes
@@ -60,7 +61,7 @@ import json, pathlib, sys, zs3
 from zs3_tools.commands._server import container
 module = sys.modules[container.default_volume.__module__]
 for module.DEFAULT_VOLUME, module.BITNAMI_VOLUME, mounts in json.load(sys.stdin):
-    zs3.MOUNTINFO = sys.argv[1]
+    patch_names(MOUNTINFO=sys.argv[1])
     pathlib.Path(zs3.MOUNTINFO).write_text(mounts)
     pathlib.Path.read_bytes = lambda path: mounts.encode()  # for the earlier releases
     pathlib.Path.read_text = lambda path, *arguments, **options: mounts
@@ -86,7 +87,7 @@ def mount_table(kinds: dict[str, str]) -> str:
 def mount(monkeypatch, tmp_path_factory):
     """A function that sets the table of mounts."""
     path = tmp_path_factory.mktemp("proc") / "mountinfo"
-    monkeypatch.setattr(zs3, "MOUNTINFO", str(path))
+    patch_zs3(monkeypatch, "MOUNTINFO", str(path))
     return lambda kinds: path.write_text(mount_table(kinds))
 
 
@@ -163,7 +164,9 @@ def test_every_kind_of_object_outweighs_an_idle_volume(tmp_path, monkeypatch, mo
 def test_a_hidden_volume_stops_the_container_however_it_is_named(tmp_path, arguments, variables):
     table = mount_table({"/bitnami": "mounted", volumes.BITNAMI_VOLUME: "anonymous"})
     (tmp_path / "mountinfo").write_text(table)
-    command = entry_point("minio", tmp_path, f"import zs3; zs3.MOUNTINFO = '{tmp_path}/mountinfo'")
+    command = entry_point(
+        "minio", tmp_path, f"import zs3; patch_names(MOUNTINFO='{tmp_path}/mountinfo')"
+    )
     options = {"env": clean_environment(**variables), "text": True, "timeout": 60}
     done = subprocess.run([*command, *arguments], capture_output=True, check=False, **options)
     assert done.returncode == 2 and "MINIO_DATA_DIR=/mnt/minio/data" in done.stderr

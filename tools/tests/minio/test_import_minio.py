@@ -26,6 +26,7 @@ from support.minio_volumes import DAY, FORMS, Old
 from support.servers import ACL, Server
 from zs3_tools._minio.migration.transfer import Transfer
 from zs3_tools.commands import import_minio
+from zs3_tools.server.storage.store import ServerStore
 
 CAT = {"content-type": "image/png", "X-Amz-Meta-Name": "Töm", "X-Amz-Tagging": "a=1&b=2"}
 TAGGING = b"<Tagging><TagSet><Tag><Key>a</Key><Value>%s</Value></Tag></TagSet></Tagging>"
@@ -183,7 +184,7 @@ def test_a_version_that_can_be_read_later_gets_its_place(
         ids = s3.on_bucket("GET", "versions").ok().texts("Version/VersionId")
         assert tuple(s3.get("cat", {"versionId": number}).ok().body for number in ids) == texts
         assert s3.get("cat").ok().body == b"third"
-    versions = zs3.FileStore(str(folder)).versions.scan("photos", "", "", "", "")
+    versions = ServerStore(str(folder)).versions.scan("photos", "", "", "", "")
     assert [version.since for version in versions] == [math.inf, DAY / 1e9 + 3, DAY / 1e9 + 2]
 
 
@@ -454,7 +455,7 @@ def test_settings_and_keys_of_minio_after_rustfs_has_used_the_volume(
     (new.drives[0] / new.system).rename(old.drives[0] / new.system)
     assert old.copy(folder) == 0
     assert "anyone:app:,anyone:web:" in capsys.readouterr().out
-    store = zs3.FileStore(str(folder))
+    store = ServerStore(str(folder))
     settings = [store.stat_bucket(bucket).settings for bucket in ("photos", "videos")]
     assert [found[zs3.TAGS] for found in settings] == ["a=MinIO", "a=RustFS"]
 
@@ -524,11 +525,11 @@ def test_nothing_is_deleted_while_a_drive_is_missing_or_damaged(
     missing = old.drives.pop()
     assert old.copy(folder, "--delete") == 1
     assert (folder / "photos/deleted").exists()
-    assert zs3.TAGS in zs3.FileStore(str(folder)).stat_bucket("photos").settings
+    assert zs3.TAGS in ServerStore(str(folder)).stat_bucket("photos").settings
     old.drives.append(missing)
     assert old.copy(folder, "--delete") == 1
     assert not (folder / "photos/deleted").exists()
-    assert zs3.TAGS not in zs3.FileStore(str(folder)).stat_bucket("photos").settings
+    assert zs3.TAGS not in ServerStore(str(folder)).stat_bucket("photos").settings
     assert (folder / "photos/damaged").read_bytes() == b"meow"
 
 
@@ -603,7 +604,7 @@ def test_an_interrupted_copy_keeps_the_state_of_the_bucket(
     found = []
 
     def write(self: Any, *_: object) -> None:
-        found.append(zs3.FileStore(str(folder)).stat_bucket("photos").settings[zs3.VERSIONING])
+        found.append(ServerStore(str(folder)).stat_bucket("photos").settings[zs3.VERSIONING])
         raise KeyboardInterrupt
 
     monkeypatch.setattr(Transfer, "write", write)
@@ -628,7 +629,7 @@ def test_a_disk_that_rounds_dates(
     )
     for _ in range(2):
         assert old.copy(folder) == 0
-        versions = zs3.FileStore(str(folder)).versions.scan("photos", "", "", "", "")
+        versions = ServerStore(str(folder)).versions.scan("photos", "", "", "", "")
         assert len([*versions]) == 2
 
 
@@ -636,7 +637,7 @@ def test_a_disk_that_rounds_dates(
 def test_settings_follow_the_volume_unless_a_client_has_made_them(
     tmp_path: Path, folder: Path, own: bool
 ) -> None:
-    old, store = Old(tmp_path), zs3.FileStore(str(folder))
+    old, store = Old(tmp_path), ServerStore(str(folder))
     if own:
         store.create_bucket("photos", {zs3.TAGS: "a=own"})
     for text, expected in ((b"1", "a=1"), (b"2", "a=2"), (b"", "")):

@@ -8,6 +8,8 @@ import pytest
 
 import zs3
 from support.minio_volumes import Old
+from zs3_tools.server.features.lifecycle_rules import parse_lifecycle
+from zs3_tools.server.storage.store import ServerStore
 
 ARN = "arn:aws:s3:::"
 READ = {
@@ -34,7 +36,7 @@ def imported(old, setting, **fields):
     old.put_settings("photos", **fields)
     data = old.drives[0].with_name("data")
     status = old.copy(data)
-    return status, zs3.FileStore(str(data)).stat_bucket("photos").settings.get(setting)
+    return status, ServerStore(str(data)).stat_bucket("photos").settings.get(setting)
 
 
 def imported_policy(old, *statements):
@@ -123,7 +125,7 @@ EXPIRE = "<Expiration><Days>30</Days></Expiration>"
 def test_a_lifecycle_rule_without_a_filter_applies_to_all_objects(old):
     rules = lifecycle(("all", EXPIRE), ("some", f"<Prefix>tmp/</Prefix>{EXPIRE}"))
     status, text = imported(old, "lifecycle", LifecycleConfigXML=rules)
-    found = [(rule.id, rule.prefix, rule.days) for rule in zs3.parse_lifecycle(text)]
+    found = [(rule.id, rule.prefix, rule.days) for rule in parse_lifecycle(text)]
     assert (status, found) == (0, [("all", "", 30), ("some", "tmp/", 30)])
 
 
@@ -138,7 +140,7 @@ def test_a_lifecycle_rule_without_a_filter_applies_to_all_objects(old):
 def test_only_the_lifecycle_rules_that_zs3_rejects_are_left_out(old, capsys, unsupported):
     rules = lifecycle(("bad", unsupported), ("good", EXPIRE))
     status, text = imported(old, "lifecycle", LifecycleConfigXML=rules)
-    assert (status, [rule.id for rule in zs3.parse_lifecycle(text)]) == (1, ["good"])
+    assert (status, [rule.id for rule in parse_lifecycle(text)]) == (1, ["good"])
     assert "not copied: lifecycle of the bucket photos: rule bad: " in capsys.readouterr().out
 
 

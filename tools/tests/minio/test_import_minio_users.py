@@ -21,6 +21,7 @@ from support.real_minio import SECRET, needs_minio, running_minio
 from support.servers import Server
 from tools.tests.minio.minio_accounts import OldAccounts
 from zs3_tools.commands import import_minio
+from zs3_tools.program.arguments import read_arguments
 
 BUCKETS = ("logs", "photos", "photos-old")
 READ = ["s3:Get*", "s3:List*"]
@@ -74,7 +75,7 @@ def test_the_suggested_option_is_rejected_until_it_has_secret_keys(accounts):
     [option] = shlex.split(re.search("To add them: (.*)", accounts.output)[1])
     for text in option, option.replace("ROOT:", "root:own-secret"):
         with pytest.raises(ValueError, match="--acl"):
-            zs3.read_arguments([text])
+            read_arguments([text])
 
 
 @pytest.mark.parametrize("form", ["fs", "1.3"])

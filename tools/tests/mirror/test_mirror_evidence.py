@@ -40,7 +40,7 @@ def evidence(store, tmp_path):
     with contextlib.closing(RemoteServer("http://never:used@127.0.0.1:1")) as client:
         options = {"data_dir": str(tmp_path), "fsync": False, "mirror": client}
         options |= {"mirror_max_rate": 0, "mirror_overwrite": False}
-        settings = zs3.Settings({}, options=options)
+        settings = zs3.Settings({}, zs3.API, options=options)
         queues = Queues(settings)
         sides, _ = open_sides(store, settings, queues)
         yield make

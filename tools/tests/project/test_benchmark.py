@@ -17,8 +17,8 @@ from xml.etree import ElementTree
 
 import pytest
 
-import zs3
 from support.servers import HERE
+from zs3_tools.server.storage import listing_caches
 
 if sys.platform != "linux":
     pytest.skip("benchmark.py runs on Linux", allow_module_level=True)
@@ -155,7 +155,7 @@ def test_every_worker_has_time_to_cache_a_repeated_listing(workload, tmp_path, m
     _, timed_page, _ = listings[-1]
     for number in range(4):
         times = [when for worker, page, when in listings if (worker, page) == (number, timed_page)]
-        assert max(times) - min(times) > zs3.RACY_SECONDS
+        assert max(times) - min(times) > listing_caches.RACY_SECONDS
 
 
 def test_markdown_has_medians_and_puts_clusters_in_rows_of_their_own():

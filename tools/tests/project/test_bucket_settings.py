@@ -14,6 +14,9 @@ from support.access_matrix import EXTENSIONS, tables_of
 from support.boto import raw_client
 from zs3_tools._shared.reserved_keys import RISKY_NAMES, SAVED_NAMES
 from zs3_tools.cluster.database.protections import ACCESS_SETTINGS
+from zs3_tools.server.features.presigned_post import FORM
+from zs3_tools.server.policy.actions import ACTIONS
+from zs3_tools.server.storage.store import ServerStore
 
 
 class Setting(NamedTuple):
@@ -74,8 +77,8 @@ def test_every_setting_that_a_client_can_put_has_a_row(api):
 
 def test_every_routes_action_has_a_row_with_the_routes_kind_of_resource(api):
     for route in api.routes.values():
-        is_on_object = route.resource in (zs3.OBJECT, zs3.FORM) or route.name == "DeleteObjects"
-        assert zs3.ACTIONS.get(route.action) == (zs3.OBJECT if is_on_object else zs3.BUCKET), route
+        is_on_object = route.resource in (zs3.OBJECT, FORM) or route.name == "DeleteObjects"
+        assert ACTIONS.get(route.action) == (zs3.OBJECT if is_on_object else zs3.BUCKET), route
 
 
 def test_a_smaller_build_knows_which_settings_it_must_not_ignore():
@@ -92,7 +95,7 @@ def test_the_mirror_saves_every_setting_that_has_no_excuse():
 
 
 def test_the_status_reports_exactly_the_parsed_settings_as_damaged(tmp_path):
-    store = zs3.FileStore(str(tmp_path))
+    store = ServerStore(str(tmp_path))
     store.create_bucket("photos")
     names = {row.stored_as for row in SETTINGS.values()} - {zs3.VERSIONING}  # it is no document
     for name in names:

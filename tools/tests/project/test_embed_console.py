@@ -6,9 +6,9 @@ import shutil
 from pathlib import Path
 
 import pytest
+from embed_console import BANNER, CONSOLE, with_console
 
 import zs3
-from embed_console import BANNER, CONSOLE, with_console
 from support.servers import HERE
 
 SOURCE = (HERE / "zs3.py").read_text(encoding="utf-8")

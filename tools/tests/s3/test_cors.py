@@ -7,8 +7,8 @@ import json
 
 import pytest
 
-import zs3
 from support.client import Answer, Client
+from zs3_tools.server.storage.store import ServerStore
 
 RULE = {"AllowedOrigin": "https://app.shop.example", "AllowedMethod": "GET"}
 SHOP = {"origin": RULE["AllowedOrigin"]}
@@ -95,7 +95,7 @@ def test_a_configuration_is_returned_without_unknown_elements(disk: Client) -> N
     script = '<x:script xmlns:x="http://www.w3.org/1999/xhtml">alert()</x:script>'
     stored = configuration(ID="a &lt;b&gt;").replace(b"<ID>", script.encode() + b"<ID>")
     assert put(disk, stored).error == "MalformedXML"
-    store = zs3.FileStore(str(disk.folder.parent))  # earlier releases stored such documents
+    store = ServerStore(str(disk.folder.parent))  # earlier releases stored such documents
     store.change(disk.bucket, "", "cors", stored.decode())
     store.close()
     body = disk.on_bucket("GET", "cors").ok().body

@@ -9,6 +9,7 @@ import time
 import pytest
 
 import zs3
+from zs3_tools.server.features.cors import allows
 
 MAX_CPU_SECONDS = 0.05  # each of these parsers needs a few milliseconds
 
@@ -34,7 +35,7 @@ def policy_with(resource):
 
 @pytest.mark.parametrize("text", ["${" + " " * 1000, "${" * 5000], ids=["spaces", "openings"])
 def test_an_unclosed_policy_variable_is_rejected_quickly(text):
-    settings = zs3.Settings({})
+    settings = zs3.Settings({}, zs3.API)
     zs3.validate_policy(policy_with("${ aws:username , 'nobody' }"), None, settings)
     with quickly(), pytest.raises(zs3.S3Error, match="no closing brace"):
         zs3.validate_policy(policy_with(text), None, settings)
@@ -43,7 +44,9 @@ def test_an_unclosed_policy_variable_is_rejected_quickly(text):
 def test_the_values_of_policy_variables_are_limited():
     def is_allowed(user_agent):
         headers = {"user-agent": user_agent}
-        request = zs3.Request("GET", "/", "", headers, zs3.Settings({}), bucket="photos", key="k")
+        request = zs3.Request(
+            "GET", "/", "", headers, zs3.Settings({}, zs3.API), bucket="photos", key="k"
+        )
         return zs3.session_allows(
             None, request, "GetObject", [policy_with("${aws:useragent}" * 64)]
         )
@@ -69,7 +72,7 @@ def test_only_the_start_of_a_long_host_name_can_be_a_bucket():
 
 def test_many_header_names_are_compared_with_a_long_cors_rule_quickly():
     patterns = [f"header-{number}" for number in range(600)]
-    assert not zs3.allows(patterns, "header-")
-    assert not zs3.allows([], "")
+    assert not allows(patterns, "header-")
+    assert not allows([], "")
     with quickly():
-        assert all(zs3.allows(patterns, "header-599") for _ in range(100))
+        assert all(allows(patterns, "header-599") for _ in range(100))

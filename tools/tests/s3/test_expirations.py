@@ -6,12 +6,16 @@ import pytest
 
 import zs3
 from support.guards import request_by
+from support.patches import patch_zs3
 from support.stores import stored
+from zs3_tools.server.features import expiration as features_expiration
+from zs3_tools.server.features.lifecycle_rules import parse_lifecycle
+from zs3_tools.server.storage.clock import Clock
 
 DAY = zs3.DAY_SECONDS
 
 
-class JumpedClock(zs3.Clock):
+class JumpedClock(Clock):
     def __init__(self):
         super().__init__()
         self.leaps = ((111 * DAY, 100 * DAY),)  # from day 11 to day 111
@@ -52,8 +56,8 @@ def test_a_rule_selects_only_the_objects_that_meet_its_whole_filter():
 )
 def test_a_transition_is_no_expiration(transition):
     abort = {"AbortIncompleteMultipartUpload": zs3.xml(DaysAfterInitiation=7)}
-    rules = zs3.parse_lifecycle(lifecycle(**abort, **transition))
-    assert rules == zs3.parse_lifecycle(lifecycle(**abort))
+    rules = parse_lifecycle(lifecycle(**abort, **transition))
+    assert rules == parse_lifecycle(lifecycle(**abort))
 
 
 @pytest.mark.parametrize("kept", [0, 2])
@@ -62,7 +66,7 @@ def test_neither_delete_markers_nor_a_clock_jump_make_a_version_expire_sooner(
 ):
     expiration = zs3.xml(NoncurrentDays=3, NewerNoncurrentVersions=kept or None)
     store.change("bucket", "", "lifecycle", lifecycle(NoncurrentVersionExpiration=expiration))
-    monkeypatch.setattr(zs3, "CLOCK", JumpedClock())
+    patch_zs3(monkeypatch, "CLOCK", JumpedClock())
     sweep = request_by("", store=store)
     info = zs3.ObjectInfo("k", 1, "", 0)
     for markers in itertools.product([False, True], repeat=5):
@@ -71,8 +75,10 @@ def test_neither_delete_markers_nor_a_clock_jump_make_a_version_expire_sooner(
             for place, is_marker in enumerate(markers)
         ]
         due = {str(place) for place in range(1, 5) if markers[1:place].count(False) >= kept}
-        assert zs3.expired_versions(sweep, 114 * DAY - 1, versions) == set(), markers
-        assert zs3.expired_versions(sweep, 114 * DAY, versions) == due, markers
+        assert features_expiration.expired_versions(sweep, 114 * DAY - 1, versions) == set(), (
+            markers
+        )
+        assert features_expiration.expired_versions(sweep, 114 * DAY, versions) == due, markers
 
 
 @pytest.mark.parametrize("current", ["present", "deleted", "lost"])

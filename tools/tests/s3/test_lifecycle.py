@@ -21,12 +21,21 @@ import pytest
 
 import zs3
 from support.client import Client
+from support.patches import patch_zs3
 from support.samples import DAY, MIN_PART
 from support.servers import ACL, CHANGED, Server
 from support.signatures import ADMIN, READER, WRITER, http_date
 from support.stores import body_of
 from support.versions import set_versioning, versions
 from zs3_tools.commands import status
+from zs3_tools.program.serving import delete_uploads
+from zs3_tools.server.features import expiration
+from zs3_tools.server.features.expiration import sweep_buckets
+from zs3_tools.server.features.lifecycle_rules import MINIMUM_SIZES
+from zs3_tools.server.serving.own_paths import STATUS_PATH
+from zs3_tools.server.storage import clock as storage_clock
+from zs3_tools.server.storage.clock import CLOCK_SECONDS, STEADY_SECONDS, Clock
+from zs3_tools.server.storage.store import ServerStore
 
 
 def rule(
@@ -75,19 +84,19 @@ class Expiring(Client):
 
     def sweep(self, later: float) -> list[str]:
         """Sweep as if `later` days had passed. Returns the keys that are left."""
-        zs3.sweep_buckets(self.service, time.time() + later * DAY)
+        sweep_buckets(self.service, time.time() + later * DAY)
         return self.keys()
 
 
 @pytest.fixture(params=["file", "cluster"])
 def s3(request: Any, tmp_path: Path) -> Iterator[Expiring]:
     if request.param == "file":
-        store = zs3.FileStore(str(tmp_path))
+        store = ServerStore(str(tmp_path))
     else:
         peers = pytest.importorskip("support.peers", reason="clusters need a Unix system")
         store = peers.Lonely(tmp_path).store
     credentials = {row[1]: zs3.Credential(*row) for row in (ADMIN, WRITER, READER)}
-    service = zs3.Service(store, zs3.Settings(credentials, min_part_bytes=MIN_PART))
+    service = zs3.Service(store, zs3.Settings(credentials, zs3.API, min_part_bytes=MIN_PART))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         server = zs3.HttpServer(listener, service)
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
@@ -208,7 +217,7 @@ def test_a_rejected_configuration_changes_nothing(s3: Expiring) -> None:
 
 def test_the_minimum_size_for_transitions_is_returned(s3: Expiring) -> None:
     """Terraform waits for it, although there are no transitions."""
-    name, sizes = "x-amz-transition-default-minimum-object-size", zs3.MINIMUM_SIZES
+    name, sizes = "x-amz-transition-default-minimum-object-size", MINIMUM_SIZES
     for size in (sizes[1], sizes[0], sizes[1], ""):
         sent = {name: size} if size else {}
         answer = s3.on_bucket("PUT", "lifecycle", configuration(rule()), sent)
@@ -293,7 +302,7 @@ def test_other_buckets_and_requests_have_no_expiration(s3: Expiring) -> None:
         s3.list(),
     ):
         assert "x-amz-expiration" not in answer.headers
-    zs3.sweep_buckets(s3.service, time.time() + 100 * DAY)
+    sweep_buckets(s3.service, time.time() + 100 * DAY)
     assert s3.request("GET", "/other/k").status == 200
 
 
@@ -406,7 +415,7 @@ def test_each_bucket_is_swept_once_a_day(s3: Expiring) -> None:
 
 def test_the_status_says_when_the_current_rules_were_last_applied(s3: Expiring) -> None:
     def screen(**changes: bool) -> str:
-        report = json.loads(s3.request("GET", zs3.STATUS_PATH).ok().body)
+        report = json.loads(s3.request("GET", STATUS_PATH).ok().body)
         assert "lifecycle" not in str(report["problems"])
         return "\n".join(status.screen_lines(report | {"reachable": True, "url": ""} | changes))
 
@@ -415,7 +424,7 @@ def test_the_status_says_when_the_current_rules_were_last_applied(s3: Expiring) 
     s3.rules(rule(action=days(3)))
     assert "photos: the current rules have never been applied" in screen()
     for then in time.time() - 400 * DAY, time.time():
-        zs3.sweep_buckets(s3.service, then)
+        sweep_buckets(s3.service, then)
         day = time.strftime("%Y-%m-%d", time.gmtime(then))
         assert f"photos: the rules were last applied on {day}" in screen()
     s3.rules(rule(action=days(2)))
@@ -423,7 +432,7 @@ def test_the_status_says_when_the_current_rules_were_last_applied(s3: Expiring) 
     assert "a read-only server applies no lifecycle rules" in screen(read_only=True)
     with pytest.MonkeyPatch.context() as patch, pytest.raises(SystemExit):
         patch.setattr(s3.service.store, "scan", lambda *_: sys.exit())  # the server is stopped
-        zs3.sweep_buckets(s3.service, then)
+        sweep_buckets(s3.service, then)
     assert f"photos: the last run began on {day}, and has not finished" in screen()
 
 
@@ -433,9 +442,11 @@ def test_the_status_dates_the_last_run_while_the_clock_is_behind(
     s3.service.ready = True
     s3.rules(rule(action=days(3)))
     then = time.time() + 10 * DAY
-    zs3.sweep_buckets(s3.service, then)
-    monkeypatch.setattr(zs3.CLOCK, "last", then - 6 * HOUR)  # recorded before the power failed
-    (run,) = json.loads(s3.request("GET", zs3.STATUS_PATH).ok().body)["lifecycle"]
+    sweep_buckets(s3.service, then)
+    monkeypatch.setattr(
+        storage_clock.CLOCK, "last", then - 6 * HOUR
+    )  # recorded before the power failed
+    (run,) = json.loads(s3.request("GET", STATUS_PATH).ok().body)["lifecycle"]
     assert run["last_run"] == time.strftime("%Y-%m-%d", time.gmtime(then)) and run["finished"]
 
 
@@ -456,8 +467,8 @@ CLOCKS: dict[str, tuple[list[tuple[float, float]], list[bool]]] = {
 def test_the_clock_is_trusted_only_after_running_steadily_for_an_hour(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(zs3, "CLOCK", zs3.Clock())
-    store, (times, expected) = zs3.FileStore(str(tmp_path)), CLOCKS[name]
+    patch_zs3(monkeypatch, "CLOCK", Clock())
+    store, (times, expected) = ServerStore(str(tmp_path)), CLOCKS[name]
     read = [zs3.note_time(store, 1e9 + now * HOUR, 77 + since * HOUR) for now, since in times]
     assert [time is not None for time in read] == expected
     for moment, (_, since) in zip(read, times, strict=True):
@@ -479,7 +490,7 @@ def test_an_object_dated_before_its_bucket_ages_from_the_buckets_creation(
 
 def run_for_a_day(s3: Expiring, monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a server record the time, up to now."""
-    monkeypatch.setattr(zs3, "CLOCK", zs3.Clock())
+    patch_zs3(monkeypatch, "CLOCK", Clock())
     for up in (0, DAY):
         zs3.note_time(s3.service.store, time.time() - DAY + up, up, must_record=True)
 
@@ -497,7 +508,7 @@ def test_an_object_written_while_the_clock_is_behind_gets_the_last_known_date(
         patched.setattr(time, "time_ns", lambda: int(past * 1e9))
         s3.service.store.put_object("photos", "k", body_of(b"x"), {}, zs3.NO_CONDITION)
     # That date allows for a clock error, and so does the time that a server gives to its sweeps.
-    assert s3.sweep(0) == s3.sweep(3 - (zs3.CLOCK_SECONDS + 600) / DAY) == ["k"]
+    assert s3.sweep(0) == s3.sweep(3 - (CLOCK_SECONDS + 600) / DAY) == ["k"]
     assert s3.sweep(4) == []
 
 
@@ -538,9 +549,11 @@ def test_a_clock_jump_does_not_age_objects(
     began, up = time.time(), DAY
     s3.put("k")
     for now, elapsed, has_clock in notes:
-        monkeypatch.setattr(zs3, "has_hardware_clock", lambda has_clock=has_clock: has_clock)
+        monkeypatch.setattr(
+            storage_clock, "has_hardware_clock", lambda has_clock=has_clock: has_clock
+        )
         if elapsed is None:
-            monkeypatch.setattr(zs3, "CLOCK", zs3.Clock())
+            patch_zs3(monkeypatch, "CLOCK", Clock())
         up += (elapsed or 0) * DAY
         zs3.note_time(s3.service.store, began + now * DAY, up)
     assert s3.sweep(wait - 0.1) == ["k"]
@@ -569,8 +582,8 @@ def test_a_clock_jump_does_not_age_multipart_uploads(
     s3.put_part("k", s3.create_upload("k"), 1, b"x").ok()
     zs3.note_time(store, now := time.time() + 400 * DAY, DAY)
     for later, left in ((6, 1), (8, 0)):
-        zs3.delete_uploads(store, now + (later - 7) * DAY)
-        assert len(zs3.upload_ids(store, "photos")) == left
+        delete_uploads(store, now + (later - 7) * DAY)
+        assert len(store.upload_ids("photos")) == left
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -578,8 +591,8 @@ def test_no_object_ages_faster_than_time_passes(seed: int, monkeypatch: pytest.M
     """Whatever happens to the clock of the machine, and to the two processes of the server."""
     dice, error, up, began = random.Random(seed), 0.0, 0.0, time.time()
     has_clock = dice.random() < 0.5
-    monkeypatch.setattr(zs3, "has_hardware_clock", lambda: has_clock)
-    clocks, written = [zs3.Clock(), zs3.Clock()], list[tuple[float, float]]()
+    monkeypatch.setattr(storage_clock, "has_hardware_clock", lambda: has_clock)
+    clocks, written = [Clock(), Clock()], list[tuple[float, float]]()
     now, passed, last, leaps = began, 0.0, began, tuple[tuple[float, float], ...]()
 
     def wait(seconds: float) -> None:
@@ -591,7 +604,7 @@ def test_no_object_ages_faster_than_time_passes(seed: int, monkeypatch: pytest.M
                 last, leaps = clock.last, clock.leaps
                 for shown, date in written:
                     age = now + error - shown - clock.delay(shown)
-                    assert age <= now - date + HOUR or up - clock.since < zs3.STEADY_SECONDS
+                    assert age <= now - date + HOUR or up - clock.since < STEADY_SECONDS
 
     wait(2 * HOUR)
     for _ in range(60):
@@ -601,9 +614,9 @@ def test_no_object_ages_faster_than_time_passes(seed: int, monkeypatch: pytest.M
         elif event < 0.5:
             error = dice.choice([0, 0, 400 * DAY, 1000 * DAY, -40 * DAY, -began])
         elif event < 0.6:
-            clocks[dice.randrange(2)] = zs3.Clock()
+            clocks[dice.randrange(2)] = Clock()
         elif event < 0.7:  # the machine is off
-            stopped, up, clocks = now + error, 0.0, [zs3.Clock(), zs3.Clock()]
+            stopped, up, clocks = now + error, 0.0, [Clock(), Clock()]
             now += dice.choice([HOUR, 5 * DAY])
             error = error if has_clock else dice.choice([stopped, 0.0]) - now
         wait(dice.choice([600, 600, 5 * HOUR, DAY]))
@@ -612,8 +625,8 @@ def test_no_object_ages_faster_than_time_passes(seed: int, monkeypatch: pytest.M
 def test_a_corrupted_time_file_is_rewritten(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(zs3, "CLOCK", zs3.Clock())
-    store, now = zs3.FileStore(str(tmp_path)), time.time()
+    patch_zs3(monkeypatch, "CLOCK", Clock())
+    store, now = ServerStore(str(tmp_path)), time.time()
     (tmp_path / ".locks/time").write_bytes(bytes(18))
     zs3.note_time(store, now, 0.0)
     assert float((tmp_path / ".locks/time").read_text().split()[0]) == pytest.approx(now, abs=1)
@@ -622,12 +635,12 @@ def test_a_corrupted_time_file_is_rewritten(
 def test_old_clock_jumps_are_merged_and_keep_their_total(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(zs3, "CLOCK", zs3.Clock())
-    store, most, now = zs3.FileStore(str(tmp_path)), zs3.MAX_LEAPS, time.time()
+    patch_zs3(monkeypatch, "CLOCK", Clock())
+    store, most, now = ServerStore(str(tmp_path)), storage_clock.MAX_LEAPS, time.time()
     for day in range(most + 2):
         zs3.note_time(store, now + day * DAY, 0.0)
-        assert len(zs3.CLOCK.leaps) == min(day, most)
-    assert zs3.CLOCK.delay(now) == (most + 1) * DAY
+        assert len(storage_clock.CLOCK.leaps) == min(day, most)
+    assert storage_clock.CLOCK.delay(now) == (most + 1) * DAY
 
 
 def test_an_interrupted_sweep_is_resumed_an_hour_later(
@@ -637,7 +650,9 @@ def test_an_interrupted_sweep_is_resumed_an_hour_later(
     s3.rules(rule(action=days(1)))
     s3.put("k")
     with monkeypatch.context() as patched, pytest.raises(KeyboardInterrupt):
-        patched.setattr(zs3, "sweep_bucket", lambda *_: (_ for _ in ()).throw(KeyboardInterrupt))
+        patched.setattr(
+            expiration, "sweep_bucket", lambda *_: (_ for _ in ()).throw(KeyboardInterrupt)
+        )
         s3.sweep(5)
     assert s3.sweep(5) == ["k"]
     assert s3.sweep(5 + 1.1 / 24) == []
@@ -653,7 +668,7 @@ def test_a_full_disk_does_not_prevent_a_sweep(
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     monkeypatch.setattr(s3.service.store, "change", full)
-    monkeypatch.setattr(zs3, "save", full)
+    patch_zs3(monkeypatch, "save", full)
     with pytest.raises(OSError, match="No space left"):
         s3.sweep(5)
     assert s3.keys() == []
@@ -682,7 +697,7 @@ def test_the_age_of_a_copied_file_counts_from_the_sweep_that_found_it(
 
 def test_a_running_server_deletes_expired_objects_by_itself(folder: Path) -> None:
     """The server has two workers, and does not wait for a steady clock."""
-    often = CHANGED.format("zs3.RULES_SECONDS, zs3.STEADY_SECONDS = 0.05, 0.0")
+    often = CHANGED.format("patch_names(RULES_SECONDS=0.05, STEADY_SECONDS=0.0)")
     flags = (ACL, "--host=127.0.0.1", "--bucket=photos", "--workers=2")
     with Server(*flags, data=folder, prelude=often) as server:
         s3 = server.client("photos")
@@ -801,14 +816,17 @@ def test_a_noncurrent_version_that_changes_during_the_sweep_is_kept(
     for _ in range(2):
         versioned.put("k", b"x", x_amz_tagging="a=1").ok()
     versioned.rules(rule(within(tag("a", "1")), noncurrent(1)))
-    choose, old = zs3.expired_versions, {"versionId": versions(versioned)[1].id, "tagging": ""}
+    choose, old = (
+        expiration.expired_versions,
+        {"versionId": versions(versioned)[1].id, "tagging": ""},
+    )
 
     def choose_before_a_change(*given: Any) -> set[str]:
         marks = choose(*given)
         assert len(marks) == 1 and versioned.on_key("DELETE", "k", old).ok()
         return marks
 
-    monkeypatch.setattr(zs3, "expired_versions", choose_before_a_change)
+    monkeypatch.setattr(expiration, "expired_versions", choose_before_a_change)
     versioned.sweep(4)
     assert len(versions(versioned)) == 2
 

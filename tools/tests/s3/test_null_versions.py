@@ -11,8 +11,10 @@ import zs3
 from support.checksums import md5_base64
 from support.client import Client, head_bytes, tagging
 from support.marks import quick_on_cluster
+from support.patches import patch_zs3
 from support.servers import ACL
 from support.versions import delete, delete_versions, id_of, set_versioning, versions
+from zs3_tools.server.storage.store import ServerStore
 
 
 @contextlib.contextmanager
@@ -50,9 +52,9 @@ def test_tagging_null_while_versioning_is_enabled_spares_a_newer_version(s3):
 
 def test_deleting_null_in_a_batch_while_versioning_is_enabled_adds_no_marker(tmp_path, monkeypatch):
     is_waiting = threading.Event()
-    monkeypatch.setattr(zs3, "LOCK_WAITS", [lambda *_: is_waiting.set()])
+    patch_zs3(monkeypatch, "LOCK_WAITS", [lambda *_: is_waiting.set()])
     with (
-        contextlib.closing(zs3.FileStore(str(tmp_path))) as store,
+        contextlib.closing(ServerStore(str(tmp_path))) as store,
         zs3.start(data_dir=tmp_path, acl=ACL.removeprefix("--acl=")) as server,
         contextlib.closing(Client([int(server.url.rpartition(":")[2])], "bucket")) as s3,
         ThreadPoolExecutor(1) as pool,
@@ -103,7 +105,7 @@ def test_a_copy_that_became_null_does_not_get_the_id_of_a_later_version(tmp_path
 GUARDING_STORE = """
 import zs3
 
-class GuardingStore(zs3.API.store_class or zs3.FileStore):
+class GuardingStore(zs3.API.store_class):
     def delete_object(self, bucket, key, condition):
         raise zs3.S3Error("AccessDenied")
 
@@ -112,7 +114,7 @@ zs3.API.store_class = GuardingStore
 GUARDING_FILES = """
 import zs3
 
-class GuardingFiles(zs3.API.files_class or zs3.FileStore.kind):
+class GuardingFiles(zs3.API.files_class or find_name("VersionedFiles")):
     def delete(self, bucket, key):
         raise zs3.S3Error("AccessDenied")
 

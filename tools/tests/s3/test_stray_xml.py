@@ -4,9 +4,9 @@ import re
 
 import pytest
 
-import zs3
 from support.client import tagging
 from support.writes import configure
+from zs3_tools.server.features.cors import parse_cors
 
 DOCUMENTS = {
     "lifecycle": "<LifecycleConfiguration><Rule><Filter><Prefix></Prefix></Filter><Status>Enabled"
@@ -61,4 +61,4 @@ def test_the_attributes_of_xml_libraries_are_accepted(s3, attributes):
 
 def test_a_stored_document_with_a_typo_still_loads():
     for document in list(with_typos(DOCUMENTS["cors"]))[:-1]:
-        assert zs3.parse_cors(document)[0]["AllowedOrigin"] == ["*"]
+        assert parse_cors(document)[0]["AllowedOrigin"] == ["*"]

@@ -6,9 +6,9 @@ import contextlib
 
 import pytest
 
-import zs3
 from support.client import Client
 from support.signatures import presign_v2
+from zs3_tools.server.dates import parse_iso_date
 
 EMPTY = '"d41d8cd98f00b204e9800998ecf8427e"'
 
@@ -120,4 +120,4 @@ def test_a_presigned_v2_url_ignores_unsigned_headers_in_its_query(disk: Client) 
 )
 def test_an_iso_date_needs_a_time_zone(text, seconds):
     with contextlib.nullcontext() if seconds else pytest.raises(ValueError):
-        assert zs3.parse_iso_date(text) == seconds
+        assert parse_iso_date(text) == seconds

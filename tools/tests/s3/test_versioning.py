@@ -17,6 +17,7 @@ from support.marks import quick_on_cluster, seeds
 from support.samples import AWKWARD_KEYS
 from support.signatures import ADMIN, READER, WRITER
 from support.versions import Row, delete, id_of, set_versioning, state_of, version_pages, versions
+from zs3_tools.server.storage.versions import SUSPENDED
 
 
 class Model:
@@ -69,7 +70,7 @@ WRITES: dict[str, Callable[[Client, str, bytes], Answer]] = {
 def test_a_write_adds_a_version(vs3: Client, way: str) -> None:
     """If suspended, it replaces the version null."""
     ids = [id_of(WRITES[way](vs3, "k", body)) for body in (b"1", b"22")]
-    if state_of(vs3) == zs3.SUSPENDED:
+    if state_of(vs3) == SUSPENDED:
         assert ids == (["null"] * 2 if way == "CopyObject" else [None, None])
         assert versions(vs3, prefix="k") == [Row("k", "null", True, 2)]
     else:
@@ -103,7 +104,7 @@ def test_a_deletion_leaves_a_delete_marker(vs3: Client) -> None:
         answer = vs3.delete(key).ok()
         marker = answer.headers["x-amz-version-id"]
         assert answer.headers["x-amz-delete-marker"] == "true"
-        assert (marker == "null") == (state_of(vs3) == zs3.SUSPENDED)
+        assert (marker == "null") == (state_of(vs3) == SUSPENDED)
         old = [Row("k", "null", False, 3)] if key == "k" and state_of(vs3) == zs3.ENABLED else []
         assert versions(vs3, prefix=key) == [Row(key, marker, True, None), *old]
         for read in (vs3.get, vs3.head):
@@ -229,7 +230,7 @@ def test_write_conditions_are_checked_against_the_current_version(vs3: Client) -
     assert vs3.put("k", b"x", if_match=etag).error == "PreconditionFailed"
     assert vs3.delete("k", if_match=etag).error == "PreconditionFailed"
     count = len(versions(vs3))
-    assert count == (1 if state_of(vs3) == zs3.SUSPENDED else 2), "a refused write saves nothing"
+    assert count == (1 if state_of(vs3) == SUSPENDED else 2), "a refused write saves nothing"
     vs3.delete("k", if_match=new).ok()
     assert vs3.put("k", b"x", if_match=new).error == "NoSuchKey"
     vs3.put("k", b"again", if_none_match="*").ok()
@@ -309,7 +310,7 @@ def test_versioning_can_be_enabled_and_suspended_and_invalid_changes_are_rejecte
     s3: Client,
 ) -> None:
     assert list(s3.on_bucket("GET", "versioning").ok().xml) == []
-    for state in (zs3.SUSPENDED, zs3.ENABLED, zs3.SUSPENDED):
+    for state in (SUSPENDED, zs3.ENABLED, SUSPENDED):
         set_versioning(s3, state)
         assert state_of(s3) == state
     text = "<VersioningConfiguration>{}</VersioningConfiguration>"
@@ -328,7 +329,7 @@ def test_versioning_can_be_enabled_and_suspended_and_invalid_changes_are_rejecte
     assert s3.on_bucket("PUT", "versioning", body, {"x-amz-mfa": "1 2"}).error == "NotImplemented"
     assert s3.using(WRITER).on_bucket("PUT", "versioning", body).error == "AccessDenied"
     assert s3.on_bucket("PUT", "versioning", body, bucket="missing").error == "NoSuchBucket"
-    assert state_of(s3) == zs3.SUSPENDED
+    assert state_of(s3) == SUSPENDED
 
 
 def test_only_an_admin_can_delete_a_version(vs3: Client) -> None:
@@ -413,7 +414,7 @@ def test_versions_after_a_marker_before_the_prefix(s3: Client) -> None:
 def test_a_listing_continues_after_the_null_version(s3: Client) -> None:
     set_versioning(s3, zs3.ENABLED)
     oldest = id_of(s3.put("k", b"1"))
-    set_versioning(s3, zs3.SUSPENDED)
+    set_versioning(s3, SUSPENDED)
     s3.put("k", b"2").ok()
     set_versioning(s3, zs3.ENABLED)
     s3.put("k", b"3").ok()
@@ -442,7 +443,7 @@ def test_random_requests_have_the_results_of_the_model(s3: Client, seed: int) ->
         known = [(key, version) for key in model.keys for version, _ in model.keys[key]]
         act = dice.random()
         if act < 0.06:
-            model.state = dice.choice([zs3.ENABLED, zs3.ENABLED, zs3.SUSPENDED])
+            model.state = dice.choice([zs3.ENABLED, zs3.ENABLED, SUSPENDED])
             set_versioning(s3, model.state)
         elif act < 0.5:
             version = id_of(s3.put(key, body))

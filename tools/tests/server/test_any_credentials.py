@@ -12,6 +12,7 @@ import zs3
 from support.boto import error_of, raw_client
 from support.client import post_presigned
 from support.uploads import CHUNK_SIGNED, upload
+from zs3_tools.program.arguments import read_arguments
 
 CAT = {"Bucket": "photos", "Key": "cat"}
 
@@ -108,7 +109,7 @@ def test_it_is_rejected_before_listening_if_other_machines_could_connect(
 
 def test_the_command_line_and_the_environment_cannot_enable_it(monkeypatch):
     with pytest.raises(ValueError, match="unrecognized arguments"):
-        zs3.read_arguments(["--any-credentials"])
+        read_arguments(["--any-credentials"])
     monkeypatch.setenv("ZS3_ANY_CREDENTIALS", "1")
     with zs3.start() as server:
         assert error_of(client_of(server, "a", "b").list_buckets) == "InvalidAccessKeyId"

@@ -24,6 +24,9 @@ from ports import reserve_port
 from support.client import ORIGIN, Client, preflight
 from support.servers import ACL, CHANGED, HERE, Server, program, reachable, run_zs3
 from support.signatures import ADMIN, percent, presign
+from zs3_tools.program.arguments import parse_arguments, read_arguments
+from zs3_tools.program.data_directory import prepare_folder
+from zs3_tools.server.storage.store import ServerStore
 
 
 def test_the_default_minimum_part_size_is_5_mib(
@@ -104,7 +107,7 @@ def test_each_mode_has_its_default_data_directory(
     arguments: list[str], folder: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("ZS3_DATA_DIR", raising=False)
-    assert zs3.parse_arguments(arguments).data_dir == folder
+    assert parse_arguments(arguments).data_dir == folder
 
 
 def test_flags_may_come_from_the_environment(folder: Path) -> None:
@@ -130,10 +133,10 @@ def test_an_error_names_the_variable_with_the_wrong_value(
 ) -> None:
     monkeypatch.setenv(variable, "many")
     with pytest.raises(SystemExit):
-        zs3.parse_arguments([])
+        parse_arguments([])
     assert f"zs3: error: {variable}" in capsys.readouterr().err
     with pytest.raises(SystemExit) as stop:
-        zs3.parse_arguments(["--help"])
+        parse_arguments(["--help"])
     assert stop.value.code == 0
 
 
@@ -141,9 +144,9 @@ def test_a_ZS3_PORT_set_by_a_kubernetes_service_is_ignored(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("ZS3_PORT", "tcp://10.96.0.12:9000")
-    assert zs3.parse_arguments([]).port == 9000
+    assert parse_arguments([]).port == 9000
     monkeypatch.setenv("ZS3_PORT", "9001")
-    assert zs3.parse_arguments([]).port == 9001
+    assert parse_arguments([]).port == 9001
 
 
 @pytest.mark.parametrize(
@@ -152,7 +155,7 @@ def test_a_ZS3_PORT_set_by_a_kubernetes_service_is_ignored(
 def test_the_number_of_replicas_must_be_odd(replicas: int, taken: bool) -> None:
     """An even number tolerates no more failures, and half of the replicas could read alone."""
     with contextlib.nullcontext() if taken else pytest.raises(SystemExit):
-        args = zs3.parse_arguments(["--distributed", f"--replicas={replicas}"])
+        args = parse_arguments(["--distributed", f"--replicas={replicas}"])
         assert args.replicas == replicas
 
 
@@ -160,12 +163,12 @@ def test_the_number_of_replicas_must_be_odd(replicas: int, taken: bool) -> None:
 def test_workers_default_to_one_per_core_up_to_4_and_a_node_has_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    assert zs3.parse_arguments([]).workers == min(4, len(os.sched_getaffinity(0)))
-    assert zs3.parse_arguments(["--distributed"]).workers == 1
+    assert parse_arguments([]).workers == min(4, len(os.sched_getaffinity(0)))
+    assert parse_arguments(["--distributed"]).workers == 1
     monkeypatch.setenv("ZS3_WORKERS", "2")
-    assert zs3.parse_arguments([]).workers == 2
+    assert parse_arguments([]).workers == 2
     with pytest.raises(SystemExit):
-        zs3.parse_arguments(["--distributed"])
+        parse_arguments(["--distributed"])
 
 
 @pytest.mark.parametrize(
@@ -177,9 +180,9 @@ def test_a_cluster_option_without_distributed_is_rejected(
     given: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit):
-        zs3.parse_arguments([given])
+        parse_arguments([given])
     assert f"{given.partition('=')[0]} needs --distributed" in capsys.readouterr().err
-    zs3.parse_arguments(["--distributed", given])
+    parse_arguments(["--distributed", given])
 
 
 def test_check_accepts_cluster_variables_without_distributed(
@@ -187,7 +190,7 @@ def test_check_accepts_cluster_variables_without_distributed(
 ) -> None:
     """--check runs in a node's container, with the node's environment."""
     monkeypatch.setenv("ZS3_CLUSTER_SECRET", "secret")
-    assert zs3.parse_arguments(["--check"]).check
+    assert parse_arguments(["--check"]).check
 
 
 ORIGINS = {  # a web page's origin -> its --cors-origin entry, as people write it
@@ -231,16 +234,16 @@ def test_an_invalid_cors_origin_is_rejected(capsys: pytest.CaptureFixture[str]) 
         "http://",
     ):
         with pytest.raises(SystemExit):
-            zs3.parse_arguments([f"--cors-origin={wrong}"])
+            parse_arguments([f"--cors-origin={wrong}"])
         assert f"'{wrong}' is not an origin" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("wrong", ["a:80", "a/", ".a", "a.", "a..b", "a b"])
 def test_an_invalid_domain_is_rejected(wrong: str, capsys: pytest.CaptureFixture[str]) -> None:
     for taken in ("S3.Example.com", "localhost", ""):
-        assert zs3.parse_arguments([f"--domain={taken}"]).domain == taken.lower()
+        assert parse_arguments([f"--domain={taken}"]).domain == taken.lower()
     with pytest.raises(SystemExit):
-        zs3.parse_arguments([f"--domain={wrong}"])
+        parse_arguments([f"--domain={wrong}"])
     assert f"{wrong!r} is not a domain" in capsys.readouterr().err
 
 
@@ -252,7 +255,7 @@ def test_an_acl_without_an_entry_is_rejected(
         if not argument:
             monkeypatch.setenv("ZS3_ACL", "")
         with pytest.raises(SystemExit):
-            zs3.parse_arguments(argument)
+            parse_arguments(argument)
         monkeypatch.delenv("ZS3_ACL", raising=False)
         assert "--acl has no entries" in capsys.readouterr().err
 
@@ -270,25 +273,25 @@ def test_default_credentials_work_only_with_local_host_names(
 ) -> None:
     """With DNS rebinding, a web page could use any other name and have the same origin."""
     service = zs3.Service(
-        zs3.FileStore(str(folder)),
-        zs3.Settings({}, domain="mine.example", only_local=True),
+        ServerStore(str(folder)),
+        zs3.Settings({}, zs3.API, domain="mine.example", only_local=True),
     )
     request = zs3.Request("GET", "/", "", {"host": f"{host}:9000"}, service.settings)
     assert (b"only with local host names" in service.respond(request).body) != served
-    service.settings = request.settings = zs3.Settings({})
+    service.settings = request.settings = zs3.Settings({}, zs3.API)
     assert b"only with local host names" not in service.respond(request).body
 
 
 def test_with_default_credentials_cross_origin_posts_are_blocked(folder: Path) -> None:
     """A browser sends them without a preflight, so a presigned POST could fill the disk."""
-    service = zs3.Service(zs3.FileStore(str(folder)), zs3.Settings({}, only_local=True))
-    allowed = zs3.Settings({}, only_local=True, cors_origins=(ORIGIN,))
+    service = zs3.Service(ServerStore(str(folder)), zs3.Settings({}, zs3.API, only_local=True))
+    allowed = zs3.Settings({}, zs3.API, only_local=True, cors_origins=(ORIGIN,))
     for settings, method, origin, served in (
         (service.settings, "POST", "https://evil.example", False),
         (service.settings, "POST", "null", False), (service.settings, "POST", "", True),
         (service.settings, "GET", "https://evil.example", True), (allowed, "POST", ORIGIN, True),
         (allowed, "POST", "https://evil.example", False),
-        (zs3.Settings({}), "POST", "https://evil.example", True),
+        (zs3.Settings({}, zs3.API), "POST", "https://evil.example", True),
     ):  # fmt: skip
         head = {"host": "localhost:9000"} | ({"origin": origin} if origin else {})
         answer = service.respond(zs3.Request(method, "/bucket/k", "uploads", head, settings))
@@ -309,11 +312,11 @@ def test_a_data_directory_of_the_other_mode_is_rejected(
     (folder / ".node_id").write_text("0" * 40)
     assert zs3.main(standalone) == 1
     assert "it belongs to a cluster node; start with --distributed" in capsys.readouterr().err
-    zs3.prepare_folder(zs3.parse_arguments([*standalone, "--distributed"]))
+    prepare_folder(parse_arguments([*standalone, "--distributed"]))
     (folder / ".node_id").unlink()
-    zs3.prepare_folder(zs3.parse_arguments(standalone))
+    prepare_folder(parse_arguments(standalone))
     (folder / "bucket").rmdir()
-    zs3.prepare_folder(zs3.parse_arguments([*standalone, "--distributed"]))
+    prepare_folder(parse_arguments([*standalone, "--distributed"]))
 
 
 @pytest.mark.parametrize("part", ["", "/.tmp"])
@@ -329,9 +332,9 @@ def test_an_unwritable_data_directory_stops_the_start(
     assert f"{folder}{part} {users}" in message
     read_only = types.SimpleNamespace(f_flag=os.ST_RDONLY)
     monkeypatch.setattr(os, "statvfs", lambda path: read_only)  # reading is enough
-    zs3.prepare_folder(zs3.parse_arguments([f"--data-dir={folder}"]))
+    prepare_folder(parse_arguments([f"--data-dir={folder}"]))
     with pytest.raises(PermissionError):  # but a node writes even then
-        zs3.prepare_folder(zs3.parse_arguments([f"--data-dir={folder}", "--distributed"]))
+        prepare_folder(parse_arguments([f"--data-dir={folder}", "--distributed"]))
 
 
 def test_the_error_for_another_users_directory_names_both_users() -> None:
@@ -441,7 +444,7 @@ def test_a_non_ascii_access_key_works(folder: Path) -> None:
 @pytest.mark.parametrize("path", ["/_zs3/health", "/minio/health/cluster", "/_localstack/health"])
 def test_a_health_check_may_have_parameters(path: str, folder: Path) -> None:
     """But a presigned URL for an object of this name is not a health check."""
-    service = zs3.Service(zs3.FileStore(str(folder)), zs3.Settings({}), ready=True)
+    service = zs3.Service(ServerStore(str(folder)), zs3.Settings({}, zs3.API), ready=True)
     for query, healthy in (("verbose=true", True), ("_=1", True), ("X-Amz-Signature=0", False)):
         request = zs3.Request("GET", path, query, {"host": "localhost"}, service.settings)
         assert (service.respond(request).status == 200) == healthy
@@ -467,22 +470,22 @@ def test_a_variable_can_be_read_from_a_file(
         monkeypatch.setenv(other, value)
     monkeypatch.setenv(f"{name}_FILE", str(tmp_path / "secret"))
     expected = {"from-a-file": zs3.Credential("admin", "from-a-file", "of-a-file")}
-    assert zs3.parse_arguments([]).credentials == expected
+    assert parse_arguments([]).credentials == expected
     (tmp_path / "empty").touch()
     for file, why in (("missing", "No such file"), ("empty", "is empty")):
         monkeypatch.setenv(f"{name}_FILE", str(tmp_path / file))
         with pytest.raises(ValueError, match=f"{name}_FILE.*{why}"):
-            zs3.read_arguments([])
+            read_arguments([])
     monkeypatch.setenv(f"{name}_FILE", "")
     access = beside.get("MINIO_ROOT_USER", "minioadmin")
     secret = beside.get("MINIO_ROOT_PASSWORD", "minioadmin")
     without = {access: zs3.Credential("admin", access, secret)}
-    assert zs3.parse_arguments([]).credentials == without
+    assert parse_arguments([]).credentials == without
     monkeypatch.setenv(f"{name}_FILE", "a-secret")  # a bare name refers to a Docker secret
     with pytest.raises(ValueError, match="its name in /run/secrets"):
-        zs3.read_arguments([])
+        read_arguments([])
     monkeypatch.setenv(name, "admin:a:b")  # the variable itself takes precedence
-    assert zs3.parse_arguments([]).credentials
+    assert parse_arguments([]).credentials
 
 
 KEYS = "admin:ANN:first+secret/=\nreader:BOB:second:secret\n"
@@ -527,7 +530,7 @@ def keys_of(
     """Access key -> role and secret, when the variable `name`_FILE names a file with `data`."""
     file.write_bytes(data.encode() if isinstance(data, str) else data)
     monkeypatch.setenv(f"{name}_FILE", str(file))
-    found = zs3.parse_arguments([]).credentials.values()
+    found = parse_arguments([]).credentials.values()
     return {each.access: (each.role, each.secret) for each in found}
 
 
@@ -627,7 +630,7 @@ def test_a_relative_credentials_path_starts_at_the_working_directory(
     monkeypatch.chdir(tmp_path)
     for path in ("etc/keys", "./etc/../etc/keys"):
         monkeypatch.setenv("ZS3_ACL_FILE", path)
-        assert zs3.parse_arguments([]).credentials.keys() == CREDENTIALS.keys()
+        assert parse_arguments([]).credentials.keys() == CREDENTIALS.keys()
 
 
 def test_a_disk_error_is_logged_with_the_request_id(folder: Path) -> None:
@@ -742,13 +745,13 @@ def test_MINIO_DEFAULT_BUCKETS_sets_buckets_and_public_access(
 ) -> None:
     """As in Bitnami's images: separated by commas, semicolons or spaces, and with a policy."""
     monkeypatch.setenv("MINIO_DEFAULT_BUCKETS", "photos:download,uploads; logs:none web:public")
-    args = zs3.parse_arguments([])
+    args = parse_arguments([])
     assert args.bucket == ["photos", "uploads", "logs", "web"]
     assert args.public_read == ["photos", "web"]
-    assert zs3.parse_arguments(["--bucket=music"]).bucket == ["music"]
+    assert parse_arguments(["--bucket=music"]).bucket == ["music"]
     monkeypatch.setenv("MINIO_DEFAULT_BUCKETS", "My_Photos")
     with pytest.raises(ValueError, match="MINIO_DEFAULT_BUCKETS: 'My_Photos' is not a valid"):
-        zs3.read_arguments([])
+        read_arguments([])
 
 
 @pytest.mark.parametrize(
@@ -804,7 +807,7 @@ def test_options_of_other_servers_get_a_hint(
     arguments: list[str], hint: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit):
-        zs3.parse_arguments(arguments)
+        parse_arguments(arguments)
     assert hint in capsys.readouterr().err.splitlines()[-1]
 
 
@@ -836,10 +839,10 @@ def test_a_variable_in_quotes_or_with_a_carriage_return_is_rejected(
         with pytest.raises(
             ValueError, match=f"{name} is enclosed in quotes or ends with a carriage"
         ):
-            zs3.read_arguments([])
+            read_arguments([])
     for text in ("na'me", "", 'name"'):
         monkeypatch.setenv(name, text)
-        zs3.read_arguments([])
+        read_arguments([])
 
 
 @pytest.mark.parametrize("between", [";", " ", "; ", "|"])
@@ -849,10 +852,10 @@ def test_acl_entries_without_a_comma_between_them_are_rejected(
     """Otherwise, the second entry is part of the secret of the first."""
     entries = between.join(["admin:a:first", "writer@photos:b:second"])
     with pytest.raises(ValueError, match=r"--acl: entry 1 must end with its secret"):
-        zs3.read_arguments([f"--acl={entries}"])
+        read_arguments([f"--acl={entries}"])
     monkeypatch.setenv("ZS3_ACL", entries)
     with pytest.raises(ValueError, match="ZS3_ACL: entry 1 must end with its secret"):
-        zs3.read_arguments([])
+        read_arguments([])
 
 
 def test_the_message_about_a_bad_bucket_name_has_the_allowed_characters(
@@ -862,7 +865,7 @@ def test_the_message_about_a_bad_bucket_name_has_the_allowed_characters(
     rule = "3 to 63 lowercase letters, digits, hyphens or periods"
     for flag in ("--bucket=My_Photos", "--public-read=My_Photos"):
         with pytest.raises(SystemExit):
-            zs3.parse_arguments([flag])
+            parse_arguments([flag])
         assert f"'My_Photos' is not a valid bucket name: use {rule}" in capsys.readouterr().err
     for name in ("My Photos", "photos", ".hidden", "lost+found"):
         (folder / name).mkdir(parents=True)
@@ -875,7 +878,7 @@ def test_the_message_about_a_bad_bucket_name_has_the_allowed_characters(
 
 
 def test_d_is_short_for_distributed() -> None:
-    assert zs3.parse_arguments(["-d", "--replicas=1"]).distributed
+    assert parse_arguments(["-d", "--replicas=1"]).distributed
 
 
 def test_a_port_in_use_gets_a_one_line_error(folder: Path) -> None:

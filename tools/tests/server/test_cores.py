@@ -7,6 +7,7 @@ import pytest
 
 import zs3
 from support.servers import ACL, CHANGED, Server
+from zs3_tools.server.serving.connections import PINNED_CONNECTIONS
 
 CORES = sorted(os.sched_getaffinity(0))[:2] if hasattr(os, "sched_getaffinity") else []
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(len(CORES) < 2, reason="needs two cores")]
@@ -29,7 +30,7 @@ def test_only_concurrent_small_writes_are_pinned(folder, workers, change, fewest
     with Server(*flags, data=folder, prelude=prelude) as server, contextlib.ExitStack() as stack:
         clients = [
             stack.enter_context(contextlib.closing(server.client("bucket")))
-            for _ in range(workers * zs3.PINNED_CONNECTIONS)
+            for _ in range(workers * PINNED_CONNECTIONS)
         ]
         counts = [s3.put("k").ok().headers["cores"] for s3 in clients]
         assert counts[0] == "2" and min(counts) == fewest

@@ -1,4 +1,4 @@
-"""A busy server serves its connections in rounds: see the docstring of zs3.Server.
+"""A busy server serves its connections in rounds: see the docstring of Server.
 
 The quick tests check the order of requests, and measure no time."""
 
@@ -17,6 +17,7 @@ from certificates import NODE_NAME, Authority
 from support.client import head_bytes, signed_get, signed_put
 from support.docs import read
 from support.servers import ACL, CHANGED, QUICK_KEY, Server, distributed, run_zs3, wait_until
+from zs3_tools.program import health_check
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="does not apply: needs epoll")
 
@@ -24,16 +25,16 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="does not apply:
 # With "is-held", it holds up its thread until a file with its name exists.
 GATES = """
 import time
-zs3.LEAD_SECONDS = 3600
+patch_names(LEAD_SECONDS=3600)
 skipped = [0]
 time.monotonic = lambda real=time.monotonic: real() + skipped[0]
-zs3.SOCKET_SECONDS = 10**6
+patch_names(SOCKET_SECONDS=10**6)
 @zs3.step(zs3.RECEIVED, first=True)
 def hold(service, request):
     if name := request.header("name"):
         os.write(2, f"turn {name}\\n".encode())
     if request.header("is-slow"):
-        skipped[0] += 2 * zs3.LEAD_SECONDS
+        skipped[0] += 2 * find_name("LEAD_SECONDS")
     while request.header("is-held") and not os.path.exists(name):
         time.sleep(0.005)
 """
@@ -192,7 +193,7 @@ def test_only_after_a_slow_round_does_the_next_round_wait_for_newcomers(folder, 
 
 @pytest.mark.parametrize(
     "change",
-    [SLOW_ACCEPT + "zs3.LEAD_SECONDS = 0.05", NO_DESCRIPTORS],
+    [SLOW_ACCEPT + "patch_names(LEAD_SECONDS=0.05)", NO_DESCRIPTORS],
     ids=["the pause runs out", "no descriptors"],
 )
 def test_a_newcomer_that_cannot_be_accepted_does_not_stop_the_rounds(folder, change):
@@ -242,11 +243,11 @@ def test_the_tls_handshake_of_another_node_skips_the_line(folder, tmp_path):
 
 def test_docker_waits_longer_than_the_command_for_health_checks():
     [seconds] = re.findall(r"HEALTHCHECK .*--timeout=(\d+)s", read("tools/image/Dockerfile"))
-    assert int(seconds) > zs3.CHECK_SECONDS
+    assert int(seconds) > health_check.CHECK_SECONDS
 
 
 def test_the_command_for_health_checks_gives_up_at_its_own_limit(folder, monkeypatch):
-    monkeypatch.setattr(zs3, "CHECK_SECONDS", 0.01)
+    monkeypatch.setattr(health_check, "CHECK_SECONDS", 0.01)
     with Crowd(folder) as crowd:
         crowd.hold_leader(crowd.established(), "gate")
         late = threading.Timer(4, crowd.release, ["gate"])  # within the limit for connecting

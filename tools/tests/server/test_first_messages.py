@@ -86,6 +86,6 @@ def test_the_first_node_creates_its_bucket_without_a_warning(tmp_path):
 
 def test_a_node_that_finds_no_cluster_says_that_its_bucket_is_missing(tmp_path):
     options = "--distributed", "--bootstrap=127.0.0.1:1", "--bucket=photos"
-    prelude = CHANGED.format("zs3.NODE_START_SECONDS = 0.5")
+    prelude = CHANGED.format("patch_names(NODE_START_SECONDS=0.5)")
     with Server(*options, data=tmp_path / "data", prelude=prelude, ready=False) as node:
         node.wait_for_line("cannot create the bucket photos")

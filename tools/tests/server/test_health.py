@@ -12,6 +12,7 @@ import pytest
 import zs3
 from support.servers import ACL, Server, wait_until
 from support.signatures import ADMIN, READER
+from zs3_tools.server.storage.store import ServerStore
 
 CHECKS = [
     "/_zs3/health",
@@ -69,7 +70,7 @@ def test_recording_the_time_creates_nothing_if_the_disk_vanishes_just_after_the_
     tmp_path, monkeypatch
 ):
     data = tmp_path / "data"
-    with contextlib.closing(zs3.FileStore(str(data))) as store:
+    with contextlib.closing(ServerStore(str(data))) as store:
         monkeypatch.setattr(store.files, "guard", lambda: data.rename(tmp_path / "moved"))
         zs3.note_time(store, time.time(), zs3.uptime())
         assert (tmp_path / "moved").exists() and not data.exists()

@@ -8,6 +8,8 @@ import zs3
 from support.client import Client
 from support.commands import ZS3, started
 from support.signatures import presign_v2
+from zs3_tools.program.arguments import make_settings, read_arguments
+from zs3_tools.server.storage.store import ServerStore
 
 DEFAULT = ("admin", "minioadmin", "minioadmin")
 SIGNED = {"authorization": "AWS minioadmin:signature"}
@@ -41,10 +43,10 @@ ALLOWED = "https://app.example"
 def test_on_all_addresses_only_foreign_pages_are_blocked(folder, is_blocked, line, headers):
     method, target = line.split()
     host, _, query = target.partition("?")
-    with contextlib.closing(zs3.FileStore(str(folder))) as store:
+    with contextlib.closing(ServerStore(str(folder))) as store:
         for secret in "minioadmin", "private":
             flags = ["--host=0.0.0.0", f"--cors-origin={ALLOWED}", f"--acl=admin:a:{secret}"]
-            settings = zs3.make_settings(zs3.read_arguments(flags))
+            settings = make_settings(read_arguments(flags))
             request = zs3.Request(method, "/bucket", query, {"host": host} | headers, settings)
             body = zs3.Service(store, settings).respond(request).body
             assert (b"default credentials" in body) == (is_blocked and secret == "minioadmin")
@@ -68,8 +70,8 @@ def test_minio_domain_is_the_server_for_routes_signatures_and_the_sandbox(tmp_pa
 
 @pytest.mark.parametrize("path", ["/_zs3/status", "/_zs3/metrics", "/minio/admin/v3/info"])
 def test_on_all_addresses_the_servers_own_paths_are_guarded_too(folder, path):
-    args = zs3.read_arguments(["--host=0.0.0.0", "--extension=metrics,users"])
+    args = read_arguments(["--host=0.0.0.0", "--extension=metrics,users"])
     headers = {"host": "evil.example"} | SIGNED | BROWSER
-    request = zs3.Request("GET", path, "", headers, zs3.make_settings(args))
-    with contextlib.closing(zs3.FileStore(str(folder))) as store:
+    request = zs3.Request("GET", path, "", headers, make_settings(args))
+    with contextlib.closing(ServerStore(str(folder))) as store:
         assert b"default credentials" in zs3.Service(store, request.settings).respond(request).body

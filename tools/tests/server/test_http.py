@@ -39,7 +39,7 @@ from support.client import (
     signed_put,
     unchanged,
 )
-from support.cluster_patches import cluster_modules
+from support.patches import cluster_modules
 from support.processes import children
 from support.samples import DATA, FRAMING_ERRORS, MISSING_KEY
 from support.servers import ACL, CHANGED, Server, program, reachable
@@ -485,7 +485,7 @@ def test_a_client_that_disconnects_causes_no_traceback(disk: Client) -> None:
 
 
 def test_a_client_that_stops_sending_is_RequestTimeout(folder: Path) -> None:
-    run = CHANGED.format("zs3.SOCKET_SECONDS = 0.2")
+    run = CHANGED.format("patch_names(SOCKET_SECONDS=0.2)")
     with Server(ACL, "--bucket=bucket", data=folder, prelude=run) as server:
         s3 = server.client("bucket")
         s3.put("k", b"old").ok()
@@ -507,7 +507,7 @@ def test_a_client_that_stops_sending_is_RequestTimeout(folder: Path) -> None:
 
 @pytest.mark.slow
 def test_a_client_that_does_not_read_its_response_is_disconnected(folder: Path) -> None:
-    run = CHANGED.format("zs3.SOCKET_SECONDS = 0.5")
+    run = CHANGED.format("patch_names(SOCKET_SECONDS=0.5)")
     with Server(ACL, "--bucket=bucket", data=folder, prelude=run) as server:
         s3 = server.client("bucket")
         (folder / "bucket/large").touch()
@@ -544,7 +544,7 @@ import socket, struct
 pack = struct.pack
 struct.pack = lambda form, *numbers: pack(form.replace("l", "i"), *numbers)
 socket.SO_RCVTIMEO, socket.SO_SNDTIMEO = 66, 67
-zs3.SOCKET_SECONDS = 1.0
+patch_names(SOCKET_SECONDS=1.0)
 """)
     with Server(ACL, "--bucket=bucket", data=folder, prelude=run) as server:
         s3 = server.client("bucket")
@@ -1094,7 +1094,7 @@ def test_many_idle_connections_do_not_delay_new_ones(folder: Path, workers: int)
 
 @pytest.mark.parametrize("drop", [b"G", b"\r\n"])
 def test_a_request_head_that_trickles_in_times_out(folder: Path, drop: bytes) -> None:
-    run = CHANGED.format("zs3.SOCKET_SECONDS = 1.0")
+    run = CHANGED.format("patch_names(SOCKET_SECONDS=1.0)")
     with Server(ACL, data=folder, prelude=run) as server:
         began = time.monotonic()
         with socket.create_connection(("127.0.0.1", server.port)) as client:
@@ -1326,7 +1326,7 @@ def test_a_worker_is_replaced_even_if_that_fails_at_first(
     change = """
 import errno, os, signal
 signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-zs3.RESPAWN_SECONDS = 0.1
+patch_names(RESPAWN_SECONDS=0.1)
 real, refusals = os.fork, [None, None, OSError(errno.ENOMEM, "no memory"), None]
 def fork():
     if error := refusals.pop(0):
@@ -1416,7 +1416,7 @@ def test_a_partial_request_head_does_not_keep_a_server_from_stopping(
 
 @pytest.mark.slow
 def test_a_client_that_was_idle_for_long_may_send_a_head_in_pieces(folder: Path) -> None:
-    run = CHANGED.format("zs3.SOCKET_SECONDS = 2.0")
+    run = CHANGED.format("patch_names(SOCKET_SECONDS=2.0)")
     with Server(ACL, "--bucket=bucket", data=folder, prelude=run) as server:
         s3 = server.client("bucket")
         with s3.connect() as connection:

@@ -6,6 +6,7 @@ import pytest
 
 import zs3
 from support.servers import ACL, Server, run_zs3
+from zs3_tools.program.arguments import read_arguments
 
 SECRET = "hunter2"
 MISPLACED = [
@@ -14,13 +15,13 @@ MISPLACED = [
     f"-----BEGIN PRIVATE KEY-----\n{SECRET}\n-----END PRIVATE KEY-----",
 ]
 EXTENSIONS = "--extension=https,mirror,events,usage"
-OPTIONS = [option.name for option in zs3.read_arguments([EXTENSIONS]).api.options]
+OPTIONS = [option.name for option in read_arguments([EXTENSIONS]).api.options]
 
 
 def error_of(*flags, extensions=(EXTENSIONS,)):
     """Return the error that the options cause, or the values that could appear in the banner."""
     try:
-        args = zs3.read_arguments([*extensions, *flags])
+        args = read_arguments([*extensions, *flags])
     except ValueError as error:
         return str(error)
     return str([args.host, args.data_dir, args.advertise, args.bootstrap, args.forget])
@@ -76,14 +77,14 @@ def test_a_variable_without_its_extension_stops_the_start(name, tmp_path):
 
 def test_extensions_from_flags_and_the_environment_are_combined(monkeypatch):
     monkeypatch.setenv("ZS3_EXTENSION", "watch")
-    args = zs3.read_arguments(["--extension=object-lock", "--extension", "temporary-keys"])
+    args = read_arguments(["--extension=object-lock", "--extension", "temporary-keys"])
     assert args.api.extensions == {"watch", "object-lock", "temporary-keys"}
-    assert not zs3.read_arguments(["--extension="]).api.extensions
+    assert not read_arguments(["--extension="]).api.extensions
 
 
 def test_a_mistyped_extension_gets_the_list_of_names():
     with pytest.raises(ValueError, match=r"The extensions are .*object-lock, temporary-keys"):
-        zs3.read_arguments(["--extension=objectlock"])
+        read_arguments(["--extension=objectlock"])
 
 
 def test_the_banner_names_each_setting_that_has_no_effect(tmp_path):
@@ -122,4 +123,4 @@ def test_mc_admin_is_rejected_with_the_equivalent_option(tmp_path):
 
 def test_an_option_loads_its_extension_but_a_variable_loads_none_into_a_test(monkeypatch):
     monkeypatch.setenv("ZS3_MIRROR", "http://a:b@localhost:1")
-    assert zs3.read_arguments(["--quota", "photos=1G"]).api.extensions == {"usage"}
+    assert read_arguments(["--quota", "photos=1G"]).api.extensions == {"usage"}

@@ -8,6 +8,7 @@ import zs3
 from support.boto import NO_RETRIES, error_of, raw_client
 from support.checksums import checksum, md5_base64
 from support.client import head_bytes, http_chunked, tagging
+from zs3_tools.server.storage.parts_in_place import EMPTY_MD5
 
 PHOTOS = {"Bucket": "photos"}
 ENCRYPTION = "x-amz-server-side-encryption"
@@ -202,7 +203,7 @@ def test_lifecycle_rules_with_a_prefix_cannot_have_features_of_filters(s3, boto)
         assert error_of(put, **PHOTOS, LifecycleConfiguration={"Rules": rules}) == code
 
 
-@pytest.mark.parametrize("etag", [zs3.EMPTY_MD5, "*"])
+@pytest.mark.parametrize("etag", [EMPTY_MD5, "*"])
 @pytest.mark.parametrize("is_versioned", [True, False])
 def test_a_conditional_delete_of_a_version_is_NotImplemented(s3, boto, etag, is_versioned):
     if is_versioned:

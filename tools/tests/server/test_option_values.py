@@ -6,6 +6,9 @@ import pytest
 
 import zs3
 from support.servers import Server
+from zs3_tools.program.arguments import parse_arguments, read_arguments
+from zs3_tools.program.banner import print_banner
+from zs3_tools.program.options import minio_credentials
 
 CLEAN_VALUES = {
     "port": "9100",
@@ -56,21 +59,21 @@ def test_every_source_gives_the_clean_value(name, tmp_path, monkeypatch):
 @pytest.mark.parametrize("text", ["true", "True", "YES", "on", "false", "No", "OFF", "0"])
 def test_a_switch_takes_the_usual_words(text, monkeypatch):
     monkeypatch.setenv("ZS3_FSYNC", text)
-    assert zs3.read_arguments([]).fsync == (text.lower() in ("true", "yes", "on"))
+    assert read_arguments([]).fsync == (text.lower() in ("true", "yes", "on"))
 
 
 @pytest.mark.parametrize("path", ["~/s3", "store ", '"store"'])
 def test_a_directory_that_exists_under_an_odd_name_stays_in_use(path, tmp_path):
-    cleaned = zs3.read_arguments([f"--data-dir={path}"])
+    cleaned = read_arguments([f"--data-dir={path}"])
     assert cleaned.data_dir in (str(tmp_path / "home/s3"), "store") and not cleaned.warnings
     (tmp_path / path).mkdir(parents=True)
-    kept = zs3.read_arguments([f"--data-dir={path}"])
+    kept = read_arguments([f"--data-dir={path}"])
     assert kept.data_dir == path and "--data-dir" in kept.warnings[0]
 
 
 @pytest.mark.parametrize("path", ["$HOME/s3", "${PWD}/s3", "data # the objects", "~nobody-here/s3"])
 def test_a_doubtful_directory_causes_a_warning(path):
-    assert "--data-dir" in zs3.read_arguments([f"--data-dir={path}"]).warnings[0]
+    assert "--data-dir" in read_arguments([f"--data-dir={path}"]).warnings[0]
 
 
 @pytest.mark.parametrize(
@@ -86,7 +89,7 @@ def test_a_doubtful_directory_causes_a_warning(path):
 )
 def test_a_doubtful_secret_key_is_kept_and_its_variable_is_named(name, text, secret, monkeypatch):
     monkeypatch.setenv(name, text)
-    args = zs3.read_arguments([])
+    args = read_arguments([])
     assert [each.secret for each in args.credentials.values()] == [secret]
     (warning,) = args.warnings
     assert name in warning and "hunter2" not in warning
@@ -138,8 +141,8 @@ def test_a_secret_of_several_lines_keeps_what_looks_like_a_comment(tmp_path, mon
 
 def test_an_invalid_root_user_that_acl_overrides_causes_a_warning(monkeypatch, capfd):
     monkeypatch.setenv("MINIO_ROOT_USER", '"root"')
-    args = zs3.parse_arguments(["--acl=admin:alice:correct-horse", "--data-dir=."])
-    zs3.print_banner(args)
+    args = parse_arguments(["--acl=admin:alice:correct-horse", "--data-dir=."])
+    print_banner(args)
     assert "MINIO_ROOT_USER is enclosed in quotes" in capfd.readouterr().err
 
 
@@ -148,7 +151,7 @@ def test_an_empty_root_password_does_not_override_its_file(tmp_path, monkeypatch
     (tmp_path / "password").write_text("correct-horse\n")
     monkeypatch.setenv("MINIO_ROOT_PASSWORD", "")
     monkeypatch.setenv("MINIO_ROOT_PASSWORD_FILE", "password")
-    assert zs3.minio_credentials()["minioadmin"].secret == "correct-horse"
+    assert minio_credentials()["minioadmin"].secret == "correct-horse"
 
 
 def test_a_test_server_does_not_inherit_a_mirror_from_the_environment(monkeypatch):

@@ -3,6 +3,7 @@
 import pytest
 
 import zs3
+from zs3_tools.server.storage.store import ServerStore
 
 HEALTH = "/minio/health/live"
 
@@ -18,7 +19,7 @@ class UnreachableStore(zs3.FileStore):
 
 
 def respond(store, method, path, **headers):
-    settings = zs3.Settings({})
+    settings = zs3.Settings({}, zs3.API)
     request = zs3.Request(method, path, "", {"host": "localhost"} | headers, settings)
     return request, zs3.Service(store, settings, ready=True).respond(request)
 
@@ -46,7 +47,7 @@ def test_a_health_check_looks_up_no_bucket(method, path, headers, tmp_path, monk
     ],
 )
 def test_a_request_for_an_object_is_not_the_servers_own(path, headers, place, tmp_path):
-    store = zs3.FileStore(str(tmp_path))
+    store = ServerStore(str(tmp_path))
     request, _ = respond(store, "GET", path, **headers)
     store.close()
     assert not request.is_own and (request.bucket, request.key) == place

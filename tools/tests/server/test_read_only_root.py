@@ -29,7 +29,7 @@ EXTENSIONS = (
 # Sweeps, lifecycle rules and the other jobs that sleep for minutes run twice a second.
 HURRY = """import time
 time.sleep = lambda seconds, sleep=time.sleep: sleep(min(seconds, 0.5))
-zs3.STEADY_SECONDS = 0
+patch_names(STEADY_SECONDS=0)
 """
 SHORT_LOG = "import zs3_dist; zs3_dist.KEPT_BYTES = 1000\n"
 NODE = "--distributed", "--no-fsync", "--gossip-interval-ms=100", "--gc-grace=0.2"

@@ -32,7 +32,7 @@ from support.signatures import ADMIN
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGHUP")
 
 ONLY_ON_SIGHUP = CHANGED.format("zs3.SETTLE_SECONDS = 3600")
-QUICKLY = CHANGED.format("zs3.WATCH_SECONDS, zs3.SETTLE_SECONDS = 0.02, 0.1")
+QUICKLY = CHANGED.format("patch_names(WATCH_SECONDS=0.02, SETTLE_SECONDS=0.1)")
 
 
 def user(number):

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="does not apply:
 
 TIMEOUT_SECONDS = 0.5
 CONTENT = random.Random(1).randbytes(16 * 2**20)  # more than the socket's buffers hold
-CHANGE = f"zs3.SOCKET_SECONDS = {TIMEOUT_SECONDS}; zs3.Connection.sends_files = False"
+CHANGE = f"patch_names(SOCKET_SECONDS={TIMEOUT_SECONDS}); zs3.Connection.sends_files = False"
 
 
 @pytest.fixture

@@ -33,7 +33,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs worker pr
 # exists, an attempt fails if its number is in `failing`, and its thread's name contains `name`.
 SHORTAGE = """
 import threading
-zs3.JOB_DELAY_SECONDS = 1.5
+patch_names(JOB_DELAY_SECONDS=1.5)
 def start(thread, start=threading.Thread.start):
     with open("attempts", "ab", buffering=0) as file:
         file.write(b".")
@@ -88,7 +88,9 @@ def test_eviction_begins_without_a_further_request_once_it_gets_its_thread(tmp_p
     for name in "abc":
         (tmp_path / "data/clips" / name).write_bytes(bytes(600_000))
     flags = ACL, "--workers=1", "--evict=clips=1M"
-    shortage = short_of_threads(tmp_path, name="evict clips", change="zs3.JOB_DELAY_SECONDS = 0.6")
+    shortage = short_of_threads(
+        tmp_path, name="evict clips", change="patch_names(JOB_DELAY_SECONDS=0.6)"
+    )
     with Server(*flags, **shortage) as server:
         wait_until(lambda: WAITING in problems(server))
         (tmp_path / "shortage").unlink()
@@ -126,8 +128,8 @@ def test_a_server_without_its_first_threads_exits_with_advice(tmp_path, number):
 FORKING = """
 import os, signal, socket, sys, urllib.request, zs3
 listener = socket.create_server(("127.0.0.1", 0))
-service = zs3.Service(zs3.FileStore(sys.argv[1]), zs3.Settings({}), ready=True)
-server = zs3.Server(listener, service)
+service = zs3.Service(find_name("ServerStore")(sys.argv[1]), zs3.Settings({}, zs3.API), ready=True)
+server = find_name("Server")(listener, service)
 if not (child := os.fork()):
     server.serve_forever()
 try:

@@ -3,10 +3,10 @@
 import contextlib
 import os
 
-import zs3
 from support.client import tagging
 from support.versions import delete, id_of, set_versioning
 from tools.tests.storage.posix_acls import ANY_ID, GROUP, MASK, OTHERS, OWNER, USER, encode_acl
+from zs3_tools.server.storage.permissions import DEFAULT_ACL
 
 BUCKETS = {"plain": 0o755, "closed": 0o700, "shared": 0o2770, "listed": 0o750}
 FOLDERS = {"plain/team": 0o2775, "plain/inner": 0o700}
@@ -24,7 +24,7 @@ def prepare_directories(data):
             os.chown(data / name, -1, group)
         (data / name).chmod(mode)
     entries = [(OWNER, 7, ANY_ID), (USER, 4, 2600), (GROUP, 0, ANY_ID), (MASK, 7, ANY_ID)]
-    os.setxattr(data / "listed", zs3.DEFAULT_ACL, encode_acl([*entries, (OTHERS, 4, ANY_ID)]))
+    os.setxattr(data / "listed", DEFAULT_ACL, encode_acl([*entries, (OTHERS, 4, ANY_ID)]))
     for bucket in BUCKETS:
         for name in "secret", "foreign":
             (data / bucket / name).touch(0o600)

@@ -5,8 +5,8 @@ import os
 # While the file `broken` exists, each attempt to take a lasting lock fails, and frees that lock.
 CODE = """
 import fcntl, time
-zs3.find_mount = lambda directory: ("fuse.remote", "/", "")
-zs3.MEET_SECONDS = 0.05
+patch_names(find_mount=lambda directory: ("fuse.remote", "/", ""))
+patch_names(MEET_SECONDS=0.05)
 flock = fcntl.flock
 def fragile_flock(file, operation):
     path = os.readlink(f"/proc/self/fd/{{file if isinstance(file, int) else file.fileno()}}")

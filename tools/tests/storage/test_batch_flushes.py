@@ -14,9 +14,15 @@ import pytest
 
 import zs3
 from support.flushes import Disk, replace_syncfs
+from support.patches import patch_zs3
 from support.steps import record_steps
 from support.stores import raises, stored
 from zs3_tools.extensions._shared.durable_queue import DurableQueue
+from zs3_tools.server.storage import clock
+from zs3_tools.server.storage.bucket_disks import KnownDisk, MissingDisk
+from zs3_tools.server.storage.flushes import FEW_FLUSHES
+from zs3_tools.server.storage.store import ServerStore
+from zs3_tools.server.storage.versioned_files import VersionedFiles
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
@@ -28,7 +34,7 @@ def steps(tmp_path, monkeypatch):
 
 @pytest.fixture
 def store(steps, tmp_path):
-    with contextlib.closing(zs3.FileStore(str(tmp_path), fsync=True)) as store:
+    with contextlib.closing(ServerStore(str(tmp_path), fsync=True)) as store:
         store.create_bucket("bucket")
         stored(store, b"old")
         steps.clear()
@@ -39,7 +45,7 @@ def store(steps, tmp_path):
 
 
 def test_a_new_data_directory_is_flushed(steps, tmp_path):
-    zs3.FileStore(f"{tmp_path}/data", fsync=True).close()
+    ServerStore(f"{tmp_path}/data", fsync=True).close()
     assert steps.has("flush ., flush data")
 
 
@@ -49,7 +55,7 @@ def test_new_directories_are_flushed_before_an_object_moves_in(store, steps):
 
 
 def test_the_time_is_recorded_durably(store, steps, monkeypatch):
-    monkeypatch.setattr(zs3, "CLOCK", type(zs3.CLOCK)())
+    patch_zs3(monkeypatch, "CLOCK", type(clock.CLOCK)())
     zs3.note_time(store, zs3.unix_time(), zs3.uptime(), must_record=True)
     assert steps.has("flush .locks/time.new, flush .locks")
 
@@ -64,9 +70,9 @@ def test_the_removal_of_a_buckets_directory_is_recorded_durably(store, steps, tm
 
 
 def test_the_replacement_of_a_buckets_disk_is_recorded_durably(store, steps, tmp_path):
-    disk = zs3.KnownDisk(f"{tmp_path}/bucket", False, "another disk", "disk-0")
+    disk = KnownDisk(f"{tmp_path}/bucket", False, "another disk", "disk-0")
     zs3.save(f"{tmp_path}/.disks/bucket", json.dumps(disk._asdict()), zs3.sync)
-    with pytest.raises(zs3.MissingDisk):
+    with pytest.raises(MissingDisk):
         store.files.disks.check("bucket", is_cached=False)
     assert steps.has("name .meta/bucket/gone, flush .meta/bucket")
     zs3.forget_buckets()
@@ -81,7 +87,7 @@ def test_the_replacement_of_a_buckets_disk_is_recorded_durably(store, steps, tmp
 def test_a_large_batch_flushes_each_path_unless_every_disk_was_flushed(
     tmp_path, monkeypatch, is_flushed
 ):
-    paths = {f"{tmp_path}/{number}" for number in range(zs3.FEW_FLUSHES + 1)}
+    paths = {f"{tmp_path}/{number}" for number in range(FEW_FLUSHES + 1)}
     for path in paths:
         os.mkdir(path)
     replace_syncfs(monkeypatch, lambda _: is_flushed)
@@ -192,7 +198,7 @@ def test_a_batch_spares_the_sidecar_file_of_a_version_that_an_upload_is_saving_a
     store.files.delete_version("bucket", "k", marker)  # the version keeps its saved link
     saved = tmp_path / ".versions"
     has_begun, has_sidecar, may_link = threading.Event(), threading.Event(), threading.Event()
-    monkeypatch.setattr(zs3, "LOCK_WAITS", [lambda *_: may_link.set()])
+    patch_zs3(monkeypatch, "LOCK_WAITS", [lambda *_: may_link.set()])
     monkeypatch.setattr(fcntl, "flock", upload_after_the_removal)
     monkeypatch.setattr(os, "rename", pause_before_the_link)
     wanted = [("k", version, zs3.NO_CONDITION)]
@@ -239,7 +245,7 @@ def test_a_batch_that_fails_to_delete_a_version_does_not_make_another_batch_lose
 
 
 def test_a_subclass_can_create_a_buckets_directory_in_its_own_way(tmp_path):
-    class OwnFiles(zs3.FileStore.kind):
+    class OwnFiles(VersionedFiles):
         def create_bucket(self, bucket):
             os.mkdir(self.directory(bucket), 0o700)
 
@@ -251,7 +257,9 @@ def test_a_subclass_can_create_a_buckets_directory_in_its_own_way(tmp_path):
 
 
 def test_a_plan_stays_until_the_messages_of_its_batch_are_flushed(steps, tmp_path):
-    queue = DurableQueue(zs3.Settings({}, options={"data_dir": str(tmp_path), "fsync": True}), "q")
+    queue = DurableQueue(
+        zs3.Settings({}, zs3.API, options={"data_dir": str(tmp_path), "fsync": True}), "q"
+    )
     with queue.planning({"k": [{}]}):
         assert steps.has("flush .q/.plans/*, flush .q/.plans")
         steps.clear()
@@ -261,7 +269,9 @@ def test_a_plan_stays_until_the_messages_of_its_batch_are_flushed(steps, tmp_pat
 
 
 def test_a_running_batch_holds_back_only_later_messages(tmp_path):
-    queue = DurableQueue(zs3.Settings({}, options={"data_dir": str(tmp_path), "fsync": False}), "q")
+    queue = DurableQueue(
+        zs3.Settings({}, zs3.API, options={"data_dir": str(tmp_path), "fsync": False}), "q"
+    )
     queue.add("earlier")
     with queue.planning({"k": ["later"]}):
         queue.add("later")
@@ -271,7 +281,7 @@ def test_a_running_batch_holds_back_only_later_messages(tmp_path):
 
 def test_an_unflushed_first_message_still_flushes_the_directory_of_its_queue(tmp_path):
     with Disk(tmp_path) as disk:
-        settings = zs3.Settings({}, options={"data_dir": str(tmp_path), "fsync": True})
+        settings = zs3.Settings({}, zs3.API, options={"data_dir": str(tmp_path), "fsync": True})
         with DurableQueue(settings, "q").unflushed().adding("first"):
             pass
         assert disk.paths == ["."]

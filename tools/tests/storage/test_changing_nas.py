@@ -12,6 +12,7 @@ from support.flushes import WHOLE_DISK, Disk
 from support.stores import raises, stored
 from support.writes import WRITES
 from tools.tests.storage.nas_disks import add_snapshot, change_listings, mount_as
+from zs3_tools.server.storage.store import ServerStore
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
@@ -36,7 +37,7 @@ def test_a_namesake_that_a_share_lists_late_holds_objects_from_then_on(folder, m
     """An NFS client can open a new directory before its cached listing shows that directory."""
     mount_as(monkeypatch, "nfs4", folder.parent / "mounts")
     unlisted = {".snapshot"}
-    with contextlib.closing(zs3.FileStore(str(folder))) as store:
+    with contextlib.closing(ServerStore(str(folder))) as store:
         store.create_bucket("bucket")
         stored(store, b"index", "index")
         add_snapshot(folder / "bucket", ".snapshot")

@@ -7,8 +7,12 @@ import pytest
 
 import zs3
 from releases import RELEASES
+from support.patches import patch_zs3
 from support.releases import load_module
 from support.samples import DAY
+from zs3_tools.server.storage import clock
+from zs3_tools.server.storage.clock import Clock
+from zs3_tools.server.storage.store import ServerStore
 
 START = 1.9e9
 HOUR = 3600.0
@@ -26,7 +30,7 @@ class Device:
     def switch_off(self, seconds):
         self.true_time += seconds
         self.uptime = 0.0
-        self.clock = zs3.Clock()
+        self.clock = Clock()
 
     def run(self, seconds):
         for step in 0, seconds:
@@ -44,13 +48,13 @@ class Device:
 
 @pytest.fixture(autouse=True)
 def no_hardware_clock(monkeypatch):
-    monkeypatch.setattr(zs3, "has_hardware_clock", lambda: False)
+    monkeypatch.setattr(clock, "has_hardware_clock", lambda: False)
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_merged_jumps_make_no_object_older_than_it_truly_is(monkeypatch, seed):
     dice = random.Random(seed)
-    monkeypatch.setattr(zs3, "MAX_LEAPS", dice.choice([3, 5, 20]))
+    monkeypatch.setattr(clock, "MAX_LEAPS", dice.choice([3, 5, 20]))
     device = Device()
     objects = []
     for _ in range(100):
@@ -58,7 +62,7 @@ def test_merged_jumps_make_no_object_older_than_it_truly_is(monkeypatch, seed):
         objects.append((device.now(), device.true_time))
         for date, written in objects:
             assert device.age(date) <= device.true_time - written + 1
-        assert len(device.clock.leaps) <= zs3.MAX_LEAPS
+        assert len(device.clock.leaps) <= clock.MAX_LEAPS
         # Use whole hours, because a correction by a few minutes does not count as a jump.
         seconds = dice.randint(1, dice.choice([2, 50, 20_000])) * HOUR
         match dice.choice(["off", "off", "stale start", "ahead", "ahead", "back", "corrected"]):
@@ -95,12 +99,12 @@ def test_sixty_days_take_about_180_days_of_eight_hours_at_any_age_of_the_device(
 @pytest.mark.slow
 def test_the_last_release_reads_merged_jumps(tmp_path, monkeypatch):
     old = load_module(monkeypatch, "zs3", next(iter(RELEASES.values())))
-    starts = [START + day * DAY for day in range(2 * zs3.MAX_LEAPS)]
-    with contextlib.closing(zs3.FileStore(str(tmp_path))) as store:
+    starts = [START + day * DAY for day in range(2 * clock.MAX_LEAPS)]
+    with contextlib.closing(ServerStore(str(tmp_path))) as store:
         for start in starts:
-            monkeypatch.setattr(zs3, "CLOCK", zs3.Clock())
+            patch_zs3(monkeypatch, "CLOCK", Clock())
             zs3.note_time(store, start, 0)
     with contextlib.closing(old.FileStore(str(tmp_path))) as store:
         old.note_time(store, starts[-1], 0)
     assert old.CLOCK.delay(START) == starts[-1] - START
-    assert list(map(old.CLOCK.delay, starts)) == list(map(zs3.CLOCK.delay, starts))
+    assert list(map(old.CLOCK.delay, starts)) == list(map(clock.CLOCK.delay, starts))

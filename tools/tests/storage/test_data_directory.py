@@ -24,6 +24,7 @@ from support.samples import MIN_PART, PARTS
 from support.servers import ACL, CHANGED, HERE, Server, distributed, wait_until, with_mounts
 from support.signatures import ADMIN
 from support.stores import stored
+from zs3_tools.server.storage.store import ServerStore
 
 # --- Release 1 ---
 
@@ -64,7 +65,7 @@ def release_1(
 
 def test_objects_of_release_1_are_unchanged(release_1: tuple[Path, Any]) -> None:
     folder, found = release_1
-    store = zs3.FileStore(str(folder))
+    store = ServerStore(str(folder))
     assert [bucket.created for bucket in store.list_buckets()] == found["created"]
     assert [info.key for info in store.scan("bucket", "", "", "")] == sorted(found["objects"])
     for key, record in found["objects"].items():
@@ -90,7 +91,7 @@ def test_objects_of_release_1_are_replaced_and_deleted_with_their_sidecar_files(
     release_1: tuple[Path, Any],
 ) -> None:
     folder, found = release_1
-    store = zs3.FileStore(str(folder))
+    store = ServerStore(str(folder))
     for key in found["objects"]:
         info = stored(store, b"new", key, kind="text/new")
         assert store.stat_object("bucket", key) == info and info.headers == {"kind": "text/new"}
@@ -112,7 +113,7 @@ def test_a_put_that_fails_at_the_rename_leaves_the_previous_object(
 ) -> None:
     """Without extended attributes, the sidecar file is renamed before the object."""
     monkeypatch.setattr(os, "setxattr", no_attributes)
-    store, rename = zs3.FileStore(str(folder)), os.rename
+    store, rename = ServerStore(str(folder)), os.rename
     store.create_bucket("bucket")
     old = stored(store, b"old", kind="text/old")
 
@@ -175,7 +176,7 @@ def test_metadata_larger_than_an_extended_attribute_is_kept(disk: Client) -> Non
 
 
 def test_a_new_bucket_does_not_inherit_the_configuration_of_a_deleted_bucket(folder: Path) -> None:
-    store = zs3.FileStore(str(folder), fsync=True)
+    store = ServerStore(str(folder), fsync=True)
     settings = {"location": "eu-west-1", "tags": '{"a": "\u00e9"}'}
     store.create_bucket("bucket", settings)
     store.create_bucket("bucket", {"location": "elsewhere"})
@@ -183,7 +184,7 @@ def test_a_new_bucket_does_not_inherit_the_configuration_of_a_deleted_bucket(fol
     (folder / "by-hand").mkdir()
     before = store.list_buckets()
     assert [dict(bucket.settings) for bucket in before] == [settings, {}, {}]
-    assert zs3.FileStore(str(folder)).list_buckets() == before
+    assert ServerStore(str(folder)).list_buckets() == before
     store.delete_bucket("bucket")
     store.create_bucket("bucket")
     assert store.stat_bucket("bucket").settings == {}
@@ -215,7 +216,7 @@ def test_a_bucket_can_be_a_symlink_to_another_disk(folder: Path, other_disk: Pat
 def test_a_rejected_deletion_of_a_bucket_on_another_disk_changes_nothing(
     folder: Path, other_disk: Path
 ) -> None:
-    store = zs3.FileStore(str(folder))
+    store = ServerStore(str(folder))
     (folder / "photos").symlink_to(other_disk)
     (other_disk / ".zs3-tmp").mkdir()
     (other_disk / ".zs3-tmp/upload").write_bytes(b"x")
@@ -332,7 +333,7 @@ def refuse(*_):
 root, seed, kind = sys.argv[1:]
 if kind == "side files":
     os.setxattr = refuse
-store, rng, done = zs3.FileStore(root), random.Random(int(seed)), collections.Counter()
+store, rng, done = find_name("ServerStore")(root), random.Random(int(seed)), collections.Counter()
 print("started", flush=True)
 while not select.select([sys.stdin], [], [], 0)[0]:
     key = rng.choice(["a", "a/b", "a/b/c", "d//e", "dir/"])
@@ -366,7 +367,7 @@ assert len(done) == 4, done
 def test_body_and_metadata_agree_while_several_processes_write_and_are_killed(
     folder: Path, kind: str
 ) -> None:
-    zs3.FileStore(str(folder)).create_bucket("bucket")
+    ServerStore(str(folder)).create_bucket("bucket")
 
     pipe, processes = subprocess.PIPE, []
     for seed in range(8):
@@ -384,7 +385,7 @@ def test_body_and_metadata_agree_while_several_processes_write_and_are_killed(
 
 
 def test_on_a_read_only_file_system_reads_succeed_and_writes_are_AccessDenied(folder: Path) -> None:
-    store = zs3.FileStore(str(folder))
+    store = ServerStore(str(folder))
     store.create_bucket("bucket")
     stored(store, b"x", "a/k")
     mounts = ["--bind", str(folder), str(folder)], ["-o", "remount,bind,ro", str(folder)]

@@ -10,8 +10,12 @@ import pytest
 
 import zs3
 from support.client import Client
+from support.patches import patch_zs3
 from support.servers import ACL, wait_until
 from support.stores import flushes, stored
+from zs3_tools.server.storage import large_deletions, mounts
+from zs3_tools.server.storage.large_deletions import AMPLE_SPACE_BYTES
+from zs3_tools.server.storage.store import ServerStore
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 
@@ -21,20 +25,20 @@ LARGE = 1000
 @pytest.mark.parametrize(
     ("size", "free", "is_deferred"),
     [
-        (LARGE, zs3.AMPLE_SPACE_BYTES, True),
-        (LARGE - 1, zs3.AMPLE_SPACE_BYTES, False),
-        (LARGE, zs3.AMPLE_SPACE_BYTES - 1, False),
+        (LARGE, AMPLE_SPACE_BYTES, True),
+        (LARGE - 1, AMPLE_SPACE_BYTES, False),
+        (LARGE, AMPLE_SPACE_BYTES - 1, False),
     ],
 )
 def test_only_a_large_file_on_a_disk_with_room_is_freed_later(
     tmp_path, monkeypatch, size, free, is_deferred
 ):
-    if not zs3.is_on_local_disk(str(tmp_path)):
+    if not mounts.is_on_local_disk(str(tmp_path)):
         pytest.skip("this file system frees all files at once")
     usage = shutil.disk_usage(tmp_path)._replace(free=free)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
-    monkeypatch.setattr(zs3, "LARGE_FILE_BYTES", LARGE)
-    with contextlib.closing(zs3.FileStore(str(tmp_path))) as store:
+    patch_zs3(monkeypatch, "LARGE_FILE_BYTES", LARGE)
+    with contextlib.closing(ServerStore(str(tmp_path))) as store:
         store.create_bucket("bucket")
         stored(store, bytes(size))
         closers = []
@@ -68,7 +72,7 @@ def test_DeleteObjects_flushes_each_directory_once_before_it_responds(tmp_path, 
 
 @pytest.mark.parametrize(
     ("free", "share", "deferred"),
-    [(zs3.AMPLE_SPACE_BYTES, 1, 5), (zs3.AMPLE_SPACE_BYTES - 1, 1, 0), (2**60, 1e-9, 1)],
+    [(AMPLE_SPACE_BYTES, 1, 5), (AMPLE_SPACE_BYTES - 1, 1, 0), (2**60, 1e-9, 1)],
 )
 def test_a_batch_is_freed_later_while_space_and_descriptors_last(
     tmp_path, monkeypatch, free, share, deferred
@@ -78,11 +82,11 @@ def test_a_batch_is_freed_later_while_space_and_descriptors_last(
             remaining.append(os.listdir(tmp_path / "bucket"))
         close(file)
 
-    if not zs3.is_on_local_disk(str(tmp_path)):
+    if not mounts.is_on_local_disk(str(tmp_path)):
         pytest.skip("this file system frees all files at once")
     usage = shutil.disk_usage(tmp_path)._replace(free=free)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
-    monkeypatch.setattr(zs3, "HELD_SHARE", share)
+    monkeypatch.setattr(large_deletions, "HELD_SHARE", share)
     remaining = []
     options = {"data_dir": tmp_path, "acl": ACL.removeprefix("--acl="), "fsync": True}
     with zs3.start(bucket="bucket", **options) as server:

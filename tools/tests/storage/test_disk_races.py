@@ -14,6 +14,9 @@ from pathlib import Path
 import pytest
 
 import zs3
+from support.patches import patch_zs3
+from zs3_tools.server.storage.bucket_disks import KnownDisk, MissingDisk
+from zs3_tools.server.storage.store import ServerStore
 
 pytestmark = pytest.mark.skipif(not os.path.isdir("/dev/shm"), reason="it needs a second disk")
 
@@ -63,7 +66,7 @@ class Layout:
             path.mkdir(parents=True)
         self.point.symlink_to(disk)
         (top / "data/usb").symlink_to(self.point)
-        self.store = zs3.FileStore(str(top / "data"))
+        self.store = ServerStore(str(top / "data"))
 
     def unmount(self):
         self.point.unlink()
@@ -85,7 +88,7 @@ def new_layout(tmp_path, monkeypatch):
     def is_mounted(_disk):
         return layouts[-1].point.readlink() == layouts[-1].disk
 
-    monkeypatch.setattr(zs3.KnownDisk, "is_mounted", is_mounted)
+    monkeypatch.setattr(KnownDisk, "is_mounted", is_mounted)
     with tempfile.TemporaryDirectory(dir="/dev/shm") as other:
         if os.stat(other).st_dev == tmp_path.stat().st_dev:
             pytest.skip("it needs a second disk")
@@ -94,7 +97,7 @@ def new_layout(tmp_path, monkeypatch):
 
 def assert_missing(store):
     for operation in (upload, *OPERATIONS.values()):
-        with pytest.raises(zs3.MissingDisk):
+        with pytest.raises(MissingDisk):
             operation(store)
 
 
@@ -105,7 +108,7 @@ def test_a_disk_can_be_unmounted_at_any_moment(new_layout, name):
     for number in itertools.count():
         layout = new_layout(number)
         upload(layout.store)
-        with contextlib.suppress(zs3.MissingDisk):
+        with contextlib.suppress(MissingDisk):
             if not interrupt(OPERATIONS[name], layout.store, number, layout.unmount):
                 break
         assert_missing(layout.store)
@@ -138,12 +141,12 @@ def test_the_remedy_for_a_missing_disk_follows_the_current_mounts(
     new_layout, tmp_path, monkeypatch
 ):
     fstab = tmp_path / "fstab"
-    monkeypatch.setattr(zs3, "FSTAB", str(fstab))
+    patch_zs3(monkeypatch, "FSTAB", str(fstab))
     layout = new_layout(0)
     upload(layout.store)
     fstab.write_text(f"LABEL=usb {layout.below} ext4 nofail 0 2\n")
     layout.unmount()
-    with pytest.raises(zs3.MissingDisk) as raised:
+    with pytest.raises(MissingDisk) as raised:
         layout.store.stat_bucket("usb")
     assert f"its line in {fstab}" in raised.value.advice
 
@@ -158,7 +161,7 @@ def test_a_link_that_has_just_lost_its_target_is_a_missing_disk(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("operation", [*OPERATIONS.values(), upload])
 def test_a_bucket_can_be_deleted_at_any_moment(tmp_path, operation):
-    store = zs3.FileStore(str(tmp_path))
+    store = ServerStore(str(tmp_path))
 
     def delete():
         with contextlib.suppress(OSError):  # the bucket is not empty

@@ -13,9 +13,11 @@ import types
 
 import pytest
 
-import zs3
 from support.mounts import private_mounts
 from support.servers import ACL, Server, run_zs3, wait_until
+from zs3_tools.server.serving.disk_status import OWN_DIRECTORIES, disk_reports
+from zs3_tools.server.storage import bucket_disks
+from zs3_tools.server.storage.store import ServerStore
 
 LAYOUTS = ("data directory", "mounted bucket", "linked bucket", "linked subdirectory")
 
@@ -324,19 +326,19 @@ def test_a_marker_below_the_mount_point_does_not_replace_the_disk(new_machine):
 def test_a_file_system_id_that_is_only_the_device_number_identifies_nothing(tmp_path, monkeypatch):
     device = tmp_path.stat().st_dev
     monkeypatch.setattr(os, "statvfs", lambda _: types.SimpleNamespace(f_fsid=device))
-    assert zs3.disk_identity(str(tmp_path)) != f"{device:08x}"
+    assert bucket_disks.disk_identity(str(tmp_path)) != f"{device:08x}"
 
 
-@pytest.mark.parametrize("name", zs3.OWN_DIRECTORIES)
+@pytest.mark.parametrize("name", OWN_DIRECTORIES)
 def test_an_internal_directory_that_the_server_cannot_write_is_a_problem(
     tmp_path, monkeypatch, name
 ):
-    with contextlib.closing(zs3.FileStore(str(tmp_path))) as store:
+    with contextlib.closing(ServerStore(str(tmp_path))) as store:
         (tmp_path / name).mkdir(exist_ok=True)
         access = os.access  # root may write everywhere, so a chmod would not do
         denied = str(tmp_path / name), os.W_OK
         monkeypatch.setattr(os, "access", lambda *given: given != denied and access(*given))
-        (report,) = zs3.disk_reports(str(tmp_path), store.files)
+        (report,) = disk_reports(str(tmp_path), store.files)
     assert not report["writable"] and name in report["problems"][-1]
 
 

@@ -241,7 +241,7 @@ folder, disk = sys.argv[1:]
 
 def work(last):
     kill_at(last)
-    store = zs3.FileStore(folder)
+    store = find_name("ServerStore")(folder)
     store.create_bucket("bucket")
     for key, size in {"k": 1, "k/l": 1, "a//b": 5000, "folder/k": 5000}.items():
         for data in (b"old", b"newer"):
@@ -250,7 +250,7 @@ def work(last):
     clean()
 
 def clean():
-    store = zs3.FileStore(folder)
+    store = find_name("ServerStore")(folder)
     for bucket in store.list_buckets():
         for info in list(store.scan("bucket", "", "", "")):
             _, content = store.open_object("bucket", info.key)

@@ -22,6 +22,8 @@ from support.client import Client
 from support.servers import ACL
 from support.stores import body_of, flushes, raises, stored
 from support.writes import WRITES
+from zs3_tools.server.serving.disk_status import Failure, repeat_write
+from zs3_tools.server.storage.store import ServerStore
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
@@ -156,7 +158,7 @@ def test_a_retry_does_not_rely_on_a_flush_that_failed(disk, name):
 
 def test_the_store_of_part_1_flushes_too(disk):
     api = dataclasses.replace(zs3.API, files_class=zs3.Files)
-    with contextlib.closing(zs3.FileStore(str(disk.root), fsync=True, api=api)) as store:
+    with contextlib.closing(ServerStore(str(disk.root), fsync=True, api=api)) as store:
         with raises("NoSuchBucket"):
             store.delete_object("bucket", "k", zs3.NO_CONDITION)
         store.create_bucket("bucket")
@@ -172,7 +174,7 @@ def test_a_write_does_not_share_a_flush_that_began_before_it(disk, monkeypatch):
             wait(late, timeout=5)  # it returns at once, unless that write waits for this flush
 
     late = []
-    store = zs3.FileStore(str(disk.root), fsync=True)
+    store = ServerStore(str(disk.root), fsync=True)
     with contextlib.closing(store), ThreadPoolExecutor() as pool:
         store.create_bucket("bucket")
         monkeypatch.setattr(os, "fsync", flush_and_write_meanwhile)
@@ -226,7 +228,7 @@ def test_a_change_that_the_disk_rejects_is_not_acknowledged(disk, monkeypatch, n
 
 @pytest.fixture
 def store(tmp_path):
-    with contextlib.closing(zs3.FileStore(str(tmp_path), fsync=True)) as store:
+    with contextlib.closing(ServerStore(str(tmp_path), fsync=True)) as store:
         store.create_bucket("bucket")
         yield store
 
@@ -265,7 +267,7 @@ def test_a_saved_file_gets_the_given_date(tmp_path):
 
 def test_a_health_probe_is_flushed(store, monkeypatch):
     paths = flushes(monkeypatch)
-    zs3.repeat_write(store.files, zs3.Failure(store.files.root, "bucket", "k", True, 1, "", False))
+    repeat_write(store.files, Failure(store.files.root, "bucket", "k", True, 1, "", False))
     assert any("/probe-" in path or "-probe-" in path for path in paths)
 
 
@@ -299,13 +301,15 @@ def test_the_directory_for_a_buckets_stamp_is_flushed(store, tmp_path, monkeypat
     shutil.rmtree(tmp_path / ".meta/bucket", ignore_errors=True)
     (tmp_path / ".keys/bucket").mkdir(parents=True)
     paths = flushes(monkeypatch)
-    store.files.stamp("bucket")
+    store.files.stamps.stamp("bucket")
     assert f"{tmp_path}/.meta" in paths
 
 
 def test_a_queued_message_is_flushed_and_unreadable_while_its_writer_holds_it(disk):
     disk.root.mkdir()
-    outbox = zs3.Outbox(zs3.Settings({}, options={"data_dir": str(disk.root), "fsync": True}), "q")
+    outbox = zs3.Outbox(
+        zs3.Settings({}, zs3.API, options={"data_dir": str(disk.root), "fsync": True}), "q"
+    )
     outbox.add({"key": "k"})
     [path] = disk.root.glob(".q/*")
     assert list(disk.losses()) == [] and outbox.read(path.name)
@@ -320,7 +324,9 @@ def test_a_message_is_written_ahead_while_another_message_is_being_flushed(tmp_p
             written_ahead.append(os.pread(file, 100, 0))
 
     written_ahead = []
-    outbox = zs3.Outbox(zs3.Settings({}, options={"data_dir": str(tmp_path), "fsync": True}), "q")
+    outbox = zs3.Outbox(
+        zs3.Settings({}, zs3.API, options={"data_dir": str(tmp_path), "fsync": True}), "q"
+    )
     outbox.make_directory()
     monkeypatch.setattr(os, "fsync", change_meanwhile)
     outbox.add("first")

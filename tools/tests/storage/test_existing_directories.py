@@ -12,6 +12,14 @@ import zs3
 from support.servers import ACL, CHANGED, Server, run_zs3, wait_until
 from support.versions import id_of, set_versioning, versions
 from tools.tests.storage.posix_acls import ANY_ID, GROUP, MASK, OTHERS, OWNER, USER, encode_acl
+from zs3_tools.server.storage.files import probe_disks
+from zs3_tools.server.storage.permissions import (
+    DEFAULT_ACL,
+    excluded_from_key,
+    read_acl,
+    set_permissions,
+)
+from zs3_tools.server.storage.store import ServerStore
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it needs POSIX ACLs")
 
@@ -30,14 +38,14 @@ def permissions(path):
     return (
         stat.filemode(path.stat().st_mode),
         path.stat().st_gid,
-        zs3.read_acl(path, zs3.ACCESS_ACL),
+        read_acl(path, zs3.ACCESS_ACL),
     )
 
 
 def test_every_kind_of_upload_gets_the_default_acl(disk):
     shared = disk.folder / "shared"
     shared.mkdir()
-    set_acl(shared, zs3.DEFAULT_ACL)
+    set_acl(shared, DEFAULT_ACL)
     (shared / "by-hand").touch()
     disk.put("shared/put", b"x").ok()
     disk.copy("shared/put", "shared/new/copied").ok()
@@ -49,7 +57,7 @@ def test_every_kind_of_upload_gets_the_default_acl(disk):
 def test_an_upload_does_not_get_the_default_acl_of_the_data_directory(tmp_path):
     (tmp_path / "data/photos").mkdir(parents=True)
     (tmp_path / "data/photos/by-hand").touch()
-    set_acl(tmp_path / "data", zs3.DEFAULT_ACL)
+    set_acl(tmp_path / "data", DEFAULT_ACL)
     with zs3.start(data_dir=tmp_path / "data") as server:
         server.client().put_object(Bucket="photos", Key="put", Body=b"x")
     assert permissions(tmp_path / "data/photos/put") == permissions(
@@ -127,9 +135,9 @@ def test_an_encoded_key_in_a_private_directory_is_private(disk, private):
 def test_a_private_directory_above_a_linked_bucket_counts_too(tmp_path):
     (tmp_path / "home").mkdir(0o700)
     (tmp_path / "home/photos").mkdir()
-    with contextlib.closing(zs3.FileStore(str(tmp_path / "data"))) as store:
+    with contextlib.closing(ServerStore(str(tmp_path / "data"))) as store:
         (tmp_path / "data/photos").symlink_to(tmp_path / "home/photos")
-        assert zs3.excluded_from_key(store.files, "photos", "a/b") == 0o077
+        assert excluded_from_key(store.files, "photos", "a/b") == 0o077
 
 
 def test_a_group_that_cannot_be_set_gets_no_permissions(tmp_path, monkeypatch):
@@ -138,7 +146,7 @@ def test_a_group_that_cannot_be_set_gets_no_permissions(tmp_path, monkeypatch):
 
     (tmp_path / "file").touch()
     monkeypatch.setattr(os, "chown", chown)
-    zs3.set_permissions(str(tmp_path / "file"), 1234, b"", 0o640)
+    set_permissions(str(tmp_path / "file"), 1234, b"", 0o640)
     assert stat.filemode((tmp_path / "file").stat().st_mode) == "-rw-------"
 
 
@@ -188,8 +196,8 @@ def test_read_only_rejects_what_would_need_a_write(tmp_path, flag, monkeypatch):
 def test_the_first_read_of_a_bucket_writes_nothing(tmp_path):
     (tmp_path / "photos").mkdir()
     (tmp_path / "photos/cat").touch()
-    with contextlib.closing(zs3.FileStore(str(tmp_path))) as store:
-        zs3.probe_disks(zs3.Service(store, zs3.Settings({})))
+    with contextlib.closing(ServerStore(str(tmp_path))) as store:
+        probe_disks(zs3.Service(store, zs3.Settings({}, zs3.API)))
         before = state_of(tmp_path)
         assert store.stat_object("photos", "cat").size == 0
         assert state_of(tmp_path) == before

@@ -12,6 +12,7 @@ from support.versions import delete, id_of, set_versioning
 from support.writes import WRITES
 from tools.tests.storage.careful_owner import prepare_directories
 from tools.tests.storage.nas_disks import mount_as
+from zs3_tools.server.storage.versioned_files import VersionedFiles
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
@@ -96,7 +97,7 @@ def test_a_version_that_becomes_current_again_keeps_its_own_mode(folder, monkeyp
 
 @pytest.mark.parametrize("moment", ["before", "after"])
 def test_a_subclass_that_sets_modes_does_not_expose_a_closed_bucket(folder, monkeypatch, moment):
-    class SharedFiles(zs3.FileStore.kind):
+    class SharedFiles(VersionedFiles):
         def rename(self, temp, path, bucket):
             if moment == "before":
                 os.chmod(temp, 0o664)
@@ -113,7 +114,7 @@ def test_a_subclass_that_sets_modes_does_not_expose_a_closed_bucket(folder, monk
 
 
 def test_a_subclass_that_renames_by_itself_never_exposes_a_closed_bucket(folder, monkeypatch):
-    class PlainFiles(zs3.FileStore.kind):
+    class PlainFiles(VersionedFiles):
         rename = zs3.Files.rename
 
     monkeypatch.setattr(zs3.FileStore, "kind", PlainFiles)

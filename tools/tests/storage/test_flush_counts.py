@@ -16,10 +16,12 @@ from support.flushes import WHOLE_DISK, Disk, replace_syncfs
 from support.versions import delete_versions, id_of, set_versioning, versions
 from support.writes import configure
 from zs3_tools.extensions._shared.durable_queue import DurableQueue
+from zs3_tools.server.storage.flushes import FEW_FLUSHES
+from zs3_tools.server.storage.parts_in_place import EMPTY_MD5
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
-KEYS = [f"many/{number}" for number in range(zs3.FEW_FLUSHES + 4)]
+KEYS = [f"many/{number}" for number in range(FEW_FLUSHES + 4)]
 SETUPS = ["plain", "versioning", "mirror", "events", "all"]
 # The most flushes in each of the SETUPS. The other extensions add none.
 MOST_FLUSHES = {
@@ -81,7 +83,7 @@ def writes(s3):
     yield lambda: s3.on_key("POST", "parts", "uploads")
     upload, other = s3.create_upload("parts"), s3.create_upload("parts")
     yield lambda: s3.put_part("parts", upload, 1, b"")
-    yield lambda: s3.complete("parts", upload, [(1, zs3.EMPTY_MD5)])
+    yield lambda: s3.complete("parts", upload, [(1, EMPTY_MD5)])
     yield lambda: s3.on_key("DELETE", "parts", {"uploadId": other})
     yield lambda: s3.delete_objects(KEYS)
     for is_marker in True, False:
@@ -174,7 +176,7 @@ def test_an_upload_between_the_steps_of_a_batch_is_saved_and_flushed_too(disk):
 
 def test_no_deletion_of_a_batch_is_sent_before_it_is_flushed(disk):
     s3 = start(disk, "mirror")
-    settings = zs3.Settings({}, options={"data_dir": str(disk.data), "fsync": False})
+    settings = zs3.Settings({}, zs3.API, options={"data_dir": str(disk.data), "fsync": False})
     queue = DurableQueue(settings, "mirror/notes")
     sent = set()
     disk.on_flush = lambda path: sent.update(message["kind"] for message, _ in queue)
@@ -206,7 +208,7 @@ def test_a_batch_that_is_interrupted_loses_no_message(disk, tmp_path):
     disk.on_flush = keep_flushed_files
     assert s3.delete_objects(KEYS).status == 500
     disk.on_flush = lambda path: None
-    settings = zs3.Settings({}, options={"data_dir": str(survivors), "fsync": False})
+    settings = zs3.Settings({}, zs3.API, options={"data_dir": str(survivors), "fsync": False})
     queue = DurableQueue(settings, "mirror/notes")
     found = [(message["key"], message["kind"], is_confirmed) for message, is_confirmed in queue]
     assert found == [(key, "deletion", False) for key in KEYS]

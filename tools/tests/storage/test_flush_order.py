@@ -187,7 +187,7 @@ def on_disk(kind, table):
     """Return source that makes a server take its disk for this type of file system."""
     with pytest.MonkeyPatch.context() as patch:
         mount_as(patch, kind, table)
-    return f"zs3.MOUNTINFO = {str(table)!r}\n" + (WHOLE_SECONDS if kind == "ubifs" else "")
+    return f"patch_names(MOUNTINFO={str(table)!r})\n" + (WHOLE_SECONDS if kind == "ubifs" else "")
 
 
 def use_everything(server):
@@ -223,7 +223,7 @@ def test_a_write_that_comes_before_the_sender_flushes_the_new_queue_directory(fo
 
     prepare_directories(folder)
     existing = [*folder.rglob("*")]
-    without_sender = "zs3.prepare = lambda *_: None"
+    without_sender = "patch_names(prepare=lambda *_: None)"
     flags = ["--workers=1", "--extension=mirror", f"--mirror=http://a:b@127.0.0.1:{reserve_port()}"]
     assert harmful(trace(folder, upload, without_sender, flags), existing) == []
 

@@ -14,6 +14,7 @@ import pytest
 import zs3
 from support.marks import seeds
 from support.stores import body_of
+from zs3_tools.server.storage.store import ServerStore
 
 # Each group has names that a file system, or zs3's own encodings, could mistake for each other.
 LOOKALIKES = [
@@ -50,7 +51,7 @@ def guarded_store(kind: str, top: Path):
     for name in ("outside", "data/other"):
         (top / name).mkdir(parents=True)
         (top / name / "k").write_bytes(b"private")
-    with contextlib.closing(zs3.FileStore(str(top / "data"), api=api)) as store:
+    with contextlib.closing(ServerStore(str(top / "data"), api=api)) as store:
         store.create_bucket("bucket")
         if kind == "versioned":
             store.versions.set_state("bucket", zs3.ENABLED)

@@ -17,6 +17,9 @@ from support.servers import ACL, Server, wait_until
 from support.stores import raises
 from zs3_tools.extensions._shared.durable_queue import SharedState
 from zs3_tools.extensions._usage.counts import counting_turn
+from zs3_tools.program.arguments import make_settings, parse_arguments
+from zs3_tools.program.data_directory import open_store, prepare_folder
+from zs3_tools.server.storage.shared_directories import sweep_leftovers
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="it cannot move an open directory")
 
@@ -31,10 +34,10 @@ def replace(folder):
 @pytest.fixture
 def running(folder):
     """A server that runs no background jobs, and whose data directory has been replaced."""
-    args = zs3.parse_arguments([f"--data-dir={folder}"])
-    zs3.prepare_folder(args)
-    with contextlib.closing(zs3.open_store(args)) as store:
-        running = zs3.Service(store, zs3.make_settings(args))
+    args = parse_arguments([f"--data-dir={folder}"])
+    prepare_folder(args)
+    with contextlib.closing(open_store(args)) as store:
+        running = zs3.Service(store, make_settings(args))
         store.create_bucket("bucket")
         replace(folder)
         yield running
@@ -102,7 +105,7 @@ def test_leftovers_are_not_swept(running, folder, monkeypatch):
         path.touch()
     with monkeypatch.context() as patch, pytest.raises(InterruptedError):
         patch.setattr(time, "sleep", stop_after_one_sweep)
-        zs3.sweep_leftovers(running)
+        sweep_leftovers(running)
     assert all(path.exists() for path in leftovers)
     zs3.delete_leftovers(str(folder))
     assert not any(path.exists() for path in leftovers)
@@ -157,7 +160,9 @@ def test_a_worker_that_is_starting_does_not_serve_the_bare_mount_point(tmp_path)
 
 
 def test_a_read_only_server_writes_no_values_or_queues(tmp_path):
-    settings = zs3.Settings({}, read_only=True, options={"data_dir": str(tmp_path), "fsync": False})
+    settings = zs3.Settings(
+        {}, zs3.API, read_only=True, options={"data_dir": str(tmp_path), "fsync": False}
+    )
     with pytest.raises(OSError, match="--read-only"):
         zs3.shared_value(settings, "value", str)
     with pytest.raises(OSError, match="--read-only"):

@@ -20,6 +20,9 @@ from support.real_minio import released_command
 from support.servers import program
 from support.writes import WRITES
 from tools.tests.storage.unmounts import StoppedClock, with_own_mounts
+from zs3_tools.server.storage import shared_directories
+from zs3_tools.server.storage.mounts import missing_mount, mount_points, mount_table
+from zs3_tools.server.storage.store import ServerStore
 
 
 @pytest.mark.slow
@@ -60,8 +63,8 @@ def test_a_missing_disk_is_found_through_links(tmp_path, entry):
         (tmp_path / name).symlink_to(target)
     table = tmp_path / "fstab"
     table.write_text(f"LABEL=usb {tmp_path}/{entry} ext4\nLABEL=other {tmp_path}/loop ext4\n")
-    assert zs3.missing_mount(f"{point}/data", str(table)) == str(point)
-    assert zs3.missing_mount(f"{point}2/data", str(table)) == ""
+    assert missing_mount(f"{point}/data", str(table)) == str(point)
+    assert missing_mount(f"{point}2/data", str(table)) == ""
 
 
 def mount(*arguments):
@@ -76,9 +79,9 @@ def test_only_the_closest_line_of_fstab_counts_and_links_on_local_disks_are_foll
         table = tmp_path / "fstab"
         names = "mnt", "mnt/data", "mnt/data/link"
         table.write_text("".join(f"LABEL=disk {tmp_path}/{name} ext4\n" for name in names))
-        assert zs3.missing_mount(f"{tmp_path}/mnt/data/zs3", str(table)) == ""
-        assert zs3.missing_mount(f"{tmp_path}/mnt/other", str(table)) == f"{tmp_path}/mnt"
-        assert zs3.missing_mount(f"{tmp_path}/usb", str(table)) == f"{tmp_path}/usb"
+        assert missing_mount(f"{tmp_path}/mnt/data/zs3", str(table)) == ""
+        assert missing_mount(f"{tmp_path}/mnt/other", str(table)) == f"{tmp_path}/mnt"
+        assert missing_mount(f"{tmp_path}/usb", str(table)) == f"{tmp_path}/usb"
 
     with_own_mounts(check)
 
@@ -100,7 +103,7 @@ def test_a_directory_that_is_bound_to_itself_is_no_disk(tmp_path, mounts, source
         for kind in mounts:
             mount("--bind" if kind == "self" else "--types=tmpfs", point, point)
         (tmp_path / "fstab").write_text(rf"{tmp_path}/{source} {tmp_path}/my\040disk none bind")
-        assert bool(zs3.missing_mount(str(point), f"{tmp_path}/fstab")) == is_missing
+        assert bool(missing_mount(str(point), f"{tmp_path}/fstab")) == is_missing
 
     with_own_mounts(check)
 
@@ -117,7 +120,7 @@ def test_a_self_bind_that_1_14_0_has_recorded_raises_no_alarm(tmp_path, mode):
         mount("--bind", "-o", mode, tmp_path / "srv", tmp_path / "srv")
         subprocess.run(program(f"import zs3; zs3.FileStore({str(data)!r})", old), check=True)
         assert (data / ".disks/inbox").exists()
-        assert zs3.FileStore(str(data)).stat_bucket("inbox")
+        assert ServerStore(str(data)).stat_bucket("inbox")
         assert not (data / ".disks/inbox").exists()
 
     with_own_mounts(check)
@@ -133,8 +136,8 @@ with open({table!r}, "w") as table:
             fields[3] = "/"
         print(*fields, file=table)
 subprocess.run(["mount", "--bind", table.name, f"/proc/{{os.getpid()}}/mountinfo"], check=True)
-zs3.disk_identity = lambda _: ""
-zs3.FileStore({data!r}).stat_bucket("inbox")
+patch_names(disk_identity=lambda _: "")
+find_name("ServerStore")({data!r}).stat_bucket("inbox")
 """
 
 
@@ -166,7 +169,7 @@ def test_an_empty_bucket_that_a_service_has_seen_in_a_self_bind_on_nfs(tmp_path,
 def test_a_missing_bind_mount_in_fstab_is_not_taken_for_a_recorded_self_bind(tmp_path):
     source = tmp_path / "photos"
     point = tmp_path / "data/photos"
-    code = f"import zs3; zs3.FileStore({str(point.parent)!r}).stat_bucket('photos')"
+    code = f"import zs3; find_name('ServerStore')({str(point.parent)!r}).stat_bucket('photos')"
 
     def check():
         source.mkdir()
@@ -193,16 +196,16 @@ def test_no_name_shifts_the_fields_of_a_mount(tmp_path, source, name):
         assert not ctypes.CDLL(None).mount(source.encode(), bytes(point), b"tmpfs", 0, b"size=1m")
         kind, found, options = zs3.find_mount(str(point))
         assert (kind, found) == ("tmpfs", str(point)) and "size=1024k" in options
-        assert zs3.read_mount(point.stat().st_dev) == (kind, found, options)
+        assert shared_directories.read_mount(point.stat().st_dev) == (kind, found, options)
 
     with_own_mounts(check)
 
 
 def test_the_table_is_parsed_only_when_it_has_changed(tmp_path):
     def check():
-        assert zs3.mount_table() is zs3.mount_table()
+        assert mount_table() is mount_table()
         mount("-t", "tmpfs", "disk", tmp_path)
-        assert str(tmp_path) in zs3.mount_table().disks
+        assert str(tmp_path) in mount_table().disks
 
     with_own_mounts(check)
 
@@ -211,7 +214,7 @@ def test_the_top_mount_hides_the_mounts_below_it(tmp_path):
     def check():
         for kind in "tmpfs", "ramfs":
             mount("-t", kind, "disk", tmp_path)
-        assert zs3.mount_points()[str(tmp_path)][0] == "ramfs"
+        assert mount_points()[str(tmp_path)][0] == "ramfs"
 
     with_own_mounts(check)
 
@@ -273,5 +276,5 @@ def test_a_btrfs_subvolume_that_is_mounted_at_its_own_path_is_a_disk(tmp_path):
     with loop_disk("btrfs", home.parent) as disk:
         disk.mounts.run("btrfs", "subvolume", "create", home)
         disk.mounts.run("mount", "--bind", home, home)  # the kernel shows it like subvol=home
-        code = f"import zs3; assert not zs3.missing_mount('{home}', '{tmp_path}/fstab')"
+        code = f"import zs3; assert not find_name('missing_mount')('{home}', '{tmp_path}/fstab')"
         disk.mounts.run(*program(code))

@@ -7,6 +7,7 @@ import pytest
 
 import zs3
 from support.stores import raises, stored
+from zs3_tools.server.storage.store import ServerStore
 
 
 @pytest.mark.parametrize("segment", ["", ".", "..", "a\0b"])
@@ -30,7 +31,7 @@ def test_a_file_name_has_at_most_255_bytes_and_is_not_reserved():
 
 
 def test_the_store_checks_names_whoever_calls_it(tmp_path):
-    with contextlib.closing(zs3.FileStore(str(tmp_path))) as store:
+    with contextlib.closing(ServerStore(str(tmp_path))) as store:
         with raises("NoSuchBucket"):
             store.delete_object("bucket", "k", zs3.NO_CONDITION)
         store.create_bucket("bucket")

@@ -21,16 +21,17 @@ from support.client import head_bytes
 from support.servers import ACL, CHANGED, Server, wait_until, with_mounts
 from support.signatures import Signer, key_path
 from support.stores import KILLING
+from zs3_tools.server.storage import mounts
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems copy the parts")
 
 SIZE = 5000  # of a slot in these tests; not a multiple of the disk's block size
-SMALL_SLOTS = "zs3.MIN_PART_BYTES = 1000\nzs3.MAX_EMPTY_SLOTS = 10"
+SMALL_SLOTS = "patch_names(MIN_PART_BYTES=1000)\nzs3.MAX_EMPTY_SLOTS = 10"
 
 
 def serve(data, *flags, change=""):
     data.parent.mkdir(exist_ok=True)
-    if not zs3.is_on_local_disk(str(data.parent)):
+    if not mounts.is_on_local_disk(str(data.parent)):
         pytest.skip("zs3 copies the parts on this file system")
     prelude = CHANGED.format(f"{SMALL_SLOTS}\n{change}")
     return Server(ACL, "--bucket=bucket", "--min-part-size=1", *flags, data=data, prelude=prelude)
@@ -265,7 +266,7 @@ def test_an_upload_fits_on_a_disk_that_is_a_tenth_larger(tmp_path):
 
 
 KILLED_UPLOAD = """
-zs3.MIN_PART_BYTES = 1
+patch_names(MIN_PART_BYTES=1)
 CONTENT = {1: b"a" * 5000, 2: b"b" * 5000, 3: b"c" * 10}
 RECORD = f"bucket/{'0' * 32}/00000"
 
@@ -279,7 +280,7 @@ def complete(store):
     store.concatenate("bucket", found, info, zs3.NO_CONDITION)
 
 def prepare():
-    store = zs3.JoiningStore(sys.argv[1])
+    store = find_name("JoiningStore")(sys.argv[1])
     store.create_bucket("bucket")
     put(store, 0, b"")
     put(store, 1, CONTENT[1])
@@ -287,14 +288,14 @@ def prepare():
     store.close()
 
 def work(last):
-    store = zs3.JoiningStore(sys.argv[1])
+    store = find_name("JoiningStore")(sys.argv[1])
     kill_at(last)
     for number in (2, 3) * 5:
         put(store, number, CONTENT[number])
     complete(store)
 
 def check():
-    store = zs3.JoiningStore(sys.argv[1])
+    store = find_name("JoiningStore")(sys.argv[1])
     path, whole = f"{sys.argv[1]}/bucket/k", b"".join(CONTENT.values())
     first = open(path, "rb") if os.path.exists(path) else None
     if zs3.existing(store.stat_object, zs3.UPLOADS, RECORD):
@@ -425,10 +426,10 @@ def test_random_uploads_with_crashes_agree_with_a_model(tmp_path):
 @pytest.mark.parametrize(
     "bug",
     [
-        "zs3.part_offsets = lambda parts, old=zs3.part_offsets:"
-        " ((part, (zs3.slot_of(part) or [offset])[0]) for part, offset in old(parts))",
-        "zs3.fallocate = lambda file, mode, start, size, old=zs3.fallocate:"
-        " old(file, mode, 0, start + size)",
+        "patch_names(part_offsets=lambda parts, old=find_name('part_offsets'):"
+        " ((part, (find_name('slot_of')(part) or [offset])[0]) for part, offset in old(parts)))",
+        "patch_names(fallocate=lambda file, mode, start, size, old=find_name('fallocate'):"
+        " old(file, mode, 0, start + size))",
     ],
     ids=["offsets are not checked", "a failed part erases other slots"],
 )

@@ -15,13 +15,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-import zs3
 from support.client import tagging
 from support.equipped import Equipment, check_aftermath
 from support.loop_disks import FILE_SYSTEMS, loop_disk
 from support.servers import ACL, Server
 from support.versions import delete, delete_versions, id_of, versions
 from support.writes import LARGE_PART, LOCKABLE, NO_FLUSHES, configure, set_legal_hold
+from zs3_tools.server.storage.flushes import FEW_FLUSHES
 
 pytestmark = pytest.mark.slow
 
@@ -63,7 +63,7 @@ class Writer:
         # with the oldest version, and the client's own bucket is its tag.
         self.state = dict.fromkeys([*self.keys, "bucket"]) | {"history": []}
         # Enough keys that DeleteObjects flushes the whole file system. Each has a history of sizes.
-        self.batch = [f"batch/{name}/{number}" for number in range(zs3.FEW_FLUSHES + 1)]
+        self.batch = [f"batch/{name}/{number}" for number in range(FEW_FLUSHES + 1)]
         self.state |= {key: [] for key in self.batch}
         self.markers = {}  # the IDs of the latest delete markers of these keys
         self.pending = {}  # what the request in progress changes

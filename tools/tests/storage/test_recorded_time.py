@@ -5,6 +5,10 @@ import random
 import pytest
 
 import zs3
+from support.patches import patch_zs3
+from zs3_tools.server.storage import clock
+from zs3_tools.server.storage.clock import Clock
+from zs3_tools.server.storage.store import ServerStore
 
 START = 1.9e9
 HOUR = 3600.0
@@ -14,9 +18,9 @@ HOUR = 3600.0
 def test_ages_are_never_too_high_and_an_idle_server_writes_nothing(seed, tmp_path, monkeypatch):
     """Without a hardware clock, only the time during which the machine runs may count."""
     chance = random.Random(seed)
-    monkeypatch.setattr(zs3, "has_hardware_clock", lambda: False)
-    monkeypatch.setattr(zs3, "CLOCK", zs3.Clock())
-    store = zs3.FileStore(str(tmp_path))
+    monkeypatch.setattr(clock, "has_hardware_clock", lambda: False)
+    patch_zs3(monkeypatch, "CLOCK", Clock())
+    store = ServerStore(str(tmp_path))
     file = tmp_path / ".locks/time"
     now, up = START, 100.0
     real_age = lost = 0.0  # of an object from START; `lost` may have been lost in power failures
@@ -32,7 +36,7 @@ def test_ages_are_never_too_high_and_an_idle_server_writes_nothing(seed, tmp_pat
         elif step == "jump":
             now += chance.uniform(1, 2000) * HOUR
         elif step in ("crash", "power failure"):
-            monkeypatch.setattr(zs3, "CLOCK", zs3.Clock())
+            patch_zs3(monkeypatch, "CLOCK", Clock())
         if step == "power failure":
             now, up = now + chance.uniform(1, 2000) * HOUR, 100.0
             lost += unrecorded
@@ -41,6 +45,6 @@ def test_ages_are_never_too_high_and_an_idle_server_writes_nothing(seed, tmp_pat
             assert zs3.file_state(file.stat()) == before
         else:
             unrecorded = 0.0
-        age = now - START - zs3.CLOCK.delay(START)
+        age = now - START - clock.CLOCK.delay(START)
         assert real_age - lost - 1 <= age <= real_age + 1
     store.close()

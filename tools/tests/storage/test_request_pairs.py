@@ -15,10 +15,12 @@ import zs3
 from support.client import Client, tagging
 from support.eviction import CLIP
 from support.flushes import is_success
+from support.patches import patch_zs3
 from support.servers import ACL
 from support.versions import delete, delete_versions, id_of, set_versioning
 from support.writes import LOCKABLE, configure, set_legal_hold
 from tools.tests.storage.volatile_disk import VolatileDisk
+from zs3_tools.server.storage.store import ServerStore
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
@@ -39,11 +41,11 @@ class Site(contextlib.ExitStack):
         self.root = directory / "data"
         self.copy = directory / "copy"
         # These stores are opened early, because they reject a bucket that has Object Lock.
-        self.live = self.enter_context(contextlib.closing(zs3.FileStore(str(self.root))))
-        self.recovered = self.enter_context(contextlib.closing(zs3.FileStore(str(self.copy))))
+        self.live = self.enter_context(contextlib.closing(ServerStore(str(self.root))))
+        self.recovered = self.enter_context(contextlib.closing(ServerStore(str(self.copy))))
         patch = self.enter_context(pytest.MonkeyPatch.context())
         self.disk = self.enter_context(VolatileDisk(self.root, patch))
-        patch.setattr(zs3, "LOCK_WAITS", [lambda *_: self.disk.may_continue.set()])
+        patch_zs3(patch, "LOCK_WAITS", [lambda *_: self.disk.may_continue.set()])
         options |= {"acl": ACL.removeprefix("--acl="), "extension": "object-lock", "fsync": True}
         self.server = self.enter_context(zs3.start(data_dir=self.root, **options))
         ports = [int(self.server.url.rpartition(":")[2])]

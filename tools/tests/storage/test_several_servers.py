@@ -61,7 +61,7 @@ def keys_of(events):
 
 
 def settings_for(directory):
-    return zs3.Settings({}, options={"data_dir": str(directory), "fsync": False})
+    return zs3.Settings({}, zs3.API, options={"data_dir": str(directory), "fsync": False})
 
 
 # --- Default retention ---

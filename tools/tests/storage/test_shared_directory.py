@@ -18,14 +18,19 @@ import pytest
 import zs3
 from support.client import signed_put
 from support.mirror_site import serve
+from support.patches import patch_zs3
 from support.servers import ACL, CHANGED, Program, Server, program, wait_until, with_mounts
 from support.stores import stored
+from zs3_tools.server.storage import listing_caches, shared_directories
+from zs3_tools.server.storage.shared_directories import mount_problems, poll_lock_on_nfs
+from zs3_tools.server.storage.store import ServerStore
 
 NFS = "rw,vers={},rsize=262144,namlen=255,{}hard,proto=tcp,sec=sys,local_lock={},addr=10.0.0.1"
 UNCACHED = "acregmin=0,acregmax=0,acdirmin=0,acdirmax=0,"
 GLUSTER = "fd = 9\nentry_timeout = {0}.000000\nattribute_timeout = {0}.000000\ninit_recvd = 1\n"
 JUICE = '"AttrTimeout": 0,\n "DirEntryTimeout": {},\n "NegEntryTimeout": 0,\n "EntryTimeout": 0,'
-ON_NFS = f"zs3.find_mount = lambda folder: ('nfs4', '/mnt', {NFS.format(4.2, UNCACHED, 'none')!r})"
+NFS_MOUNT = "nfs4", "/mnt", NFS.format(4.2, UNCACHED, "none")
+ON_NFS = f"patch_names(find_mount=lambda folder: {NFS_MOUNT!r})"
 # A machine whose file locks work locally, but are invisible to other machines.
 OWN_LOCKS = """
 import fcntl
@@ -33,7 +38,8 @@ flock = fcntl.flock
 def own_flock(file, operation):
     if "temp-" not in os.readlink(f"/proc/self/fd/{file.fileno()}"):
         flock(file, operation)
-fcntl.flock, zs3.MEET_SECONDS = own_flock, 0.05
+fcntl.flock = own_flock
+patch_names(MEET_SECONDS=0.05)
 """
 linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc")
 
@@ -57,9 +63,9 @@ def test_missing_options_of_a_mount_are_named(kind, options, files, missing, tmp
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    monkeypatch.setattr(zs3, "find_mount", lambda folder: (kind, str(tmp_path), options))
+    patch_zs3(monkeypatch, "find_mount", lambda folder: (kind, str(tmp_path), options))
     zs3.make_own_folders(str(tmp_path / "data"))
-    found = list(zs3.mount_problems(str(tmp_path / "data")))
+    found = list(mount_problems(str(tmp_path / "data")))
     assert len(found) == len(missing) and all(map(str.__contains__, found, missing)), found
 
 
@@ -67,7 +73,7 @@ def test_missing_options_of_a_mount_are_named(kind, options, files, missing, tmp
 @pytest.mark.parametrize("is_subdirectory", [False, True])
 def test_only_the_root_of_a_mount_is_expected_to_show_its_options(folder, is_subdirectory):
     source = ["--bind", str(folder)] if is_subdirectory else ["--types=tmpfs", "volume"]
-    change = f"zs3.find_mount = lambda folder: ('fuse.glusterfs', {str(folder)!r}, '')"
+    change = f"patch_names(find_mount=lambda folder: ('fuse.glusterfs', {str(folder)!r}, ''))"
     folder.mkdir(exist_ok=True)
     prelude = with_mounts([*source, str(folder)], change=change)
     with Server(ACL, data=folder, prelude=prelude) as server:
@@ -162,7 +168,7 @@ def test_an_upload_survives_the_start_of_a_server_that_cannot_see_its_lock(folde
 
 @linux
 def test_a_copy_of_a_running_server_reports_no_crash(folder, tmp_path, caplog):
-    with contextlib.closing(zs3.FileStore(str(folder))):
+    with contextlib.closing(ServerStore(str(folder))):
         copy = shutil.copytree(folder, tmp_path / "copy")
     assert zs3.server_names(str(copy))
     with caplog.at_level("INFO", "zs3"):
@@ -171,7 +177,7 @@ def test_a_copy_of_a_running_server_reports_no_crash(folder, tmp_path, caplog):
 
 
 def test_on_a_network_file_system_leftovers_are_deleted_by_their_age(folder, monkeypatch):
-    monkeypatch.setattr(zs3, "find_mount", lambda folder: ("nfs4", "/mnt", ""))
+    patch_zs3(monkeypatch, "find_mount", lambda folder: ("nfs4", "/mnt", ""))
     zs3.make_own_folders(str(folder))
     paths = [folder / f".locks/temp-{'0' * 16}", folder / f".tmp/temp-{'0' * 16}-1"]
     for path in paths:
@@ -222,9 +228,9 @@ def test_a_write_waits_for_a_locked_key_and_only_on_nfs_does_it_poll(
                 raise OSError(conflict, os.strerror(conflict)) from None
             flock(file, operation)
 
-    monkeypatch.setattr(zs3, "read_mount", lambda device: (kind, "/mnt", ""))
-    monkeypatch.setattr(zs3, "MOUNT_TYPES", {})
-    store = zs3.FileStore(str(folder))
+    monkeypatch.setattr(shared_directories, "read_mount", lambda device: (kind, "/mnt", ""))
+    monkeypatch.setattr(shared_directories, "MOUNT_TYPES", {})
+    store = ServerStore(str(folder))
     store.create_bucket("bucket")
     monkeypatch.setattr(zs3.fcntl, "flock", recording_flock)
     with ThreadPoolExecutor(1) as pool:
@@ -249,10 +255,10 @@ def test_waiting_for_locks_reads_the_mount_table_until_one_read_succeeds(
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
         return kind, "", ""
 
-    monkeypatch.setattr(zs3, "read_mount", read_mount)
-    monkeypatch.setattr(zs3, "MOUNT_TYPES", {})
+    monkeypatch.setattr(shared_directories, "read_mount", read_mount)
+    monkeypatch.setattr(shared_directories, "MOUNT_TYPES", {})
     with open(tmp_path / "lock", "wb", buffering=0) as file:
-        results = [zs3.poll_lock_on_nfs(file, zs3.fcntl.LOCK_EX) for _ in range(4)]
+        results = [poll_lock_on_nfs(file, zs3.fcntl.LOCK_EX) for _ in range(4)]
     assert results == [False, polls, polls, polls]
     assert len(reads) == 2
 
@@ -267,8 +273,8 @@ def test_the_root_of_glusterfs_is_rejected_as_a_data_directory(folder: Path):
 def test_noncurrent_versions_are_copied_where_hard_links_are_unreliable(
     folder, monkeypatch, kind, is_linked
 ):
-    monkeypatch.setattr(zs3, "find_mount", lambda folder: (kind, "/mnt", ""))
-    store = zs3.FileStore(str(folder))
+    patch_zs3(monkeypatch, "find_mount", lambda folder: (kind, "/mnt", ""))
+    store = ServerStore(str(folder))
     store.create_bucket("bucket")
     store.versions.set_state("bucket", zs3.ENABLED)
     stored(store, b"old")
@@ -280,7 +286,7 @@ def test_noncurrent_versions_are_copied_where_hard_links_are_unreliable(
 
 
 def test_versions_restored_from_a_backup_are_noticed_after_a_second(folder, monkeypatch):
-    store, later = zs3.FileStore(str(folder)), time.monotonic() + 2
+    store, later = ServerStore(str(folder)), time.monotonic() + 2
     store.create_bucket("bucket")
     assert store.versions.state("bucket") == ""
     (folder / ".versions/bucket").mkdir(parents=True)
@@ -301,7 +307,7 @@ def test_a_directory_that_another_machine_removes_during_a_listing_is_empty(tmp_
 
 def test_a_clock_that_is_ahead_hides_no_object_from_a_listing(folder, monkeypatch):
     """JuiceFS does not change the date of a directory twice within 100 ms."""
-    store, now, stat = zs3.FileStore(str(folder)), time.time(), os.stat
+    store, now, stat = ServerStore(str(folder)), time.time(), os.stat
     store.create_bucket("bucket")
     bucket, status = f"{folder}/bucket/", os.stat(folder / "bucket")
     monkeypatch.setattr(time, "time_ns", lambda: int((now + zs3.MAX_SKEW_SECONDS) * 1e9))
@@ -312,11 +318,11 @@ def test_a_clock_that_is_ahead_hides_no_object_from_a_listing(folder, monkeypatc
 
 
 def test_a_directory_is_cached_only_after_it_has_been_unchanged_for_a_while(folder, monkeypatch):
-    store, began, read, reads = zs3.FileStore(str(folder)), time.monotonic(), zs3.read_names, []
+    store, began, read, reads = ServerStore(str(folder)), time.monotonic(), zs3.read_names, []
     store.create_bucket("bucket")
-    monkeypatch.setattr(zs3, "read_names", lambda path: reads.append(path) or read(path))
+    patch_zs3(monkeypatch, "read_names", lambda path: reads.append(path) or read(path))
     for later, is_read in ((0, True), (-0.1, True), (0.1, True), (0.2, False)):
-        moment = began + (later and zs3.RACY_SECONDS + later)
+        moment = began + (later and listing_caches.RACY_SECONDS + later)
         monkeypatch.setattr(time, "monotonic", lambda moment=moment: moment)
         reads.clear()
         assert not list(store.scan("bucket", "", "", "")) and bool(reads) == is_read

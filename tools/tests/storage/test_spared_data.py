@@ -12,6 +12,11 @@ import zs3
 from support.boto import raw_client
 from support.guards import request_by
 from support.stores import body_of, raises, stored
+from zs3_tools.program.serving import delete_uploads
+from zs3_tools.server.storage import versioned_files
+from zs3_tools.server.storage.store import ServerStore
+from zs3_tools.server.storage.versioned_files import VersionedFiles
+from zs3_tools.server.storage.versions import SUSPENDED
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs symbolic links")
 
@@ -28,10 +33,10 @@ def begin_upload(store, upload_id, bucket="bucket"):
     return names
 
 
-@pytest.mark.parametrize("files_class", [zs3.Files, zs3.FileStore.kind], ids=["Part 1", "full"])
+@pytest.mark.parametrize("files_class", [zs3.Files, VersionedFiles], ids=["Part 1", "full"])
 def test_a_deletion_spares_its_neighbors_and_its_bucket(tmp_path, files_class):
     api = dataclasses.replace(zs3.API, files_class=files_class)
-    with contextlib.closing(zs3.FileStore(str(tmp_path), api=api)) as store:
+    with contextlib.closing(ServerStore(str(tmp_path), api=api)) as store:
         store.create_bucket("bucket")
         for key in "a/k", "a/other":
             stored(store, b"", key)
@@ -42,12 +47,12 @@ def test_a_deletion_spares_its_neighbors_and_its_bucket(tmp_path, files_class):
         assert os.listdir(tmp_path / "bucket") == []
 
 
-@pytest.mark.parametrize("files_class", [zs3.Files, zs3.FileStore.kind], ids=["Part 1", "full"])
+@pytest.mark.parametrize("files_class", [zs3.Files, VersionedFiles], ids=["Part 1", "full"])
 def test_DeleteBucket_spares_files_that_are_not_objects_and_the_configuration(
     tmp_path, files_class
 ):
     api = dataclasses.replace(zs3.API, files_class=files_class)
-    with contextlib.closing(zs3.FileStore(str(tmp_path), api=api)) as store:
+    with contextlib.closing(ServerStore(str(tmp_path), api=api)) as store:
         store.create_bucket("bucket", {zs3.ACL: "private"})
         (tmp_path / "bucket/a").mkdir()
         (tmp_path / "bucket/a/link").symlink_to("a disk that is not mounted")
@@ -85,7 +90,7 @@ def test_an_upload_expires_only_if_its_latest_part_is_old(store):
     store.files.now = lambda: 10**9
     store.put_object(zs3.UPLOADS, upload[0], body_of(b""), {}, zs3.NO_CONDITION)
     begin_upload(store, "1" * 32)
-    zs3.delete_uploads(store, before=time.time() - zs3.DAY_SECONDS)
+    delete_uploads(store, before=time.time() - zs3.DAY_SECONDS)
     assert keys(store, zs3.UPLOADS) == upload
 
 
@@ -107,10 +112,10 @@ def test_an_abort_or_a_failed_completion_needs_the_right_key_and_parts():
 
 @pytest.mark.parametrize("change", ["upload", "deletion"])
 def test_a_change_while_versioning_is_suspended_spares_all_versions_but_null(store, change):
-    for state, body in (zs3.ENABLED, b"1"), (zs3.SUSPENDED, b"22"), (zs3.ENABLED, b"333"):
+    for state, body in (zs3.ENABLED, b"1"), (SUSPENDED, b"22"), (zs3.ENABLED, b"333"):
         store.versions.set_state("bucket", state)
         stored(store, body)
-    store.versions.set_state("bucket", zs3.SUSPENDED)
+    store.versions.set_state("bucket", SUSPENDED)
     if change == "upload":
         stored(store, b"")
     else:
@@ -129,7 +134,7 @@ def test_a_reset_spares_other_buckets_and_the_targets_of_links(folder, tmp_path)
 
 
 def test_a_batch_that_deletes_nothing_spares_all_versions(store, monkeypatch):
-    monkeypatch.setattr(zs3, "PREPARE_SECONDS", 3600)
+    monkeypatch.setattr(versioned_files, "PREPARE_SECONDS", 3600)
     store.versions.set_state("bucket", zs3.ENABLED)
     for body in b"1", b"22":
         stored(store, body)

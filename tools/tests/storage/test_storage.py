@@ -36,6 +36,8 @@ from support.samples import AWKWARD_KEYS, DATA, DAY, MIN_PART, PARTS
 from support.servers import ACL, CHANGED, HERE, Server, wait_until
 from support.signatures import ADMIN
 from support.stores import body_of, flushes, part_of_an_upload, raises, stored
+from zs3_tools.server.storage import listing_caches
+from zs3_tools.server.storage.store import ServerStore
 
 
 def test_a_removed_data_directory_is_created_again_by_create_bucket(folder: Path) -> None:
@@ -236,7 +238,7 @@ def test_the_etag_of_a_copy_of_a_file_without_metadata_is_the_md5(disk: Client) 
 def test_temporary_files_are_removed_also_after_the_data_directory_was_removed(
     folder: Path,
 ) -> None:
-    run = CHANGED.format("zs3.SWEEP_SECONDS, zs3.TEMP_SECONDS = 0.05, -1.0")
+    run = CHANGED.format("patch_names(SWEEP_SECONDS=0.05, TEMP_SECONDS=-1.0)")
     with Server(ACL, data=folder, prelude=run):
         folder.rename(folder.parent / "removed")
         shutil.rmtree(folder.parent / "removed")
@@ -320,7 +322,7 @@ def test_completing_again_removes_the_upload_files_that_a_crash_left(
 
 
 def test_concatenating_a_part_that_was_replaced_or_deleted_is_InvalidPart(folder: Path) -> None:
-    store = zs3.FileStore(str(folder))
+    store = ServerStore(str(folder))
     part, whole = part_of_an_upload(store)
     body = body_of(b"new")
     store.put_object(zs3.UPLOADS, part.key, body, {}, zs3.NO_CONDITION)
@@ -363,7 +365,7 @@ def test_a_file_at_the_path_of_a_key_hides_the_file_below_keys(disk: Client) -> 
 
 
 def test_a_listing_has_an_encoded_key_that_is_overwritten_meanwhile(folder: Path) -> None:
-    store = zs3.FileStore(str(folder))
+    store = ServerStore(str(folder))
     store.create_bucket("bucket")
     long = "x" * 201  # its directory below .keys is read after the first keys were returned
     for key in ("a//b", "c", f"{long}/beside", long):
@@ -379,7 +381,7 @@ def test_an_object_whose_metadata_cannot_be_read_is_an_error(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a copy would not have the metadata."""
-    store = zs3.FileStore(str(folder))
+    store = ServerStore(str(folder))
     store.create_bucket("bucket")
     stored(store, b"x", kind="text/x")
 
@@ -463,7 +465,7 @@ def test_on_nfs_complete_and_abort_remove_all_files_of_an_upload(folder: Path) -
 def test_a_key_like_the_name_of_a_deleted_open_file_is_stored_below_keys(
     folder: Path, key: str, name: str
 ) -> None:
-    store, other, key = zs3.FileStore(str(folder)), key.format(f"{name}x"), key.format(name)
+    store, other, key = ServerStore(str(folder)), key.format(f"{name}x"), key.format(name)
     store.create_bucket("bucket")
     for stored_key in (key, other):
         stored(store, b"x", stored_key)
@@ -520,7 +522,7 @@ def test_a_copy_whose_source_is_edited_meanwhile_is_SlowDown(
     """Otherwise the ETag would not match the copied bytes."""
     if not by_kernel:
         monkeypatch.delattr(os, "copy_file_range", raising=False)
-    store = zs3.FileStore(str(folder))
+    store = ServerStore(str(folder))
     store.create_bucket("bucket")
     stored(store, b"123456")
     info, content = store.open_object("bucket", "k")
@@ -663,7 +665,7 @@ def test_a_deletion_removes_the_directories_that_are_empty_after_it(disk: Client
 
 def test_a_listing_shows_the_changes_of_other_programs_at_once(folder: Path) -> None:
     """With this constant, the server caches the names of a directory that was changed just now."""
-    run = CHANGED.format("zs3.RACY_SECONDS = -1.0")
+    run = CHANGED.format("patch_names(RACY_SECONDS=-1.0)")
     with Server(ACL, "--bucket=bucket", data=folder, prelude=run) as server:
         s3, bucket = server.client("bucket"), folder / "bucket"
         for key in ("a", "b"):
@@ -712,8 +714,8 @@ def test_a_listing_follows_a_symlink_whose_target_appears_later(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """For example, on a disk that is mounted later. The symlink's directory keeps its date."""
-    monkeypatch.setattr(zs3, "RACY_SECONDS", -1.0)  # cache the names of all directories
-    store, disk = zs3.FileStore(str(folder)), folder.parent / "disk"
+    monkeypatch.setattr(listing_caches, "RACY_SECONDS", -1.0)  # cache the names of all directories
+    store, disk = ServerStore(str(folder)), folder.parent / "disk"
     store.create_bucket("bucket")
     for link in ("bucket/file", "bucket/folder", "other-bucket"):
         (folder / link).symlink_to(disk / link.replace("/", "-"))
@@ -737,7 +739,7 @@ def test_listing_a_bucket_without_permission_to_read_it_is_an_error(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After an empty listing, `aws s3 sync --delete` would delete the local files."""
-    store = zs3.FileStore(str(folder))
+    store = ServerStore(str(folder))
     store.create_bucket("bucket")
     monkeypatch.setattr(os, "access", lambda *_: False)
     with pytest.raises(PermissionError):
@@ -746,7 +748,7 @@ def test_listing_a_bucket_without_permission_to_read_it_is_an_error(
 
 def test_a_new_bucket_does_not_have_the_uploads_of_a_deleted_one(folder: Path) -> None:
     """A server that crashes during DeleteBucket leaves them behind."""
-    store = zs3.FileStore(str(folder))
+    store = ServerStore(str(folder))
     part_of_an_upload(store)
     (folder / "bucket").rmdir()
     store.create_bucket("bucket")
@@ -763,7 +765,7 @@ def test_a_bucket_with_only_empty_directories_can_be_deleted(disk: Client) -> No
 def test_deleting_a_bucket_without_permission_to_read_it_is_BucketNotEmpty(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = zs3.FileStore(str(folder))
+    store = ServerStore(str(folder))
     store.create_bucket("bucket")
     stored(store, b"x")
 
@@ -1035,11 +1037,11 @@ def test_without_xattrs_an_object_that_is_moved_away_and_back_keeps_its_metadata
         raise OSError(errno.ENOTSUP, "not supported")
 
     monkeypatch.setattr(os, "setxattr", refuse)
-    store = zs3.FileStore(str(folder))
+    store = ServerStore(str(folder))
     store.create_bucket("bucket")
     info = stored(store, b"x", kind="text/x")
     (folder / "bucket/k").rename(folder / "away")
-    store = zs3.FileStore(str(folder))
+    store = ServerStore(str(folder))
     assert list(store.scan("bucket", "", "", "")) == []
     (folder / "away").rename(folder / "bucket/k")
     assert store.stat_object("bucket", "k") == info
@@ -1071,7 +1073,7 @@ def test_a_file_is_not_locked_when_it_becomes_an_object(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On an SMB share, others could not read it (flock(2), "CIFS details")."""
-    store, rename, renamed = zs3.FileStore(str(folder)), os.rename, []
+    store, rename, renamed = ServerStore(str(folder)), os.rename, []
 
     def check(source: str, target: str) -> None:
         if os.path.isfile(source):
@@ -1100,7 +1102,7 @@ def test_a_process_that_is_forked_during_a_write_does_not_keep_the_lock(folder: 
                 os._exit(0)
             forks.append(pid)
 
-    store = zs3.FileStore(str(folder))
+    store = ServerStore(str(folder))
     store.create_bucket("bucket")
     try:
         store.put_object("bucket", "k", body_of(b"old"), {}, Forking("*"))
@@ -1148,7 +1150,7 @@ os.fsync = log_and_fsync
 def test_with_fsync_a_new_or_deleted_bucket_flushes_the_data_directory(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store, paths = zs3.FileStore(str(folder), fsync=True), flushes(monkeypatch)
+    store, paths = ServerStore(str(folder), fsync=True), flushes(monkeypatch)
     store.create_bucket("bucket")
     assert paths[-1] == str(folder)
     paths.clear()
@@ -1159,7 +1161,7 @@ def test_with_fsync_a_new_or_deleted_bucket_flushes_the_data_directory(
 def test_with_fsync_a_put_flushes_the_file_before_its_rename_and_the_directories_after_it(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store, bucket = zs3.FileStore(str(folder), fsync=True), folder / "bucket"
+    store, bucket = ServerStore(str(folder), fsync=True), folder / "bucket"
     store.create_bucket("bucket")
     paths = flushes(monkeypatch)
     stored(store, b"x", "a/b/c")
@@ -1172,7 +1174,7 @@ def test_the_acl_of_a_file_of_another_user_changes_only_if_it_has_no_attribute(
 ) -> None:
     """Its extended attribute can be read but not written, and a sidecar file would have no
     effect."""
-    store = zs3.FileStore(str(folder))
+    store = ServerStore(str(folder))
     store.create_bucket("bucket")
     stored(store, b"x", "k")
     (folder / "bucket/copied").write_bytes(b"x")  # without an attribute
@@ -1200,7 +1202,7 @@ def test_with_fsync_a_put_flushes_the_sidecar_file_before_the_object(
         raise OSError("this file system has no attributes")
 
     monkeypatch.setattr(os, "setxattr", refuse)
-    store = zs3.FileStore(str(folder), fsync=True)
+    store = ServerStore(str(folder), fsync=True)
     store.create_bucket("bucket")
     paths = flushes(monkeypatch)
     stored(store, b"x")
@@ -1212,7 +1214,7 @@ def test_changing_the_tags_of_a_file_that_is_edited_meanwhile_is_SlowDown(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the new content would have the old ETag."""
-    store, getxattr = zs3.FileStore(str(folder)), os.getxattr
+    store, getxattr = ServerStore(str(folder)), os.getxattr
     store.create_bucket("bucket")
     info = stored(store, b"old")
 

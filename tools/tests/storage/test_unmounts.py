@@ -10,16 +10,18 @@ import subprocess
 
 import pytest
 
-import zs3
 from support.flushes import replace_syncfs
 from support.mirror_site import Site, contents, run_command, serve
 from support.mirrors import ENABLED
+from support.patches import patch_zs3
 from support.servers import program
 from support.users import Admin
 from support.writes import WRITES
 from tools.tests.storage.unmounts import Disk, StoppedClock, each_disk, with_own_mounts
 from zs3_tools._shared.accounts import read_accounts
 from zs3_tools.commands import backup, verify
+from zs3_tools.server.storage.bucket_disks import MissingDisk
+from zs3_tools.server.storage.store import ServerStore
 
 # A path cannot spell the last two keys, so they are on the data directory's disk.
 KEYS = ["a/1", "a/2", "b/c/3", "d", "x//1", "x//2"]
@@ -279,7 +281,7 @@ def test_a_second_disk_that_covers_the_first_for_less_than_a_second_is_missed_la
             subprocess.run(["mount", "-t", "ramfs", "disk", tmp_path / path], check=True)
         (tmp_path / "first/photos").mkdir()
         (tmp_path / "data/photos").symlink_to(tmp_path / "first/photos")
-        pytest.MonkeyPatch().setattr(zs3, "disk_identity", lambda _: "")
+        patch_zs3(pytest.MonkeyPatch(), "disk_identity", lambda _: "")
         with contextlib.ExitStack() as stack:
             _, s3 = serve(stack, tmp_path / "data")
             StoppedClock()
@@ -306,7 +308,9 @@ def test_a_disk_that_another_server_has_recorded_first_is_missed_at_once(tmp_pat
                 s3.on_bucket("GET").ok()
             disk = Disk(tmp_path / "disk", tmp_path / "host/photos")
             subprocess.run(["mount", "--rbind", tmp_path / "host", container], check=True)
-            other = f"import zs3; zs3.FileStore({str(container)!r}).stat_bucket('photos')"
+            other = (
+                f"import zs3; find_name('ServerStore')({str(container)!r}).stat_bucket('photos')"
+            )
             subprocess.run(program(other), check=True)
             s3.put("cat").ok()
             disk.unmount()
@@ -334,7 +338,7 @@ def test_servers_that_see_a_buckets_disk_at_two_paths_do_not_flush_for_each_read
 
 
 def test_a_blank_disk_in_fstab_works_as_soon_as_it_covers_a_bucket(tmp_path, monkeypatch):
-    monkeypatch.setattr(zs3, "FSTAB", str(tmp_path / "fstab"))
+    patch_zs3(monkeypatch, "FSTAB", str(tmp_path / "fstab"))
     (tmp_path / "fstab").write_text(f"LABEL=usb {tmp_path}/data/photos ext4 nofail 0 2\n")
     (tmp_path / "data/photos").mkdir(parents=True)
     (tmp_path / "data/photos/old").touch()
@@ -396,10 +400,10 @@ def test_a_command_is_complete_or_fails(tmp_path, monkeypatch, point, command, s
 
 
 def listed(top):
-    with contextlib.closing(zs3.FileStore(f"{top}/data")) as store:
+    with contextlib.closing(ServerStore(f"{top}/data")) as store:
         try:
             return 0, [info.key for info in store.scan("photos", "", "", "")]
-        except zs3.MissingDisk:
+        except MissingDisk:
             return 1, []
 
 

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-
 import trim
+
 import zs3
 from support.boto import raw_client
 from support.checksums import md5_hex
@@ -24,6 +24,10 @@ from support.servers import ACL, HERE, Server
 from support.signatures import WRITER
 from support.stores import KILLING, stored
 from support.versions import delete, delete_versions, id_of, set_versioning, state_of, versions
+from zs3_tools.program.test_servers import RUNNING
+from zs3_tools.server.storage import versions as storage_versions
+from zs3_tools.server.storage.store import ServerStore
+from zs3_tools.server.storage.versioned_files import VersionedFiles
 
 ENABLED, SUSPENDED = "Enabled", "Suspended"
 
@@ -64,7 +68,7 @@ def test_a_user_of_another_bucket_can_copy_only_public_versions(folder: Path) ->
 
 
 def test_a_version_that_becomes_current_during_a_listing_is_listed(tmp_path: Path) -> None:
-    store: Any = zs3.FileStore(str(tmp_path))
+    store: Any = ServerStore(str(tmp_path))
     store.create_bucket("bucket")
     store.change("bucket", "", zs3.VERSIONING, ENABLED)
     ids = [stored(store, body).headers[zs3.VERSION_ID] for body in (b"1", b"22")]
@@ -255,7 +259,7 @@ folder, KEYS = sys.argv[1], sys.argv[2:]
 class Bucket:
     # Notes each change in a file before it begins, and after it has ended.
     def __init__(self):
-        self.store, self.note = zs3.FileStore(folder), open(folder + ".log", "a")
+        self.store, self.note = find_name("ServerStore")(folder), open(folder + ".log", "a")
         self.write = os.write
 
     def log(self, *row):
@@ -316,7 +320,7 @@ def check():
             if what != "begins":
                 kept.pop((key, row[0]), None)
                 kept[key, row[0]] = {"put": row[-1], "delete": "m", "forget": None}[what]
-    store = zs3.FileStore(folder)
+    store = find_name("ServerStore")(folder)
     for (key, version), text in kept.items():
         ended = begun[:1] == (key,) and (version == "null" or begun[1:] == ("delete", version))
         found = read(store, key, version)
@@ -358,19 +362,19 @@ def test_a_crash_at_any_step_loses_no_version(folder: Path, key: str) -> None:
 # --- Batches --------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("state", [ENABLED, zs3.SUSPENDED])
+@pytest.mark.parametrize("state", [ENABLED, storage_versions.SUSPENDED])
 def test_a_batch_in_the_order_of_a_listing_never_makes_deleted_content_current(
     tmp_path, monkeypatch, state
 ):
     """While versioning is suspended, the latest marker has the ID that sorts last: "null"."""
 
-    def delete_and_look(*arguments, delete_version=zs3.VersionedFiles.delete_version):
+    def delete_and_look(*arguments, delete_version=VersionedFiles.delete_version):
         headers = delete_version(*arguments)
         is_current.append((tmp_path / "photos/k").exists())
         return headers
 
     is_current = []
-    monkeypatch.setattr(zs3.VersionedFiles, "delete_version", delete_and_look)
+    monkeypatch.setattr(VersionedFiles, "delete_version", delete_and_look)
     with (
         zs3.start(data_dir=tmp_path, bucket="photos") as server,
         contextlib.closing(raw_client(server)) as s3,
@@ -389,7 +393,7 @@ def test_a_batch_in_the_order_of_a_listing_never_makes_deleted_content_current(
 def test_a_pass_spares_a_version_that_it_chose_before_a_client_deleted_a_newer_version(tmp_path):
     """The rule keeps one noncurrent version, and the oldest version becomes that version."""
     with zs3.start(data_dir=tmp_path, bucket="photos") as server:
-        store = zs3.RUNNING[server].service.store
+        store = RUNNING[server].service.store
         with contextlib.closing(raw_client(server)) as s3:
             set_versioning(s3, ENABLED)
             oldest, middle, current = (id_of(s3.put("k", body)) for body in (b"1", b"2", b"3"))

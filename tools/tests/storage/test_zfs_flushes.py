@@ -12,6 +12,8 @@ from support.versions import set_versioning
 from support.writes import WRITES
 from tools.tests.storage.nas_disks import mount_as
 from tools.tests.storage.posix_acls import ANY_ID, GROUP, MASK, OTHERS, OWNER, USER, encode_acl
+from zs3_tools.server.storage.bucket_disks import LINK_MARK
+from zs3_tools.server.storage.permissions import DEFAULT_ACL
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
@@ -60,7 +62,7 @@ def test_the_mark_of_a_linked_bucket_is_flushed(zfs, tmp_path):
     (tmp_path / "elsewhere").mkdir()
     (zfs.data / "linked").symlink_to(tmp_path / "elsewhere")
     zfs.client("linked").on_bucket("HEAD").ok()
-    assert zs3.LINK_MARK in os.listxattr(tmp_path / "elsewhere")
+    assert LINK_MARK in os.listxattr(tmp_path / "elsewhere")
     assert zfs.unflushed == []
 
 
@@ -88,7 +90,7 @@ def test_the_posix_acl_that_a_new_object_inherits_is_flushed(zfs):
     s3 = zfs.client("bucket")
     s3.on_bucket("PUT").ok()
     (zfs.data / "bucket/private").mkdir()
-    zfs.setxattr(zfs.data / "bucket/private", zs3.DEFAULT_ACL, posix_acl())
+    zfs.setxattr(zfs.data / "bucket/private", DEFAULT_ACL, posix_acl())
     s3.put("private/k").ok()
     assert os.getxattr(zfs.data / "bucket/private/k", zs3.ACCESS_ACL) == posix_acl()
     assert zfs.unflushed == []

@@ -26,6 +26,9 @@ from support.client import Answer
 from support.servers import ACL, CHANGED, QUICK_FOUNDING, QUICK_KEY, Server, distributed
 from support.signatures import ADMIN, READER, WRITER
 from support.users import admin_body, allow, keys_of, policy
+from zs3_tools.program.arguments import read_arguments
+from zs3_tools.program.extensions import BUNDLED_EXTENSIONS
+from zs3_tools.server.features.presigned_post import FORM
 
 TENANT = ("admin@site", "tenant", "tenant-secret")
 NOBODY = ("anyone", "nobody", "nobody-secret")
@@ -39,7 +42,7 @@ DENY = """{"Statement": {"Effect": "Deny", "Principal": "*", "Action": "s3:*",
     "Resource": "arn:aws:s3:::payroll/denied"}}"""
 
 # cluster-tls concerns only the traffic between nodes.
-EXTENSIONS = [name for name in zs3.BUNDLED_EXTENSIONS if name != "cluster-tls"]
+EXTENSIONS = [name for name in BUNDLED_EXTENSIONS if name != "cluster-tls"]
 WITHOUT_MIRROR = [name for name in EXTENSIONS if name != "mirror"]
 SERVERS = {
     "built-in": ["temporary-keys"],  # other extensions replace some of the built-in routes
@@ -65,7 +68,7 @@ sys.addaudithook(lambda event, arguments: event.startswith(("open", "os.")) and 
 
 
 def tables_of(*extensions: str) -> zs3.Api:
-    return zs3.read_arguments([f"--extension={','.join(extensions)}"]).api
+    return read_arguments([f"--extension={','.join(extensions)}"]).api
 
 
 def route_key(api: zs3.Api, sample: Example) -> tuple[str, str, frozenset[str]]:
@@ -78,7 +81,7 @@ def route_key(api: zs3.Api, sample: Example) -> tuple[str, str, frozenset[str]]:
 def samples_of(api: zs3.Api) -> Iterator[tuple[zs3.Route, Example]]:
     """Yield valid requests for each route. Fails if a route takes a body, and has no example."""
     for key, route in api.routes.items():
-        if route.resource == zs3.FORM:
+        if route.resource == FORM:
             yield route, Example("FORM /BUCKET/k")
         elif route.method in ("PUT", "POST"):
             found = [each for each in examples.WRITES if route_key(api, each) == key]

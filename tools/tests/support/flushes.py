@@ -11,7 +11,10 @@ import pytest
 
 import zs3
 from support.client import Client
+from support.patches import patch_zs3
 from support.servers import ACL
+from zs3_tools.server.storage import flushes
+from zs3_tools.server.storage.flushes import NO_NEW_DIRECTORIES
 
 WHOLE_DISK = "the whole disk"
 
@@ -24,12 +27,12 @@ def replace_syncfs(patch, syncfs):
             return 0 if syncfs(file) else -1
 
     patch.setattr(ctypes, "CDLL", Library)
-    patch.setattr(zs3, "is_on_local_disk", lambda _: True)
+    patch_zs3(patch, "is_on_local_disk", lambda _: True)
 
 
 def avoid_equal_hashes(patch):
     """Give each directory its own slot. Two directories with the same hash can cost a flush."""
-    slots = collections.defaultdict(itertools.cycle(range(len(zs3.NEW_DIRECTORIES))).__next__)
+    slots = collections.defaultdict(itertools.cycle(range(len(flushes.NEW_DIRECTORIES))).__next__)
     patch.setattr(zs3, "hash", slots.__getitem__, raising=False)
 
 
@@ -47,8 +50,8 @@ class Disk(contextlib.ExitStack):
         patch.setattr(os, "fsync", self.fsync)
         replace_syncfs(patch, self.syncfs)
         avoid_equal_hashes(patch)
-        patch.setattr(zs3, "NEW_DIRECTORIES", bytearray(zs3.NO_NEW_DIRECTORIES))
-        patch.setattr(zs3, "BATCHED_KEYS", bytearray(len(zs3.BATCHED_KEYS)))
+        patch.setattr(flushes, "NEW_DIRECTORIES", bytearray(NO_NEW_DIRECTORIES))
+        patch_zs3(patch, "BATCHED_KEYS", bytearray(len(flushes.BATCHED_KEYS)))
 
     def start(self, **options):
         options = {"acl": ACL.removeprefix("--acl="), "extension": "object-lock"} | options

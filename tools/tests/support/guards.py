@@ -11,7 +11,7 @@ def request_by(role, query="", **fields):
         "method": "GET",
         "path": "/",
         "headers": {},
-        "settings": zs3.Settings({}),
+        "settings": zs3.Settings({}, zs3.API),
         "bucket": "bucket",
     }
     request = zs3.Request(raw_query=query, query=dict(parse_qsl(query)), **usual | fields)

@@ -36,6 +36,9 @@ from support.corruption import flip_bit, keeping_times
 from support.mirrors import CREDENTIALS, ENABLED, tag
 from support.servers import ACL
 from zs3_tools.commands import restore, verify
+from zs3_tools.server.serving.own_paths import STATUS_PATH
+from zs3_tools.server.storage.store import ServerStore
+from zs3_tools.server.storage.versioned_files import versioning
 
 BUCKET = "photos"
 KEYS = ("a", "b", "c", "dir/d")
@@ -111,7 +114,7 @@ def histories(directory: Path) -> dict[str, list[Any]]:
     found = defaultdict(list)
     if not (directory / BUCKET).exists():
         return {}
-    with contextlib.closing(zs3.FileStore(str(directory))) as store:
+    with contextlib.closing(ServerStore(str(directory))) as store:
         for version in store.versions.scan(BUCKET, "", "", "", ""):
             state = None
             if not version.is_marker:
@@ -497,7 +500,7 @@ class Backups(contextlib.ExitStack):
         self.start_source()
 
     def status(self) -> dict[str, Any]:
-        return json.loads(self.here.request("GET", zs3.STATUS_PATH).ok().body)["mirror"]
+        return json.loads(self.here.request("GET", STATUS_PATH).ok().body)["mirror"]
 
     def check_status(self) -> None:
         if self.status()["caught_up"]:
@@ -580,7 +583,7 @@ class Backups(contextlib.ExitStack):
         wanted = histories(self.target_dir)
         is_empty = not (current(self.target_dir) if self.other_options else wanted)
         self.require_target_objects(self.other_dir, status, are_all=not is_empty)
-        if status == 0 and zs3.versioning(str(self.other_dir), BUCKET):
+        if status == 0 and versioning(str(self.other_dir), BUCKET):
             found = histories(self.other_dir)
             self.require(found == wanted, f"invariant 4: restored {found} instead of {wanted}")
 
@@ -634,7 +637,7 @@ class Backups(contextlib.ExitStack):
         self.start_source()
 
     def record_of(self, key: str) -> bytes:
-        with contextlib.closing(zs3.FileStore(str(self.source_dir))) as store:
+        with contextlib.closing(ServerStore(str(self.source_dir))) as store:
             return json.dumps(store.stat_object(BUCKET, key).headers).encode()
 
     def replace_source(self, backup: Path | None) -> None:

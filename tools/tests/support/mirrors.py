@@ -35,7 +35,7 @@ EXPIRED = (
     b"<LifecycleConfiguration><Rule><Status>Enabled</Status><Prefix/><Expiration>"
     b"<Date>2020-01-01T00:00:00Z</Date></Expiration></Rule></LifecycleConfiguration>"
 )
-OFTEN = "zs3.RULES_SECONDS, zs3.STEADY_SECONDS = 0.05, 0.0"
+OFTEN = "patch_names(RULES_SECONDS=0.05, STEADY_SECONDS=0.0)"
 MIB = 2**20
 CREDENTIALS = f"{ADMIN[1]}:{ADMIN[2]}"
 # Serves what the extensions report at /_zs3/test-report.
@@ -51,7 +51,7 @@ def report(service, request):
 # Changes constants of the mirror's libraries before the server starts.
 CONSTANTS = """
 import importlib
-package = zs3.package_for(os.path.dirname(zs3.__file__) + "/tools/extensions/mirror.py")
+package = "zs3_tools.extensions"
 modules = [importlib.import_module(f"{{package}}.{{name}}") for name in (
     "_mirror.backlog", "_mirror.link", "_mirror.queues", "_mirror.resync", "_mirror.target",
     "_mirror.window", "_mirror.worker", "_shared.durable_queue", "_shared.polling")]

@@ -6,13 +6,13 @@ import argparse
 from pathlib import Path
 from typing import Any
 
-import zs3
 import zs3_dist
 from support.cluster_logs import connection_of
 from zs3_dist import Contact, pack
 from zs3_tools.cluster.opening import open_store
+from zs3_tools.program.arguments import parse_arguments
 
-DEFAULTS = zs3.parse_arguments(["--distributed"])
+DEFAULTS = parse_arguments(["--distributed"])
 
 
 def options(**changes: Any) -> argparse.Namespace:

@@ -6,6 +6,10 @@ passing without the condition that it describes. monkeypatch.setattr() makes the
 from __future__ import annotations
 
 import ast
+import re
+from pathlib import Path
+
+PATCHES = Path(__file__).with_name("patches.py")
 
 # The source that starts with one of these names leads to zs3's code, or to an extension's code.
 ROOTS = {"zs3", "zs3_dist", "importlib", "module"}
@@ -32,5 +36,8 @@ class ReadFirst(ast.NodeTransformer):
 
 
 def checked(source: str) -> str:
-    """Return source that raises AttributeError or KeyError where it would add a name to zs3."""
-    return ast.unparse(ReadFirst().visit(ast.parse(source)))
+    """Return source that raises AttributeError or KeyError where it would add a name to zs3.
+
+    The source may call the functions of patches.py."""
+    helpers = PATCHES.read_text() if re.search(r"\b(patch_names|find_name)\(", source) else ""
+    return ast.unparse(ReadFirst().visit(ast.parse(f"{helpers}\n{source}")))

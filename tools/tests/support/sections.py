@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-
 import trim
+
 from support.client import Client
 from support.samples import MIN_PART
 from support.servers import HERE

@@ -11,7 +11,7 @@ EXACT_SECONDS = 30  # a scrape does not wait for a slow machine, but the periodi
 # where a deletion frees quota only later. With this prelude, an upload waits for the next count.
 PATIENT_UPLOADS = f"""
 import importlib
-package = zs3.package_for(os.path.dirname(zs3.__file__) + "/tools/extensions/usage.py")
+package = "zs3_tools.extensions"
 importlib.import_module(package + "._usage.quota").MAX_PAUSE_SECONDS = {EXACT_SECONDS}"""
 # A node does not count again while it rests after a count. With this prelude, it never rests.
 NO_REST = 'importlib.import_module(package + "._usage.counts").REST_FACTOR = 0'

@@ -2,7 +2,7 @@
 
 import re
 
-from support.cluster_patches import cluster_modules
+from support.patches import cluster_modules
 from support.servers import HERE
 
 # The forms in which tests replace a module's name, also in the programs of child processes.
