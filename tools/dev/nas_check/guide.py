@@ -39,10 +39,10 @@ trap stop_servers EXIT
 
 
 def typed(command: str) -> str:
-    """Return the shell code for a command. The part on btrfs begins without servers."""
+    """Return the shell code for a command."""
     if command.startswith("zs3 --"):
         return f"in_another_terminal {command}"
-    return f"stop_servers; {command}" if "subvolume create" in command else command
+    return command
 
 
 def run() -> bool:

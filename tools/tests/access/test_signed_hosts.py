@@ -162,7 +162,7 @@ def test_presigned_posts_of_boto3_work_at_another_host(
 
 
 def test_the_documented_compose_file_names_the_host_that_its_application_uses() -> None:
-    (command,) = re.findall(r"command: python /zs3.py (.*--signed-host.*)", DOCKER_GUIDE)
+    (command,) = re.findall(r"command: python /zs3.pyz (.*--signed-host.*)", DOCKER_GUIDE)
     (app,) = re.findall(r"AWS_ENDPOINT_URL_S3: http://(.*)", DOCKER_GUIDE)
     assert zs3.read_arguments(command.split()).signed_host == [app]
 

@@ -44,7 +44,7 @@ def fill(move):
 @pytest.mark.heavy
 def test_the_guide_turns_a_server_into_three_nodes():
     need("openssl")
-    section = read(GUIDE).replace("\n   ", "\n")
+    section = read(GUIDE).partition("## What is not copied")[0].replace("\n   ", "\n")
     convert, status = (step for step in steps_of(section) if step.shown)
     first, other = code_blocks(GUIDE, "sh", "--data-dir=/var/lib/zs3/node")
     ports = [reserve_port() for _ in range(3)]

@@ -31,9 +31,12 @@ needs_wheels = pytest.mark.skipif(
 DENIED = "curl: (22)"  # the only failure that a page may show
 
 # What a page assumes of its reader, and what must hold at its end.
-A_CHECKOUT = """```console
+THE_COMMAND = """```console
 $ mkdir ~/bin && python3 zs3.py bundle --output=../bin/zs3 > /dev/null
 $ PATH=~/bin:$PATH
+```
+"""
+A_CHECKOUT = """```console
 $ git init --quiet --initial-branch=main ~/project && cd ~/project
 ```
 """
@@ -125,7 +128,8 @@ def surprises(steps):
     "page", [pytest.param("README.md", marks=needs_wheels), "docs/tutorial.md"]
 )
 def test_a_newcomer_sees_what_the_page_shows(page, tmp_path):
-    steps = follow(read(page), "ann", tmp_path)
+    assumed = "" if page == "README.md" else THE_COMMAND
+    steps = follow(assumed + read(page), "ann", tmp_path)
     assert steps and surprises(steps) == []
 
 
@@ -174,7 +178,7 @@ def test_the_drop_in_serves_a_minio_volume_with_users_reloads_and_backups(tmp_pa
 
 @pytest.mark.heavy
 def test_fixtures_are_served_from_a_git_checkout(tmp_path):
-    page = A_CHECKOUT + read("docs/guides/data-directory.md")
+    page = THE_COMMAND + A_CHECKOUT + read("docs/guides/data-directory.md")
     assert surprises(follow(page, "ann", tmp_path)) == []
 
 

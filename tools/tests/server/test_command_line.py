@@ -683,13 +683,13 @@ def test_the_compose_health_check_passes_only_while_the_server_runs(folder: Path
     """It runs rarely once the server is up, and does not compile zs3.py each time."""
     compose = (HERE / "docs/guides/docker.md").read_text()
     assert re.search(r"interval: (\d+)s", compose)[1] == "60"
-    words = re.search(r"test: \[CMD, python, (.*)\]", compose)[1].split(", ")
+    words = re.search(r"test: \[CMD, python, /zs3.pyz, (.*)\]", compose)[1].split(", ")
     with Server(ACL, data=folder) as server:
         environment = os.environ | {
             "ZS3_PORT": str(server.port),
             "HTTP_PROXY": "http://127.0.0.1:1",
         }
-        command = [sys.executable, *words]
+        command = [sys.executable, "zs3.py", *words]
         assert subprocess.run(command, cwd=HERE, env=environment, check=False).returncode == 0
     assert subprocess.run(command, cwd=HERE, env=environment, check=False).returncode == 1
 

@@ -53,7 +53,7 @@ def caddy(folder: Path, port: int, upstream: int) -> list[str]:
 
 def apache2(folder: Path, port: int, upstream: int) -> list[str]:
     """The same for Apache, as Debian packages it."""
-    text = re.findall(r"```apache\n(.*?)```", DOCUMENTED, re.S)[0]
+    text = (HERE / "docs/examples/apache.conf").read_text()
     text = re.sub("/etc/ssl/s3.example.com", f"{folder}/tls", text).replace("9000", str(upstream))
     program = shutil.which("apache2", path=f"{os.environ['PATH']}:/usr/sbin") or ""
     modules = Path(program).parents[1] / "lib/apache2/modules"
