@@ -148,7 +148,7 @@ def serve(
     kind = ThreadedServer if sys.platform == "win32" else Server
     server = kind(listeners[0], service, args.log_format, args.workers > 1, listeners[1:])
     server.start_threads()  # in `accepting`, a failure would leave clients waiting
-    store.start()
+    node_of(store).start()
     server.accepting.start()
     start_thread(run_job, "prepare", prepare, args, service, name="prepare")
     if files.variables:

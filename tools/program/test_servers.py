@@ -47,6 +47,7 @@ from zs3 import (
 from ..server.api import ServerApi
 from ..server.serving.held_log import HELD_LOG
 from ..server.storage.files import _look_up_for_long
+from ..server.storage.nodes import node_of
 from .arguments import Arguments, make_settings, read_arguments
 from .data_directory import open_store, prepare_folder
 from .embedded_server import EmbeddedServer
@@ -440,7 +441,7 @@ def start(
             raise ValueError(str(error)) from None
         running.callback(store.close)
         service = Service(store, make_settings(args))
-        store.start()
+        node_of(store).start()
         server = EmbeddedServer(listeners[0], service, args.log_format, others=listeners[1:])
         server.accepting.start()
         running.callback(server.stop)

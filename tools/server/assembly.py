@@ -118,6 +118,7 @@ from .features.probes import (
 from .features.public_access import OWNERSHIP_HEADER, keep_copy_private
 from .features.tags import MAX_BUCKET_TAGS, change_tagging, check_headers, parse_tag_set
 from .features.upload_conflicts import EXISTED, check_condition, check_conflict, note_existing
+from .features.upload_listings import remembered_places
 from .features.versioning import (
     VERSION_LIST_PARAMETERS,
     VERSION_PARAMETER,
@@ -417,6 +418,7 @@ OWN_DIGESTS["MD5"] = BackgroundMd5
 API.schemes["AWS"] = check_authorization_v2
 API.open_source = open_source_version
 API.store_of_upload = store_of_upload
+API.upload_places = remembered_places
 API.object_headers = object_headers
 API.subresources.remove(VERSION_PARAMETER)
 API.parameters.update(VERSION_LIST_PARAMETERS)

@@ -22,6 +22,7 @@ import weakref
 from typing import NamedTuple
 
 from zs3 import (
+    FSTAB,
     LOG,
     MOUNTINFO,
     RACE_TRIES,
@@ -49,7 +50,6 @@ from zs3 import (
 )
 
 from .mounts import (
-    FSTAB,
     current_mounts,
     is_disk_at,
     missing_mount,

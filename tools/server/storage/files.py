@@ -15,7 +15,9 @@ from zs3 import (
     CONTROL_NAMES,
     HARD_NAMES,
     LOST_RECORD,
+    MAX_KEY_BYTES,
     OLD_CODES,
+    QUOTED,
     TEMP_DIRECTORY,
     XATTR,
     AnyOf,
@@ -37,6 +39,7 @@ from zs3 import (
     discard,
     encode_key,
     flocked,
+    is_path,
     is_zfs_control,
     keeps_names,
     look_up,
@@ -148,6 +151,17 @@ class ServerFiles(Files):
             self.confirm_disk(bucket)
 
         return files
+
+    def _directory_of(self, bucket: str, prefix: str) -> str:
+        """Return the directory that holds all literal keys with a prefix, such as "a/" for "a/b".
+
+        A listing starts there, and so does not read the directories above it, however large they
+        are. The result is "" if the disk could mistake another directory for it.
+        """
+        path, slash, _ = prefix.rpartition("/")
+        is_plain = len(prefix) < MAX_KEY_BYTES and is_path(path) and not QUOTED.search(path)
+        is_direct = is_plain and self.is_exact(bucket) and self.keeps(bucket, path + slash)
+        return path + slash if is_direct else ""
 
     def describer(self, bucket: str) -> Callable[[str, str, str], ObjectInfo]:
         return self._objects.describer(bucket)

@@ -7,13 +7,12 @@ import functools
 import time
 from typing import NamedTuple
 
-from zs3 import MOUNTINFO, Mount, find_mount, os, parse_mounts, read_table, table_text
+from zs3 import FSTAB, MOUNTINFO, Mount, find_mount, fstab_entries, os, parse_mounts, read_table
 
 READ_ONLY_ADVICE = (
     "Under systemd, add the directory to the unit's ReadWritePaths. Otherwise, check the disk for"
     " errors and mount it for writing, or start zs3 with --read-only"
 )
-FSTAB = "/etc/fstab"  # the disks that the system expects
 
 
 # The local file systems that are known to have holes, hard links and reliable locks.
@@ -91,17 +90,11 @@ def is_on_local_disk(path: str) -> bool:
     return find_mount(path)[0] in LOCAL_DISK_TYPES
 
 
-def _table_path(field: bytes) -> str:
-    return os.path.normpath(table_text(field))
-
-
 @functools.lru_cache(maxsize=1)
 def missing_mounts(fstab: str, *_state: int) -> tuple[set[str], set[str], MountTable]:
     """Return the missing mount points of a file such as FSTAB, the present ones, and all mounts."""
     table = mount_table()
-    rows = map(bytes.split, read_table(fstab).splitlines() if table.mounts else ())
-    entries = (row for row in rows if len(row) > 2 and not row[0].startswith(b"#"))
-    listed = {_table_path(point): _table_path(source) for source, point, *_ in entries}
+    listed = fstab_entries(fstab) if table.mounts else {}
     listed_binds = {point for point, source in listed.items() if point == source}
     mounted = table.disks | (listed_binds & table.mounts.keys())
     return set(filter(os.path.isabs, listed)) - mounted, mounted, table

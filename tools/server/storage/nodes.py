@@ -12,6 +12,9 @@ from zs3 import Lock, Request, Response, S3Error, Store
 class Node:
     """The methods that a cluster's store has besides those of zs3.Store."""
 
+    def start(self) -> None:
+        """Start background threads. Called once, before the first request."""
+
     def reading(self, arrived: float, will_wait: Callable[[], None]) -> Lock:
         """Return a context in which this thread serves a read that was sent before `arrived`.
 
