@@ -4,13 +4,14 @@
     python benchmark.py                          zs3 and the other servers that are installed
     python benchmark.py zs3-app minio-app        `zs3 server` and MinIO, with an application's key
     python benchmark.py zs3 zs3-w1 zs3-cluster   default options, one worker, and three nodes
+    python benchmark.py zs3-lone minio           a copy of zs3.py alone, with /usr/bin/python3
     python benchmark.py zs3 old=../old/zs3.py    another checkout; also old-app= and old-cluster=
     python benchmark.py zs3-no-fsync garage      neither flushes its writes
     python benchmark.py zs3 other=http://127.0.0.1:9000,ACCESS_KEY,SECRET_KEY
 
 This command produces the comparison and the chart of docs/performance.md:
 
-    python benchmark.py zs3-app zs3 zs3-no-fsync minio-app garage \\
+    python benchmark.py zs3-app zs3 zs3-lone zs3-no-fsync minio-app garage \\
         zs3-cluster zs3-no-fsync-cluster garage-cluster --seconds 1 --rounds 4 \\
         --workloads comparison --markdown --picture docs/benchmark.svg
 

@@ -1,15 +1,16 @@
 #!/usr/bin/env python3
 """Cut the power of zs3 while many clients write, and compare what survives with a model.
 
-    python tools/dev/check_cuts.py                          both setups on ext4, XFS and btrfs
+    python tools/dev/check_cuts.py                          each setup on ext4, XFS and btrfs
     python tools/dev/check_cuts.py --setup=server --file-system=btrfs --cuts=1000
     python tools/dev/check_cuts.py --source=../other        the servers of another checkout
     python tools/dev/check_cuts.py --no-fsync               this must fail
     python tools/dev/check_cuts.py --probe                  only say whether this machine can run it
 
 The setup `server` is `zs3 server` with three workers, a mirror and event notifications. The setup
-`cluster` has three nodes. Each runs in its own namespaces, on images that it makes in memory. The
-check needs root, Linux 6.5, blake3, and the programs that --probe names.
+`cluster` has three nodes, and `lone` is a copy of zs3.py, without versions, locks and policies.
+Each runs in its own namespaces, on images that it makes in memory. The check needs root, Linux 6.5,
+blake3, and the programs that --probe names.
 
 A cut kills the servers, and discards what the kernel has not written to their images. Before that,
 the kernel may save a part of each file's unwritten pages, and another application may flush a file.
@@ -36,6 +37,7 @@ from pathlib import Path
 import isolation
 from cuts_check.cluster import Cluster
 from cuts_check.disks import IMAGES, MKFS, dirty_pages
+from cuts_check.lone import Lone
 from cuts_check.processes import compile_slow_flush
 from cuts_check.server import Server
 from cuts_check.setup import Options, Setup, replace_boot_id
@@ -43,7 +45,7 @@ from cuts_check.tally import LOGS, Tally
 from nas_check.comparison import Problem
 from small_client import NO_RESPONSE
 
-SETUPS: dict[str, type[Setup]] = {"cluster": Cluster, "server": Server}
+SETUPS: dict[str, type[Setup]] = {"cluster": Cluster, "lone": Lone, "server": Server}
 PROGRAMS = ("dmesg", "findmnt", "gcc")
 SERIES_CUTS = 20  # then the disks are replaced, so that there is little to read back
 

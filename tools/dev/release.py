@@ -2,11 +2,12 @@
 """Build the files of a release from the current commit, and try each server in them.
 
     python3 tools/dev/release.py [--output=dist] [--tag=vVERSION] [--image=REPOSITORY]
+    python3 tools/dev/release.py --begin=VERSION     only write the next version into the files
 
-It writes zs3.py, zs3_dist.py, zs3_small.py, zs3.pyz, the wheel, the sdist, the systemd units, the
-Helm chart and SHA256SUMS. The same commit, options, Python and hatchling give the same bytes. It
-refuses if the work tree has changes, or if the version, the changelog, the chart, the tag and the
-list in releases.py disagree.
+It writes the lone zs3.py, the bundle zs3.pyz, the wheel, the sdist, the systemd units, the Helm
+chart and SHA256SUMS. The same commit, options, Python and hatchling give the same bytes. It refuses
+if the work tree has changes, or if the version, tools/zs3-version, the changelog, the chart, the
+tag and the list in releases.py disagree.
 See tools/dev/README.md for the whole procedure."""
 
 from __future__ import annotations
@@ -32,12 +33,16 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
 from releases import MISLABELED, RELEASES  # noqa: E402
-from signing import Connection  # noqa: E402
 
 NEEDED_PACKAGES = ("blake3", "hatchling", "pip")
 CREDENTIAL = ("release", "release-check-secret")
 START_SECONDS = 120  # for a server to store its first object
 IMAGE_REPOSITORY = re.compile(r"([a-z0-9.-]+:[0-9]+/)?[a-z0-9][a-z0-9._/-]*")  # without a tag
+VERSION_PLACES = {  # a file -> a pattern for each place where it has the version
+    "zs3.py": r'(?m)(?<=^VERSION = ").*(?=")',
+    "tools/zs3-version": r".+",
+    "tools/chart/Chart.yaml": r"(?m)(?:(?<=^version: )|(?<=^appVersion: )).*",
+}
 CHART_TIME = 1_580_601_600  # the date that hatchling gives the files of the sdist
 
 Command = Sequence[str | Path]
@@ -97,6 +102,8 @@ def check_commit(tag: str | None) -> str:
     version = version_in((ROOT / "zs3.py").read_text("utf-8"))
     changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
     check_changelog(version, changelog)
+    if (ROOT / "tools/zs3-version").read_text("utf-8").strip() != version:
+        raise Refused(f"tools/zs3-version needs {version}, or zs3.py would refuse that directory")
     check_chart(version, (ROOT / "tools/chart/Chart.yaml").read_text("utf-8"))
     if undated := re.search(r"(?m)^## \[(.*?)\] - (?!\d{4}-\d\d-\d\d$)", changelog):
         raise Refused(f"{undated[1]} has no date in CHANGELOG.md")
@@ -142,13 +149,10 @@ def build(version: str, image: str, scratch: Path, output: Path) -> None:
     run("tar", "--extract", "--file", output / f"zs3-{version}.tar.gz", directory=scratch)
     source = scratch / f"zs3-{version}"
     build_package("wheel", source, output)
-    for name in ("zs3.py", "zs3_dist.py"):
-        shutil.copy(source / name, output)
+    shutil.copy(source / "zs3.py", output)
     for unit in (source / "tools/systemd").iterdir():
         shutil.copy(unit, output)
     (output / f"zs3-{version}.tgz").write_bytes(package_chart(source / "tools/chart", image))
-    small = run(sys.executable, "-X", "utf8", source / "tools/trim.py", "--small")
-    (output / "zs3_small.py").write_bytes(small)
     run(sys.executable, source / "zs3.py", "bundle", f"--output={output}/zs3.pyz")
     lines = [
         f"{hashlib.sha256(path.read_bytes()).hexdigest()}  {path.name}\n"
@@ -162,6 +166,8 @@ def build(version: str, image: str, scratch: Path, output: Path) -> None:
 
 def send(port: int, method: str, path: str, body: bytes = b"") -> tuple[int, bytes]:
     """Send a signed request, and return the status and the body of its response."""
+    from signing import Connection  # noqa: PLC0415 - zs3 can be imported only if the versions agree
+
     with Connection(port, CREDENTIAL, START_SECONDS) as connection:
         return connection.send(method, path, body)
 
@@ -211,7 +217,6 @@ def try_servers(version: str, scratch: Path, output: Path) -> None:
     commands: dict[str, Command] = {
         "zs3.py": [python, alone / "zs3.py"],
         "a node": [sys.executable, output / "zs3.pyz", "--distributed"],
-        "zs3_small.py": [python, output / "zs3_small.py"],
         "zs3.pyz": [python, output / "zs3.pyz", "--extension=users"],
         "the sdist": [python, scratch / f"zs3-{version}/zs3.py", "--extension=users"],
     }
@@ -237,6 +242,13 @@ def release(output: Path, version: str, image: str) -> None:
     print(f"Wrote zs3 {version} to {output}:\n{(output / 'SHA256SUMS').read_text('utf-8')}", end="")
 
 
+def begin(version: str, root: Path = ROOT) -> None:
+    """Write a version into each file that has it, apart from the changelog."""
+    for name, pattern in VERSION_PLACES.items():
+        text = (root / name).read_text("utf-8")
+        (root / name).write_text(re.sub(pattern, version, text), "utf-8")
+
+
 def repeat_with_packages() -> int:
     """Run this command again in the virtual environment of the tests, and return its status."""
     directory = ROOT / "build/python{}.{}".format(*sys.version_info)
@@ -255,7 +267,13 @@ def main() -> int:
     parser.add_argument("--output", type=Path, default=ROOT / "dist", help="an empty directory")
     parser.add_argument("--tag", help="the Git tag that must fit the version")
     parser.add_argument("--image", default="", help="the chart's image, such as ghcr.io/ann/zs3")
+    parser.add_argument("--begin", metavar="VERSION", help="set the version, and build nothing")
     options = parser.parse_args()
+    if options.begin is not None:
+        if not re.fullmatch(r"\d+\.\d+\.\d+", options.begin):
+            parser.error("--begin needs a version such as 2.1.0")
+        begin(options.begin)
+        return 0
     if options.image and not IMAGE_REPOSITORY.fullmatch(options.image):
         parser.error("--image needs a repository in lowercase, without a tag")
     try:

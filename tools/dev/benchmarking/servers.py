@@ -11,6 +11,7 @@ import os
 import pwd
 import re
 import secrets
+import shutil
 import string
 import subprocess
 import sys
@@ -32,6 +33,7 @@ from .load import TIMEOUT_SECONDS, Address
 ACCESS = "GK" + secrets.token_hex(12)  # Garage requires these two formats
 SECRET = secrets.token_hex(32)
 CLUSTER_NODES = 3
+SYSTEM_PYTHON = shutil.which("/usr/bin/python3") or sys.executable  # as on a device
 
 
 @dataclass(frozen=True)
@@ -98,6 +100,8 @@ KINDS = {
         f"`zs3 server` with an application's key; {FLUSH}, as by default",
         has_users=True,
     ),
+    # It gets its own directory, because it would refuse the other servers' versioned buckets.
+    "zs3-lone": Kind(f"{ZS3} --data-dir=$data/lone", f"zs3.py alone; {FLUSH}, as by default"),
     "zs3-no-fsync": Kind(f"env ZS3_FSYNC=0 {ZS3} --data-dir=$files", NO_FLUSH),
     "zs3-cluster": Kind(f"{NODE} --fsync", f"three nodes; {FLUSH}, as by default"),
     "zs3-no-fsync-cluster": Kind(f"env ZS3_FSYNC=0 {NODE}", f"three nodes; {NO_FLUSH}"),
@@ -157,7 +161,7 @@ class Server:
     """A server to measure, given as a name in KINDS, NAME=PATH or NAME=URL,ACCESS,SECRET.
 
     PATH is a zs3.py. The name of a zs3 server can end with -no-fsync, -cluster or both, with -app,
-    or with -w and the number of workers. Raises ValueError for any other argument.
+    with -lone, or with -w and the number of workers. Raises ValueError for anything else.
     """
 
     def __init__(self, argument: str, directory: Path) -> None:
@@ -170,6 +174,8 @@ class Server:
         self.addresses: list[Address] = []
         self.processes: list[Process] = []
         self.is_cluster = self.name.endswith("-cluster")
+        self.is_lone = self.name.endswith("-lone")
+        self.python = SYSTEM_PYTHON if self.is_lone else sys.executable
         self.program: Path | None = None  # the zs3.py, if this is zs3
         if external := re.fullmatch(r"http://([^:/,]+)(?::(\d+))?/?,([^,]*),([^,]*)", place):
             self.kind = EXTERNAL
@@ -178,11 +184,13 @@ class Server:
         elif "://" in place:
             raise ValueError(f"give a running server as {self.name}=http://HOST:PORT,ACCESS,SECRET")
         elif place or self.name.startswith("zs3"):
-            variant = re.search("-app$|(-no-fsync)?(-cluster)?$", self.name)
+            variant = re.search("-app$|-lone$|(-no-fsync)?(-cluster)?$", self.name)
             self.kind = KINDS[f"zs3{variant[0]}" if variant else "zs3"]
             self.program = Path(place or REPOSITORY / "zs3.py").resolve()
             if not self.program.is_file():
                 raise ValueError(f"{self.program} is not a file; give the path of a zs3.py")
+            if self.is_lone:
+                self.program = Path(shutil.copy(self.program, tempfile.mkdtemp(dir=directory)))
         elif self.name in KINDS:
             self.kind = KINDS[self.name]
         else:
@@ -195,7 +203,7 @@ class Server:
     def version(self) -> str:
         """Return the version that the program reports, or "" if it has no such option."""
         if self.program:
-            command = [sys.executable, str(self.program)]
+            command = [self.python, str(self.program)]
         else:
             command = self.kind.command.split()[:1]
         if not command or not self.kind.version_option:
@@ -233,7 +241,7 @@ class Server:
         for node in range(nodes):
             config = self.data / f"config-{node}"
             values = {
-                "python": sys.executable,
+                "python": self.python,
                 "program": program,
                 "workers": f"--workers={workers[1]}" if workers else "",
                 "bootstrap": f"--bootstrap=127.0.0.1:{ports[0]}" if node else "",
@@ -264,6 +272,8 @@ class Server:
         commands = self.prepare(as_installed)
         began = time.perf_counter()
         variables = environment(self.directory)
+        if self.is_lone:  # it refuses MinIO's credentials
+            variables = {name: text for name, text in variables.items() if "MINIO_" not in name}
         for command in commands:
             self.processes.append(Process(command, self.data / "log", variables, self.data))
         for process, address in zip(self.processes, self.addresses, strict=True):

@@ -69,6 +69,7 @@ WORKLOADS = [
     "mc 64MB",
 ]
 DEFAULT_WORKLOADS = "start,objects 1KB c1,objects 1KB c50,objects *MB c1,list 2K c1,bytecodes"
+NOT_FOR_LONE_FILE = ("bytecodes", "start installed", "versioned", "versions")
 PAGE_KEYS = 1000
 CHECKSUMS = ("CRC64NVME", "CRC32C")  # the first is the AWS CLI's default
 VERSIONING = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
@@ -101,6 +102,8 @@ class Plan:
         return list(dict.fromkeys(self.workloads + self.cluster_workloads))
 
     def includes(self, workload: str, server: Server) -> bool:
+        if server.is_lone and workload.startswith(NOT_FOR_LONE_FILE):
+            return False
         return workload in (self.cluster_workloads if server.is_cluster else self.workloads)
 
 

@@ -23,21 +23,23 @@ KEY_GROUPS = (
     ("odd//key", "odd/key"),
     ("x/y/z/1", "x/y/2"),
 )
-WEIGHTS: dict[Callable[[Workload], None], int] = {
+PLAIN_WEIGHTS: dict[Callable[[Workload], None], int] = {
     Workload.upload: 26,
     Workload.upload_conditionally: 6,
     Workload.overwrite_at_once: 2,
     Workload.copy: 6,
     Workload.read: 8,
     Workload.delete: 12,
-    Workload.delete_version: 14,
     Workload.delete_batch: 7,
     Workload.upload_in_parts: 3,
     Workload.abort_upload: 1,
+    Workload.switch_bucket: 2,
+}
+WEIGHTS = PLAIN_WEIGHTS | {
+    Workload.delete_version: 14,
     Workload.switch_acl: 2,
     Workload.set_tags: 2,
     Workload.switch_hold: 2,
-    Workload.switch_bucket: 2,
     Workload.switch_versioning: 2,
     Workload.switch_policy: 1,
 }
@@ -48,7 +50,12 @@ class Load:
     """Clients that run until stop(), or until their server has gone."""
 
     def __init__(
-        self, model: Model, clients: Sequence[Client], chooser: random.Random, tally: Tally
+        self,
+        model: Model,
+        clients: Sequence[Client],
+        chooser: random.Random,
+        tally: Tally,
+        is_plain: bool = False,
     ) -> None:
         self._tally = tally
         self._stopping = threading.Event()
@@ -56,7 +63,7 @@ class Load:
         paths = [f"/{bucket}/{key}" for bucket in BUCKETS for key in chooser.choice(KEY_GROUPS)]
         self._threads = []
         for client in clients:
-            workload = CountingWorkload(client, model, str(chooser.random()), paths)
+            workload = CountingWorkload(client, model, str(chooser.random()), paths, is_plain)
             workload.count = self._count
             self._threads.append(threading.Thread(target=self._run, args=[workload], daemon=True))
         for thread in self._threads:
@@ -68,9 +75,10 @@ class Load:
             self._progress.notify()
 
     def _run(self, workload: Workload) -> None:
+        weights = PLAIN_WEIGHTS if workload.is_plain else WEIGHTS
         with workload.client.one_connection():
             while not self._stopping.is_set():
-                [operation] = workload.random.choices([*WEIGHTS], [*WEIGHTS.values()])
+                [operation] = workload.random.choices([*weights], [*weights.values()])
                 try:
                     operation(workload)
                 except NO_RESPONSE:

@@ -9,10 +9,10 @@ import time
 from cuts_check import mirror
 from cuts_check.disks import Disk
 from cuts_check.events import Webhook
-from cuts_check.processes import ZS3, Process, problems_in
+from cuts_check.processes import Process, problems_in
 from cuts_check.setup import Options, Setup
 from cuts_check.tally import Tally
-from isolation import SCRATCH, run
+from isolation import SCRATCH
 from nas_check.comparison import UNDONE_READ, Problem
 from nas_check.observation import BUCKETS
 from nas_check.workload import Workload
@@ -95,8 +95,7 @@ class Server(Setup):
 
     def finish(self) -> None:
         self.read_everything(self.server.client())
-        source = f"PYTHONPATH={self.options.source}"
-        run("env", "-C", SCRATCH, source, *ZS3, "verify", self.data_dir)
+        self.verify(self.data_dir)
 
     def close(self) -> None:
         for process in (self.server, self.target):

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from cuts_check.disks import Disk
 from cuts_check.load import Load
-from cuts_check.processes import Process
+from cuts_check.processes import ZS3, Process
 from cuts_check.tally import LOGS, Tally
 from isolation import SCRATCH, run, wait_for
 from nas_check.comparison import compare
@@ -41,6 +41,7 @@ class Setup(abc.ABC):
     """Servers on new disks, for a series of cuts. Methods can raise RuntimeError."""
 
     LIMITS: tuple[str, ...] = ()  # the kinds of problem that the manual names
+    IS_PLAIN = False  # whether the servers lack versions, locks, tags and public access
 
     def __init__(self, options: Options, seed: str, tally: Tally) -> None:
         self.options = options
@@ -66,7 +67,7 @@ class Setup(abc.ABC):
 
     def load(self, processes: Sequence[Process], clients: int) -> Load:
         chosen = [processes[number % len(processes)].client() for number in range(clients)]
-        return Load(self.model, chosen, self.random, self.tally)
+        return Load(self.model, chosen, self.random, self.tally, self.IS_PLAIN)
 
     def wait_until_ready(self, processes: Sequence[Process]) -> None:
         for process in processes:
@@ -95,11 +96,15 @@ class Setup(abc.ABC):
     def compare(self, client: Client) -> View:
         """Report what the model doesn't explain, and continue with what the server has."""
         with client.one_connection():
-            view = observe(client, self.model)
+            view = observe(client, self.model, is_plain=self.IS_PLAIN)
         for problem in compare(self.model, view):
             self.tally.report(problem)
         self.model = self.model.settled(view)
         return view
+
+    def verify(self, data_dir: Path) -> None:
+        """Run `zs3 verify`, which fails if it finds damage."""
+        run("env", "-C", SCRATCH, f"PYTHONPATH={self.options.source}", *ZS3, "verify", data_dir)
 
     def read_everything(self, client: Client) -> None:
         self.model.touched.update(self.model.writes)

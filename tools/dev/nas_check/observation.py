@@ -118,12 +118,14 @@ def is_private(file: Path) -> bool:
     return file.exists() and not file.stat().st_mode & 0o077
 
 
-def observe(client: Client, model: Model, data_dir: str = "") -> View:
-    """Return what clients see, without changing it. Raises RuntimeError."""
+def observe(client: Client, model: Model, data_dir: str = "", is_plain: bool = False) -> View:
+    """Return what clients see, without changing it. Raises RuntimeError.
+
+    `is_plain` is for a server without versions and policies."""
     view = View({}, {}, {})
     for bucket in client.request("GET", "/").all("Name"):
         view.facts[existence_of(bucket)] = True
-    if not is_allowed(client, "GET", "/history?prefix=secret", None):
+    if not (is_plain or is_allowed(client, "GET", "/history?prefix=secret", None)):
         view.facts[POLICY] = True
     if USER_ACCESS in model.facts and is_allowed(client, "HEAD", "/plain", USER):
         view.facts[USER_ACCESS] = True
@@ -131,7 +133,11 @@ def observe(client: Client, model: Model, data_dir: str = "") -> View:
     for bucket in BUCKETS:
         for status in client.request("GET", f"/{bucket}?versioning").all("Status"):
             view.facts[versioning_of(bucket)] = status
-        listed |= list_versions(client, bucket)
+        if is_plain:
+            etags = list_objects(client, bucket)
+            listed |= {path: [Version(etag=etag)] for path, etag in etags.items()}
+        else:
+            listed |= list_versions(client, bucket)
         read_uploads(client, bucket, view)
     for path, versions in listed.items():
         view.versions[path] = read_object(client, model, path, versions)

@@ -64,23 +64,32 @@ class Workload:
     """Operations raise RequestFailed or one of NO_RESPONSE. After a race, a 4xx is normal."""
 
     def __init__(
-        self, client: Client, model: Model, seed: str, paths: Sequence[str] = PATHS
+        self,
+        client: Client,
+        model: Model,
+        seed: str,
+        paths: Sequence[str] = PATHS,
+        is_plain: bool = False,
     ) -> None:
         self.client = client
         self.model = model
         self.random = random.Random(seed)
         self.paths = paths  # at least one in each bucket
+        self.is_plain = is_plain  # whether to do without versions, locks and public objects
 
     def prepare(self) -> None:
         """Create the buckets."""
         for bucket in BUCKETS:
             if self.client.send("HEAD", f"/{bucket}").status == 404:
                 self.client.request("PUT", f"/{bucket}")
-            self.client.request("PUT", f"/{bucket}?acl", "", {"x-amz-acl": "public-read"})
-        self.client.request("PUT", "/locked?versioning", VERSIONING)
-        self.client.request("PUT", "/locked?object-lock", LOCKING)
-        facts = {existence_of(name): True for name in BUCKETS}
-        for fact, value in (facts | {versioning_of("locked"): "Enabled"}).items():
+        facts: dict[str, object] = {existence_of(name): True for name in BUCKETS}
+        if not self.is_plain:
+            for bucket in BUCKETS:
+                self.client.request("PUT", f"/{bucket}?acl", "", {"x-amz-acl": "public-read"})
+            self.client.request("PUT", "/locked?versioning", VERSIONING)
+            self.client.request("PUT", "/locked?object-lock", LOCKING)
+            facts[versioning_of("locked")] = "Enabled"
+        for fact, value in facts.items():
             self.model.facts[fact].append(Change(fact, value, "the preparation", end=0.0))
 
     # --- Requests ---
@@ -148,12 +157,12 @@ class Workload:
         return "=" * size if self.random.random() < 0.25 else self.text(size)
 
     def new_version(self, path: str, digest: str = "") -> Version:
-        is_lockable = bucket_of(path) == "locked"
+        is_lockable = bucket_of(path) == "locked" and not self.is_plain
         return Version(
             md5=digest,
             etag=digest,
             note=self.text(self.random.choice((8, 1900))),  # the longer note fits into no inode
-            is_public=self.random.random() < 0.3,
+            is_public=self.random.random() < 0.3 and not self.is_plain,
             is_held=is_lockable and self.random.random() < 0.4,
             is_retained=is_lockable and self.random.random() < 0.2,
         )
@@ -175,7 +184,7 @@ class Workload:
             for path in paths
             for version in [each for each in self.model.versions(path) if not each.is_locked][:3]
         ]
-        return self.random.choice(unlocked) if unlocked else None
+        return self.random.choice(unlocked) if unlocked and not self.is_plain else None
 
     # --- Objects ---
 
@@ -203,7 +212,7 @@ class Workload:
     def overwrite_at_once(self) -> None:
         """On a disk with whole seconds, both files usually get the same size and date."""
         path = self.random.choice(self.paths)
-        self.put(path, self.text(30), is_public=True)
+        self.put(path, self.text(30), is_public=not self.is_plain)
         self.put(path, self.text(30))
 
     def copy(self) -> None:

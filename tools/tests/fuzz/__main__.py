@@ -4,6 +4,7 @@
 
 Each round starts a new server with the next seed. To repeat a round in which the fuzzer found
 something, pass its `--server` and `--seed`. The exit status is 1 if there was a finding.
+`--server=lone` fuzzes only a copy of zs3.py that runs alone.
 
     examples.py    valid requests for every operation
     mutations.py   changes a text, a JSON document or an XML document
@@ -30,6 +31,15 @@ from fuzz.rounds import SERVERS, run_round  # noqa: E402
 ROUND_REQUESTS = 3000
 
 
+def check_memory(seed: int) -> int:
+    """Print what bulky requests cost `zs3 server`, and return the number of findings."""
+    with tempfile.TemporaryDirectory() as directory:
+        usage = measure_memory(seed, Path(directory))
+    sizes = f"peak memory {usage.peak:,}, retained {usage.retained:,}, response {usage.response:,}"
+    print(f"--seed={seed}: most bytes: {sizes}", *usage.findings, sep="\n", flush=True)
+    return len(usage.findings)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -42,11 +52,7 @@ def main() -> int:
     deadline = time.monotonic() + args.minutes * 60
     kinds = itertools.cycle([args.server] if args.server else SERVERS)
     statuses = Counter[int]()
-    with tempfile.TemporaryDirectory() as directory:
-        usage = measure_memory(args.seed, Path(directory))
-    sizes = f"peak memory {usage.peak:,}, retained {usage.retained:,}, response {usage.response:,}"
-    print(f"--seed={args.seed}: most bytes: {sizes}", *usage.findings, sep="\n", flush=True)
-    findings = len(usage.findings)
+    findings = 0 if args.server == "lone" else check_memory(args.seed)
     for seed, kind in enumerate(kinds, args.seed):
         with tempfile.TemporaryDirectory() as directory:
             result = run_round(kind, seed, ROUND_REQUESTS, Path(directory))

@@ -270,6 +270,16 @@ WRITES = [
     *(Example(f"PUT /BUCKET?{name}", body) for name, body in CONFIGURATIONS.items()),
     Example("PUT /BUCKET?website", REDIRECTS),
 ]
+# The writes that the lone file accepts. It would refuse most others before it parses them.
+PLAIN_METADATA = {"content-type": "text/html", "cache-control": "no-cache", "x-amz-meta-a": "b"}
+PLAIN_WRITES = [
+    Example("PUT /BUCKET-new"),
+    Example("PUT /BUCKET/k", DATA, PLAIN_METADATA | CHECKSUM),
+    Example("PUT /BUCKET/a/b/", DATA, {"if-none-match": "*"}),
+    Example("PUT /BUCKET/copy", "", {"x-amz-copy-source": "BUCKET/k"}),
+    Example("POST /BUCKET/parts?uploads", "", {"x-amz-checksum-algorithm": "CRC32"}),
+    *(each for each in WRITES if "uploadId" in each.line or "?delete" in each.line),
+]
 OBJECT_READS = [
     Example("GET /BUCKET/k", headers=BROWSER),
     Example("GET /BUCKET/k?response-content-type=a/b&versionId=VERSION", headers=READ),

@@ -26,7 +26,15 @@ from fuzz.mutations import mutate_bytes
 from ports import reserve_port
 from support.checksums import md5_base64
 from support.client import Answer, Connection
-from support.servers import ACL, CHANGED, QUICK_FOUNDING, QUICK_KEY, Server, distributed
+from support.servers import (
+    ACL,
+    CHANGED,
+    QUICK_FOUNDING,
+    QUICK_KEY,
+    Server,
+    distributed,
+    lone_server,
+)
 from support.signatures import ADMIN
 
 MAX_CPU_SECONDS = 3.0  # the most expensive valid documents need a few tenths of a second
@@ -41,6 +49,7 @@ SERVERS = {
     "standalone": f"{EXTENSIONS},aws,mirror",
     "cluster": EXTENSIONS,
     "start": f"{EXTENSIONS},aws",
+    "lone": "",  # a copy of zs3.py that runs alone
 }
 # Runs zs3.start(), which is stricter and has steps of its own, with the command line's options.
 START = """
@@ -61,15 +70,15 @@ def running(kind: str, directory: Path, change: str = "") -> Iterator[Server]:
     The server contacts only its mirror's target, and ports of this machine that are closed."""
     certificate = trustme.CA().issue_cert("localhost")
     certificate.private_key_and_cert_chain_pem.write_to_path(directory / "tls.pem")
-    options = [
-        ACL,
-        f"--extension={SERVERS[kind]}",
-        f"--certificate={directory}/tls.pem",
-        f"--events=http://127.0.0.1:{reserve_port()}/",
-        "--host=127.0.0.1",
-        "--domain=s3.test",
-        "--trusted-proxy=127.0.0.1",
-    ]
+    options = [ACL, f"--certificate={directory}/tls.pem", "--host=127.0.0.1", "--domain=s3.test"]
+    if kind == "lone":
+        with contextlib.ExitStack() as stack:
+            server = lone_server(*options, data=directory / "data", change=change)
+            stack.callback(server.kill)
+            yield server
+        return
+    options += f"--extension={SERVERS[kind]}", "--trusted-proxy=127.0.0.1"
+    options.append(f"--events=http://127.0.0.1:{reserve_port()}/")
     prelude = CHANGED.format(change)
     with contextlib.ExitStack() as stack:
         if kind == "standalone":
@@ -178,7 +187,7 @@ class Sender:
         return self.send(call.to_message())
 
 
-def new_scene(sender: Sender, bucket: str, settings: list[str]) -> Scene:
+def new_scene(sender: Sender, bucket: str, settings: list[str], has_sts: bool = True) -> Scene:
     """Create a bucket with these settings, an object, an incomplete upload and a session."""
     scene = Scene({"BUCKET": bucket, "VERSION": "null", "UPLOAD": "", "ETAG": ""})
 
@@ -195,8 +204,9 @@ def new_scene(sender: Sender, bucket: str, settings: list[str]) -> Scene:
     scene.names["VERSION"] = written.headers.get("x-amz-version-id", "null")
     scene.names["UPLOAD"] = send("POST /BUCKET/parts?uploads").ok().text("UploadId")
     send("PUT /BUCKET/parts?partNumber=1&uploadId=UPLOAD", examples.DATA).ok()
-    call = messages.sts_call(scene.fill_all(examples.STS_FIELDS), ADMIN)
-    scene.session = session_of(sender.send(call.to_message()).ok())
+    if has_sts:
+        call = messages.sts_call(scene.fill_all(examples.STS_FIELDS), ADMIN)
+        scene.session = session_of(sender.send(call.to_message()).ok())
     return scene
 
 
@@ -220,6 +230,7 @@ class Round:
         self.server = server
         self.sender = Sender(server.port)
         self.seal = peer_seal() if kind == "cluster" else None
+        self.is_lone = kind == "lone"
         self.result = Result()
 
     @property
@@ -232,7 +243,8 @@ class Round:
         self.sender.close()
         self.sender.uses_tls = rng.random() < 0.1
         optional = ["versioning", "object-lock", "policy", "cors", "website", "notification"]
-        scene = new_scene(self.sender, bucket, [name for name in optional if rng.random() < 0.5])
+        settings = [name for name in optional if rng.random() < 0.5]
+        scene = new_scene(self.sender, bucket, settings, has_sts=not self.is_lone)
         for example in examples.ADMIN_SETUP:  # a cluster rejects them
             self.sender.send(messages.signed_by_admin(Call.of(example, scene)).to_message())
         end = self.result.statuses.total() + SCENE_REQUESTS
@@ -242,7 +254,9 @@ class Round:
     def step(self, scene: Scene) -> None:
         rng = self.rng
         choice = rng.randrange(112)
-        if choice >= 100:
+        if self.is_lone and rng.random() < 0.7:
+            self.write_and_read(scene, rng.choice(examples.PLAIN_WRITES))
+        elif choice >= 100:
             self.check(messages.admin_message(rng, scene))
         elif choice < 45:
             self.write_and_read(scene, rng.choice(examples.WRITES))

@@ -23,7 +23,7 @@ class Setting(NamedTuple):
     """The decisions about a setting. No column has a default, so each needs a thought."""
 
     stored_as: str  # its name in BucketInfo.settings
-    is_enforced: bool  # a build without its section must refuse to serve the bucket
+    is_plain: bool  # the lone file serves a bucket that has it
     is_parsed: bool  # `zs3 status` reports a stored document that is malformed
     is_for_access: bool  # a returning cluster node changes all of these settings, or none
     is_risky: bool  # once restored, it can expose or expire objects
@@ -34,20 +34,20 @@ NO_EFFECT = "zs3 only stores it, for tests of AWS applications"
 ONLY_OPENS = "without it, a restored bucket is private"
 # fmt: off
 SETTINGS = {
-    # sub-resource                 stored as          enforced parsed access risky
+    # sub-resource                 stored as          plain  parsed access risky
     "acl":                 Setting("x-amz-acl",         False, False, True,  False, ONLY_OPENS),
-    "cors":                Setting("cors",              True,  True,  False, False, ""),
-    "lifecycle":           Setting("lifecycle",         True,  True,  False, True,  ""),
+    "cors":                Setting("cors",              False, True,  False, False, ""),
+    "lifecycle":           Setting("lifecycle",         False, True,  False, True,  ""),
     "object-lock":         Setting("object-lock",       False, False, False, False, ""),
-    "ownershipControls":   Setting("ownershipControls", False, False, True,  False,
+    "ownershipControls":   Setting("ownershipControls", True,  False, True,  False,
                                    "it only disables ACLs, which are not saved"),
-    "policy":              Setting("policy",            True,  True,  True,  True,  ""),
-    "publicAccessBlock":   Setting("publicAccessBlock", False, False, True,  False, ""),
-    "versioning":          Setting("zs3-versioning",    True,  False, False, False, ""),
-    "website":             Setting("website",           True,  False, False, False, ""),
+    "policy":              Setting("policy",            False, True,  True,  True,  ""),
+    "publicAccessBlock":   Setting("publicAccessBlock", True,  False, True,  False, ""),
+    "versioning":          Setting("zs3-versioning",    False, False, False, False, ""),
+    "website":             Setting("website",           False, False, False, False, ""),
     "notification":        Setting("notification",      False, False, False, False,
                                    "it names the webhooks of one server"),
-    "tagging":             Setting("x-amz-tagging",     False, False, False, False,
+    "tagging":             Setting("x-amz-tagging",     True,  False, False, False,
                                    "a bucket's tags have no effect on its objects"),
     **{
         name: Setting(name, False, False, False, False, NO_EFFECT)
@@ -81,8 +81,8 @@ def test_every_routes_action_has_a_row_with_the_routes_kind_of_resource(api):
         assert ACTIONS.get(route.action) == (zs3.OBJECT if is_on_object else zs3.BUCKET), route
 
 
-def test_a_smaller_build_knows_which_settings_it_must_not_ignore():
-    assert {*zs3.ENFORCED_SETTINGS} == stored_names("is_enforced") <= zs3.API.enforcers.keys()
+def test_the_lone_file_accepts_only_the_settings_that_it_may_ignore():
+    assert zs3.PLAIN_SETTINGS - {"location"} == stored_names("is_plain")
 
 
 def test_a_cluster_keeps_the_settings_for_access_together():

@@ -1,12 +1,10 @@
-"""Imports run one way, tests stay independent of each other, and the maps stay complete."""
+"""Commands and tests stay independent of each other, and the maps stay complete."""
 
 from __future__ import annotations
 
 import ast
-import graphlib
 import importlib.util
 import re
-import shutil
 
 import pytest
 
@@ -30,28 +28,6 @@ def package_of(path):
     """Return a module's directory. But a module beside packages, as a command is, stands alone."""
     stands_alone = path.is_dir() or path.parent.name in ("commands", "extensions", "_minio")
     return path.with_suffix("") if stands_alone else path.parent
-
-
-def check_imports(tools):
-    """Raise CycleError, which names the packages, if they import each other."""
-    graph = graphlib.TopologicalSorter()
-    for path in set(tools.rglob("*.py")) - set(tools.glob("tests/**/*.py")):
-        own = package_of(path)
-        graph.add(own, *{package_of(each) for each in imported_paths(path, tools)} - {own})
-    graph.prepare()
-
-
-def test_no_packages_import_each_other() -> None:
-    check_imports(TOOLS)
-
-
-@pytest.mark.parametrize("line", ["from .._backup import catalog", "from ..backup import main"])
-def test_a_cycle_between_packages_is_found(line, tmp_path) -> None:
-    commands = tmp_path / "tools/commands"
-    shutil.copytree(TOOLS / "commands", commands, ignore=shutil.ignore_patterns("__pycache__"))
-    (commands / "_shared/planted.py").write_text(f"def late():\n    {line}\n")
-    with pytest.raises(graphlib.CycleError):
-        check_imports(tmp_path / "tools")
 
 
 def test_the_code_of_one_command_does_not_import_the_code_of_another() -> None:

@@ -34,6 +34,16 @@ def test_the_chart_has_this_version_and_no_other():
         release.check_chart(zs3.VERSION, re.sub("appVersion: .*", f"appVersion: {NEWEST}", chart))
 
 
+def test_the_next_version_is_written_into_each_file_that_has_it(tmp_path):
+    (tmp_path / "tools/chart").mkdir(parents=True)
+    for name in release.VERSION_PLACES:
+        shutil.copy(HERE / name, tmp_path / name)
+    release.begin("99.0.0", tmp_path)
+    assert release.version_in((tmp_path / "zs3.py").read_text("utf-8")) == "99.0.0"
+    assert (tmp_path / "tools/zs3-version").read_text() == "99.0.0\n"
+    release.check_chart("99.0.0", (tmp_path / "tools/chart/Chart.yaml").read_text("utf-8"))
+
+
 @pytest.mark.parametrize(
     ("version", "changelog", "reason"),
     [
@@ -76,11 +86,11 @@ def test_two_builds_have_the_same_checksums_and_each_server_works(clone, tmp_pat
         options = f"--output={tmp_path / name}", f"--tag=v{zs3.VERSION}", f"--image={IMAGE}"
         done = run_release(clone, *options, umask=umask)
         assert done.returncode == 0, done.stderr
-        assert done.stdout.count("stores and returns an object") == 6
+        assert done.stdout.count("stores and returns an object") == 5
     sums = (tmp_path / "first/SHA256SUMS").read_text()
     assert sums == (tmp_path / "second/SHA256SUMS").read_text()
     assert {line.split()[1] for line in sums.splitlines()} == {
-        "zs3.py", "zs3_dist.py", "zs3_small.py", "zs3.pyz", f"zs3-{zs3.VERSION}.tar.gz",
+        "zs3.py", "zs3.pyz", f"zs3-{zs3.VERSION}.tar.gz",
         f"zs3-{zs3.VERSION}-py3-none-any.whl", f"zs3-{zs3.VERSION}.tgz",
         "zs3.service", "zs3-backup.service", "zs3-backup.timer",
     }  # fmt: skip
@@ -95,6 +105,9 @@ def test_a_wrong_tag_a_missing_date_or_an_uncommitted_change_builds_nothing(clon
     assert "without a tag" in run_release(clone, f"--image={IMAGE}:1").stderr
     (clone / "README.md").write_text("changed")
     assert "Commit them first" in run_release(clone).stderr
+    (clone / "tools/zs3-version").write_text(NEWEST)
+    assert "tools/zs3-version needs" in run_release(clone).stderr
+    (clone / "tools/zs3-version").write_text(zs3.VERSION)
     undated = re.sub(r"\] - .*", "] - unreleased", CHANGELOG, count=1)
     (clone / "CHANGELOG.md").write_text(undated, "utf-8")
     done = run_release(clone)

@@ -19,12 +19,12 @@ from planted_bugs.sources import definitions
 from support import boto
 from support.client import Client, Connection
 from support.docs import read
-from support.sections import SOURCE
 from support.servers import HERE, Program, Server
 from support.signatures import Signer
 
 TINY = "docs/examples/tiny_s3.py"
 TOUR = "docs/reading.md"
+SOURCE = read("zs3.py")
 KEYS = ("admin", "access", "secret")
 PART = bytes(5 << 20)
 

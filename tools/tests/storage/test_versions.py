@@ -13,14 +13,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import trim
 
 import zs3
 from support.boto import raw_client
 from support.checksums import md5_hex
 from support.client import Client
-from support.sections import PARTS, serving
-from support.servers import ACL, HERE, Server
+from support.servers import ACL, HERE, Server, lone_server
 from support.signatures import WRITER
 from support.stores import KILLING, stored
 from support.versions import delete, delete_versions, id_of, set_versioning, state_of, versions
@@ -197,9 +195,7 @@ def test_versioning_works_on_limited_file_systems(
 
 
 @pytest.mark.slow
-def test_a_server_without_versioning_refuses_a_versioned_bucket(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_server_without_versioning_refuses_a_versioned_bucket(folder: Path) -> None:
     """It would destroy the current version with each write."""
     with Server(ACL, "--bucket=photos", data=folder) as server:
         s3 = server.client("photos")
@@ -208,9 +204,8 @@ def test_a_server_without_versioning_refuses_a_versioned_bucket(
         s3.put("gone", b"1").ok()
         s3.delete("gone").ok()
         s3.close()
-    source = trim.write_source(PARTS, trim.with_users(PARTS, ["Versioning"]))
-    with pytest.raises(OSError, match="versioning"), serving(source, folder, monkeypatch):
-        pass
+    with pytest.raises(AssertionError, match="the setting versioning, which needs the bundle"):
+        lone_server(ACL, data=folder)
     with Server(ACL, data=folder) as server:
         s3 = server.client("photos")
         assert state_of(s3) == ENABLED
