@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import TypeVar
 
 CHECKOUT = Path(__file__).resolve().parents[2]
-SCRATCH = CHECKOUT / "build/lab"  # each lab mounts its own tmpfs on this directory
+# Each lab mounts its own tmpfs on this directory. The kernel names it without any symlink.
+SCRATCH = (CHECKOUT / "build/lab").resolve()
 SEARCH_PATH = os.pathsep.join([*os.get_exec_path(), "/usr/sbin"])
 UNSHARE = (
     *("setpriv", "--pdeathsig=KILL"),

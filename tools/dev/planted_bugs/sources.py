@@ -96,10 +96,16 @@ def text_of(file: str, name: str) -> str:
     return "".join(original_lines(file)[node.lineno - 1 : node.end_lineno])
 
 
-def in_page(mutant: Mutant) -> Mutant:
-    """Return the change to zs3.py that plants a script's bug in the page that servers return."""
-    page = f"PAGE.replace({text_of(mutant.file, mutant.name)!r}, {mutant.text!r})"
-    return Mutant("zs3.py", "WEB_PAGE", f"WEB_PAGE = console_response({page})\n")
+@contextlib.contextmanager
+def planted_in_script(mutant: Mutant) -> Iterator[None]:
+    """Plant a bug in a script of the web console, which each server reads when it needs it."""
+    path = ROOT / mutant.file
+    text = original(mutant.file)
+    try:
+        path.write_text(text.replace(text_of(mutant.file, mutant.name), mutant.text), "utf-8")
+        yield
+    finally:
+        path.write_text(text, "utf-8")
 
 
 def with_mutant(mutant: Mutant) -> str:
@@ -158,7 +164,9 @@ def planted(mutant: Mutant) -> Iterator[None]:
     """Plant a bug in this process, and in the files from which servers start."""
     assert not (ROOT / ".git").exists(), "bugs belong in a scratch copy"
     if mutant.file.endswith(".js"):
-        mutant = in_page(mutant)
+        with planted_in_script(mutant):
+            yield
+        return
     path = ROOT / mutant.file
     text = with_mutant(mutant)
     with pytest.MonkeyPatch.context() as patch:

@@ -50,6 +50,11 @@ def test_only_new_rows_and_rows_with_a_changed_function_or_test_are_selected(tmp
     file, name = rows.test_of(by_test)
     replace(file, f"def {name}", f"def  {name}")
     replace(rows.TABLE_FILE, reworded.rule, "Reworded")
+    moved = next(row for row in rows.ROWS if row.function.startswith("tools/server/"))
+    file = rows.place_of(moved)[0]
+    (tmp_path / file).rename(tmp_path / "tools/server/moved.py")
+    table = tmp_path / rows.TABLE_FILE
+    table.write_text(table.read_text("utf-8").replace(file, "tools/server/moved.py"), "utf-8")
     program = """if True:
         from planted_bugs import changes, rows
         print(*(at for at, row in enumerate(rows.ROWS) if changes.has_changed(row, "HEAD")))"""
