@@ -60,23 +60,23 @@ class ReplacedFiles:
 
     def keep_edit(self, blocks: Iterable[bytes], bucket: str, key: str) -> str:
         """Like keep_content(), but replace what the last such call has kept for the key."""
-        files = zs3.Files(f"{self._root}/.replaced/edits", zs3.sync)
-        os.makedirs(files.directory(bucket), 0o700, exist_ok=True)
-        [kept] = files.paths(bucket, zs3.sha256_hex(key.encode()))
+        directory = zs3.bucket_directory(f"{self._root}/.replaced/edits", bucket)
+        os.makedirs(directory, 0o700, exist_ok=True)
+        kept = f"{directory}/{zs3.sha256_hex(key.encode())}"
         os.replace(write_file(f"{kept}.new", blocks), kept)
         return self._flush(kept)
 
     def _reserve(self, bucket: str, key: str) -> str:
         """Create an empty file that is named after a key, or after its hash if that fails."""
-        files = zs3.Files(self.directory, zs3.sync)
-        is_plain = files.paths(bucket, key) and not any(char in key for char in "\\:")
+        directory = zs3.bucket_directory(self.directory, bucket)
+        is_plain = zs3.is_path(key) and not any(char in key for char in "\\:")
         digest = zs3.sha256_hex(key.encode())[:16]
         numbered = (f"{digest}-{number}" for number in itertools.count(1))
         names = itertools.chain([key] if is_plain else [], numbered)
-        os.makedirs(files.directory(bucket), exist_ok=True)
+        os.makedirs(directory, exist_ok=True)
         while True:
             name = next(names)
-            [path] = files.paths(bucket, name)
+            path = f"{directory}/{name}"
             try:
                 os.makedirs(os.path.dirname(path), exist_ok=True)
                 os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))

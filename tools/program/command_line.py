@@ -27,6 +27,8 @@ def run_program(argv: Sequence[str] | None) -> int:
     """Run the server, or the command that the first argument names. Return the exit status."""
     if argv is None:
         argv = sys.argv[1:]
+        if is_traced():
+            os.environ.setdefault("ZS3_WORKERS", "1")
         if os.path.basename(sys.argv[0]) in ("minio", "minio.exe"):  # a link with that name
             return run_command("server", argv) or 0
     if argv and not argv[0].startswith("-"):
@@ -38,8 +40,6 @@ def run_program(argv: Sequence[str] | None) -> int:
             return check_health(address)
     except ValueError as error:
         exit_with_usage(error)
-    if is_traced():
-        os.environ.setdefault("ZS3_WORKERS", "1")
     files = WatchedFiles()
     args = parse_arguments(argv, API)  # this process is one server, so it needs no copy
     if problem := variable_without_extension(args):

@@ -6,6 +6,7 @@ At other times, they refer to the Api of the command's own server, which tests' 
 from __future__ import annotations
 
 import contextlib
+import re
 import sys
 import threading
 from collections.abc import Iterator, Sequence
@@ -20,6 +21,7 @@ OPTIONS = API.options
 step = API.step
 
 NEIGHBORS = "zs3_tools.neighbors_"  # begins the package of each directory with an owner's extension
+NEIGHBOR = re.compile(rf"{NEIGHBORS}\d+\.(?!extension_\d+$)")  # a module there, but no extension
 _BINDING = threading.RLock()  # guards the three names
 
 
@@ -42,10 +44,10 @@ def _forget_neighbors(bound: Sequence[object]) -> None:
 
     Such a module has registered with one server, and Python would not run it a second time.
     """
-    modules = {
-        name: each for name, each in sys.modules.copy().items() if name.startswith(NEIGHBORS)
-    }
+    modules = {name: each for name, each in sys.modules.copy().items() if NEIGHBOR.match(name)}
     values = [value for each in modules.values() for value in vars(each).values()]
     if any(value is each for value in values for each in bound):
         for name in modules:
+            package, _, child = name.rpartition(".")
+            vars(modules.get(package) or sys.modules[package]).pop(child, None)
             del sys.modules[name]

@@ -79,8 +79,9 @@ def import_package(directory: str) -> str:
     An owner's directory becomes a package inside zs3_tools. So a copy of a bundled file, such as
     s3_client.py, still finds the bundled libraries.
     """
-    if os.path.realpath(os.path.dirname(directory)) == os.path.realpath(TOOLS):
-        return importlib.import_module(f"zs3_tools.{os.path.basename(directory)}").__name__
+    inside = os.path.realpath(directory).removeprefix(os.path.realpath(TOOLS) + os.sep)
+    if not os.path.isabs(inside):
+        return importlib.import_module(f"zs3_tools.{inside.replace(os.sep, '.')}").__name__
     name = _PACKAGES.setdefault(directory, f"{NEIGHBORS}{len(_PACKAGES)}")
     sys.modules.setdefault(name, ModuleType(name)).__path__ = [directory]
     return name

@@ -5,6 +5,8 @@ Shipped code imports each name from the file that defines it instead.
 
 from typing import TYPE_CHECKING, Any
 
+import zs3
+
 from ..server.api import Wrapper, operation_name
 from ..server.documents import setting_of, strict_text
 from ..server.features.access_decisions import may
@@ -85,8 +87,11 @@ __all__ = [
 ]  # fmt: skip
 
 
-def __getattr__(name: str) -> Any:
-    """Return one of the three names whose value depends on the server that is being configured."""
+def attribute(name: str) -> Any:
+    """Return an attribute of `zs3` that zs3.py does not define. Raises AttributeError."""
+    if name == "__all__":  # for `from zs3 import *`
+        return __all__ + [each for each in vars(zs3) if not each.startswith("_")]
     if name not in __all__:
         raise AttributeError(f"module 'zs3' has no attribute {name!r}")
-    return getattr(current, name)
+    # The values of API, OPTIONS and step depend on the server that is being configured.
+    return globals()[name] if name in globals() else getattr(current, name)

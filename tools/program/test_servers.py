@@ -46,7 +46,7 @@ from zs3 import (
 
 from ..server.api import ServerApi
 from ..server.serving.held_log import HELD_LOG
-from ..server.storage.files import _look_up_for_long
+from ..server.storage.files import look_up_for_long
 from ..server.storage.nodes import node_of
 from .arguments import Arguments, make_settings, read_arguments
 from .data_directory import open_store, prepare_folder
@@ -287,7 +287,7 @@ class RunningServer(contextlib.AbstractContextManager["RunningServer"]):
                 client.close()
             self._running.close()
             names_to_store.cache_clear()
-            _look_up_for_long.cache_clear()
+            look_up_for_long.cache_clear()
             look_up.cache_clear()  # these caches would keep the server in memory
 
     def __exit__(self, *_: object) -> None:

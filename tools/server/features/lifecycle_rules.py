@@ -200,7 +200,7 @@ def swept_bucket(sweep: Request) -> BucketInfo:
     If the bucket needs an extension that is not loaded, it is returned without rules.
     """
     bucket = sweep.store.stat_bucket(sweep.bucket)
-    is_served = not missing_extension(bucket, sweep.settings.api)
+    is_served = not missing_extension(bucket, sweep.settings.api.extensions)
     return bucket if is_served else bucket._replace(settings={})
 
 

@@ -162,7 +162,7 @@ def status_report(
         report["problems"] += [
             f"This server refuses all requests for the bucket {info.name}. Restart it with {needs}."
             for info in buckets
-            if (needs := missing_extension(info, settings.api))
+            if (needs := missing_extension(info, settings.api.extensions))
         ]
     except (S3Error, OSError) as error:
         reason = error.message if isinstance(error, S3Error) else f"The disk fails: {error}."

@@ -69,7 +69,7 @@ from .removed_buckets import BucketStamps
 View = TypeVar("View", bound="ServerFiles")
 
 
-_look_up_for_long = functools.lru_cache(1024)(look_up.__wrapped__)  # recent() doesn't empty it
+look_up_for_long = functools.lru_cache(1024)(look_up.__wrapped__)  # recent() doesn't empty it
 
 
 def noted_time(files: Files, name: str) -> int:
@@ -177,7 +177,7 @@ class ServerFiles(Files):
         except PermissionError:  # the other file systems reserve their name in every directory
             return keeps_names(self.temp_folder(bucket), (name,))
         # The directory may be large and changing. An inode that it has listed once stays ordinary.
-        was_listed = _look_up_for_long(type(self)._is_listed, self, path, inode_key(status))
+        was_listed = look_up_for_long(type(self)._is_listed, self, path, inode_key(status))
         return was_listed or self._is_listed(path)
 
     def note_damage(self, bucket: str, key: str, rotten: Sequence[int] = ()) -> None:

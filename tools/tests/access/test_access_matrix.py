@@ -52,7 +52,8 @@ CLUSTER_PATHS.update(BACKUP_PATHS)
 EARLY_STEPS = {
     "answer_checks",  # see console/test_checks.py
     "trim_url",  # it never responds
-    "answer_control", "answer_form", "answer_health", "answer_sts",
+    "answer_control", "answer_form", "answer_health", "answer_own_path", "answer_sts",
+    "check_readiness",
     "authenticate_query", "check_host", "find_index", "find_origin", "require_signed_headers",
     "show_page", "use_host", "use_other_address", "accept_empty_parameters", "follow_link",
 }  # fmt: skip
@@ -62,8 +63,7 @@ def test_every_route_and_own_path_has_a_sample():
     api = tables_of(*EXTENSIONS)
     assert {route for route, _ in samples_of(api)} == set(api.routes.values())
     assert {*api.own_routes, *api.health_paths} == OWN_PATHS.keys() | ADMIN_PATHS
-    others = {step.__name__ for step in api.steps_of(zs3.RECEIVED)} - EARLY_STEPS
-    assert len(others) == 1, "only the step that serves `own_routes` has a private name"
+    assert {step.__name__ for step in api.steps_of(zs3.RECEIVED)} <= EARLY_STEPS
 
 
 def test_a_new_route_without_a_sample_fails():

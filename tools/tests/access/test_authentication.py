@@ -25,7 +25,7 @@ from support.client import (
     head_bytes,
     unchanged,
 )
-from support.marks import core, one_store
+from support.marks import one_store, quick_on_cluster
 from support.samples import DAY, EMPTY_SHA256, EXAMPLE, MISSING_KEY, STRANGER
 from support.signatures import (
     ADMIN,
@@ -41,7 +41,7 @@ from support.signatures import (
 
 
 @pytest.mark.parametrize("method", ["GET", "PUT", "DELETE"])
-@core
+@quick_on_cluster
 def test_a_request_without_credentials_is_AccessDenied(s3: Client, method: str) -> None:
     s3.put("k", b"old").ok()
     for path in (f"/{s3.bucket}/k", f"/{s3.bucket}", f"/{s3.bucket}/{MISSING_KEY}"):
@@ -66,7 +66,7 @@ def test_an_unknown_access_key_is_InvalidAccessKeyId(s3: Client) -> None:
     assert s3.unsigned("GET", target).error == "InvalidAccessKeyId"
 
 
-@core
+@quick_on_cluster
 def test_SignatureDoesNotMatch_has_the_canonical_request_and_the_string_to_sign(s3: Client) -> None:
     signer = Signer((*ADMIN[:2], "not the secret"))
     query = "x-id=PutObject&a=%20b"
@@ -100,7 +100,6 @@ TAMPERED = {  # change after signing -> method, target, headers
 
 
 @pytest.mark.parametrize("change", TAMPERED)
-@core
 @one_store
 def test_a_request_that_was_changed_after_signing_is_SignatureDoesNotMatch(
     s3: Client, change: str
@@ -118,7 +117,7 @@ def test_a_request_that_was_changed_after_signing_is_SignatureDoesNotMatch(
     assert unchanged(s3, "k", b"old")
 
 
-@core
+@quick_on_cluster
 def test_an_x_amz_header_that_was_not_signed_is_AccessDenied(s3: Client) -> None:
     for name in ("x-amz-meta-a", "x-amz-copy-source"):
         headers = s3.signed_head("PUT", f"/{s3.bucket}/k", payload=EMPTY_SHA256)
@@ -150,7 +149,6 @@ MALFORMED_AUTHORIZATION = {  # header -> error code
 
 
 @pytest.mark.parametrize("authorization", MALFORMED_AUTHORIZATION)
-@core
 @one_store
 def test_a_malformed_authorization_header_is_an_error(s3: Client, authorization: str) -> None:
     date = amz_date()
@@ -177,7 +175,7 @@ def test_an_empty_authorization_header_is_ignored(s3: Client) -> None:
     public.close()
 
 
-@core
+@quick_on_cluster
 def test_a_request_without_a_date_or_a_payload_hash_is_rejected(s3: Client) -> None:
     path = f"/{s3.bucket}"
     for missing, code in (
@@ -195,7 +193,7 @@ def test_a_request_without_a_date_or_a_payload_hash_is_rejected(s3: Client) -> N
         assert answer.error in ("AccessDenied", "AuthorizationHeaderMalformed")
 
 
-@core
+@quick_on_cluster
 def test_a_signature_must_cover_the_host(s3: Client) -> None:
     signer = Signer()
     headers = {"x-amz-date": signer.date, "x-amz-content-sha256": EMPTY_SHA256}
@@ -205,7 +203,7 @@ def test_a_signature_must_cover_the_host(s3: Client) -> None:
     assert answer.error in ("AccessDenied", "AuthorizationHeaderMalformed", "SignatureDoesNotMatch")
 
 
-@core
+@quick_on_cluster
 def test_a_header_named_twice_in_signed_headers_is_AccessDenied(s3: Client) -> None:
     """Otherwise, the canonical request in the error would repeat its value."""
     names = "host" + ";x-amz-meta-a" * 300
@@ -221,7 +219,7 @@ def test_a_header_named_twice_in_signed_headers_is_AccessDenied(s3: Client) -> N
 
 
 @pytest.mark.parametrize("form", [http_date, amz_date])
-@core
+@quick_on_cluster
 def test_a_date_header_can_replace_x_amz_date(s3: Client, form: Callable[[float], str]) -> None:
     """In both formats. (AWS General Reference, "Handling dates in Signature Version 4")"""
     now = time.time()
@@ -233,7 +231,7 @@ def test_a_date_header_can_replace_x_amz_date(s3: Client, form: Callable[[float]
 
 
 @pytest.mark.parametrize("sign", [-1, 1])
-@core
+@quick_on_cluster
 def test_a_date_more_than_15_minutes_off_is_RequestTimeTooSkewed(s3: Client, sign: int) -> None:
     for seconds, code in ((890, ""), (910, "RequestTimeTooSkewed"), (DAY, "RequestTimeTooSkewed")):
         signer = Signer(date=amz_date(time.time() + sign * seconds))
@@ -243,7 +241,6 @@ def test_a_date_more_than_15_minutes_off_is_RequestTimeTooSkewed(s3: Client, sig
 
 
 @pytest.mark.parametrize("region", ["us-east-1", "eu-central-1", "auto", "garage", "local-zone-7"])
-@core
 @one_store
 def test_every_region_is_accepted(s3: Client, region: str) -> None:
     headers = s3.signed_head("GET", f"/{s3.bucket}", signer=Signer(region=region))
@@ -283,7 +280,7 @@ def test_a_query_is_sorted_by_name_also_if_one_name_begins_with_another(s3: Clie
     assert (headers["x-amz-meta-file"], headers["x-amz-meta-file-name"]) == ("1", "2")
 
 
-@core
+@quick_on_cluster
 def test_a_plus_in_a_query_is_a_space(s3: Client) -> None:
     s3.put("a b", b"x").ok()
     headers = s3.signed_head("GET", f"/{s3.bucket}", "list-type=2&prefix=a%20b")
@@ -291,7 +288,7 @@ def test_a_plus_in_a_query_is_a_space(s3: Client) -> None:
     assert answer.ok().texts("Contents/Key") == ["a b"]
 
 
-@core
+@quick_on_cluster
 def test_a_signature_covers_header_values_with_collapsed_spaces(s3: Client) -> None:
     s3.put("k", b"x", x_amz_meta_a="  one   two  ").ok()
     assert s3.head("k").headers["x-amz-meta-a"].split() == ["one", "two"]
@@ -302,7 +299,7 @@ def test_the_host_may_be_signed_without_its_port(s3: Client) -> None:
     s3.exchange("GET", head_bytes("GET", f"/{s3.bucket}", headers | {"host": s3.host})).ok()
 
 
-@core
+@quick_on_cluster
 def test_the_authorization_header_may_have_spaces_after_its_commas(s3: Client) -> None:
     headers = s3.signed_head("GET", f"/{s3.bucket}")
     headers["authorization"] = headers["authorization"].replace(",", ",  ")
@@ -451,7 +448,7 @@ def test_the_name_of_a_header_in_the_query_of_a_presigned_put_may_have_any_case(
             assert s3.head("k").headers[name.lower()] == value
 
 
-@core
+@quick_on_cluster
 def test_every_other_header_of_put_object_is_NotImplemented(s3: Client) -> None:
     model = botocore.session.get_session().get_service_model("s3").operation_model("PutObject")
     members = [member.serialization for member in model.input_shape.members.values()]
@@ -538,7 +535,7 @@ def test_an_expired_presigned_url_is_AccessDenied(s3: Client) -> None:
     "X-Amz-Algorithm", "X-Amz-Credential", "X-Amz-Date", "X-Amz-Expires", "X-Amz-SignedHeaders",
     "X-Amz-Signature",
 ])  # fmt: skip
-@core
+@quick_on_cluster
 def test_a_presigned_url_without_one_of_its_parameters_is_rejected(
     s3: Client, missing: str
 ) -> None:
@@ -650,7 +647,7 @@ def test_signature_version_2_covers_a_header_before_the_parameter_of_that_name(s
     assert s3.get("k").ok().headers["x-amz-meta-a"] == "b"
 
 
-@core
+@quick_on_cluster
 def test_an_unknown_authorization_scheme_is_InvalidRequest(s3: Client) -> None:
     headers = {"authorization": "Basic dXNlcjpwYXNzd29yZA=="}
     answer = s3.unsigned("GET", f"/{s3.bucket}/k", headers=headers)
@@ -765,7 +762,7 @@ def test_signature_version_2_without_a_valid_date_is_AccessDenied(s3: Client, da
     assert "requires a valid Date" in (answer.text("Message") or "")
 
 
-@core
+@quick_on_cluster
 def test_the_error_names_signed_headers_that_did_not_arrive(s3: Client) -> None:
     """Some proxies silently drop x-amz-meta-my_name."""
     path = f"/{s3.bucket}/k"

@@ -1,6 +1,7 @@
 """The checks of a request, each on its own and at its boundary."""
 
 import contextlib
+import dataclasses
 import hashlib
 import io
 import json
@@ -88,7 +89,7 @@ def test_a_stranger_learns_only_that_a_decision_can_be_retried(code, may_know, s
         raise zs3.S3Error(code)
 
     request = request_for("GET")
-    request.settings = zs3.Settings({}, api=zs3.Api(decisions=[fail]))
+    request.settings = zs3.Settings({}, api=dataclasses.replace(zs3.base_api(), decisions=[fail]))
     request.steps = {zs3.REVEALED: [lambda *_: may_know]}
     with raises(shown):
         zs3.authorize(None, request, "GetObject")

@@ -8,7 +8,7 @@ import pytest
 
 from support.checksums import md5_base64
 from support.client import ORIGIN, Client, complete_document, delete_document, preflight, unchanged
-from support.marks import core, one_store
+from support.marks import one_store, quick_on_cluster
 from support.samples import MISSING_KEY, STRANGER
 from support.signatures import ADMIN, READER, WRITER, presign
 
@@ -132,7 +132,7 @@ def test_an_unsigned_request_for_a_public_object_may_have_unknown_parameters(
     public.close()
 
 
-@core
+@quick_on_cluster
 def test_the_expected_owner_of_a_bucket_is_ignored(s3: Client) -> None:
     s3.put("k", b"x", x_amz_expected_bucket_owner="111122223333").ok()
     assert s3.get("k", x_amz_expected_bucket_owner="444455556666").ok().body == b"x"

@@ -11,8 +11,6 @@ import zs3
 from support.boto import raw_client
 from support.guards import denying, request_by
 from support.stores import body_of, raises, stored
-from zs3_tools.program.arguments import read_arguments
-from zs3_tools.program.reloading import reread_credentials
 from zs3_tools.server.features.access_decisions import GRANTED, decide, policies_allow
 from zs3_tools.server.features.cors import find_origin
 from zs3_tools.server.features.websites import find_index
@@ -59,20 +57,6 @@ def test_the_console_learns_that_a_reader_cannot_write_and_a_bucket_is_private(r
     show_permissions(running, request, response := zs3.Response(200))
     assert response.headers["x-zs3-permissions"] == "versions"
     assert response.headers["x-zs3-public"] == "no"
-
-
-def test_an_option_that_a_trimmed_server_cannot_enforce_is_rejected(tmp_path, monkeypatch):
-    (tmp_path / "acl").write_text("reader:OLD:secret\n")
-    monkeypatch.setenv("ZS3_ACL_FILE", f"{tmp_path}/acl")
-    args = read_arguments([])
-    args.api.enforcers = {}
-    (tmp_path / "acl").write_text("reader:NEW:secret\n")
-    assert reread_credentials(args, is_requested=False)
-    (tmp_path / "acl").write_text("reader@bucket:NEW:secret\n")
-    with pytest.raises(ValueError, match="needs a section"):
-        reread_credentials(args)
-    with pytest.raises(ValueError, match="needs a section"):
-        read_arguments([], args.api)
 
 
 def test_an_embedded_server_hands_out_the_credentials_of_an_admin():

@@ -1,6 +1,5 @@
 """The default number of workers fits the memory that a container or a service may use."""
 
-import builtins
 import contextlib
 import io
 import os
@@ -10,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from support.client import race
+from support.patches import patch_zs3
 from support.processes import all_workers_serve, children
 from support.servers import wait_until
 from tools.tests.devices.devices import Device
@@ -82,7 +82,7 @@ def test_only_the_limits_of_its_own_memory_groups_apply(monkeypatch, groups, fil
         return io.BytesIO(f"{files[path]}\n".encode())
 
     with monkeypatch.context() as patched:
-        patched.setattr(builtins, "open", open_file)
+        patch_zs3(patched, "open", open_file)
         limit = memory_limit_bytes.__wrapped__()
     assert (limit == 48 * MB) == applies
 

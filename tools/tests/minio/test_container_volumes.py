@@ -61,8 +61,9 @@ import json, pathlib, sys, zs3
 from zs3_tools.commands._server import container
 module = sys.modules[container.default_volume.__module__]
 for module.DEFAULT_VOLUME, module.BITNAMI_VOLUME, mounts in json.load(sys.stdin):
-    patch_names(MOUNTINFO=sys.argv[1])
-    pathlib.Path(zs3.MOUNTINFO).write_text(mounts)
+    for each in [each for each in [*sys.modules.values()] if "MOUNTINFO" in vars(each)]:
+        each.MOUNTINFO = sys.argv[1]
+    pathlib.Path(sys.argv[1]).write_text(mounts)
     pathlib.Path.read_bytes = lambda path: mounts.encode()  # for the earlier releases
     pathlib.Path.read_text = lambda path, *arguments, **options: mounts
     print("B" if container.default_volume() == module.BITNAMI_VOLUME else "D")

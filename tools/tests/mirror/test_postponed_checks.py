@@ -7,16 +7,14 @@ import threading
 
 import pytest
 
-import zs3
 from support.checksums import md5_base64
 from support.mirror_site import contents
 from support.recorders import KEEP
-from support.servers import HERE, wait_until
+from support.servers import wait_until
 
 
 def mirror_module(name):
-    package = zs3.package_for(str(HERE / "tools/extensions/mirror.py"))
-    return importlib.import_module(f"{package}._mirror.{name}")
+    return importlib.import_module(f"zs3_tools.extensions._mirror.{name}")
 
 
 def shorten_batches(monkeypatch, keys):

@@ -13,7 +13,7 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 
 from support.client import Client
-from support.marks import core
+from support.marks import quick_on_cluster
 from support.samples import DATA
 from support.signatures import ADMIN
 
@@ -53,7 +53,7 @@ def test_boto3_puts_gets_and_deletes_objects(s3: Client, boto: Any) -> None:
     boto.delete_bucket(Bucket=s3.bucket)
 
 
-@core
+@quick_on_cluster
 def test_boto3_lists_all_pages(s3: Client, boto: Any) -> None:
     for number in range(25):
         s3.put(f"dir{number % 3}/{number:02}", b"x").ok()
@@ -137,7 +137,7 @@ def test_boto3_works_with_virtual_hosted_style_addressing(s3: Client, domain: st
     assert s3.on_bucket("HEAD", bucket=bucket).status == 404
 
 
-@core
+@quick_on_cluster
 def test_boto3_raises_the_exceptions_of_s3(s3: Client, boto: Any) -> None:
     with pytest.raises(boto.exceptions.NoSuchKey):
         boto.get_object(Bucket=s3.bucket, Key="missing")

@@ -10,7 +10,7 @@ import pytest
 
 from support.checksums import md5_base64
 from support.client import Answer, Client, read_exactly, signed_get, unchanged
-from support.marks import core, one_store
+from support.marks import one_store, quick_on_cluster
 from support.samples import EVERY_ATTRIBUTE, MISSING_KEY, OTHER, STRANGER
 from support.signatures import READER, WRITER, key_path, percent, presign
 
@@ -187,7 +187,7 @@ def test_an_unknown_version_is_InvalidArgument(s3: Client, version: str) -> None
     assert unchanged(s3, "k", b"x")
 
 
-@core
+@quick_on_cluster
 def test_parameters_that_clients_add_to_each_query_are_ignored(s3: Client) -> None:
     for name in ("x-id", "X-Amz-User-Agent", "x-amz-user-agent"):
         s3.on_key("PUT", "k", {name: "PutObject"}, b"x").ok()
@@ -195,7 +195,7 @@ def test_parameters_that_clients_add_to_each_query_are_ignored(s3: Client) -> No
         s3.on_bucket("GET", {name: "ListObjects"}).ok()
 
 
-@core
+@quick_on_cluster
 def test_an_unsupported_method_of_a_resource_is_MethodNotAllowed(s3: Client) -> None:
     s3.put("k", b"old").ok()
     answers = [
@@ -306,7 +306,7 @@ MESSAGES = {  # that clients search in messages, since some errors share a code 
 }  # fmt: skip
 
 
-@core
+@quick_on_cluster
 def test_errors_have_the_messages_of_s3(s3: Client) -> None:
     s3.put("k", b"x").ok()
     for answer in (
@@ -338,7 +338,7 @@ def test_errors_with_the_same_code_have_their_own_messages(s3: Client) -> None:
         assert answer.error and text in (answer.text("Message") or "")
 
 
-@core
+@quick_on_cluster
 def test_an_error_has_the_elements_of_s3(s3: Client) -> None:
     answer = s3.get("missing <&>")
     assert answer.error == "NoSuchKey"
@@ -382,7 +382,7 @@ def test_xml_responses_are_equal_byte_by_byte(s3: Client) -> None:
 
 
 @pytest.mark.parametrize("change", ["replaced", "deleted"])
-@core
+@quick_on_cluster
 def test_a_read_returns_the_whole_object_that_is_replaced_or_deleted_meanwhile(
     s3: Client, change: str
 ) -> None:

@@ -18,19 +18,24 @@ pytestmark = pytest.mark.slow
 
 
 class Counter:
-    """Counts the function calls of the threads that start while it is the profiler."""
+    """Counts the function calls of the threads that serve requests, while it is the profiler."""
 
     def __init__(self):
         self.calls = itertools.count()
+        self.thread = threading.local()
 
-    def __call__(self, *_):
-        next(self.calls)
+    def __call__(self, frame, *_):
+        if frame.f_code is zs3.Service.respond.__code__:
+            self.thread.serves = True
+        if hasattr(self.thread, "serves"):
+            next(self.calls)
 
     def work(self, request, prepare=lambda: None, status=None):
-        """Return the fewest calls of several tries, since background jobs add their own."""
+        """Return the fewest calls of several tries, since some caches expire each second."""
         counts = []
         for _ in range(7):
             prepare()
+            zs3.forget_buckets()  # any other server in this process may do so at any time
             before = next(self.calls)
             answer = request()
             assert answer.status == (status or answer.ok().status)
@@ -61,7 +66,7 @@ def upload_parts(s3, numbers):
 
 def assert_flat(costs):
     few, many = costs
-    assert not {name: (few[name], many[name]) for name in few if many[name] > 1.3 * few[name]}
+    assert not {name: (few[name], many[name]) for name in few if many[name] > 1.15 * few[name]}
 
 
 def test_a_read_does_not_pay_for_the_other_parts(client, counter):

@@ -11,6 +11,7 @@ from botocore.config import Config
 import zs3
 from support.boto import error_of, raw_client
 from support.client import post_presigned
+from support.patches import patch_zs3
 from support.uploads import CHUNK_SIGNED, upload
 from zs3_tools.program.arguments import read_arguments
 
@@ -102,7 +103,7 @@ def test_it_is_rejected_before_listening_if_other_machines_could_connect(
     options, own_process, monkeypatch
 ):
     for name in ("open_listeners", "ServerProcess"):
-        monkeypatch.setattr(zs3, name, lambda *_: pytest.fail("the server started"))
+        patch_zs3(monkeypatch, name, lambda *_: pytest.fail("the server started"))
     with pytest.raises(ValueError, match="any_credentials"):
         zs3.start(any_credentials=True, own_process=own_process, **options)
 

@@ -337,13 +337,17 @@ def test_an_unwritable_data_directory_stops_the_start(
         prepare_folder(parse_arguments([f"--data-dir={folder}", "--distributed"]))
 
 
+# That user may not be able to read Python's files, so they are imported first.
+AS_ANOTHER_USER = CHANGED.format("import zs3_tools.program.command_line; os.setuid(4321)")
+
+
 def test_the_error_for_another_users_directory_names_both_users() -> None:
     """Also if it is missing, and cannot be created."""
     if os.geteuid():
         pytest.skip("only root can become another user")
     with tempfile.TemporaryDirectory() as folder:
         for path in (folder, f"{folder}/missing/data"):
-            command = program(CHANGED.format("os.setuid(4321)"))
+            command = program(AS_ANOTHER_USER)
             command += ["--port=0", f"--data-dir={path}"]
             run = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
             users = f"{folder} belongs to user 0, and the server runs as user 4321"
@@ -356,7 +360,7 @@ def test_after_an_incomplete_chown_the_error_names_what_the_old_user_still_owns(
     with tempfile.TemporaryDirectory() as folder:
         os.mkdir(f"{folder}/.tmp", 0o755)
         os.chown(folder, 4321, 4321)
-        command = program(CHANGED.format("os.setuid(4321)"))
+        command = program(AS_ANOTHER_USER)
         command += ["--port=0", f"--data-dir={folder}"]
         run = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     assert run.returncode == 1

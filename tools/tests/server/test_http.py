@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import contextlib
 import datetime
+import importlib
 import itertools
 import os
 import pty
@@ -39,7 +40,7 @@ from support.client import (
     signed_put,
     unchanged,
 )
-from support.patches import cluster_modules
+from support.patches import LAYERS
 from support.processes import children
 from support.samples import DATA, FRAMING_ERRORS, MISSING_KEY
 from support.servers import ACL, CHANGED, Server, program, reachable
@@ -375,7 +376,9 @@ def patterns(module: types.ModuleType) -> Iterator[re.Pattern[Any]]:
 @pytest.mark.heavy
 def test_no_regular_expression_is_slow_on_hostile_input() -> None:
     """A pattern with catastrophic backtracking would stall the whole process."""
-    for module in (zs3, *cluster_modules()):
+    importlib.import_module("zs3_tools.cluster.opening")
+    own = "zs3.", "zs3_dist.", *LAYERS
+    for module in [each for name, each in sys.modules.copy().items() if f"{name}.".startswith(own)]:
         for pattern in patterns(module):
             text = pattern.pattern if isinstance(pattern.pattern, str) else pattern.pattern.decode()
             literal = re.sub(r"(?:\\s| )[*?+]?", "", text)

@@ -107,7 +107,8 @@ def test_the_banner_names_each_setting_that_has_no_effect(tmp_path):
         "MINIO_KMS_SECRET_KEY",
         "the",
     }
-    assert "extensions: watch" in server.lines and SECRET not in "".join(server.lines)
+    assert "full server, with the extensions: watch" in server.lines
+    assert SECRET not in "".join(server.lines)
 
 
 def test_mc_admin_is_rejected_with_the_equivalent_option(tmp_path):

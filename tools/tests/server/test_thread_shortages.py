@@ -14,6 +14,7 @@ import pytest
 
 from support.equipped import wait_until_caught_up
 from support.eviction import upload
+from support.replacements import checked
 from support.servers import (
     ACL,
     CHANGED,
@@ -141,7 +142,7 @@ finally:
 
 
 def test_a_program_can_fork_between_creating_a_server_and_serving(tmp_path):
-    subprocess.run([sys.executable, "-c", FORKING, tmp_path], cwd=HERE, env={}, check=True)
+    subprocess.run([sys.executable, "-c", checked(FORKING), tmp_path], cwd=HERE, env={}, check=True)
 
 
 # --- Crashes ---

@@ -3,7 +3,6 @@
 The slow tests test_flush_order.py and test_power_failures.py ask the kernel instead."""
 
 import contextlib
-import dataclasses
 import errno
 import itertools
 import os
@@ -156,9 +155,8 @@ def test_a_retry_does_not_rely_on_a_flush_that_failed(disk, name):
     assert number > 0
 
 
-def test_the_store_of_part_1_flushes_too(disk):
-    api = dataclasses.replace(zs3.API, files_class=zs3.Files)
-    with contextlib.closing(ServerStore(str(disk.root), fsync=True, api=api)) as store:
+def test_the_lone_store_flushes_too(disk):
+    with contextlib.closing(zs3.FileStore(str(disk.root), fsync=True)) as store:
         with raises("NoSuchBucket"):
             store.delete_object("bucket", "k", zs3.NO_CONDITION)
         store.create_bucket("bucket")
@@ -290,7 +288,7 @@ def test_state_that_is_set_aside_on_another_disk_is_flushed_before_its_original_
 def test_the_renewal_of_a_held_back_setting_is_flushed(store, tmp_path, monkeypatch):
     store.change("bucket", "", zs3.ACL, "public-read")
     shutil.rmtree(tmp_path / "bucket")
-    store.files.note_if_gone("bucket")
+    store.files.stamps.note_if_gone("bucket")
     (tmp_path / "bucket").mkdir()
     paths = flushes(monkeypatch)
     store.change("bucket", "", zs3.ACL, "public-read")

@@ -106,7 +106,7 @@ def test_a_subclass_that_sets_modes_does_not_expose_a_closed_bucket(folder, monk
                 os.chmod(path, 0o664)
             return is_renamed
 
-    monkeypatch.setattr(zs3.FileStore, "kind", SharedFiles)
+    monkeypatch.setattr(zs3.API, "files_class", SharedFiles)
     with Flash(folder, monkeypatch, "ext4") as flash:
         flash.client("closed").put("odd//key").ok()
     [encoded] = filter(os.path.isfile, (folder / ".keys/closed").rglob("*"))
@@ -117,7 +117,7 @@ def test_a_subclass_that_renames_by_itself_never_exposes_a_closed_bucket(folder,
     class PlainFiles(VersionedFiles):
         rename = zs3.Files.rename
 
-    monkeypatch.setattr(zs3.FileStore, "kind", PlainFiles)
+    monkeypatch.setattr(zs3.API, "files_class", PlainFiles)
     with Flash(folder, monkeypatch, "ubifs") as flash:
         flash.client("closed").put("odd//key").ok()
         [encoded] = filter(os.path.isfile, (folder / ".keys/closed").rglob("*"))

@@ -33,7 +33,7 @@ INVALID_BUCKETS = [
 REJECTIONS = (zs3.S3Error, UnicodeEncodeError)  # a key with a surrogate is not text
 KINDS = ["full", "versioned"]
 if sys.platform == "linux":  # Part 1 needs extended attributes, and a disk that keeps all names
-    KINDS.append("part 1")
+    KINDS.append("lone")
 
 
 def snapshot(top: Path) -> dict[Path, bytes | None]:
@@ -46,12 +46,11 @@ def snapshot(top: Path) -> dict[Path, bytes | None]:
 @contextlib.contextmanager
 def guarded_store(kind: str, top: Path):
     """Yield a store with the bucket `bucket`, and then check that its neighbors are unchanged."""
-    api = zs3.API.copy()
-    api.files_class = zs3.Files if kind == "part 1" else None
+    store_class = zs3.FileStore if kind == "lone" else ServerStore
     for name in ("outside", "data/other"):
         (top / name).mkdir(parents=True)
         (top / name / "k").write_bytes(b"private")
-    with contextlib.closing(ServerStore(str(top / "data"), api=api)) as store:
+    with contextlib.closing(store_class(str(top / "data"))) as store:
         store.create_bucket("bucket")
         if kind == "versioned":
             store.versions.set_state("bucket", zs3.ENABLED)
@@ -109,10 +108,10 @@ def check_lookalikes(kind: str, seed: int, top: Path) -> None:
     """Write and delete similar keys. The bucket must behave like a dictionary."""
     rng = random.Random(seed)
     groups = LOOKALIKES
-    if kind == "part 1":  # its keys come only from requests, which are UTF-8
+    if kind == "lone":  # its keys come only from requests, which are UTF-8
         groups = [list(filter(is_text, group)) for group in groups]
     with guarded_store(kind, top) as store:
-        has_raw_names = sys.platform == "linux" and kind != "part 1"
+        has_raw_names = sys.platform == "linux" and kind != "lone"
         model = add_latin1_files(top / "data/bucket") if has_raw_names else {}
         for group in rng.sample(groups, len(groups)):
             other = rng.choice(rng.choice(groups))

@@ -14,7 +14,7 @@ from zs3_tools.server.storage.store import ServerStore
 def test_a_key_with_a_special_segment_has_no_literal_path(tmp_path, segment):
     files = zs3.Files(str(tmp_path), zs3.sync)
     for key in segment, f"{segment}/a", f"a/{segment}", f"{'a' * 100}/{segment}/a":
-        assert not zs3.is_path(key) and not files.paths("bucket", key)
+        assert not zs3.is_path(key) and not [*files.paths("bucket", key)]
 
 
 def test_an_object_key_has_1_to_1024_bytes():

@@ -26,7 +26,7 @@ from zs3_tools.server.storage import mounts
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems copy the parts")
 
 SIZE = 5000  # of a slot in these tests; not a multiple of the disk's block size
-SMALL_SLOTS = "patch_names(MIN_PART_BYTES=1000)\nzs3.MAX_EMPTY_SLOTS = 10"
+SMALL_SLOTS = "patch_names(MIN_PART_BYTES=1000, MAX_EMPTY_SLOTS=10)"
 
 
 def serve(data, *flags, change=""):

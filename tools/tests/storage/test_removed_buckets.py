@@ -264,7 +264,7 @@ def test_an_unknown_directory_gets_only_what_neither_publishes_nor_deletes(
 ):
     store.change("bucket", "", name, text)
     (tmp_path / "bucket").rename(tmp_path / ".moved")
-    store.files.note_if_gone("bucket")
+    store.files.stamps.note_if_gone("bucket")
     (tmp_path / "bucket").mkdir()
     assert store.stat_bucket("bucket").settings.get(name, "") == kept
 

@@ -30,7 +30,12 @@ UNCACHED = "acregmin=0,acregmax=0,acdirmin=0,acdirmax=0,"
 GLUSTER = "fd = 9\nentry_timeout = {0}.000000\nattribute_timeout = {0}.000000\ninit_recvd = 1\n"
 JUICE = '"AttrTimeout": 0,\n "DirEntryTimeout": {},\n "NegEntryTimeout": 0,\n "EntryTimeout": 0,'
 NFS_MOUNT = "nfs4", "/mnt", NFS.format(4.2, UNCACHED, "none")
-ON_NFS = f"patch_names(find_mount=lambda folder: {NFS_MOUNT!r})"
+ON_MOUNT = """
+patch_names(find_mount=lambda folder: {0!r})
+from zs3_tools.server.storage import shared_directories as module
+module.mount_point_of = lambda folder: {0[1]!r}
+"""
+ON_NFS = ON_MOUNT.format(NFS_MOUNT)
 # A machine whose file locks work locally, but are invisible to other machines.
 OWN_LOCKS = """
 import fcntl
@@ -64,6 +69,7 @@ def test_missing_options_of_a_mount_are_named(kind, options, files, missing, tmp
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     patch_zs3(monkeypatch, "find_mount", lambda folder: (kind, str(tmp_path), options))
+    monkeypatch.setattr(shared_directories, "mount_point_of", lambda folder: str(tmp_path))
     zs3.make_own_folders(str(tmp_path / "data"))
     found = list(mount_problems(str(tmp_path / "data")))
     assert len(found) == len(missing) and all(map(str.__contains__, found, missing)), found
@@ -73,7 +79,7 @@ def test_missing_options_of_a_mount_are_named(kind, options, files, missing, tmp
 @pytest.mark.parametrize("is_subdirectory", [False, True])
 def test_only_the_root_of_a_mount_is_expected_to_show_its_options(folder, is_subdirectory):
     source = ["--bind", str(folder)] if is_subdirectory else ["--types=tmpfs", "volume"]
-    change = f"patch_names(find_mount=lambda folder: ('fuse.glusterfs', {str(folder)!r}, ''))"
+    change = ON_MOUNT.format(("fuse.glusterfs", str(folder), ""))
     folder.mkdir(exist_ok=True)
     prelude = with_mounts([*source, str(folder)], change=change)
     with Server(ACL, data=folder, prelude=prelude) as server:

@@ -1,7 +1,6 @@
 """Whatever deletes a server's data deletes only what it should."""
 
 import contextlib
-import dataclasses
 import os
 import sys
 import time
@@ -15,7 +14,6 @@ from support.stores import body_of, raises, stored
 from zs3_tools.program.serving import delete_uploads
 from zs3_tools.server.storage import versioned_files
 from zs3_tools.server.storage.store import ServerStore
-from zs3_tools.server.storage.versioned_files import VersionedFiles
 from zs3_tools.server.storage.versions import SUSPENDED
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs symbolic links")
@@ -33,10 +31,9 @@ def begin_upload(store, upload_id, bucket="bucket"):
     return names
 
 
-@pytest.mark.parametrize("files_class", [zs3.Files, VersionedFiles], ids=["Part 1", "full"])
-def test_a_deletion_spares_its_neighbors_and_its_bucket(tmp_path, files_class):
-    api = dataclasses.replace(zs3.API, files_class=files_class)
-    with contextlib.closing(ServerStore(str(tmp_path), api=api)) as store:
+@pytest.mark.parametrize("kind", [zs3.FileStore, ServerStore], ids=["lone", "full"])
+def test_a_deletion_spares_its_neighbors_and_its_bucket(tmp_path, kind):
+    with contextlib.closing(kind(str(tmp_path))) as store:
         store.create_bucket("bucket")
         for key in "a/k", "a/other":
             stored(store, b"", key)
@@ -47,12 +44,9 @@ def test_a_deletion_spares_its_neighbors_and_its_bucket(tmp_path, files_class):
         assert os.listdir(tmp_path / "bucket") == []
 
 
-@pytest.mark.parametrize("files_class", [zs3.Files, VersionedFiles], ids=["Part 1", "full"])
-def test_DeleteBucket_spares_files_that_are_not_objects_and_the_configuration(
-    tmp_path, files_class
-):
-    api = dataclasses.replace(zs3.API, files_class=files_class)
-    with contextlib.closing(ServerStore(str(tmp_path), api=api)) as store:
+@pytest.mark.parametrize("kind", [zs3.FileStore, ServerStore], ids=["lone", "full"])
+def test_DeleteBucket_spares_files_that_are_not_objects_and_the_configuration(tmp_path, kind):
+    with contextlib.closing(kind(str(tmp_path))) as store:
         store.create_bucket("bucket", {zs3.ACL: "private"})
         (tmp_path / "bucket/a").mkdir()
         (tmp_path / "bucket/a/link").symlink_to("a disk that is not mounted")
@@ -138,6 +132,6 @@ def test_a_batch_that_deletes_nothing_spares_all_versions(store, monkeypatch):
     store.versions.set_state("bucket", zs3.ENABLED)
     for body in b"1", b"22":
         stored(store, body)
-    with store.files.deleting(store, "bucket", [("k", "", zs3.NO_CONDITION)]):
+    with store.files.deleting("bucket", [("k", "", zs3.NO_CONDITION)]):
         pass  # as if the key's condition had failed
     assert [each.info.size for each in store.versions.scan("bucket", "", "", "", "")] == [2, 1]

@@ -12,8 +12,8 @@ one_store = pytest.mark.one_store
 # The test expects plain HTTP or no Object Lock, so it does not run against the equipped server.
 bare = pytest.mark.bare
 
-# The test also runs against part 1 of zs3.py alone.
-core = pytest.mark.core
+# The test needs a feature that the lone zs3.py lacks, so it does not run against that file.
+full_server = pytest.mark.full_server
 
 # The run against three nodes is not marked slow. Use it where a cluster has code of its own.
 quick_on_cluster = pytest.mark.quick_on_cluster

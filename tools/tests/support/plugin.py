@@ -20,8 +20,9 @@ def run_pytest(directory: Path, *options: str) -> str:
         shutil.copytree(
             HERE / "__pycache__", directory / "__pycache__", ignore=others, dirs_exist_ok=True
         )
-    for name in ("_minio", "_shared", "extensions", "testing"):
+    for name in ("_minio", "_shared", "extensions", "program", "server", "testing"):
         shutil.copytree(HERE / "tools" / name, directory / "zs3_tools" / name, dirs_exist_ok=True)
+    shutil.copy(HERE / "tools/zs3-version", directory / "zs3_tools")
     (directory / "zs3_tools/__init__.py").touch()  # takes precedence over an installed copy
     environment = clean_environment(AWS_EC2_METADATA_DISABLED="true")
     plugins = ["-p", "no:cacheprovider", "-p", "no:zs3", "-p", "zs3_tools.testing.plugin"]

@@ -26,6 +26,7 @@ import pytest
 import zs3
 from support.client import Client, tagging
 from support.corruption import find_file, flip_bit, keeping_times
+from support.patches import patch_zs3
 from support.servers import ACL, Server, program, run_zs3
 from support.signatures import ADMIN
 from support.versions import delete, id_of, set_versioning, versions
@@ -332,7 +333,7 @@ def test_a_directory_whose_listings_are_slow_is_not_unreadable(
         for number in range(10):
             photos.put(str(number), b"1").ok()
     for name, value in ("WINDOW_NAMES", 4), ("MAX_PACKED_BYTES", 10), ("RACY_SECONDS", -1.0):
-        monkeypatch.setattr(zs3, name, value)
+        patch_zs3(monkeypatch, name, value)
     run = verify()
     assert "are slow" in caplog.text + run.text
     assert (run.status, run.count("intact")) == (0, 10), run.text
