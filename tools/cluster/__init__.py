@@ -14,4 +14,4 @@ directory imports only from those above it:
     old_formats/    reading the data of releases before 1.9
 
 Begin with the table PHASES in node/phases.py, which lists every message and job.
-docs/internals/cluster.md explains the design."""
+DESIGN.md explains the design."""

@@ -68,7 +68,6 @@ def test_strangers_reach_only_the_sections_that_the_security_page_names(kind, tm
     assert re.findall("========== (.+) ==========", "\n".join(lines)) == [*groups]
     assert sum(line.startswith(">") for line in lines) == sum(len(each.ran) for each in functions)
 
-    for page in (SECURITY_PAGE, "README.md"):
-        shown = re.search(rf"{kind}\.txt.*?([\d,]+)(?: lines| \|)", read(page))[1]
-        measured = exposed_code.count_lines(functions)
-        assert int(shown.replace(",", "")) == pytest.approx(measured, rel=0.1), page
+    shown = re.search(rf"{kind}\.txt.*?([\d,]+)(?: lines| \|)", read(SECURITY_PAGE))[1]
+    measured = exposed_code.count_lines(functions)
+    assert int(shown.replace(",", "")) == pytest.approx(measured, rel=0.1)

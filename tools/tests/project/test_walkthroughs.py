@@ -73,6 +73,11 @@ $ timeout --foreground --signal=KILL 1 ls nas || echo $?
 137
 ```
 """
+A_DEVICE = """
+for place in /opt /srv; do mount -t tmpfs -o mode=755 tmpfs $place; done
+install -d -o ann /opt/zs3 /etc/zs3 /srv/zs3
+ln -s /bin/true /usr/local/bin/sync  # sync can take long
+"""
 A_MINIO_VOLUME = """
 mount -t tmpfs -o mode=755 tmpfs /mnt
 cp -r {} /mnt/minio
@@ -153,6 +158,12 @@ def test_the_cluster_tutorial_shows_deduplication_and_garbage_collection(tmp_pat
 def test_the_server_guide_works_in_order_and_exposes_nothing(tmp_path):
     page = read("docs/guides/deployment.md") + NOTHING_IS_EXPOSED
     assert surprises(follow(page, "root", tmp_path)) == []
+
+
+@pytest.mark.heavy
+def test_a_device_runs_the_lone_file_as_the_appliance_guide_shows(tmp_path):
+    steps = follow(read("docs/guides/appliances.md"), "ann", tmp_path, A_DEVICE)
+    assert steps and surprises(steps) == []
 
 
 def sections(guide, *titles):

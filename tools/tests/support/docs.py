@@ -9,7 +9,7 @@ from support.servers import HERE
 
 PAGES = [
     path.relative_to(HERE).as_posix()
-    for pattern in ("*.md", "tools/**/README.md", "docs/**/*.md")
+    for pattern in ("*.md", "tools/**/*.md", "docs/**/*.md")
     for path in sorted(HERE.glob(pattern))
 ]
 CODE_BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
