@@ -2,10 +2,13 @@
 
     build/python3.11/bin/python tools/dev/exposed_code.py [DIRECTORY]
 
-This starts two servers of its own under coverage.py, and sends them unsigned, badly signed and
+This starts three servers of its own under coverage.py, and sends them unsigned, badly signed and
 malformed requests. For each server, a file in DIRECTORY (by default build/exposed) gets the source
-of every function that ran, by the stages that docs/internals/security.md lists. A line that ran
-begins with ">". The result is a lower bound, because other requests can reach other code.
+of every function that ran, by the stages in STAGES. A line that ran begins with ">".
+
+The result is a lower bound, because other requests, options and bucket configurations reach other
+code. It leaves out the server's start, background jobs, clusters, constants, the standard library,
+the listings of a public bucket, and everything that needs a valid signature.
 
 `python3 tools/tests` creates the environment in build/. The script needs a Unix system."""
 
@@ -13,12 +16,13 @@ from __future__ import annotations
 
 import argparse
 import ast
+import functools
 import os
 import re
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -29,16 +33,97 @@ import coverage  # noqa: E402
 import trustme  # noqa: E402
 
 from support import strangers  # noqa: E402
-from support.servers import ACL, CHANGED, Server  # noqa: E402
+from support.servers import ACL, CHANGED, Server, lone_server  # noqa: E402
 
 SERVERS = {
-    "bare": "zs3.py without extensions, and a private bucket",
+    "lone": "the lone zs3.py with HTTPS, and a private bucket",
+    "bare": "the full server without extensions, and a private bucket",
     "server": "`zs3 server` with HTTPS, and a bucket with a policy, CORS rules and a website",
 }
 SECURITY_PAGE = "docs/internals/security.md"
-EXTENSIONS = "Extensions"  # the stage of all files except zs3.py
-UNNAMED = "Sections that the security page does not name"
+BANNER = re.compile(r"# ===== \d+ ")
+UNNAMED = "Code that no stage names"
 
+
+class Stage(NamedTuple):
+    """A stage of a request. Each section or file appears once, where it matters most."""
+
+    exposure: str  # what a stranger controls or causes
+    beginnings: str  # the functions to read first
+    sections: tuple[int, ...]  # of zs3.py
+    paths: str  # the files and directories in tools/, without .py
+
+
+STAGES = {
+    "Connection": Stage(
+        "The number and pace of connections, the TLS handshake, and the text of log lines",
+        "Connection.read_head logged_target",
+        (11, 21, 22),
+        "server/serving/connections server/serving/held_log server/serving/jobs",
+    ),
+    "Parsing": Stage(
+        "Every byte of the request line and the headers",
+        "parse_head body_length split_query uri_decode",
+        (4, 3, 1),
+        "",
+    ),
+    "Routing": Stage(
+        "Which steps run, and which route is chosen",
+        "Service._serve steps_for find_route",
+        (9,),
+        "server/api server/assembly",
+    ),
+    "Steps before the signature check": Stage(
+        "The host name, the origin, and requests for health checks, website pages and the console",
+        "use_host",
+        (12, 20, 28),
+        "server/features/cors server/features/websites server/serving/console_access "
+        "server/serving/console_checks server/serving/console_page server/serving/other_services "
+        "server/serving/own_paths server/serving/readiness server/serving/status_report",
+    ),
+    "Signature": Stage(
+        "The fields of a signature. A form has them in its body, which is parsed before the check",
+        "check_signature check_signature_v2",
+        (5, 13),
+        "server/features/other_signatures server/features/presigned_post",
+    ),
+    "Reading the disk": Stage(
+        "The names of the bucket and the object, whose configuration and ACL the decision needs",
+        "Directories.read_bucket",
+        (7, 10, 27),
+        "server/documents server/storage",
+    ),
+    "Decision": Stage(
+        "The action, the resource and the values of condition keys",
+        "authorize",
+        (18,),
+        "server/features/access_decisions server/features/access_settings "
+        "server/features/public_access server/features/versioning server/policy",
+    ),
+    "Body": Stage(
+        "The framing and content of a body that the server reads or discards",
+        "",
+        (6, 14, 15),
+        "server/features/fast_digests",
+    ),
+    "Operation": Stage(
+        "Downloads of public objects, and DeleteObjects, which authorizes each key by itself",
+        "",
+        (8, 16, 17, 19),
+        "server/dates server/features/amazon_in_tests server/features/batch_deletions "
+        "server/features/cloud_headers server/features/lifecycle_rules server/features/media_types "
+        "server/features/probes",
+    ),
+    "Error": Stage(
+        "The values that an error repeats, and the advice that is added to it",
+        "error_response",
+        (2,),
+        "server/serving/refusal_reasons program/extensions",
+    ),
+    "Extensions": Stage("What `zs3 server` adds", "", (), "extensions _minio _shared"),
+}
+
+WITH_PACKAGES = f"import sys; sys.path.append({str(Path(coverage.__file__).parents[1])!r})"
 # Runs in the server before its start. Coverage has to begin that early, to follow every thread.
 # Each time that the pipe is opened and closed, the server takes the next step of the measurement.
 MEASURE = """
@@ -63,7 +148,7 @@ def control():
 threading.Thread(target=control, daemon=True).start()
 
 def run(thread, run=threading.Thread.run):
-    if any(isinstance(argument, zs3.Service) for argument in thread._args):
+    if any(isinstance(argument, (zs3.Service, zs3.FileStore)) for argument in thread._args):
         sys.settrace(None)  # a background job, which runs by the clock and not for a request
     run(thread)
 threading.Thread.run = run
@@ -74,7 +159,7 @@ class Function(NamedTuple):
     """A function or method that ran. It includes the functions that are nested in it."""
 
     file: str
-    section: str  # empty outside zs3.py
+    section: int  # or 0 outside zs3.py
     name: str
     lines: range
     ran: set[int]
@@ -84,8 +169,8 @@ def measure(kind: str, directory: Path) -> tuple[list[Function], Counter[int]]:
     """Return the functions that one of SERVERS runs for strangers, and its responses' statuses."""
     is_full = kind == "server"
     command = "server" if is_full else ""
-    options = [ACL, "--host=127.0.0.1", "--workers=1"]
-    if is_full:
+    options = [ACL, "--host=127.0.0.1", *([] if kind == "lone" else ["--workers=1"])]
+    if kind != "bare":
         certificate = trustme.CA().issue_cert("localhost")
         certificate.private_key_and_cert_chain_pem.write_to_path(str(directory / "tls.pem"))
         options.append(f"--certificate={directory}/tls.pem")
@@ -98,16 +183,17 @@ def measure(kind: str, directory: Path) -> tuple[list[Function], Counter[int]]:
     os.mkfifo(pipe)
     include = [f"{ROOT}/zs3.py", f"{ROOT}/tools/*"]
     prelude = MEASURE.format(data=data.data_filename(), include=include, pipe=str(pipe))
-    with Server(
-        *options,
-        data=directory / "data",
-        command=command,
-        prelude=CHANGED.format(prelude),
-        environment={"COVERAGE_CORE": "ctrace"},  # the core `sysmon` has no contexts
-    ) as server:
+    start: Callable[..., Server]
+    if kind == "lone":
+        prelude = MEASURE.format(data=data.data_filename(), include=["*/zs3.py"], pipe=str(pipe))
+        start = functools.partial(lone_server, change=f"{WITH_PACKAGES}{prelude}")
+    else:
+        start = functools.partial(Server, command=command, prelude=CHANGED.format(prelude))
+    variables = {"COVERAGE_CORE": "ctrace"}  # the core `sysmon` has no contexts
+    with start(*options, data=directory / "data", environment=variables) as server:
         pipe.write_text("")
         server.wait_for_line("^coverage: measuring")
-        statuses = strangers.send_all(server.port, uses_tls=is_full)
+        statuses = strangers.send_all(server.port, uses_tls=kind != "bare")
         pipe.write_text("")
         server.wait_for_line("^coverage: saved")
 
@@ -138,40 +224,31 @@ def definitions(body: list[ast.stmt], prefix: str = "") -> Iterator[tuple[str, a
 def functions_that_ran(path: Path, ran: set[int]) -> Iterator[Function]:
     """Yield a file's functions whose bodies have one of the lines in `ran`."""
     source = path.read_text("utf-8")
-    file = path.relative_to(ROOT).as_posix()
-    titles = {
-        number: found[1]
-        for number, line in enumerate(source.split("\n"), 1)
-        if file == "zs3.py" and (found := re.fullmatch("# ===== (.+) =====", line))
-    }
+    file = "zs3.py" if path.name == "zs3.py" else path.relative_to(ROOT).as_posix()
+    banners = [number for number, line in enumerate(source.split("\n"), 1) if BANNER.match(line)]
     for name, node in definitions(ast.parse(source).body):
         end = (node.end_lineno or node.lineno) + 1
         if own := ran.intersection(range(node.body[0].lineno, end)):
             start = node.decorator_list[0].lineno if node.decorator_list else node.lineno
-            above = [title for number, title in titles.items() if number < start]
-            yield Function(file, above[-1] if above else "", name, range(start, end), own)
+            section = sum(number < start for number in banners) if file == "zs3.py" else 0
+            yield Function(file, section, name, range(start, end), own)
 
 
-def read_stages() -> dict[str, list[str]]:
-    """Return the security page's stages in order, each with the titles of its sections."""
-    page = (ROOT / SECURITY_PAGE).read_text("utf-8")
-    table = page.partition("\n| Stage |")[2].partition("\n\n")[0]
-    rows = [line.strip("| ").split(" | ") for line in table.splitlines()[2:]]
-    return {row[0]: re.findall('"(.+?)"', row[-1]) for row in rows}
+def stage_of(function: Function) -> str:
+    path = function.file.removeprefix("tools/").removesuffix(".py")
+    places = {path, path.rpartition("/")[0], path.partition("/")[0]}
+    for title, stage in STAGES.items():
+        if function.section in stage.sections or places.intersection(stage.paths.split()):
+            return title
+    return UNNAMED
 
 
-def by_stage(functions: list[Function], stages: dict[str, list[str]]) -> dict[str, list[Function]]:
-    """Group functions by stage. Within a stage, the sections have the order of the table."""
-    groups = {
-        stage: [each for title in titles for each in functions if each.section == title]
-        for stage, titles in stages.items()
-    }
-    named = {title for titles in stages.values() for title in titles}
-    groups[EXTENSIONS] = [each for each in functions if each.file != "zs3.py"]
-    groups[UNNAMED] = [
-        each for each in functions if each.file == "zs3.py" and each.section not in named
-    ]
-    return {stage: members for stage, members in groups.items() if members}
+def by_stage(functions: list[Function]) -> dict[str, list[Function]]:
+    """Group functions by stage, in the order of STAGES."""
+    groups: dict[str, list[Function]] = {title: [] for title in (*STAGES, UNNAMED)}
+    for function in sorted(functions, key=lambda each: not each.section):
+        groups[stage_of(function)].append(function)
+    return {title: members for title, members in groups.items() if members}
 
 
 def count_lines(functions: list[Function]) -> int:
@@ -184,7 +261,7 @@ def size(functions: list[Function]) -> str:
 
 def render(kind: str, functions: list[Function]) -> Iterator[str]:
     """Yield the lines of one server's file."""
-    stages = by_stage(functions, read_stages())
+    stages = by_stage(functions)
     files = {function.file for function in functions}
     sources = {file: (ROOT / file).read_text("utf-8").split("\n") for file in files}
     yield f"What a client without credentials ran in {SERVERS[kind]}."
@@ -193,8 +270,11 @@ def render(kind: str, functions: list[Function]) -> Iterator[str]:
         yield f"{stage}: {size(members)}"
     for stage, members in stages.items():
         yield f"\n\n========== {stage} =========="
+        if stage in STAGES:
+            yield f"{STAGES[stage].exposure}."
+            yield from (f"Begin at {name}." for name in STAGES[stage].beginnings.split())
         for function in members:
-            section = f' in "{function.section}"' if function.section else ""
+            section = f" in section {function.section}" if function.section else ""
             yield f"\n--- {function.file}:{function.lines[0]}: {function.name}{section}"
             for number in function.lines:
                 mark = ">" if number in function.ran else " "

@@ -10,6 +10,7 @@ pytest could not import the plugin that the wheel registers, and would not start
 
 from __future__ import annotations
 
+import re
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,8 @@ from typing import Any
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 INTERFACE = "\nfrom zs3_tools.program.interface import *\n"
+# The manual offers these too, and a stub exports only what it imports with `as`.
+STANDARD_MODULE = re.compile(r"(?m)^( *)import (fcntl|os)$")
 
 
 class Stubs(BuildHookInterface[Any]):
@@ -31,6 +34,7 @@ class Stubs(BuildHookInterface[Any]):
             text = Path(self.root, f"{module}.py").read_text(encoding="utf-8")
             if module == "zs3":  # a name that is not documented should be an error
                 text = text.replace("def __getattr__(name", "def _forward(name") + INTERFACE
+                text = STANDARD_MODULE.sub(r"\1import \2 as \2", text)
             copy = Path(self.temporary.name, f"{module}.pyi")
             copy.write_text(text, encoding="utf-8")
             build_data["force_include"][str(copy)] = f"{module}-stubs/__init__.pyi"

@@ -56,11 +56,11 @@ def test_the_maps_name_each_tool_and_each_directory_of_tests(directory) -> None:
     assert [name for name in names if f"]({name})" not in text] == []
 
 
-def test_each_section_of_the_server_has_a_row_that_names_existing_tests() -> None:
+def test_the_map_of_the_tests_names_existing_code_and_tests() -> None:
     text = (TOOLS / "tests/README.md").read_text(encoding="utf-8")
-    table = text.partition("## By section of zs3.py")[2].partition("\n## ")[0]
-    rows = dict(re.findall(r"(?m)^\| (.+) \| (`.+`) \|$", table))
-    sections = re.findall(r"(?m)^# ===== (.+) =====$", (HERE / "zs3.py").read_text("utf-8"))
-    assert sorted("; ".join(rows).split("; ")) == sorted(sections)
-    files = re.findall("`(.+?)`", " ".join(rows.values()))
-    assert [name for name in files if not (TOOLS / "tests" / name).exists()] == []
+    table = text.partition("## By part of the server")[2].partition("\n## ")[0]
+    rows = re.findall(r"(?m)^\| (.+) \| (.*`.+`) \|$", table)
+    assert rows
+    for directory, cells in zip((TOOLS, TOOLS / "tests"), zip(*rows, strict=True), strict=True):
+        names = re.findall("`(.+?)`", " ".join(cells))
+        assert [name for name in names if not (directory / name).exists()] == []

@@ -54,7 +54,7 @@ def lend_packages(commands: Path) -> None:
     """Let an environment import the tests' packages, but not run their .pth files or their zs3."""
     (packages,) = commands.parent.glob("lib/*/site-packages")
     for path in Path(sysconfig.get_path("purelib")).iterdir():
-        if "zs3" not in path.name and not path.name.endswith((".pth", "-info", "__pycache__")):
+        if "zs3" not in path.name and not path.name.endswith((".pth", "__pycache__")):
             (packages / path.name).symlink_to(path)
 
 
