@@ -25,7 +25,7 @@ from support.client import (
     head_bytes,
     unchanged,
 )
-from support.marks import one_store, quick_on_cluster
+from support.marks import full_server, one_store, quick_on_cluster
 from support.samples import DAY, EMPTY_SHA256, EXAMPLE, MISSING_KEY, STRANGER
 from support.signatures import (
     ADMIN,
@@ -50,6 +50,7 @@ def test_a_request_without_credentials_is_AccessDenied(s3: Client, method: str) 
     assert unchanged(s3, "k", b"old")
 
 
+@full_server
 def test_a_browser_without_credentials_gets_the_web_console(s3: Client) -> None:
     for _ in s3.ports:
         answer = s3.unsigned("GET", "/", {"accept": "text/html,*/*;q=0.8"}).ok()
@@ -161,6 +162,7 @@ def test_a_malformed_authorization_header_is_an_error(s3: Client, authorization:
     assert answer.error in (wanted, "InvalidArgument" if wanted == "InvalidRequest" else wanted)
 
 
+@full_server
 def test_an_empty_authorization_header_is_ignored(s3: Client) -> None:
     public = Client(s3.ports, "public-bucket")
     public.put("k", b"for all").ok()
@@ -294,6 +296,7 @@ def test_a_signature_covers_header_values_with_collapsed_spaces(s3: Client) -> N
     assert s3.head("k").headers["x-amz-meta-a"].split() == ["one", "two"]
 
 
+@full_server
 def test_the_host_may_be_signed_without_its_port(s3: Client) -> None:
     headers = s3.signed_head("GET", f"/{s3.bucket}", headers={"host": "127.0.0.1"})
     s3.exchange("GET", head_bytes("GET", f"/{s3.bucket}", headers | {"host": s3.host})).ok()
@@ -365,6 +368,7 @@ def test_delete_objects_needs_its_checksum_in_a_header_of_a_presigned_request(s3
 
 
 @pytest.mark.parametrize("name", ["x-amz-meta-foo", "x-amz-tagging", "X-Amz-Meta-Foo"])
+@full_server
 def test_an_empty_header_in_a_presigned_query_is_not_a_subresource(s3: Client, name: str) -> None:
     target = presign("PUT", s3.host, f"/{s3.bucket}/k", {name: ""})
     s3.unsigned("PUT", target, body=b"x").ok()
@@ -384,6 +388,7 @@ def test_an_empty_header_in_a_presigned_query_is_not_a_subresource(s3: Client, n
     ],
 )
 @one_store
+@full_server
 def test_an_unsupported_header_in_the_query_of_a_presigned_url_is_rejected(
     s3: Client, name: str, value: str, code: str
 ) -> None:
@@ -431,6 +436,7 @@ HARMLESS_HEADERS = {"Content-Length", "x-amz-expected-bucket-owner", "x-amz-requ
 
 @one_store
 @pytest.mark.parametrize("name", PRESIGNED_HEADERS)
+@full_server
 def test_the_name_of_a_header_in_the_query_of_a_presigned_put_may_have_any_case(
     s3: Client, name: str
 ) -> None:
@@ -701,6 +707,7 @@ def send_v2(
     return s3.unsigned(method, path, named | ({"date": sent} if sent else {}), body=body)
 
 
+@full_server
 def test_signature_version_2_is_verified_in_the_authorization_header(s3: Client) -> None:
     """Older backup tools and NAS devices send it."""
     path, now = f"/{s3.bucket}/k", time.time()
@@ -716,6 +723,7 @@ def test_signature_version_2_is_verified_in_the_authorization_header(s3: Client)
 
 @one_store
 @pytest.mark.parametrize("encoding", ["utf-8", "latin-1"])
+@full_server
 def test_signature_version_2_covers_non_ascii_metadata(s3: Client, encoding: str) -> None:
     path, date = f"/{s3.bucket}/k", http_date(time.time())
     text = f"PUT\n\n\n{date}\nx-amz-meta-a:café\n{path}"
@@ -729,6 +737,7 @@ def test_signature_version_2_covers_non_ascii_metadata(s3: Client, encoding: str
 
 
 @one_store
+@full_server
 def test_signature_version_2_is_accepted_as_mc_rclone_and_cyberduck_send_it(s3: Client) -> None:
     """Without the "=" of an empty parameter, with a payload hash, and with an ISO date."""
     s3.put("k", b"old").ok()
@@ -755,6 +764,7 @@ def test_signature_version_2_is_accepted_as_mc_rclone_and_cyberduck_send_it(s3: 
 
 
 @pytest.mark.parametrize("date", ["", "Bad Date", "Tue, 07 Jul 1950 21:53:04 GMT"])
+@full_server
 def test_signature_version_2_without_a_valid_date_is_AccessDenied(s3: Client, date: str) -> None:
     """It must not advise the user to correct the clock."""
     answer = send_v2(s3, "GET", f"/{s3.bucket}/k", date)

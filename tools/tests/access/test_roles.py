@@ -8,7 +8,7 @@ import pytest
 
 from support.checksums import md5_base64
 from support.client import ORIGIN, Client, complete_document, delete_document, preflight, unchanged
-from support.marks import one_store, quick_on_cluster
+from support.marks import full_server, one_store, quick_on_cluster
 from support.samples import MISSING_KEY, STRANGER
 from support.signatures import ADMIN, READER, WRITER, presign
 
@@ -60,6 +60,7 @@ def test_a_reader_cannot_write_by_copying(s3: Client) -> None:
     assert s3.keys() == ["k"]
 
 
+@full_server
 def test_an_unsigned_request_can_only_read_a_public_bucket(s3: Client) -> None:
     public = Client(s3.ports, "public-bucket")
     public.put("dir/k", b"for all").ok()
@@ -86,6 +87,7 @@ def test_an_unsigned_request_can_only_read_a_public_bucket(s3: Client) -> None:
     public.close()
 
 
+@full_server
 def test_the_acl_of_a_public_bucket_has_a_grant_for_all_users(s3: Client) -> None:
     public = Client(s3.ports, "public-bucket")
     public.put("k", b"x").ok()
@@ -104,6 +106,7 @@ def test_the_acl_of_a_public_bucket_has_a_grant_for_all_users(s3: Client) -> Non
 
 
 @pytest.mark.parametrize("name", ["annotation", "abac", "metadataConfiguration", "session"])
+@full_server
 def test_an_unsigned_request_for_an_unknown_subresource_is_rejected(s3: Client, name: str) -> None:
     public = Client(s3.ports, "public-bucket")
     public.put("k", b"for all").ok()
@@ -116,6 +119,7 @@ def test_an_unsigned_request_for_an_unknown_subresource_is_rejected(s3: Client, 
 
 @pytest.mark.parametrize("query", ["1699999", "v=", "utm&x=1", "x-amz-meta-a=", "a&b&c=&d=1"])
 @one_store
+@full_server
 def test_an_unsigned_request_for_a_public_object_may_have_unknown_parameters(
     s3: Client, query: str
 ) -> None:
@@ -138,6 +142,7 @@ def test_the_expected_owner_of_a_bucket_is_ignored(s3: Client) -> None:
     assert s3.get("k", x_amz_expected_bucket_owner="444455556666").ok().body == b"x"
 
 
+@full_server
 def test_a_cors_preflight_needs_no_authentication(s3: Client) -> None:
     for method in ("GET", "HEAD", "PUT", "POST", "DELETE"):
         answer = preflight(s3, ORIGIN, method).ok()
@@ -150,6 +155,7 @@ def test_a_cors_preflight_needs_no_authentication(s3: Client) -> None:
         assert answer.body == b""
 
 
+@full_server
 def test_a_cors_preflight_from_another_origin_is_rejected(s3: Client) -> None:
     for origin in (
         "https://evil.example",
@@ -164,6 +170,7 @@ def test_a_cors_preflight_from_another_origin_is_rejected(s3: Client) -> None:
         )
 
 
+@full_server
 def test_a_cors_preflight_without_a_method_or_an_origin_is_BadRequest(s3: Client) -> None:
     asked = {"origin": ORIGIN, "access-control-request-method": "GET"}
     s3.unsigned("OPTIONS", f"/{s3.bucket}/k", asked).ok()
@@ -173,6 +180,7 @@ def test_a_cors_preflight_without_a_method_or_an_origin_is_BadRequest(s3: Client
     assert s3.unsigned("OPTIONS", f"/{s3.bucket}/k").error == "BadRequest"
 
 
+@full_server
 def test_an_error_has_cors_headers(s3: Client) -> None:
     s3.put("k", b"x").ok()
     for answer in (s3.get("k", origin=ORIGIN), s3.get(MISSING_KEY, origin=ORIGIN),
@@ -187,6 +195,7 @@ def test_an_error_has_cors_headers(s3: Client) -> None:
     assert "access-control-allow-origin" not in plain and plain["vary"] == "Origin"
 
 
+@full_server
 def test_a_response_to_a_named_origin_allows_credentials(s3: Client) -> None:
     """Credentials are cookies, or the password of a proxy. With them, browsers accept no *."""
     s3.put("k", b"x").ok()

@@ -13,7 +13,7 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 
 from support.client import Client
-from support.marks import quick_on_cluster
+from support.marks import full_server, quick_on_cluster
 from support.samples import DATA
 from support.signatures import ADMIN
 
@@ -97,6 +97,7 @@ def test_presigned_urls_of_boto3_are_valid(s3: Client, boto: Any) -> None:
 
 
 @pytest.mark.parametrize("version", ["s3", "s3v4"])
+@full_server
 def test_presigned_urls_of_boto3_for_a_bucket_are_valid(s3: Client, version: str) -> None:
     """With Signature Version 2, boto3 signs a path that differs from the URL's path."""
     client = boto3.client(

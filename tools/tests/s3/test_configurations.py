@@ -10,7 +10,7 @@ import pytest
 
 from support.checksums import md5_base64
 from support.client import Answer, Client, read_exactly, signed_get, unchanged
-from support.marks import one_store, quick_on_cluster
+from support.marks import full_server, one_store, quick_on_cluster
 from support.samples import EVERY_ATTRIBUTE, MISSING_KEY, OTHER, STRANGER
 from support.signatures import READER, WRITER, key_path, percent, presign
 
@@ -52,6 +52,7 @@ OBJECT_PROBES = ["tagging", "legal-hold", "retention", "torrent"]
 
 
 @pytest.mark.parametrize("name", OBJECT_PROBES)
+@full_server
 def test_reading_a_missing_configuration_of_an_object_never_returns_its_body(
     s3: Client, name: str
 ) -> None:
@@ -76,6 +77,7 @@ UNSET_SETTINGS = [
 
 @one_store
 @pytest.mark.parametrize("name", UNSET_SETTINGS)
+@full_server
 def test_deleting_a_missing_configuration_succeeds_and_changes_nothing(
     s3: Client, name: str
 ) -> None:
@@ -90,6 +92,7 @@ def test_deleting_a_missing_configuration_succeeds_and_changes_nothing(
 
 
 @pytest.mark.parametrize("name", ["analytics", "intelligent-tiering", "inventory", "metrics"])
+@full_server
 def test_a_configuration_with_an_id_is_NoSuchConfiguration(s3: Client, name: str) -> None:
     assert s3.on_bucket("GET", name).ok().text("IsTruncated") == "false"
     for method in ("GET", "DELETE"):
@@ -98,6 +101,7 @@ def test_a_configuration_with_an_id_is_NoSuchConfiguration(s3: Client, name: str
     assert s3.on_bucket("GET", name, bucket="no-such-bucket").error == "NoSuchBucket"
 
 
+@full_server
 def test_deleting_the_tags_of_an_object_that_has_none_succeeds(s3: Client) -> None:
     s3.put("k", b"old").ok()
     assert s3.on_key("DELETE", "k", "tagging").ok().status == 204
@@ -119,6 +123,7 @@ SUB_RESOURCES = [
 
 @pytest.mark.parametrize("name", SUB_RESOURCES)
 @one_store
+@full_server
 def test_a_write_to_an_unknown_sub_resource_changes_nothing(s3: Client, name: str) -> None:
     s3.put("k", b"old", x_amz_meta_a="1").ok()
     answers = [
@@ -158,6 +163,7 @@ def test_a_read_of_an_unknown_sub_resource_is_never_the_plain_operation(
             assert answer.error
 
 
+@full_server
 def test_the_one_version_of_an_object_is_null(s3: Client) -> None:
     s3.put("k", b"x").ok()
     assert s3.get("k", {"versionId": "null"}).ok().body == b"x"
@@ -168,6 +174,7 @@ def test_the_one_version_of_an_object_is_null(s3: Client) -> None:
 
 
 @pytest.mark.parametrize("version", ["another", "3HL4kqtJvjVBH40Nrjfkd", "NULL"])
+@full_server
 def test_an_unknown_version_is_InvalidArgument(s3: Client, version: str) -> None:
     """Clients would understand a 404 as a missing object."""
     s3.put("k", b"x").ok()
@@ -235,6 +242,7 @@ def test_MethodNotAllowed_has_the_allowed_methods(
     assert answer.headers["allow"] == allowed
 
 
+@full_server
 def test_an_unsupported_method_of_a_sub_resource_is_MethodNotAllowed(s3: Client) -> None:
     """A PUT with an upload id, but without a part number, is not PutObject."""
     number = s3.create_upload("k")
@@ -251,6 +259,7 @@ def test_an_unsupported_method_of_a_sub_resource_is_MethodNotAllowed(s3: Client)
         assert answer.error == "InvalidRequest" and answer.text("Message") == text
 
 
+@full_server
 def test_an_unsigned_head_bucket_has_the_region(s3: Client) -> None:
     """SDKs request it before they sign. The response with the header is a 403."""
     location = b"<LocationConstraint>eu-west-3</LocationConstraint>"
@@ -264,6 +273,7 @@ def test_an_unsigned_head_bucket_has_the_region(s3: Client) -> None:
     assert "x-amz-bucket-region" not in s3.unsigned("HEAD", "/no-such-bucket").headers
 
 
+@full_server
 def test_an_unknown_canned_acl_is_InvalidArgument(s3: Client) -> None:
     """A known ACL that is not supported has a different error code."""
     answer = s3.put("k", b"x", x_amz_acl="privatee")
@@ -273,6 +283,7 @@ def test_an_unknown_canned_acl_is_InvalidArgument(s3: Client) -> None:
 
 
 @one_store
+@full_server
 def test_a_request_to_s3_control_is_MethodNotAllowed(s3: Client) -> None:
     """SDKs request the tags of a bucket there, and after a 405 from S3."""
     path = f"/v20180820/tags/{percent(f'arn:aws:s3:::{s3.bucket}')}"
@@ -318,6 +329,7 @@ def test_errors_have_the_messages_of_s3(s3: Client) -> None:
         assert answer.text("Message") == MESSAGES[answer.error]
 
 
+@full_server
 def test_errors_with_the_same_code_have_their_own_messages(s3: Client) -> None:
     """As recorded from S3, with two spaces in InvalidPart. Clients search for these messages."""
     s3.put("k", b"x").ok()
@@ -405,6 +417,7 @@ def test_a_read_returns_the_whole_object_that_is_replaced_or_deleted_meanwhile(
     "/_zs3/health", "/minio/health/live", "/minio/health/ready", "/minio/health/cluster",
     "/minio/health/cluster/read", "/_localstack/health",
 ])  # fmt: skip
+@full_server
 def test_health_needs_no_credentials(s3: Client, path: str) -> None:
     answer = s3.unsigned("GET", path).ok()
     assert answer.headers["content-type"] == "application/json" and json.loads(answer.body)
@@ -413,6 +426,7 @@ def test_health_needs_no_credentials(s3: Client, path: str) -> None:
     assert s3.unsigned("PUT", path, body=b"x").error in refused
 
 
+@full_server
 def test_the_health_endpoint_of_localstack_lists_s3(s3: Client) -> None:
     """Tools written for LocalStack wait for this endpoint."""
     health = json.loads(s3.unsigned("GET", "/_localstack/health").ok().body)

@@ -5,6 +5,7 @@ import functools
 import pytest
 
 from support.client import race
+from support.marks import full_server
 from support.versions import delete, id_of, set_versioning, versions
 
 
@@ -20,6 +21,7 @@ def result(answer):
 
 
 @pytest.mark.parametrize("state", ["", "Enabled", "Suspended"])
+@full_server
 def test_a_repeated_completion_with_if_match_gets_the_first_response(s3, state):
     if state:
         set_versioning(s3, state)
@@ -32,6 +34,7 @@ def test_a_repeated_completion_with_if_match_gets_the_first_response(s3, state):
     assert versions(s3) == history
 
 
+@full_server
 def test_concurrent_repetitions_all_succeed_even_if_the_etag_stays_the_same(s3):
     set_versioning(s3, "Enabled")
     old = completion(s3, b"same")().ok().text("ETag")
@@ -44,6 +47,7 @@ def test_concurrent_repetitions_all_succeed_even_if_the_etag_stays_the_same(s3):
 
 
 @pytest.mark.parametrize("condition", ["if_match", "if_none_match"])
+@full_server
 def test_a_repetition_gets_the_first_response_until_its_version_is_deleted(s3, condition):
     set_versioning(s3, "Enabled")
     value = s3.put("k", b"old").ok().etag if condition == "if_match" else "*"

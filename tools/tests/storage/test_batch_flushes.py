@@ -97,7 +97,7 @@ def test_a_large_batch_flushes_each_path_unless_every_disk_was_flushed(
 
 
 def batch_of_k(store):
-    return store.files.deleting("bucket", [("k", "null", zs3.NO_CONDITION)])
+    return store.deleting("bucket", [("k", "null", zs3.NO_CONDITION)])
 
 
 def fail_with(code):
@@ -165,7 +165,7 @@ def test_a_batch_deletes_an_undeleted_object_that_has_a_sidecar_file(store, monk
     marker = store.delete_object("bucket", "k", zs3.NO_CONDITION)[zs3.VERSION_ID]
     store.files.delete_version("bucket", "k", marker)  # the version keeps its saved link
     zs3.forget_buckets()  # or the store may not know yet that the bucket has sidecar files
-    with store.files.deleting("bucket", [("k", "", zs3.NO_CONDITION)]) as view:
+    with store.deleting("bucket", [("k", "", zs3.NO_CONDITION)]) as view:
         view.delete_object("bucket", "k", zs3.NO_CONDITION)
     assert store.versions.find("bucket", "k", "").is_marker
     assert store.versions.find("bucket", "k", kept.headers[zs3.VERSION_ID]).info.etag == kept.etag
@@ -202,7 +202,7 @@ def test_a_batch_spares_the_sidecar_file_of_a_version_that_an_upload_is_saving_a
     monkeypatch.setattr(fcntl, "flock", upload_after_the_removal)
     monkeypatch.setattr(os, "rename", pause_before_the_link)
     wanted = [("k", version, zs3.NO_CONDITION)]
-    with ThreadPoolExecutor(1) as pool, store.files.deleting("bucket", wanted):
+    with ThreadPoolExecutor(1) as pool, store.deleting("bucket", wanted):
         may_link.set()
     assert store.stat_object("bucket", "k").size == len(b"newer")
     assert store.versions.find("bucket", "k", version).info.etag == locked.etag
@@ -237,8 +237,8 @@ def test_a_current_version_goes_only_after_the_removal_of_its_saved_link_is_flus
 def test_a_batch_that_fails_to_delete_a_version_does_not_make_another_batch_lose_it(store):
     store.versions.set_state("bucket", zs3.ENABLED)
     version = stored(store, b"locked").headers[zs3.VERSION_ID]
-    with store.files.deleting("bucket", [("k", "", zs3.NO_CONDITION)]) as view:
-        with store.files.deleting("bucket", [("k", version, zs3.NO_CONDITION)]):
+    with store.deleting("bucket", [("k", "", zs3.NO_CONDITION)]) as view:
+        with store.deleting("bucket", [("k", version, zs3.NO_CONDITION)]):
             pass  # as if Object Lock had refused the deletion
         view.delete_object("bucket", "k", zs3.NO_CONDITION)
     assert store.versions.find("bucket", "k", version)

@@ -292,7 +292,7 @@ def test_the_renewal_of_a_held_back_setting_is_flushed(store, tmp_path, monkeypa
     (tmp_path / "bucket").mkdir()
     paths = flushes(monkeypatch)
     store.change("bucket", "", zs3.ACL, "public-read")
-    assert store.files.gone_path("bucket") in paths
+    assert store.files.stamps.gone_path("bucket") in paths
 
 
 def test_the_directory_for_a_buckets_stamp_is_flushed(store, tmp_path, monkeypatch):

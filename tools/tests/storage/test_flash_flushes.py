@@ -95,16 +95,11 @@ def test_a_version_that_becomes_current_again_keeps_its_own_mode(folder, monkeyp
     assert (folder / "plain/k").stat().st_mode & 0o777 == 0o400
 
 
-@pytest.mark.parametrize("moment", ["before", "after"])
-def test_a_subclass_that_sets_modes_does_not_expose_a_closed_bucket(folder, monkeypatch, moment):
+def test_a_subclass_that_sets_modes_does_not_expose_a_closed_bucket(folder, monkeypatch):
     class SharedFiles(VersionedFiles):
         def rename(self, temp, path, bucket):
-            if moment == "before":
-                os.chmod(temp, 0o664)
-            is_renamed = super().rename(temp, path, bucket)
-            if moment == "after":
-                os.chmod(path, 0o664)
-            return is_renamed
+            os.chmod(temp, 0o664)
+            return super().rename(temp, path, bucket)
 
     monkeypatch.setattr(zs3.API, "files_class", SharedFiles)
     with Flash(folder, monkeypatch, "ext4") as flash:

@@ -27,6 +27,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems c
 
 SIZE = 5000  # of a slot in these tests; not a multiple of the disk's block size
 SMALL_SLOTS = "patch_names(MIN_PART_BYTES=1000, MAX_EMPTY_SLOTS=10)"
+WITHOUT_SLOTS = "zs3.API.store_class = find_name('ServerStore')"
 
 
 def serve(data, *flags, change=""):
@@ -232,7 +233,7 @@ def test_a_slot_that_a_power_failure_has_emptied_is_InvalidPart(tmp_path):
 
 
 def test_an_upload_from_a_server_without_slots_can_be_completed(tmp_path):
-    with serve(tmp_path / "data", change="zs3.API.store_class = None") as server:
+    with serve(tmp_path / "data", change=WITHOUT_SLOTS) as server:
         upload = Upload(server)
         upload.put(1, 2)
         upload.s3.close()
@@ -247,7 +248,7 @@ def test_a_server_without_slots_never_takes_a_stub_for_the_part(tmp_path):
         upload = Upload(server)
         upload.put(1, 2)
         upload.s3.close()
-    with serve(tmp_path / "data", change="zs3.API.store_class = None") as server:
+    with serve(tmp_path / "data", change=WITHOUT_SLOTS) as server:
         upload.s3 = server.client("bucket")
         assert upload.complete().error == "InvalidPart"
         upload.s3.close()

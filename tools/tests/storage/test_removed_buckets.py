@@ -13,7 +13,7 @@ from support.checksums import md5_base64
 from support.mirrors import EXPIRED
 from support.mounts import private_mounts
 from support.owners import Owner
-from support.servers import ACL, BUCKET_NUMBERS, Server
+from support.servers import ACL, BUCKET_NUMBERS, Server, wait_until
 from support.versions import set_versioning, state_of, versions
 from support.writes import NO_ATTRIBUTES, configure, deny_reading
 
@@ -356,6 +356,9 @@ def test_a_directory_that_zs3_may_not_write_is_recognized_until_it_is_replaced(t
             owner.shell(script)
             owner.start()
             assert is_readable(owner.client("share")) and owner.problems() == []
+        states = [tmp_path / name / ".meta/share" for name in ("old", "data")]
+        # A copy has other inodes, which a background job notes after the start.
+        wait_until(lambda: len({os.getxattr(state, "user.zs3.share") for state in states}) == 2)
         for _ in range(2):
             with owner.paused():
                 owner.shell(f"new=data/share; chmod 755 $new; {RECREATE}; chmod 555 $new")

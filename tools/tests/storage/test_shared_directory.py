@@ -199,7 +199,7 @@ def test_on_a_network_file_system_leftovers_are_deleted_by_their_age(folder, mon
 def test_servers_warn_if_they_cannot_see_each_others_file_locks(folder):
     """The first two servers see each other's locks, and a crashed server's lock causes no
     warning."""
-    right = CHANGED.format(f"{ON_NFS}\nzs3.MEET_SECONDS = 0.05")
+    right = CHANGED.format(f"{ON_NFS}\npatch_names(MEET_SECONDS=0.05)")
     with Server(ACL, data=folder, prelude=right) as first:
         with Server(ACL, data=folder, prelude=right) as second:
             second.kill()

@@ -132,6 +132,6 @@ def test_a_batch_that_deletes_nothing_spares_all_versions(store, monkeypatch):
     store.versions.set_state("bucket", zs3.ENABLED)
     for body in b"1", b"22":
         stored(store, body)
-    with store.files.deleting("bucket", [("k", "", zs3.NO_CONDITION)]):
+    with store.deleting("bucket", [("k", "", zs3.NO_CONDITION)]):
         pass  # as if the key's condition had failed
     assert [each.info.size for each in store.versions.scan("bucket", "", "", "", "")] == [2, 1]
