@@ -37,9 +37,10 @@ def sign_headers(
     `payload` is the value of x-amz-content-sha256, and `credential` is (access key, secret).
     """
     keys = zs3.Credential("", *credential)
-    return zs3.sign_request(
+    signed: dict[str, str] = zs3.sign_request(
         method, path, raw_query, headers, keys, region, payload, amz_date=amz_date
     )
+    return signed
 
 
 def sign_request(

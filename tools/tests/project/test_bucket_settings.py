@@ -82,7 +82,8 @@ def test_every_routes_action_has_a_row_with_the_routes_kind_of_resource(api):
 
 
 def test_the_lone_file_accepts_only_the_settings_that_it_may_ignore():
-    assert zs3.PLAIN_SETTINGS - {"location"} == stored_names("is_plain")
+    without_routes = {"location", "zs3-swept"}
+    assert zs3.PLAIN_SETTINGS - without_routes == stored_names("is_plain")
 
 
 def test_a_cluster_keeps_the_settings_for_access_together():
