@@ -52,6 +52,14 @@ def output_of(*arguments):
     return done.stdout
 
 
+@pytest.mark.heavy
+def test_the_lone_file_gets_a_column_without_the_workloads_that_it_lacks():
+    output = output_of("zs3-lone", "--workloads=start*,objects 1KB c1,version*,bytecodes")
+    assert "zs3.py alone" in output
+    assert "START" in output and "GET 1KB c1" in output
+    assert not re.search("installed|VERSIONS|bytecodes", output)
+
+
 class RecordingServer(http.server.ThreadingHTTPServer):
     request_queue_size = 64
 
