@@ -3,7 +3,7 @@
 
     python3 tools/dev/musl.py zs3.py --port=9000
     python3 tools/dev/musl.py -m pytest test_zs3.py
-    python3 tools/dev/musl.py -m pytest test_zs3.py -m core -k "[core"     only the lone zs3.py
+    python3 tools/dev/musl.py -m pytest test_zs3.py -k "[lone"     only the lone zs3.py
 
 It needs Debian, pip, and the packages musl-tools, make, perl and tcl. The first run compiles Python
 and its libraries from Debian's source packages, and keeps the result in ~/.cache/zs3-musl. That

@@ -15,7 +15,13 @@ from planted_bugs.table import TABLE, Row
 ROWS = [row for rows in TABLE.values() for row in rows]
 TABLE_FILE = "tools/dev/planted_bugs/table.py"
 # These cases repeat a test on shared servers, which each planted bug would have to start anew.
-OTHER_STORE = re.compile(r"\[(core|three nodes|cluster|equipped)\b")
+OTHER_STORE = re.compile(r"\[(three nodes|cluster|equipped)\b")
+
+
+def is_repetition(test: pytest.Item) -> bool:
+    """Return whether a case is in OTHER_STORE, or uses the shared server of the lone file."""
+    parameters = test.callspec.params if hasattr(test, "callspec") else {}
+    return bool(OTHER_STORE.search(test.name)) or parameters.get("service") == "lone"
 
 
 def place_of(row: Row) -> tuple[str, str]:
@@ -33,7 +39,7 @@ def test_of(row: Row) -> tuple[str, str]:
 def cases_of(row: Row, tests: Tests) -> list[pytest.Item]:
     file, name = test_of(row)
     cases = [test for test in tests.values() if test.nodeid.startswith(file) and name in test.name]
-    return [case for case in cases if not OTHER_STORE.search(case.name)]
+    return [case for case in cases if not is_repetition(case)]
 
 
 def mutant_of(row: Row) -> Mutant:

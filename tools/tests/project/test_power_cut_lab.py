@@ -34,7 +34,7 @@ def machine_with_loop_devices():
 def nodes_disks():
     """Return the loop devices of this checkout's cluster."""
     devices = subprocess.check_output(["losetup"], text=True).splitlines()
-    return [line for line in devices if f"{CHECKOUT}/build/lab/images/node" in line]
+    return [line for line in devices if f"{SCRATCH}/images/node" in line]
 
 
 @pytest.mark.heavy
