@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, cast
 
 import zs3
+from zs3 import VersionName
 
 from ..._shared.formatting import format_bytes, plural
 from ..._shared.progress import ProgressLine
@@ -320,14 +321,16 @@ class Transfer:
 
     def saved_place(
         self, bucket: str, key: str, stored: Stored, is_latest: bool
-    ) -> tuple[Place, str]:
+    ) -> tuple[Place, VersionName]:
         """The place and the name of an old version or a delete marker."""
         self.files.make_place(bucket)
-        name = zs3.new_name(stored.date, "null" * (stored.id == NULL))
+        name = VersionName.of(stored.date, "null" * (stored.id == NULL))
         if is_latest:  # this saves the object, and adds a delete marker, which is then replaced
             self.store.delete_object(bucket, key, zs3.NO_CONDITION)
-            name = self.versions.find(bucket, key, "").mark[:-1]
-        return self.files.saved_place(bucket, key, name + "m" * (not stored.sizes)), name
+            marker = VersionName(self.versions.find(bucket, key, "").mark)
+            name = VersionName.of(marker.time, marker.token)
+        saved = VersionName.of(name.time, name.token, is_marker=not stored.sizes)
+        return self.files.saved_place(bucket, key, saved), name
 
     def update_copy(
         self, bucket: str, stored: Stored, found: storage_versions.Version, tags: str

@@ -6,7 +6,7 @@ import contextlib
 import secrets
 import threading
 from collections.abc import Callable
-from typing import IO
+from typing import IO, Any
 
 import zs3
 import zs3_dist
@@ -18,11 +18,14 @@ from zs3_dist import (
     Corrupted,
     DistributedStore,
     Message,
+    checked,
     on_disk,
     pack,
+    subjects,
 )
 
 from ...server.serving.jobs import run_job, start_thread
+from ...server.storage.versions import APPEND_ONLY, check_appendable
 from ..node.phased_cluster import phase_of
 from ..node.phases import UNOCCUPIED
 from ..status.cluster_status import ClusterStatus
@@ -40,6 +43,25 @@ class ManagedStore(DistributedStore):
         self.overview = cluster.overview
         self.nodes = ClusterStatus(cluster, cluster.overview)
         self.versions: StoredVersions = StoredVersions(self)
+
+    def _needs_revision(self, condition: zs3.Condition) -> bool:
+        return super()._needs_revision(condition) or APPEND_ONLY.get()
+
+    def _apply(self, do: str, **fields: Any) -> Message:
+        """Like `Cluster.change`, but obey APPEND_ONLY. Each write then needs the field `seen`.
+
+        Versioning can be suspended between the check and the command, which would then replace a
+        null version. `seen` excludes a new null version. If there is a null version already, the
+        same entry first enables versioning, because no write can be conditional on its bucket."""
+        command = {"do": do, **fields}
+        for bucket, key in subjects([command]) if APPEND_ONLY.get() else ():
+            if key and bucket != zs3.UPLOADS:
+                check_appendable(bucket, self.cluster.log.versioning(bucket))
+                if self.cluster.log.find(bucket, key, zs3.NULL):
+                    setting = {"name": zs3.VERSIONING, "value": zs3.ENABLED}
+                    both = [{"do": "set", "bucket": bucket, "key": "", **setting}, command]
+                    return checked(self.cluster.change("all", commands=both)["results"][1], fields)
+        return super()._apply(do, **fields)
 
     def start(self) -> None:
         for job in self.jobs:

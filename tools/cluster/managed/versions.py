@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -9,18 +10,18 @@ from dataclasses import replace
 from typing import Any, NamedTuple, cast
 
 import zs3
-from zs3 import Condition, ObjectInfo, S3Error
+from zs3 import Condition, ObjectInfo, S3Error, VersionName
 from zs3_dist import DistributedStore, Row, StoredContent, Value, info_of, revision, shown
 
 from ...server.storage.version_names import as_version
-from ...server.storage.versions import Version
+from ...server.storage.versions import Version, missing_version
 
 
 def version_of(row: Row, newer: str) -> Version:
     """Return a row as an entry of a listing. `newer` names the version that replaced it, if any."""
-    since = zs3.time_of(newer) / 1e9 if newer else math.inf
+    since = VersionName(newer).time / 1e9 if newer else math.inf
     info = replace(info_of(row), parts=())
-    version = zs3.id_of(row.name)
+    version = row.name.id
     return Version(row.key, info, version, row.name, not newer, row.is_marker, since)
 
 
@@ -41,7 +42,7 @@ class OneVersion(NamedTuple):
         with self.store.cluster.current() as log:
             row = log.find(bucket, key, self.version, is_read=True)
         if row is None:
-            raise S3Error("NoSuchVersion", Key=key, VersionId=self.version)
+            raise missing_version(self.store, bucket, key, self.version)
         if not shown(row):
             text = {"Method": "GET", "ResourceType": "DeleteMarker"}
             raise S3Error("MethodNotAllowed", AllowedMethods="DELETE", **text)
@@ -64,7 +65,8 @@ class OneVersion(NamedTuple):
         self, bucket: str, key: str, condition: Condition
     ) -> Mapping[str, str] | None:
         headers = self.store.delete_object(bucket, key, condition, self.version)
-        return headers if self.store.cluster.log.versioning(bucket) else None
+        state = functools.partial(self.store.cluster.log.versioning, bucket)
+        return None if zs3.is_the_object(self.version, state) else headers
 
 
 class StoredVersions:
@@ -92,7 +94,7 @@ class StoredVersions:
 
     def _shown(self, rows: Iterable[Row]) -> Iterator[Version]:
         """Convert rows, with the newest of each key first, to the entries of a listing."""
-        before = Row("", "", {})
+        before = Row("", zs3.VersionName(), {})
         for row in rows:
             yield version_of(row, before.name if before.key == row.key else "")
             before = row
@@ -125,13 +127,13 @@ class StoredVersions:
             for _, name, head in reversed(found):
                 # A scan returns only the head of each value, but a revision covers all of it. So
                 # read the row again, and check that it is still what `choose` has seen.
-                row = self.cluster.log.find(bucket, key, zs3.id_of(name)) if name in marks else None
+                row = self.cluster.log.find(bucket, key, name.id) if name in marks else None
                 if row and row.name == name and row.value["info"] == head["info"]:
                     self.cluster.change(  # it has no effect if the key has changed since
                         "erase",
                         bucket=bucket,
                         key=key,
-                        version=zs3.id_of(name),
+                        version=name.id,
                         latest=found[0].name,
                         seen=revision(row),
                     )

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import zs3
-from zs3 import LOG
+from zs3 import LOG, VersionName
 from zs3_dist import Log, Message, Value, command, do_create, revision
 
 
-def is_duplicate(ours: Mapping[str, Value], theirs: Mapping[str, Value]) -> bool:
+def is_duplicate(ours: Mapping[VersionName, Value], theirs: Mapping[VersionName, Value]) -> bool:
     """Return whether both sides of a merge have the same unversioned object under a key.
 
     Each argument maps version names to versions. Only ETags and headers are compared."""
-    if not theirs or not all(name.endswith("null") for name in [*ours, *theirs]):
+    if not theirs or any(name.id != zs3.NULL or name.is_marker for name in [*ours, *theirs]):
         return False
     first, *others = (value["info"] for value in [*ours.values(), *theirs.values()])
     return all(
@@ -43,7 +43,7 @@ def do_bring(
     do_create(log, bucket, {"created": value["info"]["modified"], "settings": {}})
     if log.versioning(bucket):
         null_version = log.find(bucket, key, "null")
-        if null_version and zs3.id_of(name) == "null" and null_version != (key, name, value):
+        if null_version and VersionName(name).id == "null" and null_version != (key, name, value):
             # A key has only one null version, so derive another version ID from a hash.
             name = name.replace("null", revision(value)[:8])
     elif existing := log.find(bucket, key):

@@ -11,8 +11,8 @@ from typing import NamedTuple, cast
 
 import zs3
 import zs3_dist
-from zs3 import LOG, UPLOADS
-from zs3_dist import AFTER_ALL, Log, Message, Value, current_revision, is_delete_marker, revision
+from zs3 import LOG, UPLOADS, VersionName
+from zs3_dist import AFTER_ALL, Log, Message, Value, current_revision, revision
 
 from ...server.features.public_access import public_grants
 from ..database.protections import (
@@ -55,14 +55,14 @@ class KeyState:
 
     bucket: str
     key: str
-    ours: dict[str, Value]  # the returning node's versions by name, newest first
-    theirs: dict[str, Value]  # the cluster's versions
+    ours: dict[VersionName, Value]  # the returning node's versions by name, newest first
+    theirs: dict[VersionName, Value]  # the cluster's versions
     label: str  # identifies `ours`, and is part of the ID of each command for this key
     our_changes: list[Change]
     their_changes: list[Change]
     is_untouched: bool  # whether the cluster is known to have left the key alone
 
-    def is_shared(self, name: str) -> bool:
+    def is_shared(self, name: VersionName) -> bool:
         """Return whether both sides have this version, perhaps with different headers.
 
         The name is not enough: a node whose clock is behind derives it from the previous version,
@@ -322,7 +322,7 @@ class Merge:
         if none_was_set_aside:  # otherwise, an old version may be all that is left of the object
             yield from self._delete_versions(state)
 
-    def _is_ours(self, state: KeyState, name: str) -> bool | None:
+    def _is_ours(self, state: KeyState, name: VersionName) -> bool | None:
         """Return whether this node created a version after the fork, or None if it can't tell.
 
         The cluster lacks the version, so if it is from before the fork, the cluster deleted it."""
@@ -344,7 +344,7 @@ class Merge:
             return True  # `their_changes` would list the deletion of an old version
         return None
 
-    def _add_version(self, state: KeyState, name: str) -> Iterator[Message]:
+    def _add_version(self, state: KeyState, name: VersionName) -> Iterator[Message]:
         """Add a version that only this node has, unless the cluster has deleted it."""
         bucket = state.bucket
         value = state.ours[name]
@@ -370,7 +370,7 @@ class Merge:
                 LOG.warning("rejoin: bucket %s: %r is kept as %r", bucket, state.key, key)
             yield from self._propose(change_identity, state.label, *steps)
 
-    def _obstacle_to_adding(self, state: KeyState, name: str, is_known_new: bool) -> str:
+    def _obstacle_to_adding(self, state: KeyState, name: VersionName, is_known_new: bool) -> str:
         """Return why the cluster must not get our version `name`, even under another key, or "".
 
         `is_known_new` says that the version is known to be our change since the fork."""
@@ -380,18 +380,18 @@ class Merge:
             return "the logs are too short to show whether the cluster has deleted it"
         if self.kept.bucket(state.bucket) is None:
             return "the cluster has deleted the bucket"
-        if not is_delete_marker(name) and self._may_expose(state.bucket, state.ours[name]):
+        if not name.is_marker and self._may_expose(state.bucket, state.ours[name]):
             return "the cluster's configuration of the bucket could make it public"
         if state.bucket in self.expiring:
             return "the cluster has kept lifecycle rules that could delete it"
         return ""
 
-    def _set_version_aside(self, state: KeyState, name: str, reason: str) -> None:
+    def _set_version_aside(self, state: KeyState, name: VersionName, reason: str) -> None:
         """Note that the cluster does not get a version, so that `Rejoin` saves its content."""
-        if is_delete_marker(name):
+        if name.is_marker:
             self.set_aside.append(SetAside(state.bucket, state.key, "a delete marker", reason))
         else:
-            what = f"the version {zs3.id_of(name)}"
+            what = f"the version {name.id}"
             self.set_aside.append(SetAside(state.bucket, state.key, what, reason, name))
 
     def _may_expose(self, bucket: str, value: Value) -> bool:
@@ -405,36 +405,37 @@ class Merge:
         headers = value["info"].get("headers", {})
         return bool(public_grants(theirs, headers) and not public_grants(ours, headers))
 
-    def _steps_to_add(self, bucket: str, key: str, name: str, value: Value) -> list[Message]:
+    def _steps_to_add(
+        self, bucket: str, key: str, name: VersionName, value: Value
+    ) -> list[Message]:
         """Return the commands that give a key a version with exactly this name.
 
         The command "bring" stores a version under any name, but also creates the bucket again if a
         client has just deleted it. So the first version of a key gets an ordinary "write" instead,
         provided that "write", which builds the name itself, would arrive at the same name."""
         subject = {"bucket": bucket, "key": key}
-        is_null = zs3.id_of(name) == "null"
-        write_creates_null = self.kept.versioning(bucket) != zs3.ENABLED
-        write_keeps_name = (is_null == write_creates_null) and not is_delete_marker(name)
+        is_null = name.id == "null"
+        write_creates_null = zs3.writes_null(self.kept.versioning(bucket))
+        write_keeps_name = (is_null == write_creates_null) and not name.is_marker
         if write_keeps_name and self.kept.find(bucket, key) is None:
-            # A name consists of a time of 16 digits and a token.
-            fields = {"value": value, "moment": zs3.time_of(name), "token": name[16:]}
+            fields = {"value": value, "moment": name.time, "token": name.token}
             return [{"do": "write", **subject, **fields}]
         bring = {"do": "bring", **subject, "name": name, "value": value}
         if is_null and self.kept.find(bucket, key, "null"):  # a key has at most one null version
             return [{"do": "erase", **subject, "version": "null"}, bring]
         return [bring]
 
-    def _place_version(self, state: KeyState, name: str) -> tuple[str, str] | None:
+    def _place_version(self, state: KeyState, name: VersionName) -> tuple[str, VersionName] | None:
         """Return the key and name that our version gets in the cluster, or None if none fits.
 
         A version that conflicts with the cluster's versions must not hide them. So it becomes a
         noncurrent version, or moves to a new key that `conflict_key` derives."""
-        is_null = zs3.id_of(name) == "null"  # the only version ID in a bucket without versioning
+        is_null = name.id == "null"  # the only version ID in a bucket without versioning
         is_versioned = zs3.VERSIONING in bucket_settings(self.kept, state.bucket)
-        fits_bucket = is_versioned or (is_null and not is_delete_marker(name))
+        fits_bucket = is_versioned or (is_null and not name.is_marker)
         if fits_bucket and self._is_uncontested(state, is_null):
             return state.key, name
-        if is_delete_marker(name) or state.bucket == UPLOADS:
+        if name.is_marker or state.bucket == UPLOADS:
             return None  # a delete marker or an unfinished upload is useless under another key
         if is_versioned and not is_null:
             their_latest = min(state.theirs, default=AFTER_ALL)  # names sort from newest to oldest
@@ -445,7 +446,7 @@ class Merge:
             return conflict_key(state.key, our_latest), name
         # Otherwise, it becomes the null version of a new key, unless that key is taken.
         key = conflict_key(state.key, name)
-        null_name = f"{name[:16]}null"  # the first 16 digits of a name are the version's time
+        null_name = VersionName.of(name.time, zs3.NULL)
         return None if self.kept.find(state.bucket, key) else (key, null_name)
 
     def _is_uncontested(self, state: KeyState, is_null: bool) -> bool:
@@ -460,9 +461,9 @@ class Merge:
             return state.is_untouched and not is_locked(their_value)
         return state.is_untouched
 
-    def _merge_headers(self, state: KeyState, name: str) -> Iterator[Message]:
+    def _merge_headers(self, state: KeyState, name: VersionName) -> Iterator[Message]:
         """Merge the tags, ACL and locks of a version that both sides have."""
-        version = zs3.id_of(name)
+        version = name.id
         ours = state.ours[name]["info"].get("headers", {})
         theirs = state.theirs[name]["info"].get("headers", {})
 
@@ -516,7 +517,7 @@ class Merge:
             created_at_position = self.kept.stamp_of(bucket, key, name)
             if created_at_position > self.fork:  # this node has never had the version
                 continue
-            version = zs3.id_of(name)
+            version = name.id
             if is_locked(value):
                 what = f"the deletion of the version {version}"
                 self.set_aside.append(SetAside(bucket, key, what, LOCK_IS_KEPT))

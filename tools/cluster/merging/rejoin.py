@@ -10,8 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import cast
 
-import zs3
-from zs3 import LOG, sync
+from zs3 import LOG, VersionName, sync
 from zs3_dist import (
     HEDGE_SECONDS,
     LEAST_COPIES,
@@ -197,7 +196,9 @@ class Rejoin:
         line |= {"change": change.what, "reason": change.reason}
         if not change.name:
             return line
-        value = cast(Row, self.log.find(change.bucket, change.key, zs3.id_of(change.name))).value
+        value = cast(
+            Row, self.log.find(change.bucket, change.key, VersionName(change.name).id)
+        ).value
         missing = 0
         with open(path, "wb") as file:
             file.write(base64.b64decode(value.get("inline", "")))

@@ -18,9 +18,8 @@ from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Any, cast
 
-import zs3
 import zs3_dist
-from zs3 import LOG
+from zs3 import LOG, VersionName
 from zs3_dist import (
     NODE,
     START,
@@ -79,12 +78,12 @@ def do_import(log: Log, node: str, rows: list[list[Any]]) -> Message:
             log.insert("imports", bucket, key, ballot)
             if highest:  # remove the versions that were imported with the lower ballot
                 for _, name, _ in list(log.versions(bucket, key)):
-                    log.remove(bucket, key, zs3.id_of(name))
+                    log.remove(bucket, key, VersionName(name).id)
         if not key:  # the row describes the bucket itself, and None deletes the bucket
             log.set_bucket(bucket, value and {"settings": {}, **value["bucket"]})
         elif value is not None:
             # An object without a version name becomes the null version.
-            null_name = zs3.new_name(int(value["info"]["modified"] * 1e9), "null")
+            null_name = VersionName.of(int(value["info"]["modified"] * 1e9), "null")
             info_and_content = {part: value[part] for part in ("info", *TAIL) if part in value}
             log.add(bucket, key, value.get("version", null_name), info_and_content)
     return {}

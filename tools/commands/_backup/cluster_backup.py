@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 import zs3
 import zs3_dist
+from zs3 import VersionName
 
 from ...server.serving.status_report import BLOCK_LOCKS
 from .._copying.cluster_files import block_name, for_each_block, read_block, store_block
@@ -89,7 +90,7 @@ class ClusterBackup:
             buckets[name] = Summary()
         for bucket, latest, count in db.execute(KEYS):
             if summary := buckets.get(bucket):  # parts of multipart uploads are no objects
-                is_current = not zs3_dist.is_delete_marker(latest)
+                is_current = not VersionName(latest).is_marker
                 summary.objects += is_current
                 summary.versions += count - is_current
         for bucket, head in db.execute(MAYBE_PUBLIC, [zs3.ACL]):

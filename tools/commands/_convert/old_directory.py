@@ -13,6 +13,7 @@ from pathlib import Path
 
 import zs3
 import zs3_dist
+from zs3 import VersionName
 
 from ..._shared.formatting import format_bytes, object_name, plural
 from ...program.data_directory import check_owner
@@ -115,7 +116,7 @@ class OldDirectory(DataDirectory):
         """Return the file of a noncurrent version or a delete marker."""
         place = self.saved_place(bucket, key, name)
         path = f"{self.directory(place[0])}/{place[1]}"
-        return StoredFile(bucket, key, zs3.id_of(name), path, place)
+        return StoredFile(bucket, key, VersionName(name).id, path, place)
 
     def all_files(self, bucket: str) -> Iterator[StoredFile]:
         """Yield a bucket's files, including delete markers, as far as they can be listed."""

@@ -13,8 +13,8 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import zs3
 import zs3_dist
+from zs3 import VersionName
 
 from ..._shared.formatting import plural
 from .._shared.lost_objects import version_name
@@ -95,7 +95,7 @@ def for_each_block(
             if version not in lost and len(lost) < MAX_NAMED_LOSSES:
                 lost.add(version)
                 bucket, key, name = version
-                text = version_name(bucket, key.decode(), zs3.id_of(name))
+                text = version_name(bucket, key.decode(), VersionName(name).id)
                 tally.progress.say(f"missing: {text}")
                 first = first or text
     if len(lost) < 2:

@@ -33,7 +33,6 @@ from zs3 import (
     Traits,
     Xml,
     document,
-    existing,
     http_date,
     invalid,
     is_issued,
@@ -101,20 +100,10 @@ def select_version(service: Service, request: Request) -> None:
     if is_write or "uploadId" in request.query:
         if request.store is not service.store:
             raise S3Error("InvalidArgument", "This operation does not accept a version-id.")
-    elif request.store is service.store and request.method not in ("GET", "HEAD"):
-        request.store = _store_of_null(service.store, request)
-
-
-def _store_of_null(store: Store, request: Request) -> Store:
-    """Return the store for a change of the version "null" in a bucket without versioning.
-
-    If versioning is enabled before the change takes effect, it must not affect a newer version.
-    """
-    if request.operation == "DeleteObject":
-        store.stat_bucket(request.bucket)  # raises NoSuchBucket
-    elif not request.key or not existing(store.stat_object, request.bucket, request.key):
-        return store  # the operation reports NoSuchKey, and not NoSuchVersion
-    return store.versions.select(request.bucket, request.key, "null") if store.versions else store
+    elif request.key and request.method not in ("GET", "HEAD"):
+        # Only the store can tell whether "null" is still the object when the change takes effect.
+        version = request.query["versionId"]
+        request.store = service.store.versions.select(request.bucket, request.key, version)
 
 
 def returns_version_id(traits: Traits) -> bool:

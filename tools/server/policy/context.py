@@ -22,12 +22,13 @@ from zs3 import (
     Store,
     copy_source,
     find_upload,
+    is_the_object,
     iso_date,
     parse_amz_date,
     split_query,
 )
 
-from ..storage.versions import store_of_version, versions_in
+from ..storage.versions import state_of, store_of_version
 from .actions import VERSION_ALIASES, is_on_object, version_action
 from .addresses import client_address, is_address_unknown, is_secure
 from .conditions import (
@@ -69,7 +70,7 @@ def requested_action(store: Store, request: Request, action: str) -> str:
     In a bucket that has never had versioning, the version "null" is simply the object.
     """
     version = request.query.get("versionId")
-    if version and (version != "null" or versions_in(store, request.bucket)):
+    if version and not is_the_object(version, state_of(store, request.bucket)):
         return version_action(action)
     return action
 

@@ -7,7 +7,7 @@ import os
 import re
 from collections.abc import Mapping
 
-from zs3 import ACL, VERSION_ID, id_of, sha256_hex
+from zs3 import ACL, NULL, VERSION_ID, ObjectInfo, VersionName, sha256_hex
 
 from .versions import NOT_INHERITED
 
@@ -20,20 +20,31 @@ def as_version(headers: Mapping[str, str]) -> dict[str, str]:
 # The stored headers that are described above.
 NULL_NAME = "zs3-null"
 SINCE = "zs3-noncurrent"
-MARKER_SUFFIX = "m"  # ends the NAME of a delete marker
+NAMELESS = VersionName(NULL)  # stands for the NAME of a current null version that has none
 MAX_FOLDERS = 400  # how many of a key's slashes become directories; paths and recursion are limited
 NAME_FORM = re.compile("[0-9a-f]{16}([0-9a-f]{8}|null)m?")
 Place = tuple[str, str]  # a bucket and a key
 
 
-def name_header(name: str, key: str) -> dict[str, str]:
+def name_header(name: VersionName, key: str) -> dict[str, str]:
     """Return the stored header that records a NAME.
 
     For the null version, it includes a hash of the key. If the file is copied to another key along
     with its attributes, it then does not replace that key's null version.
     """
-    is_null = id_of(name) == "null"
+    is_null = name.id == NULL
     return {NULL_NAME: name + sha256_hex(key.encode())[:8]} if is_null else {VERSION_ID: name}
+
+
+def null_name_in(headers: Mapping[str, str], key: str) -> VersionName:
+    """Return the NAME that name_header has recorded for a key's null version, or NAMELESS."""
+    name = VersionName(headers.get(NULL_NAME, "")[:-8])
+    return name if name and name_header(name, key).items() <= headers.items() else NAMELESS
+
+
+def recorded_name(info: ObjectInfo) -> VersionName:
+    """Return the NAME that a file has as its version ID, or NAMELESS."""
+    return VersionName(info.headers.get(VERSION_ID, NAMELESS))
 
 
 def in_folders(encoded: str) -> str:
@@ -46,19 +57,17 @@ def as_versions_directory(encoded: str) -> str:
     return in_folders(encoded) + "!!"
 
 
-def saved_names(directory: str) -> list[str]:
+def saved_names(directory: str) -> list[VersionName]:
     """Return the NAMEs in a key's directory of saved versions, newest first."""
     try:
         names = os.listdir(directory)
     except FileNotFoundError:
         return []
-    return sorted(filter(NAME_FORM.fullmatch, names))  # other programs can add files
+    return [*map(VersionName, sorted(filter(NAME_FORM.fullmatch, names)))]  # there can be others
 
 
-def leftover_markers(saved: list[str], current: str) -> list[str]:
+def leftover_markers(saved: list[VersionName], current: str) -> list[VersionName]:
     """Return the delete markers among saved NAMEs that are newer than the NAME `current`."""
-    if current == "null":
+    if current == NAMELESS:
         return []
-    return [
-        *itertools.takewhile(lambda name: name.endswith(MARKER_SUFFIX) and name < current, saved)
-    ]
+    return [*itertools.takewhile(lambda name: name.is_marker and name < current, saved)]

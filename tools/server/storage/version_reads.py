@@ -15,6 +15,7 @@ from typing import Any, cast
 from zs3 import (
     LOG,
     NO_CONDITION,
+    NULL,
     VERSION_ID,
     VERSIONING,
     Condition,
@@ -24,19 +25,18 @@ from zs3 import (
     ObjectInfo,
     S3Error,
     Seen,
+    VersionName,
     common_prefix,
     existing,
     file_state,
     file_status,
     has_locks,
-    id_of,
     successor,
-    time_of,
 )
 
-from .version_names import MARKER_SUFFIX, NAME_FORM, SINCE, Place, as_version, saved_names
+from .version_names import NAME_FORM, NAMELESS, SINCE, Place, as_version, recorded_name, saved_names
 from .versioned_files import VersionedFiles, versioning
-from .versions import Version
+from .versions import Version, missing_version
 
 
 def _read_key(
@@ -114,17 +114,17 @@ class OneVersion:
         if not files.name_if_current(place, info, self._version, is_locked=False):
             names = files.named(*place, self._version)
             if info and len(names) > 1:  # a leftover null marker must not hide the null version
-                undone = files.undone(*place, info.headers.get(VERSION_ID, "null"))
+                undone = files.undone(*place, recorded_name(info))
                 names = [name for name in names if name not in undone]
-            name = next(iter(names), "null")
+            name = next(iter(names), NAMELESS)
             place = files.saved_place(*place, name)
-            marker = files.find(*place, files.stat) if name.endswith(MARKER_SUFFIX) else None
+            marker = files.find(*place, files.stat) if name.is_marker else None
             if marker:
                 text = {"Method": "GET", "ResourceType": "DeleteMarker"}
                 raise S3Error("MethodNotAllowed", AllowedMethods="DELETE", **text)
         if seen := files.find(*place, look):
             return seen
-        raise S3Error("NoSuchVersion", Key=self._object[1], VersionId=self._version)
+        raise missing_version(self._store, *self._object, self._version)
 
 
 class _VersionReader:
@@ -153,43 +153,43 @@ class _VersionReader:
         if not directory.endswith("!!"):  # none was found, or it is another program's file
             directory = self._files.saved_directory(self._bucket, key)
         info, rows = self._current_and_names(key, path, directory, wanted)
-        if not info and self._is_listing and rows and rows[0][-1] != MARKER_SUFFIX:
+        if not info and self._is_listing and rows and not rows[0].is_marker:
             # No version is the latest. Either the key's file is lost, or the key was undeleted and
             # deleted again between two looks at that file. Only the lock rules the latter out.
             with self._store.lock(self._bucket, key):
                 info, rows = self._files.versions(self._bucket, key, is_locked=False)
         passed = 0
         if mark:
-            marked = (at + 1 for at, name in enumerate(rows) if mark in (name, id_of(name)))
+            marked = (at + 1 for at, name in enumerate(rows) if mark in (name, name.id))
             passed = next(marked, 0)
-        is_mark_deleted = not passed and mark != "null"
+        is_mark_deleted = not passed and mark != NULL
         for at, name in enumerate(rows):
             if at < passed or (is_mark_deleted and name < mark):  # go on with the older versions
                 continue
-            if wanted and wanted != id_of(name):
+            if wanted and wanted != name.id:
                 continue
             found = info if at == 0 else None
             if not found:
                 saved = f"{directory}/{name}"
                 found = self._describe(self._place, saved.removeprefix(self._top), saved)
-            if not found and at == 0 and not wanted and name[-1] == MARKER_SUFFIX:
+            if not found and at == 0 and not wanted and name.is_marker:
                 found = ObjectInfo(key, 0, "", 0.0)  # just removed, but it was the latest of `rows`
             if found:
-                is_marker = name[-1] == MARKER_SUFFIX  # faster than endswith, in a long listing
+                is_marker = name.is_marker
                 found.key = key  # replace() is slow, and every listing makes the same changes
                 found.parts = ()
                 if is_marker:
-                    found.modified = time_of(name) / 1e9
+                    found.modified = name.time / 1e9
                 is_latest = at == 0 and (is_marker or info is not None)
                 since = math.inf if is_latest else float(found.headers.get(SINCE, math.inf))
-                yield Version(key, found, id_of(name), name, is_latest, is_marker, since)
+                yield Version(key, found, name.id, name, is_latest, is_marker, since)
 
     def _current_and_names(
         self, key: str, path: str, directory: str, wanted: str
-    ) -> tuple[ObjectInfo | None, list[str]]:
+    ) -> tuple[ObjectInfo | None, list[VersionName]]:
         """Return what VersionedFiles.versions() does, as of a single moment."""
         if wanted and NAME_FORM.fullmatch(wanted):
-            read = functools.partial(self._files.latest_and, self._bucket, key, wanted)
+            read = functools.partial(self._files.latest_and, self._bucket, key, VersionName(wanted))
             return _read_key(self._store, (self._bucket, key), read)
         info = self._describe(self._bucket, key, path)
         saved = saved_names(directory)

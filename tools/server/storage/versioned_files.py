@@ -45,11 +45,11 @@ from dataclasses import replace
 from typing import Any
 
 from zs3 import (
-    APPEND_ONLY,
     ENABLED,
     ERRORS,
     LOST_RECORD,
     MARKER,
+    NULL,
     OLD_CODES,
     RACE_TRIES,
     SMALL_BYTES,
@@ -61,9 +61,9 @@ from zs3 import (
     Names,
     ObjectInfo,
     S3Error,
+    VersionName,
     attribute_names,
     bucket_directory,
-    check_appendable,
     check_open,
     discard,
     encode_key,
@@ -71,11 +71,10 @@ from zs3 import (
     extra_flush,
     file_state,
     find_mount,
-    id_of,
     is_bucket_name,
+    is_the_object,
     make_flushed,
     names_from,
-    new_name,
     no_sync,
     open,
     os,
@@ -84,24 +83,25 @@ from zs3 import (
     sha256_hex,
     sync,
     sync_attribute,
-    time_of,
+    writes_null,
 )
 
 from .files import ServerFiles, copy_content
 from .flushes import FEW_FLUSHES
 from .permissions import exclude_users, excluded_from_key, keep_private
 from .version_names import (
-    MARKER_SUFFIX,
-    NULL_NAME,
+    NAMELESS,
     SINCE,
     Place,
     as_versions_directory,
     in_folders,
     leftover_markers,
     name_header,
+    null_name_in,
+    recorded_name,
     saved_names,
 )
-from .versions import SUSPENDED
+from .versions import APPEND_ONLY, check_appendable
 
 PREPARE_SECONDS = 20.0  # the time limit for the first step of a batch, which may copy files
 
@@ -153,7 +153,7 @@ class VersionedFiles(ServerFiles):
     """Files that keep the versions of replaced and deleted objects. Callers must lock the key."""
 
     # In a batch: a key and a versioning state -> its marker's NAME, and the object that was saved.
-    prepared: Mapping[tuple[str, str], tuple[str, ObjectInfo | None]] = {}
+    prepared: Mapping[tuple[str, str], tuple[VersionName, ObjectInfo | None]] = {}
     _last_newest = ""  # the NAME that newer_name() has found last, for any key
 
     @functools.cached_property
@@ -184,7 +184,7 @@ class VersionedFiles(ServerFiles):
         saved = self.saved_directory(bucket, key), f"{self.directory(bucket, '.versions')}/{old}"
         return [*super().key_directories(bucket, key), *saved]
 
-    def saved(self, bucket: str, key: str) -> list[str]:
+    def saved(self, bucket: str, key: str) -> list[VersionName]:
         """Return the NAMEs of a key's saved versions and delete markers, newest first."""
         return saved_names(self.saved_directory(bucket, key))
 
@@ -208,79 +208,87 @@ class VersionedFiles(ServerFiles):
         key: str,
         info: ObjectInfo,
         is_locked: bool = True,
-        saved: list[str] | None = None,
-    ) -> str:
-        """Return the NAME of the current version, or "null" for a null version without a NAME.
+        saved: list[VersionName] | None = None,
+    ) -> VersionName:
+        """Return the NAME of the current version, or NAMELESS for a null version without a NAME.
 
         If another version has that NAME, derive a new NAME. A caller that has locked the key stores
         it, because the other versions may change next. Pass the `saved` NAMEs if you have them.
         """
-        if not (name := info.headers.get(VERSION_ID, "")):  # the null version
-            own = info.headers.get(NULL_NAME, "")
-            own = own[:20] if name_header(own[:20], key).get(NULL_NAME) == own else "null"
+        if not (name := VersionName(info.headers.get(VERSION_ID, ""))):  # the null version
+            own = null_name_in(info.headers, key)
             names = self.saved(bucket, key) if saved is None else saved
-            name = min([own, *(each for each in names if id_of(each) == "null")])  # the newest
-            name = "null" if name.endswith(MARKER_SUFFIX) else name
+            name = min([own, *(each for each in names if each.id == NULL)])  # the newest
+            name = NAMELESS if name.is_marker else name
         if saved is not None and name not in saved:
             return name
         other = self.find(*self.saved_place(bucket, key, name), self.stat)
         if other and other.etag != info.etag:
-            newest = max(map(time_of, self.saved(bucket, key)), default=0)
-            name = new_name(newest + 1, sha256_hex(info.etag.encode())[:8])
+            newest = max((each.time for each in self.saved(bucket, key)), default=0)
+            name = VersionName.of(newest + 1, sha256_hex(info.etag.encode())[:8])
             if is_locked and LOST_RECORD not in info.headers:
                 self.find(bucket, key, functools.partial(self.change, name=VERSION_ID, value=name))
         return name
 
     def versions(
         self, bucket: str, key: str, is_locked: bool = True
-    ) -> tuple[ObjectInfo | None, list[str]]:
+    ) -> tuple[ObjectInfo | None, list[VersionName]]:
         """Return the current version's metadata, if any, and all NAMEs, newest first."""
         info = self.find(bucket, key, self.stat)
         return info, self.counted_names(bucket, key, info, self.saved(bucket, key), is_locked)
 
     def counted_names(
-        self, bucket: str, key: str, info: ObjectInfo | None, saved: list[str], is_locked: bool
-    ) -> list[str]:
+        self,
+        bucket: str,
+        key: str,
+        info: ObjectInfo | None,
+        saved: list[VersionName],
+        is_locked: bool,
+    ) -> list[VersionName]:
         """Return the NAME of the current version `info`, and the saved NAMEs without leftovers."""
         names = saved
         if info:
             current = self.current_name(bucket, key, info, is_locked, saved)
             names = [current, *saved[len(leftover_markers(saved, current)) :]]
-        found: dict[str, str] = {}
+        found: dict[str, VersionName] = {}
         for name in names:
-            found.setdefault(id_of(name), name)
+            found.setdefault(name.id, name)
         return [*found.values()]
 
-    def undone(self, bucket: str, key: str, current: str) -> list[str]:
+    def undone(self, bucket: str, key: str, current: VersionName) -> list[VersionName]:
         """Return the leftover delete markers that are newer than the NAME `current`."""
-        if current == "null":  # without a NAME, it is as new as any marker
+        if current == NAMELESS:  # without a NAME, it is as new as any marker
             return []
         # Don't rely on newest_time() alone: btrfs can recover a name without its directory's date.
         # But a delete saves the current version before it adds its marker, unless both are null.
         is_saved = os.path.lexists(f"{self.saved_directory(bucket, key)}/{current}")
-        if id_of(current) == "null" or is_saved or self.newest_time(bucket, key) > time_of(current):
+        if current.id == NULL or is_saved or self.newest_time(bucket, key) > current.time:
             return leftover_markers(self.saved(bucket, key), current)
         return []  # the usual case, which needs no directory listing
 
     def name_if_current(
         self, place: Place, info: ObjectInfo | None, version: str, is_locked: bool
-    ) -> str:
-        """Return the NAME of the current version `info` if it has this ID, and otherwise ""."""
-        if info and version == "null" and not versioning(self.root, place[0]):
-            return version  # even if the file is a copy of a version, and has that version's record
+    ) -> VersionName | None:
+        """Return the NAME of the current version `info` if it has this ID."""
+        if info and is_the_object(version, lambda: versioning(self.root, place[0])):
+            return (
+                NAMELESS  # even if the file is a copy of a version, and has that version's record
+            )
         # The NAME of a null version takes a listing. But a derived NAME is newer than all others.
-        needs_listing = info and VERSION_ID not in info.headers and version != "null"
+        needs_listing = info and VERSION_ID not in info.headers and version != NULL
         if not info or (needs_listing and self.newer_name(*place, version)):
-            return ""
+            return None
         name = self.current_name(*place, info, is_locked)
-        return name if id_of(name) == version else ""
+        return name if name.id == version else None
 
-    def latest_and(self, bucket: str, key: str, name: str) -> tuple[ObjectInfo | None, list[str]]:
+    def latest_and(
+        self, bucket: str, key: str, name: VersionName
+    ) -> tuple[ObjectInfo | None, list[VersionName]]:
         """Like versions, but return only the NAME `name`, after a newer NAME if there is any."""
         info = self.find(bucket, key, self.stat)
         if self.name_if_current((bucket, key), info, name, is_locked=False):
             return info, [name]
-        newer = info.headers.get(VERSION_ID, "null") if info else self.newer_name(bucket, key, name)
+        newer = recorded_name(info) if info else VersionName(self.newer_name(bucket, key, name))
         # The file may be an edited copy of the version `newer`, and then has a derived NAME.
         if name == newer or (info and name < newer and name in self.undone(bucket, key, newer)):
             return self.versions(bucket, key, is_locked=False)
@@ -309,7 +317,7 @@ class VersionedFiles(ServerFiles):
             status = os.stat(self.saved_directory(bucket, key))
             if status.st_mtime_ns != status.st_ctime_ns and status.st_mtime_ns % 100:
                 return status.st_mtime_ns
-            return max(map(time_of, self.saved(bucket, key)[:1]), default=0)
+            return next((newest.time for newest in self.saved(bucket, key)), 0)
         return 0
 
     def keep_newest_time(self, bucket: str, key: str, nanoseconds: int) -> None:
@@ -396,7 +404,7 @@ class VersionedFiles(ServerFiles):
                 exclude_users(directory, excluded)
                 return
 
-    def save(self, bucket: str, key: str, state: str) -> str:
+    def save(self, bucket: str, key: str, state: str, for_marker: bool = False) -> VersionName:
         """Save the current version, and return the NAME for the next version.
 
         A null version is not saved if the next version will be null too.
@@ -407,23 +415,23 @@ class VersionedFiles(ServerFiles):
         newest = self.newest_time(bucket, key)
         if info := self.find(bucket, key, self.stat):
             name = self.current_name(bucket, key, info)
-            if name == "null":
-                name = new_name(max(newest + 1, int(info.modified * 1e9)), "null")
+            if name == NAMELESS:
+                name = VersionName.of(max(newest + 1, int(info.modified * 1e9)), NULL)
             if newest and (markers := self.undone(bucket, key, name)):
                 self.forget(bucket, key, markers)
-            newest = max(newest, time_of(name))
-            if state == ENABLED or id_of(name) != "null":
+            newest = max(newest, name.time)
+            if not (writes_null(state) and name.id == NULL):
                 headers = name_header(name, key) | {SINCE: str(now // 10**9)}
                 self._hide_versions(bucket, key)
                 self.add_name((bucket, key), self.saved_place(bucket, key, name), headers)
                 self.keep_newest_time(bucket, key, newest)
-        return new_name(max(now, newest + 1), "null" if state == SUSPENDED else "")
+        return VersionName.of(max(now, newest + 1), NULL if writes_null(state) else "", for_marker)
 
-    def named(self, bucket: str, key: str, version: str) -> list[str]:
+    def named(self, bucket: str, key: str, version: str) -> list[VersionName]:
         """Return the NAMEs that a saved version or delete marker with this ID can have."""
-        if version != "null":
-            return [version]
-        return [name for name in self.saved(bucket, key) if id_of(name) == "null"]
+        if version != NULL:
+            return [VersionName(version)]
+        return [name for name in self.saved(bucket, key) if name.id == NULL]
 
     def forget(self, bucket: str, key: str, names: Iterable[str]) -> None:
         """Delete saved versions."""
@@ -443,7 +451,7 @@ class VersionedFiles(ServerFiles):
         info = self.find(bucket, key, self.stat)
         if name := self.name_if_current((bucket, key), info, version, is_locked=True):
             saved = self.saved(bucket, key)
-            copies = [each for each in saved if id_of(each) == version]
+            copies = [each for each in saved if each.id == version]
             self.forget(bucket, key, leftover_markers(saved, name) + copies)
 
     def sync_upload(self, file: int, bucket: str) -> None:
@@ -470,19 +478,19 @@ class VersionedFiles(ServerFiles):
                     os.removexattr(temp, XATTR)
             self.sync(temp)
         super().place(temp, bucket, info, record)
-        if state == SUSPENDED:
-            self.forget(bucket, info.key, self.named(bucket, info.key, "null"))
+        if state and writes_null(state):
+            self.forget(bucket, info.key, self.named(bucket, info.key, NULL))
 
-    def add_marker(self, bucket: str, key: str, state: str) -> str:
+    def add_marker(self, bucket: str, key: str, state: str) -> VersionName:
         """Save the current version, add a delete marker, and return the marker's NAME."""
-        name = self.save(bucket, key, state) + MARKER_SUFFIX
+        name = self.save(bucket, key, state, for_marker=True)
         place, path = self.saved_place(bucket, key, name)
         temp = f"{self.temp_folder(place)}/{secrets.token_hex(8)}.marker"
         open(temp, "xb").close()
         # NFS can report this on success; see rename(2).
         with contextlib.suppress(FileNotFoundError):
             self.rename(temp, f"{self.directory(place)}/{path}", place)
-        self.keep_newest_time(bucket, key, time_of(name))
+        self.keep_newest_time(bucket, key, name.time)
         return name
 
     @contextlib.contextmanager
@@ -518,12 +526,12 @@ class VersionedFiles(ServerFiles):
                     if saved and self.find(bucket, key, self.stat) == saved:
                         files.forget(bucket, key, {name}.intersection(self.saved(bucket, key)[:1]))
 
-    def _flushed_marker(self, bucket: str, key: str, state: str) -> str:
+    def _flushed_marker(self, bucket: str, key: str, state: str) -> VersionName:
         """Like add_marker, but in a batch, use the prepared marker unless the key has changed."""
         current = self.find(bucket, key, self.stat) if self.batch else None
         if current is None:
             return self.add_marker(bucket, key, state)
-        name, saved = self.prepared.get((key, state), ("", None))
+        name, saved = self.prepared.get((key, state), (NAMELESS, None))
         if saved == current and self.saved(bucket, key)[:1] == [name]:
             return name
         # The saved version must be on disk before the file is removed.
@@ -541,13 +549,14 @@ class VersionedFiles(ServerFiles):
             return super().delete(bucket, key)
         name = self._flushed_marker(bucket, key, state)
         super().delete(bucket, key)  # only now does the marker count
-        if state == SUSPENDED:
-            self.forget(bucket, key, {*self.named(bucket, key, "null")} - {name})
-        return {MARKER: "true", VERSION_ID: id_of(name)}
+        if writes_null(state):
+            self.forget(bucket, key, {*self.named(bucket, key, NULL)} - {name})
+        return {MARKER: "true", VERSION_ID: name.id}
 
     def delete_version(self, bucket: str, key: str, version: str) -> Mapping[str, str]:
         """Permanently delete a version. If it was the latest, the previous one becomes current."""
-        if version == "null" and not versioning(self.root, bucket):  # tools empty buckets this way
+        if is_the_object(version, lambda: versioning(self.root, bucket)):
+            self.bucket_status(bucket)
             return super().delete(bucket, key) or {}
         info = self.find(bucket, key, self.stat)
         same = self.named(bucket, key, version)
@@ -555,15 +564,15 @@ class VersionedFiles(ServerFiles):
         is_current = bool(name)
         is_old = same and not is_current
         saved = self.find(*self.saved_place(bucket, key, same[0]), self.stat) if is_old else None
-        is_marker = saved is not None and same[0].endswith(MARKER_SUFFIX)
+        is_marker = saved is not None and same[0].is_marker
         is_latest_marker = is_marker and not info and not self.newer_name(bucket, key, same[0])
         if is_current or is_latest_marker:
             names = self.saved(bucket, key)
-            same += leftover_markers(names, name) if is_current else []
+            same += leftover_markers(names, name) if name else []
             if is_current and not set(same).isdisjoint(names):
                 self._unbatched().forget_leftovers(bucket, key, version)
-            before = next((name for name in names if name not in same), "")
-            if before and not before.endswith(MARKER_SUFFIX):
+            before = next((name for name in names if name not in same), None)
+            if before and not before.is_marker:
                 # Keep the saved link too, because a listing could miss a file that moves.
                 place = self.saved_place(bucket, key, before)
                 self.add_name(place, (bucket, key), name_header(before, key))

@@ -4,9 +4,21 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from typing import NamedTuple, Protocol
+from contextvars import ContextVar
+from typing import NamedTuple, Protocol, cast
 
-from zs3 import VERSION_FORM, NewValue, ObjectInfo, Request, Store, invalid
+from zs3 import (
+    NULL,
+    NewValue,
+    ObjectInfo,
+    Request,
+    S3Error,
+    Store,
+    invalid,
+    is_the_object,
+    is_version_id,
+    writes_null,
+)
 
 # A public ACL -> the value that a bucket stores for it. Up to 1.21.0, a bucket stored the
 # ACL's own name. Such a bucket still publishes its objects that have no ACL, unlike in S3.
@@ -14,6 +26,20 @@ BUCKET_ACLS = {"public-read": "public-list", "public-read-write": "public-list-w
 NOT_INHERITED = "none"  # the ACL of an object that has none, if it is requested by its version ID
 
 SUSPENDED = "Suspended"  # the other value of the bucket setting VERSIONING
+
+# True during an operation that must not destroy a version. The stores enforce this as they write,
+# because an admin can suspend versioning after the request has been authorized.
+APPEND_ONLY = ContextVar("APPEND_ONLY", default=False)
+
+
+def check_appendable(bucket: str, state: str | None) -> None:
+    """Raise AccessDenied unless a write keeps all versions in this versioning state."""
+    if writes_null(state):
+        raise S3Error(
+            "AccessDenied",
+            f"This access key is append-only, so it cannot write to the bucket {bucket} until an"
+            " admin enables versioning again.",
+        )
 
 
 class Version(NamedTuple):
@@ -25,8 +51,8 @@ class Version(NamedTuple):
 
     key: str
     info: ObjectInfo
-    id: str = "null"
-    mark: str = "null"
+    id: str = NULL
+    mark: str = NULL
     is_latest: bool = True
     is_marker: bool = False
     since: float = math.inf
@@ -80,20 +106,32 @@ def versions_in(store: Store, bucket: str) -> Versions | None:
     return versions if versions and versions.state(bucket) else None
 
 
+def state_of(store: Store, bucket: str) -> Callable[[], str]:
+    """Return a function that looks up a bucket's versioning state, for the rules in zs3.py."""
+    return lambda: store.versions.state(bucket) if store.versions else ""
+
+
 def store_of_version(store: Store, request: Request) -> Store:
     """Return a view of the store that selects the version in ?versionId=, if there is any.
 
     Raises InvalidArgument or NoSuchBucket.
     """
-    bucket = request.bucket
     version = request.query.get("versionId")
-    if version and VERSION_FORM.fullmatch(version) and (versions := versions_in(store, bucket)):
-        return versions.select(bucket, request.key, version)
-    if version not in (None, "null"):
-        store.stat_bucket(bucket)  # raises NoSuchBucket
+    state = state_of(store, request.bucket)
+    if version is None or is_the_object(version, state):
+        return store
+    if not is_version_id(version, state):
+        store.stat_bucket(request.bucket)  # raises NoSuchBucket
         raise invalid(
             "versionId",
             version,
             "Invalid version id specified" if version else "Version id cannot be the empty string",
         )
-    return store
+    return cast(Store, store.versions.select(request.bucket, request.key, version))
+
+
+def missing_version(store: Store, bucket: str, key: str, version: str) -> S3Error:
+    """Return NoSuchVersion. If the ID means the object, raise NoSuchKey or NoSuchBucket instead."""
+    if is_the_object(version, state_of(store, bucket)):
+        store.stat_object(bucket, key)
+    return S3Error("NoSuchVersion", Key=key, VersionId=version)

@@ -6,6 +6,7 @@ import base64
 import random
 
 import zs3
+from zs3 import VersionName
 from zs3_dist import Log, Message, Value, revision
 from zs3_tools.cluster.database.protections import LEGAL_HOLD, LOCK_SETTING, RETENTION
 from zs3_tools.server.storage.versions import SUSPENDED
@@ -63,7 +64,7 @@ def change_version(pick: random.Random, kind: str, rows: list, identity: str) ->
     if not rows:
         return {}
     row = key, name, value = pick.choice(rows)
-    version = zs3.id_of(name)
+    version = VersionName(name).id
     fields = {"do": "set", "key": key, "version": version, "seen": revision(row)}
     if kind == "erase" and not has_lock(value):
         return fields | {"do": "erase"}

@@ -5,6 +5,7 @@ import pytest
 import zs3
 from support.cluster_logs import NODES, commit, content, erase, etags, new_log, write
 from support.stores import raises, stored
+from zs3 import VersionName
 from zs3_tools.cluster.database.replaceable_log import finish_swap
 
 
@@ -93,7 +94,7 @@ def test_a_non_voter_whose_voters_have_lost_their_disks_keeps_its_buckets(copies
 def test_an_object_that_a_merge_brings_replaces_no_other_object():
     with new_log() as log:
         write(log, content("a"))
-        newer = zs3.new_name(10**9, "null")
+        newer = VersionName.of(10**9, "null")
         commit(log, "bring", bucket="bucket", key="key", name=newer, value=content("b"))
         assert etags(log) == ["a", "b"]
 

@@ -102,43 +102,6 @@ def test_a_copy_that_became_null_does_not_get_the_id_of_a_later_version(tmp_path
         assert s3.copy("original", "k").ok().headers.get(zs3.VERSION_ID, "null") == "null"
 
 
-GUARDING_STORE = """
-import zs3
-
-class GuardingStore(zs3.API.store_class):
-    def delete_object(self, bucket, key, condition):
-        raise zs3.S3Error("AccessDenied")
-
-zs3.API.store_class = GuardingStore
-"""
-GUARDING_FILES = """
-import zs3
-
-class GuardingFiles(zs3.API.files_class or find_name("VersionedFiles")):
-    def delete(self, bucket, key):
-        raise zs3.S3Error("AccessDenied")
-
-zs3.API.files_class = GuardingFiles
-"""
-
-
-@pytest.mark.parametrize("source", [GUARDING_STORE, GUARDING_FILES], ids=["store", "files"])
-def test_without_versioning_the_deletion_of_null_goes_through_a_subclass(tmp_path, source):
-    with client_with_extension(tmp_path, source) as s3:
-        s3.put("k", b"guarded").ok()
-        assert delete(s3, "k", "null").error == "AccessDenied"
-        assert delete_versions(s3, [("k", "null")]).texts("Error/Code") == ["AccessDenied"]
-        assert s3.keys() == ["k"]
-
-
-def test_with_versioning_and_a_subclass_null_is_not_the_current_version(tmp_path):
-    with client_with_extension(tmp_path, GUARDING_STORE) as s3:
-        s3.put("k", b"null").ok()
-        set_versioning(s3, "Enabled")
-        s3.put("k", b"newer").ok()
-        assert s3.get("k", "versionId=null").ok().body == b"null"
-
-
 @quick_on_cluster
 def test_without_versioning_the_deletion_of_null_returns_no_version_id(s3):
     s3.put("k", b"null").ok()

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-import zs3
 from support.client import Client, race
 from support.samples import is_possible
 from support.servers import ACL, CHANGED, HERE, Server
+from zs3 import VersionName
 
 # "this" is the real disk, which holds the temporary directory or --basetemp.
 DISKS = ["this", *(["APFS", "HFS", "FAT", "SHARED"] if sys.platform == "linux" else [])]
@@ -180,7 +180,7 @@ def test_file_names_of_earlier_releases_stay_in_use(s3: Client) -> None:
     s3.on_bucket("PUT", "versioning", VERSIONED).ok()
     keys, versions = (s3.folder.parent / name / "photos" for name in (".keys", ".versions"))
     (versions / "Dir+2F/!!").mkdir(parents=True)
-    name = zs3.new_name(10**18)
+    name = VersionName.of(10**18)
     (versions / "Dir+2F/!!" / name).write_bytes(b"1")
     keys.mkdir()
     (keys / "Dir+2F").write_bytes(b"2")
