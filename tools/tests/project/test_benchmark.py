@@ -233,6 +233,7 @@ def test_the_comparison_has_the_same_rows_in_its_table_and_its_chart(tmp_path):
         "DELETE that adds a marker, 8 connections",
         "DeleteObjects of 500 versions, 1 connection",
         "PUT 1 MB, 8 connections",
+        "GET 1 MB, 8 connections (first)",
         "GET 1 MB, 8 connections",
         "PUT 8 MB with CRC64NVME, 2 connections",
         "PUT 8 MB with CRC32C, 2 connections",

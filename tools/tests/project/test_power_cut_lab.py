@@ -11,6 +11,7 @@ if sys.platform != "linux":
     pytest.skip("does not apply: the lab needs Linux", allow_module_level=True)
 
 CHECKOUT = Path(__file__).resolve().parents[3]
+SCRATCH = (CHECKOUT / "build/lab").resolve()
 COMMAND = [sys.executable, CHECKOUT / "tools/dev/check_cuts.py"]
 
 
