@@ -53,6 +53,7 @@ def misses_in_cluster(owner, name):
 @pytest.fixture(scope="module")
 def sources():
     paths = HERE / "test_zs3.py", *HERE.glob("tools/tests/**/*.py"), *HERE.glob("tools/dev/**/*.py")
+    paths = [path for path in paths if path.parent.name != "lone"]  # its server is only zs3.py
     texts = {path.relative_to(HERE): path.read_text("utf-8") for path in paths}
     return {path: text for path, text in texts.items() if path.name not in ABOUT_PATCHES}
 
