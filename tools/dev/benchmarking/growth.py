@@ -7,6 +7,14 @@ For each thing that a server can have many of, this measures every operation and
 size and at ten times that size. It prints the rows whose CPU time has doubled, or whose memory has
 grown by 5 MiB. CPU time is the sum of all nodes. Memory is what a request adds to the largest
 process at its peak, or a command's whole peak.
+
+These are expected to grow:
+
+- A multipart object's first read, or a change to its metadata, with the parts that it lists.
+- ListMultipartUploads with the uploads, which are stored by ID, but listed by key.
+- A standalone server's ListBuckets with the buckets, and some requests with a key's versions.
+- A request for an object with the lifecycle rules and policy statements, any of which may apply.
+- A request for a bucket's configuration with all of that configuration, which is one record.
 """
 
 from __future__ import annotations
