@@ -30,7 +30,11 @@ linux = pytest.mark.skipif(sys.platform != "linux", reason="does not apply: it r
 
 
 def leftovers(data):
-    return [path for name in (".tmp", ".uploads") for path in (data / name).rglob("*")]
+    """Return temporary files and uploads, but not the passing directories of keeps_names()."""
+    found = [*data.glob(".tmp/temp-*")]
+    for path, directories, names in os.walk(data / ".uploads"):  # rglob fails if a directory goes
+        found += [Path(path, name) for name in directories + names]
+    return found
 
 
 # --- Defaults ---
