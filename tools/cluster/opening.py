@@ -24,7 +24,6 @@ from zs3_dist import (
     parse_address,
 )
 
-from ..program.extensions import load_object_lock
 from ..server.memory import memory_limit_bytes
 from ..server.stages import RELOADED
 from .database.free_space import SPARE_BYTES
@@ -141,7 +140,7 @@ def open_node(args: argparse.Namespace) -> ManagedStore:
             add_jobs(store, args)
         with contextlib.suppress(Corrupted, *MALFORMED):  # the node repairs itself once it runs
             for bucket in log.buckets().values():
-                load_object_lock(args.api, bucket["settings"])
+                args.api.load_needed(args.api, bucket["settings"])
         undo.pop_all()  # success, so everything stays open
     add_steps(args.api)
     args.api.add_steps(RELOADED, functools.partial(revoke_secret, seal, args))

@@ -19,12 +19,11 @@ from zs3 import (
     as_sent,
     check_core_options,
     environment,
-    exit_with_usage,
     has_preset,
     is_directory_argument,
     is_loopback,
-    no_guard,
     parse_flags,
+    print_usage,
     wants_flushes,
     well_known,
 )
@@ -40,6 +39,7 @@ from .extensions import (
     add_bundle_advice,
     load_extensions,
     load_if_installed,
+    load_object_lock,
     unload_extensions,
 )
 from .options import ALIASES, CLUSTER_OPTIONS, read_minio_variables, read_option
@@ -220,6 +220,7 @@ def read_options(api: ServerApi, argv: Sequence[str] | None) -> Arguments:
         load_if_installed(api, "users")
     check_enforced(args)
     api.add_advice = add_bundle_advice
+    api.load_needed = load_object_lock
     return args
 
 
@@ -257,7 +258,7 @@ def parse_arguments(argv: Sequence[str] | None = None, api: ServerApi | None = N
     try:
         return read_arguments(argv, api)
     except ValueError as error:
-        exit_with_usage(error)
+        sys.exit(print_usage(error))
 
 
 def served_credentials(args: Arguments) -> Credentials:
@@ -287,6 +288,6 @@ def make_settings(args: Arguments) -> Settings:
         api=args.api,
         is_for_tests=args.is_for_tests,
         any_credentials=args.any_credentials,
-        guard=args.data_directory.check if args.data_directory else no_guard,
+        guard=args.data_directory.check if args.data_directory else lambda: None,
         read_only=args.read_only,
     )

@@ -8,7 +8,7 @@ import os
 import sys
 from collections.abc import Sequence
 
-from zs3 import LOG, block_signals, exit_with_usage, is_traced, prepare_process
+from zs3 import LOG, block_signals, is_traced, prepare_process, print_usage
 
 from ..server.assembly import API
 from ..server.serving.held_log import HELD_LOG
@@ -39,7 +39,7 @@ def run_program(argv: Sequence[str] | None) -> int:
         if address := check_arguments(argv):
             return check_health(address)
     except ValueError as error:
-        exit_with_usage(error)
+        sys.exit(print_usage(error))
     files = WatchedFiles()
     args = parse_arguments(argv, API)  # this process is one server, so it needs no copy
     if problem := variable_without_extension(args):

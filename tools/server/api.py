@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias, cast
 
@@ -42,6 +42,8 @@ class ServerApi(Api):
     methods: dict[str, Callable[..., Any]] = field(default_factory=dict)  # that tests can call
     files_class: type[Files] | None = None
     store_class: Any = None
+    # Loads the extensions that a bucket with these settings needs, as a node opens its database.
+    load_needed: Callable[[ServerApi, Mapping[str, str]], None] = lambda *_: None
     # Takes a node's options, and returns what replaces zs3_dist.Transport, or None.
     transport_class: Callable[[Any], Any] | None = None
     # Files, and directories of files, with more certificate authorities for webhooks.

@@ -6,8 +6,10 @@ import functools
 
 from zs3 import Store, find_upload
 
+MAX_UPLOAD_CACHES = 1000  # buckets
 
-@functools.lru_cache(maxsize=1000)
+
+@functools.lru_cache(maxsize=MAX_UPLOAD_CACHES)
 def _upload_keys(_bucket: str) -> dict[str, str]:
     """Return a bucket's cache of object keys by upload ID. An ID's object key never changes."""
     return {}

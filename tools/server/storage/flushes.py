@@ -152,7 +152,7 @@ class SharedFlushes:
             with self._files.lock("new-directories"):  # guards the tables
                 for slot in slots:
                     if counts[slot] < MAX_NEW_DIRECTORIES:
-                        counts[slot] += step
+                        counts[slot] = max(counts[slot] + step, 0)
 
 
 @dataclass

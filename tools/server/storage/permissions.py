@@ -8,6 +8,7 @@ from operator import attrgetter
 
 from zs3 import (
     ACCESS_ACL,
+    DEFAULT_ACL,
     NO_PERMISSIONS,
     Files,
     closest_directory,
@@ -18,7 +19,6 @@ from zs3 import (
     sync_attribute,
 )
 
-DEFAULT_ACL = "system.posix_acl_default"
 _permissions = attrgetter("st_mode", "st_uid", "st_gid")
 
 

@@ -193,7 +193,7 @@ class BucketStamps:
                 advice = (
                     f"{problem}, so its requests get 503. Name that directory {old} again. To"
                     ' rename a bucket with its locks, see "Remove, rename or restore a bucket" in'
-                    " docs/reference/storage-format.md. To give up the locks, run `setfattr -x"
+                    " docs/guides/data-directory.md. To give up the locks, run `setfattr -x"
                     f" {attribute} {shlex.quote(directory)}`."
                 )
                 raise BucketUnavailable(bucket, f"{problem}.", advice)

@@ -8,7 +8,7 @@ import pytest
 
 import zs3_dist
 from releases import RELEASES
-from support.releases import load_module
+from support.releases import load_cluster
 from tools.tests.cluster.garbage_histories import GRACE_SECONDS, History, limit_garbage
 from tools.tests.cluster.machines import COMMANDS, QUICK
 from zs3_tools.commands._status.cluster import block_lines
@@ -108,9 +108,8 @@ def test_garbage_that_waits_for_memory_is_collected_after_a_repair(monkeypatch, 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_garbage_is_collected_safely_beside_a_node_of_the_last_release(monkeypatch, seed):
-    version, commit = next(iter(RELEASES.items()))
-    monkeypatch.setattr("zs3.VERSION", version)  # the old module reports it to the other nodes
-    old = load_module(monkeypatch, "zs3_dist", commit)
+    commit = next(iter(RELEASES.values()))
+    old = load_cluster(monkeypatch, commit)
     with contextlib.closing(History(monkeypatch, f"mixed {seed}", old)) as history:
         history.live(rounds=1)
 

@@ -12,6 +12,8 @@ from support.servers import ACL, HERE, Server
 from support.signatures import ADMIN
 from zs3_tools.program.extensions import BUNDLED_EXTENSIONS
 
+IMPORTED = "import sys; sys.path.insert(0, {!r}); import zs3; zs3.main(['--version'])"
+
 
 def run(program, *arguments, **variables):
     inherited = {name: text for name, text in os.environ.items() if name != "PYTHONPATH"}
@@ -89,3 +91,12 @@ def test_another_version_of_python_compiles_the_sources(bundle, tmp_path):
 def test_an_unknown_extension_writes_nothing(tmp_path):
     done = run(HERE / "zs3.py", "bundle", "--extension=prometheus", f"--output={tmp_path}/z")
     assert done.returncode == 2 and "prometheus" in done.stderr and not os.listdir(tmp_path)
+
+
+@pytest.mark.slow
+def test_it_is_the_full_server_however_its_path_is_written(bundle, tmp_path):
+    (tmp_path / "link").symlink_to(bundle)
+    for path in "link", f"../{tmp_path.name}/./link", os.path.relpath(bundle, tmp_path):
+        for arguments in [path, "--version"], ["-c", IMPORTED.format(path)]:
+            command = [sys.executable, "-S", *arguments]
+            assert b"(full server)" in subprocess.check_output(command, cwd=tmp_path)

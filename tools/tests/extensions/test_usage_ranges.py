@@ -79,7 +79,8 @@ def test_a_count_in_ranges_equals_a_listing(data, change):
 @pytest.mark.skipif(sys.platform != "linux", reason="does not apply: only Linux has os.getxattr")
 def test_a_count_sorts_each_range_once_and_fills_no_cache(data):
     # Some disks need a second reading of a directory.
-    one_reading = "listing.read_changing = zs3.read_changing = lambda path, _: zs3.read_names(path)"
+    one_reading = "patch_names(read_changing=(one := lambda path, _: zs3.read_names(path)))\n"
+    one_reading += "listing.read_changing = one"
     with serve(data, LOG_READS + one_reading) as server:
         for bucket in BUCKETS:
             stored_count(data, bucket)

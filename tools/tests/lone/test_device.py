@@ -182,6 +182,9 @@ def test_other_machines_must_use_https_and_get_a_renewed_certificate(data, tmp_p
     options = ACL, "--bucket=photos", f"--certificate={path}"
     with lone_server(*options, data=data, change=REMOTE) as server:
         assert "requires https" in closing(server.client("photos")).put("k").text("Message")
+        s3 = closing(server.client())
+        s3.host = "photos.localhost"
+        assert s3.unsigned("PUT", presign("PUT", s3.host, "/_zs3/k")).status == 400
         for body in os.urandom(3_000_000), b"small":
             s3 = closing(Client([HttpsPort(server.port, context)], "photos"))
             s3.put("k", body).ok()

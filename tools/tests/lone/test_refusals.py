@@ -120,10 +120,10 @@ def test_each_option_and_variable_of_the_full_server_is_obeyed_or_refused(monkey
     variables = [*map(zs3.variable_of, others), "MINIO_ROOT_USER", "MINIO_ROOT_PASSWORD"]
     for name in others:
         with pytest.raises(ValueError, match=f"--{name};.*{BUNDLE}"):
-            zs3.read_lone_options([f"--{name}=1"])
+            zs3.read_lone_options([f"--{name}=2"])
     for name in [*variables, *(f"{name}_FILE" for name in variables)]:
         with monkeypatch.context() as patched:
-            patched.setenv(name, "1")
+            patched.setenv(name, "2")
             with pytest.raises(ValueError, match=f"{name};.*{BUNDLE}"):
                 zs3.read_lone_options([])
 

@@ -1,9 +1,15 @@
 """The lone file's guards for slow uploads, missing disks and the default credentials."""
 
 import os
+import struct
 import time
 
-from support.servers import ACL, lone_server, wait_until
+import pytest
+
+import zs3
+from support.checksums import md5_hex
+from support.servers import ACL, Server, lone_server, wait_until
+from support.writes import LARGE_PART, LOCKABLE
 
 LOGGED_CLEANUPS = """
 zs3.CLEANUP_SECONDS = 0.05
@@ -39,3 +45,71 @@ def test_the_default_credentials_on_a_public_address_serve_no_web_page(data, clo
         s3.host = "rebound.example.com"
         s3.put("k").ok()  # an application may use any host name
         assert s3.delete("k", origin="http://rebound.example.com").error == "AccessDenied"
+
+
+def test_a_part_that_only_the_full_server_can_read_is_never_taken_for_an_empty_part(data, closing):
+    with Server(ACL, "--bucket=photos", data=data) as full:
+        s3 = closing(full.client("photos"))
+        s3.put("k", b"old").ok()
+        upload = s3.create_upload("k")
+        s3.put_part("k", upload, 1, LARGE_PART).ok()
+    with lone_server(ACL, data=data) as lone:
+        s3 = closing(lone.client("photos"))
+        assert s3.get("k", {"uploadId": upload}).ok().texts("Part/ETag") == []
+        assert s3.complete("k", upload, [(1, md5_hex(b""))]).error == "InvalidPart"
+        s3.complete("k", upload, [(1, s3.put_part("k", upload, 1, LARGE_PART).ok().etag)]).ok()
+        assert s3.get("k").body == LARGE_PART
+
+
+def test_a_bucket_whose_disk_is_not_mounted_is_refused(data, monkeypatch):
+    (data / "photos").mkdir(parents=True)
+    (data.parent / "fstab").write_text(f"/dev/sdb1 {data}/photos ext4 defaults 0 0\n")
+    monkeypatch.setattr(zs3, "FSTAB", str(data.parent / "fstab"))
+    with pytest.raises(zs3.S3Error, match="a disk of its own"):
+        zs3.open_lone_store(zs3.read_lone_options([f"--data-dir={data}"]))
+
+
+def test_a_locked_directory_is_refused_after_its_name_has_been_given_away(data, run, closing):
+    with Server(ACL, "--extension=object-lock", data=data) as full:
+        s3 = closing(full.client("locked"))
+        s3.on_bucket("PUT", headers=LOCKABLE).ok()
+        (data / "locked").rename(data / "other")
+        s3.on_bucket("PUT").ok()
+    assert "The bucket other has Object Lock" in run().stderr
+
+
+def test_a_bucket_with_its_own_default_acl_is_refused(data, run):
+    (data / "photos").mkdir(parents=True)
+    entries = (1, 7), (4, 5), (32, 0)  # the owner, the group and the others; see acl(5)
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *each, -1) for each in entries)
+    os.setxattr(data / "photos", zs3.DEFAULT_ACL, acl)
+    assert "default ACL" in run().stderr
+    os.setxattr(data, zs3.DEFAULT_ACL, acl)  # now temporary files get it too
+    with lone_server(data=data) as server:
+        assert server.healthy()
+
+
+def test_an_overwrite_keeps_a_files_group_readers_and_its_owner(data, closing):
+    owner = (4321, 4321) if os.geteuid() == 0 else (os.geteuid(), os.getegid())
+    with lone_server(ACL, "--bucket=photos", data=data) as server:
+        s3 = closing(server.client("photos"))
+        s3.put("k").ok()
+        os.chmod(data / "photos/k", 0o640)
+        os.chown(data / "photos/k", *owner)
+        s3.put("k", b"new").ok()
+    status = (data / "photos/k").stat()
+    assert (status.st_mode & 0o777, status.st_uid, status.st_gid) == (0o640, *owner)
+
+
+def test_what_asks_for_nothing_stops_nothing(data):
+    data.mkdir()
+    (data / "app.log").symlink_to(__file__)
+    variables = {"ZS3_WORKERS": "1", "ZS3_READ_ONLY": "false", "MINIO_ROOT_USER": "unused"}
+    with lone_server(ACL, "--workers=1", data=data, environment=variables) as server:
+        assert server.healthy()
+
+
+def test_a_second_server_on_a_network_file_system_is_refused(data, monkeypatch):
+    monkeypatch.setattr(zs3, "is_on_network", lambda root: True)
+    with lone_server(data=data), pytest.raises(OSError, match="another server"):
+        zs3.open_lone_store(zs3.read_lone_options([f"--data-dir={data}"]))

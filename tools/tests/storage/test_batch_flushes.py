@@ -249,10 +249,7 @@ def test_a_subclass_can_create_a_buckets_directory_in_its_own_way(tmp_path):
         def create_bucket(self, bucket):
             os.mkdir(self.directory(bucket), 0o700)
 
-    class OwnStore(zs3.FileStore):
-        kind = OwnFiles
-
-    with contextlib.closing(OwnStore(str(tmp_path), fsync=True)) as store:
+    with contextlib.closing(zs3.FileStore(str(tmp_path), fsync=True, kind=OwnFiles)) as store:
         assert store.create_bucket("bucket")
 
 

@@ -8,7 +8,7 @@ import pytest
 import zs3
 from releases import RELEASES
 from support.patches import patch_zs3
-from support.releases import load_module
+from support.releases import released_zs3
 from support.samples import DAY
 from zs3_tools.server.storage import clock
 from zs3_tools.server.storage.clock import Clock
@@ -98,7 +98,7 @@ def test_sixty_days_take_about_180_days_of_eight_hours_at_any_age_of_the_device(
 
 @pytest.mark.slow
 def test_the_last_release_reads_merged_jumps(tmp_path, monkeypatch):
-    old = load_module(monkeypatch, "zs3", next(iter(RELEASES.values())))
+    old = released_zs3(next(iter(RELEASES.values())))
     starts = [START + day * DAY for day in range(2 * clock.MAX_LEAPS)]
     with contextlib.closing(ServerStore(str(tmp_path))) as store:
         for start in starts:

@@ -143,7 +143,7 @@ def test_an_invalid_bucket_name_is_rejected(kind, tmp_path):
                 (store.stat_bucket,),
                 (store.create_bucket,),
                 (store.delete_bucket,),
-                (store.upload_ids,),
+                *([] if kind == "lone" else [(store.upload_ids,)]),  # there, it is only a prefix
                 (lambda name: listed(store, "", name),),
                 (store.put_object, "k", body_of(b"new"), {}, zs3.NO_CONDITION),
                 (store.delete_object, "k", zs3.NO_CONDITION),
