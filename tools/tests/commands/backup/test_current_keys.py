@@ -14,7 +14,7 @@ from releases import RELEASES
 from support.mirror_site import serve
 from support.real_minio import released_command
 from support.users import Admin
-from tools.tests.backup.stored_keys import change, keys_in
+from tools.tests.commands.backup.stored_keys import change, keys_in
 from zs3_tools._shared.accounts import MAX_REVISIONS
 
 ACCOUNTS = ".users/accounts.json"

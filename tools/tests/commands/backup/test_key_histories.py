@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from support.backup_site import BackedUp
-from tools.tests.backup.stored_keys import change, keys_in
+from tools.tests.commands.backup.stored_keys import change, keys_in
 
 
 @dataclasses.dataclass(eq=False)

@@ -7,7 +7,7 @@ import re
 
 from support.client import Client
 from support.signatures import ADMIN, key_path, query_string
-from tools.tests.convert.moving import LIMITED, versions_of
+from tools.tests.commands.convert.moving import LIMITED, versions_of
 
 BUCKET_QUERIES = (
     "", "list-type=2", "delimiter=%2F", "versions", "versioning", "acl", "policy", "tagging",

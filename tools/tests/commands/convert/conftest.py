@@ -1,6 +1,6 @@
 import pytest
 
-from tools.tests.convert.moving import Move
+from tools.tests.commands.convert.moving import Move
 
 
 @pytest.fixture

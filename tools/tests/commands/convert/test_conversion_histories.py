@@ -16,8 +16,8 @@ import zs3
 from support.client import tagging, upload_with_checksums
 from support.public_buckets import publish_as_1_21
 from support.servers import Server, distributed, wait_until
-from tools.tests.convert.answers import answers, differences
-from tools.tests.convert.moving import (
+from tools.tests.commands.convert.answers import answers, differences
+from tools.tests.commands.convert.moving import (
     ACL,
     DAY,
     EXTENSIONS,

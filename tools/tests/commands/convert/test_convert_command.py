@@ -22,7 +22,7 @@ from support.minio_volumes import Old
 from support.mirror_site import run_command
 from support.patches import patch_zs3
 from support.servers import program
-from tools.tests.convert.moving import put_version, set_versioning, write_by_hand
+from tools.tests.commands.convert.moving import put_version, set_versioning, write_by_hand
 from zs3_tools._minio.marks import COPIED, OWN_ACCESS
 from zs3_tools._minio.migration.inventory import take_inventory, write_record
 from zs3_tools._minio.volume.volume import Volume

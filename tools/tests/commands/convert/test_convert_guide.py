@@ -19,7 +19,7 @@ from support.owners import need
 from support.servers import wait_until
 from support.signatures import ADMIN
 from support.walkthroughs import steps_of
-from tools.tests.convert.moving import Move, retention, set_versioning
+from tools.tests.commands.convert.moving import Move, retention, set_versioning
 from zs3_tools._minio.policy.presets import Scope
 from zs3_tools._shared.accounts import User, changing_accounts
 

@@ -15,7 +15,7 @@ from support.loop_disks import failing_disk
 from support.mirror_site import run_command
 from support.real_minio import released_command
 from support.servers import Server, distributed, wait_until
-from tools.tests.convert.moving import ACL, set_versioning
+from tools.tests.commands.convert.moving import ACL, set_versioning
 from zs3_tools.commands import bundle, convert
 
 OPTIONS = (f"--acl={ACL}", "--gossip-interval-ms=300")

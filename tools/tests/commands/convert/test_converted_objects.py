@@ -15,8 +15,8 @@ import zs3
 from support.client import upload_with_checksums
 from support.public_buckets import publish_as_1_21
 from support.signatures import ADMIN
-from tools.tests.convert.answers import answers, differences, essence
-from tools.tests.convert.moving import (
+from tools.tests.commands.convert.answers import answers, differences, essence
+from tools.tests.commands.convert.moving import (
     DAY,
     erase,
     expiration,

@@ -5,10 +5,10 @@ import random
 
 import pytest
 
-from mirror.providers import MARKERS, ORDERS, paging, paging_like_seaweedfs
 from support.mirror_scenarios import histories
 from support.mirror_site import Site
 from support.mirrors import Answered
+from tools.tests.extensions.mirror.providers import MARKERS, ORDERS, paging, paging_like_seaweedfs
 from zs3_tools._shared.remote_server import RemoteServer
 
 # Each of these can be mistaken for another if it is encoded or decoded once too often.

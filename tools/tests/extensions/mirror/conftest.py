@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from mirror.portals import Portal
 from support.mirror_site import Site
 from support.mirrors import Pair
+from tools.tests.extensions.mirror.portals import Portal
 
 
 @pytest.fixture

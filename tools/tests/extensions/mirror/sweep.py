@@ -10,11 +10,11 @@ from typing import NamedTuple
 
 import pytest
 
-from mirror.portals import PAGES, Portal
 from support.corruption import flip_bit
 from support.mirror_site import Site, contents, run_command
 from support.mirrors import ENABLED, Pair, history, tag
 from support.servers import QUICK_FOUNDING, QUICK_KEY, distributed
+from tools.tests.extensions.mirror.portals import PAGES, Portal
 from zs3_tools.commands import restore as restore_command
 
 ONCE = 1

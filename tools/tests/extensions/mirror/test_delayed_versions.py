@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from mirror.portals import PAGES
-from mirror.providers import without_entries
 from support.mirrors import error, history
+from tools.tests.extensions.mirror.portals import PAGES
+from tools.tests.extensions.mirror.providers import without_entries
 
 LIMITS = {
     "proxy": PAGES["403-html"]._replace(status=413),

@@ -5,9 +5,9 @@ import itertools
 
 import pytest
 
-from mirror.portals import HOSTED, PAGES, Portal
 from support.mirror_site import contents, run_command
 from support.mirrors import Answered, error
+from tools.tests.extensions.mirror.portals import HOSTED, PAGES, Portal
 from zs3_tools.commands import restore
 from zs3_tools.extensions.s3_client import FAILURES, S3Client
 

@@ -26,10 +26,17 @@ from typing import Any
 import pytest
 from botocore.exceptions import ClientError
 
-from mirror.real_targets import DEFAULT, Remote, garage, minio, other_zs3, skip_without
 from support.client import Client
 from support.mirrors import ENABLED, MIB, Line, report_of, restore, setup_code
 from support.servers import CHANGED, HERE, Server, wait_until
+from tools.tests.extensions.mirror.real_targets import (
+    DEFAULT,
+    Remote,
+    garage,
+    minio,
+    other_zs3,
+    skip_without,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 

@@ -5,12 +5,12 @@ import re
 
 import pytest
 
-from mirror.providers import paging, with_version_id
 from support.client import decode_words
 from support.forms import post_form, signed_form
 from support.mirror_scenarios import files_in
 from support.mirror_site import contents
 from support.mirrors import MIB, error, history, shown
+from tools.tests.extensions.mirror.providers import paging, with_version_id
 
 
 def deny(portal, *subresources):

@@ -5,8 +5,6 @@ import random
 
 import pytest
 
-from mirror import real_targets
-from mirror.portals import Portal
 from releases import RELEASES
 from support.mirrors import (
     ENABLED,
@@ -21,6 +19,8 @@ from support.mirrors import (
 )
 from support.releases import unpack
 from support.servers import ACL, CHANGED, Server, wait_until
+from tools.tests.extensions.mirror import real_targets
+from tools.tests.extensions.mirror.portals import Portal
 from zs3_tools._shared.remote_server import PAGE_ITEMS, RemoteServer
 
 pytestmark = [pytest.mark.heavy, pytest.mark.timeout(1200)]

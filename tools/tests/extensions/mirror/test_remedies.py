@@ -1,7 +1,7 @@
 """Follow the advice of the mirror, `zs3 status`, `zs3 verify` and `zs3 restore`.
 
 Each test checks that the alarm ends, that nothing is lost and that nothing becomes public.
-storage/test_disk_states.py does the same for the advice that needs real mounts."""
+server/storage/test_disk_states.py does the same for the advice that needs real mounts."""
 
 from __future__ import annotations
 

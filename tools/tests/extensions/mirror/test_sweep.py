@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from mirror import sweep
+from tools.tests.extensions.mirror import sweep
 
 SAMPLE = 2  # faults for each scenario and target in a quick test
 

@@ -5,9 +5,9 @@ import itertools
 import pytest
 
 import zs3
-from mirror.portals import PAGES
 from support.mirror_site import contents
 from support.mirrors import MIB, error
+from tools.tests.extensions.mirror.portals import PAGES
 from zs3_tools._shared.part_sizes import PartLimits
 from zs3_tools._shared.remote_errors import RemoteError
 

@@ -1,4 +1,4 @@
-"""Versioning, with each store. storage/test_versions.py tests the files of versions."""
+"""Versioning, with each store. server/storage/test_versions.py tests the files of versions."""
 
 from __future__ import annotations
 

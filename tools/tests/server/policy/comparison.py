@@ -30,7 +30,7 @@ from support.checksums import md5_base64
 from support.client import Answer
 from support.commands import started
 from support.users import admin_body
-from tools.tests.access.scenarios import EXTENSIONS, OBJECTS, Generator, Step
+from tools.tests.server.policy.scenarios import EXTENSIONS, OBJECTS, Generator, Step
 
 SCENARIOS = 16  # in a round
 SESSIONS = 5  # how often a scenario gets new temporary credentials, with new policies

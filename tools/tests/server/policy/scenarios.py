@@ -1,4 +1,4 @@
-"""Generate the policies and requests with which access/comparison.py compares two releases.
+"""Generate the policies and requests with which server/policy/comparison.py compares two releases.
 
 Requests are the fuzzer's examples for every route, and the probes of the comparison with MinIO.
 Each may get an odd object key, a version ID, further headers, and any kind of signature."""

@@ -1,6 +1,6 @@
 """This checkout allows and refuses what the last release did, apart from the rows of INTENDED.
 
-access/comparison.py describes the rounds. These variables change a run:
+server/policy/comparison.py describes the rounds. These variables change a run:
 
     COMPARE_ROUNDS  how many rounds each command gets; .ci/platforms sets it
     COMPARE_SEED    the seed of the first round
@@ -22,7 +22,7 @@ import zs3
 from releases import RELEASES
 from support.commands import ZS3
 from support.real_minio import released_command
-from tools.tests.access.comparison import SCENARIOS, Difference, compare
+from tools.tests.server.policy.comparison import SCENARIOS, Difference, compare
 
 ROUNDS = int(os.environ.get("COMPARE_ROUNDS", "1"))
 SEED = int(os.environ.get("COMPARE_SEED", "0"))

@@ -1,6 +1,6 @@
 """A declared key, standalone or in a cluster, gets the same responses as a stored key.
 
-access/comparison.py sends the requests. COMPARE_ROUNDS and COMPARE_SEED change a run."""
+server/policy/comparison.py sends the requests. COMPARE_ROUNDS and COMPARE_SEED change a run."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from fuzz.examples import Example
 from fuzz.rounds import Sender
 from support.presets import request_key
 from support.servers import single_server
-from tools.tests.access.comparison import BUCKETS, SECRET, Comparison, Diverged, Side
-from tools.tests.access.scenarios import Generator, Step
+from tools.tests.server.policy.comparison import BUCKETS, SECRET, Comparison, Diverged, Side
+from tools.tests.server.policy.scenarios import Generator, Step
 
 pytestmark = pytest.mark.slow
 

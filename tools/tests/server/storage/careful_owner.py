@@ -5,7 +5,15 @@ import os
 
 from support.client import tagging
 from support.versions import delete, id_of, set_versioning
-from tools.tests.storage.posix_acls import ANY_ID, GROUP, MASK, OTHERS, OWNER, USER, encode_acl
+from tools.tests.server.storage.posix_acls import (
+    ANY_ID,
+    GROUP,
+    MASK,
+    OTHERS,
+    OWNER,
+    USER,
+    encode_acl,
+)
 from zs3_tools.server.storage.permissions import DEFAULT_ACL
 
 BUCKETS = {"plain": 0o755, "closed": 0o700, "shared": 0o2770, "listed": 0o750}

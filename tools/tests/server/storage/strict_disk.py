@@ -6,7 +6,7 @@ import collections
 import os
 import re
 
-from tools.tests.storage.traces import FILE_CHANGES
+from tools.tests.server.storage.traces import FILE_CHANGES
 
 
 class StrictDisk:

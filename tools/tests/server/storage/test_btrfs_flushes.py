@@ -9,7 +9,7 @@ import pytest
 import zs3
 from support.flushes import Disk
 from support.versions import delete_versions, id_of, set_versioning
-from tools.tests.storage.nas_disks import mount_as
+from tools.tests.server.storage.nas_disks import mount_as
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 

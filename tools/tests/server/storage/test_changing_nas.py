@@ -11,7 +11,7 @@ import zs3
 from support.flushes import WHOLE_DISK, Disk
 from support.stores import raises, stored
 from support.writes import WRITES
-from tools.tests.storage.nas_disks import add_snapshot, change_listings, mount_as
+from tools.tests.server.storage.nas_disks import add_snapshot, change_listings, mount_as
 from zs3_tools.server.storage.store import ServerStore
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")

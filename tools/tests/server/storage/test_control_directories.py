@@ -14,7 +14,12 @@ from support.minio_volumes import Old
 from support.patches import patch_zs3
 from support.servers import ACL
 from support.stores import raises, stored
-from tools.tests.storage.nas_disks import add_snapshot, change_listings, make_dataset, mount_as
+from tools.tests.server.storage.nas_disks import (
+    add_snapshot,
+    change_listings,
+    make_dataset,
+    mount_as,
+)
 from zs3_tools._minio.migration import inventory, takeover, transfer
 from zs3_tools._minio.volume.volume import Volume
 from zs3_tools.commands._copying import disks

@@ -340,5 +340,5 @@ def test_the_tables_cover_the_manual():
     standalone, _, _ = docs.read("docs/reference/storage-format.md").partition("\n## ")
     documented = re.findall(r"^\| `(\.\w+)/", standalone, re.MULTILINE)
     covered = {name.partition("/")[0] for name in (*BUCKET_FILES, *SERVER_FILES)}
-    covered.add(".users")  # its damage must lock users out: see access/test_users_state.py
+    covered.add(".users")  # its damage must lock users out: see server/policy/test_users_state.py
     assert documented and {*documented} <= covered

@@ -11,7 +11,15 @@ import pytest
 import zs3
 from support.servers import ACL, CHANGED, Server, run_zs3, wait_until
 from support.versions import id_of, set_versioning, versions
-from tools.tests.storage.posix_acls import ANY_ID, GROUP, MASK, OTHERS, OWNER, USER, encode_acl
+from tools.tests.server.storage.posix_acls import (
+    ANY_ID,
+    GROUP,
+    MASK,
+    OTHERS,
+    OWNER,
+    USER,
+    encode_acl,
+)
 from zs3_tools.server.storage.files import probe_disks
 from zs3_tools.server.storage.permissions import (
     DEFAULT_ACL,

@@ -10,8 +10,8 @@ import zs3
 from support.flushes import WHOLE_DISK, Disk
 from support.versions import delete, id_of, set_versioning
 from support.writes import WRITES
-from tools.tests.storage.careful_owner import prepare_directories
-from tools.tests.storage.nas_disks import mount_as
+from tools.tests.server.storage.careful_owner import prepare_directories
+from tools.tests.server.storage.nas_disks import mount_as
 from zs3_tools.server.storage.versioned_files import VersionedFiles
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")

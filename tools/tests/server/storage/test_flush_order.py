@@ -17,10 +17,10 @@ from ports import reserve_port
 from support.client import race
 from support.servers import ACL, QUICK_KEY, distributed, program, run_zs3
 from support.writes import NO_ATTRIBUTES, NO_FLUSHES, WRITES
-from tools.tests.storage.careful_owner import prepare_directories, use_buckets
-from tools.tests.storage.nas_disks import mount_as
-from tools.tests.storage.strict_disk import unflushed_changes
-from tools.tests.storage.traces import FILE_CHANGES, read_trace, trace, traced
+from tools.tests.server.storage.careful_owner import prepare_directories, use_buckets
+from tools.tests.server.storage.nas_disks import mount_as
+from tools.tests.server.storage.strict_disk import unflushed_changes
+from tools.tests.server.storage.traces import FILE_CHANGES, read_trace, trace, traced
 
 pytestmark = pytest.mark.slow
 

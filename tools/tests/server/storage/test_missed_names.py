@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from support.stores import stored
-from tools.tests.storage.nas_disks import change_listings
+from tools.tests.server.storage.nas_disks import change_listings
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs device numbers")

@@ -19,7 +19,7 @@ from support.owners import Owner
 from support.real_minio import released_command
 from support.servers import program
 from support.writes import WRITES
-from tools.tests.storage.unmounts import StoppedClock, with_own_mounts
+from tools.tests.server.storage.unmounts import StoppedClock, with_own_mounts
 from zs3_tools.server.storage import shared_directories
 from zs3_tools.server.storage.mounts import missing_mount, mount_points, mount_table
 from zs3_tools.server.storage.store import ServerStore

@@ -19,7 +19,7 @@ from support.patches import patch_zs3
 from support.servers import ACL
 from support.versions import delete, delete_versions, id_of, set_versioning
 from support.writes import LOCKABLE, configure, set_legal_hold
-from tools.tests.storage.volatile_disk import VolatileDisk
+from tools.tests.server.storage.volatile_disk import VolatileDisk
 from zs3_tools.server.storage.store import ServerStore
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")

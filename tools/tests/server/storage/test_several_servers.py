@@ -18,8 +18,8 @@ from support.mirrors import ENABLED, Pair, error, history, report_of, setup_code
 from support.mounts import private_mounts
 from support.servers import CHANGED, wait_until
 from support.webhooks import webhook
-from tools.tests.storage.network_disk import on_network_disk
-from tools.tests.storage.unmounts import with_own_mounts
+from tools.tests.server.storage.network_disk import on_network_disk
+from tools.tests.server.storage.unmounts import with_own_mounts
 from zs3_tools.extensions._mirror.records import Receipt, Receipts
 from zs3_tools.extensions._shared.durable_queue import DurableQueue
 

@@ -10,8 +10,16 @@ import zs3
 from support.flushes import WHOLE_DISK, Disk
 from support.versions import set_versioning
 from support.writes import WRITES
-from tools.tests.storage.nas_disks import mount_as
-from tools.tests.storage.posix_acls import ANY_ID, GROUP, MASK, OTHERS, OWNER, USER, encode_acl
+from tools.tests.server.storage.nas_disks import mount_as
+from tools.tests.server.storage.posix_acls import (
+    ANY_ID,
+    GROUP,
+    MASK,
+    OTHERS,
+    OWNER,
+    USER,
+    encode_acl,
+)
 from zs3_tools.server.storage.bucket_disks import LINK_MARK
 from zs3_tools.server.storage.permissions import DEFAULT_ACL
 
