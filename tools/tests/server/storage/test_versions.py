@@ -1,4 +1,4 @@
-"""The files of object versions, and crashes at each step. See also ../features/test_versioning.py."""
+"""The files of object versions, and crashes at each step. See also test_versioning.py."""
 
 from __future__ import annotations
 
