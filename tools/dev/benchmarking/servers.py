@@ -190,7 +190,9 @@ class Server:
             if not self.program.is_file():
                 raise ValueError(f"{self.program} is not a file; give the path of a zs3.py")
             if self.is_lone:
-                self.program = Path(shutil.copy(self.program, tempfile.mkdtemp(dir=directory)))
+                alone = directory / f"{self.name}-alone"  # its instances share cached bytecode
+                alone.mkdir(exist_ok=True)
+                self.program = Path(shutil.copy2(self.program, alone))
         elif self.name in KINDS:
             self.kind = KINDS[self.name]
         else:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import stat
 import sys
 
 from zs3 import LogFile, os
@@ -26,7 +25,7 @@ class HeldLog(LogFile):
         """
         if sys.platform == "win32":
             return None
-        if stat.S_ISREG(os.fstat(2).st_mode):
+        if self._is_file:
             return 2
         with contextlib.suppress(OSError):  # no /dev/fd, a socket, or a pipe without a reader
             file = os.open("/dev/fd/2", os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY)
