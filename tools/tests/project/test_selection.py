@@ -32,7 +32,7 @@ def collect(*arguments):
 
 
 def test_the_short_run_has_tests_of_each_subject():
-    subjects = {path.parent for path in TESTS.glob("*/test_*.py")}
+    subjects = {path.parent for path in TESTS.rglob("test_*.py")} - {TESTS / "server"}  # platforms
     assert subjects - {(HERE / file).parent for file in ShortRun().texts} == set()
 
 

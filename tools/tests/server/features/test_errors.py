@@ -26,7 +26,7 @@ def test_each_error_has_the_status_of_the_s3_reference(statuses: dict[str, int])
 
 def test_each_error_is_in_a_test(statuses: dict[str, int]) -> None:
     """The table of operations also counts: a test compares it with the responses."""
-    files = [HERE / "test_zs3.py", *HERE.glob("tools/tests/*/test_*.py")]
+    files = [HERE / "test_zs3.py", *HERE.glob("tools/tests/**/test_*.py")]
     page = (HERE / "docs/reference/s3-compatibility.md").read_text("utf-8")
     notes = (HERE / "tools/server/README.md").read_text("utf-8")
     stubs = notes.partition("## Unsupported features")[2].partition("\n## ")[0]
