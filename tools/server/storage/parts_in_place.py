@@ -93,7 +93,7 @@ def slot_of(info: ObjectInfo) -> Slot | None:
 
 
 def as_part(info: ObjectInfo) -> ObjectInfo:
-    """Return the metadata of an object in UPLOADS as Part 1 expects it."""
+    """Return the metadata of an object in UPLOADS as zs3.py expects it."""
     if slot := slot_of(info):
         return replace(info, size=slot.size, etag=slot.etag)
     if info.key.endswith(("/joined", "/part-size")):

@@ -232,7 +232,9 @@ def test_a_slow_reload_does_not_bring_back_a_ca_that_was_removed(tmp_path, monke
     trusted = tmp_path / "ca.pem"
     trusted.write_bytes(old.path.read_bytes() + new.path.read_bytes())
     old.issue(tmp_path / "node.pem")
-    files = extension["Files"](extension["Certificate"](f"{tmp_path}/node.pem"), str(trusted))
+    files = extension["Files"](
+        extension["CheckedCertificate"](f"{tmp_path}/node.pem"), str(trusted)
+    )
     other_connection = threading.Thread(target=files.current)
 
     def remove_the_old_ca(_identity):

@@ -10,6 +10,7 @@ import http.client
 import json
 import os
 import re
+import shutil
 import signal
 import ssl
 import subprocess
@@ -139,12 +140,10 @@ def server(device):
         assert b"<title>" in s3.unsigned("GET", "/", {"accept": "text/html"}).ok().body
 
 
-def small_build(device):
-    command = [sys.executable, HERE / "tools/trim.py", "--small"]
-    script = device.top.parent / "small.py"
-    if not script.exists():
-        script.write_bytes(subprocess.check_output(command, stderr=subprocess.DEVNULL))
-    with device.serving("--port=0", "--data-dir=small", zs3=[script]) as s3:
+def lone_file(device):
+    script = shutil.copy(HERE / "zs3.py", tempfile.mkdtemp(dir=device.top))
+    device.variables.pop("ZS3_WORKERS")
+    with device.serving("--host=127.0.0.1", "--port=0", "--quiet", zs3=[script]) as s3:
         store_and_list(s3, device.key)
 
 
@@ -279,7 +278,7 @@ def bundle(device):
 
 
 FEATURES = [
-    server, small_build, start, webhooks, replication, eviction, other_extensions, https,
+    server, lone_file, start, webhooks, replication, eviction, other_extensions, https,
     cluster_node, health_check, help_text, status, users, restore, verify_back_up_and_restore, run,
     minio_server, import_minio, bundle,
 ]  # fmt: skip

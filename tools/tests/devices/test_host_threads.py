@@ -11,6 +11,7 @@ import pytest
 
 import zs3
 from support.client import Client
+from support.replacements import checked
 from support.servers import HERE
 from support.signatures import ADMIN
 from zs3_tools.server.serving.jobs import start_thread
@@ -74,4 +75,4 @@ def test_the_servers_threads_get_a_size_of_stack_that_the_program_has_chosen():
 @pytest.mark.slow
 def test_a_program_can_fork_while_the_server_starts_a_thread():
     """The fork must not wait: it holds a lock of ThreadPoolExecutor, which the server may need."""
-    subprocess.run([sys.executable, "-c", FORKING_HOST], cwd=HERE, check=True)
+    subprocess.run([sys.executable, "-c", checked(FORKING_HOST)], cwd=HERE, check=True)

@@ -45,7 +45,7 @@ def unshare(*options):
     return shutil.which("unshare"), *options
 
 
-@each_feature(devices.small_build, devices.start)
+@each_feature(devices.lone_file, devices.start)
 def test_a_key_with_500_folders_needs_no_large_default_stack(feature, top, remote):
     device = Device(top, remote, SMALL_STACKS)
     device.key = "d/" * 500 + "f"
@@ -85,9 +85,8 @@ def test_process_1_needs_only_one_writable_directory(feature, top, remote):
 def bytecode(top):
     """The installed package, as Buildroot leaves it: with .pyc files in place of the sources."""
     site = top / "site-packages"
-    ignore = shutil.ignore_patterns("__pycache__")
-    for name in "_minio", "_shared", "cluster", "commands", "extensions", "testing":
-        shutil.copytree(HERE / "tools" / name, site / "zs3_tools" / name, ignore=ignore)
+    ignore = shutil.ignore_patterns("__pycache__", "dev", "tests")
+    shutil.copytree(HERE / "tools", site / "zs3_tools", ignore=ignore)
     for name in "zs3.py", "zs3_dist.py":
         shutil.copy(HERE / name, site)
     assert compileall.compile_dir(site, quiet=1, legacy=True)

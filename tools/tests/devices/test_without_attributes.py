@@ -3,7 +3,7 @@
 import pytest
 
 from tools.tests.devices import devices
-from tools.tests.devices.devices import FEATURES, Device, Stopped
+from tools.tests.devices.devices import FEATURES, Device
 
 NO_ATTRIBUTES = "import os; del os.getxattr, os.listxattr, os.removexattr, os.setxattr"
 SHORT = devices.verify_back_up_and_restore
@@ -14,14 +14,7 @@ SHORT = devices.verify_back_up_and_restore
     [
         pytest.param(feature, marks=pytest.mark.slow if feature is SHORT else pytest.mark.heavy)
         for feature in FEATURES
-        if feature is not devices.small_build
     ],
 )
 def test_a_feature_uses_sidecar_files(feature, top, remote):
     feature(Device(top, remote, NO_ATTRIBUTES))
-
-
-@pytest.mark.slow
-def test_the_small_build_stops_at_once(top, remote):
-    with pytest.raises(Stopped, match="no extended attributes, so you need the full"):
-        devices.small_build(Device(top, remote, NO_ATTRIBUTES))

@@ -12,7 +12,7 @@ import zs3
 from support.boto import raw_client
 from support.client import tagging
 from support.flushes import Disk
-from support.releases import copy_extensions
+from support.releases import RELEASES, unpack
 from support.servers import ACL, Server, single_server, wait_until
 from support.versions import id_of, set_versioning
 from support.webhooks import event_rule, notification, webhook
@@ -263,11 +263,11 @@ def test_each_outcome_is_flushed_before_the_response(tmp_path, faults):
 
 @pytest.mark.slow
 def test_the_queue_of_an_earlier_release_is_delivered(tmp_path, faults):
-    earlier = copy_extensions("1.17.0", tmp_path / "tools") / "events.py"
-    options = {"bucket": "photos", "data_dir": tmp_path / "data"}
+    unpack(RELEASES["1.17.0"], tmp_path / "old", "zs3.py", "tools")
+    flags = ACL, "--bucket=photos", f"--extension=events,{faults}"
     with (
-        zs3.start(extension=f"{earlier},{faults}", **options) as server,
-        contextlib.closing(raw_client(server)) as s3,
+        Server(*flags, data=tmp_path / "data", script=tmp_path / "old/zs3.py") as server,
+        contextlib.closing(server.client("photos")) as s3,
     ):
         s3.put("confirmed", b"1").ok()
         s3.put("unconfirmed", b"22", x_fault="after")

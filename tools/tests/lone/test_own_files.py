@@ -1,5 +1,6 @@
 """zs3.py runs only zs3's own files, and says which server it is."""
 
+import py_compile
 import shutil
 import subprocess
 import sys
@@ -67,8 +68,9 @@ def test_a_missing_name_of_the_full_server_names_the_bundle(script):
     assert "zs3.py bundle" in done.stderr.splitlines()[-1]
 
 
-def test_it_runs_under_another_name_and_through_a_link(script, data, tmp_path):
+def test_it_runs_under_another_name_through_a_link_and_as_bytecode(script, data, tmp_path):
     (tmp_path / "link").symlink_to(script)
-    for path in tmp_path / "link", shutil.copy(script, tmp_path / "s3d"):
+    bytecode = py_compile.compile(script, tmp_path / "zs3.pyc")
+    for path in tmp_path / "link", shutil.copy(script, tmp_path / "s3d"), bytecode:
         with Server(data=data, script=path, flags=["-S"]) as server:
             server.wait_for_line("^lone file")

@@ -57,7 +57,9 @@ TABLE = {
 }
 # Prints a release's choice for each container. It gets their directories and tables of mounts.
 CHOOSE = """
-import json, pathlib, sys, zs3
+import json, os, pathlib, sys, types
+sys.modules.setdefault("zs3_tools", types.ModuleType("")).__path__ = [os.path.abspath("tools")]
+import zs3
 from zs3_tools.commands._server import container
 module = sys.modules[container.default_volume.__module__]
 for module.DEFAULT_VOLUME, module.BITNAMI_VOLUME, mounts in json.load(sys.stdin):

@@ -370,6 +370,7 @@ def test_after_an_incomplete_chown_the_error_names_what_the_old_user_still_owns(
 @pytest.mark.slow
 def test_distributed_mode_without_zs3_dist_names_the_missing_file(tmp_path: Path) -> None:
     shutil.copy(HERE / "zs3.py", tmp_path / "zs3.py")
+    (tmp_path / "tools").symlink_to(HERE / "tools")
     # -S hides the installed packages, which may include zs3_dist.
     command = [sys.executable, "-S", str(tmp_path / "zs3.py"), "--distributed", "--port=0"]
     run = subprocess.run(

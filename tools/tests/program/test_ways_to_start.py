@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-import py_compile
 import re
-import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -18,7 +15,7 @@ from ports import reserve_port
 from support.client import Client
 from support.commands import ZS3, started
 from support.environment import clean_environment
-from support.servers import ACL, HERE, Server, distributed
+from support.servers import ACL, Server, distributed
 from zs3_tools.program.extensions import BUNDLED_EXTENSIONS
 
 pytestmark = pytest.mark.slow
@@ -151,35 +148,3 @@ def test_a_node_that_cannot_start_prints_only_the_remedy(flag, remedy):
     done = run(*ZS3, "--distributed", "--host=127.0.0.1", "--port=0", flag)
     (line,) = done.stderr.splitlines()
     assert done.returncode == 1 and remedy in line
-
-
-@pytest.fixture(scope="module")
-def bytecode(tmp_path_factory):
-    return py_compile.compile(HERE / "zs3.py", tmp_path_factory.mktemp("lone") / "zs3.pyc")
-
-
-@pytest.fixture
-def lone(bytecode, tmp_path):
-    return sys.executable, shutil.copy(bytecode, tmp_path), ACL, "--host=127.0.0.1", "--port=0"
-
-
-@pytest.mark.heavy_after_first
-@pytest.mark.parametrize("name", ["users", "events"])
-def test_a_lone_file_does_not_run_an_applications_module(lone, name):
-    Path(f"{name}.py").write_text("open('ran', 'w').close()\n")
-    done = run(*lone, f"--extension={name}")
-    assert done.returncode == 2 and WHERE in done.stderr and not os.path.exists("ran")
-    assert "give its path" in done.stderr
-
-
-def test_a_lone_file_says_where_to_get_an_extension_and_then_loads_its_copy(lone):
-    with started(*lone) as server, client_of(server) as s3:
-        assert WHERE in s3.on_bucket("PUT", headers=LOCKED).body.decode()
-    with zs3.start(data_dir="data", extension="object-lock") as server:
-        server.client().create_bucket(Bucket="vault", ObjectLockEnabledForBucket=True)
-    done = run(*lone)
-    assert done.returncode == 1 and WHERE in done.stderr
-    shutil.copy(HERE / "tools/extensions/object_lock.py", ".")
-    with started(*lone) as server:
-        pass
-    assert "extensions: object-lock" in server.log

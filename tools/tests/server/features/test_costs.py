@@ -88,7 +88,7 @@ def test_a_read_does_not_pay_for_the_other_parts(client, counter):
         }
 
     set_versioning(client, "Enabled")
-    assert_flat(map(costs, (30, 300)))
+    assert_flat(map(costs, (60, 600)))
 
 
 def test_a_change_of_a_multipart_object_shows_in_the_next_read(client):

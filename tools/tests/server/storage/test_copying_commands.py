@@ -15,7 +15,7 @@ from support.corruption import find_file, flip_bit
 from support.environment import clean_environment
 from support.loop_disks import failing_disk
 from support.minio_volumes import DAY, Old
-from support.servers import ACL, HERE, Server, program
+from support.servers import ACL, Server, program
 from support.signatures import ADMIN
 
 pytestmark = pytest.mark.slow
@@ -118,14 +118,6 @@ def import_minio(disk, top, _stack):
     return Command(disk, data, "import-minio", *fill_volume(Old(top)).drives, data)
 
 
-def from_minio(disk, top, stack):
-    command = import_minio(disk, top, stack)
-    command.arguments = command.arguments[1:]
-    script = str(HERE / "tools/from_minio.py")
-    command.change = f"\nimport runpy; runpy.run_path({script!r}, run_name='__main__')"
-    return command
-
-
 def first_start(disk, _top, _stack):
     [drive] = fill_volume(Old(disk.mounts.inside(disk.point))).drives
     disk.remount()
@@ -157,7 +149,7 @@ def verify_repair(disk, top, stack):
     return command
 
 
-@pytest.fixture(params=[import_minio, from_minio, first_start, restore, verify_repair])
+@pytest.fixture(params=[import_minio, first_start, restore, verify_repair])
 def command(request, tmp_path):
     with failing_disk(tmp_path / "disk") as disk, contextlib.ExitStack() as stack:
         yield request.param(disk, tmp_path, stack)

@@ -20,6 +20,7 @@ import pytest
 import zs3
 from support.checksums import checksum, multipart_etag
 from support.client import Answer, Client, race, signed_put, unchanged
+from support.replacements import checked
 from support.samples import MIN_PART, PARTS
 from support.servers import ACL, CHANGED, HERE, Server, distributed, wait_until, with_mounts
 from support.signatures import ADMIN
@@ -371,7 +372,7 @@ def test_body_and_metadata_agree_while_several_processes_write_and_are_killed(
 
     pipe, processes = subprocess.PIPE, []
     for seed in range(8):
-        command = [sys.executable, "-c", REQUESTS, str(folder), str(seed), kind]
+        command = [sys.executable, "-c", checked(REQUESTS), str(folder), str(seed), kind]
         processes.append(subprocess.Popen(command, cwd=HERE, stdin=pipe, stdout=pipe, stderr=pipe))
     for process in processes:
         assert process.stdout and process.stdout.readline() == b"started\n"

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from support.client import race
+from support.replacements import checked
 from support.samples import MIN_PART
 from support.servers import ACL, HERE, Server, with_mounts
 from support.stores import KILLING
@@ -277,6 +278,6 @@ def test_after_a_crash_at_any_system_call_a_bucket_can_be_deleted(folder: Path, 
     if disk and not os.access(disk, os.W_OK):
         pytest.skip("no second file system here")
     with tempfile.TemporaryDirectory(dir=disk or folder.parent) as other:
-        command = [sys.executable, "-c", KILLS, str(folder), other if disk else ""]
+        command = [sys.executable, "-c", checked(KILLS), str(folder), other if disk else ""]
         done = subprocess.run(command, check=False, cwd=HERE, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

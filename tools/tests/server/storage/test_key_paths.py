@@ -32,7 +32,7 @@ INVALID_BUCKETS = [
 ]  # fmt: skip
 REJECTIONS = (zs3.S3Error, UnicodeEncodeError)  # a key with a surrogate is not text
 KINDS = ["full", "versioned"]
-if sys.platform == "linux":  # Part 1 needs extended attributes, and a disk that keeps all names
+if sys.platform != "win32":  # Windows needs the full server
     KINDS.append("lone")
 
 
@@ -100,7 +100,7 @@ def change(store: zs3.Store, model: dict[str, bytes], key: str, content: bytes |
             store.put_object("bucket", key, body_of(content), {}, zs3.NO_CONDITION)
             model[key] = content
     except (*REJECTIONS, OSError):
-        if is_valid(key) and type(store.files) is not zs3.Files:  # Part 1 stores only plain paths
+        if is_valid(key):
             raise
 
 

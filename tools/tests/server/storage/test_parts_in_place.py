@@ -18,6 +18,7 @@ import pytest
 import zs3
 from support.checksums import checksum, md5_base64
 from support.client import head_bytes
+from support.replacements import checked
 from support.servers import ACL, CHANGED, Server, wait_until, with_mounts
 from support.signatures import Signer, key_path
 from support.stores import KILLING
@@ -317,7 +318,7 @@ kill_at_each_call(prepare, work, check)
 
 @pytest.mark.heavy
 def test_a_crash_at_any_system_call_loses_no_part_and_changes_no_object(tmp_path):
-    command = [sys.executable, "-c", KILLING + KILLED_UPLOAD, str(tmp_path / "data")]
+    command = [sys.executable, "-c", checked(KILLING + KILLED_UPLOAD), str(tmp_path / "data")]
     subprocess.run(command, check=True, cwd=os.path.dirname(zs3.__file__))
 
 

@@ -18,6 +18,7 @@ import zs3
 from support.boto import raw_client
 from support.checksums import md5_hex
 from support.client import Client
+from support.replacements import checked
 from support.servers import ACL, HERE, Server, lone_server
 from support.signatures import WRITER
 from support.stores import KILLING, stored
@@ -349,7 +350,7 @@ kill_at_each_call(lambda: open(folder + ".log", "w").close(), work, check)
 @pytest.mark.parametrize("key", ["k", "a//b"])
 def test_a_crash_at_any_step_loses_no_version(folder: Path, key: str) -> None:
     """Nor does a permanently deleted version come back."""
-    command = [sys.executable, "-c", KILLS, str(folder), key]
+    command = [sys.executable, "-c", checked(KILLS), str(folder), key]
     done = subprocess.run(command, check=False, cwd=HERE, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
 
