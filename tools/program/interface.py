@@ -64,7 +64,7 @@ from ..server.storage.versions import Version, Versions, store_of_version, versi
 from . import current
 from .extensions import load_extension
 from .options import read_option
-from .test_servers import RunningServer, StartOptions, Unverified, start
+from .running_servers import RunningServer, StartOptions, Unverified, start
 
 if TYPE_CHECKING:
     from .current import API, OPTIONS, step

@@ -20,7 +20,7 @@ from support.flushes import replace_syncfs
 from support.mirror_site import run_command
 from support.signatures import ADMIN
 from zs3_tools.commands import convert
-from zs3_tools.program.test_servers import RUNNING
+from zs3_tools.program.running_servers import RUNNING
 from zs3_tools.server.features.expiration import sweep_at_once
 from zs3_tools.server.storage import clock
 from zs3_tools.server.storage.clock import record_time

@@ -23,7 +23,7 @@ from support.servers import ACL, HERE, Server, lone_server
 from support.signatures import WRITER
 from support.stores import KILLING, stored
 from support.versions import delete, delete_versions, id_of, set_versioning, state_of, versions
-from zs3_tools.program.test_servers import RUNNING
+from zs3_tools.program.running_servers import RUNNING
 from zs3_tools.server.storage import versions as storage_versions
 from zs3_tools.server.storage.store import ServerStore
 from zs3_tools.server.storage.versioned_files import VersionedFiles

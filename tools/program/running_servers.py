@@ -109,7 +109,7 @@ class ServerProcess(subprocess.Popen[str]):
     stdout: io.TextIOWrapper
     program = (
         "import sys; sys.path.insert(0, sys.argv[1]); import zs3;"
-        " from zs3_tools.program.test_servers import serve_parent; serve_parent()"
+        " from zs3_tools.program.running_servers import serve_parent; serve_parent()"
     )
 
     def __init__(self, options: Mapping[str, Any]) -> None:
