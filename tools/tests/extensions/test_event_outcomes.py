@@ -9,6 +9,7 @@ import threading
 import pytest
 
 import zs3
+from ports import reserve_port
 from support.boto import raw_client
 from support.client import tagging
 from support.flushes import Disk
@@ -264,7 +265,8 @@ def test_each_outcome_is_flushed_before_the_response(tmp_path, faults):
 @pytest.mark.slow
 def test_the_queue_of_an_earlier_release_is_delivered(tmp_path, faults):
     unpack(RELEASES["1.17.0"], tmp_path / "old", "zs3.py", "tools")
-    flags = ACL, "--bucket=photos", f"--extension=events,{faults}"
+    flags = ACL, "--bucket=photos", f"--extension=events,{faults}", "--workers=1"
+    flags += (f"--events=http://127.0.0.1:{reserve_port()}",)  # nothing listens there
     with (
         Server(*flags, data=tmp_path / "data", script=tmp_path / "old/zs3.py") as server,
         contextlib.closing(server.client("photos")) as s3,
