@@ -44,6 +44,7 @@ from zs3 import (
     wants_flushes,
 )
 
+from .._shared.option_texts import to_text
 from ..server.api import ServerApi
 from ..server.serving.held_log import HELD_LOG
 from ..server.storage.files import look_up_for_long
@@ -277,6 +278,11 @@ class RunningServer(contextlib.AbstractContextManager["RunningServer"]):
             raise AttributeError(f"neither this server nor its extensions have {name!r}")
         return functools.partial(self.call, name)
 
+    @property
+    def is_running(self) -> bool:
+        """Whether the server has not been stopped, and this is not a forked process."""
+        return self in RUNNING
+
     def stop(self) -> None:
         """Stop the server, and delete its data unless `data_dir` was given.
 
@@ -312,13 +318,6 @@ def leave_all() -> None:
 atexit.register(lambda: [*map(RunningServer.stop, list(RUNNING))])
 if hasattr(os, "fork"):
     os.register_at_fork(after_in_child=leave_all)
-
-
-def to_text(value: Any) -> Any:
-    """Convert an option that is a list or a path to its command-line text."""
-    if isinstance(value, os.PathLike):
-        return os.fspath(value)
-    return value if isinstance(value, (str, int, float)) else ",".join(map(to_text, value))
 
 
 class Unverified(Credential):

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
 
 import pytest
 
 from support.plugin import run_pytest
+from support.servers import HERE
 
 # No name resolves, so a request that passes the guard goes nowhere.
 CONFTEST = """
@@ -183,3 +186,9 @@ def test_the_fixtures_of_an_interrupted_test_are_torn_down_with_zs3(tmp_path):
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_interrupted.py").write_text(INTERRUPTED)
     assert "deleted in zs3" in run_pytest(tmp_path, "-s", "--tb=no").splitlines()
+
+
+@pytest.mark.slow
+def test_the_package_also_works_under_its_name_in_a_clone():
+    text = "from tools.testing import start; server = start(); server.clear_faults(); server.stop()"
+    subprocess.run([sys.executable, "-c", text], cwd=HERE, check=True)
