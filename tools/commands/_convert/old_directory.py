@@ -13,8 +13,10 @@ from pathlib import Path
 
 import zs3
 import zs3_dist
+from zs3 import VersionName
 
 from ..._shared.formatting import format_bytes, object_name, plural
+from ...program.data_directory import check_owner
 from .._copying import disks
 from .._copying.errors import run_as
 from .._copying.layout import MANIFEST
@@ -39,7 +41,7 @@ def check_source(root: str) -> None:
         )
     os.listdir(root)  # its error is about the path or the permissions, unlike the next error
     try:
-        zs3.check_owner(root, distributed=False)
+        check_owner(root, distributed=False)
     except FileExistsError as error:
         raise ValueError(f"cannot convert {root}: {error.strerror}") from None
     status = zs3.directory_status(f"{root}/.locks") or zs3.directory_status(f"{root}/.meta")
@@ -114,7 +116,7 @@ class OldDirectory(DataDirectory):
         """Return the file of a noncurrent version or a delete marker."""
         place = self.saved_place(bucket, key, name)
         path = f"{self.directory(place[0])}/{place[1]}"
-        return StoredFile(bucket, key, zs3.id_of(name), path, place)
+        return StoredFile(bucket, key, VersionName(name).id, path, place)
 
     def all_files(self, bucket: str) -> Iterator[StoredFile]:
         """Yield a bucket's files, including delete markers, as far as they can be listed."""

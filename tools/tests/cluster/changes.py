@@ -6,7 +6,10 @@ import base64
 import random
 
 import zs3
-from zs3_dist import LEGAL_HOLD, LOCK_SETTING, RETENTION, Log, Message, Value, revision
+from zs3 import VersionName
+from zs3_dist import Log, Message, Value, revision
+from zs3_tools.cluster.database.protections import LEGAL_HOLD, LOCK_SETTING, RETENTION
+from zs3_tools.server.storage.versions import SUSPENDED
 
 BUCKETS = ("photos", "photos", "backups", "backups", "scratch")
 KEYS = ("one", "two", "three")
@@ -51,7 +54,7 @@ def change_bucket(pick: random.Random, kind: str, record: Value, identity: str) 
     if kind == "configure":
         return fields | {"name": pick.choice(SETTINGS), "value": pick.choice(("", identity))}
     if kind == "versioning" and LOCK_SETTING not in settings:
-        return fields | {"name": zs3.VERSIONING, "value": pick.choice((zs3.ENABLED, zs3.SUSPENDED))}
+        return fields | {"name": zs3.VERSIONING, "value": pick.choice((zs3.ENABLED, SUSPENDED))}
     if kind == "lock" and settings.get(zs3.VERSIONING) == zs3.ENABLED:
         return fields | {"name": LOCK_SETTING, "value": identity}
     return {}
@@ -61,7 +64,7 @@ def change_version(pick: random.Random, kind: str, rows: list, identity: str) ->
     if not rows:
         return {}
     row = key, name, value = pick.choice(rows)
-    version = zs3.id_of(name)
+    version = VersionName(name).id
     fields = {"do": "set", "key": key, "version": version, "seen": revision(row)}
     if kind == "erase" and not has_lock(value):
         return fields | {"do": "erase"}

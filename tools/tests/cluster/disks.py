@@ -22,15 +22,17 @@ from typing import Any
 
 import pytest
 
-import zs3
 import zs3_dist
+from support.patches import patch_cluster, patch_zs3
 from tools.tests.cluster.machines import Machines, Wire
 from zs3 import S3Error
+from zs3_tools.cluster.opening import open_store
+from zs3_tools.program.arguments import parse_arguments
 
 RESERVED_BYTES = 8000  # so that giving up two blocks is enough
 PLENTY_BYTES = 1 << 30
 WRITES = ("INSERT", "UPDATE", "DELETE", "CREATE", "ALTER", "DROP")
-OPTIONS = zs3.parse_arguments(
+OPTIONS = parse_arguments(
     [
         "--distributed",
         "--gossip-interval-ms=20000",
@@ -240,8 +242,8 @@ class FaultyMachines(Machines):
             "sync": lambda *paths, flush=None: None,
             "memory_of": lambda data: f"boot{self.disk_at(data).boots} {data.name}",
         }.items():
-            monkeypatch.setattr(zs3_dist, name, value)
-        monkeypatch.setattr(zs3, "find_mount", lambda path: ("tmpfs", ""))
+            patch_cluster(monkeypatch, name, value)
+        patch_zs3(monkeypatch, "find_mount", lambda path: ("tmpfs", ""))
         # A checkpoint only matters for a power failure, which `Disk` does not derive from it.
         monkeypatch.setattr(zs3_dist.Records, "checkpoint", lambda *_: None)
         self._make_disks_fail(monkeypatch)
@@ -316,7 +318,7 @@ class FaultyMachines(Machines):
         }
         self.refusals.pop(name, None)
         try:
-            self.add(name, zs3_dist.open_store(argparse.Namespace(**vars(OPTIONS) | changes)))
+            self.add(name, open_store(argparse.Namespace(**vars(OPTIONS) | changes)))
         except SystemExit as refusal:
             self.refusals[name] = str(refusal)
 

@@ -11,9 +11,14 @@ import pytest
 
 import zs3
 import zs3_dist
+from support.patches import patch_cluster
 from support.stores import raises
 from tools.tests.cluster.disks import Disk
 from tools.tests.cluster.machines import Cluster
+from zs3_tools.cluster.database import free_space
+from zs3_tools.cluster.database.protections import BLOCK_ALL
+from zs3_tools.server.features.lifecycle_rules import rules_of
+from zs3_tools.server.features.public_access import BLOCKS
 
 PAGE_BYTES = 4096
 
@@ -210,7 +215,7 @@ def test_no_replay_undoes_an_accepted_loss(nodes, then):
         cluster.start("a")
     cluster.settle()
     for store in cluster.stores.values():
-        assert store.stat_bucket("bucket").settings["publicAccessBlock"] == zs3_dist.BLOCK_ALL
+        assert store.stat_bucket("bucket").settings["publicAccessBlock"] == BLOCK_ALL
 
 
 def test_a_stale_database_does_not_form_a_quorum_with_a_node_that_is_behind(cluster):
@@ -287,7 +292,7 @@ def test_a_loss_of_unknown_extent_blocks_public_access(nodes):
     advice = problems(cluster)
     accept_loss(cluster)
     settings = cluster.stores["a"].stat_bucket("bucket").settings
-    assert all(zs3.is_blocked(settings, block) for block in zs3.BLOCKS)
+    assert all(zs3.is_blocked(settings, block) for block in BLOCKS)
     assert "bucket configurations: unknown" in advice
 
 
@@ -300,7 +305,7 @@ def test_the_loss_of_a_known_object_blocks_public_access_too(nodes):
     cluster.run(5)
     accept_loss(cluster)
     settings = cluster.stores["a"].stat_bucket("bucket").settings
-    assert all(zs3.is_blocked(settings, block) for block in zs3.BLOCKS)
+    assert all(zs3.is_blocked(settings, block) for block in BLOCKS)
 
 
 def test_an_accepted_loss_does_not_bring_back_a_lifecycle_rule(nodes):
@@ -308,7 +313,7 @@ def test_an_accepted_loss_does_not_bring_back_a_lifecycle_rule(nodes):
     rule = "<ID>all</ID><Filter/><Status>Enabled</Status><Expiration><Days>1</Days></Expiration>"
     rules = f"<LifecycleConfiguration><Rule>{rule}</Rule></LifecycleConfiguration>"
     cluster.stores["a"].change("bucket", "", "lifecycle", rules)
-    assert zs3.rules_of(cluster.stores["a"].stat_bucket("bucket"))
+    assert rules_of(cluster.stores["a"].stat_bucket("bucket"))
     cluster.stop("a")
     compact(cluster)
     stale = pages(cluster, "buckets")
@@ -320,7 +325,7 @@ def test_an_accepted_loss_does_not_bring_back_a_lifecycle_rule(nodes):
     cluster.run(5)
     accept_loss(cluster)
     bucket = cluster.stores["a"].stat_bucket("bucket")
-    assert not zs3.rules_of(bucket) and "<Days>1</Days>" in bucket.settings["lifecycle"]
+    assert not rules_of(bucket) and "<Days>1</Days>" in bucket.settings["lifecycle"]
 
 
 def test_a_deletion_stays_although_it_fails_when_it_is_replayed_on_a_corrupted_node(cluster):
@@ -452,7 +457,7 @@ def test_a_leader_that_has_forgotten_its_term_learns_it_from_the_node_that_it_fo
 def test_the_cluster_is_not_complete_and_says_why_until_a_new_member_votes(nodes, monkeypatch):
     cluster = nodes(2)
     with monkeypatch.context() as patch:
-        patch.setattr(zs3_dist, "may_become_voter", lambda *_: False)
+        patch_cluster(patch, "may_become_voter", lambda *_: False)
         cluster.start("c")
         cluster.run(30)
         assert cluster.ping("a")["members"] == 3 and not cluster.ping("a")["complete"]
@@ -632,7 +637,7 @@ def test_mending_a_database_needs_room_for_one_copy_and_says_so(nodes, monkeypat
     path = disk(cluster).records
     before = path.read_bytes()
     inode = path.stat().st_ino
-    needed = len(before) + 4 * zs3_dist.SPARE_BYTES
+    needed = len(before) + 4 * free_space.SPARE_BYTES
     usage = shutil.disk_usage(path)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=needed - 1))
     with pytest.raises(SystemExit, match=r"needs \d+ MiB of free space\. Free some space"):

@@ -3,9 +3,10 @@
 import pytest
 
 import zs3
-import zs3_dist
 from support.cluster_logs import NODES, commit, content, erase, etags, new_log, write
 from support.stores import raises, stored
+from zs3 import VersionName
+from zs3_tools.cluster.database.replaceable_log import finish_swap
 
 
 @pytest.fixture
@@ -93,7 +94,7 @@ def test_a_non_voter_whose_voters_have_lost_their_disks_keeps_its_buckets(copies
 def test_an_object_that_a_merge_brings_replaces_no_other_object():
     with new_log() as log:
         write(log, content("a"))
-        newer = zs3.new_name(10**9, "null")
+        newer = VersionName.of(10**9, "null")
         commit(log, "bring", bucket="bucket", key="key", name=newer, value=content("b"))
         assert etags(log) == ["a", "b"]
 
@@ -109,7 +110,7 @@ def test_an_import_from_release_1_4_keeps_the_object_with_the_highest_ballot():
 
 def test_a_swap_that_was_never_begun_leaves_the_write_ahead_log_alone(tmp_path):
     (tmp_path / "db-wal").write_text("the latest changes")
-    zs3_dist.finish_swap(f"{tmp_path}/db")
+    finish_swap(f"{tmp_path}/db")
     assert (tmp_path / "db-wal").exists()
 
 

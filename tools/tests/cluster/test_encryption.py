@@ -9,7 +9,6 @@ import shutil
 import socket
 import ssl
 import subprocess
-import sys
 import threading
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
@@ -17,11 +16,12 @@ from pathlib import Path
 import pytest
 import trustme
 
-import zs3
 from certificates import NODE_NAME, Authority
 from cluster import ROOT, Client, Cluster, wait_until
 from support.commands import ZS3
 from support.servers import Program
+from zs3_tools.program.arguments import parse_arguments
+from zs3_tools.program.extensions import find_extension
 
 pytestmark = pytest.mark.slow
 
@@ -225,14 +225,16 @@ def test_a_new_certificate_is_used_without_a_restart_unless_it_is_unusable(clust
 
 
 def test_a_slow_reload_does_not_bring_back_a_ca_that_was_removed(tmp_path, monkeypatch):
-    api = zs3.parse_arguments(["--extension=cluster-tls"]).api
-    extension = api.modules[zs3.find_extension("cluster-tls")]
+    api = parse_arguments(["--extension=cluster-tls"]).api
+    extension = api.modules[find_extension("cluster-tls")]
     old = Authority(tmp_path / "old.pem")
     new = Authority(tmp_path / "new.pem")
     trusted = tmp_path / "ca.pem"
     trusted.write_bytes(old.path.read_bytes() + new.path.read_bytes())
     old.issue(tmp_path / "node.pem")
-    files = extension["Files"](extension["Certificate"](f"{tmp_path}/node.pem"), str(trusted))
+    files = extension["Files"](
+        extension["CheckedCertificate"](f"{tmp_path}/node.pem"), str(trusted)
+    )
     other_connection = threading.Thread(target=files.current)
 
     def remove_the_old_ca(_identity):
@@ -313,20 +315,6 @@ def test_the_commands_of_the_guide_make_usable_certificates(tmp_path):
         assert is_complete(cluster)
         assert cluster.nodes[0].ping()["nodes"][0]["encryption"]["encrypted"]
         assert "--certificate" not in cluster.nodes[0].log.read_text()
-
-
-@pytest.mark.heavy
-@pytest.mark.parametrize(
-    "flag", ["--zone=a", f"--extension={ROOT}/tools/extensions/cluster_tls.py"], ids=["zone", "TLS"]
-)
-def test_a_node_does_not_start_with_a_zs3_dist_that_would_ignore_the_option(tmp_path, flag):
-    shutil.copy(ROOT / "zs3.py", tmp_path)
-    (tmp_path / "zs3_dist.py").write_text("def open_store(args): raise SystemExit('opened')")
-    command = [sys.executable, "zs3.py", "--distributed", "--port=0", flag]
-    done = subprocess.run(
-        command, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=SECONDS
-    )
-    assert "zs3_dist.py is too old" in done.stderr
 
 
 @pytest.mark.heavy

@@ -8,9 +8,11 @@ import zipfile
 
 import pytest
 
-import zs3
 from support.servers import ACL, HERE, Server
 from support.signatures import ADMIN
+from zs3_tools.program.extensions import BUNDLED_EXTENSIONS
+
+IMPORTED = "import sys; sys.path.insert(0, {!r}); import zs3; zs3.main(['--version'])"
 
 
 def run(program, *arguments, **variables):
@@ -38,7 +40,7 @@ def serve(program, data, *flags, **variables):
 
 @pytest.mark.heavy
 def test_it_serves_with_every_extension_and_runs_the_commands(bundle, tmp_path):
-    extensions = ",".join(zs3.BUNDLED_EXTENSIONS)
+    extensions = ",".join(BUNDLED_EXTENSIONS)
     ascii_locale = {"LC_ALL": "POSIX", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     with serve(bundle, tmp_path / "data", f"--extension={extensions}", **ascii_locale) as server:
         s3 = server.client("photos")
@@ -57,8 +59,10 @@ def test_it_serves_with_every_extension_and_runs_the_commands(bundle, tmp_path):
 def test_another_copy_of_the_sources_gives_the_same_bytes(bundle, tmp_path):
     for name in ("zs3.py", "zs3_dist.py"):
         shutil.copy(HERE / name, tmp_path)
-    for name in ("_minio", "_shared", "commands", "extensions", "testing"):
+    for name in ("_minio", "_shared", "cluster", "commands", "extensions", "testing"):
         shutil.copytree(HERE / "tools" / name, tmp_path / "tools" / name, copy_function=shutil.copy)
+    for name in ("__init__.py", "zs3-version"):
+        shutil.copy(HERE / "tools" / name, tmp_path / "tools")
     (tmp_path / "tools/commands/._status.py").write_bytes(b"\0\5")
     again = build(tmp_path / "again.pyz", source=tmp_path, PYTHONHASHSEED="7", TZ="Asia/Tokyo")
     assert again.read_bytes() == bundle.read_bytes()
@@ -87,3 +91,12 @@ def test_another_version_of_python_compiles_the_sources(bundle, tmp_path):
 def test_an_unknown_extension_writes_nothing(tmp_path):
     done = run(HERE / "zs3.py", "bundle", "--extension=prometheus", f"--output={tmp_path}/z")
     assert done.returncode == 2 and "prometheus" in done.stderr and not os.listdir(tmp_path)
+
+
+@pytest.mark.slow
+def test_it_is_the_full_server_however_its_path_is_written(bundle, tmp_path):
+    (tmp_path / "link").symlink_to(bundle)
+    for path in "link", f"../{tmp_path.name}/./link", os.path.relpath(bundle, tmp_path):
+        for arguments in [path, "--version"], ["-c", IMPORTED.format(path)]:
+            command = [sys.executable, "-S", *arguments]
+            assert b"(full server)" in subprocess.check_output(command, cwd=tmp_path)

@@ -27,6 +27,7 @@ from tools.tests.deployment.charts import (
     selects,
     variables_of,
 )
+from zs3_tools.program.arguments import read_arguments
 
 pytestmark = NEEDS_HELM
 
@@ -44,7 +45,7 @@ def node_options(monkeypatch):
         monkeypatch.setattr(os, "environ", variables)
         try:
             words = container_of(resources)["args"]
-            return zs3.read_arguments([expanded(word, variables) for word in words])
+            return read_arguments([expanded(word, variables) for word in words])
         finally:
             monkeypatch.undo()
 
@@ -249,7 +250,7 @@ def test_the_packaged_chart_needs_no_values(tmp_path):
 
 
 def test_the_guides_subchart_has_the_names_of_minios_service_and_secret(tmp_path):
-    dependencies, values = code_blocks("docs/guides/kubernetes.md", "yaml")
+    dependencies, values = code_blocks("tools/chart/README.md", "yaml")
     shutil.copytree(CHART, tmp_path / "charts/zs3")
     (tmp_path / "Chart.yaml").write_text(f"apiVersion: v2\nname: a\nversion: 1.0.0\n{dependencies}")
     resources = render(yaml.safe_load(values), tmp_path)

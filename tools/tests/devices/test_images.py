@@ -45,7 +45,7 @@ def unshare(*options):
     return shutil.which("unshare"), *options
 
 
-@each_feature(devices.small_build, devices.start)
+@each_feature(devices.lone_file, devices.start)
 def test_a_key_with_500_folders_needs_no_large_default_stack(feature, top, remote):
     device = Device(top, remote, SMALL_STACKS)
     device.key = "d/" * 500 + "f"
@@ -85,9 +85,8 @@ def test_process_1_needs_only_one_writable_directory(feature, top, remote):
 def bytecode(top):
     """The installed package, as Buildroot leaves it: with .pyc files in place of the sources."""
     site = top / "site-packages"
-    ignore = shutil.ignore_patterns("__pycache__")
-    for name in "_minio", "_shared", "commands", "extensions", "testing":
-        shutil.copytree(HERE / "tools" / name, site / "zs3_tools" / name, ignore=ignore)
+    ignore = shutil.ignore_patterns("__pycache__", "dev", "tests")
+    shutil.copytree(HERE / "tools", site / "zs3_tools", ignore=ignore)
     for name in "zs3.py", "zs3_dist.py":
         shutil.copy(HERE / name, site)
     assert compileall.compile_dir(site, quiet=1, legacy=True)
@@ -108,7 +107,8 @@ def test_an_extension_finds_its_neighbor_without_sources(top, remote, bytecode):
     device = Device(top, remote)
     device.variables["PYTHONPATH"] = str(bytecode)
     load = (
-        "import zs3; zs3.load_extension(zs3.find_extension('events')); print(*zs3.API.extensions)"
+        "import zs3; from zs3_tools.program.extensions import find_extension;"
+        " zs3.load_extension(find_extension('events')); print(*zs3.API.extensions)"
     )
     assert "watch" in device.run_python("-c", load).split()
 

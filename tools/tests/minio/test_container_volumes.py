@@ -19,6 +19,7 @@ from support.boto import client
 from support.commands import started
 from support.environment import clean_environment
 from support.minio_volumes import Old
+from support.patches import patch_zs3
 from support.releases import unpack
 from support.servers import HERE, program
 from zs3_tools.commands._server import container, volumes
@@ -56,12 +57,15 @@ TABLE = {
 }
 # Prints a release's choice for each container. It gets their directories and tables of mounts.
 CHOOSE = """
-import json, pathlib, sys, zs3
+import json, os, pathlib, sys, types
+sys.modules.setdefault("zs3_tools", types.ModuleType("")).__path__ = [os.path.abspath("tools")]
+import zs3
 from zs3_tools.commands._server import container
 module = sys.modules[container.default_volume.__module__]
 for module.DEFAULT_VOLUME, module.BITNAMI_VOLUME, mounts in json.load(sys.stdin):
-    zs3.MOUNTINFO = sys.argv[1]
-    pathlib.Path(zs3.MOUNTINFO).write_text(mounts)
+    for each in [each for each in [*sys.modules.values()] if "MOUNTINFO" in vars(each)]:
+        each.MOUNTINFO = sys.argv[1]
+    pathlib.Path(sys.argv[1]).write_text(mounts)
     pathlib.Path.read_bytes = lambda path: mounts.encode()  # for the earlier releases
     pathlib.Path.read_text = lambda path, *arguments, **options: mounts
     print("B" if container.default_volume() == module.BITNAMI_VOLUME else "D")
@@ -86,7 +90,7 @@ def mount_table(kinds: dict[str, str]) -> str:
 def mount(monkeypatch, tmp_path_factory):
     """A function that sets the table of mounts."""
     path = tmp_path_factory.mktemp("proc") / "mountinfo"
-    monkeypatch.setattr(zs3, "MOUNTINFO", str(path))
+    patch_zs3(monkeypatch, "MOUNTINFO", str(path))
     return lambda kinds: path.write_text(mount_table(kinds))
 
 
@@ -163,7 +167,9 @@ def test_every_kind_of_object_outweighs_an_idle_volume(tmp_path, monkeypatch, mo
 def test_a_hidden_volume_stops_the_container_however_it_is_named(tmp_path, arguments, variables):
     table = mount_table({"/bitnami": "mounted", volumes.BITNAMI_VOLUME: "anonymous"})
     (tmp_path / "mountinfo").write_text(table)
-    command = entry_point("minio", tmp_path, f"import zs3; zs3.MOUNTINFO = '{tmp_path}/mountinfo'")
+    command = entry_point(
+        "minio", tmp_path, f"import zs3; patch_names(MOUNTINFO='{tmp_path}/mountinfo')"
+    )
     options = {"env": clean_environment(**variables), "text": True, "timeout": 60}
     done = subprocess.run([*command, *arguments], capture_output=True, check=False, **options)
     assert done.returncode == 2 and "MINIO_DATA_DIR=/mnt/minio/data" in done.stderr

@@ -17,8 +17,8 @@ from xml.etree import ElementTree
 
 import pytest
 
-import zs3
 from support.servers import HERE
+from zs3_tools.server.storage import listing_caches
 
 if sys.platform != "linux":
     pytest.skip("benchmark.py runs on Linux", allow_module_level=True)
@@ -50,6 +50,14 @@ def output_of(*arguments):
     assert done.returncode == 0, done.stderr
     assert not re.search("failed|not measured", done.stderr), done.stderr
     return done.stdout
+
+
+@pytest.mark.heavy
+def test_the_lone_file_gets_a_column_without_the_workloads_that_it_lacks():
+    output = output_of("zs3-lone", "--workloads=start*,objects 1KB c1,version*,bytecodes")
+    assert "zs3.py alone" in output
+    assert "START" in output and "GET 1KB c1" in output
+    assert not re.search("installed|VERSIONS|bytecodes", output)
 
 
 class RecordingServer(http.server.ThreadingHTTPServer):
@@ -155,7 +163,7 @@ def test_every_worker_has_time_to_cache_a_repeated_listing(workload, tmp_path, m
     _, timed_page, _ = listings[-1]
     for number in range(4):
         times = [when for worker, page, when in listings if (worker, page) == (number, timed_page)]
-        assert max(times) - min(times) > zs3.RACY_SECONDS
+        assert max(times) - min(times) > listing_caches.RACY_SECONDS
 
 
 def test_markdown_has_medians_and_puts_clusters_in_rows_of_their_own():
@@ -225,6 +233,7 @@ def test_the_comparison_has_the_same_rows_in_its_table_and_its_chart(tmp_path):
         "DELETE that adds a marker, 8 connections",
         "DeleteObjects of 500 versions, 1 connection",
         "PUT 1 MB, 8 connections",
+        "GET 1 MB, 8 connections (first)",
         "GET 1 MB, 8 connections",
         "PUT 8 MB with CRC64NVME, 2 connections",
         "PUT 8 MB with CRC32C, 2 connections",

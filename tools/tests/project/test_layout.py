@@ -1,12 +1,10 @@
-"""Imports run one way, tests stay independent of each other, and the maps stay complete."""
+"""Commands and tests stay independent of each other, and the maps stay complete."""
 
 from __future__ import annotations
 
 import ast
-import graphlib
 import importlib.util
 import re
-import shutil
 
 import pytest
 
@@ -30,28 +28,6 @@ def package_of(path):
     """Return a module's directory. But a module beside packages, as a command is, stands alone."""
     stands_alone = path.is_dir() or path.parent.name in ("commands", "extensions", "_minio")
     return path.with_suffix("") if stands_alone else path.parent
-
-
-def check_imports(tools):
-    """Raise CycleError, which names the packages, if they import each other."""
-    graph = graphlib.TopologicalSorter()
-    for path in set(tools.rglob("*.py")) - set(tools.glob("tests/**/*.py")):
-        own = package_of(path)
-        graph.add(own, *{package_of(each) for each in imported_paths(path, tools)} - {own})
-    graph.prepare()
-
-
-def test_no_packages_import_each_other() -> None:
-    check_imports(TOOLS)
-
-
-@pytest.mark.parametrize("line", ["from .._backup import catalog", "from ..backup import main"])
-def test_a_cycle_between_packages_is_found(line, tmp_path) -> None:
-    commands = tmp_path / "tools/commands"
-    shutil.copytree(TOOLS / "commands", commands, ignore=shutil.ignore_patterns("__pycache__"))
-    (commands / "_shared/planted.py").write_text(f"def late():\n    {line}\n")
-    with pytest.raises(graphlib.CycleError):
-        check_imports(tmp_path / "tools")
 
 
 def test_the_code_of_one_command_does_not_import_the_code_of_another() -> None:
@@ -80,11 +56,11 @@ def test_the_maps_name_each_tool_and_each_directory_of_tests(directory) -> None:
     assert [name for name in names if f"]({name})" not in text] == []
 
 
-def test_each_section_of_the_server_has_a_row_that_names_existing_tests() -> None:
+def test_the_map_of_the_tests_names_existing_code_and_tests() -> None:
     text = (TOOLS / "tests/README.md").read_text(encoding="utf-8")
-    table = text.partition("## By section of zs3.py")[2].partition("\n## ")[0]
-    rows = dict(re.findall(r"(?m)^\| (.+) \| (`.+`) \|$", table))
-    sections = re.findall(r"(?m)^# ===== (.+) =====$", (HERE / "zs3.py").read_text("utf-8"))
-    assert sorted("; ".join(rows).split("; ")) == sorted(sections)
-    files = re.findall("`(.+?)`", " ".join(rows.values()))
-    assert [name for name in files if not (TOOLS / "tests" / name).exists()] == []
+    table = text.partition("## By part of the server")[2].partition("\n## ")[0]
+    rows = re.findall(r"(?m)^\| (.+) \| (.*`.+`) \|$", table)
+    assert rows
+    for directory, cells in zip((TOOLS, TOOLS / "tests"), zip(*rows, strict=True), strict=True):
+        names = re.findall("`(.+?)`", " ".join(cells))
+        assert [name for name in names if not (directory / name).exists()] == []

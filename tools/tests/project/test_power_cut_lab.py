@@ -11,6 +11,7 @@ if sys.platform != "linux":
     pytest.skip("does not apply: the lab needs Linux", allow_module_level=True)
 
 CHECKOUT = Path(__file__).resolve().parents[3]
+SCRATCH = (CHECKOUT / "build/lab").resolve()
 COMMAND = [sys.executable, CHECKOUT / "tools/dev/check_cuts.py"]
 
 
@@ -34,7 +35,7 @@ def machine_with_loop_devices():
 def nodes_disks():
     """Return the loop devices of this checkout's cluster."""
     devices = subprocess.check_output(["losetup"], text=True).splitlines()
-    return [line for line in devices if f"{CHECKOUT}/build/lab/images/node" in line]
+    return [line for line in devices if f"{SCRATCH}/images/node" in line]
 
 
 @pytest.mark.heavy

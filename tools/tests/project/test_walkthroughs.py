@@ -31,9 +31,12 @@ needs_wheels = pytest.mark.skipif(
 DENIED = "curl: (22)"  # the only failure that a page may show
 
 # What a page assumes of its reader, and what must hold at its end.
-A_CHECKOUT = """```console
+THE_COMMAND = """```console
 $ mkdir ~/bin && python3 zs3.py bundle --output=../bin/zs3 > /dev/null
 $ PATH=~/bin:$PATH
+```
+"""
+A_CHECKOUT = """```console
 $ git init --quiet --initial-branch=main ~/project && cd ~/project
 ```
 """
@@ -69,6 +72,11 @@ $ zs3 status | grep -c ', ready'
 $ timeout --foreground --signal=KILL 1 ls nas || echo $?
 137
 ```
+"""
+A_DEVICE = """
+for place in /opt /srv; do mount -t tmpfs -o mode=755 tmpfs $place; done
+install -d -o ann /opt/zs3 /etc/zs3 /srv/zs3
+ln -s /bin/true /usr/local/bin/sync  # sync can take long
 """
 A_MINIO_VOLUME = """
 mount -t tmpfs -o mode=755 tmpfs /mnt
@@ -125,7 +133,8 @@ def surprises(steps):
     "page", [pytest.param("README.md", marks=needs_wheels), "docs/tutorial.md"]
 )
 def test_a_newcomer_sees_what_the_page_shows(page, tmp_path):
-    steps = follow(read(page), "ann", tmp_path)
+    assumed = "" if page == "README.md" else THE_COMMAND
+    steps = follow(assumed + read(page), "ann", tmp_path)
     assert steps and surprises(steps) == []
 
 
@@ -151,6 +160,12 @@ def test_the_server_guide_works_in_order_and_exposes_nothing(tmp_path):
     assert surprises(follow(page, "root", tmp_path)) == []
 
 
+@pytest.mark.heavy
+def test_a_device_runs_the_lone_file_as_the_appliance_guide_shows(tmp_path):
+    steps = follow(read("docs/guides/appliances.md"), "ann", tmp_path, A_DEVICE)
+    assert steps and surprises(steps) == []
+
+
 def sections(guide, *titles):
     """Return the sections of a guide whose titles begin with these words."""
     parts = read(f"docs/guides/{guide}.md").split("\n## ")
@@ -174,7 +189,7 @@ def test_the_drop_in_serves_a_minio_volume_with_users_reloads_and_backups(tmp_pa
 
 @pytest.mark.heavy
 def test_fixtures_are_served_from_a_git_checkout(tmp_path):
-    page = A_CHECKOUT + read("docs/guides/data-directory.md")
+    page = THE_COMMAND + A_CHECKOUT + read("docs/guides/data-directory.md")
     assert surprises(follow(page, "ann", tmp_path)) == []
 
 

@@ -1,0 +1,443 @@
+"""The files of the full server: those of zs3.py, with several disks, caches and batches."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import errno
+import functools
+import shutil
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import TypeVar
+
+from zs3 import (
+    CONTROL_NAMES,
+    HARD_NAMES,
+    LOST_RECORD,
+    MAX_KEY_BYTES,
+    OLD_CODES,
+    QUOTED,
+    TEMP_DIRECTORY,
+    XATTR,
+    AnyOf,
+    BucketInfo,
+    Deletion,
+    Files,
+    Found,
+    Lock,
+    Names,
+    NewValue,
+    ObjectInfo,
+    Request,
+    Response,
+    S3Error,
+    Service,
+    closest_directory,
+    corrupted,
+    directory_status,
+    discard,
+    encode_key,
+    flocked,
+    is_path,
+    is_zfs_control,
+    keeps_names,
+    look_up,
+    mark_configured,
+    no_sync,
+    os,
+    recent,
+    with_change,
+)
+
+from .bucket_disks import (
+    BucketDisks,
+    inode_key,
+    is_on_other_disk,
+    make_temp_directory,
+    remove_empty_folders,
+)
+from .damaged_files import remember_damage
+from .disk_space import reserve_space
+from .flushes import BATCHED_KEYS, Batch, SharedFlushes, slot_in
+from .large_deletions import LARGE_FILE_BYTES, close_later, freeing_later, has_ample_space
+from .listing_caches import DirectoryCache, ObjectCache, any_files
+from .mounts import is_on_local_disk
+from .permissions import excluded_from_key, settle_permissions
+from .removed_buckets import BucketStamps
+
+View = TypeVar("View", bound="ServerFiles")
+
+
+look_up_for_long = functools.lru_cache(1024)(look_up.__wrapped__)  # recent() doesn't empty it
+
+
+def noted_time(files: Files, name: str) -> int:
+    """Return the mtime of a file in the data directory in nanoseconds, or 0 if it is missing."""
+    path = f"{files.root}/{name}"
+    return os.stat(path).st_mtime_ns if os.path.exists(path) else 0
+
+
+def copy_content(path: str, copy: str) -> None:
+    """Copy a file and its mtime.
+
+    Extended attributes are left out, because the other disk may have less room for them.
+    """
+    shutil.copy(path, copy)
+    os.utime(copy, ns=(os.stat(path).st_mtime_ns,) * 2)
+
+
+class ServerFiles(Files):
+    """Files whose buckets can be on several disks, and whose metadata can be changed in place."""
+
+    batch: Batch | None = None  # in the view that deleting() yields
+
+    def __init__(self, root: str, sync: Callable[..., None]) -> None:
+        super().__init__(root, sync)
+        self.disks = BucketDisks(self)
+        self.stamps = BucketStamps(self)
+        self.flushes = SharedFlushes(self)
+        self.directories = DirectoryCache()
+        self._objects = ObjectCache(self)
+        self._excluded: dict[str, int] = {}  # a file on its way to .keys -> the mode bits it loses
+
+    # --- Buckets and their disks ---
+
+    def other_disks(self) -> Iterable[str]:
+        return self.disks.names()
+
+    def confirm_disk(self, bucket: str) -> None:
+        self.disks.check(bucket)
+        self.guard()  # last, because the data directory has the records of disks
+
+    def bucket_status(self, bucket: str) -> os.stat_result:
+        """Like Files.bucket_status, but raise ServiceUnavailable if the disk is missing."""
+        status = None
+        try:
+            status = super().bucket_status(bucket)
+        finally:  # checking afterward shows that the status is the disk's, not the mount point's
+            self.disks.check(bucket, is_cached=status is not None, status=status)
+        return status
+
+    def bucket_names(self) -> list[str]:
+        names = super().bucket_names()
+        self.stamps.note_missing(names)
+        return names
+
+    def read_bucket(self, bucket: str, created: float) -> BucketInfo:
+        return self.stamps.in_force(super().read_bucket(bucket, created))
+
+    def create_bucket(self, bucket: str) -> None:
+        self.flushes.count_new([self.directory(bucket)], 1)  # others can upload to it at once
+        super().create_bucket(bucket)
+        self.stamps.stamp(bucket)
+        self.temp_folder(bucket)  # detects whether the bucket is on another disk
+
+    def delete_bucket(self, bucket: str) -> None:
+        super().delete_bucket(bucket)
+        self.disks.forget(bucket)
+
+    def remove_empty(self, directory: str) -> None:
+        remove_empty_folders(directory)
+
+    # --- Reading ---
+
+    def names(self, directory: str, bucket: str = "") -> Names:
+        return self.directories.names(directory, lambda: bool(bucket) and self.is_exact(bucket))
+
+    def unsorted(self, bucket: str, is_loop: Callable[[str], bool]) -> AnyOf:
+        def files(path: str, name: str) -> Iterator[Found]:
+            yield from any_files(path, name, is_loop)
+            self.confirm_disk(bucket)
+
+        return files
+
+    def _directory_of(self, bucket: str, prefix: str) -> str:
+        """Return the directory that holds all literal keys with a prefix, such as "a/" for "a/b".
+
+        A listing starts there, and so does not read the directories above it, however large they
+        are. The result is "" if the disk could mistake another directory for it.
+        """
+        path, slash, _ = prefix.rpartition("/")
+        is_plain = len(prefix) < MAX_KEY_BYTES and is_path(path) and not QUOTED.search(path)
+        is_direct = is_plain and self.is_exact(bucket) and self.keeps(bucket, path + slash)
+        return path + slash if is_direct else ""
+
+    def describer(self, bucket: str) -> Callable[[str, str, str], ObjectInfo]:
+        return self._objects.describer(bucket)
+
+    def _is_ordinary(self, bucket: str, path: str) -> bool:
+        """Like Files._is_ordinary, but read a directory only if nothing else tells."""
+        directory, name = os.path.split(path)
+        status = directory_status(path) if name in CONTROL_NAMES else None
+        if status is None or is_zfs_control(path) or is_on_local_disk(directory):
+            return not is_zfs_control(path)
+        try:
+            os.scandir(directory).close()
+        except PermissionError:  # the other file systems reserve their name in every directory
+            return keeps_names(self.temp_folder(bucket), (name,))
+        # The directory may be large and changing. An inode that it has listed once stays ordinary.
+        was_listed = look_up_for_long(type(self)._is_listed, self, path, inode_key(status))
+        return was_listed or self._is_listed(path)
+
+    def note_damage(self, bucket: str, key: str, rotten: Sequence[int] = ()) -> None:
+        remember_damage(self, bucket, key, rotten)
+
+    # --- Writing ---
+
+    def temp_folder(self, bucket: str) -> str:
+        """Return the temporary directory on a bucket's disk: .tmp, or its TEMP_DIRECTORY."""
+        status = self.bucket_status(bucket)
+        path = self.directory(bucket)
+        directory = f"{self.root}/.tmp"
+        try:
+            is_apart = is_on_other_disk(path, directory, status.st_dev, status.st_ino)
+            if inode_key(directory_status(path)) != inode_key(
+                status
+            ):  # it may be the mount point now
+                is_on_other_disk.cache_clear()
+                self.confirm_disk(bucket)
+            if is_apart:
+                directory = f"{path}/{TEMP_DIRECTORY}"
+                make_temp_directory(path, status)
+            self._exact[bucket] = keeps_names(directory, HARD_NAMES, status.st_dev)
+        except FileNotFoundError:
+            self.bucket_status(bucket)  # raises if the bucket or its disk has just gone
+            raise
+        return directory
+
+    def create(self, bucket: str, name: str) -> tuple[str, int]:
+        """Like Files.create, but look up the temporary directory only once a second.
+
+        If the directory has disappeared, create it again.
+        """
+        try:
+            path = f"{recent(type(self).temp_folder, self, bucket)}/{name}"
+            if TEMP_DIRECTORY in path:  # there can be a leftover below the mount point
+                self.disks.check(bucket)
+            return path, os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
+        except FileNotFoundError:
+            return super().create(bucket, name)
+
+    def reserve(self, file: int, sizes: Sequence[int], source: int | None = None) -> None:
+        reserve_space(file, sizes, source)
+
+    def now(self) -> int:
+        """Like Files.now, but never earlier than the mtime of .locks/time.
+
+        A clock without a battery starts in the past.
+        """
+        now = super().now()
+        noted = recent(noted_time, self, ".locks/time")
+        return now if noted <= now else noted + now % 10**9  # vary the fraction, so rsync sees it
+
+    def settle_permissions(
+        self, temp: str, path: str, bucket: str, old: os.stat_result | None
+    ) -> None:
+        settle_permissions(self, temp, path, bucket, old, self._excluded.get(temp, 0))
+
+    def _place_encoded(
+        self, temp: str, encoded: str, bucket: str, info: ObjectInfo, current: str
+    ) -> bool:
+        """Like Files._place_encoded, but the file may come from another disk.
+
+        In .keys, the permissions of its bucket no longer hide the file, so it loses mode bits.
+        """
+        source = f"{self.root}/.tmp/{os.path.basename(temp)}" if TEMP_DIRECTORY in temp else temp
+        needs_side = False
+        try:
+            if source != temp:
+                copy_content(temp, source)
+                if needs_side := bool(self.write(source, info, os.stat(source).st_mtime_ns)):
+                    self.add_side(bucket, info, source, current)
+                self.sync(source)
+            if bucket[0] != ".":
+                self._excluded[source] = excluded_from_key(self, bucket, info.key)
+            super()._place_encoded(source, encoded, bucket, info, current)
+        finally:
+            self._excluded.pop(source, 0)
+            if source != temp:
+                discard(source)
+        if source != temp:
+            os.unlink(temp)
+        return needs_side
+
+    # --- Flushing ---
+
+    def _make_directories(self, directory: str, bucket: str) -> None:
+        """Like Files._make_directories, but flush all the new names in one step."""
+        missing = []
+        tops = self.directory(bucket), f"{self.root}/.keys"
+        while directory not in tops and not os.path.lexists(directory):
+            missing.append(directory)
+            directory = os.path.dirname(directory)
+        self.flushes.count_new(missing, 1)
+        try:
+            for path in reversed(missing):
+                with contextlib.suppress(FileExistsError):  # another request has just created it
+                    os.mkdir(path)
+        except OSError:
+            self.flushes.count_new([path for path in missing if not os.path.lexists(path)], -1)
+            raise
+        self.sync_directories({*map(os.path.dirname, missing)}, missing)
+
+    def sync_new_bucket(self, bucket: str) -> None:
+        self.sync_directories({self.root}, [self.directory(bucket)])
+
+    def sync_directory(self, directory: str) -> None:
+        if self.sync is not no_sync:
+            self.sync_directories({directory})
+
+    def sync_directories(self, directories: set[str], created: Sequence[str] = ()) -> None:
+        """Like SharedFlushes.sync. In a batch, that waits until its end: see deleting()."""
+        if self.batch:
+            self.batch.unflushed |= directories
+            self.batch.created += created
+        else:
+            self.flushes.sync(directories, created)
+
+    # --- Changing metadata ---
+
+    def change(self, path: str, bucket: str, key: str, name: str, value: NewValue) -> bool:
+        """Set a stored header of an object, or remove it if `value` is "". Always returns True."""
+        info = self.stat(path, bucket, key)
+        if LOST_RECORD in info.headers:  # someone may yet mend the record
+            raise corrupted(info)
+        self.update(path, bucket, replace(info, headers=with_change(info.headers, name, value)))
+        self.sync(path)
+        return True
+
+    def unchanged(self, path: str, info: ObjectInfo) -> os.stat_result:
+        """Stat the file that `info` describes. Raises SlowDown if another program has changed it.
+
+        A record written with the new mtime would give the new content the old ETag.
+        """
+        status = os.stat(path)
+        size = info.size if info.wrong_size is None else info.wrong_size
+        if (status.st_size, status.st_mtime_ns / 1e9) != (size, info.modified):
+            raise S3Error("SlowDown", "Another program has just changed the file.")
+        return status
+
+    def update(self, path: str, bucket: str, info: ObjectInfo) -> None:
+        """Replace an object's metadata record without changing its content."""
+        if self.read_only:
+            raise OSError(errno.EROFS, "zs3 runs with --read-only")
+        status = self.unchanged(path, info)
+        if self.write(path, info, status.st_mtime_ns):
+            self.add_side(bucket, info, path, "")
+            with contextlib.suppress(AttributeError, OSError):  # there is no attribute
+                os.removexattr(path, XATTR)
+            # The old attribute remains.
+            if self.stat(path, bucket, info.key).headers != info.headers:
+                raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), path)
+        else:
+            self.delete_side(bucket, info.key, status)
+
+    # --- Deleting ---
+
+    def remove_file(self, path: str, status: os.stat_result) -> None:
+        with freeing_later(path, status, self.batch.held if self.batch else None):
+            super().remove_file(path, status)
+
+    @contextlib.contextmanager
+    def deleting(self: View, bucket: str, wanted: Sequence[Deletion]) -> Iterator[View]:
+        """Yield a view of the files that flushes its directories together, at the end.
+
+        A single change flushes before it releases its key's lock. A batch doesn't, and it can't
+        keep its locks, because a thousand keys would stop every other writer. So it counts its keys
+        in BATCHED_KEYS, and whoever locks such a key meanwhile flushes it first (lock_key).
+        """
+        view = copy.copy(self)
+        view.batch = batch = Batch()
+        if has_ample_space(self.directory(bucket), LARGE_FILE_BYTES):
+            batch.held = []
+        slots = [*{slot_in(BATCHED_KEYS, (bucket, key)) for key, _, _ in wanted}]
+        self.flushes.count(BATCHED_KEYS, slots, 1)
+        try:
+            yield view
+        finally:
+            try:
+                remaining = {closest_directory(path)[0] for path in batch.unflushed}
+                self.sync_directories(remaining, batch.created)
+                self.flushes.count(BATCHED_KEYS, slots, -1)
+            finally:
+                if batch.held:
+                    close_later(*batch.held)
+        self._delete_unused_sides(bucket, batch)
+
+    def lock_key(self, bucket: str, key: str) -> Lock:
+        """Also flush what a batch that is still running, in any worker, has done to the key.
+
+        So an extension can make what it has read durable by taking the lock afterward.
+        """
+        lock = super().lock_key(bucket, key)
+        # The usual case. A file lock is held already, so no batch can change the key from now on.
+        if isinstance(lock, flocked) and not self._is_in_other_batch(bucket, key):
+            return lock
+        return self._lock_and_sync(lock, bucket, key)
+
+    def _is_in_other_batch(self, bucket: str, key: str) -> bool:
+        own_count = 1 if self.batch else 0
+        return BATCHED_KEYS[slot_in(BATCHED_KEYS, (bucket, key))] > own_count
+
+    @contextlib.contextmanager
+    def _lock_and_sync(self, lock: Lock, bucket: str, key: str) -> Iterator[None]:
+        """Lock a key, and flush it if another batch has it. A batch does even that at its end."""
+        with lock:
+            if self._is_in_other_batch(bucket, key):
+                directories = self.key_directories(bucket, key)
+                self.sync_directories({closest_directory(path)[0] for path in directories})
+            yield
+
+    def key_directories(self, bucket: str, key: str) -> list[str]:
+        """Return the directories that can hold a key's files, whether or not they exist."""
+        literal = self._literal_path(bucket, key, is_new=True)
+        old = f"{self.directory(bucket, '.keys')}/{encode_key(key, OLD_CODES)}"
+        return [
+            os.path.dirname(path)
+            for path in (literal, self._encoded_path(bucket, key), old)
+            if path
+        ]
+
+    def delete_side(self, bucket: str, key: str, status: os.stat_result, first: int = 0) -> None:
+        """In a batch, wait for the flush, or a power failure could bring back a bare object."""
+        if not self.batch:
+            super().delete_side(bucket, key, status, first)
+        elif self.may_have_side(bucket, key):
+            self.batch.unused_sides.append((bucket, key, status))
+
+    def _delete_unused_sides(self, bucket: str, batch: Batch) -> None:
+        for place, key, status in batch.unused_sides:
+            # An upload may be storing the key again, or saving its current version again.
+            owner = key if place == bucket else batch.owners.get(key)
+            if owner:  # or the batch has only replaced that version's file
+                # A leftover sidecar file does no harm.
+                with contextlib.suppress(S3Error, OSError), self.lock_key(bucket, owner):
+                    if not self.find(place, key, self.stat):
+                        self.delete_side(place, key, status)
+
+
+def stamp_buckets(service: Service) -> None:
+    """Stamp the buckets that an earlier release created, or whose directory was rebuilt."""
+    files = service.store.local_files
+    if isinstance(files, ServerFiles) and not files.read_only:
+        with contextlib.suppress(S3Error, OSError):  # the data directory is missing
+            for info in service.store.list_buckets():
+                with contextlib.suppress(S3Error, OSError):  # the bucket cannot be served
+                    if service.store.stat_bucket(info.name).settings:
+                        mark_configured(files.settings_path(info.name))
+                    files.stamps.stamp(info.name)
+
+
+def note_removed_bucket(service: Service, request: Request, response: Response) -> None:
+    """Remember that a bucket is gone once a client has been told so."""
+    if response.error == "NoSuchBucket" and isinstance(service.store.local_files, ServerFiles):
+        service.store.local_files.stamps.note_if_gone(request.bucket)
+
+
+def probe_disks(service: Service) -> None:
+    """Test each disk's file names at startup, so that no background job writes for that later."""
+    if files := service.store.local_files:
+        for bucket in (".", *files.other_disks()):
+            with contextlib.suppress(S3Error):  # its disk is missing
+                files.is_exact(bucket)
