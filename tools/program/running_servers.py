@@ -44,7 +44,6 @@ from zs3 import (
     wants_flushes,
 )
 
-from .._shared.option_texts import to_text
 from ..server.api import ServerApi
 from ..server.serving.held_log import HELD_LOG
 from ..server.storage.files import look_up_for_long
@@ -318,6 +317,13 @@ def leave_all() -> None:
 atexit.register(lambda: [*map(RunningServer.stop, list(RUNNING))])
 if hasattr(os, "fork"):
     os.register_at_fork(after_in_child=leave_all)
+
+
+def to_text(value: Any) -> Any:
+    """Convert an option that is a list or a path to its command-line text."""
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    return value if isinstance(value, (str, int, float)) else ",".join(map(to_text, value))
 
 
 class Unverified(Credential):

@@ -27,6 +27,8 @@ from typing import Any, NamedTuple
 
 import zs3
 
+from ..server.stages import RESET
+
 # The hidden directories with state that a client can store. The others hold locks and queues.
 AREAS = (".disks", ".keys", ".meta", ".uploads", ".users", ".versions")
 SETTINGS_PATH = re.compile(r"\.meta/[^/]+/created")
@@ -276,7 +278,7 @@ class Layers:
         if self._last_stack[0] != layers:
             self._last_stack = layers, stack(layers)
         wanted = self._last_stack[1]
-        for run in settings.api.steps_of(zs3.RESET):
+        for run in settings.api.steps_of(RESET):
             run(self._service)
         settings.skips.clear()
         self._change_to(wanted)

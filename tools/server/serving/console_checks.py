@@ -1,4 +1,7 @@
-"""Answers many of the web console's small questions in one request."""
+"""Answers many of the web console's small questions in one request.
+
+A proxy could cache or alter single reads, so they travel in the body of a POST.
+"""
 
 from __future__ import annotations
 

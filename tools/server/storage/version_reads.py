@@ -95,6 +95,7 @@ class OneVersion:
     def delete_object(self, bucket: str, key: str, condition: Condition) -> Any:
         with self._store.lock(bucket, key):
             if condition != NO_CONDITION:
+                self._files.bucket_status(bucket)
                 condition.check(existing(self._find, self._files.stat))
             return self._files.delete_version(bucket, key, self._version)
 

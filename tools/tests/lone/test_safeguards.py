@@ -78,13 +78,36 @@ def test_a_locked_directory_is_refused_after_its_name_has_been_given_away(data, 
     assert "The bucket other has Object Lock" in run().stderr
 
 
+def acl_for(user):
+    """Return a POSIX ACL that lets another user read; see acl(5)."""
+    entries = (1, 7, -1), (2, 5, user), (4, 5, -1), (16, 5, -1), (32, 0, -1)
+    return struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *each) for each in entries)
+
+
+def test_an_overwrite_does_not_open_a_private_file_through_an_inherited_acl(data, closing):
+    data.mkdir()
+    os.setxattr(data, zs3.DEFAULT_ACL, acl_for(4321))
+    with lone_server(ACL, "--bucket=photos", data=data) as server:
+        s3 = closing(server.client("photos"))
+        s3.put("k").ok()
+        os.removexattr(data / "photos/k", zs3.ACCESS_ACL)
+        os.chmod(data / "photos/k", 0o640)
+        s3.put("k", b"new").ok()
+    assert (data / "photos/k").stat().st_mode & 0o777 == 0o600
+
+
+def test_an_empty_credentials_variable_does_not_replace_minios_with_the_defaults(run):
+    done = run(ZS3_ACL_FILE="", MINIO_ROOT_USER="owner", MINIO_ROOT_PASSWORD="long secret")
+    assert done.returncode == 2 and "MINIO_ROOT_" in done.stderr
+
+
 def test_a_bucket_with_its_own_default_acl_is_refused(data, run):
     (data / "photos").mkdir(parents=True)
-    entries = (1, 7), (4, 5), (32, 0)  # the owner, the group and the others; see acl(5)
-    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *each, -1) for each in entries)
-    os.setxattr(data / "photos", zs3.DEFAULT_ACL, acl)
+    os.setxattr(data / "photos", zs3.DEFAULT_ACL, acl_for(1000))
     assert "default ACL" in run().stderr
-    os.setxattr(data, zs3.DEFAULT_ACL, acl)  # now temporary files get it too
+    os.setxattr(data, zs3.DEFAULT_ACL, acl_for(4321))
+    assert "default ACL" in run().stderr
+    os.setxattr(data, zs3.DEFAULT_ACL, acl_for(1000))  # now temporary files get it too
     with lone_server(data=data) as server:
         assert server.healthy()
 

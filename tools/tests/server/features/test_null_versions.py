@@ -148,3 +148,8 @@ def test_without_versioning_a_version_that_the_owner_has_moved_in_is_null(disk):
     disk.on_key("PUT", "k", "tagging=&versionId=null", tagging([("a", "b")])).ok()
     delete(disk, "k", "null").ok()
     assert disk.keys() == []
+
+
+def test_a_conditional_deletion_of_null_in_a_missing_bucket_is_NoSuchBucket(disk):
+    answer = disk.request("DELETE", "/missing/k", "versionId=null", headers={"if-match": "*"})
+    assert answer.error == "NoSuchBucket"
