@@ -33,7 +33,7 @@ def replace_syncfs(patch, syncfs):
 def avoid_equal_hashes(patch):
     """Give each directory its own slot. Two directories with the same hash can cost a flush."""
     slots = collections.defaultdict(itertools.cycle(range(len(flushes.NEW_DIRECTORIES))).__next__)
-    patch.setattr(zs3, "hash", slots.__getitem__, raising=False)
+    patch.setattr(flushes, "hash", slots.__getitem__, raising=False)
 
 
 class Disk(contextlib.ExitStack):

@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-import zs3
 from support.flushes import Disk, is_success
 from support.mirrors import EXPIRED
 from support.patches import patch_zs3
@@ -44,7 +43,7 @@ def test_a_new_directory_stays_new_while_others_with_its_hash_are_flushed(disk, 
     flushes = []
     disk.start(fsync=True, bucket="bucket,other")
     with monkeypatch.context() as patch:
-        patch.setattr(zs3, "hash", lambda path: 0)
+        patch.setattr(storage_flushes, "hash", lambda path: 0)
         disk.on_flush = upload_during_first_flush
         disk.client("bucket").put("new/first").ok()
         assert "bucket" in flushes
