@@ -9,7 +9,6 @@ another disk is recognized. The operator deletes .disks/BUCKET if the disk is go
 from __future__ import annotations
 
 import contextlib
-import enum
 import errno
 import functools
 import json
@@ -155,45 +154,30 @@ def inode_key(status: os.stat_result | None) -> tuple[int, int] | None:
     return (status.st_dev, status.st_ino) if status else None
 
 
-class _Found(enum.Enum):
-    """What a bucket's path leads to."""
+def _is_disk_missing(path: str, disk: KnownDisk | None) -> bool:
+    """Return whether a bucket that was last seen on `disk` lacks its disk. Raises OSError.
 
-    DISK = "its disk, whatever the owner has done to the directories on it"
-    COPY = "a copy that has its marker, in place of its disk"
-    ELSEWHERE = "a directory that needs no other disk, or to which the bucket was moved"
-    NOTHING = "nothing, because the bucket or its link was deleted"
-    MOUNT_POINT = "the place of its disk, with no disk or another disk"
-    DANGLING_LINK = "a link without a target"
-
-
-DISK_IS_MISSING = (_Found.MOUNT_POINT, _Found.DANGLING_LINK)
-
-
-def _follow_path(path: str, disk: KnownDisk | None) -> _Found:
-    """Find out what the path of a bucket that was last seen on `disk` leads to. Raises OSError."""
+    The owner may have deleted the bucket, moved it, or put a copy in place of its disk instead.
+    """
     target = os.path.realpath(path)
     is_in_place = disk is not None and disk.covers(target)
     if disk and is_in_place and disk.is_mounted():
-        return _Found.DISK
+        return False  # whatever the owner has done to the directories on it
     if not os.path.isdir(path):
-        if os.path.islink(path):
-            return _Found.DANGLING_LINK
-        # An automounter removes the mount point with the disk.
-        return _Found.MOUNT_POINT if disk and not disk.is_linked else _Found.NOTHING
+        # Its link has no target, or an automounter has removed the mount point with the disk.
+        return os.path.islink(path) or bool(disk and not disk.is_linked)
     if disk and is_in_place:
         if disk.was_self_bind(path):
-            return _Found.ELSEWHERE
+            return False
         is_leftover = not is_disk_at(disk.mount_point) and not has_entries(path)
-        return _Found.COPY if disk.marks(path) and not is_leftover else _Found.MOUNT_POINT
+        return is_leftover or not disk.marks(path)  # a copy has the marker
     if missing_mount(path) and not has_entries(path):
-        return _Found.MOUNT_POINT
+        return True
     if not disk or has_entries(path):
-        return _Found.ELSEWHERE
+        return False
     # An empty directory can be a mount point that has moved with the data directory.
     is_relinked = disk.is_linked and disk.is_mounted()
-    if is_relinked or disk.marks(path) or os.path.ismount(target):
-        return _Found.ELSEWHERE
-    return _Found.MOUNT_POINT
+    return not (is_relinked or disk.marks(path) or os.path.ismount(target))
 
 
 class _DiskState(NamedTuple):
@@ -287,10 +271,9 @@ class BucketDisks:
             status = directory_status(path)
             # If the bucket or its disk goes in the meantime, look again.
             with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-                if _follow_path(path, disk) in DISK_IS_MISSING:
-                    return _DiskState(
-                        disk or KnownDisk(missing_mount(path)), True, inode_key(status)
-                    )
+                if _is_disk_missing(path, disk):
+                    missing = disk or KnownDisk(missing_mount(path))
+                    return _DiskState(missing, True, inode_key(status))
                 found = self._present_disk(path, status, disk) if status else disk
                 if inode_key(status) == inode_key(directory_status(path)):
                     self._record(bucket, disk, found if os.path.lexists(path) else None)

@@ -192,9 +192,7 @@ class ServerFiles(Files):
         directory = f"{self.root}/.tmp"
         try:
             is_apart = is_on_other_disk(path, directory, status.st_dev, status.st_ino)
-            if inode_key(directory_status(path)) != inode_key(
-                status
-            ):  # it may be the mount point now
+            if inode_key(directory_status(path)) != inode_key(status):  # its disk may have gone
                 is_on_other_disk.cache_clear()
                 self.confirm_disk(bucket)
             if is_apart:
@@ -281,12 +279,9 @@ class ServerFiles(Files):
             raise
         self.sync_directories({*map(os.path.dirname, missing)}, missing)
 
-    def sync_new_bucket(self, bucket: str) -> None:
-        self.sync_directories({self.root}, [self.directory(bucket)])
-
-    def sync_directory(self, directory: str) -> None:
+    def sync_directory(self, directory: str, created: Sequence[str] = ()) -> None:
         if self.sync is not no_sync:
-            self.sync_directories({directory})
+            self.sync_directories({directory}, created)
 
     def sync_directories(self, directories: set[str], created: Sequence[str] = ()) -> None:
         """Like SharedFlushes.sync. In a batch, that waits until its end: see deleting()."""
@@ -371,6 +366,8 @@ class ServerFiles(Files):
         So an extension can make what it has read durable by taking the lock afterward.
         """
         lock = super().lock_key(bucket, key)
+        if self.batch:
+            self.batch.key = key
         # The usual case. A file lock is held already, so no batch can change the key from now on.
         if isinstance(lock, flocked) and not self._is_in_other_batch(bucket, key):
             return lock
@@ -404,17 +401,15 @@ class ServerFiles(Files):
         if not self.batch:
             super().delete_side(bucket, key, status, first)
         elif self.may_have_side(bucket, key):
-            self.batch.unused_sides.append((bucket, key, status))
+            self.batch.unused_sides.append((self.batch.key, bucket, key, status))
 
     def _delete_unused_sides(self, bucket: str, batch: Batch) -> None:
-        for place, key, status in batch.unused_sides:
-            # An upload may be storing the key again, or saving its current version again.
-            owner = key if place == bucket else batch.owners.get(key)
-            if owner:  # or the batch has only replaced that version's file
-                # A leftover sidecar file does no harm.
-                with contextlib.suppress(S3Error, OSError), self.lock_key(bucket, owner):
-                    if not self.find(place, key, self.stat):
-                        self.delete_side(place, key, status)
+        for locked, place, key, status in batch.unused_sides:
+            # An upload may be storing the key again, or saving its current version again. If this
+            # fails, the leftover sidecar file does no harm.
+            with contextlib.suppress(S3Error, OSError), self.lock_key(bucket, locked):
+                if not self.find(place, key, self.stat):
+                    self.delete_side(place, key, status)
 
 
 def stamp_buckets(service: Service) -> None:

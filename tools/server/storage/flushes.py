@@ -161,7 +161,7 @@ class Batch:
 
     unflushed: set[str] = field(default_factory=set)  # the directories to flush
     created: list[str] = field(default_factory=list)  # the directories that it has created
-    # The sidecar files to delete after the flush: each file's bucket, key and status.
-    unused_sides: list[tuple[str, str, os.stat_result]] = field(default_factory=list)
-    owners: dict[str, str] = field(default_factory=dict)  # a deleted version's key -> its object's
+    key: str = ""  # the key that it has locked last
+    # The sidecar files to delete after the flush: that key, and each file's bucket, key and status.
+    unused_sides: list[tuple[str, str, str, os.stat_result]] = field(default_factory=list)
     held: list[int] | None = None  # the deleted files that are still open; see freeing_later

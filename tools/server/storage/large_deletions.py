@@ -19,9 +19,7 @@ LARGE_FILE_BYTES = 32 * MiB
 AMPLE_SPACE_BYTES = 5 * GiB  # with less free space than this, the next upload may need the blocks,
 AMPLE_SPACE_FACTOR = 10  # and also with less than this multiple of the file's size
 CLOSING = threading.BoundedSemaphore(4)  # limits the threads that are closing files
-HELD_SHARE = (
-    1 / 3
-)  # a batch keeps files open only while at most this share of descriptors is in use
+HELD_SHARE = 1 / 3  # a batch keeps files open only up to this share of the descriptors
 
 
 def has_ample_space(path: str, size: int) -> bool:

@@ -46,12 +46,10 @@ def _mount_table(text: bytes) -> MountTable:
     for mount in rows:
         outer = by_number.get(mount.parent, Mount("/"))
         covered = os.path.join(outer.source, mount.point.removeprefix(outer.point).lstrip("/"))
+        is_self_bind = mount.device == outer.device and mount.source == os.path.normpath(covered)
         is_subvolume = f"subvol={mount.source}" in mount.options.split(",")
-        if is_subvolume or (mount.device, mount.source) != (
-            outer.device,
-            os.path.normpath(covered),
-        ):
-            disks.add(mount.point)  # fstab can list a btrfs subvolume too
+        if is_subvolume or not is_self_bind:  # fstab can list a btrfs subvolume too
+            disks.add(mount.point)
     mounts = {mount.point: mount for mount in rows}
     remote = [os.path.join(top, "") for top in mounts if mounts[top].kind not in LOCAL_DISK_TYPES]
     return MountTable(mounts, disks, remote)

@@ -146,7 +146,7 @@ class JoinedFile:
         """Write a body to its slot. If that fails, give the space back."""
         try:
             if body.is_copy:
-                allocate(self.file, size, offset)  # see PortableFiles.reserve
+                allocate(self.file, size, offset)  # see reserve_space
             os.lseek(self.file, offset, os.SEEK_SET)
             for block in body:
                 write_all(self.file, block)

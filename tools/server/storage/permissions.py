@@ -32,15 +32,6 @@ def read_umask() -> int:
 UMASK = read_umask()
 
 
-def group_of(files: Files, directory: str) -> int | None:
-    """Return the group that a setgid directory gives to new files, or None if it is not setgid.
-
-    If the directory does not exist yet, its closest existing parent decides.
-    """
-    _, status = closest_directory(directory)
-    return status.st_gid if status.st_mode & stat.S_ISGID else None
-
-
 def read_acl(path: str, name: str) -> bytes:
     """Return one of a file's POSIX ACLs, or b"" if it has none."""
     try:
@@ -49,13 +40,14 @@ def read_acl(path: str, name: str) -> bytes:
         return b""
 
 
-def inherited(files: Files, directory: str) -> tuple[int | None, bytes]:
-    """Return the group and the default ACL that a directory gives to new files, if any.
+def inherited(directory: str) -> tuple[int | None, bytes]:
+    """Return the group (if it is setgid) and the default ACL that a directory gives to new files.
 
     If the directory does not exist yet, its closest existing parent decides.
     """
-    directory, _ = closest_directory(directory)
-    return group_of(files, directory), read_acl(directory, DEFAULT_ACL)
+    directory, status = closest_directory(directory)
+    group = status.st_gid if status.st_mode & stat.S_ISGID else None
+    return group, read_acl(directory, DEFAULT_ACL)
 
 
 def permissions_source(files: Files, directory: str) -> str:
@@ -67,7 +59,7 @@ def permissions_source(files: Files, directory: str) -> str:
     bucket = rest.partition("/")[0] if first == ".keys" else first
     if first == ".keys":
         directory = files.directory(bucket)
-    is_same = inherited(files, directory) == inherited(files, files.temp_folder(bucket))
+    is_same = inherited(directory) == inherited(files.temp_folder(bucket))
     return "" if is_same else directory
 
 
@@ -86,9 +78,9 @@ def set_permissions(path: str, group: int, acl: bytes, mode: int) -> None:
     os.chmod(path, mode)
 
 
-def inherit_permissions(files: Files, temp: str, directory: str) -> None:
+def inherit_permissions(temp: str, directory: str) -> None:
     """Give a temporary file the group, ACL and mode that it would have got in `directory`."""
-    group, acl = inherited(files, directory)
+    group, acl = inherited(directory)
     mode = 0o666 & ~UMASK
     if acl:  # the default ACL becomes the file's ACL, and takes the place of the umask
         os.setxattr(temp, ACCESS_ACL, acl)
@@ -119,7 +111,7 @@ def excluded_users(files: Files, directory: str) -> int:
     directory, _ = closest_directory(directory)
     directory = os.path.realpath(directory)
     root = os.path.join(os.path.realpath(files.root), "")
-    group = group_of(files, files.root)
+    group, _ = inherited(files.root)
     excluded = 0
     while not root.startswith(os.path.join(directory, "")) and os.name == "posix":
         status = os.stat(directory)
@@ -165,7 +157,7 @@ def settle_permissions(
     flushed = recent(extra_flush, files, temp.rpartition("/")[0]) == "permissions" and os.stat(temp)
     try:
         if source:
-            inherit_permissions(files, temp, source)
+            inherit_permissions(temp, source)
         if old:
             keep_private(temp, path, old)
     except OSError as error:

@@ -157,9 +157,8 @@ class BucketStamps:
     def _is_present(self, bucket: str) -> bool:
         """Return whether a bucket has a readable directory, and not only an empty mount point."""
         with contextlib.suppress(OSError, S3Error):  # the status report names the cause
-            return bool(self._files.bucket_status(bucket)) and not is_unreadable(
-                self.directory(bucket)
-            )
+            self._files.bucket_status(bucket)
+            return not is_unreadable(self.directory(bucket))
         return False
 
     def _note_gone(self, bucket: str) -> None:

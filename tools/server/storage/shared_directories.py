@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import io
 import re
 import sys
@@ -35,7 +36,6 @@ from .mounts import mount_point_of, mount_table
 SWEEP_SECONDS = 3600.0  # how often to remove incomplete uploads and temporary files
 MEET_SECONDS = 5.0  # how often servers on a network file system check for each other
 MAX_POLL_SECONDS = 1.0  # the longest pause between two tries for a file lock on NFS
-MOUNT_TYPES: dict[int, str] = {}  # a cache: device -> the type of its file system
 # The mount options that servers need in order to share a directory. Without them, two conditional
 # writes can both succeed. Each row has a file system type, the file in its root that shows its
 # options ("" to use the mount table), a pattern for the right options, and the names of those
@@ -79,20 +79,13 @@ class SharedDataDirectory(DataDirectory):
         return marks
 
 
-def read_mount(device: int) -> tuple[str, str, str]:
-    """Return the type, mount point and options of a device's file system.
-
-    They are empty if the mount table doesn't list the device, as for a btrfs subvolume. Raises
-    OSError if the table can't be read.
-    """
-    if sys.platform != "linux":
-        return "", "", ""  # under Wine, the table describes other devices
-    if not (mounts := mount_table().mounts):
+@functools.cache
+def is_nfs(device: int) -> bool:
+    """Return whether a device belongs to NFS. Raises OSError if the mount table can't be read."""
+    if not (mounts := mount_table().mounts.values()):
         raise OSError(f"cannot read {MOUNTINFO}")
-    for mount in mounts.values():
-        if mount.device == f"{os.major(device)}:{os.minor(device)}":
-            return mount.kind, mount.point, mount.options
-    return "", "", ""
+    number = f"{os.major(device)}:{os.minor(device)}"
+    return any(mount.device == number and mount.kind.startswith("nfs") for mount in mounts)
 
 
 def poll_lock_on_nfs(file: int | io.FileIO, operation: int) -> bool:
@@ -103,11 +96,10 @@ def poll_lock_on_nfs(file: int | io.FileIO, operation: int) -> bool:
     for milliseconds. The pause grows with the wait, because some locks are held permanently.
     """
     descriptor = file if isinstance(file, int) else file.fileno()
-    device = os.fstat(descriptor).st_dev
-    if device not in MOUNT_TYPES:
-        with contextlib.suppress(OSError):  # no /proc, or too many open files: ask again next time
-            MOUNT_TYPES[device] = read_mount(device)[0]
-    if not MOUNT_TYPES.get(device, "").startswith("nfs"):
+    try:
+        if sys.platform != "linux" or not is_nfs(os.fstat(descriptor).st_dev):
+            return False
+    except OSError:  # no /proc, or too many open files: ask again next time
         return False
     pause = 0.001
     while True:

@@ -155,6 +155,7 @@ class VersionedFiles(ServerFiles):
     # In a batch: a key and a versioning state -> its marker's NAME, and the object that was saved.
     prepared: Mapping[tuple[str, str], tuple[VersionName, ObjectInfo | None]] = {}
     _last_newest = ""  # the NAME that newer_name() has found last, for any key
+    _versioned = frozenset[str]()  # the buckets in which this process has written versions
 
     @functools.cached_property
     def has_links(self) -> bool:
@@ -409,7 +410,8 @@ class VersionedFiles(ServerFiles):
 
         A null version is not saved if the next version will be null too.
         """
-        self._versioned.add(bucket)
+        if bucket not in self._versioned:
+            self._versioned |= {bucket}
         self.make_place(bucket)
         now = self.now()
         newest = self.newest_time(bucket, key)
@@ -437,10 +439,7 @@ class VersionedFiles(ServerFiles):
         """Delete saved versions."""
         newest = self.newest_time(bucket, key)
         for name in names:
-            place, internal_key = self.saved_place(bucket, key, name)
-            if self.batch:
-                self.batch.owners[internal_key] = key
-            self.delete(place, internal_key)
+            self.delete(*self.saved_place(bucket, key, name))
         self.keep_newest_time(bucket, key, newest)
 
     def forget_leftovers(self, bucket: str, key: str, version: str) -> None:
@@ -463,11 +462,6 @@ class VersionedFiles(ServerFiles):
         )
         if not is_small_version:
             self.sync(file)
-
-    @functools.cached_property
-    def _versioned(self) -> set[str]:
-        """The buckets in which this process has written versions."""
-        return set()
 
     def place(self, temp: str, bucket: str, info: ObjectInfo, record: dict[str, Any]) -> None:
         if state := self.versioning_for_write(bucket):

@@ -20,7 +20,6 @@ from support.real_minio import released_command
 from support.servers import program
 from support.writes import WRITES
 from tools.tests.server.storage.unmounts import StoppedClock, with_own_mounts
-from zs3_tools.server.storage import shared_directories
 from zs3_tools.server.storage.mounts import missing_mount, mount_points, mount_table
 from zs3_tools.server.storage.store import ServerStore
 
@@ -196,7 +195,6 @@ def test_no_name_shifts_the_fields_of_a_mount(tmp_path, source, name):
         assert not ctypes.CDLL(None).mount(source.encode(), bytes(point), b"tmpfs", 0, b"size=1m")
         kind, found, options = zs3.find_mount(str(point))
         assert (kind, found) == ("tmpfs", str(point)) and "size=1024k" in options
-        assert shared_directories.read_mount(point.stat().st_dev) == (kind, found, options)
 
     with_own_mounts(check)
 

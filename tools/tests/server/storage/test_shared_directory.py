@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import itertools
 import json
 import os
@@ -22,6 +23,7 @@ from support.patches import patch_zs3
 from support.servers import ACL, CHANGED, Program, Server, program, wait_until, with_mounts
 from support.stores import stored
 from zs3_tools.server.storage import listing_caches, shared_directories
+from zs3_tools.server.storage.mounts import MountTable
 from zs3_tools.server.storage.shared_directories import mount_problems, poll_lock_on_nfs
 from zs3_tools.server.storage.store import ServerStore
 
@@ -234,8 +236,7 @@ def test_a_write_waits_for_a_locked_key_and_only_on_nfs_does_it_poll(
                 raise OSError(conflict, os.strerror(conflict)) from None
             flock(file, operation)
 
-    monkeypatch.setattr(shared_directories, "read_mount", lambda device: (kind, "/mnt", ""))
-    monkeypatch.setattr(shared_directories, "MOUNT_TYPES", {})
+    monkeypatch.setattr(shared_directories, "is_nfs", lambda device: kind.startswith("nfs"))
     store = ServerStore(str(folder))
     store.create_bucket("bucket")
     monkeypatch.setattr(zs3.fcntl, "flock", recording_flock)
@@ -255,14 +256,15 @@ def test_waiting_for_locks_reads_the_mount_table_until_one_read_succeeds(
 ):
     reads = []
 
-    def read_mount(device):
-        reads.append(device)
-        if len(reads) == 1:
-            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-        return kind, "", ""
+    def read_mount_table():
+        reads.append(True)
+        device = tmp_path.stat().st_dev
+        mount = zs3.Mount("/mnt", kind, device=f"{os.major(device)}:{os.minor(device)}")
+        return MountTable({"/mnt": mount} if len(reads) > 1 else {}, set(), [])
 
-    monkeypatch.setattr(shared_directories, "read_mount", read_mount)
-    monkeypatch.setattr(shared_directories, "MOUNT_TYPES", {})
+    monkeypatch.setattr(shared_directories, "mount_table", read_mount_table)
+    uncached = shared_directories.is_nfs.__wrapped__
+    monkeypatch.setattr(shared_directories, "is_nfs", functools.cache(uncached))
     with open(tmp_path / "lock", "wb", buffering=0) as file:
         results = [poll_lock_on_nfs(file, zs3.fcntl.LOCK_EX) for _ in range(4)]
     assert results == [False, polls, polls, polls]
