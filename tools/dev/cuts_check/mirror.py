@@ -17,6 +17,7 @@ from small_client import Client
 
 OTHER_ETAG = "the mirror saved its own copy of a replaced object, whose ETag differs on the target"
 SPARE_ORIGINAL = "the mirror saved the original of a CopyObject, without an alarm"
+OWN_KEYS = ".zs3-mirror/"  # where the mirror saves a bucket's configuration and locks
 ORIGINALS = SCRATCH / "originals"  # see launch.py
 DRAIN_SECONDS = 75
 
@@ -37,7 +38,8 @@ def wait_until_idle(server: Process) -> dict[str, Any]:
 
 def compare_target(target: Client, model: Model, view: View) -> Iterator[Problem]:
     """Compare all keys, and the content and metadata of the keys that requests have touched."""
-    listed = {path for bucket in BUCKETS for path in list_objects(target, bucket)}
+    paths = (path for bucket in BUCKETS for path in list_objects(target, bucket))
+    listed = {path for path in paths if not key_of(path).startswith(OWN_KEYS)}
     current = {
         path: versions[0]
         for path, versions in view.versions.items()
