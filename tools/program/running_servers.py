@@ -308,9 +308,7 @@ def leave_all() -> None:
     for server in RUNNING.values():
         server.leave()
     RUNNING.clear()
-    vars(HELD_LOG).update(
-        vars(LogFile()), _held=""
-    )  # a thread of the parent may have held its lock
+    vars(HELD_LOG).update(vars(LogFile()), _held="")  # another thread may have held its lock
 
 
 # Stop the servers that a program or a failed test has not stopped.

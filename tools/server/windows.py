@@ -241,11 +241,9 @@ zs3.Connection.limit = lambda self, seconds: self.socket.settimeout(seconds / 2)
 
 
 def write_log(log: zs3.LogFile, data: bytes) -> int:
-    """Like LogFile._send. The mode 1 is PIPE_NOWAIT."""
+    """Like LogFile._send. The mode 1 is PIPE_NOWAIT, and has no effect on a file."""
     handle = ctypes.c_void_p(msvcrt.get_osfhandle(2))
-    KERNEL.SetNamedPipeHandleState(
-        handle, ctypes.byref(ctypes.c_uint32(1)), None, None
-    )  # if a pipe
+    KERNEL.SetNamedPipeHandleState(handle, ctypes.byref(ctypes.c_uint32(1)), None, None)
     return os.write(2, data)
 
 

@@ -128,8 +128,14 @@ def test_what_asks_for_nothing_stops_nothing(data):
     data.mkdir()
     (data / "app.log").symlink_to(__file__)
     variables = {"ZS3_WORKERS": "1", "ZS3_READ_ONLY": "false", "MINIO_ROOT_USER": "unused"}
-    with lone_server(ACL, "--workers=1", data=data, environment=variables) as server:
+    with lone_server(ACL, "--workers=1", "--no-page", data=data, environment=variables) as server:
         assert server.healthy()
+
+
+@pytest.mark.parametrize("word", ["name=", "port=tcp://10.0.0.1"])
+def test_a_stray_argument_is_not_taken_for_an_empty_variable(word):
+    with pytest.raises(ValueError, match="does not support such an argument"):
+        zs3.read_lone_options([word])
 
 
 def test_a_second_server_on_a_network_file_system_is_refused(data, monkeypatch):
