@@ -14,7 +14,7 @@ from typing import NamedTuple
 from urllib.parse import unquote_plus
 from xml.etree.ElementTree import Element
 
-from zs3 import S3Error, parse_xml
+from zs3 import S3Error, invalid, parse_xml
 
 from ..server.documents import document_cache
 from ..server.policy.statements import as_patterns, matches
@@ -150,11 +150,6 @@ def entry_for(arn: str, entries: Iterable[str]) -> str:
 # --- Validation ---
 
 
-def invalid_argument(message: str, name: str, value: str) -> S3Error:
-    """Return an InvalidArgument error about an element."""
-    return S3Error("InvalidArgument", message, ArgumentName=name, ArgumentValue=value)
-
-
 def check_children(node: Element, once: Sequence[str] = (), repeated: Sequence[str] = ()) -> None:
     """Raise MalformedXML if an element has children or text that would be ignored."""
     for name, count in Counter(child.tag for child in node).items():
@@ -180,13 +175,13 @@ def check_filter(node: Element) -> None:
         value = rule.findtext("Value", "")
         if name.lower() not in ("prefix", "suffix"):
             text = "filter rule name must be either prefix or suffix"
-            raise invalid_argument(text, "FilterRule.Name", name)
+            raise invalid("FilterRule.Name", name, text)
         if name.lower() in seen:
             text = f"Cannot specify more than one {name.lower()} rule in a filter."
-            raise invalid_argument(text, "FilterRule.Name", name)
+            raise invalid("FilterRule.Name", name, text)
         if len(value) > MAX_FILTER_CHARS:
             text = f"Size of filter rule value cannot exceed {MAX_FILTER_CHARS} characters."
-            raise invalid_argument(text, "FilterRule.Value", value)
+            raise invalid("FilterRule.Value", value, text)
         seen.add(name.lower())
 
 
@@ -209,11 +204,11 @@ def check_rule(node: Element, emulates_cloud: bool) -> EventRule:
             raise S3Error("NotImplemented", text)
         is_minios = rule.is_for_minio and event in {f"s3:{name}" for name in MINIO_NAMES.values()}
         if not is_minios and event not in SENT_EVENTS | MINIO_EVENTS | CLOUD_EVENTS:
-            raise invalid_argument("The event is not supported for notifications", "Event", event)
+            raise invalid("Event", event, "The event is not supported for notifications")
     if not rule.arn.startswith("arn:") or rule.arn.count(":") < 5:
-        raise invalid_argument("The ARN could not be parsed", destination, rule.arn)
+        raise invalid(destination, rule.arn, "The ARN could not be parsed")
     if not re.fullmatch(rf"arn:[\w-]+:{service}:[\w-]*:[\w-]*:.+", rule.arn):
-        raise invalid_argument("The ARN is not well formed", destination, rule.arn)
+        raise invalid(destination, rule.arn, "The ARN is not well formed")
     return rule
 
 
@@ -233,14 +228,14 @@ def check_as_s3(rules: Sequence[EventRule]) -> None:
     rules = [rule for rule in rules if not rule.is_for_minio]
     for rule in rules:
         for event in MINIO_EVENTS.intersection(rule.events):
-            raise invalid_argument("The event is not supported for notifications", "Event", event)
+            raise invalid("Event", event, "The event is not supported for notifications")
         if rule.arn.endswith(".fifo"):
             text = "FIFO queues and topics are not supported as notification destinations."
-            raise invalid_argument(text, "Destination", rule.arn)
+            raise invalid("Destination", rule.arn, text)
     for first, second in itertools.combinations(rules, 2):
         if first.id and first.id == second.id:
             text = "Same ID used for multiple configurations. IDs must be unique."
-            raise invalid_argument(text, "Id", first.id)
+            raise invalid("Id", first.id, text)
         if first.overlaps(second):
             raise S3Error(
                 "InvalidArgument",

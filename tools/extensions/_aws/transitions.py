@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from zs3 import LOG, STORAGE_CLASS, BucketInfo, KiB, S3Error, Service, Store, existing, parse_xml
 
+from ..._shared.origins import scan_local
 from ...server.features.amazon_in_tests import TRANSITION_CLASSES, action_time
 from ...server.features.lifecycle_rules import MINIMUM_SIZE, TRANSITIONS, ExpiryRule, rules_for
 from ...server.storage.clock import DAY_SECONDS
@@ -104,12 +105,8 @@ def move_version(store: Store, bucket: str, version: Version, targets: list[str]
 
 def move_in_bucket(store: Store, bucket: BucketInfo, now: float) -> None:
     """Apply the transitions that are due to all versions in a bucket."""
-    if versions := versions_in(store, bucket.name):
-        found = versions.scan(bucket.name, "", "", "", "")
-    else:
-        found = (Version(info.key, info) for info in store.scan(bucket.name, "", "", ""))
     newer = 0
-    for version in found:
+    for version in scan_local(store, versions_in(store, bucket.name), bucket.name):
         if version.is_latest:
             newer = 0
         if not version.is_marker:

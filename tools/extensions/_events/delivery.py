@@ -8,7 +8,6 @@ import base64
 import contextlib
 import encodings.idna  # noqa: F401 - connections need it, and would not name a missing module
 import http.client
-import json
 import os
 import re
 import ssl
@@ -17,7 +16,7 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote, unquote_plus, urljoin
 
-from zs3 import warn_once
+from zs3 import json_text, warn_once
 
 from ..._shared.remote_errors import hiding
 from ..._shared.remote_responses import retry_after_seconds
@@ -49,11 +48,6 @@ class Post(NamedTuple):
     path: str
     body: str
     headers: dict[str, str]
-
-
-def to_json(message: Any) -> str:
-    """Return a message as compact JSON."""
-    return json.dumps(message, separators=(",", ":"))
 
 
 def service_post(arn: str, message: str) -> Post:
@@ -132,7 +126,7 @@ class Receiver:
         extra = {}
         for record in message.get("Records", []):
             extra = {"EventName": f"s3:{record['eventName']}", "Key": object_path(record)}
-        return Post(self._path, to_json(message | extra), self._headers)
+        return Post(self._path, json_text(message | extra), self._headers)
 
     def _send(self, post: Post) -> tuple[http.client.HTTPResponse, bytes]:
         """Send a request, and return its response and the beginning of the response's body."""
@@ -148,7 +142,7 @@ class Receiver:
 
         Raises OSError or HTTPException if it should be sent again."""
         if self.is_emulator:
-            post = service_post(arn, to_json(message))
+            post = service_post(arn, json_text(message))
         else:
             post = self._webhook_post(message)
         response, body = self._send(post)

@@ -20,9 +20,8 @@ from zs3 import (
 
 from ..._shared.event_rules import EventRule
 from ...server.features.media_types import object_headers
+from ...server.storage.parts_in_place import EMPTY_MD5
 from ...server.storage.versions import versions_in
-
-EMPTY_ETAG = "d41d8cd98f00b204e9800998ecf8427e"  # S3 reports it for a new delete marker
 
 # Operation -> event. Deletions depend on more than the operation: see event_name().
 EVENT_NAMES = {
@@ -69,7 +68,7 @@ def object_fields(event: str, result: Any) -> dict[str, Any]:
             fields["size"] = result.size
         fields["eTag"] = result.etag
     elif event.endswith("DeleteMarkerCreated"):
-        fields["eTag"] = EMPTY_ETAG
+        fields["eTag"] = EMPTY_MD5  # as S3 reports it for a new delete marker
     if VERSION_ID in headers:
         fields["versionId"] = headers[VERSION_ID]
     return fields

@@ -7,5 +7,4 @@ trimming.py     which objects are deleted
 schedule.py     when that happens
 bucket.py       the threads that do it, and the requests that wait for them
 versioning.py   how versioning is kept out
-sharing.py      the memory that the workers share
 """

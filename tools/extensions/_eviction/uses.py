@@ -21,7 +21,7 @@ from os import stat_result
 
 from zs3 import os, unix_time, warn_once
 
-from .sharing import shared
+from .._shared.sharing import shared
 
 ENTRY = struct.Struct("<4sd")  # the CRC of an object key, and a date
 ROW_BYTES = 10 * ENTRY.size  # the latest entry comes first

@@ -13,8 +13,9 @@ import math
 from collections.abc import Iterator
 from typing import Any, NamedTuple, cast
 
-from zs3 import FileStore, Names, ObjectInfo, Store, file_name, os, read_changing, read_names
+from zs3 import FileStore, Names, Store, file_name, os, read_changing, read_names
 
+from ..._shared.origins import scan_local
 from ...server.storage.large_directories import NameWindow, sort_and_pack
 from ...server.storage.listing_caches import few_names
 from ...server.storage.version_reads import FileVersions
@@ -104,15 +105,6 @@ def without_caches(store: FileStore) -> FileStore:
     return view
 
 
-def stored_objects(store: Store, bucket: str) -> Iterator[tuple[ObjectInfo, bool]]:
-    """Yield a bucket's versions, without delete markers, and whether each version is current."""
-    versions = versions_in(store, bucket)
-    if versions is None:
-        return ((info, True) for info in store.scan(bucket, "", "", ""))
-    found = versions.scan(bucket, "", "", "", "")
-    return ((each.info, each.is_latest) for each in found if not each.is_marker)
-
-
 def count_objects(store: Store, bucket: str, uses_caches: bool) -> Totals:
     """List a bucket. Raises S3Error or OSError."""
     if isinstance(store, FileStore) and not uses_caches:  # a cluster's listing needs little memory
@@ -120,8 +112,9 @@ def count_objects(store: Store, bucket: str, uses_caches: bool) -> Totals:
     objects = 0
     noncurrent = 0
     size = 0
-    for info, is_current in stored_objects(store, bucket):
-        objects += 1
-        noncurrent += not is_current
-        size += info.size
+    for version in scan_local(store, versions_in(store, bucket), bucket):
+        if not version.is_marker:
+            objects += 1
+            noncurrent += not version.is_latest
+            size += version.info.size
     return Totals(objects, noncurrent, size)
