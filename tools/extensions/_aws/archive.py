@@ -68,11 +68,6 @@ class Restore(NamedTuple):
     expires: int
 
 
-def server_time(request: Request) -> float:
-    """Return the current Unix time, including what tests have added with advance()."""
-    return request.settings.now()
-
-
 def restore_of(headers: Mapping[str, str], now: float) -> Restore | None:
     """Return an object's restore, unless it has none or the restored copy has expired."""
     restore = Restore(*map(int, headers[RESTORE].split())) if RESTORE in headers else None
@@ -83,7 +78,7 @@ def check_readable(request: Request, info: ObjectInfo) -> None:
     """Raise InvalidObjectState if an object is archived and has no restored copy."""
     storage_class = info.headers.get(STORAGE_CLASS)
     if storage_class in RESTORE_SECONDS:
-        now = server_time(request)
+        now = request.settings.now()
         restore = restore_of(info.headers, now)
         if restore is None or now < restore.finishes:
             raise S3Error("InvalidObjectState", StorageClass=storage_class)
@@ -93,7 +88,7 @@ def check_read(request: Request, info: ObjectInfo, headers: dict[str, str]) -> N
     """Reject GetObject for an archived object, and add x-amz-restore to the response."""
     if request.method == "GET":
         check_readable(request, info)
-    now = server_time(request)
+    now = request.settings.now()
     restore = restore_of(info.headers, now)
     if restore and now < restore.finishes:
         headers["x-amz-restore"] = 'ongoing-request="true"'
@@ -120,7 +115,7 @@ def restore_object(store: Store, request: Request) -> Response:
     check_schema(tree, SCHEMA)
     days = parse_integer(tree.findtext("Days", ""), "Days", 1, 2**31 - 1)
     tier = tree.findtext("GlacierJobParameters/Tier", "Standard")
-    now = int(server_time(request))
+    now = int(request.settings.now())
     response = Response(202)
 
     def restored(headers: Mapping[str, str]) -> str:
@@ -156,7 +151,7 @@ def restore_status(store: Store, request: Request, entry: str) -> str:
     query = {"versionId": fields["VersionId"]} if "VersionId" in fields else {}
     version = store_of_version(store, replace(request, key=key, query=query))
     info = existing(version.stat_object, request.bucket, key)
-    now = server_time(request)
+    now = request.settings.now()
     restore = restore_of(info.headers, now) if info else None
     if restore is None:
         return ""

@@ -138,15 +138,11 @@ def stored_grants(attributes: Mapping[str, str]) -> list[Grant] | None:
 # --- Setting an ACL ---
 
 
-def acl_action(request: Request) -> str:
-    return "PutObjectAcl" if request.key else "PutBucketAcl"
-
-
 def check_allowed(store: Store, request: Request, grants: Sequence[Grant]) -> None:
     """Raise an error unless the client and the bucket's configuration allow these grants."""
     if len(grants) > MAX_GRANTS:
         raise S3Error("MalformedACLError", f"An ACL can have at most {MAX_GRANTS} grants.")
-    authorize(store, request, acl_action(request))
+    authorize(store, request, "PutObjectAcl" if request.key else "PutBucketAcl")
     if set(grants) <= {OWNER_GRANT}:
         return
     if request.header(OWNERSHIP_HEADER) == BUCKET_OWNER_ENFORCED:

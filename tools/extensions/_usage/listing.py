@@ -81,17 +81,13 @@ class UncachedFiles:
 
     def __init__(self, files: Any) -> None:
         self._files = files  # looking up a single key must not sort a directory each time
-        self._walker = copy.copy(files)
-        self._walker.directories = UncachedDirectories()
+        walker = copy.copy(files)
+        walker.directories = UncachedDirectories()
+        self.keys = walker.keys
+        self.saved_keys = walker.saved_keys
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._files, name)
-
-    def keys(self, bucket: str, prefix: str, delimiter: str) -> Any:
-        return self._walker.keys(bucket, prefix, delimiter)
-
-    def saved_keys(self, bucket: str, prefix: str) -> Any:
-        return self._walker.saved_keys(bucket, prefix)
 
     def describer(self, bucket: str) -> Any:
         return self._files.stat
