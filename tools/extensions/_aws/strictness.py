@@ -1,6 +1,6 @@
 """Requests that a test server treats as Amazon S3 does, and other servers more leniently.
 
-The section "Amazon S3 in tests" of zs3.py has the checks that need no extension.
+tools/server/features/amazon_in_tests.py has the checks that need no extension.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Website redirects, for the aws extension (S3 "Configuring a webpage redirect").
 
 As for index and error documents, only anonymous requests that could come from a browser are
-redirected: see is_page() in zs3.py.
+redirected: see is_page() in tools/server/features/websites.py.
 """
 
 from __future__ import annotations
