@@ -13,8 +13,9 @@ import math
 from collections.abc import Iterator
 from typing import Any, NamedTuple, cast
 
-from zs3 import FileStore, Names, ObjectInfo, Store, file_name, os, read_changing, read_names
+from zs3 import FileStore, Names, Store, file_name, os, read_changing, read_names
 
+from ..._shared.origins import scan_local
 from ...server.storage.large_directories import NameWindow, sort_and_pack
 from ...server.storage.listing_caches import few_names
 from ...server.storage.version_reads import FileVersions
@@ -80,17 +81,13 @@ class UncachedFiles:
 
     def __init__(self, files: Any) -> None:
         self._files = files  # looking up a single key must not sort a directory each time
-        self._walker = copy.copy(files)
-        self._walker.directories = UncachedDirectories()
+        walker = copy.copy(files)
+        walker.directories = UncachedDirectories()
+        self.keys = walker.keys
+        self.saved_keys = walker.saved_keys
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._files, name)
-
-    def keys(self, bucket: str, prefix: str, delimiter: str) -> Any:
-        return self._walker.keys(bucket, prefix, delimiter)
-
-    def saved_keys(self, bucket: str, prefix: str) -> Any:
-        return self._walker.saved_keys(bucket, prefix)
 
     def describer(self, bucket: str) -> Any:
         return self._files.stat
@@ -104,15 +101,6 @@ def without_caches(store: FileStore) -> FileStore:
     return view
 
 
-def stored_objects(store: Store, bucket: str) -> Iterator[tuple[ObjectInfo, bool]]:
-    """Yield a bucket's versions, without delete markers, and whether each version is current."""
-    versions = versions_in(store, bucket)
-    if versions is None:
-        return ((info, True) for info in store.scan(bucket, "", "", ""))
-    found = versions.scan(bucket, "", "", "", "")
-    return ((each.info, each.is_latest) for each in found if not each.is_marker)
-
-
 def count_objects(store: Store, bucket: str, uses_caches: bool) -> Totals:
     """List a bucket. Raises S3Error or OSError."""
     if isinstance(store, FileStore) and not uses_caches:  # a cluster's listing needs little memory
@@ -120,8 +108,9 @@ def count_objects(store: Store, bucket: str, uses_caches: bool) -> Totals:
     objects = 0
     noncurrent = 0
     size = 0
-    for info, is_current in stored_objects(store, bucket):
-        objects += 1
-        noncurrent += not is_current
-        size += info.size
+    for version in scan_local(store, versions_in(store, bucket), bucket):
+        if not version.is_marker:
+            objects += 1
+            noncurrent += not version.is_latest
+            size += version.info.size
     return Totals(objects, noncurrent, size)
