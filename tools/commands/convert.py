@@ -15,18 +15,13 @@ import zs3
 
 from ..program.options import read_option
 from ._copying.errors import exit_status
-from ._shared.admin_client import parse_options
+from ._shared.arguments import new_parser, parse_options
 from ._shared.data_directory import find_data_directory
 
 
 def make_parser() -> argparse.ArgumentParser:
     """Return the parser of the command's options."""
-    parser = argparse.ArgumentParser(
-        "zs3 convert",
-        description=__doc__,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
+    parser = new_parser("zs3 convert", __doc__)
     parser.add_argument("old", metavar="OLD", help="the standalone server's data directory")
     parser.add_argument("new", metavar="NEW", help="a new or empty directory for the first node")
     parser.add_argument(

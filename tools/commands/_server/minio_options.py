@@ -8,6 +8,8 @@ from pathlib import Path
 
 import zs3
 
+from .._shared.arguments import new_parser
+
 DEFAULT_CERTS_DIR = "~/.minio/certs"
 
 
@@ -18,13 +20,8 @@ def is_named_minio() -> bool:
 
 def make_parser(description: str | None = None) -> argparse.ArgumentParser:
     """Return the parser of MinIO's options. As in Go, each also works with a single hyphen."""
-    parser = argparse.ArgumentParser(
-        "minio server" if is_named_minio() else "zs3 server",
-        "%(prog)s [OPTION]... [DIRECTORY]",
-        description,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
+    command = "minio server" if is_named_minio() else "zs3 server"
+    parser = new_parser(command, description, "%(prog)s [OPTION]... [DIRECTORY]")
     add = parser.add_argument
     add("--address", "-address", metavar="[HOST]:PORT", help="address to listen on (:9000)")
     add("--console-address", "-console-address", metavar="[HOST]:PORT", help="of the web console")

@@ -1,0 +1,24 @@
+"""Parse the arguments of a command."""
+
+from __future__ import annotations
+
+import argparse
+import re
+
+
+def new_parser(
+    command: str, description: str | None, usage: str | None = None
+) -> argparse.ArgumentParser:
+    """Return a parser that keeps the description's layout, and rejects abbreviated options."""
+    layout = argparse.RawDescriptionHelpFormatter
+    return argparse.ArgumentParser(
+        command, usage, description, formatter_class=layout, allow_abbrev=False
+    )
+
+
+def parse_options(parser: argparse.ArgumentParser, arguments: list[str]) -> argparse.Namespace:
+    """Like parser.parse_args(), but don't print a mistyped option's value: it may be a secret."""
+    options, unknown = parser.parse_known_args(arguments)
+    if unknown:
+        parser.error(f"unrecognized argument: {re.split('[=:]', unknown[0])[0]}")
+    return options
