@@ -140,14 +140,6 @@ def link_or_copy(path: Path, target: Path) -> None:
         sync(target)
 
 
-def copy_database(path: Path, target: str) -> None:
-    """Copy the files of a database that is not open."""
-    remove_database(target)
-    shutil.copyfile(path, target)
-    if os.path.exists(f"{path}-wal"):
-        shutil.copyfile(f"{path}-wal", f"{target}-wal")
-
-
 def write_reopened(path: Path, anchor: Message, copy: str) -> bool:
     """Write a copy of a corrupted database that `Log` can open. Return whether that has worked.
 
@@ -158,7 +150,10 @@ def write_reopened(path: Path, anchor: Message, copy: str) -> bool:
         with skipping_corruption(), contextlib.suppress(*MALFORMED):  # the next way may still work
             copy_old_rows(str(path), copy)
             return True
-    copy_database(path, copy)
+    remove_database(copy)
+    shutil.copyfile(path, copy)
+    if os.path.exists(f"{path}-wal"):
+        shutil.copyfile(f"{path}-wal", f"{copy}-wal")
     with skipping_corruption(), contextlib.suppress(*MALFORMED):  # too much of it is corrupted
         reopen(copy, anchor)
         return True

@@ -45,11 +45,7 @@ def read_record(directory: Path) -> Inventory | None:
 
 def write_record(directory: Path, inventory: Inventory) -> None:
     """Replace a directory's record in one step, and flush it."""
-    new = directory / f"{RECORD}.new"
-    new.write_text(json.dumps(inventory._asdict()))
-    zs3.sync(new)
-    new.replace(directory / RECORD)
-    zs3.sync(directory)
+    zs3.replace_text(str(directory / RECORD), json.dumps(inventory._asdict()), zs3.sync, None)
 
 
 def digest_of(items: Iterable[object]) -> str:

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from typing import IO, Any
 
 import zs3
-import zs3_dist
 from zs3 import LOG, S3Error
 from zs3_dist import (
     DISK_ERRORS,
@@ -100,7 +99,7 @@ class ManagedStore(DistributedStore):
             if request.query.get("check") == "true":
                 nodes = map(self.cluster.locate, self.cluster.log.members)
                 self.cluster.call_all("check_files", {}, nodes)
-            return 200, self.lost_objects()
+            return 200, self.nodes.lost_objects()
         if request.path == "/_zs3/key-fingerprint":  # for `zs3 backup`
             return 200, {"fingerprint": self.cluster.peers.seal.fingerprint(secrets.token_hex(8))}
         name, _, argument = request.path.removeprefix("/_zs3/").partition("/")
@@ -158,9 +157,3 @@ class ManagedStore(DistributedStore):
         """Return why the cluster needs this node to keep running, or ""."""
         self._ask_members()  # another node may have stopped a moment ago
         return self.overview.maintenance_reason() or self.nodes.peer_problem()
-
-    def lost_objects(self, limit: int = zs3_dist.BATCH) -> Message:
-        """Ask all members for lost blocks, and list up to `limit` versions that refer to them.
-
-        The result names buckets and keys, so it is only for administrators."""
-        return self.nodes.lost_objects(limit)

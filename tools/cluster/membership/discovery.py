@@ -11,6 +11,7 @@ import time
 from typing import cast
 
 import zs3
+from zs3 import warn_once
 from zs3_dist import (
     Contact,
     DistributedStore,
@@ -19,7 +20,6 @@ from zs3_dist import (
     pack,
     parse_contact,
     parse_json,
-    warn_once,
     with_host,
 )
 

@@ -6,8 +6,8 @@ import argparse
 import math
 from collections.abc import Collection, Iterable
 
-from zs3 import LOG
-from zs3_dist import NODE, SKIP_SECONDS, Contact, Message, ids, message, node_hex, warn_once
+from zs3 import LOG, warn_once
+from zs3_dist import NODE, SKIP_SECONDS, Contact, Message, ids, message, node_hex
 
 from ..managed.job import Job
 from ..managed.store import ManagedStore

@@ -6,7 +6,7 @@ import argparse
 import math
 from collections.abc import Callable, Mapping, Sequence
 
-from zs3 import LOG, sync
+from zs3 import LOG, sync, warn_once
 from zs3_dist import (
     JOIN_WAIT_SECONDS,
     OTHER_RELEASE,
@@ -16,7 +16,6 @@ from zs3_dist import (
     ids,
     new_command,
     node_hex,
-    warn_once,
 )
 
 from ..managed.job import Job

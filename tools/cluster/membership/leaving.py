@@ -9,8 +9,8 @@ import os
 from pathlib import Path
 
 import zs3_dist
-from zs3 import LOG
-from zs3_dist import PROBE_SECONDS, SKIP_SECONDS, Peer, ids, node_hex, warn_once
+from zs3 import LOG, warn_once
+from zs3_dist import PROBE_SECONDS, SKIP_SECONDS, Peer, ids, node_hex
 
 from ...server.storage.queues import MESSAGE_NAME, Outbox
 from ..database.set_aside import may_be_only_copy
@@ -76,7 +76,8 @@ class Departure(Job):
             # If the others removed this node before it handed its data over, it must join again.
             if self.state.has_handed_over and self._is_known_to_have_left():
                 self._stop_or_return()
-        elif obstacle := self._obstacle():
+        elif not cluster.others():
+            obstacle = "the only node of a cluster cannot leave"
             self.state.leaves = False
             self.state.hint = f"--forget was not applied: {obstacle}. Restart it to try again."
             LOG.error("%s", self.state.hint)
@@ -89,10 +90,6 @@ class Departure(Job):
             self.log.flush(forget=self.args.forget + HANDED_OVER)
             self.state.has_handed_over = True
             cluster.submit("leave", nodes=[node_hex(cluster.own.node)])
-
-    def _obstacle(self) -> str:
-        """Return why this node cannot leave without the operator's help, or ""."""
-        return "" if self.cluster.others() else "the only node of a cluster cannot leave"
 
     def _stop_or_return(self) -> None:
         """Stop the server now that this node has left, or return to the cluster if work remains.
@@ -183,7 +180,7 @@ class Departure(Job):
                 verified[node] = True
         self._verified = verified  # `depart` passes these results back at its next run
         have_all_finished = all(verified.get(node) for node in ids(others))
-        return have_all_finished and not self._obstacle() and not cluster.broken_links()
+        return have_all_finished and bool(cluster.others()) and not cluster.broken_links()
 
     def _has_verified(self, peer: Peer, was_asked: bool) -> bool:
         """Return whether a member has finished its check, and has the same intact metadata."""

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, TypedDict, cast
 
 import zs3
+import zs3_dist
 from zs3_dist import MAX_OBJECT_BLOCKS, Cluster, Contact, Findings, Message, Room, message, node_hex
 
 from ..database.set_aside import may_be_only_copy
@@ -375,8 +376,10 @@ class ClusterStatus:
             return "is full, and too few other nodes have room. Free space on it, or add a node."
         return ""
 
-    def lost_objects(self, limit: int) -> Message:
-        """Return the JSON for /_zs3/lost: up to `limit` versions that refer to lost blocks."""
+    def lost_objects(self, limit: int = zs3_dist.BATCH) -> Message:
+        """Return the JSON for /_zs3/lost: up to `limit` versions that refer to lost blocks.
+
+        The result names buckets and keys, so it is only for administrators."""
         members = [self.cluster.locate(contact) for contact in self.log.members]
         answers = self.cluster.call_all("lost", {}, members)
         is_truncated = any(answer["truncated"] for answer in answers.values())

@@ -7,6 +7,7 @@ import itertools
 import os
 
 import zs3_dist
+from zs3 import warn_once
 from zs3_dist import (
     DISK_FULL,
     MESSAGE_BYTES,
@@ -16,7 +17,6 @@ from zs3_dist import (
     Contact,
     Room,
     node_hex,
-    warn_once,
 )
 
 from ..database.free_space import SPARE_BYTES

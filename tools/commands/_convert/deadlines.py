@@ -14,6 +14,7 @@ from collections.abc import Iterator
 import zs3
 
 from ..._shared.formatting import format_duration, plural
+from ..._shared.reserved_keys import RETENTION
 from ...server.dates import parse_iso_date
 from ...server.features.lifecycle_rules import (
     ExpiryRule,
@@ -27,7 +28,6 @@ from ...server.features.lifecycle_rules import (
 from ...server.storage.clock import DAY_SECONDS, Clock, read_time_record, uptime
 from .histories import NewVersion
 
-RETENTION = "x-amz-object-lock-mode"  # see MODE in the extension object-lock
 MAX_DAYS = 2**31 - 1  # in a lifecycle rule
 # The elements of a lifecycle rule that set a deadline.
 DAYS = "Expiration/Days"

@@ -13,7 +13,6 @@ from pathlib import Path
 
 import zs3
 import zs3_dist
-from zs3 import VersionName
 
 from ..._shared.formatting import format_bytes, object_name, plural
 from ...program.data_directory import check_owner
@@ -111,12 +110,6 @@ class OldDirectory(DataDirectory):
         merged = heapq.merge(self.current_files(bucket), saved, key=lambda file: file.key)
         for _, same in itertools.groupby(merged, lambda file: file.key):
             yield next(same)
-
-    def saved_file(self, bucket: str, key: str, name: str) -> StoredFile:
-        """Return the file of a noncurrent version or a delete marker."""
-        place = self.saved_place(bucket, key, name)
-        path = f"{self.directory(place[0])}/{place[1]}"
-        return StoredFile(bucket, key, VersionName(name).id, path, place)
 
     def all_files(self, bucket: str) -> Iterator[StoredFile]:
         """Yield a bucket's files, including delete markers, as far as they can be listed."""

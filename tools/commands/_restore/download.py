@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import math
 import os
 import re
@@ -13,9 +12,9 @@ import zs3
 
 from ..._shared.remote_errors import RemoteError
 from ..._shared.remote_responses import is_encrypted, is_gzip, version_query
-from ..._shared.remote_server import RemoteServer, md5_of
+from ..._shared.remote_server import RemoteServer
 from ...server.storage.parts_in_place import EMPTY_MD5
-from .._shared.stored_files import part_md5s
+from .._shared.stored_files import checksum_of, matches_multipart_etag, part_md5s
 
 MD5_ETAG = re.compile(r"[0-9a-f]{32}")
 MULTIPART_ETAG = re.compile(r"[0-9a-f]{32}-([1-9]\d{0,4})")
@@ -58,13 +57,6 @@ def written(
         raise MismatchError(f"the server sent {received} of {size} bytes")
 
 
-def matches_multipart_etag(digests: list[str], etag: str) -> bool:
-    """Return whether parts with these MD5s make up an object with this ETag."""
-    # Some versions of Garage hash the parts' MD5s as text, where S3 hashes their bytes.
-    as_text = f"{md5_of([''.join(digests).encode()]).hex()}-{len(digests)}"
-    return etag in (zs3.multipart_etag(digests), as_text)
-
-
 class Downloader:
     """Downloads and verifies one version of an object."""
 
@@ -91,13 +83,6 @@ class Downloader:
         if self._file is None:
             return self._download()
         return zs3.FileContent(self._file, os.fstat(self._file)).chunks(0, self.remote.size)
-
-    def _checksum(self, algorithm: str) -> str:
-        """Return a checksum of the whole content, in base64."""
-        digest = zs3.new_digest(algorithm)
-        for block in self._read_again():
-            digest.update(block)
-        return base64.b64encode(digest.digest()).decode()
 
     def _head(self, query: dict[str, str], headers: dict[str, str]) -> dict[str, str]:
         """Send a HeadObject with optional features. Return {} if the server lacks them."""
@@ -143,7 +128,7 @@ class Downloader:
             return False
         for algorithm in CHECKSUM_ALGORITHMS:
             if expected := headers.get(f"x-amz-checksum-{algorithm.lower()}"):
-                if self._checksum(algorithm) != expected:
+                if checksum_of(self._read_again(), algorithm) != expected:
                     text = f"its content does not match its {algorithm} checksum"
                     raise MismatchError(text, {algorithm: expected})
                 return True
@@ -183,5 +168,5 @@ class Downloader:
         is_verified = bool(guessed) or self._check_checksum()
         # A checksum of content that nothing has verified would vouch for it.
         is_stored = is_verified and self._file is not None
-        checksums = {"CRC32": self._checksum("CRC32")} if is_stored else {}
+        checksums = {"CRC32": checksum_of(self._read_again(), "CRC32")} if is_stored else {}
         return Download(remote.etag, guessed, is_verified, checksums)

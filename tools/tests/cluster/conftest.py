@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-import zs3_dist
+import zs3
 from support.nodes import NODES
 from support.peers import Lonely
 from tools.tests.cluster.block_copies import Copies
@@ -19,7 +19,7 @@ from tools.tests.cluster.zones import Sites
 @pytest.fixture(autouse=True)
 def new_warnings() -> None:
     """Log a warning even if an earlier test has caused the same warning."""
-    zs3_dist.warn_once.cache_clear()
+    zs3.warn_once.cache_clear()
 
 
 @pytest.fixture

@@ -647,7 +647,7 @@ class History(FaultyMachines):
 
     def delete_lost_objects(self, name: str) -> None:
         self.counts["advice: lost objects"] += 1
-        for lost in self.stores[name].lost_objects()["objects"]:
+        for lost in self.stores[name].nodes.lost_objects()["objects"]:
             with contextlib.suppress(S3Error):  # the operator tries again later
                 self.delete(name, lost["key"])
                 self.changes.get(lost["key"], []).append(Change(None, None))

@@ -596,7 +596,7 @@ def test_a_requested_check_of_full_nodes_ends_only_when_a_lost_block_is_listed(n
         return not any(row["repair"]["running"] for row in cluster.ping("a")["nodes"])
 
     assert cluster.run(30, has_ended)
-    assert len(cluster.stores["a"].lost_objects()["objects"]) == 1
+    assert len(cluster.stores["a"].nodes.lost_objects()["objects"]) == 1
 
 
 def test_an_intact_block_that_was_set_aside_comes_back_on_a_full_disk(nodes, monkeypatch):

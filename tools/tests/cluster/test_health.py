@@ -65,7 +65,7 @@ def test_a_block_without_any_copy_is_reported_until_its_object_is_deleted(
         ping = cluster.ping(name)
         assert (ping["complete"], ping["lost_blocks"]) == (False, 1)
         assert "no copy left" in ping["waiting"] and "bucket" not in json.dumps(ping)
-        assert cluster.stores[name].lost_objects() == {
+        assert cluster.stores[name].nodes.lost_objects() == {
             "objects": [{"bucket": "bucket", "key": "a1", "version_id": "null", "lost_blocks": 1}],
             "truncated": False,
             "unreachable_nodes": [],
@@ -81,10 +81,10 @@ def test_the_list_of_lost_objects_says_when_it_is_cut_short(cluster):
         path.unlink()
     cluster.restart("a")
     assert cluster.run(30, lambda: cluster.ping("a")["lost_blocks"] == 3)
-    lists = [cluster.stores["a"].lost_objects(limit) for limit in (2, 3)]
+    lists = [cluster.stores["a"].nodes.lost_objects(limit) for limit in (2, 3)]
     assert [(len(each["objects"]), each["truncated"]) for each in lists] == [(2, True), (3, False)]
     cluster.stop("c")
-    assert cluster.stores["a"].lost_objects()["unreachable_nodes"] == ["c:9000"]
+    assert cluster.stores["a"].nodes.lost_objects()["unreachable_nodes"] == ["c:9000"]
 
 
 def test_a_block_that_only_an_offline_node_has_is_unavailable_but_not_lost(cluster):
