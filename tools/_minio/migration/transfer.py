@@ -190,9 +190,8 @@ class Transfer:
             row = self.volume.bucket_fields(bucket)
             settings = SETTINGS
         self.files.date = nanoseconds(row.get("created") or time.time_ns())
-        self.store.create_bucket(
-            bucket, {COPIED: self.volume.id, OWN_ACCESS: "1", **self.acl_block}
-        )
+        marks = {COPIED: self.volume.id, OWN_ACCESS: "1"}
+        self.store.create_bucket(bucket, marks | self.acl_block)
         for field, (file, subresource, setting) in settings.items():
             kind = AT_STAKE.get(subresource, Loss.SETTINGS)
             with self.attempt(f"{subresource} of the bucket {bucket}", kind):

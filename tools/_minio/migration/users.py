@@ -77,13 +77,9 @@ class Accounts:
     def __init__(self, volume: Volume) -> None:
         self.volume = volume
         self.buckets = [*filter(zs3.is_bucket_name, volume.buckets())]
-        self.paths = sorted(
-            {
-                path.removeprefix(f"{system}/{IAM}/")
-                for system in SYSTEMS
-                for path in volume.objects(f"{system}/{IAM}")
-            }
-        )
+        tops = [f"{system}/{IAM}" for system in SYSTEMS]
+        paths = {path.removeprefix(f"{top}/") for top in tops for path in volume.objects(top)}
+        self.paths = sorted(paths)
 
     def names(self, directory: str, file: str) -> list[str]:
         """Return each NAME for which there is an object directory/NAME/file."""

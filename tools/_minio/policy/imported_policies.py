@@ -45,9 +45,8 @@ def ignore_acl(service: Service, request: Request) -> None:
 
     Buckets that 1.9.0 imported lack OWN_ACCESS, and their owners may rely on ACLs by now."""
     is_imported = bucket_settings(request).keys() >= {COPIED, OWN_ACCESS}
-    if request.operation in (*UPLOADS, "CreateBucket") and (
-        is_imported or imported_policy(request)
-    ):
+    takes_acl = request.operation in (*UPLOADS, "CreateBucket")
+    if takes_acl and (is_imported or imported_policy(request)):
         request.headers.pop(zs3.ACL, None)
 
 

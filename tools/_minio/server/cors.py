@@ -73,7 +73,6 @@ def enforce_hidden_rules(service: Service, request: Request) -> None:
 def prefer_bucket_cors() -> None:
     """Make the server's origins a default, which a bucket's own CORS rules replace."""
     before_find_origin = [run for _, _, run in current.API.steps].index(find_origin)
-    current.API.steps.insert(
-        before_find_origin, (zs3.RECEIVED, needs_cors_rules, drop_default_origins)
-    )
+    step = zs3.RECEIVED, needs_cors_rules, drop_default_origins
+    current.API.steps.insert(before_find_origin, step)
     current.API.step(zs3.ROUTED, needs_cors_rules, first=True)(enforce_hidden_rules)

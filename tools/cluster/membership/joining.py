@@ -60,11 +60,8 @@ class Joining(Job):
         self.address.settle(self.ask)
         self.address.watch()
         is_non_voter = self.log.members and cluster.own.node not in self.log.voters
-        if (
-            is_non_voter
-            and cluster.is_empty()
-            and all(map(cluster.is_replaced, cluster.other_voters()))
-        ):
+        is_empty_non_voter = is_non_voter and cluster.is_empty()
+        if is_empty_non_voter and all(map(cluster.is_replaced, cluster.other_voters())):
             # Every voter's address now belongs to another node, as after a lost disk. The cluster
             # has no buckets to lose, so start over.
             self.log.forget_all()
@@ -83,11 +80,8 @@ class Joining(Job):
     def ask(self, address: str) -> Hello | None:
         """Like `Cluster.hello_at`, but withdraw if another process there has this node's ID."""
         answer = self.cluster.hello_at(address)
-        if (
-            answer
-            and sender_of(answer).node == self.cluster.own.node
-            and answer["process"] != self.cluster.process
-        ):
+        own = self.cluster.own.node
+        if answer and sender_of(answer).node == own and answer["process"] != self.cluster.process:
             self.stop(
                 f"The node at {address} has the same ID, so this data directory is an old copy."
                 " Start this node with an empty directory."

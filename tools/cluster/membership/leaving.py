@@ -124,12 +124,9 @@ class Departure(Job):
     def _must_wait(self) -> bool:
         """Return whether messages or blocks are left, or the others are not all connected."""
         cluster = self.cluster
-        if (
-            self.state.unsent
-            or not cluster.other_voters()
-            or cluster.absent()
-            or cluster.broken_links()
-        ):
+        if self.state.unsent or not cluster.other_voters():
+            return True
+        if cluster.absent() or cluster.broken_links():
             return True
         return self._has_needed_blocks() or not self._others_have_all_copies()
 

@@ -174,9 +174,8 @@ class Merge:
         if not self.own.is_confirmed or (is_deletion and self.has_lost_rows):
             what = "a deletion" if is_deletion else "a change"
             reason = MAYBE_LOST if self.own.is_confirmed else NOT_ACKNOWLEDGED
-            self.set_aside.append(
-                SetAside(steps[0]["bucket"], steps[0].get("key", ""), what, reason)
-            )
+            first = steps[0]
+            self.set_aside.append(SetAside(first["bucket"], first.get("key", ""), what, reason))
             return
         for step in steps:
             if "key" in step:
@@ -290,9 +289,8 @@ class Merge:
             change_id = [self.fork, "drop", bucket]
             yield from self._propose(change_id, self._bucket_label(bucket), step)
         else:
-            self.set_aside.append(
-                SetAside(bucket, "", "the deletion of the bucket", self.conflict_reason)
-            )
+            what = "the deletion of the bucket"
+            self.set_aside.append(SetAside(bucket, "", what, self.conflict_reason))
 
     # --- Objects ---
 

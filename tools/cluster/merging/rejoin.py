@@ -124,20 +124,18 @@ class Rejoin:
     def _find_block(self, block: str) -> Data | None:
         """Return a block from this node, or from any other node that it knows."""
         nodes = {*map(self.cluster.locate, self.cluster.others()), *self.cluster.contacts()}
-        return self.cluster.blocks.get(block) or self.cluster.storage.fetch_from(
-            block, sorted(nodes)
-        )
+        own_copy = self.cluster.blocks.get(block)
+        return own_copy or self.cluster.storage.fetch_from(block, sorted(nodes))
 
     def _send_blocks(self, value: Value, members: Sequence[Contact]) -> bool:
         """Copy the blocks of a version to the cluster. Return False if a block cannot be found."""
+        storage = self.cluster.storage
         for block in blocks_of(value):
             if (data := self._find_block(block)) is None:
                 return False
             copies = min(LEAST_COPIES, len(members))
-            targets = self.cluster.storage.ordered(block, members)
-            statuses = self.cluster.storage.store_out(
-                block, data, targets, wanted=copies, least=copies
-            )
+            targets = storage.ordered(block, members)
+            statuses = storage.store_out(block, data, targets, wanted=copies, least=copies)
             stored_count = list(statuses.values()).count(200)
             require(stored_count >= copies)
         self.state.merged_versions = (self.state.merged_versions or 0) + 1
@@ -196,9 +194,8 @@ class Rejoin:
         line |= {"change": change.what, "reason": change.reason}
         if not change.name:
             return line
-        value = cast(
-            Row, self.log.find(change.bucket, change.key, VersionName(change.name).id)
-        ).value
+        row = self.log.find(change.bucket, change.key, VersionName(change.name).id)
+        value = cast(Row, row).value
         missing = 0
         with open(path, "wb") as file:
             file.write(base64.b64decode(value.get("inline", "")))

@@ -306,10 +306,8 @@ class Recovery(Job):
         if answer.get("withdrawn"):  # it may be corrupted too: ask for its intact rows ("remains")
             download = self._download(f"remains-{node_hex(contact.node)}")
             download.discard()
-            was_fetched = self.cluster.remains.fetch(
-                contact, lambda received_path: os.replace(received_path, download.path)
-            )
-            require(was_fetched)
+            remains = self.cluster.remains
+            require(remains.fetch(contact, lambda path: os.replace(path, download.path)))
             donor = download.open()
         else:
             donor = self._download(node_hex(contact.node)).update(contact)

@@ -105,9 +105,8 @@ class ClusterStatus:
     def other_rows(self) -> list[NodeStatus]:
         """Return the rows of the other members, then of the dropped nodes."""
         rows = [self.row(contact) for contact in self.cluster.others()]
-        return rows + [
-            self.row(contact, is_dropped=True) for contact in self.cluster.joining.dropped
-        ]
+        dropped = self.cluster.joining.dropped
+        return rows + [self.row(contact, is_dropped=True) for contact in dropped]
 
     def peers(self) -> list[Message]:
         """Return the list for /_zs3/peers."""

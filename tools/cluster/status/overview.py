@@ -106,10 +106,8 @@ class Overview:
             for answer in answers
             if answer
         )
-        return (
-            self.cluster.silence_seconds(contact) >= FORGET_ADVICE_SECONDS
-            and not is_reached_by_others
-        )
+        is_long_silent = self.cluster.silence_seconds(contact) >= FORGET_ADVICE_SECONDS
+        return is_long_silent and not is_reached_by_others
 
     def slow_links(self) -> list[str]:
         """Return the addresses of the members to or from which data has recently moved slowly."""
@@ -437,9 +435,8 @@ class Overview:
         cluster = self.cluster
         applied = self.log.applied.position
         voters = [cluster.known[contact.node] for contact in cluster.other_voters()]
-        newest = max(
-            (peer.last_index for peer in voters if peer.responded and peer.has_same_log), default=0
-        )
+        indexes = [peer.last_index for peer in voters if peer.responded and peer.has_same_log]
+        newest = max(indexes, default=0)
         is_far_behind = newest > applied + zs3_dist.BATCH
         if is_far_behind or cluster.awaits_snapshot():
             return True

@@ -162,9 +162,8 @@ class Audit(Job):
                 db.execute("PRAGMA cache_size=-256")  # KiB; most pages are read only once
                 self.cluster.deduplication = {"counted": time.time()} | self._count(db)
             self._counted = state
-            self._next_count = self.cluster.clock() + COUNT_REST_FACTOR * (
-                time.thread_time() - began
-            )
+            cpu_seconds = time.thread_time() - began
+            self._next_count = self.cluster.clock() + COUNT_REST_FACTOR * cpu_seconds
 
     def _count(self, db: sqlite3.Connection) -> Message:
         """Return the sizes of all versions and their distinct content. Raises Stopping."""

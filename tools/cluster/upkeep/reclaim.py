@@ -117,9 +117,7 @@ class Reclaim(Job):
         copies_needed = min(2, self.log.replicas, len(self.cluster.others()))  # on other nodes
         if not copies_needed or len(nodes) < copies_needed:
             return
-        batch = itertools.islice(
-            self.blocks.walk(self._after), zs3_dist.BATCH
-        )  # of (hash, size) pairs
+        batch = itertools.islice(self.blocks.walk(self._after), zs3_dist.BATCH)  # (hash, size)
         while missing > 0 and (size_by_block := dict(itertools.islice(batch, VERIFIED_AT_ONCE))):
             self._after = max(size_by_block)
             deleted = self._hand_over(list(size_by_block), nodes, copies_needed)

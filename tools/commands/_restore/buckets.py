@@ -109,9 +109,8 @@ class Restore:
             return None
         journal = self.destination.journal(source.name)
         if journal:
-            return Protections(
-                source, not journal.is_finished or self.destination.is_unused(source.name)
-            )
+            may_configure = not journal.is_finished or self.destination.is_unused(source.name)
+            return Protections(source, may_configure)
         return Protections(source, may_configure=self.destination.settings(source.name) is None)
 
     def _check_own_settings(
@@ -169,9 +168,8 @@ class Restore:
     def _has_ignored_acls(self, bucket: str) -> bool:
         """Return whether a new bucket's clients may send public ACLs that MinIO has ignored."""
         is_new = self.destination.settings(bucket) is None
-        if self.options.is_from_target or not (
-            is_new and self.client.server_name.startswith("MinIO")
-        ):
+        is_minio = self.client.server_name.startswith("MinIO")
+        if self.options.is_from_target or not (is_new and is_minio):
             return False
         return self.client.head(bucket, CONFIGURATION_PREFIX + BLOCK) is None  # no mirror's
 
