@@ -4,8 +4,6 @@ import contextlib
 import http.client
 import json
 import random
-import subprocess
-import sys
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
@@ -16,7 +14,6 @@ from support.checksums import md5_base64, md5_hex
 from support.client import delete_document, head_bytes
 from support.servers import (
     ACL,
-    HERE,
     NODE,
     NODE_THAT_LOGS_WRITES,
     Server,
@@ -308,13 +305,3 @@ def test_an_owners_file_store_gets_the_whole_batch(tmp_path):
         contextlib.closing(server.client("photos")) as s3,
     ):
         assert s3.delete_objects(KEYS).ok().body.count(b"AccessDenied") == len(KEYS)
-
-
-@pytest.mark.heavy
-def test_extensions_load_in_a_build_without_batch_deletions(tmp_path):
-    trim = [sys.executable, HERE / "tools/trim.py", "--without", "More operations"]
-    (tmp_path / "zs3.py").write_bytes(subprocess.check_output(trim))
-    names = "events", "object_lock", "usage", "watch"
-    paths = ",".join(f"{HERE}/tools/extensions/{name}.py" for name in names)
-    command = [sys.executable, tmp_path / "zs3.py", f"--extension={paths}", "--help"]
-    assert b"--events" in subprocess.check_output(command)

@@ -46,7 +46,7 @@ def version_pages(s3: Client, size: int = 1000, **parameters: object) -> Iterato
         assert len(answer.xml.findall("*/Key")) <= size
         yield [
             Row(
-                urllib.parse.unquote(item.findtext("Key", "")),
+                urllib.parse.unquote_plus(item.findtext("Key", "")),
                 item.findtext("VersionId", ""),
                 item.findtext("IsLatest") == "true",
                 int(item.findtext("Size", "")) if item.tag == "Version" else None,
@@ -56,7 +56,7 @@ def version_pages(s3: Client, size: int = 1000, **parameters: object) -> Iterato
         ]
         if answer.text("IsTruncated") == "false":
             return
-        following = {"key-marker": urllib.parse.unquote(answer.text("NextKeyMarker") or "")}
+        following = {"key-marker": urllib.parse.unquote_plus(answer.text("NextKeyMarker") or "")}
         if mark := answer.text("NextVersionIdMarker"):
             following["version-id-marker"] = mark
 

@@ -10,7 +10,7 @@ import pytest
 
 from support.checksums import md5_base64
 from support.client import Answer, Client, read_exactly, signed_get, unchanged
-from support.marks import full_server, one_store, quick_on_cluster
+from support.marks import bare, full_server, one_store, quick_on_cluster
 from support.samples import EVERY_ATTRIBUTE, MISSING_KEY, OTHER, STRANGER
 from support.signatures import READER, WRITER, key_path, percent, presign
 
@@ -367,6 +367,7 @@ def shorthand(s3: Client, answer: Answer) -> str:
     return re.sub(r"<(RequestId|HostId)>[^<]+<", r"<\1>ID<", text)
 
 
+@bare  # `zs3 server` adds MinIO's fields to errors
 def test_xml_responses_are_equal_byte_by_byte(s3: Client) -> None:
     """Except dates, ids and names."""
     etag = s3.put("a b", b"x").ok().etag

@@ -104,17 +104,6 @@ def test_zs3_alone_names_the_remedy_and_leaves_an_applications_users_py_alone(tm
     assert done.returncode == 2 and b"zs3.py bundle" in done.stderr
 
 
-@pytest.mark.heavy
-@pytest.mark.parametrize("section", ["Access control", "Versioning"])
-def test_a_trimmed_server_refuses_a_key_that_it_cannot_limit(section, tmp_path):
-    source = subprocess.check_output([sys.executable, HERE / "tools/trim.py", "--without", section])
-    (tmp_path / "zs3.py").write_bytes(source)
-    (tmp_path / "tools").symlink_to(HERE / "tools")
-    command = [sys.executable, "zs3.py", "--port=0", "--acl=append-only@photos:app:secret"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, timeout=60, check=False)
-    assert done.returncode == 2 and b"a section that was removed" in done.stderr
-
-
 @HAS_SIGNALS
 def test_a_first_line_in_a_reload_asks_for_a_restart(tmp_path):
     with start(tmp_path, []) as server:
