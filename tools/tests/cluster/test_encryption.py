@@ -348,6 +348,7 @@ def test_a_node_does_not_start_with_a_wrong_option(tmp_path, flag, message):
         ("--host=127.0.0.1 --bootstrap=node.example:9000", False),
         ("--host=127.0.0.1", True),
         ("--host=0.0.0.0 --cluster-encryption=off", True),
+        ("--host=0.0.0.0 --cluster-encryption=false", True),  # from `off` in a YAML file
         ("--host=0.0.0.0 --cluster-certificate=node.pem --cluster-ca=ca.pem", True),
     ],
 )
