@@ -154,9 +154,8 @@ def prepare_folder(args: Arguments) -> None:
         if not args.distributed:
             for name in filter(is_bucket_name, os.listdir(args.data_dir)):
                 with contextlib.suppress(BucketUnavailable):  # the status reports the damage
-                    load_object_lock(
-                        args.api, read_settings(f"{args.data_dir}/.meta/{name}/created")
-                    )
+                    settings = read_settings(f"{args.data_dir}/.meta/{name}/created")
+                    load_object_lock(args.api, settings)
             store = ServerStore(args.data_dir, args.fsync, args.api, args.read_only)
             args.workers = args.workers if store.in_use else 1
             store.files.is_exact(".")  # the workers inherit the result, and write nothing

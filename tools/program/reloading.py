@@ -24,7 +24,7 @@ from zs3 import (
 )
 
 from ..server.stages import RELOADED
-from ..server.storage.mounts import mount_points
+from ..server.storage.mounts import mount_table
 from .arguments import Arguments, check_enforced, served_credentials
 from .options import minio_credentials, read_option
 
@@ -64,7 +64,7 @@ def is_orphaned(variable: str) -> bool:
         status = file_status(path := variable_file(variable))
     except OSError:
         return False
-    return status.st_nlink == 0 and os.path.realpath(path) in mount_points()
+    return status.st_nlink == 0 and os.path.realpath(path) in mount_table().mounts
 
 
 def reread_credentials(args: Arguments, files: WatchedFiles, is_requested: bool) -> bool:

@@ -113,16 +113,9 @@ class ServerProcess(subprocess.Popen[str]):
     )
 
     def __init__(self, options: Mapping[str, Any]) -> None:
+        arguments = os.path.dirname(zs3.__file__), str(os.getpid())
         super().__init__(  # in its own session, so the terminal's signals do not reach it
-            [
-                PYTHON,
-                "-X",
-                "utf8",
-                "-c",
-                self.program,
-                os.path.dirname(zs3.__file__),
-                str(os.getpid()),
-            ],
+            [PYTHON, "-X", "utf8", "-c", self.program, *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

@@ -55,9 +55,8 @@ class ServerApi(Api):
 
     def copy(self) -> ServerApi:
         """Return an Api whose tables can be changed without affecting this one."""
-        return ServerApi(
-            **{name: copy.copy(getattr(self, name)) for name in self.__dataclass_fields__}
-        )
+        tables = {name: copy.copy(getattr(self, name)) for name in self.__dataclass_fields__}
+        return ServerApi(**tables)
 
     def wrap(self, name: str, wrapper: Wrapper) -> None:
         """Serve the operation `name` by calling wrapper(operation, store, request).

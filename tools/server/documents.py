@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Mapping
+from typing import Any
 
 from zs3 import MiB, Operation, Request, Response, S3Error, Seen, Store, bounded_cache, make_change
 
@@ -14,6 +15,11 @@ def strict_text(body: bytes, code: str) -> str:
         if b"\0" not in body:  # UTF-16 without a byte order mark would pass as UTF-8
             return body.decode("utf-8-sig")
     raise S3Error(code, "The document is not valid UTF-8. Save the file as UTF-8.")
+
+
+def as_list(value: Any) -> list[Any]:
+    """Return the values of a policy's element, which can be one value or a list."""
+    return value if isinstance(value, list) else [value]
 
 
 def document_cache(parse: Callable[..., Seen]) -> Callable[..., Seen]:

@@ -20,7 +20,7 @@ from typing import Any
 
 from zs3 import Operation, Request, Response, S3Error, Store, make_change, shallow
 
-from ...server.documents import strict_text
+from ...server.documents import as_list, strict_text
 from ...server.features.access_settings import check_public_policy
 from ...server.features.public_access import POLICY
 from ...server.policy.conditions import OPERATOR, compare
@@ -45,10 +45,6 @@ FOREIGN_KEY = re.compile(
     "|s3:dataaccesspoint(account|arn)|s3:accesspointnetworkorigin"
 )
 Json = dict[str, Any]
-
-
-def as_list(value: Any) -> list[Any]:
-    return value if isinstance(value, list) else [value]
 
 
 # --- Principals ---

@@ -22,7 +22,7 @@ from zs3 import (
     sorted_names,
 )
 
-from ...server.storage.mounts import mount_points
+from ...server.storage.mounts import mount_table
 
 DISK_BLOCK_BYTES = 4096  # a directory counts as one block
 JUNCTION = 0xA0000003  # the st_reparse_tag of Windows' other kind of link
@@ -73,7 +73,7 @@ class OwnFiles:
         real = os.path.realpath(self._top)
         self._mounts = {  # the device does not reveal a bind mount
             self._top + point.removeprefix(real)
-            for point in mount_points()
+            for point in mount_table().mounts
             if point.startswith(f"{real}/")
         }
         self._foreign: dict[tuple[int, int], str] = {}  # a device and an inode -> what it is

@@ -54,7 +54,7 @@ def intended_operation(request: Request) -> str:
     if request.header("content-type").startswith("multipart/form-data"):
         return "PostObject"
     try:
-        return operation_name(find_route(request))
+        return find_route(request).name
     except S3Error:
         return OTHER
 

@@ -75,9 +75,8 @@ class Access(PolicyContext):
         `has_role` says whether the client's role allows the action.
         """
         statements = self.statements
-        is_restricted = is_blocked(self.settings, "RestrictPublicBuckets") and any(
-            map(is_public, statements)
-        )
+        restricts = is_blocked(self.settings, "RestrictPublicBuckets")
+        is_restricted = restricts and any(map(is_public, statements))
         if is_restricted:  # the policy allows something only to the users that it names
             statements = [s for s in statements if s.effect == "Deny" or "*" not in s.principals]
         refusal = evaluate([Policy("The bucket policy", statements)], names)

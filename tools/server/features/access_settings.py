@@ -221,8 +221,7 @@ def get_policy_status(store: Store, request: Request) -> Response:
     is_open = may(store, replace(request, credential=ANYONE), "ListBucket")
     if not text and not is_open:
         raise S3Error("NoSuchBucketPolicy", BucketName=request.bucket)
-    served = request.settings.api.actions
-    is_open = is_open or any(
-        map(is_public, parse_bucket_policy(text, request.bucket, served=served))
-    )
+    if not is_open:
+        policy = parse_bucket_policy(text, request.bucket, served=request.settings.api.actions)
+        is_open = any(map(is_public, policy))
     return document("PolicyStatus", IsPublic=is_open)

@@ -110,10 +110,8 @@ def check_integrity_as_s3(service: Service, request: Request) -> None:
         return
     is_object = request.operation == "PutObject"
     is_locked = is_object and "x-amz-object-lock-mode" in request.headers
-    is_checked = request.operation != "PutObjectTagging" and (
-        request.query.keys() & CHECKED_CONFIGURATIONS
-    )
-    if is_locked or is_checked:
+    is_checked = request.query.keys() & CHECKED_CONFIGURATIONS
+    if is_locked or (is_checked and request.operation != "PutObjectTagging"):
         require_digest(request)
     if is_object and "CRC64NVME" in CHECKSUMS:
         request.body.wanted.add("CRC64NVME")
@@ -225,9 +223,8 @@ def check_action_order(transitions: list[Element], expiration: Element | None) -
 
 def check_rule_as_s3(rule: Element) -> None:
     """Check a lifecycle rule that parse_expiry_rule has accepted against S3's other constraints."""
-    for transition, expiration in zip(
-        TRANSITIONS, ("Expiration", "NoncurrentVersionExpiration"), strict=True
-    ):
+    expirations = "Expiration", "NoncurrentVersionExpiration"
+    for transition, expiration in zip(TRANSITIONS, expirations, strict=True):
         check_action_order(rule.findall(transition), rule.find(expiration))
     for node in rule.iter("NewerNoncurrentVersions"):
         parse_integer(node.text or "", node.tag, 1, NEWER_VERSIONS)

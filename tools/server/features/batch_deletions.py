@@ -9,6 +9,7 @@ from typing import TypeAlias
 
 from zs3 import (
     CHANGING,
+    NULL,
     Deletion,
     Outcome,
     Request,
@@ -74,12 +75,12 @@ def _deletion_order(store: Store, bucket: str, wanted: Sequence[Deletion]) -> li
     So the oldest versions, whose IDs sort last, go first. Before them come the entries without an
     ID, and "null" unless it is the latest.
     """
-    named = {key for key, version, _ in wanted if version not in ("", "null")}
+    named = {key for key, version, _ in wanted if version not in ("", NULL)}
     marked = {key for key, version, _ in wanted if not version}  # a marker becomes their latest
-    ranks = [(key, version or "null") if key in named else () for key, version, _ in wanted]
+    ranks = [(key, version or NULL) if key in named else () for key, version, _ in wanted]
     for at, (key, version, _) in enumerate(wanted):
-        if version == "null" and key in named and key not in marked and store.versions:
+        if version == NULL and key in named and key not in marked and store.versions:
             with contextlib.suppress(S3Error, OSError):  # the deletion reports that
-                if (latest := store.versions.find(bucket, key, "")) and latest.id == "null":
+                if (latest := store.versions.find(bucket, key, "")) and latest.id == NULL:
                     ranks[at] = key, ""
     return sorted(range(len(wanted)), key=ranks.__getitem__)[::-1]

@@ -223,11 +223,8 @@ def add_cors_headers(service: Service, request: Request, response: Response) -> 
     info = request.bucket_info
     # Vary keeps caches from reusing this for allowed origins.
     if (rule := request.cors_rule) is None:
-        if (
-            "origin" in request.headers
-            or request.settings.cors_origins
-            or (info and "cors" in info.settings)
-        ):
+        has_rules = request.settings.cors_origins or (info and "cors" in info.settings)
+        if has_rules or "origin" in request.headers:
             response.headers = response.headers | {"Vary": "Origin"}
         return
     origin = request.header("origin")

@@ -119,12 +119,10 @@ def sweep_bucket(service: Service, bucket: BucketInfo, now: float) -> None:
             except (S3Error, OSError) as error:
                 LOG.info("cannot delete the expired object %s/%s: %s", bucket.name, info.key, error)
     for upload_id in store.upload_ids(bucket.name):
-        upload = find_upload(store, bucket.name, upload_id)
-        if (
-            upload
-            and expiry(swept_bucket(sweep), replace(upload.record, key=upload.key), True)[0] <= now
-        ):
-            discard_upload(store, bucket.name, upload_id)
+        if upload := find_upload(store, bucket.name, upload_id):
+            info = replace(upload.record, key=upload.key)
+            if expiry(swept_bucket(sweep), info, is_upload=True)[0] <= now:
+                discard_upload(store, bucket.name, upload_id)
     if versions := versions_in(store, bucket.name):
         versions.prune(bucket.name, functools.partial(expired_versions, sweep, now))
 

@@ -93,14 +93,6 @@ class ExpiryRule(NamedTuple):
     drops_markers: bool  # whether to remove a delete marker once its key has no other versions
 
 
-def check_elements(node: Element) -> None:
-    """Raise MalformedXML for an unknown, repeated or misplaced element.
-
-    Ignoring a misplaced Prefix would make the rule apply to all objects.
-    """
-    check_schema(node, LIFECYCLE_ELEMENTS)
-
-
 def parse_midnight(text: str) -> float:
     """Parse a lifecycle rule's Date into a Unix time. Raises InvalidArgument."""
     with contextlib.suppress(ValueError):  # not a date
@@ -110,7 +102,7 @@ def parse_midnight(text: str) -> float:
 
 
 def parse_expiry_rule(node: Element) -> ExpiryRule:
-    """Parse a lifecycle rule that has passed check_elements.
+    """Parse a lifecycle rule that matches LIFECYCLE_ELEMENTS.
 
     Raises MalformedXML, InvalidArgument or InvalidRequest.
     """
@@ -172,12 +164,12 @@ def parse_expiry_rule(node: Element) -> ExpiryRule:
 def parse_lifecycle(text: str) -> tuple[ExpiryRule, ...]:
     """Return the enabled rules of a LifecycleConfiguration.
 
-    Raises the errors of check_elements and parse_expiry_rule.
+    Raises the errors of parse_expiry_rule.
     """
     tree = parse_xml(text.encode(), "LifecycleConfiguration")
     if not 1 <= len(tree) <= MAX_LIFECYCLE_RULES:
         raise S3Error("InvalidRequest", f"There must be 1 to {MAX_LIFECYCLE_RULES} lifecycle rules")
-    check_elements(tree)
+    check_schema(tree, LIFECYCLE_ELEMENTS)  # ignoring a misplaced Prefix would expire all objects
     rules = tuple(map(parse_expiry_rule, tree))
     names = {rule.id for rule in rules}
     if len(names) < len(rules) or max(map(len, names)) > MAX_RULE_ID_CHARS:
@@ -318,11 +310,9 @@ def show_expiry(request: Request, info: ObjectInfo, headers: dict[str, str]) -> 
 
 def returns_expiry(traits: Traits) -> bool:
     """Return whether a request writes an object or concerns a multipart upload."""
-    return (
-        traits.method in ("PUT", "POST") or "uploadId" in traits.parameters
-    ) and traits.settings.api.subresources.isdisjoint(
-        {*traits.parameters} - {"uploadId", "uploads"}
-    )
+    is_write = traits.method in ("PUT", "POST") or "uploadId" in traits.parameters
+    others = {*traits.parameters} - {"uploadId", "uploads"}
+    return is_write and traits.settings.api.subresources.isdisjoint(others)
 
 
 @when(returns_expiry)

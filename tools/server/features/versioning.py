@@ -18,6 +18,7 @@ from zs3 import (
     ERRORS,
     MARKER,
     MAX_SKEW_SECONDS,
+    NULL,
     OWNER,
     VERSION_ID,
     VERSIONING,
@@ -68,7 +69,7 @@ def store_of_upload(store: Store, request: Request) -> Store:
         for version in store.versions.scan(bucket, key, "", "", ""):
             if version.key != key or version.info.modified < began:
                 break
-            is_plain = version.is_latest and version.id == "null"  # its response names no version
+            is_plain = version.is_latest and version.id == NULL  # its response names no version
             if version.info.upload_id == upload_id and not is_plain:
                 return cast(Store, store.versions.select(bucket, key, version.id))
     return store
@@ -117,11 +118,8 @@ def returns_version_id(traits: Traits) -> bool:
 @when(returns_version_id)
 def show_version(service: Service, request: Request, response: Response) -> None:
     """Add the version ID to a response, and say whether that version is a delete marker."""
-    if (
-        not response.error
-        and request.bucket_info
-        and VERSIONING not in request.bucket_info.settings
-    ):
+    bucket = request.bucket_info
+    if not response.error and bucket and VERSIONING not in bucket.settings:
         return
     if VERSION_ID in response.headers or not request.key or response.status >= 500:
         return
@@ -133,7 +131,7 @@ def show_version(service: Service, request: Request, response: Response) -> None
         is_unknown = response.error or not (version or COPY in request.headers)
         found = versions and is_unknown and versions.find(request.bucket, request.key, version)
         if versions and not response.error:
-            response.headers[VERSION_ID] = version or (found.id if found else "null")
+            response.headers[VERSION_ID] = version or (found.id if found else NULL)
         elif found and found.is_marker and response.error in ("NoSuchKey", "MethodNotAllowed"):
             response.headers |= {MARKER: "true", VERSION_ID: found.id}
             if version:

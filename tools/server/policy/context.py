@@ -140,9 +140,9 @@ class PolicyContext:
             return self.tag(self.stored, key.partition("/")[2])
         if row.source == "sent tags":
             return self.tag(self.sent, key.partition("/")[2])
-        return (
-            self.retention().get(row.name) if row.source == "retention" else self.derived_value(key)
-        )
+        if row.source == "retention":
+            return self.retention().get(row.name)
+        return self.derived_value(key)
 
     def retention(self) -> dict[str, str]:
         """Return the Object Lock retention that the client asks for. A started day counts."""
@@ -249,9 +249,8 @@ class PolicyContext:
         # In a bucket that has never had versioning, the object is also the version "null". So a
         # Deny of DeleteObjectVersion forbids deleting it. (S3 DeleteObject, "Permissions")
         is_denial = self.action == "DeleteObject" and statement.effect == "Deny"
-        is_version = self.request.query.get("versionId") or (
-            is_denial and VERSIONING not in self.settings
-        )
+        denies_null = is_denial and VERSIONING not in self.settings
+        is_version = self.request.query.get("versionId") or denies_null
         return statement.is_about(self.action) or (
             bool(self.is_batch or (is_version and not statement.not_action))
             and statement.is_about(VERSION_ALIASES.get(self.action) or version_action(self.action))

@@ -21,7 +21,7 @@ from zs3 import (
     shallow,
 )
 
-from ..documents import document_cache
+from ..documents import as_list, document_cache
 from .actions import ACTIONS, FOREIGN_ACTION, is_on_object, version_action
 from .conditions import (
     CONDITION_KEYS,
@@ -242,9 +242,7 @@ def parse_bucket_policy(
             parse(each, bucket, served)._replace(
                 has_variables=version == "2012-10-17", label=statement_label(number, each)
             )
-            for number, each in enumerate(
-                statements if isinstance(statements, list) else [statements], 1
-            )
+            for number, each in enumerate(as_list(statements), 1)
         ]
     except json.JSONDecodeError as error:
         place = f"{error.msg}: line {error.lineno}, column {error.colno}"
@@ -267,7 +265,7 @@ def validate_policy(text: str, bucket: str | None, settings: Settings) -> list[S
     """
     policy = parse_bucket_policy(text, bucket, parse_statement, settings.api.actions)
     sent = json.loads(text, object_pairs_hook=without_repetition)["Statement"]
-    for each in sent if isinstance(sent, list) else [sent]:
+    for each in as_list(sent):
         has_keys = all((each.get("Condition") or {}).values())
         require(each, has_keys, "A condition operator needs at least one condition key")
     for statement in policy:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from zs3 import ERRORS, KiB, S3Error, bounded_cache
 
-from ..documents import document_cache
+from ..documents import as_list, document_cache
 
 MAX_POLICY_BYTES = 20 * KiB  # S3 "Bucket policies"
 # The values of all variables in one decision. A client chooses some, and they become patterns.
@@ -90,7 +90,7 @@ def as_patterns(value: Any, special: str = r"\[") -> list[str]:
     The characters that `special` matches are escaped. Condition values may also be booleans or
     numbers, which count as text.
     """
-    values = value if isinstance(value, list) else [value]
+    values = as_list(value)
     if not values or not all(isinstance(each, (str, int, float)) for each in values):
         raise S3Error(
             "MalformedPolicy",

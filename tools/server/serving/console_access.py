@@ -31,6 +31,7 @@ from zs3 import (
     when,
 )
 
+from ..documents import as_list
 from ..features.access_decisions import Access, may
 from ..features.access_settings import check_public_acl, check_public_policy
 from ..features.public_access import GRANTS, POLICY, is_published
@@ -130,7 +131,7 @@ def public_access(store: Store, request: Request, planned: Mapping[str, str] | N
             access.stored = planned
         if action == "GetObjectVersion":
             access.stored = as_version(access.stored)
-        return not access.refusal(False, RequestNames([[access]], []))
+        return not access.refusal(False, RequestNames.only(access))
 
     # An extension can deny too, but can only be asked about the present.
     if is_open(read, assumed="Deny") and (planned or may(store, anonymous, "GetObject")):
@@ -283,8 +284,7 @@ def forecast_statement(store: Store, request: Request, text: str) -> dict[str, s
     try:
         policy = json.loads(stored)
         added = json.loads(shallow(text))
-        others = policy["Statement"]
-        others = others if isinstance(others, list) else [others]
+        others = as_list(policy["Statement"])
     except (ValueError, LookupError, TypeError):
         raise S3Error("MalformedPolicy") from None
     whole = json.dumps(policy | {"Statement": [*others, added]})

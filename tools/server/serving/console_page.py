@@ -29,18 +29,11 @@ from zs3 import (
 
 def may_ask_for_console(traits: Traits) -> bool:
     """Return whether a request could be a browser asking for the web console."""
-    return (
-        traits.method in ("GET", "HEAD")
-        and "accept" in traits.headers
-        and "authorization" not in traits.headers
-        and (
-            traits.settings.page
-            or (
-                is_local(traits.host, traits.settings.domain)
-                and bool(traits.settings.options.get("page_port"))
-            )
-        )
-    )
+    settings = traits.settings
+    is_read = traits.method in ("GET", "HEAD")
+    is_browser = "accept" in traits.headers and "authorization" not in traits.headers
+    redirects = bool(settings.options.get("page_port")) and is_local(traits.host, settings.domain)
+    return is_read and is_browser and (settings.page or redirects)
 
 
 @when(may_ask_for_console)

@@ -112,9 +112,8 @@ def unwritable(paths: Iterable[str]) -> list[str]:
 def repeat_write(files: Files, failure: Failure) -> None:
     """Write and delete a temporary file as a failed upload would have. Raises OSError."""
     bucket = UPLOADS if failure.is_part else failure.bucket
-    directory = next(
-        map(os.path.dirname, files.paths(bucket, failure.key)), files.directory(bucket)
-    )
+    directories = map(os.path.dirname, files.paths(bucket, failure.key))
+    directory = next(directories, files.directory(bucket))
     while not os.path.isdir(directory):
         directory = os.path.dirname(directory)
     own = [files.directory(failure.bucket, name) for name in OWN_DIRECTORIES]

@@ -50,11 +50,8 @@ def refuse_minio_admin(service: Service, request: Request) -> None:
 
 def may_be_other_service(traits: Traits) -> bool:
     """Return whether a request could be meant for another AWS service."""
-    return (
-        traits.method == "POST"
-        # A signed S3 request always has x-amz-content-sha256.
-        or ("authorization" in traits.headers and "x-amz-content-sha256" not in traits.headers)
-    )
+    has_hash = "x-amz-content-sha256" in traits.headers  # as a signed S3 request always does
+    return traits.method == "POST" or ("authorization" in traits.headers and not has_hash)
 
 
 @when(may_be_other_service)

@@ -10,7 +10,7 @@ from zs3 import Request, Response, S3Error, Service, Traits, host_bucket, is_ano
 from ..storage.guards import check_data_directory
 from ..storage.nodes import node_of
 
-STATUS_PATH = "/_zs3/status"  # see the section "Status report"
+STATUS_PATH = "/_zs3/status"  # see status_report.py
 
 
 # MinIO's admin API has these query parameters, and no S3 request for an object does.

@@ -255,23 +255,21 @@ def _backup_report(directory: str) -> dict[str, Any] | None:
             problems.append(
                 f"The result of `zs3 backup` is unreadable. Delete {path}, and repeat it."
             )
-    return (
-        {"destinations": destinations, "problems": problems} if destinations or problems else None
-    )
+    report = {"destinations": destinations, "problems": problems}
+    return report if destinations or problems else None
 
 
 def report_disk(report: dict[str, Any], service: Service | None = None) -> None:
     """Add the disks' state, and the results of `zs3 verify` and `zs3 backup`, to a report."""
     if not (directory := report["data_dir"]):
         return
-    report["disks"] = disks = disk_reports(
-        directory, service.store.local_files if service else None
-    )
+    files = service.store.local_files if service else None
+    report["disks"] = disks = disk_reports(directory, files)
     if disks[0]["total_bytes"]:  # some network file systems report no size
         report["disk"] = {name: disks[0][name] for name in ("total_bytes", "free_bytes")}
     for disk in disks:
         report["problems"] += disk["problems"]
-    if service and (files := service.store.local_files):
+    if service and files:
         for info in service.store.list_buckets():
             report["problems"] += _bucket_problems(files, info)
         report["problems"] += damaged_objects(files)

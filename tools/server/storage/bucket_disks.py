@@ -54,7 +54,6 @@ from .mounts import (
     missing_mount,
     missing_mounts,
     mount_point_of,
-    mount_points,
     mount_table,
 )
 
@@ -360,7 +359,7 @@ def root_mount_point(_disks: BucketDisks, root: str) -> str:
 
 def watch_mounts(service: Service) -> None:
     """Record the disks that are mounted while the server runs, even if no request uses them."""
-    if service.store.local_files is None or sys.platform != "linux" or not mount_points():
+    if service.store.local_files is None or sys.platform != "linux" or not mount_table().mounts:
         return
     with open(MOUNTINFO, "rb") as table:
         changes = select.poll()

@@ -55,11 +55,6 @@ def _mount_table(text: bytes) -> MountTable:
     return MountTable(mounts, disks, remote)
 
 
-def mount_points() -> dict[str, tuple[str, str]]:
-    """Return the type and options of each mount point."""
-    return {point: (mount.kind, mount.options) for point, mount in mount_table().mounts.items()}
-
-
 def is_disk_at(path: str) -> bool:
     """Return whether a disk, or a directory from elsewhere, is mounted at a path without links."""
     return os.path.ismount(path) or path in mount_table().disks

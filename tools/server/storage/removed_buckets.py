@@ -57,6 +57,7 @@ from zs3 import (
     with_change,
 )
 
+from ..documents import as_list
 from .bucket_disks import disk_identity
 
 NOTED = b"?"
@@ -69,9 +70,7 @@ def _harmless_part(name: str, text: str) -> str:
         # A policy that cannot be read denies everything already.
         with contextlib.suppress(ValueError, LookupError, TypeError):
             policy = json.loads(text)
-            statements = policy["Statement"]
-            if isinstance(statements, dict):
-                statements = [statements]
+            statements = as_list(policy["Statement"])
             denials = [each for each in statements if each["Effect"] != "Allow"]
             if denials != statements:
                 return json_text(policy | {"Statement": denials}) if denials else ""

@@ -83,9 +83,7 @@ class OneVersion:
 
     def open_object(self, bucket: str, key: str) -> tuple[ObjectInfo, Content]:
         read = functools.partial(self._find, self._files.open)
-        info, content = _read_key(
-            self._store, self._object, read, undo=lambda seen: seen[1].close()
-        )
+        info, content = _read_key(self._store, self._object, read, lambda seen: seen[1].close())
         return self._shown(info), content
 
     def change(self, bucket: str, key: str, name: str, value: NewValue) -> None:
@@ -303,9 +301,8 @@ class FileVersions:
                 mark: files.find(*files.saved_place(bucket, key, mark), files.stat)
                 for mark in chosen
             }
-            if rows != [*seen] or any(
-                old and old.headers != seen[mark] for mark, old in now.items()
-            ):
+            has_changed = any(old and old.headers != seen[mark] for mark, old in now.items())
+            if has_changed or rows != [*seen]:
                 return  # the key has just changed, so leave it for the next sweep
             leftovers = {*files.saved(bucket, key)} - {*(rows if info is None else rows[1:])}
             if unwanted := leftovers | chosen:  # or every sweep would write to every directory

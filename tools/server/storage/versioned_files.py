@@ -272,9 +272,7 @@ class VersionedFiles(ServerFiles):
     ) -> VersionName | None:
         """Return the NAME of the current version `info` if it has this ID."""
         if info and is_the_object(version, lambda: versioning(self.root, place[0])):
-            return (
-                NAMELESS  # even if the file is a copy of a version, and has that version's record
-            )
+            return NAMELESS  # even if the file is a copy of a version, with that version's record
         # The NAME of a null version takes a listing. But a derived NAME is newer than all others.
         needs_listing = info and VERSION_ID not in info.headers and version != NULL
         if not info or (needs_listing and self.newer_name(*place, version)):

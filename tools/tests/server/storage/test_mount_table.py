@@ -20,7 +20,7 @@ from support.real_minio import released_command
 from support.servers import program
 from support.writes import WRITES
 from tools.tests.server.storage.unmounts import StoppedClock, with_own_mounts
-from zs3_tools.server.storage.mounts import missing_mount, mount_points, mount_table
+from zs3_tools.server.storage.mounts import missing_mount, mount_table
 from zs3_tools.server.storage.store import ServerStore
 
 
@@ -212,7 +212,7 @@ def test_the_top_mount_hides_the_mounts_below_it(tmp_path):
     def check():
         for kind in "tmpfs", "ramfs":
             mount("-t", kind, "disk", tmp_path)
-        assert mount_points()[str(tmp_path)][0] == "ramfs"
+        assert mount_table().mounts[str(tmp_path)].kind == "ramfs"
 
     with_own_mounts(check)
 
