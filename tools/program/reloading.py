@@ -96,14 +96,11 @@ def reread_credentials(args: Arguments, files: WatchedFiles, is_requested: bool)
 
 
 def reload_credentials(
-    args: Arguments,
-    service: Service,
-    files: WatchedFiles | None = None,
-    is_requested: bool = True,
+    args: Arguments, service: Service, files: WatchedFiles, is_requested: bool
 ) -> None:
     """Give a running server the credentials in its files. Raises ValueError."""
     previous = args.credentials
-    from_files = reread_credentials(args, files or WatchedFiles(), is_requested)
+    from_files = reread_credentials(args, files, is_requested)
     if is_requested and not from_files:
         LOG.info("SIGHUP: the credentials stay the same; only ZS3_ACL_FILE can be reloaded")
     if not from_files or (args.credentials == previous and not is_requested):
@@ -115,12 +112,7 @@ def reload_credentials(
 RELOADING = threading.Lock()  # guards a server's WatchedFiles, and keeps reloads in order
 
 
-def reload(
-    args: Arguments,
-    service: Service,
-    files: WatchedFiles | None = None,
-    is_requested: bool = True,
-) -> None:
+def reload(args: Arguments, service: Service, files: WatchedFiles, is_requested: bool) -> None:
     """Reload the credentials, and run the RELOADED steps. Failures stay in the status report."""
     cause = "SIGHUP" if is_requested else "a file has changed"
     problems = []

@@ -130,16 +130,12 @@ def prepare(args: Arguments, service: Service) -> None:
 
 
 def serve(
-    args: Arguments,
-    *listeners: socket.socket,
-    files: WatchedFiles | None = None,
-    store: Store | None = None,
+    args: Arguments, *listeners: socket.socket, files: WatchedFiles, store: Store | None = None
 ) -> None:
     """Serve until SIGTERM or SIGINT, then finish the requests in progress.
 
     SIGHUP reloads the credentials. The caller must have blocked these signals, as main() does.
     """
-    files = files or WatchedFiles()
     args.stop_server = functools.partial(os.kill, os.getpid(), signal.SIGTERM)
     store = store or open_store(args)
     if store.local_files:
@@ -155,7 +151,7 @@ def serve(
         start_thread(run_job, "watch_files", watch_files, args, service, files)
     while signal.sigwait([*STOP_SIGNALS, *RELOAD_SIGNALS]) in RELOAD_SIGNALS:
         with RELOADING:
-            reload(args, service, files)
+            reload(args, service, files, is_requested=True)
     server.shutdown()
     server.accepting.join()
     server.finish()

@@ -21,10 +21,7 @@ RESPAWN_SECONDS = 1.0  # delay before restarting a worker, since the cause may p
 
 
 def run_worker(
-    args: Arguments,
-    listeners: Sequence[socket.socket],
-    parent: int,
-    files: WatchedFiles | None = None,
+    args: Arguments, listeners: Sequence[socket.socket], parent: int, files: WatchedFiles
 ) -> None:
     """Serve in a forked process until SIGTERM or, on Linux, until the parent exits."""
     with contextlib.suppress(AttributeError):  # not Linux
@@ -32,8 +29,7 @@ def run_worker(
         ctypes.CDLL(None).prctl(1, signal.SIGTERM)
     try:
         if os.getppid() == parent:
-            if files:
-                files.look_again()
+            files.look_again()
             serve(args, *listeners, files=files)
     except Exception as error:  # an unmount or a shortage of threads needs no traceback
         reason = NO_THREADS if "new thread" in str(error) else error
@@ -65,15 +61,12 @@ def _cores_for_workers(count: int) -> list[int]:
     return []
 
 
-def serve_workers(
-    args: Arguments, *listeners: socket.socket, files: WatchedFiles | None = None
-) -> None:
+def serve_workers(args: Arguments, *listeners: socket.socket, files: WatchedFiles) -> None:
     """Run --workers processes that share the listeners and data, and restart any that exit."""
     store = open_store(args)
     create_buckets(store, args)  # only once, or a restarted worker would recreate a deleted bucket
     parent = os.getpid()
     workers: dict[int, int] = {}  # process ID -> the worker's number
-    files = files or WatchedFiles()  # a restarted worker must not inherit revoked credentials
     signal.signal(signal.SIGCHLD, lambda *_: None)  # sigwait and waitpid fail if it is ignored
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD, signal.SIGALRM])
     cores = _cores_for_workers(args.workers) if args.fsync else []
@@ -97,7 +90,7 @@ def serve_workers(
             if received in STOP_SIGNALS:
                 break
             is_requested = received in RELOAD_SIGNALS
-            if is_requested or files.have_changed():
+            if is_requested or files.have_changed():  # or a new worker would get revoked keys
                 with contextlib.suppress(ValueError):  # the workers will log the same error
                     reread_credentials(args, files, is_requested)
             if is_requested:

@@ -148,9 +148,8 @@ class DataDirectory:
             with contextlib.suppress(FileNotFoundError):
                 for found in list(os.scandir(f"{self.root}/{prefix}")):
                     path = prefix + found.name
-                    if path != zs3.PLUS_MARK and (
-                        prefix or path in AREAS or zs3.is_bucket_name(path)
-                    ):
+                    is_wanted = prefix or path in AREAS or zs3.is_bucket_name(path)
+                    if is_wanted and path != zs3.PLUS_MARK:
                         tree[path] = self._describe(path, found)
                         if tree[path] is DIRECTORY:
                             prefixes.append(f"{path}/")

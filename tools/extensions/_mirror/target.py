@@ -219,9 +219,8 @@ class Target(Uploader):
         is_enabled = None
         with tolerating():
             is_enabled = self.client.versioning(bucket, of_all_keys=True) == ENABLED
-        self.versioned[bucket] = bool(is_enabled) or (
-            is_enabled is None and bucket in self._probed_versioning
-        )
+        was_probed = is_enabled is None and bucket in self._probed_versioning
+        self.versioned[bucket] = bool(is_enabled) or was_probed
         return is_enabled
 
     def has_versioning(self, bucket: str) -> bool:

@@ -175,9 +175,7 @@ def parse_lifecycle(text: str) -> tuple[ExpiryRule, ...]:
     if len(names) < len(rules) or max(map(len, names)) > MAX_RULE_ID_CHARS:
         text = f"Lifecycle rule IDs must be unique and at most {MAX_RULE_ID_CHARS} characters long"
         raise S3Error("InvalidArgument", text)
-    return tuple(
-        rule for rule, node in zip(rules, tree, strict=True) if node.findtext("Status") == "Enabled"
-    )
+    return tuple(itertools.compress(rules, (node.findtext("Status") == "Enabled" for node in tree)))
 
 
 def rules_of(bucket: BucketInfo) -> tuple[ExpiryRule, ...]:

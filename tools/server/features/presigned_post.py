@@ -279,12 +279,11 @@ def check_policy(fields: Mapping[str, str], now: float) -> tuple[int, int]:
         text = fields.get(name, "")
         # Only Content-Type is treated as a list. Each of its values must meet the condition.
         texts = re.split(", *", text) if name == "content-type" else [text]
+        is_met = text == second if operator == "eq" else all(t.startswith(second) for t in texts)
         if operator == SIZE_RANGE and re.fullmatch(r"-?\d{1,99} -?\d{1,99}", f"{first} {second}"):
             least = max(least, int(first))
             most = min(most, int(second))
-        elif operator == SIZE_RANGE or not (
-            text == second if operator == "eq" else all(t.startswith(second) for t in texts)
-        ):
+        elif operator == SIZE_RANGE or not is_met:
             failed = json.dumps([operator, first, second])
             error = S3Error("AccessDenied", f"{refused}: Policy Condition failed: {failed}")
             # The condition's value may be a session token or an encryption key.

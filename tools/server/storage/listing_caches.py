@@ -257,9 +257,7 @@ class DirectoryCache:
         self._limit_watches(0)
 
 
-def any_files(
-    directory: str, base: str, is_loop: Callable[[str], bool] = lambda _: False
-) -> Iterator[Found]:
+def any_files(directory: str, base: str, is_loop: Callable[[str], bool]) -> Iterator[Found]:
     """Yield the files under `directory`, whose key prefix is `base`, in any order.
 
     Not sorting makes the first result fast.
