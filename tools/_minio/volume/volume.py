@@ -111,11 +111,8 @@ class Volume:
 
     def is_whole(self) -> bool:
         """Whether all of it could be read. Then what has not been found is deleted."""
-        return (
-            not self.missing
-            and bool(systems_in(*self.drives))
-            and {*map(type, self.errors)} <= {FileNotFoundError}
-        )  # a drive can lack a bucket
+        is_read = {*map(type, self.errors)} <= {FileNotFoundError}  # a drive can lack a bucket
+        return is_read and not self.missing and bool(systems_in(*self.drives))
 
     def may_hide_objects(self) -> bool:
         """Whether an object could go unnoticed, since a set or a directory cannot be read."""
