@@ -757,8 +757,13 @@ def test_keep_mismatched_does_not_excuse_a_repair_that_failed(pair: Pair) -> Non
         else provider.forward(asked)
     )
     assert "AccessDenied" in restored(pair, "--keep-mismatched", url=provider.url, status=1)
-    provider.answer = provider.forward
-    flip_bit(pair.folder / "second/photos/k")  # now both sides have the same corrupted content
+    corrupted = (pair.folder / "first/photos/k").read_bytes()
+
+    def answer(asked: Asked) -> Answered:  # now both sides have the same corrupted content
+        answered = provider.forward(asked)
+        return answered._replace(body=answered.body.replace(b"intact", corrupted))
+
+    provider.answer = answer
     assert "despite a mismatch" in restored(pair, "--keep-mismatched", url=provider.url)
 
 
