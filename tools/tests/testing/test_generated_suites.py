@@ -34,5 +34,7 @@ def test_many_suites_keep_the_laws(seed, tmp_path):
 def test_release_1_15_breaks_each_law(law, seed, tmp_path):
     paths = ("zs3.py", "tools/_minio", "tools/_shared", "tools/extensions", "tools/testing")
     unpack(RELEASES["1.15.0"], tmp_path / "release", *paths)
+    (tmp_path / "release/tools/__init__.py").touch()  # or Python would prefer the installed tools
+    (tmp_path / "release/zs3_tools").symlink_to("tools")
     (tmp_path / "suite").mkdir()
     assert law in broken_laws(seed, tmp_path / "suite", 2, checkout=tmp_path / "release")
