@@ -157,6 +157,37 @@ def test_a_batch_spares_the_sidecar_file_of_an_object_that_was_uploaded_meanwhil
     assert store.stat_object("bucket", "k").etag == etag
 
 
+@pytest.mark.parametrize("state", ["", zs3.ENABLED])
+@pytest.mark.parametrize("keys", [("k", "other"), ("other", "k")], ids=["first", "last"])
+def test_a_batch_of_several_keys_removes_each_sidecar_file_under_the_lock_of_its_own_key(
+    store, monkeypatch, tmp_path, state, keys
+):
+    def sidecars():
+        return {*tmp_path.glob(".meta/**/??/*")}
+
+    def end_the_upload(*_):
+        during_the_wait.append(sidecars())
+        upload.close()
+
+    monkeypatch.setattr(os, "setxattr", fail_with(errno.ENOTSUP))
+    stored(store, b"deleted", "other")
+    of_other = sidecars()
+    stored(store, b"deleted")
+    if state:  # delete a saved version instead
+        store.versions.set_state("bucket", state)
+        stored(store, b"newer")
+    of_k = sidecars() - of_other
+    during_the_wait = []
+    patch_zs3(monkeypatch, "LOCK_WAITS", [end_the_upload])
+    wanted = [(key, "null", zs3.NO_CONDITION) for key in keys]
+    with contextlib.ExitStack() as upload, store.deleting("bucket", wanted) as view:
+        for key, version, condition in wanted:
+            view.versions.select("bucket", key, version).delete_object("bucket", key, condition)
+        upload.enter_context(store.lock("bucket", "k"))
+    assert len(during_the_wait) == 1 and of_k <= during_the_wait[0]
+    assert len(sidecars()) == len(of_k) - 1
+
+
 def test_a_batch_deletes_an_undeleted_object_that_has_a_sidecar_file(store, monkeypatch):
     """Saving the version again replaces its saved link, which the batch has not deleted."""
     monkeypatch.setattr(os, "setxattr", fail_with(errno.ENOTSUP))
