@@ -83,4 +83,4 @@ def _deletion_order(store: Store, bucket: str, wanted: Sequence[Deletion]) -> li
             with contextlib.suppress(S3Error, OSError):  # the deletion reports that
                 if (latest := store.versions.find(bucket, key, "")) and latest.id == NULL:
                     ranks[at] = key, ""
-    return sorted(range(len(wanted)), key=ranks.__getitem__)[::-1]
+    return sorted(range(len(wanted)), key=ranks.__getitem__, reverse=True)  # ties stay in order

@@ -99,6 +99,7 @@ class ServerFiles(Files):
         self.flushes = SharedFlushes(self)
         self.directories = DirectoryCache()
         self._objects = ObjectCache(self)
+        self._versioned: set[str] = set()  # the buckets in which this process has written versions
         self._excluded: dict[str, int] = {}  # a file on its way to .keys -> the mode bits it loses
 
     # --- Buckets and their disks ---

@@ -155,7 +155,6 @@ class VersionedFiles(ServerFiles):
     # In a batch: a key and a versioning state -> its marker's NAME, and the object that was saved.
     prepared: Mapping[tuple[str, str], tuple[VersionName, ObjectInfo | None]] = {}
     _last_newest = ""  # the NAME that newer_name() has found last, for any key
-    _versioned = frozenset[str]()  # the buckets in which this process has written versions
 
     @functools.cached_property
     def has_links(self) -> bool:
@@ -408,8 +407,7 @@ class VersionedFiles(ServerFiles):
 
         A null version is not saved if the next version will be null too.
         """
-        if bucket not in self._versioned:
-            self._versioned |= {bucket}
+        self._versioned.add(bucket)
         self.make_place(bucket)
         now = self.now()
         newest = self.newest_time(bucket, key)

@@ -117,6 +117,17 @@ def test_with_suspended_versioning_the_deletion_of_null_returns_its_version_id(s
 
 
 @quick_on_cluster
+@pytest.mark.parametrize(("ids", "status"), [(["null", None], 404), ([None, "null"], 200)])
+def test_a_batch_that_names_null_and_its_key_follows_the_order_of_its_entries(s3, ids, status):
+    set_versioning(s3, zs3.ENABLED)
+    s3.put("k", b"first").ok()
+    set_versioning(s3, "Suspended")
+    s3.put("k", b"null").ok()
+    delete_versions(s3, [("k", each) for each in ids])
+    assert s3.get("k").status == status
+
+
+@quick_on_cluster
 def test_deleting_null_in_a_missing_bucket_is_NoSuchBucket(s3):
     s3.on_bucket("DELETE").ok()
     assert delete(s3, "k", "null").error == "NoSuchBucket"
