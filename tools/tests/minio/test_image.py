@@ -188,10 +188,9 @@ SETUPS = {
         " app app-password; mc config host ls s3; mc mb s3/files",
     ),
     "the bundle as the entrypoint": Setup("server /data", entrypoint=["python", "/zs3.pyz"]),
-    "the README's Compose file": Setup(
-        "python /zs3.py --host=0.0.0.0 --data-dir=/data --bucket=files",
-        options=f"--volume={zs3.__file__}:/zs3.py:ro",
-        health="python -m zs3 --check",
+    "the Docker guide's Compose file": Setup(
+        "python /zs3.pyz --host=0.0.0.0 --data-dir=/data --bucket=files",
+        health="python /zs3.pyz --check",
         init="true",
     ),
     "zs3's own options": Setup(

@@ -210,7 +210,12 @@ def test_a_lost_source_is_restored_and_the_target_does_not_change(
                 for (bucket, key), content in hidden_contents.items():
                     assert s3.get_object(Bucket=bucket, Key=key)["Body"].read() == content
                 assert report_of(source)["caught_up"], source.lines
-            assert line.writes == []
+            # The restore gives MinIO's buckets IgnorePublicAcls, which the mirror then saves.
+            saved = [
+                f"PUT /{bucket}/.zs3-mirror/configuration/publicAccessBlock HTTP/1.1".encode()
+                for bucket in (BUCKETS if start_target is minio else ())
+            ]
+            assert sorted(line.writes) == sorted(saved)
 
 
 def documented_actions() -> list[str]:

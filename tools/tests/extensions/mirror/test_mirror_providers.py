@@ -331,12 +331,12 @@ def test_a_rejected_version_does_not_keep_back_the_latest(pair: Pair, provider: 
         pair.here.put("k", body).ok()
     pair.first.stop()
     provider.answer = lambda asked: (
-        error(400, "BadDigest") if asked.body == b"bad" else provider.forward(asked)
+        error(400, "InvalidArgument") if asked.body == b"bad" else provider.forward(asked)
     )
     pair.start_first(url=provider.url, MAX_RETRY_SECONDS=0.1)
-    wait_until(lambda: pair.report()["caught_up"])
+    pair.first.wait_for_line("mirror: resync (finished|incomplete)")
     assert history(pair.there, "k") == [b"good"]
-    assert "noncurrent versions were left out" in str(pair.report()["limitations"])
+    assert pair.report()["left_out"] == 1
 
 
 def lose_an_old_copy(pair: Pair) -> None:
