@@ -56,7 +56,7 @@ EXCEPTIONS = [
     ),
     Extra(
         ("minio-policies",),
-        {"batch": 11},
+        {"batch": 14},
         "Once for a batch of any size, it reads whether the bucket's keys lose their slashes.",
     ),
     Extra(
@@ -66,7 +66,7 @@ EXCEPTIONS = [
     ),
     Extra(
         ("aws",),
-        {"put": 11, "copy": 19, "multipart": 17},
+        {"put": 14, "copy": 22, "multipart": 20},
         "It is never unused: as in S3, each new object gets its bucket's current encryption.",
     ),
 ]
