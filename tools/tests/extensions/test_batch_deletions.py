@@ -236,7 +236,7 @@ def delete(request, change, *arguments):
 @contextlib.contextmanager
 def flush(requests):
     yield
-    if requests[0].key == "unflushed":
+    if requests[-1].key == "unflushed":
         raise zs3.S3Error("InternalError")
 """
 
@@ -259,20 +259,20 @@ def test_a_slow_batch_goes_on_and_keeps_its_client_waiting(slow_node):
     for key in KEYS:
         slow_node.put(key).ok()
     origin = "https://app.example"
-    answer = slow_node.delete_objects([*KEYS, "AccessDenied", "slow"], origin=origin).ok()
+    answer = slow_node.delete_objects(["slow", "AccessDenied", *KEYS], origin=origin).ok()
     assert answer.headers["access-control-allow-origin"] == origin
     assert answer.headers["transfer-encoding"] == "chunked"
-    assert answer.texts("Deleted/Key") == [*KEYS, "slow"]
+    assert answer.texts("Deleted/Key") == ["slow", *KEYS]
     assert slow_node.keys("k") == []
 
 
 def test_a_slow_batch_ends_once_the_store_fails(slow_node):
-    answer = slow_node.delete_objects(["a", "InternalError", "b", "slow"]).ok()
-    assert answer.texts("Error/Code") == ["SlowDown", "InternalError"]
+    answer = slow_node.delete_objects(["slow", "b", "InternalError", "a"]).ok()
+    assert answer.texts("Error/Code") == ["InternalError", "SlowDown"]
 
 
 def test_a_slow_batch_ends_for_a_client_of_http_1_0(slow_node):
-    body = delete_document(["a", "slow"], False)
+    body = delete_document(["slow", "a"], False)
     given = {"content-md5": md5_base64(body), "content-length": str(len(body))}
     headers = slow_node.signed_head("POST", "/photos", "delete=", given)
     request = head_bytes("POST", "/photos?delete=", headers, "HTTP/1.0") + body
@@ -280,7 +280,7 @@ def test_a_slow_batch_ends_for_a_client_of_http_1_0(slow_node):
 
 
 def test_a_slow_batch_that_fails_as_a_whole_does_not_look_like_a_success(slow_node):
-    body = delete_document(["unflushed", "slow"], True)
+    body = delete_document(["slow", "unflushed"], True)
     headers = slow_node.signed_head("POST", "/photos", "delete=", {"content-md5": md5_base64(body)})
     with contextlib.closing(http.client.HTTPConnection(slow_node.host, timeout=20)) as connection:
         connection.request("POST", "/photos?delete=", body, headers)
