@@ -1,0 +1,54 @@
+"""A crash just after a client has removed a protection raises no alarm, and the target follows."""
+
+import pytest
+
+from support.checksums import md5_base64
+from support.writes import LOCKABLE, deny_reading, set_legal_hold
+from zs3_tools._shared.reserved_keys import CONFIGURATION_PREFIX, LEGAL_HOLD, locks_key
+
+pytestmark = pytest.mark.slow
+
+CRASH = """
+def crash(service, request, response):
+    if request.operation == "{}":
+        os._exit(1)
+zs3.step(zs3.SERVED, first=True)(crash)
+"""
+
+
+def crash_after(pair, operation, send, *options):
+    """Let the source crash between an operation's change and its response, and start it again."""
+    pair.settle()
+    pair.first.stop()
+    pair.start_first(*options, code=CRASH.format(operation))
+    pair.settle()
+    with pytest.raises(OSError):
+        send()
+    pair.first.process.wait()
+    pair.start_first(*options)
+    pair.settle()
+    assert pair.report()["differences"] == 0
+
+
+@pytest.mark.parametrize(
+    ("operation", "query"), [("DeleteBucketPolicy", "policy"), ("DeleteBucket", "")]
+)
+def test_a_removed_deny_is_removed_on_the_target(pair, operation, query):
+    pair.start_first()
+    deny_reading(pair.here, "k").ok()
+    crash_after(pair, operation, lambda: pair.here.on_bucket("DELETE", query))
+    assert pair.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body == b""
+
+
+@pytest.mark.parametrize("options", [(), ("--extension=object-lock",)], ids=["later", "option"])
+def test_a_released_legal_hold_is_released_on_the_target(pair, options):
+    pair.start_first("--extension=object-lock")
+    pair.here.on_bucket("PUT", headers=LOCKABLE).ok()
+    held = {"content-md5": md5_base64(b"x"), LEGAL_HOLD: "ON"}
+    version = pair.here.on_key("PUT", "k", "", b"x", held).ok().headers["x-amz-version-id"]
+
+    def release():
+        set_legal_hold(pair.here, "k", version, "OFF")
+
+    crash_after(pair, "PutObjectLegalHold", release, *options)
+    assert b'"legal_hold": "OFF"' in pair.there.get(locks_key("k")).ok().body
