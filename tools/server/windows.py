@@ -192,8 +192,10 @@ def flock(file: Any, operation: int) -> None:
         raise BlockingIOError(errno.EAGAIN, "Another process has locked the file")
 
 
-def ioctl(connection: socket.socket, request: int, result: bytearray) -> None:
+def ioctl(connection: socket.socket | int, request: int, result: bytearray) -> None:
     """Like fcntl.ioctl, for a socket. If it is closed, `result` is left unchanged."""
+    if isinstance(connection, int):
+        raise OSError(errno.ENOTTY, "Windows has no such call for a file")
     buffer = ctypes.c_uint32.from_buffer(result)
     WINSOCK.ioctlsocket(ctypes.c_void_p(connection.fileno()), request, ctypes.byref(buffer))
 
