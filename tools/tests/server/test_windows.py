@@ -22,16 +22,16 @@ def path(tmp_path):
 
 def interrupt_stat(monkeypatch, path, change):
     """Make the next stat of a path fail as it does if `change` happens during the call."""
-    stat = zs3.windows.stat
+    stat = os.stat
     changes = [change]
 
     def interrupted_stat(name, **options):
         if name == str(path) and changes:
             changes.pop()()
-            raise OSError(0, "Invalid handle", name, zs3.INVALID_HANDLE)
+            raise OSError(0, "Invalid handle", name, 6)  # ERROR_INVALID_HANDLE
         return stat(name, **options)
 
-    monkeypatch.setattr(zs3.windows, "stat", interrupted_stat)
+    monkeypatch.setattr(os, "stat", interrupted_stat)
 
 
 def test_a_file_that_is_deleted_during_stat_is_missing(path, monkeypatch):
