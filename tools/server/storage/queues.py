@@ -179,7 +179,8 @@ class Outbox:
             try:
                 yield file
             except (S3Error, ClientDisconnected) as error:
-                may_have_happened = isinstance(error, S3Error) and error.status >= 500
+                status = error.status if isinstance(error, S3Error) else 0
+                may_have_happened = status >= 500 and status != 501  # 501 changes nothing
                 if file is not None and not may_have_happened:
                     discard(path)
                 elif file is None and may_have_happened:

@@ -1,9 +1,11 @@
-"""A crash just after a client has removed a protection raises no alarm, and the target follows."""
+"""The target follows a changed protection despite a crash, but not a change that was refused."""
+
+import json
 
 import pytest
 
 from support.checksums import md5_base64
-from support.writes import LOCKABLE, deny_reading, set_legal_hold
+from support.writes import LOCKABLE, configure, deny_reading, set_legal_hold
 from zs3_tools._shared.reserved_keys import CONFIGURATION_PREFIX, LEGAL_HOLD, locks_key
 
 pytestmark = pytest.mark.slow
@@ -52,3 +54,20 @@ def test_a_released_legal_hold_is_released_on_the_target(pair, options):
 
     crash_after(pair, "PutObjectLegalHold", release, *options)
     assert b'"legal_hold": "OFF"' in pair.there.get(locks_key("k")).ok().body
+
+
+def test_a_refused_policy_does_not_remove_a_saved_policy_that_the_source_has_lost(pair):
+    pair.start_first()
+    deny_reading(pair.here, "k").ok()
+    pair.settle()
+    pair.first.stop()
+    (pair.folder / "first/.meta/photos/created").unlink()
+    pair.start_first()
+    pair.settle()
+    statement = {"Effect": "Deny", "Principal": "*", "Action": "s3:GetObject"}
+    statement["Resource"] = "arn:aws:s3:::photos/k"
+    statement["Condition"] = {"StringEquals": {"aws:SourceVpc": "vpc-1"}}
+    policy = json.dumps({"Statement": statement}).encode()
+    assert configure(pair.here, "policy", policy).error == "NotImplemented"
+    pair.settle()
+    assert b"Deny" in pair.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body
