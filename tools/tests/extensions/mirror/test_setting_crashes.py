@@ -42,6 +42,25 @@ def test_a_removed_deny_is_removed_on_the_target(pair, operation, query):
     assert pair.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body == b""
 
 
+@pytest.mark.parametrize("operation", ["DeletePublicAccessBlock", "PutPublicAccessBlock"])
+def test_a_lifted_block_of_public_access_is_lifted_on_the_target(pair, operation):
+    def block(value):
+        root = "PublicAccessBlockConfiguration"
+        document = f"<{root}><BlockPublicPolicy>{value}</BlockPublicPolicy></{root}>"
+        return configure(pair.here, "publicAccessBlock", document.encode())
+
+    def lift():
+        if operation == "PutPublicAccessBlock":
+            block("false")
+        else:
+            pair.here.on_bucket("DELETE", "publicAccessBlock")
+
+    pair.start_first()
+    block("true").ok()
+    crash_after(pair, operation, lift)
+    assert b">true<" not in pair.there.get(f"{CONFIGURATION_PREFIX}publicAccessBlock").ok().body
+
+
 @pytest.mark.parametrize("options", [(), ("--extension=object-lock",)], ids=["later", "option"])
 def test_a_released_legal_hold_is_released_on_the_target(pair, options):
     pair.start_first("--extension=object-lock")
