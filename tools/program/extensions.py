@@ -101,7 +101,8 @@ def load_extension(path: str) -> dict[str, Any]:
         exec(code_of(path), vars(module))
     except Exception as error:
         del sys.modules[name]
-        vars(api).update(vars(before), select_steps=api.select_steps)
+        api.options[:] = before.options  # in place, because OPTIONS is this list
+        vars(api).update(vars(before), options=api.options, select_steps=api.select_steps)
         raise ValueError(f"--extension={path}: {type(error).__name__}: {error}") from error
     finally:
         api.select_steps.cache_clear()
