@@ -110,7 +110,8 @@ def test_a_policy_that_only_the_data_directory_has_is_kept_and_reported(site):
     assert b"Deny" in site.here.on_bucket("GET", "policy").body
 
 
-def test_a_corrupted_download_replaces_nothing_even_with_keep_mismatched(site):
+def test_a_corrupted_download_replaces_nothing_even_with_keep_mismatched(site, monkeypatch):
+    monkeypatch.setattr(zs3, "verified_pieces", lambda body: [body])  # as on other providers
     site.put(k=b"intact")
     site.there.put("k", b"backup").ok()
     flip_bit(site.top / "target/photos/k")
