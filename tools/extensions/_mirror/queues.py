@@ -7,13 +7,15 @@ import json
 import os
 import time
 from collections import deque
+from collections.abc import Callable
 from typing import Any
 
 from zs3 import Settings
 
+from ...server.storage.queues import QueueEntry
 from .._shared.durable_queue import DurableQueue, queued_at
 from .backlog import Backlog
-from .changes import parse_entry
+from .changes import BEFORE, Change, parse_entry
 from .left_out import LeftOut
 from .records import Receipts, target_name
 
@@ -88,9 +90,12 @@ class Queues:
 class QueueReader:
     """Reads the entries into a backlog, in order, in one pass over the queue after another."""
 
-    def __init__(self, queues: Queues, backlog: Backlog) -> None:
+    def __init__(
+        self, queues: Queues, backlog: Backlog, has_changed: Callable[[Change, str], bool]
+    ) -> None:
         self._queues = queues
         self._backlog = backlog
+        self._has_changed = has_changed
         self._unread: deque[str] = deque()  # the rest of this pass
         self.errors: dict[str, OSError] = {}  # of the entries that cannot be read, by name
 
@@ -101,7 +106,8 @@ class QueueReader:
             if not self._backlog.passes:
                 names += self._queues.rejected.names()
             self._unread.extend(sorted({*names, *self.errors} - self._backlog.names))
-        for _ in range(min(limit, len(self._unread))):
+        while self._unread and limit > 0:
+            limit -= 1
             name = self._unread.popleft()
             try:
                 self._read_entry(name)
@@ -119,7 +125,14 @@ class QueueReader:
             with contextlib.suppress(OSError, ValueError), open(path, "rb") as file:
                 message = json.loads(file.readline())
                 self._backlog.note_unfinished((message["bucket"], message["key"]))
-        elif change := parse_entry(entry):
+        elif (change := parse_entry(entry)) and BEFORE in entry.message:
+            # The request may have failed, or crashed before it queued its change. That change goes
+            # to the end of the queue, because a policy must follow all earlier deletions.
+            if self._has_changed(change, entry.message[BEFORE]):
+                self._unread.append(later := self._queues.waiting.new_name())
+                self._queues.waiting.save(QueueEntry(later, change.message(), is_confirmed=True))
+            self._queues.remove(name)
+        elif change:
             self._backlog.add(change)
         else:
             self._queues.waiting.count_loss(f"the entry {name} is corrupted")

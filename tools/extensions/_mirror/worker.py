@@ -8,6 +8,7 @@ import hashlib
 import queue
 import threading
 import time
+from functools import partial
 
 from zs3 import LOG, Settings, Store, existing
 
@@ -19,6 +20,7 @@ from .._shared.polling import Poller
 from .backlog import READ_AHEAD_PASSES, Backlog
 from .changes import DELETION, FINAL, RESYNC, SETTING, WRITE, Outcome, Place, Turn, shown
 from .comparison import Comparison
+from .configuration import has_changed
 from .evicting import date_unsent
 from .evidence import Sides
 from .link import Link
@@ -62,7 +64,7 @@ class Worker:
         self._sides, self._pairing_file = open_sides(store, settings, queues)
         self._queues = queues
         self._backlog = Backlog()
-        self._reader = QueueReader(queues, self._backlog)
+        self._reader = QueueReader(queues, self._backlog, partial(has_changed, self._sides))
         self._link = Link(self._sides)
         self._sides.target.client.supervisor = self._link
         self._resyncs = Resyncs(self._sides, self._backlog, self._link, routine)

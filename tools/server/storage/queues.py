@@ -179,8 +179,7 @@ class Outbox:
             try:
                 yield file
             except (S3Error, ClientDisconnected) as error:
-                status = error.status if isinstance(error, S3Error) else 0
-                may_have_happened = status >= 500 and status != 501  # 501 changes nothing
+                may_have_happened = isinstance(error, S3Error) and error.status >= 500
                 if file is not None and not may_have_happened:
                     discard(path)
                 elif file is None and may_have_happened:

@@ -75,18 +75,36 @@ def test_a_released_legal_hold_is_released_on_the_target(pair, options):
     assert b'"legal_hold": "OFF"' in pair.there.get(locks_key("k")).ok().body
 
 
-def test_a_refused_policy_does_not_remove_a_saved_policy_that_the_source_has_lost(pair):
+def lose_policy(pair, code=""):
     pair.start_first()
     deny_reading(pair.here, "k").ok()
     pair.settle()
     pair.first.stop()
     (pair.folder / "first/.meta/photos/created").unlink()
-    pair.start_first()
+    pair.start_first(code=code)
     pair.settle()
+
+
+def test_a_refused_policy_does_not_remove_a_saved_policy_that_the_source_has_lost(pair):
+    lose_policy(pair)
     statement = {"Effect": "Deny", "Principal": "*", "Action": "s3:GetObject"}
     statement["Resource"] = "arn:aws:s3:::photos/k"
     statement["Condition"] = {"StringEquals": {"aws:SourceVpc": "vpc-1"}}
     policy = json.dumps({"Statement": statement}).encode()
     assert configure(pair.here, "policy", policy).error == "NotImplemented"
+    pair.settle()
+    assert b"Deny" in pair.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body
+
+
+FULL_DISK = """
+def fail(request, change, *arguments):
+    raise OSError(28, "No space left on device")
+zs3.step(zs3.CHANGING)(fail)
+"""
+
+
+def test_a_failed_attempt_to_set_a_lost_policy_again_keeps_the_saved_policy(pair):
+    lose_policy(pair, code=FULL_DISK)
+    assert deny_reading(pair.here, "k").status == 507
     pair.settle()
     assert b"Deny" in pair.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body
