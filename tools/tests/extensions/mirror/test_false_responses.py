@@ -194,7 +194,7 @@ def test_a_hosted_page_with_a_version_id_does_not_pass_for_a_version_that_stays(
     site.put(k=b"old")
     site.there.put("k", b"only copy").ok()
     versioned = HOSTED._replace(headers=HOSTED.headers | {"x-amz-version-id": "1"})
-    portal.replace(versioned, lambda asked: (asked.method, asked.target) == ("HEAD", "/photos/k"))
+    portal.replace(versioned, lambda asked: asked.method != "PUT" and asked.target == "/photos/k")
     site.put(k=b"new")
     portal.heal()
     site.wait(61)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import builtins
 import contextlib
 import ctypes
 import itertools
@@ -62,7 +61,10 @@ class Disk:
         if is_own_device:
             assert not self.libc.mount(b"disk", bytes(source), b"tmpfs", 0, None)
         self.mount()
-        builtins.open = self.counted(open)
+        original = open
+        for module in list(sys.modules.values()):  # builtins, and zs3's files, which import it
+            if vars(module).get("open") is original:
+                module.open = self.counted(original)
         for name in CALLS:
             setattr(os, name, self.counted(getattr(os, name)))
 
