@@ -570,7 +570,7 @@ class VersionedFiles(ServerFiles):
                 super().delete(bucket, key)
         elif not saved:
             self._sync_deletion(bucket, key)
-        self.forget(bucket, key, same)
+        self.forget(bucket, key, reversed(same))  # or after a crash, a leftover would count
         return {VERSION_ID: version} | ({MARKER: "true"} if is_marker else {})
 
     def delete_bucket(self, bucket: str) -> None:

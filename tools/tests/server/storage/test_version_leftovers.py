@@ -145,6 +145,26 @@ def test_a_leftover_null_marker_does_not_hide_an_older_null_version(store):
     assert store.versions.select("bucket", "k", "null").stat_object("bucket", "k").etag == etag
 
 
+def test_an_interrupted_deletion_of_null_does_not_uncover_a_leftover_marker(store, monkeypatch):
+    def crash_after(*arguments, unlink=store.files.remove_file):
+        unlink(*arguments)
+        raise KeyboardInterrupt
+
+    def history():
+        return [(each.id, each.is_marker) for each in store.versions.scan("bucket", "", "", "", "")]
+
+    stored(store, b"null")
+    store.versions.set_state("bucket", SUSPENDED)
+    store.files.add_marker("bucket", "k", SUSPENDED)  # as a batch prepares it
+    store.versions.set_state("bucket", zs3.ENABLED)
+    stored(store, b"new")
+    before = history()
+    monkeypatch.setattr(store.files, "remove_file", crash_after)
+    with pytest.raises(KeyboardInterrupt):
+        store.files.delete_version("bucket", "k", "null")
+    assert history() in (before, before[:1])
+
+
 def test_deleting_a_version_of_a_lost_file_makes_no_other_version_current(store, tmp_path):
     store.versions.set_state("bucket", zs3.ENABLED)
     marker = store.delete_object("bucket", "k", zs3.NO_CONDITION)[zs3.VERSION_ID]
