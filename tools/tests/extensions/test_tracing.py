@@ -72,6 +72,7 @@ def test_a_rejected_request_shows_its_operation_and_the_reason(tmp_path):
     with traced(tmp_path) as (server, s3):
         with contextlib.closing(s3.using(("admin", ADMIN[1], "wrong"))) as stranger:
             stranger.put("cat")
+        server.wait_for_line("^< SignatureDoesNotMatch")  # it is logged after the response
         s3.request("PUT", "/photos", "unknown")
     (title, lines), unknown = exchanges(server)
     assert title == "PutObject (put_object)"
