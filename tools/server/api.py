@@ -63,12 +63,17 @@ class ServerApi(Api):
 
         Raises ValueError if there is no such operation.
         """
-        routes = {key: route for key, route in self.routes.items() if route.name == name}
-        if not routes:
+        if all(route.name != name for route in self.routes.values()):
             raise ValueError(f"there is no operation {name!r} to wrap")
+        self.wrap_if_served(name, wrapper)
+
+    def wrap_if_served(self, name: str, wrapper: Wrapper) -> None:
+        """Like wrap, but another extension may add the operation later, or never."""
         self.wrappers.append((name, wrapper))
-        for key, route in routes.items():
-            self.routes[key] = route._replace(operation=functools.partial(wrapper, route.operation))
+        for key, route in self.routes.items():
+            if route.name == name:
+                operation = functools.partial(wrapper, route.operation)
+                self.routes[key] = route._replace(operation=operation)
 
     def add_routes(self, *routes: Route) -> None:
         """Add routes. A route that replaces another inherits its wrappers."""

@@ -12,8 +12,7 @@ from typing import Any
 
 from zs3 import Settings
 
-from ...server.storage.queues import QueueEntry
-from .._shared.durable_queue import DurableQueue, queued_at
+from .._shared.durable_queue import DurableQueue, Entry, queued_at
 from .backlog import Backlog
 from .changes import BEFORE, Change, parse_entry
 from .left_out import LeftOut
@@ -126,11 +125,13 @@ class QueueReader:
                 message = json.loads(file.readline())
                 self._backlog.note_unfinished((message["bucket"], message["key"]))
         elif (change := parse_entry(entry)) and BEFORE in entry.message:
-            # The request may have failed, or crashed before it queued its change. That change goes
-            # to the end of the queue, because a policy must follow all earlier deletions.
+            # The request has failed or crashed. If it has made its change, that goes to the end of
+            # the queue, because a policy must follow all earlier deletions. On a full disk, the
+            # entry stays, and is read again.
             if self._has_changed(change, entry.message[BEFORE]):
-                self._unread.append(later := self._queues.waiting.new_name())
-                self._queues.waiting.save(QueueEntry(later, change.message(), is_confirmed=True))
+                later = self._queues.waiting.new_name()
+                self._queues.waiting.save(Entry(later, change.message(), is_confirmed=True))
+                self._unread.append(later)
             self._queues.remove(name)
         elif change:
             self._backlog.add(change)

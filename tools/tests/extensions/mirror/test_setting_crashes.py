@@ -11,15 +11,24 @@ from zs3_tools._shared.reserved_keys import CONFIGURATION_PREFIX, LEGAL_HOLD, lo
 pytestmark = pytest.mark.slow
 
 CRASH = """
-def crash(service, request, response):
+def prepare_crash(service, request):
     if request.operation == "{}":
-        os._exit(1)
-zs3.step(zs3.SERVED, first=True)(crash)
+        name = "delete_bucket" if request.operation == "DeleteBucket" else "change"
+        change = getattr(request.store, name)
+        setattr(request.store, name, lambda *arguments: (change(*arguments), os._exit(1)))
+zs3.step(zs3.ROUTED)(prepare_crash)
 """
+UNSUPPORTED = {"StringEquals": {"aws:SourceVpc": "vpc-1"}}  # without the extension aws
 
 
-def crash_after(pair, operation, send, *options):
-    """Let the source crash between an operation's change and its response, and start it again."""
+def deny_if(s3, condition):
+    statement = {"Effect": "Deny", "Principal": "*", "Action": "s3:GetObject"}
+    statement |= {"Resource": "arn:aws:s3:::photos/other", "Condition": condition}
+    return configure(s3, "policy", json.dumps({"Statement": statement}).encode())
+
+
+def crash(pair, operation, send, *options):
+    """Let the source crash as soon as an operation has made its change."""
     pair.settle()
     pair.first.stop()
     pair.start_first(*options, code=CRASH.format(operation))
@@ -27,6 +36,10 @@ def crash_after(pair, operation, send, *options):
     with pytest.raises(OSError):
         send()
     pair.first.process.wait()
+
+
+def crash_after(pair, operation, send, *options):
+    crash(pair, operation, send, *options)
     pair.start_first(*options)
     pair.settle()
     assert pair.report()["differences"] == 0
@@ -75,6 +88,38 @@ def test_a_released_legal_hold_is_released_on_the_target(pair, options):
     assert b'"legal_hold": "OFF"' in pair.there.get(locks_key("k")).ok().body
 
 
+def test_a_policy_that_the_extension_aws_translates_is_saved(pair):
+    pair.start_first()
+    deny_reading(pair.here, "k").ok()
+    crash_after(pair, "PutBucketPolicy", lambda: deny_if(pair.here, UNSUPPORTED), "--extension=aws")
+    assert b"vpc-1" in pair.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body
+
+
+FULL_QUEUE = """
+from zs3_tools.server.storage.queues import Outbox
+
+def save_unless_full(queue, entry, save=Outbox.save):
+    if os.path.exists({!r}):
+        raise OSError(28, "No space left on device")
+    save(queue, entry)
+Outbox.save = save_unless_full
+"""
+
+
+def test_a_change_from_before_a_crash_waits_for_room_on_the_disk(pair):
+    pair.start_first()
+    deny_reading(pair.here, "k").ok()
+    crash(pair, "DeleteBucketPolicy", lambda: pair.here.on_bucket("DELETE", "policy"))
+    full = pair.folder / "full"
+    full.touch()
+    pair.start_first(code=FULL_QUEUE.format(str(full)))
+    pair.first.wait_for_line("No space left on device")
+    assert not pair.report()["caught_up"]
+    full.unlink()
+    pair.settle()
+    assert pair.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body == b""
+
+
 def lose_policy(pair, code=""):
     pair.start_first()
     deny_reading(pair.here, "k").ok()
@@ -87,13 +132,16 @@ def lose_policy(pair, code=""):
 
 def test_a_refused_policy_does_not_remove_a_saved_policy_that_the_source_has_lost(pair):
     lose_policy(pair)
-    statement = {"Effect": "Deny", "Principal": "*", "Action": "s3:GetObject"}
-    statement["Resource"] = "arn:aws:s3:::photos/k"
-    statement["Condition"] = {"StringEquals": {"aws:SourceVpc": "vpc-1"}}
-    policy = json.dumps({"Statement": statement}).encode()
-    assert configure(pair.here, "policy", policy).error == "NotImplemented"
+    assert deny_if(pair.here, UNSUPPORTED).error == "NotImplemented"
     pair.settle()
     assert b"Deny" in pair.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body
+
+
+def test_a_client_can_remove_a_saved_policy_that_the_source_has_lost(pair):
+    lose_policy(pair)
+    pair.here.on_bucket("DELETE", "policy").ok()
+    pair.settle()
+    assert pair.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body == b""
 
 
 FULL_DISK = """

@@ -14,7 +14,7 @@ from support.checksums import md5_base64
 from support.client import tagging
 from support.flushes import WHOLE_DISK, Disk, replace_syncfs
 from support.versions import delete_versions, id_of, set_versioning, versions
-from support.writes import configure
+from support.writes import configure, deny_reading
 from zs3_tools.extensions._shared.durable_queue import DurableQueue
 from zs3_tools.server.storage.flushes import FEW_FLUSHES
 from zs3_tools.server.storage.parts_in_place import EMPTY_MD5
@@ -41,6 +41,7 @@ MOST_FLUSHES = {
     "undelete many":       (2, 2, 6, 7, 11),
     "delete all versions": (2, 4, 6, 7, 13),
     "configure":           (2, 2, 2, 2, 2),
+    "deny reading":        (2, 2, 4, 2, 4),
     "create a bucket":     (4, 4, 4, 4, 4),
     "delete a bucket":     (1, 1, 7, 1, 7),  # the mirror also removes three saved protections
 }  # fmt: skip
@@ -91,6 +92,7 @@ def writes(s3):
         pairs = [(row.key, row.id) for row in rows] or [(key, "null") for key in KEYS]
         yield lambda pairs=pairs: delete_versions(s3, pairs)
     yield lambda: configure(s3, "tagging", tagging([("a", "b")]))
+    yield lambda: deny_reading(s3, "k")
     yield lambda: s3.on_bucket("PUT", bucket="other")
     yield lambda: s3.on_bucket("DELETE", bucket="other")
 
