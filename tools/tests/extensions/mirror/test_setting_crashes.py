@@ -1,12 +1,19 @@
 """The target follows a changed protection despite a crash, but not a change that was refused."""
 
 import json
+import shutil
 
 import pytest
 
 from support.checksums import md5_base64
 from support.writes import LOCKABLE, configure, deny_reading, set_legal_hold
-from zs3_tools._shared.reserved_keys import CONFIGURATION_PREFIX, LEGAL_HOLD, locks_key
+from zs3_tools._shared.reserved_keys import (
+    CONFIGURATION_PREFIX,
+    LEGAL_HOLD,
+    OUT_OF_ORDER,
+    locks_key,
+)
+from zs3_tools.server.storage.store import ServerStore
 
 pytestmark = pytest.mark.slow
 
@@ -88,6 +95,33 @@ def test_a_released_legal_hold_is_released_on_the_target(pair, options):
     assert b'"legal_hold": "OFF"' in pair.there.get(locks_key("k")).ok().body
 
 
+def test_a_released_legal_hold_of_a_noncurrent_version_is_released_on_the_target(pair):
+    pair.start_first("--extension=object-lock")
+    pair.here.on_bucket("PUT", headers=LOCKABLE).ok()
+    held = {"content-md5": md5_base64(b"x"), LEGAL_HOLD: "ON"}
+    version = pair.here.on_key("PUT", "k", "", b"x", held).ok().headers["x-amz-version-id"]
+    pair.here.put("k", b"newer").ok()
+    crash_after(pair, "PutObjectLegalHold", lambda: set_legal_hold(pair.here, "k", version, "OFF"))
+    assert b'"legal_hold": "OFF"' in pair.there.get(locks_key("k")).ok().body
+
+
+def test_a_crashed_request_in_an_old_backup_does_not_remove_a_later_policy(pair):
+    pair.start_first()
+    deny_reading(pair.here, "k").ok()
+    crash(pair, "DeleteBucketPolicy", lambda: pair.here.on_bucket("DELETE", "policy"))
+    data = pair.folder / "first"
+    backup = shutil.copytree(data, pair.folder / "backup")
+    pair.start_first()
+    deny_reading(pair.here, "later").ok()
+    pair.settle()
+    pair.first.stop()
+    data.rename(pair.folder / "replaced")
+    backup.rename(data)
+    pair.start_first()
+    pair.settle()
+    assert b"later" in pair.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body
+
+
 def test_a_policy_that_the_extension_aws_translates_is_saved(pair):
     pair.start_first()
     deny_reading(pair.here, "k").ok()
@@ -145,9 +179,12 @@ def test_a_client_can_remove_a_saved_policy_that_the_source_has_lost(pair):
 
 
 FULL_DISK = """
-def fail(request, change, *arguments):
+def fail(*arguments):
     raise OSError(28, "No space left on device")
-zs3.step(zs3.CHANGING)(fail)
+def prepare_failure(service, request):
+    if request.operation == "PutBucketPolicy":
+        request.store.change = fail
+zs3.step(zs3.ROUTED)(prepare_failure)
 """
 
 
@@ -156,3 +193,39 @@ def test_a_failed_attempt_to_set_a_lost_policy_again_keeps_the_saved_policy(pair
     assert deny_reading(pair.here, "k").status == 507
     pair.settle()
     assert b"Deny" in pair.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body
+
+
+def test_a_policy_whose_request_fails_late_follows_a_deletion_during_the_request(site, monkeypatch):
+    site.put(secret=b"1")
+    deny_reading(site.here, "secret").ok()
+    site.reject("ServiceUnavailable")
+    site.start()  # now the queue is not read until the target is back
+
+    def change_and_fail(*arguments, change=ServerStore.change):
+        site.put(secret=None)
+        change(*arguments)
+        raise OSError(5, "Input/output error")
+
+    monkeypatch.setattr(ServerStore, "change", change_and_fail)
+    assert site.here.on_bucket("DELETE", "policy").status >= 500
+    monkeypatch.undo()
+    site.reject("AccessDenied", lambda request: request.method == "DELETE")
+    site.wait(61)
+    saved = site.there.get(f"{CONFIGURATION_PREFIX}policy").ok()
+    assert saved.body == b""
+    assert saved.headers.get(OUT_OF_ORDER) == "true"
+
+
+def test_a_failed_request_that_damages_the_settings_keeps_the_saved_policy(site, monkeypatch):
+    deny_reading(site.here, "k").ok()
+    settings = site.data / ".meta/photos/created"
+
+    def damage_and_fail(*_):
+        settings.write_bytes(b"\0damaged")
+        raise OSError(5, "Input/output error")
+
+    monkeypatch.setattr(ServerStore, "change", damage_and_fail)
+    assert deny_reading(site.here, "other").status >= 500
+    settings.unlink()  # as the reference advises
+    site.start()
+    assert b"Deny" in site.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body
