@@ -14,7 +14,7 @@ from zs3 import Settings
 
 from .._shared.durable_queue import DurableQueue, Entry, queued_at
 from .backlog import Backlog
-from .changes import BEFORE, Change, parse_entry
+from .changes import UNMADE, Change, parse_entry
 from .left_out import LeftOut
 from .records import Receipts, target_name
 
@@ -90,7 +90,7 @@ class QueueReader:
     """Reads the entries into a backlog, in order, in one pass over the queue after another."""
 
     def __init__(
-        self, queues: Queues, backlog: Backlog, has_changed: Callable[[Change, str], bool]
+        self, queues: Queues, backlog: Backlog, has_changed: Callable[[Change, list[str]], bool]
     ) -> None:
         self._queues = queues
         self._backlog = backlog
@@ -124,11 +124,11 @@ class QueueReader:
             with contextlib.suppress(OSError, ValueError), open(path, "rb") as file:
                 message = json.loads(file.readline())
                 self._backlog.note_unfinished((message["bucket"], message["key"]))
-        elif (change := parse_entry(entry)) and BEFORE in entry.message:
+        elif (change := parse_entry(entry)) and UNMADE in entry.message:
             # The request has failed or crashed. If it has made its change, that goes to the end of
             # the queue, because a policy must follow all earlier deletions. On a full disk, the
             # entry stays, and is read again.
-            if self._has_changed(change, entry.message[BEFORE]):
+            if self._has_changed(change, entry.message[UNMADE]):
                 later = self._queues.waiting.new_name()
                 self._queues.waiting.save(Entry(later, change.message(), is_confirmed=True))
                 self._unread.append(later)

@@ -195,6 +195,23 @@ def test_a_failed_attempt_to_set_a_lost_policy_again_keeps_the_saved_policy(pair
     assert b"Deny" in pair.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body
 
 
+def test_a_failed_request_and_a_later_loss_keep_the_saved_policy(site, monkeypatch):
+    def fail(*_):
+        raise OSError(28, "No space left on device")
+
+    deny_reading(site.here, "k").ok()
+    site.reject("ServiceUnavailable")
+    site.start()  # now the queue is not read until the target is back
+    monkeypatch.setattr(ServerStore, "change", fail)
+    assert deny_reading(site.here, "other").status == 507
+    monkeypatch.undo()
+    (site.data / ".meta/photos/created").unlink()
+    site.heal()
+    site.start()
+    site.wait(61)
+    assert b"Deny" in site.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body
+
+
 def test_a_policy_whose_request_fails_late_follows_a_deletion_during_the_request(site, monkeypatch):
     site.put(secret=b"1")
     deny_reading(site.here, "secret").ok()

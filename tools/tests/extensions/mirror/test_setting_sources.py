@@ -1,0 +1,66 @@
+"""A setting or lock reaches the target without a resync, whichever way it is changed."""
+
+import pytest
+
+import zs3
+from support.checksums import md5_base64
+from support.client import head_bytes
+from support.mirror_site import Site
+from support.mirrors import ENABLED
+from support.servers import ACL
+from support.writes import LOCKABLE, configure
+from zs3_tools._shared.reserved_keys import CONFIGURATION_PREFIX, LEGAL_HOLD, locks_key
+
+
+def add_append_only_user(site, *options):
+    server = f"--port={site.here.ports[0]}", ACL
+    command = ["users", "add", "app", f"--bucket={site.here.bucket}", "--append-only"]
+    assert zs3.main([*command, *options, *server]) == 0
+
+
+def test_object_lock_that_a_new_user_needs_is_saved(tmp_path):
+    with Site(tmp_path, extension="mirror,users,object-lock") as site:
+        add_append_only_user(site, "--object-lock")
+        assert b"Enabled" in site.there.get(f"{CONFIGURATION_PREFIX}object-lock").ok().body
+
+
+def test_versioning_that_a_new_user_needs_is_saved(tmp_path):
+    with Site(tmp_path, extension="mirror,users", mirror_configuration=True) as site:
+        configure(site.here, "versioning", ENABLED.replace(b"Enabled", b"Suspended")).ok()
+        add_append_only_user(site)
+        assert site.there.get(f"{CONFIGURATION_PREFIX}versioning").ok().body == b"Enabled"
+
+
+@pytest.mark.slow
+def test_object_lock_that_a_declared_key_needs_is_saved(pair):
+    key = "append-only-object-lock@photos", "app", "app-secret-1"
+    pair.start_first("--extension=users,object-lock", f"{ACL},{':'.join(key)}")
+    pair.settle()
+    pair.here.using(key).put("k").ok()
+    pair.settle()
+    assert b"Enabled" in pair.there.get(f"{CONFIGURATION_PREFIX}object-lock").ok().body
+
+
+def test_a_release_of_a_legal_hold_applies_to_an_upload_during_its_request(tmp_path):
+    def put_held(body):
+        headers = {"content-md5": md5_base64(body), LEGAL_HOLD: "ON"}
+        site.here.on_key("PUT", "k", "", body, headers).ok()
+
+    with Site(tmp_path, extension="mirror,object-lock") as site:
+        site.here.on_bucket("PUT", headers=LOCKABLE).ok()
+        put_held(b"first")
+        body = b"<LegalHold><Status>OFF</Status></LegalHold>"
+        headers = {"content-length": str(len(body)), "content-md5": md5_base64(body)}
+        path = f"/{site.here.bucket}/k"
+        head = site.here.signed_head("PUT", path, "legal-hold", headers)
+        with site.here.connect() as connection:
+            connection.send(
+                head_bytes("PUT", f"{path}?legal-hold", head | {"expect": "100-continue"})
+            )
+            assert connection.file.readline() == b"HTTP/1.1 100 Continue\r\n"
+            connection.file.readline()
+            put_held(b"second")
+            connection.send(body)
+            connection.answer("PUT").ok()
+        assert b'"legal_hold": "OFF"' in site.there.get(locks_key("k")).ok().body
+        assert site.problems() == ""
