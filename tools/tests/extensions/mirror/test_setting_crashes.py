@@ -212,6 +212,21 @@ def test_a_failed_request_and_a_later_loss_keep_the_saved_policy(site, monkeypat
     assert b"Deny" in site.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body
 
 
+def test_a_failed_request_on_an_old_backup_keeps_the_newer_saved_policy(site, monkeypatch):
+    def fail(*_):
+        raise OSError(28, "No space left on device")
+
+    deny_reading(site.here, "k").ok()
+    backup = shutil.copytree(site.data, site.top / "backup")
+    deny_reading(site.here, "later").ok()
+    site.switch_to(backup)
+    monkeypatch.setattr(ServerStore, "change", fail)
+    assert deny_reading(site.here, "other").status == 507
+    monkeypatch.undo()
+    site.wait(61)
+    assert b"later" in site.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body
+
+
 def test_a_policy_whose_request_fails_late_follows_a_deletion_during_the_request(site, monkeypatch):
     site.put(secret=b"1")
     deny_reading(site.here, "secret").ok()

@@ -31,6 +31,13 @@ def test_versioning_that_a_new_user_needs_is_saved(tmp_path):
         assert site.there.get(f"{CONFIGURATION_PREFIX}versioning").ok().body == b"Enabled"
 
 
+def test_versioning_of_a_lockable_bucket_that_replaces_a_deleted_bucket_is_saved(tmp_path):
+    with Site(tmp_path, extension="mirror,object-lock", mirror_configuration=True) as site:
+        site.here.on_bucket("DELETE").ok()
+        site.here.on_bucket("PUT", headers=LOCKABLE).ok()
+        assert site.there.get(f"{CONFIGURATION_PREFIX}versioning").ok().body == b"Enabled"
+
+
 @pytest.mark.slow
 def test_object_lock_that_a_declared_key_needs_is_saved(pair):
     key = "append-only-object-lock@photos", "app", "app-secret-1"

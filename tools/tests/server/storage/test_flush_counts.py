@@ -13,6 +13,7 @@ from ports import reserve_port
 from support.checksums import md5_base64
 from support.client import tagging
 from support.flushes import WHOLE_DISK, Disk, replace_syncfs
+from support.servers import ACL
 from support.versions import delete_versions, id_of, set_versioning, versions
 from support.writes import configure, deny_reading
 from zs3_tools.extensions._shared.durable_queue import DurableQueue
@@ -185,6 +186,16 @@ def test_no_deletion_of_a_batch_is_sent_before_it_is_flushed(disk):
     s3.delete_objects(KEYS).ok()
     assert sent == {"write"}
     assert [message["kind"] for message, _ in queue] == ["deletion"] * len(KEYS)
+
+
+def test_the_mirrors_entry_for_versioning_that_a_new_user_needs_is_flushed(disk):
+    target = f"http://a:b@127.0.0.1:{reserve_port()}"
+    options = {"extension": "mirror,users", "mirror": target, "mirror_configuration": True}
+    disk.start(fsync=True, bucket="bucket", **options)
+    server = f"--port={disk.client().ports[0]}", ACL
+    disk.paths = []
+    assert zs3.main(["users", "add", "app", "--bucket=bucket", "--append-only", *server]) == 0
+    assert any(path.startswith(".mirror/notes/") for path in disk.paths)
 
 
 def test_a_batch_whose_first_flush_fails_changes_nothing(disk):
