@@ -178,6 +178,22 @@ def test_a_client_can_remove_a_saved_policy_that_the_source_has_lost(pair):
     assert pair.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body == b""
 
 
+def test_the_removal_of_a_lost_policy_outlasts_a_power_failure(site):
+    deny_reading(site.here, "k").ok()
+    site.reject("ServiceUnavailable")
+    site.stop()
+    (site.data / ".meta/photos/created").unlink()
+    site.start()
+    site.here.on_bucket("DELETE", "policy").ok()
+    site.stop()
+    for entry in site.data.glob(".mirror/notes/0*"):  # only its first line has been flushed
+        entry.write_bytes(entry.read_bytes().splitlines(keepends=True)[0])
+    site.heal()
+    site.start()
+    site.wait(61)
+    assert site.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body == b""
+
+
 FULL_DISK = """
 def fail(*arguments):
     raise OSError(28, "No space left on device")

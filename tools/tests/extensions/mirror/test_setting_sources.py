@@ -1,5 +1,9 @@
 """A setting or lock reaches the target without a resync, whichever way it is changed."""
 
+import json
+import os
+import sys
+
 import pytest
 
 import zs3
@@ -8,7 +12,8 @@ from support.client import head_bytes
 from support.mirror_site import Site
 from support.mirrors import ENABLED
 from support.servers import ACL
-from support.writes import LOCKABLE, configure
+from support.versions import id_of
+from support.writes import LOCKABLE, configure, set_legal_hold
 from zs3_tools._shared.reserved_keys import CONFIGURATION_PREFIX, LEGAL_HOLD, locks_key
 
 
@@ -48,26 +53,50 @@ def test_object_lock_that_a_declared_key_needs_is_saved(pair):
     assert b"Enabled" in pair.there.get(f"{CONFIGURATION_PREFIX}object-lock").ok().body
 
 
-def test_a_release_of_a_legal_hold_applies_to_an_upload_during_its_request(tmp_path):
-    def put_held(body):
-        headers = {"content-md5": md5_base64(body), LEGAL_HOLD: "ON"}
-        site.here.on_key("PUT", "k", "", body, headers).ok()
+def put_held(s3, body):
+    headers = {"content-md5": md5_base64(body), LEGAL_HOLD: "ON"}
+    s3.on_key("PUT", "k", "", body, headers).ok()
 
+
+def release_during_an_upload(s3):
+    """Release the current version's legal hold, while another client uploads a held version."""
+    body = b"<LegalHold><Status>OFF</Status></LegalHold>"
+    headers = {"content-length": str(len(body)), "content-md5": md5_base64(body)}
+    path = f"/{s3.bucket}/k"
+    head = s3.signed_head("PUT", path, "legal-hold", headers) | {"expect": "100-continue"}
+    with s3.connect() as connection:
+        connection.send(head_bytes("PUT", f"{path}?legal-hold", head))
+        assert connection.file.readline() == b"HTTP/1.1 100 Continue\r\n"
+        connection.file.readline()
+        put_held(s3, b"second")
+        connection.send(body)
+        connection.answer("PUT").ok()
+
+
+def saved_holds(site):
+    return [
+        row["legal_hold"] for row in json.loads(site.there.get(locks_key("k")).body)["versions"]
+    ]
+
+
+def test_a_release_of_a_legal_hold_applies_to_an_upload_during_its_request(tmp_path):
     with Site(tmp_path, extension="mirror,object-lock") as site:
         site.here.on_bucket("PUT", headers=LOCKABLE).ok()
-        put_held(b"first")
-        body = b"<LegalHold><Status>OFF</Status></LegalHold>"
-        headers = {"content-length": str(len(body)), "content-md5": md5_base64(body)}
-        path = f"/{site.here.bucket}/k"
-        head = site.here.signed_head("PUT", path, "legal-hold", headers)
-        with site.here.connect() as connection:
-            connection.send(
-                head_bytes("PUT", f"{path}?legal-hold", head | {"expect": "100-continue"})
-            )
-            assert connection.file.readline() == b"HTTP/1.1 100 Continue\r\n"
-            connection.file.readline()
-            put_held(b"second")
-            connection.send(body)
-            connection.answer("PUT").ok()
-        assert b'"legal_hold": "OFF"' in site.there.get(locks_key("k")).ok().body
+        put_held(site.here, b"first")
+        release_during_an_upload(site.here)
+        assert saved_holds(site) == ["OFF", "ON"]
         assert site.problems() == ""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs extended attributes")
+def test_that_release_keeps_the_saved_hold_that_the_earlier_version_has_lost(tmp_path):
+    with Site(tmp_path, extension="mirror,object-lock") as site:
+        site.here.on_bucket("PUT", headers=LOCKABLE).ok()
+        version = id_of(site.here.put("k", b"first"))
+        unheld = os.getxattr(site.bucket / "k", "user.zs3")
+        set_legal_hold(site.here, "k", version, "ON").ok()
+        site.stop()
+        os.setxattr(site.bucket / "k", "user.zs3", unheld)
+        site.start()
+        release_during_an_upload(site.here)
+        assert saved_holds(site) == ["OFF", "ON"]
