@@ -7,6 +7,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Sequence
+from typing import Any
 
 from zs3 import (
     PLUS_MARK,
@@ -92,7 +93,7 @@ HINTS = {
 class OptionParser(argparse.ArgumentParser):
     """The parser of the server's options. Its help also lists the extensions and commands."""
 
-    def format_help(self) -> str:
+    def format_help(self, *args: Any, **kwargs: Any) -> str:  # Python 3.15 passes a formatter
         lines = [INTRODUCTION, "commands (zs3 COMMAND --help shows a command's options):"]
         lines += [f"  {name:22}{summary}" for name, summary in command_summaries().items()]
         self.description = "\n".join(lines)
@@ -101,7 +102,7 @@ class OptionParser(argparse.ArgumentParser):
             lines.append(f"  {name:22}{text}")
             if options:
                 lines.append(f"{'':24}loaded by {', '.join(f'--{option}' for option in options)}")
-        return super().format_help() + "\n" + "\n".join(lines) + "\n"
+        return super().format_help(*args, **kwargs) + "\n" + "\n".join(lines) + "\n"
 
 
 def read_flags(api: ServerApi, argv: Sequence[str] | None) -> dict[str, str]:
