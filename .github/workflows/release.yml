@@ -22,7 +22,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"  # zs3.pyz starts fastest on this version, as in the image
+          python-version-file: .python-version  # zs3.pyz starts fastest on the version that built it
       - uses: docker/setup-qemu-action@v3
         with:
           platforms: arm64

@@ -1,6 +1,6 @@
 """Write out the functions that a client without credentials can make a server run.
 
-    build/python3.11/bin/python tools/dev/exposed_code.py [DIRECTORY]
+    build/python3.15/bin/python tools/dev/exposed_code.py [DIRECTORY]
 
 This starts three servers of its own under coverage.py, and sends them unsigned, badly signed and
 malformed requests. For each server, a file in DIRECTORY (by default build/exposed) gets the source

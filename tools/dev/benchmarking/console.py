@@ -1,6 +1,6 @@
 """Time a ZIP download, a deletion and an Undo of small files in the web console, in Chromium.
 
-    build/python3.11/bin/python tools/dev/benchmarking/console.py
+    build/python3.15/bin/python tools/dev/benchmarking/console.py
 
 It needs the packages of the tests. Each run has a new server with flushing and a versioned bucket.
 The user selects either the folder, or all files in it. A time lasts from the click until the

@@ -1,6 +1,6 @@
 """Fuzz zs3 for some minutes, with the Python of a test environment:
 
-    build/python3.11/bin/python tools/tests/fuzz --minutes 30
+    build/python3.15/bin/python tools/tests/fuzz --minutes 30
 
 Each round starts a new server with the next seed. To repeat a round in which the fuzzer found
 something, pass its `--server` and `--seed`. The exit status is 1 if there was a finding.
