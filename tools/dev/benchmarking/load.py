@@ -6,6 +6,7 @@ outstanding responses, and count only the successful ones.
 
 from __future__ import annotations
 
+import ctypes
 import json
 import math
 import os
@@ -189,7 +190,8 @@ def children_cpu_seconds() -> float:
 @contextmanager
 def request_file(requests: list[Request]) -> Iterator[str]:
     """Yield the path of a file for replay.lua. It is in memory, so the disk stays idle."""
-    with open(os.memfd_create("requests"), "wb") as file:
+    libc = ctypes.CDLL(None)  # conda's builds of Python lack os.memfd_create
+    with open(libc.memfd_create(b"requests", 0), "wb") as file:
         for request in requests:
             file.write(b"%d\n" % sum(map(len, request)))
             file.writelines(request)
