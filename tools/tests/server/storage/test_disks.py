@@ -78,7 +78,7 @@ def test_a_slow_copy_to_a_full_disk_has_the_status_507(
 
 
 @pytest.mark.heavy
-@pytest.mark.skipif(not hasattr(os, "copy_file_range"), reason="this Python has no kernel copy")
+@pytest.mark.skipif(not hasattr(os, "copy_file_range"), reason="does not apply: no kernel copy")
 def test_a_copy_with_shared_blocks_needs_no_free_space(folder: Path) -> None:
     with small_disk(folder, "btrfs", str(150 << 20)) as server:
         s3 = server.client("bucket")
