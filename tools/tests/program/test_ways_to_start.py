@@ -85,7 +85,8 @@ def test_a_mistake_names_its_remedy_and_creates_nothing(arguments, remedy):
 
 def test_zs3_server_knows_the_options_of_every_extension():
     manual = run(*ZS3, f"--extension={','.join(BUNDLED_EXTENSIONS)}", "--help").stdout
-    options = dict(re.findall(r"(?m)^  (--(?!version|extension)[\w-]+)( \S)?", manual))
+    aliases = r"(?:, -[\w-]+)*"  # since Python 3.13, the value's name follows only the last one
+    options = dict(re.findall(rf"(?m)^  (--(?!version|extension)[\w-]+){aliases}( \S)?", manual))
     assert options["--mirror-max-rate"] and not options["--mirror-configuration"]
     flags = [f"{name}=1" if value else name for name, value in options.items()]
     assert "the option --last is not" in run(*ZS3, "server", *flags, "--last").stderr
