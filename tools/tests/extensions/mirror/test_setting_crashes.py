@@ -277,3 +277,28 @@ def test_a_failed_request_that_damages_the_settings_keeps_the_saved_policy(site,
     settings.unlink()  # as the reference advises
     site.start()
     assert b"Deny" in site.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body
+
+
+def test_the_same_policy_again_replaces_a_newer_saved_policy(site):
+    deny_reading(site.here, "k").ok()
+    backup = shutil.copytree(site.data, site.top / "backup")
+    deny_reading(site.here, "later").ok()
+    site.switch_to(backup)
+    deny_reading(site.here, "k").ok()
+    site.wait(61)
+    assert b"later" not in site.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body
+
+
+def test_a_policy_in_place_of_a_lost_one_outlasts_a_crash(pair):
+    lose_policy(pair)
+    crash_after(pair, "PutBucketPolicy", lambda: deny_reading(pair.here, "later"))
+    assert b"later" in pair.there.get(f"{CONFIGURATION_PREFIX}policy").ok().body
+
+
+def test_the_entry_of_a_change_that_was_made_is_no_longer_conditional(site):
+    site.reject("ServiceUnavailable")
+    site.start()
+    deny_reading(site.here, "k").ok()
+    lines = [each.read_text().splitlines()[-1] for each in site.data.glob(".mirror/notes/0*")]
+    (line,) = [each for each in lines if "./policy" in each]
+    assert "unmade" not in line
