@@ -1,7 +1,8 @@
 """Build the container image with Podman, and run it.
 
-No registry is needed: the base is Debian 13 with Python, built by mmdebstrap. Podman keeps all its
-state in a temporary directory, and containers have no network unless a test asks for it."""
+No registry is needed: the base is Debian 13, built by mmdebstrap, with Debian's Python in place of
+the Dockerfile's newer one. Podman keeps all its state in a temporary directory, and containers have
+no network unless a test asks for it."""
 
 from __future__ import annotations
 
