@@ -16,8 +16,9 @@ TRAP = "open('ran', 'w').close()"
 def copy_tools(script):
     """Copy what the full server needs, and return its directory."""
     tools = script.with_name("tools")
+    unfinished = shutil.ignore_patterns("*.pyc.*")  # files that other tests are still writing
     for name in "_shared", "extensions", "program", "server":
-        shutil.copytree(HERE / "tools" / name, tools / name)
+        shutil.copytree(HERE / "tools" / name, tools / name, ignore=unfinished)
     for name in "__init__.py", "zs3-version":
         shutil.copy(HERE / "tools" / name, tools)
     return tools
