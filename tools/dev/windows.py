@@ -5,9 +5,9 @@ Python:
     python3 tools/dev/windows.py zs3.py --port=9000
     python3 tools/dev/windows.py -m pytest test_zs3.py
 
-It needs pip, and Debian's packages wine and wine64. The first run installs the version of this
-Python for Windows, from conda-forge, with boto3 and pytest in build/windows. On disks with FAT,
-Windows cannot replace or delete open files: FAT=1 in the environment simulates that.
+It needs pip, and Debian's packages wine and wine64. The first run installs Python for Windows,
+from conda-forge, with boto3 and pytest in build/windows. On disks with FAT, Windows cannot replace
+or delete open files: FAT=1 in the environment simulates that.
 
 Wine 8 has a race of its own. If a file loses its name just as it is opened, the descriptor can be
 read, but os.stat on it keeps failing with "Invalid handle". So on rare occasions, a test that races
@@ -23,7 +23,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-VERSION = "{}.{}".format(*sys.version_info)
+VERSION = "3.14"
 PYTHON_ROOT = Path(__file__).resolve().parents[2] / "build/windows" / VERSION
 INSTALL = f"""
 import asyncio, os, rattler
