@@ -34,7 +34,7 @@ MIB = 1 << 20
 STARTS = 9
 OBJECT_BYTES = 100 * MIB
 PYTHON = Path(sys.executable).resolve()
-LIBRARY = Path(sysconfig.get_path("stdlib"))
+LIBRARY = Path(sysconfig.get_path("stdlib")).resolve()
 UNUSED = re.compile(
     r"(asyncio|config-.*|curses|dbm|distutils|doctest|ensurepip|idlelib|lib2to3|multiprocessing"
     r"|pdb|_pydecimal|pydoc.*|_pyrepl|site-packages|sitecustomize|sqlite3|test|tkinter|turtle.*"

@@ -36,7 +36,7 @@ def named_as_missing(feature, hidden, top, remote):
     try:
         feature(Device(top, remote, startup))
     except Stopped as stop:
-        named = {*re.findall(r"import of (\w+)", str(stop))} & hidden
+        named = {*re.findall(r"(?:import of |library module ')(\w+)", str(stop))} & hidden
         assert named, f"without {hidden}: {stop}"
         return named
     return set()
