@@ -37,6 +37,8 @@ def named_as_missing(feature, hidden, top, remote):
         feature(Device(top, remote, startup))
     except Stopped as stop:
         named = {*re.findall(r"(?:import of |library module ')(\w+)", str(stop))} & hidden
+        if "cannot import name 'pbkdf2_hmac'" in str(stop):  # only OpenSSL has it since Python 3.12
+            named = {"_hashlib"} & hidden
         assert named, f"without {hidden}: {stop}"
         return named
     return set()
