@@ -74,7 +74,8 @@ def test_a_read_does_not_pay_for_the_other_parts(client, counter):
         upload, parts = upload_parts(client, range(1, count + 1))
         page = {"uploadId": upload, "max-parts": 5, "part-number-marker": 20}
         listing = counter.work(lambda: client.get("k", page))
-        version = id_of(client.complete("k", upload, parts))
+        client.complete("k", upload, parts).ok()
+        version = id_of(client.head("k"))  # the response of a slow completion has no version ID
         assert client.get("k", range="bytes=7-17").body == b"00200003000"
         assert client.get("k", {"partNumber": count}).body == b"%05d" % count
         return {
@@ -104,7 +105,8 @@ def test_a_change_of_a_multipart_object_shows_in_the_next_read(client):
 
 def test_a_listing_does_not_change_what_the_next_read_gets(client):
     set_versioning(client, "Enabled")
-    version = id_of(client.complete("k", *upload_parts(client, range(1, 200))))
+    client.complete("k", *upload_parts(client, range(1, 200))).ok()
+    version = id_of(client.head("k"))
     for _ in ("the current version", "a noncurrent version"):
         client.on_bucket("GET", "versions").ok()
         assert client.get("k", {"versionId": version, "partNumber": 199}).body == b"00199"
