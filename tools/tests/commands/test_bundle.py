@@ -59,7 +59,7 @@ def test_it_serves_with_every_extension_and_runs_the_commands(bundle, tmp_path):
 def test_another_copy_of_the_sources_gives_the_same_bytes(bundle, tmp_path):
     for name in ("zs3.py", "zs3_dist.py"):
         shutil.copy(HERE / name, tmp_path)
-    unshipped = shutil.ignore_patterns("dev", "tests")
+    unshipped = shutil.ignore_patterns("__pycache__", "dev", "tests")
     shutil.copytree(HERE / "tools", tmp_path / "tools", ignore=unshipped, copy_function=shutil.copy)
     (tmp_path / "tools/commands/._status.py").write_bytes(b"\0\5")
     again = build(tmp_path / "again.pyz", source=tmp_path, PYTHONHASHSEED="7", TZ="Asia/Tokyo")

@@ -8,7 +8,8 @@ import sys
 import pytest
 
 import zs3
-from support.servers import HERE, Server
+from support.servers import Server
+from support.sources import copy_sources
 
 TRAP = "open('ran', 'w').close()"
 
@@ -16,11 +17,8 @@ TRAP = "open('ran', 'w').close()"
 def copy_tools(script):
     """Copy what the full server needs, and return its directory."""
     tools = script.with_name("tools")
-    unfinished = shutil.ignore_patterns("*.pyc.*")  # files that other tests are still writing
-    for name in "_shared", "extensions", "program", "server":
-        shutil.copytree(HERE / "tools" / name, tools / name, ignore=unfinished)
-    for name in "__init__.py", "zs3-version":
-        shutil.copy(HERE / "tools" / name, tools)
+    parts = "__init__.py", "_shared", "extensions", "program", "server", "zs3-version"
+    copy_sources(tools, *parts, below="tools")
     return tools
 
 

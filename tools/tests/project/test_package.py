@@ -19,6 +19,7 @@ import pytest
 from layers import LAYERS
 from style import documented_names
 from support.servers import ACL, HERE, Server, distributed
+from support.sources import copy_sources
 
 for package in ("hatchling", "pip"):
     pytest.importorskip(package, reason=f"{package} is not installed")
@@ -184,9 +185,7 @@ def bundle(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The bundle, built from only the files that the image's build can see."""
     context = tmp_path_factory.mktemp("context")
     ignored = (HERE / "tools/image/Dockerfile.dockerignore").read_text("utf-8")
-    for name in re.findall(r"(?m)^!(.*)", ignored):
-        (context / name).parent.mkdir(parents=True, exist_ok=True)
-        (shutil.copytree if (HERE / name).is_dir() else shutil.copy)(HERE / name, context / name)
+    copy_sources(context, *re.findall(r"(?m)^!(.*)", ignored))
     output = tmp_path_factory.mktemp("bundle") / "zs3.pyz"
     run(sys.executable, "-S", "zs3.py", "bundle", f"--output={output}", folder=context)
     shutil.rmtree(context)

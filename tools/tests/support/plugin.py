@@ -3,26 +3,22 @@
 from __future__ import annotations
 
 import re
-import shutil
 import sys
-from functools import partial
 from pathlib import Path
 
 from support.environment import clean_environment
 from support.servers import HERE
+from support.sources import copy_sources
 from tools.dev import hangs
 
 
 def run_pytest(directory: Path, *options: str) -> str:
     """Run pytest as a user would, with the files of the wheel. Return its output."""
-    shutil.copy2(HERE / "zs3.py", directory)  # with its date, so that its bytecode stays valid
-    unfinished = shutil.ignore_patterns("*.pyc.*")  # files that other tests are still writing
-    copy = partial(shutil.copytree, ignore=unfinished, dirs_exist_ok=True)
+    copy_sources(directory, "zs3.py")
     if (HERE / "__pycache__").exists():
-        copy(HERE / "__pycache__", directory / "__pycache__")
-    for name in ("_minio", "_shared", "extensions", "program", "server", "testing"):
-        copy(HERE / "tools" / name, directory / "zs3_tools" / name)
-    shutil.copy(HERE / "tools/zs3-version", directory / "zs3_tools")
+        copy_sources(directory, "__pycache__")
+    parts = "_minio", "_shared", "extensions", "program", "server", "testing", "zs3-version"
+    copy_sources(directory / "zs3_tools", *parts, below="tools")
     (directory / "zs3_tools/__init__.py").touch()  # takes precedence over an installed copy
     environment = clean_environment(AWS_EC2_METADATA_DISABLED="true")
     plugins = ["-p", "no:cacheprovider", "-p", "no:zs3", "-p", "zs3_tools.testing.plugin"]
