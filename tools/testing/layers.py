@@ -92,9 +92,7 @@ def copy_file(source: str, target: str) -> None:
     """Like shutil.copy2, which would call a fixture's mock of open() or os.stat()."""
     with real_open(source, "rb") as original, real_open(target, "wb") as copy:
         copyfileobj(original, copy)
-    attributes = []
-    with contextlib.suppress(AttributeError, OSError):  # the system has no extended attributes
-        attributes = [name for name in os.listxattr(source) if name.startswith("user.")]
+    attributes = [name for name in zs3.attribute_names(source) if name.startswith("user.")]
     for name in attributes:
         os.setxattr(target, name, os.getxattr(source, name))
     status = stat(source)

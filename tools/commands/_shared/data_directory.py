@@ -69,10 +69,8 @@ def retiring_advice(root: str) -> str:
 
 def unmarking_commands(path: Path) -> list[str]:
     """Return a command to remove each mark that a server has given a bucket's directory or disk."""
-    commands = []
-    with contextlib.suppress(AttributeError, OSError):  # it has no extended attributes
-        marks = (name for name in os.listxattr(path) if name.startswith(f"{zs3.XATTR}."))
-        commands += [shlex.join(["setfattr", "-x", name, str(path)]) for name in marks]
+    marks = (name for name in zs3.attribute_names(str(path)) if name.startswith(f"{zs3.XATTR}."))
+    commands = [shlex.join(["setfattr", "-x", name, str(path)]) for name in marks]
     temp = f"{path}/{zs3.TEMP_DIRECTORY}"
     marks = (name for name in zs3.sorted_names(temp) if name.startswith("disk-"))
     return commands + [shlex.join(["rmdir", f"{temp}/{name}"]) for name in marks]
