@@ -54,7 +54,7 @@ def is_locked_by_others(path: str) -> bool:
 
 def server_locks(root: str) -> list[str]:
     """Return the files that are locked by the servers that may write to a data directory."""
-    names = (name for name in zs3.sorted_names(f"{root}/.locks") if name.startswith("temp-"))
+    names = zs3.server_names(root)
     return list(filter(is_locked_by_others, (f"{root}/.locks/{name}" for name in names)))
 
 
