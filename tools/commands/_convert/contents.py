@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import functools
 import os
 from collections.abc import Callable, Iterator
 
@@ -44,10 +45,7 @@ class ContentCopier:
         if info.wrong_size is not None:
             raise CorruptedFile(f"it has {info.wrong_size:,} bytes instead of {info.size:,}")
         stored: zs3_dist.Value = {}
-
-        def read() -> Iterator[bytes]:
-            return self._read_and_store(path, info, stored)
-
+        read = functools.partial(self._read_and_store, path, info, stored)
         if not (stored_files.has_digest_etag(info) or stored_files.full_checksum(info)):
             for _ in read():
                 pass  # another application has written the file, so it has no checksum
