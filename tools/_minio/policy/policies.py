@@ -13,6 +13,7 @@ from typing import Any
 
 from zs3 import S3Error
 
+from ...server.documents import as_list
 from ...server.policy.conditions import CONDITION_KEYS
 from ...server.policy.context import passes
 from ...server.policy.parser import parse_policy_condition, require
@@ -175,8 +176,7 @@ def parse_statement(statement: Any, user: str) -> tuple[Statement, str]:
 
 def statements_of(document: Document) -> list[Any]:
     """Return the JSON of a policy's statements."""
-    statements = document.get("Statement") or []
-    return statements if isinstance(statements, list) else [statements]
+    return as_list(document.get("Statement") or [])
 
 
 def parse_policy(document: Document, user: str, name: str = "") -> list[Statement]:
