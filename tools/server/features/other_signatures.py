@@ -1,17 +1,20 @@
-"""Less common signatures: for another spelling of the host, and Version 2 in a header."""
+"""Less common signatures: for another spelling of the host or query, and Version 2 in a header."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from urllib.parse import quote, urlencode
 
 from zs3 import (
     Request,
+    canonical_query,
     check_signature_v2,
     check_skew,
     host_bucket,
     parse_amz_date,
     parse_http_date,
+    split_query,
 )
 
 
@@ -26,6 +29,13 @@ def signed_for_other_hosts(request: Request, canonical: str) -> Iterator[str]:
     others = [f"{bucket}.{name}" if bucket else name for name in request.settings.signed_hosts]
     for other in (re.sub(r":\d+$", "", host), *others):
         yield canonical.replace(f"\nhost:{host}\n", f"\nhost:{other}\n", 1)
+
+
+def signed_in_order(request: Request, canonical: str) -> Iterator[str]:
+    """Accept the signatures of mc and minio-go, which don't sort a repeated parameter's values."""
+    pairs = sorted(split_query(request.raw_query), key=lambda pair: pair[0])
+    query = urlencode(pairs, quote_via=quote)
+    yield canonical.replace(f"\n{canonical_query(request.raw_query)}\n", f"\n{query}\n", 1)
 
 
 def check_authorization_v2(request: Request, text: str, now: float) -> None:
