@@ -23,7 +23,8 @@ from zs3 import Operation, Request, Response, S3Error, Store, make_change, shall
 from ...server.documents import as_list, strict_text
 from ...server.features.access_settings import check_public_policy
 from ...server.features.public_access import POLICY
-from ...server.policy.conditions import OPERATOR, compare
+from ...server.policy.conditions import OPERATOR
+from ...server.policy.context import passes
 from ...server.policy.parser import parse_bucket_policy, validate_policy, without_repetition
 from ...server.policy.statements import MAX_POLICY_BYTES, USER_ARN, as_patterns
 from .common import peek_body
@@ -98,16 +99,11 @@ def holds(operator: str, found: str | None, wanted: Any) -> bool:
     patterns = as_patterns(wanted, r"\[" if "Like" in operator else r"[\[*?]")
     if operator.startswith(("Bool", "Null")):
         patterns = [pattern.lower() for pattern in patterns]
-    if operator == "Null":
-        return patterns == ["true" if found is None else "false"]
-    is_negated = "Not" in operator
-    if found is None and quantifier:
+    if found is None and quantifier and operator != "Null":
         return quantifier == "ForAllValues" or "IfExists" in operator
-    if found is None:
-        return is_negated or "IfExists" in operator
-    if not operator.startswith(("String", "Bool")):
+    if found is not None and not operator.startswith(("String", "Bool", "Null")):
         raise S3Error("MalformedPolicy", f"{operator} cannot compare the text {found}.")
-    return any(compare(operator, found, pattern) for pattern in patterns) != is_negated
+    return passes(operator, found, patterns)
 
 
 def split_conditions(request: Request, conditions: Json) -> tuple[Json, list[tuple[str, str, Any]]]:
