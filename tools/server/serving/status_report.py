@@ -77,10 +77,6 @@ def _damaged_settings(bucket: BucketInfo) -> Iterator[str]:
             )
 
 
-# A bucket setting -> a function that describes the background work for a bucket with that setting.
-_SETTING_REPORTS = {"lifecycle": report_sweep}
-
-
 def is_from_admin(service: Service, request: Request, action: str = "admin:*") -> bool:
     """Authenticate a request for one of the server's own paths, and return whether to admit it.
 
@@ -123,7 +119,7 @@ def status_report(
 ) -> dict[str, Any]:
     """Return what the server and its extensions know about their state. None means unknown.
 
-    `with_settings` adds _SETTING_REPORTS, which can take seconds, and which no metric needs.
+    `with_settings` adds the lifecycle sweeps, which can take seconds, and which no metric needs.
     """
     settings = service.settings
     users = dict.fromkeys(settings.credentials.copy().values())  # as_sent lists some users twice
@@ -140,7 +136,7 @@ def status_report(
         "extensions": sorted(settings.api.extensions),
         "lacks_minio_rules": lacks_minio_rules(settings.api, settings.options.get("data_dir")),
         "buckets": None,
-        **dict.fromkeys(_SETTING_REPORTS),
+        "lifecycle": None,
         "cluster": node_of(service.store).cluster_status(),
         "verification": None,
         "backup": None,
@@ -153,11 +149,11 @@ def status_report(
         check_ready(service)
         buckets = service.store.list_buckets()
         report["buckets"] = [info.name for info in buckets]
-        for name, describe in _SETTING_REPORTS.items() if with_settings else ():
-            report[name] = [
-                {"bucket": info.name} | describe(service.store, info)
+        if with_settings:
+            report["lifecycle"] = [
+                {"bucket": info.name} | report_sweep(service.store, info)
                 for info in buckets
-                if name in info.settings
+                if "lifecycle" in info.settings
             ]
         report["problems"] += [
             f"This server refuses all requests for the bucket {info.name}. Restart it with {needs}."
