@@ -119,7 +119,7 @@ def open_node(args: argparse.Namespace) -> ManagedStore:
         cluster.credentials = lambda: args.credentials
         undo.callback(cluster.peers.close)
         store = ManagedStore(cluster, lock)
-        if directory := getattr(args, "data_directory", None):  # zs3.prepare_folder sets it
+        if directory := getattr(args, "data_directory", None):  # `prepare_folder` sets it
             store.check_directory = directory.check
         if not log.members:  # if the node has lost its database, look for its former peers
             args.bootstrap = [*args.bootstrap, *former_addresses(data / ".index")]

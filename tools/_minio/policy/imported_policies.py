@@ -22,7 +22,7 @@ COVERING_ACTIONS = {"DeleteObject", "GetObject", "ListBucket", "PutObject"}
 
 
 def bucket_settings(request: Request) -> Mapping[str, str]:
-    """Return the configuration that zs3.decide has read for a request."""
+    """Return the configuration that `decide` in access_decisions.py has read for a request."""
     return request.bucket_info.settings if request.bucket_info else {}
 
 

@@ -139,7 +139,7 @@ def is_minio_action(pattern: str, is_case_sensitive: bool = True) -> bool:
 
 
 def passes_in_minio(operator: str, found: str | None, values: Sequence[str]) -> bool:
-    """Like zs3.passes, but even NumericNotEquals needs a number."""
+    """Like `passes`, but even NumericNotEquals needs a number."""
     if operator.startswith("Numeric") and not found:
         return operator.endswith("IfExists")
     return passes(operator, found, values)

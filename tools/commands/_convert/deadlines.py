@@ -1,7 +1,8 @@
 """Keep locks and lifecycle rules from taking effect earlier in the cluster.
 
 A standalone server remembers how far its clock has jumped, and adds that to the deadlines of older
-objects (see zs3.Clock). A cluster stores no jumps, so they become part of the deadlines themselves.
+objects (see server/storage/clock.py). A cluster stores no jumps, so they become part of the
+deadlines themselves.
 """
 
 from __future__ import annotations

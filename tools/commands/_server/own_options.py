@@ -11,7 +11,7 @@ from ...program.extensions import BUNDLED_EXTENSIONS
 from ...program.options import ALIASES, BUILT_IN_OPTIONS, read_option
 
 # An option of a bundled extension -> whether it takes a value. The options that are only in
-# zs3.BUNDLED_EXTENSIONS all take a value.
+# BUNDLED_EXTENSIONS all take a value.
 EXTENSION_OPTIONS = {
     "mirror-configuration": False,
     "mirror-max-rate": True,

@@ -64,7 +64,7 @@ def sorted_names(directory: str, status: os.stat_result, first: str) -> Iterator
 
 
 class UncachedDirectories:
-    """Takes the place of zs3.DirectoryCache."""
+    """Takes the place of the DirectoryCache of storage/listing_caches.py."""
 
     def names(self, directory: str, may_watch: object = None) -> Names:
         directory = file_name("", directory)

@@ -6,11 +6,6 @@ from zs3 import PROXY_HEADERS, Request, S3Error, Settings, parse_address, parse_
 
 from .conditions import OWN_HOST
 
-# A policy knows a request by a "name": an action and a resource, such as s3:GetObject on
-# photos/cat.jpg. A PolicyContext is one name, and `applies` compares it with one statement.
-# `evaluate`, at the end, does that for whole policies. Start reading there.
-
-
 UNKNOWN_ADDRESS = (
     "The client's address (aws:SourceIp) is unknown, because the request came through a proxy. The"
     " proxy must send X-Forwarded-For, and zs3 must be started with its address in --trusted-proxy."

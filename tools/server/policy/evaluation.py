@@ -1,4 +1,9 @@
-"""Evaluates policies of every kind, and explains a refusal."""
+"""Evaluates policies of every kind, and explains a refusal.
+
+A policy knows a request by a "name": an action and a resource, such as s3:GetObject on
+photos/cat.jpg. A PolicyContext is one name, and `applies` compares it with one statement.
+`evaluate` does that for whole policies. Start reading there.
+"""
 
 from __future__ import annotations
 

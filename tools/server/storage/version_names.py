@@ -17,7 +17,7 @@ def as_version(headers: Mapping[str, str]) -> dict[str, str]:
     return {**headers, ACL: headers.get(ACL) or NOT_INHERITED}
 
 
-# The stored headers that are described above.
+# The stored headers that versioned_files.py describes.
 NULL_NAME = "zs3-null"
 SINCE = "zs3-noncurrent"
 NAMELESS = VersionName(NULL)  # stands for the NAME of a current null version that has none
