@@ -113,7 +113,7 @@ def test_a_listener_selects_events_and_keys(s3: Client) -> None:
 
 
 def test_repeated_events_can_be_signed_in_the_order_of_minio_go(s3: Client) -> None:
-    signer, query = Signer(), "events=s3%3A%2A&events=a&ping=10"
+    signer, query = Signer(), "events=s3%3A%2A&events=a&ping=10&prefix=my%20cats%2F"
     headers = s3.signed_head("GET", "/photos", query, signer=signer)
     canonical = signer.canonical_request.replace(
         "events=a&events=s3%3A%2A", "events=s3%3A%2A&events=a"

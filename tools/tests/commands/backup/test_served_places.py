@@ -128,6 +128,18 @@ def test_the_advice_for_a_former_buckets_disk_makes_it_usable(home):
     assert home.restore(into=disk) == 0
 
 
+def test_the_advice_for_a_former_buckets_disk_keeps_other_applications_attributes(home):
+    disk = home.other_disk()
+    os.setxattr(disk, "user.comment", b"blue disk")
+    assert home.back_up() == 0
+    (home.data / "linked").symlink_to(disk)
+    home.client("linked")
+    home.stop()
+    (home.data / "linked").unlink()
+    assert home.restore(into=disk) == 2
+    assert "setfattr" in home.output and "user.comment" not in home.output
+
+
 @pytest.mark.parametrize("place", ["old disk", "old disk/backups"])
 def test_only_a_former_data_directory_gets_advice_that_makes_it_a_destination(home, place):
     home.destination = home.top / place

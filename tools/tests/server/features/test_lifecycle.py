@@ -436,6 +436,12 @@ def test_the_status_says_when_the_current_rules_were_last_applied(s3: Expiring) 
     assert f"photos: the last run began on {day}, and has not finished" in screen()
 
 
+def test_the_status_reports_no_lifecycle_for_a_bucket_with_other_settings(s3: Expiring) -> None:
+    s3.service.ready = True
+    set_versioning(s3, "Enabled")
+    assert json.loads(s3.request("GET", STATUS_PATH).ok().body)["lifecycle"] == []
+
+
 def test_the_status_dates_the_last_run_while_the_clock_is_behind(
     s3: Expiring, monkeypatch: pytest.MonkeyPatch
 ) -> None:
