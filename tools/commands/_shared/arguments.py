@@ -20,5 +20,5 @@ def parse_options(parser: argparse.ArgumentParser, arguments: list[str]) -> argp
     """Like parser.parse_args(), but don't print a mistyped option's value: it may be a secret."""
     options, unknown = parser.parse_known_args(arguments)
     if unknown:
-        parser.error(f"unrecognized argument: {re.split('[=:]', unknown[0])[0]}")
+        parser.error(f"unrecognized argument: {re.split('[=: ]', unknown[0])[0]}")
     return options
