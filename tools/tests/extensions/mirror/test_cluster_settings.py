@@ -9,17 +9,19 @@ import threading
 
 import pytest
 
+import zs3
 from support.mirrors import Pair, error, next_second, report_of, setup_code
 from support.servers import CHANGED, distributed, wait_until
 from support.signatures import ADMIN
-from support.writes import deny_reading
-from zs3_tools._shared.reserved_keys import CONFIGURATION_PREFIX, GONE, OUT_OF_ORDER
+from support.writes import configure, deny_reading, id_of, set_legal_hold, set_versioning
+from zs3_tools._shared.reserved_keys import CONFIGURATION_PREFIX, GONE, OUT_OF_ORDER, locks_key
 
 POLICY = CONFIGURATION_PREFIX + "policy"
+LOCKING = zs3.xml(ObjectLockConfiguration=zs3.xml(ObjectLockEnabled="Enabled")).encode()
 
 
 class Nodes(Pair):
-    """A cluster and its target, with a link that can hold back uploads of the saved policy."""
+    """A cluster and its target, with a link that can hold back uploads of a saved document."""
 
     def __init__(self, folder):
         super().__init__(folder)
@@ -27,6 +29,7 @@ class Nodes(Pair):
         self.link.answer = self.answer
         self.nodes = {}
         self.gates = []
+        self.gated_key = POLICY
 
     def start(self, name, *flags, joins="a", ready=True):
         if name in self.nodes:
@@ -36,7 +39,7 @@ class Nodes(Pair):
             *distributed([] if joins == name else [self.nodes[joins]]),
             *flags,
             "--bucket=photos",
-            "--extension=mirror",
+            "--extension=mirror,object-lock",
             "--mirror-configuration",
             f"--mirror={self.link.url}",
             prelude=CHANGED.format(setup_code()),
@@ -52,7 +55,7 @@ class Nodes(Pair):
         return client
 
     def answer(self, asked):
-        if self.gates and asked.method == "PUT" and POLICY in asked.target:
+        if self.gates and asked.method == "PUT" and self.gated_key in asked.target:
             self.gates.pop().wait(100)
         return self.link.forward(asked)
 
@@ -103,6 +106,24 @@ def test_a_resync_saves_the_change_that_another_node_has_queued(cluster, change)
     saved = cluster.there.get(POLICY).ok()
     assert OUT_OF_ORDER not in saved.headers
     assert saved.body == b"" if change == "deleted" else b"photos/new" in saved.body
+
+
+@pytest.mark.heavy
+def test_a_lock_differs_only_until_another_nodes_queued_release_arrives(cluster):
+    set_versioning(cluster.here, "Enabled")
+    configure(cluster.here, "object-lock", LOCKING).ok()
+    version = id_of(cluster.here.put("k"))
+    set_legal_hold(cluster.here, "k", version).ok()
+    cluster.settled("a")
+    cluster.gated_key = locks_key("k")
+    gate = cluster.hold(lambda: set_legal_hold(cluster.here, "k", version, "OFF").ok())
+    held = cluster.there.get(locks_key("k")).ok().body
+    cluster.start("b")
+    wait_until(lambda: cluster.settled("b")["different_keys"] == ["photos/k"], 60)
+    assert cluster.there.get(locks_key("k")).body == held  # b has no evidence of the release
+    gate.set()
+    wait_until(lambda: not cluster.settled("b")["problems"], 60)
+    assert cluster.there.get(locks_key("k")).ok().body != held
 
 
 @pytest.mark.heavy
