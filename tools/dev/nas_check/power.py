@@ -64,17 +64,17 @@ def create_settings() -> dict[str, bool]:
 
 
 def prepare(dataset: str) -> Site:
-    """Create a dataset with two public buckets, and return its server."""
+    """Create a dataset with two buckets of public objects, and return its server."""
     shell(f"zfs create {dataset}")
     site = Site(f"/{dataset}")
     if "dir-in-time" in dataset:
         shell(f"zfs set xattr=dir {dataset}")
     for bucket in ("plain", "locked"):
-        site.request("PUT", f"/{bucket}", "", {"x-amz-acl": "public-read"})
+        site.request("PUT", f"/{bucket}")
     site.request("PUT", "/locked?versioning", VERSIONING)
     site.request("PUT", "/locked?object-lock", LOCKING)
     for bucket in ("plain", "locked"):
-        site.request("PUT", f"/{bucket}/key", "old")
+        site.request("PUT", f"/{bucket}/key", "old", {"x-amz-acl": "public-read"})
     site.request("POST", "/plain/parts?uploads")
     if "dir-too-late" in dataset:
         shell(f"zfs set xattr=dir {dataset}")
