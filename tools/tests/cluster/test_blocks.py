@@ -225,7 +225,7 @@ def test_after_a_power_failure_of_all_nodes_each_object_has_its_blocks(
     assert all(objects[key] in found for key, found in texts.items())
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_write_ahead_log_shrinks_after_a_large_change(tmp_path: Path) -> None:
     """As when a node gets the metadata of a large cluster."""
     records = zs3_dist.Records(str(tmp_path / "records.db"))

@@ -655,6 +655,7 @@ def test_mending_a_database_needs_room_for_one_copy_and_says_so(nodes, monkeypat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["snapshot", "merge", "outvoted"])
+@pytest.mark.heavy_after_first
 def test_an_intact_node_saves_what_it_has_before_it_adopts_a_loss(cluster, path):
     gone = {name: cluster.identity(name) for name in "bc"}
     blocks = set(disk(cluster, "b").blocks())

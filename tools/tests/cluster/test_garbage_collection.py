@@ -116,6 +116,7 @@ def test_garbage_is_collected_safely_beside_a_node_of_the_last_release(monkeypat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("restarts", [True, False])
+@pytest.mark.heavy_after_first
 def test_by_default_garbage_goes_although_a_node_is_away_every_eight_minutes(machines, restarts):
     for name, flags in COMMANDS.items():
         machines.start(name, *flags)

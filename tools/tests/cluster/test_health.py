@@ -47,6 +47,7 @@ def add_node(cluster, name="d"):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("found_by", ["restart", "audit", "read"])
+@pytest.mark.heavy_after_first
 def test_a_block_without_any_copy_is_reported_until_its_object_is_deleted(
     cluster, found_by, caplog
 ):

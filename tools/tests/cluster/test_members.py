@@ -381,6 +381,7 @@ def test_an_empty_cluster_starts_over_if_its_only_voter_loses_its_disk(
 @pytest.mark.slow
 @pytest.mark.parametrize("names", ["ab", "abc"])
 @pytest.mark.parametrize("writes", [False, True])
+@pytest.mark.heavy_after_first
 def test_a_backup_from_a_single_node_cluster_brings_no_old_value_back(
     monkeypatch: pytest.MonkeyPatch, names: str, writes: bool
 ) -> None:

@@ -92,6 +92,7 @@ def test_a_new_node_says_why_it_cannot_join_an_older_cluster(tmp_path):
     second.wait(lambda ping: "its release is too far" in ping["waiting"])
 
 
+@pytest.mark.heavy
 def test_a_member_that_skips_a_release_names_the_older_member(tmp_path):
     older = process_of(TOO_OLD, tmp_path / "older")
     first = older(tmp_path / "a", "--bucket=photos")

@@ -91,7 +91,7 @@ def test_an_unknown_extension_writes_nothing(tmp_path):
     assert done.returncode == 2 and "prometheus" in done.stderr and not os.listdir(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_it_is_the_full_server_however_its_path_is_written(bundle, tmp_path):
     (tmp_path / "link").symlink_to(bundle)
     for path in "link", f"../{tmp_path.name}/./link", os.path.relpath(bundle, tmp_path):

@@ -83,6 +83,7 @@ def test_the_servers_origins_are_shown_but_are_not_the_buckets_configuration(bro
         assert error_of(s3.get_bucket_cors, Bucket="photos") == "NoSuchCORSConfiguration"
 
 
+@pytest.mark.heavy
 def test_unreadable_rules_are_not_shown_as_none_and_cannot_be_replaced(tab, s3):
     set_rules(s3, {"Expiration": {"Days": 1}})
     set_policy(s3, Effect="Deny", Action="s3:GetLifecycle*", Resource="arn:aws:s3:::photos")

@@ -44,6 +44,7 @@ def block(root, name):
 
 
 @pytest.mark.parametrize("others", [[], situations.OTHER_STATEMENTS], ids=["alone", "with others"])
+@pytest.mark.heavy_after_first
 def test_the_box_adds_and_removes_one_statement(visit, root, others):
     root.put("a", x_amz_acl="private").ok()
     if others:

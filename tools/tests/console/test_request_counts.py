@@ -24,6 +24,7 @@ def requests_for(user, act):
 
 @pytest.mark.parametrize("count", COUNTS)
 @pytest.mark.parametrize("identity", ["admin", "no-read"])
+@pytest.mark.heavy_after_first
 def test_uploading_and_replacing_take_about_one_request_for_each_file(visit, root, identity, count):
     """Suspended versioning, own ACLs and unreadable files each need further checks."""
     names = [f"file-{number}" for number in range(count)]

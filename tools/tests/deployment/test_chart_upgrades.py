@@ -154,6 +154,7 @@ def test_after_scaling_a_standalone_server_the_advice_is_not_to_remove_a_node(ku
 
 
 @pytest.mark.parametrize("replicas", [1, 3])
+@pytest.mark.heavy_after_first
 def test_an_upgrade_of_the_first_release_keeps_what_must_not_change(
     kubernetes, first_chart, replicas
 ):

@@ -46,6 +46,7 @@ def unshare(*options):
 
 
 @each_feature(devices.lone_file, devices.start)
+@pytest.mark.heavy_after_first
 def test_a_key_with_500_folders_needs_no_large_default_stack(feature, top, remote):
     device = Device(top, remote, SMALL_STACKS)
     device.key = "d/" * 500 + "f"
@@ -60,7 +61,7 @@ def test_python_need_not_know_its_own_path(feature, top, remote):
     feature(device)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("program", ["zs3.py", "zs3.pyz"])
 def test_a_script_starts_without_any_variables(program, top, remote):
     if not shutil.which("python3", path="/bin:/usr/bin"):

@@ -94,6 +94,7 @@ def test_uploads_are_aborted_by_lifecycle_rules_and_by_upload_expiry(options, le
 
 @pytest.mark.slow
 @pytest.mark.parametrize("version", [None, "s3v4"])
+@pytest.mark.heavy_after_first
 def test_presigned_urls_expire_and_new_urls_work(server, version):
     s3 = server.client(config=Config(signature_version=version))
     s3.put_object(**PHOTOS, Key="k")
@@ -140,6 +141,7 @@ def test_date_conditions_use_the_advanced_time(server):
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 def test_advances_from_several_threads_add_up(server):
     with ThreadPoolExecutor(3) as threads:
         last = max(threads.map(server.advance, [10, 10, 10]))

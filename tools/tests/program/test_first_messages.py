@@ -61,6 +61,7 @@ def test_the_script_runs_under_the_debugger():
 
 
 @pytest.mark.parametrize("path", ["./files", "new/files", "existing"])
+@pytest.mark.heavy_after_first
 def test_a_path_as_the_first_argument_is_the_data_directory(tmp_path, path):
     (tmp_path / "existing").mkdir()
     with started(*ZS3, path, "--port=0", "--bucket=photos"):

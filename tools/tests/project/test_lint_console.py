@@ -37,7 +37,7 @@ def test_findings_are_reported_with_their_file_and_line(tmp_path: Path) -> None:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_option_format_formats_the_files(tmp_path: Path) -> None:
     assert lint(tmp_path, "alert( answer )", "--format")[0] == 0
     assert (tmp_path / "b.js").read_text() == "alert(answer);\n"

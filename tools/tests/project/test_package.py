@@ -105,7 +105,7 @@ def commands(wheel: Path) -> Path:
     return install(wheel, wheel.parent / "environment")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_sdist_has_the_documentation_the_tests_and_the_tools(source: Path) -> None:
     names = {".ci/run", "CHANGELOG.md", "LICENSE", "README.md", "pyproject.toml"}
     names |= {"benchmark.py", "test_zs3.py", "zs3.py", "zs3_dist.py", "docs/benchmark.svg"}

@@ -99,7 +99,7 @@ def test_two_builds_have_the_same_checksums_and_each_server_works(clone, tmp_pat
         assert f'repository: "{IMAGE}"' in chart.extractfile("zs3/values.yaml").read().decode()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_wrong_tag_a_missing_date_or_an_uncommitted_change_builds_nothing(clone):
     assert "does not fit the version" in run_release(clone, "--tag=v0.1").stderr
     assert "without a tag" in run_release(clone, f"--image={IMAGE}:1").stderr

@@ -97,6 +97,7 @@ def run_pytest(directory, *bodies):
         ("does not apply: only for Windows", "skip('does not apply: only for macOS')", False),
     ],
 )
+@pytest.mark.heavy_after_first
 def test_a_step_passes_only_if_it_ran_every_test_that_applies(
     clone, tmp_path_factory, reason, other_test, has_passed
 ):

@@ -148,7 +148,7 @@ def test_a_stalled_transfer_holds_little_memory(folder, setup, begin, most_mib):
     assert each_mib <= most_mib
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_counting_the_objects_leaves_an_idle_server_small(tmp_path):
     peaks = []
     for count in 10, 10_000:

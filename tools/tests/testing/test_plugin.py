@@ -162,6 +162,7 @@ def test_a_wrong_setting_is_a_usage_error(tmp_path, line):
 @pytest.mark.slow
 @pytest.mark.parametrize("autostart", ["true", "false"])
 @pytest.mark.parametrize("own_process", ["true", "false"])
+@pytest.mark.heavy_after_first
 def test_a_port_in_use_gets_advice_instead_of_a_traceback(tmp_path, autostart, own_process):
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]

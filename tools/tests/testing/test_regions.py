@@ -27,6 +27,7 @@ def test_region(zs3_server, _):
     ("variable", "expected"),
     [("AWS_DEFAULT_REGION", "eu-west-1"), ("AWS_REGION", "eu-west-1"), ("OTHER", "us-east-1")],
 )
+@pytest.mark.heavy_after_first
 def test_the_region_of_conftest_applies_from_import_time_on(tmp_path, variable, expected):
     conftest = f"import os\nos.environ[{variable!r}] = 'eu-west-1'"
     test = HEADER + EVERYWHERE.replace("EXPECTED", expected)
@@ -56,6 +57,7 @@ SESSION = "def test_session(zs3_server, assigned): assert regions() == {'ap-sout
 
 
 @pytest.mark.parametrize("autostart", [False, True])
+@pytest.mark.heavy_after_first
 def test_the_region_of_a_fixture_lasts_as_long_as_the_fixture(tmp_path, autostart):
     texts = [
         WITH_ZS3 + WITHOUT_ZS3,

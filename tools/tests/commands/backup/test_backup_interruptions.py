@@ -175,7 +175,7 @@ def keep_writing(port, bucket, seed, stop, errors):
         errors.append(error)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_with_busy_writers_every_backup_has_each_key_as_of_one_moment(home):
     home.stop()
     home.patch.undo()  # the server is another process, with the real time

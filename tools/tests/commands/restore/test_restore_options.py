@@ -297,6 +297,7 @@ def test_as_of_says_what_it_could_not_roll_back(pair: Pair) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("state", [b"Enabled", b"Suspended"])
+@pytest.mark.heavy_after_first
 def test_as_of_reports_the_keys_that_were_changed_without_versioning(
     pair: Pair, state: bytes
 ) -> None:

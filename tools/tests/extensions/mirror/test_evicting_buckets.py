@@ -43,6 +43,7 @@ def site(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 def test_no_kind_of_change_takes_space_during_an_outage(either):
     either.record("sent", 5)
     either.cut_off()

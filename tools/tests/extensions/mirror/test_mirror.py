@@ -250,6 +250,7 @@ def test_writes_beyond_a_full_queue_are_left_to_a_resync(pair: Pair) -> None:
 
 @pytest.mark.parametrize("seconds", [-600, -3, 3, 600])
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 def test_versions_are_sent_once_if_the_clock_of_the_target_differs(
     pair: Pair, seconds: int
 ) -> None:
@@ -386,6 +387,7 @@ def test_expirations_that_version_1_6_0_has_queued_are_sent(pair: Pair) -> None:
 
 @pytest.mark.parametrize("has_versions", [False, True])
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 def test_an_edited_or_shortened_file_is_sent_and_the_upload_is_kept(
     pair: Pair, has_versions: bool
 ) -> None:

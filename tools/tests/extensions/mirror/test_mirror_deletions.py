@@ -171,6 +171,7 @@ def test_the_original_is_kept_if_a_renamed_file_is_damaged_before_it_is_sent(
 @pytest.mark.slow
 @pytest.mark.parametrize("is_rotated", [False, True])
 @pytest.mark.parametrize("is_chain", [False, True])
+@pytest.mark.heavy_after_first
 def test_the_original_is_saved_if_a_renamed_file_is_lost_before_it_is_sent(
     pair: Pair, is_chain: bool, is_rotated: bool
 ) -> None:
@@ -207,6 +208,7 @@ def test_nothing_is_saved_if_the_deletion_of_a_renamed_file_is_far_back_in_the_q
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", ["metadata", "rename", "rename and back"])
+@pytest.mark.heavy_after_first
 def test_the_copy_of_an_emptied_file_is_saved_before_a_client_change_replaces_it(
     pair: Pair, change: str
 ) -> None:

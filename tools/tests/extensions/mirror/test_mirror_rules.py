@@ -333,6 +333,7 @@ def test_a_restore_keeps_an_identical_file_and_publishes_nothing(pair: Pair) -> 
     assert pair.here.unsigned("GET", "/photos/new").status == 403
 
 
+@pytest.mark.heavy
 def test_a_restore_changes_no_tags_of_an_identical_file_silently(pair: Pair) -> None:
     pair.there.put("k", b"1", x_amz_tagging="t=remote").ok()
     pair.start_alone()
@@ -346,6 +347,7 @@ def test_a_restore_changes_no_tags_of_an_identical_file_silently(pair: Pair) -> 
     assert shown(pair.here, "k")[3] == ["remote"]
 
 
+@pytest.mark.heavy
 def test_as_of_without_versioning_removes_no_earlier_copy(pair: Pair) -> None:
     for key in ("deleted later", "kept"):
         pair.there.put(key, b"1").ok()

@@ -80,6 +80,7 @@ def test_mirror_overwrite_replaces_older_objects_but_removes_no_tags(pair: Pair)
 @pytest.mark.parametrize("has_versions", [False, True])
 @pytest.mark.parametrize("flag", ["-r", "-a"])
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 def test_a_restored_backup_changes_nothing_on_the_target(
     pair: Pair, flag: str, has_versions: bool
 ) -> None:

@@ -69,6 +69,7 @@ def assert_flat(costs):
     assert not {name: (few[name], many[name]) for name in few if many[name] > 1.15 * few[name]}
 
 
+@pytest.mark.heavy
 def test_a_read_does_not_pay_for_the_other_parts(client, counter):
     def costs(count):
         upload, parts = upload_parts(client, range(1, count + 1))
@@ -92,6 +93,7 @@ def test_a_read_does_not_pay_for_the_other_parts(client, counter):
     assert_flat(map(costs, (60, 600)))
 
 
+@pytest.mark.heavy
 def test_a_change_of_a_multipart_object_shows_in_the_next_read(client):
     for numbers in range(1, 200), range(2, 201):
         client.complete("k", *upload_parts(client, numbers)).ok()
@@ -103,6 +105,7 @@ def test_a_change_of_a_multipart_object_shows_in_the_next_read(client):
     assert client.get("k").error == "NoSuchKey"
 
 
+@pytest.mark.heavy
 def test_a_listing_does_not_change_what_the_next_read_gets(client):
     set_versioning(client, "Enabled")
     client.complete("k", *upload_parts(client, range(1, 200))).ok()
@@ -121,6 +124,7 @@ def test_pages_of_parts_go_on_after_a_gap(client):
         assert page.texts("Part/PartNumber") == [str(n) for n in numbers if n > marker][:4]
 
 
+@pytest.mark.heavy
 def test_a_request_for_some_buckets_does_not_read_the_others(client, counter):
     def costs(count):
         for number in range(count):
@@ -136,6 +140,7 @@ def test_a_request_for_some_buckets_does_not_read_the_others(client, counter):
     assert_flat(map(costs, (10, 100)))
 
 
+@pytest.mark.heavy
 def test_pages_of_buckets_have_each_bucket_once(client):
     names = sorted(f"many-{number}" for number in range(70))
     for name in [*names, "other"]:
@@ -159,6 +164,7 @@ def test_an_unknown_access_key_is_not_compared_with_all_secret_keys(counter):
     assert_flat(map(costs, (100, 1000)))
 
 
+@pytest.mark.heavy
 def test_outdated_configurations_do_not_stay_in_memory(client):
     rule = {
         "Status": "Enabled",

@@ -79,7 +79,7 @@ def test_a_version_inherits_no_acl_by_its_id_but_does_once_it_is_restored(old):
     assert is_public(old, "k")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("flags", [[], distributed([])], ids=["server", "node"])
 def test_the_acls_of_both_releases_keep_their_meaning_or_less(tmp_path, folder, flags):
     last = {"script": released_command(RELEASES["1.21.0"], tmp_path / "old")[-1]}

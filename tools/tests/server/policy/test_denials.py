@@ -288,7 +288,7 @@ def test_an_unrelated_deny_and_a_repeated_statement_change_nothing(subject, name
     pytest.fail("too few of the generated policies allowed anything")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_laws_hold_for_an_imported_policy(program, tmp_path):
     rng = random.Random(0)
     old = Old(tmp_path)

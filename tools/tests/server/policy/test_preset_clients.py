@@ -58,6 +58,7 @@ def runner(directory, *program, **variables):
 
 
 @pytest.mark.parametrize(("preset", "folder"), SCOPES)
+@pytest.mark.heavy_after_first
 def test_boto3(server, preset, folder):
     access, secret = new_keys(server, preset, folder)
     s3 = server.client(aws_access_key_id=access, aws_secret_access_key=secret)
@@ -100,6 +101,7 @@ def use_command(server, run, place, preset, folder, copy, remove):
 
 
 @pytest.mark.parametrize(("preset", "folder"), SCOPES)
+@pytest.mark.heavy_after_first
 def test_mc(server, preset, folder, tmp_path):
     access, secret = new_keys(server, preset, folder)
     run = runner(tmp_path, "mc")
@@ -109,6 +111,7 @@ def test_mc(server, preset, folder, tmp_path):
 
 
 @pytest.mark.parametrize(("preset", "folder"), SCOPES)
+@pytest.mark.heavy_after_first
 def test_rclone(server, preset, folder, tmp_path):
     access, secret = new_keys(server, preset, folder)
     run = runner(tmp_path, "rclone", "--config=rclone.conf", "--retries=1")
@@ -163,6 +166,7 @@ def test_s3cmd_with_the_printed_settings(server, folder, tmp_path, capsys):
 
 
 @pytest.mark.parametrize("folder", ["", "team/"])
+@pytest.mark.heavy_after_first
 def test_restic_backs_up_and_restores_with_an_append_only_key(server, folder, tmp_path):
     access, secret = new_keys(server, "append-only", folder)
     variables = {"AWS_ACCESS_KEY_ID": access, "AWS_SECRET_ACCESS_KEY": secret}

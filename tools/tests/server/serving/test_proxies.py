@@ -121,6 +121,7 @@ def test_through_a_proxy_a_large_upload_succeeds_or_has_its_error(url: str) -> N
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Unverified HTTPS request")
+@pytest.mark.heavy_after_first
 def test_through_a_proxy_metadata_keeps_its_names(url: str) -> None:
     """Caddy capitalises the names in responses."""
     s3, metadata = client(url), {"my-name": "1", "my_name": "2", "my.name": "3"}

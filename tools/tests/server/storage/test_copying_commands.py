@@ -155,6 +155,7 @@ def command(request, tmp_path):
         yield request.param(disk, tmp_path, stack)
 
 
+@pytest.mark.heavy_after_first
 def test_the_result_survives_a_power_failure(command):
     command.check_success()
 

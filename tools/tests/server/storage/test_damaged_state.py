@@ -315,6 +315,7 @@ def test_damage_to_the_servers_own_files_costs_no_object(tmp_path, damage):
 
 
 @pytest.mark.parametrize("name", ["policy", "lifecycle", "cors"])
+@pytest.mark.heavy_after_first
 def test_a_malformed_document_in_a_valid_settings_file_is_reported(tmp_path, name):
     with Owner(tmp_path) as owner:
         owner.start("--bucket=bucket")

@@ -159,6 +159,7 @@ def test_a_disk_unmounted_while_running_is_reported_until_it_is_mounted(machine)
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 def test_a_disk_missing_at_startup_is_reported_until_it_is_mounted(machine):
     if machine.layout == "data directory" and not os.path.exists("/etc/fstab"):
         pytest.skip("only /etc/fstab can say that the data directory has a disk")

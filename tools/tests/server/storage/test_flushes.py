@@ -136,6 +136,7 @@ def test_requests_share_the_flush_of_a_directory_and_its_failure(disk, is_failin
         (errno.ENOSYS, "True"),
     ],
 )
+@pytest.mark.heavy_after_first
 def test_an_unsupported_flush_gives_one_warning(folder, code, condition):
     change = f"""
 def fsync(file):

@@ -194,6 +194,7 @@ def write_cases():
 
 
 @pytest.mark.parametrize(("point", "name"), [*write_cases()])
+@pytest.mark.heavy_after_first
 def test_a_write_is_on_the_real_disk_or_fails(tmp_path, monkeypatch, point, name):
     monkeypatch.setattr(os, "fsync", lambda _: None)
     data, saved = tmp_path / "data", tmp_path / "saved"
