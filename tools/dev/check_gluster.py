@@ -1,9 +1,8 @@
 #!/usr/bin/env python3
 """Check two servers that share a data directory on a real GlusterFS, behind HAProxy.
 
-    python tools/dev/check_gluster.py short   uploads, a default retention, and a remount
-    python tools/dev/check_gluster.py long    also killed servers, restarted bricks, a server of the
-                                              last release, and `chaos.py shared`
+    python tools/dev/check_gluster.py long    uploads through remounts, killed servers, restarted
+                                              bricks and the last release, and `chaos.py shared`
     python tools/dev/check_gluster.py speed   compare requests with plain file access
     python tools/dev/check_gluster.py probe   only say whether this machine can run the checks
 
@@ -21,11 +20,11 @@ import sys
 import tempfile
 from pathlib import Path
 
-from gluster_check.life import long_life, short_life
+from gluster_check.life import long_life
 from gluster_check.speed import measure_speed
 from gluster_check.volume import IN_NAMESPACES, CheckError, Volume
 
-RUNS = {"short": short_life, "long": long_life, "speed": measure_speed}
+RUNS = {"long": long_life, "speed": measure_speed}
 PROGRAMS = ("glusterd", "haproxy", "ip", "pgrep", "unshare")
 SHOWN_LINES = 40
 

@@ -219,14 +219,6 @@ class Life:
         self.check_calm()
 
 
-def short_life(volume: Volume) -> None:
-    life = Life(volume)
-    life.check_retention()
-    life.check_shared_value()
-    life.remount(life.machines[0])
-    life.check_end()
-
-
 def long_life(volume: Volume) -> None:
     version, commit = next(iter(RELEASES.items()))
     release = volume.directory / "release"
@@ -236,6 +228,7 @@ def long_life(volume: Volume) -> None:
     life = Life(volume)
     first, second = life.machines
     life.check_calm()
+    life.check_shared_value()
     life.remount(first)
     life.kill(second)
     life.remount(first)
