@@ -16,9 +16,14 @@ def new_parser(
     )
 
 
+def name_of(argument: str) -> str:
+    """Return an unknown argument without its value, which may be a secret."""
+    return re.split("[=: ]", argument)[0]
+
+
 def parse_options(parser: argparse.ArgumentParser, arguments: list[str]) -> argparse.Namespace:
-    """Like parser.parse_args(), but don't print a mistyped option's value: it may be a secret."""
+    """Like parser.parse_args(), but print only the name of a mistyped option."""
     options, unknown = parser.parse_known_args(arguments)
     if unknown:
-        parser.error(f"unrecognized argument: {re.split('[=: ]', unknown[0])[0]}")
+        parser.error(f"unrecognized argument: {name_of(unknown[0])}")
     return options
