@@ -144,6 +144,8 @@ def _hint_for(api: ServerApi, word: str) -> str:
     known = [*BUNDLED_COMMANDS, "--help", "--version", *(f"--{each.name}" for each in api.options)]
     if word in known:
         return "a command must be the first argument"
+    if word.startswith("--") and " " in word:
+        return "an option and its value must be separate arguments"
     if is_directory_argument(word):
         return "name only one data directory, as an argument or with --data-dir"
     similar = difflib.get_close_matches(word, known, 1, cutoff=0.75)
@@ -155,7 +157,7 @@ def shown_arguments(arguments: Sequence[str]) -> str:
     shown: list[str] = []
     for argument in arguments:
         if argument.startswith("-"):
-            shown.append(re.sub("(?s)(?<==).*|(?<=^-[^-]).+", "...", argument, count=1))
+            shown.append(re.sub("(?s)(?<=[= ]).*|(?<=^-[^-]).+", "...", argument, count=1))
         else:  # a word at the start is a mistyped command; anything else may be an option's value
             is_command = not shown and re.fullmatch("[a-z-]+", argument)
             shown.append(argument if is_command else "...")

@@ -158,6 +158,11 @@ def test_exit_statuses(arguments, status, message):
     assert done.returncode == status and message in done.stderr
 
 
+def test_a_secret_in_place_of_the_command_is_not_shown():
+    done = run("--acl admin:bob:hunter2")  # as in a container's list of arguments
+    assert "cannot run --acl" in done.stderr and "hunter2" not in done.stderr
+
+
 WAITING = """
 import os, signal, sys
 numbers = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1}

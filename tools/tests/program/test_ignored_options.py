@@ -62,6 +62,12 @@ def test_the_value_of_an_unknown_option_is_not_shown():
         assert SECRET not in error_of(flag)
 
 
+def test_an_option_and_its_secret_in_one_argument_are_told_apart():
+    hint = "an option and its value must be separate arguments"
+    assert error_of(f"--acl admin:ann:{SECRET}") == f"unrecognized arguments: --acl ...; {hint}"
+    assert hint not in error_of("--token=two words")
+
+
 def test_a_session_token_is_not_logged(tmp_path):
     with Server(ACL, data=tmp_path / "data") as server, contextlib.closing(server.client()) as s3:
         s3.unsigned("GET", f"/photos/k?X-Amz-Security-Token={SECRET}&continuation-token=shown")
