@@ -99,9 +99,11 @@ def holds(operator: str, found: str | None, wanted: Any) -> bool:
     patterns = as_patterns(wanted, r"\[" if "Like" in operator else r"[\[*?]")
     if operator.startswith(("Bool", "Null")):
         patterns = [pattern.lower() for pattern in patterns]
-    if found is None and quantifier and operator != "Null":
+    if operator == "Null":
+        return passes(operator, found, patterns)
+    if found is None and quantifier:
         return quantifier == "ForAllValues" or "IfExists" in operator
-    if found is not None and not operator.startswith(("String", "Bool", "Null")):
+    if found is not None and not operator.startswith(("String", "Bool")):
         raise S3Error("MalformedPolicy", f"{operator} cannot compare the text {found}.")
     return passes(operator, found, patterns)
 
