@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from support.mirror_site import contents
+from support.mirror_site import Site, contents
 from support.mirrors import Pair, error, history, objects, report_of, setup_code, shown
 from support.servers import CHANGED, distributed, wait_until
 
@@ -86,6 +86,19 @@ def test_an_object_that_the_source_has_lost_is_reported_until_that_is_accepted(s
     site.start(mirror_overwrite=True)
     site.start()
     assert site.problems() == "" and contents(site.there) == {"k": b"1", "new": b"2"}
+
+
+@pytest.mark.parametrize("is_node", [False, True])
+def test_only_a_node_repeats_a_resync_soon_after_it_has_found_a_difference(tmp_path, is_node):
+    with Site(tmp_path, distributed=is_node) as site:
+        site.start(mirror="")
+        site.put(k=b"ours")
+        site.there.put("k", b"theirs").ok()
+        site.start()
+        assert "differ" in site.problems()
+        site.there.put("k", b"ours").ok()  # as another node would, which had queued the upload
+        site.wait(10)
+        assert ("differ" not in site.problems()) == is_node
 
 
 def test_a_resync_that_an_outage_interrupts_is_repeated(site):
