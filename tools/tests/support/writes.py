@@ -14,6 +14,10 @@ Write = Callable[[], Answer]
 
 LARGE_PART = bytes(5 << 20)  # the smallest part that is written in place
 LOCKABLE = {"x-amz-bucket-object-lock-enabled": "true"}
+LOCKING = (
+    b"<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>"
+    b"</ObjectLockConfiguration>"
+)
 VERSIONING = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
 
 # Source for a server's prelude. Without extended attributes, all metadata is in sidecar files.

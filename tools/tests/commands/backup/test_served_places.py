@@ -112,13 +112,18 @@ def test_a_backup_fails_if_a_link_inside_a_bucket_leads_to_it(home):
     assert os.listdir(home.destination) == [".lock"]
 
 
-def test_the_advice_for_a_former_buckets_disk_makes_it_usable(home):
-    disk = home.other_disk()
+def use_for_a_bucket(home, disk):
+    """Make a backup, and then serve a bucket from the disk for a while."""
     assert home.back_up() == 0
     (home.data / "linked").symlink_to(disk)
     home.client("linked")
     home.stop()
     (home.data / "linked").unlink()
+
+
+def test_the_advice_for_a_former_buckets_disk_makes_it_usable(home):
+    disk = home.other_disk()
+    use_for_a_bucket(home, disk)
     assert home.restore(into=disk) == 2
     for words in map(shlex.split, home.output.split("`")[1].split(" && ")):
         if words[:2] == ["setfattr", "-x"]:  # which may not be installed
@@ -131,11 +136,7 @@ def test_the_advice_for_a_former_buckets_disk_makes_it_usable(home):
 def test_the_advice_for_a_former_buckets_disk_keeps_other_applications_attributes(home):
     disk = home.other_disk()
     os.setxattr(disk, "user.comment", b"blue disk")
-    assert home.back_up() == 0
-    (home.data / "linked").symlink_to(disk)
-    home.client("linked")
-    home.stop()
-    (home.data / "linked").unlink()
+    use_for_a_bucket(home, disk)
     assert home.restore(into=disk) == 2
     assert "setfattr" in home.output and "user.comment" not in home.output
 

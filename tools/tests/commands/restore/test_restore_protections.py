@@ -8,10 +8,9 @@ import zs3
 from support.checksums import md5_base64
 from support.mirror_site import Site, run_command, serve
 from support.mirrors import EXPIRED, error
-from support.writes import configure
+from support.writes import LOCKING, configure
 from zs3_tools.commands import restore
 
-LOCKING = b"<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled></ObjectLockConfiguration>"  # noqa: E501
 BLOCKING = b"<PublicAccessBlockConfiguration><BlockPublicAcls>true</BlockPublicAcls></PublicAccessBlockConfiguration>"  # noqa: E501
 LOCKS = {
     "held": {"x-amz-object-lock-legal-hold": "ON"},

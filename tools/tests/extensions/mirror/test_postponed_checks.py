@@ -7,10 +7,10 @@ import threading
 
 import pytest
 
-from support.checksums import md5_base64
 from support.mirror_site import contents
 from support.recorders import KEEP
 from support.servers import wait_until
+from support.writes import LOCKING, configure
 
 
 def mirror_module(name):
@@ -81,10 +81,7 @@ def test_a_file_is_sent_before_the_locks_of_other_objects_are_checked(site):
     options = {"extension": "mirror,object_lock", "mirror_configuration": True}
     site.start(**options)
     site.enable_versioning()
-    enabled = b"<ObjectLockEnabled>Enabled</ObjectLockEnabled>"
-    document = b"<ObjectLockConfiguration>%b</ObjectLockConfiguration>" % enabled
-    headers = {"content-md5": md5_base64(document)}
-    site.here.on_bucket("PUT", "object-lock", document, headers=headers).ok()
+    configure(site.here, "object-lock", LOCKING).ok()
     site.put(a=b"1")
     site.stop()
     site.write("z", b"2")

@@ -12,7 +12,7 @@ import zs3
 from support.checksums import md5_base64
 from support.mirror_site import Site, run_command, serve
 from support.mirrors import ENABLED, EXPIRED, tag
-from support.writes import LOCKABLE, configure, deny_reading, set_legal_hold
+from support.writes import LOCKABLE, LOCKING, configure, deny_reading, set_legal_hold
 from zs3_tools._shared.reserved_keys import (
     CONFIGURATION_PREFIX,
     LEGAL_HOLD,
@@ -25,7 +25,6 @@ from zs3_tools.commands import restore
 from zs3_tools.extensions._mirror.configuration import may_grant
 
 SAVING = {"extension": "mirror,object-lock", "mirror_configuration": True}
-LOCKING = b"<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled></ObjectLockConfiguration>"  # noqa: E501
 HELD = {LEGAL_HOLD: "ON"}
 RETAINED = {RETENTION: "COMPLIANCE", "x-amz-object-lock-retain-until-date": "2099-01-01T00:00:00Z"}
 POLICY = ".zs3-mirror/configuration/policy"
