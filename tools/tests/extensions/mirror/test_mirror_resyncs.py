@@ -101,6 +101,24 @@ def test_only_a_node_repeats_a_resync_soon_after_it_has_found_a_difference(tmp_p
         assert ("differ" not in site.problems()) == is_node
 
 
+@pytest.mark.parametrize("differs", [False, True])
+def test_a_node_resyncs_only_hourly_unless_a_difference_is_new(tmp_path, differs):
+    with Site(tmp_path, distributed=True) as site:
+        site.start(mirror="")
+        site.put(k=b"ours")
+        site.there.put("k", b"theirs" if differs else b"ours").ok()
+        site.start()
+        for _ in range(12 if differs else 0):  # the pause doubles until it is an hour
+            site.wait()
+        assert ("differ" in site.problems()) == differs
+        site.put(lost=b"1")
+        site.there.delete("lost").ok()  # only a resync notices that
+        site.wait(1800)
+        assert "lost" not in contents(site.there)
+        site.wait(1801)
+        assert "lost" in contents(site.there)
+
+
 def test_a_resync_that_an_outage_interrupts_is_repeated(site):
     for key in "ab":
         site.write(key, b"1")
