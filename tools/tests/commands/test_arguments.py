@@ -40,3 +40,8 @@ def test_a_mistyped_option_is_named_without_its_secret(command, tmp_path, capsys
 def test_an_option_and_its_secret_in_one_argument_are_told_apart(command, capsys):
     message = error_of(capsys, command, "--secret hunter2")  # as in a container's list of arguments
     assert "--secret" in message and "hunter2" not in message
+
+
+def test_credentials_without_an_option_are_not_shown(capsys):
+    message = error_of(capsys, "backup", "admin:bob:hunter2")
+    assert "unrecognized argument" in message and "hunter2" not in message

@@ -66,6 +66,7 @@ def test_an_option_and_its_secret_in_one_argument_are_told_apart():
     hint = "an option and its value must be separate arguments"
     assert error_of(f"--acl admin:ann:{SECRET}") == f"unrecognized arguments: --acl ...; {hint}"
     assert hint not in error_of("--token=two words")
+    assert SECRET not in error_of(f"--acl admin:ann:{SECRET}==")  # as Base64 may end
 
 
 def test_a_session_token_is_not_logged(tmp_path):
