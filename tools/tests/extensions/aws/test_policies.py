@@ -67,6 +67,7 @@ def test_an_allow_for_others_is_returned_and_opens_nothing(server, s3, allow):
         (statement("Deny", NumericLessThan={"s3:TlsVersion": 1.2}), False, False),
         (statement("Deny", StringNotEquals={"aws:SourceVpce": "vpce-1"}), True, True),
         (statement("Deny", Null={"aws:SourceArn": True}), True, True),
+        (statement("Deny", Null={"aws:PrincipalIsAWSService": False}), True, False),
         (statement("Deny", **{"ForAnyValue:Null": {"aws:SourceArn": True}}), True, True),
         (statement("Deny", ArnNotEquals={"aws:PrincipalArn": [ROLE]}), True, True),
         (statement("Deny", StringNotEquals={"aws:PrincipalAccount": "123456789012"}), False, True),
