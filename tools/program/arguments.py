@@ -157,7 +157,7 @@ def shown_arguments(arguments: Sequence[str]) -> str:
     shown: list[str] = []
     for argument in arguments:
         if argument.startswith("-"):
-            shown.append(re.sub("(?s)(?<=[= ]).*|(?<=^-[^-]).+", "...", argument, count=1))
+            shown.append(re.sub(r"(?s)(?<=[=:\s]).*|(?<=^-[^-]).+", "...", argument, count=1))
         else:  # a word at the start is a mistyped command; anything else may be an option's value
             is_command = not shown and re.fullmatch("[a-z-]+", argument)
             shown.append(argument if is_command else "...")

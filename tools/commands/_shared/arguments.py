@@ -18,11 +18,19 @@ def new_parser(
 
 def name_of(argument: str) -> str:
     """Return an unknown argument without its value, which may be a secret."""
-    return re.split("[=: ]", argument)[0]
+    return str(re.findall(r"\s*--[\w-]*|-.?|[^=:]*", argument)[0])
+
+
+def check_separate(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
+    """Exit if an option and its value are one argument, which argparse would take for a path."""
+    for argument in arguments:
+        if re.match(r"--[\w-]+ ", argument):
+            parser.error(f"{name_of(argument)} and its value must be separate arguments")
 
 
 def parse_options(parser: argparse.ArgumentParser, arguments: list[str]) -> argparse.Namespace:
     """Like parser.parse_args(), but print only the name of a mistyped option."""
+    check_separate(parser, arguments)
     options, unknown = parser.parse_known_args(arguments)
     if unknown:
         parser.error(f"unrecognized argument: {name_of(unknown[0])}")

@@ -2,6 +2,7 @@
 
 import pytest
 
+import zs3
 from zs3_tools.program.commands import BUNDLED_COMMANDS, run_command
 
 # What a command needs before it looks at its other arguments.
@@ -36,10 +37,26 @@ def test_a_mistyped_option_is_named_without_its_secret(command, tmp_path, capsys
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("command", ["backup", "bundle", "convert", "restore-backup", "users"])
-def test_an_option_and_its_secret_in_one_argument_are_told_apart(command, capsys):
+@pytest.mark.parametrize("command", BUNDLED_COMMANDS)
+def test_a_short_option_is_named_without_its_secret(command, capsys):
+    message = error_of(capsys, command, "-xhunter2")
+    assert "-x" in message and "hunter2" not in message
+
+
+@pytest.mark.parametrize("command", BUNDLED_COMMANDS)
+def test_an_option_with_its_value_in_one_argument_is_no_path(command, tmp_path, capsys):
     message = error_of(capsys, command, "--secret hunter2")  # as in a container's list of arguments
-    assert "--secret" in message and "hunter2" not in message
+    assert "--secret and its value must be separate" in message and "hunter2" not in message
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_path_with_a_space_can_follow_an_equals_sign(tmp_path):
+    zs3.start(data_dir=tmp_path / "My Data").stop()
+    assert run_command("verify", ["--data-dir=My Data"]) == 0
+
+
+def test_a_surplus_path_is_named_in_full(capsys):
+    assert "unrecognized argument: /mnt/My Disk" in error_of(capsys, "backup", "/mnt/My Disk")
 
 
 def test_credentials_without_an_option_are_not_shown(capsys):

@@ -158,9 +158,9 @@ def test_exit_statuses(arguments, status, message):
     assert done.returncode == status and message in done.stderr
 
 
-def test_a_secret_in_place_of_the_command_is_not_shown():
-    done = run("--acl admin:bob:hunter2")  # as in a container's list of arguments
-    assert "cannot run --acl" in done.stderr and "hunter2" not in done.stderr
+def test_the_command_gets_an_option_with_a_space_unchanged():
+    done = run("sh", "-c", 'echo "$0"', "--grep two words")
+    assert done.returncode == 0 and done.stdout == "--grep two words\n"
 
 
 WAITING = """

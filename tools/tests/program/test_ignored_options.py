@@ -65,6 +65,7 @@ def test_the_value_of_an_unknown_option_is_not_shown():
 def test_an_option_and_its_secret_in_one_argument_are_told_apart():
     hint = "an option and its value must be separate arguments"
     assert error_of(f"--acl admin:ann:{SECRET}") == f"unrecognized arguments: --acl ...; {hint}"
+    assert SECRET not in error_of(f"--acl\t{SECRET}") + error_of(f"--acl:{SECRET}")
     assert hint not in error_of("--token=two words")
     assert SECRET not in error_of(f"--acl admin:ann:{SECRET}==")  # as Base64 may end
 
