@@ -18,14 +18,14 @@ def new_parser(
 
 def name_of(argument: str) -> str:
     """Return an unknown argument without its value, which may be a secret."""
-    return str(re.findall(r"\s*--[\w-]*|-.?|[^=:]*", argument)[0])
+    return str(re.findall(r"--[\w-]*|-.?|[^=:]*", argument)[0])
 
 
 def check_separate(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
     """Exit if an option and its value are one argument, which argparse would take for a path."""
     for argument in arguments:
-        if re.match(r"--[\w-]+ ", argument):
-            parser.error(f"{name_of(argument)} and its value must be separate arguments")
+        if found := re.match(r" *(--?[A-Za-z][\w-]*) ", argument):
+            parser.error(f"{found[1]} and its value must be separate arguments")
 
 
 def parse_options(parser: argparse.ArgumentParser, arguments: list[str]) -> argparse.Namespace:

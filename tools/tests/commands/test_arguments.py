@@ -50,21 +50,13 @@ def test_an_option_with_its_value_in_one_argument_is_no_path(command, tmp_path, 
     assert not list(tmp_path.iterdir())
 
 
-def test_an_option_with_a_hyphen_in_its_name_must_be_separate_too(capsys):
-    message = error_of(capsys, "backup", "--data-dir /data")
-    assert "--data-dir and its value must be separate" in message
-
-
-def test_the_server_checks_the_arguments_after_its_directory(capsys):
+@pytest.mark.parametrize("option", ["--data-dir", " --data-dir", "-address"])
+@pytest.mark.parametrize(("command", "before"), [("server", "data"), ("run", "--")])
+def test_a_later_option_in_any_spelling_must_be_separate_too(command, before, option, capsys):
     with pytest.raises(SystemExit):
-        run_command("server", ["data", "--secret hunter2"])
+        run_command(command, [before, f"{option} hunter2"])
     message = capsys.readouterr().err
-    assert "--secret and its value must be separate" in message and "hunter2" not in message
-
-
-def test_an_option_after_a_space_is_named_without_its_secret(capsys):
-    message = error_of(capsys, "backup", " --secret hunter2")
-    assert "--secret" in message and "hunter2" not in message
+    assert f"{option.strip()} and its value must be" in message and "hunter2" not in message
 
 
 def test_a_path_can_contain_two_hyphens_and_a_space(tmp_path):
