@@ -1,5 +1,6 @@
 """Targets that lack tags, or that limit the number or the size of parts."""
 
+import contextlib
 import itertools
 
 import pytest
@@ -8,8 +9,10 @@ import zs3
 from support.mirror_site import contents
 from support.mirrors import MIB, error
 from tools.tests.extensions.mirror.portals import PAGES
+from tools.tests.extensions.mirror.providers import paging
 from zs3_tools._shared.part_sizes import PartLimits
 from zs3_tools._shared.remote_errors import RemoteError
+from zs3_tools._shared.remote_server import RemoteServer
 
 TOO_LARGE = PAGES["403-html"]._replace(status=413)  # as nginx says it
 TOO_MANY = "Part number must be an integer between 1 and {}, inclusive"
@@ -24,22 +27,51 @@ def restored(site, portal):
     return contents(site.here)
 
 
-@pytest.mark.parametrize("body", [b"a <Tagging>", TAGGING, bytes(100_000)], ids=len)
-def test_a_target_that_sends_the_object_for_its_tags_keeps_the_object(site, portal, body):
+def ignoring_tagging(site, forward):
+    """Return the answer of `rclone serve s3`, which sends an object in place of its tags."""
+
     def answer(asked):
         path, _, query = asked.target.partition("?")
         if not query.startswith("tagging"):
-            return portal.forward(asked)
+            return forward(asked)
         assert asked.method == "GET"
         found = site.there.get(path.rpartition("/")[2]).ok()
         return PAGES["200-empty"]._replace(headers={"etag": found.etag}, body=found.body)
 
-    portal.answer = answer
+    return answer
+
+
+@pytest.mark.parametrize("body", [b"a <Tagging>", TAGGING, bytes(100_000)], ids=len)
+def test_a_target_that_sends_the_object_for_its_tags_keeps_the_object(site, portal, body):
+    portal.answer = ignoring_tagging(site, portal.forward)
     site.here.put("k", body, x_amz_tagging="t=1").ok()
     site.here.on_key("DELETE", "k", "tagging").ok()
     assert site.status()["mirror"]["caught_up"]
     assert restored(site, portal) == {"k": body}
     assert not site.here.get("k", "tagging").texts("TagSet/Tag/Key")
+
+
+def test_a_target_that_sends_objects_for_tags_may_list_longer_keys_first(site):
+    objects = {"k" * length: b"1" * length for length in range(6, 0, -1)}
+    with site.provider() as provider:
+        provider.answer = ignoring_tagging(site, paging(provider, 1, order="unsorted"))
+        site.start(mirror=provider.url)
+        for key, body in objects.items():
+            site.here.put(key, body, x_amz_tagging="t=1").ok()
+            site.here.on_key("DELETE", key, "tagging").ok()
+        report = site.status()["mirror"]
+        assert not report["last_error"] and report["caught_up"]
+        assert restored(site, provider) == objects
+
+
+def test_a_page_for_a_missing_objects_tags_proves_nothing_about_tags(site, portal):
+    site.put(k2=b"1")
+    page = PAGES["200-empty"]._replace(headers={"etag": f'"{"0" * 32}"'}, body=b"1")
+    portal.replace(page, lambda asked: "?tagging" in asked.target)
+    with contextlib.closing(RemoteServer(portal.url)) as client:
+        assert client.get_tags("photos", "k2") is None
+        with pytest.raises(ValueError, match="not a valid Tagging"):
+            client.get_tags("photos", "k")
 
 
 def test_NoSuchTagSet_means_no_tags(site, portal):
