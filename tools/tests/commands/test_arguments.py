@@ -50,7 +50,7 @@ def test_an_option_with_its_value_in_one_argument_is_no_path(command, tmp_path, 
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("option", ["--data-dir", " --data-dir", "-address"])
+@pytest.mark.parametrize("option", ["--data-dir", " --data-dir", "  --data-dir", "-address"])
 @pytest.mark.parametrize(("command", "before"), [("server", "data"), ("run", "--")])
 def test_a_later_option_in_any_spelling_must_be_separate_too(command, before, option, capsys):
     with pytest.raises(SystemExit):
@@ -62,6 +62,11 @@ def test_a_later_option_in_any_spelling_must_be_separate_too(command, before, op
 def test_a_path_can_contain_two_hyphens_and_a_space(tmp_path):
     zs3.start(data_dir=tmp_path / "photos--old copy").stop()
     assert run_command("verify", ["photos--old copy"]) == 0
+
+
+def test_a_path_can_begin_with_a_hyphen_and_a_digit(tmp_path):
+    zs3.start(data_dir=tmp_path / "-1 copy").stop()
+    assert run_command("verify", ["-1 copy"]) == 0
 
 
 def test_a_path_with_a_space_can_follow_an_equals_sign(tmp_path):

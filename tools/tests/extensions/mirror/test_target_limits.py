@@ -64,6 +64,20 @@ def test_a_target_that_sends_objects_for_tags_may_list_longer_keys_first(site):
         assert restored(site, provider) == objects
 
 
+def test_the_search_for_an_object_skips_other_prefixes_and_ends_at_the_object(site, portal):
+    site.put(a=b"1", b=b"1", k=b"1", k2=b"1", k3=b"1")
+    listings = []
+
+    def list_one_key(asked):
+        listings.append(asked.target)
+        return paging(provider, 1)(asked)
+
+    with site.provider() as provider, contextlib.closing(RemoteServer(provider.url)) as client:
+        provider.answer = ignoring_tagging(site, list_one_key)
+        assert client.get_tags("photos", "k") is None
+    assert len(listings) == 1
+
+
 def test_a_page_for_a_missing_objects_tags_proves_nothing_about_tags(site, portal):
     site.put(k2=b"1")
     page = PAGES["200-empty"]._replace(headers={"etag": f'"{"0" * 32}"'}, body=b"1")
