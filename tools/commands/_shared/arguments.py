@@ -24,7 +24,7 @@ def name_of(argument: str) -> str:
 def check_separate(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
     """Exit if an option and its value are one argument, which argparse would take for a path."""
     for argument in arguments:
-        if found := re.match(r" *(--?[A-Za-z][\w-]*) ", argument):
+        if found := re.match(r"\s*(--?[A-Za-z][\w-]*) ", argument):
             parser.error(f"{found[1]} and its value must be separate arguments")
 
 

@@ -50,7 +50,7 @@ def test_an_option_with_its_value_in_one_argument_is_no_path(command, tmp_path, 
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("option", ["--data-dir", " --data-dir", "  --data-dir", "-address"])
+@pytest.mark.parametrize("option", ["--data-dir", " --data-dir", "\t --data-dir", "-address"])
 @pytest.mark.parametrize(("command", "before"), [("server", "data"), ("run", "--")])
 def test_a_later_option_in_any_spelling_must_be_separate_too(command, before, option, capsys):
     with pytest.raises(SystemExit):
