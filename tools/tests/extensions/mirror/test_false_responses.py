@@ -8,6 +8,7 @@ import pytest
 from support.mirror_site import contents, run_command
 from support.mirrors import Answered, error
 from tools.tests.extensions.mirror.portals import HOSTED, PAGES, Portal
+from tools.tests.extensions.mirror.providers import paging
 from zs3_tools.commands import restore
 from zs3_tools.extensions.s3_client import FAILURES, S3Client
 
@@ -133,6 +134,24 @@ def test_a_false_404_overwrites_no_only_copy_although_real_404s_look_the_same(
     )
     site.put(k=b"new")
     assert site.there.get("k").body == b"only copy"
+
+
+def test_a_false_404_overwrites_no_only_copy_that_is_listed_after_longer_keys(site):
+    keys = ["k" * length for length in range(1, 7)]
+
+    def answer(asked):
+        is_read = asked.method in ("GET", "HEAD") and asked.target.removeprefix("/photos/") in keys
+        return PAGES["404-html"] if is_read else paging(provider, 1, order="unsorted")(asked)
+
+    with site.provider() as provider:
+        site.start(mirror=provider.url)
+        for key in keys:
+            site.there.put(key, b"only copy").ok()
+        provider.answer = answer
+        for key in keys:  # each in its own turn, because a page pauses the mirror
+            site.put(**{key: b"new"})
+            site.wait(61)
+    assert contents(site.there) == dict.fromkeys(keys, b"only copy")
 
 
 def test_a_false_404_is_not_believed_when_the_listing_is_denied(site, portal):
