@@ -9,6 +9,8 @@ from support.mirror_site import contents, run_command
 from support.mirrors import Answered, error
 from tools.tests.extensions.mirror.portals import HOSTED, PAGES, Portal
 from tools.tests.extensions.mirror.providers import paging
+from zs3_tools._shared.remote_errors import UnprovenError
+from zs3_tools._shared.remote_server import RemoteServer
 from zs3_tools.commands import restore
 from zs3_tools.extensions.s3_client import FAILURES, S3Client
 
@@ -154,6 +156,44 @@ def test_a_false_404_overwrites_no_only_copy_that_is_listed_after_longer_keys(si
     assert contents(site.there) == dict.fromkeys(keys, b"only copy")
 
 
+def test_a_false_404_is_not_believed_when_a_thousand_longer_keys_are_listed_first(portal):
+    def answer(asked):
+        if asked.target == "/photos/k":
+            return PAGES["404-html"]
+        is_first = "continuation-token" not in asked.target
+        keys = [f"k{number}" for number in range(1000)] if is_first else ["k"]
+        date = "<LastModified>2024-01-01T00:00:00.000Z</LastModified>"
+        page = "".join(f"<Contents><Key>{key}</Key>{date}</Contents>" for key in keys)
+        if is_first:
+            page += "<IsTruncated>true</IsTruncated>"
+            page += "<NextContinuationToken>2</NextContinuationToken>"
+        return Answered(200, {}, f"<ListBucketResult>{page}</ListBucketResult>".encode())
+
+    portal.answer = answer
+    client = RemoteServer(portal.url, attempts=1)
+    with contextlib.closing(client), pytest.raises(UnprovenError):
+        client.head("photos", "k")
+    assert "continuation-token" in portal.requests[-1].target
+
+
+def test_a_new_key_that_begins_other_keys_costs_one_listing_behind_a_proxy(site, portal):
+    site.put(k1=b"1", k2=b"2", k3=b"3")
+    portal.answer = with_own_error_pages(portal)
+    portal.requests.clear()
+    site.put(k=b"new")
+    assert site.there.get("k").body == b"new"
+    assert sum("prefix=k" in each.target for each in portal.requests) == 1
+
+
+def test_the_listing_after_a_404_does_not_multiply_the_attempts(portal):
+    busy = error(503, "SlowDown")
+    portal.answer = lambda asked: busy if "prefix=k" in asked.target else PAGES["404-html"]
+    client = RemoteServer(portal.url, attempts=2)
+    with contextlib.closing(client), pytest.raises(UnprovenError):
+        client.request("GET", "photos", "k")
+    assert sum("prefix=k" in each.target for each in portal.requests) == 2
+
+
 def test_a_false_404_is_not_believed_when_the_listing_is_denied(site, portal):
     site.there.put("k", b"only copy").ok()
     site.reject("AccessDenied", lambda request: "prefix" in request.query)
@@ -288,6 +328,13 @@ def test_an_extension_can_read_a_response_that_is_not_xml(portal):
     portal.replace(Answered(200, {"x-amz-request-id": "1"}, b'{"quota": 1}'))
     with contextlib.closing(S3Client(portal.url)) as client:
         assert client.request("GET", "photos", query={"quota": ""}).body == b'{"quota": 1}'
+
+
+def test_a_listing_is_repeated_after_a_temporary_error(site, portal):
+    site.put(k=b"1")
+    portal.replace_run(error(503, "SlowDown"), 0, 1)
+    with contextlib.closing(RemoteServer(portal.url)) as client:
+        assert [each.key for each in client.scan("photos", "k")] == ["k"]
 
 
 def test_a_short_secret_key_does_not_garble_error_codes(portal):
