@@ -330,6 +330,22 @@ def test_an_extension_can_read_a_response_that_is_not_xml(portal):
         assert client.request("GET", "photos", query={"quota": ""}).body == b'{"quota": 1}'
 
 
+def test_a_temporary_error_on_a_later_page_does_not_restart_the_search_for_a_key(site):
+    site.put(k1=b"1", k2=b"2")
+    is_busy = once(lambda asked: "k1" in asked.target)
+
+    def answer(asked):
+        if asked.target == "/photos/k":
+            return PAGES["404-html"]
+        return error(503, "SlowDown") if is_busy(asked) else paging(provider, 1)(asked)
+
+    with site.provider() as provider, contextlib.closing(RemoteServer(provider.url)) as client:
+        provider.answer = answer
+        assert client.head("photos", "k") is None
+    assert ["k1" in each.target for each in provider.requests[-3:]] == [False, True, True]
+    assert sum("prefix=k" in each.target for each in provider.requests) == 3
+
+
 def test_a_listing_is_repeated_after_a_temporary_error(site, portal):
     site.put(k=b"1")
     portal.replace_run(error(503, "SlowDown"), 0, 1)
