@@ -4,6 +4,7 @@ release.py checks this list against the changelog, and tests read these commits 
 """
 
 RELEASES = {
+    "2.0.0": "51ed856b",
     "1.21.0": "84938a81",
     "1.20.0": "8541223a",
     "1.19.0": "fab25381",
