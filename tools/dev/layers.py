@@ -34,7 +34,8 @@ LAYERS = {
 }
 # A module -> what it may import besides the standard library and its row of LAYERS.
 PACKAGES = {"zs3": (), "zs3_dist": ("blake3",)}
-MAX_LINES = {"zs3": 9000, "zs3_dist": 7000}
+# A cap on lines would reward packing them, and deleting comments.
+MAX_STATEMENTS = {"zs3": 5233, "zs3_dist": 4549}  # 5% more than in release 2.0.0
 MAX_OTHER_LINES = 700
 LAST_SECTION = re.compile(r"(?m)^# ===== \d+ The full server =====$")
 WINDOWS = "tools/server/windows"  # it replaces these names in zs3.py
@@ -126,12 +127,29 @@ def read_modules(root: Path = ROOT) -> Modules:
     return {name: Module(root, name) for name in names}
 
 
+def count_statements(tree: ast.Module) -> int:
+    """Return the number of statements at any depth, without docstrings."""
+    return sum(
+        isinstance(node, ast.stmt) and not is_docstring(node)
+        for node in statements(tree.body, True)
+    )
+
+
+def is_docstring(node: ast.stmt) -> bool:
+    match node:
+        case ast.Expr(ast.Constant(str())):
+            return True
+    return False
+
+
 def check_sizes(modules: Modules) -> Findings:
     """Each file is short enough to be read."""
     for name, module in modules.items():
-        limit = MAX_LINES.get(name, MAX_OTHER_LINES)
-        if module.text.count("\n") > limit:
-            yield name, limit + 1, f"has more than {limit} lines"
+        if limit := MAX_STATEMENTS.get(name):
+            if (count := count_statements(module.tree)) > limit:
+                yield name, 1, f"has {count} statements, which is more than {limit}"
+        elif module.text.count("\n") > MAX_OTHER_LINES:
+            yield name, MAX_OTHER_LINES + 1, f"has more than {MAX_OTHER_LINES} lines"
 
 
 def check_layers(modules: Modules) -> Findings:
