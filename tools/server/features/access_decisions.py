@@ -31,7 +31,7 @@ from zs3 import (
     when,
 )
 
-from ..policy.context import PolicyContext, requested_action
+from ..policy.context import NO_OBJECT, PolicyContext, requested_action
 from ..policy.evaluation import Refusal, RequestNames, enforce, evaluate
 from ..policy.parser import is_public, parse_bucket_policy
 from ..policy.statements import Policy, Statement
@@ -89,7 +89,21 @@ class Access(PolicyContext):
             if self.acl_allows(self.stored if is_about_object else None):
                 return None
             self.depends_on_object |= is_about_object and self.acl_allows({})
+        if self.may_learn_of_miss():
+            return None
         return refusal._replace(preamble=self.preamble(is_restricted))
+
+    def may_learn_of_miss(self) -> bool:
+        """Return whether the client reads a missing object, in a bucket that it may list.
+
+        It then gets NoSuchKey, even if only their own ACLs make objects readable. (S3 GetObject,
+        "Permissions") Once a request has been authorized, it only asks what else it could do.
+        """
+        request = self.request
+        is_read = self.action == "GetObject" and request.method in ("GET", "HEAD")
+        if not is_read or request.operation or self.stored is not NO_OBJECT:
+            return False
+        return may(self.store, _listing_of(request), "ListBucket")
 
     def acl_allows(self, headers: Mapping[str, str] | None) -> bool:
         """Return whether the ACLs allow everyone the action. `headers` is as for public_grants."""
@@ -158,6 +172,14 @@ def may(store: Store, request: Request, action: str) -> bool:
 _request_fields = attrgetter(*Request.__match_args__)  # returns the arguments for Request()
 
 
+def _listing_of(request: Request) -> Request:
+    """Return the listing that would show whether a request's object exists."""
+    listing = Request(*_request_fields(request))  # replace() would slow down every miss
+    listing.key = ""
+    listing.query = {"prefix": request.key}
+    return listing
+
+
 @when(lambda t: t.method in ("GET", "HEAD") or COPY in t.headers)
 def hide_missing(service: Service, request: Request, response: Response) -> None:
     """Turn NoSuchKey into AccessDenied if the client may not list the bucket.
@@ -166,10 +188,7 @@ def hide_missing(service: Service, request: Request, response: Response) -> None
     """
     if response.error in ("NoSuchKey", "NoSuchVersion") and request.credential.role != POLICY_ROLE:
         is_copy = request.method == "PUT" and COPY in request.headers
-        place = source_of(request) if is_copy else request
-        listing = Request(*_request_fields(place))  # replace() would slow down every miss
-        listing.key = ""
-        listing.query = {"prefix": place.key}
+        listing = _listing_of(source_of(request) if is_copy else request)
         try:
             return authorize(service.store, listing, "ListBucket")
         except (S3Error, OSError) as error:

@@ -54,6 +54,8 @@ from .statements import (
     unescaped,
 )
 
+NO_OBJECT: Mapping[str, str] = {}  # the stored headers of a missing object; compare with `is`
+
 
 def passes(operator: str, found: str | None, values: Sequence[str]) -> bool:
     """Return whether a value, or None, meets a condition. (IAM "Condition operators")"""
@@ -96,7 +98,7 @@ class PolicyContext:
 
     @functools.cached_property
     def stored(self) -> Mapping[str, str]:
-        """The stored headers of the object or version, which are empty if it does not exist."""
+        """The stored headers of the object or version, or NO_OBJECT."""
         request = self.request
         try:
             store = store_of_version(self.store, request)
@@ -104,7 +106,7 @@ class PolicyContext:
         except S3Error as error:
             if error.status >= 500:
                 raise
-            return {}
+            return NO_OBJECT
 
     @functools.cached_property
     def sent(self) -> Mapping[str, str]:

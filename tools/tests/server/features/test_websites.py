@@ -273,3 +273,29 @@ def test_a_website_configuration_needs_an_index_document(s3: Client) -> None:
     assert s3.on_bucket("GET", "website").error == "NoSuchWebsiteConfiguration"
     assert s3.unsigned("GET", "/site/").error == "AccessDenied"
     put_website(s3, INDEX + ERROR).ok()
+
+
+@pytest.mark.parametrize("grant", ["acl", "policy"])
+@pytest.mark.parametrize("users", ["", ",reader@other:limited:limited-secret"])
+def test_a_missing_page_is_404_for_whoever_may_list_the_bucket(tmp_path, grant, users) -> None:
+    listing = {"Effect": "Allow", "Principal": "*", "Action": "s3:ListBucket"}
+    statements = [json.loads(STATEMENT % ("Deny", "denied"))]
+    with (
+        single_server("standalone", ACL + users, "--bucket=site", data=tmp_path / "data") as server,
+        contextlib.closing(server.client("site")) as s3,
+    ):
+        put_website(s3, INDEX + ERROR).ok()
+        s3.put("oops.html", b"oops", x_amz_acl="public-read").ok()
+        s3.put("draft", b"draft").ok()
+        assert s3.unsigned("GET", "/site/none").status == 403
+        if grant == "acl":
+            s3.on_bucket("PUT", "acl", headers={"x-amz-acl": "public-read"}).ok()
+        else:
+            statements.append(listing | {"Resource": "arn:aws:s3:::site"})
+        s3.on_bucket("PUT", "policy", json.dumps({"Statement": statements}).encode()).ok()
+        for headers in ({}, {"accept": "*/*"}, SDKS["boto3"]):
+            for method in ("GET", "HEAD"):
+                paths = "/site/none", "/site/none/", "/site/draft", "/site/denied"
+                statuses = [s3.unsigned(method, path, headers).status for path in paths]
+                assert statuses == [404, 404, 403, 403]
+        assert s3.unsigned("GET", "/site/none").body == b"oops"

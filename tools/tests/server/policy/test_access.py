@@ -110,7 +110,7 @@ def own(s3: Client, ownership: str) -> Any:
 
 READ = "list img cat open own dog none"
 ALL = f"{READ} put delete"
-PUBLIC = "list img open"  # by the ACL of the bucket, which allows only listing
+PUBLIC = "list img open none"  # by the ACL of the bucket, which allows only listing
 GETS = "cat open own dog"  # without ListBucket, a missing key is AccessDenied
 # The bucket's ACL, its policy's statements, and the Block Public Access flags that are set
 # afterwards -> what an anonymous client, a user of another bucket, a reader and a writer may do
@@ -123,7 +123,7 @@ ACCESS: list[tuple[str, str, str, str, str]] = [
     ("public-read; RestrictPublicBuckets", PUBLIC, PUBLIC, READ, ALL),
     ("public-read-write", f"{PUBLIC} put", f"{PUBLIC} put", f"{READ} put", ALL),
     ("Allow * GetObject /*", GETS, GETS, READ, ALL),
-    ("Allow * ListBucket .", "list img open", "list img open", READ, ALL),
+    ("Allow * ListBucket .", PUBLIC, PUBLIC, READ, ALL),
     ("Allow * ListBucket,GetObject .,/*", READ, READ, READ, ALL),
     ("Allow * Get* /*; IgnorePublicAcls; BlockPublicPolicy", GETS, GETS, READ, ALL),
     ("Allow * GetObject /*; RestrictPublicBuckets", "", "", READ, ALL),
@@ -542,7 +542,7 @@ def test_block_public_access_rejects_new_public_acls_and_policies(s3: Client) ->
     block(s3, "BlockPublicPolicy")
     s3.on_key("PUT", "cat", "acl", headers=public).ok()
     assert put_policy(s3, GET).error == "AccessDenied"
-    assert allowed(s3) == "list img cat open"
+    assert allowed(s3) == "list img cat open none"
 
 
 def test_block_public_access_rejects_a_public_acl_in_a_document(s3: Client) -> None:
@@ -577,7 +577,7 @@ def test_a_changed_object_acl_overrides_the_bucket_acl(s3: Client) -> None:
     s3.on_bucket("PUT", "acl", headers={"x-amz-acl": "public-read"}).ok()
     s3.on_key("PUT", "cat", "acl", headers={"x-amz-acl": "private"}).ok()
     s3.on_key("PUT", "own", "acl", headers={"x-amz-acl": "public-read"}).ok()
-    assert allowed(s3) == "list img open own"
+    assert allowed(s3) == "list img open own none"
     assert "AllUsers" not in s3.on_key("GET", "cat", "acl").ok().body.decode()
     assert "x-amz-acl" not in s3.get("cat").ok().headers
 

@@ -41,16 +41,9 @@ def has(pattern: str, value: object) -> bool:
 
 # The last release -> the reason for each intended difference -> a test that recognizes it.
 INTENDED = {
-    RELEASES["1.21.0"]: {
-        "A bucket's public ACL publishes no objects": lambda d: (
-            "bucket ACL" in d.policies
-            and has(r"(GET|HEAD) /BUCKET/[^?]|copy-source", d.step.example)
-            and (d.new.is_denied or has("AllUsers", d.old.code))
-        ),
-        "Behind an unknown proxy, aws:SourceIp counts against the client": lambda d: (
-            has("SourceIp", d.policies)
-            and not zs3.PROXY_HEADERS.isdisjoint(d.step.example.headers)
-            and d.new.is_denied
+    RELEASES["2.0.0"]: {
+        "A missing object is 404 for whoever may list the bucket": lambda d: (
+            d.old.is_denied and d.new.status == 404 and has(r"(GET|HEAD) /BUCKET/", d.step.example)
         ),
     },
 }
