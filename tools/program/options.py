@@ -71,7 +71,7 @@ SERVER_OPTIONS = (
     ),
     Option(
         "trusted-proxy",
-        "reverse proxies whose X-Forwarded-For header sets aws:SourceIp in policies",
+        "reverse proxies whose X-Forwarded- headers count in policies",
         "ADDRESS|CIDR,...",
         parse_networks,
     ),

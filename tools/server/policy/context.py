@@ -81,7 +81,7 @@ class PolicyContext:
     """One name of a request: an action and a resource, with the facts that conditions can test."""
 
     depends_on_object = False  # the object's tags or ACL had a say
-    lacks_address = False  # a condition on the client's address could not be tested
+    unknown_keys: frozenset[str] = frozenset()  # the conditions on these could not be tested
     stands_for = ""  # the action that the client asked for, if this dialect has no name for it
 
     def __init__(
@@ -241,6 +241,12 @@ class PolicyContext:
             return "retention" in request.query and LOCK_MODE not in request.headers
         return row == "s3:x-amz-acl" and "acl" in request.query and ACL not in request.headers
 
+    def is_unknown(self, key: str) -> bool:
+        """Return whether a proxy hides a condition key's value, which counts against access."""
+        if key == SECURE:
+            return is_secure(self.request) is None
+        return key == "aws:sourceip" and is_address_unknown(self.request)
+
     @property
     def is_batch(self) -> bool:
         """Whether this is DeleteObjects as a whole. Each of its keys is authorized later."""
@@ -297,8 +303,8 @@ class PolicyContext:
             self.depends_on_object = True
             if LOST_RECORD in self.stored:
                 return statement.effect == "Deny"  # the tags are unknown, so assume the worst
-        if key == "aws:sourceip" and is_address_unknown(self.request):
-            self.lacks_address = True
+        if self.is_unknown(key):
+            self.unknown_keys |= {key}
             return statement.effect == "Deny"
         resolve = self.resolve if statement.has_variables else list
         return self.holds(operator, key, resolve(values))

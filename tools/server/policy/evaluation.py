@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from zs3 import Request, S3Error, Settings, Store, refuse
 
-from .addresses import UNKNOWN_ADDRESS
+from .addresses import UNKNOWN_VALUES
 from .context import PolicyContext, requested_action
 from .parser import parse_bucket_policy
 from .statements import MAX_SHOWN_CHARS, Policy, Statement, unescaped
@@ -112,7 +112,7 @@ def near_miss(policy: Policy, name: PolicyContext) -> str:
     for statement in filter(name.covers, allows):
         for operator, key, values in statement.conditions:
             if not name.meets(statement, operator, key, values):
-                has_address = key == "aws:sourceip" and not name.lacks_address
+                has_address = key == "aws:sourceip" and key not in name.unknown_keys
                 value = f" for {name.value(key, None)}" if has_address else ""
                 return f"The condition {operator} {key} of {statement.label} is not met{value}."
     if not allows or allows[0].not_resource:
@@ -162,9 +162,9 @@ def explain_refusal(refusal: Refusal, names: RequestNames) -> None:
             cause += _prefix_advice(policy.statements, names)
         else:
             hint += _prefix_advice(policy.statements, names)
-    is_other_denial = denial and all(key != "aws:sourceip" for _, key, _ in denial.conditions)
-    if name.lacks_address and not is_other_denial:
-        cause += f" {UNKNOWN_ADDRESS}"
+    for key in sorted(name.unknown_keys):
+        if not denial or any(key == tested for _, tested, _ in denial.conditions):
+            cause += f" {UNKNOWN_VALUES[key]}"
     refuse(request, asked.stands_for or asked.action, f"{preamble} {cause}".strip(), hint)
     # With check_found, an earlier decision has read the object, and let the request get this far.
     is_telling = request.check_found or any(each.depends_on_object for each in names.every())

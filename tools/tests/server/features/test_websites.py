@@ -36,7 +36,7 @@ def put_website(s3: Client, elements: str) -> Any:
 @pytest.fixture(scope="module", params=["folder", "cluster"])
 def s3(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
     data = tmp_path_factory.mktemp("site") / "data"
-    with single_server(request.param, ACL, data=data) as server:
+    with single_server(request.param, ACL, "--trusted-proxy=127.0.0.1", data=data) as server:
         client = server.client("site")
         client.on_bucket("PUT").ok()
         for key in ("index.html", "docs/index.html", "docs/a", "oops.html"):

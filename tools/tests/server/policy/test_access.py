@@ -308,13 +308,12 @@ def test_policy_conditions_see_request_headers_and_not_post_fields(s3: Client) -
         statement("Allow * PutObject /* StringLike aws:Referer http://site/*"),
         statement("Deny * PutObject /* Bool aws:SecureTransport false"),
     ).ok()
-    for scheme, referer, status in (
-        ("https", "http://site/a", 204),
-        ("https", "http://evil/", 403),
-        ("http", "http://site/a", 403),
+    for sent, status in (
+        ({"referer": "http://site/a"}, 204),
+        ({"referer": "http://evil/"}, 403),
+        ({"referer": "http://site/a", "x-forwarded-proto": "http"}, 403),
     ):
         fields = {"key": "form", "referer": "http://site/a", "x-forwarded-proto": "https"}
-        sent = {"referer": referer, "x-forwarded-proto": scheme}
         assert post_form(s3, fields, **sent).status == status
 
 
@@ -727,10 +726,10 @@ def test_an_unsupported_stored_statement_affects_only_its_own_actions(
 
 @pytest.mark.parametrize(("host", "scheme", "status"), [
     ("localhost:9000", "", 200), ("photos.localhost", "", 200), ("127.0.0.1", "", 200),
-    ("[::1]:9000", "", 200), ("localhost", "http", 403), ("localhost", "https", 200),
-    ("192.168.1.9:9000", "", 403), ("s3.lan", "https", 200), ("localhost.example.com", "", 403),
+    ("[::1]:9000", "", 200), ("localhost", "http", 403), ("localhost", "https", 403),
+    ("192.168.1.9:9000", "", 403), ("s3.lan", "https", 403), ("localhost.example.com", "", 403),
 ])  # fmt: skip
-def test_SecureTransport_depends_on_the_host_and_the_forwarded_protocol(
+def test_without_a_trusted_proxy_only_localhost_counts_as_SecureTransport(
     s3: Client, host: str, scheme: str, status: int
 ) -> None:
     deny = statement("Deny * GetObject /* Bool aws:SecureTransport false")

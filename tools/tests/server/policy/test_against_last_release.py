@@ -45,6 +45,11 @@ INTENDED = {
         "A missing object is 404 for whoever may list the bucket": lambda d: (
             d.old.is_denied and d.new.status == 404 and has(r"(GET|HEAD) /BUCKET/", d.step.example)
         ),
+        "Behind an unknown proxy, aws:SecureTransport counts against the client": lambda d: (
+            has("SecureTransport", d.policies)
+            and not zs3.PROXY_HEADERS.isdisjoint(d.step.example.headers)
+            and d.new.is_denied
+        ),
     },
 }
 

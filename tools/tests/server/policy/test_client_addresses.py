@@ -1,7 +1,8 @@
-"""What zs3 believes about a client's address: for aws:SourceIp, and for the default secret key."""
+"""What zs3 believes about a client's address and scheme: for policies and the default secret key."""
 
 import contextlib
 import json
+from ipaddress import ip_network
 
 import pytest
 
@@ -10,6 +11,7 @@ from support.forms import post_form, signed_form
 from support.servers import NODE, Server, distributed
 from support.sessions import assume_role
 from support.signatures import presign, presign_v2
+from zs3_tools.server.policy.addresses import is_secure
 
 DEFAULT = ("admin", "minioadmin", "minioadmin")
 OWN = ("writer", "app", "the-secret-of-app")
@@ -79,6 +81,48 @@ def test_a_trusted_proxy_has_to_name_its_client(folder):
         s3.unsigned("GET", "/photos/k", {"x-forwarded-for": "6.6.6.6, 7.7.7.7"}).ok()
         for headers in [{"x-forwarded-for": "6.6.6.6"}, {"x-forwarded-for": ""}, *FORWARDED[1:]]:
             assert s3.unsigned("GET", "/photos/k", headers).error == "AccessDenied"
+
+
+HTTPS_POLICIES = {
+    "allow HTTPS": [ALLOW | {"Condition": {"Bool": {"aws:SecureTransport": "true"}}}],
+    "deny HTTP": [ALLOW, DENY | {"Condition": {"Bool": {"aws:SecureTransport": "false"}}}],
+    "deny HTTPS": [ALLOW, DENY | {"Condition": {"Bool": {"aws:SecureTransport": "true"}}}],
+}
+
+
+@pytest.mark.parametrize("name", HTTPS_POLICIES)
+def test_an_unknown_scheme_counts_against_access(s3, name):
+    set_policy(s3, HTTPS_POLICIES[name])
+    for headers in FORWARDED:  # their Host is 127.0.0.1, as some proxies send it
+        response = s3.unsigned("GET", "/photos/k", headers)
+        assert response.error == "AccessDenied" and "--trusted-proxy" in response.text("Message")
+    s3.on_bucket("DELETE", "policy", headers=FORWARDED[0]).ok()
+
+
+def test_only_the_scheme_that_a_trusted_proxy_has_seen_counts(folder):
+    with serve(folder, "--trusted-proxy=127.0.0.1,10.0.0.1") as s3:
+        set_policy(s3, HTTPS_POLICIES["deny HTTP"])
+        for senders, schemes, status in (
+            ("10.7.7.7", "https", 200),
+            ("10.7.7.7", "http", 403),
+            ("10.7.7.7", "", 403),
+            ("10.7.7.7", "https, http", 403),  # the client has sent the first entry
+            ("10.7.7.7, 10.0.0.1", "https, http", 200),
+            ("10.7.7.7, 10.0.0.1", "https", 200),
+            ("unknown", "https", 200),
+        ):
+            headers = {"x-forwarded-for": senders, "x-forwarded-proto": schemes}
+            assert s3.unsigned("GET", "/photos/k", headers).status == status, headers
+
+
+@pytest.mark.parametrize(
+    ("peer", "expected"),
+    [("127.0.0.1", True), ("::1", True), ("172.17.0.1", True), ("192.168.1.7", None)],
+)
+def test_only_this_machine_or_a_trusted_sender_can_claim_to_be_localhost(peer, expected):
+    settings = zs3.Settings({}, zs3.API, options={"trusted_proxy": [ip_network("172.17.0.1")]})
+    request = zs3.Request("GET", "/", "", {"host": "localhost:9000"}, settings, client=peer)
+    assert is_secure(request) is expected
 
 
 @pytest.mark.parametrize(
