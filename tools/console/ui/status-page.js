@@ -47,6 +47,7 @@ function serverCard(report) {
     ["State", report.ready ? "Ready" : bad("Not ready")],
     ["Read-only", report.read_only && bad("Clients cannot change anything")],
     ["Flushing", isUnflushed && bad("Off (--no-fsync), so a power failure can lose recent writes")],
+    ["Encryption", report.cloud_headers],
     ["Version", report.version],
     ["Directory", report.data_dir],
     ["Disk", !report.disks?.length && (describeDisk(report.disk) || "Not available")],

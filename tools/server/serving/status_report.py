@@ -54,6 +54,7 @@ from .own_paths import admit_nodes
 from .readiness import check_ready
 from .refusal_reasons import LOCKED_OUT, locks_users_out
 
+UNENCRYPTED = "--cloud-headers is on, so clients are told AES256 although nothing is encrypted"
 # A bucket setting -> a function that takes its text and the bucket, and raises S3Error if the text
 # is malformed.
 _SETTING_PARSERS: dict[str, Callable[[str, str], object]] = {
@@ -135,6 +136,7 @@ def status_report(
         "fsync": settings.options.get("fsync"),
         "extensions": sorted(settings.api.extensions),
         "lacks_minio_rules": lacks_minio_rules(settings.api, settings.options.get("data_dir")),
+        "cloud_headers": UNENCRYPTED if settings.cloud_headers else None,
         "buckets": None,
         "lifecycle": None,
         "cluster": node_of(service.store).cluster_status(),
