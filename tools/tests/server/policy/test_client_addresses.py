@@ -1,4 +1,4 @@
-"""What zs3 believes about a client's address and scheme: for policies and the default secret key."""
+"""What zs3 believes about a client's address and scheme, for policies and default secrets."""
 
 import contextlib
 import json
