@@ -151,7 +151,6 @@ class Rejoin:
             "leader": node_hex(contact.node),
             "after": NOWHERE,  # says that this node does not have that cluster's log yet
             "commands": commands,
-            "knows_zones": True,  # 1.21.0 requires it in a cluster with zones
         }
         deadline = self.cluster.clock() + OPERATION_SECONDS
         while "results" not in self.cluster.call("propose", fields, contact):
