@@ -35,8 +35,9 @@ def test_the_chart_has_this_version_and_no_other():
 
 
 def test_the_next_version_is_written_into_each_file_that_has_it(tmp_path):
-    (tmp_path / "tools/chart").mkdir(parents=True)
-    for name in release.VERSION_PLACES:
+    for name, pattern in release.VERSION_PLACES.items():
+        assert {*re.findall(pattern, (HERE / name).read_text("utf-8"))} == {zs3.VERSION}, name
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(HERE / name, tmp_path / name)
     release.begin("99.0.0", tmp_path)
     assert release.version_in((tmp_path / "zs3.py").read_text("utf-8")) == "99.0.0"
