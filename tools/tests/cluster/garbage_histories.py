@@ -28,7 +28,7 @@ def limit_garbage(monkeypatch, blocks):
 
 
 class History(Cluster):
-    """Three nodes. With `old_release`, node c runs that module.
+    """Three nodes. With `old_release`, node c runs those modules.
 
     With `most_garbage`, each node has memory for the grace periods of that many blocks."""
 
@@ -69,7 +69,7 @@ class History(Cluster):
             return
         if text in self.written.values() or (name, text) in self.held:
             self.mistakes.append(f"{name} deleted the needed block {text[0]}")
-        elif waited < GRACE_SECONDS and name not in self.releases:
+        elif waited < GRACE_SECONDS:
             self.mistakes.append(f"{name} deleted block {text[0]} after {waited:.0f} s")
 
     @contextlib.contextmanager
@@ -155,8 +155,6 @@ class History(Cluster):
                 patch.setattr(self.stores[other].cluster, "change", delay)
                 self.upload(other, key, text)
             self.held = {(name, text) for name in self.stores}
-            if victim in self.releases:  # 1.19 may delete the copy that the upload did not count
-                self.held.remove((victim, text))
             self.restart(other)
         self.apart = set()
         self.run(zs3_dist.LATE_SECONDS - 10)

@@ -22,7 +22,7 @@ import pytest
 from support.client import Client
 from support.loop_disks import LoopDisk, require_loop_devices
 from support.mounts import Mounts
-from support.releases import released
+from support.releases import unpack
 from support.servers import HERE, MEMORY, program
 
 PORT = 9000
@@ -191,10 +191,9 @@ class Lan:
             (host.folder / "hosts").write_text("\n".join(lines) + "\n")
 
     def unpack_release(self, commit: str) -> Path:
-        """Return a directory with the two modules of an earlier release."""
+        """Return a directory with the code of an earlier release."""
         (folder := self.folder / commit).mkdir()
-        for name in "zs3.py", "zs3_dist.py":
-            (folder / name).write_bytes(released(name, commit))
+        unpack(commit, folder, "zs3.py", "zs3_dist.py", "tools")
         return folder
 
     def wait_for(self, condition, seconds: float = 60) -> None:

@@ -124,7 +124,7 @@ class Machines:
         self.apart: set[str] = set()  # nodes that do not reach the others
         self.broken: set[tuple[str, str]] = set()  # links from one node to another that fail
         self.stores: dict[str, Any] = {}
-        self.releases: dict[str, types.ModuleType] = {}  # of the nodes that run an older zs3_dist
+        self.releases: dict[str, types.ModuleType] = {}  # opening.py of a node's older release
         self.arguments: dict[str, Arguments] = {}
         self.jobs: dict[str, list[tuple[float, Callable[[], None], float]]] = {}  # next time first
         self.begun: list[tuple[zs3_dist.Cluster, Any]] = []  # steps for other threads of nodes
@@ -177,11 +177,14 @@ class Machines:
 
     # --- Operators ---
 
-    def install(self, name: str, release: types.ModuleType) -> None:
-        """Have a node run another release of zs3_dist from its next start."""
+    def install(self, name: str, release: Mapping[str, types.ModuleType]) -> None:
+        """Have a node run the modules of another release from its next start."""
         wire = {"machines": self, "ask": Wire.ask, "deliver": Wire.deliver}
-        vars(release).update(self._replacements, Peers=type("Wire", (release.Peers,), wire))
-        self.releases[name] = release
+        peers = type("Wire", (release["zs3_dist"].Peers,), wire)
+        for key, module in release.items():
+            if key.startswith(("zs3_dist", "zs3_tools.cluster.")):
+                vars(module).update(self._replacements, Peers=peers)
+        self.releases[name] = release[opening.__name__]
 
     def start(self, name: str, *flags: str) -> None:
         """Run `zs3 --distributed`, with this name as the host name."""

@@ -8,7 +8,7 @@ import pytest
 
 import zs3_dist
 from releases import RELEASES
-from support.releases import load_cluster
+from support.releases import import_release
 from tools.tests.cluster.garbage_histories import GRACE_SECONDS, History, limit_garbage
 from tools.tests.cluster.machines import COMMANDS, QUICK
 from zs3_tools.commands._status.cluster import block_lines
@@ -106,11 +106,18 @@ def test_garbage_that_waits_for_memory_is_collected_after_a_repair(monkeypatch, 
     assert machines.run(3 * GRACE_SECONDS, lambda: not machines.block_files("a"))
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-def test_garbage_is_collected_safely_beside_a_node_of_the_last_release(monkeypatch, seed):
+@pytest.fixture(scope="module")
+def last_release(tmp_path_factory):
     commit = next(iter(RELEASES.values()))
-    old = load_cluster(monkeypatch, commit)
-    with contextlib.closing(History(monkeypatch, f"mixed {seed}", old)) as history:
+    directory = tmp_path_factory.mktemp("release")
+    return import_release(commit, directory, "zs3_tools.cluster.opening", shares_zs3=True)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_garbage_is_collected_safely_beside_a_node_of_the_last_release(
+    monkeypatch, last_release, seed
+):
+    with contextlib.closing(History(monkeypatch, f"mixed {seed}", last_release)) as history:
         history.live(rounds=1)
 
 

@@ -5,10 +5,9 @@ import random
 
 import pytest
 
-import zs3
 from releases import RELEASES
 from support.patches import patch_zs3
-from support.releases import released_zs3
+from support.releases import import_release
 from support.samples import DAY
 from zs3_tools.server.storage import clock
 from zs3_tools.server.storage.clock import Clock
@@ -98,13 +97,16 @@ def test_sixty_days_take_about_180_days_of_eight_hours_at_any_age_of_the_device(
 
 @pytest.mark.slow
 def test_the_last_release_reads_merged_jumps(tmp_path, monkeypatch):
-    old = released_zs3(next(iter(RELEASES.values())))
+    last = import_release(next(iter(RELEASES.values())), tmp_path / "last", clock.__name__)
+    old = last[clock.__name__]
+    data = tmp_path / "data"
+    data.mkdir()
     starts = [START + day * DAY for day in range(2 * clock.MAX_LEAPS)]
-    with contextlib.closing(ServerStore(str(tmp_path))) as store:
+    with contextlib.closing(ServerStore(str(data))) as store:
         for start in starts:
             patch_zs3(monkeypatch, "CLOCK", Clock())
-            zs3.note_time(store, start, 0)
-    with contextlib.closing(old.FileStore(str(tmp_path))) as store:
+            clock.note_time(store, start, 0)
+    with contextlib.closing(last[ServerStore.__module__].ServerStore(str(data))) as store:
         old.note_time(store, starts[-1], 0)
     assert old.CLOCK.delay(START) == starts[-1] - START
     assert list(map(old.CLOCK.delay, starts)) == list(map(clock.CLOCK.delay, starts))

@@ -72,9 +72,7 @@ class History:
     def delete_batch(self, key):
         keys = [key, *self.rng.choices(KEYS, k=self.rng.randrange(4))]
         pairs = [(each, self.version(each) if self.rng.random() < 0.9 else None) for each in keys]
-        # 1.21.0 applied the entries for one version of a key in reverse order.
-        distinct = {(each, version or "null"): (each, version) for each, version in pairs}
-        return delete_versions(self.s3, distinct.values())
+        return delete_versions(self.s3, pairs)
 
     def read(self, key):
         method, name = self.rng.choice(READS)
