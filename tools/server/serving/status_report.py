@@ -42,12 +42,13 @@ from ..features.expiration import report_sweep
 from ..features.lifecycle_rules import parse_lifecycle
 from ..policy.parser import parse_bucket_policy
 from ..stages import REPORTED
-from ..storage.damaged_files import damaged_objects
+from ..storage.corrupted_objects import corruption_problems
 from ..storage.files import ServerFiles
 from ..storage.guards import check_data_directory
 from ..storage.minio_marks import lacks_minio_rules
 from ..storage.nodes import node_of
 from ..storage.store import missing_extension
+from ..storage.versioned_files import VersionedFiles
 from .disk_status import disk_reports
 from .jobs import job_problems
 from .own_paths import admit_nodes
@@ -270,7 +271,8 @@ def report_disk(report: dict[str, Any], service: Service | None = None) -> None:
     if service and files:
         for info in service.store.list_buckets():
             report["problems"] += _bucket_problems(files, info)
-        report["problems"] += damaged_objects(files)
+    if isinstance(files, VersionedFiles):
+        report["problems"] += corruption_problems(files, "mirror" in report["extensions"])
     report["backup"] = _backup_report(directory)
     path = f"{directory}/.verify/last.json"
     try:

@@ -31,6 +31,7 @@ from zs3 import (
     warn_once,
 )
 
+from .corrupted_objects import delete_outdated_notes
 from .mounts import mount_point_of, mount_table
 
 SWEEP_SECONDS = 3600.0  # how often to remove incomplete uploads and temporary files
@@ -148,11 +149,12 @@ def other_server_names(root: str) -> list[str]:
 
 
 def sweep_leftovers(service: Service) -> None:
-    """Periodically delete the files that crashed servers left behind. Runs forever."""
+    """Periodically delete what crashed servers left behind, and outdated notes. Runs forever."""
     while (files := service.store.local_files) and not files.read_only:
         with contextlib.suppress(OSError, S3Error):  # the data directory is missing
             files.guard()
             delete_leftovers(files.root)
+            delete_outdated_notes(files)
         time.sleep(SWEEP_SECONDS)
 
 

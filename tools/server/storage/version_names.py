@@ -6,8 +6,9 @@ import itertools
 import os
 import re
 from collections.abc import Mapping
+from urllib.parse import unquote
 
-from zs3 import ACL, NULL, VERSION_ID, ObjectInfo, VersionName, sha256_hex
+from zs3 import ACL, BYTE_CODES, NULL, OLD_CODES, VERSION_ID, ObjectInfo, VersionName, sha256_hex
 
 from .versions import NOT_INHERITED
 
@@ -55,6 +56,14 @@ def in_folders(encoded: str) -> str:
 def as_versions_directory(encoded: str) -> str:
     """Return the path of the directory for an encoded key's saved versions."""
     return in_folders(encoded) + "!!"
+
+
+def key_of_saved(path: str) -> str:
+    """Return the object key of a saved version, given its path in .versions/BUCKET."""
+    codes = BYTE_CODES if path.startswith("!/") else OLD_CODES
+    signs = dict.fromkeys([ord(code[0]) for code in codes.values()], "%")
+    encoded = path.partition("!!")[0].replace("+2F/", "+2F").replace("!/", "")
+    return unquote(encoded.translate(signs))
 
 
 def saved_names(directory: str) -> list[VersionName]:
