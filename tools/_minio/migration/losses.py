@@ -25,6 +25,12 @@ SERIOUS = {
     " address instead)",
     Loss.RESTRICTIONS: "restrictions that zs3 would not enforce",
 }
+ENCRYPTED = "it is encrypted"  # the reason why an object is not copied
+DECRYPTING = (
+    "Only the old server can decrypt its objects. To keep them, start that server, and copy from it"
+    " with `zs3 restore http://ACCESS_KEY:SECRET_KEY@HOST:PORT --data-dir=NEW-DIRECTORY"
+    " --configuration`. That copy is not encrypted, and has no users."
+)
 CHANGES = "changes"  # in ACCEPT: what MinIO has written since the import
 MAX_SHOWN_NAMES = 10
 # With these, another server decided who may sign in, or what users may do.
@@ -57,9 +63,11 @@ def check_losses(losses: Losses, accepted: set[str]) -> None:
     if found:
         lines = "".join(f"  {SERIOUS[loss]}: {shown(losses[loss])}\n" for loss in found)
         words = ",".join([*sorted(accepted), *(loss.value for loss in found)])
+        objects = losses[Loss.OBJECTS] if Loss.OBJECTS in found else []
+        remedy = f"\n{DECRYPTING}" if any(ENCRYPTED in name for name in objects) else ""
         raise TakeoverError(
             f"the import cannot carry over the following; any details are above.\n{lines}"
-            f"To start without them, set {ACCEPT}={words}. MinIO's files are unchanged."
+            f"To start without them, set {ACCEPT}={words}. MinIO's files are unchanged.{remedy}"
         )
 
 

@@ -34,6 +34,7 @@ from ..volume.metadata import NULL, Stored, nanoseconds
 from ..volume.names import client_headers
 from ..volume.volume import IMPORTED, Version, Volume, read_part
 from .locks import OBJECT_LOCK, lock_configuration, lock_headers, stricter_locks
+from .losses import DECRYPTING, ENCRYPTED
 from .settings import AT_STAKE, NO_SETTING, SETTINGS, put_setting, translate
 
 FOLDER_SUFFIX = "__XLDIR__"  # in place of the "/" at the end of a key
@@ -46,8 +47,8 @@ IGNORE_PUBLIC_ACLS = {BLOCK: block_document({"IgnorePublicAcls": "true"})}
 
 COMPRESSION = "x-minio-internal-compression"
 UNREADABLE = {  # the beginning of a name in the metadata -> the reason
-    "x-minio-internal-server-side-encryption": "it is encrypted",
-    "x-minio-encryption-iv": "it is encrypted",  # by RustFS
+    "x-minio-internal-server-side-encryption": ENCRYPTED,
+    "x-minio-encryption-iv": ENCRYPTED,  # by RustFS
     "x-minio-internal-transition-status": "its content is on another server",
 }
 
@@ -115,6 +116,7 @@ class Transfer:
         self.versions: Any = self.store.versions
         self.counts: Counter[str] = Counter(buckets=0)
         self.losses: dict[Loss, list[str]] = {}  # the names of what is not copied
+        self.has_encrypted_objects = False
         self.progress = ProgressLine(self.describe_progress, PROGRESS_SECONDS)
 
     def describe_progress(self, _seconds: float) -> str:
@@ -153,6 +155,8 @@ class Transfer:
         for failed in self.volume.errors:
             if not isinstance(failed, FileNotFoundError):  # a drive can lack a bucket
                 self.leave(str(failed.filename), failed.strerror)
+        if self.has_encrypted_objects:
+            self.progress.say(DECRYPTING)
 
     def copy_bucket(self, bucket: str) -> None:
         """Copy a bucket. OSError if the disk is full."""
@@ -290,6 +294,7 @@ class Transfer:
         OSError."""
         first = version[0]
         if reason := why_unreadable(first):
+            self.has_encrypted_objects |= reason == ENCRYPTED
             raise NotCopied(reason)
         self.files.date = first.date
         self.files.state = SUSPENDED if first.id == NULL else zs3.ENABLED

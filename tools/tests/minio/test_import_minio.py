@@ -284,6 +284,7 @@ def test_what_cannot_be_copied_is_printed(
     for text in (
         "photos/damaged: it is damaged",
         "photos/locked: it is encrypted",
+        "`zs3 restore http",
         "photos/packed: its compressed",
         "photos/unknown: its metadata is damaged",
         "quota of the bucket photos: NotImpl",
