@@ -11,6 +11,7 @@ from urllib.parse import unquote, unquote_plus
 from xml.etree.ElementTree import Element
 
 from ..server.storage.versions import Version
+from .remote_errors import RemoteError
 from .remote_responses import ENTRIES, page_text, parse_page
 
 Query = dict[str, str]
@@ -104,9 +105,11 @@ class Pages:
         self._previous: set[tuple[str, str]] = set()  # the keys and version IDs of the last page
 
     def read(self, page: Element) -> Iterator[Version]:
-        """Return a page's new entries, and advance. Raises ValueError if the listing is broken.
+        """Return a page's new entries, and advance. Raises ValueError or RemoteError.
 
         They are sorted, except that the versions of a key that spans two pages stay together."""
+        if self._versions and page.find("Contents") is not None:  # Supabase ignores `?versions`
+            raise RemoteError(501, "NotImplemented", "the server lists objects instead of versions")
         position = self.position or {}
         self._check_order(page)
         self.position = self._following(page, position)

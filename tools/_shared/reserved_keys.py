@@ -49,6 +49,9 @@ GONE = "gone"  # its value for one of RISKY_NAMES that the source no longer has
 UNSAVED = "unsaved"  # its value for these once the source runs without --mirror-configuration
 PROBE_PREFIX = "zs3-probe-"
 PROBE_KEY = re.compile(rf"[/ ]?{PROBE_PREFIX}[0-9a-f]{{16}}(//?x|\\x|/| |e\u0301|\u00e9)?")
+# A probe is empty, unless the target has stored this request for tags as an object.
+PROBE_TAGGING = b"<Tagging><TagSet><Tag><Key>zs3</Key><Value>probe</Value></Tag></TagSet></Tagging>"
+PROBE_SIZES = (0, len(PROBE_TAGGING))
 
 
 def protects(name: str, document: bytes) -> bool:

@@ -34,6 +34,10 @@ IGNORES_ACLS = (
     "MinIO ignores public ACLs, so the new buckets do too. To let ACLs publish objects, delete a"
     " bucket's Block Public Access setting."
 )
+NO_DEFAULT_ENCRYPTION = (
+    "The default encryption of {} was left out, because zs3 encrypts nothing. Encrypt the disk"
+    " instead."
+)
 
 
 class Restore:
@@ -92,6 +96,8 @@ class Restore:
         if lacks_versions:  # the journal stays unfinished, so a later run can enable versioning
             self.report.fail(bucket, CANNOT_LIST_VERSIONS)
         self._configure(configuration, bucket, list(CONFIGURATION_NAMES[1:]))
+        if not self.options.check:
+            self._report_encryption(source)
         if settings is not None:
             self._check_own_settings(job, settings, self.report.changes() > changes_before)
         journal = self.destination.journal(bucket)
@@ -112,6 +118,13 @@ class Restore:
             may_configure = not journal.is_finished or self.destination.is_unused(source.name)
             return Protections(source, may_configure)
         return Protections(source, may_configure=self.destination.settings(source.name) is None)
+
+    def _report_encryption(self, source: SourceBucket) -> None:
+        try:
+            if source.has_default_encryption():
+                self.report.note(NO_DEFAULT_ENCRYPTION.format(source.name))
+        except FAILURES as error:
+            self._report_error(source.name, f"{source.name}?encryption", error)
 
     def _check_own_settings(
         self, job: BucketJob, settings: Mapping[str, str], has_changed: bool

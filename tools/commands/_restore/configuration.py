@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 import zs3
 
 from ..._shared.remote_errors import FAILURES, RemoteError, describe_error, tolerating
+from ..._shared.remote_proof import DOCUMENT
 from ..._shared.remote_responses import parse_date, version_query
 from ..._shared.remote_server import md5_of
 from ..._shared.reserved_keys import (
@@ -199,12 +200,15 @@ class Configuration:
     def _read_subresource(self, key: str, query: dict[str, str]) -> bytes:
         """Return a document of the bucket or of an object, or nothing if it is not configured."""
         try:
-            return self._source.client.request("GET", self._source.name, key, query).body
+            body = self._source.client.request("GET", self._source.name, key, query).body
         except RemoteError as error:
             is_unset = re.fullmatch(r"NoSuch\w+(Configuration|Policy)|\w+NotFound\w*", error.code)
             if is_unset or error.is_unsupported:
                 return b""
             raise
+        document = DOCUMENT.match(body)
+        is_ignored = document and document["root"] == b"ListBucketResult"  # as by Supabase
+        return b"" if is_ignored else body
 
     def _read_document(self, name: str) -> bytes:
         if self._is_saved:

@@ -33,6 +33,7 @@ class Count(enum.Enum):
         " before, enable it, and run this command again. Versioning stops eviction (--evict).",
     )
     LOCKED = "object", "{was} restored WITHOUT Object Lock retention or legal hold."
+    DECRYPTED = "encrypted object", "{was} restored without encryption: zs3 stores plain files."
     NO_SAVED_LOCK = "key", "got no lock from the mirror, which has saved none."
     ONLY_LOCAL = "object", "{was} found only in the data directory, and left there."
     PRIVATE = "object", "{was} made private in a public bucket, because ACLs are not copied."

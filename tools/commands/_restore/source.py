@@ -17,6 +17,7 @@ from ..._shared.remote_server import RemoteServer
 from ..._shared.reserved_keys import (
     CONFIGURATION_PREFIX,
     PROBE_KEY,
+    PROBE_SIZES,
     PROTECTION_NAMES,
     SAVED_NAMES,
     UNLISTED_PREFIX,
@@ -39,6 +40,10 @@ OPTIONAL_KEYS = {
 CANNOT_LIST_VERSIONS = (
     "the server did not allow listing its versions, so only current objects were copied. Grant"
     " s3:ListBucketVersions and s3:GetObjectVersion, or use --current-only"
+)
+HAS_NO_VERSION_LISTING = (
+    "The server cannot list the versions in {}, so any noncurrent versions were left out, and its"
+    " versioning state was not copied. Only current objects can be restored."
 )
 CANNOT_LIST_KEY = (
     "the server does not list this key, so any noncurrent versions of it were left out;"
@@ -95,12 +100,15 @@ class SourceBucket:
             state = self.client.versioning(self.name)
         if state == "":
             return ""
-        with tolerating(403, *UNSUPPORTED):
-            listing = self.client.scan(self.name, versions=True, page_items=1 if state else 1000)
-            if state:
-                next(listing, None)
-                return state
-            return zs3.ENABLED if any(each.id not in ("", "null") for each in listing) else ""
+        listing = self.client.scan(self.name, versions=True, page_items=1 if state else 1000)
+        with tolerating(403):
+            with tolerating(*UNSUPPORTED):
+                if state:
+                    next(listing, None)
+                    return state
+                return zs3.ENABLED if any(each.id not in ("", "null") for each in listing) else ""
+            self.report.note(HAS_NO_VERSION_LISTING.format(self.name))
+            return ""
         self.may_hide_versions = True
         self.has_shown_version_id = bool(state)
         self.report.note(
@@ -108,6 +116,13 @@ class SourceBucket:
             " versions were left out."
         )
         return ""
+
+    def has_default_encryption(self) -> bool:
+        """Return whether the bucket encrypts new objects, as far as the server tells."""
+        with tolerating():
+            reply = self.client.request("GET", self.name, query={"encryption": ""})
+            return b"<SSEAlgorithm>" in reply.body
+        return False
 
     def keys(self) -> Iterator[list[Version]]:
         """Yield the versions of each key, oldest first. With --as-of, later ones are left out."""
@@ -122,7 +137,7 @@ class SourceBucket:
                 self.report.fail(f"{self.name}/{key}", SCATTERED)
                 continue
             versions = in_order(listed, self.options.as_of) if listed else self._find_unlisted(key)
-            if PROBE_KEY.fullmatch(key) and not any(each.info.size for each in versions):
+            if PROBE_KEY.fullmatch(key) and all(each.info.size in PROBE_SIZES for each in versions):
                 continue
             past = self._until_as_of(versions)
             is_folder = key.endswith("/")  # MinIO gives no folder marker a version ID

@@ -56,6 +56,7 @@ class Lane:
     pause: float = 0.0  # since its last rejection; 0 if it has not been rejected
     retry_at: float = 0.0
     is_unstorable: bool = False  # the target's error is about this one key
+    is_impossible: bool = False  # that error also shows that the target has no copy to delete
 
     @property
     def is_gone(self) -> bool:
@@ -145,7 +146,9 @@ class Backlog:
                 was_rejected=bool(lane.pause),
             )
 
-    def reject(self, place: Place, is_unstorable: bool, min_seconds: float) -> bool:
+    def reject(
+        self, place: Place, is_unstorable: bool, min_seconds: float, is_impossible: bool = False
+    ) -> bool:
         """Note a rejection during a key's turn. Return whether it is the first."""
         with self._lock:
             lane = self.lanes[place]
@@ -154,6 +157,7 @@ class Backlog:
             lane.pause = next_pause(lane.pause)
             lane.retry_at = time.monotonic() + max(lane.pause, min_seconds)
             lane.is_unstorable = is_unstorable
+            lane.is_impossible = is_impossible
             return is_first
 
     def end(self, turn: Turn, outcome: Outcome) -> None:
@@ -235,7 +239,8 @@ class Backlog:
         writes: dict[str, float] = defaultdict(lambda: math.inf)
         deletions: dict[str, float] = defaultdict(lambda: math.inf)
         for (bucket, key), lane in self.lanes.items():
-            deletions[bucket] = min(deletions[bucket], lane.first_deletion())
+            if not lane.is_impossible:
+                deletions[bucket] = min(deletions[bucket], lane.first_deletion())
             if key and not (key.startswith(SETTING) or lane.is_gone or lane.is_unstorable):
                 writes[bucket] = min(writes[bucket], lane.first_write())
         found = []

@@ -41,16 +41,21 @@ NO_VERSION_LISTING = (
     "the target's access key may not list versions, so noncurrent versions keep the tags that they"
     " were sent with, and `zs3 restore` needs another key to get them"
 )
+CANNOT_LIST_VERSIONS = "the target cannot list versions, so `zs3 restore` gets only current objects"
 NO_VERSIONING = (
     "the target's access key may neither read nor enable versioning, and the bucket shows none, so"
     " it gets only current objects"
 )
 KEY_ERRORS = {
+    "DirectoryObjectContainsData",  # versitygw
+    "ExistingObjectIsDirectory",  # versitygw and SeaweedFS
+    "ExistingObjectIsFile",  # SeaweedFS
+    "InvalidKey",  # Supabase
     "InvalidObjectName",
     "InvalidURI",
     "KeyTooLong",
     "KeyTooLongError",
-    "MetadataTooLarge",
+    "ObjectParentIsFile",  # versitygw
     "XMinioInvalidObjectName",
     "XMinioInvalidResourceName",
     "XMinioObjectExistsAsDirectory",
@@ -75,13 +80,20 @@ def state_name(top: Version | None) -> str:
     return f"{top.info.headers.get(VERSION_ID)} {top.info.etag}" if top else ""
 
 
+def is_impossible_key(error: Exception) -> bool:
+    """Return whether an error says that the target cannot have a key, and so has no copy."""
+    if isinstance(error, RemoteError):
+        return error.code in KEY_ERRORS
+    return isinstance(error, UnsafeKeyError)
+
+
 def is_about_key(error: Exception) -> bool:
     """Return whether an error says that the target cannot store one particular key or object."""
     if isinstance(error, TooLargeError):
         return error.is_permanent
-    if isinstance(error, RemoteError):
-        return error.status == 414 or error.code in KEY_ERRORS
-    return isinstance(error, UnsafeKeyError | FileChangedError)
+    if isinstance(error, RemoteError) and (error.status == 414 or error.code == "MetadataTooLarge"):
+        return True
+    return is_impossible_key(error) or isinstance(error, FileChangedError)
 
 
 def is_large(info: ObjectInfo) -> bool:
@@ -131,6 +143,7 @@ class Target(Uploader):
         self._known_buckets: set[str] = set()  # that the target has had while we ran
         self._new_archives: set[str] = set()  # that we have created, and that need versioning
         self._probed_versioning: set[str] = set()  # see _shows_versioning
+        self._listing_versions: set[str] = set()  # buckets whose versions the target has listed
         self._tops: dict[tuple[str, str], str] = {}  # by bucket and key: see adding_version
         self._case_sensitive: set[str] = set()  # buckets that are known to be
         self._quirks: dict[tuple[str, str], str] = {}  # by bucket and probe: the problem, or ""
@@ -182,8 +195,9 @@ class Target(Uploader):
             lock.release()
 
     def forget_buckets(self) -> None:
-        """Make prepare() look at each bucket again."""
+        """Look at each bucket again, because another server may have taken the target's place."""
         self._prepared.clear()
+        self._understands_tagging.clear()
 
     def prepare(self, bucket: str, wants_versions: bool, is_archive: bool = False) -> bool:
         """Create a bucket if it is missing. Return whether it keeps versions, if that is wanted."""
@@ -350,15 +364,6 @@ class Target(Uploader):
             f"the target rewrites keys with {quirk.description}, so this key could replace another"
         )
 
-    def _delete_probe(self, bucket: str, key: str, version: str) -> None:
-        """Delete a probe or else hide it with a delete marker, as far as the target allows."""
-        for query in (version_query(version), {}):
-            with tolerating():
-                self.client.request("DELETE", bucket, key, query)
-                return
-        text = f"the target does not allow deleting the empty test object {f'{bucket}/{key}'!r}"
-        self.note_limitation("probes", f"{text}; `zs3 restore` ignores it")
-
     # --- Second looks, where a mistake would be final ---
 
     def _accept_opaque_etag(
@@ -416,14 +421,22 @@ class Target(Uploader):
             yield version._replace(info=self._with_our_clock(version.info))
 
     def may_list_versions(self, bucket: str) -> bool:
-        """Return False if credentials that may not read a bucket's versioning may not list it."""
-        if bucket not in self._probed_versioning:
+        """Return whether the target lists a bucket's versions.
+
+        A denial is an error, unless the credentials may not read the bucket's versioning either."""
+        denials = (403,) if bucket in self._probed_versioning else ()
+        if bucket in self._listing_versions and not denials:
             return True
-        with tolerating(403):
-            next(self.client.scan(bucket, versions=True, page_items=1), None)
-            return True
-        self.note_limitation("listing versions", NO_VERSION_LISTING)
-        return False
+        try:
+            if next(self.client.scan(bucket, versions=True, page_items=1), None):
+                self._listing_versions.add(bucket)  # an empty listing shows nothing
+        except RemoteError as error:
+            if error.is_about_credentials or not (error.is_unsupported or error.status in denials):
+                raise
+            text = CANNOT_LIST_VERSIONS if error.is_unsupported else NO_VERSION_LISTING
+            self.note_limitation("listing versions", text)
+            return False
+        return True
 
     def can_compare_etags(self, bucket: str, local: ObjectInfo, remote: ObjectInfo) -> bool:
         """Return whether the two ETags would be equal if the contents were."""

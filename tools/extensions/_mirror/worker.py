@@ -28,7 +28,7 @@ from .queues import QueueReader, Queues
 from .records import Found, Pairing, target_name
 from .replicator import Replicator
 from .resync import Resyncs, RoutineResyncs
-from .target import Target, is_about_key, is_large
+from .target import Target, is_about_key, is_impossible_key, is_large
 
 SMALL_THREADS = 16
 LARGE_THREADS = 4
@@ -272,7 +272,7 @@ class Worker:
         self._queues.state.set_error(text)
         # An upload that fails at its very end must not keep the connection busy.
         wait = 10 * seconds if self._is_large(turn.place) and not may_pass(error) else 0.0
-        if self._backlog.reject(turn.place, is_about_key(error), wait):
+        if self._backlog.reject(turn.place, is_about_key(error), wait, is_impossible_key(error)):
             LOG.warning("mirror: %s; retrying", text, exc_info=not isinstance(error, FAILURES))
         limit = MAX_REJECTED if turn.entries else MAX_REJECTED_FOUND
         is_full = max(self._backlog.rejected[bucket], len(turn.changes)) > limit

@@ -59,7 +59,7 @@ def test_a_real_server_takes_each_kind_of_change_and_serves_a_restore(name, remo
 
     prelude = CHANGED.format(setup_code())
     with serving(tmp_path / "source", f"--mirror={remote.url}", prelude=prelude) as (source, s3):
-        for key in "deleted", "overwritten", "retagged", "a b/ü":
+        for key in "deleted", "overwritten", "retagged", "untagged", "a b/ü":
             s3.put(key, key.encode(), x_amz_tagging="t=1").ok()
         s3.put("empty").ok()
         s3.multipart("parts", [random.randbytes(5 * MIB), b"end"], x_amz_tagging="t=1").ok()
@@ -67,6 +67,7 @@ def test_a_real_server_takes_each_kind_of_change_and_serves_a_restore(name, remo
         s3.delete("deleted").ok()
         s3.put("overwritten", b"new").ok()
         tag(s3, "retagged", "2").ok()
+        s3.on_key("DELETE", "untagged", "tagging").ok()
         settle()
         expected = objects(s3)
     done = restore(remote.url, tmp_path / "restored")

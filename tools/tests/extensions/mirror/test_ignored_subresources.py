@@ -1,0 +1,195 @@
+"""Targets that take a request with a subresource for the plain operation, as Supabase does."""
+
+import contextlib
+import re
+
+import pytest
+
+from support.corruption import flip_bit
+from support.mirror_site import contents
+from support.mirrors import error, history, shown, tag
+from zs3_tools.extensions.s3_client import S3Client
+
+
+@pytest.fixture
+def provider(site):
+    with site.provider() as provider:
+        site.url = provider.url
+        site.start()
+        yield provider
+
+
+def ignoring(provider, *requests, drops_tags=False):
+    """Return an `answer` that drops the subresource of requests such as `PUT tagging`."""
+
+    def answer(asked):
+        path, _, query = asked.target.partition("?")
+        kept = [
+            each
+            for each in query.split("&")
+            if f"{asked.method} {each.partition('=')[0]}" not in requests
+        ]
+        if drops_tags:
+            asked.headers.pop("x-amz-tagging", None)
+        target = f"{path}?{'&'.join(kept)}".replace("max-keys=1000", "max-keys=2")
+        return provider.forward(asked._replace(target=target.removesuffix("?")))
+
+    return answer
+
+
+def limitations(site):
+    return " ".join(site.status()["mirror"]["limitations"])
+
+
+@pytest.mark.parametrize("drops_tags", [True, False], ids=["no tags", "tags with uploads"])
+def test_a_target_that_takes_tags_for_an_upload_keeps_each_copy(site, provider, drops_tags):
+    provider.answer = ignoring(provider, "PUT tagging", "DELETE tagging", drops_tags=drops_tags)
+    for key in "tagged", "untagged":
+        site.here.put(key, b"1", x_amz_tagging="t=1").ok()
+    site.here.multipart("parts", [b"1"], x_amz_tagging="t=1").ok()
+    site.put(later=b"1")
+    tag(site.here, "later", "2").ok()
+    site.here.on_key("DELETE", "untagged", "tagging").ok()
+    expected = contents(site.here)
+    assert contents(site.there) == expected and "takes a change of tags" in limitations(site)
+    assert sum("?tagging" in each for each in provider.writes()) == 1
+    site.start()  # the first resync compares tags
+    assert contents(site.there) == expected and site.status()["mirror"]["caught_up"]
+
+
+def test_a_target_that_takes_the_removal_of_tags_for_a_deletion_keeps_the_copy(site, provider):
+    provider.answer = ignoring(provider, "DELETE tagging")
+    site.here.put("k", b"1", x_amz_tagging="t=1").ok()
+    site.here.on_key("DELETE", "k", "tagging").ok()
+    assert shown(site.there, "k") == shown(site.here, "k") and not limitations(site)
+
+
+def test_a_target_is_tried_again_after_an_outage(site, provider):
+    site.put(k=b"1")
+    tag(site.here, "k", "1").ok()
+    provider.answer = lambda _: error(503, "ServiceUnavailable")
+    tag(site.here, "k", "2").ok()
+    provider.answer = ignoring(provider, "PUT tagging")
+    site.wait(61)
+    assert contents(site.there) == {"k": b"1"} and "takes a change of tags" in limitations(site)
+
+
+@pytest.mark.parametrize("refusal", [error(403, "AccessDenied"), error(404, "NoSuchBucket")])
+def test_a_rejected_probe_permits_no_change_of_tags(site, provider, refusal):
+    answer = ignoring(provider, "PUT tagging")
+    provider.answer = lambda asked: refusal if "zs3-probe-" in asked.target else answer(asked)
+    site.put(k=b"1")
+    tag(site.here, "k", "1").ok()
+    assert contents(site.there) == {"k": b"1"} and "zs3-probe-" in site.problems()
+
+
+def test_the_probe_leaves_nothing_on_a_target_that_has_tags(site):
+    site.enable_versioning()
+    site.put(k=b"1")
+    tag(site.here, "k", "1").ok()
+    assert shown(site.there, "k") == shown(site.here, "k")
+    listing = site.there.on_bucket("GET", "versions").ok()
+    assert [node.text for node in listing.xml.iter("Key")] == ["k"]
+
+
+def test_a_target_that_accepts_tags_for_a_missing_key_gets_tags(site, provider):
+    def answer(asked):
+        answered = provider.forward(asked)
+        is_lenient = asked.method == "PUT" and answered.status == 404
+        return answered._replace(status=200, body=b"") if is_lenient else answered
+
+    provider.answer = answer
+    site.put(k=b"1")
+    tag(site.here, "k", "1").ok()
+    assert shown(site.there, "k") == shown(site.here, "k") and not limitations(site)
+
+
+def test_a_probe_that_cannot_be_deleted_is_neither_restored_nor_a_problem(site, provider):
+    provider.answer = ignoring(provider, "PUT tagging")
+    site.reject("AccessDenied", lambda request: request.method == "DELETE")
+    site.put(k=b"1")
+    tag(site.here, "k", "1").ok()
+    assert len(site.there.keys()) == 2
+    site.recover()
+    assert contents(site.here) == {"k": b"1"} and site.problems() == ""
+
+
+def test_an_extension_replaces_no_object_with_its_tags(site, provider):
+    site.here.put("k", b"1", x_amz_tagging="t=1").ok()
+    provider.answer = ignoring(provider, "PUT tagging")
+    with contextlib.closing(S3Client(provider.url)) as client:
+        client.put_tags(("photos", "k"), client.head("photos", "k"))
+    assert contents(site.there) == {"k": b"1"}
+
+
+def test_without_an_upload_id_no_part_replaces_the_copy(site, provider):
+    def answer(asked):
+        answered = ignoring(provider, "PUT partNumber", "PUT uploadId", "DELETE uploadId")(asked)
+        return answered._replace(body=re.sub(b"<UploadId>.*</UploadId>", b"", answered.body))
+
+    site.put(k=b"old")
+    provider.answer = answer
+    site.here.multipart("k", [b"new"]).ok()
+    assert contents(site.there) == {"k": b"old"} and "upload ID" in site.problems()
+
+
+def test_a_target_that_takes_versioning_for_a_new_bucket_gets_current_objects(site, provider):
+    provider.answer = lambda asked: (
+        error(409, "BucketAlreadyExists")
+        if asked.method == "PUT" and "?versioning" in asked.target
+        else provider.forward(asked)
+    )
+    site.enable_versioning()
+    site.put(k=b"1")
+    assert contents(site.there) == {"k": b"1"} and "not keep versions" in limitations(site)
+
+
+@pytest.fixture(params=["ignored", "rejected"])
+def unlisted_versions(request, site, provider):
+    """The source has sent several pages of versions to a target that cannot list them."""
+    answer = ignoring(provider, "GET versions")
+    provider.answer = lambda asked: (
+        error(501, "NotImplemented")
+        if request.param == "rejected" and "?versions" in asked.target
+        else answer(asked)
+    )
+    site.enable_versioning()
+    for body in b"old", b"new":
+        site.put(**dict.fromkeys("abcde", body))
+    site.put(e=None)
+
+
+@pytest.mark.usefixtures("unlisted_versions")
+def test_a_target_that_cannot_list_versions_gets_each_version_once(site):
+    site.start()
+    assert [history(site.there, key) for key in "ae"] == [[b"old", b"new"], [b"old", b"new", None]]
+    assert site.status()["mirror"]["caught_up"] and site.problems() == ""
+    assert "cannot list versions" in limitations(site)
+
+
+@pytest.mark.usefixtures("unlisted_versions")
+def test_a_restore_without_a_listing_of_versions_copies_current_objects_and_says_so(site):
+    site.recover()
+    assert "cannot list the versions in photos" in site.output
+    assert contents(site.here) == dict.fromkeys("abcd", b"new")
+
+
+@pytest.mark.usefixtures("unlisted_versions")
+def test_without_a_listing_of_versions_as_of_fails(site):
+    assert site.restore("--as-of=2100-01-01", into=site.top / "new") == 1
+    assert "--as-of needs" in site.output
+
+
+@pytest.mark.usefixtures("unlisted_versions")
+def test_a_repair_needs_no_listing_of_versions(site):
+    flip_bit(site.bucket / "a")
+    site.verify("--repair", f"--mirror={site.url}")
+    assert site.here.get("a").ok().body == b"new"
+
+
+def test_a_restore_takes_no_listing_for_a_buckets_setting(site, provider):
+    names = "object-lock", "cors", "lifecycle", "website", "publicAccessBlock", "policy"
+    site.put(k=b"1")
+    provider.answer = ignoring(provider, *(f"GET {name}" for name in (*names, "encryption")))
+    assert site.restore("--configuration", into=site.top / "new") == 0, site.output
+    assert "configured" not in site.output and "default encryption" not in site.output
