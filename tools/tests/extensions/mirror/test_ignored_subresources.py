@@ -80,7 +80,7 @@ def test_a_rejected_probe_permits_no_change_of_tags(site, provider, refusal):
     provider.answer = lambda asked: refusal if "zs3-probe-" in asked.target else answer(asked)
     site.put(k=b"1")
     tag(site.here, "k", "1").ok()
-    assert contents(site.there) == {"k": b"1"} and "zs3-probe-" in site.problems()
+    assert contents(site.there) == {"k": b"1"} and "could not send" in site.problems()
 
 
 def test_the_probe_leaves_nothing_on_a_target_that_has_tags(site):
@@ -102,6 +102,27 @@ def test_a_target_that_accepts_tags_for_a_missing_key_gets_tags(site, provider):
     site.put(k=b"1")
     tag(site.here, "k", "1").ok()
     assert shown(site.there, "k") == shown(site.here, "k") and not limitations(site)
+
+
+@pytest.mark.parametrize("ignored", ["", "PUT tagging"])
+@pytest.mark.parametrize("refusal", [error(500, "InternalError"), error(404, "NotFound")])
+def test_after_an_unclear_error_for_a_missing_key_an_empty_object_decides(
+    site, provider, refusal, ignored
+):
+    def answer(asked):
+        key = asked.target.partition("?")[0].removeprefix("/photos/")
+        if "?tagging" in asked.target and site.there.head(key).status == 404:
+            return refusal  # as SeaweedFS does
+        return ignoring(provider, ignored)(asked)
+
+    provider.answer = answer
+    site.enable_versioning()
+    site.put(k=b"1")
+    tag(site.here, "k", "1").ok()
+    assert history(site.there, "k") == [b"1"] and site.status()["mirror"]["caught_up"]
+    assert shown(site.there, "k")[3] == ([] if ignored else ["1"])
+    listing = site.there.on_bucket("GET", "versions").ok()
+    assert [node.text for node in listing.xml.iter("Key")] == ["k"]
 
 
 def test_a_probe_that_cannot_be_deleted_is_neither_restored_nor_a_problem(site, provider):
