@@ -117,7 +117,13 @@ from .features.probes import (
 )
 from .features.public_access import OWNERSHIP_HEADER, keep_copy_private
 from .features.tags import MAX_BUCKET_TAGS, change_tagging, check_headers, parse_tag_set
-from .features.upload_conflicts import EXISTED, check_condition, check_conflict, note_existing
+from .features.upload_conflicts import (
+    EXISTED,
+    check_condition,
+    check_conflict,
+    note_existing,
+    refuse_condition,
+)
 from .features.upload_listings import remembered_places
 from .features.versioning import (
     VERSION_LIST_PARAMETERS,
@@ -329,6 +335,7 @@ API.add_steps(
     use_default_encryption,  # for PUT and POST, with --cloud-headers
     select_version,  # with ?versionId
     check_condition,  # for writes with If-Match
+    refuse_condition,  # for PUT and DELETE with a condition
     refuse_parameters,  # for GET with ?marker, ?start-after or ?continuation-token
     note_existing,  # for CreateMultipartUpload
     check_integrity_as_s3,  # in tests, for PUT

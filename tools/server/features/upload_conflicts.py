@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from zs3 import (
+    CONDITIONS,
+    CONFIGURATIONS,
     ERRORS,
+    NO_CONDITION,
     UPLOADS,
     ObjectInfo,
     Places,
@@ -29,6 +32,17 @@ def check_condition(service: Service, request: Request) -> None:
     """Raise AccessDenied for If-Match with an ETag if the client may not read the object."""
     if request.key and request.headers["if-match"] != "*":
         authorize(service.store, request, "GetObject")
+
+
+@when(lambda t: t.method in ("PUT", "DELETE") and not CONDITIONS.isdisjoint(t.headers))
+def refuse_condition(service: Service, request: Request) -> None:
+    """Raise NotImplemented for a conditional change of an object's tags, ACL or Object Lock.
+
+    minio-go can send such a condition, which must not be ignored (RFC 9110, 13.1.1).
+    """
+    is_setting = request.key and not CONFIGURATIONS.isdisjoint(request.query)
+    if is_setting and write_condition(request) != NO_CONDITION:
+        raise S3Error("NotImplemented", f"A condition on {request.operation} is not supported.")
 
 
 @when(lambda t: t.method == "POST" and "uploads" in t.parameters)

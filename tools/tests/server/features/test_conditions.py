@@ -8,7 +8,7 @@ import time
 import pytest
 
 import zs3
-from support.client import Answer, Client, dashed, head_bytes, race, signed_put, unchanged
+from support.client import Answer, Client, dashed, head_bytes, race, signed_put, tagging, unchanged
 from support.marks import full_server, one_store, quick_on_cluster
 from support.samples import FUTURE, MISSING_KEY, OTHER, PAST, SAME
 from support.signatures import ADMIN
@@ -216,6 +216,68 @@ def test_a_failed_condition_of_complete_leaves_the_upload(s3: Client) -> None:
     assert s3.get("k").body == b"new"
 
 
+@pytest.mark.parametrize(("name", "value", "there", "code"), WRITE_CONDITIONS)
+@quick_on_cluster
+def test_a_condition_is_checked_when_a_multipart_upload_begins(
+    s3: Client, name: str, value: str, there: bytes, code: str
+) -> None:
+    """MinIO's clients send it only there."""
+    etag = s3.put("k", there).ok().etag if there else OTHER
+    condition = {name: value.format(etag=etag)}
+    if code:
+        assert s3.on_key("POST", "k", "uploads", headers=dashed(condition)).error == code
+    else:
+        s3.multipart("k", [b"new"], **condition).ok()
+        answer = s3.get("k")
+        assert answer.body == b"new" and "zs3-" not in str(list(answer.headers))
+    assert s3.on_bucket("GET", "uploads").ok().texts("Upload") == []
+
+
+@pytest.mark.parametrize(
+    ("name", "meanwhile", "code"),
+    [
+        ("if_none_match", b"other", "PreconditionFailed"),
+        ("if_match", b"other", "PreconditionFailed"),
+        ("if_match", b"", "NoSuchKey"),
+    ],
+)
+@quick_on_cluster
+def test_an_upload_whose_condition_has_become_false_is_aborted(
+    s3: Client, name: str, meanwhile: bytes, code: str
+) -> None:
+    value = s3.put("k", b"old").ok().etag if name == "if_match" else "*"
+    upload = s3.create_upload("k", **{name: value})
+    parts = [(1, s3.put_part("k", upload, 1, b"new").ok().etag)]
+    assert s3.complete("k", upload, [(1, OTHER)]).error == "InvalidPart"  # this aborts nothing
+    (s3.put("k", meanwhile) if meanwhile else s3.delete("k")).ok()
+    assert s3.complete("k", upload, parts).error == code
+    assert unchanged(s3, "k", meanwhile) if meanwhile else s3.keys() == []
+    assert s3.on_bucket("GET", "uploads").ok().texts("Upload") == []
+
+
+@quick_on_cluster
+def test_the_conditions_of_an_uploads_beginning_and_end_both_count(s3: Client) -> None:
+    etag = s3.put("k", b"old").ok().etag
+    for first, last in ((etag, OTHER), (etag, etag)):
+        upload = s3.create_upload("k", if_match=first)
+        parts = [(1, s3.put_part("k", upload, 1, b"new").ok().etag)]
+        assert s3.complete("k", upload, parts, if_match=last).status == (412, 200)[last == etag]
+    s3.complete("k", upload, parts).ok()  # a repetition
+
+
+@pytest.mark.parametrize("condition", [{"if-match": OTHER}, {"if-none-match": "*"}])
+@full_server
+def test_a_conditional_change_of_tags_or_an_acl_is_rejected(s3: Client, condition: dict) -> None:
+    s3.put("k", b"old", x_amz_tagging="a=b").ok()
+    answers = [
+        s3.on_key("PUT", "k", "tagging", tagging([("c", "d")]), condition),
+        s3.on_key("DELETE", "k", "tagging", headers=condition),
+        s3.on_key("PUT", "k", "acl", headers=condition | {"x-amz-acl": "private"}),
+    ]
+    assert {answer.error for answer in answers} == {"NotImplemented"}
+    assert s3.get("k", "tagging").texts("TagSet/Tag/Key") == ["a"]
+
+
 @quick_on_cluster
 def test_a_deletion_whose_condition_is_false_is_PreconditionFailed(s3: Client) -> None:
     """(S3 User Guide, "How to perform conditional deletes".)"""
@@ -264,21 +326,23 @@ def test_a_condition_holds_until_the_object_is_visible(s3: Client) -> None:
     assert s3.get("k").body == b"11"
 
 
-@pytest.mark.parametrize("how", ["put", "complete"])
+@pytest.mark.parametrize("how", ["put", "complete", "create"])
 @quick_on_cluster
 def test_of_fifty_clients_with_if_none_match_exactly_one_wins(s3: Client, how: str) -> None:
     others = [s3.using(ADMIN) for _ in range(50)]
     finish: dict[int, tuple[str, str]] = {}
-    if how == "complete":
+    only_new = {"if_none_match": "*"}
+    first, last = (only_new, {}) if how == "create" else ({}, only_new)
+    if how != "put":
         for number in range(50):
-            name = s3.create_upload("k")
+            name = s3.create_upload("k", **first)
             finish[number] = (name, s3.put_part("k", name, 1, b"%d" % number).ok().etag)
 
     def act(number: int) -> Answer:
         if how == "put":
             return others[number].put("k", b"%d" % number, if_none_match="*")
         name, etag = finish[number]
-        return others[number].complete("k", name, [(1, etag)], if_none_match="*")
+        return others[number].complete("k", name, [(1, etag)], **last)
 
     answers = race(50, act)
     # After 5 seconds, the status of Complete is 200, also if an error follows.
