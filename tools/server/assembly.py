@@ -49,6 +49,7 @@ from zs3 import (
     head_object,
     may_know,
     refuse_headers,
+    refuse_minio_features,
     remove_chunked,
     require_checksum,
     show_headers,
@@ -324,6 +325,7 @@ API.add_steps(
     check_location,  # in tests, for PUT
     get_default_encryption,  # in tests, for GET ?encryption
     refuse_headers,  # for writes with a header such as x-amz-acl or x-amz-storage-class
+    refuse_minio_features,  # with a header such as x-minio-force-delete
     expect_checksums,  # for writes with x-amz-checksum-*, which current SDKs send with uploads
     check_host_bucket,  # if the host name could begin with a bucket
     require_checksum,  # for writes with x-amz-sdk-checksum-algorithm and no trailer

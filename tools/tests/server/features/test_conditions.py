@@ -376,3 +376,32 @@ def test_concurrent_changes_with_if_match_lose_no_update(s3: Client) -> None:
 
     race(8, act)
     assert sorted(s3.get("n").body.split()) == [b"%d" % number for number in range(8)]
+
+
+@pytest.mark.parametrize(
+    ("method", "key", "header"),
+    [
+        ("DELETE", "k", "x-minio-force-delete"),
+        ("DELETE", "k", "x-minio-source-deletemarker"),
+        ("PUT", "k", "x-amz-meta-snowball-auto-extract"),
+        ("PUT", "k", "x-minio-source-replication-request"),
+        ("GET", "k/inner.txt", "x-minio-extract"),
+    ],
+)
+@quick_on_cluster
+def test_a_feature_that_only_minio_has_is_rejected(
+    s3: Client, method: str, key: str, header: str
+) -> None:
+    s3.put("k", b"old").ok()
+    answer = s3.on_key(method, key, headers={header: "true"})
+    assert answer.error == "NotImplemented" and header in answer.text("Message")
+    assert unchanged(s3, "k", b"old")
+    assert s3.on_key(method, key, headers={header: "false"}).status != 501
+
+
+def test_a_forced_deletion_of_a_bucket_with_objects_is_BucketNotEmpty(s3: Client) -> None:
+    """`mc rb --force` then deletes the objects itself."""
+    s3.put("k").ok()
+    assert (
+        s3.on_bucket("DELETE", headers={"x-minio-force-delete": "true"}).error == "BucketNotEmpty"
+    )
