@@ -6,6 +6,7 @@ import base64
 import hmac
 import re
 import time
+import urllib.request
 from collections.abc import Callable
 
 import botocore.auth
@@ -13,6 +14,7 @@ import botocore.awsrequest
 import botocore.credentials
 import botocore.session
 import pytest
+from botocore.config import Config
 
 import zs3
 from support.checksums import checksum, md5_base64, sha256_hex
@@ -323,14 +325,52 @@ def test_presigned_urls_work_for_get_put_head_and_delete(s3: Client) -> None:
     assert s3.keys() == []
 
 
-def test_a_presigned_put_ignores_the_checksum_in_its_query(s3: Client) -> None:
-    query = {
-        "x-amz-checksum-crc32": "AAAAAA==",
-        "x-amz-sdk-checksum-algorithm": "CRC32",
-        "x-id": "PutObject",
-    }
-    s3.unsigned("PUT", presign("PUT", s3.host, f"/{s3.bucket}/k", query), body=b"not empty").ok()
-    assert s3.get("k").body == b"not empty"
+SDK_ALGORITHM = "x-amz-sdk-checksum-algorithm"
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "placeholder"), [("CRC32", b""), ("CRC32", b"BODY"), ("SHA256", b"")]
+)
+def test_a_presigned_put_ignores_the_checksum_that_the_javascript_sdk_adds(
+    s3: Client, algorithm: str, placeholder: bytes
+) -> None:
+    name = f"x-amz-checksum-{algorithm.lower()}"
+    query = {name: checksum(algorithm, placeholder), SDK_ALGORITHM: algorithm, "x-id": "PutObject"}
+    s3.unsigned("PUT", presign("PUT", s3.host, f"/{s3.bucket}/k", query), body=b"meow").ok()
+    assert s3.get("k").body == b"meow"
+
+
+@pytest.mark.parametrize(
+    ("query", "right"),
+    [
+        ({"x-amz-checksum-crc32": checksum("CRC32", b"meow")}, b"meow"),
+        ({"X-Amz-Checksum-Crc64nvme": checksum("CRC64NVME", b"meow")}, b"meow"),
+        ({"x-amz-checksum-sha256": checksum("SHA256", b"meow"), SDK_ALGORITHM: "SHA256"}, b"meow"),
+        ({"x-amz-checksum-sha256": checksum("SHA256", b"")}, b""),
+        ({"x-amz-content-sha256": sha256_hex(b"meow")}, b"meow"),
+    ],
+)
+@pytest.mark.parametrize("is_part", [False, True])
+def test_a_checksum_that_the_signer_has_put_into_a_url_is_verified(
+    s3: Client, query: dict[str, str], right: bytes, is_part: bool
+) -> None:
+    part = {"partNumber": 1, "uploadId": s3.create_upload("k")} if is_part else {}
+    url = presign("PUT", s3.host, f"/{s3.bucket}/k", query | part)
+    assert s3.unsigned("PUT", url, body=b"meov").error in ("BadDigest", "XAmzContentSHA256Mismatch")
+    assert s3.keys() == []
+    s3.unsigned("PUT", url, body=right).ok()
+
+
+def test_a_server_for_tests_ignores_a_urls_checksum_as_amazon_does() -> None:
+    with zs3.start(bucket="photos") as server:
+        parameters = {"Bucket": "photos", "Key": "k", "ChecksumSHA256": checksum("SHA256", b"meow")}
+        url = server.client(config=Config(signature_version="s3")).generate_presigned_url(
+            "put_object", parameters
+        )
+        with urllib.request.urlopen(
+            urllib.request.Request(url, b"other", {"Content-Type": ""}, method="PUT")
+        ) as response:
+            assert "x-amz-checksum-sha256=" in url and response.status == 200
 
 
 def test_headers_of_an_object_can_be_in_the_query_of_a_presigned_url(s3: Client) -> None:

@@ -45,6 +45,7 @@ from support.processes import children
 from support.samples import DATA, FRAMING_ERRORS, MISSING_KEY
 from support.servers import ACL, CHANGED, Server, program, reachable
 from support.signatures import ADMIN, READER, http_date
+from support.versions import set_versioning
 
 
 def test_delete_objects_returns_SlowDown_for_the_keys_left_at_its_deadline(folder: Path) -> None:
@@ -803,6 +804,25 @@ def test_a_slow_write_returns_200_and_whitespace_until_the_result_is_ready(
                 assert answer.text("ETag") == (None if code else etag)
             connection.send(signed_get(s3, "k"))  # the connection is still usable
             assert connection.answer().ok().body == b"new"
+        s3.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["complete", "copy"])
+@pytest.mark.parametrize("silent_seconds", [28, 0.4])
+def test_a_slow_write_has_its_version_id_unless_the_client_would_time_out(
+    folder: Path, how: str, silent_seconds: float
+) -> None:
+    change = f"zs3.SILENT_SECONDS = {silent_seconds}\nzs3.BLANK_SECONDS"
+    prelude = SLOW_WRITES.replace("zs3.BLANK_SECONDS", change)
+    with Server(ACL, "--bucket=bucket", data=folder, prelude=prelude) as server:
+        s3 = server.client("bucket")
+        set_versioning(s3, "Enabled")
+        answer = s3.exchange("PUT", slow_write(s3, how)).ok()
+        if silent_seconds > 1:
+            assert answer.headers["x-amz-version-id"] == s3.head("k").headers["x-amz-version-id"]
+        else:
+            assert re.match(rb"<\?xml [^>]+>\n +<", answer.body) and answer.text("ETag")
         s3.close()
 
 
