@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from zs3 import (
+    ENCRYPTION,
     PLUS_MARK,
     PORT,
     VERSION,
@@ -222,6 +223,8 @@ def read_options(api: ServerApi, argv: Sequence[str] | None) -> Arguments:
     if any(map(has_preset, args.credentials.values())):
         load_if_installed(api, "users")
     check_enforced(args)
+    if args.cloud_headers:
+        api.returned_names.add(ENCRYPTION)
     api.add_advice = add_bundle_advice
     api.load_needed = load_object_lock
     return args

@@ -128,6 +128,8 @@ def _option_warnings(args: Arguments, argv: Sequence[str]) -> Iterator[str]:
     yield from args.warnings
     if "aws" in args.api.extensions:
         yield "WARNING: the aws extension is for tests. It encrypts nothing."
+    elif args.cloud_headers:
+        yield "With --cloud-headers, zs3 reports AES256 to clients, but nothing is encrypted."
     for name, reason in (*ignored_variables(args), *ignored_flags(argv)):
         yield f"WARNING: {name} is ignored: {reason}"
     try:
