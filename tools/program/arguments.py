@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from zs3 import (
+    CREDENTIAL_VARIABLES,
     ENCRYPTION,
     PLUS_MARK,
     PORT,
@@ -20,6 +21,7 @@ from zs3 import (
     add_option,
     as_sent,
     check_core_options,
+    check_default_is_meant,
     environment,
     has_preset,
     is_directory_argument,
@@ -195,7 +197,10 @@ def read_arguments(argv: Sequence[str] | None, api: ServerApi | None = None) -> 
     with configuring(api):
         try:
             load_extensions(api, argv, reads_variables=is_command)
-            return read_options(api, argv)
+            args = read_options(api, argv)
+            if is_command and not (args.acl or environment("MINIO_ROOT_PASSWORD")):
+                check_default_is_meant(CREDENTIAL_VARIABLES)
+            return args
         except ValueError:
             unload_extensions(api)
             raise

@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 import os
-import signal
 import threading
 import time
 from typing import cast
 
 from zs3 import (
     CREDENTIAL_VARIABLES,
+    KEEPING_CREDENTIALS,
     LOG,
     WATCH_SECONDS,
     CredentialFiles,
     Credentials,
     Service,
-    fcntl,
     file_status,
     has_preset,
-    open,
     replace_credentials,
     variable_file,
 )
@@ -28,19 +26,6 @@ from ..server.storage.mounts import mount_table
 from .arguments import Arguments, check_enforced, served_credentials
 from .options import minio_credentials, read_option
 
-WRITER_SECONDS = 60.0  # how long a file must settle if a program still has it open for writing
-
-
-def has_writer(path: str) -> bool:
-    """Return whether a program has a file open for writing, where Linux lets us find that out."""
-    try:
-        with open(path, "rb") as file:
-            fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # SIGIO would end this process
-            fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)  # see "Leases" in fcntl(2)
-    except (AttributeError, OSError) as error:  # also on other systems, or if it is not our file
-        return isinstance(error, BlockingIOError)
-    return False
-
 
 class WatchedFiles(CredentialFiles):
     """The files of the _FILE variables, for a server that can have several workers."""
@@ -49,13 +34,6 @@ class WatchedFiles(CredentialFiles):
         """Make a new worker try the files itself, so that it reports the same errors as others."""
         if self._tried != self._first:
             self._tried = {}
-
-    def have_changed(self) -> bool:
-        if not super().have_changed():
-            return False
-        paths = [variable_file(name) for name, copy in self._seen.items() if copy.content]
-        has_waited = time.monotonic() - self._seen_since >= WRITER_SECONDS
-        return has_waited or not any(map(has_writer, paths))
 
 
 def is_orphaned(variable: str) -> bool:
@@ -70,7 +48,8 @@ def is_orphaned(variable: str) -> bool:
 def reread_credentials(args: Arguments, files: WatchedFiles, is_requested: bool) -> bool:
     """Read `args.credentials` from their files again. Return False if there was nothing to read.
 
-    `is_requested` says that the operator has asked for it. Raises the errors of files.load().
+    `is_requested` says that the operator has asked for it. Raises the errors of files.load(),
+    but removes the revoked credentials even then.
     """
     variables = CREDENTIAL_VARIABLES[:1] if args.acl else CREDENTIAL_VARIABLES[1:]
     from_files = "acl" not in args.flags and any(map(variable_file, variables))
@@ -80,9 +59,20 @@ def reread_credentials(args: Arguments, files: WatchedFiles, is_requested: bool)
             return args.credentials
         return cast(Credentials, read_option("acl")) if args.acl else minio_credentials(warn=str)
 
-    new = files.load(args.credentials, read, is_requested)
-    if new is None or not from_files:
-        return False
+    try:
+        new = files.load(args.credentials, read, is_requested)
+        if new is None or not from_files:
+            return False
+        args.credentials = enforceable(args, new)
+    except ValueError:
+        if from_files and args.acl:
+            args.credentials = files.without_revoked(args.credentials)
+        raise
+    return True
+
+
+def enforceable(args: Arguments, new: Credentials) -> Credentials:
+    """Return new credentials without the declared keys that have to wait. Raises ValueError."""
     args.waiting_reason = ""
     try:
         check_enforced(Arguments(**vars(args) | {"credentials": new}))
@@ -91,8 +81,7 @@ def reread_credentials(args: Arguments, files: WatchedFiles, is_requested: bool)
         added = new.items() - args.credentials.items()
         new = dict(item for item in new.items() if not (item in added and has_preset(item[1])))
         check_enforced(Arguments(**vars(args) | {"credentials": new}))
-    args.credentials = new
-    return True
+    return new
 
 
 def reload_credentials(
@@ -100,12 +89,15 @@ def reload_credentials(
 ) -> None:
     """Give a running server the credentials in its files. Raises ValueError."""
     previous = args.credentials
-    from_files = reread_credentials(args, files, is_requested)
+    try:
+        from_files = reread_credentials(args, files, is_requested)
+    finally:
+        if args.credentials != previous:
+            replace_credentials(service.settings.credentials, served_credentials(args))
     if is_requested and not from_files:
         LOG.info("SIGHUP: the credentials stay the same; only ZS3_ACL_FILE can be reloaded")
     if not from_files or (args.credentials == previous and not is_requested):
         return
-    replace_credentials(service.settings.credentials, served_credentials(args))
     LOG.info("process %d reloaded the credentials: %d in force", os.getpid(), len(args.credentials))
 
 
@@ -119,8 +111,8 @@ def reload(args: Arguments, service: Service, files: WatchedFiles, is_requested:
     try:
         reload_credentials(args, service, files, is_requested)
     except ValueError as error:
-        LOG.error("%s: keeping the previous credentials: %s", cause, error)
-        problems.append(f"zs3 still uses the previous credentials, even revoked ones: {error}.")
+        LOG.error("%s: %s: %s", cause, KEEPING_CREDENTIALS, error)
+        problems.append(f"zs3 is {KEEPING_CREDENTIALS}: {error}.")
     if args.waiting_reason:
         LOG.error("%s: the new declared keys don't work yet: %s", cause, args.waiting_reason)
         problems.append(f"The new declared keys don't work yet: {args.waiting_reason}.")

@@ -114,7 +114,7 @@ def rename_old_credentials() -> None:
             raise ValueError(str(error).replace(new, old)) from None
 
 
-def check_credentials() -> None:
+def check_credentials(has_acl: bool) -> None:
     """Raise ValueError if the user has set credentials, but the default password would apply."""
     names = (*OLD_CREDENTIALS, *OLD_CREDENTIALS.values())
     given = [name for name in names if zs3.environment(name)]
@@ -122,6 +122,8 @@ def check_credentials() -> None:
     password = "MINIO_ROOT_PASSWORD" if has_new else "MINIO_SECRET_KEY"
     if given and password not in given:
         raise ValueError(f"{password} must be set too, not only {' and '.join(given)}")
+    if not (given or has_acl):
+        zs3.check_default_is_meant(("ZS3_ACL", *names))
 
 
 def server_credentials(acl: str | None = None) -> zs3.Credentials:
@@ -136,6 +138,6 @@ def find_credentials(acl: str | None = None) -> zs3.Credentials:
     read_environment_file()
     if acl is None:
         use_default_secrets()
-    check_credentials()
+    check_credentials(has_acl=bool(acl or zs3.environment("ZS3_ACL")))
     rename_old_credentials()
     return server_credentials(acl)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import argparse
 import re
 
+from zs3 import joined_option
+
 
 def new_parser(
     command: str, description: str | None, usage: str | None = None
@@ -26,6 +28,8 @@ def check_separate(parser: argparse.ArgumentParser, arguments: list[str]) -> Non
     for argument in arguments:
         if found := re.match(r"\s*(--?[A-Za-z][\w-]*) ", argument):
             parser.error(f"{found[1]} and its value must be separate arguments")
+        if (option := joined_option(argument)) and option in parser.format_help():
+            parser.error(f"a path and {option} must be separate arguments")
 
 
 def parse_options(parser: argparse.ArgumentParser, arguments: list[str]) -> argparse.Namespace:

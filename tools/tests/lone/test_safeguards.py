@@ -142,3 +142,9 @@ def test_a_second_server_on_a_network_file_system_is_refused(data, monkeypatch):
     monkeypatch.setattr(zs3, "is_on_network", lambda root: True)
     with lone_server(data=data), pytest.raises(OSError, match="another server"):
         zs3.open_lone_store(zs3.read_lone_options([f"--data-dir={data}"]))
+
+
+def test_a_path_with_an_option_in_one_argument_creates_nothing(run, data):
+    done = run(f"--data-dir={data} --bucket=photos")
+    assert done.returncode == 2 and "separate arguments" in done.stderr
+    assert os.listdir(data.parent) == ["app"]

@@ -133,3 +133,27 @@ def test_mc_admin_is_rejected_with_the_equivalent_option(tmp_path):
 def test_an_option_loads_its_extension_but_a_variable_loads_none_into_a_test(monkeypatch):
     monkeypatch.setenv("ZS3_MIRROR", "http://a:b@localhost:1")
     assert read_arguments(["--quota", "photos=1G"]).api.extensions == {"usage"}
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["--port=0", "{} --cluster-secret=hunter2"],
+        ["--port=0", "--data-dir={} --bucket=photos"],
+        ["server", "--port=0", "{} --console-address :0"],
+        ["server", "--port=0", "{} --certs-dir /certs"],
+        ["backup", "{}", "{}-copy --include=/etc/zs3"],
+    ],
+)
+def test_a_path_with_an_option_in_one_argument_creates_nothing(tmp_path, arguments):
+    (tmp_path / "data").mkdir()
+    done = run_zs3(*(argument.format(tmp_path / "data") for argument in arguments))
+    assert done.returncode == 2 and "must be separate arguments" in done.stderr
+    assert "hunter2" not in done.stderr and [path.name for path in tmp_path.rglob("*")] == ["data"]
+
+
+@pytest.mark.parametrize("name", ["old --copy/data", "my data", "a -- b", "a - b", "a--b"])
+def test_an_unusual_name_is_still_a_data_directory(tmp_path, name):
+    (tmp_path / "old --copy").mkdir()
+    with Server(data=tmp_path / name) as server:
+        assert server.healthy()

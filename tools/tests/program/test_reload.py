@@ -107,10 +107,12 @@ def test_ten_rotations_under_load_fail_no_valid_request(tmp_path):
 )
 def test_an_invalid_file_keeps_the_previous_credentials(tmp_path, text, message):
     with serve(tmp_path, "--workers=1") as server:
-        (tmp_path / "users").write_text(text, errors="surrogateescape")
+        kept = text and ":".join(user(0)) + "\n"
+        (tmp_path / "users").write_text(text + kept, errors="surrogateescape")
         hang_up(server)
-        server.wait_for_line(f"keeping the previous credentials: .*{message}")
+        server.wait_for_line(f"keeping the previous credentials.*{message}")
         assert status(server, user(0)) == 200
+        assert status(server, ("admin", "a", "hunter2")) == 403
     assert "hunter2" not in "".join(server.lines)
 
 
@@ -232,7 +234,7 @@ def test_a_worker_restarted_with_an_invalid_file_restores_no_revoked_user(tmp_pa
         write_credentials(tmp_path / "users", ADMIN, user(1))
         server.process.send_signal(signal.SIGHUP)
         wait_until(lambda: reloads(server) >= 2)
-        write_credentials(tmp_path / "users", ADMIN, ("writter", "a", "b"))
+        write_credentials(tmp_path / "users", ADMIN, ("writter", "a", "b"), user(1))
         for worker in children(server.process.pid):
             os.kill(worker, signal.SIGKILL)
         server.wait_for_line("workers exited")
@@ -271,7 +273,10 @@ def test_a_typo_fails_the_status_but_not_the_health_check(tmp_path):
     ],
 )
 def test_a_file_that_is_renamed_into_place_can_be_cut_off_too(before, after, is_cut_off):
-    assert zs3.seems_cut_off(zs3.FileCopy(before, 1), zs3.FileCopy(after, 2)) == is_cut_off
+    assert (
+        zs3.seems_cut_off(zs3.FileCopy(before.decode(), 1), zs3.FileCopy(after.decode(), 2))
+        == is_cut_off
+    )
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it needs a bind mount")
