@@ -24,7 +24,9 @@ from zs3 import (
     error_response,
     key_allows,
     load_bucket,
+    recent,
     refuse,
+    removed_states,
     role_cause,
     role_grants,
     source_of,
@@ -36,6 +38,7 @@ from ..policy.evaluation import Refusal, RequestNames, enforce, evaluate
 from ..policy.parser import is_public, parse_bucket_policy
 from ..policy.statements import Policy, Statement
 from ..storage.store import check_served
+from .earlier_buckets import protect_earlier_file
 from .public_access import ACL_ACTIONS, POLICY, PUBLIC_READ, is_blocked, is_published, public_grants
 
 # --- Decisions (S3 "How Amazon S3 authorizes a request") ---
@@ -131,9 +134,13 @@ def decide(store: Store, request: Request, action: str) -> bool:
             return False
         role = "admin"  # for this one action, which now only the bucket policy can deny
     has_role = role_grants(role, request, action)
+    files = request.bucket and store.local_files
+    has_earlier = files and recent(removed_states, files, request.bucket)  # before it can move back
     info = load_bucket(store, request, action, has_role)
     if not info:  # the role decides, and the operation will report a missing bucket
         return has_role or refuse(request, action, role_cause(request.credential))
+    if has_earlier:
+        info = protect_earlier_file(store, request, action)
     if info.settings:
         check_served(info, request.settings.api)
     if "versionId" in request.query:

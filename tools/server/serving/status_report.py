@@ -7,7 +7,7 @@ import json
 import math
 import re
 import shlex
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from zs3 import (
@@ -17,7 +17,6 @@ from zs3 import (
     UNAVAILABLE,
     VERSION,
     BucketInfo,
-    BucketUnavailable,
     Files,
     Request,
     Response,
@@ -31,7 +30,8 @@ from zs3 import (
     json_text,
     open,
     os,
-    read_settings,
+    protections,
+    removed_states,
     sorted_names,
     unix_time,
 )
@@ -56,6 +56,8 @@ from .readiness import check_ready
 from .refusal_reasons import LOCKED_OUT, locks_users_out
 
 UNENCRYPTED = "--cloud-headers is on, so clients are told AES256 although nothing is encrypted"
+# The protections that a bucket must not lose unnoticed.
+_MISSED = {"object-lock": "Object Lock", "policy": "its Deny statements"}
 # A bucket setting -> a function that takes its text and the bucket, and raises S3Error if the text
 # is malformed.
 _SETTING_PARSERS: dict[str, Callable[[str, str], object]] = {
@@ -188,26 +190,15 @@ def _bucket_problems(files: Files, bucket: BucketInfo) -> Iterator[str]:
         return
     if isinstance(files, ServerFiles) and files.stamps.held_back(bucket.name):
         yield files.stamps.advice(bucket.name)
-    removed = files.directory(bucket.name, REMOVED)
-    earlier = set[str]()
-    for name in sorted_names(removed):
-        with contextlib.suppress(BucketUnavailable):  # nobody could set it again from this file
-            earlier |= _protections(read_settings(f"{removed}/{name}.meta/{bucket.name}/created"))
-    if lost := " and ".join(sorted(earlier - _protections(bucket.settings))):
+    earlier = set[str]().union(*removed_states(files, bucket.name).values())
+    missing = earlier - protections(bucket.settings).keys()
+    if lost := " and ".join(text for name, text in _MISSED.items() if name in missing):
         yield (
-            f"The bucket {bucket.name} was created again without {lost}. Set that again with your"
-            f" S3 client, or move {removed}, which has the earlier configuration and versions, out"
-            " of the data directory."
+            f"The bucket {bucket.name} was created again without {lost}. That now protects only"
+            " files that were copied or moved into its directory. Set it again with your S3"
+            f" client, or move {files.directory(bucket.name, REMOVED)}, which has the earlier"
+            " configuration and versions, out of the data directory."
         )
-
-
-def _protections(settings: Mapping[str, str]) -> set[str]:
-    """Describe the settings that a bucket should not lose unnoticed."""
-    found = {
-        "its Deny statements": '"Deny"' in settings.get("policy", ""),
-        "Object Lock": "object-lock" in settings,
-    }
-    return {name for name, is_set in found.items() if is_set}
 
 
 BACKUP_LOCK = "backup"  # a file in .locks, which each run of `zs3 backup` locks

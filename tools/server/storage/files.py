@@ -126,6 +126,7 @@ class ServerFiles(Files):
         return names
 
     def read_bucket(self, bucket: str, created: float) -> BucketInfo:
+        self.stamps.take_back(bucket)
         return self.stamps.in_force(super().read_bucket(bucket, created))
 
     def create_bucket(self, bucket: str) -> None:

@@ -13,6 +13,10 @@ Holding back changes nothing on disk. `gone` has a line "@STAMP NAME" for each s
 client has set again since. With `gone`, the stamp in .meta gets the prefix NOTED, so that the
 owner can delete that file.
 
+If the stamped directory returns after CreateBucket, and its state has protections, that state moves
+back. The directory may have got the new bucket's files too, so the same settings are held back: a
+second prefix NOTED keeps the stamps from matching.
+
 A directory that zs3 may not write cannot store a stamp. Its stamp is "META=DIRECTORY", the inodes
 of both directories. If the first differs, the data directory was copied, and the stamp is void.
 """
@@ -25,6 +29,7 @@ import json
 import re
 import secrets
 import shlex
+import shutil
 import struct
 import weakref
 from collections.abc import Iterator, Sequence
@@ -32,6 +37,7 @@ from collections.abc import Iterator, Sequence
 from zs3 import (
     BUCKET_AREAS,
     LOG,
+    NOTED,
     REMOVED,
     XATTR,
     BucketInfo,
@@ -39,6 +45,7 @@ from zs3 import (
     Files,
     S3Error,
     attribute_names,
+    copy_flushed,
     fcntl,
     forget_buckets,
     has_own_files,
@@ -48,7 +55,10 @@ from zs3 import (
     make_flushed,
     open,
     os,
+    protections,
     read_settings,
+    read_stamp,
+    returned_state,
     save,
     sorted_names,
     sync,
@@ -60,7 +70,6 @@ from zs3 import (
 from ..documents import as_list
 from .bucket_disks import disk_identity
 
-NOTED = b"?"
 FS_IOC_GETVERSION = 0x80007601 | struct.calcsize("l") << 16  # returns an inode's generation
 
 
@@ -77,14 +86,6 @@ def _harmless_part(name: str, text: str) -> str:
     is_public_acl = name == "x-amz-acl" and text.startswith("public")
     expires = name == "lifecycle" and "Expiration>" in text
     return "" if is_public_acl or expires else text
-
-
-def _read_stamp(directory: str, bucket: str) -> bytes:
-    """Return the stamp that a directory has for a bucket, or b""."""
-    try:
-        return os.getxattr(directory, f"{XATTR}.{bucket}")
-    except (AttributeError, OSError):  # it has none, or its disk has no extended attributes
-        return b""
 
 
 def _write_stamp(directory: str, bucket: str, stamp: bytes, flags: int = 0) -> None:
@@ -117,7 +118,7 @@ class BucketStamps:
 
     def _stamps(self, bucket: str) -> tuple[bytes, bytes]:
         """Return the stamps of a bucket's directory and of its hidden state."""
-        return self._compared(bucket, _read_stamp(self.directory(bucket, ".meta"), bucket))
+        return self._compared(bucket, read_stamp(self.directory(bucket, ".meta"), bucket))
 
     def _compared(self, bucket: str, wanted: bytes) -> tuple[bytes, bytes]:
         """Return the stamp of a bucket's directory, and `wanted` unless that is void."""
@@ -126,14 +127,14 @@ class BucketStamps:
             if wanted.removeprefix(NOTED).startswith(prefix):
                 return prefix + _inode_of(self.directory(bucket)), wanted
             wanted = b""
-        return _read_stamp(self.directory(bucket), bucket), wanted
+        return read_stamp(self.directory(bucket), bucket), wanted
 
     def _ensure_stamp(self, bucket: str) -> bytes:
         """Return the stamp of a bucket's directory, which gets one if it can, or b""."""
         directory = self.directory(bucket)
         with contextlib.suppress(AttributeError, OSError):  # of two workers, the first stamp counts
             _write_stamp(directory, bucket, secrets.token_hex(8).encode(), os.XATTR_CREATE)
-        if stamp := _read_stamp(directory, bucket):
+        if stamp := read_stamp(directory, bucket):
             return stamp
         inodes = [_inode_of(self.directory(bucket, ".meta")), _inode_of(directory)]
         return b"=".join(inodes) if all(inodes) else b""
@@ -200,17 +201,61 @@ class BucketStamps:
         """Return whether a directory is, and is not a copy of, the locked bucket `old`."""
         if not is_bucket_name(old):
             return False
-        stamp = _read_stamp(directory, old)
+        stamp = read_stamp(directory, old)
         original = self.directory(old)
-        if _read_stamp(original, old) == stamp and not os.path.samefile(original, directory):
+        if read_stamp(original, old) == stamp and not os.path.samefile(original, directory):
             return False
         removed = self.directory(old, REMOVED)
         states = [f"{removed}/{name}.meta/{old}" for name in sorted_names(removed)]
         return any(
-            _read_stamp(state, old).removeprefix(NOTED) == stamp
+            read_stamp(state, old).lstrip(NOTED) == stamp
             and "object-lock" in read_settings(f"{state}/created")
             for state in (self.directory(old, ".meta"), *states)
         )
+
+    def take_back(self, bucket: str) -> None:
+        """Give a directory that has returned its earlier state. Raises BucketUnavailable."""
+        files = self._files
+        if not (found := returned_state(files, bucket)):
+            return
+        state, earlier = found
+        remedy = f"start a server that may write {files.root}"
+        # Not the lock "bucket", which the caller may hold.
+        with contextlib.suppress(OSError), files.lock("returned"):  # the disk is read-only or full
+            if returned_state(files, bucket) != found:  # another worker was faster
+                return
+            areas = [area for area in BUCKET_AREAS if os.path.isdir(f"{state}/{area}/{bucket}")]
+            places = [self.directory(bucket, area) for area in areas]
+            if taken := [path for path in places if has_own_files(path) or is_unreadable(path)]:
+                remedy = f"move {' and '.join(taken)} out of the data directory"
+            elif not files.read_only:
+                self._move_back(bucket, state, areas)
+                return
+        if not earlier.items() <= protections(read_settings(files.settings_path(bucket))).items():
+            problem = f"The bucket {bucket} has the directory of an earlier bucket with protections"
+            advice = (
+                f"{problem}, so its requests get 503. To return to the earlier configuration and"
+                f" versions, {remedy}. To give them up, move {state} out of the data directory."
+            )
+            raise BucketUnavailable(bucket, f"{problem}.", advice)
+
+    def _move_back(self, bucket: str, state: str, areas: Sequence[str]) -> None:
+        """Undo Directories.set_aside. .meta goes last, so that this resumes after a crash."""
+        meta = f"{state}/.meta/{bucket}"
+        save(f"{meta}/gone", "", sync)
+        _write_stamp(meta, bucket, 2 * NOTED + read_stamp(meta, bucket).lstrip(NOTED))
+        for area in areas:
+            target = self.directory(bucket, area)
+            if os.path.isdir(target):
+                shutil.rmtree(target)
+            make_flushed(os.path.dirname(target), sync)
+            shutil.move(f"{state}/{area}/{bucket}", target, copy_flushed)
+            sync(os.path.dirname(target), f"{state}/{area}")
+        forget_buckets()
+        LOG.warning("the directory of the bucket %s is back, and so is its hidden state", bucket)
+        with contextlib.suppress(OSError):  # it has other files, or the state of other buckets
+            self._files.remove_empty(state)
+            os.rmdir(os.path.dirname(state))
 
     def _has_state(self, bucket: str) -> bool:
         return any(os.path.isdir(self.directory(bucket, area)) for area in BUCKET_AREAS)
