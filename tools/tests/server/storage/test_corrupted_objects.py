@@ -163,3 +163,10 @@ def test_a_read_only_server_names_what_it_finds_and_writes_nothing(tmp_path):
         advice = told(owner, "photos")
         assert sorted(re.findall(r"photos/(k\d+)", advice)) == sorted(keys)
         assert "upload" not in advice and not (owner.data / ".verify").exists()
+
+
+def test_rot_that_a_copy_finds_is_named_too(owner, s3):
+    s3.put("k", BODY).ok()
+    flip_bit(owner.data / s3.bucket / "k")
+    assert s3.copy("k", "copy").error == "ObjectCorrupted"
+    assert f"{s3.bucket}/k." in told(owner, s3.bucket)
