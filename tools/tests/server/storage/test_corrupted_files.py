@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 from types import SimpleNamespace
 
@@ -134,15 +133,3 @@ def test_only_coarse_timestamps_excuse_a_size_that_changed_right_after_the_uploa
     status.st_ctime = status.st_ctime_ns / 1e9
     info = zs3.parse_record("k", status, record)
     assert (info.size, info.wrong_size) == ((3, None) if is_edit else (5, 3))
-
-
-@pytest.mark.parametrize("threshold", [6, 7])
-def test_the_digests_of_parts_are_the_same_with_and_without_threads(
-    tmp_path, monkeypatch, threshold
-):
-    monkeypatch.setattr(zs3, "THREADED_HASH_BYTES", threshold)
-    (tmp_path / "file").write_bytes(b"abbccc")
-    with open(tmp_path / "file", "rb") as file:
-        content = zs3.FileContent(file.fileno(), os.fstat(file.fileno()))
-        digests = zs3.part_digests(content, [zs3.PartInfo(size) for size in (1, 2, 3)])
-    assert digests == [hashlib.md5(part).hexdigest() for part in (b"a", b"bb", b"ccc")]

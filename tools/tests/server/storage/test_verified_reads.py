@@ -6,7 +6,9 @@ import http.client
 import json
 import os
 import random
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -50,7 +52,7 @@ def s3(server):
 def download(s3, key, query=None, **headers):
     """Return the body that a browser would save, or None if the download fails."""
     with contextlib.closing(http.client.HTTPConnection(s3.host, timeout=20)) as connection:
-        target = presign("GET", s3.host, f"/{s3.bucket}/{key}", query)
+        target = presign("GET", s3.host, f"/{s3.bucket}/{key}", query, credential=s3.credential)
         connection.request("GET", target, headers=headers)
         response = connection.getresponse()
         with contextlib.suppress(http.client.IncompleteRead):
@@ -200,3 +202,89 @@ def test_a_slow_download_of_rot_cannot_be_resumed(tmp_path):
             with pytest.raises(http.client.IncompleteRead) as broken:
                 response.read()
         assert download(s3, "k", Range=f"bytes={len(broken.value.partial)}-") is None
+
+
+def store(s3, how):
+    """Store DATA under the key k."""
+    if how == "one PUT":
+        s3.put("k", DATA).ok()
+        return
+    s3.multipart("k", [DATA[:3_000_001], DATA[3_000_001:6_000_002], DATA[6_000_002:]]).ok()
+    if how == "a copy":
+        s3.copy("k", "k", x_amz_metadata_directive="REPLACE").ok()
+
+
+def in_ranges(s3, size, seed):
+    """Download the object k in shuffled, concurrent ranges. Return None if one of them fails."""
+    starts = [*range(0, len(DATA), size)]
+    random.Random(seed).shuffle(starts)
+    with ThreadPoolExecutor(4) as pool:
+        found = pool.map(lambda at: download(s3, "k", Range=f"bytes={at}-{at + size - 1}"), starts)
+        pieces = dict(zip(starts, found, strict=True))
+    return None if None in pieces.values() else b"".join(pieces[at] for at in sorted(pieces))
+
+
+@pytest.mark.parametrize("how", ["one PUT", "parts", "a copy"])
+@pytest.mark.parametrize("size", [300_000, 5 * MiB])
+def test_a_download_in_ranges_never_delivers_rot(s3, how, size):
+    store(s3, how)
+    assert in_ranges(s3, size, 0) == DATA
+    flip_bit(s3.folder / "k", random.Random(f"{how}{size}").randrange(len(DATA)))
+    assert in_ranges(s3, size, 1) is None
+    assert in_ranges(s3, size, 2) is None and problems(s3)
+
+
+def test_a_download_that_is_resumed_near_its_end_never_delivers_rot(s3):
+    store(s3, "one PUT")
+    flip_bit(s3.folder / "k")
+    with contextlib.closing(http.client.HTTPConnection(s3.host)) as connection:
+        connection.request("GET", presign("GET", s3.host, f"/{s3.bucket}/k", None))
+        connection.getresponse().read(6 * MiB)
+    assert download(s3, "k", Range=f"bytes={6 * MiB}-") is None
+
+
+@pytest.fixture
+def hashed(monkeypatch):
+    """The sizes of the blocks that a server in this process reads in order to hash them."""
+    sizes = []
+    update = zs3.CrcDigest.update
+    monkeypatch.setattr(
+        zs3.CrcDigest, "update", lambda self, data: sizes.append(len(data)) or update(self, data)
+    )
+    return sizes
+
+
+@pytest.mark.parametrize("how", ["one PUT", "parts"])
+def test_small_reads_hash_nothing_and_a_download_hashes_each_byte_once(hashed, monkeypatch, how):
+    monkeypatch.setattr(zs3, "VERIFIED_SECONDS", 10**9)
+    with zs3.start(bucket="photos", min_part_size=1) as server:
+        s3 = raw_client(server)
+        store(s3, how)
+        hashed.clear()
+        for at in (0, 3_000_000, len(DATA) - 50_000, 4_000_000):
+            assert download(s3, "k", Range=f"bytes={at}-{at + 49_999}") == DATA[at : at + 50_000]
+        assert sum(hashed) == 0
+        assert in_ranges(s3, 200_000, 0) == DATA
+        assert sum(hashed) == len(DATA)
+
+
+def test_a_range_trickles_while_a_slow_disk_delays_the_verdict(monkeypatch):
+    """Its client would otherwise time out."""
+    monkeypatch.setattr(zs3, "TRICKLE_SECONDS", 0.01)
+    may_read = threading.Event()
+    update = zs3.CrcDigest.update
+    with zs3.start(bucket="photos") as server:
+        s3 = raw_client(server)
+        s3.put("k", DATA[:100_000]).ok()
+        monkeypatch.setattr(
+            zs3.CrcDigest, "update", lambda *given: may_read.wait() and update(*given)
+        )
+        with contextlib.closing(http.client.HTTPConnection(s3.host, timeout=20)) as connection:
+            target = presign("GET", s3.host, "/photos/k", credential=s3.credential)
+            connection.request("GET", target, headers={"Range": "bytes=1-"})
+            try:
+                response = connection.getresponse()
+                first = response.read(3)
+            finally:
+                may_read.set()
+            assert first + response.read() == DATA[1:100_000]
