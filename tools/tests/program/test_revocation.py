@@ -11,7 +11,7 @@ from support.servers import CHANGED, Server, lone_server, run_zs3, wait_until
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows has no lone server")
 
-QUICKLY = "zs3.WATCH_SECONDS = 0.02; zs3.SETTLE_SECONDS = 0.1"
+QUICKLY = "zs3.WATCH_SECONDS = 0.02; zs3.SETTLE_SECONDS = 0.1"  # for the lone file
 STARTS = {
     "lone": functools.partial(lone_server, change=QUICKLY),
     "full": functools.partial(

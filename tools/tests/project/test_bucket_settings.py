@@ -50,11 +50,12 @@ SETTINGS = {
     "tagging":             Setting("x-amz-tagging",     True,  False, False, False,
                                    "a bucket's tags have no effect on its objects"),
     **{
+        name: Setting(name, True, False, False, False, NO_EFFECT)
+        for name in ("accelerate", "encryption", "logging", "requestPayment")
+    },
+    **{
         name: Setting(name, False, False, False, False, NO_EFFECT)
-        for name in (
-            "accelerate", "analytics", "encryption", "intelligent-tiering", "inventory", "logging",
-            "metrics", "replication", "requestPayment",
-        )
+        for name in ("analytics", "intelligent-tiering", "inventory", "metrics", "replication")
     },
 }
 # fmt: on
