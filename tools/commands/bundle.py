@@ -4,8 +4,8 @@
     zs3 bundle --extension=https,mirror          only these, and what they need
     python3 zs3.pyz --extension=https ...        runs like zs3.py
 
-The file runs on every supported Python. It also has bytecode for the version of Python that built
-it, which then starts without compiling. The same sources and the same Python give the same bytes.
+The file needs Python 3.15 or later. It also has bytecode for the version of Python that built it,
+which then starts without compiling. The same sources and the same Python give the same bytes.
 
 Exit status: 0 if the file was written, 1 if not, 2 for invalid arguments."""
 
@@ -37,6 +37,12 @@ ENTRY_DATE = (1980, 1, 1, 0, 0, 0)  # the earliest date that a ZIP file can have
 
 MAIN = """\
 import sys
+
+if sys.version_info < (3, 15):
+    sys.exit(
+        "zs3: the full server needs Python 3.15, and this is " + sys.version.split()[0] + ". To get"
+        " it, run `uv run --no-project --python 3.15 python " + sys.argv[0] + "`"
+    )
 
 try:
     import zs3

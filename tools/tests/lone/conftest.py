@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from support.environment import clean_environment
-from support.servers import HERE
+from support.servers import HERE, LONE_PYTHON
 from tools.dev import hangs
 
 collect_ignore_glob = ["*"] if sys.platform == "win32" else []  # Windows needs the bundle
@@ -36,8 +36,8 @@ def script(tmp_path):
 def run(script, data):
     """Run the copy with arguments and variables with which it exits by itself."""
 
-    def run(*arguments, **variables):
-        command = [sys.executable, "-S", script, "--port=0", f"--data-dir={data}", *arguments]
+    def run(*arguments, python=LONE_PYTHON, **variables):
+        command = [python, "-S", script, "--port=0", f"--data-dir={data}", *arguments]
         return hangs.run(command, timeout=30, env=clean_environment(**variables), cwd=data.parent)
 
     return run

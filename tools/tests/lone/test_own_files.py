@@ -1,6 +1,5 @@
 """zs3.py runs only zs3's own files, and says which server it is."""
 
-import py_compile
 import shutil
 import subprocess
 import sys
@@ -8,7 +7,7 @@ import sys
 import pytest
 
 import zs3
-from support.servers import Server
+from support.servers import LONE_PYTHON, Server, way_to_full_server
 from support.sources import copy_sources
 
 TRAP = "open('ran', 'w').close()"
@@ -24,7 +23,7 @@ def copy_tools(script):
 
 def test_the_version_and_the_banner_say_which_server_runs(script, run, data):
     for kind in "lone file", "full server":
-        assert run("--version").stdout == f"zs3 {zs3.VERSION} ({kind})\n"
+        assert run("--version", python=sys.executable).stdout == f"zs3 {zs3.VERSION} ({kind})\n"
         with Server(data=data, script=script) as server:
             server.wait_for_line(f"^{kind}")
         if kind == "lone file":
@@ -38,7 +37,7 @@ def test_an_applications_files_do_not_run(script, data):
         (script.parent / path).parent.mkdir(parents=True, exist_ok=True)
         (script.parent / path).write_text(TRAP)
     (data.parent / "secrets.py").write_text(TRAP)  # in the working directory
-    with Server(data=data, script=script) as server:
+    with Server(data=data, script=script, python=LONE_PYTHON) as server:
         server.wait_for_line("^lone file")
     assert not (data.parent / "ran").exists()
 
@@ -49,7 +48,7 @@ def test_an_applications_files_do_not_run(script, data):
 def test_a_damaged_copy_is_an_error_and_no_lone_server(lost, script, run, data):
     path = copy_tools(script) / lost
     (shutil.rmtree if path.is_dir() else type(path).unlink)(path)
-    done = run()
+    done = run(python=sys.executable)
     assert done.returncode == 1 and done.stderr.startswith("zs3: ") and not data.exists()
     assert "damaged" in done.stderr and "Traceback" not in done.stderr
 
@@ -61,15 +60,16 @@ def test_the_files_of_another_version_do_not_run(script, run, data):
     assert "another version" in run().stderr and not (data.parent / "ran").exists()
 
 
-def test_a_missing_name_of_the_full_server_names_the_bundle(script):
-    command = [sys.executable, "-S", "-c", "import zs3; zs3.start()"]
+def test_a_missing_name_of_the_full_server_names_the_way_to_it(script):
+    command = [LONE_PYTHON, "-S", "-c", "import zs3; zs3.start()"]
     done = subprocess.run(command, cwd=script.parent, capture_output=True, text=True, check=False)
-    assert "zs3.py bundle" in done.stderr.splitlines()[-1]
+    assert way_to_full_server() in done.stderr.splitlines()[-1]
 
 
 def test_it_runs_under_another_name_through_a_link_and_as_bytecode(script, data, tmp_path):
     (tmp_path / "link").symlink_to(script)
-    bytecode = py_compile.compile(script, tmp_path / "zs3.pyc")
+    subprocess.run([LONE_PYTHON, "-m", "compileall", "-q", "-b", script], check=True)
+    bytecode = script.with_suffix(".pyc").rename(tmp_path / "zs3.pyc")
     for path in tmp_path / "link", shutil.copy(script, tmp_path / "s3d"), bytecode:
-        with Server(data=data, script=path, flags=["-S"]) as server:
+        with Server(data=data, script=path, flags=["-S"], python=LONE_PYTHON) as server:
             server.wait_for_line("^lone file")

@@ -11,14 +11,14 @@ import zs3
 from support.checksums import md5_base64
 from support.client import tagging, unchanged
 from support.mirrors import EXPIRED
-from support.servers import ACL, Server, lone_server, wait_until
+from support.servers import ACL, Server, lone_server, wait_until, way_to_full_server
 from support.signatures import READER
 from support.versions import set_versioning, versions
 from support.writes import LOCKABLE, configure, deny_reading
 from zs3_tools.program.arguments import read_arguments
 from zs3_tools.program.extensions import BUNDLED_EXTENSIONS
 
-BUNDLE = "python3 zs3.py bundle"
+BUNDLE = way_to_full_server()
 PUBLIC = {"x-amz-acl": "public-read"}
 CORS = (
     b"<CORSConfiguration><CORSRule><AllowedOrigin>*</AllowedOrigin>"
@@ -119,12 +119,12 @@ def test_each_option_and_variable_of_the_full_server_is_obeyed_or_refused(monkey
     assert own <= full_options() and len(others) > 20
     variables = [*map(zs3.variable_of, others), "MINIO_ROOT_USER", "MINIO_ROOT_PASSWORD"]
     for name in others:
-        with pytest.raises(ValueError, match=f"--{name};.*{BUNDLE}"):
+        with pytest.raises(ValueError, match=f"--{name};.*{zs3.BUNDLE}"):
             zs3.read_lone_options([f"--{name}=2"])
     for name in [*variables, *(f"{name}_FILE" for name in variables)]:
         with monkeypatch.context() as patched:
             patched.setenv(name, "2")
-            with pytest.raises(ValueError, match=f"{name};.*{BUNDLE}"):
+            with pytest.raises(ValueError, match=f"{name};.*{zs3.BUNDLE}"):
                 zs3.read_lone_options([])
 
 

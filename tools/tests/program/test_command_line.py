@@ -741,7 +741,7 @@ def test_python_3_9_gets_a_message() -> None:
     change = "sys.version_info = (3, 9, 18, 'final', 0)"
     command = [sys.executable, "-c", f"import sys; {change}; import zs3"]
     old = subprocess.run(command, cwd=HERE, capture_output=True, text=True, check=False)
-    assert old.returncode == 1 and old.stderr.startswith("zs3 needs Python 3.10")
+    assert old.returncode == 1 and old.stderr.startswith("zs3 needs Python 3.15, or 3.11")
     assert old.stderr.count("\n") == 1
 
 
