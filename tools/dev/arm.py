@@ -3,10 +3,10 @@
 those of Python:
 
     python3 tools/dev/arm.py zs3.py --port=9000
-    python3 tools/dev/arm.py -m pytest test_zs3.py
 
-It needs Debian, pip, and qemu-arm-static from the package qemu-user-static, but neither root nor
-binfmt_misc. The first run unpacks Debian's Python for armhf, with boto3 and pytest, in build/arm.
+It needs Debian, and qemu-arm-static from the package qemu-user-static, but neither root nor
+binfmt_misc. The first run unpacks Debian's Python for armhf in build/arm. That Python is too old
+for the full server, so .ci/platforms tests the lone file with it.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from pathlib import Path
 from private_apt import private_apt
 
 ROOT = Path(__file__).resolve().parents[2] / "build/arm"
-PACKAGES = ["blake3", "boto3", "pytest", "pytest-timeout"]
 LAUNCHER_PATH = "usr/bin/emulated-python"
 # With -0, this script becomes sys.executable, so that Python can start itself again.
 LAUNCHER = """#!/bin/sh
@@ -48,11 +47,6 @@ def set_up() -> None:
     shutil.rmtree(new, ignore_errors=True)
     new.mkdir(parents=True)
     unpack_python(new)
-    version = (new / "usr/bin/python3").readlink().name.removeprefix("python")
-    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-    target = [f"--target={new}/usr/lib/python3/dist-packages", f"--python-version={version}"]
-    wheels = ["--platform=manylinux2014_armv7l", "--only-binary=:all:"]
-    subprocess.run([*pip, *target, *wheels, *PACKAGES], check=True)
     (new / LAUNCHER_PATH).write_text(LAUNCHER)
     (new / LAUNCHER_PATH).chmod(0o755)
     new.rename(ROOT)

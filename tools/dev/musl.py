@@ -2,12 +2,11 @@
 """Run a Python that uses musl, the C library of Alpine and OpenWrt. The arguments are Python's:
 
     python3 tools/dev/musl.py zs3.py --port=9000
-    python3 tools/dev/musl.py -m pytest test_zs3.py
-    python3 tools/dev/musl.py -m pytest test_zs3.py -k "[lone"     only the lone zs3.py
 
-It needs Debian, pip, and the packages musl-tools, make, perl and tcl. The first run compiles Python
-and its libraries from Debian's source packages, and keeps the result in ~/.cache/zs3-musl. That
-directory is outside the clone, so that a fresh clone need not compile them again.
+It needs Debian, and the packages musl-tools, make and perl. The first run compiles Python and its
+libraries from Debian's source packages, and keeps the result in ~/.cache/zs3-musl. That directory
+is outside the clone, so that a fresh clone need not compile them again. Debian's Python is too old
+for the full server, so .ci/platforms tests the lone file with it.
 """
 
 from __future__ import annotations
@@ -28,7 +27,6 @@ from private_apt import private_apt
 ROOT = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "zs3-musl")
 PYTHON = ROOT / "bin/python3"
 PLATFORM = f"{platform.machine()}-linux-musl"
-PACKAGES = ["blake3", "boto3", "pytest", "pytest-timeout"]
 
 # musl-gcc names glibc's platform, so Python's build would use glibc's headers. It also lacks the
 # kernel's headers, which ROOT/include has as links.
@@ -43,15 +41,13 @@ RECIPES = {
     "libffi": f"{STATIC} --disable-docs --disable-multi-os-directory && make install",
     "openssl": f"./Configure --prefix={ROOT} --libdir=lib -O0 no-shared no-tests no-module"
     " && make install_dev",
-    "sqlite3": f"{STATIC} --disable-tcl && make sqlite3.c && $CC -c sqlite3.c"
-    f" && ar rc {ROOT}/lib/libsqlite3.a sqlite3.o && cp sqlite3.h {ROOT}/include",
     "python3": f"./configure --prefix={ROOT} --build={PLATFORM} --with-openssl={ROOT}"
     " --with-pkg-config=no --disable-test-modules --without-ensurepip --without-static-libpython"
     # As since Python 3.12, because the small build needs extended attributes.
     " CPPFLAGS='-DUSE_XATTRS= -include linux/limits.h'"
     " && make && make install COMPILEALL_OPTS='-x .'"
     # That build succeeds even if it has to leave out a module.
-    f" && {PYTHON} -c 'import ctypes, pyexpat, sqlite3, ssl, zlib'",
+    f" && {PYTHON} -c 'import ctypes, pyexpat, ssl, zlib'",
 }
 
 
@@ -95,18 +91,6 @@ def prepare_compiler() -> Path:
     return compiler
 
 
-def install_packages() -> None:
-    """Install the packages of the core tests, as wheels for musl."""
-    ask = [str(PYTHON), "-c"]
-    version = output_of(*ask, "import platform; print(platform.python_version())")
-    target = output_of(*ask, "import site; print(site.getsitepackages()[0])")
-    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-    wheels = [f"--platform=musllinux_1_{minor}_{platform.machine()}" for minor in (1, 2)]
-    wheels += ["--only-binary=:all:", f"--python-version={version}"]
-    place = ["--no-compile", "--upgrade", f"--target={target}"]
-    subprocess.run([*pip, *place, *wheels, *PACKAGES], check=True)
-
-
 def build(package: str) -> None:
     """Compile and install a source package. The compiler's output goes to ROOT/build.log."""
     print(f"Compiling {package}", file=sys.stderr)
@@ -137,7 +121,6 @@ def main() -> None:
         sys.exit(__doc__)
     for package, recipe in RECIPES.items():
         once(package, recipe, functools.partial(build, package))
-    once("packages", " ".join(PACKAGES), install_packages)
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # the build has compiled no bytecode
     os.execv(PYTHON, [str(PYTHON), *sys.argv[1:]])
 

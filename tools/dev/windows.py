@@ -23,8 +23,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-VERSION = "3.14"  # conda-forge has no build of .python-version's release for Windows yet
-PYTHON_ROOT = Path(__file__).resolve().parents[2] / "build/windows" / VERSION
+CLONE = Path(__file__).resolve().parents[2]
+VERSION = (CLONE / ".python-version").read_text().strip()
+PYTHON_ROOT = CLONE / "build/windows" / VERSION
 INSTALL = f"""
 import asyncio, os, rattler
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Build the smallest root file systems that run zs3, and measure them, for the appliance guide.
 
-    sudo /usr/bin/python3 tools/dev/benchmarking/small_image.py
+    sudo python3.15 tools/dev/benchmarking/small_image.py
 
 An image has the Python that runs this script, its libraries, a pruned standard library as bytecode,
 and the bundle. It has no shell and no sources of the standard library. This needs root on Linux.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import shlex
 import struct
 import subprocess
@@ -12,7 +13,7 @@ from pathlib import Path
 
 from nas_check.build import SUITES, pack_initrd
 
-PYTHON = "/usr/bin/python3"
+PYTHON = f"{os.path.realpath(sys.base_prefix)}/bin/python3"  # without a virtual environment
 BOOT_SECONDS = 1200  # the usual limit for one boot, including its script
 SECTOR_BYTES = 512
 PARTITION_SECTORS = 2**22

@@ -67,7 +67,7 @@ def test_the_standalone_charts_container_evicts_and_a_cluster_is_refused(podman:
 
 
 def test_the_systemd_unit_evicts(tmp_path: Path) -> None:
-    programs = ("unshare", "ip", "pgrep", "rclone", "curl", "openssl", "/usr/bin/python3")
+    programs = ("unshare", "ip", "pgrep", "rclone", "curl", "openssl")
     if not all(map(shutil.which, programs)):
         pytest.skip(f"it needs {', '.join(programs)}")
     if subprocess.run([*UNSHARE, "true"], capture_output=True, check=False).returncode:

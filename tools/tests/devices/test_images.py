@@ -68,10 +68,11 @@ def test_a_script_starts_without_any_variables(program, top, remote):
         pytest.skip("needs the system's Python")
     device = Device(top, remote)
     path = HERE / program
-    if program == "zs3.pyz":
+    if program == "zs3.pyz":  # the system's Python may be too old for it
         device.run("bundle", "--extension=")
         path = device.top / program
-    device.python = ("/usr/bin/env", "python3")
+    else:
+        device.python = ("/usr/bin/env", "python3")
     device.variables = {"LC_ALL": "C", "PYTHONUTF8": "0"}
     assert device.run_python(path, "--version").startswith("zs3 ")
 

@@ -16,7 +16,7 @@ from support.walkthroughs import UNSHARE, WHEELS, follow
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-PROGRAMS = ("unshare", "ip", "pgrep", "rclone", "curl", "openssl", "git", "/usr/bin/python3")
+PROGRAMS = ("unshare", "ip", "pgrep", "rclone", "curl", "openssl", "git")
 VARYING = (
     r"(?<=zs3 )\d+\.(\d+\.\d+|x\.y)",
     r"\d{4}-\d\d-\d\d[-\d :T]+",
@@ -74,7 +74,9 @@ $ timeout --foreground --signal=KILL 1 ls nas || echo $?
 ```
 """
 A_DEVICE = """
-for place in /opt /srv; do mount -t tmpfs -o mode=755 tmpfs $place; done
+mkdir opt opt-work
+mount -t overlay -o lowerdir=/opt,upperdir=opt,workdir=opt-work overlay /opt  # it may have Python
+mount -t tmpfs -o mode=755 tmpfs /srv
 install -d -o ann /opt/zs3 /etc/zs3 /srv/zs3
 ln -s /bin/true /usr/local/bin/sync  # sync can take long
 """

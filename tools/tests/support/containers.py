@@ -1,8 +1,8 @@
 """Build the container image with Podman, and run it.
 
-No registry is needed: the base is Debian 13, built by mmdebstrap, with Debian's Python in place of
-the Dockerfile's newer one. Podman keeps all its state in a temporary directory, and containers have
-no network unless a test asks for it."""
+No registry is needed: the base is Debian 13, built by mmdebstrap, with a copy of the tests' Python.
+Podman keeps all its state in a temporary directory, and containers have no network unless a test
+asks for it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 import zs3
-from support.servers import HERE
+from support.servers import HERE, PYTHON_PREFIX
 
 # Podman's default limits can exceed those of the machine.
 LIMITS = ("--ulimit=nofile=4096:4096", "--ulimit=nproc=4096:4096")
@@ -27,6 +27,15 @@ OPTIONS = (
     "--storage-opt=overlay.skip_mount_home=true",
 )
 TRUSTED = "/etc/ssl/certs/ca-certificates.crt"
+PYTHON_LIBRARIES = "libexpat1,libffi8,libsqlite3-0,libssl3t64"
+COPY_PYTHON = f"""
+tar -c --exclude='site-packages/*' --exclude=EXTERNALLY-MANAGED {PYTHON_PREFIX}/bin/python3* \
+    {PYTHON_PREFIX}/lib | tar -x -C "$1" &&
+for name in python python3; do
+    [ -e "$1/usr/local/bin/$name" ] || ln -s {PYTHON_PREFIX}/bin/python3 "$1/usr/local/bin/$name"
+done &&
+chroot "$1" /usr/local/bin/python -m ensurepip
+"""
 
 
 def run(*command, check=True, **options):
@@ -47,12 +56,14 @@ class Podman:
 
     def build(self) -> str:
         """Build the image zs3. Return "", or the reason why this machine cannot run containers."""
+        if Path("/usr") == PYTHON_PREFIX:
+            return "the system's own Python cannot be copied into an image"
         base = self.directory / "base.tar"
         made = run(
             "mmdebstrap",
             "--variant=apt",
-            "--include=python3-pip,python-is-python3",
-            '--customize-hook=rm "$1"/usr/lib/python3*/EXTERNALLY-MANAGED',
+            f"--include=ca-certificates,{PYTHON_LIBRARIES}",
+            f"--customize-hook={COPY_PYTHON}",
             f"--customize-hook=upload {TRUSTED} /host.crt",  # a package proxy may need them
             "trixie",
             base,

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from support.docs import CODE_BLOCK
-from support.servers import HERE
+from support.servers import HERE, PYTHON_PREFIX
 
 UNSHARE = ["unshare", "--mount", "--net", "--pid", "--mount-proc", "--kill-child"]
 PROMPT = re.compile(r"^\$ ((?:.*\\\n)*.*\n)((?:(?!\$ ).*\n)*)", re.MULTILINE)
@@ -33,6 +33,7 @@ cp -r "$CLONE"/{zs3.py,zs3_dist.py,LICENSE,README.md,pyproject.toml,tools} home/
 [ ! -d "$WHEELS" ] || cp -r "$WHEELS" home/wheels
 export PIP_NO_INDEX=1 PIP_FIND_LINKS=/home/wheels PIP_COMPILE=false
 cp "$(command -v rclone)" bin
+ln -s "$PYTHON_PREFIX/bin/python3" bin
 mount -t overlay -o lowerdir=/etc,upperdir=upper,workdir=work overlay /etc
 mount --bind bin /usr/local/bin
 mount --bind home /home
@@ -158,8 +159,11 @@ def follow(text: str, reader: str, scratch: Path, setup: str = "") -> list[Step]
         script += typed(step) + "printf '\\036%d\\n' $?\n"
     if reader == "root" and not os.path.exists("/lib/systemd/systemd"):
         pytest.skip("systemd is not installed")
+    if PYTHON_PREFIX.parts[1:2] in (("home",), ("root",)):
+        pytest.skip("other users cannot run a Python in a home directory")
     machine = MACHINE + setup + {"ann": AS_ANN, "root": AS_ROOT_WITH_SYSTEMD}[reader]
     variables = {"CLONE": str(HERE), "SCRATCH": str(scratch), "WHEELS": str(WHEELS)}
+    variables["PYTHON_PREFIX"] = str(PYTHON_PREFIX)
     output = subprocess.run(
         ["timeout", "--signal=KILL", "540", *UNSHARE, "bash", "-c", machine, "bash", script],
         env=variables | {"PATH": os.environ["PATH"], "LANG": "C.UTF-8"},

@@ -13,7 +13,7 @@ from support.walkthroughs import UNSHARE, follow, steps_of
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 GUIDE = "docs/guides/deployment.md"
-PROGRAMS = ("unshare", "ip", "pgrep", "rclone", "curl", "openssl", "/usr/bin/python3")
+PROGRAMS = ("unshare", "ip", "pgrep", "rclone", "curl", "openssl")
 SET_UP, _, REST = read(GUIDE).partition("## Restore the backup")
 CHOOSE, RESTORE = (step.command.strip() for step in steps_of(REST.partition("## Next steps")[0]))
 [SWITCH] = code_blocks(GUIDE, "sh", "data-2 >>")
