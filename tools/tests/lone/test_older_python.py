@@ -11,7 +11,7 @@ from support.versions import set_versioning
 from tools.dev import hangs
 
 pytestmark = pytest.mark.skipif(
-    not is_lone_python_old(), reason="does not apply: ZS3_TEST_LONE_PYTHON names no older Python"
+    not is_lone_python_old(), reason="does not apply: LONE_PYTHON names no older Python"
 )
 
 CLONE = HERE / "zs3.py"
