@@ -8,10 +8,8 @@ import ssl
 def client_context() -> ssl.SSLContext:
     """Return a new context that verifies a server's chain, dates and host name.
 
-    It trusts the system's CAs, or SSL_CERT_FILE, and verifies as curl and MinIO do on every version
-    of Python. From 3.13, the default rejects a CA that a plain `openssl req -x509` has made. Before
-    3.13, the default accepts only root CAs."""
+    It trusts the system's CAs, or SSL_CERT_FILE, and verifies as curl and MinIO do. Python's
+    default rejects a CA that a plain `openssl req -x509` has made."""
     context = ssl.create_default_context()
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     return context

@@ -65,6 +65,8 @@ def defined_names(node: ast.AST) -> list[str]:
     """Return the names that a statement defines, other than by an import."""
     if isinstance(node, ast.FunctionDef | ast.ClassDef):
         return [node.name]
+    if isinstance(node, ast.TypeAlias):
+        return [node.name.id]
     targets = node.targets if isinstance(node, ast.Assign) else []
     targets = [node.target] if isinstance(node, ast.AnnAssign) else targets
     names = [name for target in targets for name in ast.walk(target) if isinstance(name, ast.Name)]

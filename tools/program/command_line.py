@@ -52,8 +52,7 @@ def run_program(argv: Sequence[str] | None) -> int:
     except OSError as error:
         print(f"zs3: {error.strerror}", file=sys.stderr)
         return 1
-    if hasattr(gc, "freeze"):  # not PyPy
-        gc.freeze()  # or each worker's garbage collector would copy the memory that they share
+    gc.freeze()  # or each worker's garbage collector would copy the memory that they share
     block_signals()
     try:
         store = open_store(args) if args.distributed else None  # prepare_folder tried a FileStore

@@ -46,7 +46,7 @@ from .option_values import (
 # the workers when their parent dies.
 WORKERS = 1
 WORKER_BYTES = 30 * MiB  # the memory that each worker needs under load
-if sys.platform == "linux" and hasattr(os, "sched_getaffinity"):  # PyPy lacks the function
+if sys.platform == "linux":
     WORKERS = min(4, len(os.sched_getaffinity(0)))
     WORKERS = max(1, int(min(WORKERS, memory_limit_bytes() / WORKER_BYTES)))
 SERVER_OPTIONS = (

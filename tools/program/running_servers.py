@@ -23,7 +23,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict
+from typing import Any, Literal, TypeAlias, TypedDict, Unpack
 
 import zs3
 from zs3 import (
@@ -53,9 +53,6 @@ from .data_directory import open_store, prepare_folder
 from .embedded_server import EmbeddedServer
 from .extensions import unload_extensions
 from .serving import open_listeners
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack  # type checkers provide it, even for Python 3.10
 
 Strings: TypeAlias = "str | Iterable[str] | None"
 

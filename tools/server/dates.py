@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from datetime import datetime, timezone
 
 
@@ -11,10 +10,7 @@ def parse_iso_date(text: str, zone: timezone | None = None) -> float:
 
     Without a default `zone`, the text must name its time zone.
     """
-    # Python 3.10 accepts no Z, no offset without a colon, and only some lengths of fractions.
-    fraction = "".join(re.findall(r"\.[0-9]+", text))
-    text = text.replace(fraction, "", 1).replace("Z", "+00:00")
-    date = datetime.fromisoformat(re.sub(r"([+-]\d\d)(\d\d)$", r"\1:\2", text))
+    date = datetime.fromisoformat(text)
     if not (date.tzinfo or zone):
         raise ValueError("the date has no time zone")
-    return date.replace(tzinfo=date.tzinfo or zone).timestamp() + float(fraction or 0)
+    return date.replace(tzinfo=date.tzinfo or zone).timestamp()

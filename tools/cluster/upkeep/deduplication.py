@@ -66,7 +66,6 @@ def count_blocks(
             saved += length * (uses - 1)
             references.append((bytes.fromhex(block), length, *columns[:3]))
     yield total, saved
-    for start in range(0, len(references), COUNTED_AT_ONCE):
-        some = references[start : start + COUNTED_AT_ONCE]
+    for some in itertools.batched(references, COUNTED_AT_ONCE, strict=False):
         query = REPEATED_BYTES.format(", ".join(["(?, ?, ?, ?, ?)"] * len(some)))
         yield 0, int(db.execute(query, [*itertools.chain(*some), UPLOADS]).fetchone()[0])

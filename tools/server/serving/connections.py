@@ -416,7 +416,7 @@ class ThreadedServer(Server):
         """Start a thread for a connection."""
         try:
             self._running.add(start_thread(self._serve, connection))
-        except RuntimeError:  # Python 3.12 starts no threads during shutdown; serve one request
+        except RuntimeError:  # no thread can start, so serve one request here
             self.answer(connection)
             self.close(connection)
 

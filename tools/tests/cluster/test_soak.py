@@ -34,7 +34,7 @@ def threads_named(name):
 
 
 def test_a_pool_reuses_its_threads_when_each_job_starts_the_next():
-    """Lanes do that, and it makes the standard pool of Python 3.12 grow."""
+    """Lanes do that."""
     pool = zs3_dist.Threads(1000, "chained")
     finished = threading.Event()
 

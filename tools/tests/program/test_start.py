@@ -508,11 +508,12 @@ def test_a_forked_process_does_not_keep_a_nodes_directory_locked(tmp_path):
 
 
 @pytest.mark.heavy
-def test_uploads_from_atexit_handlers_are_stored(tmp_path):
-    """At exit, Python 3.12 starts no threads at all, and other versions start none in a pool."""
+@pytest.mark.parametrize("is_node", [False, True])
+def test_uploads_from_atexit_handlers_are_stored(is_node, tmp_path):
+    """At exit, Python's thread pools accept no more jobs."""
     text = """if True:
         import atexit, zs3
-        server = zs3.start(bucket="logs", min_part_size=1)
+        server = zs3.start(bucket="logs", min_part_size=1, distributed=IS_NODE)
         before = server.client()
         before.list_buckets()
         def send(s3, name):
@@ -526,7 +527,7 @@ def test_uploads_from_atexit_handlers_are_stored(tmp_path):
         atexit.register(lambda: send(server.client(), "new"))
         atexit.register(send, before, "before")
         """
-    assert run_program(text, tmp_path).splitlines() == [
+    assert run_program(text.replace("IS_NODE", str(is_node)), tmp_path).splitlines() == [
         "before before-copy",
         "before before-copy new new-copy",
     ]

@@ -39,6 +39,4 @@ def record_steps(root, monkeypatch):
     monkeypatch.setattr(os, "sync", lambda: steps.append("flush everything"))
     monkeypatch.setattr(os, "rename", steps.rename)
     monkeypatch.setattr(os, "replace", steps.rename)
-    for name in "rename", "replace":  # in Python 3.10, they would keep the original functions
-        monkeypatch.setattr(Path, name, lambda source, target: os.rename(source, target))  # noqa: PLW0108
     return steps
