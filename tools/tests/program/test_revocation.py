@@ -40,6 +40,7 @@ EDITS = {
     "a typo in its own separators": (f"{ANN}\nwriter;bob; bob-secret\n{CAT}\n", "ann bob cat"),
     "the admin replaced": (f"admin:eve:secret\n{BOB}\n{TYPO}\n{CAT}\n", "bob cat"),
     "the admin gone": (f"{CAT}\n", "ann cat"),
+    "the admin replaced by the default": (f"admin:eve:minioadmin\n{BOB}\n{CAT}\n", "ann bob cat"),
     "cut inside a secret": (f"{ANN}\n{BOB[:-3]}", "ann bob cat"),
     "cut inside a new line": (f"{ANN}\n{DAN[:9]}", "ann bob cat"),
     "cut after a deletion": (f"{BOB}\n{CAT[:-3]}", "ann bob cat"),

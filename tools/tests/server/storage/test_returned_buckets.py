@@ -18,6 +18,10 @@ BLOCK = (
     b"<PublicAccessBlockConfiguration><IgnorePublicAcls>true</IgnorePublicAcls>"
     b"</PublicAccessBlockConfiguration>"
 )
+NO_ACLS = (
+    b"<OwnershipControls><Rule><ObjectOwnership>BucketOwnerEnforced</ObjectOwnership></Rule>"
+    b"</OwnershipControls>"
+)
 DIRECTORY_RETURNS = ["rm -rf $new; mv $old $new", "cp -a $old/. $new"]
 FILES_RETURN = ["mv $old/* $new", "cp -r $old/. $new"]
 
@@ -37,6 +41,12 @@ def block(s3):
     s3.on_bucket("PUT").ok()
     s3.put("k", BODY, x_amz_acl="public-read").ok()
     configure(s3, "publicAccessBlock", BLOCK).ok()
+
+
+def disable_acls(s3):
+    s3.on_bucket("PUT").ok()
+    s3.put("k", BODY, x_amz_acl="public-read").ok()
+    configure(s3, "ownershipControls", NO_ACLS).ok()
 
 
 def keep_versions(s3):
@@ -99,6 +109,15 @@ def test_what_comes_back_is_protected_at_once(owner, s3, protect, way):
     assert HOLDS[protect](s3, owner.data)
     s3.put("later").ok()
     assert bool(problems_of(owner, s3)) == (way in FILES_RETURN and protect is not block)
+
+
+def test_a_file_that_comes_back_keeps_its_public_acl_disabled(owner, s3):
+    disable_acls(s3)
+    create_again(owner, s3)
+    s3.put("meanwhile", x_amz_acl="public-read").ok()
+    run(owner, s3, FILES_RETURN[0])
+    statuses = [s3.unsigned("GET", f"/{s3.bucket}/{key}").status for key in ("k", "meanwhile")]
+    assert statuses == [403, 200]
 
 
 @pytest.mark.parametrize(("protect", "way"), RETURNS)
