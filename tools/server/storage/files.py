@@ -17,6 +17,7 @@ from zs3 import (
     LOST_RECORD,
     MAX_KEY_BYTES,
     OLD_CODES,
+    OWN_DATE,
     QUOTED,
     TEMP_DIRECTORY,
     XATTR,
@@ -38,6 +39,7 @@ from zs3 import (
     directory_status,
     discard,
     encode_key,
+    file_status,
     flocked,
     is_path,
     is_zfs_control,
@@ -45,8 +47,10 @@ from zs3 import (
     look_up,
     mark_configured,
     no_sync,
+    object_date,
     os,
     recent,
+    sync,
     with_change,
 )
 
@@ -85,6 +89,12 @@ def copy_content(path: str, copy: str) -> None:
     """
     shutil.copy(path, copy)
     os.utime(copy, ns=(os.stat(path).st_mtime_ns,) * 2)
+
+
+def _path_and_status(path: str, *_place: str) -> tuple[str, os.stat_result]:
+    """For Files.find: return a file's path, and its status or that of the symlink to it."""
+    file_status(path)  # raises for a directory
+    return path, os.lstat(path)
 
 
 class ServerFiles(Files):
@@ -311,7 +321,8 @@ class ServerFiles(Files):
         """
         status = os.stat(path)
         size = info.size if info.wrong_size is None else info.wrong_size
-        if (status.st_size, status.st_mtime_ns / 1e9) != (size, info.modified):
+        date = object_date(info.headers, status.st_mtime_ns)
+        if (status.st_size, date) != (size, info.modified):
             raise S3Error("SlowDown", "Another program has just changed the file.")
         return status
 
@@ -327,8 +338,27 @@ class ServerFiles(Files):
             # The old attribute remains.
             if self.stat(path, bucket, info.key).headers != info.headers:
                 raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), path)
-        else:
+        elif self.may_have_side(bucket, info.key):
+            sync(path)  # or a power failure could leave the file without either record
             self.delete_side(bucket, info.key, status)
+
+    def renew(self, bucket: str, info: ObjectInfo, opened: os.stat_result) -> ObjectInfo | None:
+        """Give the file that was `opened` this metadata and a new date, and return the result.
+
+        The mtime stays, because no system call changes it together with the record. Return None if
+        the key has another file by now, or if the file has another name, as in someone's snapshot.
+        """
+        path, status = self.find(bucket, info.key, _path_and_status) or ("", opened)
+        is_same = os.path.samestat(status, opened) and status.st_mtime_ns == opened.st_mtime_ns
+        is_own = status.st_nlink == 1 and os.access(path, os.W_OK)
+        if not (is_same and is_own and status.st_size == info.size):
+            return None
+        headers = info.headers | {OWN_DATE: f"{status.st_mtime_ns} {self.now()}"}
+        info = replace(info, headers=headers, modified=object_date(headers, status.st_mtime_ns))
+        self.update(path, bucket, info)
+        sync(path)  # even with --no-fsync, like every copy: see sync_copy
+        self.sync_directory(os.path.dirname(path))  # the file's upload may have failed to do that
+        return info
 
     # --- Deleting ---
 

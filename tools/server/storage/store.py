@@ -7,20 +7,28 @@ import copy
 import errno
 import functools
 import os
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import replace
+from typing import cast
 
 from zs3 import (
+    SMALL_BYTES,
     UPLOADS,
     Api,
     BucketInfo,
+    Condition,
+    Content,
     Deletion,
+    FileContent,
     FileStore,
     NewValue,
+    ObjectInfo,
     S3Error,
     read_settings,
     sorted_names,
     sync,
     unix_time,
+    verify_source,
     with_change,
     write_settings,
 )
@@ -92,6 +100,41 @@ class ServerStore(FileStore):
             mtime = int(info.created) + unix_time() % 1
             write_settings(files.settings_path(bucket), settings, sync, mtime)  # always flushed
         files.stamps.note_change(bucket, name)
+
+    def kept_info(self, bucket: str, key: str, content: Content) -> ObjectInfo | None:
+        """A large object that is copied onto itself keeps its digests, unless it has versions.
+
+        That is how clients change metadata. Nothing has to read the content, and bit rot in it
+        stays detectable. A file from another program has no digests yet.
+        """
+        assert isinstance(content, FileContent) and content.origin  # from open_object
+        _, source_bucket, info = content.origin
+        is_kept = (source_bucket, info.key) == (bucket, key) and info.size > SMALL_BYTES
+        if is_kept and not info.is_foreign and not self.files.versioning_for_write(bucket):
+            return replace(info, upload_id="")
+        return None
+
+    def copy_object(
+        self,
+        bucket: str,
+        key: str,
+        content: Content,
+        describe: Callable[[], ObjectInfo],
+        condition: Condition,
+    ) -> ObjectInfo:
+        """Like FileStore.copy_object, but replace only the metadata if that is enough."""
+        if not (kept := self.kept_info(bucket, key, content)):
+            return super().copy_object(bucket, key, content, describe, condition)
+        self._check(condition, bucket, key)  # as in write(), first without the lock
+        info = describe()
+        with self.lock(bucket, key):
+            self._check(condition, bucket, key)
+            status = cast(FileContent, content).status
+            is_versioned = self.files.versioning_for_write(bucket)
+            if not is_versioned and (renewed := self.files.renew(bucket, info, status)):
+                return renewed
+        verify_source(kept, content)
+        return super().copy_object(bucket, key, content, lambda: info, condition)
 
     @contextlib.contextmanager
     def deleting(self, bucket: str, wanted: Sequence[Deletion]) -> Iterator[ServerStore]:

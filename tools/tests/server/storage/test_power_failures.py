@@ -31,7 +31,7 @@ FLAGS = ACL, "--workers=2", "--extension=object-lock", "--min-part-size=1", "--f
 STEPS = {
     "put": 4, "copy": 2, "tag": 2, "delete": 2, "delete_many": 1, "continue_upload": 7,
     "put_version": 5, "add_marker": 2, "delete_version": 3, "change_hold": 2, "change_bucket": 3,
-    "continue_batch": 3,
+    "continue_batch": 3, "replace_metadata": 3,
 }  # fmt: skip
 MARKER = "a delete marker"
 
@@ -112,6 +112,14 @@ class Writer:
         if sources := [other for other in self.keys if other != key and self.state[other]]:
             self.pending = {key: self.state[sources[0]]}
             assert self.plain.copy(sources[0], key).ok().text("ETag")
+
+    def replace_metadata(self, key):
+        if self.state[key]:
+            value = str(len(self.log))
+            self.pending = {key: (self.state[key][0], value)}
+            headers = self.new_headers() | {"x_amz_tagging": f"step={value}"}
+            headers |= {f"x_amz_{part}_directive": "REPLACE" for part in ("metadata", "tagging")}
+            assert self.plain.copy(key, key, **headers).ok().text("ETag")
 
     def tag(self, key):
         if self.state[key]:
