@@ -8,6 +8,7 @@ import errno
 import functools
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextvars import ContextVar
 from dataclasses import replace
 from typing import TypeVar
 
@@ -71,6 +72,7 @@ from .permissions import excluded_from_key, settle_permissions
 from .removed_buckets import BucketStamps
 
 View = TypeVar("View", bound="ServerFiles")
+_PUT_OFF = ContextVar[Batch | None]("_PUT_OFF", default=None)  # see ServerFiles.flushing_once
 
 
 look_up_for_long = functools.lru_cache(1024)(look_up.__wrapped__)  # recent() doesn't empty it
@@ -297,11 +299,28 @@ class ServerFiles(Files):
 
     def sync_directories(self, directories: set[str], created: Sequence[str] = ()) -> None:
         """Like SharedFlushes.sync. In a batch, that waits until its end: see deleting()."""
-        if self.batch:
-            self.batch.unflushed |= directories
-            self.batch.created += created
+        if batch := self.batch or _PUT_OFF.get():
+            batch.unflushed |= directories
+            batch.created += created
         else:
             self.flushes.sync(directories, created)
+
+    @contextlib.contextmanager
+    def flushing_once(self) -> Iterator[None]:
+        """Enclose changes of one locked key that may reach the disk in any order.
+
+        Their directories are flushed at the end, so a file system with a journal commits only once.
+        This is no view, as in deleting(), because recent() would have nothing cached for a view.
+        """
+        token = _PUT_OFF.set(batch := Batch())
+        try:
+            yield
+        finally:
+            _PUT_OFF.reset(token)
+            if batch.unflushed:
+                self.sync_directories(batch.unflushed, batch.created)
+        for _, place, key, status in batch.unused_sides:
+            self._delete_side_if_unused(place, key, status)
 
     # --- Changing metadata ---
 
@@ -430,18 +449,21 @@ class ServerFiles(Files):
 
     def delete_side(self, bucket: str, key: str, status: os.stat_result, first: int = 0) -> None:
         """In a batch, wait for the flush, or a power failure could bring back a bare object."""
-        if not self.batch:
+        if not (batch := self.batch or _PUT_OFF.get()):
             super().delete_side(bucket, key, status, first)
         elif self.may_have_side(bucket, key):
-            self.batch.unused_sides.append((self.batch.key, bucket, key, status))
+            batch.unused_sides.append((batch.key, bucket, key, status))
+
+    def _delete_side_if_unused(self, bucket: str, key: str, status: os.stat_result) -> None:
+        if not self.find(bucket, key, self.stat):
+            self.delete_side(bucket, key, status)
 
     def _delete_unused_sides(self, bucket: str, batch: Batch) -> None:
         for locked, place, key, status in batch.unused_sides:
             # An upload may be storing the key again, or saving its current version again. If this
             # fails, the leftover sidecar file does no harm.
             with contextlib.suppress(S3Error, OSError), self.lock_key(bucket, locked):
-                if not self.find(place, key, self.stat):
-                    self.delete_side(place, key, status)
+                self._delete_side_if_unused(place, key, status)
 
 
 def stamp_buckets(service: Service) -> None:

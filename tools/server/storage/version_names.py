@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
-import os
 import re
 from collections.abc import Mapping
 from urllib.parse import unquote
 
-from zs3 import ACL, BYTE_CODES, NULL, OLD_CODES, VERSION_ID, ObjectInfo, VersionName, sha256_hex
+from zs3 import (
+    ACL,
+    BYTE_CODES,
+    NULL,
+    OLD_CODES,
+    VERSION_ID,
+    ObjectInfo,
+    VersionName,
+    os,
+    sha256_hex,
+)
 
 from .versions import NOT_INHERITED
 
@@ -80,3 +90,35 @@ def leftover_markers(saved: list[VersionName], current: str) -> list[VersionName
     if current == NAMELESS:
         return []
     return [*itertools.takewhile(lambda name: name.is_marker and name < current, saved)]
+
+
+def newest_time(directory: str) -> int:
+    """Return an upper bound for the times in a key's saved NAMEs, or 0 if there are none.
+
+    The bound is kept as the mtime of their directory, so that choosing a new NAME needs no
+    listing, which can be long. The directory is listed after all if mtime equals ctime (the
+    server crashed before keep_newest_time) or if the file system rounds times.
+    """
+    try:
+        status = os.stat(directory)
+    except FileNotFoundError:
+        return 0
+    if status.st_mtime_ns != status.st_ctime_ns and status.st_mtime_ns % 100:
+        return status.st_mtime_ns
+    return next((newest.time for newest in saved_names(directory)), 0)
+
+
+def keep_newest_time(directory: str, nanoseconds: int) -> None:
+    """Restore that bound after changing the directory. The clock may have been set back."""
+    if nanoseconds:
+        nanoseconds += nanoseconds % 100 == 0  # or it would look like a rounded time
+        with contextlib.suppress(FileNotFoundError):  # the last saved version is gone
+            os.utime(directory, ns=(nanoseconds, nanoseconds))
+
+
+def may_have_leftovers(directory: str, newest: int, current: VersionName) -> bool:
+    """Return whether a saved NAME may be as new as `current`. `newest` is from newest_time()."""
+    # Don't rely on `newest` alone: btrfs can recover a name without its directory's date. But a
+    # delete saves the current version before it adds its marker, unless both are null.
+    is_saved = newest != 0 and os.path.lexists(f"{directory}/{current}")
+    return current.id == NULL or is_saved or newest > current.time

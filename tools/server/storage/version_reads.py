@@ -14,7 +14,6 @@ from typing import Any, cast
 
 from zs3 import (
     LOG,
-    NO_CONDITION,
     NULL,
     VERSION_ID,
     VERSIONING,
@@ -27,14 +26,13 @@ from zs3 import (
     Seen,
     VersionName,
     common_prefix,
-    existing,
     file_state,
     file_status,
     has_locks,
     successor,
 )
 
-from .version_names import NAME_FORM, NAMELESS, SINCE, Place, as_version, recorded_name, saved_names
+from .version_names import NAME_FORM, SINCE, Place, as_version, saved_names
 from .versioned_files import VersionedFiles, versioning
 from .versions import Version, missing_version
 
@@ -92,10 +90,7 @@ class OneVersion:
 
     def delete_object(self, bucket: str, key: str, condition: Condition) -> Any:
         with self._store.lock(bucket, key):
-            if condition != NO_CONDITION:
-                self._files.bucket_status(bucket)
-                condition.check(existing(self._find, self._files.stat))
-            return self._files.delete_version(bucket, key, self._version)
+            return self._files.delete_version(bucket, key, self._version, condition)
 
     def _shown(self, info: ObjectInfo) -> ObjectInfo:
         """Return the version's metadata with its real key and ID."""
@@ -111,11 +106,7 @@ class OneVersion:
         place = self._object
         info = files.find(*place, files.stat)
         if not files.name_if_current(place, info, self._version, is_locked=False):
-            names = files.named(*place, self._version)
-            if info and len(names) > 1:  # a leftover null marker must not hide the null version
-                undone = files.undone(*place, recorded_name(info))
-                names = [name for name in names if name not in undone]
-            name = next(iter(names), NAMELESS)
+            name = files.counted_name(*place, info, files.named(*place, self._version))
             place = files.saved_place(*place, name)
             marker = files.find(*place, files.stat) if name.is_marker else None
             if marker:

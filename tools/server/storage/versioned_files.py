@@ -49,13 +49,16 @@ from zs3 import (
     ERRORS,
     LOST_RECORD,
     MARKER,
+    NO_CONDITION,
     NULL,
     OLD_CODES,
     RACE_TRIES,
     SMALL_BYTES,
+    TEMP_DIRECTORY,
     VERSION_ID,
     VERSIONING,
     XATTR,
+    Condition,
     Deletion,
     Found,
     Names,
@@ -76,7 +79,6 @@ from zs3 import (
     make_flushed,
     names_from,
     no_sync,
-    open,
     os,
     read_settings,
     recent,
@@ -95,14 +97,18 @@ from .version_names import (
     Place,
     as_versions_directory,
     in_folders,
+    keep_newest_time,
     leftover_markers,
+    may_have_leftovers,
     name_header,
+    newest_time,
     null_name_in,
     recorded_name,
     saved_names,
 )
 from .versions import APPEND_ONLY, check_appendable
 
+FoundFile = tuple[str, ObjectInfo]  # a file's path and its metadata
 PREPARE_SECONDS = 20.0  # the time limit for the first step of a batch, which may copy files
 
 
@@ -176,8 +182,11 @@ class VersionedFiles(ServerFiles):
 
     def saved_directory(self, bucket: str, key: str) -> str:
         """Return the path of the directory that holds a key's saved versions."""
-        place, name = self.saved_place(bucket, key)
-        return f"{self.directory(place)}/{name.removesuffix('/')}"
+        return self._path_of(self.saved_place(bucket, key))
+
+    def _path_of(self, folder: Place) -> str:
+        """Return the path for the result of saved_place() without a NAME."""
+        return f"{self.directory(folder[0])}/{folder[1][:-1]}"
 
     def key_directories(self, bucket: str, key: str) -> list[str]:
         old = as_versions_directory(encode_key(key, OLD_CODES))
@@ -259,11 +268,9 @@ class VersionedFiles(ServerFiles):
         """Return the leftover delete markers that are newer than the NAME `current`."""
         if current == NAMELESS:  # without a NAME, it is as new as any marker
             return []
-        # Don't rely on newest_time() alone: btrfs can recover a name without its directory's date.
-        # But a delete saves the current version before it adds its marker, unless both are null.
-        is_saved = os.path.lexists(f"{self.saved_directory(bucket, key)}/{current}")
-        if current.id == NULL or is_saved or self.newest_time(bucket, key) > current.time:
-            return leftover_markers(self.saved(bucket, key), current)
+        directory = self.saved_directory(bucket, key)
+        if may_have_leftovers(directory, newest_time(directory), current):
+            return leftover_markers(saved_names(directory), current)
         return []  # the usual case, which needs no directory listing
 
     def name_if_current(
@@ -304,63 +311,63 @@ class VersionedFiles(ServerFiles):
             newest = self._last_newest = min(saved_names(directory), default="")
         return newest if newest < name else ""
 
-    def newest_time(self, bucket: str, key: str) -> int:
-        """Return an upper bound for the times in a key's saved NAMEs, or 0 if there are none.
+    def _path_and_info(self, path: str, bucket: str, key: str) -> FoundFile:
+        return path, self.stat(path, bucket, key)
 
-        The bound is kept as the mtime of their directory, so that choosing a new NAME needs no
-        listing, which can be long. The directory is listed after all if mtime equals ctime (the
-        server crashed before keep_newest_time) or if the file system rounds times.
-        """
-        with contextlib.suppress(FileNotFoundError):  # there are none
-            status = os.stat(self.saved_directory(bucket, key))
-            if status.st_mtime_ns != status.st_ctime_ns and status.st_mtime_ns % 100:
-                return status.st_mtime_ns
-            return next((newest.time for newest in self.saved(bucket, key)), 0)
-        return 0
+    def _temp_path(self, bucket: str, suffix: str) -> str:
+        """Return a new path for a temporary file. The main disk's directory is checked rarely."""
+        directory = recent(type(self).temp_folder, self, bucket)
+        if TEMP_DIRECTORY in directory:
+            directory = self.temp_folder(bucket)
+        return f"{directory}/{secrets.token_hex(8)}{suffix}"
 
-    def keep_newest_time(self, bucket: str, key: str, nanoseconds: int) -> None:
-        """Restore that bound after changing the directory. The clock may have been set back."""
-        if nanoseconds:
-            nanoseconds += nanoseconds % 100 == 0  # or it would look like a rounded time
-            with contextlib.suppress(FileNotFoundError):  # the last saved version is gone
-                os.utime(self.saved_directory(bucket, key), ns=(nanoseconds, nanoseconds))
+    def _link(self, path: str, temp: str) -> bool:
+        """Hard-link a file, or return False if it is on another disk or a disk without links."""
+        try:
+            os.link(path, temp)
+        except OSError:
+            return os.access(temp, os.F_OK)  # NFS can report an error on success; see link(2)
+        return True
 
-    def add_name(self, source: Place, target: Place, headers: dict[str, str]) -> None:
-        """Hard-link the object `source` as the object `target`, with additional stored headers.
+    def add_name(
+        self, source: FoundFile, target: Place, headers: dict[str, str], is_new: bool = False
+    ) -> None:
+        """Hard-link the file `source` as the object `target`, with additional stored headers.
 
         Copy it instead if the disk has no hard links, or if another program has linked the file.
+        This changes the metadata in `source`. With `is_new`, there is no object `target` yet.
         """
-        if not (found := self.find(*source, lambda path, *place: (path, self.stat(path, *place)))):
-            return  # another program has just deleted it
-        path, info = found
+        path, info = source
+        temp = self._temp_path(target[0], ".link")
         # A batch need not flush a record that has had its NAME since the upload. But on btrfs, the
         # link needs a flush, because it may replace a newer file.
         is_named = (
             self.batch
             and VERSION_ID in info.headers
-            and recent(extra_flush, self, self.temp_folder(target[0])) != "overwrites"
+            and recent(extra_flush, self, os.path.dirname(temp)) != "overwrites"
         )
-        info = replace(info, key=target[1], headers=info.headers | headers)
-        temp = f"{self.temp_folder(target[0])}/{secrets.token_hex(8)}.link"
-        status = os.lstat(path)
+        info.key = target[1]  # replace() would be slow
+        info.headers |= headers
         try:
-            old = self.find(*target, lambda other, *_: os.stat(other))
+            status = os.lstat(path)
+        except FileNotFoundError:  # another program has just deleted it
+            return
+        try:
+            old = None if is_new else self.find(*target, lambda other, *_: os.stat(other))
             has_date = old and old.st_mtime_ns == status.st_mtime_ns  # add_side may change it
             names = 1  # how many links the file has if no other program has linked it
             if old and has_date:
                 names = 2 if os.path.samestat(old, status) else 0
-            with contextlib.suppress(OSError):  # another disk, or one without hard links
-                if stat.S_ISREG(status.st_mode) and status.st_nlink == names and self.has_links:
-                    os.link(path, temp)
-            is_copy = not os.access(temp, os.F_OK)
+            may_link = stat.S_ISREG(status.st_mode) and status.st_nlink == names and self.has_links
+            is_copy = not (may_link and self._link(path, temp))
             if is_copy:
                 copy_content(path, temp)
                 with contextlib.suppress(AttributeError, OSError):  # the disk has no permissions
                     keep_private(temp, path, os.stat(path))
-            self.unchanged(path, info)  # raises if the file changed during the copy
+            status = self.unchanged(path, info)  # raises if the file changed during the copy
             record = {}
             if LOST_RECORD not in info.headers or XATTR not in attribute_names(temp):
-                record = self.write(temp, info, os.stat(temp).st_mtime_ns)
+                record = self.write(temp, info, (os.stat(temp) if is_copy else status).st_mtime_ns)
             waiting = len(self.batch.unflushed) if self.batch else 0
             if is_copy:  # the original goes next, so flush even with --no-fsync
                 sync(temp)
@@ -390,12 +397,11 @@ class VersionedFiles(ServerFiles):
             mode = stat.S_IMODE(self.bucket_status(bucket).st_mode) | stat.S_IRWXU
             make_flushed(directory, sync, mode)
 
-    def _hide_versions(self, bucket: str, key: str) -> None:
+    def _hide_versions(self, bucket: str, key: str, directory: str) -> None:
         """Hide a key's saved versions from the people who cannot enter the key's directory."""
         excluded = excluded_from_key(self, bucket, key)
         if not excluded:
             return
-        directory = self.saved_directory(bucket, key)
         for _ in range(RACE_TRIES):
             with contextlib.suppress(FileNotFoundError):  # a DELETE has removed an empty parent
                 self._make_directories(directory, f".versions/{bucket}")
@@ -408,22 +414,31 @@ class VersionedFiles(ServerFiles):
         A null version is not saved if the next version will be null too.
         """
         self._versioned.add(bucket)
-        self.make_place(bucket)
         now = self.now()
-        newest = self.newest_time(bucket, key)
-        if info := self.find(bucket, key, self.stat):
-            name = self.current_name(bucket, key, info)
-            if name == NAMELESS:
-                name = VersionName.of(max(newest + 1, int(info.modified * 1e9)), NULL)
-            if newest and (markers := self.undone(bucket, key, name)):
-                self.forget(bucket, key, markers)
+        place, folder = self.saved_place(bucket, key)
+        directory = self._path_of((place, folder))
+        if not (newest := newest_time(directory)):
+            self.make_place(bucket)
+        if found := self.find(bucket, key, self._path_and_info):
+            name = recorded_name(found[1])
+            if is_unusual := may_have_leftovers(directory, newest, name):
+                name = self._settle_name(bucket, key, found[1], newest)
             newest = max(newest, name.time)
             if not (writes_null(state) and name.id == NULL):
                 headers = name_header(name, key) | {SINCE: str(now // 10**9)}
-                self._hide_versions(bucket, key)
-                self.add_name((bucket, key), self.saved_place(bucket, key, name), headers)
-                self.keep_newest_time(bucket, key, newest)
+                self._hide_versions(bucket, key, directory)
+                self.add_name(found, (place, folder + name), headers, is_new=not is_unusual)
+                keep_newest_time(directory, newest)
         return VersionName.of(max(now, newest + 1), NULL if writes_null(state) else "", for_marker)
+
+    def _settle_name(self, bucket: str, key: str, info: ObjectInfo, newest: int) -> VersionName:
+        """Return the NAME under which to save the current version, and delete leftover markers."""
+        name = self.current_name(bucket, key, info)
+        if name == NAMELESS:
+            name = VersionName.of(max(newest + 1, int(info.modified * 1e9)), NULL)
+        if newest and (markers := self.undone(bucket, key, name)):
+            self.forget(bucket, key, markers)
+        return name
 
     def named(self, bucket: str, key: str, version: str) -> list[VersionName]:
         """Return the NAMEs that a saved version or delete marker with this ID can have."""
@@ -431,12 +446,22 @@ class VersionedFiles(ServerFiles):
             return [VersionName(version)]
         return [name for name in self.saved(bucket, key) if name.id == NULL]
 
+    def counted_name(
+        self, bucket: str, key: str, info: ObjectInfo | None, names: list[VersionName]
+    ) -> VersionName:
+        """Return the NAME that counts among the result of named(), or NAMELESS if none does."""
+        if info and len(names) > 1:  # a leftover null marker must not hide the null version
+            undone = self.undone(bucket, key, recorded_name(info))
+            names = [name for name in names if name not in undone]
+        return next(iter(names), NAMELESS)
+
     def forget(self, bucket: str, key: str, names: Iterable[str]) -> None:
         """Delete saved versions."""
-        newest = self.newest_time(bucket, key)
+        place, folder = self.saved_place(bucket, key)
+        newest = newest_time(directory := self._path_of((place, folder)))
         for name in names:
-            self.delete(*self.saved_place(bucket, key, name))
-        self.keep_newest_time(bucket, key, newest)
+            super().delete(place, folder + name)
+        keep_newest_time(directory, newest)
 
     def forget_leftovers(self, bucket: str, key: str, version: str) -> None:
         """If a version is current, delete its saved copy, after any newer delete markers.
@@ -461,26 +486,29 @@ class VersionedFiles(ServerFiles):
 
     def place(self, temp: str, bucket: str, info: ObjectInfo, record: dict[str, Any]) -> None:
         if state := self.versioning_for_write(bucket):
-            info.headers |= name_header(self.save(bucket, info.key, state), info.key)
-            record = self.write(temp, info, os.stat(temp).st_mtime_ns)
-            if record:  # any existing attribute holds the record without the NAME
-                with contextlib.suppress(AttributeError, OSError):  # there is none
-                    os.removexattr(temp, XATTR)
-            self.sync(temp)
+            with self.flushing_once():  # nothing counts until the rename below
+                info.headers |= name_header(self.save(bucket, info.key, state), info.key)
+                record = self.write(temp, info, os.stat(temp).st_mtime_ns)
+                if record:  # any existing attribute holds the record without the NAME
+                    with contextlib.suppress(AttributeError, OSError):  # there is none
+                        os.removexattr(temp, XATTR)
+                self.sync(temp)
         super().place(temp, bucket, info, record)
         if state and writes_null(state):
             self.forget(bucket, info.key, self.named(bucket, info.key, NULL))
 
     def add_marker(self, bucket: str, key: str, state: str) -> VersionName:
         """Save the current version, add a delete marker, and return the marker's NAME."""
-        name = self.save(bucket, key, state, for_marker=True)
-        place, path = self.saved_place(bucket, key, name)
-        temp = f"{self.temp_folder(place)}/{secrets.token_hex(8)}.marker"
-        open(temp, "xb").close()
-        # NFS can report this on success; see rename(2).
-        with contextlib.suppress(FileNotFoundError):
-            self.rename(temp, f"{self.directory(place)}/{path}", place)
-        self.keep_newest_time(bucket, key, name.time)
+        with self.flushing_once():  # nothing counts until the object's file is removed
+            name = self.save(bucket, key, state, for_marker=True)
+            place, _ = folder = self.saved_place(bucket, key)
+            directory = self._path_of(folder)
+            temp = self._temp_path(place, ".marker")
+            os.close(os.open(temp, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666))
+            # NFS can report this on success; see rename(2).
+            with contextlib.suppress(FileNotFoundError):
+                self.rename(temp, f"{directory}/{name}", place)
+            keep_newest_time(directory, name.time)
         return name
 
     @contextlib.contextmanager
@@ -490,6 +518,11 @@ class VersionedFiles(ServerFiles):
         No client sees a marker until delete() removes the object's file. That first step also
         deletes the leftovers of current versions, for which delete_version() would flush each key.
         """
+
+        @functools.cache
+        def is_linked(key: str) -> bool:
+            return any(map(_has_other_links, self.paths(bucket, key)))
+
         prepared = {}
         if state := self.versioning_for_write(bucket):
             deadline = time.monotonic() + PREPARE_SECONDS
@@ -497,7 +530,7 @@ class VersionedFiles(ServerFiles):
             with super().deleting(bucket, wanted) as files:
                 for key, version in [(key, version) for key, version, _ in wanted if version]:
                     with contextlib.suppress(S3Error, OSError):  # delete_version() tries again
-                        if any(map(_has_other_links, self.paths(bucket, key))):
+                        if is_linked(key):
                             with files.lock_key(bucket, key):
                                 files.forget_leftovers(bucket, key, version)
                 for key in itertools.takewhile(lambda _: time.monotonic() < deadline, keys):
@@ -543,18 +576,28 @@ class VersionedFiles(ServerFiles):
             self.forget(bucket, key, {*self.named(bucket, key, NULL)} - {name})
         return {MARKER: "true", VERSION_ID: name.id}
 
-    def delete_version(self, bucket: str, key: str, version: str) -> Mapping[str, str]:
-        """Permanently delete a version. If it was the latest, the previous one becomes current."""
+    def delete_version(
+        self, bucket: str, key: str, version: str, condition: Condition = NO_CONDITION
+    ) -> Mapping[str, str]:
+        """Permanently delete a version. If it was the latest, the previous one becomes current.
+
+        For the `condition`, a delete marker is no object.
+        """
+        info = self.find(bucket, key, self.stat)
         if is_the_object(version, lambda: versioning(self.root, bucket)):
             self.bucket_status(bucket)
+            condition.check(info)
             return super().delete(bucket, key) or {}
-        info = self.find(bucket, key, self.stat)
         same = self.named(bucket, key, version)
         name = self.name_if_current((bucket, key), info, version, is_locked=True)
         is_current = bool(name)
-        is_old = same and not is_current
-        saved = self.find(*self.saved_place(bucket, key, same[0]), self.stat) if is_old else None
-        is_marker = saved is not None and same[0].is_marker
+        old = self.counted_name(bucket, key, info, same) if same and not is_current else None
+        saved = self.find(*self.saved_place(bucket, key, old), self.stat) if old else None
+        is_marker = bool(old and saved and old.is_marker)
+        found = info if is_current else saved
+        if not found and condition != NO_CONDITION:
+            self.bucket_status(bucket)
+        condition.check(None if is_marker else found)
         is_latest_marker = is_marker and not info and not self.newer_name(bucket, key, same[0])
         if is_current or is_latest_marker:
             names = self.saved(bucket, key)
@@ -564,8 +607,8 @@ class VersionedFiles(ServerFiles):
             before = next((name for name in names if name not in same), None)
             if before and not before.is_marker:
                 # Keep the saved link too, because a listing could miss a file that moves.
-                place = self.saved_place(bucket, key, before)
-                self.add_name(place, (bucket, key), name_header(before, key))
+                if found := self.find(*self.saved_place(bucket, key, before), self._path_and_info):
+                    self.add_name(found, (bucket, key), name_header(before, key))
             elif is_current:
                 super().delete(bucket, key)
         elif not saved:

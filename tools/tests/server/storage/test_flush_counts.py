@@ -33,7 +33,7 @@ MOST_FLUSHES = {
     "put an encoded key":  (6, 6, 6, 9, 9),
     "copy":                (2, 3, 4, 5, 8),
     "tag":                 (1, 1, 3, 4, 6),
-    "delete":              (1, 3, 3, 4, 8),
+    "delete":              (1, 2, 3, 4, 7),
     "create an upload":    (4, 4, 4, 4, 4),
     "put a part":          (2, 2, 2, 2, 2),
     "complete":            (3, 4, 3, 6, 7),
