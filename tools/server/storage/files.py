@@ -72,6 +72,7 @@ from .permissions import excluded_from_key, settle_permissions
 from .removed_buckets import BucketStamps
 
 View = TypeVar("View", bound="ServerFiles")
+MAX_REMEMBERED_FOLDERS = 4096
 _PUT_OFF = ContextVar[Batch | None]("_PUT_OFF", default=None)  # see ServerFiles.flushing_once
 
 
@@ -111,6 +112,7 @@ class ServerFiles(Files):
         self.flushes = SharedFlushes(self)
         self.directories = DirectoryCache()
         self._objects = ObjectCache(self)
+        self._last_found: dict[str, Found] = {}  # a folder's path -> a file in it; see unsorted()
         self._versioned: set[str] = set()  # the buckets in which this process has written versions
         self._excluded: dict[str, int] = {}  # a file on its way to .keys -> the mode bits it loses
 
@@ -160,8 +162,19 @@ class ServerFiles(Files):
         return self.directories.names(directory, lambda: bool(bucket) and self.is_exact(bucket))
 
     def unsorted(self, bucket: str, is_loop: Callable[[str], bool]) -> AnyOf:
+        """Begin with the file at which the last listing of a folder has stopped.
+
+        A listing skips a file that is gone. So one that is still there saves reading the folder.
+        """
+
         def files(path: str, name: str) -> Iterator[Found]:
-            yield from any_files(path, name, is_loop)
+            if (known := self._last_found.get(path)) and not is_loop(path):
+                yield known
+            for found in any_files(path, name, is_loop):
+                if len(self._last_found) >= MAX_REMEMBERED_FOLDERS:
+                    self._last_found.clear()
+                self._last_found[path] = found
+                yield found
             self.confirm_disk(bucket)
 
         return files
