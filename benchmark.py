@@ -29,12 +29,14 @@ cN means N concurrent connections.
     crowd cN           upload 300 KB about four times on each connection, and send health checks,
                        while the server may run for only 5 ms of every 100 ms
     checksums SIZE cN  PUT new objects with CRC64NVME, as the AWS CLI does, and with CRC32C
+    copies SIZE cN     copy an object to new keys
+    metadata SIZE c1   copy an object onto itself with new metadata, as `rclone touch` does
     versions COUNT cN  list two versions of each key: for the first time, as cleanup tools do,
                        and repeatedly
     versioned KEYS cN  in a versioned bucket: PUT with a retention if the server has Object Lock,
                        overwrite, DELETE, and DeleteObjects of all versions
     list KEYS cN       list pages of up to 1,000 keys in a bucket with that many keys
-    folders AxB c1     list pages of 1,000 common prefixes, from A folders of B keys each
+    folders AxB cN     list pages of up to 1,000 common prefixes, from A folders of B keys each
     listing KEYS       list all pages of a bucket, idle and while a client adds two keys a second;
                        its objects are files that were copied in, or with -uploads, uploaded
     start              time to the first response with an empty directory, and idle memory
@@ -45,9 +47,9 @@ cN means N concurrent connections.
 
 Garage's startup time does not include the commands that then set up its layout and access key.
 With "close", each request opens a connection. With "cold", the server has just been restarted.
-"comparison" is a set: PUT and GET of 1 KB (c50) and 1 MB (c8), LIST of 100 keys (c8), the
-miss, checksum and both version workloads, and both startup workloads. In this set, clusters run
-only PUT and GET of 1 KB (c50) and 16 KB (c16).
+"comparison" is a set: PUT and GET of 1 KB (c50) and 1 MB (c8), LIST of 100 keys and of 20
+folders (c8), the miss, checksum, copy and metadata workloads, both version workloads, and both
+startup workloads. In this set, clusters run only PUT and GET of 1 KB (c50) and 16 KB (c16).
 
 The tables show the median of the rounds and half of their range. "!" marks a ratio where the first
 server is more than 5% worse. "*" marks a rate where the load generator used over 90% of a core, so
@@ -57,7 +59,8 @@ the limit of the machine.
 
 The benchmark runs on Linux, and starts zs3 with the Python that runs this script. It stops the
 servers that it started and removes their data. A server that you give by URL keeps the buckets
-`bench` and `list-*`.
+`bench` and `list-*`. The data is in $TMPDIR, whose file system decides what a flush costs;
+docs/performance.md shows how to measure on ext4 with a journal.
 """
 
 from __future__ import annotations

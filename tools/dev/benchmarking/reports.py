@@ -175,6 +175,8 @@ def describe(row: str) -> str:
     row = re.sub(r"^REPLACED", "Versioned overwrite", row)
     row = re.sub(r"^MARKER", "DELETE that adds a marker", row)
     row = re.sub(r"^BATCH (\w+)", r"DeleteObjects of \1 versions", row)
+    row = re.sub(r"^FOLDERS (\d+)x(\d+)", r"LIST of \1 folders with \2 keys each", row)
+    row = re.sub(r"^METADATA", "New metadata for", row)
     row = re.sub(r"^MISS\b", "GET of a missing key", row)
     row = re.sub(r" c1\b", ", 1 connection", row)
     row = re.sub(r" c(\d+)", r", \1 connections", row)

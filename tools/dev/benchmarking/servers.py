@@ -89,7 +89,8 @@ MINIO = (
 # Only an admin may configure a bucket, or delete versions in a batch.
 ADMIN_QUERIES = ("versioning=", "object-lock=", "delete=")
 GARAGE = "garage --config $config server"
-FLUSH = "flushes each write to disk before it responds"
+FLUSH = "flushes each write's file and directory before it responds"
+FILE_FLUSH = "flushes each write's file before it responds, but not the directory that names it"
 NO_FLUSH = "does not flush a write to disk before it responds"
 GARAGE_DURABILITY = f"{NO_FLUSH} (LMDB, metadata_fsync and data_fsync off, as by default)"
 KINDS = {
@@ -105,8 +106,8 @@ KINDS = {
     "zs3-no-fsync": Kind(f"env ZS3_FSYNC=0 {ZS3} --data-dir=$files", NO_FLUSH),
     "zs3-cluster": Kind(f"{NODE} --fsync", f"three nodes; {FLUSH}, as by default"),
     "zs3-no-fsync-cluster": Kind(f"env ZS3_FSYNC=0 {NODE}", f"three nodes; {NO_FLUSH}"),
-    "minio": Kind(MINIO, f"one drive; {FLUSH}, as by default"),
-    "minio-app": Kind(MINIO, f"one drive and a user's key; {FLUSH}, as by default", has_users=True),
+    "minio": Kind(MINIO, f"one drive; {FILE_FLUSH}"),
+    "minio-app": Kind(MINIO, f"one drive and a user's key; {FILE_FLUSH}", has_users=True),
     "garage": Kind(GARAGE, GARAGE_DURABILITY, GARAGE_CONFIG),
     "garage-cluster": Kind(
         GARAGE,

@@ -36,6 +36,7 @@ LISTED_BUCKETS = {  # (prefixes, keys in each); with one prefix, the keys are at
     "1M": (1, 1_000_000),
     "2K-uploads": (1, 2000),
     "100K-uploads": (1, 100_000),
+    "20x5": (20, 5),
     "1000x10": (1000, 10),
     "1000x100": (1000, 100),
 }
@@ -51,6 +52,8 @@ WORKLOADS = [
     "crowd c20",
     "crowd c200",
     "checksums 8MB c2",  # the AWS CLI's part size
+    "copies 1KB c8",
+    "metadata 64MB c1",
     "versions 600 c1",
     "versioned 500 c8",
     "list 100 c8",
@@ -58,6 +61,7 @@ WORKLOADS = [
     "list 2K c50",
     "list 100K c1",
     "list 100K c1 cold",
+    "folders 20x5 c8",
     "folders 1000x10 c1",
     "folders 1000x100 c1",
     "listing 2K-uploads",
@@ -110,7 +114,8 @@ class Plan:
 NAMED_PLANS = {
     "comparison": Plan(
         [
-            *("objects 1KB c50", "misses c50", "list 100 c8", "versions 600 c1"),
+            *("objects 1KB c50", "misses c50", "list 100 c8", "folders 20x5 c8"),
+            *("copies 1KB c8", "metadata 64MB c1", "versions 600 c1"),
             *("versioned 500 c8", "objects 1MB c8", "checksums 8MB c2", "start", "start installed"),
         ],
         cluster_workloads=["objects 1KB c50", "objects 16KB c16"],
@@ -196,7 +201,7 @@ def listed_keys(name: str) -> list[str]:
 
 def is_uploaded(name: str) -> bool:
     """Return whether every server gets a bucket in LISTED_BUCKETS through PUT requests."""
-    return name == "100" or name.endswith("-uploads")
+    return name in ("100", "20x5") or name.endswith("-uploads")
 
 
 def listed_bucket(server: Server, name: str) -> str:
@@ -320,6 +325,8 @@ class Runner:
             yield from self.run_crowd(details)
         elif operation == "checksums":
             yield from self.run_checksums(details)
+        elif operation in ("copies", "metadata"):
+            yield from self.run_copies(operation, details)
         elif operation == "versions":
             yield from self.run_versions(details)
         elif operation == "versioned":
@@ -488,6 +495,25 @@ class Runner:
             ]
             yield row, self.measure(row, puts, connections, self.seconds, size)[0]
 
+    def run_copies(self, operation: str, details: str) -> Iterator[tuple[str, Cell]]:
+        """Copy an object to new keys or, for "metadata", onto itself, as `rclone touch` does."""
+        server = self.server
+        size_name, count = details.split()
+        connections = int(count.removeprefix("c"))
+        row = f"{'COPY' if operation == 'copies' else 'METADATA'} {details}"
+        source = f"/bench/{server.name}/{operation}/{secrets.token_hex(8)}"
+        if (status := server.ask("PUT", source, body=bytes(new_body(SIZES[size_name])))[0]) != 200:
+            raise RuntimeError(f"the upload of the source returned the status {status}")
+        copies = []
+        for number in range(self.request_count(row, connections)):
+            target = f"{source}-{number}" if operation == "copies" else source
+            headers = {"x-amz-copy-source": source, "x-amz-metadata-directive": "REPLACE"}
+            headers["x-amz-meta-mtime"] = str(number)
+            copies.append(as_sent("PUT", target, server.sign("PUT", target, more=headers), b""))
+        cell, _ = self.measure(row, copies, connections, self.seconds)
+        server.ask("DELETE", source)
+        yield row, cell
+
     def run_versions(self, details: str) -> Iterator[tuple[str, Cell]]:
         """Request the pages that have all versions of a folder: new pages, and the same again."""
         server = self.server
@@ -593,7 +619,8 @@ class Runner:
             total = 1
         else:
             entries = server.ask("GET", targets[0])[1].count(tag)
-            expected = min(PAGE_KEYS, len(keys))
+            listed = LISTED_BUCKETS[name][0] if operation == "folders" else len(keys)
+            expected = min(PAGE_KEYS, listed)
             if entries != expected:
                 raise RuntimeError(f"a page has {entries} entries instead of {expected}")
             if len(targets) == 1:
