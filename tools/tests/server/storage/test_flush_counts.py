@@ -108,6 +108,16 @@ def test_each_write_takes_few_flushes(disk, setup):
     assert not unexpected, json.dumps(unexpected, indent=1)
 
 
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+def test_a_versioned_write_flushes_nothing_before_it_has_saved_all_that_it_needs(disk, method):
+    """So a file system with a journal commits once before the change, and once after it."""
+    s3 = start(disk, "versioning")
+    states = []
+    disk.on_flush = lambda _: states.append(sorted(disk.data.glob(".versions/**/*")))
+    s3.on_key(method, KEYS[1]).ok()
+    assert len(states) > 1 and states == [states[-1]] * len(states)
+
+
 def test_a_batch_takes_few_flushes_for_undeleted_keys_whose_paths_are_taken(disk):
     s3 = start(disk, "versioning")
     keys = [f"{key}/below" for key in KEYS]
