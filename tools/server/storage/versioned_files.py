@@ -607,8 +607,8 @@ class VersionedFiles(ServerFiles):
             before = next((name for name in names if name not in same), None)
             if before and not before.is_marker:
                 # Keep the saved link too, because a listing could miss a file that moves.
-                if found := self.find(*self.saved_place(bucket, key, before), self._path_and_info):
-                    self.add_name(found, (bucket, key), name_header(before, key))
+                if file := self.find(*self.saved_place(bucket, key, before), self._path_and_info):
+                    self.add_name(file, (bucket, key), name_header(before, key))
             elif is_current:
                 super().delete(bucket, key)
         elif not saved:
