@@ -30,24 +30,12 @@ def parse_words(text: str) -> list[str]:
     return list(filter(None, (name.strip("".join(QUOTES) + " ") for name in names)))
 
 
-# Clients leave the ports 80 and 443 out of the host that they sign. Browsers send origins in lower
-# case and without the default port (RFC 6454, 6.2). As in S3, an origin may contain one *.
+# Clients leave the ports 80 and 443 out of the host that they sign.
 parse_hosts = list_of(
     checked(
         lambda text: re.fullmatch(r"([a-z0-9._-]+|\[[0-9a-f:]+\])(:\d{1,5})?", text.lower()),
         "is not a host such as minio:9000",
         lambda text: re.sub(":(80|443)$", "", text.lower()),
-    )
-)
-parse_origins = list_of(
-    checked(
-        lambda text: (
-            re.fullmatch(r"(?i)\*|null|[a-z0-9+.*-]+://[!-.0-~]+/*", text) and text.count("*") < 2
-        ),
-        "is not an origin such as https://a.com or https://*.a.com",
-        lambda text: re.sub(
-            r"^(http://.*):80$|^(https://.*):443$", r"\1\2", text.lower().rstrip("/")
-        ),
     )
 )
 

@@ -37,7 +37,6 @@ from .option_values import (
     is_page_port,
     parse_hosts,
     parse_networks,
-    parse_origins,
     parse_words,
     read_value,
 )
@@ -56,12 +55,7 @@ SERVER_OPTIONS = (
     CORE_OPTIONS["acl"],
     Option("public-read", "buckets that allow anonymous reads", "BUCKET,...", parse_buckets),
     CORE_OPTIONS["bucket"],
-    Option(
-        "cors-origin",
-        "origins allowed to make cross-origin (CORS) requests; * allows all",
-        "ORIGIN,...",
-        parse_origins,
-    ),
+    CORE_OPTIONS["cors-origin"],
     CORE_OPTIONS["domain"],
     Option(
         "signed-host",

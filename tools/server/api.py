@@ -8,7 +8,20 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias, cast
 
-from zs3 import Api, Files, Operation, Option, Request, Response, Route, Run, Service, Stage, Store
+from zs3 import (
+    Api,
+    Files,
+    Operation,
+    Option,
+    Request,
+    Response,
+    Route,
+    Run,
+    Service,
+    Stage,
+    Store,
+    When,
+)
 
 Wrapper: TypeAlias = "Callable[[Operation, Store, Request], Response]"
 # For one of the server's own paths: a function that raises an S3Error unless the client may use the
@@ -27,6 +40,7 @@ def operation_name(route: Route) -> str:
 class ServerApi(Api):
     """An Api whose operations can be wrapped. A test's server loads its extensions into a copy."""
 
+    actions: frozenset[str] = frozenset()  # the actions of all routes
     wrappers: list[tuple[str, Wrapper]] = field(default_factory=list)  # by operation name
     # Canned ACL -> a function that raises an error if the bucket does not allow that ACL.
     acl_checks: dict[str, Callable[[Store, Request], None]] = field(default_factory=dict)
@@ -48,6 +62,25 @@ class ServerApi(Api):
     transport_class: Callable[[Any], Any] | None = None
     # Files, and directories of files, with more certificate authorities for webhooks.
     trusted_paths: list[str] = field(default_factory=list)
+
+    def step(
+        self, stage: Stage[Run], when: When | None = None, *, first: bool = False
+    ) -> Callable[[Run], Run]:
+        """Return a decorator that adds a step after (or, with `first`, before) the other steps.
+
+        The step takes part in the requests whose traits satisfy `when`, by default in all.
+        """
+
+        def add(run: Run) -> Run:
+            condition = when or getattr(run, "when", lambda traits: True)
+            if first:
+                self.steps.insert(0, (stage, condition, run))
+            else:
+                self.steps.append((stage, condition, run))
+            self.select_steps.cache_clear()
+            return run
+
+        return add
 
     def steps_of(self, stage: Stage[Run]) -> list[Run]:
         """Return the steps of a stage that runs outside of requests, such as STARTED."""
@@ -83,3 +116,4 @@ class ServerApi(Api):
                 if wrapped == route.name:
                     operation = functools.partial(wrapper, operation)
             super().add_routes(route._replace(operation=operation))
+            self.actions |= {route.action}

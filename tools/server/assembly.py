@@ -23,6 +23,7 @@ from zs3 import (
     FAILED,
     LOCK_WAITS,
     OWN_DIGESTS,
+    PRIVATE_ACLS,
     RECEIVED,
     REFUSED,
     REVEALED,
@@ -33,6 +34,7 @@ from zs3 import (
     STORAGE_CLASS,
     TAGS,
     Route,
+    add_cors_headers,
     answer_health,
     authenticate_query,
     base_api,
@@ -42,17 +44,20 @@ from zs3 import (
     check_whole_object,
     expect_checksums,
     expect_trailer,
+    explain_origin,
+    find_origin,
     forget_settings,
     get_bucket_configuration,
-    get_object,
     guard_data_directory,
-    head_object,
     may_know,
     refuse_headers,
+    refuse_keys,
     refuse_minio_features,
     remove_chunked,
     require_checksum,
     show_headers,
+    show_part,
+    show_region,
     use_host,
 )
 
@@ -81,21 +86,14 @@ from .features.amazon_in_tests import (
     refuse_version_condition,
     show_default_encryption,
 )
-from .features.attributes import get_object_attributes, show_part
+from .features.attributes import get_object_attributes
 from .features.batch_deletions import delete_batch
 from .features.cloud_headers import (
     STORAGE_CLASSES,
     change_encryption,
-    refuse_keys,
     use_default_encryption,
 )
-from .features.cors import (
-    add_cors_headers,
-    change_cors,
-    explain_origin,
-    find_origin,
-    get_bucket_cors,
-)
+from .features.cors import bucket_cors_rules, change_cors, get_bucket_cors
 from .features.expiration import expire_objects, sweep_at_once
 from .features.fast_digests import LONG_CHECKSUMS, BackgroundMd5
 from .features.lifecycle_rules import (
@@ -114,7 +112,6 @@ from .features.probes import (
     get_missing_object_lock,
     list_configurations,
     put_default_configuration,
-    show_region,
 )
 from .features.public_access import OWNERSHIP_HEADER, keep_copy_private
 from .features.tags import MAX_BUCKET_TAGS, change_tagging, check_headers, parse_tag_set
@@ -127,8 +124,6 @@ from .features.upload_conflicts import (
 )
 from .features.upload_listings import remembered_places
 from .features.versioning import (
-    VERSION_LIST_PARAMETERS,
-    VERSION_PARAMETER,
     get_bucket_versioning,
     list_object_versions,
     open_source_version,
@@ -187,8 +182,6 @@ API.add_routes(
              list_object_versions, "ListBucketVersions"),
     Route.of("GetObjectAttributes", "GET /bucket/key?attributes", get_object_attributes),
     Route.of("DeleteObjects", "POST /bucket?delete", delete_batch, "DeleteObject"),
-    Route.of("GetObject", "GET /bucket/key?partNumber", get_object),
-    Route.of("HeadObject", "HEAD /bucket/key?partNumber", head_object, "GetObject"),
     Route.of("PostObject", "POST form", put_form_object, "PutObject"),  # via answer_form
     # Tags, ACLs and other details of objects
     Route.of("GetObjectAcl", "GET /bucket/key?acl", get_acl),
@@ -425,12 +418,12 @@ CHECKSUMS.update(LONG_CHECKSUMS)
 OWN_DIGESTS["MD5"] = BackgroundMd5
 
 API.schemes["AWS"] = check_authorization_v2
+API.bucket_cors_rules = bucket_cors_rules
 API.open_source = open_source_version
 API.store_of_upload = store_of_upload
 API.upload_places = remembered_places
 API.object_headers = object_headers
-API.subresources.remove(VERSION_PARAMETER)
-API.parameters.update(VERSION_LIST_PARAMETERS)
+API.parameters.add("version-id-marker")
 API.stored_names.add(EXISTED)
 API.bucket_elements["Tags"] = lambda element: {TAGS: parse_tag_set(element, MAX_BUCKET_TAGS)}
 del API.refused_headers[TAGS]  # check_headers validates it
@@ -438,7 +431,7 @@ del API.refused_headers[ACL]  # check_headers validates it
 del API.refused_headers[OWNERSHIP_HEADER]  # create_bucket_with_access validates it
 # Header -> the values that --cloud-headers accepts.
 API.cloud_headers = {STORAGE_CLASS: STORAGE_CLASSES, ENCRYPTION: ("AES256",)}
-API.acl_checks = dict.fromkeys(("private", "bucket-owner-full-control"), lambda *_: None)
+API.acl_checks = dict.fromkeys(PRIVATE_ACLS, lambda *_: None)
 API.acl_checks |= dict.fromkeys(("public-read", "public-read-write"), check_public_acl)
 
 API.hints = HINTS_FOR_REFUSALS

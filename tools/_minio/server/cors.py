@@ -14,10 +14,10 @@ import functools
 from dataclasses import replace
 
 import zs3
-from zs3 import Request, S3Error, Service, Store, Traits
+from zs3 import Request, S3Error, Service, Store, Traits, allows, find_origin
 
 from ...program import current
-from ...server.features.cors import CorsRule, allows, cors_rules, find_origin
+from ...server.features.cors import bucket_cors_rules
 
 
 def needs_cors_rules(traits: Traits) -> bool:
@@ -29,11 +29,6 @@ def needs_cors_rules(traits: Traits) -> bool:
 def without_default(settings: zs3.Settings) -> zs3.Settings:
     """Return a copy of the settings that allows no origins."""
     return replace(settings, cors_origins=())
-
-
-def bucket_rules(store: Store, request: Request) -> list[CorsRule]:
-    """Return the CORS rules of a request's bucket. A missing bucket has none."""
-    return cors_rules(store, replace(request, settings=without_default(request.settings)))
 
 
 def has_own_rules(store: Store, bucket: str) -> bool:
@@ -48,7 +43,7 @@ def drop_default_origins(service: Service, request: Request) -> None:
     """Stage 1: apply only a bucket's own rules, unless that would reveal a private bucket."""
     if not has_own_rules(service.store, request.bucket):
         return
-    rules = bucket_rules(service.store, request)
+    rules = bucket_cors_rules(service.store, request)
     is_named = any(allows(rule["AllowedOrigin"], request.header("origin")) for rule in rules)
     if is_named or zs3.may_reveal(request, request.bucket):
         request.settings = without_default(request.settings)

@@ -1,17 +1,12 @@
-"""GetObjectAttributes, and reads of a single part."""
+"""GetObjectAttributes."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
 from zs3 import (
-    COMPOSITE,
-    ERRORS,
-    MAX_PART_NUMBER,
     STORAGE_CLASS,
     ObjectInfo,
-    PartInfo,
-    Parts,
     Request,
     Response,
     S3Error,
@@ -23,32 +18,8 @@ from zs3 import (
     http_date,
     page_limit,
     parse_integer,
-    when,
     xml,
 )
-
-ERRORS["InvalidPartNumber"] = (416, "The requested partnumber is not satisfiable")
-
-
-@when(lambda t: "partNumber" in t.parameters)
-def show_part(
-    request: Request, info: ObjectInfo, headers: dict[str, str]
-) -> tuple[int, ObjectInfo]:
-    """GET or HEAD ?partNumber: return the part's offset and metadata. Raises InvalidPartNumber."""
-    if "range" in request.headers:
-        text = "Cannot specify both Range header and partNumber query parameter"
-        raise S3Error("InvalidRequest", text)
-    number = parse_integer(request.query["partNumber"], "partNumber", 1, MAX_PART_NUMBER)
-    parts = info.parts or (PartInfo(info.size, next(iter(info.checksums.values()), "")),)
-    if number > len(parts):
-        raise S3Error("InvalidPartNumber", ActualPartCount=len(parts), PartNumberRequested=number)
-    start = Parts.of(parts).offsets[number - 1]
-    part = parts[number - 1]
-    if info.parts:
-        headers["x-amz-mp-parts-count"] = str(len(parts))
-    has_checksum = info.checksum_type == COMPOSITE or len(parts) == 1
-    checksums = dict.fromkeys(info.checksums, part.checksum) if has_checksum else {}
-    return start, replace(info, size=part.size, checksums=checksums)
 
 
 def get_object_attributes(store: Store, request: Request) -> Response:

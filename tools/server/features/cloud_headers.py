@@ -49,12 +49,6 @@ def lacks_encryption(traits: Traits) -> bool:
     return ENCRYPTION in traits.settings.api.refused_headers
 
 
-@when(lambda t: lacks_encryption(t) and "encryption-customer-" in str(t.headers))
-def refuse_keys(service: Service, request: Request) -> None:
-    """Raise InvalidRequest for a read with an SSE-C key, since no object is encrypted."""
-    raise S3Error("InvalidRequest", "The encryption parameters are not applicable to this object.")
-
-
 def requested_encryption(store: Store, request: Request) -> str:
     """Validate a PutBucketEncryption request and return the configuration to store.
 

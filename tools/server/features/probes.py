@@ -2,25 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
-
 from zs3 import (
     ANY_ELEMENTS,
     BUCKET_CONFIGURATIONS,
     ERRORS,
-    REGION,
     Request,
     Response,
     S3Error,
-    Service,
     Store,
     configuration_name,
     get_bucket_configuration,
-    head_bucket,
-    is_bucket_name,
-    may_reveal,
     parse_xml,
-    when,
     xml,
 )
 
@@ -116,17 +108,3 @@ def get_missing_object_lock(store: Store, request: Request) -> Response:
     """Raise the error that S3 returns for ?retention and ?legal-hold without Object Lock."""
     store.stat_object(request.bucket, request.key)
     raise S3Error("InvalidRequest", "Bucket is missing Object Lock Configuration")
-
-
-@when(lambda t: t.method == "HEAD")
-def show_region(service: Service, request: Request, response: Response) -> None:
-    """Add the region to a failed HeadBucket, since SDKs look it up without credentials.
-
-    If the client may not learn that the bucket exists, it gets the default REGION.
-    """
-    if response.error and not request.key and is_bucket_name(request.bucket):
-        headers = {"x-amz-bucket-region": REGION, "x-amz-access-point-alias": "false"}
-        with contextlib.suppress(S3Error, OSError):  # the response is already an error
-            if may_reveal(request, request.bucket):
-                headers = head_bucket(service.store, request).headers
-            response.headers |= headers

@@ -29,8 +29,6 @@ from zs3 import (
 
 ERRORS["InvalidTag"] = (400, "The tag provided was not a valid tag.")
 
-ERRORS["BadRequest"] = (400, "The request is not valid.")
-
 
 MAX_OBJECT_TAGS = 10  # S3 "Object tagging"
 MAX_BUCKET_TAGS = 50  # S3 "Using cost allocation tags"

@@ -49,8 +49,6 @@ from zs3 import (
 from ..storage.versions import SUSPENDED, Version, store_of_version, versions_in
 
 ERRORS["IllegalVersioningConfigurationException"] = (400, "The Status element must be specified")
-VERSION_PARAMETER = "versionId"  # selects a version, not an operation: see select_version
-VERSION_LIST_PARAMETERS = {"versionid", "version-id-marker"}
 MFA = "zs3-mfa-delete"  # a bucket setting: "Disabled" if a client has sent that value
 VERSIONING_SCHEMA: Schema = {
     "VersioningConfiguration": "Status? MfaDelete?",

@@ -201,9 +201,9 @@ def test_each_operation_that_it_lacks_is_refused_and_changes_nothing(data, closi
                 body = b"" if method == "GET" else b"<a/>"
                 digest = {"content-md5": md5_base64(body)}
                 answer = s3.request(method, paths[resource], "&".join(names), body, digest)
-                assert answer.error in ("NotImplemented", "MethodNotAllowed"), (method, names)
-                assert method == "DELETE" or BUNDLE in answer.text("Message")
-        assert s3.on_key("DELETE", "k", "versionId=null").error == "NotImplemented"
+                assert answer.error == "NotImplemented", (method, names)
+                assert BUNDLE in answer.text("Message")
+        assert s3.on_key("DELETE", "k", "versionId=0123456789abcdef").error == "NotImplemented"
         assert contents(data) == before and len(routes) > 40
 
 

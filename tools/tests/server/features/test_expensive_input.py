@@ -9,7 +9,7 @@ import time
 import pytest
 
 import zs3
-from zs3_tools.server.features.cors import allows
+from zs3 import allows
 
 MAX_CPU_SECONDS = 0.05  # each of these parsers needs a few milliseconds
 

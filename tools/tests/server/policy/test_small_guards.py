@@ -11,8 +11,8 @@ import zs3
 from support.boto import raw_client
 from support.guards import denying, request_by
 from support.stores import body_of, raises, stored
+from zs3 import find_origin
 from zs3_tools.server.features.access_decisions import GRANTED, decide, policies_allow
-from zs3_tools.server.features.cors import find_origin
 from zs3_tools.server.features.websites import find_index
 from zs3_tools.server.policy.addresses import client_address, is_secure
 from zs3_tools.server.policy.conditions import parse_network
