@@ -31,7 +31,7 @@ from zs3 import (
     Response,
     S3Error,
     Service,
-    resource,
+    idles_for,
 )
 
 from ..storage.nodes import node_of
@@ -226,6 +226,7 @@ class Server(HttpServer):
         self._idle = selectors.DefaultSelector()  # connections that wait for the leader
         self._leads = threading.Lock()  # held by the leader, and released to the next leader
         self._handing_over = threading.Lock()  # guards _followers, and _served: the leader's
+        self._served: Connection | None = None
         self._followers = 1  # threads that wait for _leads
         self._round = deque[FairConnection]()  # those whose turn has not yet come
         self._round_began = math.inf  # monotonic time
@@ -381,13 +382,9 @@ class Server(HttpServer):
                 pass
             polled = self._polled
             served = self._served
-            before = resource.getrusage(resource.RUSAGE_SELF)
-            time.sleep(LEAD_SECONDS)
+            is_idle = idles_for(LEAD_SECONDS)
             if self._polled == polled and waiting.select(0):
-                used = resource.getrusage(resource.RUSAGE_SELF)
-                is_idle = sum(used[:2]) - sum(before[:2]) < LEAD_SECONDS / 4
-                was_preempted = used.ru_nivcsw != before.ru_nivcsw
-                if (is_idle and not was_preempted) or (self._is_node and self._served is served):
+                if is_idle or (self._is_node and self._served is served):
                     self._parallel_until = time.monotonic() + PARALLEL_SECONDS
                 self.hand_over(self._served)
 

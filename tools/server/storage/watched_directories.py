@@ -8,12 +8,22 @@ import errno
 import io
 import itertools
 import stat
-import struct
 import threading
 import time
 from collections.abc import Iterator
 
-from zs3 import HIDDEN, LOG, QUOTED, SMALL_BYTES, file_name, file_state, listed_name, os, read_names
+from zs3 import (
+    HIDDEN,
+    LOG,
+    NAME_EVENTS,
+    QUOTED,
+    SMALL_BYTES,
+    event_names,
+    file_name,
+    file_state,
+    os,
+    read_names,
+)
 
 from .large_directories import PackedNames, sort_and_pack
 
@@ -22,8 +32,6 @@ IDLE_WATCH_SECONDS = 20.0  # a watch ends if no listing has used it for this lon
 
 # --- Watching a large directory; see inotify(7) ---
 
-NAME_EVENTS = 0x40 | 0x80 | 0x100 | 0x200  # IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE
-EVENT_HEAD = struct.Struct("12xI")  # the length of the name, which follows
 MAX_EVENT_READS = 32  # of SMALL_BYTES each; with more events, the directory is read again
 
 
@@ -97,11 +105,7 @@ class WatchedNames:
             data = self._events.read(SMALL_BYTES)
             if not data:
                 return names
-            end = 0
-            while end < len(data):
-                at = end + EVENT_HEAD.size
-                end = at + EVENT_HEAD.unpack_from(data, end)[0]
-                names.add(listed_name(os.fsdecode(data[at:end].rstrip(b"\0"))))
+            names |= event_names(data)
             if "" in names:  # the queue has overflowed, or the directory is gone
                 break
         raise OSError(errno.EOVERFLOW, "it changes too fast")

@@ -1,6 +1,6 @@
 """The one table of the ways in which the lone file may respond differently from the full server.
 
-In each of them, the lone file refuses the request, names the feature, and changes nothing. Any
+In all but CONFLICT, the lone file refuses the request, names the feature, and changes nothing. Any
 other difference is a fault, and gets no row."""
 
 from __future__ import annotations
@@ -70,6 +70,9 @@ MISSING = [
             rf"\?({OTHER_SETTINGS})=",
             OTHER_SETTINGS, usual_call("GetBucketLogging")),
 ]  # fmt: skip
+# The lone file completes a conditional upload if its condition holds at that moment. As Amazon S3
+# does, the full server also rejects the upload if the object has changed and then changed back.
+CONFLICT = "ConditionalRequestConflict"
 
 
 def find_missing(call: Call, message: str | None) -> Missing | None:

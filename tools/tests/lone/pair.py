@@ -11,7 +11,7 @@ from support.checksums import CHECKSUMS, checksum
 from support.client import Answer, Client
 from support.signatures import ADMIN
 from tools.tests.lone.calls import MODEL, WAYS, Call
-from tools.tests.lone.differences import Missing, find_missing
+from tools.tests.lone.differences import CONFLICT, Missing, find_missing
 from tools.tests.lone.generated_calls import (
     BODY,
     BUCKET,
@@ -175,7 +175,8 @@ class Pair:
         answers = [side.send(call) for side in self.sides]
         lone, full = map(Side.seen, self.sides, answers)
         missing = refused_feature(call, answers[0]) if lone != full else None
-        if lone != full and not missing:
+        is_conflict = lone.status == 200 and f"<Code>{CONFLICT}<".encode() in answers[1].body
+        if lone != full and not (missing or is_conflict):
             self.faults.append(f"{call}{contrast(lone, full)}")
         if MODEL.operation_model(call.operation).http["method"] not in ("GET", "HEAD"):
             before = self.state

@@ -12,7 +12,7 @@ import pytest
 from support.docs import read
 from support.servers import ACL, Server, lone_server
 from tools.tests.lone.calls import ORIGIN, ROUTED, UNROUTED, WAYS, ways_of
-from tools.tests.lone.differences import MISSING
+from tools.tests.lone.differences import CONFLICT, MISSING
 from tools.tests.lone.generated_calls import (
     ETAG,
     calls_with_each_member,
@@ -95,7 +95,7 @@ def test_a_history_has_the_same_effects(pair, seed):
     assert_alike(pair, (random_call(rng, pair.uploads()) for _ in range(150)), is_history=True)
 
 
-def test_a_write_during_a_conditional_upload_has_the_same_effect(pair):
+def test_a_write_during_a_conditional_upload_causes_no_other_difference(pair):
     calls = usual_call("PutObject"), usual_call("CompleteMultipartUpload", IfMatch=ETAG)
     assert_alike(pair, calls, is_history=True)
 
@@ -109,7 +109,7 @@ def test_the_manual_lists_exactly_the_missing_features():
     text = re.sub(r"\[(.*?)\]\(.*?\)|`", r"\1", read("docs/guides/appliances.md"))
     rows = re.findall(r"(?m)^\| (?!Web console)(.*) \| No \|", text)  # that row has no S3 feature
     listed = [feature.lower() for row in rows for feature in row.split(", ")]
-    assert sorted(listed) == sorted(row.feature.lower() for row in MISSING)
+    assert sorted(listed) == sorted([CONFLICT.lower(), *(row.feature.lower() for row in MISSING)])
 
 
 @pytest.mark.slow

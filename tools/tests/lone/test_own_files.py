@@ -73,3 +73,10 @@ def test_it_runs_under_another_name_through_a_link_and_as_bytecode(script, data,
     for path in tmp_path / "link", shutil.copy(script, tmp_path / "s3d"), bytecode:
         with Server(data=data, script=path, flags=["-S"], python=LONE_PYTHON) as server:
             server.wait_for_line("^lone file")
+
+
+def test_it_starts_after_a_double_dash(script):
+    done = subprocess.run(
+        [sys.executable, "--", script, "--version"], capture_output=True, check=True
+    )
+    assert b"lone file" in done.stdout

@@ -8,10 +8,11 @@ import shutil
 import pytest
 
 import zs3
+from support.boto import client as boto_client
 from support.checksums import md5_base64
 from support.client import tagging, unchanged
 from support.mirrors import EXPIRED
-from support.servers import ACL, Server, lone_server, wait_until, way_to_full_server
+from support.servers import ACL, Server, lone_server, run_zs3, wait_until, way_to_full_server
 from support.signatures import READER
 from support.versions import set_versioning, versions
 from support.writes import LOCKABLE, configure, deny_reading
@@ -30,13 +31,12 @@ FEATURES = {
     "policy": lambda s3: deny_reading(s3, "k").ok(),
     "a public ACL": lambda s3: s3.on_bucket("PUT", "acl", headers=PUBLIC).ok(),
     "lifecycle": lambda s3: configure(s3, "lifecycle", EXPIRED.replace(b"Enabled", b"Disabled")),
-    "cors": lambda s3: configure(s3, "cors", CORS).ok(),
+    "CORS": lambda s3: configure(s3, "cors", CORS).ok(),
 }
 
 
 def assert_refused(done, *words):
-    last = done.stderr.splitlines()[-1]
-    assert done.returncode and all(word in last for word in (BUNDLE, *words)), done.stderr
+    assert done.returncode and all(word in done.stderr for word in (BUNDLE, *words)), done.stderr
 
 
 def contents(data):
@@ -53,6 +53,46 @@ def test_a_bucket_with_a_feature_stops_the_start_and_stays_unchanged(name, data,
     before = contents(data)
     assert_refused(run("--bucket=another"), "photos", name)
     assert contents(data) == before
+
+
+@pytest.mark.slow
+def test_a_refusal_names_every_obstacle_and_its_commands_remove_them(data, run, closing):
+    options = (
+        ACL,
+        "--bucket=photos,logs",
+        "--extension=users",
+        "--events=arn:aws:sqs:::q=http://a.test",
+    )
+    with Server(*options, data=data) as full:
+        s3 = closing(full.client("photos"))
+        for name in "a public ACL", "lifecycle", "CORS":
+            FEATURES[name](s3)
+        s3.put("k", b"kept").ok()
+        FEATURES["policy"](closing(full.client("logs")))
+        aws = boto_client(full)
+        aws.put_bucket_website(
+            Bucket="logs", WebsiteConfiguration={"IndexDocument": {"Suffix": "i"}}
+        )
+        queue = {"QueueArn": "arn:aws:sqs:::q", "Events": ["s3:ObjectCreated:*"]}
+        aws.put_bucket_notification_configuration(
+            Bucket="logs",
+            NotificationConfiguration={"QueueConfigurations": [queue]},
+            SkipDestinationValidation=True,
+        )
+        admin = f"--port={full.port}", ACL
+        assert run_zs3("users", "add", "app", "--bucket=photos", *admin).returncode == 0
+
+        assert_refused(done := run(), "stored users: remove each with `zs3 users remove`")
+        commands = re.findall(r"aws s3api (\S+) (?:--(\S+) (\S+) )?--bucket (\S+)", done.stderr)
+        assert len(commands) == 6
+        members = {"acl": {"ACL": "private"}, "": {}}
+        members["notification-configuration"] = {"NotificationConfiguration": {}}
+        for command, option, _, bucket in commands:
+            getattr(aws, command.replace("-", "_"))(Bucket=bucket, **members[option])
+        aws.put_bucket_acl(Bucket="logs", ACL="bucket-owner-full-control")
+        assert run_zs3("users", "remove", "app", *admin).returncode == 0
+    with lone_server(ACL, data=data) as lone:
+        assert closing(lone.client("photos")).get("k").body == b"kept"
 
 
 def test_a_locked_bucket_stops_the_start_even_if_its_directory_is_renamed(data, run, closing):

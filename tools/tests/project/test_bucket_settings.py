@@ -83,7 +83,7 @@ def test_every_routes_action_has_a_row_with_the_routes_kind_of_resource(api):
 
 
 def test_the_lone_file_accepts_only_the_settings_that_it_may_ignore():
-    without_routes = {"location", "zs3-swept"}
+    without_routes = {"location", "zs3-own-access", "zs3-restore", "zs3-swept", zs3.MINIMUM_SIZE}
     assert zs3.PLAIN_SETTINGS - without_routes == stored_names("is_plain")
 
 

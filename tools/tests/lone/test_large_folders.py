@@ -1,0 +1,117 @@
+"""The lone file lists a large folder without reading it for each page, and misses no change."""
+
+import os
+import random
+import sys
+import time
+
+import pytest
+
+from support.servers import ACL, lone_server
+
+FEW = 64
+# The server logs each complete reading of a directory.
+COUNTING = f"""
+zs3.FEW_NAMES = {FEW}
+def scandir(path, real=os.scandir):
+    return Reading(real(path), path)
+class Reading:
+    def __init__(self, entries, path): self.entries, self.path = entries, path
+    def __enter__(self): return self
+    def __exit__(self, *_): self.entries.close()
+    def __iter__(self):
+        yield from self.entries
+        os.write(2, f"read {{self.path}}\\n".encode())
+os.scandir = scandir
+"""
+WITHOUT_EVENTS = "zs3.watch_directory = lambda _: None"  # for the lone file, as on macOS
+ON_NFS = "zs3.find_mount = lambda _: ('nfs4', '', '')"  # for the lone file
+
+
+def fill(data, count):
+    (folder := data / "clips/day").mkdir(parents=True)
+    for number in range(count):
+        (folder / f"{number:04}").touch()
+    return folder
+
+
+def pages(s3, **parameters):
+    """Yield the keys and common prefixes of each page."""
+    token = {}
+    while True:
+        page = s3.list(prefix="day/", max_keys=50, **parameters, **token)
+        yield sorted(page.texts("Contents/Key") + page.texts("CommonPrefixes/Prefix"))
+        if page.text("IsTruncated") == "false":
+            return
+        token = {"continuation_token": page.text("NextContinuationToken")}
+
+
+def readings(server):
+    server.stop()
+    return sum(line.endswith("/clips/day/") for line in server.lines if line.startswith("read "))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="does not apply: needs inotify")
+def test_a_folder_that_keeps_changing_is_read_once(data, closing):
+    folder = fill(data, 1000)
+    with lone_server(ACL, data=data, change=COUNTING) as server:
+        s3 = closing(server.client("clips"))
+        keys = []
+        for number, page in enumerate(pages(s3)):
+            keys += page
+            if number < 15:
+                (folder / f"copied-{number:02}").touch()
+        assert keys == sorted(f"day/{name}" for name in os.listdir(folder)) and len(keys) == 1015
+        assert 1 <= readings(server) <= 3  # some disks are read three times
+
+
+@pytest.mark.slow
+def test_without_events_an_unchanged_folder_is_read_once(data, closing):
+    fill(data, 1000)
+    time.sleep(2.1)
+    with lone_server(ACL, data=data, change=COUNTING + WITHOUT_EVENTS) as server:
+        assert sum(map(len, pages(closing(server.client("clips"))))) == 1000
+        assert 1 <= readings(server) <= 3
+
+
+def change_at_random(rng, s3, folder):
+    name = rng.choice([f"{rng.randrange(220):04}", "é", "new", "\u201bE9", ".zs3-tmp"])
+    path = folder / name.replace("\u201bE9", "\udce9" if sys.platform == "linux" else "e")
+    how = rng.choice(["upload", "file", "folder", "link", "rename", "replace the folder"])
+    if path.is_dir() and not path.is_symlink():
+        (path / "inner").unlink()
+        path.rmdir()
+    elif os.path.lexists(path):
+        path.unlink()
+    elif how == "upload" and name.isalnum():
+        s3.put(f"day/{name}").ok()
+    elif how == "folder":
+        path.mkdir()
+        (path / "inner").touch()
+    elif how == "link":
+        path.symlink_to(__file__)
+    elif how == "rename":
+        next(each for each in sorted(folder.iterdir()) if each.is_file()).rename(path)
+    elif how == "replace the folder":
+        old = folder.rename(folder.parent.parent / ".old")
+        folder.mkdir()
+        for each in old.iterdir():
+            each.rename(folder / each.name)
+        old.rmdir()
+    else:
+        path.touch()
+
+
+@pytest.mark.parametrize("change", ["", WITHOUT_EVENTS, ON_NFS], ids=["events", "dates", "nfs"])
+def test_each_listing_shows_every_change_so_far(data, closing, change):
+    folder = fill(data, 200)
+    rng = random.Random(0)
+    with lone_server(ACL, "--quiet", data=data, change=COUNTING + change) as server:
+        s3 = closing(server.client("clips"))
+        for _ in range(25):
+            for _ in range(rng.choice([1, 1, 5, FEW])):
+                change_at_random(rng, s3, folder)
+            shown = [path for path in folder.iterdir() if path.name != ".zs3-tmp"]
+            expected = [f"day/{path.name}{'/' * path.is_dir()}" for path in shown]
+            expected = sorted(key.replace("\udce9", "\u201bE9") for key in expected)
+            assert [key for page in pages(s3, delimiter="/") for key in page] == expected

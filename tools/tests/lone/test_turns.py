@@ -1,0 +1,67 @@
+"""Every client of the lone file gets its turn. These tests check an order, and measure no time."""
+
+import contextlib
+import time
+
+from support.client import signed_get
+from support.servers import ACL, lone_server, wait_until
+
+# A read logs its key. While a file with the key's name exists, it sleeps or computes.
+HOLDING = """
+import time
+def open_object(store, bucket, key, real=zs3.FileStore.open_object):
+    os.write(2, f"turn {key}\\n".encode())
+    while os.path.exists(key):
+        if key.startswith("stuck"):
+            time.sleep(0.01)
+    return real(store, bucket, key)
+zs3.FileStore.open_object = open_object
+"""
+
+
+def ask(stack, s3, key):
+    connection = stack.enter_context(s3.connect())
+    connection.send(signed_get(s3, key))
+    return connection
+
+
+def turns(server):
+    return [line.split()[1] for line in server.lines if line.startswith("turn ")]
+
+
+def test_requests_are_served_in_the_order_of_their_arrival(data, closing):
+    change = HOLDING + "zs3.TURN_SECONDS = 3600"
+    with (
+        lone_server(ACL, "--bucket=photos", data=data, change=change) as server,
+        contextlib.ExitStack() as stack,
+    ):
+        s3 = closing(server.client("photos"))
+        (data.parent / "stuck").touch()
+        keys = ["stuck", *map(str, range(5))]
+        connections = []
+        for key in keys:
+            connections.append(ask(stack, s3, key))
+            time.sleep(0.1)
+        assert turns(server) == ["stuck"]
+        (data.parent / "stuck").unlink()
+        assert {connection.answer().status for connection in connections} == {404}
+        wait_until(lambda: len(turns(server)) == len(keys))
+        assert turns(server) == keys
+
+
+def test_a_request_that_does_not_end_loses_its_turn_once(data, closing):
+    counting = "zs3.idles_for = lambda s, real=zs3.idles_for: os.write(2, b'tick\\n') and real(s)"
+    with (
+        lone_server(ACL, "--bucket=photos", data=data, change=HOLDING + counting) as server,
+        contextlib.ExitStack() as stack,
+    ):
+        s3 = closing(server.client("photos"))
+        for key in "stuck", "busy":
+            (data.parent / key).touch()
+            held = ask(stack, s3, key)
+            server.wait_for_line(f"turn {key}")
+            before = server.lines.count("tick")
+            assert {s3.get("other").status for _ in range(40)} == {404}
+            assert server.lines.count("tick") - before < 30  # not one wait for each request
+            (data.parent / key).unlink()
+            assert held.answer().status == 404
