@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from zs3 import shallow
+from ..server.documents import shallow
 
 
 def statements_of(policy: bytes) -> list[Any]:

@@ -3,10 +3,31 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
+import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from zs3 import MiB, Operation, Request, Response, S3Error, Seen, Store, bounded_cache, make_change
+
+JSON_TEXT = bytes(set(range(256)).difference(b'"[]{}'))  # all but quotes and brackets
+JSON_NESTING = dict.fromkeys(b"[{", 1) | dict.fromkeys(b"]}", -1)
+MAX_JSON_DEPTH = 100
+
+
+def shallow(text: str) -> str:
+    """Return a client's JSON text unchanged, after checking how deeply it is nested.
+
+    Raises ValueError for more than MAX_JSON_DEPTH levels, which the code that walks or copies the
+    value could not handle without a RecursionError. Brackets in strings are only text.
+    """
+    # Remove the escapes, then everything but quotes and brackets, and then the strings.
+    data = text.encode("ascii", "replace").replace(b"\\\\", b"").replace(b'\\"', b"")
+    brackets = re.sub(b'"[^"]*"?', b"", data.translate(None, JSON_TEXT).replace(b'""', b""))
+    depths = itertools.accumulate(map(JSON_NESTING.__getitem__, brackets))
+    if max(depths, default=0) > MAX_JSON_DEPTH:
+        raise ValueError(f"the JSON text is nested more than {MAX_JSON_DEPTH} levels deep")
+    return text
 
 
 def strict_text(body: bytes, code: str) -> str:

@@ -13,6 +13,7 @@ from xml.etree.ElementTree import Element
 import zs3
 
 from ...program import current
+from ...server.documents import shallow
 from ...server.features.lifecycle_rules import (
     NEW_LIFECYCLE_ELEMENTS,
     check_transitions,
@@ -90,7 +91,7 @@ def put_setting(store: zs3.FileStore, bucket: str, subresource: str, text: bytes
 
 def translate_policy(bucket: str, text: bytes) -> Translation:
     """Leave out each Allow that zs3 cannot evaluate, and the whole policy for such a Deny."""
-    original = json.loads(zs3.shallow(text.decode()))
+    original = json.loads(shallow(text.decode()))
     policy = {"Version": original.get("Version"), "Id": original.get("ID", original.get("Id"))}
     policy = {name: value for name, value in policy.items() if value}
     statements = []

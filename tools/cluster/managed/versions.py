@@ -14,7 +14,7 @@ from zs3 import Condition, ObjectInfo, S3Error, VersionName
 from zs3_dist import DistributedStore, Row, StoredContent, Value, info_of, revision, shown
 
 from ...server.storage.version_names import as_version
-from ...server.storage.versions import Version, missing_version
+from ...server.storage.versions import Version, is_the_object, missing_version
 
 
 def version_of(row: Row, newer: str) -> Version:
@@ -66,7 +66,7 @@ class OneVersion(NamedTuple):
     ) -> Mapping[str, str] | None:
         headers = self.store.delete_object(bucket, key, condition, self.version)
         state = functools.partial(self.store.cluster.log.versioning, bucket)
-        return None if zs3.is_the_object(self.version, state) else headers
+        return None if is_the_object(self.version, state) else headers
 
 
 class StoredVersions:

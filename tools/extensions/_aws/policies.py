@@ -18,9 +18,9 @@ import json
 import re
 from typing import Any
 
-from zs3 import Operation, Request, Response, S3Error, Store, make_change, shallow
+from zs3 import Operation, Request, Response, S3Error, Store, make_change
 
-from ...server.documents import as_list, strict_text
+from ...server.documents import as_list, shallow, strict_text
 from ...server.features.access_settings import check_public_policy
 from ...server.features.public_access import POLICY
 from ...server.policy.conditions import OPERATOR

@@ -24,9 +24,9 @@ from zs3 import (
     check_host,
     find_user,
     key_allows,
-    shallow,
 )
 
+from ...server.documents import shallow
 from ...server.features.access_decisions import policies_allow
 
 LABEL_ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})

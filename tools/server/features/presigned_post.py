@@ -43,7 +43,6 @@ from zs3 import (
     parse_xml,
     put_object,
     request_url,
-    shallow,
     signature,
     signing_key,
     steps_for,
@@ -52,6 +51,7 @@ from zs3 import (
 )
 
 from ..dates import parse_iso_date
+from ..documents import shallow
 from .tags import MAX_OBJECT_TAGS, TAGS_SCHEMA, parse_tag_set
 
 MAX_FORM_BYTES = 20 * KiB  # everything before the file's content; S3 "HTML form fields"

@@ -22,13 +22,12 @@ from zs3 import (
     Store,
     copy_source,
     find_upload,
-    is_the_object,
     iso_date,
     parse_amz_date,
     split_query,
 )
 
-from ..storage.versions import state_of, store_of_version
+from ..storage.versions import is_the_object, state_of, store_of_version
 from .actions import VERSION_ALIASES, is_on_object, version_action
 from .addresses import client_address, is_address_unknown, is_secure
 from .conditions import (

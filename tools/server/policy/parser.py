@@ -18,10 +18,9 @@ from zs3 import (
     S3Error,
     Settings,
     bounded_cache,
-    shallow,
 )
 
-from ..documents import as_list, document_cache
+from ..documents import as_list, document_cache, shallow
 from .actions import ACTIONS, FOREIGN_ACTION, is_on_object, version_action
 from .conditions import (
     CONDITION_KEYS,

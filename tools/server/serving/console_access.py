@@ -7,6 +7,7 @@ import json
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from urllib.parse import quote
 
 from zs3 import (
     ACL,
@@ -24,14 +25,12 @@ from zs3 import (
     authorize,
     find_bucket,
     parse_integer,
-    shallow,
     split_query,
     steps_for,
-    uri_encode,
     when,
 )
 
-from ..documents import as_list
+from ..documents import as_list, shallow
 from ..features.access_decisions import Access, may
 from ..features.access_settings import check_public_acl, check_public_policy
 from ..features.public_access import GRANTS, POLICY, is_published
@@ -246,7 +245,7 @@ def show_forecast(service: Service, request: Request, response: Response) -> Non
             forecast = forecast_object(store, request, stored_object(store, request))
     except (S3Error, OSError) as error:
         forecast = {"refusal": as_s3_error(error, request).message}
-    pairs = [f"{name}={uri_encode(text)}" for name, text in forecast.items()]
+    pairs = [f"{name}={quote(text, safe='')}" for name, text in forecast.items()]
     response.headers["x-zs3-forecast"] = "&".join(pairs) or "allowed"
 
 

@@ -75,7 +75,6 @@ from zs3 import (
     file_state,
     find_mount,
     is_bucket_name,
-    is_the_object,
     make_flushed,
     names_from,
     no_sync,
@@ -106,7 +105,7 @@ from .version_names import (
     recorded_name,
     saved_names,
 )
-from .versions import APPEND_ONLY, check_appendable
+from .versions import APPEND_ONLY, check_appendable, is_the_object
 
 FoundFile = tuple[str, ObjectInfo]  # a file's path and its metadata
 PREPARE_SECONDS = 20.0  # the time limit for the first step of a batch, which may copy files

@@ -15,7 +15,6 @@ from zs3 import (
     S3Error,
     Store,
     invalid,
-    is_the_object,
     is_version_id,
     writes_null,
 )
@@ -30,6 +29,11 @@ SUSPENDED = "Suspended"  # the other value of the bucket setting VERSIONING
 # True during an operation that must not destroy a version. The stores enforce this as they write,
 # because an admin can suspend versioning after the request has been authorized.
 APPEND_ONLY = ContextVar("APPEND_ONLY", default=False)
+
+
+def is_the_object(version: str | None, state: Callable[[], object]) -> bool:
+    """Return whether an ID means the object itself, as NULL does in a bucket without versioning."""
+    return version == NULL and not state()
 
 
 def check_appendable(bucket: str, state: str | None) -> None:

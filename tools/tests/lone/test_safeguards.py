@@ -65,7 +65,7 @@ def test_a_bucket_whose_disk_is_not_mounted_is_refused(data, monkeypatch):
     (data / "photos").mkdir(parents=True)
     (data.parent / "fstab").write_text(f"/dev/sdb1 {data}/photos ext4 defaults 0 0\n")
     monkeypatch.setattr(zs3, "FSTAB", str(data.parent / "fstab"))
-    with pytest.raises(zs3.S3Error, match="a disk of its own"):
+    with pytest.raises(OSError, match="a disk of its own"):
         zs3.open_lone_store(zs3.read_lone_options([f"--data-dir={data}"]))
 
 

@@ -29,6 +29,11 @@ EDITS = {
     "a typo elsewhere": (f"{ANN}\n{TYPO}\n{CAT}\n", "ann cat"),
     "commented out": (f"{ANN}\n# {BOB}\n{TYPO}\n{CAT}\n", "ann cat"),
     "a longer secret": (f"{ANN}\n{BOB}2\n{TYPO}\n{CAT}\n", "ann cat"),
+    "a sign after its secret": (f"{ANN}\n{BOB}!2\n{TYPO}\n{CAT}\n", "ann cat"),
+    "commented out with a semicolon": (f"{ANN}\n; {BOB}\n{CAT}\n", "ann cat"),
+    "commented out with slashes": (f"{ANN}\n//{BOB}\n{CAT}\n", "ann cat"),
+    "a last comment without a break": (f"{ANN}\n{BOB}\n# cat has left", "ann bob"),
+    "spaces after the last break": (f"{ANN}\n{BOB}\n  ", "ann bob"),
     "another key with its secret": (f"{ANN}\nwirter:dan:bob-secret\n{CAT}\n", "ann cat"),
     "an invalid byte elsewhere": (f"{ANN}\n{DAN}\udce9\n{CAT}\n", "ann cat"),
     "a declared key that cannot work": (f"{ANN}\nread-only@b:eve:secret\n{CAT}\n", "ann cat"),
@@ -100,14 +105,26 @@ def test_undoing_an_invalid_edit_brings_its_keys_back(served, server):
     wait_until(lambda: working(server) == "ann bob cat", seconds=5)
 
 
+@pytest.mark.parametrize("ending", ["", "\n"])
+def test_the_last_entry_of_a_single_line_can_be_deleted(served, server, ending):
+    edit(server, served[1], f"{ANN},{BOB},{CAT},{DAN}\n")
+    edit(server, served[1], f"{ANN},{BOB},{CAT}{ending}")
+    edit(server, served[1], f"{ANN},{BOB}")
+    wait_until(lambda: working(server) == "ann bob", seconds=5)
+    assert "reloaded" in [line for line in server.lines if "credentials" in line][-1]
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows that a file is open")
 def test_a_file_that_is_still_open_for_writing_locks_nobody_out(served, server):
+    before = len(server.lines)
     with open(served[1], "w") as file:
+        time.sleep(0.3)
         print(ANN, file=file, flush=True)
         time.sleep(0.5)  # five times as long as a closed file needs
         assert working(server) == "ann bob cat"
         print(CAT, file=file)
     wait_until(lambda: working(server) == "ann cat")
+    assert not any("keeping" in line for line in server.lines[before:])
 
 
 EMPTY = [
