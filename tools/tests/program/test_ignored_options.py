@@ -142,6 +142,8 @@ def test_an_option_loads_its_extension_but_a_variable_loads_none_into_a_test(mon
         ["--port=0", "--data-dir={} --bucket=photos"],
         ["server", "--port=0", "{} --console-address :0"],
         ["server", "--port=0", "{} --certs-dir /certs"],
+        ["server", "--port=0", "{} -console-address :0"],
+        ["server", "--port=0", "{} -S /certs"],
         ["backup", "{}", "{}-copy --include=/etc/zs3"],
     ],
 )
@@ -152,7 +154,13 @@ def test_a_path_with_an_option_in_one_argument_creates_nothing(tmp_path, argumen
     assert "hunter2" not in done.stderr and [path.name for path in tmp_path.rglob("*")] == ["data"]
 
 
-@pytest.mark.parametrize("name", ["old --copy/data", "my data", "a -- b", "a - b", "a--b"])
+@pytest.mark.parametrize("argument", ["server /data", "server ./data"])
+def test_a_command_with_its_path_in_one_argument_creates_nothing(tmp_path, monkeypatch, argument):
+    monkeypatch.chdir(tmp_path)
+    assert run_zs3("--port=0", argument).returncode == 2 and not any(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("name", ["old --copy/data", "my data", "a -- b", "a -b 2", "a--b"])
 def test_an_unusual_name_is_still_a_data_directory(tmp_path, name):
     (tmp_path / "old --copy").mkdir()
     with Server(data=tmp_path / name) as server:
