@@ -106,7 +106,7 @@ def test_only_the_full_server_has_each_missing_feature(pair, row):
 
 
 def test_the_manual_lists_exactly_the_missing_features():
-    text = re.sub(r"\[(.*?)\]\(.*?\)|`", r"\1", read("docs/guides/appliances.md"))
+    text = re.sub(r"\[(.*?)\]\(.*?\)", r"\1", read("docs/guides/appliances.md")).replace("`", "")
     rows = re.findall(r"(?m)^\| (?!Web console)(.*) \| No \|", text)  # that row has no S3 feature
     listed = [feature.lower() for row in rows for feature in row.split(", ")]
     assert sorted(listed) == sorted([CONFLICT.lower(), *(row.feature.lower() for row in MISSING)])

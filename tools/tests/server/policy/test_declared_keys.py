@@ -116,7 +116,7 @@ def test_a_first_line_in_a_reload_asks_for_a_restart(tmp_path):
 def test_a_reload_narrows_rotates_and_revokes_a_key_and_its_sessions(tmp_path):
     with start(tmp_path, [APP], "--extension=temporary-keys") as server:
         session = assume_role(server.client("photos", APP))
-        declare(server, ("read-write@photos/*", *ROTATED[1:]))
+        declare(server, ("read-write@photos/*", *APP[1:]))
         wait_until(lambda: "previous credentials" in status(server))
         session.put("2026/a").ok()
         assert "hunter2" not in status(server)
