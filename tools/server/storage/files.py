@@ -72,7 +72,7 @@ from .permissions import excluded_from_key, settle_permissions
 from .removed_buckets import BucketStamps
 
 View = TypeVar("View", bound="ServerFiles")
-MAX_REMEMBERED_FOLDERS = 4096
+MAX_REMEMBERED_FOLDERS = 4096  # see ServerFiles.unsorted
 _PUT_OFF = ContextVar[Batch | None]("_PUT_OFF", default=None)  # see ServerFiles.flushing_once
 
 
