@@ -498,7 +498,10 @@ class VersionedFiles(ServerFiles):
 
     def add_marker(self, bucket: str, key: str, state: str) -> VersionName:
         """Save the current version, add a delete marker, and return the marker's NAME."""
-        with self.flushing_once():  # nothing counts until the object's file is removed
+        # Nothing counts until the object's file is removed. But btrfs could recover the marker
+        # without the saved version that reveals it as a leftover: see may_have_leftovers.
+        is_btrfs = recent(extra_flush, self, self.root) == "overwrites"
+        with contextlib.nullcontext() if is_btrfs else self.flushing_once():
             name = self.save(bucket, key, state, for_marker=True)
             place, _ = folder = self.saved_place(bucket, key)
             directory = self._path_of(folder)

@@ -66,3 +66,13 @@ def test_only_btrfs_flushes_an_older_version_before_a_batch_makes_it_current(dis
     latest = id_of(s3.put("k", b"new"))
     paths = disk.flushes_of(lambda: delete_versions(s3, [("k", latest)]))
     assert any(path.endswith(".link") for path in paths) == (kind == "btrfs")
+
+
+def test_only_btrfs_flushes_a_saved_version_before_it_adds_the_delete_marker(disk, kind):
+    s3 = disk.client("bucket")
+    set_versioning(s3, "Enabled")
+    s3.put("k", b"old").ok()
+    counts = []
+    disk.on_flush = lambda _: counts.append(len([*disk.data.glob(".versions/**/k!!/*")]))
+    s3.delete("k").ok()
+    assert (1 in counts) == (kind == "btrfs")
