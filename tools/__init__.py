@@ -6,7 +6,7 @@ its files is imported here.
 
 import sys
 
-if sys.version_info < (3, 15):  # noqa: RUF100, UP036  # a clearer message than a SyntaxError
+if sys.version_info < (3, 15):  # a clearer message than a SyntaxError
     raise ImportError(
         "zs3's full server and pytest plugin need Python 3.15. To test with an older Python, run"
         " `uvx --python 3.15 --from CLONE zs3 run -- pytest`, with the path of a clone of zs3"

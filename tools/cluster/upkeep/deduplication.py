@@ -66,6 +66,6 @@ def count_blocks(
             saved += length * (uses - 1)
             references.append((bytes.fromhex(block), length, *columns[:3]))
     yield total, saved
-    for some in itertools.batched(references, COUNTED_AT_ONCE, strict=False):
+    for some in itertools.batched(references, COUNTED_AT_ONCE):
         query = REPEATED_BYTES.format(", ".join(["(?, ?, ?, ?, ?)"] * len(some)))
         yield 0, int(db.execute(query, [*itertools.chain(*some), UPLOADS]).fetchone()[0])
