@@ -63,8 +63,6 @@ servers that it started and removes their data. A server that you give by URL ke
 docs/performance.md shows how to measure on ext4 with a journal.
 """
 
-from __future__ import annotations
-
 import argparse
 import datetime
 import math

@@ -1,7 +1,5 @@
 """The marks that an import leaves on buckets and objects, for later runs and for the server."""
 
-from __future__ import annotations
-
 import zs3
 
 # A stored header of each copy: fingerprints of its place in the volume and of its tags, and between

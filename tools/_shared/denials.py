@@ -1,7 +1,5 @@
 """The Deny statements of bucket policies, which are all that a restore copies without an option."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

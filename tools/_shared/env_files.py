@@ -1,7 +1,5 @@
 """Read environment files: MinIO's configuration, and the settings of an application."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

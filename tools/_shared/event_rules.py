@@ -3,8 +3,6 @@
 This follows "Event notification types and destinations" and "Configuring event notifications using
 object key name filtering" in the S3 user guide."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Format numbers, times and names for a terminal."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """What the mirror and `zs3 restore` both need to read the listings of a target."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from collections.abc import Iterator

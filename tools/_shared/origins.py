@@ -1,7 +1,5 @@
 """The local versions: which there are, where they come from, and when they were written."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """Choose the parts in which an object is uploaded, within the limits that a target has shown."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Keep a TCP port for a server that has yet to start, or that restarts."""
 
-from __future__ import annotations
-
 import socket
 
 

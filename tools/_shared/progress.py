@@ -1,7 +1,5 @@
 """The progress line of a long command."""
 
-from __future__ import annotations
-
 import math
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The URL of another S3 server, with its credentials and its region, and a request to it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -11,7 +9,7 @@ from typing import NamedTuple
 from urllib.parse import quote, unquote
 
 Blocks = Callable[[], Iterable[bytes | memoryview]]  # yields a request body, once for each attempt
-Admission = Callable[[], contextlib.AbstractContextManager[object]]  # surrounds each attempt
+type Admission = Callable[[], contextlib.AbstractContextManager[object]]  # surrounds each attempt
 
 DEFAULT_REGION = "us-east-1"
 

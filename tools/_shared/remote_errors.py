@@ -1,7 +1,5 @@
 """The errors of requests to another S3 server, what they mean, and how to log them."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import re

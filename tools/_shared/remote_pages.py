@@ -3,8 +3,6 @@
 A server that encodes its keys may leave its markers unencoded, as Ceph 16 and SeaweedFS do, and a
 marker that is read the wrong way skips keys. So the page's own entries say what a marker means."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterator
 from urllib.parse import unquote, unquote_plus
@@ -14,7 +12,7 @@ from ..server.storage.versions import Version
 from .remote_errors import RemoteError
 from .remote_responses import ENTRIES, page_text, parse_page
 
-Query = dict[str, str]
+type Query = dict[str, str]
 MINIO_SUFFIX = "[minio_cache:"  # follows the key in its markers, and must be sent back
 BEFORE_SLASH = " !\"#$%&'()*+,-."  # the printable characters that sort before a slash
 

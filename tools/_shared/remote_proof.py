@@ -4,8 +4,6 @@ A login page has the status 200, and a proxy without its server responds with 40
 an absence counts only with evidence that an S3 server gave it. No header can be required: Garage
 and Cloudflare R2 send few. RemoteServer asks again if a response has no evidence either way."""
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Hashable

@@ -1,14 +1,12 @@
 """Parse the responses of another S3 server, in the forms that different providers give them."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools
 import re
 import time
 from collections.abc import Mapping
-from datetime import timezone
+from datetime import UTC
 from typing import NamedTuple
 from urllib.parse import unquote_plus
 from xml.etree.ElementTree import Element
@@ -137,7 +135,7 @@ def object_info(key: str, headers: dict[str, str]) -> ObjectInfo:
 
 def parse_date(text: str) -> float:
     """Parse the date in a listing, such as 2026-01-31T12:00:00.123Z. Raises ValueError."""
-    return parse_iso_date(text, timezone.utc)
+    return parse_iso_date(text, UTC)
 
 
 def page_text(page: Element, node: Element, name: str) -> str:

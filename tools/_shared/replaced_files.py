@@ -3,8 +3,6 @@
 It goes to DATA/.replaced/TIME/BUCKET/KEY, and zs3 never deletes it. Only the copy of a file that
 is edited again and again replaces its predecessor, in DATA/.replaced/edits."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -11,8 +11,6 @@ A target that leaves keys out of its listings gets an object for each such key:
     .zs3-mirror/unlisted/SHA256_OF_KEY  the key
 """
 
-from __future__ import annotations
-
 import re
 
 from zs3 import sha256_hex

@@ -8,8 +8,6 @@ The target can have versions that the source lacks, for example after a rollback
 the document.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

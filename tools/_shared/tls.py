@@ -1,7 +1,5 @@
 """Which certificates zs3 accepts as an HTTPS client: in the mirror, webhooks and commands."""
 
-from __future__ import annotations
-
 import ssl
 
 

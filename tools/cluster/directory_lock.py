@@ -1,7 +1,5 @@
 """Keeps a second process from using a node's data directory."""
 
-from __future__ import annotations
-
 import fcntl
 import signal
 import time

@@ -1,7 +1,5 @@
 """Opens a node's database. If it is damaged, mends it first, or sets it aside."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import functools

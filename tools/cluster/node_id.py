@@ -1,7 +1,5 @@
 """Finds out which node a data directory belongs to, and whether the directory is a copy."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Puts a node together: its files, its cluster, its store and its background jobs."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """Chooses the secret from which a node derives the cluster's key."""
 
-from __future__ import annotations
-
 import argparse
 import secrets
 

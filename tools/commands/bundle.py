@@ -9,8 +9,6 @@ which then starts without compiling. The same sources and the same Python give t
 
 Exit status: 0 if the file was written, 1 if not, 2 for invalid arguments."""
 
-from __future__ import annotations
-
 import argparse
 import ast
 import io
@@ -52,7 +50,7 @@ except ImportError as error:
 zs3.command()
 """
 
-Sources = dict[str, bytes]  # the content of each file, by its name in the archive
+type Sources = dict[str, bytes]  # the content of each file, by its name in the archive
 
 
 def python_files(directory: Path) -> Iterator[Path]:

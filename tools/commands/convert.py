@@ -6,8 +6,6 @@ server. Run it as the server's user. After a failure or an interruption, repeat 
 
 Exit status: 0 if the copy is complete, verified and flushed, 2 if not."""
 
-from __future__ import annotations
-
 import argparse
 import os
 

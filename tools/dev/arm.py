@@ -9,8 +9,6 @@ binfmt_misc. The first run unpacks Debian's Python for armhf in build/arm. That 
 for the full server, so .ci/platforms tests the lone file with it.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Issue certificates for the nodes of test clusters."""
 
-from __future__ import annotations
-
 import datetime
 from pathlib import Path
 
@@ -20,7 +18,7 @@ class Authority:
 
     def issue(self, path: Path, days: float = 365, name: str = NODE_NAME) -> None:
         """Replace a file with a new key and its certificate, which expires after `days`."""
-        end = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days)
+        end = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days)
         issued = self.issuer.issue_cert(name, not_after=end)
         new = path.with_suffix(".new")
         issued.private_key_and_cert_chain_pem.write_to_path(new)

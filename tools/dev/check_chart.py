@@ -9,8 +9,6 @@ and "restic" need programs minio and restic that can run in the pods. The upgrad
 repository's history. The scenarios "shared" and "backup-shared" run only with --shared-class, and
 "shared" puts its data in a volume's root, which GlusterFS doesn't allow."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

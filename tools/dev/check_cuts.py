@@ -21,8 +21,6 @@ the images from the last two cuts, the servers' logs and the kernel's messages.
 A known limit is counted, and is not a finding: see LIMITS in each setup.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

@@ -10,8 +10,6 @@ It needs root, /dev/fuse, and Debian's glusterfs-server, haproxy, iproute2 and p
 runs in private network, mount and process namespaces, and ends with the command.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

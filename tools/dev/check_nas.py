@@ -25,8 +25,6 @@ takes 2 flushes and writes 12 KiB, also beside a writer in another dataset. Afte
 has written 4 MiB to the same dataset, it writes 4,112 KiB, and would write 12 KiB without syncfs.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import os

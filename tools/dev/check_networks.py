@@ -15,8 +15,6 @@ The scenarios are:
 
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil
@@ -34,7 +32,7 @@ from networks_check import cluster_costs, cluster_faults, mirror
 from networks_check.scenario import Options, Verdict
 from releases import RELEASES
 
-Scenario = Callable[[Options], Iterator[Verdict]]
+type Scenario = Callable[[Options], Iterator[Verdict]]
 SCENARIOS: dict[str, Scenario] = {  # the longest come first
     "mirror-intermittent-line": mirror.intermittent_line,
     "cluster-traffic": cluster_costs.traffic,

@@ -4,8 +4,6 @@ Each node advertises the port of a proxy, which can delay, throttle and hold its
 other nodes. Clients connect to the node itself. The network and the disk can fail on Linux only.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import http.client

@@ -32,8 +32,6 @@ Programs are searched next to the Python that runs pytest, then on PATH. Both ve
 5 JavaScript   6 Fixtures   7 Checks
 """
 
-from __future__ import annotations
-
 import email.header
 import functools
 import hashlib
@@ -52,7 +50,7 @@ import tempfile
 import urllib.parse
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
@@ -389,7 +387,7 @@ def user_metadata(headers: Iterable[Iterable[str]]) -> dict[str, str]:
 # --- 3 Python clients -----------------------------------------------------------------------------
 
 
-Operations = dict[str, Callable[..., Any]]
+type Operations = dict[str, Callable[..., Any]]
 
 
 class Pipe(io.BytesIO):
@@ -567,7 +565,7 @@ class Minio(PythonClient):
         put(**self.at(key), tags=new_tags)
 
     def presign_form(self, key: str) -> Form:
-        expiry = datetime.now(timezone.utc) + timedelta(seconds=PRESIGNED_SECONDS)
+        expiry = datetime.now(UTC) + timedelta(seconds=PRESIGNED_SECONDS)
         policy = importlib.import_module("minio.datatypes").PostPolicy(self.bucket.name, expiry)
         policy.add_starts_with_condition("key", key.removesuffix("${filename}"))
         policy.add_content_length_range_condition(1, FORM_BYTES)

@@ -12,8 +12,6 @@ the listings of a public bucket, and everything that needs a valid signature.
 
 `python3 tools/tests` creates the environment in build/. The script needs a Unix system."""
 
-from __future__ import annotations
-
 import argparse
 import ast
 import functools

@@ -3,8 +3,6 @@
 The process needs a session of its own, and VARIABLES in its environment.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

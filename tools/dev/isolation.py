@@ -4,8 +4,6 @@ The lab is process 1, so the kernel ends its servers, unmounts its disks and rem
 devices, even if the lab or its parent is killed.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess
@@ -13,7 +11,6 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 # Each lab mounts its own tmpfs on this directory. The kernel names it without any symlink.
@@ -23,7 +20,6 @@ UNSHARE = (
     *("setpriv", "--pdeathsig=KILL"),
     *("unshare", "--mount", "--net", "--pid", "--fork", "--mount-proc", "--kill-child"),
 )
-Result = TypeVar("Result")
 
 
 def run(*command: str | Path) -> str:
@@ -34,7 +30,9 @@ def run(*command: str | Path) -> str:
     return done.stdout
 
 
-def wait_for(find: Callable[[], Result], seconds: float, pause_seconds: float = 0.04) -> Result:
+def wait_for[Result](
+    find: Callable[[], Result], seconds: float, pause_seconds: float = 0.04
+) -> Result:
     """Return the first true result, or the last result."""
     deadline = time.monotonic() + seconds
     while not (result := find()) and time.monotonic() < deadline:

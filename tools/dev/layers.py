@@ -4,8 +4,6 @@ Prints `file:line: message` for each finding, and exits with status 1 if there a
 inside functions count, and so do imports that only a type checker follows.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import graphlib
@@ -41,7 +39,7 @@ LAST_SECTION = re.compile(r"(?m)^# ===== \d+ The full server =====$")
 WINDOWS = "tools/server/windows"  # it replaces these names in zs3.py
 REPLACED = ("os", "open", "fcntl", "resource", "signal")
 
-Findings = Iterator[tuple[str, int, str]]  # the file without .py, the line, the message
+type Findings = Iterator[tuple[str, int, str]]  # the file without .py, the line, the message
 
 
 class Import(NamedTuple):
@@ -114,7 +112,7 @@ class Module:
                     yield Import(node.lineno, ast.unparse(node.value), node.attr)
 
 
-Modules = dict[str, Module]
+type Modules = dict[str, Module]
 
 
 def layer_of(name: str) -> str:

@@ -8,8 +8,6 @@ response took effect at any time after its request, or never.
 Each key is a register, and so is each version of an object, with the key "bucket/key?versionId=ID".
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import random
@@ -23,7 +21,7 @@ STORY = (15, 5)  # a violation is shown with so many operations before and after
 
 # ==== Operations ====
 
-Value = str | None  # an ETag, or MARKER; None: the object or version does not exist
+type Value = str | None  # an ETag, or MARKER; None: the object or version does not exist
 MARKER = "(delete marker)"
 ANY, KEEP = "(any)", "(keep)"  # like MARKER, different from every ETag
 VERSION = "?versionId="

@@ -4,8 +4,6 @@
 It needs Node.js and npm. The first run installs the versions that
 tools/dev/eslint/package-lock.json pins, in build/eslint."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -9,8 +9,6 @@ is outside the clone, so that a fresh clone need not compile them again. Debian'
 for the full server, so .ci/platforms tests the lone file with it.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import platform

@@ -4,8 +4,6 @@ Prefer `--port=0` where you can read the port from the server. Never bind a port
 and pass the number on: another process can take the port in between.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run apt-get with lists of its own, so that the machine's packages and lists stay as they are."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path

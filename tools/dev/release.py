@@ -10,8 +10,6 @@ if the work tree has changes, or if the version, tools/zs3-version, the changelo
 tag and the list in releases.py disagree.
 See tools/dev/README.md for the whole procedure."""
 
-from __future__ import annotations
-
 import argparse
 import gzip
 import hashlib
@@ -47,7 +45,7 @@ VERSION_PLACES = {  # a file -> a pattern for each place where it has the versio
 }
 CHART_TIME = 1_580_601_600  # the date that hatchling gives the files of the sdist
 
-Command = Sequence[str | Path]
+type Command = Sequence[str | Path]
 
 
 class Refused(Exception):
@@ -200,7 +198,7 @@ def try_server(name: str, command: Command, scratch: Path) -> None:
     ):
         try:
             works = stores_objects(server, log)
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             works = False
         finally:
             server.terminate()

@@ -1,7 +1,5 @@
 """Sign and send requests, for the scripts of this directory and for benchmark.py."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import http.client

@@ -1,7 +1,5 @@
 """A small S3 client for the labs. boto3 would take more time than the servers."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib

@@ -8,8 +8,6 @@ An editable wheel also gets a package zs3_tools that refers to the directory too
 pytest could not import the plugin that the wheel registers, and would not start.
 """
 
-from __future__ import annotations
-
 import re
 import tempfile
 from pathlib import Path

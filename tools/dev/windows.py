@@ -14,8 +14,6 @@ read, but os.stat on it keeps failing with "Invalid handle". So on rare occasion
 a request against a deletion gets InternalError.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

@@ -1,7 +1,5 @@
 """Reads the whole command line, checks that its options fit together, and makes the Settings."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

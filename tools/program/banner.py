@@ -1,7 +1,5 @@
 """What the server prints when it starts: its addresses, access keys and warnings."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Iterator, Sequence

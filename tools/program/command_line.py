@@ -1,7 +1,5 @@
 """The entry point of the full server."""
 
-from __future__ import annotations
-
 import functools
 import gc
 import os

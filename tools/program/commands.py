@@ -1,7 +1,5 @@
 """Finds and runs the commands in tools/commands."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import os

@@ -3,8 +3,6 @@
 At other times, they refer to the Api of the command's own server, which tests' servers copy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import sys

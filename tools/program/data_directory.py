@@ -1,7 +1,5 @@
 """Checks that the server can use its data directory, and opens the store."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import shlex

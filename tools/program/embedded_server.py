@@ -1,7 +1,5 @@
 """The server inside a test's process, which the test can reset, and whose clock it can advance."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

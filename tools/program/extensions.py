@@ -1,7 +1,5 @@
 """Finds and loads extensions."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """--check: asks a running server whether it is healthy."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import http.client

@@ -1,12 +1,10 @@
 """The parsers that only the full server's options need, and warnings about doubtful values."""
 
-from __future__ import annotations
-
 import argparse
 import ipaddress
 import re
 from collections.abc import Callable, Iterator
-from typing import Any, TypeAlias
+from typing import Any
 
 from zs3 import (
     COMMENT,
@@ -65,7 +63,7 @@ def read_lines(path: str) -> list[str]:
     return list(read_numbered_lines(path).values())
 
 
-Warn: TypeAlias = "Callable[[str], object]"  # receives a message about a doubtful value
+type Warn = Callable[[str], object]  # receives a message about a doubtful value
 
 
 def leftover(text: str) -> str:

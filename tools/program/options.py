@@ -1,7 +1,5 @@
 """The table of the full server's options, and how each gets its value."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

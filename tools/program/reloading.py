@@ -1,7 +1,5 @@
 """Reloads the credentials, and lets extensions reload, after SIGHUP or a change of a file."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -4,8 +4,6 @@ The server has to cope with what tests do to their process: they freeze its cloc
 the default socket timeout, fork, use gevent, and exit without calling stop().
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import errno
@@ -23,7 +21,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime, timedelta
-from typing import Any, Literal, TypeAlias, TypedDict, Unpack
+from typing import Any, Literal, TypedDict, Unpack
 
 import zs3
 from zs3 import (
@@ -54,7 +52,7 @@ from .embedded_server import EmbeddedServer
 from .extensions import unload_extensions
 from .serving import open_listeners
 
-Strings: TypeAlias = "str | Iterable[str] | None"
+type Strings = str | Iterable[str] | None
 
 
 class StartOptions(TypedDict, total=False):

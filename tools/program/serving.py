@@ -1,7 +1,5 @@
 """Runs one server process until a signal stops it."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

@@ -1,7 +1,5 @@
 """Runs the processes of --workers, and restarts any that exit."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -1,12 +1,10 @@
 """The Api of the full server, which extensions can change without affecting other servers."""
 
-from __future__ import annotations
-
 import copy
 import functools
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 from zs3 import (
     Api,
@@ -23,10 +21,10 @@ from zs3 import (
     When,
 )
 
-Wrapper: TypeAlias = "Callable[[Operation, Store, Request], Response]"
+type Wrapper = Callable[[Operation, Store, Request], Response]
 # For one of the server's own paths: a function that raises an S3Error unless the client may use the
 # path, and the function that responds.
-OwnRoute: TypeAlias = (
+type OwnRoute = (
     "tuple[Callable[[Service, Request], None], Callable[[Service, Request], Response | None]]"
 )
 

@@ -7,8 +7,6 @@ stages, which Service._serve and Service.perform call:
         -> ROUTED steps -> the route's function -> SERVED steps -> ANSWERED steps
 """
 
-from __future__ import annotations
-
 from typing import cast
 
 from zs3 import (

@@ -1,7 +1,5 @@
 """Parses the ISO 8601 dates in policies, lifecycle rules and other servers' responses."""
 
-from __future__ import annotations
-
 from datetime import datetime, timezone
 
 

@@ -1,7 +1,5 @@
 """What the configurations of buckets share: decoding, caching and storing their documents."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re

@@ -1,7 +1,5 @@
 """Finds out how much memory the server may use."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

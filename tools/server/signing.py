@@ -1,7 +1,5 @@
 """The client's side of Signature Version 4, for requests to other servers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from zs3 import (

@@ -1,7 +1,5 @@
 """The stages outside of requests, at which the server calls steps. zs3.py has the other stages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

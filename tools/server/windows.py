@@ -4,8 +4,6 @@ zs3.py imports this file before any other. The other files import `os`, `open`, 
 and `signal` from zs3 if they use a function that is replaced here.
 """
 
-from __future__ import annotations
-
 import sys
 
 assert sys.platform == "win32"

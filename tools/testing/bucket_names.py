@@ -1,7 +1,5 @@
 """Explains an invalid bucket name in a test's report. Amazon's response doesn't name the rule."""
 
-from __future__ import annotations
-
 import re
 
 from zs3 import MAX_BUCKET_CHARS, MIN_BUCKET_CHARS, is_bucket_name

@@ -7,8 +7,6 @@ zs3's variables again, because a mixin or a fixture may have changed them in bet
 override repeats the test, the next wrapper resets the server for each repetition.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -20,7 +18,7 @@ from .seeds import SEEDS
 from .server import S3Server
 from .shared import SHARED
 
-Context = contextlib.AbstractContextManager[None]
+type Context = contextlib.AbstractContextManager[None]
 # A class that a wrapper or the pytest plugin has entered -> the state of its inner wrappers.
 ENTERED: dict[type, Visit] = {}
 # A class whose setUpClass has begun -> what to close after its cleanups.

@@ -4,8 +4,6 @@ unittest keeps its cleanups in private lists of (function, arguments, keywords),
 first. It has no public way to see them, or to run anything after them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import unittest
 from collections.abc import Callable, Iterator

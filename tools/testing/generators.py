@@ -1,16 +1,14 @@
 """Runs each step of a generator within a context, which `yield from` cannot do."""
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractContextManager
 from typing import Any
 
-Step = Callable[[], AbstractContextManager[object]]  # returns the context of the next step
+type Step = Callable[[], AbstractContextManager[object]]  # returns the context of the next step
 # Takes the arguments of a call, and returns a context for the generator's whole life.
-Life = Callable[..., AbstractContextManager[Step]]
+type Life = Callable[..., AbstractContextManager[Step]]
 
 
 def wrap_generator(function: Callable[..., Any], life: Life) -> Callable[..., Iterator[Any]]:

@@ -12,8 +12,6 @@ Fixtures often leave mocks for common file functions in place, so this module im
 functions by name.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -55,7 +53,7 @@ class Entry(NamedTuple):
 
 DIRECTORY = Entry("directory")
 ABSENT = Entry("absent")
-Tree = dict[str, Entry]  # by relative path, with slashes
+type Tree = dict[str, Entry]  # by relative path, with slashes
 
 
 class State(NamedTuple):

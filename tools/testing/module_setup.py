@@ -5,8 +5,6 @@ The pytest plugin does not need this file, because pytest turns setUpModule into
 The owner of the seed is the code of setUpModule, which several modules may have imported.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import inspect

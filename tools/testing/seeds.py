@@ -32,8 +32,6 @@ What a suite can notice in rare cases:
 - Symbolic links are restored, but the files behind them are not.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections.abc import Iterable, Iterator

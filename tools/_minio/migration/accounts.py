@@ -1,7 +1,5 @@
 """Convert MinIO's users, groups, policies and service accounts for the extension `users`."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator

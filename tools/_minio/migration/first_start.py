@@ -1,7 +1,5 @@
 """The import at the first start: check everything that can stop it, and then copy the objects."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

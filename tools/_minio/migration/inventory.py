@@ -3,8 +3,6 @@
 MinIO rewrites some of its own files whenever it starts, and a copy of a volume has new file dates.
 Neither is a change. So the files' dates only say whether their content has to be compared."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable, Iterator
@@ -39,7 +37,7 @@ def read_record(directory: Path) -> Inventory | None:
     """Return what was imported into a directory, or None if its record is missing or damaged."""
     try:
         return Inventory(**json.loads((directory / RECORD).read_bytes()))
-    except (FileNotFoundError, TypeError, ValueError):
+    except FileNotFoundError, TypeError, ValueError:
         return None
 
 
@@ -99,7 +97,7 @@ def permission_files(accounts: Accounts) -> Iterator[object]:
         if not path.startswith(("format.json", "sts/", "policydb/sts-users/")):
             try:
                 yield path, accounts.volume.read(f"{IAM}/{path}")
-            except (NotCopied, OSError):  # the import reports it
+            except NotCopied, OSError:  # the import reports it
                 yield path
 
 

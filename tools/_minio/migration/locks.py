@@ -1,7 +1,5 @@
 """Convert MinIO's Object Lock to the form in which the extension object-lock stores it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 import zs3

@@ -1,7 +1,5 @@
 """What stops an import, and the words with which the operator accepts it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 
@@ -35,7 +33,7 @@ CHANGES = "changes"  # in ACCEPT: what MinIO has written since the import
 MAX_SHOWN_NAMES = 10
 # With these, another server decided who may sign in, or what users may do.
 AUTHORITIES = ("MINIO_IDENTITY_LDAP_SERVER_ADDR", "MINIO_POLICY_OPA_URL", "MINIO_POLICY_PLUGIN_URL")
-Losses = dict[Loss, list[str]]  # the names of what is not imported
+type Losses = dict[Loss, list[str]]  # the names of what is not imported
 
 
 class TakeoverError(Exception):

@@ -1,7 +1,5 @@
 """Copy what only a server with extensions can enforce: event rules and quotas."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

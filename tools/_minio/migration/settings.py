@@ -2,8 +2,6 @@
 
 A translation never allows or deletes more than the original did."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

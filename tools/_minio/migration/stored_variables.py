@@ -2,8 +2,6 @@
 
 The import writes them to a file of NAME=VALUE lines, which the operator may edit."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -47,7 +45,7 @@ def configured_variables(volume: Volume) -> dict[str, str] | None:
     """Return the variables for MinIO's stored configuration, or None if it is unreadable."""
     try:
         return dict(changed_settings(volume))
-    except (NotCopied, OSError, AttributeError, LookupError, TypeError, ValueError):
+    except NotCopied, OSError, AttributeError, LookupError, TypeError, ValueError:
         return None
 
 

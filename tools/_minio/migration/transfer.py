@@ -1,7 +1,5 @@
 """Copy the buckets and versions of a volume into a data directory."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import errno

@@ -11,8 +11,6 @@ These objects are below .minio.sys/config/iam:
 
 The identities also contain the secret keys, which are never printed."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json
@@ -96,7 +94,7 @@ class Accounts:
             return {}
         try:
             return folded(json.loads(self.volume.read(f"{IAM}/{path}")))
-        except (NotCopied, OSError, ValueError):
+        except NotCopied, OSError, ValueError:
             raise NotCopied(f"{IAM}/{path} is encrypted or corrupted") from None
 
     def stored_identity(self, directory: str, name: str) -> dict[str, Any]:
@@ -190,7 +188,7 @@ def unknown_formats() -> Iterator[None]:
     """Raise NotCopied if JSON lacks a field or has an unexpected type. Its text stays secret."""
     try:
         yield
-    except (AttributeError, LookupError, TypeError, ValueError):
+    except AttributeError, LookupError, TypeError, ValueError:
         raise NotCopied("its identity or one of its policies has an unknown format") from None
 
 

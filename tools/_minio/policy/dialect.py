@@ -2,8 +2,6 @@
 
 Other statements keep their text, so that `mc anonymous` still recognizes its own."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re
@@ -27,7 +25,7 @@ LOCK_ACTIONS = {
     "BypassGovernanceRetention", "PutBucketObjectLockConfiguration", "PutObjectLegalHold",
     "PutObjectRetention",
 }  # fmt: skip
-Test = tuple[str, str, Any]  # an operator, a condition key and its values
+type Test = tuple[str, str, Any]  # an operator, a condition key and its values
 
 
 def names_action(statement: dict[str, Any], action: str, in_minio: bool) -> bool:

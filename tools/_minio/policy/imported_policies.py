@@ -1,7 +1,5 @@
 """Keep the habits of MinIO's policies that no statement of zs3 can express."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

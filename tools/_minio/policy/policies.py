@@ -4,8 +4,6 @@ Unlike in IAM, names are case-sensitive, variables need no Version, and statemen
 API need no Resource. decisions.py has the differences in what a statement means.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Iterator, Sequence
@@ -27,7 +25,7 @@ from ...server.policy.statements import (
     statement_label,
 )
 
-Document = dict[str, Any]  # a policy's JSON
+type Document = dict[str, Any]  # a policy's JSON
 VERSION = "2012-10-17"
 
 S3_ACTIONS = {f"s3:{name}" for name in (

@@ -4,8 +4,6 @@ A stored policy counts as a preset only while it equals that preset's policy, so
 preset's actions. The extension users adds further rights to every preset, in _users/implied.py.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from zs3 import is_bucket_name
@@ -101,7 +99,7 @@ def scope_of(document: Document) -> Scope | None:
         places = [each.removeprefix(ARN).removesuffix("*").partition("/") for each in resources]
         buckets = [bucket for bucket, _, _ in places]
         prefix = places[0][2]
-    except (LookupError, TypeError, AttributeError):  # an imported policy can have any shape
+    except LookupError, TypeError, AttributeError:  # an imported policy can have any shape
         return None
     if has_wildcard(prefix) or not all(map(is_bucket_name, buckets)):
         return None

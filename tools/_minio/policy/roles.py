@@ -1,7 +1,5 @@
 """Choose a user's role: the role that keeps the most of the user's policies, and adds nothing."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Roles are about whole buckets, so the question is whether a policy certainly allows an action in all
 of a bucket. In doubt, the answer is no."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any
@@ -14,7 +12,7 @@ from ...server.policy.context import PolicyContext
 from ...server.policy.statements import ARN, Statement, as_patterns, matches, unescaped
 from .policies import parse_statement
 
-StatementJson = Mapping[str, Any]
+type StatementJson = Mapping[str, Any]
 EVERY_BUCKET = "*"  # stands for all buckets, including future buckets
 
 

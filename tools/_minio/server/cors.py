@@ -8,8 +8,6 @@ client that may not learn of a bucket, the bucket's rules therefore apply in two
    have held back, if its preflight had failed.
 """
 
-from __future__ import annotations
-
 import functools
 from dataclasses import replace
 

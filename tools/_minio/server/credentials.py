@@ -1,7 +1,5 @@
 """Find the root user where MinIO would, and put it into the variables that the server reads."""
 
-from __future__ import annotations
-
 import os
 
 import zs3

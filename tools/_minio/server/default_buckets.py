@@ -4,8 +4,6 @@ As in Bitnami's image, a new bucket gets an ordinary policy, which its owner can
 imported bucket keeps its access. Releases before 1.10.0 stored nothing, and treated the variable as
 --public-read. Any other bucket may rely on that, so it stays public while the variable says so."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Read the server's options that matter before it starts."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import zs3

@@ -1,7 +1,5 @@
 """Answer on the server's port during an import, so that an orchestrator does not kill it."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

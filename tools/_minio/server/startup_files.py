@@ -2,8 +2,6 @@
 
 On MinIO, `mc admin service restart` applies such a change, so zs3 must not report success."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

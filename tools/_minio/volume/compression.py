@@ -1,7 +1,5 @@
 """Decompress S2, a variant of Snappy (see its format_description.txt and framing_format.txt)."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Rebuild the shards of missing drives with MinIO's Reed-Solomon code."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 

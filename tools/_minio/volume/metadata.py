@@ -1,7 +1,5 @@
 """Read the versions of an object from the metadata files on one drive."""
 
-from __future__ import annotations
-
 import calendar
 import io
 import json

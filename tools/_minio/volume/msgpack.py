@@ -1,7 +1,5 @@
 """Decode MessagePack (https://github.com/msgpack/msgpack/blob/master/spec.md)."""
 
-from __future__ import annotations
-
 import struct
 from typing import Any, BinaryIO
 

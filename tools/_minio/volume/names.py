@@ -1,7 +1,5 @@
 """Check what a volume supplies before it becomes a path or a header. Anyone may have made it."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -14,8 +14,6 @@ RustFS writes the same files, with .rustfs.sys for .minio.sys.
 With several drives, each block of an object is cut into equal shards, one for each drive. Parity
 shards allow the block to be read when some drives are missing."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

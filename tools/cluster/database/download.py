@@ -1,7 +1,5 @@
 """Downloads another node's log into a second database."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Checks that the disk has room to copy a database."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os

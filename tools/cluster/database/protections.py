@@ -1,7 +1,5 @@
 """The bucket settings and Object Locks that a merge or a repair must never weaken."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Mapping, Sequence

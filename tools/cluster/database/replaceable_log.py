@@ -1,7 +1,5 @@
 """Replaces a node's whole database in a way that survives a crash."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Iterable, Iterator

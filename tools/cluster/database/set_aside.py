@@ -1,7 +1,5 @@
 """The directories in .index/set-aside, where repairs and merges leave files for the operator."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import secrets

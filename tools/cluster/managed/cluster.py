@@ -1,7 +1,5 @@
 """The node that a server runs, and its responses to hellos."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Collection

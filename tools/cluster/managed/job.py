@@ -1,7 +1,5 @@
 """The base class of a node's background jobs."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

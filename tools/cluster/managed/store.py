@@ -1,7 +1,5 @@
 """The store that a node's server uses, and its status pages."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import threading

@@ -1,7 +1,5 @@
 """Reads, lists and prunes the versions of a cluster's objects."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

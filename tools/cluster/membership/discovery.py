@@ -1,7 +1,5 @@
 """--discover: finds the nodes on the local network by multicast."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import hmac

@@ -1,7 +1,5 @@
 """--forget: removes nodes that are lost, even without a majority."""
 
-from __future__ import annotations
-
 import argparse
 import math
 from collections.abc import Collection, Iterable

@@ -1,7 +1,5 @@
 """Watches the other members, and removes members that stay offline."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 from collections.abc import Collection

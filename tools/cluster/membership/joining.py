@@ -1,7 +1,5 @@
 """Creates a cluster, or makes this node a member of a cluster."""
 
-from __future__ import annotations
-
 import argparse
 import math
 from collections.abc import Callable, Mapping, Sequence

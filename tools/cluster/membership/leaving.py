@@ -1,7 +1,5 @@
 """Hands a node's data over to the other members, and ends its membership."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import math

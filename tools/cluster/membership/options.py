@@ -1,7 +1,5 @@
 """Parses the options that name nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from zs3_dist import Shape, checker

@@ -1,7 +1,5 @@
 """Chooses the address at which other nodes reach this node, and notices if it is lost."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import re

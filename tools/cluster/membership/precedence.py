@@ -1,7 +1,5 @@
 """Decides which of two nodes with different logs joins the other."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 

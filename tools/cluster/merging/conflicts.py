@@ -1,7 +1,5 @@
 """Keeps both objects if the two sides of a merge have different objects under one key."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import zs3

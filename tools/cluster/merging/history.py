@@ -1,7 +1,5 @@
 """Finds where two logs have diverged, and what each has changed since."""
 
-from __future__ import annotations
-
 import bisect
 from typing import NamedTuple
 

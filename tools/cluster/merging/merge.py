@@ -1,7 +1,5 @@
 """Works out the commands with which a returning node contributes its changes."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import re
@@ -124,7 +122,7 @@ class Merge:
         # Buckets where the cluster's lifecycle rules won over ours, and could delete our objects.
         self.expiring: set[str] = set()
 
-    def commands(self) -> Generator[Message, None, None]:
+    def commands(self) -> Generator[Message]:
         """Yield the commands to propose, in order, and list unmerged changes in `set_aside`."""
         # In a move to another cluster, all our versions count as new, so no history is needed.
         knows_all_our_changes = self.our_history.is_whole or self.is_move

@@ -1,7 +1,5 @@
 """Carries out a merge: sends the blocks and commands, saves the rest, and adopts the other log."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Decides which side of a split cluster keeps its log."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from zs3_dist import Log

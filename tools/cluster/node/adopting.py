@@ -1,7 +1,5 @@
 """Makes a running node continue with another database. Snapshots, merges and repairs end here."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

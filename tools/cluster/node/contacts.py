@@ -1,7 +1,5 @@
 """Reads the nodes in a hello response, and names nodes in messages for the operator."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import zs3_dist

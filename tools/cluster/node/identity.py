@@ -1,7 +1,5 @@
 """A cluster's ID, and the settings and addresses that show where a data directory comes from."""
 
-from __future__ import annotations
-
 import secrets
 import time
 

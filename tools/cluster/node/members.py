@@ -1,7 +1,5 @@
 """The commands that change the member list, and the choice of the voters."""
 
-from __future__ import annotations
-
 import secrets
 
 import zs3_dist

@@ -1,7 +1,5 @@
 """A running node that knows its phase, and which of the other members take part."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 The background jobs publish their state in the objects below, which other code only reads. It leaves
 work for the jobs in `Requests`."""
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The command that only the logs of releases 1.5 to 1.8 contain."""
 
-from __future__ import annotations
-
 import zs3
 from zs3_dist import Log, Message, Value, command, do_set
 

@@ -1,7 +1,5 @@
 """Converts the databases of releases 1.5 to 1.7, whose rows have no checksums."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re

@@ -7,8 +7,6 @@ run the old release can no longer change it. Each node sends its registers, the 
 wins, and then clients are served. A node that lost power may have forgotten values, so one more
 node is needed in its place. The file with the registers is left on disk."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

@@ -4,8 +4,6 @@ SQLite's header and table definitions are on the first page, and the settings on
 Without them, the other rows are out of reach. So a separate file, the *anchor*, records where
 each table begins, the settings that rarely change, and the summary when the node was last idle."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import cast

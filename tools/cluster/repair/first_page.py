@@ -1,7 +1,5 @@
 """Reopens a database whose first pages are corrupted, with the help of its anchor file."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """Reads the rows that are still intact in a corrupted database."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Replaces a running node's corrupted metadata, or tells the operator what is lost."""
 
-from __future__ import annotations
-
 import argparse
 import collections
 import contextlib

@@ -1,7 +1,5 @@
 """Builds a new database from intact rows, and fills its gaps from other nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Sequence

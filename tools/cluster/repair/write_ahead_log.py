@@ -1,7 +1,5 @@
 """Rescues the committed changes that SQLite would drop from a corrupted write-ahead log."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The status of all nodes, as /_zs3/ping, /_zs3/peers and /_zs3/lost show it."""
 
-from __future__ import annotations
-
 import collections
 import math
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Whether this node is ready and complete, for its health checks and its hello responses."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator
 

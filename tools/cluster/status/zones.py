@@ -1,7 +1,5 @@
 """Whether the cluster would survive the loss of a zone."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from zs3_dist import LEAST_COPIES, Contact, Message, Room, count_zones, ids

@@ -1,7 +1,5 @@
 """Verifies a node's metadata regularly, and looks for block files that have disappeared."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import functools

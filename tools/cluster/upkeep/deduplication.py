@@ -1,7 +1,5 @@
 """Counts the bytes of all versions, and how many of them deduplication saves."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Gives up copies of blocks when a full disk would keep a node from applying the log."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

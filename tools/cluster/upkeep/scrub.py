@@ -1,7 +1,5 @@
 """Reads all blocks of a node in the background, and replaces corrupted blocks."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Copy a cluster's metadata and blocks into a backup, and note what makes it incomplete."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Find the blocks that a cluster's backup lacks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from .._copying.cluster_files import block_name, database, for_each_block, read_block

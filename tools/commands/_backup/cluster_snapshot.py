@@ -3,8 +3,6 @@
 The functions raise ValueError or OSError.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

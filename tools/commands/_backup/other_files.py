@@ -1,7 +1,5 @@
 """Copy the files that are not objects: the buckets' configuration, the keys, and --include."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat

@@ -1,7 +1,5 @@
 """Record the start and the result of a run, so that `zs3 status` shows every failure."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import sys

@@ -1,7 +1,5 @@
 """Say whether and how each stored access key can be declared. A cluster stores no access keys."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Verify an object's file, and store its content as a cluster does."""
 
-from __future__ import annotations
-
 import base64
 import functools
 import os

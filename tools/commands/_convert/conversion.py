@@ -1,7 +1,5 @@
 """The steps of a conversion: check, copy, verify, flush, and confirm that nothing has changed."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -5,8 +5,6 @@ objects (see server/storage/clock.py). A cluster stores no jumps, so they become
 deadlines themselves.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

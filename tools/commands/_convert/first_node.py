@@ -1,7 +1,5 @@
 """Write the database of a cluster's first node."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """Find out whether the old server had MinIO's rules, and name what a cluster does differently."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Iterator

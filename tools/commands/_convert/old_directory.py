@@ -1,7 +1,5 @@
 """Check and list a stopped server's data directory, and notice if it changes. Nothing writes."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import heapq

@@ -1,7 +1,5 @@
 """The progress line of each step of a conversion."""
 
-from __future__ import annotations
-
 from ..._shared.formatting import format_bytes, plural
 from .._shared.tally import PROGRESS_SECONDS, Tally
 

@@ -1,7 +1,5 @@
 """Find the changes that still wait for the mirror or a webhook. A cluster would never send them."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -5,8 +5,6 @@ metadata.db           a node's database, without the node's ID, its term and the
 .cas/ab/ab...ef.blob  the blocks, as on a node
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sqlite3
@@ -53,7 +51,7 @@ def read_block(root: str, block: str) -> bytes | None:
     try:
         with open(f"{root}/{block_name(block)}", "rb") as file:
             data = file.read()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     return data if zs3_dist.block_hash(data) == block else None
 

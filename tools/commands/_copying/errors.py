@@ -1,7 +1,5 @@
 """The failures of a backup, a restore or a conversion, and their messages."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -1,7 +1,5 @@
 """List a data directory once, and name what the listing has to leave out."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

@@ -3,8 +3,6 @@
 A bucket that a restore has created has a journal, so that a later run can finish or update it. The
 settings of any other bucket are never changed."""
 
-from __future__ import annotations
-
 import errno
 import functools
 import itertools

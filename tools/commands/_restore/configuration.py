@@ -4,8 +4,6 @@ With --saved-configuration, they come from the objects that the mirror has saved
 server, a client could have written such objects, so without the option, they can only protect: see
 protections.py."""
 
-from __future__ import annotations
-
 import enum
 import functools
 import io

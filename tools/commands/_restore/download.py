@@ -1,7 +1,5 @@
 """Download one object for `zs3 restore`, and check it against what the server says about it."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

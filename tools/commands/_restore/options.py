@@ -1,7 +1,5 @@
 """What the user has asked `zs3 restore` to do."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -3,8 +3,6 @@
 They grant nothing and expire nothing, so they are taken both from the server's own configuration
 and from what a mirror has saved there. They are only added, and never removed."""
 
-from __future__ import annotations
-
 import json
 
 import zs3

@@ -1,7 +1,5 @@
 """Count and print what `zs3 restore` does, and what it leaves out."""
 
-from __future__ import annotations
-
 import enum
 import threading
 from collections import Counter

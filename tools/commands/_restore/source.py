@@ -1,7 +1,5 @@
 """A bucket on the S3 server that `zs3 restore` reads. Nothing here changes the server."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import replace

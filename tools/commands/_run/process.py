@@ -1,7 +1,5 @@
 """Runs a command as if nothing stood between it and its caller: signals in, exit status out."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

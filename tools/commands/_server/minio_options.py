@@ -1,7 +1,5 @@
 """The options of MinIO that `zs3 server` accepts."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

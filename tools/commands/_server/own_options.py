@@ -1,7 +1,5 @@
 """Read zs3's own options before the server does, and without loading an extension."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Collection
 
@@ -18,7 +16,7 @@ EXTENSION_OPTIONS = {
     "mirror-overwrite": False,
 }
 
-Given = dict[str, list[str]]  # an option's name -> its text, each time that it was given
+type Given = dict[str, list[str]]  # an option's name -> its text, each time that it was given
 
 
 def known_options() -> dict[str, bool]:

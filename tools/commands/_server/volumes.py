@@ -4,8 +4,6 @@ The first choice is a directory with objects, then a directory that a server has
 that the operator has mounted, and finally /data. If both qualify alike, Bitnami's directory wins.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import re

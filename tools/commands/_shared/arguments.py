@@ -1,7 +1,5 @@
 """Parse the arguments of a command."""
 
-from __future__ import annotations
-
 import argparse
 import re
 

@@ -1,7 +1,5 @@
 """Find the data directory that a command should use, and check the place of a new directory."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

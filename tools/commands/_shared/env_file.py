@@ -1,7 +1,5 @@
 """The file of `zs3 users add --env-file`: an application's settings, as NAME=VALUE lines."""
 
-from __future__ import annotations
-
 import functools
 import os
 import re

@@ -1,7 +1,5 @@
 """The lines of `zs3 status` about the buckets of --evict."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

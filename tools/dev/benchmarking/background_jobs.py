@@ -13,8 +13,6 @@ quickly as it can. The exit status is 1 if an upload fails, or if the count lets
 64 MiB. Needs Linux, and `unshare` for a private mount namespace.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

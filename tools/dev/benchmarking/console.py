@@ -8,8 +8,6 @@ archive has been saved, or the list has been reloaded. The table has the median 
 Its column CPU is Chromium's CPU time, which depends less on what else the machine does.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os
@@ -35,7 +33,7 @@ FILE_BYTES = 2048
 MAX_SECONDS = 600
 VERSIONING = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
 
-Result = tuple[float, float, int]  # seconds, CPU seconds and requests
+type Result = tuple[float, float, int]  # seconds, CPU seconds and requests
 
 
 def fill(server: Server, count: int) -> None:

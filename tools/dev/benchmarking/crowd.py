@@ -1,7 +1,5 @@
 """How long each kind of client waits while a crowd uploads to a server that has little CPU."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import signal

@@ -7,8 +7,6 @@ then get the same requests at the same time, so that a busy machine slows both. 
 are sparse files. The uploads replace 15% of them, which takes about three rounds of eviction.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """What a sync tool waits for: all pages of a large bucket, idle and while a client adds keys."""
 
-from __future__ import annotations
-
 import html
 import http.client
 import re

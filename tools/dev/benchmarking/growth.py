@@ -17,8 +17,6 @@ These are expected to grow:
 - A request for a bucket's configuration with all of that configuration, which is one record.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import functools

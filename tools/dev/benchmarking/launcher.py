@@ -1,7 +1,5 @@
 """Start a server's process, wait for it, observe it through /proc, and stop it."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

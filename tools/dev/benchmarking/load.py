@@ -4,8 +4,6 @@ Both send each prepared request at most once, stop sending after a given time, w
 outstanding responses, and count only the successful ones.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import math
@@ -27,7 +25,7 @@ KB = 1024
 MB = 1024 * KB
 TIMEOUT_SECONDS = 60  # for a server to start, and for a response
 
-Address = tuple[str, int]
+type Address = tuple[str, int]
 Request = list[bytes | memoryview]  # the parts to send, in order
 
 
@@ -53,7 +51,7 @@ class Outcome:
 
 
 # The arguments are the addresses, the requests, the number of connections and the seconds.
-Generator = Callable[[list[Address], list[Request], int, float], Outcome]
+type Generator = Callable[[list[Address], list[Request], int, float], Outcome]
 
 # ===== The built-in generator =====
 

@@ -6,8 +6,6 @@ The server has its default options. Each object has 1,000 bytes, so on ext4, a m
 4 GiB and a million inodes. The files stay in the page cache if the machine has enough memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

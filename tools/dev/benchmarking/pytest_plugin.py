@@ -10,8 +10,6 @@ Small test: a new client and four requests. It includes the test's setup and tea
 server, which runs in the same process. Empty test: only that setup and teardown.
 """
 
-from __future__ import annotations
-
 import argparse
 import collections
 import os

@@ -1,7 +1,5 @@
 """What a backup user waits for: a session of MinIO's client, mc, with large and small files."""
 
-from __future__ import annotations
-
 import filecmp
 import functools
 import os

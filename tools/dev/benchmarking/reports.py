@@ -1,7 +1,5 @@
 """Present the results as text tables, as a Markdown table and as a chart."""
 
-from __future__ import annotations
-
 import html
 import math
 import re
@@ -10,8 +8,8 @@ from dataclasses import dataclass
 
 from .workloads import Cell
 
-Results = dict[str, dict[str, list[Cell]]]  # row -> server -> a cell for each round
-Series = list[float]  # a value for each round
+type Results = dict[str, dict[str, list[Cell]]]  # row -> server -> a cell for each round
+type Series = list[float]  # a value for each round
 
 TITLES = {
     "rate": "Requests/s, or MB/s for objects of 1 MB or more",

@@ -3,8 +3,6 @@
 Every server listens on the loopback interface only, and contacts no other host.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -7,8 +7,6 @@ An image has the Python that runs this script, its libraries, a pruned standard 
 and the bundle. It has no shell and no sources of the standard library. This needs root on Linux.
 """
 
-from __future__ import annotations
-
 import contextlib
 import lzma
 import os

@@ -8,8 +8,6 @@ The servers have their default options. In each round, 48 clients begin at the s
 finally delete what they have stored. The first third of the rounds is the warm-up. Needs Linux.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

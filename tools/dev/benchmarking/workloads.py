@@ -1,7 +1,5 @@
 """The workloads, and how one turn of a server at a workload is measured."""
 
-from __future__ import annotations
-
 import base64
 import fnmatch
 import functools
@@ -90,7 +88,7 @@ ASSUMED_REQUESTS_PER_SECOND = 10_000
 ASSUMED_BYTES_PER_SECOND = {"PUT": 200 * MB, "GET": 3000 * MB}
 SPARE_REQUESTS_FACTOR = 1.3
 
-Cell = dict[str, float]  # the values that one turn measured, such as "rate"
+type Cell = dict[str, float]  # the values that one turn measured, such as "rate"
 
 
 @dataclass(frozen=True)

@@ -2,8 +2,6 @@
 
 The admin's credentials come from standard input, as two lines."""
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 import json
@@ -19,7 +17,7 @@ VAULT = "vault"
 
 def fill(s3: Any) -> None:
     """Store versions of several sizes, with each kind of lock, and a delete marker."""
-    until = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=30)
+    until = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=30)
     locks: tuple[dict[str, object], ...] = (
         {"ObjectLockMode": "COMPLIANCE", "ObjectLockRetainUntilDate": until},
         {"ObjectLockMode": "GOVERNANCE", "ObjectLockRetainUntilDate": until},

@@ -1,7 +1,5 @@
 """A temporary namespace in a Kubernetes cluster, and an application that uploads in it."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import importlib.util

@@ -1,7 +1,5 @@
 """A restore with rendered manifests, and a tool that deletes whatever leaves them."""
 
-from __future__ import annotations
-
 import json
 import secrets
 

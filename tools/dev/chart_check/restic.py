@@ -1,7 +1,5 @@
 """restic backs up to a cluster with an append-only key from the chart's values."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

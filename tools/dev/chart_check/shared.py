@@ -1,7 +1,5 @@
 """Several servers on one ReadWriteMany claim."""
 
-from __future__ import annotations
-
 from .backups import CLAIM, back_up, expect_restored, follow_guide, inventory
 from .namespace import TIMEOUT, Application, Failed, Namespace, expect, once_possible
 from .steps import CHART, basic_values, expect_healthy, expect_refusal, install, wait_for_rollout

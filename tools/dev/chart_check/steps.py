@@ -1,7 +1,5 @@
 """The steps that several scenarios share. They concern the release s3."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +9,7 @@ ROOT = Path(__file__).resolve().parents[3]
 CHART = ROOT / "tools/chart"
 KEYS = {"app": {"buckets": ["photos"]}}
 
-Values = dict[str, Any]
+type Values = dict[str, Any]
 
 
 def basic_values(image: str) -> Values:

@@ -1,7 +1,5 @@
 """Upgrades of the last release, of a broken release, and while a node is down."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

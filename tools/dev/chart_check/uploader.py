@@ -3,8 +3,6 @@
 It uploads until its standard input is closed. It then reads back every object that was acknowledged
 to this pod, also in earlier runs, and prints the result as JSON."""
 
-from __future__ import annotations
-
 import json
 import random
 import select

@@ -1,7 +1,5 @@
 """Cut the power of one, two or all nodes of a cluster of three."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """File systems on images in memory, whose power can fail."""
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

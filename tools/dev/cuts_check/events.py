@@ -1,7 +1,5 @@
 """Receive event notifications, and compare them with the acknowledged writes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import threading

@@ -1,7 +1,5 @@
 """Run the zs3 command of the checkout in PYTHONPATH, with two adjustments for the lab."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 from typing import Any

@@ -1,7 +1,5 @@
 """Many clients that run the workload at once, on a few keys."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Cut the power of a copy of zs3.py that runs alone."""
 
-from __future__ import annotations
-
 import shutil
 
 from cuts_check.disks import Disk

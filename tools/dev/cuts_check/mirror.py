@@ -1,7 +1,5 @@
 """Compare the mirror's target with the server, and judge the copies that the mirror has saved."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from collections.abc import Iterator

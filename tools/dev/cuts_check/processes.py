@@ -1,7 +1,5 @@
 """Start and kill the servers of a checkout."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Cut the power of `zs3 server`, with several workers, a mirror and event notifications."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

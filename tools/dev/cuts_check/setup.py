@@ -1,7 +1,5 @@
 """What the setups share: the cut itself, and the comparison with the model."""
 
-from __future__ import annotations
-
 import abc
 import random
 import time

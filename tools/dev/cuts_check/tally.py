@@ -1,7 +1,5 @@
 """Count what has been checked, tell findings from named limits, and keep the evidence."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import tempfile

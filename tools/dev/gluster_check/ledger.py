@@ -1,7 +1,5 @@
 """Uploads through the load balancer, and what the webhook and the mirror's target have received."""
 
-from __future__ import annotations
-
 import contextlib
 import http.server
 import itertools

@@ -1,7 +1,5 @@
 """The life of two servers: faults under uploads, and the checks that follow each fault."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Two servers on their own mounts, behind HAProxy. The network is private, so ports are fixed."""
 
-from __future__ import annotations
-
 import http.client
 import re
 import sys

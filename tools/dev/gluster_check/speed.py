@@ -1,7 +1,5 @@
 """Compares requests with plain file access on the same mount. The two take turns."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import statistics

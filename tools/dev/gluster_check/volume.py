@@ -1,7 +1,5 @@
 """A GlusterFS volume with three replicas, in namespaces that have only a loopback network."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

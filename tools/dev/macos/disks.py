@@ -1,7 +1,5 @@
 """Disks of macOS and others that change, mix up or reject names, simulated by functions of `os`."""
 
-from __future__ import annotations
-
 import builtins
 import errno
 import functools

@@ -60,7 +60,7 @@ def send_file(*given, call=os.sendfile, **more):
     """Another error if the client has disconnected."""
     try:
         return call(*given, **more)
-    except (BrokenPipeError, ConnectionResetError):
+    except BrokenPipeError, ConnectionResetError:
         raise OSError(errno.ENOTCONN, os.strerror(errno.ENOTCONN)) from None
 
 

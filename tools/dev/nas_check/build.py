@@ -1,7 +1,5 @@
 """Pack Debian 12's kernel for a guest, and compile OpenZFS for it. Nothing is installed."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

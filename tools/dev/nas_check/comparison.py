@@ -1,7 +1,5 @@
 """Decide whether the requests in a model can explain what clients see after a power cut."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Iterable, Iterator

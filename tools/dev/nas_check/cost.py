@@ -1,7 +1,5 @@
 """Measure small uploads on ZFS. Under emulation, the disk's counters mean more than the times."""
 
-from __future__ import annotations
-
 import os
 import statistics
 import time

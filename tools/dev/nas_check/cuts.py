@@ -4,8 +4,6 @@ Each round records the writes of a workload on a new file system. Then the kerne
 as it was at many points, and a new server starts on it. The requests are sent one at a time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import io
@@ -18,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
 from http.client import IncompleteRead
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import zs3
 from nas_check.comparison import compare
@@ -33,7 +31,6 @@ DATA_DIR = f"{MOUNT_POINT}/data"
 CUTS_DURING_REQUEST = 2  # at most, so that the restarts cover more requests
 # The kernel's timers would save what zs3 has not flushed.
 POSTPONE = "echo 360000 | tee /proc/sys/vm/dirty_writeback_centisecs /proc/sys/vm/dirty_expire_*"
-Result = TypeVar("Result")
 
 
 class Cut(NamedTuple):
@@ -44,7 +41,7 @@ class Cut(NamedTuple):
     model: Model
 
 
-def in_new_process(function: Callable[[], Result]) -> Result:
+def in_new_process[Result](function: Callable[[], Result]) -> Result:
     """Call a function in a fork, so that no server inherits another server's caches."""
     receiver, sender = multiprocessing.Pipe(duplex=False)
     child = multiprocessing.get_context("fork").Process(target=lambda: sender.send(function()))

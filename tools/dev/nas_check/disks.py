@@ -1,7 +1,5 @@
 """Record what a file system writes to its device, and mount the device as it was at any point."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import fcntl
@@ -46,7 +44,7 @@ class Write(NamedTuple):
     data: bytes
 
 
-Batch = list[Write]  # the writes between two points at which the power can be cut
+type Batch = list[Write]  # the writes between two points at which the power can be cut
 Log = list[list[Batch]]  # the batches before the first mark, and after each mark
 
 

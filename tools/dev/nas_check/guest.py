@@ -1,7 +1,5 @@
 """Boot a guest with a new disk, and run a script in it. Boot it again after each power cut."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Type the commands of the guide for a NAS, and compare their output with the guide's."""
 
-from __future__ import annotations
-
 import doctest
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """What the checks share inside the guest."""
 
-from __future__ import annotations
-
 import subprocess
 
 import zs3

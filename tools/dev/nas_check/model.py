@@ -5,8 +5,6 @@ that no acknowledged change has followed. With a single client, that leaves the 
 change, and the change that was waiting for its response.
 """
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import math
@@ -14,7 +12,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 NEVER = math.inf
 NULL = "null"  # the version ID of an object that was written without versioning
@@ -124,10 +122,9 @@ class Edit(Change):
     path: str = ""
 
 
-AnyChange = TypeVar("AnyChange", bound=Change)
-
-
-def survivors(history: Sequence[AnyChange], before: float = NEVER) -> list[AnyChange]:
+def survivors[AnyChange: Change](
+    history: Sequence[AnyChange], before: float = NEVER
+) -> list[AnyChange]:
     """Return the changes that no change had followed and been acknowledged, by a certain time."""
     latest = max((change.start for change in history if change.end < before), default=-NEVER)
     return [change for change in history if change.end >= latest]

@@ -1,7 +1,5 @@
 """Read what clients see of a real server."""
 
-from __future__ import annotations
-
 import html
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Each change has its own dataset, because a later flush would save the earlier changes too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Run every operation of the workload, one request at a time, and keep the model of each moment."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

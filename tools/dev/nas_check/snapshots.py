@@ -1,7 +1,5 @@
 """Check that a dataset's .zfs is no part of its bucket, whether it is hidden or visible."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator
@@ -24,7 +22,8 @@ echo 1 > /sys/module/zfs/parameters/zfs_admin_snapshot  # lets mkdir and rmdir m
 """
 BUCKETS = ("hidden", "visible", "caseless")
 OLD = ".zfs/snapshot/nightly"
-Results = Iterator[tuple[str, object, object]]  # a description, what happened, and what should have
+# A description, what happened, and what should have.
+type Results = Iterator[tuple[str, object, object]]
 
 
 def fill(site: Site, bucket: str) -> None:

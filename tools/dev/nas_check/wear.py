@@ -1,7 +1,5 @@
 """Count the bytes that reach a device for each upload. A controller's own writes come on top."""
 
-from __future__ import annotations
-
 import os
 import re
 

@@ -1,7 +1,5 @@
 """The operations of one client. Each records its changes in a model that clients can share."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

@@ -1,7 +1,5 @@
 """Scenarios that measure what a cluster's lines carry, and how often a request crosses them."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Scenarios in which the line of a cluster's site is congested or fails."""
 
-from __future__ import annotations
-
 import operator
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Scenarios in which a device mirrors a bucket to another site."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

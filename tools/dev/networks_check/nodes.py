@@ -1,7 +1,5 @@
 """A cluster with one node at each of three sites, and clients that keep using it."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import sqlite3

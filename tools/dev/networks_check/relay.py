@@ -3,8 +3,6 @@
 The relay has no socket. It can only write a packet to another of its devices, or drop it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import itertools

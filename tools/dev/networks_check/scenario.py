@@ -1,7 +1,5 @@
 """What each scenario is given, and what it reports."""
 
-from __future__ import annotations
-
 import base64
 import os
 from pathlib import Path

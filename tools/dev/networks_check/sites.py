@@ -1,7 +1,5 @@
 """Sites on consumer lines. Each is a network namespace whose only way out leads to the relay."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import fcntl

@@ -1,7 +1,5 @@
 """Find the rows that the changes since a commit affect. Moving code affects none."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import re

@@ -1,7 +1,5 @@
 """Turn the rows of the table of guarantees into mutants and tests."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterable

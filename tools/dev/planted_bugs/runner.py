@@ -1,7 +1,5 @@
 """Run tests in forks of one pytest session, so that a bug costs no imports and no collection."""
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import itertools
@@ -16,7 +14,7 @@ from multiprocessing.connection import Connection
 import pytest
 from _pytest.runner import runtestprotocol
 
-Tests = dict[str, pytest.Item]  # by ID
+type Tests = dict[str, pytest.Item]  # by ID
 QUICK = ["-qq", "-m", "not slow", "--tb=native", "-p", "no:cacheprovider"]
 
 

@@ -1,7 +1,5 @@
 """Find definitions in source files, and change them in a scratch copy of the project."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import functools

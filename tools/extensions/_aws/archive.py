@@ -5,8 +5,6 @@ the restore will finish and when it will expire, and each read compares these ti
 server's clock, so a test can finish a restore with advance().
 """
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ An upload that began without a checksum algorithm keeps no checksums of its part
 gets a CRC64NVME checksum (S3 "Checking object integrity for data uploads").
 """
 
-from __future__ import annotations
-
 from zs3 import (
     COMPOSITE,
     FULL_OBJECT,

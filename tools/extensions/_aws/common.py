@@ -1,7 +1,5 @@
 """What the steps and wrappers of the aws extension share."""
 
-from __future__ import annotations
-
 import functools
 import io
 import re

@@ -3,8 +3,6 @@
 They have no other effect: no logs, replicas, inventory reports or metrics are produced.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import secrets

@@ -4,8 +4,6 @@ An object's encryption is only a set of stored headers. For SSE-C these include 
 which S3 returns too, and a read must present a key with the same MD5. The key is never stored.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

@@ -4,8 +4,6 @@ Tests compare messages, so a test server uses Amazon's words. zs3's own message 
 and moves to the additional field Hint.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Callable
@@ -38,7 +36,7 @@ MALFORMED_XML = (
 )
 LOCK_MODE = "x-amz-object-lock-mode"
 LOCK_UNTIL = "x-amz-object-lock-retain-until-date"
-Fields = dict[str, str]  # the elements of an error, with their text escaped as in the document
+type Fields = dict[str, str]  # the elements of an error, with their text escaped as in the document
 
 # An error code, a pattern for the start of zs3's message, and Amazon's message, in which each {}
 # is a group of the pattern.
@@ -126,7 +124,7 @@ def amazon_error(store: Store, request: Request, fields: Fields) -> S3Error | No
 # --- Detail fields ---
 # Each function returns the fields to add to an error or to replace in it. None removes a field.
 
-Details = dict[str, str | None]
+type Details = dict[str, str | None]
 
 
 def argument_details(store: Store, request: Request, fields: Fields) -> Details:

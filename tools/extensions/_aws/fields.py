@@ -4,8 +4,6 @@ Code that reads a field that Amazon S3 no longer returns should fail in its test
 keep such fields, because their clients may rely on them.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import quopri

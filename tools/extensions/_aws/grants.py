@@ -5,8 +5,6 @@ ACL, which the server enforces, gets the canned ACL that allows no more than the
 grants themselves are in the stored header or bucket setting STORED.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """ExpectedBucketOwner, for the aws extension (S3 "Verifying bucket ownership")."""
 
-from __future__ import annotations
-
 import re
 
 from zs3 import COPY, ERRORS, Request, S3Error, Service, checked, copy_source, list_of, when

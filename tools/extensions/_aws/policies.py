@@ -12,8 +12,6 @@ translated into a policy that the server can enforce:
 The translation carries the original in its Id, so that both are stored in one step.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any
@@ -45,7 +43,7 @@ FOREIGN_KEY = re.compile(
     "|aws:resource(account|orgid|orgpaths)|s3:resourceaccount|s3:tlsversion"
     "|s3:dataaccesspoint(account|arn)|s3:accesspointnetworkorigin"
 )
-Json = dict[str, Any]
+type Json = dict[str, Any]
 
 
 # --- Principals ---
@@ -169,7 +167,7 @@ def translated_policy(request: Request, text: str) -> str | None:
         policy = json.loads(shallow(text), object_pairs_hook=without_repetition)
         statements = as_list(policy["Statement"])
         pairs = [translate(request, statement) for statement in statements]
-    except (AttributeError, KeyError, TypeError, ValueError):  # the server says what is wrong
+    except AttributeError, KeyError, TypeError, ValueError:  # the server says what is wrong
         return None
     enforced = [statement for _, translation in pairs for statement in translation]
     if enforced == statements and not str(policy.get("Id")).startswith(ORIGINAL):

@@ -3,8 +3,6 @@
 tools/server/features/amazon_in_tests.py has the checks that need no extension.
 """
 
-from __future__ import annotations
-
 import collections
 import re
 from dataclasses import replace

@@ -4,8 +4,6 @@ A transition changes an object's stored x-amz-storage-class, and nothing else. T
 "Transitioning objects using Amazon S3 Lifecycle".
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import time

@@ -4,8 +4,6 @@ As for index and error documents, only anonymous requests that could come from a
 redirected: see is_page() in tools/server/features/websites.py.
 """
 
-from __future__ import annotations
-
 import re
 from urllib.parse import quote
 from xml.etree.ElementTree import Element

@@ -2,8 +2,6 @@
 
 This is a library for events.py, not an extension."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import encodings.idna  # noqa: F401 - connections need it, and would not name a missing module

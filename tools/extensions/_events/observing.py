@@ -4,8 +4,6 @@ A standalone server holds the key's lock at that moment. A cluster tries again i
 comes between the look and the commit. Either way, the last look shows what the change replaces, and
 the last looks of a key's changes happen in the order of those changes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -25,7 +23,7 @@ class Observation(NamedTuple):
     new_value: str = ""  # that header's text, or the ETag of an upload
 
 
-Observer = Callable[[Observation], None]
+type Observer = Callable[[Observation], None]
 
 
 def new_sequencer() -> str:

@@ -9,8 +9,6 @@ the change took effect anyway. If a lifecycle rule deletes a noncurrent version 
 the event is queued first. If that deletion fails, both are repeated later.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """A server's queues: one for each entry of --events, and one for each ARN that has no entry."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -1,7 +1,5 @@
 """The records of events (S3 "Event message structure"), with MinIO's fields for its webhooks."""
 
-from __future__ import annotations
-
 from typing import Any
 from urllib.parse import quote_plus
 

@@ -1,7 +1,5 @@
 """Post the queued events in order, and try again until their URLs accept them."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import time

@@ -1,7 +1,5 @@
 """Find out whether an event's change happened, after a crash or an error has left that unknown."""
 
-from __future__ import annotations
-
 from typing import Any
 from urllib.parse import unquote_plus
 

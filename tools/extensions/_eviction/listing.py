@@ -3,8 +3,6 @@
 The store's own listings would not do: they follow links, and they sort and cache every name.
 """
 
-from __future__ import annotations
-
 import contextlib
 import stat
 from collections.abc import Iterator
@@ -27,7 +25,7 @@ from ...server.storage.mounts import mount_table
 DISK_BLOCK_BYTES = 4096  # a directory counts as one block
 JUNCTION = 0xA0000003  # the st_reparse_tag of Windows' other kind of link
 
-OwnFile = tuple[str, stat_result]  # an object key, and the status of its file
+type OwnFile = tuple[str, stat_result]  # an object key, and the status of its file
 
 
 class Obstacle(Exception):

@@ -1,7 +1,5 @@
 """Parse --evict, and reject the options with which eviction cannot work."""
 
-from __future__ import annotations
-
 import argparse
 
 from zs3 import PRESET_ROLE, is_bucket_name, parse_names

@@ -4,8 +4,6 @@ Only a listing decides what is deleted. The estimate of the size merely says whe
 can ignore deletions and overwrites. There is no timer, so the disks of an idle server can sleep.
 """
 
-from __future__ import annotations
-
 import ctypes
 import math
 import time

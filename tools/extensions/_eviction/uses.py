@@ -6,8 +6,6 @@ its oldest entry. The workers share the table in memory, and copy changed rows t
 next start. Reads take no lock and no flush: without its entry, an object is only evicted sooner.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import mmap

@@ -3,8 +3,6 @@
 PutBucketVersioning, Object Lock and append-only keys all enable it through Versions.set_state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, cast
 

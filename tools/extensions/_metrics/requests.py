@@ -1,7 +1,5 @@
 """Count S3 requests across worker processes."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

@@ -3,8 +3,6 @@
 Each object is uploaded and marked, and its copy is never deleted. The mark is part of the object's
 own metadata, so no record outlives the object, and no resync needs to list the growing archive."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

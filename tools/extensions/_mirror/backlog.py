@@ -10,8 +10,6 @@ which waits for write 3. In this way, deletion 2 waits until c has arrived.
 
 This file uses no disk or network, and it orders changes by their position, not by the clock."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import queue

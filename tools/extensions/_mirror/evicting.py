@@ -3,8 +3,6 @@
 So that they cannot fill the disk, their changes are left to a resync unless the queue is short.
 An object can then be evicted before it is sent, and each such loss is counted."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable
@@ -103,7 +101,7 @@ def evict(
 
     try:
         return delete(with_guard(condition, count))
-    except (S3Error, OSError):
+    except S3Error, OSError:
         remaining = existing(request.store.stat_object, request.bucket, request.key)
         if is_counted and remaining:
             count_unsent(queues, -1)

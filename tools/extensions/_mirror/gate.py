@@ -1,7 +1,5 @@
 """The one decision that precedes every request that replaces or deletes an object on the target."""
 
-from __future__ import annotations
-
 import enum
 
 

@@ -3,8 +3,6 @@
 Later versions have gone ahead of them, so they are never sent. Each has a file, which keeps it in
 the status for as long as the source has the version."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -2,8 +2,6 @@
 
 README.md explains the rule, under "Outages"."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

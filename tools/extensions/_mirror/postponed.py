@@ -3,8 +3,6 @@
 Listings show neither, so each check costs requests, and all checks together can take longer than
 the machine ever runs. Objects that the target lacks must not wait for them."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator
 

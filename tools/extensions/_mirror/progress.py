@@ -4,8 +4,6 @@ The target's listing cannot always tell: it may hide the key, and its dates come
 So before a version is sent, a receipt names it, together with the target's current version. If the
 target has moved on to a copy of that version, it has arrived, even if the server has crashed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

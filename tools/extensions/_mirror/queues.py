@@ -1,7 +1,5 @@
 """The mirror's queue on disk, and its way into the backlog."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Download an object from the target to .replaced, before the mirror replaces or deletes it."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections import deque

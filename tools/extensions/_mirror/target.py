@@ -2,8 +2,6 @@
 
 It decides nothing about what to send."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math
@@ -496,8 +494,6 @@ class Target(Uploader):
             return start == local.size
         return False
 
-    def download(
-        self, bucket: str, remote: ObjectInfo, version: str = ""
-    ) -> Generator[bytes, None, None]:
+    def download(self, bucket: str, remote: ObjectInfo, version: str = "") -> Generator[bytes]:
         """Yield the content of an object that current() or scan() has returned."""
         yield from self.client.download(bucket, remote.key, remote.etag, version, is_gzip(remote))

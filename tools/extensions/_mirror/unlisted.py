@@ -4,8 +4,6 @@ MinIO does not list `a/b` while it has an object `a`, or a version of `a`, whate
 prefix or delimiter. So that `zs3 restore` can ask for such a key by name, the mirror writes the key
 into an object under UNLISTED_PREFIX. That object stays, because an outdated record does no harm."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Iterator

@@ -2,8 +2,6 @@
 
 The target may have expired earlier versions, so they are never sent. No version is deleted."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Iterable

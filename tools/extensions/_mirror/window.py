@@ -3,8 +3,6 @@
 Uploads that share a short-lived line all break off unfinished, and begin again. So while uploads
 keep breaking off, fewer run at once. This file uses no disk or network."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

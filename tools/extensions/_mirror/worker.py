@@ -2,8 +2,6 @@
 
 A change stays on disk until the target has it, so a crash loses nothing."""
 
-from __future__ import annotations
-
 import hashlib
 import queue
 import threading

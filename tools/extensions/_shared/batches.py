@@ -4,8 +4,6 @@ A message must be on disk before its change is made. So the extension's CHANGING
 rehearsed for each key, and the messages are flushed as one file, the plan. The real messages are
 then flushed together at the end. If the batch doesn't get that far, the sender queues the plan."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any

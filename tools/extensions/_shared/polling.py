@@ -4,8 +4,6 @@ On a network file system, each look crosses the network, so an idle sender looks
 of its own server wake it through shared memory, so only the messages of other servers have to wait.
 """
 
-from __future__ import annotations
-
 import mmap
 import secrets
 import time

@@ -4,8 +4,6 @@ Prometheus cannot sign requests as S3 clients do, so these pages accept basic au
 the bearer tokens that `mc admin prometheus generate` creates.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hmac
@@ -34,7 +32,7 @@ PUBLIC_READER = Credential("reader", "", "")  # what anonymous clients may see o
 
 # --- The text format ---
 
-Sample = tuple[Mapping[str, str], float | None]  # labels, and a value or None if it is unknown
+type Sample = tuple[Mapping[str, str], float | None]  # labels, and a value or None if it is unknown
 
 
 class Family(NamedTuple):

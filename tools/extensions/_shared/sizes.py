@@ -1,7 +1,5 @@
 """Read the sizes in options such as --quota and --evict."""
 
-from __future__ import annotations
-
 import re
 
 SIZE = re.compile(r"(\d{1,15})(?:\.(\d{1,15}))?\s*([A-Za-z]*)")

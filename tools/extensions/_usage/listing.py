@@ -4,8 +4,6 @@ A count is an ordinary listing. But for a client's listing, the store caches wha
 keeps all names of a large directory. A count would fill those caches for nobody.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import itertools

@@ -4,8 +4,6 @@ Setup scripts send them even if nothing changes. Each request succeeds if the se
 what it asks for. Otherwise, the error names the variable to set.
 """
 
-from __future__ import annotations
-
 import math
 import re
 

@@ -6,8 +6,6 @@ one. Each fragment's nonce has its number, and its associated data says whether 
 
 # ruff: noqa: PLC0415 (cryptography is optional, and takes memory that most servers never need)
 
-from __future__ import annotations
-
 import hashlib
 import os
 import struct

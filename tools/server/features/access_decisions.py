@@ -1,7 +1,5 @@
 """Decides what a client may do, from its role, the bucket policy and the ACLs."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Mapping, Sequence

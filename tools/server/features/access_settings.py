@@ -1,7 +1,5 @@
 """The operations on ACLs, bucket policies, Block Public Access and Object Ownership."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ Code that passes its tests should also work on AWS. Other servers accept these r
 clients that were written for MinIO send them.
 """
 
-from __future__ import annotations
-
 import io
 import itertools
 import re

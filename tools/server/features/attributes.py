@@ -1,7 +1,5 @@
 """GetObjectAttributes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from zs3 import (

@@ -1,11 +1,8 @@
 """Makes DeleteObjects fast: one round in a cluster, and shared flushes on a disk."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeAlias
 
 from zs3 import (
     CHANGING,
@@ -26,7 +23,7 @@ from ..storage.store import ServerStore
 
 # A row of Api.batch_forms has a CHANGING step, and a function that does the same for a whole batch.
 # form(request, delete, wanted) returns delete(wanted), or None if it needs single deletions.
-DeleteBatch: TypeAlias = "Callable[[Sequence[Deletion]], Iterable[Outcome] | None]"
+type DeleteBatch = Callable[[Sequence[Deletion]], Iterable[Outcome] | None]
 
 
 def delete_batch(store: Store, request: Request) -> Response:

@@ -1,7 +1,5 @@
 """With --cloud-headers, encryption and storage classes are accepted, but have no effect."""
 
-from __future__ import annotations
-
 import re
 
 from zs3 import (

@@ -1,7 +1,5 @@
 """The CORS rules of buckets. zs3.py applies them, together with --cors-origin."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re

@@ -5,8 +5,6 @@ Files that are copied or moved into the new directory bring no stamp, and the ow
 them for the new bucket. So they only keep the restrictions that the new bucket lacks.
 """
 
-from __future__ import annotations
-
 from typing import cast
 
 from zs3 import BucketInfo, Files, Request, S3Error, Store, kept_protections, refuse

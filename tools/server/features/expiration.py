@@ -1,7 +1,5 @@
 """Applies lifecycle rules: deletes the objects, versions and uploads that have expired."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math
@@ -141,7 +139,7 @@ def _last_sweep(store: Store, bucket: BucketInfo) -> tuple[str, float]:
                 text = file.read()
         state, _, began = text.partition(" ")
         return state, float(began or math.inf)
-    except (OSError, ValueError):  # missing or damaged, which only costs another sweep
+    except OSError, ValueError:  # missing or damaged, which only costs another sweep
         return "", math.inf
 
 

@@ -1,7 +1,5 @@
 """Faster digests for long bodies: MD5 in a second thread, and CRCs that work on whole words."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Lifecycle rules: their documents, and the dates on which they let objects expire."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Rejects a parameter of one version of ListObjects in a request of the other version."""
 
-from __future__ import annotations
-
 from zs3 import Request, Service, invalid, when
 
 # A parameter of one version of ListObjects -> the other version, which rejects it, and S3's

@@ -1,7 +1,5 @@
 """Guesses the Content-Type of a file that another program has put into a bucket."""
 
-from __future__ import annotations
-
 import functools
 import mimetypes
 

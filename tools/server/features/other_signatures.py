@@ -1,7 +1,5 @@
 """Less common signatures: for another spelling of the host or query, and Version 2 in a header."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from urllib.parse import quote, urlencode

@@ -1,7 +1,5 @@
 """Presigned POST: uploads from HTML forms, which carry a signed policy instead of credentials."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import json

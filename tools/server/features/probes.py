@@ -1,7 +1,5 @@
 """Answers to clients' probes: for missing settings, for features that are off, and the region."""
 
-from __future__ import annotations
-
 from zs3 import (
     ANY_ELEMENTS,
     BUCKET_CONFIGURATIONS,

@@ -1,7 +1,5 @@
 """What ACLs and --public-read grant to everyone, and what Block Public Access takes away."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from zs3 import ACL, LOST_RECORD, UPLOADS, ObjectInfo, Request, Schema, Store, requested_upload

@@ -1,7 +1,5 @@
 """Validates and stores the tags of buckets and objects, and validates the header x-amz-acl."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Sequence

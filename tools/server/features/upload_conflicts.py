@@ -1,7 +1,5 @@
 """What conditional writes need besides their condition: a permission, and no concurrent change."""
 
-from __future__ import annotations
-
 from zs3 import (
     CONDITIONS,
     CONFIGURATIONS,

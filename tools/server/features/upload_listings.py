@@ -1,7 +1,5 @@
 """Remembers the object keys of uploads, so that each page of their listing reads few records."""
 
-from __future__ import annotations
-
 import functools
 
 from zs3 import Store, find_upload

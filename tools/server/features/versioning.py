@@ -4,8 +4,6 @@ In a bucket that has never had versioning, each object is the only version of it
 version ID "null".
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 from dataclasses import replace

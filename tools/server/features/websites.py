@@ -3,8 +3,6 @@
 S3 serves websites on separate endpoints, whereas zs3 recognizes their requests with is_page().
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The actions that policies can name, and which of them concern objects or versions."""
 
-from __future__ import annotations
-
 import re
 
 from zs3 import BUCKET, OBJECT

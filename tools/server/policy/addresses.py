@@ -1,7 +1,5 @@
 """A client's address and protocol, for aws:SourceIp and aws:SecureTransport."""
 
-from __future__ import annotations
-
 import contextlib
 
 from zs3 import PROXY_HEADERS, Request, S3Error, Settings, is_loopback, parse_address, parse_host

@@ -1,10 +1,8 @@
 """The keys and operators of a policy's conditions, and how they compare values."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
-from datetime import timezone
+from datetime import UTC
 from typing import Literal, NamedTuple
 
 from zs3 import ACL, ENCRYPTION, MAX_PAGE_ITEMS, STORAGE_CLASS, S3Error, bounded_cache
@@ -112,7 +110,7 @@ def to_number(text: str) -> float:
     """Convert a Numeric value, or a complete date as seconds since the epoch. Raises ValueError."""
     if re.fullmatch(r"-?[0-9]+(\.[0-9]+)?", text):
         return float(text)
-    return parse_iso_date(text, timezone.utc) // 1
+    return parse_iso_date(text, UTC) // 1
 
 
 def complete_date(text: str) -> str:

@@ -1,7 +1,5 @@
 """What a policy can know about a request, and whether a statement applies to it."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

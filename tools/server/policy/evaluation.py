@@ -5,8 +5,6 @@ photos/cat.jpg. A PolicyContext is one name, and `applies` compares it with one 
 `evaluate` does that for whole policies. Start reading there.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Callable, Sequence

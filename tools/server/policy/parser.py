@@ -1,7 +1,5 @@
 """Parses and validates bucket policies and session policies."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re
@@ -246,7 +244,7 @@ def parse_bucket_policy(
     except json.JSONDecodeError as error:
         place = f"{error.msg}: line {error.lineno}, column {error.colno}"
         raise S3Error("MalformedPolicy", f"{ERRORS['MalformedPolicy'][1]} ({place})") from None
-    except (AttributeError, ValueError):  # something else is where a JSON object must be
+    except AttributeError, ValueError:  # something else is where a JSON object must be
         raise S3Error("MalformedPolicy") from None
 
 

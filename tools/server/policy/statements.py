@@ -1,7 +1,5 @@
 """A parsed policy: its statements, their conditions, and their patterns."""
 
-from __future__ import annotations
-
 import fnmatch
 import json
 import re
@@ -26,7 +24,7 @@ USER = re.compile("arn:aws:iam::[0-9]*:user/")  # a policy may name any account 
 ELEMENTS = {
     "Sid", "Effect", "Principal", "Action", "NotAction", "Resource", "NotResource", "Condition",
 }  # fmt: skip
-PolicyCondition = tuple[str, str, list[str]]  # an operator, a condition key and its values
+type PolicyCondition = tuple[str, str, list[str]]  # an operator, a condition key and its values
 
 
 class Statement(NamedTuple):

@@ -1,7 +1,5 @@
 """Serves thousands of clients with a few threads: one leader, and followers for slow requests."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math
@@ -315,7 +313,7 @@ class Server(HttpServer):
         """Return whether any connection is waiting to be accepted."""
         try:
             return bool(self._selector.select(0))
-        except (OSError, ValueError):  # server_close() has closed the selector
+        except OSError, ValueError:  # server_close() has closed the selector
             return False
 
     def _lead(self) -> bool:

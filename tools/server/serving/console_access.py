@@ -1,7 +1,5 @@
 """Tells the web console who can reach a file, and what a change would publish."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sys
@@ -284,7 +282,7 @@ def forecast_statement(store: Store, request: Request, text: str) -> dict[str, s
         policy = json.loads(stored)
         added = json.loads(shallow(text))
         others = as_list(policy["Statement"])
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         raise S3Error("MalformedPolicy") from None
     whole = json.dumps(policy | {"Statement": [*others, added]})
     parsed = validate_policy(whole, request.bucket, request.settings)

@@ -3,8 +3,6 @@
 A proxy could cache or alter single reads, so they travel in the body of a POST.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time

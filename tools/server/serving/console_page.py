@@ -1,7 +1,5 @@
 """Serves the web console's page, and isolates stored HTML from it."""
 
-from __future__ import annotations
-
 import base64
 import errno
 import functools

@@ -1,7 +1,5 @@
 """Finds out whether each disk has room, and whether its reads and writes succeed."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import mmap

@@ -1,7 +1,5 @@
 """Lets the log lines of many requests share one system call."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import sys

@@ -1,7 +1,5 @@
 """Starts the threads that the server needs, and reports those that wait or have crashed."""
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os
@@ -71,7 +69,7 @@ def start_job(name: str, run: Callable[..., Any], *arguments: Any) -> threading.
     """
     try:
         return start_thread(run_job, name, run, *arguments, name=name)
-    except (RuntimeError, MemoryError):
+    except RuntimeError, MemoryError:
         LAST_JOB_DELAY[0] = time.monotonic()
         warn_once("WARNING: the background job %s has to wait, because %s", name, NO_THREADS)
         return None

@@ -1,7 +1,5 @@
 """The request log as JSON, for --log-format."""
 
-from __future__ import annotations
-
 import json
 
 from zs3 import (

@@ -1,7 +1,5 @@
 """Rejects requests for other AWS services and for MinIO's admin API, in their own formats."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """Recognizes and routes requests for the server's own paths, such as /_zs3/status."""
 
-from __future__ import annotations
-
 import re
 from typing import cast
 

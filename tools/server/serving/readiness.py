@@ -1,7 +1,5 @@
 """What a health check asks of the full server besides its disk: its buckets, and its cluster."""
 
-from __future__ import annotations
-
 from zs3 import LIVENESS_PATH, READINESS_PATHS, Request, S3Error, Service, is_anonymous_read, when
 
 from ..storage.nodes import node_of

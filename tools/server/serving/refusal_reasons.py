@@ -1,7 +1,5 @@
 """Gives the log the likely mistake behind a wrong signature or an unknown access key."""
 
-from __future__ import annotations
-
 import functools
 import json
 from collections.abc import Mapping
@@ -34,7 +32,7 @@ def stored_access_keys(data_dir: str | None) -> frozenset[str] | None:
         return frozenset()
     try:
         return _read_stored_keys(path, *file_state(os.stat(path)))
-    except (OSError, ValueError, KeyError, TypeError, RecursionError):
+    except OSError, ValueError, KeyError, TypeError, RecursionError:
         return None
 
 

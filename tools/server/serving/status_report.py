@@ -1,7 +1,5 @@
 """The facts behind `zs3 status`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math
@@ -241,7 +239,7 @@ def _backup_report(directory: str) -> dict[str, Any] | None:
                     record["failure"] = failure
                     problems.append(failure)
                 destinations.append(record)
-        except (OSError, ValueError, LookupError, TypeError, AttributeError):
+        except OSError, ValueError, LookupError, TypeError, AttributeError:
             problems.append(
                 f"The result of `zs3 backup` is unreadable. Delete {path}, and repeat it."
             )

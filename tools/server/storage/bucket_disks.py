@@ -6,8 +6,6 @@ may do anything to its directories and links. The bucket also gets a marker, by 
 another disk is recognized. The operator deletes .disks/BUCKET if the disk is gone permanently.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools
@@ -208,7 +206,7 @@ class BucketDisks:
                 disk = KnownDisk(**json.load(file))
         except FileNotFoundError:
             return self._unsaved.get(bucket)
-        except (TypeError, ValueError, PermissionError):  # the file is damaged
+        except TypeError, ValueError, PermissionError:  # the file is damaged
             return KnownDisk()
         return disk if [*map(type, disk)] == [str, bool, str, str] else KnownDisk()
 

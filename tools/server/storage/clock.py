@@ -1,7 +1,5 @@
 """Measures ages even if the system clock is wrong."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import itertools
@@ -49,7 +47,7 @@ def uptime() -> float:
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
-Leaps = tuple[tuple[float, float], ...]  # for each jump: the time after it, and its seconds
+type Leaps = tuple[tuple[float, float], ...]  # for each jump: the time after it, and its seconds
 
 
 def merge_two_leaps(leaps: Leaps, now: float) -> Leaps:

@@ -1,7 +1,5 @@
 """Finds out which of the noted files are still corrupted, and tells the operator what to do."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from collections import defaultdict
@@ -103,7 +101,7 @@ class Review:
             info, content = self._files.open(file.path, *file.place)
             with contextlib.closing(content):
                 verify_source(info, content)
-        except (S3Error, OSError):
+        except S3Error, OSError:
             remember_damage(self._files, *file.place, state)
             return True
         return False

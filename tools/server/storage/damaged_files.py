@@ -4,8 +4,6 @@ Each note is a file in .verify/found. While the data directory cannot be written
 notes go to memory that all workers share, and last until the server stops.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import mmap

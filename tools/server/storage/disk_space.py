@@ -1,7 +1,5 @@
 """Reserves the space for a copy before it begins."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

@@ -1,7 +1,5 @@
 """The files of the full server: those of zs3.py, with several disks, caches and batches."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import errno

@@ -4,8 +4,6 @@ A hard disk or an SD card needs 10 ms or more for each flush. The lone file simp
 directory above a file. This file flushes only those that need it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools
@@ -75,7 +73,7 @@ def _sync_closest(flush: Callable[[str], None], directory: str) -> None:
     while True:
         try:
             return flush(f"{directory}/")
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             directory = os.path.dirname(directory)
 
 

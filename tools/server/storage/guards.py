@@ -1,7 +1,5 @@
 """Keeps the server from writing while it is read-only, or its data directory is gone."""
 
-from __future__ import annotations
-
 import errno
 
 from zs3 import Request, S3Error, Service, Settings, when

@@ -4,8 +4,6 @@ Removing a name is quick. Freeing the blocks is slow, and happens when the file'
 is closed. So the file is opened before it is unlinked, and another thread closes it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """Holds the names of a large directory in little memory: packed, or a window at a time."""
 
-from __future__ import annotations
-
 import functools
 import heapq
 import itertools
@@ -9,7 +7,7 @@ import os
 import zlib
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from zs3 import MiB, Names, names_from, read_changing
 
@@ -90,7 +88,7 @@ class PackedNames:
         return PackedNames(blocks)
 
 
-AllNames: TypeAlias = "list[str] | PackedNames"  # of a directory
+type AllNames = list[str] | PackedNames  # of a directory
 
 
 def sort_and_pack(names: Iterator[str]) -> PackedNames | None:

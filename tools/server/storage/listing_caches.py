@@ -14,8 +14,6 @@ max_queued_events. Neither keeps names that exceed a sixteenth of the available 
 A name may be listed although it has no file, because a listing looks at each file anyway.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import itertools

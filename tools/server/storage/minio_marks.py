@@ -1,7 +1,5 @@
 """Recognizes data that was imported from MinIO, and whose access rules its owner has chosen."""
 
-from __future__ import annotations
-
 import os
 import shlex
 

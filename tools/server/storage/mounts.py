@@ -1,7 +1,5 @@
 """Finds the disks that the system expects, but that are not mounted."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time

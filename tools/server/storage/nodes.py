@@ -1,7 +1,5 @@
 """What the server asks only of a cluster's store, and a standalone server's answers."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import Any, cast

@@ -20,8 +20,6 @@ Three rules protect the data:
    the parts are copied as in zs3.py. So a completion that fails destroys no part.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json
@@ -139,7 +137,7 @@ class JoinedFile:
         try:
             with open(f"{self.directory}/part-size", "rb") as file:
                 return int(file.read())
-        except (OSError, ValueError):  # it is sealed, or the file is damaged
+        except OSError, ValueError:  # it is sealed, or the file is damaged
             return 0
 
     def write(self, offset: int, size: int, body: Body) -> None:

@@ -1,7 +1,5 @@
 """Gives an upload the group, mode and POSIX ACL of its directory, and keeps private files so."""
 
-from __future__ import annotations
-
 import contextlib
 import stat
 from operator import attrgetter
@@ -36,7 +34,7 @@ def read_acl(path: str, name: str) -> bytes:
     """Return one of a file's POSIX ACLs, or b"" if it has none."""
     try:
         return os.getxattr(path, name) if name in os.listxattr(path) else b""
-    except (AttributeError, OSError):  # not Linux, or a disk without ACLs
+    except AttributeError, OSError:  # not Linux, or a disk without ACLs
         return b""
 
 

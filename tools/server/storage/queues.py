@@ -1,7 +1,5 @@
 """Queues and shared values for extensions, in files, so that all workers share them."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json
@@ -201,7 +199,7 @@ class Outbox:
         """Return the names of the messages on disk, oldest first. Raises OSError."""
         try:
             return sorted(filter(MESSAGE_NAME.fullmatch, os.listdir(self.directory)))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return []
 
     def settled_names(self) -> list[str]:
@@ -217,7 +215,7 @@ class Outbox:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 status = os.stat(path)  # fails if the change has just confirmed and renamed it
                 lines = MESSAGE_LINE.findall(file.read(status.st_size))
-        except (BlockingIOError, FileNotFoundError):
+        except BlockingIOError, FileNotFoundError:
             return None
         for line in reversed(lines):
             with contextlib.suppress(ValueError):  # a power failure has corrupted this line

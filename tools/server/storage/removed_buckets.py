@@ -21,8 +21,6 @@ A directory that zs3 may not write cannot store a stamp. Its stamp is "META=DIRE
 of both directories. If the first differs, the data directory was copied, and the stamp is void.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Checks whether servers on several machines can safely share a data directory."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

@@ -1,7 +1,5 @@
 """The store of a standalone server: zs3.FileStore, with versions, changes in place and batches."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import errno

@@ -1,7 +1,5 @@
 """The NAMEs of versions on disk, which versioned_files.py describes."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re
@@ -34,7 +32,7 @@ SINCE = "zs3-noncurrent"
 NAMELESS = VersionName(NULL)  # stands for the NAME of a current null version that has none
 MAX_FOLDERS = 400  # how many of a key's slashes become directories; paths and recursion are limited
 NAME_FORM = re.compile("[0-9a-f]{16}([0-9a-f]{8}|null)m?")
-Place = tuple[str, str]  # a bucket and a key
+type Place = tuple[str, str]  # a bucket and a key
 
 
 def name_header(name: VersionName, key: str) -> dict[str, str]:

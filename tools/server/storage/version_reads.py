@@ -1,7 +1,5 @@
 """Reads, lists and prunes the versions that versioned_files.py stores."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import heapq

@@ -31,8 +31,6 @@ Reads, writes and lifecycle rules all interpret each state the same way, so no r
 - A bucket with a directory in .versions is versioned, even if its configuration is lost.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools
@@ -107,7 +105,7 @@ from .version_names import (
 )
 from .versions import APPEND_ONLY, check_appendable, is_the_object
 
-FoundFile = tuple[str, ObjectInfo]  # a file's path and its metadata
+type FoundFile = tuple[str, ObjectInfo]  # a file's path and its metadata
 PREPARE_SECONDS = 20.0  # the time limit for the first step of a batch, which may copy files
 
 

@@ -1,7 +1,5 @@
 """What the operations know about the versions of objects, whichever store keeps them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Keeps the names of a large directory up to date with the changes that Linux reports."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

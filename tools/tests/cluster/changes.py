@@ -1,7 +1,5 @@
 """Random changes to buckets, versions, tags and locks, as commands for the log of a cluster."""
 
-from __future__ import annotations
-
 import base64
 import random
 

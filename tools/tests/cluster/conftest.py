@@ -1,7 +1,5 @@
 """The fixtures of the cluster tests."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path

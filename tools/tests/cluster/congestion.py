@@ -4,8 +4,6 @@
 
 As in `Peers`, timeouts follow the last round trip, and a node skips a peer that has missed one."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import sys

@@ -18,8 +18,6 @@ At the end, all nodes run. The cluster must become complete by itself if every r
 somewhere. Otherwise, an operator follows its advice literally, and it must become complete then.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import functools

@@ -3,8 +3,6 @@
 The nodes are the real code on real files. Only the free space and the errors are simulated.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import errno

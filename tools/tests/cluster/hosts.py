@@ -3,8 +3,6 @@
 Each host has its own name, its own /etc/hosts as Debian writes it, and a small ext4 disk. The
 namespaces belong to processes that wait for their standard input, so they end with the test."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

@@ -3,8 +3,6 @@
 A test sees what an operator and a client see: commands, directories and responses.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import io

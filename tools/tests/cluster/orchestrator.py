@@ -11,8 +11,6 @@ check: `?replicated=true` on all nodes, or `?maintenance=true` on the node that 
 3. In the end, each node lists exactly the objects that the clients have written.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

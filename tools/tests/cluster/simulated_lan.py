@@ -1,7 +1,5 @@
 """Simulated machines that get and lose IP addresses. Nodes see them through their UDP sockets."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import errno

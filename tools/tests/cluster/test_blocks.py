@@ -1,7 +1,5 @@
 """The files in which a node stores its blocks, and their flushes to the disk."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

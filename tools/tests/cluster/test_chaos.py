@@ -1,7 +1,5 @@
 """Short runs of tools/dev/chaos.py, and the checker of its histories."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

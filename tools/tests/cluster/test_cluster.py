@@ -1,7 +1,5 @@
 """Clusters of real processes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Self-repair when corruption meets another condition: a short log, an upgrade or a full disk."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import shutil

@@ -1,7 +1,5 @@
 """The status says how large the objects are, and how much distinct data they hold."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

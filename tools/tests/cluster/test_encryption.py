@@ -10,7 +10,7 @@ import socket
 import ssl
 import subprocess
 import threading
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -192,7 +192,7 @@ def test_a_certificate_that_only_one_side_would_accept_is_not_loaded(cluster):
 
 @pytest.mark.heavy
 def test_the_status_warns_before_an_intermediate_certificate_expires(cluster, monkeypatch):
-    monkeypatch.setattr(trustme, "DEFAULT_EXPIRY", datetime.now(timezone.utc) + timedelta(29))
+    monkeypatch.setattr(trustme, "DEFAULT_EXPIRY", datetime.now(UTC) + timedelta(29))
     intermediate = cluster.authority.issuer.create_child_ca()
     monkeypatch.undo()
     chain = intermediate.issue_cert(NODE_NAME).private_key_and_cert_chain_pem
@@ -203,7 +203,7 @@ def test_the_status_warns_before_an_intermediate_certificate_expires(cluster, mo
 @pytest.mark.heavy
 def test_the_status_warns_about_a_certificate_after_a_byte_order_mark(cluster):
     issued = cluster.authority.issuer.issue_cert(
-        NODE_NAME, not_after=datetime.now(timezone.utc) + timedelta(29)
+        NODE_NAME, not_after=datetime.now(UTC) + timedelta(29)
     )
     chain = issued.cert_chain_pems[0].bytes() + cluster.authority.issuer.cert_pem.bytes()
     content = codecs.BOM_UTF8 + chain + issued.private_key_pem.bytes()

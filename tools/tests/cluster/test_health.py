@@ -1,7 +1,5 @@
 """A cluster finds its own corruption, repairs what it can, and tells the truth about the rest."""
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

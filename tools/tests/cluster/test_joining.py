@@ -1,7 +1,5 @@
 """Nodes that join a cluster with metadata of their own, or need a snapshot."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Kademlia: lookups among thousands of nodes in one process."""
 
-from __future__ import annotations
-
 import bisect
 import math
 import random

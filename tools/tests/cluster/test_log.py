@@ -1,7 +1,5 @@
 """Simulated histories: the log stays linearizable, and a node that rejoins undoes nothing."""
 
-from __future__ import annotations
-
 import pytest
 
 from tools.tests.cluster import congestion, simulation, splits

@@ -1,8 +1,6 @@
 """Members of a cluster that join, fail, leave and return, and their blocks, as operators and
 clients see them. test_losses.py has the losses of several nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

@@ -4,8 +4,6 @@ With few objects, it is a part of the suite. With as many as are named, it also 
 upgrade takes:  ZS3_OBJECTS=10000 python -m pytest -s -m "" tools/tests/cluster/test_upgrade.py
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """Simulated clusters of any size, with or without zones."""
 
-from __future__ import annotations
-
 import collections
 
 import pytest

@@ -1,7 +1,5 @@
 """An owner who runs the commands of any release for months, and notes the outcome of each."""
 
-from __future__ import annotations
-
 import calendar
 import contextlib
 import datetime

@@ -1,7 +1,5 @@
 """`zs3 users add --env-file` reads files as people save them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import string

@@ -1,7 +1,5 @@
 """`zs3 run`: its command, its signals, and what it leaves behind."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

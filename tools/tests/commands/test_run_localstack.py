@@ -1,7 +1,5 @@
 """The commands of the guide "Migrating from LocalStack"."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """`zs3 status`, `zs3 verify` and the metrics in a cluster of three processes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

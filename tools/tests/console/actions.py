@@ -1,7 +1,5 @@
 """Each action of the web console that changes something: how a user does it, and what it names."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

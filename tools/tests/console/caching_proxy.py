@@ -1,7 +1,5 @@
 """An nginx that compresses, caches every response, and has its own 404 page."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import os

@@ -1,7 +1,5 @@
 """Servers, Chromium and signed-in tabs for the tests of the web console."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections.abc import Iterator

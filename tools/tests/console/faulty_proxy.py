@@ -1,7 +1,5 @@
 """A proxy in front of the console that delays, fails and drops the responses to some requests."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import http.server

@@ -6,8 +6,6 @@
 3. A button that is shown works, or explains why it cannot before it changes anything.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterator

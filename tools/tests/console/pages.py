@@ -1,7 +1,5 @@
 """Helpers for the tests of the web console."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -1,7 +1,5 @@
 """The kinds of bucket, the identities and the other clients with which each action is tried."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

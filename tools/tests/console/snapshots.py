@@ -1,7 +1,5 @@
 """What a server stores, and what an anonymous client can read of it."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

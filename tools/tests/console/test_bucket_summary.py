@@ -1,7 +1,5 @@
 """The web console shows what can delete, lock or publish a bucket's files."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Creating, configuring and deleting buckets in the web console."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """The POST that carries the console's checks, and what a check may reveal."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 

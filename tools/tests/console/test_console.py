@@ -1,7 +1,5 @@
 """Which requests get the web console, and with which security headers."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

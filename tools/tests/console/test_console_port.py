@@ -1,7 +1,5 @@
 """--page-port: the web console on a separate port, and stored documents without a sandbox."""
 
-from __future__ import annotations
-
 import re
 import urllib.error
 import urllib.request

@@ -1,7 +1,5 @@
 """A failed request has a message and a way on, and a change keeps the user's place."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.presets import add_key

@@ -1,7 +1,5 @@
 """Downloading files and ZIP archives in the web console."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import time

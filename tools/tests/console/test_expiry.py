@@ -1,7 +1,5 @@
 """A restored file stays restored, whatever the lifecycle rules say."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

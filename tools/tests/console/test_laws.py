@@ -1,7 +1,5 @@
 """Every action of the web console, with every identity and kind of bucket, keeps laws.py."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

@@ -1,7 +1,5 @@
 """The list of a folder in the web console: order, search, thumbnails and selection."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Each change says what was done, what was not, and what is unknown, also behind a bad proxy."""
 
-from __future__ import annotations
-
 import pytest
 
 from tools.tests.console import situations

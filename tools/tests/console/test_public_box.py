@@ -1,7 +1,5 @@
 """The box in a bucket's settings publishes its files with a statement of the bucket policy."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 

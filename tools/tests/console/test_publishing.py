@@ -1,7 +1,5 @@
 """The console asks before a file becomes public, unless the page has said so already."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.public_buckets import public_policy

@@ -1,7 +1,5 @@
 """The console asks before anything permanent, and names what goes."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.presets import add_key

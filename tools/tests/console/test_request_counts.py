@@ -1,7 +1,5 @@
 """The console checks many files with few requests."""
 
-from __future__ import annotations
-
 import pytest
 
 from tools.tests.console.pages import select_all

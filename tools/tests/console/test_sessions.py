@@ -1,7 +1,5 @@
 """Nothing of a user stays usable or readable in the console once the session has ended."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

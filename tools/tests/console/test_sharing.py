@@ -1,7 +1,5 @@
 """Shared links, and how the web console marks what is public."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

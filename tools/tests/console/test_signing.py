@@ -1,7 +1,5 @@
 """The web console's signatures, and its page "How requests are signed"."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import json

@@ -1,7 +1,5 @@
 """The page "Status" shows every fact that `zs3 status` shows."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

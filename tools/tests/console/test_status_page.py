@@ -1,7 +1,5 @@
 """The status page of the web console, in headless Chromium."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from pathlib import Path

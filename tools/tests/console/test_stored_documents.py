@@ -1,7 +1,5 @@
 """Stored HTML documents cannot read the secret key that a user enters in the web console."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

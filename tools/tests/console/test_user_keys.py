@@ -1,7 +1,5 @@
 """Adding, disabling and removing users on the web console's Users page."""
 
-from __future__ import annotations
-
 import configparser
 import json
 import shlex

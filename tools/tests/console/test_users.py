@@ -1,7 +1,5 @@
 """Signing in to the web console, and what each user sees."""
 
-from __future__ import annotations
-
 import shlex
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Previous versions and deleted files in the web console."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Previews and details of files in the web console."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A user's visit to the bucket docs, for tests of single rules."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Render the Helm chart, alone or for a stand-in for Kubernetes, and read the result."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.server

@@ -1,7 +1,5 @@
 """The server accepts what the chart renders. tools/dev/check_chart.py tries it in Kubernetes."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

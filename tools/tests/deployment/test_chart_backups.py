@@ -1,7 +1,5 @@
 """The chart's CronJob and its restore. tools/dev/check_chart.py runs them in Kubernetes."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 

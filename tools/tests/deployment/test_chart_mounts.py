@@ -1,7 +1,5 @@
 """Servers, backups and restores mount the same directory of the data volume."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

@@ -1,7 +1,5 @@
 """The chart runs several servers on one claim, and their number never decides where the data is."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator
@@ -26,7 +24,7 @@ from tools.tests.deployment.charts import (
 
 pytestmark = NEEDS_HELM
 
-Values = dict[str, Any]
+type Values = dict[str, Any]
 
 AT_ROOT: Values = {"persistence": {"existingClaim": "shared"}}
 IN_SUB_PATH: Values = {"persistence": {"existingClaim": "shared", "subPath": "apps/zs3"}}

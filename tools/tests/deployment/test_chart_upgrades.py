@@ -1,7 +1,5 @@
 """The chart refuses the changes to an installed release that would do harm, and no others."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import shutil

@@ -1,7 +1,5 @@
 """ZS3_EVICT works in the image, in the standalone chart's container and under systemd."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 A Device says how its image differs. Each function in FEATURES then uses one part of zs3 on that
 device, and checks the result. If zs3 exits with an error instead, the function raises Stopped."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

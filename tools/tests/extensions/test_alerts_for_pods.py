@@ -1,7 +1,5 @@
 """The alert rules hold for several releases, for pods that come and go, and if scrapes fail."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

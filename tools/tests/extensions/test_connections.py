@@ -1,7 +1,5 @@
 """Connections to another server: when they time out, and how they read responses."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import io

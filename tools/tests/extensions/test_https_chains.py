@@ -1,7 +1,5 @@
 """A certificate chain that was put together by hand works, or a message names the mistake."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import re

@@ -1,7 +1,5 @@
 """Which certificates zs3's own clients accept, and that the guides' certificates work."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import ssl

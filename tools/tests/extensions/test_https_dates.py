@@ -1,7 +1,5 @@
 """The status names the dates for which clients reject a certificate, and no other dates."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

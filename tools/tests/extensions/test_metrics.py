@@ -1,7 +1,5 @@
 """tools/extensions/metrics.py: metrics of requests, buckets and health, and access to them."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hmac

@@ -4,8 +4,6 @@ A story is a generator. It yields once its servers have started, once it has cau
 once it has applied the remedy. Prometheus's rules are then evaluated on the three real scrapes.
 """
 
-from __future__ import annotations
-
 import ast
 import base64
 import contextlib
@@ -156,7 +154,7 @@ def failed_backup(site):
 
 def expiring_certificate(site):
     def issue(days_left):
-        end = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days_left)
+        end = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days_left)
         dates = {"not_before": end - datetime.timedelta(90), "not_after": end}
         certificate = trustme.CA().issue_cert("localhost", **dates)
         certificate.private_key_and_cert_chain_pem.write_to_path(site.top / "new.pem")

@@ -1,7 +1,5 @@
 """--extension=tracing shows what a client sends and receives, but no secret and no object."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

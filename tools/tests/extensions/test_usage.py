@@ -1,7 +1,5 @@
 """tools/extensions/usage.py: the sizes of buckets, and quotas."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

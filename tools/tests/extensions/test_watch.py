@@ -1,7 +1,5 @@
 """tools/extensions/watch.py: which changes listeners get, and for how long."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

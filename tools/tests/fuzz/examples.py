@@ -2,8 +2,6 @@
 
 The fuzzer replaces BUCKET, UPLOAD, VERSION and ETAG with the names of things that exist."""
 
-from __future__ import annotations
-
 import base64
 import json
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 A *shape* is a request with a long text in one place. It is repeated with new texts for as long as
 the server's memory grows. tracemalloc measures, so the results don't depend on the allocator."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools
@@ -56,7 +54,7 @@ POLICY = {
         "Resource": ["arn:aws:s3:::photos/*/${aws:Referer}", "arn:aws:s3:::photos/k"],
     },
 }
-Shape = Callable[[str], Call]
+type Shape = Callable[[str], Call]
 
 
 def with_header(name: str, text: str) -> Call:

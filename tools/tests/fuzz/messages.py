@@ -3,8 +3,6 @@
 Most changes are made before the request is signed, so that they reach the parsers behind the
 signature check. The others are made afterwards, to the signature or to the bytes on the wire."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hmac

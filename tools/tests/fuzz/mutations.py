@@ -2,8 +2,6 @@
 
 Text is Unicode. A surrogate such as \\udcff stands for a byte that is not valid UTF-8."""
 
-from __future__ import annotations
-
 import copy
 import json
 import re

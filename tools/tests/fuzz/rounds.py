@@ -3,8 +3,6 @@
 A finding is a server that has exited, a traceback in its log, status 500, a response that is
 missing or is not valid HTTP, or a request that takes more than MAX_CPU_SECONDS."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

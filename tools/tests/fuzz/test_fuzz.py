@@ -1,7 +1,5 @@
 """Changed requests cause no crash, traceback, status 500 or missing response. See __main__.py."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import sys

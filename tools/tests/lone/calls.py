@@ -1,7 +1,5 @@
 """Calls of S3 operations, and the requests that botocore's model of the API makes of them."""
 
-from __future__ import annotations
-
 import dataclasses
 import urllib.parse
 from collections.abc import Callable, Iterator, Mapping
@@ -109,7 +107,7 @@ class Call:
 
 # --- The ways in which clients send a request ---
 
-Way = Callable[[Client, Message], Answer]
+type Way = Callable[[Client, Message], Answer]
 
 
 def signed_by(credential: tuple[str, str, str]) -> Way:

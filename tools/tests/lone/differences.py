@@ -3,8 +3,6 @@
 In all but CONFLICT, the lone file refuses the request, names the feature, and changes nothing. Any
 other difference is a fault, and gets no row."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

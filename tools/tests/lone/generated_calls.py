@@ -2,8 +2,6 @@
 
 A member that no table here names gets the values of its enumeration or its type."""
 
-from __future__ import annotations
-
 import base64
 import functools
 import random

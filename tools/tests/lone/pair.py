@@ -1,7 +1,5 @@
 """The lone file and the full server, which get the same calls and must stay alike."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Container, Iterable
@@ -44,7 +42,7 @@ SOURCE_HEADERS = {
     "x-amz-storage-class": "REDUCED_REDUNDANCY",
 }
 
-State = dict[str, Answer]  # a request that reads something -> its response
+type State = dict[str, Answer]  # a request that reads something -> its response
 
 
 class Seen(NamedTuple):

@@ -2,8 +2,6 @@
 
 The operations come from the lone file's routes, and their members from botocore's model of S3."""
 
-from __future__ import annotations
-
 import random
 import re
 

@@ -1,7 +1,5 @@
 """Write users, groups, policies and service accounts into a volume, in MinIO's format."""
 
-from __future__ import annotations
-
 import base64
 import json
 

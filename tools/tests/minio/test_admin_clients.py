@@ -1,7 +1,5 @@
 """Admin requests reach their routes from any client, and the bucket minio keeps its objects."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 from urllib.parse import urlsplit

@@ -2,8 +2,6 @@
 
 The results must be equal, apart from the differences that docs/reference/minio.md lists."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import threading

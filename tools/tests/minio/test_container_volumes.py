@@ -2,8 +2,6 @@
 
 The volumes are real directories. Only the kernel's table of mounts is a fake."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The container image, started in the ways in which projects start MinIO's, Bitnami's and mc's."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """zs3 import-minio, on volumes that are written here in the formats of MinIO and RustFS."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import errno

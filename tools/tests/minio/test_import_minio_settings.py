@@ -1,7 +1,5 @@
 """zs3 import-minio translates bucket settings that MinIO stores in forms that S3 does not have."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The --acl option that zs3 import-minio suggests gives no user more than MinIO did."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -1,7 +1,5 @@
 """An import from MinIO keeps each version, and `zs3 server` allows no more than MinIO did."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sys

@@ -4,8 +4,6 @@ A setup is a bucket with a policy and an entry in MINIO_DEFAULT_BUCKETS, a user,
 account, and temporary credentials with a session policy. All setups share a volume. For a long run,
 set SWAP_SETUPS=300, and SWAP_SEED."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

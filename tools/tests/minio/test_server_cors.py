@@ -1,7 +1,5 @@
 """Under `zs3 server`, a bucket's CORS rules replace the default, but reveal no private bucket."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.boto import client

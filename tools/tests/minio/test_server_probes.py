@@ -1,7 +1,5 @@
 """The responses of `zs3 server` during an import."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

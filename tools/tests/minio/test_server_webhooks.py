@@ -1,7 +1,5 @@
 """Webhooks that were set up for MinIO: the authorities that they trust, and expired objects."""
 
-from __future__ import annotations
-
 import shutil
 import ssl
 import subprocess

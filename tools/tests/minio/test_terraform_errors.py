@@ -3,8 +3,6 @@
 With any other text, `plan` stops. The rows are what version 3.40 of the provider compares, for the
 resources that zs3 supports. Real MinIO has to pass too."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 

@@ -1,7 +1,5 @@
 """tools/extensions/users.py with the real `mc admin`, as setup scripts use it."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,13 +1,11 @@
 """RunningServer.advance(): time passes for lifecycle rules, retention and presigned URLs."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -59,7 +57,7 @@ def test_objects_expire_by_their_own_age(server):
     now = server.advance(days=29)
     s3.put_object(**PHOTOS, Key="young")
     assert keys(s3) == ["copied", "old", "young"]
-    assert abs(now - datetime.now(timezone.utc) - timedelta(days=29)) < timedelta(minutes=1)
+    assert abs(now - datetime.now(UTC) - timedelta(days=29)) < timedelta(minutes=1)
     assert now <= s3.head_object(**PHOTOS, Key="young")["LastModified"] < now + timedelta(minutes=1)
     server.advance(days=2)
     assert keys(s3) == ["young"]
@@ -145,7 +143,7 @@ def test_date_conditions_use_the_advanced_time(server):
 def test_advances_from_several_threads_add_up(server):
     with ThreadPoolExecutor(3) as threads:
         last = max(threads.map(server.advance, [10, 10, 10]))
-    assert abs(last - datetime.now(timezone.utc) - timedelta(days=30)) < timedelta(minutes=1)
+    assert abs(last - datetime.now(UTC) - timedelta(days=30)) < timedelta(minutes=1)
 
 
 def test_advancing_a_stopped_server_is_a_ValueError(server):

@@ -1,7 +1,5 @@
 """zs3.start(any_credentials=True)."""
 
-from __future__ import annotations
-
 import urllib.request
 
 import boto3

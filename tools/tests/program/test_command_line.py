@@ -1,7 +1,5 @@
 """The command line: flags, variables, the banner, --check, the logs."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """What the command line tells a new user: the help, hints and the banner."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

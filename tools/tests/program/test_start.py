@@ -1,7 +1,5 @@
 """zs3.start(): a server in the process of a test."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import gc

@@ -1,7 +1,5 @@
 """The obvious command starts a server, or says what to do instead."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

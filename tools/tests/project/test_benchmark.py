@@ -1,7 +1,5 @@
 """benchmark.py: its load generators count correctly, and short runs report every row."""
 
-from __future__ import annotations
-
 import http.server
 import itertools
 import os

@@ -2,8 +2,6 @@
 
 A new setting fails these tests until it has a row. tools/dev/README.md has the steps."""
 
-from __future__ import annotations
-
 import json
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Requests do not become slower unnoticed."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

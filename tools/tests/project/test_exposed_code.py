@@ -1,7 +1,5 @@
 """tools/dev/exposed_code.py has a stage for all the code that it sees strangers run."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys

@@ -1,7 +1,5 @@
 """The shipped files form the layers of tools/README.md, and tools/dev/layers.py notices if not."""
 
-from __future__ import annotations
-
 import pytest
 
 import layers

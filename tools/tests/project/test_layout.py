@@ -1,7 +1,5 @@
 """Commands and tests stay independent of each other, and the maps stay complete."""
 
-from __future__ import annotations
-
 import ast
 import importlib.util
 import re

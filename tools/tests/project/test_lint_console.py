@@ -1,7 +1,5 @@
 """tools/dev/lint_console.py reports findings with the file and line in tools/console."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The sdist, the wheel, a git URL, the bundle as a module, and the types. Without a network."""
 
-from __future__ import annotations
-
 import contextlib
 import email
 import filecmp

@@ -1,7 +1,5 @@
 """If zs3 is missing or broken, the manual's recipes stop before a suite can reach the real S3."""
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

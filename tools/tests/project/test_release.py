@@ -1,7 +1,5 @@
 """tools/dev/release.py builds the same files twice, and refuses what does not fit together."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

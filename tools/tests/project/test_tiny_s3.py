@@ -1,7 +1,5 @@
 """docs/examples/tiny_s3.py responds as zs3.py does, and real clients can use it."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import datetime

@@ -1,7 +1,5 @@
 """A reader who types the commands of docs/reading.md into a new clone sees what the page shows."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The walkthroughs work from start to finish, and print what their pages show."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Behavior on macOS, tested on Linux with `os` functions that imitate it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from support.servers import ACL, CHANGED, Server

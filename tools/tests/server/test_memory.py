@@ -1,7 +1,5 @@
 """Memory does not grow with objects, and grows little with transfers."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -4,8 +4,6 @@ The requests come from the server's own tables and the fuzzer's examples, so the
 routes. TENANT is the admin of the public website `site`. The bucket `payroll` is private, and the
 directory `outside` is next to the data directory. Both contain the text PRIVATE."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator

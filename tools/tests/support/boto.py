@@ -1,7 +1,5 @@
 """Helpers for tests that use boto3."""
 
-from __future__ import annotations
-
 import urllib.parse
 from typing import Any
 

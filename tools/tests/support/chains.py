@@ -2,9 +2,7 @@
 
 trustme cannot choose a CA's dates, and adds all that strict verification asks for."""
 
-from __future__ import annotations
-
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 from cryptography import x509
@@ -28,7 +26,7 @@ def issue(name, issuer=None, days=(-1, 90), is_ca=False, key=None):
     key = key or ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name.from_rfc4514_string(f"CN={name}")
     issuer = issuer or Issued(subject, key, "")
-    begins, ends = (datetime.now(timezone.utc) + timedelta(each) for each in days)
+    begins, ends = (datetime.now(UTC) + timedelta(each) for each in days)
     certificate = (
         x509.CertificateBuilder(issuer.subject, subject, key.public_key())
         .serial_number(x509.random_serial_number())

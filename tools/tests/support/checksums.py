@@ -1,7 +1,5 @@
 """Checksums and ETags, computed independently of the server."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import zlib

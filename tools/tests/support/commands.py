@@ -1,7 +1,5 @@
 """Runs zs3's commands that start servers."""
 
-from __future__ import annotations
-
 from support.servers import Program, program
 
 # Like `python zs3.py`, which would compile the file each time.

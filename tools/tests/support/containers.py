@@ -4,8 +4,6 @@ No registry is needed: the base is Debian 13, built by mmdebstrap, with a copy o
 Podman keeps all its state in a temporary directory, and containers have no network unless a test
 asks for it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

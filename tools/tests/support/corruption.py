@@ -1,7 +1,5 @@
 """Corrupt stored files as a failing disk does: without changing their modification times."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The project's Markdown pages, for tests that check them."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 

@@ -1,7 +1,5 @@
 """Fill the buckets of --evict, and look at what is left."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

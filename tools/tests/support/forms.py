@@ -1,7 +1,5 @@
 """Build, sign and send the HTML forms of presigned POST uploads."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import json

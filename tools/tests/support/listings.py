@@ -1,14 +1,12 @@
 """Fill buckets and page through their listings."""
 
-from __future__ import annotations
-
 import urllib.parse
 from collections.abc import Iterable, Iterator
 
 import zs3
 from support.client import Answer, Client
 
-Page = tuple[list[str], list[str], bool]  # keys, common prefixes, whether more follow
+type Page = tuple[list[str], list[str], bool]  # keys, common prefixes, whether more follow
 
 
 def page_of(answer: Answer, encoded: bool = True) -> Page:

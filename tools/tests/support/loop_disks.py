@@ -1,7 +1,5 @@
 """Real file systems in image files, mounted in a private namespace."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Marks that choose when a test runs, and against which stores. See fixtures.py."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.samples import is_possible

@@ -1,7 +1,5 @@
 """MinIO's Python clients, for tests of `zs3 server` and of the real MinIO."""
 
-from __future__ import annotations
-
 import json
 
 from minio import Minio, MinioAdmin

@@ -1,7 +1,5 @@
 """Generate policies for MinIO, and the requests that show what they allow."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 OBJECT_ACTIONS = """GetObject GetObject PutObject PutObject DeleteObject GetObjectVersion

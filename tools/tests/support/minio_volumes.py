@@ -1,7 +1,5 @@
 """Write volumes in the formats of MinIO and RustFS, and import them."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

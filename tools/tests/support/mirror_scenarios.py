@@ -12,8 +12,6 @@ Every content is unique, so the model finds its copies by reading files. The inv
 4. The exit status 0, and `caught_up`, mean that the result is complete, also after interruptions.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import io

@@ -1,7 +1,5 @@
 """A source and a target for tests of the mirror and `zs3 restore`, and faults between them."""
 
-from __future__ import annotations
-
 import calendar
 import contextlib
 import http.client

@@ -1,7 +1,5 @@
 """A private mount namespace, in which a test can mount and unmount disks under its servers."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 from collections.abc import Iterator

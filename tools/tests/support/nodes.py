@@ -1,7 +1,5 @@
 """Start a cluster of real processes."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -1,7 +1,5 @@
 """A standalone server whose files a test changes by hand, as their owner would."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A cluster node that runs alone in the process of the test, and a peer that talks to it."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 from typing import Any

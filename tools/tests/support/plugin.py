@@ -1,7 +1,5 @@
 """Runs pytest in another directory, with this copy of zs3 and of its pytest plugin."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

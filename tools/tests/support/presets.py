@@ -1,7 +1,5 @@
 """Creates access keys through the route of `zs3 users` and the web console."""
 
-from __future__ import annotations
-
 import json
 
 from support.client import Answer, Client

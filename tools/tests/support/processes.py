@@ -1,7 +1,5 @@
 """Look at the processes of a server, and pause them."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess
@@ -28,7 +26,7 @@ def all_workers_serve(pid: int) -> bool:
             return True
         is_asleep = "State:\tS" in Path(f"/proc/{pid}/status").read_text()
         workers = children(pid)
-    except (FileNotFoundError, ProcessLookupError):  # it has exited
+    except FileNotFoundError, ProcessLookupError:  # it has exited
         return False
     return is_asleep and bool(workers) and all(map(all_workers_serve, workers))
 

@@ -1,7 +1,5 @@
 """Configure a real nginx."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

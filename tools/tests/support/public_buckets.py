@@ -1,7 +1,5 @@
 """Make a bucket's objects public, in the ways that an owner has."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run the real MinIO, and send the same requests to it and to zs3."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import io

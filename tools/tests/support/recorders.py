@@ -1,7 +1,5 @@
 """A recorder and its target in this process. The recorder's bucket holds five clips."""
 
-from __future__ import annotations
-
 import os
 
 from support.eviction import KIB

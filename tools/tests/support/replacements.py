@@ -3,8 +3,6 @@
 Without this check, `zs3.OLD_NAME = 1` would add a name that nothing reads, and a test would go on
 passing without the condition that it describes. monkeypatch.setattr() makes the same check."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A model of the backups that the manual promises to keep."""
 
-from __future__ import annotations
-
 import datetime
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Keys, bodies and other values that tests of several subjects use."""
 
-from __future__ import annotations
-
 import random
 import sys
 

@@ -1,7 +1,5 @@
 """Temporary credentials for the tests' own client."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 

@@ -1,7 +1,5 @@
 """Request signatures and presigned URLs, computed independently of the server."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import time

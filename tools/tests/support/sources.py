@@ -1,7 +1,5 @@
 """Copy parts of this checkout, while other tests are running from it."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Helpers for tests that call a store directly, without HTTP."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -1,7 +1,5 @@
 """Send a body in each of the encodings that S3 accepts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from support.checksums import checksum, md5_base64, sha256_hex

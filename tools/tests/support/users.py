@@ -1,7 +1,5 @@
 """A client for MinIO's admin API, and policies for the tests of the extension users."""
 
-from __future__ import annotations
-
 import json
 
 from support.client import Answer, Client

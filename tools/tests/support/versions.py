@@ -1,7 +1,5 @@
 """Requests and checks for buckets with versioning."""
 
-from __future__ import annotations
-
 import urllib.parse
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Unsigned requests with exactly the headers that a test gives."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 from urllib.parse import urlsplit

@@ -3,8 +3,6 @@
 The shell has its own network, processes and system directories, so the commands run unchanged,
 with port 9000 and /etc, and leave nothing behind. For root, it also has a real systemd."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """One request for each way in which a standalone server changes its disk."""
 
-from __future__ import annotations
-
 import functools
 import json
 from collections.abc import Callable
@@ -10,7 +8,7 @@ from support.checksums import md5_base64
 from support.client import Answer, Client, tagging
 from support.versions import delete, id_of, set_versioning
 
-Write = Callable[[], Answer]
+type Write = Callable[[], Answer]
 
 LARGE_PART = bytes(5 << 20)  # the smallest part that is written in place
 LOCKABLE = {"x-amz-bucket-object-lock-enabled": "true"}

@@ -5,8 +5,6 @@ reference's limits: fixtures write different objects, a wider fixture that sets 
 every test that it outlives, and getfixturevalue() sets up no wider fixture with its own options.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from dataclasses import dataclass, field

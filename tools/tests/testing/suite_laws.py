@@ -5,8 +5,6 @@ order   The same setups, tests and teardowns run, in the same order, as without 
 alone   A test finds the same data, requests, events and region in the suite as alone.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

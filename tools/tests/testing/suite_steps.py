@@ -4,8 +4,6 @@ Each setup, teardown and test is a step. It writes a line to $SUITE_LOG, and sen
 $AWS_ENDPOINT_URL_S3, as an SDK would. Importing boto3 would take longer than the whole suite.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import http.client

@@ -1,7 +1,5 @@
 """A received request says which naming rule its bucket has broken."""
 
-from __future__ import annotations
-
 import pytest
 from botocore.exceptions import ClientError
 

@@ -1,7 +1,5 @@
 """With use_zs3, each test starts with the data of setUpClass."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import shutil

@@ -1,7 +1,5 @@
 """The credentials that a test server accepts."""
 
-from __future__ import annotations
-
 import pytest
 from botocore.config import Config
 

@@ -1,7 +1,5 @@
 """use_zs3, the decorator for unittest."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Failures on demand, and the list of received requests."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A test that forks, as multiprocessing does, leaves its server undisturbed."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import threading

@@ -1,7 +1,5 @@
 """The three laws of testing/suite_laws.py hold for suites in many styles."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

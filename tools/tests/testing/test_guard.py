@@ -3,8 +3,6 @@
 Nothing is sent even if the guard fails: every name resolves to a listener on this machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

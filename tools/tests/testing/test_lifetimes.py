@@ -1,7 +1,5 @@
 """Fixtures that outlive a test, and what a test with zs3 leaves behind."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """With use_zs3, the decorated classes of a module start with the data of setUpModule."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """The pytest plugin, in test suites of its own."""
 
-from __future__ import annotations
-
 import re
 import socket
 

@@ -1,7 +1,5 @@
 """The features that need private names of Python or pytest. CI also runs them on a newer Python."""
 
-from __future__ import annotations
-
 import multiprocessing
 
 import pytest

@@ -1,7 +1,5 @@
 """What pytest runs around a test doesn't depend on the tests before it."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A region that a suite sets stays, and a suite without a region gets us-east-1."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.plugin import assert_passes

@@ -1,7 +1,5 @@
 """Restoring a fixture's data also handles events, existing buckets and the test's own settings."""
 
-from __future__ import annotations
-
 from support.plugin import assert_passes
 
 SUITE = """

@@ -1,7 +1,5 @@
 """Each test starts with the data of its class, module and session fixtures."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Keeping a fixture's data and region does not disturb the rest of the suite."""
 
-from __future__ import annotations
-
 from support.plugin import assert_passes
 
 SUITE = """

@@ -1,7 +1,5 @@
 """use_zs3 covers classes and functions of any shape. test_generated_suites.py combines them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

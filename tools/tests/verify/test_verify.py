@@ -1,7 +1,5 @@
 """`zs3 verify` on a standalone server: what it finds, what it leaves alone, and --repair."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import errno
@@ -50,7 +48,7 @@ class Run(NamedTuple):
         return int(found[1].replace(",", "")) if found else 0
 
 
-Verify = Callable[..., Run]
+type Verify = Callable[..., Run]
 
 
 @contextlib.contextmanager

@@ -1,7 +1,5 @@
 """What `zs3 backup` copies, links and leaves out, and what makes a backup incomplete."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

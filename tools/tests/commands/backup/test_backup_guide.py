@@ -1,7 +1,5 @@
 """The backup guide's commands produce a copy that is complete without the original."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

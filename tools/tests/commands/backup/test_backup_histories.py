@@ -7,8 +7,6 @@
 
 BACKUP_HISTORIES=1000 runs that many histories in the long test."""
 
-from __future__ import annotations
-
 import datetime
 import os
 import random

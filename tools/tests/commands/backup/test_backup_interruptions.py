@@ -1,7 +1,5 @@
 """Backups and restores that meet busy writers, a kill at each step, or a failing disk."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

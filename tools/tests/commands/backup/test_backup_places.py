@@ -1,7 +1,5 @@
 """`zs3 backup` notices the wrong data directory, and the wrong destination."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import os

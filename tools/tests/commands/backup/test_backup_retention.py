@@ -1,7 +1,5 @@
 """Which backups `zs3 backup` deletes, and when."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """What `zs3 status` and the metrics say about backups."""
 
-from __future__ import annotations
-
 import base64
 import errno
 import os

@@ -6,8 +6,6 @@ of the model. At the end, every complete backup must restore what the server had
 
 BACKUP_YEARS=100 runs that many years in the long test."""
 
-from __future__ import annotations
-
 import datetime
 import errno
 import os

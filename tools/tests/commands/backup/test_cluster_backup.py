@@ -1,7 +1,5 @@
 """What `zs3 backup`, `zs3 verify` and `zs3 restore-backup` do with a cluster, and reject."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

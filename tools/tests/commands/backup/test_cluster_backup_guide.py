@@ -1,7 +1,5 @@
 """The cluster guide's own commands: a backup of five busy nodes, a rehearsal and a total loss."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -6,8 +6,6 @@ of those states, no older than the backup's start. Without a fault, the backup m
 
 CLUSTER_BACKUPS=100 makes that many backups."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

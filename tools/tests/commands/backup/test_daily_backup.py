@@ -1,7 +1,5 @@
 """The server guide's backup and restore, typed as they are, after each kind of loss."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 

@@ -1,7 +1,5 @@
 """A backup and a restore finish while a disk that their arguments don't name hangs."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

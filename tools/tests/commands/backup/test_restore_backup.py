@@ -1,7 +1,5 @@
 """What `zs3 restore-backup` brings back, says, rejects and leaves alone."""
 
-from __future__ import annotations
-
 import base64
 import errno
 import hashlib

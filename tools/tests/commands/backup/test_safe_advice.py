@@ -1,7 +1,5 @@
 """A mistyped path gets no command that would delete its files or change its owner."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """No command creates a data directory where a server would serve its files, such as the keys."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

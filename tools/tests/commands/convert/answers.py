@@ -1,7 +1,5 @@
 """Record what an admin, a limited key and an anonymous client get from a server."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 

@@ -1,7 +1,5 @@
 """A server in this process that becomes a cluster node, and a clock that can run or jump."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

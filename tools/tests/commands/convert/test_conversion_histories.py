@@ -1,7 +1,5 @@
 """Generated histories: clients get the same answers, and nothing expires or unlocks earlier."""
 
-from __future__ import annotations
-
 import contextlib
 import email.utils
 import json

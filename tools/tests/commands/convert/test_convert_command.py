@@ -1,7 +1,5 @@
 """What `zs3 convert` checks, how it fails, and what it says."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import json

@@ -1,7 +1,5 @@
 """The cluster guide's own commands for converting a server, and the output that it shows."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -1,7 +1,5 @@
 """What `zs3 convert` says about the stored access keys."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

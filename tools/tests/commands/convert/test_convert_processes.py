@@ -1,7 +1,5 @@
 """`zs3 convert` with real processes: its name, other clusters, earlier releases and the bundle."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """What a converted node serves, also after changes by hand and with a wrong clock."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

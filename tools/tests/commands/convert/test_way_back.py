@@ -1,7 +1,5 @@
 """The cluster guide's own commands for going back to a standalone server."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

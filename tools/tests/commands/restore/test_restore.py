@@ -1,7 +1,5 @@
 """`zs3 restore`: what comes back, what is verified, and how an interrupted restore continues."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """`zs3 restore`: rehearsals, selections, existing buckets, configuration and locks."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The fixtures of the aws extension's tests."""
 
-from __future__ import annotations
-
 import pytest
 from botocore.config import Config
 

@@ -1,7 +1,5 @@
 """Archive storage classes, RestoreObject and lifecycle transitions with the aws extension."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

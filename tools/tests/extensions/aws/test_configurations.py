@@ -1,7 +1,5 @@
 """The stored configurations and ExpectedBucketOwner of the aws extension."""
 
-from __future__ import annotations
-
 import pytest
 
 import zs3

@@ -1,7 +1,5 @@
 """SSE-S3, SSE-KMS and SSE-C with the aws extension."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import urllib.error

@@ -1,7 +1,5 @@
 """ACL grants and canned ACLs. Invariant: only a grant to AllUsers lets anonymous clients in."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

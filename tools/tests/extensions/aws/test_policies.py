@@ -1,7 +1,5 @@
 """Policies about services, roles and VPCs. Invariant: they never let in anyone else."""
 
-from __future__ import annotations
-
 import json
 import random
 

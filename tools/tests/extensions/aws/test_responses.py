@@ -1,7 +1,5 @@
 """What a test server rejects and returns as Amazon S3 does, and other servers do not."""
 
-from __future__ import annotations
-
 import base64
 import zlib
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """Website redirects with the aws extension."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 

@@ -1,7 +1,5 @@
 """The guide to build caches works with real sccache."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

@@ -1,7 +1,5 @@
 """--evict: which objects go, and what the owner sees."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

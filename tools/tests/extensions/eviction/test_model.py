@@ -1,7 +1,5 @@
 """--evict against a model, with several workers, restarts, crashes and a full disk."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

@@ -1,7 +1,5 @@
 """--evict: the sizes that it reads, and what it rejects."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import sys

@@ -4,8 +4,6 @@ The link fails or is slow, the device crashes, boots in 1970 or is wiped. The ca
 and renames and tags clips. An archive on zs3 gets the guide's append-only key.
 Every clip has its own content, by which the model follows it."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import re

@@ -1,7 +1,5 @@
 """--evict: what a server remembers across several restarts."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

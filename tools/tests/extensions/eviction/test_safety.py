@@ -1,7 +1,5 @@
 """--evict: what it must never delete, and how it resumes after an obstacle."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Start real S3 servers as targets. A test is skipped if its server is not installed."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

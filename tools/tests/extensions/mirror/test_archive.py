@@ -1,7 +1,5 @@
 """?evicted=keep: the target gets every object of a bucket of --evict, and loses none."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

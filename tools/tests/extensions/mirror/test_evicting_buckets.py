@@ -1,7 +1,5 @@
 """A bucket of --evict whose target is behind: nothing grows, and each loss is counted."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

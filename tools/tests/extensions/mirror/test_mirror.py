@@ -2,8 +2,6 @@
 
 MIRROR_SECONDS=600 makes the test with kills, stops and a cut line last for so long."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """The mirror sends a deletion only after the earlier writes of its bucket."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import os

@@ -3,8 +3,6 @@
 Tests that need `minio`, `mc` or `garage` are skipped if the program is not on PATH. Run pytest with
 -s to see the figures."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib

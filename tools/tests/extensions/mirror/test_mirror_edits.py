@@ -1,7 +1,5 @@
 """The mirror and files that other applications edit: unseen by their dates, or during uploads."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

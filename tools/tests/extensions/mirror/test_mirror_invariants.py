@@ -2,8 +2,6 @@
 
 BACKUP_SECONDS=3600 makes the long test last that long, and BACKUP_SEED sets its first seed."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

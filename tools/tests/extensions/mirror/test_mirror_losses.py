@@ -1,7 +1,5 @@
 """What the mirror and `zs3 restore` make of lost files, old files and expired versions."""
 
-from __future__ import annotations
-
 import os
 import shutil
 

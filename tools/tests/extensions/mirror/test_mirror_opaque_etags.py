@@ -1,7 +1,5 @@
 """The mirror with a target whose ETags are not MD5s, so that objects of one size look alike."""
 
-from __future__ import annotations
-
 import re
 import shutil
 

@@ -1,7 +1,5 @@
 """The mirror with providers that differ from S3. They are imitated, in front of a zs3 server."""
 
-from __future__ import annotations
-
 import gzip
 import re
 import threading

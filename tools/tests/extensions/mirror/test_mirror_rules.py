@@ -1,7 +1,5 @@
 """The mirror's rules from both sides: the faults that they stop, and ordinary use."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

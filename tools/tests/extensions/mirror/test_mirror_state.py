@@ -1,7 +1,5 @@
 """What the mirror knows about its target, what it reports, and how it copes with a failing disk."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """A recorder that follows its guide and its status keeps evicting, and keeps catching up."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Each kind of backup against each kind of loss, with the commands of the backup guide."""
 
-from __future__ import annotations
-
 import glob
 import os
 import shlex

@@ -3,8 +3,6 @@
 Each test checks that the alarm ends, that nothing is lost and that nothing becomes public.
 server/storage/test_disk_states.py does the same for the advice that needs real mounts."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

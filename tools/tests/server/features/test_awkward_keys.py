@@ -1,7 +1,5 @@
 """Keys that are hard to store as file names."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import re

@@ -1,7 +1,5 @@
 """boto3 as the client."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The checksum algorithms agree with published values, and with CRCs computed byte by byte."""
 
-from __future__ import annotations
-
 import random
 import sys
 import zlib

@@ -1,7 +1,5 @@
 """Request bodies: their encodings, hashes and checksums."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """Concurrent requests for one key have the effect of some order of them, with each store."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """Conditional reads, writes and deletes."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 

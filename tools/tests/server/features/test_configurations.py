@@ -1,7 +1,5 @@
 """Bucket configurations, and requests that zs3 does not support."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -1,8 +1,6 @@
 """The limits of PutBucketCors, and the headers of responses to web pages. test_roles.py has the
 other tests of CORS."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Each error code has the status that S3 gives it, and appears in a test."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

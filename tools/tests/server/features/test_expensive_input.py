@@ -1,7 +1,5 @@
 """Input that is small on the wire, but would make a parser use a lot of time or memory."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

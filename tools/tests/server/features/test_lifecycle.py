@@ -2,8 +2,6 @@
 
 The tests pass the time to the sweep as an argument."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os
@@ -521,7 +519,7 @@ def test_an_object_written_while_the_clock_is_behind_gets_the_last_known_date(
 # A server's clock readings: the time that it showed in days after the upload, the days since this
 # process last recorded the time (None at first), and whether the machine has a hardware clock. Then
 # the days that a three-day lifecycle rule must wait after the upload.
-Notes = list[tuple[float, float | None, bool]]
+type Notes = list[tuple[float, float | None, bool]]
 LEAPS: dict[str, tuple[Notes, float]] = {
     "right": ([(0, None, True), (1, 1, True), (2, 1, True)], 3),
     "restarted": ([(0, None, True), (1, 1, True), (2, None, True)], 3),

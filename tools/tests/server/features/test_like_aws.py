@@ -1,7 +1,5 @@
 """A server of zs3.start() has the restrictions and defaults of Amazon S3. Other servers do not."""
 
-from __future__ import annotations
-
 import pytest
 
 import zs3

@@ -1,7 +1,5 @@
 """Deeply nested JSON is rejected before Python's recursive parser can overflow a thread's stack."""
 
-from __future__ import annotations
-
 import base64
 import json
 

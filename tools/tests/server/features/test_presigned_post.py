@@ -3,8 +3,6 @@
 Each row of the tables has a sentence from these pages, or the subject of a response that was
 recorded from S3, followed by form fields and their outcome."""
 
-from __future__ import annotations
-
 import base64
 import random
 import time

@@ -1,7 +1,5 @@
 """Tags, canned ACLs and CORS rules."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

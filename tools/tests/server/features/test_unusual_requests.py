@@ -1,7 +1,5 @@
 """Responses to unusual requests, as recorded from S3."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

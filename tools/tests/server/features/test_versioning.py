@@ -1,7 +1,5 @@
 """Versioning, with each store. server/storage/test_versions.py tests the files of versions."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

@@ -1,8 +1,6 @@
 """Index and error documents, as S3 documents them in "Configuring an index document" and
 "Configuring a custom error document"."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Each element of an XML request body takes effect, or the request is rejected."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -8,8 +8,6 @@
 
 Once a write has had different outcomes, the buckets may differ, so the scenario ends there."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

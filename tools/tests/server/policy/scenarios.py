@@ -3,8 +3,6 @@
 Requests are the fuzzer's examples for every route, and the probes of the comparison with MinIO.
 Each may get an odd object key, a version ID, further headers, and any kind of signature."""
 
-from __future__ import annotations
-
 import json
 import re
 from random import Random

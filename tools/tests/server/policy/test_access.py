@@ -2,8 +2,6 @@
 Amazon S3 authorizes a request", "Bucket policy examples", "Access control list (ACL) overview" and
 "Blocking public access"."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

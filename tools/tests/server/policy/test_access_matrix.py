@@ -1,7 +1,5 @@
 """No route, own path or step gives a client more than its rights. See support/access_matrix.py."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -8,8 +8,6 @@ server/policy/comparison.py describes the rounds. These variables change a run:
     COMPARE_NEW     a commit to use in place of this checkout
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Signed requests and presigned URLs: which are accepted, and the errors for the others."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import re

@@ -1,7 +1,5 @@
 """Roles that are limited to some buckets: what they permit, and that other buckets stay hidden."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import re

@@ -1,7 +1,5 @@
 """A declared append-only key prepares its bucket, and destroys no version in any state of it."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

@@ -1,7 +1,5 @@
 """The lines that declare keys: their spelling, their extension, reloads and clashes."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

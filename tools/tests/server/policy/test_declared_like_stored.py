@@ -2,8 +2,6 @@
 
 server/policy/comparison.py sends the requests. COMPARE_ROUNDS and COMPARE_SEED change a run."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -7,8 +7,6 @@
 
 For a long run, set DENIAL_CASES=100. DENIAL_RELEASE=9ad82b1 tests that commit instead."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -2,8 +2,6 @@
 
 For a long run, set IMPLIED_CASES=500. IMPLIED_RELEASE=226fe32 tests that commit instead."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

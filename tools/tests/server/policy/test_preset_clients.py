@@ -1,7 +1,5 @@
 """Real clients do what each preset promises, with the keys that `zs3 users add` prints."""
 
-from __future__ import annotations
-
 import io
 import shutil
 import subprocess

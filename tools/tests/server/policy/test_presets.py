@@ -1,7 +1,5 @@
 """What the keys of `zs3 users add` can and cannot do, and what their route accepts."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 

@@ -1,7 +1,5 @@
 """A refusal says why: always to the log, and to a client that may know that the bucket exists."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

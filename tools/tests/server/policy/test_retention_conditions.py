@@ -1,7 +1,5 @@
 """A policy bounds the retention that a client can set, whichever request sets it."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """Roles, anonymous reads, CORS and virtual hosts."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

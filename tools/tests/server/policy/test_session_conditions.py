@@ -1,7 +1,5 @@
 """A session policy's conditions are tested, also where the policy is read as MinIO reads it."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

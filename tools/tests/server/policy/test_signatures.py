@@ -1,8 +1,6 @@
 """Signature Version 4 agrees with the examples that AWS publishes in the S3 API reference,
 "Authenticating Requests (AWS Signature Version 4)"."""
 
-from __future__ import annotations
-
 import datetime
 import io
 from typing import Any, NamedTuple
@@ -139,7 +137,7 @@ def example_request(name: str, secret: str = EXAMPLE[2]) -> Any:
     return request
 
 
-EXAMPLE_TIME = datetime.datetime(2013, 5, 24, tzinfo=datetime.timezone.utc).timestamp()
+EXAMPLE_TIME = datetime.datetime(2013, 5, 24, tzinfo=datetime.UTC).timestamp()
 
 
 @pytest.mark.parametrize("name", AWS_EXAMPLES)

@@ -2,8 +2,6 @@
 network, an application signs http://minio:9000/..., and a browser opens
 http://localhost:9000/..."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

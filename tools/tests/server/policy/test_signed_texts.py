@@ -38,7 +38,7 @@ def request_of(path, pairs, headers=()):
 def succeeds(check, *arguments):
     try:
         check(*arguments)
-    except (zs3.S3Error, ValueError):
+    except zs3.S3Error, ValueError:
         return False
     return True
 

@@ -1,7 +1,5 @@
 """tools/extensions/temporary_keys.py: permissions, expiration, and invalid requests."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

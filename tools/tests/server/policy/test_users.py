@@ -1,7 +1,5 @@
 """tools/extensions/users.py: what users, groups and service accounts can do, and who makes them."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hmac

@@ -2,8 +2,6 @@
 
 By default, this tries a sample of the policies. Set ALL_POLICIES=1 to try them all."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

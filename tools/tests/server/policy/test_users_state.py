@@ -1,7 +1,5 @@
 """tools/extensions/users.py: its file, with workers, crashes, corruption and other servers."""
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """A version ID changes the action of a request only as the tables of actions say."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 

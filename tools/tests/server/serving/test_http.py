@@ -1,7 +1,5 @@
 """HTTP: framing, limits, timeouts, many connections, workers, stopping."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import datetime
@@ -129,7 +127,7 @@ def test_every_response_has_its_ids_date_and_server(disk: Client) -> None:
         assert re.fullmatch(r"[0-9A-Za-z]{12,}", answer.headers["x-amz-request-id"])
         assert answer.headers["x-amz-id-2"] and "zs3" in answer.headers["server"]
         date = datetime.datetime.strptime(answer.headers["date"], "%a, %d %b %Y %H:%M:%S GMT")
-        assert abs(date.replace(tzinfo=datetime.timezone.utc).timestamp() - time.time()) < 5
+        assert abs(date.replace(tzinfo=datetime.UTC).timestamp() - time.time()) < 5
     ids = {answer.headers["x-amz-request-id"] for answer in answers}
     assert len(ids) == len(answers)
 
@@ -864,7 +862,7 @@ def test_a_file_dated_in_the_future_reports_the_same_date_each_time(disk: Client
     headers = disk.head("k").ok().headers
     assert headers["last-modified"] == http_date(later)
     assert (disk.list().text("Contents/LastModified") or "")[:19] == (
-        datetime.datetime.fromtimestamp(later, datetime.timezone.utc).isoformat()[:19]
+        datetime.datetime.fromtimestamp(later, datetime.UTC).isoformat()[:19]
     )
     date = {"if-modified-since": http_date(later)}
     assert disk.get("k", **date).status == 304

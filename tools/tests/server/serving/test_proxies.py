@@ -1,7 +1,5 @@
 """nginx, Caddy and Apache as reverse proxies, with the configurations in the guides."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """A corrupted file is never served as a whole object, and never gets a new checksum."""
 
-from __future__ import annotations
-
 import os
 from types import SimpleNamespace
 

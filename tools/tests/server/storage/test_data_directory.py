@@ -1,8 +1,6 @@
 """The data directory: objects of release 1, buckets on other disks, groups and crashed servers.
 Also completing, aborting and listing multipart uploads."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json
@@ -55,7 +53,7 @@ def release_1(
         if attribute:
             try:
                 os.setxattr(path, "user.zs3", attribute.encode())
-            except (AttributeError, OSError):
+            except AttributeError, OSError:
                 pytest.skip("no extended attributes here")
         os.utime(path, ns=(mtime, mtime))
     (folder / "empty").mkdir()

@@ -1,8 +1,6 @@
 """Full disks, data directories that are removed, servers killed at any system call, and file
 systems whose calls fail."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

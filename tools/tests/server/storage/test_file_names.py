@@ -1,11 +1,9 @@
 """Keys and dates on disks that alter, confuse or reject some names and dates."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -220,7 +218,7 @@ os.stat, time.gmtime = stat, gmtime"""
         os.utime(folder / "photos/late", (2**32, 2**32))
         root = b"<LifecycleConfiguration>%s</Rule></LifecycleConfiguration>" % rule
         s3.on_bucket("PUT", "lifecycle", root).ok()
-        year = (datetime.now(timezone.utc) + timedelta(days=10_000)).year
+        year = (datetime.now(UTC) + timedelta(days=10_000)).year
         assert f" {year} " in s3.put("k", b"x").ok().headers["x-amz-expiration"]
         assert s3.keys() == ["k"] and f" {year} " in s3.head("k").headers["x-amz-expiration"]
         assert s3.get("late").error == "NotImplemented"

@@ -1,7 +1,5 @@
 """Generated histories of versions get the same responses as from the last release."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

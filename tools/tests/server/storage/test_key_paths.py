@@ -2,8 +2,6 @@
 
 The tests call the store directly, with generated names. .ci/platforms also runs them under Wine."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import sys

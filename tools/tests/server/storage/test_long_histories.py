@@ -4,8 +4,6 @@ A standalone server's cost is the files that it looks at, and the names that it 
 cost is the number of SQLite's instructions.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

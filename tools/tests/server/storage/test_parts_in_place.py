@@ -346,7 +346,7 @@ class CrashingServer:
         with contextlib.closing(server.client("bucket")) as s3:
             try:
                 return act(s3)
-            except (OSError, AssertionError):  # the client asserts that a response is whole
+            except OSError, AssertionError:  # the client asserts that a response is whole
                 with self._lock:
                     assert server is not self.server, "a request failed without a crash"
                 return None

@@ -1,7 +1,5 @@
 """Servers that share a directory on a network file system: what they detect and leave alone."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

@@ -1,7 +1,5 @@
 """FileStore: objects as files, files that other programs change, crashes, flushes to the disk."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import errno
@@ -829,7 +827,7 @@ def test_the_extended_attribute_keeps_its_released_format(disk: Client) -> None:
     keys = ("k", "parts", "plain", "summed")
     try:
         texts = [os.getxattr(disk.folder / key, "user.zs3").decode() for key in keys]
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         pytest.skip("no extended attributes here")
     times = [(disk.folder / key).stat().st_mtime_ns for key in keys]
     md5 = base64.b64encode(hashlib.md5(DATA).digest()).decode()
@@ -865,7 +863,7 @@ def test_an_extended_attribute_of_an_older_version_is_read(disk: Client) -> None
     }  # fmt: skip
     try:
         os.setxattr(disk.folder / "k", "user.zs3", json.dumps(record).encode())
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         pytest.skip("no extended attributes here")
     answer = disk.get("k", x_amz_checksum_mode="ENABLED").ok()
     assert answer.etag == f'"{etag}"' and answer.headers["x-amz-checksum-crc32"] == crc
@@ -876,7 +874,7 @@ def test_an_attribute_of_another_program_is_ignored(disk: Client, text: bytes) -
     disk.put("k", DATA).ok()
     try:
         os.setxattr(disk.folder / "k", "user.zs3", text)
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         pytest.skip("no extended attributes here")
     answer = disk.get("k").ok()
     assert answer.body == DATA and answer.etag.endswith('-0"')
@@ -995,7 +993,7 @@ def test_kill_9_at_any_moment_leaves_the_previous_or_the_new_object(folder: Path
                     else:
                         s3.put(key, b"".join(parts)).ok()
                     possible[key] = {b"".join(parts)}
-            except (OSError, AssertionError):
+            except OSError, AssertionError:
                 assert is_killed.is_set()
             timer.join()
             s3.close()
@@ -1186,7 +1184,7 @@ def test_the_acl_of_a_file_of_another_user_changes_only_if_it_has_no_attribute(
     monkeypatch.setattr(os, "removexattr", refuse)
     try:
         os.getxattr(folder / "bucket/k", "user.zs3")
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         pytest.skip("no extended attributes here")
     with pytest.raises(PermissionError):
         store.change("bucket", "k", "x-amz-acl", "public-read")

@@ -1,7 +1,5 @@
 """What other applications, crashes, backups, clocks and concurrent requests can do to versions."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl
@@ -189,7 +187,7 @@ def test_a_key_of_a_thousand_slashes_has_versions(bucket: Bucket) -> None:
 KEYS = ["k", "a//b", "a/b"]
 CALLS = ("mkdir", "rename", "replace", "link", "rmdir", "unlink", "setxattr", "removexattr",
          "write", "utime")  # fmt: skip
-Row = tuple[str, bytes | None]  # version id, content; None for a delete marker
+type Row = tuple[str, bytes | None]  # version id, content; None for a delete marker
 
 
 def killed_at(last: int, act: Callable[[], object]) -> bool:

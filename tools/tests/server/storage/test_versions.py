@@ -1,7 +1,5 @@
 """The files of object versions, and crashes at each step. See also test_versioning.py."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

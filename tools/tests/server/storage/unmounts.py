@@ -1,7 +1,5 @@
 """Unmount a real disk just before any system call that looks for a path on it."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import itertools
