@@ -15,6 +15,7 @@ from ..program.options import read_option
 from ._copying.errors import exit_status
 from ._shared.arguments import new_parser, parse_options
 from ._shared.data_directory import find_data_directory
+lazy from ._convert.conversion import Conversion  # it needs blake3, unlike --help
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -38,8 +39,6 @@ def convert(options: argparse.Namespace) -> int:
     if not (options.old and options.new):  # a script's variable is not set
         raise ValueError("OLD and NEW must not be empty. Name both directories")
     replicas = read_option("replicas", options.replicas)
-    from ._convert.conversion import Conversion  # noqa: PLC0415 - it needs blake3, unlike --help
-
     old = os.path.abspath(find_data_directory(options.old))
     new = os.path.abspath(zs3.parse_path(options.new))
     Conversion(old, new, replicas, options.abandon_queues).run()

@@ -31,6 +31,7 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
 from releases import MISLABELED, RELEASES  # noqa: E402
+lazy from signing import Connection  # noqa: E402  # zs3 imports only if the versions agree
 
 NEEDED_PACKAGES = ("blake3", "hatchling", "pip")
 CREDENTIAL = ("release", "release-check-secret")
@@ -166,8 +167,6 @@ def build(version: str, image: str, scratch: Path, output: Path) -> None:
 
 def send(port: int, method: str, path: str, body: bytes = b"") -> tuple[int, bytes]:
     """Send a signed request, and return the status and the body of its response."""
-    from signing import Connection  # noqa: PLC0415 - zs3 can be imported only if the versions agree
-
     with Connection(port, CREDENTIAL, START_SECONDS) as connection:
         return connection.send(method, path, body)
 

@@ -6,6 +6,7 @@ import os
 import shlex
 import sys
 from collections.abc import Callable
+lazy import pwd  # Windows lacks it
 
 import zs3
 
@@ -39,8 +40,6 @@ def write_error(error: OSError, directory: str) -> WriteError:
 
 def user_name(uid: int) -> str:
     """Return a user's name, or else the number. A container's user often has no name."""
-    import pwd  # noqa: PLC0415 - Windows lacks it
-
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:

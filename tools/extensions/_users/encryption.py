@@ -4,19 +4,18 @@ A body is a salt, a byte that names the algorithms, a nonce, and fragments that 
 one. Each fragment's nonce has its number, and its associated data says whether it is the last.
 """
 
-# ruff: noqa: PLC0415 (cryptography is optional, and takes memory that most servers never need)
-
 import hashlib
 import os
 import struct
 import threading
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+
+# cryptography is optional, and takes memory that most servers never need.
+lazy from cryptography.exceptions import InvalidTag, UnsupportedAlgorithm
+lazy from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
+lazy from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
 from zs3 import S3Error
-
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
 
 INSTALL_ADVICE = (
     "This admin request needs the package cryptography on the server. Install it in a virtual"
@@ -33,15 +32,13 @@ DERIVING = threading.Lock()  # guards memory: each Argon2id key takes 64 MiB to 
 def new_cipher(secret: str, salt: bytes, algorithms: int) -> AESGCM | ChaCha20Poly1305:
     """Derive the key of a body. Raises NotImplemented without the package cryptography."""
     try:
-        from cryptography.exceptions import UnsupportedAlgorithm
-        from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
-        from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
+        derivation = Argon2id  # this imports the package
     except ImportError:
         raise S3Error("NotImplemented", INSTALL_ADVICE) from None
     if algorithms == PBKDF2_AES:
         return AESGCM(hashlib.pbkdf2_hmac("sha256", secret.encode(), salt, 8192))
     try:
-        argon2 = Argon2id(salt=salt, length=32, iterations=1, lanes=4, memory_cost=64 * 1024)
+        argon2 = derivation(salt=salt, length=32, iterations=1, lanes=4, memory_cost=64 * 1024)
     except UnsupportedAlgorithm:  # a distribution built the package with an old OpenSSL
         raise S3Error("NotImplemented", INSTALL_ADVICE) from None
     with DERIVING:
@@ -82,8 +79,6 @@ def decrypt(secret: str, body: bytes) -> bytes:
     if algorithms not in ALGORITHMS:
         raise wrong
     cipher = new_cipher(secret, salt, algorithms)
-    from cryptography.exceptions import InvalidTag
-
     pieces = fragments(cipher, nonce, body[HEADER.size :], FRAGMENT_BYTES + TAG_BYTES)
     try:
         return b"".join(cipher.decrypt(*each) for each in pieces)

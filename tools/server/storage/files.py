@@ -8,7 +8,7 @@ import shutil
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
-from typing import TypeVar
+from typing import Self
 
 from zs3 import (
     CONTROL_NAMES,
@@ -69,7 +69,6 @@ from .mounts import is_on_local_disk
 from .permissions import excluded_from_key, settle_permissions
 from .removed_buckets import BucketStamps
 
-View = TypeVar("View", bound="ServerFiles")
 MAX_REMEMBERED_FOLDERS = 4096  # see ServerFiles.unsorted
 _PUT_OFF = ContextVar[Batch | None]("_PUT_OFF", default=None)  # see ServerFiles.flushing_once
 
@@ -397,7 +396,7 @@ class ServerFiles(Files):
             super().remove_file(path, status)
 
     @contextlib.contextmanager
-    def deleting(self: View, bucket: str, wanted: Sequence[Deletion]) -> Iterator[View]:
+    def deleting(self, bucket: str, wanted: Sequence[Deletion]) -> Iterator[Self]:
         """Yield a view of the files that flushes its directories together, at the end.
 
         A single change flushes before it releases its key's lock. A batch doesn't, and it can't

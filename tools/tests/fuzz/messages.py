@@ -30,6 +30,7 @@ from support.checksums import checksum, md5_base64, sha256_hex
 from support.client import http_chunked
 from support.signatures import ADMIN, READER, Signer, amz_date, basic_authorization
 from support.users import admin_body
+lazy import zs3_dist  # it needs a Unix system
 
 Credential = tuple[str, str, str]  # a role or a session token, an access key and a secret key
 
@@ -376,8 +377,6 @@ def own_path_message(rng: Random, scene: Scene) -> Message:
 
 def peer_message(rng: Random, seal) -> Message:
     """Return a message from a node that knows the cluster's secret. `seal` is its zs3_dist.Seal."""
-    import zs3_dist  # noqa: PLC0415 (it needs a Unix system)
-
     path, fields = rng.choice([*examples.PEER_MESSAGES.items()])
     body = mutate_json(rng, json.dumps([["", 0, 0], fields])).encode(errors="surrogatepass")
     whichever_node = zs3_dist.Contact(0, "")

@@ -34,6 +34,7 @@ from support.servers import (
     lone_server,
 )
 from support.signatures import ADMIN
+lazy import zs3_dist  # it needs a Unix system
 
 MAX_CPU_SECONDS = 3.0  # the most expensive valid documents need a few tenths of a second
 RESPONSE_SECONDS = 60
@@ -95,8 +96,6 @@ def running(kind: str, directory: Path, change: str = "") -> Iterator[Server]:
 
 def peer_seal():
     """Return the zs3_dist.Seal of another node, whose address is a closed port."""
-    import zs3_dist  # noqa: PLC0415 (it needs a Unix system)
-
     contact = zs3_dist.Contact(7, f"127.0.0.1:{reserve_port()}")
     with mock.patch.object(zs3_dist, "KEY_ROUNDS", 1):  # as QUICK_KEY sets it
         return zs3_dist.Seal(contact, CLUSTER_SECRET)
