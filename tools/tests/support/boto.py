@@ -29,7 +29,7 @@ def raw_client(server, bucket: str = "photos", credential=None) -> Client:
     return Client([urllib.parse.urlsplit(server.url).port], bucket, credential or ("admin", *keys))
 
 
-def client(server: Server, credential: tuple[str, str, str] = ADMIN) -> Any:
+def client(server: Server, credential: tuple[str, str, str] = ADMIN, **config: str) -> Any:
     """Return a boto3 client for a server process. It makes no retries."""
     return boto3.client(
         "s3",
@@ -37,5 +37,5 @@ def client(server: Server, credential: tuple[str, str, str] = ADMIN) -> Any:
         region_name="us-east-1",
         aws_access_key_id=credential[1],
         aws_secret_access_key=credential[2],
-        config=NO_RETRIES,
+        config=NO_RETRIES.merge(Config(**config)),
     )
