@@ -13,7 +13,6 @@ from zs3 import (
     ACL,
     ANSWERED,
     CHANGING,
-    CHECKSUMS,
     COMPLETED,
     COPYING,
     DECIDED,
@@ -93,7 +92,7 @@ from .features.cloud_headers import (
 )
 from .features.cors import bucket_cors_rules, change_cors, get_bucket_cors
 from .features.expiration import expire_objects, sweep_at_once
-from .features.fast_digests import LONG_CHECKSUMS, BackgroundMd5
+from .features.fast_digests import BackgroundMd5
 from .features.lifecycle_rules import (
     change_lifecycle,
     get_bucket_lifecycle,
@@ -412,7 +411,6 @@ LOCK_WAITS.append(poll_lock_on_nfs)
 
 # --- Digests, signatures, versions, headers and parameters ---
 
-CHECKSUMS.update(LONG_CHECKSUMS)
 OWN_DIGESTS["MD5"] = BackgroundMd5
 
 API.schemes["AWS"] = check_authorization_v2
