@@ -32,6 +32,7 @@ from zs3 import (
     Traits,
     Xml,
     document,
+    escape,
     http_date,
     invalid,
     is_issued,
@@ -146,11 +147,12 @@ def all_versions(store: Store, query: ListQuery, marker: str, mark: str) -> Iter
 
 def version_entry(query: ListQuery, version: Version) -> str:
     """Render one version or delete marker of a listing."""
-    fields = {"VersionId": version.id, "IsLatest": version.is_latest}
+    is_latest = "true" if version.is_latest else "false"
+    names = f"<VersionId>{escape(version.id)}</VersionId><IsLatest>{is_latest}</IsLatest>"
     if not version.is_marker:
-        return f"<Version>{list_entry(query, version.info, OWNER, **fields)}</Version>"
-    fields |= {"LastModified": iso_date(int(version.info.modified)), "Owner": OWNER}
-    return xml(DeleteMarker=xml(Key=query.show(version.key), **fields))
+        return f"<Version>{list_entry(query, version.info, OWNER, names)}</Version>"
+    rest = xml(LastModified=iso_date(int(version.info.modified)), Owner=OWNER)
+    return f"<DeleteMarker>{xml(Key=query.show(version.key))}{names}{rest}</DeleteMarker>"
 
 
 def listed_versions(query: ListQuery, versions: Iterable[Version]) -> Xml:
