@@ -19,6 +19,7 @@ class Reading:
     def __init__(self, entries, path): self.entries, self.path = entries, path
     def __enter__(self): return self
     def __exit__(self, *_): self.entries.close()
+    def __next__(self): return next(self.entries)  # for os.walk of Python 3.11
     def __iter__(self):
         yield from self.entries
         os.write(2, f"read {{self.path}}\\n".encode())
