@@ -4,6 +4,7 @@ import os
 import random
 import sys
 import time
+from pathlib import Path
 
 import pytest
 
@@ -73,6 +74,42 @@ def test_without_events_an_unchanged_folder_is_read_once(data, closing):
     with lone_server(ACL, data=data, change=COUNTING + WITHOUT_EVENTS) as server:
         assert sum(map(len, pages(closing(server.client("clips"))))) == 1000
         assert 1 <= readings(server) <= 3
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="does not apply: needs inotify")
+def test_a_key_is_listed_although_its_event_was_lost(data, closing):
+    folder = fill(data, 200)
+    with lone_server(ACL, data=data, change=COUNTING) as server:
+        s3 = closing(server.client("clips"))
+        next(pages(s3))
+        for _ in range(int(Path("/proc/sys/fs/inotify/max_queued_events").read_text()) // 4 + 1):
+            os.rename(f"{folder}/0000", f"{folder}/other")  # two events each
+            os.rename(f"{folder}/other", f"{folder}/0000")
+        (folder / "0").touch()
+        assert next(pages(s3))[0] == "day/0"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="does not apply: needs inotify")
+def test_only_the_latest_large_folders_are_watched(data, closing):
+    for number in range(8):
+        (folder := data / f"clips/{number}").mkdir(parents=True)
+        for name in range(FEW):
+            (folder / str(name)).touch()
+    with lone_server(ACL, data=data, change=COUNTING + "zs3.KEPT_DIRECTORIES = 3") as server:
+        assert len(closing(server.client("clips")).keys()) == 8 * FEW
+        files = Path(f"/proc/{server.process.pid}/fd").iterdir()
+        assert sum("inotify" in os.path.realpath(file) for file in files) == 3
+
+
+def test_dates_that_can_still_repeat_prove_nothing(data, closing):
+    coarse = "\nzs3.file_state = lambda status: (status.st_ino,)"  # as within two seconds on FAT
+    frozen = f"\nzs3.unix_time = lambda: {time.time()}"
+    folder = fill(data, 200)
+    with lone_server(ACL, data=data, change=COUNTING + WITHOUT_EVENTS + coarse + frozen) as server:
+        s3 = closing(server.client("clips"))
+        next(pages(s3))
+        (folder / "0").touch()
+        assert next(pages(s3))[0] == "day/0"
 
 
 def change_at_random(rng, s3, folder):

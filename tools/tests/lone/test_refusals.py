@@ -16,6 +16,7 @@ from support.servers import ACL, Server, lone_server, run_zs3, wait_until, way_t
 from support.signatures import READER
 from support.versions import set_versioning, versions
 from support.writes import LOCKABLE, configure, deny_reading
+from zs3_tools._shared.accounts import ServiceAccount, changing_accounts
 from zs3_tools.program.arguments import read_arguments
 from zs3_tools.program.extensions import BUNDLED_EXTENSIONS
 
@@ -93,6 +94,13 @@ def test_a_refusal_names_every_obstacle_and_its_commands_remove_them(data, run, 
         assert run_zs3("users", "remove", "app", *admin).returncode == 0
     with lone_server(ACL, data=data) as lone:
         assert closing(lone.client("photos")).get("k").body == b"kept"
+
+
+def test_a_stored_key_stops_the_start_even_without_any_user(data, run):
+    data.mkdir()
+    with changing_accounts(str(data)) as accounts:
+        accounts.service_accounts["app"] = ServiceAccount("secret", parent="admin")
+    assert_refused(run(), "stored users")
 
 
 def test_a_locked_bucket_stops_the_start_even_if_its_directory_is_renamed(data, run, closing):

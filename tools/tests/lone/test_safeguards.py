@@ -47,6 +47,18 @@ def test_the_default_credentials_on_a_public_address_serve_no_web_page(data, clo
         assert s3.delete("k", origin="http://rebound.example.com").error == "AccessDenied"
 
 
+def test_only_a_page_from_cors_origin_may_read_a_response(data, closing):
+    with lone_server(ACL, "--bucket=photos", "--cors-origin=http://a.test", data=data) as server:
+        s3 = closing(server.client("photos"))
+        for origin, status, allowed in ("http://a.test", 200, True), ("http://b.test", 403, False):
+            headers = {"origin": origin, "access-control-request-method": "PUT"}
+            preflight = s3.unsigned("OPTIONS", "/photos/k", headers)
+            assert preflight.status == status
+            for answer in preflight, s3.put("k", origin=origin).ok():
+                shown = answer.headers.get("access-control-allow-origin")
+                assert shown == (origin if allowed else None)
+
+
 def test_a_part_that_only_the_full_server_can_read_is_never_taken_for_an_empty_part(data, closing):
     with Server(ACL, "--bucket=photos", data=data) as full:
         s3 = closing(full.client("photos"))

@@ -49,6 +49,34 @@ def test_requests_are_served_in_the_order_of_their_arrival(data, closing):
         assert turns(server) == keys
 
 
+def test_many_stuck_reads_cost_the_others_one_wait(data, closing):
+    # A wait ends when the test allows it, and finds the process idle.
+    waiting = """
+def idles_for(seconds):
+    while not os.path.exists("tick"):
+        time.sleep(0.01)
+    os.unlink("tick")
+    return True
+zs3.idles_for = idles_for
+"""
+    with (
+        lone_server(ACL, "--bucket=photos", data=data, change=HOLDING + waiting) as server,
+        contextlib.ExitStack() as stack,
+    ):
+        s3 = closing(server.client("photos"))
+        (data.parent / "stuck").touch()
+        stack.callback((data.parent / "stuck").unlink)
+        for _ in range(12):
+            ask(stack, s3, "stuck")
+        ticks = 0
+        while len(turns(server)) < 12:
+            (data.parent / "tick").touch()
+            wait_until(lambda: len(turns(server)) == 12 or not (data.parent / "tick").exists())
+            time.sleep(0.05)  # for the requests that have not joined the queue yet
+            ticks += 1
+        assert ticks < 10
+
+
 def test_a_request_that_does_not_end_loses_its_turn_once(data, closing):
     counting = "zs3.idles_for = lambda s, real=zs3.idles_for: os.write(2, b'tick\\n') and real(s)"
     with (
