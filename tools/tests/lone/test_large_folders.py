@@ -20,10 +20,12 @@ class Reading:
     def __init__(self, entries, path): self.entries, self.path = entries, path
     def __enter__(self): return self
     def __exit__(self, *_): self.entries.close()
-    def __next__(self): return next(self.entries)  # for os.walk of Python 3.11
-    def __iter__(self):
-        yield from self.entries
+    def __iter__(self): return self
+    def __next__(self):
+        for entry in self.entries:
+            return entry
         os.write(2, f"read {{self.path}}\\n".encode())
+        raise StopIteration
 os.scandir = scandir
 """
 WITHOUT_EVENTS = "zs3.watch_directory = lambda _: None"  # for the lone file, as on macOS
