@@ -155,3 +155,47 @@ def test_each_listing_shows_every_change_so_far(data, closing, change):
             expected = [f"day/{path.name}{'/' * path.is_dir()}" for path in shown]
             expected = sorted(key.replace("\udce9", "\u201bE9") for key in expected)
             assert [key for page in pages(s3, delimiter="/") for key in page] == expected
+
+
+def listed(s3):
+    return {key for page in pages(s3) for key in page}
+
+
+def test_a_new_link_is_followed_once_its_target_exists(data, closing, tmp_path):
+    folder = fill(data, 200)
+    with lone_server(ACL, data=data, change=COUNTING) as server:
+        s3 = closing(server.client("clips"))
+        before = listed(s3)
+        (folder / "usb").symlink_to(tmp_path / "usb")
+        assert listed(s3) == before
+        (tmp_path / "usb").mkdir()
+        (tmp_path / "usb/clip").touch()
+        assert listed(s3) == before | {"day/usb/clip"}
+
+
+# While the file "move" exists, the folder is renamed as soon as the function has returned.
+MOVING = """
+def moving(*arguments, real=zs3.{0}):
+    result = real(*arguments)
+    if os.path.exists("move") and os.path.exists("data/clips/day"):
+        os.rename("data/clips/day", "away")
+    return result
+zs3.{0} = moving
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="does not apply: needs inotify")
+@pytest.mark.parametrize("moment", ["watch_directory", "event_names"])
+def test_a_folder_that_was_away_during_a_listing_lacks_no_key_afterwards(data, closing, moment):
+    folder = fill(data, 200)
+    with lone_server(ACL, data=data, change=COUNTING + MOVING.format(moment)) as server:
+        s3 = closing(server.client("clips"))
+        if moment == "event_names":
+            listed(s3)
+        (folder / "earlier").touch()
+        (data.parent / "move").touch()
+        listed(s3)
+        (data.parent / "move").unlink()
+        (data.parent / "away").rename(folder)
+        (folder / "later").touch()
+        assert listed(s3) == {f"day/{name}" for name in os.listdir(folder)}
