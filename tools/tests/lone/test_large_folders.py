@@ -2,12 +2,14 @@
 
 import os
 import random
+import struct
 import sys
 import time
 from pathlib import Path
 
 import pytest
 
+import zs3
 from support.servers import ACL, lone_server
 
 FEW = 64
@@ -112,6 +114,14 @@ def test_dates_that_can_still_repeat_prove_nothing(data, closing):
         next(pages(s3))
         (folder / "0").touch()
         assert next(pages(s3))[0] == "day/0"
+
+
+@pytest.mark.parametrize("order", "<>", ids=["little-endian", "big-endian"])
+def test_events_are_understood_on_every_processor(order):
+    names = ["", "\n", *("n" * length for length in (1, 15, 16, 17, 32, 255)), ""]
+    padded = [name.encode() + bytes(16 - len(name) % 16 if name else 0) for name in names]
+    data = b"".join(struct.pack(f"{order}4I", 1, 0x100, 0, len(name)) + name for name in padded)
+    assert zs3.event_names(data) == set(names)
 
 
 def change_at_random(rng, s3, folder):
