@@ -124,6 +124,20 @@ def test_events_are_understood_on_every_processor(order):
     assert zs3.event_names(data) == set(names)
 
 
+def test_a_key_from_the_host_of_a_virtual_machine_is_listed(data, closing):
+    shared = """
+zs3.find_mount = lambda _: ("vboxsf", "", "")
+zs3.event_names = lambda data, real=zs3.event_names: real(data) - {"from-host"}
+"""
+    folder = fill(data, 200)
+    with lone_server(ACL, data=data, change=COUNTING + shared) as server:
+        s3 = closing(server.client("clips"))
+        before = listed(s3)
+        (folder / "from-host").touch()
+        s3.put("day/uploaded").ok()
+        assert listed(s3) == before | {"day/from-host", "day/uploaded"}
+
+
 def change_at_random(rng, s3, folder):
     name = rng.choice([f"{rng.randrange(220):04}", "é", "new", "\u201bE9", ".zs3-tmp"])
     path = folder / name.replace("\u201bE9", "\udce9" if sys.platform == "linux" else "e")
