@@ -96,6 +96,16 @@ def test_a_refusal_names_every_obstacle_and_its_commands_remove_them(data, run, 
         assert closing(lone.client("photos")).get("k").body == b"kept"
 
 
+def test_the_command_for_grants_removes_them(data, run, closing):
+    with Server(ACL, "--bucket=photos", "--extension=aws", data=data) as full:
+        s3 = closing(full.client("photos"))
+        s3.on_bucket("PUT", "acl", s3.on_bucket("GET", "acl").ok().body).ok()
+        assert_refused(run(), "put-bucket-acl --acl private --bucket photos")
+        s3.on_bucket("PUT", "acl", headers={"x-amz-acl": "private"}).ok()
+    with lone_server(ACL, data=data) as lone:
+        closing(lone.client("photos")).put("k").ok()
+
+
 def test_a_stored_key_stops_the_start_even_without_any_user(data, run):
     data.mkdir()
     with changing_accounts(str(data)) as accounts:
