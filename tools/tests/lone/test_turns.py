@@ -77,6 +77,29 @@ zs3.idles_for = idles_for
         assert ticks < 10
 
 
+def test_a_stuck_read_loses_its_turn_after_a_shortage_of_memory(data, closing):
+    short = """
+def idles_for(seconds, real=zs3.idles_for):
+    zs3.idles_for = real
+    os.write(2, b"no memory\\n")
+    raise MemoryError
+zs3.idles_for = idles_for
+"""
+    with (
+        lone_server(ACL, "--bucket=photos", data=data, change=HOLDING + short) as server,
+        contextlib.ExitStack() as stack,
+    ):
+        s3 = closing(server.client("photos"))
+        (data.parent / "stuck").touch()
+        stack.callback((data.parent / "stuck").unlink)
+        ask(stack, s3, "stuck")
+        server.wait_for_line("turn stuck")
+        ask(stack, s3, "first")
+        server.wait_for_line("no memory")
+        ask(stack, s3, "second")
+        wait_until(lambda: {"first", "second"} <= set(turns(server)))
+
+
 def test_a_request_that_does_not_end_loses_its_turn_once(data, closing):
     counting = "zs3.idles_for = lambda s, real=zs3.idles_for: os.write(2, b'tick\\n') and real(s)"
     with (
