@@ -48,7 +48,7 @@ def test_a_clone_serves_the_full_servers_data_and_refuses_its_features(data):
         Server(ACL, data=data, script=CLONE, python=LONE_PYTHON) as server,
         contextlib.closing(server.client("photos")) as s3,
     ):
-        server.wait_for_line("^lone file")
+        assert ADVICE in server.wait_for_line("^lone file")
         assert s3.get("cat").body == b"meow"
         s3.put("dog", b"woof").ok()
         assert ADVICE in s3.on_bucket("PUT", "cors", b"<CORSConfiguration/>").text("Message")
