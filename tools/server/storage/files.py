@@ -165,7 +165,7 @@ class ServerFiles(Files):
         """
 
         def files(path: str, name: str) -> Iterator[Found]:
-            if (known := self._last_found.get(path)) and not is_loop(path):
+            if (known := self._last_found.get(path)) and not is_loop(known[1]):
                 yield known
             for found in any_files(path, name, is_loop):
                 if len(self._last_found) >= MAX_REMEMBERED_FOLDERS:

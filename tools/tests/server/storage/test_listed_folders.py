@@ -33,3 +33,8 @@ def test_a_folder_is_listed_until_its_last_file_has_gone(folder, query):
         shutil.rmtree(folder / "bucket/a")
         (folder / "bucket/a").symlink_to(".")
         assert folders() == []
+        s3.put("b/deep/same").ok()
+        assert folders() == ["b/"]
+        shutil.rmtree(folder / "bucket/b/deep")
+        (folder / "bucket/b/deep").symlink_to("..")
+        assert folders() == []
