@@ -12,7 +12,7 @@ from support.checksums import md5_base64
 from support.client import tagging
 from support.flushes import Disk
 from support.releases import RELEASES, unpack
-from support.servers import ACL, Server, run_zs3
+from support.servers import ACL, Server, run_zs3, wait_until
 from support.versions import set_versioning, versions
 from zs3_tools.server.storage.store import ServerStore
 
@@ -115,6 +115,14 @@ def test_bit_rot_is_still_found_afterward(client, path):
     assert touch(client, x_amz_checksum_algorithm="SHA256").error == "ObjectCorrupted"
 
 
+def test_a_file_that_has_to_be_copied_is_verified(client, path):
+    status = path.stat()
+    path.write_bytes(b"!" + BODY[1:])
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+    os.link(path, path.with_name("other"))
+    assert touch(client).error == "ObjectCorrupted"
+
+
 def test_a_multipart_object_keeps_its_etag_unless_the_copy_names_a_checksum(client):
     upload = client.create_upload("k")
     part = client.put_part("k", upload, 1, BODY).ok().headers["etag"]
@@ -123,6 +131,14 @@ def test_a_multipart_object_keeps_its_etag_unless_the_copy_names_a_checksum(clie
     response = touch(client, x_amz_checksum_algorithm="SHA256").ok()
     assert response.text("ETag") == part and response.text("ChecksumSHA256")
     assert client.get("k").ok().body == BODY
+
+
+def test_a_multipart_object_gets_its_md5_under_the_same_key_in_another_bucket(disk, client):
+    etag = client.head("k").headers["etag"]
+    other = disk.client("other")
+    other.on_bucket("PUT").ok()
+    other.multipart("k", [BODY]).ok()
+    assert client.put("k", x_amz_copy_source="other/k").ok().text("ETag") == etag
 
 
 def test_conditions_apply(client):
@@ -158,13 +174,50 @@ def test_with_versioning_it_makes_a_version(client):
     assert [each.headers["x-amz-meta-mtime"] for each in found] == ["new", "old"]
 
 
-def test_an_upload_in_between_does_not_get_the_old_digests(disk, client):
+def touch_during(disk, event, condition=zs3.NO_CONDITION):
+    """Copy the object onto itself, and call event() just before the copy locks its key."""
+
+    def describe():
+        event()
+        return info
+
     store = ServerStore(str(disk.data))
     info, content = store.open_object("bucket", "k")
     with contextlib.closing(store), contextlib.closing(content):
-        client.put("k", BODY[::-1]).ok()
-        store.copy_object("bucket", "k", content, lambda: info, zs3.NO_CONDITION)
+        store.copy_object("bucket", "k", content, describe, condition)
+
+
+def test_an_upload_in_between_does_not_get_the_old_digests(disk, client):
+    touch_during(disk, lambda: client.put("k", BODY[::-1]).ok())
     assert client.get("k").ok().body == BODY
+
+
+def test_an_edit_in_between_does_not_get_the_old_digests(disk, client, path):
+    def edit():
+        path.write_bytes(BODY[::-1])
+        os.utime(path, (10**9, 10**9))
+
+    with pytest.raises(zs3.S3Error) as raised:
+        touch_during(disk, edit)
+    assert raised.value.code == "SlowDown" and client.get("k").ok().body == BODY[::-1]
+
+
+def test_a_condition_is_checked_again_under_the_lock(disk, client):
+    def refuse_tagged(current):
+        if zs3.TAGS in current.headers:
+            raise zs3.S3Error("PreconditionFailed")
+
+    def tag():
+        client.on_key("PUT", "k", "tagging", tagging([("a", "b")])).ok()
+
+    with pytest.raises(zs3.S3Error):
+        touch_during(disk, tag, zs3.Condition(guards=(refuse_tagged,)))
+    assert stored(disk).headers[zs3.TAGS] == "a=b"
+
+
+def test_versioning_that_is_enabled_in_between_keeps_the_earlier_version(disk, client):
+    touch_during(disk, lambda: set_versioning(client, "Enabled"))
+    assert len(versions(client)) == 2
 
 
 def test_lifecycle_rules_count_from_the_new_date(disk, client):
@@ -187,6 +240,21 @@ def test_eviction_counts_it_as_a_use(tmp_path):
             if not s3.keys(second):
                 break
             s3.put(f"new{number}", eviction.CLIP).ok()
+        assert s3.keys(first) and not s3.keys(second)
+
+
+def test_eviction_spares_the_object_before_the_change_has_finished(folder):
+    def fill_bucket(path):
+        if path == f"clips/{first}":
+            eviction.upload(other, "new", 1)
+            wait_until(lambda: not other.keys(second))
+
+    with Disk(folder) as disk:
+        disk.start(fsync=True, bucket="clips", evict="clips=1M")
+        s3, other = disk.client("clips"), disk.client("clips")
+        first, second, *_ = eviction.upload(s3, "old", 9)
+        disk.on_flush = fill_bucket
+        assert touch(s3, first).ok().text("ETag")
         assert s3.keys(first) and not s3.keys(second)
 
 
