@@ -49,6 +49,7 @@ WORKLOADS = [
     "misses c50",
     "crowd c20",
     "crowd c200",
+    "crowd c700",
     "checksums 8MB c2",  # the AWS CLI's part size
     "copies 1KB c8",
     "metadata 64MB c1",
