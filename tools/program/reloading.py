@@ -28,6 +28,10 @@ from .options import minio_credentials, read_option
 class WatchedFiles(CredentialFiles):
     """The files of the _FILE variables, for a server that can have several workers."""
 
+    def __init__(self) -> None:
+        super().__init__()
+        self._first = self._loaded  # the content with which the server started
+
     def look_again(self) -> None:
         """Make a new worker try the files itself, so that it reports the same errors as others."""
         if self._tried != self._first:

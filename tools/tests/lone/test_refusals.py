@@ -85,7 +85,7 @@ def test_a_refusal_names_every_obstacle_and_its_commands_remove_them(data, run, 
 
         assert_refused(done := run(), "stored users: remove each with `zs3 users remove`")
         commands = re.findall(r"aws s3api (\S+) (?:--(\S+) (\S+) )?--bucket (\S+)", done.stderr)
-        assert len(commands) == 6
+        assert len(commands) == done.stderr.count("--endpoint-url URL") == 6
         members = {"acl": {"ACL": "private"}, "": {}}
         members["notification-configuration"] = {"NotificationConfiguration": {}}
         for command, option, _, bucket in commands:
