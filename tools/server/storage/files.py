@@ -33,6 +33,7 @@ from zs3 import (
     Response,
     S3Error,
     Service,
+    any_files,
     closest_directory,
     corrupted,
     directory_status,
@@ -64,7 +65,7 @@ from .damaged_files import remember_damage
 from .disk_space import reserve_space
 from .flushes import BATCHED_KEYS, Batch, SharedFlushes, slot_in
 from .large_deletions import LARGE_FILE_BYTES, close_later, freeing_later, has_ample_space
-from .listing_caches import DirectoryCache, ObjectCache, any_files
+from .listing_caches import DirectoryCache, ObjectCache
 from .mounts import is_on_local_disk
 from .permissions import excluded_from_key, settle_permissions
 from .removed_buckets import BucketStamps

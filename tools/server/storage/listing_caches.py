@@ -22,14 +22,12 @@ import stat
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 from zs3 import (
-    MAX_KEY_BYTES,
     MAX_SKEW_SECONDS,
     UPLOADS,
     Files,
-    Found,
     Names,
     ObjectInfo,
     file_name,
@@ -253,22 +251,6 @@ class DirectoryCache:
     def close(self) -> None:
         """End all watches."""
         self._limit_watches(0)
-
-
-def any_files(directory: str, base: str, is_loop: Callable[[str], bool]) -> Iterator[Found]:
-    """Yield the files under `directory`, whose key prefix is `base`, in any order.
-
-    Not sorting makes the first result fast.
-    """
-    if is_loop(directory):
-        return
-    visited = set()
-    for name in read_changing(file_name("", directory)):
-        if name[-1] != "/":
-            yield base + name, directory + name
-        elif len(base) < MAX_KEY_BYTES and name not in visited:
-            visited.add(name)
-            yield from any_files(directory + name, base + name, is_loop)
 
 
 class ObjectCache:

@@ -71,6 +71,14 @@ def test_a_folder_that_keeps_changing_is_read_once(data, closing):
         assert 1 <= readings(server) <= 3  # some disks are read three times
 
 
+def test_a_folder_is_not_read_to_its_end_for_its_common_prefix(data, closing):
+    fill(data, 200)
+    with lone_server(ACL, data=data, change=COUNTING) as server:
+        page = closing(server.client("clips")).list(delimiter="/")
+        assert page.texts("CommonPrefixes/Prefix") == ["day/"]
+        assert readings(server) == 0
+
+
 @pytest.mark.slow
 def test_without_events_an_unchanged_folder_is_read_once(data, closing):
     fill(data, 1000)
