@@ -8,7 +8,7 @@ def parse_iso_date(text: str, zone: timezone | None = None) -> float:
 
     Without a default `zone`, the text must name its time zone.
     """
-    date = datetime.fromisoformat(text)
+    date = datetime.fromisoformat(text.replace("Z", "+00:00"))  # policies may have 2030-01-01Z
     if not (date.tzinfo or zone):
         raise ValueError("the date has no time zone")
     return date.replace(tzinfo=date.tzinfo or zone).timestamp()

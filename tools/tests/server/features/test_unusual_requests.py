@@ -1,6 +1,7 @@
 """Responses to unusual requests, as recorded from S3."""
 
 import contextlib
+from datetime import UTC
 
 import pytest
 
@@ -119,3 +120,8 @@ def test_a_presigned_v2_url_ignores_unsigned_headers_in_its_query(disk: Client) 
 def test_an_iso_date_needs_a_time_zone(text, seconds):
     with contextlib.nullcontext() if seconds else pytest.raises(ValueError):
         assert parse_iso_date(text) == seconds
+
+
+@pytest.mark.parametrize("text", ["1970-01-02", "1970-01-02Z", "1970-01-02T00:00:00"])
+def test_a_date_in_a_policy_is_in_utc_by_default(text):
+    assert parse_iso_date(text, UTC) == 86400
