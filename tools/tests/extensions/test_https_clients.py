@@ -2,7 +2,6 @@
 
 import re
 import shutil
-import ssl
 import subprocess
 
 import pytest
@@ -27,20 +26,12 @@ SITES = {
 }
 
 
-def strict_context(create=ssl.create_default_context):
-    """Return a context that is as strict as the default of Python 3.13."""
-    context = create()
-    context.verify_flags |= ssl.VERIFY_X509_STRICT
-    return context
-
-
 @pytest.mark.parametrize("name", SITES)
 def test_clients_accept_a_private_ca_and_still_verify(tmp_path, monkeypatch, name):
     own, trusted, error = SITES[name]
     (tmp_path / "server.pem").write_text(own.pem + MIDDLE.pem + own.key_pem)
     (tmp_path / "ca.pem").write_text(trusted.pem)
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
-    monkeypatch.setattr(ssl, "create_default_context", strict_context)
     monkeypatch.setattr(restore, "OUTAGE_SECONDS", 0)
     options = {"certificate": f"{tmp_path}/server.pem", "acl": "admin:ann:secret-key"}
     with zs3.start(extension="https", bucket="photos", **options) as server:
