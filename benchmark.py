@@ -78,6 +78,12 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
+if sys.version_info < (3, 15):  # a clearer message than a SyntaxError
+    sys.exit(
+        "The benchmark needs Python 3.15, and this is " + sys.version.split()[0] + ". To get it,"
+        " run `uv run --no-project --python 3.15 benchmark.py`"
+    )
+
 sys.path.insert(0, str(Path(__file__).resolve().parent / "tools/dev"))
 
 from benchmarking import reports
