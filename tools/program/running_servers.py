@@ -39,6 +39,7 @@ from zs3 import (
     look_up,
     names_to_store,
     to_date,
+    variable_of,
     wants_flushes,
 )
 
@@ -350,14 +351,20 @@ def accept_any_credentials(args: Arguments) -> None:
     api.step(SESSION_WANTED, first=True)(find_session)
 
 
-def check_mirror_is_wanted(args: Arguments, chosen: Mapping[str, object]) -> None:
-    """Raise ValueError if only the environment, and no option in `chosen`, asks for a mirror."""
-    is_wanted = "mirror" in chosen or "mirror" in str(chosen.get("extension"))
+def check_connections_are_wanted(args: Arguments, chosen: Mapping[str, object]) -> None:
+    """Raise ValueError if a variable, and no option in `chosen`, leads to another server's data."""
+    is_wanted = chosen.get("mirror") or "mirror" in str(chosen.get("extension"))
     if getattr(args, "mirror", None) and not is_wanted:
         raise ValueError(
             "ZS3_MIRROR would send the changes of this test server to your backup."
             ' Unset it and ZS3_EXTENSION, or pass extension="mirror" if you mean that'
         )
+    for option in "bootstrap", "discover":
+        if args.distributed and getattr(args, option) and not chosen.get(option):
+            raise ValueError(
+                f"{variable_of(option)} would make this test server a node of your cluster, which"
+                f" reset() would then empty. Unset it, or pass {option}= if you mean that"
+            )
 
 
 def _test_arguments(chosen: Mapping[str, object], running: contextlib.ExitStack) -> Arguments:
@@ -407,7 +414,7 @@ def start(
         known = {option.name.replace("-", "_") for option in args.api.options}
         if unknown := options.keys() - known:  # not parsed above if None or False
             raise ValueError(f"unknown option: {min(unknown)}")
-        check_mirror_is_wanted(args, chosen)
+        check_connections_are_wanted(args, chosen)
         if any_credentials:
             accept_any_credentials(args)
         if own_process:

@@ -1,6 +1,7 @@
 """A value in an ordinary odd form means the same as the clean value, or causes a message."""
 
 import argparse
+import sys
 
 import pytest
 
@@ -161,3 +162,24 @@ def test_a_test_server_does_not_inherit_a_mirror_from_the_environment(monkeypatc
         with pytest.raises(ValueError, match="to your backup"):
             zs3.start()
         zs3.start(extension="mirror").stop()
+        with pytest.raises(ValueError, match="to your backup"):
+            zs3.start(mirror=False)
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="does not apply: clusters need a Unix system")
+@pytest.mark.parametrize("options", [{}, {"distributed": True}, {"own_process": True}], ids=str)
+@pytest.mark.parametrize("name", ["ZS3_BOOTSTRAP", "ZS3_DISCOVER"])
+def test_a_test_server_does_not_inherit_a_cluster_from_the_environment(monkeypatch, name, options):
+    monkeypatch.setenv("ZS3_DISTRIBUTED", "1")
+    monkeypatch.setenv("ZS3_CLUSTER_SECRET", "5e" * 32)
+    monkeypatch.setenv(name, "1" if name == "ZS3_DISCOVER" else "127.0.0.1:1")
+    with pytest.raises(ValueError, match=f"{name} would make this test server a node"):
+        zs3.start(**options)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="does not apply: clusters need a Unix system")
+def test_a_test_server_can_be_a_cluster_of_its_own(monkeypatch):
+    monkeypatch.setenv("ZS3_DISTRIBUTED", "1")
+    with zs3.start(bucket="photos") as alone:
+        assert alone.client().list_objects_v2(Bucket="photos")["KeyCount"] == 0
