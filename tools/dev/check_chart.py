@@ -143,7 +143,7 @@ def check_cluster(space: Namespace) -> None:
 
 
 def remove_fourth_node(space: Namespace, values: Values) -> None:
-    """Follow "Remove a node" in the chart's README."""
+    """Follow "Remove a node" in the Kubernetes guide."""
     node = json.loads(space.shell("s3-zs3-3", "curl -s localhost:9000/_zs3/ping"))["id"]
     patch = {"spec": {"updateStrategy": {"rollingUpdate": {"partition": 3}}}}
     space.kubectl("patch", "statefulset/s3-zs3", f"--patch={json.dumps(patch)}")

@@ -41,7 +41,7 @@ VERSION_PLACES = {  # a file -> a pattern for each place where it has the versio
     "zs3.py": r'(?m)(?<=^VERSION = ").*(?=")',
     "tools/zs3-version": r".+",
     "tools/chart/Chart.yaml": r"(?m)(?:(?<=^version: )|(?<=^appVersion: )).*",
-    "tools/chart/README.md": r'(?<=version: "\^)[\d.]+',
+    "docs/guides/kubernetes.md": r'(?<=version: "\^)[\d.]+',
     "tools/image/kubernetes.yaml": r"(?<=/zs3:)[\d.]+",
 }
 CHART_TIME = 1_580_601_600  # the date that hatchling gives the files of the sdist

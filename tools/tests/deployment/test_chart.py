@@ -248,7 +248,7 @@ def test_the_packaged_chart_needs_no_values(tmp_path):
 
 
 def test_the_guides_subchart_has_the_names_of_minios_service_and_secret(tmp_path):
-    dependencies, values = code_blocks("tools/chart/README.md", "yaml")
+    dependencies, values = code_blocks("docs/guides/kubernetes.md", "yaml")
     shutil.copytree(CHART, tmp_path / "charts/zs3")
     (tmp_path / "Chart.yaml").write_text(f"apiVersion: v2\nname: a\nversion: 1.0.0\n{dependencies}")
     resources = render(yaml.safe_load(values), tmp_path)
