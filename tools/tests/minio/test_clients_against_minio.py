@@ -48,8 +48,7 @@ def compare(script, differences, directory, **variables):
     unlisted = [f"{name}: {pair}" for name, pair in unequal.items() if name not in differences]
     assert not unlisted, "\n".join(unlisted)
     assert unequal.keys() == differences.keys()
-    pages = "docs/reference/minio.md", "tools/_minio/README.md"
-    reference = " ".join(" ".join((HERE / page).read_text("utf-8") for page in pages).split())
+    reference = " ".join((HERE / "docs/reference/minio.md").read_text("utf-8").split())
     assert [words for words in differences.values() if words not in reference] == []
     return ours
 
