@@ -301,7 +301,7 @@ STORIES = {
     full_quota_in_a_cluster: ("usage", "Zs3ClusterNeedsAttention"),
     corrupted_object: ("verification", "Zs3ObjectsCorrupted"),
 }
-NEVER_A_PROBLEM = {"disk", "startup_files", "users"}
+NEVER_A_PROBLEM = {"cloud_headers", "disk", "startup_files", "users"}
 
 
 def as_series(scrapes):

@@ -225,9 +225,10 @@ def test_an_outbox_sends_under_its_lock(tmp_path):
 
 
 def test_only_one_argon2_key_takes_memory_at_a_time(monkeypatch):
-    argon2, held = pytest.importorskip("cryptography.hazmat.primitives.kdf.argon2"), []
+    pytest.importorskip("cryptography")
+    held = []
     hasher = Mock(derive=lambda _: held.append(encryption.DERIVING.locked()) or bytes(32))
-    monkeypatch.setattr(argon2, "Argon2id", lambda **_: hasher)
+    monkeypatch.setattr(encryption, "Argon2id", lambda **_: hasher)
     encryption.new_cipher("secret", b"salt", encryption.ARGON2_AES)
     assert held == [True]
 
