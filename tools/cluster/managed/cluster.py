@@ -52,7 +52,8 @@ class ManagedCluster(PhasedCluster):
     def explain(self, missing: Collection[Contact] = ()) -> str:
         """Return the most specific reason why a request has failed, for the client's error."""
         if reason := self.overview.advice(missing) or self.overview.waiting():
-            return reason
+            has_quorum = not self.overview.quorum_problem()
+            return reason if has_quorum else f"The cluster has no quorum. {reason}"
         if not self.is_member():
             return "This node has not joined yet."
         return " ".join(self.overview.slowness()) or "Too few nodes are responding."

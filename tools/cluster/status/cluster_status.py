@@ -48,6 +48,11 @@ def on_lost(cluster: Cluster, _: Contact, _fields: Message) -> Message:
     return {"hashes": lost[:MAX_OBJECT_BLOCKS], "truncated": len(lost) > MAX_OBJECT_BLOCKS}
 
 
+def is_counting(online: Sequence[NodeStatus]) -> bool:
+    """Return whether a node has yet to count its share of the blocks."""
+    return any(not row["repair"] or row["repair"]["running"] for row in online)
+
+
 class ClusterStatus:
     """Describes all nodes, from what they have told this node."""
 
@@ -138,7 +143,7 @@ class ClusterStatus:
             *data_problems,
             *self._node_problems(rows),
             self._garbage_problem(rows),
-            *self._redundancy_problems(totals),
+            *self._redundancy_problems(totals, is_partial=bool(unready) or is_counting(online)),
             *zone_problems,
         ]
         if not is_replicated and not any(problems):
@@ -289,7 +294,7 @@ class ClusterStatus:
         online = [row | {"full": False} for row in rows if row["state"] == "online"]
         return next(self._node_problems(online), "")
 
-    def _redundancy_problems(self, totals: Mapping[str, int]) -> Iterator[str]:
+    def _redundancy_problems(self, totals: Mapping[str, int], is_partial: bool) -> Iterator[str]:
         """Say where the cluster has too few nodes, voters or copies. `totals` has BLOCK_COUNTS."""
         members = len(self.log.members)
         if self.cluster.departed() and members < self.log.replicas:
@@ -300,9 +305,11 @@ class ClusterStatus:
         has_quorum_despite_absences = self.cluster.absent() and not self.overview.quorum_problem()
         if has_quorum_despite_absences and self.overview.needed_for_quorum():
             yield "If one more node fails, the cluster loses its quorum and stops serving."
-        if count := totals["unavailable_blocks"]:
+        # Each node counts only its share of the blocks.
+        counts = {name: f"at least {n}" if n and is_partial else n for name, n in totals.items()}
+        if count := counts["unavailable_blocks"]:
             yield f"Blocks with no reachable copy: {count}. Start the nodes that are offline."
-        if count := totals["under_replicated_blocks"]:
+        if count := counts["under_replicated_blocks"]:
             yield f"Blocks with too few copies: {count}. Stop no node until they are repaired."
 
     def _offline_problem(self, row: NodeStatus) -> str:

@@ -68,8 +68,8 @@ class Overview:
             )
         them = "it" if len(missing) == 1 else "them"
         advice = (
-            f"Missing: {describe_nodes(missing)}. Start {them} again, or restore the network"
-            " connection."
+            f"Unreachable cluster nodes: {describe_nodes(missing)}. Start {them} again, or restore"
+            " the network connection."
         )
         if all(map(self.may_be_lost, gone)):
             advice += f" If you have lost {them} permanently, and not just the connection, {forget}"
@@ -85,7 +85,7 @@ class Overview:
             else:
                 stopped.append(contact.address)
         if sentences and stopped:
-            sentences.append(f"Missing: {', '.join(sorted(stopped))}.")
+            sentences.append(f"Unreachable cluster nodes: {', '.join(sorted(stopped))}.")
         return " ".join(sentences)
 
     def obstacle(self, contact: Contact) -> str:
