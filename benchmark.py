@@ -4,6 +4,7 @@
     python benchmark.py                          zs3 and the other servers that are installed
     python benchmark.py zs3-app minio-app        `zs3 server` and MinIO, with an application's key
     python benchmark.py zs3 zs3-w1 zs3-cluster   default options, one worker, and three nodes
+    python benchmark.py zs3-cluster zs3-clear-cluster    with and without TLS between the nodes
     python benchmark.py zs3-lone minio           a copy of zs3.py alone, with /usr/bin/python3
     python benchmark.py zs3 old=../old/zs3.py    another checkout; also old-app= and old-cluster=
     python benchmark.py zs3-no-fsync garage      neither flushes its writes

@@ -8,7 +8,6 @@ import shutil
 from pathlib import Path
 
 from zs3_dist import (
-    CLEAR_TEXT,
     DISK_ERRORS,
     DISK_FULL,
     MALFORMED,
@@ -26,6 +25,7 @@ from ..server.memory import memory_limit_bytes
 from ..server.stages import RELOADED
 from .database.free_space import SPARE_BYTES
 from .directory_lock import lock_directory
+from .encryption import accept_handshakes, transport_maker
 from .managed.cluster import ManagedCluster
 from .managed.store import ManagedStore
 from .membership.discovery import Discovery
@@ -94,7 +94,7 @@ def open_node(args: argparse.Namespace) -> ManagedStore:
     data = Path(args.data_dir)
     address = advertised(args)
     secret = cluster_secret(args)
-    transport = (args.api.transport_class and args.api.transport_class(args)) or CLEAR_TEXT
+    make_transport = transport_maker(args)
     with contextlib.ExitStack() as undo:
         lock = undo.enter_context(lock_directory(data))
         had_id_file = (data / ".node_id").exists()  # before `open_log` creates it
@@ -108,7 +108,7 @@ def open_node(args: argparse.Namespace) -> ManagedStore:
                 " all nodes of the new cluster a new --cluster-secret. To replace one disk of a"
                 " running cluster, use an empty directory instead."
             )
-        peers = Peers(seal, transport)
+        peers = Peers(seal, make_transport(seal))
         blocks = Blocks(data / ".cas", args.fsync, log.disk)
         undo.callback(blocks.close)
         if log.has_crashed:  # its last blocks may not have reached the disk
@@ -141,5 +141,6 @@ def open_node(args: argparse.Namespace) -> ManagedStore:
                 args.api.load_needed(args.api, bucket["settings"])
         undo.pop_all()  # success, so everything stays open
     add_steps(args.api)
+    accept_handshakes(args.api)
     args.api.add_steps(RELOADED, functools.partial(revoke_secret, seal, args))
     return store

@@ -48,9 +48,10 @@ START_SECONDS = 60.0  # until a node is ready: Python alone can take 20 s on a b
 # A module on the PYTHONPATH of the nodes. Each connects from a loopback address of its own, by
 # which a proxy recognizes it, and its clock is wrong by CHAOS_SKEW seconds. Each flush takes
 # the seconds in the file CHAOS_DISK. While there is a directory `flushed` next to that file, it
-# gets a copy of the database at each flush, and the name of each flushed block.
+# gets a copy of the database at each flush, and the name of each flushed block. While a TLS
+# connection carries entries of the log, which a proxy can't see, it has a file in CHAOS_ENTRIES.
 SITECUSTOMIZE = """
-import contextlib, datetime, os, pathlib, socket, sqlite3, time
+import contextlib, datetime, os, pathlib, socket, sqlite3, ssl, time
 
 SOURCE, SKEW = os.environ["CHAOS_SOURCE"], int(os.environ["CHAOS_SKEW"])
 FLUSHED = pathlib.Path(os.environ["CHAOS_DISK"]).with_name("flushed")
@@ -64,6 +65,17 @@ def connect(self, address, connect=socket.socket.connect):
         except OSError:
             pass  # already bound, or not Linux
     return connect(self, address)
+
+
+def send(self, data, send=ssl.SSLSocket.send):
+    if data[:11] == b"POST /_zs3/":
+        has_entries = data[11:18] == b"append "
+        if has_entries != getattr(self, "has_entries", None):
+            self.has_entries = has_entries
+            mark = pathlib.Path(os.environ["CHAOS_ENTRIES"], "%s-%d" % self.getsockname()[:2])
+            with contextlib.suppress(OSError):  # there is no such file, or no descriptor
+                mark.touch() if has_entries else mark.unlink()
+    return send(self, data)
 
 
 def by_clock(function):
@@ -137,6 +149,7 @@ class Database(sqlite3.Connection):
 os.fsync = fsync
 sqlite3.connect = Database
 socket.socket.connect = connect
+ssl.SSLSocket.send = send
 if SKEW:
     time.time = lambda time=time.time: time() + SKEW
     time.time_ns = lambda time_ns=time.time_ns: time_ns() + SKEW * 10**9
@@ -152,9 +165,11 @@ class Link:
     held: frozenset[str] = frozenset()  # "requests", "responses", or "entries" of the log
     delay: float = 0.0  # seconds for each piece of at most 64 KiB
 
-    def holds(self, direction: str, data: bytes) -> bool:
-        has_entry = b"POST /_zs3/append " in data
-        return direction in self.held or ("entries" in self.held and has_entry)
+    def holds(self, direction: str, data: bytes, mark: Path) -> bool:
+        """`mark` is the file that exists while the sender encrypts entries for this connection."""
+        if "entries" in self.held and (b"POST /_zs3/append " in data or mark.exists()):
+            return True
+        return direction in self.held
 
 
 @dataclass
@@ -183,7 +198,9 @@ class Stream(NamedTuple):
 class Network:
     """The proxies and links of a cluster. A pair is (index of the caller, index of the callee)."""
 
-    def __init__(self) -> None:
+    def __init__(self, marks: Path) -> None:
+        self.marks = marks  # the directory CHAOS_ENTRIES
+        marks.mkdir()
         self.links: dict[tuple[int, int], Link] = defaultdict(Link)
         self.uplinks: dict[int, Uplink] = defaultdict(Uplink)  # by the index of the node
         self.changed = threading.Condition()  # guards the links and uplinks
@@ -223,12 +240,13 @@ class Network:
         on_the_way = queue.Queue[tuple[float, bytes]](64)
         start_thread(deliver, on_the_way, source, target)
         with closing_after_errors(source, target):
+            mark = self.marks / "{}-{}".format(*source.getpeername())
             while data := source.recv(65536 if uplink.bytes_per_second > 1e6 else 8192):
                 if capture is not None:
                     stream.data.extend(data)
                 time.sleep(link.delay)
                 with self.changed:
-                    while link.holds(direction, data) and not self.is_closed:
+                    while link.holds(direction, data, mark) and not self.is_closed:
                         self.changed.wait()
                     left = uplink.send(len(data))
                 time.sleep(max(0, left - time.monotonic()))
@@ -419,7 +437,8 @@ class Node:
         self.skew = 0  # error of its clock in seconds
         self.flags: Sequence[str] = ()  # of its command, in addition to those of the cluster
         self.zone = f"zone{index % cluster.zones}" if cluster.zones else ""
-        self.encryption = cluster.encryption  # "required", "optional" or ""
+        self.encryption = cluster.encryption  # with certificates, "required" or "optional"
+        self.modules = cluster.modules  # the directory of its release
         self.certificate = self.folder / "node.pem"  # with the key
         self.is_faulty = False  # has a fault now, so it gets no other one
         self.disk.mkdir(parents=True)
@@ -443,7 +462,7 @@ class Node:
         """Start the process, without waiting. `is_first`: with the command that creates a cluster,
         which has no --bootstrap."""
         cluster = self.cluster
-        command = [sys.executable, str(cluster.modules / "zs3.py"), "--quiet", *cluster.flags]
+        command = [sys.executable, str(self.modules / "zs3.py"), "--quiet", *cluster.flags]
         command += [f"--port={self.port}", f"--data-dir={self.data}", *self.flags, *flags]
         peers = [node.address for node in cluster.nodes if node is not self and not is_first]
         if not cluster.is_standalone:
@@ -458,6 +477,7 @@ class Node:
         environment = {
             "PYTHONPATH": str(cluster.folder),
             "CHAOS_DISK": str(self.folder / "flush"),
+            "CHAOS_ENTRIES": str(cluster.network.marks),
             "CHAOS_SKEW": str(self.skew),
             "CHAOS_SOURCE": f"127.0.1.{self.index + 2}",
         }
@@ -583,7 +603,7 @@ class Cluster:
         self.folder = Path(tempfile.mkdtemp(prefix="zs3-chaos-"))
         self.count, self.modules, self.flags = count, modules, flags
         self.is_standalone = count == 1
-        self.network = Network()
+        self.network = Network(self.folder / "entries")
         self.nodes: list[Node] = []  # replaced and never changed, since other threads read it
         self.violations: list[str] = []  # seen in processes and logs
         self.indexes = itertools.count()

@@ -26,8 +26,8 @@ from .options import read_option
 BUNDLED_EXTENSIONS: dict[str, tuple[str, tuple[str, ...]]] = {
     "aws": ("for tests: emulates SSE-KMS, SSE-C, Glacier and more", ("aws-account",)),
     "cluster-tls": (
-        "encryption between the nodes of a cluster",
-        ("cluster-certificate", "cluster-ca", "cluster-encryption"),
+        "certificates for the nodes of a cluster",
+        ("cluster-certificate", "cluster-ca"),
     ),
     "events": ("event notifications to webhooks", ("events",)),
     "eviction": ("buckets that delete their least recently used objects", ("evict",)),

@@ -95,6 +95,8 @@ SERVER_OPTIONS = (
     CORE_OPTIONS["quiet"],
     Option("check", "check a running server; exit with 0 if it is healthy, otherwise 1"),
 )
+# A value of --cluster-encryption -> its meaning. YAML turns an unquoted off into false.
+ENCRYPTION = {"required": "required", "optional": "optional", "off": "off", "false": "off"}
 ZONE_NAME = re.compile(r"[A-Za-z0-9._-]{0,63}")
 CLUSTER_OPTIONS = (
     Option(
@@ -115,6 +117,15 @@ CLUSTER_OPTIONS = (
         "secret that all nodes share (derived from the admin's secret key)",
         "SECRET",
         parse_secret,
+    ),
+    Option(
+        "cluster-encryption",
+        "off sends clear text between nodes; optional is for adding or removing certificates",
+        "required|optional|off",
+        checked(
+            ENCRYPTION.__contains__, "is not required, optional or off", ENCRYPTION.__getitem__
+        ),
+        "required",
     ),
     Option(
         "zone",

@@ -86,6 +86,7 @@ class StartOptions(TypedDict, total=False):
     discover: bool | None
     advertise: str | None
     cluster_secret: str | None
+    cluster_encryption: Literal["required", "optional", "off"] | None
     zone: str | None
     replicas: int | None
     gossip_interval_ms: int | None

@@ -56,7 +56,7 @@ class ServerApi(Api):
     store_class: Any = None
     # Loads the extensions that a bucket with these settings needs, as a node opens its database.
     load_needed: Callable[[ServerApi, Mapping[str, str]], None] = lambda *_: None
-    # Takes a node's options, and returns what replaces zs3_dist.Transport, or None.
+    # Takes a node's options, and returns a transport with certificates: see cluster-tls.
     transport_class: Callable[[Any], Any] | None = None
     # Files, and directories of files, with more certificate authorities for webhooks.
     trusted_paths: list[str] = field(default_factory=list)

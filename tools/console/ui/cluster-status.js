@@ -55,11 +55,17 @@ function encryptionFacts({ encryption }, peers) {
   if (!encryption) {
     return [["TLS", peers > 0 && "Off, so it sends objects in clear text"]];
   }
+  const links = [
+    ["Encrypted links", `${encryption.encrypted.length} of ${peers}`],
+    ["Clear text to", encryption.clear_text.join(", ")],
+  ];
+  if (encryption.key === "secret") {
+    return peers > 0 ? [["TLS", "With a key from the cluster secret"], ...links] : [];
+  }
   return [
     ["TLS", encryption.required ? "Required" : "Optional"],
     ["Certificate until", formatUnixTime(Math.min(encryption.expires, encryption.ca_expires))],
-    ["Encrypted links", `${encryption.encrypted.length} of ${peers}`],
-    ["Clear text to", encryption.clear_text.join(", ")],
+    ...links,
   ];
 }
 

@@ -79,6 +79,7 @@ api_bind_addr = "127.0.0.1:$port"
 """
 ZS3 = "$python $program --host=127.0.0.1 --port=$port --acl=admin:$access:$secret"
 NODE = f"{ZS3} --data-dir=$data/$node --distributed $bootstrap"
+CLEAR = "--cluster-encryption=off"
 ZS3_SERVER = "$python $program server $data/zs3-data --host=127.0.0.1 --port=$port"
 MINIO = (
     "minio server --quiet --address=127.0.0.1:$port --console-address=127.0.0.1:$second_port "
@@ -104,6 +105,10 @@ KINDS = {
     "zs3-no-fsync": Kind(f"env ZS3_FSYNC=0 {ZS3} --data-dir=$files", NO_FLUSH),
     "zs3-cluster": Kind(f"{NODE} --fsync", f"three nodes; {FLUSH}, as by default"),
     "zs3-no-fsync-cluster": Kind(f"env ZS3_FSYNC=0 {NODE}", f"three nodes; {NO_FLUSH}"),
+    "zs3-clear-cluster": Kind(f"{NODE} --fsync {CLEAR}", f"three nodes without TLS; {FLUSH}"),
+    "zs3-no-fsync-clear-cluster": Kind(
+        f"env ZS3_FSYNC=0 {NODE} {CLEAR}", f"three nodes without TLS; {NO_FLUSH}"
+    ),
     "minio": Kind(MINIO, f"one drive; {FILE_FLUSH}"),
     "minio-app": Kind(MINIO, f"one drive and a user's key; {FILE_FLUSH}", has_users=True),
     "garage": Kind(GARAGE, GARAGE_DURABILITY, GARAGE_CONFIG),
@@ -160,7 +165,8 @@ class Server:
     """A server to measure, given as a name in KINDS, NAME=PATH or NAME=URL,ACCESS,SECRET.
 
     PATH is a zs3.py. The name of a zs3 server can end with -no-fsync, -cluster or both, with -app,
-    with -lone, or with -w and the number of workers. Raises ValueError for anything else.
+    with -lone, or with -w and the number of workers. -clear-cluster is a cluster in clear text.
+    Raises ValueError for anything else.
     """
 
     def __init__(self, argument: str, directory: Path) -> None:
@@ -183,7 +189,7 @@ class Server:
         elif "://" in place:
             raise ValueError(f"give a running server as {self.name}=http://HOST:PORT,ACCESS,SECRET")
         elif place or self.name.startswith("zs3"):
-            variant = re.search("-app$|-lone$|(-no-fsync)?(-cluster)?$", self.name)
+            variant = re.search("-app$|-lone$|(-no-fsync)?((-clear)?-cluster)?$", self.name)
             self.kind = KINDS[f"zs3{variant[0]}" if variant else "zs3"]
             self.program = Path(place or REPOSITORY / "zs3.py").resolve()
             if not self.program.is_file():

@@ -35,6 +35,7 @@ from zs3 import (
 from ..storage.nodes import node_of
 from .held_log import HELD_LOG
 from .jobs import large_stacks, run_job, start_thread
+from .node_handshakes import NODE_DOMAIN
 
 PEEK = PEEK_AND_WAIT | DONT_WAIT
 LEAD_SECONDS = 0.05  # a leader that stalls for this long may be waiting for a disk; see Server
@@ -48,13 +49,13 @@ NODE_THREADS = 100
 SHARE_SECONDS = 0.00002  # delay before accept(), per open connection, to balance --workers
 SHARED_CONNECTIONS = 25  # the delay stops growing here, because new clients have to wait for it
 POLL_SECONDS = 0.05  # see ThreadedServer._serve
+PEER_MARKS = NODE_DOMAIN.encode(), b"\r\nx-zs3-seal: "  # in a node's handshake, or its clear text
 
 
 class FairConnection(Connection):
     """A connection that occupies a thread only while it has a request (see Server)."""
 
     server: Server
-    peer_mark = b"\r\nx-zs3-seal: "  # is among the first bytes that another node sends
     read_arrived = math.inf  # a time by which the next request, a read, had been sent
     needs_thread = True  # whether its last request could not be left to the leader
     was_quick = True  # whether its last request took less than LEAD_SECONDS
@@ -139,9 +140,10 @@ class FairConnection(Connection):
     def looks_like_peer(self) -> bool:
         """Return whether the first bytes have arrived, and claim to come from another node."""
         try:
-            return self.peer_mark in self.socket.recv(SMALL_BYTES, PEEK)
+            first = self.socket.recv(SMALL_BYTES, PEEK)
         except OSError:  # nothing has arrived yet, or the client has disconnected
             return False
+        return any(mark in first for mark in PEER_MARKS)
 
     def note_read(self, polled: float) -> None:
         """Set `read_arrived` if the data that was waiting at the time `polled` begins a read."""

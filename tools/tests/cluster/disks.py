@@ -22,7 +22,7 @@ import pytest
 
 import zs3_dist
 from support.patches import patch_cluster, patch_zs3
-from tools.tests.cluster.machines import Machines, Wire
+from tools.tests.cluster.machines import NO_TLS, Machines, Wire
 from zs3 import S3Error
 from zs3_tools.cluster.opening import open_store
 from zs3_tools.program.arguments import parse_arguments
@@ -33,6 +33,7 @@ WRITES = ("INSERT", "UPDATE", "DELETE", "CREATE", "ALTER", "DROP")
 OPTIONS = parse_arguments(
     [
         "--distributed",
+        NO_TLS,
         "--gossip-interval-ms=20000",
         "--gc-grace=4",
         "--scrub-interval=30s",

@@ -28,6 +28,7 @@ from zs3 import S3Error
 from zs3_tools.cluster import opening
 from zs3_tools.program.arguments import Arguments, parse_arguments
 
+NO_TLS = "--cluster-encryption=off"  # simulated nodes have no connections
 STEP_SECONDS = 0.1  # between two looks at the jobs that are due
 
 
@@ -187,7 +188,7 @@ class Machines:
     def start(self, name: str, *flags: str) -> None:
         """Run `zs3 --distributed`, with this name as the host name."""
         data = self.folder / name
-        own = [f"--data-dir={data}", f"--advertise={name}:9000", "--port=9000"]
+        own = [f"--data-dir={data}", f"--advertise={name}:9000", "--port=9000", NO_TLS]
         self.arguments[name] = parse_arguments(["--distributed", *own, *flags])
         self.add(name, self.releases.get(name, opening).open_store(self.arguments[name]))
 

@@ -8,7 +8,7 @@ import socket
 import types
 
 from support.patches import patch_cluster
-from tools.tests.cluster.machines import QUICK, Machines, Wire
+from tools.tests.cluster.machines import NO_TLS, QUICK, Machines, Wire
 from zs3_tools.cluster.membership import joining
 from zs3_tools.cluster.opening import open_store
 from zs3_tools.program.arguments import parse_arguments
@@ -147,7 +147,7 @@ class SimulatedLan(Machines):
         self.flags[name] = flags or self.flags.get(name, ())
         usual = ["--distributed", f"--data-dir={self.folder / name}", "--host=0.0.0.0", QUICK]
         given = [] if any(flag.startswith("--acl") for flag in self.flags[name]) else [CREDENTIALS]
-        self.arguments[name] = parse_arguments([*usual, *given, *self.flags[name]])
+        self.arguments[name] = parse_arguments([*usual, NO_TLS, *given, *self.flags[name]])
         self.add(name, open_store(self.arguments[name]))
 
     def _run_jobs(self, name):

@@ -19,6 +19,7 @@ from support.nodes import BIG, Process, start_cluster
 from support.patches import patch_cluster
 from support.processes import pause
 from support.servers import CHANGED, QUICK_KEY, program, wait_until
+from zs3_tools.cluster.encryption import KeyTransport
 from zs3_tools.cluster.membership.discovery import interface_of
 from zs3_tools.cluster.membership.own_address import advertised
 from zs3_tools.cluster.node_id import node_id as id_of_directory
@@ -566,10 +567,10 @@ class PeerConnection:
 
     def __init__(self, node: Process) -> None:
         self.to = zs3_dist.Contact(0, f"127.0.0.1:{node.port}")
-        self.link = zs3_dist.Link(self.to.address, 10)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(zs3_dist, "KEY_ROUNDS", 1)  # see QUICK_KEY
             self.seal = zs3_dist.Seal(zs3_dist.Contact(7, "127.0.0.1:7"), "secret")
+        self.link = zs3_dist.Link(self.to.address, 10, KeyTransport(self.seal))
         assert self.ask(self.store(b"first")).status == 200
 
     def store(self, data: bytes) -> bytes:

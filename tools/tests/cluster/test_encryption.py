@@ -19,7 +19,6 @@ import trustme
 from certificates import NODE_NAME, Authority
 from cluster import ROOT, Client, Cluster, wait_until
 from support.commands import ZS3
-from support.servers import Program
 from zs3_tools.program.arguments import parse_arguments
 from zs3_tools.program.extensions import find_extension
 
@@ -106,9 +105,8 @@ def cluster(shared):
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize(("encryption", "is_readable"), [("required", False), ("", True)])
-def test_a_capture_under_load_and_during_a_repair(encryption, is_readable):
-    cluster = Cluster(3, flags=FLAGS, encryption=encryption)
+def test_a_capture_under_load_and_during_a_repair():
+    cluster = Cluster(3, flags=FLAGS, encryption="required")
     cluster.network.capture = []
     with cluster:
         Client(cluster.nodes[0]).retry("PUT", "/bucket")
@@ -120,7 +118,7 @@ def test_a_capture_under_load_and_during_a_repair(encryption, is_readable):
         assert_has(cluster.nodes[2], written)
     streams = [stream.data for stream in cluster.network.capture]
     for text in b"secret-key", b"secret-content", b"/_zs3/":
-        assert any(text in data for data in streams) == is_readable
+        assert not any(text in data for data in streams)
 
 
 @pytest.mark.heavy
@@ -146,7 +144,9 @@ def test_a_node_with_a_bad_certificate_is_rejected_and_both_sides_say_why(cluste
         cause = f"it lacks the subjectAltName {NODE_NAME}"
     bad.start()
     assert reports(good, f"this node rejects the other node's certificate: {cause}")
-    assert logs(good, f"to {bad.address}: this node rejects the other node's certificate: {cause}")
+    assert logs(
+        good, f"with {bad.address}: this node rejects the other node's certificate: {cause}"
+    )
     assert reports(bad, f"unusable cluster certificate: {cause}")
     assert logs(bad, "the other node rejects this node's certificate")
     assert Client(bad, SECONDS).call("PUT", "/bucket/key").status == 503
@@ -156,14 +156,14 @@ def test_a_node_with_a_bad_certificate_is_rejected_and_both_sides_say_why(cluste
 
 
 @pytest.mark.heavy
-def test_a_node_without_encryption_is_rejected_and_gets_no_clear_text(cluster):
+def test_a_node_without_a_certificate_is_rejected_and_gets_no_clear_text(cluster):
     good, _, plain = cluster.nodes
     plain.kill()
     plain.encryption = ""
     cluster.network.capture = streams = []
     plain.start()
-    assert logs(plain, "requires encryption: start this node with --extension=cluster-tls")
-    assert reports(good, "the other node runs without --extension=cluster-tls")
+    assert logs(plain, "it requires --cluster-certificate and --cluster-ca")
+    assert reports(good, "the other node runs without --cluster-certificate")
     assert Client(good, SECONDS).call("PUT", "/bucket/secret", b"secret" * 1000).status == 200
     assert Client(plain, SECONDS).call("GET", "/bucket/secret").status == 503
     cluster.network.capture = None
@@ -282,11 +282,14 @@ def test_a_connection_ends_in_time_even_if_it_always_has_another_request(tmp_pat
 
 
 @pytest.mark.heavy
-def test_a_cluster_turns_encryption_on_one_node_at_a_time_under_load():
-    with Cluster(3, flags=FLAGS) as cluster:
+@pytest.mark.parametrize(("before", "after"), [("", "required"), ("required", "")])
+def test_a_cluster_adds_or_removes_certificates_under_load_without_clear_text(before, after):
+    cluster = Cluster(3, flags=FLAGS, encryption=before)
+    cluster.network.capture = streams = []
+    with cluster:
         Client(cluster.nodes[0]).retry("PUT", "/bucket")
         everything = {}
-        for encryption, node in itertools.product(("optional", "required"), cluster.nodes):
+        for encryption, node in itertools.product(("optional", after), cluster.nodes):
             cluster.authority.issue(node.certificate)
             node.encryption = encryption
             with load([other for other in cluster.nodes if other is not node]) as (
@@ -297,9 +300,7 @@ def test_a_cluster_turns_encryption_on_one_node_at_a_time_under_load():
                 assert is_complete(cluster)
             assert not failures
             everything |= written
-            if (encryption, node.index) == ("optional", 0):
-                clear_text = node.ping()["nodes"][0]["encryption"]["clear_text"]
-                assert sorted(clear_text) == sorted(other.address for other in cluster.nodes[1:])
+        assert not any(b"secret-" in data for _, data in streams)
         assert_has(cluster.nodes[0], everything)
         assert wait_until(lambda: not cluster.nodes[0].ping()["problems"], SECONDS)
 
@@ -338,24 +339,3 @@ def test_a_node_does_not_start_with_a_wrong_option(tmp_path, flag, message):
     )
     assert done.returncode
     assert message in done.stderr
-
-
-@pytest.mark.parametrize(
-    ("flags", "starts"),
-    [
-        ("--host=0.0.0.0", False),
-        ("--host=127.0.0.1 --advertise=node.example:9000", False),
-        ("--host=127.0.0.1 --bootstrap=node.example:9000", False),
-        ("--host=127.0.0.1", True),
-        ("--host=0.0.0.0 --cluster-encryption=off", True),
-        ("--host=0.0.0.0 --cluster-encryption=false", True),  # from `off` in a YAML file
-        ("--host=0.0.0.0 --cluster-certificate=node.pem --cluster-ca=ca.pem", True),
-    ],
-)
-def test_a_node_with_https_uses_clear_text_only_by_choice(tmp_path, flags, starts):
-    Authority(tmp_path / "ca.pem").issue(tmp_path / "node.pem")
-    words = [*ZS3, "--distributed", "--port=0", "--certificate=node.pem", *flags.split()]
-    with Program() as node:
-        node.launch([*words, "--acl=admin:ann:the-secret-of-ann"], {}, tmp_path)
-        line = node.wait_for_line("https://|clear text")
-    assert ("--cluster-encryption=off" not in line) == starts

@@ -23,16 +23,6 @@ def test_the_clusters_secret_comes_only_from_an_admin_of_all_buckets():
         cluster_secret(args)
 
 
-def test_a_node_that_requires_encryption_rejects_clear_text(lonely):
-    class OnlyEncrypted(zs3_dist.Transport):
-        def accepts(self, _request):
-            return False
-
-    lonely.peers.transport = OnlyEncrypted()
-    request = zs3.Request("POST", "/_zs3/hello", "", {}, zs3.Settings({}, zs3.API))
-    assert lonely.store.internal(request).status == zs3_dist.NEEDS_TLS
-
-
 @pytest.mark.parametrize("secret", ["secret", "another secret"])
 def test_a_node_follows_only_a_signed_announcement(lonely, monkeypatch, secret):
     def receive(_size):

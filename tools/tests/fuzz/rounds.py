@@ -86,6 +86,7 @@ def running(kind: str, directory: Path, change: str = "") -> Iterator[Server]:
             options += "--workers=1", f"--mirror=http://target:secret@127.0.0.1:{target.port}"
         elif kind == "cluster":
             options += *distributed([]), f"--cluster-secret={CLUSTER_SECRET}", "--cloud-headers"
+            options.append("--cluster-encryption=off")  # or no message would reach its parser
             prelude = CHANGED.format(f"{QUICK_KEY}; {QUICK_FOUNDING}\n{change}")
         else:
             prelude = START.format(change)

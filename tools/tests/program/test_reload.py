@@ -28,6 +28,7 @@ from support.servers import (
     with_mounts,
 )
 from support.signatures import ADMIN
+from zs3_tools.cluster.encryption import KeyTransport
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGHUP")
 
@@ -310,9 +311,9 @@ def test_a_cluster_secret_ends_with_the_admin_from_whom_it_came(tmp_path):
     def accepts(credential):
         """Return whether the node accepts a message from someone who has these credentials."""
         seal = zs3_dist.Seal(zs3_dist.Contact(1, "127.0.0.1:1"), "\0".join(credential[1:]))
-        head, _ = seal.request(zs3_dist.Question(zs3_dist.Contact(0, ""), "unknown", b""))
-        with contextlib.closing(node.client()) as s3:
-            return "x-zs3-proof" in s3.exchange("POST", head).headers
+        question = zs3_dist.Question(zs3_dist.Contact(0, f"127.0.0.1:{node.port}"), "unknown", b"")
+        with contextlib.closing(zs3_dist.Peers(seal, KeyTransport(seal))) as peers:
+            return peers.ask([question], lambda _: False, 1, 60)[0].status == 404
 
     earlier = ("admin", "AAA", "sorts-before-the-first-admin")
     with serve(

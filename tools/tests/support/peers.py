@@ -24,6 +24,7 @@ class Lonely:
     def __init__(self, folder: Path, fsync: bool = True) -> None:
         given = options(data_dir=str(folder), advertise="127.0.0.1:9", cluster_secret="secret")
         given.fsync = fsync
+        given.cluster_encryption = "off"  # tests hand it requests without a connection
         self.store = open_store(given)
         self.cluster = self.store.cluster
         self.own, self.peers = self.cluster.own, self.cluster.peers
