@@ -4,7 +4,7 @@
 directory imports only from those above it:
 
     database/       replacing a node's database, and keeping the files that may still be needed
-    node/           a node's phases, its identity, and the commands that change the members
+    node/           a node's phases, identity and clock, and the commands that change the members
     status/         whether the cluster is ready and complete, and what to do if it is not
     managed/        the subclasses of `Cluster` and `DistributedStore` that a node runs
     merging/        contributing the changes of a log that has diverged

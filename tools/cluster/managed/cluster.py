@@ -2,9 +2,14 @@
 
 import contextlib
 import math
-from collections.abc import Collection
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import cast
 
+from zs3 import S3Error, warn_once
 from zs3_dist import (
+    HEDGE_SECONDS,
+    SILENCE_SECONDS,
     SKIP_SECONDS,
     Blocks,
     Contact,
@@ -15,7 +20,10 @@ from zs3_dist import (
     Peer,
     Peers,
     Place,
+    Round,
+    Rounds,
     applied_index,
+    ids,
     node_hex,
     remove_database,
 )
@@ -23,6 +31,8 @@ from zs3_dist import (
 from ..database.download import Download
 from ..database.replaceable_log import ReplaceableLog
 from ..node.adopting import CAUGHT_UP, adopt
+from ..node.clocks import WATCH_SECONDS
+from ..node.contacts import FEW_NODES
 from ..node.phased_cluster import PhasedCluster
 from ..status.overview import Overview
 
@@ -34,6 +44,9 @@ class ManagedCluster(PhasedCluster):
         super().__init__(own, log, blocks, peers)
         self.overview = Overview(self)
         self._installing = Download(self, "repair-snapshot.db")
+        self._clock_checks = Rounds(self._check_clock, self.no_majority)
+        self._told = dict[int, str]()  # the `news` in the last hello to each node
+        self._with_news = set[int]()  # the nodes whose last responses to a hello are outdated
 
     def install_snapshot(self, path: str) -> None:
         """Replace this node's database with a downloaded snapshot, if the snapshot is ahead."""
@@ -58,6 +71,73 @@ class ManagedCluster(PhasedCluster):
             return "This node has not joined yet."
         return " ".join(self.overview.slowness()) or "Too few nodes are responding."
 
+    # --- Comparing clocks ---
+
+    def now(self) -> float:
+        """Return the time on which the nodes agree. Raises SlowDown if this clock may be wrong."""
+        clocks = self.clocks
+        now = time.time()
+        if 0 <= now - clocks.seen < WATCH_SECONDS and clocks.confirmed_in == self.log.cluster:
+            return now + clocks.correction
+        self.wait_until_serving()
+        self._clock_checks.join()
+        return time.time() + clocks.correction
+
+    def _check_clock(self, _: Round) -> list[Message]:
+        """Run a round of `_clock_checks`. Raises SlowDown unless a quorum confirms this clock."""
+        clocks = self.clocks
+        began = self.clock()
+        clocks.look()
+        while not clocks.is_confirmed():
+            self.ask_for_states(self.other_voters(), self.introduction(), clocks.is_settled)
+            if refusal := clocks.refusal():
+                warn_once("this node's clock differs from the other nodes', so it changes nothing")
+                raise S3Error("SlowDown", refusal)
+            if not clocks.is_confirmed() and self.clock() - began > SILENCE_SECONDS:
+                raise self.no_majority()
+            with self.log.changed:
+                self.log.changed.wait_for(clocks.is_confirmed, HEDGE_SECONDS)
+        return []
+
+    def ask_for_states(
+        self, contacts: Sequence[Contact], fields: Message, until: Callable[[], bool] = bool
+    ) -> dict[int, Hello]:
+        """Also compare clocks as each response arrives, and stop waiting once `until` is true."""
+        asked = time.time()
+        noted = {0, self.own.node}  # 0 stands for whichever node is at an address
+
+        def note_clocks(answers: Mapping[int, Message]) -> bool:
+            for node in answers.keys() - noted:
+                noted.add(node)
+                self.clocks.note(node, cast(Hello, answers[node]), asked)
+            return until()
+
+        return cast("dict[int, Hello]", self.call_all("hello", fields, contacts, note_clocks))
+
+    # --- Spreading news ---
+
+    def news(self) -> str:
+        """Return a text that changes whenever the others should not wait for the next gossip."""
+        return f"{self.process} {self.clocks.jumps} {self.credentials_hash()}"
+
+    def introduction(self) -> Message:
+        """Return the fields of a hello."""
+        return {**super().introduction(), "news": self.news()}
+
+    def exchange_news(self) -> None:
+        """Send a hello to a few members that have news, or have not heard this node's news."""
+        self.clocks.look()
+        news = self.news()
+        due = [
+            contact
+            for contact in self.responsive()
+            if contact.node in self._with_news or self._told.get(contact.node) != news
+        ]
+        due.sort(key=lambda c: (c.node not in self.log.voters, self.known[c.node].asked))
+        del due[FEW_NODES:]
+        self._with_news -= ids(due)
+        self._told |= dict.fromkeys(self.hello(due), news)
+
     # --- Comparing states ---
 
     def describe(self, sender: Contact, fields: Message) -> Hello:
@@ -67,6 +147,9 @@ class ManagedCluster(PhasedCluster):
         is_joinable = fields["cluster"] not in ("", *self.joining.refused)
         if is_joinable and sender.node not in log.member_ids:
             self.meet(sender.address)  # one of the two nodes may have to join the other
+        self.clocks.look()
+        if fields.get("news") != self.known[sender.node].hello.get("news"):
+            self._with_news.add(sender.node)
         applied = log.applied
         from_tables = self._describe_tables(sender, their_end, applied)
         has_same_metadata = self.compare(their_end, fields.get("fingerprint", ""))
@@ -94,7 +177,10 @@ class ManagedCluster(PhasedCluster):
             "slow_links": self.overview.slow_links(),
             "block_problem": self.overview.block_problem(),
             "is_copying": self.overview.is_copying(),
+            "credentials": self.credentials_hash(),
             "declared_keys": self.declared_keys(),
+            "trusts_clock": self.clocks.is_confirmed(),
+            "news": self.news(),
         }
 
     def _describe_tables(self, sender: Contact, their_end: Place, own_end: Place) -> Hello:

@@ -1,13 +1,15 @@
 """The store that a node's server uses, and its status pages."""
 
 import contextlib
+import math
 import secrets
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import IO, Any
 
 import zs3
-from zs3 import LOG, S3Error
+from zs3 import LOG, S3Error, warn_once
 from zs3_dist import (
     DISK_ERRORS,
     HASH,
@@ -15,6 +17,7 @@ from zs3_dist import (
     Corrupted,
     DistributedStore,
     Message,
+    Value,
     checked,
     on_disk,
     pack,
@@ -22,12 +25,18 @@ from zs3_dist import (
 )
 
 from ...server.serving.jobs import run_job, start_thread
+from ...server.storage.store import NEEDS
 from ...server.storage.versions import APPEND_ONLY, check_appendable
 from ..node.phased_cluster import phase_of
 from ..node.phases import UNOCCUPIED
 from ..status.cluster_status import ClusterStatus
+from .batches import in_batches
 from .cluster import ManagedCluster
+from .configurations import SHARED_SECONDS, spread_configuration
+from .dates import date_after_predecessor
 from .versions import StoredVersions
+
+type Outcome = S3Error | Mapping[str, str] | None  # of a deletion
 
 
 class ManagedStore(DistributedStore):
@@ -59,6 +68,72 @@ class ManagedStore(DistributedStore):
                     both = [{"do": "set", "bucket": bucket, "key": "", **setting}, command]
                     return checked(self.cluster.change("all", commands=both)["results"][1], fields)
         return super()._apply(do, **fields)
+
+    def _date_after_predecessor(self, bucket: str, key: str, value: Value) -> None:
+        date_after_predecessor(self.cluster, bucket, key, value)
+
+    def delete_objects(self, bucket: str, wanted: Sequence[zs3.Deletion]) -> list[Outcome]:
+        """Delete objects or versions, with several commands if they are large."""
+        if len(wanted) <= 1:
+            return super().delete_objects(bucket, wanted)
+        with self.cluster.current() as log:
+            batches = list(in_batches(log, bucket, wanted))
+        outcomes: list[Outcome] = []
+        try:
+            for batch in batches:
+                outcomes += super().delete_objects(bucket, batch)
+        except S3Error as error:
+            if not outcomes:
+                raise
+            # The client, its events and its mirror must learn what has been deleted.
+            outcomes += [error] * (len(wanted) - len(outcomes))
+        return outcomes
+
+    # --- Buckets ---
+
+    def stat_bucket(self, bucket: str) -> zs3.BucketInfo:
+        """Return a bucket as it was at most SHARED_SECONDS ago, because the server caches it."""
+        cluster = self.cluster
+        began, generation = cluster.last_read
+        if cluster.reader.arrived < began < cluster.clock() - SHARED_SECONDS:
+            cluster.last_read = -math.inf, generation
+        return super().stat_bucket(bucket)
+
+    def change(self, bucket: str, key: str, name: str, value: Any, version: str = "") -> None:
+        """Set a header, or else a bucket setting, which then holds on every node."""
+        super().change(bucket, key, name, value, version)
+        if not key and not name.startswith(NEEDS):  # the setting that needs the extension follows
+            spread_configuration(self.cluster)
+
+    def delete_bucket(self, bucket: str) -> None:
+        """Delete a bucket. No node applies its configuration to a new bucket of the same name."""
+        super().delete_bucket(bucket)
+        spread_configuration(self.cluster)
+
+    # --- Time ---
+
+    def clock_is_wrong(self) -> bool:
+        """Return whether this node's clock lacks a quorum's confirmation, so nothing may expire."""
+        self.cluster.clocks.look()
+        if self.cluster.clocks.refusal():
+            warn_once("this node's clock differs from the other nodes', so it expires nothing")
+        return not self.cluster.clocks.is_confirmed()
+
+    def clock_corrections(self) -> tuple[float, float]:
+        """Return the least and the most that this clock is behind the cluster's time."""
+        self.cluster.now()
+        return self.cluster.clocks.low_correction, self.cluster.clocks.correction
+
+    def time_record(self) -> str:
+        """Return where a cluster's only node notes the jumps of its clock. Otherwise, return ""."""
+        self.check_directory()
+        path = Path(self.cluster.log.path).with_name("time")
+        if not self.cluster.other_voters():
+            return str(path)
+        path.unlink(missing_ok=True)  # if this node is ever alone again, it would seem like a jump
+        return ""
+
+    # --- Jobs and status ---
 
     def start(self) -> None:
         for job in self.jobs:
@@ -119,8 +194,7 @@ class ManagedStore(DistributedStore):
     def status(self) -> Message:
         """Ask all reachable members for their state, and then describe all nodes."""
         self._ask_members()
-        # Compare clocks leniently: a member that has not reported its time counts as agreeing.
-        return self.nodes.status(self.clock_is_wrong(unknown=False))
+        return self.nodes.status()
 
     def _ask_members(self) -> None:
         """Ask all reachable members for their state."""
@@ -135,8 +209,7 @@ class ManagedStore(DistributedStore):
         """Return the state of all nodes from memory. It contains no bucket or object names."""
         # While someone is watching, `Membership` asks the members for their state more often.
         self.overview.watched_at = self.cluster.clock()
-        # With unknown=False, a member whose time is unknown does not count against our clock.
-        return self.nodes.status(self.clock_is_wrong(unknown=False))
+        return self.nodes.status()
 
     def unready_reason(self) -> str:
         """Return why this node cannot serve both reads and writes now, or "". Does not block."""

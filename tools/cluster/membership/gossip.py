@@ -139,6 +139,7 @@ class Membership(Job):
         That way, a node that has lost its disk is found before it creates a cluster of its own."""
         cluster = self.cluster
         log = self.log
+        cluster.exchange_news()
         silent = self.cluster.silent()
         # A member that has closed its connection may have restarted.
         possibly_restarted = [

@@ -6,10 +6,22 @@ from collections.abc import Callable, Sequence
 
 import zs3
 from zs3 import LOG
-from zs3_dist import Blocks, Cluster, Contact, Message, Peers, SharedFile, ids, node_hex
+from zs3_dist import (
+    SKIP_SECONDS,
+    Blocks,
+    Cluster,
+    Contact,
+    Hello,
+    Message,
+    Peers,
+    SharedFile,
+    ids,
+    node_hex,
+)
 
 from ...server.serving.status_report import block_locks
 from ..database.replaceable_log import ReplaceableLog
+from .clocks import Clocks
 from .members import DISMISSED, DROPPED, has_note
 from .phases import (
     AS_MEMBER,
@@ -40,6 +52,7 @@ class PhasedCluster(Cluster):
         self.recovery = RecoveryState()
         self.scrub = ScrubState()
         self.upgrade = UpgradeState()
+        self.clocks = Clocks(self)
         self.credentials: Callable[[], zs3.Credentials] = dict  # a reload changes the result
 
     def is_member(self) -> bool:
@@ -100,6 +113,17 @@ class PhasedCluster(Cluster):
     def meet(self, address: str) -> None:
         """Ask `Joining` to contact a node that may have another log."""
         self.requests.to_meet.add(address)
+
+    def credentials_hash(self) -> str:
+        """Return a hash of all credentials. Guessing a secret from it takes the cluster's key."""
+        entries = sorted(self.credentials().values())
+        return self.peers.seal.sign(json.dumps(["credentials", entries]).encode()).hex()
+
+    def has_other_credentials(self, answer: Hello) -> bool:
+        """Return whether a peer's response to a hello shows other credentials than this node's."""
+        if "credentials" in answer:
+            return answer["credentials"] != self.credentials_hash()
+        return answer.get("declared_keys", "") != self.declared_keys()  # all that 2.0.0 tells
 
     def declared_keys(self) -> str:
         """Return a keyed hash of the entries of --acl that have a preset, or "" without any."""
@@ -163,6 +187,10 @@ class PhasedCluster(Cluster):
         heard = self.known[contact.node].heard
         was_never_heard = heard == math.inf
         return self.clock() - (self.started if was_never_heard else heard)
+
+    def is_running(self, contact: Contact) -> bool:
+        """Return whether a node, which need not be a member, has just sent a message."""
+        return 0 <= self.clock() - self.known[contact.node].heard < SKIP_SECONDS
 
     def is_replaced(self, contact: Contact) -> bool:
         """Return whether a new node now has a contact's address, as after a lost disk.

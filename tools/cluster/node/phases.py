@@ -110,6 +110,7 @@ PHASES: dict[str, Sequence[Phase]] = {
     "vote": TRUSTED,  # promise a term (RequestVote)
     "look": TRUSTED,  # send the end of the log, and missing entries (ReadIndex, PreVote)
     "propose": TRUSTED,  # get commands committed
+    "reconfigure": (Phase.SERVING,),  # stop using the buckets' cached configurations
     "copy": TRUSTED,  # offer a snapshot
     "remains": ALWAYS,  # offer the intact rows
     "hello": ALWAYS,  # describe this node

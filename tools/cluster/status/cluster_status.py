@@ -121,7 +121,7 @@ class ClusterStatus:
             peers.append({**row, **place, "silent": is_silent})
         return peers
 
-    def status(self, clock_is_wrong: bool) -> Message:
+    def status(self) -> Message:
         """Return the JSON for /_zs3/ping."""
         log = self.log
         own = self.row(self.cluster.own)
@@ -152,10 +152,9 @@ class ClusterStatus:
                 " the cluster is complete."
             )
         problems += self.overview.slowness(with_links=not is_replicated)
+        problems += self._clock_problems(online)
         problems += self._key_problems(online)
         problems += self._saved_files(online)
-        if clock_is_wrong:
-            problems.append("This node's clock differs from the clocks of most nodes. Correct it.")
         return {
             "id": own["id"],
             "node": own["id"],
@@ -174,7 +173,7 @@ class ClusterStatus:
             "replicated": is_replicated,
             "zones": zones,
             "waiting": own["waiting"] or next(iter(data_problems), ""),
-            "clock_is_wrong": clock_is_wrong,
+            "clock_is_wrong": bool(self.cluster.clocks.refusal()),
             **self.cluster.counts,
             "ready": not unready,
             "replicas": log.replicas,
@@ -238,15 +237,21 @@ class ClusterStatus:
             for problem in (row["encryption"] or {}).get("problems", ()):
                 yield f"Node {row['address']} {problem}"
 
+    def _clock_problems(self, online: Sequence[NodeStatus]) -> Iterator[str]:
+        """Name the nodes whose clocks are wrong."""
+        yield self.cluster.clocks.refusal()
+        for row in online:
+            yield self.cluster.clocks.warning(Contact(int(row["id"], 16), row["address"]))
+
     def _key_problems(self, online: Sequence[NodeStatus]) -> Iterator[str]:
-        """Name the nodes with other declared keys. A health check must not fail for a rollout."""
+        """Name the nodes with other credentials. A health check must not fail for a rollout."""
         for row in online:
             hello = None if row["self"] else self.cluster.known[int(row["id"], 16)].hello
-            if hello and hello.get("declared_keys", "") != self.cluster.declared_keys():
+            if hello and self.cluster.has_other_credentials(hello):
                 yield (
-                    f"The declared keys of node {row['address']} differ from this node's, so a"
-                    " revoked key may still work. Give both nodes the same lines, and check their"
-                    " `zs3 status`."
+                    f"The credentials of node {row['address']} differ from this node's, so a"
+                    " revoked key may still work. Give both nodes the same credentials, and check"
+                    " their `zs3 status`."
                 )
 
     def _saved_files(self, online: Sequence[NodeStatus]) -> Iterator[str]:
@@ -290,19 +295,25 @@ class ClusterStatus:
         `Overview.maintenance_reason` has already allowed for absent nodes and full disks."""
         if differing := self.cluster.differing():
             return f"These nodes have different metadata: {addresses_of(differing)}."
-        rows = map(self.row, sorted({*self.cluster.others()} - {*self.cluster.absent()}))
+        present = sorted({*self.cluster.others()} - {*self.cluster.absent()})
+        for contact in present:
+            if not self.cluster.known[contact.node].hello.get("trusts_clock", True):
+                return f"Node {contact.address} rejects changes until a quorum confirms its clock."
+        rows = map(self.row, present)
         online = [row | {"full": False} for row in rows if row["state"] == "online"]
         return next(self._node_problems(online), "")
 
     def _redundancy_problems(self, totals: Mapping[str, int], is_partial: bool) -> Iterator[str]:
         """Say where the cluster has too few nodes, voters or copies. `totals` has BLOCK_COUNTS."""
         members = len(self.log.members)
+        has_no_quorum = self.overview.quorum_problem()
         if self.cluster.departed() and members < self.log.replicas:
+            advice = "No node can join without a quorum." if has_no_quorum else "Add a node."
             yield (
                 f"The cluster has only {members} of {self.log.replicas} nodes, so each block has"
-                " too few copies. Add a node."
+                f" too few copies. {advice}"
             )
-        has_quorum_despite_absences = self.cluster.absent() and not self.overview.quorum_problem()
+        has_quorum_despite_absences = self.cluster.absent() and not has_no_quorum
         if has_quorum_despite_absences and self.overview.needed_for_quorum():
             yield "If one more node fails, the cluster loses its quorum and stops serving."
         # Each node counts only its share of the blocks.
@@ -318,6 +329,8 @@ class ClusterStatus:
         forget = f"restart another node with --forget={row['id']}"
         if obstacle := self.overview.obstacle(contact):
             return f"is running, but {obstacle}."
+        if row["state"] == "dropped" and self.cluster.is_running(contact):
+            return "was dropped, and is running again. It rejoins once the members have a quorum."
         if row["state"] == "dropped":
             return f"was dropped after a long time offline. Start it again, or {forget}."
         if row["replaced"] and self.overview.quorum_problem():

@@ -426,7 +426,13 @@ class Overview:
                 f"Most voting nodes have not reached this node at {self.cluster.own.address}. If"
                 " this persists, check --advertise, DNS and the firewall."
             )
-        return "This node is still catching up with the other nodes." if self._is_behind() else ""
+        if self._is_behind():
+            return "This node is still catching up with the other nodes."
+        clocks = self.cluster.clocks
+        clocks.look()
+        if not (clocks.was_confirmed or clocks.differing()):
+            return "This node has not compared its clock with the other nodes' clocks yet."
+        return clocks.refusal()
 
     def _is_behind(self) -> bool:
         """Return whether this node lacks more entries than the usual delay explains."""

@@ -5,12 +5,13 @@ import enum
 import itertools
 import math
 import sys
+import threading
 import time
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from zs3 import (
     MAX_SKEW_SECONDS,
-    Files,
     Request,
     Response,
     S3Error,
@@ -19,10 +20,12 @@ from zs3 import (
     open,
     os,
     replace_text,
+    sync,
     unix_time,
     when,
 )
 
+from .nodes import node_of
 from .store import NEEDS
 
 CLOCK_SECONDS = 2 * MAX_SKEW_SECONDS  # allowance for clock error, at upload and at deletion
@@ -138,6 +141,7 @@ class Clock:
 
 
 CLOCK = Clock()
+NODE_RECORD = threading.Lock()  # guards a node's TimeRecord, which no other process uses
 
 
 class TimeRecord(NamedTuple):
@@ -168,9 +172,13 @@ def read_time_record(path: str, now: float) -> TimeRecord:
     return TimeRecord(passed, now)
 
 
-def exchange_time(files: Files, now: float, up: float, must_record: bool) -> None:
-    """Give CLOCK what other processes have recorded, and record what is new. Raises OSError."""
-    path = f"{files.root}/.locks/time"
+def exchange_time(
+    path: str, flush: Callable[..., None] | None, now: float, up: float, must_record: bool
+) -> None:
+    """Give CLOCK what other processes have recorded, and record what is new. Raises OSError.
+
+    Without `flush`, the record is only read.
+    """
     old = read_time_record(path, now)
     last = old.last
     if abs(old.offset - CLOCK.offset) <= MAX_SKEW_SECONDS:
@@ -180,14 +188,14 @@ def exchange_time(files: Files, now: float, up: float, must_record: bool) -> Non
     passed = CLOCK.note(now, up, old.passed, last, old.leaps)
     is_same_clock = abs(old.offset - CLOCK.offset) <= MAX_SKEW_SECONDS and CLOCK.leaps == old.leaps
     sets_dates = max(passed, old.passed) > now and abs(passed - old.passed) > 1  # see Files.now
-    if (must_record or sets_dates or not is_same_clock) and not files.read_only:
+    if (must_record or sets_dates or not is_same_clock) and flush:
         lines = [
             CLOCK.last,
             *(f"{after} {seconds}" for after, seconds in CLOCK.leaps),
             CLOCK.offset,
         ]
         # This creates no directory, in case the disk was unmounted since guard().
-        replace_text(path, "\n".join(map(str, lines)), files.sync, passed)
+        replace_text(path, "\n".join(map(str, lines)), flush, passed)
 
 
 def note_time(store: Store, now: float, up: float, must_record: bool = False) -> float | None:
@@ -199,8 +207,13 @@ def note_time(store: Store, now: float, up: float, must_record: bool = False) ->
     if files := store.local_files:
         with contextlib.suppress(OSError, S3Error), files.lock("clock"):  # a full or lost disk
             files.guard()
-            exchange_time(files, now, up, must_record)
-    if CLOCK.noted != up:  # the file is unreadable, or this is a cluster node
+            flush = None if files.read_only else files.sync
+            exchange_time(f"{files.root}/.locks/time", flush, now, up, must_record)
+    else:
+        with contextlib.suppress(OSError, S3Error), NODE_RECORD:
+            if path := node_of(store).time_record():
+                exchange_time(path, sync, now, up, must_record)
+    if CLOCK.noted != up:  # the file is unreadable, or this node has other nodes to ask
         CLOCK.note(now, up, 0.0, CLOCK.last, CLOCK.leaps)
     return now - CLOCK_SECONDS if up - CLOCK.since >= STEADY_SECONDS else None
 

@@ -32,6 +32,17 @@ class Node:
         """Return whether this machine's clock disagrees with the other nodes' clocks."""
         return False
 
+    def clock_corrections(self) -> tuple[float, float]:
+        """Return the least and the most that this clock is behind the other nodes' clocks.
+
+        Raises SlowDown if they disagree with it.
+        """
+        return 0.0, 0.0
+
+    def time_record(self) -> str:
+        """Return where a node notes the jumps of its clock, or "" if it has other nodes to ask."""
+        return ""
+
     def unready_reason(self) -> str:
         """Return why the store cannot serve requests now, or "" if it can."""
         return ""

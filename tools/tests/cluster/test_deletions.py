@@ -130,3 +130,23 @@ def test_a_node_that_a_majority_still_reaches_is_not_dropped(copies):
     cluster = copies("---", "--tombstone-grace=10")
     cluster.broken = {("a", "c"), ("c", "a")}
     assert not changes_members(cluster, 25)
+
+
+@pytest.mark.parametrize("versioning", ["", zs3.ENABLED])
+def test_a_batch_of_large_objects_takes_several_entries_and_a_small_batch_one(store, versioning):
+    def entries_to_delete(size):
+        wanted = []
+        for key in "abcdef":
+            value = {"info": {"size": size, "etag": "", "modified": 1.0}, "inline": ""}
+            fields = {"bucket": "bucket", "key": key, "value": value, "moment": 1, "token": "0" * 8}
+            name = VersionName(store.cluster.change("write", **fields)["name"])
+            wanted.append((key, name.id if versioning else "", zs3.NO_CONDITION))
+        before = store.cluster.log.applied.position
+        outcomes = store.delete_objects("bucket", wanted)
+        assert len(outcomes) == 6 and not sizes(store)
+        return store.cluster.log.applied.position - before
+
+    store.versions.set_state("bucket", versioning)
+    assert entries_to_delete(1 << 20) == 1
+    assert entries_to_delete(4 << 30) == 3
+    assert entries_to_delete(100 << 30) == 6

@@ -164,7 +164,7 @@ def test_the_status_notices_a_node_that_still_has_the_old_secret(tmp_path):
         start(tmp_path / "a", [ROTATED], *distributed([]), prelude=NODE) as first,
         start(tmp_path / "b", [APP], *distributed([first]), prelude=NODE),
     ):
-        wait_until(lambda: "declared keys of node" in status(first))
+        wait_until(lambda: "credentials of node" in status(first))
 
 
 @pytest.mark.heavy
@@ -192,7 +192,7 @@ def test_the_status_names_a_node_with_other_keys_but_probes_and_backups_pass(tmp
 
         declare(first, ROTATED, other)
         declare(second, ROTATED, other)
-        named = f"declared keys of node 127.0.0.1:{last.port} "
+        named = f"credentials of node 127.0.0.1:{last.port} "
         wait_until(lambda: [named in text for text in problems()] == [True], 120)
         assert "hunter2" not in status(first)
         assert passes_probes()
