@@ -94,7 +94,7 @@ class Clocks:
 
     def is_confirmed(self) -> bool:
         """Return whether this node may make changes, as of the last `look`."""
-        return self.confirmed_in == self._cluster.log.cluster
+        return bool(self.confirmed_in == self._cluster.log.cluster)
 
     def is_settled(self) -> bool:
         """Return whether a quorum has the same time as this node, whatever the others have."""

@@ -210,7 +210,7 @@ def note_time(store: Store, now: float, up: float, must_record: bool = False) ->
             flush = None if files.read_only else files.sync
             exchange_time(f"{files.root}/.locks/time", flush, now, up, must_record)
     else:
-        with contextlib.suppress(OSError, S3Error), NODE_RECORD:
+        with contextlib.suppress(OSError, S3Error), NODE_RECORD:  # a full or lost disk
             if path := node_of(store).time_record():
                 exchange_time(path, sync, now, up, must_record)
     if CLOCK.noted != up:  # the file is unreadable, or this node has other nodes to ask
