@@ -26,7 +26,7 @@ import zs3
 
 from ..program.extensions import BUNDLED_EXTENSIONS
 from ..program.option_values import parse_words
-from ._shared.arguments import parse_options
+from ._command_line.arguments import parse_options
 
 TOOLS = Path(__file__).parent.parent
 PACKAGE = "zs3_tools"  # the name of TOOLS in the archive, as in the wheel

@@ -12,9 +12,9 @@ import os
 import zs3
 
 from ..program.options import read_option
+from ._command_line.arguments import new_parser, parse_options
+from ._command_line.data_directory import find_data_directory
 from ._copying.errors import exit_status
-from ._shared.arguments import new_parser, parse_options
-from ._shared.data_directory import find_data_directory
 lazy from ._convert.conversion import Conversion  # it needs blake3, unlike --help
 
 

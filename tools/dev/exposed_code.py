@@ -118,7 +118,7 @@ STAGES = {
         (2,),
         "server/serving/refusal_reasons program/extensions",
     ),
-    "Extensions": Stage("What `zs3 server` adds", "", (), "extensions _minio _shared"),
+    "Extensions": Stage("What `zs3 server` adds", "", (), "extensions _minio _remote"),
 }
 
 WITH_PACKAGES = f"import sys; sys.path.append({str(Path(coverage.__file__).parents[1])!r})"

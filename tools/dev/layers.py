@@ -24,11 +24,11 @@ LAYERS = {
     "server": ("zs3",),
     "cluster": ("zs3", "zs3_dist", "server"),
     "program": FULL_SERVER,
-    "_shared": FULL_SERVER,
-    "_minio": (*FULL_SERVER, "_shared"),
-    "extensions": (*FULL_SERVER, "_shared", "_minio"),
-    "testing": (*FULL_SERVER, "_shared"),
-    "commands": (*FULL_SERVER, "_shared", "_minio", "testing"),
+    "_remote": FULL_SERVER,
+    "_minio": (*FULL_SERVER, "_remote"),
+    "extensions": (*FULL_SERVER, "_remote", "_minio"),
+    "testing": (*FULL_SERVER, "_remote"),
+    "commands": (*FULL_SERVER, "_remote", "_minio", "testing"),
 }
 # A module -> what it may import besides the standard library and its row of LAYERS.
 PACKAGES = {"zs3": (), "zs3_dist": ("blake3",)}

@@ -10,7 +10,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
-from tools._shared.ports import bind_reservation
+from tools.program.ports import bind_reservation
 
 reservations: list[socket.socket] = []  # they stay open until this process exits
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 
 import zs3
 
-from ..._shared.formatting import printable
+from ...program.formatting import printable
 from ...program.option_values import parse_words, read_lines
 from ...program.options import minio_credentials
 from ..server.credentials import secret_path

@@ -6,7 +6,7 @@ import re
 
 import zs3
 
-from ..._shared.event_rules import check_configuration
+from ..._remote.event_rules import check_configuration
 from ...server.features.lifecycle_rules import render_element
 from ..server.variables import ON_WORDS, WEBHOOK
 from ..volume.errors import NotCopied

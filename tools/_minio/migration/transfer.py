@@ -14,9 +14,9 @@ from typing import Any, cast
 import zs3
 from zs3 import VersionName
 
-from ..._shared.formatting import format_bytes, plural
-from ..._shared.progress import ProgressLine
 from ...program import current
+from ...program.formatting import format_bytes, plural
+from ...program.progress import ProgressLine
 from ...server.features.access_settings import block_document
 from ...server.features.public_access import BLOCK
 from ...server.storage import versions as storage_versions

@@ -4,7 +4,7 @@ import os
 
 import zs3
 
-from ..._shared.env_files import read_env_file
+from ...program.env_files import read_env_file
 from ...program.options import minio_credentials, read_option
 from .startup_files import note_startup_file
 from .variables import warn

@@ -12,9 +12,9 @@ import zs3_dist
 from zs3 import VersionName
 
 from ...server.serving.status_report import BLOCK_LOCKS
+from .._command_line.admin_client import AdminClient
 from .._copying.cluster_files import block_name, for_each_block, read_block, store_block
 from .._copying.errors import write_error
-from .._shared.admin_client import AdminClient
 from . import records
 from .catalog import METADATA
 from .cluster_snapshot import Mark, Snapshot, snapshot

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from .._copying.cluster_files import block_name, database, for_each_block, read_block
-from .._shared.tally import Tally
+from .._integrity.tally import Tally
 from . import damage
 from .catalog import METADATA
 

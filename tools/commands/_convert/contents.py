@@ -9,7 +9,7 @@ import zs3
 import zs3_dist
 
 from .._copying.cluster_files import block_name, store_block
-from .._shared import stored_files
+from .._integrity import stored_files
 
 
 class CorruptedFile(Exception):

@@ -5,11 +5,11 @@ from collections.abc import Iterator
 
 import zs3
 
-from ..._shared.formatting import format_bytes, plural, printable
+from ...program.formatting import format_bytes, plural, printable
 from ...server.storage.clock import Clock
 from .._copying.listing import naming_long_paths
 from .._copying.new_directory import NewDirectory
-from .._shared.stored_files import DataDirectory
+from .._integrity.stored_files import DataDirectory
 from . import differences, queues
 from .access_keys import key_lines
 from .buckets import BucketCopier

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 
 import zs3
 
-from ..._shared.formatting import format_duration, plural
-from ..._shared.reserved_keys import RETENTION
+from ..._remote.reserved_keys import RETENTION
+from ...program.formatting import format_duration, plural
 from ...server.dates import parse_iso_date
 from ...server.features.lifecycle_rules import (
     ExpiryRule,

@@ -17,7 +17,7 @@ from .._copying import disks
 from .._copying.cluster_files import DATABASE, block_name, for_each_block
 from .._copying.errors import WriteError
 from .._copying.new_cluster import found_cluster
-from .._shared.tally import Tally
+from .._integrity.tally import Tally
 from .histories import NewVersion
 
 # The log is compacted once in BATCH entries, so with this size it stays below twice KEPT_BYTES.

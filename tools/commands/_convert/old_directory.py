@@ -12,14 +12,14 @@ from pathlib import Path
 import zs3
 import zs3_dist
 
-from ..._shared.formatting import format_bytes, object_name, plural
 from ...program.data_directory import check_owner
+from ...program.formatting import format_bytes, object_name, plural
+from .._command_line.data_directory import server_locks
 from .._copying import disks
 from .._copying.errors import run_as
 from .._copying.layout import MANIFEST
 from .._copying.listing import SinglePass
-from .._shared.data_directory import server_locks
-from .._shared.stored_files import DataDirectory, State, StoredFile
+from .._integrity.stored_files import DataDirectory, State, StoredFile
 from .progress import Step
 
 MAX_OBJECT_BYTES = zs3_dist.MAX_OBJECT_BLOCKS * zs3_dist.BLOCK_BYTES

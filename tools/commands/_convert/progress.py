@@ -1,7 +1,7 @@
 """The progress line of each step of a conversion."""
 
-from ..._shared.formatting import format_bytes, plural
-from .._shared.tally import PROGRESS_SECONDS, Tally
+from ...program.formatting import format_bytes, plural
+from .._integrity.tally import PROGRESS_SECONDS, Tally
 
 
 class Step(Tally):

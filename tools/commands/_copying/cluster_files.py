@@ -14,10 +14,10 @@ from pathlib import Path
 import zs3_dist
 from zs3 import VersionName
 
-from ..._shared.formatting import plural
-from .._shared.lost_objects import version_name
-from .._shared.stored_files import State
-from .._shared.tally import Tally
+from ...program.formatting import plural
+from .._integrity.lost_objects import version_name
+from .._integrity.stored_files import State
+from .._integrity.tally import Tally
 from . import disks
 from .errors import write_error
 

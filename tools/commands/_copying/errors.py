@@ -10,8 +10,8 @@ lazy import pwd  # Windows lacks it
 
 import zs3
 
-from ..._shared.formatting import printable
-from .._shared.admin_client import ServerError
+from ...program.formatting import printable
+from .._command_line.admin_client import ServerError
 
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 

@@ -12,10 +12,10 @@ from collections.abc import Iterator, Mapping
 
 import zs3
 
-from ..._shared.listings import join
-from ..._shared.remote_errors import FAILURES, describe_error
-from ..._shared.remote_server import RemoteServer
-from ..._shared.reserved_keys import CONFIGURATION_NAMES, CONFIGURATION_PREFIX, LOCK_NAME
+from ..._remote.listings import join
+from ..._remote.remote_errors import FAILURES, describe_error
+from ..._remote.remote_server import RemoteServer
+from ..._remote.reserved_keys import CONFIGURATION_NAMES, CONFIGURATION_PREFIX, LOCK_NAME
 from ...server.features.public_access import BLOCK, public_grants
 from ...server.serving.jobs import start_thread
 from ...server.storage.versions import SUSPENDED, Version

@@ -13,11 +13,11 @@ from collections.abc import Mapping, Sequence
 
 import zs3
 
-from ..._shared.remote_errors import FAILURES, RemoteError, describe_error, tolerating
-from ..._shared.remote_proof import DOCUMENT
-from ..._shared.remote_responses import parse_date, version_query
-from ..._shared.remote_server import md5_of
-from ..._shared.reserved_keys import (
+from ..._remote.remote_errors import FAILURES, RemoteError, describe_error, tolerating
+from ..._remote.remote_proof import DOCUMENT
+from ..._remote.remote_responses import parse_date, version_query
+from ..._remote.remote_server import md5_of
+from ..._remote.reserved_keys import (
     CONFIGURATION_NAMES,
     CONFIGURATION_PREFIX,
     DIGEST,
@@ -32,7 +32,7 @@ from ..._shared.reserved_keys import (
     VERSIONING_NAME,
     locks_key,
 )
-from ..._shared.saved_locks import match_rows, parse_rows
+from ..._remote.saved_locks import match_rows, parse_rows
 from ...program.arguments import make_settings, read_arguments
 from ...server.features.public_access import BLOCK, BLOCKS, POLICY
 from ...server.policy.parser import is_public, validate_policy

@@ -8,11 +8,11 @@ from typing import NamedTuple
 
 import zs3
 
-from ..._shared.remote_errors import RemoteError
-from ..._shared.remote_responses import is_encrypted, is_gzip, version_query
-from ..._shared.remote_server import RemoteServer
+from ..._remote.remote_errors import RemoteError
+from ..._remote.remote_responses import is_encrypted, is_gzip, version_query
+from ..._remote.remote_server import RemoteServer
 from ...server.storage.parts_in_place import EMPTY_MD5
-from .._shared.stored_files import checksum_of, matches_multipart_etag, part_md5s
+from .._integrity.stored_files import checksum_of, matches_multipart_etag, part_md5s
 
 MD5_ETAG = re.compile(r"[0-9a-f]{32}")
 MULTIPART_ETAG = re.compile(r"[0-9a-f]{32}-([1-9]\d{0,4})")

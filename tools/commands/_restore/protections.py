@@ -7,10 +7,10 @@ import json
 
 import zs3
 
-from ..._shared.denials import denials_of, statements_of
-from ..._shared.remote_errors import FAILURES, describe_error, may_pass, tolerating
-from ..._shared.reserved_keys import CONFIGURATION_PREFIX, LOCK_NAME, PROTECTION_NAMES, protects
-from ..._shared.saved_locks import is_stronger
+from ..._remote.denials import denials_of, statements_of
+from ..._remote.remote_errors import FAILURES, describe_error, may_pass, tolerating
+from ..._remote.reserved_keys import CONFIGURATION_PREFIX, LOCK_NAME, PROTECTION_NAMES, protects
+from ..._remote.saved_locks import is_stronger
 from ...server.features.public_access import BLOCK, POLICY
 from ...server.policy.parser import validate_policy
 from ...server.storage.versions import Version

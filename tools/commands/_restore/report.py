@@ -4,8 +4,8 @@ import enum
 import threading
 from collections import Counter
 
-from ..._shared.formatting import plural
-from ..._shared.progress import ProgressLine
+from ...program.formatting import plural
+from ...program.progress import ProgressLine
 from .options import Options
 
 LOG_PROGRESS_SECONDS = 10.0

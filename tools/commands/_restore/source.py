@@ -7,12 +7,12 @@ from urllib.parse import quote, urlencode
 
 import zs3
 
-from ..._shared.listings import COMPLETE_LISTERS, join
-from ..._shared.origins import latest_of
-from ..._shared.remote_errors import UNSUPPORTED, RemoteError, tolerating
-from ..._shared.remote_responses import GENERATION, object_info
-from ..._shared.remote_server import RemoteServer
-from ..._shared.reserved_keys import (
+from ..._remote.listings import COMPLETE_LISTERS, join
+from ..._remote.origins import latest_of
+from ..._remote.remote_errors import UNSUPPORTED, RemoteError, tolerating
+from ..._remote.remote_responses import GENERATION, object_info
+from ..._remote.remote_server import RemoteServer
+from ..._remote.reserved_keys import (
     CONFIGURATION_PREFIX,
     PROBE_KEY,
     PROBE_SIZES,

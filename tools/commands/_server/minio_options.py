@@ -6,7 +6,7 @@ from pathlib import Path
 
 import zs3
 
-from .._shared.arguments import new_parser
+from .._command_line.arguments import new_parser
 
 DEFAULT_CERTS_DIR = "~/.minio/certs"
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
-from ..._shared.formatting import format_bytes, format_duration, plural
+from ...program.formatting import format_bytes, format_duration, plural
 
 
 def eviction_lines(report: dict[str, Any]) -> Iterator[str]:

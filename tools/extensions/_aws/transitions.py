@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from zs3 import LOG, STORAGE_CLASS, BucketInfo, KiB, S3Error, Service, Store, existing, parse_xml
 
-from ..._shared.origins import scan_local
+from ..._remote.origins import scan_local
 from ...server.features.amazon_in_tests import TRANSITION_CLASSES, action_time
 from ...server.features.lifecycle_rules import MINIMUM_SIZE, TRANSITIONS, ExpiryRule, rules_for
 from ...server.storage.clock import DAY_SECONDS

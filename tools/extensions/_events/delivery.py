@@ -16,9 +16,9 @@ from urllib.parse import quote, unquote, unquote_plus, urljoin
 
 from zs3 import json_text, warn_once
 
-from ..._shared.remote_errors import hiding
-from ..._shared.remote_responses import retry_after_seconds
-from ..._shared.tls import client_context
+from ..._remote.remote_errors import hiding
+from ..._remote.remote_responses import retry_after_seconds
+from ..._remote.tls import client_context
 
 TIMEOUT_SECONDS = 30.0
 MAX_RESPONSE_BYTES = 64 * 2**10

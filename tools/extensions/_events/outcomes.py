@@ -16,8 +16,8 @@ from typing import Any
 # On Windows, zs3 replaces `os` with a version that behaves as it does on POSIX systems.
 from zs3 import discard, json_text, os, warn_once, write_all
 
-from .._shared.durable_queue import PLANNED, DurableQueue, Plan
-from .._shared.polling import wake_senders
+from .._queues.durable_queue import PLANNED, DurableQueue, Plan
+from .._queues.polling import wake_senders
 
 
 class EventQueue(DurableQueue):

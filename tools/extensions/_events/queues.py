@@ -8,8 +8,8 @@ from urllib.parse import quote, unquote
 
 from zs3 import Settings
 
-from ..._shared.event_rules import entry_for
-from .._shared.durable_queue import DurableQueue, Entry
+from ..._remote.event_rules import entry_for
+from .._queues.durable_queue import DurableQueue, Entry
 from .outcomes import EventQueue
 
 MAX_ARN_QUEUES = 100  # clients choose the ARNs, so further ARNs without a URL share OVERFLOW_QUEUE

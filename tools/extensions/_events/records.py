@@ -16,7 +16,7 @@ from zs3 import (
     request_url,
 )
 
-from ..._shared.event_rules import EventRule
+from ..._remote.event_rules import EventRule
 from ...server.features.media_types import object_headers
 from ...server.storage.parts_in_place import EMPTY_MD5
 from ...server.storage.versions import versions_in

@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 from zs3 import LOG, S3Error, Service, Settings, Store
 
-from ..._shared.remote_errors import describe_error
+from ..._remote.remote_errors import describe_error
 from ...server.serving.jobs import start_job
-from .._shared.durable_queue import DurableQueue, Entry
-from .._shared.polling import Poller
+from .._queues.durable_queue import DurableQueue, Entry
+from .._queues.polling import Poller
 from .delivery import Receiver, ReceiverError, object_path
 from .queues import OVERFLOW_QUEUE, Queues, find_pattern
 from .unknown_outcomes import has_happened

@@ -6,7 +6,7 @@ from urllib.parse import unquote_plus
 from zs3 import VERSION_ID, ObjectInfo, Store, existing
 
 from ...server.storage.versions import versions_in
-from .._shared.durable_queue import Entry
+from .._queues.durable_queue import Entry
 from .records import DELETION_EVENTS, add_object
 
 # In an unconfirmed record: how to recognize its change. Records of a batch's plan, of reads and of

@@ -5,7 +5,7 @@ import argparse
 from zs3 import PRESET_ROLE, is_bucket_name, parse_names
 
 from ...program.arguments import Arguments
-from .._shared.sizes import parse_size
+from ...program.sizes import parse_size
 from .._usage.quota import quota_in
 
 MIN_LIMIT_BYTES = 2**20  # a smaller size probably lacks its unit

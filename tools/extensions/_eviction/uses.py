@@ -19,7 +19,7 @@ from os import stat_result
 
 from zs3 import os, unix_time, warn_once
 
-from .._shared.sharing import shared
+from ...program.shared_memory import shared
 
 ENTRY = struct.Struct("<4sd")  # the CRC of an object key, and a date
 ROW_BYTES = 10 * ENTRY.size  # the latest entry comes first

@@ -1,1 +1,1 @@
-"""What the metrics extension measures. This package is private."""
+"""What the metrics extension measures, and pages for Prometheus. This package is private."""

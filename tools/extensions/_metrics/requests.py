@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from zs3 import Request, Response, S3Error, Settings, fcntl, find_route, flocked
 
 from ...server.api import operation_name
-from .._shared.prometheus import Family, Sample
+from .prometheus import Family, Sample
 
 # Each operation has a row of counters: one for each of these metrics, then one for each bound.
 COUNTERS = {

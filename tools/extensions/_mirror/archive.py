@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 from zs3 import TAGS, ObjectInfo, Settings, existing
 
-from ..._shared.origins import object_of
-from ..._shared.uploader import has_same_metadata, tags_of
+from ..._remote.origins import object_of
+from ..._remote.uploader import has_same_metadata, tags_of
 from .changes import Outcome
 from .evidence import Sides, wait_for_flush
 from .records import digest, target_name

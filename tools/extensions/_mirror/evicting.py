@@ -10,9 +10,9 @@ from typing import Any
 
 from zs3 import Condition, ObjectInfo, Request, S3Error, existing
 
-from ..._shared.origins import stored_origin
+from ..._remote.origins import stored_origin
 from ...server.storage.versions import Version
-from .._shared.durable_queue import LOSS_WARNING_SECONDS, State
+from .._queues.durable_queue import LOSS_WARNING_SECONDS, State
 from .archive import MARK, archived_buckets, valid_mark
 from .queues import Queues
 from .records import ACCEPTED, DELETED, REPLACED, Receipt, digest, unconfirmed_place

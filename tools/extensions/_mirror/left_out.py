@@ -11,7 +11,7 @@ from typing import Any
 from zs3 import LOG, Settings, Store, discard, existing
 
 from ...server.storage.versions import versions_in
-from .._shared.durable_queue import DurableQueue
+from .._queues.durable_queue import DurableQueue
 from .changes import Place, shown
 from .records import digest, target_name
 

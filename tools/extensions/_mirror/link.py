@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from zs3 import LOG, existing
 
-from ..._shared.remote_errors import (
+from ..._remote.remote_errors import (
     FAILURES,
     ConnectTimeoutError,
     RemoteError,
@@ -20,7 +20,7 @@ from ..._shared.remote_errors import (
     may_pass,
     tolerating,
 )
-from ..._shared.remote_server import FIRST_KEY, Supervisor
+from ..._remote.remote_server import FIRST_KEY, Supervisor
 from ...server.storage.guards import check_data_directory
 from .evidence import Sides
 

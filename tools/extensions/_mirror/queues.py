@@ -10,7 +10,7 @@ from typing import Any
 
 from zs3 import Settings
 
-from .._shared.durable_queue import DurableQueue, Entry, queued_at
+from .._queues.durable_queue import DurableQueue, Entry, queued_at
 from .backlog import Backlog
 from .changes import UNMADE, Change, parse_entry
 from .left_out import LeftOut

@@ -6,9 +6,9 @@ from collections import deque
 
 from zs3 import LOG, ObjectInfo, existing
 
-from ..._shared.origins import object_of
-from ..._shared.remote_errors import ARCHIVED, ObjectChangedError, RemoteError, tolerating
-from ..._shared.replaced_files import ReplacedFiles
+from ..._remote.origins import object_of
+from ..._remote.remote_errors import ARCHIVED, ObjectChangedError, RemoteError, tolerating
+from ..._remote.replaced_files import ReplacedFiles
 from ...server.serving.disk_status import LOW_SPACE_BYTES, LOW_SPACE_SHARE
 from .changes import Place, shown
 from .evidence import Evidence, Sides

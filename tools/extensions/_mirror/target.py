@@ -16,14 +16,14 @@ from typing import NamedTuple
 
 from zs3 import ENABLED, VERSION_ID, Content, ObjectInfo, multipart_etag
 
-from ..._shared.listings import HISTORY_PAGE_ITEMS
-from ..._shared.origins import object_of, stored_origin
-from ..._shared.part_sizes import TooLargeError, equal_parts
-from ..._shared.remote_errors import ARCHIVED, RemoteError, tolerating
-from ..._shared.remote_responses import is_encrypted, is_gzip, object_info, version_query
-from ..._shared.remote_server import RemoteServer, md5_of
-from ..._shared.reserved_keys import is_reserved
-from ..._shared.uploader import Uploader, hashed_parts
+from ..._remote.listings import HISTORY_PAGE_ITEMS
+from ..._remote.origins import object_of, stored_origin
+from ..._remote.part_sizes import TooLargeError, equal_parts
+from ..._remote.remote_errors import ARCHIVED, RemoteError, tolerating
+from ..._remote.remote_responses import is_encrypted, is_gzip, object_info, version_query
+from ..._remote.remote_server import RemoteServer, md5_of
+from ..._remote.reserved_keys import is_reserved
+from ..._remote.uploader import Uploader, hashed_parts
 from ...server.storage.versions import Version
 from .window import MIN_WINDOW_BYTES, Window
 

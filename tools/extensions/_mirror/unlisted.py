@@ -10,10 +10,10 @@ from collections.abc import Iterator
 
 from zs3 import Store, existing
 
-from ..._shared.listings import COMPLETE_LISTERS
-from ..._shared.origins import scan_local
-from ..._shared.remote_errors import tolerating
-from ..._shared.reserved_keys import unlisted_key
+from ..._remote.listings import COMPLETE_LISTERS
+from ..._remote.origins import scan_local
+from ..._remote.remote_errors import tolerating
+from ..._remote.reserved_keys import unlisted_key
 from ...server.storage.versions import Versions
 from .target import Target
 

@@ -8,10 +8,10 @@ from collections.abc import Iterable
 
 from zs3 import S3Error, existing, verify_source
 
-from ..._shared.origins import latest_of
-from ..._shared.part_sizes import TooLargeError, is_about_quota
-from ..._shared.remote_errors import RemoteError, describe_error
-from ..._shared.uploader import tags_of
+from ..._remote.origins import latest_of
+from ..._remote.part_sizes import TooLargeError, is_about_quota
+from ..._remote.remote_errors import RemoteError, describe_error
+from ..._remote.uploader import tags_of
 from ...server.storage.versions import Version, Versions
 from .changes import Outcome
 from .evidence import TICK_SECONDS

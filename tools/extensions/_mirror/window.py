@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from ..._shared import connections
-from ..._shared.remote_errors import RetryNowError, is_timeout
+from ..._remote import connections
+from ..._remote.remote_errors import RetryNowError, is_timeout
 
 MIN_WINDOW_BYTES = 128 * 2**10  # a smaller upload doesn't wait, because it wastes little
 QUICK_SECONDS = 10.0  # after such an upload, the line has time for more

@@ -10,11 +10,11 @@ from functools import partial
 
 from zs3 import LOG, Settings, Store, existing
 
-from ..._shared.remote_errors import FAILURES, describe_error, may_pass, tolerating
-from ..._shared.reserved_keys import PROBE_PREFIX
+from ..._remote.remote_errors import FAILURES, describe_error, may_pass, tolerating
+from ..._remote.reserved_keys import PROBE_PREFIX
 from ...server.serving.jobs import start_job
 from ...server.storage.guards import check_data_directory
-from .._shared.polling import Poller
+from .._queues.polling import Poller
 from .backlog import READ_AHEAD_PASSES, Backlog
 from .changes import DELETION, FINAL, RESYNC, SETTING, WRITE, Outcome, Place, Turn, shown
 from .comparison import Comparison

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, cast
 
 from zs3 import FileStore, Names, Store, file_name, os, read_changing, read_names
 
-from ..._shared.origins import scan_local
+from ..._remote.origins import scan_local
 from ...server.storage.large_directories import NameWindow, sort_and_pack
 from ...server.storage.listing_caches import few_names
 from ...server.storage.version_reads import FileVersions

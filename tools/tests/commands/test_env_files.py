@@ -11,7 +11,7 @@ import zs3
 from support.client import Client
 from support.mirror_site import run_command
 from zs3_tools.commands import users
-from zs3_tools.commands._shared.env_file import SECRET_KEY, EnvFileError, read_secret
+from zs3_tools.commands._command_line.env_file import SECRET_KEY, EnvFileError, read_secret
 
 
 def write(path, lines, encoding="utf-8"):

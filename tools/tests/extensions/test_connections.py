@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from zs3_tools._shared import connections
-from zs3_tools._shared.remote_server import RemoteServer
+from zs3_tools._remote import connections
+from zs3_tools._remote.remote_server import RemoteServer
 
 TIMEOUT_SECONDS = 1.0
 BODY = bytes(300_000)

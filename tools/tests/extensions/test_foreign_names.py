@@ -9,7 +9,7 @@ import pytest
 import zs3
 from support.servers import ACL, Server, wait_until
 from zs3_tools.cluster.membership.leaving import unsent_queues
-from zs3_tools.extensions._shared.durable_queue import DurableQueue
+from zs3_tools.extensions._queues.durable_queue import DurableQueue
 
 FOREIGN_FILES = ["Thumbs.db", f"{'0' * 20}-0123.sync-conflict"]
 

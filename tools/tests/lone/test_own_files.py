@@ -16,7 +16,7 @@ TRAP = "open('ran', 'w').close()"
 def copy_tools(script):
     """Copy what the full server needs, and return its directory."""
     tools = script.with_name("tools")
-    parts = "__init__.py", "_shared", "extensions", "program", "server", "zs3-version"
+    parts = "__init__.py", "_remote", "extensions", "program", "server", "zs3-version"
     copy_sources(tools, *parts, below="tools")
     return tools
 

@@ -10,7 +10,7 @@ import pytest
 import zs3
 from support.access_matrix import EXTENSIONS, tables_of
 from support.boto import raw_client
-from zs3_tools._shared.reserved_keys import RISKY_NAMES, SAVED_NAMES
+from zs3_tools._remote.reserved_keys import RISKY_NAMES, SAVED_NAMES
 from zs3_tools.cluster.database.protections import ACCESS_SETTINGS
 from zs3_tools.server.features.presigned_post import FORM
 from zs3_tools.server.policy.actions import ACTIONS

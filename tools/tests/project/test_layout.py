@@ -29,10 +29,12 @@ def package_of(path):
 
 
 def test_the_code_of_one_command_does_not_import_the_code_of_another() -> None:
+    """Only restore-backup has to read what another command writes."""
     owned = {path.with_name(f"_{path.stem}") for path in TOOLS.glob("commands/*.py")}
     for package in owned:
         for path in package.glob("*.py"):
-            assert owned & set(map(package_of, imported_paths(path, TOOLS))) <= {package}, path
+            own = {package, TOOLS / "commands/_backup"} if "backup" in package.name else {package}
+            assert owned & set(map(package_of, imported_paths(path, TOOLS))) <= own, path
 
 
 def test_no_file_imports_a_test_file() -> None:

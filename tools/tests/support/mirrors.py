@@ -52,8 +52,8 @@ import importlib
 package = "zs3_tools.extensions"
 modules = [importlib.import_module(f"{{package}}.{{name}}") for name in (
     "_mirror.backlog", "_mirror.link", "_mirror.queues", "_mirror.resync", "_mirror.target",
-    "_mirror.window", "_mirror.worker", "_shared.durable_queue", "_shared.polling")]
-modules += [importlib.import_module(f".._shared.{{name}}", package) for name in (
+    "_mirror.window", "_mirror.worker", "_queues.durable_queue", "_queues.polling")]
+modules += [importlib.import_module(f".._remote.{{name}}", package) for name in (
     "connections", "part_sizes", "remote_server", "uploader")]
 for name, value in {constants!r}.items():
     [module] = [module for module in modules if hasattr(module, name)]

@@ -15,7 +15,7 @@ def run_pytest(directory: Path, *options: str) -> str:
     copy_sources(directory, "zs3.py")
     if (HERE / "__pycache__").exists():
         copy_sources(directory, "__pycache__")
-    parts = "_minio", "_shared", "extensions", "program", "server", "testing", "zs3-version"
+    parts = "_minio", "_remote", "extensions", "program", "server", "testing", "zs3-version"
     copy_sources(directory / "zs3_tools", *parts, below="tools")
     (directory / "zs3_tools/__init__.py").touch()  # takes precedence over an installed copy
     environment = clean_environment(AWS_EC2_METADATA_DISABLED="true")

@@ -9,7 +9,7 @@ from support.mirror_scenarios import histories
 from support.mirror_site import Site
 from support.mirrors import Answered
 from tools.tests.extensions.mirror.providers import MARKERS, ORDERS, paging, paging_like_seaweedfs
-from zs3_tools._shared.remote_server import RemoteServer
+from zs3_tools._remote.remote_server import RemoteServer
 
 # Each of these can be mistaken for another if it is encoded or decoded once too often.
 PIECES = ":", "%3A", "%253A", "+", " ", "%20", "%2B", "%", "ü", "&", "a"

@@ -12,8 +12,8 @@ from support.mirror_scenarios import files_in
 from support.mirror_site import Site, serve
 from support.mirrors import ENABLED
 from support.stores import stored
-from zs3_tools._shared.remote_server import RemoteServer
-from zs3_tools._shared.reserved_keys import LEGAL_HOLD, RETENTION
+from zs3_tools._remote.remote_server import RemoteServer
+from zs3_tools._remote.reserved_keys import LEGAL_HOLD, RETENTION
 from zs3_tools.commands._restore.buckets import Restore
 from zs3_tools.commands._restore.destination import Destination
 from zs3_tools.commands._restore.options import Options

@@ -13,8 +13,8 @@ from support.mirror_site import Site, contents, run_command
 from support.mirrors import ENABLED, shown, tag
 from support.stores import stored
 from support.writes import deny_reading
-from zs3_tools._shared.origins import ORIGIN, origin_of
-from zs3_tools._shared.replaced_files import ReplacedFiles
+from zs3_tools._remote.origins import ORIGIN, origin_of
+from zs3_tools._remote.replaced_files import ReplacedFiles
 from zs3_tools.commands import restore
 from zs3_tools.commands._restore.destination import unless_changed
 from zs3_tools.commands._restore.history import make_plan

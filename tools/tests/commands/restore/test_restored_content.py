@@ -8,7 +8,7 @@ import pytest
 
 import zs3
 from support.mirrors import Answered, Provider
-from zs3_tools._shared.remote_server import RemoteServer
+from zs3_tools._remote.remote_server import RemoteServer
 from zs3_tools.commands._restore.download import Downloader, MismatchError
 
 MD5 = hashlib.md5(b"abcd").hexdigest()

@@ -15,8 +15,8 @@ from support.mirror_site import contents
 from support.mirrors import MIB, Answered, error
 from support.servers import wait_until
 from tools.tests.extensions.mirror.portals import PAGES, Portal
-from zs3_tools._shared import connections
-from zs3_tools._shared.remote_server import RemoteServer
+from zs3_tools._remote import connections
+from zs3_tools._remote.remote_server import RemoteServer
 from zs3_tools.extensions._mirror import window
 
 CLIP = bytes(200_000)

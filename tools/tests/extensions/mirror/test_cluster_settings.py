@@ -13,7 +13,7 @@ from support.mirrors import Pair, error, next_second, report_of, setup_code
 from support.servers import CHANGED, distributed, wait_until
 from support.signatures import ADMIN
 from support.writes import LOCKING, configure, deny_reading, id_of, set_legal_hold, set_versioning
-from zs3_tools._shared.reserved_keys import CONFIGURATION_PREFIX, GONE, OUT_OF_ORDER, locks_key
+from zs3_tools._remote.reserved_keys import CONFIGURATION_PREFIX, GONE, OUT_OF_ORDER, locks_key
 
 POLICY = CONFIGURATION_PREFIX + "policy"
 

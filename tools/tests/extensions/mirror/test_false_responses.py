@@ -9,8 +9,8 @@ from support.mirror_site import contents, run_command
 from support.mirrors import Answered, error
 from tools.tests.extensions.mirror.portals import HOSTED, PAGES, Portal
 from tools.tests.extensions.mirror.providers import paging
-from zs3_tools._shared.remote_errors import UnprovenError
-from zs3_tools._shared.remote_server import RemoteServer
+from zs3_tools._remote.remote_errors import UnprovenError
+from zs3_tools._remote.remote_server import RemoteServer
 from zs3_tools.commands import restore
 from zs3_tools.extensions.s3_client import FAILURES, S3Client
 

@@ -9,7 +9,7 @@ import zs3
 from support.corruption import flip_bit
 from support.mirror_site import Site
 from support.steps import record_steps
-from zs3_tools._shared.replaced_files import ReplacedFiles
+from zs3_tools._remote.replaced_files import ReplacedFiles
 from zs3_tools.extensions._mirror.records import Pairing
 from zs3_tools.server.serving.disk_status import KEY_LOCK
 

@@ -7,8 +7,8 @@ import pytest
 import zs3
 from support.peers import Lonely
 from zs3 import ObjectInfo
-from zs3_tools._shared.origins import latest_of
-from zs3_tools._shared.remote_server import RemoteServer
+from zs3_tools._remote.origins import latest_of
+from zs3_tools._remote.remote_server import RemoteServer
 from zs3_tools.extensions._mirror.changes import ANY_OBJECT, Change
 from zs3_tools.extensions._mirror.evidence import TICK_SECONDS, Evidence, shows_change
 from zs3_tools.extensions._mirror.gate import Cause, Copy

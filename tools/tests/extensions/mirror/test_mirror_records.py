@@ -7,8 +7,8 @@ import shutil
 import pytest
 
 import zs3
-from zs3_tools._shared import reserved_keys
-from zs3_tools._shared.origins import ORIGIN, origin_of, stored_origin
+from zs3_tools._remote import reserved_keys
+from zs3_tools._remote.origins import ORIGIN, origin_of, stored_origin
 from zs3_tools.extensions._mirror import records
 from zs3_tools.extensions._mirror.changes import ANY_OBJECT, DELETION, RESYNC, Change, parse_entry
 from zs3_tools.extensions._mirror.records import (

@@ -9,8 +9,8 @@ import zs3
 from support.corruption import flip_bit
 from support.mirror_site import Site, contents
 from support.mirrors import error
-from zs3_tools._shared.remote_errors import RemoteError
-from zs3_tools._shared.remote_server import RemoteServer
+from zs3_tools._remote.remote_errors import RemoteError
+from zs3_tools._remote.remote_server import RemoteServer
 from zs3_tools.extensions._mirror.target import KEY_QUIRKS, Target, is_about_key
 from zs3_tools.server.storage.versions import SUSPENDED
 

@@ -7,8 +7,8 @@ import pytest
 
 from support.mirror_site import contents, serve
 from support.mirrors import Provider
-from zs3_tools._shared.remote_server import RemoteServer
-from zs3_tools._shared.reserved_keys import UNLISTED_PREFIX
+from zs3_tools._remote.remote_server import RemoteServer
+from zs3_tools._remote.reserved_keys import UNLISTED_PREFIX
 from zs3_tools.extensions._mirror.target import Target
 from zs3_tools.extensions._mirror.unlisted import UnlistedKeys
 

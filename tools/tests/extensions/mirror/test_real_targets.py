@@ -21,7 +21,7 @@ from support.releases import unpack
 from support.servers import ACL, CHANGED, Server, wait_until
 from tools.tests.extensions.mirror import real_targets
 from tools.tests.extensions.mirror.portals import Portal
-from zs3_tools._shared.remote_server import PAGE_ITEMS, RemoteServer
+from zs3_tools._remote.remote_server import PAGE_ITEMS, RemoteServer
 
 pytestmark = [pytest.mark.heavy, pytest.mark.timeout(1200)]
 

@@ -29,7 +29,7 @@ from support.servers import ACL, Server
 from support.signatures import ADMIN
 from support.writes import configure, deny_reading
 from zs3_tools.commands import restore, status, verify
-from zs3_tools.commands._shared import admin_client
+from zs3_tools.commands._command_line import admin_client
 from zs3_tools.server.serving.own_paths import STATUS_PATH
 
 pytestmark = pytest.mark.slow

@@ -13,14 +13,14 @@ from support.checksums import md5_base64
 from support.mirror_site import Site, run_command, serve
 from support.mirrors import ENABLED, EXPIRED, tag
 from support.writes import LOCKABLE, LOCKING, configure, deny_reading, set_legal_hold
-from zs3_tools._shared.reserved_keys import (
+from zs3_tools._remote.reserved_keys import (
     CONFIGURATION_PREFIX,
     LEGAL_HOLD,
     OUT_OF_ORDER,
     RETENTION,
     locks_key,
 )
-from zs3_tools._shared.saved_locks import is_stronger
+from zs3_tools._remote.saved_locks import is_stronger
 from zs3_tools.commands import restore
 from zs3_tools.extensions._mirror.configuration import may_grant
 

@@ -7,7 +7,7 @@ import pytest
 
 from support.checksums import md5_base64
 from support.writes import LOCKABLE, configure, deny_reading, set_legal_hold
-from zs3_tools._shared.reserved_keys import (
+from zs3_tools._remote.reserved_keys import (
     CONFIGURATION_PREFIX,
     LEGAL_HOLD,
     OUT_OF_ORDER,

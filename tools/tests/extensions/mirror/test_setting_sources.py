@@ -14,7 +14,7 @@ from support.mirrors import ENABLED
 from support.servers import ACL
 from support.versions import id_of
 from support.writes import LOCKABLE, configure, set_legal_hold
-from zs3_tools._shared.reserved_keys import CONFIGURATION_PREFIX, LEGAL_HOLD, locks_key
+from zs3_tools._remote.reserved_keys import CONFIGURATION_PREFIX, LEGAL_HOLD, locks_key
 
 
 def add_append_only_user(site, *options):

@@ -10,9 +10,9 @@ from support.mirror_site import contents
 from support.mirrors import MIB, error
 from tools.tests.extensions.mirror.portals import PAGES
 from tools.tests.extensions.mirror.providers import paging
-from zs3_tools._shared.part_sizes import PartLimits
-from zs3_tools._shared.remote_errors import RemoteError
-from zs3_tools._shared.remote_server import RemoteServer
+from zs3_tools._remote.part_sizes import PartLimits
+from zs3_tools._remote.remote_errors import RemoteError
+from zs3_tools._remote.remote_server import RemoteServer
 
 TOO_LARGE = PAGES["403-html"]._replace(status=413)  # as nginx says it
 TOO_MANY = "Part number must be an integer between 1 and {}, inclusive"

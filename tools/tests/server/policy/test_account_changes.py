@@ -5,7 +5,7 @@ import pytest
 from support.guards import request_by
 from support.stores import raises
 from support.users import allow, policy
-from zs3_tools._shared.accounts import Accounts, Group, ServiceAccount, User
+from zs3_tools._minio.accounts import Accounts, Group, ServiceAccount, User
 from zs3_tools.extensions._users.admin import ROUTES
 from zs3_tools.extensions._users.operations import Call
 

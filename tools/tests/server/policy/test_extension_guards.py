@@ -11,7 +11,7 @@ from support.client import head_bytes
 from support.sessions import assume_role
 from support.signatures import basic_authorization
 from support.users import Admin, allow, deny, keys_of, policy
-from zs3_tools.commands._shared import admin_client
+from zs3_tools.commands._command_line import admin_client
 
 EXTENSIONS = "users,temporary-keys,metrics,object-lock,watch,usage"
 

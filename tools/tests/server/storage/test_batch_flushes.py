@@ -17,7 +17,7 @@ from support.flushes import Disk, replace_syncfs
 from support.patches import patch_zs3
 from support.steps import record_steps
 from support.stores import raises, stored
-from zs3_tools.extensions._shared.durable_queue import DurableQueue
+from zs3_tools.extensions._queues.durable_queue import DurableQueue
 from zs3_tools.server.storage import clock
 from zs3_tools.server.storage.bucket_disks import KnownDisk, MissingDisk
 from zs3_tools.server.storage.flushes import FEW_FLUSHES

@@ -16,7 +16,7 @@ from support.flushes import WHOLE_DISK, Disk, replace_syncfs
 from support.servers import ACL
 from support.versions import delete_versions, id_of, set_versioning, versions
 from support.writes import configure, deny_reading
-from zs3_tools.extensions._shared.durable_queue import DurableQueue
+from zs3_tools.extensions._queues.durable_queue import DurableQueue
 from zs3_tools.server.storage.flushes import FEW_FLUSHES
 from zs3_tools.server.storage.parts_in_place import EMPTY_MD5
 

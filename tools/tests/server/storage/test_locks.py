@@ -15,9 +15,9 @@ import zs3
 from support.patches import patch_zs3
 from support.stores import body_of, raises, stored
 from zs3 import VersionName
+from zs3_tools.commands._integrity.stored_files import DataDirectory, check_file
 from zs3_tools.commands._restore.destination import Destination
-from zs3_tools.commands._shared.stored_files import DataDirectory, check_file
-from zs3_tools.extensions._shared.durable_queue import DurableQueue, SharedState
+from zs3_tools.extensions._queues.durable_queue import DurableQueue, SharedState
 from zs3_tools.extensions._usage.counts import counting_turn
 from zs3_tools.extensions._users import encryption
 from zs3_tools.server.storage import clock

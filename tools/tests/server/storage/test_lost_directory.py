@@ -15,7 +15,7 @@ from support.mounts import private_mounts
 from support.processes import children
 from support.servers import ACL, Server, wait_until
 from support.stores import raises
-from zs3_tools.extensions._shared.durable_queue import SharedState
+from zs3_tools.extensions._queues.durable_queue import SharedState
 from zs3_tools.extensions._usage.counts import counting_turn
 from zs3_tools.program.arguments import make_settings, parse_arguments
 from zs3_tools.program.data_directory import open_store, prepare_folder

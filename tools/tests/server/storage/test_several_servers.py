@@ -21,7 +21,7 @@ from support.webhooks import webhook
 from tools.tests.server.storage.network_disk import on_network_disk
 from tools.tests.server.storage.unmounts import with_own_mounts
 from zs3_tools.extensions._mirror.records import Receipt, Receipts
-from zs3_tools.extensions._shared.durable_queue import DurableQueue
+from zs3_tools.extensions._queues.durable_queue import DurableQueue
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc")
 

@@ -10,18 +10,19 @@ from pathlib import Path
 
 import zs3
 
-from ..._shared.formatting import plural
+from ...program.formatting import plural
 from ...server.storage.minio_marks import AMAZON_MARK, MINIO_MARK, MINIO_RECORD, volume_command
+from .._backup import damage, other_files, records
+from .._backup.catalog import INCLUDED, Manifest
+from .._backup.copier import Copier
+from .._backup.summaries import Summary
+from .._command_line.data_directory import find_data_directory, is_data_directory, server_locks
 from .._copying.errors import ReadError
 from .._copying.layout import ACCOUNTS
-from .._shared.data_directory import find_data_directory, is_data_directory, server_locks
-from .._shared.stored_files import State
-from . import damage, going_back, other_files, records
-from .catalog import INCLUDED, Manifest
-from .copier import Copier
+from .._integrity.stored_files import State
+from . import going_back
 from .current_keys import find_current_keys, read_keys
 from .restoring import Restoring, count_line
-from .summaries import Summary
 
 
 class StandaloneRestore(Restoring):

@@ -8,11 +8,12 @@ from collections.abc import Iterator
 
 import zs3_dist
 
+from .._backup import records
+from .._backup.catalog import LOCK, METADATA, Manifest
+from .._backup.cluster_damage import block_damage
 from .._copying.cluster_files import DATABASE, database, store_block
 from .._copying.new_cluster import found_cluster, node_options
-from . import going_back, records
-from .catalog import LOCK, METADATA, Manifest
-from .cluster_damage import block_damage
+from . import going_back
 from .restoring import Restoring, count_line
 
 

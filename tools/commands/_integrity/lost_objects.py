@@ -10,8 +10,8 @@ from typing import Any
 
 import zs3
 
-from ..._shared.formatting import format_time, object_name, plural, printable
-from .admin_client import AdminClient, ServerError
+from ...program.formatting import format_time, object_name, plural, printable
+from .._command_line.admin_client import AdminClient, ServerError
 
 POLL_SECONDS = 1.0
 MAX_WAIT_SECONDS = 300.0  # for the nodes to finish checking their blocks

@@ -16,11 +16,11 @@ from collections.abc import Callable, Iterator
 import zs3
 from zs3 import os  # on Windows, this variant can rename a file that is open
 
-from ..._shared.remote_errors import FAILURES, RemoteError, describe_error
-from ..._shared.remote_responses import is_gzip
-from ..._shared.remote_server import RemoteServer
-from ..._shared.replaced_files import ReplacedFiles
-from ..._shared.saved_locks import objects_of
+from ..._remote.remote_errors import FAILURES, RemoteError, describe_error
+from ..._remote.remote_responses import is_gzip
+from ..._remote.remote_server import RemoteServer
+from ..._remote.replaced_files import ReplacedFiles
+from ..._remote.saved_locks import objects_of
 from ...program import current
 from ...program.extensions import BUNDLED_EXTENSIONS
 from ...server.storage.store import ServerStore

@@ -12,7 +12,7 @@ from urllib.parse import quote, urlencode
 
 import zs3
 
-from ..._shared.tls import client_context
+from ..._remote.tls import client_context
 from ...program.option_values import read_lines
 from ...program.options import minio_credentials, read_option
 from ...server.signing import sign_request

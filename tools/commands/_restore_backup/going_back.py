@@ -7,18 +7,18 @@ from collections.abc import Callable, Iterator, Mapping
 
 import zs3
 
-from ..._shared.formatting import plural
+from ...program.formatting import plural
 from ...server.features.public_access import BLOCK, POLICY, public_grants
 from ...server.policy.parser import parse_bucket_policy
 from ...server.serving.status_report import BACKUP_LOCK
 from ...server.storage.mounts import follow_links, mount_table
+from .._backup import records
+from .._backup.catalog import INCLUDED, Manifest, list_backups
+from .._backup.summaries import Summary
+from .._command_line.data_directory import entries_of, server_locks
 from .._copying import disks
 from .._copying.layout import ACCOUNTS, MANIFEST
-from .._shared.data_directory import entries_of, server_locks
-from . import records
-from .catalog import INCLUDED, Manifest, list_backups
 from .current_keys import Keys
-from .summaries import Summary
 
 # The settings that protect or expose objects, and their names for readers.
 SETTINGS = {

@@ -11,17 +11,17 @@ import os
 import shlex
 from typing import NamedTuple
 
-from ..._shared.accounts import (
+from ..._minio.accounts import (
     Accounts,
     UnreadableAccounts,
     accounts_path,
     read_accounts,
     read_revisions,
 )
+from .._backup import records
+from .._backup.catalog import Manifest
+from .._command_line.data_directory import server_locks
 from .._copying.layout import MANIFEST
-from .._shared.data_directory import server_locks
-from . import records
-from .catalog import Manifest
 
 
 class Keys(NamedTuple):

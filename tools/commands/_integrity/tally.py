@@ -11,9 +11,9 @@ from typing import Any
 
 import zs3
 
-from ..._shared.connections import RateLimit
-from ..._shared.formatting import format_bytes, format_duration, object_name, plural
-from ..._shared.progress import ProgressLine
+from ..._remote.connections import RateLimit
+from ...program.formatting import format_bytes, format_duration, object_name, plural
+from ...program.progress import ProgressLine
 from .stored_files import State, StoredFile
 
 MAX_STORED_NAMES = 100  # of corrupted objects, in .verify/last.json

@@ -8,8 +8,8 @@ import tempfile
 
 import zs3
 
-from ..._shared.env_files import read_env_file
-from ..._shared.formatting import printable
+from ...program.env_files import read_env_file
+from ...program.formatting import printable
 
 ACCESS_KEY = "AWS_ACCESS_KEY_ID"
 SECRET_KEY = "AWS_SECRET_ACCESS_KEY"

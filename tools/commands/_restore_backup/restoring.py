@@ -7,14 +7,15 @@ import os
 import time
 from collections.abc import Callable, Iterator
 
-from ..._shared.formatting import format_time, plural
+from ...program.formatting import format_time, plural
 from ...server.storage.minio_marks import IMPORT_MARKS
+from .._backup import damage, other_files, records
+from .._backup.catalog import Manifest
+from .._backup.summaries import Summary
 from .._copying.errors import ReadError
 from .._copying.new_directory import NewDirectory, Original
-from .._shared.tally import PROGRESS_SECONDS, Tally
-from . import damage, going_back, other_files, records
-from .catalog import Manifest
-from .summaries import Summary
+from .._integrity.tally import PROGRESS_SECONDS, Tally
+from . import going_back
 
 
 class Restoring(abc.ABC):

@@ -1,1 +1,0 @@
-"""Code that both commands and extensions use. This package is private."""

@@ -1,1 +1,0 @@
-"""Code that several commands use. This package is private."""

@@ -1,1 +1,0 @@
-"""Code that several extensions use. This package is private."""
