@@ -76,6 +76,7 @@ class ManagedStore(DistributedStore):
         """Delete objects or versions, with several commands if they are large."""
         if len(wanted) <= 1:
             return super().delete_objects(bucket, wanted)
+        self.cluster.now()  # fail once for a wrong clock, and not for each key
         with self.cluster.current() as log:
             batches = list(in_batches(log, bucket, wanted))
         outcomes: list[Outcome] = []

@@ -9,11 +9,10 @@ from collections.abc import Mapping
 from zs3 import MAX_SKEW_SECONDS
 from zs3_dist import Cluster, Contact, Hello, ids
 
-from ..._shared.formatting import format_duration
-
 STEP_SECONDS = 1.0  # dates have this resolution, so a smaller change of a clock does not matter
 WATCH_SECONDS = 30.0  # if this node has not looked at its clock for longer, it may have jumped
 WARNING_SECONDS = 30.0  # the status names a clock that differs by more
+UNITS = {"days": 86_400, "hours": 3600, "minutes": 60, "seconds": 1}
 
 
 class Clocks:
@@ -106,9 +105,10 @@ class Clocks:
         if self.is_confirmed() or not (differing := self.differing()):
             return ""
         distances = [f"{distance(-self.leads.get(c.node, 0.0))} {c.address}" for c in differing]
+        own = self._cluster.own.address
         return (
-            f"The clock of node {self._cluster.own.address} is {' and '.join(distances)}, so that"
-            " node rejects all changes. Synchronize the clocks."
+            f"The clock of node {own} is {' and '.join(distances)}, so {own} rejects all changes."
+            " Synchronize the clocks."
         )
 
     def warning(self, contact: Contact) -> str:
@@ -127,4 +127,6 @@ class Clocks:
 
 def distance(lead: float) -> str:
     """Return a text such as "2 minutes ahead of"."""
-    return f"{format_duration(abs(lead) + STEP_SECONDS)} {'ahead of' if lead > 0 else 'behind'}"
+    seconds = abs(lead)
+    unit = next((unit for unit in UNITS if seconds >= 1.5 * UNITS[unit]), "seconds")
+    return f"{round(seconds / UNITS[unit])} {unit} {'ahead of' if lead > 0 else 'behind'}"

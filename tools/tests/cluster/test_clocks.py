@@ -104,6 +104,8 @@ def test_a_node_with_a_wrong_clock_changes_nothing_and_is_named(
             cluster.delete(wrong, "key")
         with raises("SlowDown"):
             store.change("bucket", "key", "x-amz-meta-color", "red")
+        with raises("SlowDown"):
+            store.delete_objects("bucket", [(key, "", zs3.NO_CONDITION) for key in ("key", "k2")])
         assert store.clock_is_wrong()
     cluster.run(2)
     for name in cluster.stores:
