@@ -297,6 +297,6 @@ def make_settings(args: Arguments) -> Settings:
         api=args.api,
         is_for_tests=args.is_for_tests,
         any_credentials=args.any_credentials,
-        guard=args.data_directory.check if args.data_directory else lambda: None,
+        guard=args.data_directory.check if args.data_directory else Settings.guard,
         read_only=args.read_only,
     )

@@ -80,6 +80,13 @@ class ServerApi(Api):
 
         return add
 
+    def add_steps_before(self, later: Run, *steps: Run) -> None:
+        """Add steps to the stage of the step `later`, so that they run just before it."""
+        at = [run for _, _, run in self.steps].index(later)
+        stage = self.steps[at][0]
+        self.steps[at:at] = [(stage, getattr(run, "when", lambda _: True), run) for run in steps]
+        self.select_steps.cache_clear()
+
     def steps_of(self, stage: Stage[Run]) -> list[Run]:
         """Return the steps of a stage that runs outside of requests, such as STARTED."""
         return [cast(Run, run) for name, _, run in self.steps if name == stage]

@@ -1,7 +1,7 @@
-"""The full server in one place: its routes, every step in order, and the classes of its store.
+"""The full server in one place: its routes, its steps in order, and the classes of its store.
 
-It begins with the tables of the lone file, base_api() in zs3.py. A request passes through these
-stages, which Service._serve and Service.perform call:
+It begins with the routes and steps of every server, base_api() in zs3.py. A request passes through
+these stages, which Service._serve and Service.perform call:
 
     RECEIVED steps -> authenticate -> find_route -> authorize (API.decisions) -> open_body
         -> ROUTED steps -> the route's function -> SERVED steps -> ANSWERED steps
@@ -23,7 +23,6 @@ from zs3 import (
     PRIVATE_ACLS,
     RECEIVED,
     REFUSED,
-    REVEALED,
     ROUTED,
     SERVED,
     SHOWN,
@@ -31,31 +30,13 @@ from zs3 import (
     STORAGE_CLASS,
     TAGS,
     Route,
-    add_cors_headers,
     answer_health,
-    authenticate_query,
     base_api,
-    check_decoded_length,
     check_host,
-    check_host_bucket,
-    check_whole_object,
-    expect_checksums,
-    expect_trailer,
-    explain_origin,
-    find_origin,
-    forget_settings,
     get_bucket_configuration,
-    guard_data_directory,
-    may_know,
     refuse_headers,
     refuse_keys,
-    refuse_minio_features,
-    remove_chunked,
-    require_checksum,
-    show_headers,
-    show_part,
     show_region,
-    use_host,
 )
 
 from .api import ServerApi
@@ -272,21 +253,23 @@ API.own_routes["/_zs3/"] = admit_nodes, answer_node
 API.own_routes["/minio/admin/"] = admit_anyone, refuse_minio_admin
 
 # --- Steps ---
-# The steps of a stage run in this order. The @when above a step's definition selects its requests,
-# and the comments here repeat those conditions. A write is any request except GET and HEAD.
+# These steps add to COMMON_STEPS in zs3.py: before the step that is named first, or
+# at the end of a stage. The @when above a step's definition selects its requests, and the comments
+# here repeat those conditions. A write is any request except GET and HEAD.
 
 API.claim_path = claim_own_path  # sets Request.is_own, which the conditions of steps can test
 API.own_paths.append(is_own_path)
-API.add_steps(
-    RECEIVED,
-    use_host,  # if the host name contains the bucket
-    find_origin,  # with Origin, and for OPTIONS
+API.add_steps_before(
+    answer_health,
     check_readiness,  # for anonymous reads
-    answer_health,  # for anonymous reads
+)
+API.add_steps_before(
+    check_host,
     answer_control,  # with x-amz-account-id
     answer_own_path,  # for the server's own paths
-    check_host,  # with the default credentials, for public host names or with Origin
-    authenticate_query,  # for presigned URLs
+)
+API.add_steps(
+    RECEIVED,
     answer_form,  # for POST without a query or an Authorization header
     follow_link,  # for reads by browsers, with a parameter such as ?location
     find_index,  # for reads by browsers
@@ -297,33 +280,25 @@ API.add_steps(
     SIGNED,
     signed_for_other_hosts,  # if the signature does not match
 )
-API.decisions.append(decide)  # for every request: roles, bucket policies and ACLs
+API.decisions = [decide]  # in place of roles alone: roles, bucket policies and ACLs
 API.add_steps(
     DECIDED,
     refuse_version_condition,  # in tests
 )
-API.add_steps(
-    REVEALED,
-    may_know,  # if a response would show that a bucket exists
-)
-API.add_steps(
-    ROUTED,
-    guard_data_directory,  # always
+API.add_steps_before(
+    refuse_headers,
     refuse_writes,  # with --read-only
     refuse_misplaced_headers,  # in tests
     check_upload_as_s3,  # in tests, for PUT
     check_location,  # in tests, for PUT
     get_default_encryption,  # in tests, for GET ?encryption
-    refuse_headers,  # for writes with a header such as x-amz-acl or x-amz-storage-class
-    refuse_minio_features,  # with a header such as x-minio-force-delete
-    expect_checksums,  # for writes with x-amz-checksum-*, which current SDKs send with uploads
-    check_host_bucket,  # if the host name could begin with a bucket
-    require_checksum,  # for writes with x-amz-sdk-checksum-algorithm and no trailer
-    remove_chunked,  # for writes with Content-Encoding
-    check_decoded_length,  # for writes with x-amz-decoded-content-length
-    expect_trailer,  # for writes with x-amz-trailer
+)
+API.add_steps_before(
+    refuse_keys,
     check_headers,  # for writes with x-amz-tagging or x-amz-acl
-    refuse_keys,  # for reads with SSE-C headers
+)
+API.add_steps(
+    ROUTED,
     use_default_encryption,  # for PUT and POST, with --cloud-headers
     select_version,  # with ?versionId
     check_condition,  # for writes with If-Match
@@ -342,19 +317,15 @@ API.add_steps(
 )
 API.add_steps(
     COMPLETED,  # within CompleteMultipartUpload
-    check_whole_object,
     check_conflict,
 )
 API.add_steps(
     SHOWN,  # within GetObject and HeadObject
-    show_headers,  # always
-    show_part,  # with ?partNumber
     show_expiry,  # always
     isolate_document,  # on the port of the web console
 )
 API.add_steps(
     SERVED,  # only for authorized requests
-    forget_settings,  # for writes
     show_version,  # for reads, copies and ?tagging
     hide_missing,  # for reads and copies
     show_causes,  # for the web console
@@ -365,12 +336,12 @@ API.add_steps(
     note_success,  # for PUT
     note_write,  # for writes, except in tests
 )
+API.add_steps_before(
+    show_region,
+    refuse_service,  # for POST, and for signed requests without x-amz-content-sha256
+)
 API.add_steps(
     ANSWERED,  # also for rejected requests: see "Security" in docs/internals before you add a step
-    add_cors_headers,  # always
-    explain_origin,  # with Origin
-    refuse_service,  # for POST, and for signed requests without x-amz-content-sha256
-    show_region,  # for HEAD
     show_error_document,  # for reads by browsers
     vary_page,  # for reads by browsers
     show_permissions,  # for the web console

@@ -37,6 +37,7 @@ def has_own_rules(store: Store, bucket: str) -> bool:
         return False
 
 
+@zs3.when(needs_cors_rules)
 def drop_default_origins(service: Service, request: Request) -> None:
     """Stage 1: apply only a bucket's own rules, unless that would reveal a private bucket."""
     if not has_own_rules(service.store, request.bucket):
@@ -65,7 +66,5 @@ def enforce_hidden_rules(service: Service, request: Request) -> None:
 
 def prefer_bucket_cors() -> None:
     """Make the server's origins a default, which a bucket's own CORS rules replace."""
-    before_find_origin = [run for _, _, run in current.API.steps].index(find_origin)
-    step = zs3.RECEIVED, needs_cors_rules, drop_default_origins
-    current.API.steps.insert(before_find_origin, step)
+    current.API.add_steps_before(find_origin, drop_default_origins)
     current.API.step(zs3.ROUTED, needs_cors_rules, first=True)(enforce_hidden_rules)
