@@ -7,6 +7,7 @@ import functools
 import shutil
 from pathlib import Path
 
+from zs3 import ANSWERED, RECEIVED, SENT
 from zs3_dist import (
     DISK_ERRORS,
     DISK_FULL,
@@ -17,10 +18,15 @@ from zs3_dist import (
     Lookups,
     Peers,
     Seal,
-    add_steps,
+    forget_writer,
+    is_from_peer,
+    is_write,
+    note_writer,
     parse_address,
+    serve_peer,
 )
 
+from ..server.api import ServerApi
 from ..server.memory import memory_limit_bytes
 from ..server.stages import RELOADED
 from .database.free_space import SPARE_BYTES
@@ -144,3 +150,11 @@ def open_node(args: argparse.Namespace) -> ManagedStore:
     accept_handshakes(args.api)
     args.api.add_steps(RELOADED, functools.partial(revoke_secret, seal, args))
     return store
+
+
+def add_steps(api: ServerApi) -> None:
+    """Give a server the steps that a node needs, unless it has them."""
+    if serve_peer not in api.steps_of(SENT):
+        api.step(SENT, is_from_peer)(serve_peer)
+        api.step(RECEIVED, is_write, first=True)(note_writer)
+        api.step(ANSWERED, is_write)(forget_writer)

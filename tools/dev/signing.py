@@ -10,6 +10,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 import zs3
+from zs3_tools.server.signing import sign_request as sign
 
 
 def checksum_header(algorithm: str, body: bytes | memoryview) -> dict[str, str]:
@@ -35,7 +36,7 @@ def sign_headers(
     `payload` is the value of x-amz-content-sha256, and `credential` is (access key, secret).
     """
     keys = zs3.Credential("", *credential)
-    signed: dict[str, str] = zs3.sign_request(
+    signed: dict[str, str] = sign(
         method, path, raw_query, headers, keys, region, payload, amz_date=amz_date
     )
     return signed

@@ -30,9 +30,8 @@ class Stubs(BuildHookInterface[Any]):
         self.temporary = tempfile.TemporaryDirectory()  # removed with this object
         for module in ("zs3", "zs3_dist"):
             text = Path(self.root, f"{module}.py").read_text(encoding="utf-8")
-            if module == "zs3":  # a name that is not documented should be an error
-                text = text.replace("def __getattr__(name", "def _forward(name") + INTERFACE
-                text = STANDARD_MODULE.sub(r"\1import \2 as \2", text)
+            if module == "zs3":
+                text = STANDARD_MODULE.sub(r"\1import \2 as \2", text) + INTERFACE
             copy = Path(self.temporary.name, f"{module}.pyi")
             copy.write_text(text, encoding="utf-8")
             build_data["force_include"][str(copy)] = f"{module}-stubs/__init__.pyi"

@@ -24,6 +24,7 @@ from zs3 import (
     walk_tree,
 )
 
+from ..server.api import api_of
 from ..server.serving.connections import ThreadedServer
 from ..server.stages import DUE, RESET
 from ..server.storage.clock import CLOCK_SECONDS, DAY_SECONDS
@@ -79,7 +80,7 @@ class EmbeddedServer(ThreadedServer):
 
     def call(self, name: str, *arguments: Any) -> Any:
         """Call a function of Api.methods."""
-        return self.service.settings.api.methods[name](self.service, *arguments)
+        return api_of(self.service.settings).methods[name](self.service, *arguments)
 
     def _reset(self, pattern: str) -> None:
         store = self.service.store
@@ -99,9 +100,9 @@ class EmbeddedServer(ThreadedServer):
             settings.skips.clear()
             if store.local_files:
                 store.local_files.skipped_ns = 0
-            for run in settings.api.steps_of(RESET):
+            for run in api_of(settings).steps_of(RESET):
                 run(self.service)
-        elif "events" in settings.api.methods:
+        elif "events" in api_of(settings).methods:
             self.call("events", pattern)  # discards them
         for bucket in settings.options["bucket"]:
             if fnmatchcase(bucket, pattern):
@@ -128,7 +129,7 @@ class EmbeddedServer(ThreadedServer):
         for moment in (begin - CLOCK_SECONDS, *midnights, end):
             settings.skips[date] = earlier + max(moment - begin, 0)
             store.files.skipped_ns = int(settings.skipped() * 1e9)
-            for step_due in settings.api.steps_of(DUE):
+            for step_due in api_of(settings).steps_of(DUE):
                 step_due(self.service, moment)
         delete_uploads(store, end - (settings.options["upload_expiry"] or math.inf))
         time.sleep(max(int(now + 1) - unix_time(), 0))  # new presigned URLs need a later date

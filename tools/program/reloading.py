@@ -19,6 +19,7 @@ from zs3 import (
     variable_file,
 )
 
+from ..server.api import api_of
 from ..server.stages import RELOADED
 from ..server.storage.mounts import mount_table
 from .arguments import Arguments, check_enforced, served_credentials
@@ -118,7 +119,7 @@ def reload(args: Arguments, service: Service, files: WatchedFiles, is_requested:
     if args.waiting_reason:
         LOG.error("%s: the new declared keys don't work yet: %s", cause, args.waiting_reason)
         problems.append(f"The new declared keys don't work yet: {args.waiting_reason}.")
-    for run in service.settings.api.steps_of(RELOADED):
+    for run in api_of(service.settings).steps_of(RELOADED):
         try:
             run(service)
         except ValueError as error:

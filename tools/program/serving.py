@@ -23,6 +23,7 @@ from zs3 import (
     well_known,
 )
 
+from ..server.api import api_of
 from ..server.serving.connections import Server, ThreadedServer
 from ..server.serving.jobs import run_job, start_job, start_thread
 from ..server.stages import STARTED
@@ -118,7 +119,7 @@ def prepare(args: Arguments, service: Service) -> None:
             time.sleep(RETRY_SECONDS)
     probe_disks(service)
     service.ready = True
-    for run in service.settings.api.steps_of(STARTED):
+    for run in api_of(service.settings).steps_of(STARTED):
         name = getattr(run, "__name__", "of an extension")  # a partial has no name
         while not start_job(name, run, service):
             time.sleep(RETRY_SECONDS)

@@ -16,6 +16,7 @@ from zs3 import (
     Route,
     Run,
     Service,
+    Settings,
     Stage,
     Store,
     When,
@@ -122,3 +123,8 @@ class ServerApi(Api):
                     operation = functools.partial(wrapper, operation)
             super().add_routes(route._replace(operation=operation))
             self.actions |= {route.action}
+
+
+def api_of(settings: Settings) -> ServerApi:
+    """Return the tables of a full server, of which zs3.py knows only the base class."""
+    return settings.api  # type: ignore[return-value]

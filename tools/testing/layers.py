@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 
 import zs3
 
+from ..server.api import api_of
 from ..server.stages import RESET
 
 # The hidden directories with state that a client can store. The others hold locks and queues.
@@ -273,7 +274,7 @@ class Layers:
         if self._last_stack[0] != layers:
             self._last_stack = layers, stack(layers)
         wanted = self._last_stack[1]
-        for run in settings.api.steps_of(RESET):
+        for run in api_of(settings).steps_of(RESET):
             run(self._service)
         settings.skips.clear()
         self._change_to(wanted)

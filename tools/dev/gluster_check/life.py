@@ -16,6 +16,8 @@ import chaos
 import zs3
 from benchmarking.launcher import REPOSITORY
 from releases import RELEASES
+from zs3_tools.server.assembly import API
+from zs3_tools.server.storage.queues import shared_value
 
 from .ledger import BUCKET, TARGET_PORT, WEBHOOK_PORT, Stage, content_of, start_webhook, versions_on
 from .site import BALANCER_PORT, Machine, is_ready, request, start_balancer, start_server
@@ -148,8 +150,8 @@ class Life:
     def check_shared_value(self) -> None:
         """Each machine sees the other's update of a file, as quotas and the status require."""
         for expected, machine in enumerate(self.machines * 2, 1):
-            settings = zs3.Settings({}, zs3.API, options={"data_dir": f"{machine.point}/data"})
-            count = zs3.shared_value(settings, "count", lambda count: (count or 0) + 1)
+            settings = zs3.Settings({}, API, options={"data_dir": f"{machine.point}/data"})
+            count = shared_value(settings, "count", lambda count: (count or 0) + 1)
             expect(count == expected, f"machine {machine.number} has read an outdated value")
 
     def check_consistency(self) -> None:

@@ -4,6 +4,7 @@ import subprocess
 
 import zs3
 from small_client import Client
+from zs3_tools.program.running_servers import start
 
 VERSIONING = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
 LOCKING = (
@@ -27,7 +28,7 @@ class Site(Client):
         self, data_dir: str, extension: str = "object-lock", min_part_size: int = zs3.MIN_PART_BYTES
     ) -> None:
         self.data_dir = data_dir
-        self.server = zs3.start(
+        self.server = start(
             data_dir=data_dir, fsync=True, extension=extension, min_part_size=min_part_size
         )
         super().__init__(self.server.url.removeprefix("http://"))

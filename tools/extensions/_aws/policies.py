@@ -18,6 +18,7 @@ from typing import Any
 
 from zs3 import Operation, Request, Response, S3Error, Store, make_change
 
+from ...server.api import api_of
 from ...server.documents import as_list, shallow, strict_text
 from ...server.features.access_settings import check_public_policy
 from ...server.features.public_access import POLICY
@@ -185,7 +186,9 @@ def put_policy(operation: Operation, store: Store, request: Request) -> Response
     text = strict_text(peek_body(request, MAX_POLICY_BYTES), "MalformedPolicy").strip()
     if (translation := translated_policy(request, text)) is None:
         return operation(store, request)
-    policy = parse_bucket_policy(translation, request.bucket, served=request.settings.api.actions)
+    policy = parse_bucket_policy(
+        translation, request.bucket, served=api_of(request.settings).actions
+    )
     check_public_policy(store, request.bucket, policy)
     make_change(request, store.change, POLICY, translation)
     return Response(204)

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from zs3 import LOG, S3Error, Service, Settings, Store
 
 from ..._remote.remote_errors import describe_error
+from ...server.api import api_of
 from ...server.serving.jobs import start_job
 from .._queues.durable_queue import DurableQueue, Entry
 from .._queues.polling import Poller
@@ -62,7 +63,9 @@ class Senders:
                     raise ValueError(f"--events has no URL for {subject}")
                 if pattern not in receivers:
                     url = settings.options["events"][pattern]
-                    receivers[pattern] = Receiver(url, pattern == "aws", settings.api.trusted_paths)
+                    receivers[pattern] = Receiver(
+                        url, pattern == "aws", api_of(settings).trusted_paths
+                    )
                 host = receivers[pattern].host
                 is_due = has_happened(store, entry)
                 if not is_sender():

@@ -31,6 +31,7 @@ from zs3 import (
     when,
 )
 
+from ..api import api_of
 from ..policy.context import NO_OBJECT, PolicyContext, requested_action
 from ..policy.evaluation import Refusal, RequestNames, enforce, evaluate
 from ..policy.parser import is_public, parse_bucket_policy
@@ -67,7 +68,7 @@ class Access(PolicyContext):
     def statements(self) -> Sequence[Statement]:
         """The statements of the bucket policy."""
         text = self.settings.get(POLICY)
-        served = self.request.settings.api.actions
+        served = api_of(self.request.settings).actions
         return parse_bucket_policy(text, self.request.bucket, served=served) if text else []
 
     def refusal(self, has_role: bool, names: RequestNames) -> Refusal | None:
@@ -140,7 +141,7 @@ def decide(store: Store, request: Request, action: str) -> bool:
     if has_earlier:
         info = protect_earlier_file(store, request, action)
     if info.settings:
-        check_served(info, request.settings.api)
+        check_served(info, api_of(request.settings))
     if "versionId" in request.query:
         action = requested_action(store, request, action)
         has_role = key_allows(role, request.bucket, action)

@@ -30,6 +30,7 @@ from zs3 import (
     xml,
 )
 
+from ..api import api_of
 from ..documents import setting_of, strict_text
 from ..policy.parser import is_public, parse_bucket_policy, validate_policy
 from ..policy.statements import MAX_POLICY_BYTES, Statement
@@ -120,7 +121,7 @@ def put_acl(store: Store, request: Request) -> Response:
     if body.strip():
         acl = request.headers[ACL] = canned_acl_of(body)  # policy conditions test this header
         authorize(store, request, "PutObjectAcl" if request.key else "PutBucketAcl")
-        request.settings.api.acl_checks[acl](store, request)
+        api_of(request.settings).acl_checks[acl](store, request)
     make_change(request, store.change, ACL, stored_acl(store, request))
     return Response(200)
 
@@ -220,6 +221,6 @@ def get_policy_status(store: Store, request: Request) -> Response:
     if not text and not is_open:
         raise S3Error("NoSuchBucketPolicy", BucketName=request.bucket)
     if not is_open:
-        policy = parse_bucket_policy(text, request.bucket, served=request.settings.api.actions)
+        policy = parse_bucket_policy(text, request.bucket, served=api_of(request.settings).actions)
         is_open = any(map(is_public, policy))
     return document("PolicyStatus", IsPublic=is_open)

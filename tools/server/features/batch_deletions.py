@@ -18,6 +18,7 @@ from zs3 import (
     request_for,
 )
 
+from ..api import api_of
 from ..stages import BATCHED
 from ..storage.store import ServerStore
 
@@ -58,7 +59,7 @@ def delete_at_once(
     """
     delete: DeleteBatch = functools.partial(store.delete_objects, request.bucket)
     for take_part in reversed(request.steps.get(CHANGING, ())):
-        forms = [form for run, form in request.settings.api.batch_forms if run is take_part]
+        forms = [form for run, form in api_of(request.settings).batch_forms if run is take_part]
         if not forms:
             return None
         delete = functools.partial(forms[0], request, delete)

@@ -9,6 +9,7 @@ from typing import cast
 
 from zs3 import BucketInfo, Files, Request, S3Error, Store, kept_protections, refuse
 
+from ..api import api_of
 from ..policy.context import PolicyContext, requested_action
 from ..policy.evaluation import Refusal, RequestNames, enforce, evaluate
 from ..policy.parser import parse_bucket_policy
@@ -31,7 +32,7 @@ def protect_earlier_file(store: Store, request: Request, action: str) -> BucketI
         refuse(request, action, f"{EARLIER} Object Lock still protects it.")
         raise cast(S3Error, request.refusal)
     if POLICY in kept:
-        served = request.settings.api.actions
+        served = api_of(request.settings).actions
         statements = parse_bucket_policy(kept[POLICY], request.bucket, served=served)
 
         def denial(names: RequestNames) -> Refusal | None:

@@ -34,6 +34,7 @@ from zs3 import (
     xml,
 )
 
+from ..api import api_of
 from ..dates import parse_iso_date
 from ..documents import document_cache
 from ..storage.clock import CLOCK, DAY_SECONDS
@@ -188,7 +189,7 @@ def swept_bucket(sweep: Request) -> BucketInfo:
     If the bucket needs an extension that is not loaded, it is returned without rules.
     """
     bucket = sweep.store.stat_bucket(sweep.bucket)
-    is_served = not missing_extension(bucket, sweep.settings.api.extensions)
+    is_served = not missing_extension(bucket, api_of(sweep.settings).extensions)
     return bucket if is_served else bucket._replace(settings={})
 
 

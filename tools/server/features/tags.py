@@ -25,6 +25,8 @@ from zs3 import (
     when,
 )
 
+from ..api import api_of
+
 ERRORS["InvalidTag"] = (400, "The tag provided was not a valid tag.")
 
 
@@ -99,7 +101,7 @@ def check_headers(service: Service, request: Request) -> None:
     acl = request.header(ACL) or "private"
     if acl not in CANNED_ACLS:
         raise invalid(ACL, acl)
-    if not (check_acl := request.settings.api.acl_checks.get(acl)):
+    if not (check_acl := api_of(request.settings).acl_checks.get(acl)):
         raise S3Error("AccessControlListNotSupported", f"{ACL}: {acl} is not supported.")
     check_acl(service.store, request)
     if text := request.header(TAGS):

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from zs3 import Request, S3Error, Settings, Store, refuse
 
+from ..api import api_of
 from .addresses import UNKNOWN_VALUES
 from .context import PolicyContext, requested_action
 from .parser import parse_bucket_policy
@@ -89,7 +90,9 @@ def enforce(judge: Callable[[RequestNames], Refusal | None], names: RequestNames
 
 def session_policy(text: str, settings: Settings) -> Policy:
     """Parse a session policy."""
-    return Policy("A session policy", parse_bucket_policy(text, None, served=settings.api.actions))
+    return Policy(
+        "A session policy", parse_bucket_policy(text, None, served=api_of(settings).actions)
+    )
 
 
 def session_allows(store: Store, request: Request, action: str, policies: Sequence[str]) -> bool:

@@ -18,6 +18,7 @@ from zs3 import (
     bounded_cache,
 )
 
+from ..api import api_of
 from ..documents import as_list, document_cache, shallow
 from .actions import ACTIONS, FOREIGN_ACTION, is_on_object, version_action
 from .conditions import (
@@ -260,7 +261,7 @@ def validate_policy(text: str, bucket: str | None, settings: Settings) -> list[S
 
     `bucket` is None for a session policy. Raises MalformedPolicy or NotImplemented.
     """
-    policy = parse_bucket_policy(text, bucket, parse_statement, settings.api.actions)
+    policy = parse_bucket_policy(text, bucket, parse_statement, api_of(settings).actions)
     sent = json.loads(text, object_pairs_hook=without_repetition)["Statement"]
     for each in as_list(sent):
         has_keys = all((each.get("Condition") or {}).values())
@@ -270,7 +271,7 @@ def validate_policy(text: str, bucket: str | None, settings: Settings) -> list[S
         if statement.effect == "Allow":  # nothing but its preset grants access to a declared key
             listed = filter(None, map(settings.credentials.get, statement.principals))
             unknown |= {each.access for each in listed if each.role.partition("@")[0] not in ROLES}
-        for find in settings.api.steps_of(USER_WANTED) if statement.effect == "Deny" else ():
+        for find in api_of(settings).steps_of(USER_WANTED) if statement.effect == "Deny" else ():
             unknown = {name for name in unknown if not find(settings, name)}
         if unknown and not settings.any_credentials:
             name = min(unknown)[:MAX_SHOWN_CHARS]

@@ -28,6 +28,7 @@ from zs3 import (
     when,
 )
 
+from ..api import api_of
 from ..documents import as_list, shallow
 from ..features.access_decisions import Access, may
 from ..features.access_settings import check_public_acl, check_public_policy
@@ -252,7 +253,7 @@ def forecast_change(store: Store, request: Request, plan: Mapping[str, str]) -> 
 
     Raises the error with which the client's rights or Block Public Access would reject the change.
     """
-    actions = request.settings.api.actions.intersection(plan.get("actions", "").split())
+    actions = api_of(request.settings).actions.intersection(plan.get("actions", "").split())
     planned = {ACL: plan.get("acl", ""), TAGS: plan.get("tags", "")}
     headers = request.headers | {name: text for name, text in planned.items() if text}
     for action in sorted(actions):

@@ -1,10 +1,10 @@
 """Recognizes and routes requests for the server's own paths, such as /_zs3/status."""
 
 import re
-from typing import cast
 
 from zs3 import Request, Response, S3Error, Service, Traits, host_bucket, is_anonymous_read, when
 
+from ..api import api_of
 from ..storage.guards import check_data_directory
 from ..storage.nodes import node_of
 
@@ -46,7 +46,7 @@ def is_own_path(request: Request) -> bool:
 
 def claim_own_path(request: Request) -> None:
     """Decide, before any step runs, whether a request is for the server instead of a bucket."""
-    request.is_own = any(is_own(request) for is_own in request.settings.api.own_paths)
+    request.is_own = any(is_own(request) for is_own in api_of(request.settings).own_paths)
     if request.is_own and request.bucket == "minio":  # no step may look it up as a bucket
         request.bucket = ""
         request.key = ""
@@ -55,7 +55,7 @@ def claim_own_path(request: Request) -> None:
 @when(lambda t: t.is_own)
 def answer_own_path(service: Service, request: Request) -> Response | None:
     """Find a request's row in Api.own_routes, check who may use it, and respond."""
-    routes = request.settings.api.own_routes
+    routes = api_of(request.settings).own_routes
     path = request.path
     while path and path not in routes:
         path = path[: path.rfind("/", 0, -1) + 1]  # its parent, with the slash
@@ -63,7 +63,7 @@ def answer_own_path(service: Service, request: Request) -> Response | None:
         return None  # an extension may serve it with a step
     admit, respond = routes[path]
     admit(service, request)
-    return cast(Response | None, respond(service, request))
+    return respond(service, request)
 
 
 def admit_anyone(service: Service, request: Request) -> None:

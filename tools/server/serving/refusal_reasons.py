@@ -4,7 +4,9 @@ import functools
 import json
 from collections.abc import Mapping
 
-from zs3 import ERRORS, Api, Credential, Request, S3Error, file_state, open, os
+from zs3 import ERRORS, Credential, Request, S3Error, file_state, open, os
+
+from ..api import ServerApi, api_of
 
 SWAP_CHECKS = 100  # the secret keys that an unknown access key is compared with, for the log
 
@@ -36,7 +38,9 @@ def stored_access_keys(data_dir: str | None) -> frozenset[str] | None:
         return None
 
 
-def locks_users_out(api: Api, data_dir: str | None, credentials: Mapping[str, Credential]) -> bool:
+def locks_users_out(
+    api: ServerApi, data_dir: str | None, credentials: Mapping[str, Credential]
+) -> bool:
     """Return whether any stored access key is unknown, because its extension is not loaded."""
     if "users" in api.extensions:
         return False
@@ -65,7 +69,7 @@ def explain_credentials(request: Request, error: S3Error) -> None:
         credentials = list(request.settings.credentials.values())  # SIGHUP can change them
         few = credentials[:SWAP_CHECKS]
         swapped = [each.access for each in few if each.accepts(access, each.secret)]
-        has_users = "users" in request.settings.api.extensions
+        has_users = "users" in api_of(request.settings).extensions
         data_dir = request.settings.options.get("data_dir")
         if access and swapped:
             error.reason = f"The access key is the secret key of {swapped[0]}. Swap the two keys."

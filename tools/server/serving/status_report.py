@@ -34,6 +34,7 @@ from zs3 import (
     unix_time,
 )
 
+from ..api import api_of
 from ..features.access_decisions import policies_allow
 from ..features.cors import parse_cors
 from ..features.expiration import report_sweep
@@ -135,8 +136,8 @@ def status_report(
         "disks": [],
         "read_only": settings.read_only,
         "fsync": settings.options.get("fsync"),
-        "extensions": sorted(settings.api.extensions),
-        "lacks_minio_rules": lacks_minio_rules(settings.api, settings.options.get("data_dir")),
+        "extensions": sorted(api_of(settings).extensions),
+        "lacks_minio_rules": lacks_minio_rules(api_of(settings), settings.options.get("data_dir")),
         "cloud_headers": UNENCRYPTED if settings.cloud_headers else None,
         "buckets": None,
         "lifecycle": None,
@@ -161,15 +162,15 @@ def status_report(
         report["problems"] += [
             f"This server refuses all requests for the bucket {info.name}. Restart it with {needs}."
             for info in buckets
-            if (needs := missing_extension(info, settings.api.extensions))
+            if (needs := missing_extension(info, api_of(settings).extensions))
         ]
     except (S3Error, OSError) as error:
         reason = error.message if isinstance(error, S3Error) else f"The disk fails: {error}."
         report |= {"ready": False, "unready_reason": reason}
         report["problems"].insert(0, reason)
-    if locks_users_out(settings.api, report["data_dir"], settings.credentials):
+    if locks_users_out(api_of(settings), report["data_dir"], settings.credentials):
         report["problems"].append(settings.api.add_advice(LOCKED_OUT))
-    for run in settings.api.steps_of(REPORTED):
+    for run in api_of(settings).steps_of(REPORTED):
         try:
             report |= {} if run in skipped_steps else run(service)
         except (S3Error, OSError) as error:

@@ -3,7 +3,7 @@
 import os
 import shlex
 
-from zs3 import Api
+from ..api import ServerApi
 
 # `zs3 server VOLUME` serves an import, VOLUME/.zs3, with MinIO's access rules. Any other server has
 # Amazon's rules. Each set allows something that the other denies, so only the owner may switch.
@@ -20,7 +20,7 @@ def import_mark(data_dir: str | None) -> str:
     return next((name for name in IMPORT_MARKS if os.path.exists(f"{data_dir}/{name}")), "")
 
 
-def lacks_minio_rules(api: Api, data_dir: str | None) -> bool:
+def lacks_minio_rules(api: ServerApi, data_dir: str | None) -> bool:
     """Return whether a server has Amazon's rules for an import, without its owner's consent."""
     return MINIO_RULES not in api.enforcers and import_mark(data_dir) in (MINIO_MARK, MINIO_RECORD)
 

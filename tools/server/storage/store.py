@@ -12,7 +12,6 @@ from typing import cast
 from zs3 import (
     SMALL_BYTES,
     UPLOADS,
-    Api,
     BucketInfo,
     Condition,
     Content,
@@ -31,6 +30,7 @@ from zs3 import (
     write_settings,
 )
 
+from ..api import ServerApi
 from .version_reads import FileVersions
 from .versioned_files import VersionedFiles
 
@@ -45,7 +45,7 @@ def missing_extension(bucket: BucketInfo, extensions: Collection[str]) -> str:
     return ""
 
 
-def check_served(bucket: BucketInfo, api: Api) -> None:
+def check_served(bucket: BucketInfo, api: ServerApi) -> None:
     """Raise NotImplemented if this server would ignore a bucket's configuration."""
     if missing := missing_extension(bucket, api.extensions):
         raise S3Error("NotImplemented", f"This bucket can only be served with {missing}.")
@@ -60,7 +60,7 @@ class ServerStore(FileStore):
     files: VersionedFiles
 
     def __init__(
-        self, root: str, fsync: bool = False, api: Api | None = None, read_only: bool = False
+        self, root: str, fsync: bool = False, api: ServerApi | None = None, read_only: bool = False
     ) -> None:
         super().__init__(root, fsync, (api and api.files_class) or VersionedFiles, read_only)
         self.versions = FileVersions(self)
