@@ -14,7 +14,7 @@ from zs3 import (
     PORT,
     VERSION,
     Credentials,
-    DataDirectory,
+    DirectoryGuard,
     Settings,
     add_option,
     as_sent,
@@ -176,7 +176,7 @@ class Arguments(argparse.Namespace):
     waiting_reason = ""  # why the last reload has left out the new declared keys
     notices: tuple[str, ...] = ()  # the lines that extensions add to the banner
     page_host = ""  # the address of --page-port, set by open_listeners
-    data_directory: DataDirectory | None = None  # set by prepare_folder
+    data_directory: DirectoryGuard | None = None  # set by prepare_folder
     knows_time = True  # whether an earlier server has recorded the time; set by prepare_folder
     core: Sequence[int] = ()  # the core for a worker's small writes, if any; set by serve_workers
     is_for_tests = False  # set by start()

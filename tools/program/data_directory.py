@@ -9,7 +9,7 @@ from zs3 import (
     ST_RDONLY,
     UNFINISHED_RESTORE,
     BucketUnavailable,
-    DataDirectory,
+    DirectoryGuard,
     FileStore,
     Store,
     claim_data_directory,
@@ -34,7 +34,7 @@ from ..server.storage.minio_marks import (
 )
 from ..server.storage.mounts import missing_mount
 from ..server.storage.shared_directories import (
-    SharedDataDirectory,
+    SharedDirectoryGuard,
     mount_problems,
     other_server_names,
 )
@@ -182,5 +182,5 @@ def prepare_folder(args: Arguments) -> None:
         mark(args.data_dir)  # only now, because a start that fails must not stop another server
     args.knows_time = os.path.exists(f"{args.data_dir}/.locks/time")  # before a worker writes it
     args.data_dir = os.path.abspath(args.data_dir)  # a program may change the working directory
-    kind = SharedDataDirectory if is_on_network(args.data_dir) else DataDirectory
+    kind = SharedDirectoryGuard if is_on_network(args.data_dir) else DirectoryGuard
     args.data_directory = kind(args.data_dir)

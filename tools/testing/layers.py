@@ -129,7 +129,7 @@ def stack(layers: Sequence[str]) -> State:
     return State(tree | dict.fromkeys(needed, DIRECTORY), skips)
 
 
-class DataDirectory:
+class ServerTree:
     """The files of a test server."""
 
     def __init__(self, root: str) -> None:
@@ -224,7 +224,7 @@ class Layers:
 
     def __init__(self, service: zs3.Service) -> None:
         self._service = service
-        self._files = DataDirectory(str(service.settings.options["data_dir"]))
+        self._files = ServerTree(str(service.settings.options["data_dir"]))
         self._marks: list[State] = []  # a fixture can request another during its setup
         self._last_stack: tuple[list[str], State] = [], stack([])
 

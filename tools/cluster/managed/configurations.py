@@ -1,7 +1,9 @@
 """Makes a bucket's new configuration hold on every node, before the change is acknowledged.
 
-Each node caches the configurations for up to a second (`zs3.recent`), so that a request needs no
-quorum read for its permissions. A node that has not applied the change yet would ignore a Deny."""
+Each node caches the configurations for up to a second (`zs3.cached_briefly`), so that a request
+needs no quorum read for its permissions. A node that has not applied the change yet would ignore a
+Deny.
+"""
 
 import time
 

@@ -9,7 +9,7 @@ from ...program.formatting import format_bytes, plural, printable
 from ...server.storage.clock import Clock
 from .._copying.listing import naming_long_paths
 from .._copying.new_directory import NewDirectory
-from .._integrity.stored_files import DataDirectory
+from .._integrity.stored_files import ReadOnlyFiles
 from . import differences, queues
 from .access_keys import key_lines
 from .buckets import BucketCopier
@@ -64,7 +64,7 @@ class Conversion:
             buckets = self._fill(before, clock)
             for line in (  # before a node can use the data
                 *(f"Not copied: {path}." for path in long_paths),
-                *differences.difference_lines(DataDirectory(self._old), buckets, stopped_seconds),
+                *differences.difference_lines(ReadOnlyFiles(self._old), buckets, stopped_seconds),
             ):
                 say(line)
         say(f"Converted and verified {plural(len(buckets), 'bucket')}. {self._old} is unchanged.")

@@ -19,7 +19,7 @@ from .._copying import disks
 from .._copying.errors import run_as
 from .._copying.layout import MANIFEST
 from .._copying.listing import SinglePass
-from .._integrity.stored_files import DataDirectory, State, StoredFile
+from .._integrity.stored_files import ReadOnlyFiles, State, StoredFile
 from .progress import Step
 
 MAX_OBJECT_BYTES = zs3_dist.MAX_OBJECT_BLOCKS * zs3_dist.BLOCK_BYTES
@@ -85,7 +85,7 @@ class AtRest(SinglePass):
         return super().names(directory)
 
 
-class OldDirectory(DataDirectory):
+class OldDirectory(ReadOnlyFiles):
     """One reading of the old files. on_denied(path, reason) gets each unreadable directory."""
 
     def __init__(self, root: str, new: str, on_denied: Callable[[str, str], None]) -> None:

@@ -146,7 +146,7 @@ def check_unchanged(root: str, before: os.stat_result | None) -> None:
         raise OSError(errno.ENODEV, "it was unmounted or replaced meanwhile", root)
 
 
-class DataDirectory(VersionedFiles):
+class ReadOnlyFiles(VersionedFiles):
     """A read-only view of a standalone server's files."""
 
     read_only = True
@@ -218,7 +218,7 @@ class Snapshot(NamedTuple):
 class ReadOnlyStore(zs3.FileStore):
     """Provides the methods of a FileStore that read. A complete FileStore would create files."""
 
-    def __init__(self, directory: DataDirectory) -> None:
+    def __init__(self, directory: ReadOnlyFiles) -> None:
         self._root = directory.root
         self.files = directory
         self.versions = FileVersions(self)
@@ -233,7 +233,7 @@ class OpenFile(NamedTuple):
     has_attribute: bool  # or else any metadata is in a sidecar file
 
 
-def open_file(directory: DataDirectory, file: StoredFile, like: OpenFile | None = None) -> OpenFile:
+def open_file(directory: ReadOnlyFiles, file: StoredFile, like: OpenFile | None = None) -> OpenFile:
     """Open a file and read its metadata. The caller closes its content. Raises OSError.
 
     If the file has the same valid metadata as the file `like`, that is not parsed again.
@@ -267,7 +267,7 @@ def open_file(directory: DataDirectory, file: StoredFile, like: OpenFile | None 
 
 
 @contextlib.contextmanager
-def opened(directory: DataDirectory, file: StoredFile) -> Iterator[Snapshot]:
+def opened(directory: ReadOnlyFiles, file: StoredFile) -> Iterator[Snapshot]:
     """Like open_file, for the time of a `with` block."""
     snapshot = open_file(directory, file).snapshot
     with contextlib.closing(snapshot.content):
@@ -315,7 +315,7 @@ def compare(snapshot: Snapshot, on_read: Callable[[int], None]) -> Result:
 
 
 def check_file(
-    directory: DataDirectory, file: StoredFile, on_read: Callable[[int], None]
+    directory: ReadOnlyFiles, file: StoredFile, on_read: Callable[[int], None]
 ) -> Result | None:
     """Check a file, and call on_read(bytes) for each block. Return None if the file is gone.
 

@@ -19,10 +19,10 @@ from zs3 import (
     Store,
     as_s3_error,
     authorize,
+    cached_briefly,
     error_response,
     key_allows,
     load_bucket,
-    recent,
     refuse,
     removed_states,
     role_cause,
@@ -134,7 +134,9 @@ def decide(store: Store, request: Request, action: str) -> bool:
         role = "admin"  # for this one action, which now only the bucket policy can deny
     has_role = role_grants(role, request, action)
     files = request.bucket and store.local_files
-    has_earlier = files and recent(removed_states, files, request.bucket)  # before it can move back
+    has_earlier = files and cached_briefly(
+        removed_states, files, request.bucket
+    )  # before it can move back
     info = load_bucket(store, request, action, has_role)
     if not info:  # the role decides, and the operation will report a missing bucket
         return has_role or refuse(request, action, role_cause(request.credential))

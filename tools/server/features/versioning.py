@@ -31,6 +31,7 @@ from zs3 import (
     Store,
     Traits,
     Xml,
+    cached_briefly,
     document,
     escape,
     http_date,
@@ -40,7 +41,6 @@ from zs3 import (
     list_entry,
     make_change,
     parse_xml,
-    recent,
     when,
     xml,
 )
@@ -122,7 +122,7 @@ def show_version(service: Service, request: Request, response: Response) -> None
         return
     version = request.query.get("versionId", "")
     with contextlib.suppress(S3Error, OSError):  # the response is valid without these headers
-        versions = recent(versions_in, service.store, request.bucket)
+        versions = cached_briefly(versions_in, service.store, request.bucket)
         # After an error, this look also tells the status about a version that is unreadable.
         # A copy without an ID is the null version, whatever another client has written since.
         is_unknown = response.error or not (version or COPY in request.headers)

@@ -29,6 +29,7 @@ from zs3 import (
     Files,
     S3Error,
     Service,
+    cached_briefly,
     directory_status,
     fcntl,
     find_mount,
@@ -38,7 +39,6 @@ from zs3 import (
     json_text,
     open,
     os,
-    recent,
     save,
     sorted_names,
     sync,
@@ -219,7 +219,7 @@ class BucketDisks:
         """
         if not is_bucket_name(bucket):
             return
-        disk, is_missing, inode = recent(BucketDisks._look_at, self, bucket)
+        disk, is_missing, inode = cached_briefly(BucketDisks._look_at, self, bucket)
         found = inode_key(status or directory_status(self._files.directory(bucket)))
         # A missing disk is looked at again, so that a remedy works at once in every worker.
         if is_missing or inode != found or not is_cached:
@@ -297,7 +297,7 @@ class BucketDisks:
     def _separate_mount_point(self, path: str) -> str | None:
         """Return a path's mount point, or None if it is "/" or the data directory's mount point."""
         point = mount_point_of(path)
-        return None if point in (recent(root_mount_point, self, self._root), "/") else point
+        return None if point in (cached_briefly(root_mount_point, self, self._root), "/") else point
 
     def _record(self, bucket: str, known: KnownDisk | None, found: KnownDisk | None) -> None:
         """Update .disks/BUCKET."""
@@ -351,7 +351,7 @@ class BucketDisks:
 
 
 def root_mount_point(_disks: BucketDisks, root: str) -> str:
-    """Return the mount point of the data directory, for recent()."""
+    """Return the mount point of the data directory, for cached_briefly()."""
     return mount_point_of(root)
 
 
@@ -363,7 +363,7 @@ def watch_mounts(service: Service) -> None:
         changes = select.poll()
         changes.register(table, select.POLLPRI)  # see proc_pid_mounts(5)
         while True:
-            time.sleep(1)  # until recent() has forgotten what it saw before
+            time.sleep(1)  # until cached_briefly() has forgotten what it saw before
             with contextlib.suppress(OSError, S3Error):  # the data directory is missing
                 service.store.list_buckets()
             changes.poll()

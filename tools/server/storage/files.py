@@ -34,6 +34,7 @@ from zs3 import (
     S3Error,
     Service,
     any_files,
+    cached_briefly,
     closest_directory,
     corrupted,
     directory_status,
@@ -49,7 +50,6 @@ from zs3 import (
     no_sync,
     object_date,
     os,
-    recent,
     sync,
     with_change,
 )
@@ -74,7 +74,9 @@ MAX_REMEMBERED_FOLDERS = 4096  # see ServerFiles.unsorted
 _PUT_OFF = ContextVar[Batch | None]("_PUT_OFF", default=None)  # see ServerFiles.flushing_once
 
 
-look_up_for_long = functools.lru_cache(1024)(look_up.__wrapped__)  # recent() doesn't empty it
+look_up_for_long = functools.lru_cache(1024)(
+    look_up.__wrapped__
+)  # cached_briefly() doesn't empty it
 
 
 def noted_time(files: Files, name: str) -> int:
@@ -235,7 +237,7 @@ class ServerFiles(Files):
         If the directory has disappeared, create it again.
         """
         try:
-            path = f"{recent(type(self).temp_folder, self, bucket)}/{name}"
+            path = f"{cached_briefly(type(self).temp_folder, self, bucket)}/{name}"
             if TEMP_DIRECTORY in path:  # there can be a leftover below the mount point
                 self.disks.check(bucket)
             return path, os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
@@ -251,7 +253,7 @@ class ServerFiles(Files):
         A clock without a battery starts in the past.
         """
         now = super().now()
-        noted = recent(noted_time, self, ".locks/time")
+        noted = cached_briefly(noted_time, self, ".locks/time")
         return now if noted <= now else noted + now % 10**9  # vary the fraction, so rsync sees it
 
     def settle_permissions(
@@ -267,12 +269,12 @@ class ServerFiles(Files):
         In .keys, the permissions of its bucket no longer hide the file, so it loses mode bits.
         """
         source = f"{self.root}/.tmp/{os.path.basename(temp)}" if TEMP_DIRECTORY in temp else temp
-        needs_side = False
+        needs_sidecar = False
         try:
             if source != temp:
                 copy_content(temp, source)
-                if needs_side := bool(self.write(source, info, os.stat(source).st_mtime_ns)):
-                    self.add_side(bucket, info, source, current)
+                if needs_sidecar := bool(self.write(source, info, os.stat(source).st_mtime_ns)):
+                    self.add_sidecar(bucket, info, source, current)
                 self.sync(source)
             if bucket[0] != ".":
                 self._excluded[source] = excluded_from_key(self, bucket, info.key)
@@ -283,7 +285,7 @@ class ServerFiles(Files):
                 discard(source)
         if source != temp:
             os.unlink(temp)
-        return needs_side
+        return needs_sidecar
 
     # --- Flushing ---
 
@@ -321,7 +323,7 @@ class ServerFiles(Files):
         """Enclose changes of one locked key that may reach the disk in any order.
 
         Their directories are flushed at the end, so a file system with a journal commits only once.
-        This is no view, as in deleting(), because recent() would have nothing cached for a view.
+        This is no view, as in deleting(), because cached_briefly() would have nothing for a view.
         """
         token = _PUT_OFF.set(batch := Batch())
         try:
@@ -330,8 +332,8 @@ class ServerFiles(Files):
             _PUT_OFF.reset(token)
             if batch.unflushed:
                 self.sync_directories(batch.unflushed, batch.created)
-        for _, place, key, status in batch.unused_sides:
-            self._delete_side_if_unused(place, key, status)
+        for _, place, key, status in batch.unused_sidecars:
+            self._delete_sidecar_if_unused(place, key, status)
 
     # --- Changing metadata ---
 
@@ -362,15 +364,15 @@ class ServerFiles(Files):
             raise OSError(errno.EROFS, "zs3 runs with --read-only")
         status = self.unchanged(path, info)
         if self.write(path, info, status.st_mtime_ns):
-            self.add_side(bucket, info, path, "")
+            self.add_sidecar(bucket, info, path, "")
             with contextlib.suppress(AttributeError, OSError):  # there is no attribute
                 os.removexattr(path, XATTR)
             # The old attribute remains.
             if self.stat(path, bucket, info.key).headers != info.headers:
                 raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), path)
-        elif self.may_have_side(bucket, info.key):
+        elif self.may_have_sidecar(bucket, info.key):
             sync(path)  # or a power failure could leave the file without either record
-            self.delete_side(bucket, info.key, status)
+            self.delete_sidecar(bucket, info.key, status)
 
     def renew(self, bucket: str, info: ObjectInfo, opened: os.stat_result) -> ObjectInfo | None:
         """Give the file that was `opened` this metadata and a new date, and return the result.
@@ -420,7 +422,7 @@ class ServerFiles(Files):
             finally:
                 if batch.held:
                     close_later(*batch.held)
-        self._delete_unused_sides(bucket, batch)
+        self._delete_unused_sidecars(bucket, batch)
 
     def lock_key(self, bucket: str, key: str) -> Lock:
         """Also flush what a batch that is still running, in any worker, has done to the key.
@@ -458,23 +460,23 @@ class ServerFiles(Files):
             if path
         ]
 
-    def delete_side(self, bucket: str, key: str, status: os.stat_result, first: int = 0) -> None:
+    def delete_sidecar(self, bucket: str, key: str, status: os.stat_result, first: int = 0) -> None:
         """In a batch, wait for the flush, or a power failure could bring back a bare object."""
         if not (batch := self.batch or _PUT_OFF.get()):
-            super().delete_side(bucket, key, status, first)
-        elif self.may_have_side(bucket, key):
-            batch.unused_sides.append((batch.key, bucket, key, status))
+            super().delete_sidecar(bucket, key, status, first)
+        elif self.may_have_sidecar(bucket, key):
+            batch.unused_sidecars.append((batch.key, bucket, key, status))
 
-    def _delete_side_if_unused(self, bucket: str, key: str, status: os.stat_result) -> None:
+    def _delete_sidecar_if_unused(self, bucket: str, key: str, status: os.stat_result) -> None:
         if not self.find(bucket, key, self.stat):
-            self.delete_side(bucket, key, status)
+            self.delete_sidecar(bucket, key, status)
 
-    def _delete_unused_sides(self, bucket: str, batch: Batch) -> None:
-        for locked, place, key, status in batch.unused_sides:
+    def _delete_unused_sidecars(self, bucket: str, batch: Batch) -> None:
+        for locked, place, key, status in batch.unused_sidecars:
             # An upload may be storing the key again, or saving its current version again. If this
             # fails, the leftover sidecar file does no harm.
             with contextlib.suppress(S3Error, OSError), self.lock_key(bucket, locked):
-                self._delete_side_if_unused(place, key, status)
+                self._delete_sidecar_if_unused(place, key, status)
 
 
 def stamp_buckets(service: Service) -> None:

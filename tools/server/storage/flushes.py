@@ -161,5 +161,5 @@ class Batch:
     created: list[str] = field(default_factory=list)  # the directories that it has created
     key: str = ""  # the key that it has locked last
     # The sidecar files to delete after the flush: that key, and each file's bucket, key and status.
-    unused_sides: list[tuple[str, str, str, os.stat_result]] = field(default_factory=list)
+    unused_sidecars: list[tuple[str, str, str, os.stat_result]] = field(default_factory=list)
     held: list[int] | None = None  # the deleted files that are still open; see freeing_later

@@ -33,7 +33,7 @@ from zs3 import (
     file_name,
     file_state,
     find_mount,
-    has_sides,
+    has_sidecars,
     has_valid_record,
     os,
     parse_record,
@@ -269,7 +269,7 @@ class ObjectCache:
             self._objects = {}
             self._renewal = time.monotonic() + RENEWAL_SECONDS
         with contextlib.suppress(OSError):  # without an answer, do without the cache
-            if bucket != UPLOADS and not has_sides(self._files, bucket):
+            if bucket != UPLOADS and not has_sidecars(self._files, bucket):
                 return self._stat_cached
         return self._files.stat
 

@@ -9,11 +9,11 @@ from zs3 import (
     DEFAULT_ACL,
     NO_PERMISSIONS,
     Files,
+    cached_briefly,
     closest_directory,
     extra_flush,
     no_sync,
     os,
-    recent,
     sync_attribute,
 )
 
@@ -127,7 +127,7 @@ def excluded_from_key(files: Files, bucket: str, key: str) -> int:
     """Like excluded_users, for the directory in which a key's literal file would be."""
     directory = os.path.dirname(f"{files.directory(bucket)}/{key}")
     try:
-        return int(recent(excluded_users, files, directory))
+        return int(cached_briefly(excluded_users, files, directory))
     except FileNotFoundError:  # it has just been removed
         return 0
 
@@ -148,11 +148,13 @@ def settle_permissions(
     more people than `old`, the file that it replaces. Any file loses the mode bits `excluded`.
     """
     is_upload = bucket[0] != "." and not temp.endswith(".link")  # a version keeps its permissions
-    source = recent(permissions_source, files, path.rpartition("/")[0]) if is_upload else ""
+    source = cached_briefly(permissions_source, files, path.rpartition("/")[0]) if is_upload else ""
     old = old if is_upload else None
     if not (source or old or excluded):
         return
-    flushed = recent(extra_flush, files, temp.rpartition("/")[0]) == "permissions" and os.stat(temp)
+    flushed = cached_briefly(
+        extra_flush, files, temp.rpartition("/")[0]
+    ) == "permissions" and os.stat(temp)
     try:
         if source:
             inherit_permissions(temp, source)

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from zs3 import (
     MOUNTINFO,
     TOKEN_PREFIX,
-    DataDirectory,
+    DirectoryGuard,
     FileStore,
     S3Error,
     Service,
@@ -66,7 +66,7 @@ def drop_cached_content(root: str, file: int) -> None:
         os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-class SharedDataDirectory(DataDirectory):
+class SharedDirectoryGuard(DirectoryGuard):
     """A data directory in which other servers may delete our lock files while our mount is lost."""
 
     def _read_marks(self) -> set[str]:

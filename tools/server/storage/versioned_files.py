@@ -65,6 +65,7 @@ from zs3 import (
     VersionName,
     attribute_names,
     bucket_directory,
+    cached_briefly,
     check_open,
     discard,
     encode_key,
@@ -78,7 +79,6 @@ from zs3 import (
     no_sync,
     os,
     read_settings,
-    recent,
     sha256_hex,
     sync,
     sync_attribute,
@@ -313,7 +313,7 @@ class VersionedFiles(ServerFiles):
 
     def _temp_path(self, bucket: str, suffix: str) -> str:
         """Return a new path for a temporary file. The main disk's directory is checked rarely."""
-        directory = recent(type(self).temp_folder, self, bucket)
+        directory = cached_briefly(type(self).temp_folder, self, bucket)
         if TEMP_DIRECTORY in directory:
             directory = self.temp_folder(bucket)
         return f"{directory}/{secrets.token_hex(8)}{suffix}"
@@ -341,7 +341,7 @@ class VersionedFiles(ServerFiles):
         is_named = (
             self.batch
             and VERSION_ID in info.headers
-            and recent(extra_flush, self, os.path.dirname(temp)) != "overwrites"
+            and cached_briefly(extra_flush, self, os.path.dirname(temp)) != "overwrites"
         )
         info.key = target[1]  # replace() would be slow
         info.headers |= headers
@@ -351,7 +351,7 @@ class VersionedFiles(ServerFiles):
             return
         try:
             old = None if is_new else self.find(*target, lambda other, *_: os.stat(other))
-            has_date = old and old.st_mtime_ns == status.st_mtime_ns  # add_side may change it
+            has_date = old and old.st_mtime_ns == status.st_mtime_ns  # add_sidecar may change it
             names = 1  # how many links the file has if no other program has linked it
             if old and has_date:
                 names = 2 if os.path.samestat(old, status) else 0
@@ -378,14 +378,14 @@ class VersionedFiles(ServerFiles):
         finally:
             discard(temp)
 
-    def add_side(self, bucket: str, info: ObjectInfo, temp: str, current: str) -> None:
+    def add_sidecar(self, bucket: str, info: ObjectInfo, temp: str, current: str) -> None:
         """Also cover a saved link of the file, which shares the attribute that update() removes."""
-        super().add_side(bucket, info, temp, current)
+        super().add_sidecar(bucket, info, temp, current)
         if _has_other_links(temp) and versioning(self.root, bucket):
             name = self.current_name(bucket, info.key, info, is_locked=False)
             place, key = self.saved_place(bucket, info.key, name)
             if self.find(place, key, lambda link, *_: os.path.samefile(link, temp)):
-                super().add_side(place, replace(info, key=key), temp, "")
+                super().add_sidecar(place, replace(info, key=key), temp, "")
 
     def make_place(self, bucket: str) -> None:
         """Create the directory for a bucket's saved versions."""
@@ -498,7 +498,7 @@ class VersionedFiles(ServerFiles):
         """Save the current version, add a delete marker, and return the marker's NAME."""
         # Nothing counts until the object's file is removed. But btrfs could recover the marker
         # without the saved version that reveals it as a leftover: see may_have_leftovers.
-        is_btrfs = recent(extra_flush, self, self.root) == "overwrites"
+        is_btrfs = cached_briefly(extra_flush, self, self.root) == "overwrites"
         with contextlib.nullcontext() if is_btrfs else self.flushing_once():
             name = self.save(bucket, key, state, for_marker=True)
             place, _ = folder = self.saved_place(bucket, key)

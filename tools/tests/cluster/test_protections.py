@@ -10,7 +10,7 @@ ACL = "--acl=admin:root:root-secret,writer:app:app-secret"
 
 def cached_settings(store):
     """Return the bucket's settings as the permission check of a request sees them."""
-    info = zs3.recent(zs3.find_bucket, store, "bucket")
+    info = zs3.cached_briefly(zs3.find_bucket, store, "bucket")
     return info and info.settings
 
 

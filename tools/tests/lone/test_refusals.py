@@ -227,7 +227,7 @@ def test_a_bucket_that_gets_a_feature_later_is_refused(name, data, closing):
 
 
 def test_no_version_is_lost_in_the_moment_after_versioning_is_enabled(data, closing):
-    remembers = "zs3.recent = zs3.functools.cache(zs3.recent)"  # for ever, instead of a second
+    remembers = "zs3.cached_briefly = zs3.functools.cache(zs3.cached_briefly)"  # for ever
     with lone_server(ACL, "--bucket=photos", data=data, change=remembers) as lone:
         s3 = closing(lone.client("photos"))
         s3.put("k", b"first").ok()

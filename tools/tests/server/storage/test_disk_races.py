@@ -34,7 +34,7 @@ OPERATIONS = {
 
 @pytest.fixture(autouse=True)
 def stopped_clock(monkeypatch):
-    """Keep whatever recent() has cached, as for requests within one second."""
+    """Keep whatever cached_briefly() has cached, as for requests within one second."""
     monkeypatch.setattr(zs3.time, "monotonic", lambda: 1.0)
 
 

@@ -15,7 +15,7 @@ import zs3
 from support.patches import patch_zs3
 from support.stores import body_of, raises, stored
 from zs3 import VersionName
-from zs3_tools.commands._integrity.stored_files import DataDirectory, check_file
+from zs3_tools.commands._integrity.stored_files import ReadOnlyFiles, check_file
 from zs3_tools.commands._restore.destination import Destination
 from zs3_tools.extensions._queues.durable_queue import DurableQueue, SharedState
 from zs3_tools.extensions._usage.counts import counting_turn
@@ -54,7 +54,7 @@ def note_time(store):
 
 def verify(store):
     """Check a file that seems to differ from its metadata."""
-    directory = DataDirectory(store.files.root)
+    directory = ReadOnlyFiles(store.files.root)
     *_, file = directory.current_files("bucket")
     Path(file.path).write_bytes(b"edited")
     check_file(directory, file, lambda _: None)
