@@ -54,27 +54,27 @@ class Stage(NamedTuple):
 
 STAGES = {
     "Connection": Stage(
-        "The number and pace of connections, the TLS handshake, and the text of log lines",
-        "Connection.read_head logged_target",
-        (11, 21, 22),
+        "The number and pace of connections, the TLS handshake, the head, and the text of the log",
+        "Connection.read_head parse_head body_length logged_target",
+        (26, 27, 28),
         "server/serving/connections server/serving/held_log server/serving/jobs",
     ),
     "Parsing": Stage(
-        "Every byte of the request line and the headers",
-        "parse_head body_length split_query uri_decode",
+        "Every byte of the path, the query and the headers",
+        "split_query uri_decode",
         (4, 3, 1),
         "",
     ),
     "Routing": Stage(
         "Which steps run, and which route is chosen",
         "Service._serve steps_for find_route",
-        (9,),
+        (19, 20),
         "server/api server/assembly",
     ),
     "Steps before the signature check": Stage(
         "The host name, the origin, and requests for health checks, website pages and the console",
         "use_host",
-        (12, 20, 28),
+        (17, 18, 33),
         "server/features/cors server/features/websites server/serving/console_access "
         "server/serving/console_checks server/serving/console_page server/serving/other_services "
         "server/serving/own_paths server/serving/readiness server/serving/status_report",
@@ -82,32 +82,32 @@ STAGES = {
     "Signature": Stage(
         "The fields of a signature. A form has them in its body, which is parsed before the check",
         "check_signature check_signature_v2",
-        (5, 13),
+        (5, 6),
         "server/features/other_signatures server/features/presigned_post",
     ),
     "Reading the disk": Stage(
         "The names of the bucket and the object, whose configuration and ACL the decision needs",
         "Directories.read_bucket",
-        (7, 10, 27),
+        (9, 21, 24, 32),
         "server/documents server/storage",
     ),
     "Decision": Stage(
         "The action, the resource and the values of condition keys",
         "authorize",
-        (18,),
+        (15, 13),
         "server/features/access_decisions server/features/access_settings "
         "server/features/public_access server/features/versioning server/policy",
     ),
     "Body": Stage(
         "The framing and content of a body that the server reads or discards",
         "",
-        (6, 14, 15),
+        (7, 8, 11, 16, 25),
         "server/features/fast_digests",
     ),
     "Operation": Stage(
         "Downloads of public objects, and DeleteObjects, which authorizes each key by itself",
         "",
-        (8, 16, 17, 19),
+        (10, 12, 14, 22),
         "server/dates server/features/amazon_in_tests server/features/batch_deletions "
         "server/features/cloud_headers server/features/lifecycle_rules server/features/media_types "
         "server/features/probes",

@@ -35,6 +35,8 @@ PACKAGES = {"zs3": (), "zs3_dist": ("blake3",)}
 # A cap on lines would reward packing them, and deleting comments.
 MAX_STATEMENTS = {"zs3": 5233, "zs3_dist": 4549}  # 5% more than in release 2.0.0
 MAX_OTHER_LINES = 700
+MAX_PROTOCOL_LINES = 5000
+AFTER_PROTOCOL = re.compile(r"(?m)^# ===== \d+ Storage on plain files =====$")
 LAST_SECTION = re.compile(r"(?m)^# ===== \d+ The full server =====$")
 WINDOWS = "tools/server/windows"  # it replaces these names in zs3.py
 REPLACED = ("os", "open", "fcntl", "resource", "signal")
@@ -174,6 +176,40 @@ def check_lone_file(modules: Modules) -> Findings:
             yield "zs3", number, f"names {found[0]} before its last section"
 
 
+def used_names(node: ast.AST) -> Iterator[ast.Name]:
+    """Yield the names that running some code reads, which leaves out its annotations."""
+    if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load):
+        yield node
+    for field, value in ast.iter_fields(node):
+        for child in value if isinstance(value, list) else [value]:
+            if isinstance(child, ast.AST) and field not in ("annotation", "returns"):
+                yield from used_names(child)
+
+
+def local_names(node: ast.AST) -> set[str]:
+    """Return the parameters and variables anywhere in a definition."""
+    nodes = list(ast.walk(node))
+    stored = [each for each in nodes if isinstance(getattr(each, "ctx", None), ast.Store)]
+    return {each.arg for each in nodes if isinstance(each, ast.arg)} | {
+        each.id for each in stored if isinstance(each, ast.Name)
+    }
+
+
+def check_protocol(modules: Modules) -> Findings:
+    """zs3.py begins with the protocol, after which a reader can stop."""
+    module = modules["zs3"]
+    end = AFTER_PROTOCOL.split(module.text)[0].count("\n")
+    if end > MAX_PROTOCOL_LINES:
+        yield "zs3", end, f"has a protocol that ends after line {MAX_PROTOCOL_LINES}"
+    protocol = [node for node in module.tree.body if node.lineno <= end]
+    known = {name for node in statements(protocol, False) for name in defined_names(node)}
+    for node in protocol:
+        later = module.defined - known - local_names(node)
+        for name in used_names(node):
+            if name.id in later:
+                yield "zs3", name.lineno, f"uses {name.id}, which comes after the protocol"
+
+
 def check_cycles(modules: Modules) -> Findings:
     """In each directory, the files and subdirectories can be put in an order of their imports."""
     graph = graphlib.TopologicalSorter[str]()
@@ -230,7 +266,15 @@ def check_windows(modules: Modules) -> Findings:
                     yield name, node.lineno, "needs open from zs3"
 
 
-CHECKS = check_sizes, check_layers, check_lone_file, check_cycles, check_origins, check_windows
+CHECKS = (
+    check_sizes,
+    check_layers,
+    check_lone_file,
+    check_protocol,
+    check_cycles,
+    check_origins,
+    check_windows,
+)
 
 
 def report(findings: Iterable[tuple[str, int, str]]) -> list[str]:

@@ -7,9 +7,10 @@ import zs3
 from style import documented_names
 from zs3_tools.program import interface
 
-LAST_SECTION = "# ===== 2 The full server =====\nTOOLS = 'zs3_tools'\n"
+LAST_SECTION = "# ===== 3 The full server =====\nTOOLS = 'zs3_tools'\n"
+STORAGE = "# ===== 2 Storage on plain files =====\n"
 PROJECT = {
-    "zs3": f"import os, json\nLOG = 1\n{LAST_SECTION}",
+    "zs3": f"import os, json\nLOG = 1\n{STORAGE}{LAST_SECTION}",
     "zs3_dist": "import blake3\nfrom zs3 import LOG\n",
     "tools/server/windows": "import zs3\nzs3.os = vars(zs3.os) | {'rename': None}\n",
     "tools/server/api": "from zs3 import LOG, open, os\nNAME = os.rename, open\n",
@@ -27,8 +28,11 @@ VIOLATIONS = [
     ("zs3", "import boto3", "zs3 may not import boto3"),
     ("zs3", "def late(): import zs3_dist", "zs3 may not import zs3_dist"),
     ("zs3", "NAME = 'zs3_tools.server'", "names zs3_tools before its last section"),
-    ("zs3", "# A comment and a blank line cost nothing.\n\n" * 9000, ""),
-    ("zs3", "def documented(): 'A docstring costs nothing.'\n" * 5230, ""),
+    ("zs3", "def serve(): return TOOLS", "uses TOOLS, which comes after the protocol"),
+    ("zs3", "def serve(given: TOOLS) -> TOOLS: return lambda TOOLS: TOOLS", ""),
+    ("zs3", "\n" * 5000, "has a protocol that ends after line 5000"),
+    ("zs3", STORAGE + "# A comment and a blank line cost nothing.\n\n" * 9000, ""),
+    ("zs3", STORAGE + "def documented(): 'A docstring costs nothing.'\n" * 5230, ""),
     ("zs3", "A = 1; " * 5231, "has 5234 statements, which is more than 5233"),
     ("zs3_dist", "def f():\n try: A = 1\n except OSError: A = 2\n" * 1137, "has 4550 statements"),
     ("zs3_dist", "from zs3 import start", "zs3.py does not define start"),

@@ -94,7 +94,8 @@ def s3(request: Any, tmp_path: Path) -> Iterator[Expiring]:
         peers = pytest.importorskip("support.peers", reason="clusters need a Unix system")
         store = peers.Lonely(tmp_path).store
     credentials = {row[1]: zs3.Credential(*row) for row in (ADMIN, WRITER, READER)}
-    service = zs3.Service(store, zs3.Settings(credentials, zs3.API, min_part_bytes=MIN_PART))
+    settings = zs3.Settings(credentials, zs3.API, min_part_bytes=MIN_PART, guard=lambda: None)
+    service = zs3.Service(store, settings)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         server = zs3.HttpServer(listener, service)
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()

@@ -129,7 +129,8 @@ def test_a_server_without_its_first_threads_exits_with_advice(tmp_path, number):
 FORKING = """
 import os, signal, socket, sys, urllib.request, zs3
 listener = socket.create_server(("127.0.0.1", 0))
-service = zs3.Service(find_name("ServerStore")(sys.argv[1]), zs3.Settings({}, zs3.API), ready=True)
+settings = zs3.Settings({}, zs3.API, guard=lambda: None)
+service = zs3.Service(find_name("ServerStore")(sys.argv[1]), settings, ready=True)
 server = find_name("Server")(listener, service)
 if not (child := os.fork()):
     server.serve_forever()
