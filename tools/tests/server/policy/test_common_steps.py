@@ -18,17 +18,17 @@ def complete_settings():
     )
 
 
-def put(service, is_signed=True, **headers):
+def put(base_service, is_signed=True, **headers):
     headers = {"host": "localhost", "content-length": "4", **headers}
     if is_signed:
         headers = sign_headers("PUT", "/photos/cat", "", headers, "UNSIGNED-PAYLOAD", KNOWN[1:])
-    request = zs3.Request("PUT", "/photos/cat", "", headers, service.settings)
+    request = zs3.Request("PUT", "/photos/cat", "", headers, base_service.settings)
     request.wire = zs3.WireBody(io.BytesIO(b"meow"), 4)
-    return service.respond(request)
+    return base_service.respond(request)
 
 
 @pytest.fixture
-def service(tmp_path):
+def base_service(tmp_path):
     store = zs3.FileStore(str(tmp_path))
     store.create_bucket("photos")
     yield zs3.Service(store, complete_settings())
@@ -41,15 +41,15 @@ def test_each_server_runs_the_common_steps_once_and_in_their_order(api):
         assert [run for each, _, run in api.steps if each == stage and run in steps] == steps
 
 
-def test_the_tables_of_every_server_verify_an_upload(service):
-    assert put(service, is_signed=False).error == "AccessDenied"
-    assert put(service, **{"x-amz-checksum-crc32": "AAAAAA=="}).error == "BadDigest"
-    assert put(service).status == 200
+def test_the_tables_of_every_server_verify_an_upload(base_service):
+    assert put(base_service, is_signed=False).error == "AccessDenied"
+    assert put(base_service, **{"x-amz-checksum-crc32": "AAAAAA=="}).error == "BadDigest"
+    assert put(base_service).status == 200
 
 
-def test_without_a_decision_nothing_is_allowed(service):
-    service.settings.api.decisions.clear()
-    assert put(service).error == put(service, is_signed=False).error == "AccessDenied"
+def test_without_a_decision_nothing_is_allowed(base_service):
+    base_service.settings.api.decisions.clear()
+    assert put(base_service).error == put(base_service, is_signed=False).error == "AccessDenied"
 
 
 def without_step(step):
@@ -68,10 +68,10 @@ def without_step(step):
         ({"api": without_step(zs3.check_host)}, "the check of known secrets"),
     ],
 )
-def test_a_server_without_a_protection_refuses_to_serve(service, change, missing):
-    service.settings = dataclasses.replace(service.settings, **change)
+def test_a_server_without_a_protection_refuses_to_serve(base_service, change, missing):
+    base_service.settings = dataclasses.replace(base_service.settings, **change)
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
         pytest.raises(ValueError, match=f"cannot serve without {missing}$"),
     ):
-        zs3.HttpServer(listener, service)
+        zs3.HttpServer(listener, base_service)
