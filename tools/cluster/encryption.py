@@ -17,6 +17,7 @@ import socket
 import ssl
 import time
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import cast
 
 import zs3
@@ -51,6 +52,9 @@ LINK_SECONDS = 600.0  # keeps a connection below the limit for one key of AES (R
 PROOF_SECONDS = 60.0  # how long the response to a probe counts
 BLOCKED_PROBE = "pulse/blocked"  # also tells the peer that handshakes keep failing to reach it
 NEVER = 253_402_214_400  # 9999-12-31, as for a certificate that doesn't expire (RFC 5280, 4.1.2.5)
+# The ciphers that fit a pre-shared key for SHA-256. AES is faster only if the processor helps.
+AES = "TLS_AES_128_GCM_SHA256"
+CHACHA = "TLS_CHACHA20_POLY1305_SHA256"
 PROXY_ADVICE = (
     "Let the proxy pass TCP through, or start all nodes with --cluster-encryption=off if you trust"
     " the network"
@@ -83,13 +87,14 @@ class KeyTransport(Transport):
         # This client verifies certificates, and trusts no CA. So only the key can end a handshake.
         # With CERT_NONE, any server could ignore the key, and pass with a certificate instead.
         self.client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        self.client.minimum_version = ssl.TLSVersion.TLSv1_3
         self.client.set_psk_client_callback(lambda _hint: ("zs3", seal.sign(KEY_LABEL)))
         # This server has no certificate, so it needs the key too.
         self.server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        self.server.minimum_version = ssl.TLSVersion.TLSv1_3
         self.server.set_psk_server_callback(lambda _identity: seal.sign(KEY_LABEL))
         self.server.num_tickets = 0  # a resumed session would outlive a change of the secret
+        for context in self.client, self.server:
+            context.minimum_version = ssl.TLSVersion.TLSv1_3
+            context.set_ciphersuites(f"{AES}:{CHACHA}" if has_aes_instructions() else CHACHA)
 
     def link_seconds(self) -> float:
         """A connection in clear text lasts no longer than its proof."""
@@ -213,6 +218,14 @@ class KeyTransport(Transport):
             "clear_text": having(*IN_CLEAR_TEXT),
             "problems": problems,
         }
+
+
+def has_aes_instructions() -> bool:
+    """Return whether the processor has them. A Raspberry Pi 4, for example, does not."""
+    try:
+        return b"aes" in Path("/proc/cpuinfo").read_bytes().split()
+    except OSError:  # macOS, whose processors all have them
+        return True
 
 
 def is_recent(moment: float) -> bool:

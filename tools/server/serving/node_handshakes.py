@@ -28,7 +28,7 @@ class NodeHandshakes(TlsConnection):
             try:
                 self.tls.do_handshake()
                 return self.tls
-            except ssl.SSLWantReadError:
+            except ssl.SSLWantReadError:  # it is the client's turn
                 pass
             finally:
                 self.flush()
