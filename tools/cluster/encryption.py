@@ -97,7 +97,7 @@ class KeyTransport(Transport):
             context.set_ciphersuites(f"{AES}:{CHACHA}" if has_aes_instructions() else CHACHA)
 
     def link_seconds(self) -> float:
-        """A connection in clear text lasts no longer than its proof."""
+        """A connection in clear text is soon replaced, so that it needs a new proof."""
         return PROOF_SECONDS if self.proved else LINK_SECONDS
 
     # --- Connections to other nodes ---
@@ -145,6 +145,8 @@ class KeyTransport(Transport):
             if encrypts:
                 self.proved.pop(address, None)
                 return None
+            if not is_recent(asked):  # it may have been held back until the peer was upgraded
+                raise TimeoutError
             self.proved[address] = asked
             self.states[address] = State.OLD if encrypts is None else State.OFF
             remedy = "is upgraded" if encrypts is None else "runs without --cluster-encryption=off"
