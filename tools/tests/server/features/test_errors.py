@@ -26,12 +26,6 @@ def test_each_error_is_in_a_test(statuses: dict[str, int]) -> None:
     """The table of operations also counts: a test compares it with the responses."""
     files = [HERE / "test_zs3.py", *HERE.glob("tools/tests/**/test_*.py")]
     page = (HERE / "docs/reference/s3-compatibility.md").read_text("utf-8")
-    notes = (HERE / "tools/server/README.md").read_text("utf-8")
-    stubs = notes.partition("## Unsupported features")[2].partition("\n## ")[0]
-    texts = [
-        page.partition("## S3 API operations")[2],
-        stubs,
-        *(f.read_text("utf-8") for f in files),
-    ]
+    texts = [page.partition("## S3 API operations")[2], *(f.read_text("utf-8") for f in files)]
     words = {word for text in texts for word in re.findall(r"\w+", text)}
     assert set(statuses) - words == set()
