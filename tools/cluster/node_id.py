@@ -7,10 +7,11 @@ import secrets
 from pathlib import Path
 
 from zs3 import sync
-from zs3_dist import ID_BITS, NODE, Cluster, Corrupted, connect, node_hex, read_setting
+from zs3_dist import ID_BITS, NODE, Corrupted, connect, node_hex, read_setting
 
 from .node.contacts import sender_of
 from .node.identity import previous_address
+from .node.phased_cluster import PhasedCluster
 from .old_formats.registers_1_4 import id_in_registers
 from .repair.anchor import read_anchor
 
@@ -86,7 +87,7 @@ def node_id(data: Path, address: str) -> tuple[int, bool]:
     return int(node, 16), was_corrupted
 
 
-def is_clone(cluster: Cluster) -> bool:
+def is_clone(cluster: PhasedCluster) -> bool:
     """Return whether a node with this node's ID responds at the address in the member list."""
     address = previous_address(cluster)
     answer = cluster.hello_at(address) if address else None

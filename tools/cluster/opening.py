@@ -7,7 +7,7 @@ import functools
 import shutil
 from pathlib import Path
 
-from zs3 import ANSWERED, RECEIVED, SENT
+from zs3 import ANSWERED, RECEIVED, SENT, Traits
 from zs3_dist import (
     DISK_ERRORS,
     DISK_FULL,
@@ -19,8 +19,6 @@ from zs3_dist import (
     Peers,
     Seal,
     forget_writer,
-    is_from_peer,
-    is_write,
     note_writer,
     parse_address,
     serve_peer,
@@ -150,6 +148,16 @@ def open_node(args: argparse.Namespace) -> ManagedStore:
     accept_handshakes(args.api)
     args.api.add_steps(RELOADED, functools.partial(revoke_secret, seal, args))
     return store
+
+
+def is_write(traits: Traits) -> bool:
+    """Return whether a request may change something."""
+    return traits.method not in ("GET", "HEAD")
+
+
+def is_from_peer(traits: Traits) -> bool:
+    """Return whether a request has exactly the headers that nodes send."""
+    return traits.headers == ("host", "x-zs3-seal", "content-length")
 
 
 def add_steps(api: ServerApi) -> None:

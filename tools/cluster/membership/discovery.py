@@ -13,18 +13,27 @@ from zs3 import warn_once
 from zs3_dist import (
     Contact,
     DistributedStore,
-    host_of,
     need,
     pack,
     parse_contact,
     parse_json,
-    with_host,
 )
 
 DISCOVERY_GROUP = ("239.255.90.83", 9083)  # UDP multicast, site-local (RFC 2365)
 DISCOVERY_SECONDS = 2.0  # interval of announcements
 
 LOOPBACK = re.compile(r"127\.[\d.]+|::1|localhost")  # hosts that no other machine can reach
+
+
+def host_of(address: str) -> str:
+    """Return the host of "HOST:PORT", without the brackets of an IPv6 address."""
+    return address.rpartition(":")[0].strip("[]")
+
+
+def with_host(address: str, host: str) -> str:
+    """Return "HOST:PORT" with another host."""
+    port = address.rpartition(":")[2]
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def probe_for(host: str) -> socket.socket:

@@ -76,7 +76,7 @@ class Joining(Job):
             self.ask(address)  # stops this node if another process answers with this ID
 
     def ask(self, address: str) -> Hello | None:
-        """Like `Cluster.hello_at`, but withdraw if another process there has this node's ID."""
+        """Like `hello_at`, but withdraw if another process there has this node's ID."""
         answer = self.cluster.hello_at(address)
         own = self.cluster.own.node
         if answer and sender_of(answer).node == own and answer["process"] != self.cluster.process:

@@ -8,11 +8,19 @@ from typing import cast
 
 import zs3
 from zs3 import LOG
-from zs3_dist import Contact, Hello, host_of, parse_address, with_host
+from zs3_dist import Contact, Hello, parse_address
 
 from ..node.identity import previous_address
 from ..node.phased_cluster import PhasedCluster
-from .discovery import DISCOVERY_GROUP, LOOPBACK, interface_of, probe_for, source_for
+from .discovery import (
+    DISCOVERY_GROUP,
+    LOOPBACK,
+    host_of,
+    interface_of,
+    probe_for,
+    source_for,
+    with_host,
+)
 from .options import option
 
 # What a machine has while it waits for DHCP: loopback, and perhaps a link-local address (RFC 3927).

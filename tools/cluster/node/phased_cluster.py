@@ -13,6 +13,7 @@ from zs3_dist import (
     Contact,
     Hello,
     Message,
+    Peer,
     Peers,
     SharedFile,
     ids,
@@ -35,6 +36,12 @@ from .phases import (
     ScrubState,
     UpgradeState,
 )
+
+
+def abstains(peer: Peer) -> bool:
+    """Return whether a node has withdrawn, has another log, or cannot accept entries."""
+    says_so = peer.hello.get("withdrawn") or peer.hello.get("is_failing")
+    return bool(says_so or peer.declines or peer.has_other_log)
 
 
 class PhasedCluster(Cluster):
@@ -163,7 +170,7 @@ class PhasedCluster(Cluster):
     def absent(self) -> list[Contact]:
         """Return the other members that are unresponsive, or cannot take part in the log."""
         silent = self.silent()
-        return [c for c in self.others() if c in silent or self.known[c.node].abstains]
+        return [c for c in self.others() if c in silent or abstains(self.known[c.node])]
 
     def nodes_with_amnesia(self) -> set[int]:
         """Return the nodes that may have forgotten entries, and so do not count in a majority."""
@@ -204,6 +211,10 @@ class PhasedCluster(Cluster):
     def differing(self) -> list[Contact]:
         """Return the members whose metadata differs although they applied the same entries."""
         return [c for c in self.others() if self.known[c.node].has_same_metadata is False]
+
+    def hello_at(self, address: str) -> Hello | None:
+        """Send a hello to whichever node is at an address. Return its response, if there is any."""
+        return self.hello([Contact(0, address)]).get(0)
 
 
 def phase_of(cluster: PhasedCluster) -> Phase:

@@ -127,7 +127,7 @@ PHASES: dict[str, Sequence[Phase]] = {
     "lost": ALWAYS,  # list the lost blocks
     # Jobs
     "flush": ALWAYS,  # DistributedStore
-    "watch_disk": ALWAYS,  # Cluster
+    "watch_disk": ALWAYS,  # LateWrites
     "check_blocks_when_due": ALWAYS,  # Housekeeping; it waits like a client before it changes any
     "discover": ALWAYS,  # Discovery
     "join": VERIFIED,  # Joining

@@ -10,7 +10,6 @@ import zs3_dist
 from zs3 import UPLOADS, S3Error
 from zs3_dist import (
     COLUMNS,
-    PRIMARY_KEYS,
     START,
     Corrupted,
     Log,
@@ -34,6 +33,7 @@ LOCK_ENABLED = (
     "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>"
     "</ObjectLockConfiguration>"
 )
+PRIMARY_KEYS = {"buckets": "name", "versions": "bucket, key, name", "imports": "bucket, key"}
 
 
 class Salvage(ReplaceableLog):

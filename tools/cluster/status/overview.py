@@ -378,7 +378,7 @@ class Overview:
 
     def removal_problem(self) -> str:
         """Return a sentence about a member that may have continued without this node, or ""."""
-        self.cluster.notice_pause()  # a paused node may have been removed, like a stopped node
+        self.cluster.late_writes.notice_pause()  # a paused node may have been removed
         for contact in self.cluster.responsive():
             peer = self.cluster.known[contact.node]
             # A peer's own call makes it responsive, but only its hello response tells of a removal.

@@ -239,7 +239,9 @@ def test_a_signed_request_in_clear_text_is_rejected_unless_its_sender_needs_that
         path = f"fetch/{'0' * 64}"
         head, _ = seal.request(Question(Contact(0, ""), path, b""))
         signature = zs3_dist.FRAME.match(head)[2].decode()
-        return store.answer_peer(f"/_zs3/{path}", signature, zs3.WireBody(None, 0), "").status
+        return store.peer_server.answer_peer(
+            f"/_zs3/{path}", signature, zs3.WireBody(None, 0), ""
+        ).status
 
     with (
         contextlib.closing(open_store(parse_arguments(flags))) as store,
