@@ -13,10 +13,10 @@ from zs3_dist import (
     DISK_FULL,
     MALFORMED,
     Blocks,
+    Connections,
     Corrupted,
     Housekeeping,
     Lookups,
-    Peers,
     Seal,
     forget_writer,
     note_writer,
@@ -112,7 +112,7 @@ def open_node(args: argparse.Namespace) -> ManagedStore:
                 " all nodes of the new cluster a new --cluster-secret. To replace one disk of a"
                 " running cluster, use an empty directory instead."
             )
-        peers = Peers(seal, make_transport(seal))
+        peers = Connections(seal, make_transport(seal))
         blocks = Blocks(data / ".cas", args.fsync, log.disk)
         undo.callback(blocks.close)
         if log.has_crashed:  # its last blocks may not have reached the disk

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import zs3
 from zs3 import sync
-from zs3_dist import LOCAL_SETTINGS, Corrupted, Log, Place, connect, remove_database
+from zs3_dist import LOCAL_SETTINGS, Corrupted, Log, LogPoint, connect, remove_database
 
 
 def swap_database(new: Path, path: str) -> None:
@@ -147,4 +147,4 @@ def apply_all(log: Log, entries: Iterable[str]) -> None:
 def entry_after(log: Log, position: int) -> str:
     """Return the verified entry that follows a position, or "" if the log lacks it."""
     digest = log.digest(position)
-    return next(log.entries(Place(position, digest)), "") if digest else ""
+    return next(log.entries(LogPoint(position, digest)), "") if digest else ""

@@ -12,14 +12,14 @@ from zs3_dist import (
     SILENCE_SECONDS,
     SKIP_SECONDS,
     Blocks,
+    Connections,
     Contact,
     Corrupted,
     Due,
     Hello,
+    LogPoint,
     Message,
-    Peer,
-    Peers,
-    Place,
+    PeerState,
     Round,
     Rounds,
     applied_index,
@@ -40,7 +40,9 @@ from ..status.overview import Overview
 class ManagedCluster(PhasedCluster):
     """A node that explains its state, and compares its log and its metadata with its peers'."""
 
-    def __init__(self, own: Contact, log: ReplaceableLog, blocks: Blocks, peers: Peers) -> None:
+    def __init__(
+        self, own: Contact, log: ReplaceableLog, blocks: Blocks, peers: Connections
+    ) -> None:
         super().__init__(own, log, blocks, peers)
         self.overview = Overview(self)
         self._installing = Download(self, "repair-snapshot.db")
@@ -143,7 +145,7 @@ class ManagedCluster(PhasedCluster):
     def describe(self, sender: Contact, fields: Message) -> Hello:
         """Return the response to a hello, and note how the sender compares with this node."""
         log = self.log
-        their_end = Place(*fields["done"])  # "done" is a node's last applied entry
+        their_end = LogPoint(*fields["done"])  # "done" is a node's last applied entry
         is_joinable = fields["cluster"] not in ("", *self.joining.refused)
         if is_joinable and sender.node not in log.member_ids:
             self.meet(sender.address)  # one of the two nodes may have to join the other
@@ -183,7 +185,7 @@ class ManagedCluster(PhasedCluster):
             "news": self.news(),
         }
 
-    def _describe_tables(self, sender: Contact, their_end: Place, own_end: Place) -> Hello:
+    def _describe_tables(self, sender: Contact, their_end: LogPoint, own_end: LogPoint) -> Hello:
         """Return the fields of a hello response that need an intact database.
 
         If the database is corrupted, the response has no mark, and both flags are False."""
@@ -196,7 +198,7 @@ class ManagedCluster(PhasedCluster):
                 }
         return {"differs": False, "seeks": False}
 
-    def _has_other_log(self, sender: Contact, end: Place) -> bool:
+    def _has_other_log(self, sender: Contact, end: LogPoint) -> bool:
         """Return whether a node whose log ends at `end` has entries that contradict this log."""
         if not self.log.is_compacted_past(end):
             return not self.log.is_consistent_with(end)
@@ -224,9 +226,9 @@ class ManagedCluster(PhasedCluster):
         self._note_fingerprint(peer, answer)
         self._note_progress(peer, applied_index(answer))
 
-    def _note_fingerprint(self, peer: Peer, answer: Hello) -> None:
+    def _note_fingerprint(self, peer: PeerState, answer: Hello) -> None:
         """Note whether a peer has derived the same metadata from the same entries."""
-        their_end = Place(*answer["done"])  # how far the peer has applied its log
+        their_end = LogPoint(*answer["done"])  # how far the peer has applied its log
         theirs = answer.get("fingerprint", "")
         if answer.get("withdrawn"):  # the peer distrusts its log, so forget the last comparison
             peer.has_same_metadata = None
@@ -239,7 +241,7 @@ class ManagedCluster(PhasedCluster):
             # concludes that peers who differ from this node in the same bits agree with each other.
             peer.difference = int(ours, 16) ^ int(theirs, 16) if theirs else 0
 
-    def _note_progress(self, peer: Peer, their_index: int) -> None:
+    def _note_progress(self, peer: PeerState, their_index: int) -> None:
         """Mark a peer as behind if its applied position lags by more than SKIP_SECONDS."""
         # In a busy cluster, peers always lag a little. So the peer gets a fixed goal: the position
         # that this node had applied at the time `set_at`. Once it is there, it gets the next goal.
@@ -250,12 +252,12 @@ class ManagedCluster(PhasedCluster):
         if their_index >= goal or was_log_replaced:
             peer.due = Due(own_index, self.clock())
 
-    def compare(self, place: Place, fingerprint: str) -> bool | None:
+    def compare(self, place: LogPoint, fingerprint: str) -> bool | None:
         """Return whether this node had the same fingerprint at `place`, or None if unknown."""
         own = self.fingerprint(place)
         return own == fingerprint if own and fingerprint else None
 
-    def note_comparison(self, peer: Peer, is_same: bool | None) -> None:
+    def note_comparison(self, peer: PeerState, is_same: bool | None) -> None:
         """Remember whether a peer has the same metadata. A new difference triggers a check."""
         if is_same is None:  # the fingerprints could not be compared
             return

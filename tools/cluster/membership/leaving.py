@@ -8,7 +8,7 @@ from pathlib import Path
 
 import zs3_dist
 from zs3 import LOG, warn_once
-from zs3_dist import PROBE_SECONDS, SKIP_SECONDS, Peer, ids, node_hex
+from zs3_dist import PROBE_SECONDS, SKIP_SECONDS, PeerState, ids, node_hex
 
 from ...server.storage.queues import MESSAGE_NAME, Outbox
 from ..database.set_aside import may_be_only_copy
@@ -177,7 +177,7 @@ class Departure(Job):
         have_all_finished = all(verified.get(node) for node in ids(others))
         return have_all_finished and bool(cluster.others()) and not cluster.broken_links()
 
-    def _has_verified(self, peer: Peer, was_asked: bool) -> bool:
+    def _has_verified(self, peer: PeerState, was_asked: bool) -> bool:
         """Return whether a member has finished its check, and has the same intact metadata."""
         repair = peer.report.get("repair")
         has_finished = was_asked and repair is not None and not repair["running"]

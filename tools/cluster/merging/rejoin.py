@@ -17,8 +17,8 @@ from zs3_dist import (
     Contact,
     Data,
     Hello,
+    LogPoint,
     Message,
-    Place,
     Row,
     Value,
     blocks_of,
@@ -51,7 +51,7 @@ class Rejoin:
         self.download = Download(cluster, "download.db")
 
     def _adopt(
-        self, download: ReplaceableLog, end: Place, reason: str, changes: Sequence[SetAside] = ()
+        self, download: ReplaceableLog, end: LogPoint, reason: str, changes: Sequence[SetAside] = ()
     ) -> None:
         """Replace this node's log, which ends at `end`, with the download, and end the rejoin.
 

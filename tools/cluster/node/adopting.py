@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from zs3 import LOG, S3Error, sync
-from zs3_dist import DISK_ERRORS, Log, Place, node_hex, remove_database
+from zs3_dist import DISK_ERRORS, Log, LogPoint, node_hex, remove_database
 
 from ..database.download import require
 from ..database.replaceable_log import ReplaceableLog
@@ -108,7 +108,7 @@ def adopt(
     cluster: PhasedCluster,
     other: ReplaceableLog,
     occasion: Occasion,
-    end: Place,
+    end: LogPoint,
     reason: str = "",
     save_more: Callable[[Path], object] = lambda directory: None,
 ) -> None:

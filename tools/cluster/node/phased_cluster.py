@@ -10,11 +10,11 @@ from zs3_dist import (
     SKIP_SECONDS,
     Blocks,
     Cluster,
+    Connections,
     Contact,
     Hello,
     Message,
-    Peer,
-    Peers,
+    PeerState,
     SharedFile,
     ids,
     node_hex,
@@ -38,7 +38,7 @@ from .phases import (
 )
 
 
-def abstains(peer: Peer) -> bool:
+def abstains(peer: PeerState) -> bool:
     """Return whether a node has withdrawn, has another log, or cannot accept entries."""
     says_so = peer.hello.get("withdrawn") or peer.hello.get("is_failing")
     return bool(says_so or peer.declines or peer.has_other_log)
@@ -51,7 +51,9 @@ class PhasedCluster(Cluster):
     remains: SharedFile  # set by `Recovery`
     deduplication: Message | None = None  # set by `Audit`
 
-    def __init__(self, own: Contact, log: ReplaceableLog, blocks: Blocks, peers: Peers) -> None:
+    def __init__(
+        self, own: Contact, log: ReplaceableLog, blocks: Blocks, peers: Connections
+    ) -> None:
         super().__init__(own, log, blocks, peers)
         self.requests = Requests()
         self.joining = JoinState(log.meta("rejoining").split())

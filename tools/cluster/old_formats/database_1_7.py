@@ -15,7 +15,7 @@ from zs3_dist import (
     SCHEMA,
     SETTINGS,
     TERM,
-    Place,
+    LogPoint,
     Summary,
     as_text,
     connect,
@@ -115,9 +115,9 @@ class ConvertedLog(ReplaceableLog):
         source = decodable("old_log", "position, digest, entry", rowid="position")
         query = f"SELECT position, digest, entry FROM {source} ORDER BY rowid"
         for position, stored_digest, entry in self._db.execute(query):
-            place = Place(position, stored_digest)
+            place = LogPoint(position, stored_digest)
             if previous and differs_in_one_place(stored_digest, previous.after(entry).digest):
-                place = Place(position, previous.after(entry).digest)
+                place = LogPoint(position, previous.after(entry).digest)
                 corrected.append((place.digest, position))
             previous = place
         if corrected:

@@ -16,8 +16,8 @@ from zs3_dist import (
     PAGE_SIZE,
     SCHEMA,
     SETTINGS,
+    LogPoint,
     Message,
-    Place,
     Summary,
     checksum,
     connect,
@@ -72,7 +72,7 @@ def set_roots(path: str, roots: Mapping[str, int]) -> None:
         file.truncate(PAGE_SIZE * max(pages_in_file, *all_roots.values()))
 
 
-def end_after_anchor(db: sqlite3.Connection, anchored: Place) -> Place:
+def end_after_anchor(db: sqlite3.Connection, anchored: LogPoint) -> LogPoint:
     """Return where a log ends, by reading on from the place saved in the file .index/anchor.
 
     Raises ValueError if a row is corrupted, or if the anchor is of no use: it belongs to another
@@ -85,7 +85,7 @@ def end_after_anchor(db: sqlite3.Connection, anchored: Place) -> Place:
             need(digest == anchored.digest, "anchor")
         else:
             need(not CHANGES_MEMBERS.search(entry), "anchor")
-        places.append(Place(position, digest))
+        places.append(LogPoint(position, digest))
     need(places, "log")
     return max(anchored, *places)
 
@@ -111,7 +111,7 @@ def _settings_from_anchor(db: sqlite3.Connection, anchor: Message) -> dict[str, 
     `anchor` is the content of the anchor file, which has an earlier copy of the main settings."""
     need(anchor, "anchor")  # raises ValueError if there is no anchor
     settings = {name: anchor[name] for name in ANCHORED_SETTINGS}
-    anchored_end = Place(*anchor["done"])  # where the log ended when the anchor was written
+    anchored_end = LogPoint(*anchor["done"])  # where the log ended when the anchor was written
     end = end_after_anchor(db, anchored_end)
     if end == anchored_end and "summary" in anchor:
         summary, _ = parse_summary(anchor["summary"])

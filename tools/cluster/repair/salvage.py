@@ -13,7 +13,7 @@ from zs3_dist import (
     START,
     Corrupted,
     Log,
-    Place,
+    LogPoint,
     checksum,
     pack,
     skipping_corruption,
@@ -80,7 +80,7 @@ class Salvage(ReplaceableLog):
             raise S3Error("SlowDown", "The metadata has changed while it was copied.")
         self.read()
 
-    def _copy_intact_rows(self, db: sqlite3.Connection, table: str, end: Place) -> None:
+    def _copy_intact_rows(self, db: sqlite3.Connection, table: str, end: LogPoint) -> None:
         """Copy the rows of a table that match their checksums, and note what is left out."""
         entry_column = "entry" if table == "log" else "NULL"  # so that all rows unpack alike
         columns = f"{COLUMNS[table]}, checksum, {entry_column}"
@@ -136,7 +136,7 @@ class Salvage(ReplaceableLog):
         if not was_inserted:  # the rowid may be taken, so let SQLite choose another
             self._db.execute(statement, [None, *row])
 
-    def _close_gaps(self, end: Place) -> None:
+    def _close_gaps(self, end: LogPoint) -> None:
         """Make the table `log` run from its first row to `end`, with a row for every position.
 
         A missing row gets a placeholder. An entry that does not match its digest becomes NULL."""
@@ -144,7 +144,7 @@ class Salvage(ReplaceableLog):
         first = self.one("SELECT IFNULL(MIN(position), ?) FROM log", end.position)
         if first == 1:  # the row before the first entry is the same in every log
             self.add_row(START, 0, "")
-        previous = START if first == 1 else Place(first - 1, "")  # "" is an unknown digest
+        previous = START if first == 1 else LogPoint(first - 1, "")  # "" is an unknown digest
         total = 0  # the characters of all entries so far; a placeholder repeats the last total
         for position in range(first, end.position + 1):
             rows = self.rows("SELECT digest, total, entry FROM log WHERE position = ?", position)
@@ -154,8 +154,8 @@ class Salvage(ReplaceableLog):
                     self.rows("UPDATE log SET entry = NULL WHERE position = ?", position)
             else:  # the digest was lost with the row, unless `end` supplies it
                 digest = end.digest if position == end.position else ""
-                self.add_row(Place(position, digest), total, None)
-            previous = Place(position, digest)
+                self.add_row(LogPoint(position, digest), total, None)
+            previous = LogPoint(position, digest)
 
     def take_log_from(self, donor: Log) -> None:
         """Fill the gaps in the log and its results, as far as the donor has the same log.

@@ -279,7 +279,7 @@ class ClusterStatus:
             yield f"Node {one.address} cannot reach {other.address}. Check their network."
 
     def _garbage_problem(self, rows: Sequence[NodeStatus]) -> str:
-        """Return why deletions cannot help a full node, or "". See `Storage.unneeded`."""
+        """Return why deletions cannot help a full node, or "". See `BlockCopies.unneeded`."""
         offline = ", ".join(row["address"] for row in rows if row["state"] == "offline")
         is_any_full = any(r["state"] == "online" and r["full"] and r["total_bytes"] for r in rows)
         if not (offline and is_any_full):

@@ -15,7 +15,7 @@ from zs3_dist import (
     SLOW_FLUSH_SECONDS,
     SLOW_SECONDS,
     Contact,
-    Peer,
+    PeerState,
     RepairReport,
     Report,
     Room,
@@ -403,7 +403,7 @@ class Overview:
         """Return the voters that respond, but are not known to reach this node in turn."""
         cluster = self.cluster
 
-        def misses_this_node(peer: Peer) -> bool:
+        def misses_this_node(peer: PeerState) -> bool:
             # Right after a restart, a peer may not have tried this node's address again.
             has_tried = peer.has_called or peer.asked > cluster.started + REPORT_SECONDS
             return not has_tried or node_hex(cluster.own.node) in peer.hello.get("silent", ())

@@ -41,7 +41,7 @@ import zs3
 import zs3_dist
 from tools.tests.cluster.disks import FaultyMachines, flip_in_file
 from zs3 import S3Error
-from zs3_dist import Place, block_hash
+from zs3_dist import LogPoint, block_hash
 from zs3_tools.cluster.status.overview import FORGET_ADVICE_SECONDS
 
 NAMES = "abcdef"
@@ -59,7 +59,7 @@ class Change:
     """A client's upload, or its deletion if `text` is None."""
 
     text: str | None
-    place: Place | None  # the end of the log when it was acknowledged, if it was
+    place: LogPoint | None  # the end of the log when it was acknowledged, if it was
     holders: set[str] = field(default_factory=set)  # the nodes whose disks have it
 
     @property

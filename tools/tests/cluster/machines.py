@@ -56,7 +56,7 @@ def as_another_thread() -> Iterator[None]:
         zs3_dist.SERVING.writer = writer
 
 
-class Wire(zs3_dist.Peers):
+class Wire(zs3_dist.Connections):
     """Delivers questions to the stores of `machines` by calls."""
 
     machines: Machines
@@ -144,7 +144,7 @@ class Machines:
         }
         for name, value in self._replacements.items():
             patch_cluster(monkeypatch, name, value)
-        patch_cluster(monkeypatch, "Peers", type("Wire", (self.wire,), {"machines": self}))
+        patch_cluster(monkeypatch, "Connections", type("Wire", (self.wire,), {"machines": self}))
         monkeypatch.setattr(
             zs3_dist.threading, "Condition", type("Waits", (Waits,), {"machines": self})
         )

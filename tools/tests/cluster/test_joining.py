@@ -338,7 +338,9 @@ def test_a_node_without_space_for_a_snapshot_says_so_before_it_fetches_it(
             "has_room",
             lambda blocks, size=0: not (size and blocks.root.parent.name == "d"),
         )
-        patch.setattr(zs3_dist.Storage, "fetch_from", lambda self, block, _: fetched.append(block))
+        patch.setattr(
+            zs3_dist.BlockCopies, "fetch_from", lambda self, block, _: fetched.append(block)
+        )
         start(cluster, "d", "--bootstrap=a:9000")
         cluster.run(30)
         assert "needs 18 MiB free" in cluster.ping("d")["waiting"] and not fetched

@@ -31,7 +31,7 @@ def enter(node, question):
 
 
 def question_of(node, action, *arguments):
-    """Return the request that a method of `Storage` makes."""
+    """Return the request that a method of `BlockCopies` makes."""
     asked = []
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(node.cluster.log, "members", [PEER])

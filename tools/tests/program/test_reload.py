@@ -312,7 +312,7 @@ def test_a_cluster_secret_ends_with_the_admin_from_whom_it_came(tmp_path):
         """Return whether the node accepts a message from someone who has these credentials."""
         seal = zs3_dist.Seal(zs3_dist.Contact(1, "127.0.0.1:1"), "\0".join(credential[1:]))
         question = zs3_dist.Question(zs3_dist.Contact(0, f"127.0.0.1:{node.port}"), "unknown", b"")
-        with contextlib.closing(zs3_dist.Peers(seal, KeyTransport(seal))) as peers:
+        with contextlib.closing(zs3_dist.Connections(seal, KeyTransport(seal))) as peers:
             return peers.ask([question], lambda _: False, 1, 60)[0].status == 404
 
     earlier = ("admin", "AAA", "sorts-before-the-first-admin")
