@@ -2,7 +2,7 @@
 
     PYTHONPATH=tools/dev:tools/tests python -m tools.tests.cluster.congestion FIRST COUNT
 
-As in `Connections`, timeouts follow the last round trip, and a node skips a peer that misses one."""
+As in `Connections`, timeouts follow the last round trip, and a peer that misses one is skipped."""
 
 import argparse
 import math
