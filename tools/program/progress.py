@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from .formatting import printable
+from ..server.formatting import printable
 
 TERMINAL_SECONDS = 0.5
 

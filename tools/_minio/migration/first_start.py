@@ -9,8 +9,8 @@ from pathlib import Path
 
 import zs3
 
-from ...program.formatting import format_bytes, plural, printable
 from ...server.features.public_access import POLICY
+from ...server.formatting import format_bytes, plural, printable
 from ..accounts import Accounts, accounts_path, changing_accounts
 from ..server.options import EarlyOptions
 from ..server.variables import say, warn

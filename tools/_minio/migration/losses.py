@@ -5,9 +5,9 @@ from collections.abc import Iterator, Mapping
 
 import zs3
 
-from ...program.formatting import printable
 from ...program.option_values import parse_words, read_lines
 from ...program.options import minio_credentials
+from ...server.formatting import printable
 from ..server.credentials import secret_path
 from ..server.variables import OFF_WORDS, take_variable
 from ..volume.errors import Loss

@@ -15,10 +15,10 @@ import zs3
 from zs3 import VersionName
 
 from ...program import current
-from ...program.formatting import format_bytes, plural
 from ...program.progress import ProgressLine
 from ...server.features.access_settings import block_document
 from ...server.features.public_access import BLOCK
+from ...server.formatting import format_bytes, plural
 from ...server.storage import versions as storage_versions
 from ...server.storage.flushes import sync_together
 from ...server.storage.store import NEEDS, ServerStore

@@ -9,7 +9,7 @@ from typing import Any
 
 import zs3
 
-from ...program.formatting import printable
+from ...server.formatting import printable
 from ...server.serving.status_report import BACKUP_LOCK
 from .._copying import disks
 from .._copying.errors import describe

@@ -9,7 +9,7 @@ import tempfile
 import zs3
 
 from ...program.env_files import read_env_file
-from ...program.formatting import printable
+from ...server.formatting import printable
 
 ACCESS_KEY = "AWS_ACCESS_KEY_ID"
 SECRET_KEY = "AWS_SECRET_ACCESS_KEY"

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import zs3
 
-from ...program.formatting import format_bytes, plural, printable
+from ...server.formatting import format_bytes, plural, printable
 from ...server.storage.clock import Clock
 from .._copying.listing import naming_long_paths
 from .._copying.new_directory import NewDirectory

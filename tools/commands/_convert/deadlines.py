@@ -13,7 +13,6 @@ from collections.abc import Iterator
 import zs3
 
 from ..._remote.reserved_keys import RETENTION
-from ...program.formatting import format_duration, plural
 from ...server.dates import parse_iso_date
 from ...server.features.lifecycle_rules import (
     ExpiryRule,
@@ -24,6 +23,7 @@ from ...server.features.lifecycle_rules import (
     rules_for,
     rules_of,
 )
+from ...server.formatting import format_duration, plural
 from ...server.storage.clock import DAY_SECONDS, Clock, read_time_record, uptime
 from .histories import NewVersion
 

@@ -13,7 +13,7 @@ import zs3
 import zs3_dist
 
 from ...program.data_directory import check_owner
-from ...program.formatting import format_bytes, object_name, plural
+from ...server.formatting import format_bytes, object_name, plural
 from .._command_line.data_directory import server_locks
 from .._copying import disks
 from .._copying.errors import run_as

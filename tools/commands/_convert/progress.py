@@ -1,6 +1,6 @@
 """The progress line of each step of a conversion."""
 
-from ...program.formatting import format_bytes, plural
+from ...server.formatting import format_bytes, plural
 from .._integrity.tally import PROGRESS_SECONDS, Tally
 
 

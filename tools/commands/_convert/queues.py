@@ -5,7 +5,7 @@ import json
 import os
 from collections.abc import Iterator
 
-from ...program.formatting import plural
+from ...server.formatting import plural
 from ...server.storage.queues import MESSAGE_NAME
 
 # A directory of queues -> what each entry is, and what it waits for.

@@ -14,7 +14,7 @@ from pathlib import Path
 import zs3_dist
 from zs3 import VersionName
 
-from ...program.formatting import plural
+from ...server.formatting import plural
 from .._integrity.lost_objects import version_name
 from .._integrity.stored_files import State
 from .._integrity.tally import Tally

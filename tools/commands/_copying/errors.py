@@ -10,7 +10,7 @@ lazy import pwd  # Windows lacks it
 
 import zs3
 
-from ...program.formatting import printable
+from ...server.formatting import printable
 from .._command_line.admin_client import ServerError
 
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT)

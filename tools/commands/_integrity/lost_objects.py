@@ -10,7 +10,7 @@ from typing import Any
 
 import zs3
 
-from ...program.formatting import format_time, object_name, plural, printable
+from ...server.formatting import format_time, object_name, plural, printable
 from .._command_line.admin_client import AdminClient, ServerError
 
 POLL_SECONDS = 1.0

@@ -12,8 +12,8 @@ from typing import Any
 import zs3
 
 from ..._remote.connections import RateLimit
-from ...program.formatting import format_bytes, format_duration, object_name, plural
 from ...program.progress import ProgressLine
+from ...server.formatting import format_bytes, format_duration, object_name, plural
 from .stored_files import State, StoredFile
 
 MAX_STORED_NAMES = 100  # of corrupted objects, in .verify/last.json

@@ -4,8 +4,8 @@ import enum
 import threading
 from collections import Counter
 
-from ...program.formatting import plural
 from ...program.progress import ProgressLine
+from ...server.formatting import plural
 from .options import Options
 
 LOG_PROGRESS_SECONDS = 10.0

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator, Mapping
 
 import zs3
 
-from ...program.formatting import plural
 from ...server.features.public_access import BLOCK, POLICY, public_grants
+from ...server.formatting import plural
 from ...server.policy.parser import parse_bucket_policy
 from ...server.serving.status_report import BACKUP_LOCK
 from ...server.storage.mounts import follow_links, mount_table

@@ -7,7 +7,7 @@ import os
 import time
 from collections.abc import Callable, Iterator
 
-from ...program.formatting import format_time, plural
+from ...server.formatting import format_time, plural
 from ...server.storage.minio_marks import IMPORT_MARKS
 from .._backup import damage, other_files, records
 from .._backup.catalog import Manifest

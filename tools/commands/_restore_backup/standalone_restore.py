@@ -10,7 +10,7 @@ from pathlib import Path
 
 import zs3
 
-from ...program.formatting import plural
+from ...server.formatting import plural
 from ...server.storage.minio_marks import AMAZON_MARK, MINIO_MARK, MINIO_RECORD, volume_command
 from .._backup import damage, other_files, records
 from .._backup.catalog import INCLUDED, Manifest

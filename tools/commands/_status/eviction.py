@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
-from ...program.formatting import format_bytes, format_duration, plural
+from ...server.formatting import format_bytes, format_duration, plural
 
 
 def eviction_lines(report: dict[str, Any]) -> Iterator[str]:

@@ -12,7 +12,7 @@ import pytest
 
 from support.browser import Browser, Tab, named
 from tools.tests.console.pages import object_keys, rows, select_all
-from zs3_tools.program.formatting import format_bytes
+from zs3_tools.server.formatting import format_bytes
 
 SMALL_JPEG = (  # 4 x 2 pixels
     "/9j/2wBDAFA3PEY8MlBGQUZaVVBfeMiCeG5uePWvuZHI////////////////////////////////////////////"
