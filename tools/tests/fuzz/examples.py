@@ -414,6 +414,7 @@ PEER_MESSAGES = {
     "pinned": {"hashes": [HASH]},
     "pull": {"blocks": [[HASH, ["0" * 40]]]},
     "propose": {"cluster": "", "leader": "0" * 40, "after": PLACE, "commands": [{"do": "none"}]},
+    "reconfigure": {},
     "remains": {},
     "vote": {"term": TERM, "after": PLACE},
     f"fetch/{HASH}": {},
