@@ -9,10 +9,11 @@ from collections.abc import Mapping
 from zs3 import MAX_SKEW_SECONDS
 from zs3_dist import Cluster, Contact, Hello, ids
 
+from ...server.formatting import format_duration
+
 STEP_SECONDS = 1.0  # dates have this resolution, so a smaller change of a clock does not matter
 WATCH_SECONDS = 30.0  # if this node has not looked at its clock for longer, it may have jumped
 WARNING_SECONDS = 30.0  # the status names a clock that differs by more
-UNITS = {"days": 86_400, "hours": 3600, "minutes": 60, "seconds": 1}
 
 
 class Clocks:
@@ -127,6 +128,5 @@ class Clocks:
 
 def distance(lead: float) -> str:
     """Return a text such as "2 minutes ahead of"."""
-    seconds = abs(lead)
-    unit = next((unit for unit in UNITS if seconds >= 1.5 * UNITS[unit]), "seconds")
-    return f"{round(seconds / UNITS[unit])} {unit} {'ahead of' if lead > 0 else 'behind'}"
+    seconds = abs(lead) + STEP_SECONDS  # the lead is a lower limit, and this text rounds down
+    return f"{format_duration(seconds)} {'ahead of' if lead > 0 else 'behind'}"
