@@ -57,6 +57,21 @@ function baseName(name) {
   return name.match(/([^/]*)\/?$/)[1];
 }
 
+/** Return the folder that directly contains a file or folder. */
+function parentOf(name) {
+  return name.replace(/[^/]*\/?$/, "");
+}
+
+/** Return all folders that contain a file or folder, beginning with its bucket. */
+function foldersAbove(name) {
+  return [...name.slice(0, -1).matchAll(/\//g)].map(({ index }) => name.slice(0, index + 1));
+}
+
+/** Return a name's extension in lowercase, such as "jpg", or else "". */
+function extensionOf(name) {
+  return name.match(/\.(\w+)$/)?.[1].toLowerCase() ?? "";
+}
+
 function escapeXml(text) {
   return text.replace(/\W/gu, (character) => `&#${character.codePointAt(0)};`);
 }

@@ -91,8 +91,11 @@ function withAuthorization(request) {
   return { ...request, ...steps, headers };
 }
 
-/** Return a URL with which anyone can read an object or a version until the URL expires. */
-function presignedUrl({ name, version }, seconds = 3600, parameters = {}) {
+/**
+ * Return a URL with which anyone can read an object or a version until the URL expires.
+ * The server's `address` is a URL, and by default the address of the console.
+ */
+function presignedUrl({ name, version }, { seconds = 3600, parameters, address = location } = {}) {
   const date = amzDate();
   const query = {
     "X-Amz-Algorithm": ALGORITHM,
@@ -107,14 +110,14 @@ function presignedUrl({ name, version }, seconds = 3600, parameters = {}) {
     method: "GET",
     path: pathOf(name),
     query,
-    headers: { host: location.host },
+    headers: { host: address.host },
     payloadHash: UNSIGNED_PAYLOAD,
   };
   const { signature } = sign(request, date);
-  return `${location.origin}${requestTarget(request)}&X-Amz-Signature=${signature}`;
+  return `${address.origin}${requestTarget(request)}&X-Amz-Signature=${signature}`;
 }
 
 /** Return the URL of an object or a version without a signature. It works if that is public. */
-function publicUrl({ name, version }) {
-  return location.origin + requestTarget({ path: pathOf(name), query: { versionId: version } });
+function publicUrl({ name, version }, address) {
+  return address.origin + requestTarget({ path: pathOf(name), query: { versionId: version } });
 }

@@ -1,9 +1,8 @@
 // The route of the extension users, which `zs3 users` calls too. Only admins may use it.
 
 /** The page "How requests are signed" must not keep these responses: one has a secret key. */
-async function callUsers(method, options = {}) {
-  const { text } = await send(method, "_zs3/users", { ...options, isLogged: false });
-  return JSON.parse(text);
+function callUsers(method, options) {
+  return callServer(method, "users", options);
 }
 
 async function listKeys() {

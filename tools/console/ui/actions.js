@@ -74,7 +74,7 @@ async function runOnce(name, entries, run) {
   if (!runningActions.has(key)) {
     runningActions.add(key);
     try {
-      await run(entries);
+      await naming(entries.length > 0 ? `${name} ${nameFiles(entries)}` : name, run(entries));
     } finally {
       runningActions.delete(key);
     }

@@ -1,7 +1,6 @@
 // Runs every change, and ends it by saying what was done, what was not, and what is unknown.
 
 const MAX_SHOWN_FAILURES = 10;
-const UNDO_SECONDS = 60;
 
 /** Return {name, problem} for each outcome of attemptAll() that has an error worth showing. */
 function failuresIn(outcomes) {
@@ -24,7 +23,7 @@ function stateOfOutcome({ error, isLeft }) {
 }
 
 /** Return a line for each state that some items have, with the failures below it. */
-function describeOutcomes({ verb, describe = countFiles }, states) {
+function describeOutcomes({ verb, describe, destination }, states) {
   const labels = {
     done: verb[0].toUpperCase() + verb.slice(1),
     notDone: `Not ${verb}`,
@@ -32,23 +31,28 @@ function describeOutcomes({ verb, describe = countFiles }, states) {
   };
   return Object.entries(labels)
     .filter(([state]) => states[state])
-    .flatMap(([state, label]) => [
-      `${label}: ${describe(states[state].map(({ item }) => item))}.`,
-      ...describeFailures(failuresIn(states[state])),
-    ]);
+    .flatMap(([state, label]) => {
+      const failures = failuresIn(states[state]);
+      const areNamedBelow = failures.length === states[state].length;
+      const subject = (describe ?? (areNamedBelow ? countFiles : nameFiles))(
+        itemsOf(states[state]),
+      );
+      const to = state === "done" && destination ? ` to ${destination}` : "";
+      return [`${label}: ${subject}${to}.`, ...describeFailures(failures)];
+    });
 }
 
-/** Show a complete change's result. Its Undo button goes after a while, unless it was tried. */
-function notifyOfSuccess(text, undo) {
-  const line = notify(text, undo && { Undo: undo });
-  if (undo) {
-    const button = line.querySelector("button");
-    const timer = setTimeout(() => {
-      button.remove();
-      line.classList.add("notice");
-    }, 1000 * UNDO_SECONDS);
-    button.addEventListener("click", () => clearTimeout(timer));
+function itemsOf(outcomes) {
+  return outcomes.map(({ item }) => item);
+}
+
+/** Return the `undo` of addResult() for a change, or null if there is nothing to undo. */
+function undoOf(change, { done = [], unknown = [] }) {
+  const changed = [...done, ...unknown];
+  if (!change.undo || changed.length === 0) {
+    return null;
   }
+  return { subject: nameFiles(itemsOf(changed)), run: () => change.undo(changed) };
 }
 
 /**
@@ -56,32 +60,32 @@ function notifyOfSuccess(text, undo) {
  *
  * Besides what a task has, a change has:
  *
- *   verb      such as "deleted"
- *   describe  returns the words for some items; by default, it counts files
- *   note      a sentence to add if anything was done
- *   advice    a sentence to add if anything is unknown
- *   undo      reverses the outcomes that are done or unknown
+ *   verb         such as "deleted"
+ *   describe     returns the words for some items; by default, it names files
+ *   destination  the name to which the items that are done have gone
+ *   skipped      the files that the user has agreed to leave out
+ *   note         a sentence to add if anything was done
+ *   advice       a sentence to add if anything is unknown
+ *   undo         reverses the outcomes that are done or unknown
  */
 async function runChange(change, items, work) {
   const { isCanceled, outcomes } = await attemptAll(change, items, work);
   const states = Object.groupBy(outcomes, stateOfOutcome);
-  const notes = [states.done && change.note, states.unknown && change.advice];
-  const lines = [...describeOutcomes(change, states), ...notes];
-  const changed = [...(states.done ?? []), ...(states.unknown ?? [])];
-  const undo = change.undo && changed.length > 0 && (() => change.undo(changed));
+  const lines = [
+    ...describeOutcomes(change, states),
+    change.skipped?.length > 0 && `Skipped: ${nameFiles(change.skipped)}.`,
+    states.done && change.note,
+    states.unknown && change.advice,
+  ];
+  const undo = undoOf(change, states);
   if (!states.notDone && !states.unknown) {
     const text = joinPhrases([isCanceled && "It was too late to cancel.", ...lines], " ");
-    notifyOfSuccess(text || "There was nothing to change.", undo || undefined);
+    showSuccess(text || "There was nothing to change.", undo);
     return;
-  }
-  if (undo) {
-    notify(`You can undo the change to ${countFiles(changed.map(({ item }) => item))}.`, {
-      Undo: undo,
-    });
   }
   const text = joinPhrases([isCanceled && "Canceled.", ...lines], "\n");
   const hasFailed = outcomes.some(({ error }) => error && !isCancellation(error));
-  throw hasFailed ? new Error(text) : canceledError(text);
+  throw Object.assign(hasFailed ? new Error(text) : canceledError(text), { undo });
 }
 
 /** Make a change that is a single request, and return the result of work(). */

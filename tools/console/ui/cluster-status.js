@@ -22,12 +22,16 @@ function clusterCard({ cluster, ready }) {
   const isCounting =
     !ready || !cluster.ready || online.some(({ repair }) => !repair || repair.running);
   const note = "The true numbers may be higher, because not every node has finished counting.";
+  const count = (number) =>
+    isCounting && number ? bad(`At least ${number.toLocaleString()}`) : badUnlessZero(number);
+  const areReadable = !isCounting && !cluster.unavailable_blocks && !cluster.lost_blocks;
   return card("Cluster", [
     ["Nodes online", `${online.length} of ${cluster.nodes.length}`],
+    ["Files", areReadable && "All can be read from the nodes that are online"],
     ["Copies of each block", String(cluster.replicas)],
-    ["Blocks with too few copies", badUnlessZero(cluster.under_replicated_blocks)],
-    ["Unavailable blocks", badUnlessZero(cluster.unavailable_blocks)],
-    ["Lost blocks", badUnlessZero(cluster.lost_blocks)],
+    ["Blocks with too few copies", count(cluster.under_replicated_blocks)],
+    ["Unavailable blocks", count(cluster.unavailable_blocks)],
+    ["Lost blocks", count(cluster.lost_blocks)],
     ["Note", isCounting && note],
   ]);
 }

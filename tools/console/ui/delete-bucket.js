@@ -65,7 +65,9 @@ function runBucketDeletion({ name, label }, steps) {
     return joinPhrases([items.includes(bucket) && `the bucket ${label}`, contents], ", with ");
   }
   return runChange({ ...DELETION, batches, describe }, batches.flat(), (batch, options) =>
-    batch[0] === bucket ? send("DELETE", name).then(() => [{}]) : deleteObjects(batch, options),
+    batch[0] === bucket
+      ? send("DELETE", name).then(() => [{}])
+      : deleteVersionBatch(batch, options),
   );
 }
 
@@ -77,9 +79,7 @@ function deleteBucket(bucket) {
   }
   async function run({ steps, all }) {
     if (fingerprintOf(all) !== agreed) {
-      throw new Error(
-        "Nothing was deleted, because another client has changed the bucket's files.",
-      );
+      throw new Error(`Nothing was deleted, because the files in ${bucket.label} have changed.`);
     }
     await runBucketDeletion(bucket, steps);
   }

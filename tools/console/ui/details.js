@@ -18,8 +18,6 @@ const HEADER_LABELS = {
   "x-amz-storage-class": "Storage class",
   "x-amz-version-id": "Version ID",
 };
-const METADATA_PREFIX = "x-amz-meta-";
-const COPIED_IN_SUFFIX = '-0"'; // ends the ETag of a file that was not written through S3
 
 /** Return [key, value] pairs as a list, or "" if there are none. */
 function pairList(pairs) {

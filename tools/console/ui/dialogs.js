@@ -65,10 +65,11 @@ function showError(event) {
     return; // the work of an ended session fails, and its messages can name files
   }
   const dialogs = [...document.querySelectorAll("dialog")];
-  if (isCancellation(error)) {
-    notify(error.message);
-  } else if (!dialogs.some((dialog) => dialog.textContent.includes(error.message))) {
-    ask("Error", [error.message], ["Close"]);
+  const message = element("div", {}, ...withCommands(error.message));
+  const isShown = dialogs.some((dialog) => dialog.textContent.includes(message.textContent));
+  showFailure(error);
+  if (!isCancellation(error) && !isShown) {
+    ask("Error", [message], ["Close"]);
   }
 }
 

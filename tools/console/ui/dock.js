@@ -1,4 +1,4 @@
-// The lines in the dock at the bottom of the window: progress, results, and offers such as Undo.
+// The lines in the dock at the bottom of the window: progress, results, and offers such as Move here.
 
 const dock = $("dock");
 const messages = $("messages");
@@ -26,14 +26,6 @@ function offer(content, actions) {
   };
   const buttons = Object.entries(actions).map(([name, action]) => [name, handlerOf(action)]);
   const line = addToDock(content, Object.fromEntries(buttons));
-  return line;
-}
-
-/** Show a result in place of the previous result. A line that has actions is not replaced. */
-function notify(text, actions) {
-  messages.querySelectorAll(".notice").forEach((line) => line.remove());
-  const line = offer(element("div", {}, text), { ...actions, Dismiss: () => {} });
-  line.classList.toggle("notice", !actions);
   return line;
 }
 

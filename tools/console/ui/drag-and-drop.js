@@ -87,7 +87,7 @@ async function handleDrop(event) {
     await upload(await Array.fromAsync(droppedFiles(items.filter(Boolean))), folder);
   } else if (rows?.folder === view.folder && canWriteHere()) {
     if (folder !== view.folder && !rows.entries.includes(node.entry)) {
-      await moveEntries(rows.entries, rows.folder, folder);
+      await moveEntries(rows.entries, folder);
     }
   }
 }

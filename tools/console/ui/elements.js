@@ -10,6 +10,12 @@ function element(tag, properties, ...children) {
   return node;
 }
 
+/** Return the nodes of a message in which the server has put commands between backticks. */
+function withCommands(text) {
+  const parts = text.split(/(?<=\s)`((?:zs3|mc|openssl|rm|setfacl|setfattr|touch)\b[^`]*)`/);
+  return parts.map((part, at) => (at % 2 ? element("kbd", {}, part) : part));
+}
+
 /** Return a list of [label, value] pairs. Pairs without a value are left out. */
 function factList(facts) {
   const list = element("dl", {});
@@ -31,7 +37,22 @@ function showPage(id) {
 /** Return the message of a failed load, with a button that loads again. */
 function problemWithRetry(text, retry) {
   const button = element("button", { type: "button", onclick: retry }, "Try again");
-  return element("div", { className: "problem", role: "alert" }, element("div", {}, text), button);
+  const message = element("div", {}, ...withCommands(text));
+  return element("div", { className: "problem", role: "alert" }, message, button);
+}
+
+/** Replace only those children that differ, so that selected text and scroll positions stay. */
+function updateChildren(parent, nodes) {
+  const wanted = nodes.filter(Boolean);
+  [...parent.childNodes].slice(wanted.length).forEach((node) => node.remove());
+  for (const [at, node] of wanted.entries()) {
+    const old = parent.childNodes[at];
+    if (!old) {
+      parent.append(node);
+    } else if (!old.isEqualNode(node)) {
+      old.replaceWith(node);
+    }
+  }
 }
 
 /** Replace a table's rows. The focus stays in the row with the same `key`, or in the same place. */

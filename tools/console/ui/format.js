@@ -1,6 +1,7 @@
 // Formats sizes, counts and times. Sizes and durations have the same units as in `zs3 status`.
 
 const BYTE_UNITS = ["KiB", "MiB", "GiB", "TiB", "PiB"];
+const MAX_LISTED_NAMES = 3;
 const TIME_UNITS = { day: 86400, hour: 3600, minute: 60 }; // in seconds
 
 /** Return a number with its noun, such as "1 file" or "1,200 files". */
@@ -53,6 +54,20 @@ function formatCounts(counts) {
 function countFiles(objects) {
   const folder = objects.filter(({ name }) => name.endsWith("/")).length;
   return formatCounts({ file: objects.length - folder, folder }) || "0 files";
+}
+
+/** Return a text such as "docs/a", or "5 files in docs/ (a, b, c and 2 more)". */
+function nameFiles(objects) {
+  const names = [...new Set(objects.map(({ name }) => name))];
+  if (names.length <= 1) {
+    return names[0] ?? "0 files";
+  }
+  const isCommon = (folder) => names.every((name) => name !== folder && name.startsWith(folder));
+  const folder = foldersAbove(names[0]).findLast(isCommon) ?? "";
+  const listed = names.slice(0, MAX_LISTED_NAMES).map((name) => name.slice(folder.length));
+  const others = names.length - listed.length;
+  const list = listed.join(", ") + (others > 0 ? ` and ${others.toLocaleString()} more` : "");
+  return `${countFiles(names.map((name) => ({ name })))} in ${folder} (${list})`;
 }
 
 /** Return the first few names, one on each line, and the words for the total. */

@@ -43,7 +43,8 @@ function runForm(title, content, action, save) {
       if (!dialog.open) {
         reject(error); // the browser has closed the form, as its Back button does
       }
-      problem.textContent = error.message;
+      problem.replaceChildren(...withCommands(error.message));
+      foldResult("done");
     }
     setSaving(dialog, false);
     (dialog.querySelector("[required]") ?? button).focus();

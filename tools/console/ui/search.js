@@ -11,6 +11,11 @@ function searchText() {
   return view.mode === "versions" ? "" : simplify($("filter").value.trim());
 }
 
+/** Keep the search in the browser's history, so that Back returns to it. */
+function rememberSearch() {
+  history.replaceState({ search: $("filter").value }, "");
+}
+
 /** Return a name without the folder of the view. */
 function relativeName(name) {
   return name.slice(view.folder.length);
@@ -23,7 +28,7 @@ function labelOf(entry) {
   return relativeName(entry.name).replace(/(.)\/$/, "$1");
 }
 
-/** Return the view's entries. A search adds the files in subfolders. */
+/** Return the view's entries. A search adds all that is in its subfolders. */
 function candidateEntries(text) {
   if (view.mode !== "folder") {
     const findEntries = view.mode === "versions" ? versionsIn : deletedFilesIn;
@@ -31,7 +36,7 @@ function candidateEntries(text) {
     return view.history;
   }
   const entries = entriesOf(view.listing);
-  return text && view.filesBelow ? [...entries, ...view.filesBelow] : entries;
+  return text && view.entriesBelow ? [...entries, ...view.entriesBelow] : entries;
 }
 
 /** Compare by the field "date" or "size" in descending order, and then by label. */
@@ -67,16 +72,24 @@ function entriesToShow() {
 
 /** Return whether a search has yet to list the subfolders. That happens once for each view. */
 function needsSubfolders() {
-  const canSearch = view.folder && view.mode === "folder" && !view.search && !view.filesBelow;
+  const canSearch = view.folder && view.mode === "folder" && !view.search && !view.entriesBelow;
   return canSearch && searchText() && !view.problem && entriesOf(view.listing).some(isFolder);
+}
+
+/** Return the files and folders of a "tree" listing that are not directly in its folder. */
+function entriesInSubfolders(objects, folder) {
+  const isFolderName = (name) => name.endsWith("/");
+  const names = objects.flatMap(({ name }) => [...foldersAbove(name), name].filter(isFolderName));
+  const folders = [...new Set(names)].map((name) => ({ name, date: "" }));
+  const files = objects.filter(({ name }) => !isFolderName(name));
+  return [...folders, ...files].filter(({ name }) => parentOf(name).length > folder.length);
 }
 
 async function listSubfolders(searched) {
   searched.search = newListing(searched.folder, "tree");
   try {
     const objects = await readAllPages(searched.search);
-    const isFileInSubfolder = ({ name }) => /\/.*[^/]$/s.test(name.slice(searched.folder.length));
-    searched.filesBelow = objects.filter(isFileInSubfolder);
+    searched.entriesBelow = entriesInSubfolders(objects, searched.folder);
   } finally {
     searched.search = null;
   }

@@ -4,11 +4,17 @@ const SHORTCUTS = { Escape: "Clear", Delete: "Delete", F2: "Rename" }; // key ->
 
 const selection = new Set();
 let lastClickedEntry = null; // where a range begins
-let lastFocusedRow = null; // for the Tab key, the selection's buttons follow this row
+let lastFocusedRow = null; // for the Tab key, the dock's buttons follow this row
+let lastSelectedAt = 0; // by performance.now()
+
+function hasSelectedSince(time) {
+  return $("selection").checkVisibility() && lastSelectedAt > time;
+}
 
 /** Select all entries. While the list is incomplete, nothing is selected yet. */
 function selectAll() {
   view.selectsAll = true;
+  lastSelectedAt = performance.now();
   updateSelection();
   renderSelection();
 }
@@ -56,6 +62,7 @@ function toggleSelection(entry, isRange) {
     }
   }
   lastClickedEntry = entry;
+  lastSelectedAt = performance.now();
   renderSelection();
 }
 
@@ -78,12 +85,12 @@ function handleListClick(event) {
 /** Return the element to which Tab moves the focus, or undefined to let the browser choose. */
 function tabTarget({ target, shiftKey }) {
   const row = target.closest("#list tr") ?? lastFocusedRow;
-  if (selection.size === 0 || !row?.isConnected) {
+  if (!(selection.size > 0 || dock.querySelector("progress")) || !row?.isConnected) {
     return undefined;
   }
   lastFocusedRow = row;
   const endOfRow = [...row.querySelectorAll("a, button")].at(-1);
-  const buttons = [...$("selection").querySelectorAll("button")].filter((each) =>
+  const buttons = [...dock.querySelectorAll("button, summary")].filter((each) =>
     each.checkVisibility(),
   );
   if (shiftKey) {

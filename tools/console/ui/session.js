@@ -1,7 +1,8 @@
 // Signs the user in and out, and shows the page that the URL fragment names. This file runs last.
 
 // {access, isServerAdmin} while a user is signed in. `access` is getAccess() for the list of
-// buckets, and a server admin is an admin who is not limited to certain buckets.
+// buckets, and a server admin is an admin who is not limited to certain buckets. The session also
+// `isProvisional` until a server that was not ready has said what the user may do.
 let session = null;
 let isPageCleared = false;
 
@@ -21,7 +22,16 @@ async function startSession(signal) {
       throw error;
     }
     history.replaceState(null, "", "#status");
-    return { access: { ...NO_ACCESS, role: "admin" }, isServerAdmin: true };
+    return { access: { ...NO_ACCESS, role: "admin" }, isServerAdmin: true, isProvisional: true };
+  }
+}
+
+/** Learn the rights of a user who signed in during an outage. Throws if that outage goes on. */
+async function completeSession() {
+  if (session.isProvisional) {
+    const access = await getAccess("", { isLogged: false });
+    Object.assign(session, { access, isProvisional: false });
+    renderAccount();
   }
 }
 
@@ -53,7 +63,7 @@ async function signIn(newCredentials) {
   credentials = newCredentials;
   $("signin").hidden = true;
   $("signin-note").textContent = "";
-  messages.replaceChildren();
+  clearResults();
   clearSigningPage(); // it can have the signing keys of someone else's failed attempt
   try {
     session = await whileReading(startSession, "Signing in");
@@ -114,11 +124,14 @@ async function showFolderPage() {
   const hash = location.hash || "#/";
   showPage("folder");
   if (hash !== view.hash) {
-    $("filter").value = "";
+    $("filter").value = history.state?.search ?? "";
     const opening = openView(hash);
     $("path").focus(); // not later, when the user may be scrolling or typing
     await opening;
-  } else if (view.isOutdated) {
+    return;
+  }
+  rememberSearch();
+  if (view.isOutdated || view.problem) {
     await reloadView();
   }
 }

@@ -147,13 +147,20 @@ function queueFacts(queue) {
   ];
 }
 
+/** A resync that sends nothing is not stored, so after a restart, the server knows an older date. */
+function describeLastResync({ last_resync, resyncing }) {
+  const pending = resyncing ? "; a resync is pending" : "";
+  if (!last_resync) {
+    return `Never, so the target may lack older objects${pending}`;
+  }
+  return formatUnixTime(last_resync) + (resyncing ? " or later" : "") + pending;
+}
+
 function mirrorCard(mirror) {
-  const pending = mirror.resyncing ? "; a resync is pending" : "";
-  const gap = mirror.last_resync ? "" : ", so the target may lack older objects";
   return card("Mirror", [
     ["Target", mirror.target],
     ...queueFacts(mirror),
-    ["Last resync", formatUnixTime(mirror.last_resync) + gap + pending],
+    ["Last resync", describeLastResync(mirror)],
     ...Object.entries(MIRROR_COUNTS).map(([name, label]) => [
       label,
       mirror[name]?.toLocaleString(),
@@ -192,7 +199,7 @@ function verificationCard(result) {
 function backupFacts({ directory, finished, failure }) {
   return [
     ["Destination", directory],
-    ["Last backup", finished ? formatUnixTime(finished) : "No complete backup"],
+    ["Last successful backup", finished ? formatUnixTime(finished) : "None"],
     ["Last run", failure && bad("Failed")],
   ];
 }
@@ -206,16 +213,16 @@ function backupCard({ backup, cluster }) {
 }
 
 function renderProblems(problems) {
-  const items = [...new Set(problems)].map((text) => element("li", {}, text));
+  const items = [...new Set(problems)].map((text) => element("li", {}, ...withCommands(text)));
   const heading = items.length > 0 ? "Needs attention" : "Nothing needs attention";
-  $("problems").replaceChildren(element("h2", {}, heading), element("ul", {}, ...items));
+  updateChildren($("problems"), [element("h2", {}, heading), element("ul", {}, ...items)]);
 }
 
 function renderStatus(report) {
   const { cluster, mirror, events } = report;
   const problems = [report, ...Object.values(report)].flatMap((section) => section?.problems ?? []);
   renderProblems(report.ready || problems.length > 0 ? problems : [report.unready_reason]);
-  $("facts").replaceChildren(
+  updateChildren($("facts"), [
     serverCard(report),
     ...(report.disks ?? []).map(diskCard),
     bucketCard(report),
@@ -225,31 +232,6 @@ function renderStatus(report) {
     backupCard(report),
     mirror ? mirrorCard(mirror) : "",
     ...(events ? eventCards(events) : []),
-  );
-  $("nodes").replaceChildren(...(cluster ? clusterCards(report) : []));
+  ]);
+  updateChildren($("nodes"), cluster ? clusterCards(report) : []);
 }
-
-/** Return the status. In a cluster, a ping first makes this node contact the other nodes. */
-async function getCurrentStatus() {
-  const first = await getStatus();
-  if (!first.cluster) {
-    return first;
-  }
-  const read = (name) => send("GET", `_zs3/${name}`, { isLogged: false }).catch(() => null);
-  const report = (await read("ping")) ? await getStatus() : first;
-  const lost = report.cluster.lost_blocks > 0 && (await read("lost")); // the problems say so anyway
-  return lost ? { ...report, lost: JSON.parse(lost.text) } : report;
-}
-
-async function loadStatusPage() {
-  $("facts").replaceChildren(); // old facts must not look current
-  $("nodes").replaceChildren();
-  $("problems").replaceChildren("Asking the server...");
-  try {
-    renderStatus(await getCurrentStatus());
-  } catch (error) {
-    renderProblems([`The status is unknown. ${error.message}`]);
-  }
-}
-
-$("refresh").onclick = loadStatusPage;

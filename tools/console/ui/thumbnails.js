@@ -4,10 +4,6 @@ const PREVIEW_BYTES = 64 * 2 ** 10; // how much of a file is read for a thumbnai
 const MAX_IMAGE_BYTES = 32 * 2 ** 20; // for each view, of images that must be loaded in full
 const JPEG_START = "\xff\xd8\xff";
 
-function isImage({ name, size }) {
-  return size > 0 && /\.(avif|gif|ico|jpe?g|png|svg|webp)$/i.test(name);
-}
-
 function isMostlyImages(entries) {
   return entries.filter(isImage).length > entries.length / 2;
 }
@@ -44,7 +40,7 @@ async function loadThumbnail(image, file) {
   }
   view.imageBytes += file.size;
   if (view.imageBytes < MAX_IMAGE_BYTES || view.loadsAllImages) {
-    image.src = presignedUrl(file);
+    image.src = previewUrl(file);
   } else {
     image.replaceWith(icon);
     view.skippedImages.push({ file, icon });

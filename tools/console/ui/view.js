@@ -34,11 +34,12 @@ function newView(hash) {
     access: NO_ACCESS, // see getAccess()
     history: null, // the versions or the deleted files, once they have been listed
     search: null, // the listing of the subfolders, while it is being read
-    filesBelow: null, // the files that this listing has found
+    entriesBelow: null, // the files and folders that this listing has found
     shown: [], // the entries that match the search, in order
     problem: "", // why the list is incomplete
     selectsAll: false, // whether "Select all" is waiting for the rest of the list
     maxRows: ROWS_PER_STEP,
+    checks: new AbortController(), // its signal makes the rows' checks travel together
     imageBytes: 0, // the size of the images that were loaded in full as thumbnails
     skippedImages: [], // {file, icon} for each image beyond MAX_IMAGE_BYTES
     loadsAllImages: false,
@@ -80,15 +81,19 @@ function replaceView(hash) {
   renderPath();
 }
 
-async function loadAccess(loading) {
-  if (loading.folder) {
-    // A policy can deny this request, and still allow listings and uploads.
-    loading.access = await getAccess(loading.folder, { isLogged: false }).catch((error) => ({
-      permissions: permissionsOf(error),
-    }));
-  } else {
-    loading.access = session.access;
+/** Return the access that a denial reports. A policy can deny it, and still allow other requests. */
+function accessDespite(error) {
+  if (error.isOffline || error.status >= 500) {
+    throw error; // the buttons would be missing without a reason
   }
+  return { permissions: permissionsOf(error) };
+}
+
+async function loadAccess(loading) {
+  await completeSession();
+  loading.access = loading.folder
+    ? await getAccess(loading.folder, { isLogged: false }).catch(accessDespite)
+    : session.access;
 }
 
 /** Wait for a part of a view, and then show it, with the reason if that part is missing. */

@@ -15,10 +15,14 @@ const GZIP_TRAILER_BYTES = 8;
 
 /** Download and compress a file. A gzip stream has all that ZIP needs (RFC 1952). */
 async function deflate(file, signal) {
-  const response = file.name.endsWith("/") ? new Response("") : await fetchObject(file, { signal });
-  const compressed = new Response(response.body.pipeThrough(new CompressionStream("gzip")));
   const isLarge = file.size > BLOB_BYTES;
-  const gzip = await (isLarge ? compressed.blob() : compressed.arrayBuffer());
+  function compress(stream) {
+    const compressed = new Response(stream.pipeThrough(new CompressionStream("gzip")));
+    return isLarge ? compressed.blob() : compressed.arrayBuffer();
+  }
+  const gzip = file.name.endsWith("/")
+    ? await compress(new Blob().stream())
+    : await readObject(file, compress, { signal });
   const trailer = gzip.slice(-GZIP_TRAILER_BYTES);
   const [crc, size] = new Uint32Array(isLarge ? await trailer.arrayBuffer() : trailer);
   return { data: gzip.slice(GZIP_HEADER_BYTES, -GZIP_TRAILER_BYTES), crc, size };

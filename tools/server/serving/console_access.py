@@ -10,6 +10,7 @@ from urllib.parse import quote
 from zs3 import (
     ACL,
     ANYONE,
+    PROXY_HEADERS,
     SHOWN,
     TAGS,
     ObjectInfo,
@@ -152,12 +153,26 @@ def forbid_reuse(service: Service, request: Request, response: Response) -> None
     response.headers["Vary"] = "*"  # Cache-Control would pass for the object's own header
 
 
+def can_reach_s3_port(request: Request) -> bool:
+    """Return whether a client has come directly to the console's own port, beside the S3 port.
+
+    Behind a proxy or a mapped port, only the address that the client has used is known to work.
+    The console's port serves the whole S3 API too.
+    """
+    options = request.settings.options
+    if not (request.settings.page and options.get("page_port")):
+        return False
+    is_same_port = request.header("host").endswith(f":{options['page_port']}")
+    is_same_address = options["host"] in (options["page_host"], "0.0.0.0", "::")
+    return is_same_port and is_same_address and PROXY_HEADERS.isdisjoint(request.headers)
+
+
 @when(asks_for_access)
 def show_permissions(service: Service, request: Request, response: Response) -> None:
     """Report what the client may do in the bucket, so the console shows only buttons that work.
 
     A successful signed request also learns its role, and whether the bucket or object is public.
-    On the console's own port, it learns the S3 port too.
+    If it can reach the S3 port beside the console's own port, it learns that port too.
     """
     actions = {"write": "PutObject", "admin": "DeleteObjectVersion"}  # permission -> action to test
     folder = replace(request, key=request.key or request.query.get("prefix", ""))
@@ -168,7 +183,7 @@ def show_permissions(service: Service, request: Request, response: Response) -> 
     if response.status != 200 or request.credential is ANYONE:
         return
     response.headers["x-zs3-role"] = request.credential.role
-    if request.settings.page and request.settings.options.get("page_port"):
+    if can_reach_s3_port(request):
         response.headers["x-zs3-port"] = str(request.settings.options["port"])
     if request.bucket and request.operation:
         with contextlib.suppress(S3Error, OSError):  # without the header, the console says nothing
