@@ -19,8 +19,8 @@ TORN_RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n"
 class Fault:
     """What happens to the requests whose "METHOD TARGET" matches a pattern, until end().
 
-    "delay" holds the request back, "fail" responds with 503, "cut" loses the request, and "drop"
-    loses the server's response. The first `spared` requests pass.
+    "delay" holds the request back, "fail" responds with 503, "deny" with a proxy's own 403, "cut"
+    loses the request, and "drop" loses the server's response. The first `spared` requests pass.
     """
 
     kind: str
@@ -81,6 +81,8 @@ class Relay(http.server.BaseHTTPRequestHandler):
             return TORN_RESPONSE
         if fault.kind == "fail":
             return b"HTTP/1.0 503 Service Unavailable\r\n\r\n" + BUSY
+        if fault.kind == "deny":
+            return b"HTTP/1.0 403 Forbidden\r\n\r\n<html><h1>403 Forbidden</h1></html>"
         if fault.kind == "delay":
             fault.ended.wait()
         with contextlib.closing(http.client.HTTPConnection(self.server.upstream)) as connection:

@@ -223,12 +223,18 @@ def expired_results(trial: Trial) -> Iterator[str]:
 # --- Law 2 ---
 
 
+def count_in(subject: str) -> int:
+    """Return the number of files and folders in "docs/a" or in "2 files in docs/ (a, b)"."""
+    counts = re.findall(r"(\d+) (?:file|folder)", subject)
+    return sum(map(int, counts)) if counts else 1
+
+
 def failed_and_total(report: str) -> tuple[int, int] | None:
     """Return the numbers in the report of an incomplete deletion."""
     if counts := re.search(r"(\d+) of (\d+) failed", report):  # as earlier releases say it
         return int(counts[1]), int(counts[2])
     done, failed = (
-        sum(map(int, re.findall(r"\d+", "".join(re.findall(f"{label}: .*", report)))))
+        sum(map(count_in, re.findall(f"{label}: (.*)", report)))
         for label in ("Deleted", "Not deleted")
     )
     return (failed, done + failed) if failed else None

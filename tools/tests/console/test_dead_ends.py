@@ -107,7 +107,7 @@ def test_space_selects_and_f2_renames_the_row_whose_name_has_the_focus(visit, ro
         assert ("1 selected" in user.tab.text()) == is_selected and not user.dialog()
     user.tab.key("F2")
     user.tab.answer("b", "Rename")
-    user.tab.see("Renamed: 1 file.")
+    user.tab.see("Renamed: docs/a to docs/b.")
     assert root.keys() == ["b"]
 
 
@@ -132,3 +132,14 @@ def test_an_archive_that_would_lack_a_file_is_not_saved(visit_by_proxy, proxy, r
     proxy.add("fail", "GET /docs/f/b")
     user.act_on("f", "Download")
     assert "Nothing was downloaded.\ndocs/f/b: Reduce your request rate." in user.dialog()
+
+
+def test_buttons_are_not_missing_without_a_reason(visit_by_proxy, proxy, root):
+    root.put("f/a").ok()
+    tab = visit_by_proxy("").tab
+    busy = proxy.add("fail", "versioning")
+    tab.click("docs")
+    tab.see("Reduce your request rate.")
+    busy.end()
+    tab.click("Try again")
+    tab.see("New folder")

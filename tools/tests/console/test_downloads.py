@@ -70,3 +70,21 @@ def test_a_file_with_a_content_encoding_is_downloaded_as_it_is_stored(
     tab.select("b")
     with zipfile.ZipFile(*tab.download(tmp_path / "together")) as archive:
         assert archive.read("a.gz") == body
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("disposition", "name"),
+    [
+        ('attachment; filename="a b.txt"', "a b.txt"),
+        ("attachment; filename=e.txt; filename*=UTF-8''%C3%A9.txt", "é.txt"),
+        ("inline", "key"),
+    ],
+)
+def test_a_file_is_downloaded_under_the_name_in_its_content_disposition(
+    tab: Tab, s3: Any, tmp_path: Path, disposition: str, name: str
+) -> None:
+    s3.put_object(Bucket="photos", Key="key", Body=b"x", ContentDisposition=disposition)
+    tab.click("photos")
+    tab.select("key")
+    assert [path.name for path in tab.download(tmp_path / "saved")] == [name]

@@ -54,7 +54,7 @@ def test_a_move_replaces_no_file_in_the_destination(tab: Tab, s3: Any) -> None:
     tab.click("b")
     tab.wait("$('list').rows.length === 1")
     tab.click("Move here")
-    tab.see("1 of 2 will be left out.\nphotos/a/2: That name already exists.")
+    tab.see("1 of 2 will be left out.\nphotos/a/2: photos/b/2 already exists.")
     assert object_keys(s3) == ["a/1", "a/2", "b/2"]
     tab.click("Move")
     settle(tab)

@@ -36,7 +36,8 @@ def test_cancel_stops_a_deletion_after_its_first_batch(visit_by_proxy, proxy, ro
     user.tab.click("Delete")
     user.tab.see("Deleting: 0 of 799")
     cancel_during(user, held)
-    assert "Canceled.\nDeleted: 100 files.\nNot deleted: 699 files." in user.dock()
+    assert "Canceled.\nDeleted: 100 files in docs/f/ (0000, 0001, 0002 and 97 more)." in user.dock()
+    assert "\nNot deleted: 699 files in docs/f/ (0100, " in user.dock()
     assert len(root.keys()) == 699
 
 
@@ -50,7 +51,7 @@ def test_a_canceled_deletion_can_be_undone(visit_by_proxy, proxy, root, docs_ser
     cancel_during(user, held)
     assert len(root.keys()) == 1
     user.click("Undo")
-    assert "Restored: 100 files." in user.dock() and len(root.keys()) == 101
+    assert "Restored: 100 files in docs/f/" in user.dock() and len(root.keys()) == 101
 
 
 def test_a_canceled_rename_leaves_each_file_under_one_name(
@@ -62,7 +63,8 @@ def test_a_canceled_rename_leaves_each_file_under_one_name(
     held = proxy.add("delay", "PUT /docs/g/")
     user.tab.answer("g", "Rename")
     cancel_during(user, held, 4)
-    assert "Canceled.\nRenamed: 4 files.\nNot renamed: 5 files." in user.dock()
+    assert "Canceled.\nRenamed: 4 files in docs/f/" in user.dock()
+    assert "to docs/g/.\nNot renamed: 5 files in docs/f/" in user.dock()
     assert (len(root.keys("g/")), len(root.keys("f/"))) == (4, 5)
 
 
@@ -73,7 +75,7 @@ def test_a_late_cancel_says_that_all_was_done(visit_by_proxy, proxy, root):
     held = proxy.add("delay", "DELETE")
     user.tab.click("Delete")
     cancel_during(user, held)
-    assert "It was too late to cancel. Deleted: 1 file." in user.dock() and root.keys() == []
+    assert "It was too late to cancel. Deleted: docs/a." in user.dock() and root.keys() == []
 
 
 def test_the_wait_for_a_server_that_hangs_can_be_ended(visit_by_proxy, proxy, root):
@@ -101,7 +103,9 @@ def test_an_upload_that_is_canceled_on_its_way_is_unknown(visit_by_proxy, proxy)
     user.tab.run("void upload([...'abcdef'].map(name => [name, new File(['new'], name)]))")
     held.wait(4)
     user.tab.click("Cancel")
-    user.tab.see("Not uploaded: 2 files.\nUnknown whether uploaded: 4 files.\ndocs/a")
+    user.tab.see(
+        "Not uploaded: 2 files in docs/ (e, f).\nUnknown whether uploaded: 4 files.\ndocs/a"
+    )
 
 
 # --- Failures ---
@@ -163,7 +167,7 @@ def test_undo_leaves_a_file_that_another_client_has_deleted_again(visit, root):
     root.on_key("DELETE", "a", {"versionId": marker}).ok()
     root.delete("a").ok()
     user.click("Undo")
-    assert "Another client has changed it" in user.dialog() and root.keys() == []
+    assert "It has been changed meanwhile." in user.dialog() and root.keys() == []
 
 
 def test_a_bucket_stays_if_it_is_unknown_whether_its_files_have_gone(visit_by_proxy, proxy, root):
@@ -194,9 +198,9 @@ def test_a_deletion_in_the_viewer_shows_its_undo_beside_the_next_file(visit, roo
     user = visit("docs/")
     for button in ("a", "Delete"):
         user.click(button)
-    assert user.dialog().startswith("b") and "Deleted: 1 file." in user.dialog()
+    assert user.dialog().startswith("b") and "Deleted: docs/a." in user.dialog()
     user.tab.click("Undo")
-    user.tab.see("Restored: 1 file.")
+    user.tab.see("Restored: docs/a.")
     assert root.keys() == ["a", "b"]
 
 
@@ -221,7 +225,10 @@ def test_settings_stay_open_until_the_server_has_answered(visit_by_proxy, proxy,
     assert "Settings of docs" in user.dialog() and "Saving" in user.dialog()
     held.end()
     settle(user.tab)
-    assert not user.dialog() and "Saved: removal of public statements." in user.dock()
+    assert (
+        not user.dialog()
+        and "Saved: removal of public statements to the bucket docs." in user.dock()
+    )
     assert not is_public(root, "open/a")
 
 
@@ -231,12 +238,32 @@ def test_settings_keep_their_edits_after_a_failure(visit_by_proxy, proxy, root, 
     user.toggle(0)
     lost = proxy.add(fault, "DELETE")
     user.click("Save")
-    assert "Saved: versioning.\nUnknown whether saved: removal of public" in user.dialog()
+    assert "Saved: versioning to the bucket docs.\nUnknown whether saved: removal" in user.dialog()
     lost.end()
     user.toggle(0)  # back to what the form first showed, which is no longer what is stored
     user.click("Save")
     assert not user.dialog() and not is_public(root, "open/a")
     assert b"Suspended" in root.on_bucket("GET", "versioning").body
+
+
+def test_the_summary_follows_a_save_whose_last_response_is_lost(visit_by_proxy, proxy, root):
+    set_versioning(root, "Enabled")
+    user = visit_by_proxy("docs/")
+    user.click("Settings")
+    user.type("7")
+    user.toggle(1)
+    proxy.add("drop", r"PUT /docs\?policy")
+    user.click("Save")
+    assert "Unknown whether saved: public access." in user.dialog()
+    assert "previous versions after 7 days" in user.dialog() and "Allow anyone:" in user.dialog()
+
+
+@pytest.mark.parametrize("state", ["Enabled", "Suspended"])
+def test_settings_say_whether_versioning_is_suspended(visit, root, state):
+    set_versioning(root, state)
+    user = visit("docs/")
+    user.click("Settings")
+    assert ("Versioning is suspended." in user.dialog()) == (state == "Suspended")
 
 
 def test_giving_up_on_versioning_after_a_failure_does_not_suspend_it(visit_by_proxy, proxy, root):
@@ -256,7 +283,7 @@ def test_a_new_bucket_whose_settings_failed_can_be_finished(visit_by_proxy, prox
     user.type("fresh")
     lost = proxy.add("fail", r"PUT /fresh\?versioning")
     user.click("New bucket")
-    assert "Saved: the new bucket." in user.dialog()
+    assert "Saved: the new bucket fresh." in user.dialog()
     lost.end()
     user.click("New bucket")
     assert not user.dialog()
@@ -289,15 +316,25 @@ def test_a_user_whose_response_was_lost_gets_a_working_secret_key(visit_by_proxy
     root.using(("user", "laptop", secret)).put("a").ok()
 
 
+def test_a_new_users_folder_is_trimmed(visit, root):
+    user = visit("")
+    for button in ("Users", "Add user"):
+        user.click(button)
+    user.type("laptop", "docs", " team ")
+    user.click("Add")
+    secret = user.tab.run("document.querySelector('dialog .secret textarea').value")
+    root.using(("user", "laptop", secret)).put("team/a").ok()
+
+
 def test_a_rejected_name_stays_in_its_form(visit, root):
     for key in "ab":
-        root.put(key).ok()
+        root.put(key, key.encode()).ok()
     user = visit("docs/")
     user.rename("a", "b")
-    assert "That name already exists." in user.dialog()
+    assert "docs/b already exists." in user.dialog()
     assert user.tab.run("document.querySelector('dialog input').value") == "b"
     user.tab.answer(" ", "Rename")
     assert user.tab.run("document.querySelector('dialog input:invalid') !== null")
     user.tab.answer("c", "Rename")
-    user.tab.see("Renamed: 1 file.")
+    user.tab.see("Renamed: docs/a to docs/c.")
     assert root.keys() == ["b", "c"]

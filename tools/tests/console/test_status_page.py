@@ -1,6 +1,7 @@
 """The status page of the web console, in headless Chromium."""
 
 import contextlib
+import os
 import time
 from pathlib import Path
 
@@ -8,10 +9,11 @@ import pytest
 
 from ports import reserve_port
 from support.browser import Browser, Tab
-from support.corruption import flip_bit
+from support.corruption import find_file, flip_bit
 from support.eviction import copy_in
-from support.servers import ACL, NODE, Server, distributed, run_zs3, wait_for_peers
+from support.servers import ACL, NODE, Server, distributed, run_zs3, wait_for_peers, wait_until
 from support.signatures import ADMIN, READER
+from tools.tests.console.situations import set_versioning
 
 pytestmark = pytest.mark.slow
 
@@ -111,7 +113,10 @@ def test_an_admin_sees_the_last_backup(browser: Browser, tmp_path: Path) -> None
         done = run_zs3("backup", str(tmp_path / "backups"), f"--data-dir={server.data}")
         assert done.returncode == 0, done.stderr
         refresh_until(tab, str(tmp_path / "backups"))
-        assert "None recorded" not in tab.text() and "No complete backup" not in tab.text()
+        assert (
+            "None recorded" not in tab.text() and "Last successful backup\nNone" not in tab.text()
+        )
+        assert "Last successful backup" in tab.text()
 
 
 @pytest.mark.heavy
@@ -175,3 +180,100 @@ def test_an_admin_sees_what_a_bucket_evicts(browser: Browser, tmp_path: Path) ->
         for text in ("900", "50% of 2 reads", "2 objects", "No reads"):
             assert text in tab.text()
         assert fits(tab, "phone")
+
+
+@pytest.mark.heavy
+def test_the_status_refreshes_by_itself_and_by_its_link(visit_by_proxy, proxy) -> None:
+    tab = visit_by_proxy("").tab
+    tab.click("Status")
+    tab.see("Nothing needs attention")
+    offline = proxy.add("cut")
+    tab.see("The status is unknown. The server is not responding.")
+    assert "Ready" not in tab.text()
+    offline.end()
+    tab.see("Nothing needs attention")
+    proxy.add("delay")
+    tab.click("Status")
+    tab.see("Asking the server")
+
+
+@pytest.mark.heavy
+def test_a_corrupted_previous_version_is_named_by_its_key(browser: Browser, tmp_path: Path) -> None:
+    with Server(ACL, "--bucket=docs", data=tmp_path / "data") as server:
+        with contextlib.closing(server.client("docs")) as root:
+            set_versioning(root, "Enabled")
+            version = root.put("a `b` c", b"previous").ok().headers["x-amz-version-id"]
+            root.put("a `b` c", b"current").ok()
+            flip_bit(find_file(server.data, b"previous"))
+            assert root.get("a `b` c", {"versionId": version}).status == 500
+        tab = signed_in(browser, server)
+        for _ in ("found by a read", "found by the command"):
+            tab.click("Status")
+            tab.see(f"docs/a `b` c (version {version})")
+            text = tab.text().replace("`b`", "")
+            assert ".versions" not in text and "--repair" not in text
+            assert "zs3 verify" in text and "`" not in text
+            run_zs3("verify", f"--data-dir={server.data}")
+
+
+@pytest.mark.heavy
+def test_a_mirrors_problem_and_last_resync_read_well(browser: Browser, tmp_path: Path) -> None:
+    limited = (ACL, "--extension=usage", "--quota=docs=1K", "--bucket=docs")
+    with Server(*limited, data=tmp_path / "target") as target:
+        url = f"http://{ADMIN[1]}:{ADMIN[2]}@127.0.0.1:{target.port}"
+        flags = (ACL, "--bucket=docs", "--extension=mirror", f"--mirror={url}")
+        with Server(*flags, data=tmp_path / "data") as server:
+            tab = signed_in(browser, server)
+            tab.click("Status")
+            refresh_until(tab, "caught up")
+            assert "or later" not in tab.text()
+            with contextlib.closing(server.client("docs")) as root:
+                root.put("large", bytes(9999)).ok()
+            refresh_until(tab, "The mirror could not send 1 change.")
+            assert ".." not in tab.text()
+    with Server(*flags, data=tmp_path / "data") as server:
+        tab = signed_in(browser, server)
+        tab.click("Status")
+        tab.see("or later; a resync is pending")
+
+
+@pytest.mark.heavy
+def test_an_outage_of_a_cluster_is_explained_and_ends_without_a_reload(
+    browser: Browser, tmp_path: Path
+) -> None:
+    pytest.importorskip("blake3", reason="blake3 is not installed")
+
+    def start(name: str, *flags: str) -> Server:
+        node = Server(ACL, "--gossip-interval-ms=200", *flags, data=tmp_path / name, prelude=NODE)
+        return stack.enter_context(node)
+
+    with contextlib.ExitStack() as stack:
+        first = start("a", *distributed([]))
+        second, third = (start(name, *distributed([first])) for name in "bc")
+        wait_for_peers([first, second, third])
+        with contextlib.closing(first.client("docs")) as root:
+            root.on_bucket("PUT").ok()
+            for number in range(40):
+                root.put(str(number), os.urandom(5632)).ok()
+            wait_until(lambda: root.request("GET", "/_zs3/ready", "replicated=true").status == 200)
+        uploader = signed_in(browser, first)
+        uploader.click("docs")
+        watcher = signed_in(browser, first)
+        watcher.click("Status")
+        third.kill()
+        refresh_until(watcher, "Blocks with too few copies: 40.")
+        assert "All can be read" in watcher.text()
+
+        second.kill()
+        refresh_until(watcher, "no quorum")
+        assert "Blocks with too few copies: at least" in watcher.text()
+        assert "All can be read" not in watcher.text()
+        uploader.run("void upload([['new', new File(['new'], 'new')]])")
+        uploader.see("The cluster has no quorum. Unreachable cluster nodes: 127.0.0.1:")
+
+        late = signed_in(browser, first)
+        late.see("Not ready")
+        start("b", *distributed([first]), f"--port={second.port}")
+        refresh_until(late, "2 of 3")
+        late.click("Back")
+        late.see("New bucket")

@@ -263,3 +263,23 @@ def test_a_file_that_was_copied_in_can_be_restored(tab: Tab, s3: Any, data: Path
         tab.click(name)
         settle(tab)
     assert s3.get_object(Bucket="photos", Key="a")["Body"].read() == b"copied in"
+
+
+@pytest.mark.slow
+def test_on_a_phone_no_deleted_files_name_breaks_inside_its_extension(phone: Tab, s3: Any) -> None:
+    s3.put_bucket_versioning(Bucket="photos", VersioningConfiguration={"Status": "Enabled"})
+    for length in range(5, 25):
+        s3.put_object(Bucket="photos", Key=f"{'n' * length}.jpeg", Body=bytes(2000))
+        s3.delete_object(Bucket="photos", Key=f"{'n' * length}.jpeg")
+    phone.click("photos")
+    phone.click("Deleted files")
+    phone.see("20 deleted files")
+    lines = phone.run("""[...$("list").querySelectorAll("bdi")].map((name) => {
+        const texts = document.createTreeWalker(name, NodeFilter.SHOW_TEXT);
+        while (texts.nextNode());
+        const extension = new Range();
+        extension.setStart(texts.currentNode, texts.currentNode.length - ".jpeg".length);
+        extension.setEnd(texts.currentNode, texts.currentNode.length);
+        return extension.getClientRects().length;
+    })""")
+    assert set(lines) == {1}

@@ -4,20 +4,16 @@ from typing import Any
 
 import pytest
 
-from support.browser import Tab
+from support.browser import Browser, Tab
 from tools.tests.console.pages import SCRIPT, object_keys
-
-PIXEL = (  # a GIF
-    b"GIF89a\1\0\1\0\x80\0\0\0\0\0\xff\xff\xff!\xf9\4\1\0\0\0\0,\0\0\0\0\1\0\1\0\0\2\2D\1\0;"
-)
+from tools.tests.console.samples import PIXEL, SVG, sample_files, see_previews
 
 
 @pytest.mark.heavy
 def test_previews_never_run_scripts(tab: Tab, s3: Any) -> None:
-    svg = f"<svg xmlns='http://www.w3.org/2000/svg' onload=\"document.title='run'\">{SCRIPT}</svg>"
     for key, kind, body, shown in (
         ("a.html", "text/html", SCRIPT, "pre"),
-        ("a.svg", "image/svg+xml", svg, "img"),
+        ("a.svg", "image/svg+xml", SVG, "img"),
         ("a.gif", "image/gif", PIXEL, "img"),
         ("b.gif", "", PIXEL, "img"),
         ("binary", "text/plain", b"\0\1", ""),
@@ -199,3 +195,23 @@ def test_a_text_in_another_encoding_has_a_preview(
     tab.click("photos")
     tab.click("a")
     assert tab.wait("document.querySelector('.viewer pre')?.textContent") == shown
+
+
+@pytest.mark.heavy
+def test_files_with_the_default_type_of_an_sdk_have_previews(tab: Tab, s3: Any) -> None:
+    for name, content in sample_files(tab).items():
+        s3.put_object(Bucket="photos", Key=name, Body=content)
+    tab.click("photos")
+    tab.wait("[...$('list').querySelectorAll('img')].filter(it => it.naturalWidth).length === 2")
+    see_previews(tab)
+
+
+@pytest.mark.slow
+def test_an_svg_whose_type_is_guessed_never_runs_as_the_console(
+    tab: Tab, browser: Browser, s3: Any
+) -> None:
+    s3.put_object(Bucket="photos", Key="a.svg", Body=SVG)
+    tab.click("photos")
+    tab.click("a.svg")
+    opened = Tab(browser, tab.wait("document.querySelector('.viewer details a')?.href"))
+    assert opened.run("[document.contentType, origin]") == ["image/svg+xml", "null"]
