@@ -28,7 +28,7 @@ def firefox(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Firefox]:
 
 @pytest.fixture
 def open_docs(firefox: Firefox, docs_server, root: Client):
-    """A function that opens the bucket docs. The test fails if a script throws an exception."""
+    """A function that opens the bucket docs. The test fails if a script has a bug."""
     tabs = []
 
     def open_tab(host: str = "") -> FirefoxTab:
@@ -42,8 +42,9 @@ def open_docs(firefox: Firefox, docs_server, root: Client):
     yield open_tab
     for tab in tabs:
         tab.call("browsingContext.close")
-    logged = [event["params"] for event in firefox.events if event["method"] == "log.entryAdded"]
-    assert not [entry for entry in logged if entry["type"] == "javascript"]
+    # Firefox also logs the errors that the console has shown to the user.
+    logged = [entry["text"] for entry in firefox.received("log.entryAdded")]
+    assert not [text for text in logged if text.startswith(("TypeError", "ReferenceError"))]
 
 
 def downloaded(firefox: Firefox, name: str) -> Path:
@@ -117,14 +118,32 @@ def test_a_large_download_is_left_to_the_browser(open_docs, firefox, docs_server
     assert downloaded(firefox, "huge").stat().st_size == 65 * 2**20
 
 
-def test_the_download_of_a_corrupted_file_names_the_cause(open_docs, firefox, docs_server, root):
+@pytest.fixture
+def rotten(docs_server, root: Client) -> None:
+    """A corrupted file, whose download the server breaks off, and an intact file."""
     root.put("rotten", os.urandom(3 * 2**20)).ok()
+    root.put("other").ok()
     flip_bit(Path(docs_server.data_dir, "docs", "rotten"))
+
+
+@pytest.mark.parametrize("names", ["rotten", "rotten other"], ids=["alone", "archive"])
+def test_a_download_that_breaks_off_is_not_saved(open_docs, firefox, rotten, names):
     tab = open_docs()
-    tab.select("rotten")
+    for name in names.split():
+        tab.select(name)
     tab.click("Download")
     tab.see("docs/rotten: The object's file is corrupted")
-    assert not list(firefox.downloads.glob("rotten*"))
+    assert not firefox.received("browsingContext.downloadEnd")
+
+
+def test_firefox_notices_if_a_download_that_is_left_to_it_breaks_off(open_docs, firefox, rotten):
+    """The list only claims the size, and the check must not read as far as the verdict."""
+    tab = open_docs()
+    tab.select("rotten")
+    tab.run("[...selection][0].size = 2 ** 30; checkSendable = () => {}")
+    tab.click("Download")
+    wait_until(lambda: firefox.received("browsingContext.downloadEnd"))
+    assert firefox.received("browsingContext.downloadEnd")[0]["status"] != "complete"
 
 
 def test_files_without_a_content_type_have_previews(open_docs, root):

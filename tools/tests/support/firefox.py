@@ -27,6 +27,7 @@ PREFERENCES = {
 }
 TEXT_FRAME = 0x81
 MASKED = 0x80
+MASK_BYTE = 1  # Firefox rejects a mask of zeros
 
 
 class WebSocket:
@@ -45,9 +46,12 @@ class WebSocket:
 
     def send(self, text: str) -> None:
         payload = text.encode()
-        mask = 0  # leaves the payload as it is
-        head = struct.pack(">BBQI", TEXT_FRAME, MASKED | 127, len(payload), mask)
-        self._socket.sendall(head + payload)
+        if len(payload) < 126:
+            head = struct.pack(">BB", TEXT_FRAME, MASKED | len(payload))
+        else:
+            head = struct.pack(">BBH", TEXT_FRAME, MASKED | 126, len(payload))
+        masked = bytes(byte ^ MASK_BYTE for byte in payload)
+        self._socket.sendall(head + bytes([MASK_BYTE] * 4) + masked)
 
     def receive(self) -> str:
         kind, length = self._file.read(2)
@@ -62,7 +66,7 @@ class WebSocket:
 
 
 class Firefox:
-    """A session of Firefox, which saves files in `downloads`. `events` collects what pages log."""
+    """A session of Firefox, which saves files in `downloads`. `events` has logs and downloads."""
 
     def __init__(self, connection: WebSocket, downloads: Path) -> None:
         self.downloads = downloads
@@ -70,9 +74,14 @@ class Firefox:
         self._connection = connection
         self._number = 0
         self.call("session.new", capabilities={})
-        self.call("session.subscribe", events=["log.entryAdded"])
+        self.call("session.subscribe", events=["log.entryAdded", "browsingContext.downloadEnd"])
         counters = f"() => {{ {COUNT_HASH_CHANGES} {COUNT_REQUESTS} }}"
         self.call("script.addPreloadScript", functionDeclaration=counters)
+
+    def received(self, method: str) -> list[dict[str, Any]]:
+        """Return the parameters of all events of one kind."""
+        self.call("session.status")  # receives events, too
+        return [event["params"] for event in self.events if event["method"] == method]
 
     def call(self, method: str, **parameters: Any) -> Any:
         """Send a command and return its result."""
@@ -144,17 +153,12 @@ class FirefoxTab(Page):
     @contextlib.contextmanager
     def loading(self) -> Iterator[None]:
         """After the block, wait until a new page has loaded."""
-        events = self._firefox.events
-        wanted = {"events": ["browsingContext.load"], "contexts": [self._context]}
+        load = "browsingContext.load"
+        wanted = {"events": [load], "contexts": [self._context]}
         subscription = self._firefox.call("session.subscribe", **wanted)["subscription"]
-        before = len(events)
+        before = len(self._firefox.received(load))
         yield
-
-        def has_loaded() -> bool:
-            self._firefox.call("session.status")  # receives events, too
-            return any(event["method"] == "browsingContext.load" for event in events[before:])
-
-        wait_until(has_loaded)
+        wait_until(lambda: len(self._firefox.received(load)) > before)
         self._firefox.call("session.unsubscribe", subscriptions=[subscription])
 
 
