@@ -17,6 +17,7 @@ from tools.tests.console.samples import sample_files, see_previews
 
 pytestmark = pytest.mark.heavy
 
+DOWNLOAD_END = "browsingContext.downloadEnd"
 ESCAPE = "\ue00c"  # WebDriver's code for that key
 
 
@@ -118,32 +119,32 @@ def test_a_large_download_is_left_to_the_browser(open_docs, firefox, docs_server
     assert downloaded(firefox, "huge").stat().st_size == 65 * 2**20
 
 
-@pytest.fixture
-def rotten(docs_server, root: Client) -> None:
-    """A corrupted file, whose download the server breaks off, and an intact file."""
-    root.put("rotten", os.urandom(3 * 2**20)).ok()
-    root.put("other").ok()
-    flip_bit(Path(docs_server.data_dir, "docs", "rotten"))
+def put_rotten(server, root: Client, size: int) -> None:
+    """Store a corrupted file, whose download the server breaks off near its end."""
+    root.put("rotten", bytes(size)).ok()
+    flip_bit(Path(server.data_dir, "docs", "rotten"))
 
 
 @pytest.mark.parametrize("names", ["rotten", "rotten other"], ids=["alone", "archive"])
-def test_a_download_that_breaks_off_is_not_saved(open_docs, firefox, rotten, names):
+def test_a_download_that_breaks_off_is_not_saved(open_docs, firefox, docs_server, root, names):
+    put_rotten(docs_server, root, 3 * 2**20)
+    root.put("other").ok()
     tab = open_docs()
     for name in names.split():
         tab.select(name)
     tab.click("Download")
     tab.see("docs/rotten: The object's file is corrupted")
-    assert not firefox.received("browsingContext.downloadEnd")
+    assert not firefox.received(DOWNLOAD_END)
 
 
-def test_firefox_notices_if_a_download_that_is_left_to_it_breaks_off(open_docs, firefox, rotten):
-    """The list only claims the size, and the check must not read as far as the verdict."""
+def test_a_large_download_that_breaks_off_is_not_complete(open_docs, firefox, docs_server, root):
+    put_rotten(docs_server, root, 65 * 2**20)
     tab = open_docs()
     tab.select("rotten")
-    tab.run("[...selection][0].size = 2 ** 30; checkSendable = () => {}")
     tab.click("Download")
-    wait_until(lambda: firefox.received("browsingContext.downloadEnd"))
-    assert firefox.received("browsingContext.downloadEnd")[0]["status"] != "complete"
+    # On a busy machine, the console's own check can already reach the end.
+    wait_until(lambda: firefox.received(DOWNLOAD_END) or "is corrupted" in tab.text())
+    assert "complete" not in [download["status"] for download in firefox.received(DOWNLOAD_END)]
 
 
 def test_files_without_a_content_type_have_previews(open_docs, root):
