@@ -29,7 +29,7 @@ def test_move_here_finishes_a_move_whose_deletion_failed(visit_by_proxy, proxy, 
 
 def test_a_copy_from_before_a_reload_is_replaced_after_a_question(visit, root):
     root.put("a", b"content", x_amz_meta_note="n", x_amz_tagging="t=1").ok()
-    root.copy("/docs/a", "to/a").ok()
+    root.copy("a", "to/a").ok()
     user = visit("docs/")
     start_move(user, "a")
     assert "same content and metadata. It will be replaced:\ndocs/to/a" in user.dialog()

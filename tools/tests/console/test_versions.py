@@ -104,7 +104,7 @@ def test_undo_restores_only_the_files_that_were_just_deleted(
     tab.click("photos")
     tab.select("f")
     tab.click("Delete")
-    tab.see("Deleted: 2 files.")
+    tab.see("Deleted: 2 files in photos/f/ (a, b).")
     assert object_keys(s3) == []
     tab.click("Undo")
     tab.wait("$('list').rows.length === 1")
