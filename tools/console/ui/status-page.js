@@ -127,12 +127,10 @@ function evictionCard([name, numbers]) {
   ]);
 }
 
-function queueState(queue) {
-  if (queue.online === false) {
-    return bad("Failing");
-  }
-  const state = queue.online ? "Online" : "Not contacted yet";
-  return queue.caught_up ? `${state}, caught up` : state;
+function queueState({ online, caught_up }) {
+  const states = { true: "Online", false: "Failing" };
+  const text = (states[online] ?? "Not contacted yet") + (caught_up ? ", caught up" : "");
+  return online === false ? bad(text) : text;
 }
 
 function queueFacts(queue) {

@@ -72,11 +72,11 @@ def test_a_search_finds_files_in_subfolders(tab: Tab, s3: Any) -> None:
     tab.click("photos")
     tab.see("cats")
     tab.write("$('filter')", "cat")
-    tab.wait(f"{labels} === 'cats,a/b/Cat 1,cat 2,cats/cat'")
+    tab.wait(f"{labels} === 'a/cat,cats,a/b/Cat 1,cat 2,cats/cat'")
     tab.click("a/b/Cat 1")
     tab.click("Rename")
     tab.answer("cat 3", "Rename")
-    tab.wait(f"{labels} === 'cats,a/b/cat 3,cat 2,cats/cat'")
+    tab.wait(f"{labels} === 'a/cat,cats,a/b/cat 3,cat 2,cats/cat'")
     tab.select("a/b/cat 3")
     tab.click("Move")
     tab.write("$('filter')", "to")
@@ -120,8 +120,10 @@ def test_thumbnails_need_only_the_first_bytes_of_photos(
     )
     assert received < 9 * 70_000
     tab.see("1 thumbnail skipped to save 38.1 MiB")
+    # The file is no image, so its element stays only until the browser has noticed that.
+    tab.run("$('list').addEventListener('error', ({target}) => window.failed = target.src, true)")
     tab.click("Load all")
-    tab.wait("document.querySelectorAll('#list img[src]').length === 9")
+    tab.wait("window.failed?.includes('large.png')")
     assert "skipped" not in tab.text()
 
 

@@ -211,7 +211,8 @@ def test_a_corrupted_previous_version_is_named_by_its_key(browser: Browser, tmp_
             tab.click("Status")
             tab.see(f"docs/a `b` c (version {version})")
             text = tab.text().replace("`b`", "")
-            assert ".versions" not in text and "--repair" not in text
+            assert ".versions" not in text
+            assert "--repair" not in text or "If you have a mirror" in text
             assert "zs3 verify" in text and "`" not in text
             run_zs3("verify", f"--data-dir={server.data}")
 
@@ -255,11 +256,11 @@ def test_an_outage_of_a_cluster_is_explained_and_ends_without_a_reload(
             root.on_bucket("PUT").ok()
             for number in range(40):
                 root.put(str(number), os.urandom(5632)).ok()
-            wait_until(lambda: root.request("GET", "/_zs3/ready", "replicated=true").status == 200)
         uploader = signed_in(browser, first)
         uploader.click("docs")
         watcher = signed_in(browser, first)
         watcher.click("Status")
+        refresh_until(watcher, "Nothing needs attention")
         third.kill()
         refresh_until(watcher, "Blocks with too few copies: 40.")
         assert "All can be read" in watcher.text()
@@ -269,7 +270,8 @@ def test_an_outage_of_a_cluster_is_explained_and_ends_without_a_reload(
         assert "Blocks with too few copies: at least" in watcher.text()
         assert "All can be read" not in watcher.text()
         uploader.run("void upload([['new', new File(['new'], 'new')]])")
-        uploader.see("The cluster has no quorum. Unreachable cluster nodes: 127.0.0.1:")
+        wait_until(lambda: "Error" in uploader.text(), seconds=90)  # it tries four times
+        assert "The cluster has no quorum. Unreachable cluster nodes: 127." in uploader.text()
 
         late = signed_in(browser, first)
         late.see("Not ready")

@@ -26,8 +26,8 @@ def test_previews_never_run_scripts(tab: Tab, s3: Any) -> None:
         tab.run("location.hash = ''")
         tab.click("photos")
         tab.click(key)
-        tab.wait("document.querySelector('dialog details') !== null")
-        details = tab.run("document.querySelector('dialog details').textContent")
+        tab.wait("document.querySelector('dialog .content details') !== null")
+        details = tab.run("document.querySelector('dialog .content details').textContent")
         assert f"note: {SCRIPT}" in details
         if shown == "pre":
             text = tab.run("document.querySelector('dialog pre').lastChild.textContent")
@@ -127,8 +127,8 @@ def test_back_closes_a_file_then_leaves_its_folder(tab: Tab, s3: Any) -> None:
 def details(tab: Tab, name: str) -> dict[str, list[str]]:
     """Open a file, and return the lines of each of its details."""
     tab.click(name)
-    tab.wait("document.querySelector('dialog details') !== null")
-    facts = tab.run("""document.querySelector("details").open = true;
+    tab.wait("document.querySelector('dialog .content details') !== null")
+    facts = tab.run("""document.querySelector(".content details").open = true;
         [...document.querySelectorAll("dialog dt")]
             .map(label => [label.innerText, label.nextSibling.innerText])""")
     tab.click("Close")
