@@ -83,7 +83,7 @@ def test_a_search_finds_files_in_subfolders(tab: Tab, s3: Any) -> None:
     tab.click("to")
     tab.see("dog")
     tab.click("Move here")
-    tab.see("cat 3")
+    tab.see("Moved: photos/a/b/cat 3 to photos/to/.")
     assert object_keys(s3) == ["a/b/dog", "a/cat/", "cat 2", "cats/cat", "to/cat 3", "to/dog"]
 
 
