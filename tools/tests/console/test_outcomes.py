@@ -253,7 +253,8 @@ def test_the_summary_follows_a_save_whose_last_response_is_lost(visit_by_proxy, 
     user.type("7")
     user.toggle(1)
     proxy.add("drop", r"PUT /docs\?policy")
-    user.click("Save")
+    for _ in ("the form", "the question about the days"):
+        user.click("Save")
     assert "Unknown whether saved: public access." in user.dialog()
     assert "previous versions after 7 days" in user.dialog() and "Allow anyone:" in user.dialog()
 
