@@ -1,7 +1,6 @@
 """The bucket settings and Object Locks that a merge or a repair must never weaken."""
 
 import contextlib
-import time
 from collections.abc import Mapping, Sequence
 
 import zs3
@@ -42,11 +41,11 @@ def bucket_settings(log: Log, bucket: str) -> dict[str, str]:
     return dict((log.bucket(bucket) or {}).get("settings", {}))
 
 
-def is_locked(value: Value) -> bool:
+def is_locked(value: Value, now: float) -> bool:
     """Return whether a version has a legal hold, or a retention period that has not expired."""
     headers = value["info"].get("headers", {})
     _mode, _, retain_until = headers.get(RETENTION, "").partition(" ")
-    return bool(headers.get(LEGAL_HOLD) == "ON" or retain_until > zs3.iso_date(time.time()))
+    return bool(headers.get(LEGAL_HOLD) == "ON" or retain_until > zs3.iso_date(now))
 
 
 def weakens_lock(header: str, old: str, new: str) -> bool:

@@ -93,11 +93,12 @@ class Merge:
     of ours that the cluster does not get is *set aside* for the operator."""
 
     def __init__(
-        self, own: Log, kept: ReplaceableLog, send_blocks: Callable[[Value], bool]
+        self, own: Log, kept: ReplaceableLog, send_blocks: Callable[[Value], bool], now: float
     ) -> None:
         self.own = own
         self.kept = kept
         self.send_blocks = send_blocks
+        self.now = now  # decides which retention periods have ended
         self.is_move = own.cluster != kept.cluster  # a single node moves into another cluster
         self.fork = UNRELATED if self.is_move else last_common_position(own, kept)
         # The prefix of this merge's command IDs. In a move, it has this node's ID, which lets
@@ -454,7 +455,7 @@ class Merge:
         # Otherwise, the cluster must be known not to have changed the key: `is_untouched`.
         if is_null and (their_null_version := self.kept.find(state.bucket, state.key, "null")):
             their_value = their_null_version.value
-            return state.is_untouched and not is_locked(their_value)
+            return state.is_untouched and not is_locked(their_value, self.now)
         return state.is_untouched
 
     def _merge_headers(self, state: KeyState, name: VersionName) -> Iterator[Message]:
@@ -514,7 +515,7 @@ class Merge:
             if created_at_position > self.fork:  # this node has never had the version
                 continue
             version = name.id
-            if is_locked(value):
+            if is_locked(value, self.now):
                 what = f"the deletion of the version {version}"
                 self.set_aside.append(SetAside(bucket, key, what, LOCK_IS_KEPT))
             else:

@@ -105,10 +105,12 @@ class Rejoin:
         """Propose this node's changes until none is left. Return what was set aside."""
         contact = sender_of(answer)
         members = list(map(parse_contact, answer["members"]))
+        send_blocks = functools.partial(self._send_blocks, members=members)
+        now = min(time.time(), answer["time"])  # one clock that is ahead must end no retention
         total = 0
         while True:
             cluster_log = self.download.update(contact)
-            merge = Merge(self.log, cluster_log, lambda value: self._send_blocks(value, members))
+            merge = Merge(self.log, cluster_log, send_blocks, now)
             total_before_round = total
             with contextlib.closing(merge.commands()) as plan:
                 for commands in filter(None, pages(plan)):  # the last page may be empty

@@ -11,8 +11,9 @@ import zs3_dist
 from cluster import Client
 from cluster import Cluster as Processes
 from support.patches import patch_cluster
-from support.stores import raises
+from support.stores import raises, stored
 from tools.tests.cluster.block_copies import Copies, TappedWire
+from zs3_tools.cluster.database.protections import RETENTION
 
 DAY = 86_400
 
@@ -185,6 +186,26 @@ def test_dates_advance_after_the_clock_is_set_back_but_do_not_run_away(
     third = cluster.write("a")
     assert int(first) < int(second) < int(third)
     assert [cluster.write("a") for _ in range(5)] == [third] * 5
+
+
+def test_a_node_that_returns_with_a_clock_ahead_deletes_no_locked_version(skewed):
+    cluster = skewed(3)
+    cluster.stores["a"].versions.set_state("bucket", zs3.ENABLED)
+    lock = {RETENTION: f"COMPLIANCE {zs3.iso_date(1.7e9 + 90 * DAY)}"}
+    version = stored(cluster.stores["a"], b"x", **lock).headers[zs3.VERSION_ID]
+    cluster.run(2)
+    cluster.apart = {"c"}
+    cluster.skews["c"] = 400 * DAY
+    others = ",".join(cluster.status(name)["id"] for name in "ab")
+    with cluster.on("c"):
+        cluster.launch("c", f"--forget={others}")
+    assert cluster.run(60, lambda: cluster.status("c")["members"] == 1)
+    with cluster.on("c") as store:
+        store.delete_object("bucket", "k", zs3.NO_CONDITION, version)
+    cluster.write("a")
+    cluster.apart = set()
+    assert cluster.run(300, lambda: cluster.status("c")["members"] == 3)
+    assert "k" in cluster.objects("a")
 
 
 @pytest.mark.heavy

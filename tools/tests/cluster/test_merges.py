@@ -3,6 +3,7 @@
 *Ours* is the log of the node that returns. test_log.py checks the same in long random histories."""
 
 import itertools
+import time
 
 import pytest
 
@@ -28,7 +29,7 @@ def theirs():
 
 def merge(ours, theirs, meanwhile=lambda: None):
     """Run one round of a merge, and return the reasons for which it has set changes aside."""
-    plan = Merge(ours, theirs, lambda _: True)
+    plan = Merge(ours, theirs, lambda _: True, time.time())
     commands = list(plan.commands())
     meanwhile()
     for command in commands:
@@ -250,7 +251,7 @@ def test_an_upload_replaces_an_untouched_object_only_if_its_blocks_arrive(ours, 
     for log in ours, theirs:
         write(log, content("a"))
     write(ours, content("b"))
-    for command in list(Merge(ours, theirs, lambda _: is_found).commands()):
+    for command in list(Merge(ours, theirs, lambda _: is_found, time.time()).commands()):
         commit(theirs, **command)
     assert etags(theirs) == ["b" if is_found else "a"]
 
