@@ -121,7 +121,7 @@ class Clocks:
         if abs(error) <= WARNING_SECONDS:
             return ""
         return (
-            f"The clock of node {contact.address} is {distance(error)} the cluster's time."
+            f"The clock of node {contact.address} is {distance(error)} other nodes."
             " Synchronize the clocks."
         )
 
