@@ -8,12 +8,14 @@ import pytest
 
 import zs3
 import zs3_dist
-from cluster import Client
+from cluster import CREDENTIAL, Client
 from cluster import Cluster as Processes
+from signing import sign_request
 from support.patches import patch_cluster
 from support.stores import raises, stored
 from tools.tests.cluster.block_copies import Copies, TappedWire
 from zs3_tools.cluster.database.protections import RETENTION
+from zs3_tools.program.arguments import make_settings
 
 DAY = 86_400
 
@@ -32,11 +34,11 @@ class Skewed(Copies):
 
     wire = TimedWire
 
-    def __init__(self, monkeypatch, count):
+    def __init__(self, monkeypatch, count, *flags):
         self.skews = collections.Counter()
         self.current = ""
         self.delay = 0.0  # of each request and each response
-        super().__init__(monkeypatch, "-" * count)
+        super().__init__(monkeypatch, "-" * count, *flags)
         zs3_dist.time.time = lambda: 1.7e9 + self.now + self.skews[self.current]
 
     @contextlib.contextmanager
@@ -76,7 +78,7 @@ class Skewed(Copies):
 @pytest.fixture
 def skewed(monkeypatch):
     with contextlib.ExitStack() as stack:
-        yield lambda count: stack.enter_context(contextlib.closing(Skewed(monkeypatch, count)))
+        yield lambda *given: stack.enter_context(contextlib.closing(Skewed(monkeypatch, *given)))
 
 
 def slow(*values):
@@ -172,6 +174,16 @@ def test_a_node_with_a_small_skew_uses_the_time_of_the_others(skewed, skew):
         assert "c:9000 is 2 minutes" in problem and cluster.status(name)["ready"]
 
 
+def test_two_nodes_with_a_small_skew_are_compared_with_each_other(skewed):
+    cluster = skewed(2)
+    cluster.set_clock("b", 120)
+    cluster.run(3)
+    assert cluster.clock_problems("a") == [
+        "The clock of node a:9000 is 2 minutes behind other nodes. Synchronize the clocks.",
+        "The clock of node b:9000 is 2 minutes ahead of other nodes. Synchronize the clocks.",
+    ]
+
+
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("versioning", ["", zs3.ENABLED])
 def test_dates_advance_after_the_clock_is_set_back_but_do_not_run_away(
@@ -186,6 +198,22 @@ def test_dates_advance_after_the_clock_is_set_back_but_do_not_run_away(
     third = cluster.write("a")
     assert int(first) < int(second) < int(third)
     assert [cluster.write("a") for _ in range(5)] == [third] * 5
+
+
+@pytest.mark.parametrize(("seconds", "status"), [(300, 403), (-60, 204)])
+def test_a_retention_period_ends_by_the_slower_of_two_clocks(skewed, seconds, status):
+    cluster = skewed(2, "--extension=object-lock")
+    real = time.time() - 1.7e9 - cluster.now  # requests are checked against the real clock
+    cluster.skews.update(a=real - 600, b=real)
+    lock = {RETENTION: f"COMPLIANCE {zs3.iso_date(time.time() - 600 + seconds)}"}
+    with cluster.on("a") as store:
+        store.versions.set_state("bucket", zs3.ENABLED)
+        query = f"versionId={stored(store, b'x', **lock).headers[zs3.VERSION_ID]}"
+    headers = sign_request("DELETE", "/bucket/k", query, {"host": "localhost"}, b"", CREDENTIAL)
+    settings = make_settings(cluster.arguments["b"])
+    request = zs3.Request("DELETE", "/bucket/k", query, headers, settings, client="127.0.0.1")
+    with cluster.on("b") as store:
+        assert zs3.Service(store, settings).respond(request).status == status
 
 
 def test_a_node_that_returns_with_a_clock_ahead_deletes_no_locked_version(skewed):

@@ -9,6 +9,7 @@ import socket
 import ssl
 import subprocess
 import threading
+import types
 
 import pytest
 import trustme
@@ -21,6 +22,7 @@ from releases import RELEASES
 from support.commands import ZS3
 from support.releases import unpack
 from zs3_dist import Contact, Question, Seal
+from zs3_tools.cluster import encryption
 from zs3_tools.cluster.encryption import KEY_NAME, KeyTransport, read_reply
 from zs3_tools.cluster.opening import open_store
 from zs3_tools.program.arguments import parse_arguments
@@ -78,8 +80,8 @@ def clear_links(node):
     return sorted(node.ping()["nodes"][0]["encryption"]["clear_text"])
 
 
-def send_in_clear_text(node, request):
-    with socket.create_connection(("127.0.0.1", node.port), SECONDS) as plain:
+def send_in_clear_text(port, request):
+    with socket.create_connection(("127.0.0.1", port), SECONDS) as plain:
         plain.sendall(request)
         return read_reply(plain)
 
@@ -154,7 +156,7 @@ def test_a_cluster_of_2_0_0_is_private_after_its_last_upgrade_and_can_go_back(tm
         use(cluster)
         assert readable(streams) == set()
         assert [clear_links(node) for node in cluster.nodes] == [[], [], []]
-        assert {send_in_clear_text(node, replay).status for node in cluster.nodes} == {426}
+        assert {send_in_clear_text(node.port, replay).status for node in cluster.nodes} == {426}
 
         first.modules = tmp_path
         restart(cluster, first)
@@ -226,31 +228,52 @@ def test_only_a_fresh_and_signed_answer_allows_clear_text(seal, answer):
             zs3_dist.Link(address, SECONDS, transport)
 
 
-def test_a_signed_request_in_clear_text_is_rejected_unless_its_sender_needs_that(seal, tmp_path):
-    flags = ["--distributed", "--advertise=127.0.0.1:9", f"--data-dir={tmp_path}", *FLAGS]
-    encrypts = True
+@pytest.fixture
+def clock(monkeypatch):
+    """The clock by which the responses to probes expire. Only the test moves it."""
+    clock = types.SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(encryption, "time", clock)
+    return clock
 
-    class Sender(Handler):
+
+@contextlib.contextmanager
+def probed_peer(seal, clock):
+    """Provide a peer that signs its responses to probes. At first, it needs clear text."""
+    peer = types.SimpleNamespace(encrypts=False, delay=0)
+
+    class Peer(Handler):
         def do_POST(self):
-            body = json.dumps({"encrypts": encrypts}).encode()
+            clock.now += peer.delay
+            body = json.dumps({"encrypts": peer.encrypts}).encode()
             self.reply(200, body, seal.proof(self.headers["x-zs3-seal"].split()[-1], 200, body))
 
-    def fetch():
-        path = f"fetch/{'0' * 64}"
-        head, _ = seal.request(Question(Contact(0, ""), path, b""))
-        signature = zs3_dist.FRAME.match(head)[2].decode()
-        return store.peer_server.answer_peer(
-            f"/_zs3/{path}", signature, zs3.WireBody(None, 0), ""
-        ).status
+    with serving(Peer) as peer.address:
+        yield peer
 
+
+def test_a_response_to_a_probe_allows_clear_text_for_only_a_minute(seal, clock):
+    transport = KeyTransport(seal)
+    with probed_peer(seal, clock) as peer:
+        link = zs3_dist.Link(peer.address, SECONDS, transport)
+        link.socket.close()
+        assert link.expires <= link.used + 60
+        peer.delay = 61
+        with pytest.raises(TimeoutError):
+            zs3_dist.Link(peer.address, SECONDS, transport)
+
+
+def test_a_signed_request_in_clear_text_is_rejected_unless_its_sender_needs_that(seal, clock):
     with (
-        contextlib.closing(open_store(parse_arguments(flags))) as store,
-        serving(Sender) as address,
+        zs3.start(distributed=True, cluster_secret=SECRET) as node,
+        probed_peer(seal, clock) as peer,
     ):
-        seal.own = Contact(7, address)
-        assert fetch() == zs3_dist.NEEDS_TLS
-        encrypts = False
-        assert fetch() == 404
+        port = int(node.url.rpartition(":")[2])
+        seal.own = Contact(7, peer.address)
+        request, _ = seal.request(Question(Contact(0, ""), f"fetch/{'0' * 64}", b""))
+        assert send_in_clear_text(port, request).status == 404
+        peer.encrypts = True
+        clock.now += 61
+        assert send_in_clear_text(port, request).status == zs3_dist.NEEDS_TLS
 
 
 # --- Mistakes ---

@@ -150,3 +150,21 @@ def test_a_batch_of_large_objects_takes_several_entries_and_a_small_batch_one(st
     assert entries_to_delete(1 << 20) == 1
     assert entries_to_delete(4 << 30) == 3
     assert entries_to_delete(100 << 30) == 6
+
+
+def test_a_batch_that_loses_its_quorum_midway_reports_only_the_deleted_objects(copies):
+    cluster = copies("--")
+    store = cluster.stores["a"]
+    value = {"info": {"size": 100 << 30, "etag": "", "modified": 1.0}, "inline": ""}
+    for key in "xyz":
+        store.cluster.change(
+            "write", bucket="bucket", key=key, value=value, moment=1, token="0" * 8
+        )
+
+    def cut_off_after_one_deletion(_sender, _question):
+        if not store.cluster.log.find("bucket", "x"):
+            cluster.apart = {"b"}
+
+    cluster.tap = cut_off_after_one_deletion
+    outcomes = store.delete_objects("bucket", [(key, "", zs3.NO_CONDITION) for key in "xyz"])
+    assert [getattr(outcome, "code", "") for outcome in outcomes] == ["", "SlowDown", "SlowDown"]

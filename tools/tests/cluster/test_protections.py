@@ -28,7 +28,6 @@ def test_an_acknowledged_configuration_has_been_applied_by_all_five_nodes(copies
     assert cluster.now - began < 1.5
 
 
-@pytest.mark.slow
 def test_a_configuration_waits_for_the_cache_of_a_node_that_is_cut_off(copies):
     cluster = copies("---")
     cluster.apart = {"c"}
