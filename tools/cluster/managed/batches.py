@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from zs3 import NULL, Deletion
 from zs3_dist import BLOCK_BYTES, HEAD, NULL_VERSION, ONE_VERSION, WHOLE, Records, parse_json
 
-COMMAND_BYTES = 10_000 * BLOCK_BYTES  # a deletion takes time for each block of its object
+COMMAND_BYTES = 2_000 * BLOCK_BYTES  # a deletion takes time for each block of its object
 NULL_HEAD = NULL_VERSION.replace(WHOLE, HEAD)
 VERSION_HEAD = f"SELECT {HEAD} FROM versions WHERE {ONE_VERSION}"
 

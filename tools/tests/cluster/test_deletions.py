@@ -148,7 +148,7 @@ def test_a_batch_of_large_objects_takes_several_entries_and_a_small_batch_one(st
 
     store.versions.set_state("bucket", versioning)
     assert entries_to_delete(1 << 20) == 1
-    assert entries_to_delete(4 << 30) == 3
+    assert entries_to_delete(900 << 20) == 3
     assert entries_to_delete(100 << 30) == 6
 
 
