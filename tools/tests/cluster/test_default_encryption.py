@@ -9,6 +9,7 @@ import socket
 import ssl
 import subprocess
 import threading
+import time
 import types
 
 import pytest
@@ -20,9 +21,9 @@ from certificates import Authority
 from cluster import CREDENTIAL, ROOT, Client, Cluster, Node, wait_until
 from releases import RELEASES
 from support.commands import ZS3
+from support.patches import patch_cluster
 from support.releases import unpack
 from zs3_dist import Contact, Question, Seal
-from zs3_tools.cluster import encryption
 from zs3_tools.cluster.encryption import KEY_NAME, KeyTransport, read_reply
 from zs3_tools.cluster.opening import open_store
 from zs3_tools.program.arguments import parse_arguments
@@ -230,9 +231,10 @@ def test_only_a_fresh_and_signed_answer_allows_clear_text(seal, answer):
 
 @pytest.fixture
 def clock(monkeypatch):
-    """The clock by which the responses to probes expire. Only the test moves it."""
-    clock = types.SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
-    monkeypatch.setattr(encryption, "time", clock)
+    """The cluster's clock, which a test can move forward."""
+    clock = types.SimpleNamespace(**vars(time), skipped=0.0)
+    clock.monotonic = lambda: time.monotonic() + clock.skipped
+    patch_cluster(monkeypatch, "time", clock)
     return clock
 
 
@@ -243,7 +245,7 @@ def probed_peer(seal, clock):
 
     class Peer(Handler):
         def do_POST(self):
-            clock.now += peer.delay
+            clock.skipped += peer.delay
             body = json.dumps({"encrypts": peer.encrypts}).encode()
             self.reply(200, body, seal.proof(self.headers["x-zs3-seal"].split()[-1], 200, body))
 
@@ -272,7 +274,7 @@ def test_a_signed_request_in_clear_text_is_rejected_unless_its_sender_needs_that
         request, _ = seal.request(Question(Contact(0, ""), f"fetch/{'0' * 64}", b""))
         assert send_in_clear_text(port, request).status == 404
         peer.encrypts = True
-        clock.now += 61
+        clock.skipped += 61
         assert send_in_clear_text(port, request).status == zs3_dist.NEEDS_TLS
 
 
