@@ -25,7 +25,7 @@ def receiver(lonely, tmp_path, monkeypatch):
 def test_the_requested_space_is_enough_and_not_excessive(
     lonely, receiver, tmp_path, monkeypatch, key_bytes
 ):
-    monkeypatch.setattr(zs3_dist, "BLOCK_BYTES", 1 << 18)
+    patch_cluster(monkeypatch, "BLOCK_BYTES", 1 << 18)
     lonely.store.create_bucket("bucket")
     write = {"do": "write", "bucket": "bucket", "value": {"info": {}}, "moment": 1, "token": "x"}
     commands = [write | {"key": f"{number:0{key_bytes}}"} for number in range(600)]
