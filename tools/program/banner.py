@@ -10,7 +10,6 @@ from zs3 import (
     DEFAULT_SECRET,
     ST_RDONLY,
     VERSION,
-    environment,
     is_bucket_name,
     is_loopback,
     os,
@@ -26,7 +25,7 @@ from ..server.storage.mounts import READ_ONLY_ADVICE
 from ..server.storage.shared_directories import mount_problems
 from .arguments import HINTS, Arguments
 from .extensions import add_bundle_advice, missing_options, variable_in_use
-from .options import CLUSTER_OPTIONS, check_secret_variable
+from .options import CLUSTER_OPTIONS, secret_variable
 
 
 def variable_without_extension(args: Arguments) -> str:
@@ -131,8 +130,7 @@ def _option_warnings(args: Arguments, argv: Sequence[str]) -> Iterator[str]:
     for name, reason in (*ignored_variables(args), *ignored_flags(argv)):
         yield f"WARNING: {name} is ignored: {reason}"
     try:
-        check_secret_variable("MINIO_ROOT_USER")
-        root = (environment("MINIO_ROOT_USER") or "").strip("\r\n")
+        root = secret_variable("MINIO_ROOT_USER").strip("\r\n")
     except ValueError as error:  # with --acl, nothing else has read it
         root = ""
         yield f"WARNING: {error}. It is ignored, because --acl overrides it."

@@ -179,11 +179,16 @@ BUILT_IN_OPTIONS = {option.name: option for option in (*SERVER_OPTIONS, *CLUSTER
 ALIASES = {"distributed": ["-d"], "page-port": ["--console-address"]}  # the second is MinIO's name
 
 
-def check_secret_variable(name: str) -> None:
-    """Raise ValueError for what an environment file leaves in a secret, which has no parser."""
+def secret_variable(name: str) -> str:
+    """Return the value of a variable with a secret, or "" if it is not set.
+
+    Raises ValueError for the quotes or the carriage return that an environment file can leave in
+    the value, because no parser would notice them.
+    """
     given = os.environ.get(name)
     if given and (given[-1] == "\r" or given[0] + given[-1] in QUOTES):
         raise ValueError(f"{name} is enclosed in quotes or ends with a carriage return")
+    return environment(name) or ""
 
 
 def read_option(option: Option | str, given: str | None = None, warn: Warn = LOG.warning) -> Any:
@@ -195,17 +200,15 @@ def read_option(option: Option | str, given: str | None = None, warn: Warn = LOG
         option = BUILT_IN_OPTIONS[option]
     text, source = option_text(option, given)
     if source == "ZS3_CLUSTER_SECRET":
-        check_secret_variable(source)
+        secret_variable(source)  # only to check it
     check_no_secret(option.name, text, source, takes_urls=option.name not in BUILT_IN_OPTIONS)
     return read_value(option.kind, text, source, warn)
 
 
 def minio_credentials(warn: Warn = LOG.warning) -> Credentials:
     """Return the admin of MinIO's environment variables, or else the default credentials."""
-    check_secret_variable("MINIO_ROOT_USER")
-    check_secret_variable("MINIO_ROOT_PASSWORD")
-    user = (environment("MINIO_ROOT_USER") or "").strip("\r\n")  # no header can have a line break
-    password = environment("MINIO_ROOT_PASSWORD") or ""
+    user = secret_variable("MINIO_ROOT_USER").strip("\r\n")  # no header can have a line break
+    password = secret_variable("MINIO_ROOT_PASSWORD")
     access = read_value(parse_secret, user, source_variable("MINIO_ROOT_USER"), warn)
     secret = read_value(parse_secret, password, source_variable("MINIO_ROOT_PASSWORD"), warn)
     access = access or "minioadmin"

@@ -5,7 +5,7 @@ import os
 import zs3
 
 from ...program.env_files import read_env_file
-from ...program.options import minio_credentials, read_option
+from ...program.options import minio_credentials, read_option, secret_variable
 from .startup_files import note_startup_file
 from .variables import warn
 
@@ -99,7 +99,8 @@ def use_default_secrets() -> None:
 
 def rename_old_credentials() -> None:
     """Give the old credential variables their new names, unless a new variable is set."""
-    if any(zs3.environment(name) for name in OLD_CREDENTIALS.values()):
+    user, password = map(secret_variable, OLD_CREDENTIALS.values())
+    if user or password:
         return
     for old, new in OLD_CREDENTIALS.items():
         for suffix in ("", "_FILE"):
@@ -107,7 +108,7 @@ def rename_old_credentials() -> None:
             if value := os.environ.pop(old + suffix, ""):
                 os.environ[new + suffix] = value
         try:
-            zs3.environment(new)
+            secret_variable(new)
         except ValueError as error:
             raise ValueError(str(error).replace(new, old)) from None
 
