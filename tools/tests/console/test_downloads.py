@@ -78,6 +78,8 @@ def test_a_file_with_a_content_encoding_is_downloaded_as_it_is_stored(
     [
         ('attachment; filename="a b.txt"', "a b.txt"),
         ("attachment; filename=e.txt; filename*=UTF-8''%C3%A9.txt", "é.txt"),
+        ('attachment; filename="é.txt"', "é.txt"),
+        ('attachment; filename="%C3%A9.txt"', "é.txt"),
         ("inline", "key"),
     ],
 )
