@@ -38,7 +38,8 @@ function foldResult(kind) {
 function addResult(kind, text, undo) {
   async function Undo() {
     removeResult(line);
-    await undo.run().catch((error) => Promise.reject(Object.assign(error, { undo })));
+    const undoing = naming(`Undo the change to ${undo.subject}`, undo.run());
+    await undoing.catch((error) => Promise.reject(Object.assign(error, { undo })));
   }
   foldResult(kind);
   const buttons = { ...(undo && { Undo }), Dismiss: () => removeResult(line) };
@@ -67,12 +68,16 @@ function showFailure(error) {
   }
 }
 
-/** Wait for an action. If it is canceled before it has changed anything, name it in the result. */
+/** Wait for an action. Name it in an early cancellation, and in an error that names no file. */
 async function naming(subject, action) {
   try {
     return await action;
   } catch (error) {
-    throw error.message === CANCELED ? canceledError(`${subject}: ${CANCELED}`) : error;
+    if (error.message === CANCELED) {
+      throw canceledError(`${subject}: ${CANCELED}`);
+    }
+    const isFromRequest = "isOffline" in error; // see errorOf()
+    throw isFromRequest ? new Error(`${subject}: ${error.message}`) : error;
   }
 }
 

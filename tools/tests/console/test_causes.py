@@ -127,3 +127,12 @@ def test_a_proxy_that_blocks_the_status_is_named(visit_by_proxy, proxy, page):
     proxy.add("deny", "/_zs3/")
     tab.click(page)
     tab.see("Forbidden. A proxy has responded in place of zs3. Let it pass /_zs3/status.")
+
+
+@pytest.mark.parametrize("action", ["Delete", "Share", "Download"])
+def test_an_action_that_cannot_reach_the_server_is_named(visit_by_proxy, proxy, root, action):
+    root.put("f/a").ok()
+    user = visit_by_proxy("docs/")
+    proxy.add("cut")
+    user.act_on("f", action)
+    assert f"{action} docs/f/: The server is not responding." in user.dialog()
