@@ -13,6 +13,13 @@ pytestmark = pytest.mark.slow
 
 CORRUPTED = "The object's file is corrupted: its content does not match its checksum"
 MiB = 2**20
+# As on a busy machine, a download breaks off before the page has read any of it.
+READ_LATE = """void (fetch = (fetch => async (target, options) => {
+    const response = await fetch(target, options);
+    const pull = async (stream) => stream.enqueue(await response.bytes());
+    const isDownload = target.includes("X-Amz-Signature") && response.status === 200;
+    return isDownload ? new Response(new ReadableStream({ pull }), response) : response;
+})(fetch))"""
 
 
 def corrupt(server, key, offset=0):
@@ -31,10 +38,13 @@ def test_the_download_of_a_corrupted_file_is_no_success(visit, root, docs_server
     assert "`" not in user.dialog() and "--repair" not in user.dialog()
 
 
-def test_a_corrupted_part_is_named_as_the_cause_too(visit, root, docs_server):
+@pytest.mark.parametrize("is_read_late", [False, True])
+def test_a_corrupted_part_is_named_as_the_cause_too(visit, root, docs_server, is_read_late):
     root.multipart("a", [os.urandom(5 * MiB) for _ in range(3)]).ok()
     corrupt(docs_server, "a", 7 * MiB)
     user = visit("docs/")
+    if is_read_late:
+        user.tab.run(READ_LATE)
     user.act_on("a", "Download")
     assert f"docs/a: {CORRUPTED}" in user.dialog()
 
