@@ -2,6 +2,7 @@
 
 import re
 import urllib.error
+import urllib.parse
 import urllib.request
 from pathlib import Path
 
@@ -46,6 +47,18 @@ def test_only_the_console_port_serves_the_console_and_sandboxes_documents(
         proxied = s3.unsigned("GET", "/", BROWSER | {"x-forwarded-proto": "https"})
         assert proxied.headers["location"] == f"http://127.0.0.1:{port}/"  # it has no TLS
         s3.close()
+
+
+@pytest.mark.parametrize(("address", "is_named"), [("127.0.0.1", True), ("0.0.0.0", False)])
+def test_the_s3_port_is_named_only_if_it_listens_where_the_console_does(
+    folder: Path, address: str, is_named: bool
+) -> None:
+    with Server(ACL, "--host=127.0.0.1", f"--console-address={address}:0", data=folder) as server:
+        port = urllib.parse.urlsplit(browse(server.port).headers["location"]).port or 0
+        client = Client([port])
+        response = client.request("GET", "/", headers={"x-zs3-permissions": ""}).ok()
+        client.close()
+    assert ("x-zs3-port" in response.headers) == is_named
 
 
 def test_no_page_also_turns_off_the_console_port() -> None:

@@ -7,6 +7,7 @@ import pytest
 from tools.tests.console.situations import (
     PAST_DATE,
     THIRTY_DAYS,
+    content_md5,
     expiry_rule,
     set_rules,
     set_versioning,
@@ -120,3 +121,15 @@ def test_an_upload_asks_under_a_past_date_but_not_under_days(visit, root):
     user.upload("a")
     user.upload("b")
     assert "delete this at once" in user.dialog() and root.keys() == ["a"]
+
+
+def test_a_retention_that_has_ended_is_no_lock(visit, root, docs_server):
+    root.on_bucket("PUT", headers={"x-amz-bucket-object-lock-enabled": "true"}).ok()
+    tomorrow = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 86400))
+    lock = {"x-amz-object-lock-mode": "COMPLIANCE", "x-amz-object-lock-retain-until-date": tomorrow}
+    root.on_key("PUT", "a", "", b"x", lock | content_md5(b"x")).ok()
+    docs_server.advance(days=30)
+    user = visit("docs/")
+    user.tab.run(NO_FORECAST)  # for its date
+    user.rename("a", "b")
+    assert not user.dialog() and root.keys() == ["b"]

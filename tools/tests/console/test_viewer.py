@@ -197,6 +197,13 @@ def test_a_text_in_another_encoding_has_a_preview(
     assert tab.wait("document.querySelector('.viewer pre')?.textContent") == shown
 
 
+def test_a_stored_type_counts_more_than_the_extension(tab: Tab, s3: Any) -> None:
+    s3.put_object(Bucket="photos", Key="a.pdf", Body=b"notes", ContentType="text/plain")
+    tab.click("photos")
+    tab.click("a.pdf")
+    assert tab.wait("document.querySelector('.viewer :is(pre, iframe)')?.tagName") == "PRE"
+
+
 @pytest.mark.heavy
 def test_files_with_the_default_type_of_an_sdk_have_previews(tab: Tab, s3: Any) -> None:
     for name, content in sample_files(tab).items():
