@@ -43,8 +43,8 @@ from zs3_dist import (
 )
 
 from ..server.api import ServerApi
-from ..server.serving.connections import FairConnection
-from ..server.serving.node_handshakes import NODE_DOMAIN, NodeHandshakes
+from ..server.serving.connections import NODE_DOMAIN, FairConnection
+from ..server.serving.node_handshakes import NodeHandshakes
 
 KEY_NAME = f"peer{NODE_DOMAIN}"  # the server name with which a client asks for the pre-shared key
 KEY_LABEL = b"pre-shared key for TLS"  # no other text that nodes sign can be equal to it

@@ -35,7 +35,6 @@ from zs3 import (
 from ..storage.nodes import node_of
 from .held_log import HELD_LOG
 from .jobs import large_stacks, run_job, start_thread
-from .node_handshakes import NODE_DOMAIN
 
 PEEK = PEEK_AND_WAIT | DONT_WAIT
 LEAD_SECONDS = 0.05  # a leader that stalls for this long may be waiting for a disk; see Server
@@ -49,6 +48,8 @@ NODE_THREADS = 100
 SHARE_SECONDS = 0.00002  # delay before accept(), per open connection, to balance --workers
 SHARED_CONNECTIONS = 25  # the delay stops growing here, because new clients have to wait for it
 POLL_SECONDS = 0.05  # see ThreadedServer._serve
+# Nodes ask for a server name with this ending, which no host can have (RFC 6761, 6.4).
+NODE_DOMAIN = ".zs3.invalid"
 PEER_MARKS = NODE_DOMAIN.encode(), b"\r\nx-zs3-seal: "  # in a node's handshake, or its clear text
 
 

@@ -4,8 +4,6 @@ import ssl
 
 from zs3 import SMALL_BYTES, ClientDisconnected, TlsConnection
 
-# Nodes ask for a server name with this ending, which no host can have (RFC 6761, 6.4).
-NODE_DOMAIN = ".zs3.invalid"
 RECORD_HEAD_BYTES = 5  # a type, a version and a length (RFC 8446, 5.1)
 
 
