@@ -276,7 +276,7 @@ def test_the_warning_about_a_lost_queue_entry_ends_after_a_day(site):
 
 
 @pytest.mark.parametrize(
-    "remedy", ["--repair", "Upload the object again", "`touch` it", "or delete"]
+    "remedy", ["--repair", "upload the object again", "`touch` it", "or delete"]
 )
 def test_a_truncated_file(site, remedy):
     site.put(k=b"whole")
@@ -288,7 +288,7 @@ def test_a_truncated_file(site, remedy):
     expected = {"k": b"whole"}
     if remedy == "--repair":
         assert site.verify("--repair", f"--mirror={site.url}") == 0
-    elif "Upload" in remedy:
+    elif "upload" in remedy:
         site.put(**expected)
     elif "touch" in remedy:
         (site.bucket / "k").touch()
@@ -306,7 +306,7 @@ def test_damaged_metadata(site):
     site.put(k=b"1")
     os.setxattr(site.bucket / "k", zs3.XATTR, b"garbled")
     site.here.get("k")
-    assert "Upload the object again" in site.problems()
+    assert "upload the object again" in site.problems()
     site.put(k=b"1")
     site.assert_well(k=b"1")
 
