@@ -203,7 +203,7 @@ def test_a_server_without_versioning_refuses_a_versioned_bucket(folder: Path) ->
         s3.put("gone", b"1").ok()
         s3.delete("gone").ok()
         s3.close()
-    with pytest.raises(AssertionError, match="photos has versioning: .* use the bundle"):
+    with pytest.raises(AssertionError, match=r"photos has versioning: .* use the bundle"):
         lone_server(ACL, data=folder)
     with Server(ACL, data=folder) as server:
         s3 = server.client("photos")
