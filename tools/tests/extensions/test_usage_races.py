@@ -49,7 +49,7 @@ os.scandir = scandir
 GO_STALE = """
 import errno
 def stat(path, real=os.stat, **options):
-    if sys._getframe(1).f_globals["__name__"].endswith("._usage.listing"):
+    if sys._getframe(1).f_globals["__name__"].endswith(".uncached_listings"):
         zs3.LOG.warning("the handle is stale")
         raise OSError(errno.ESTALE, "Stale file handle")
     return real(path, **options)

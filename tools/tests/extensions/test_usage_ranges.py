@@ -18,7 +18,7 @@ MAX_RANGES = 4
 SMALL_RANGES = f"""
 import importlib
 package = "zs3_tools.extensions"
-listing = importlib.import_module(package + "._usage.listing")
+listing = importlib.import_module("zs3_tools.server.storage.uncached_listings")
 listing.FEW_NAMES = 3
 listing.RANGE_NAMES = 2
 listing.SAMPLE_STEP = 2
