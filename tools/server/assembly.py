@@ -147,6 +147,7 @@ from .storage.guards import refuse_writes
 from .storage.parts_in_place import JoiningStore
 from .storage.shared_directories import meet_servers, poll_lock_on_nfs, sweep_leftovers
 from .storage.versioned_files import VersionedFiles
+from .usage.folders import USAGE, get_usage
 
 API = cast(ServerApi, base_api(ServerApi))
 
@@ -158,6 +159,7 @@ API.add_routes(
     Route.of("CreateBucket", "PUT /bucket", create_bucket_with_access),
     Route.of("ListObjectVersions", "GET /bucket?versions",
              list_object_versions, "ListBucketVersions"),
+    Route.of("GetBucketUsage", f"GET /bucket?{USAGE}", get_usage, "ListBucket"),  # not in S3
     Route.of("GetObjectAttributes", "GET /bucket/key?attributes", get_object_attributes),
     Route.of("DeleteObjects", "POST /bucket?delete", delete_batch, "DeleteObject"),
     Route.of("PostObject", "POST form", put_form_object, "PutObject"),  # via answer_form
@@ -391,6 +393,7 @@ API.store_of_upload = store_of_upload
 API.upload_places = remembered_places
 API.object_headers = object_headers
 API.parameters.add("version-id-marker")
+API.subresources.add(USAGE)
 API.stored_names.add(EXISTED)
 API.bucket_elements["Tags"] = lambda element: {TAGS: parse_tag_set(element, MAX_BUCKET_TAGS)}
 del API.refused_headers[TAGS]  # check_headers validates it

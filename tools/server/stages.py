@@ -3,10 +3,12 @@
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from zs3 import Credential, Lock, Request, Service, Stage
+from zs3 import Credential, Lock, ObjectInfo, Request, Service, Stage
 
 # DeleteObjects is about to make these DeleteObject requests. Return a context to make them in.
 BATCHED: Stage[Callable[[Sequence[Request]], Lock]] = Stage("batched")
+# Return until when nobody can delete a version, as a Unix time, or 0. It is asked for a forecast.
+RETAINED: Stage[Callable[[Request, ObjectInfo], float]] = Stage("retained")
 
 # The server has started. Each step runs in its own thread, in every worker process.
 STARTED: Stage[Callable[[Service], None]] = Stage("started")

@@ -42,6 +42,7 @@ from .lifecycle_rules import (
     age_start,
     expiry,
     midnight_after,
+    noncurrent_expiry,
     rules_for,
     rules_of,
     swept_bucket,
@@ -79,12 +80,7 @@ def expired_versions(sweep: Request, now: float, versions: list[Version]) -> set
     expired: set[str] = set()
     noncurrent = versions[1:] if latest.is_latest else versions
     for version in noncurrent:
-        days = [
-            rule.noncurrent_days
-            for rule in rules_for(bucket, version.info)
-            if rule.noncurrent_days and newer >= rule.newer_versions
-        ]
-        if days and midnight_after(version.since, min(days)) + CLOCK.delay(version.since) <= now:
+        if noncurrent_expiry(bucket, version, newer) <= now:
             request = request_for(sweep, version.key, version.id)
             info = version.info
             # An extension, such as Object Lock, protects the version.

@@ -39,6 +39,7 @@ from ..dates import parse_iso_date
 from ..documents import document_cache
 from ..storage.clock import CLOCK, DAY_SECONDS
 from ..storage.store import missing_extension
+from ..storage.versions import Version
 from .cloud_headers import STORAGE_CLASSES
 from .tags import MAX_OBJECT_TAGS, parse_tags
 
@@ -292,6 +293,16 @@ def expiry(bucket: BucketInfo, info: ObjectInfo, is_upload: bool = False) -> tup
         key=lambda found: found[0],
     )
     return date + CLOCK.delay(start), name
+
+
+def noncurrent_expiry(bucket: BucketInfo, version: Version, newer: int) -> float:
+    """Return when a noncurrent version expires (infinity if never), if `newer` others are newer."""
+    days = [
+        rule.noncurrent_days
+        for rule in rules_for(bucket, version.info)
+        if rule.noncurrent_days and newer >= rule.newer_versions
+    ]
+    return midnight_after(version.since, min(days, default=0)) + CLOCK.delay(version.since)
 
 
 def show_expiry(request: Request, info: ObjectInfo, headers: dict[str, str]) -> None:

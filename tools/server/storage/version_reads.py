@@ -261,6 +261,13 @@ class FileVersions:
                     break
                 yield from reader.read(key, mark if key == start else "", path, directory)
 
+    def scan_saved(self, bucket: str, prefix: str) -> Iterator[Version]:
+        """Like scan, but skip the keys that have only a current object, without looking at them."""
+        reader = _VersionReader(self._store, bucket, is_listing=True)
+        saved = self._files.saved_keys(bucket, prefix)(prefix)
+        for key, same in itertools.groupby(saved, lambda row: row[0]):
+            yield from reader.read(key, "", directory=max(same)[1])
+
     def prune(self, bucket: str, choose: Callable[[list[Version]], set[str]]) -> None:
         """Permanently delete the versions that `choose` selects, key by key.
 

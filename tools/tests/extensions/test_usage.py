@@ -19,6 +19,7 @@ from support.servers import ACL, CHANGED, Server, distributed, run_zs3, wait_for
 from support.signatures import ADMIN, READER
 from support.usage import EXACT_SECONDS, NO_REST, PATIENT_UPLOADS, stored_count
 from support.versions import id_of, set_versioning, versions
+from zs3_tools.extensions._usage.counts import Count
 
 LIMITED = "admin@photos:PHOTOS:photos-secret"
 
@@ -77,7 +78,7 @@ def test_the_numbers_include_everything_that_takes_space(server: Server) -> None
 def test_a_browser_gets_a_table(server: Server) -> None:
     wait_until(lambda: numbers(server, "small"))
     text = usage(server, accept="text/html").ok().body.decode()
-    assert re.search(r"(?m)^small +\d+ +0\.0 +0\.0$", text)
+    assert re.search(r"(?m)^small +\d+ +0\.0 +0\.0( +0\.0){3}$", text)
 
 
 def test_the_table_stays_aligned_with_the_longest_bucket_name(server: Server) -> None:
@@ -393,9 +394,8 @@ def store_count(folder: Path, size: int, seconds: float) -> None:
     """Create the bucket `photos`, with a count that has just ended and took this long."""
     (folder / "data/.usage").mkdir(parents=True)
     (folder / "data/photos").mkdir()
-    count = dict.fromkeys(("objects", "added", "counted"), 0)
-    count |= {"size": size, "at": time.time(), "seconds": seconds, "claims": {}}
-    (folder / "data/.usage/photos").write_text(json.dumps(count))
+    count = Count(size=size, at=time.time(), seconds=seconds)
+    (folder / "data/.usage/photos").write_text(json.dumps(count._asdict()))
 
 
 @pytest.mark.parametrize(("seconds", "is_rejected"), [(0.09, False), (5, True)])

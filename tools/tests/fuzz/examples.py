@@ -290,6 +290,7 @@ OBJECT_READS = [
 OTHERS = [
     Example("GET /?max-buckets=1&prefix=f&bucket-region=us-east-1", headers=BROWSER),
     Example("GET /BUCKET?marker=a&max-keys=10"),
+    Example("GET /BUCKET?zs3-usage&prefix=dir/"),
     Example("GET /BUCKET?versions&key-marker=k&version-id-marker=VERSION"),
     Example("GET /BUCKET?uploads&key-marker=a&upload-id-marker=UPLOAD&max-uploads=1"),
     Example("GET /BUCKET?events=s3:ObjectCreated:*&prefix=k&suffix=&ping=10"),

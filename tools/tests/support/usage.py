@@ -28,3 +28,22 @@ def stored_count(data, bucket):
 
     wait_until(read)
     return found[0]
+
+
+def folder_usage(s3, prefix="", **parameters):
+    """Return the result of GET ?zs3-usage."""
+    answer = s3.on_bucket("GET", {"zs3-usage": "", "prefix": prefix} | parameters).ok()
+    return json.loads(answer.body.splitlines()[-1])["usage"]
+
+
+def figures(current=(), noncurrent=(), uploads=()):
+    """Return the fields of a report for objects, versions and uploads of these sizes."""
+    return {
+        "bytes": sum(current) + sum(noncurrent) + sum(uploads),
+        "current": len(current),
+        "current_bytes": sum(current),
+        "noncurrent": len(noncurrent),
+        "noncurrent_bytes": sum(noncurrent),
+        "uploads": len(uploads),
+        "upload_bytes": sum(uploads),
+    }
