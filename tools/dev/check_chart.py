@@ -144,12 +144,9 @@ def check_cluster(space: Namespace) -> None:
 
 def remove_fourth_node(space: Namespace, values: Values) -> None:
     """Follow "Remove a node" in the Kubernetes guide."""
-    node = json.loads(space.shell("s3-zs3-3", "curl -s localhost:9000/_zs3/ping"))["id"]
-    patch = {"spec": {"updateStrategy": {"rollingUpdate": {"partition": 3}}}}
-    space.kubectl("patch", "statefulset/s3-zs3", f"--patch={json.dumps(patch)}")
-    space.kubectl("set", "env", "statefulset/s3-zs3", f"ZS3_FORGET={node}")
-    exited = "--for=jsonpath={.status.containerStatuses[0].lastState.terminated.exitCode}=0"
-    once_possible(lambda: space.kubectl("wait", exited, "pod/s3-zs3-3", "--timeout=5s"))
+    nodes = json.loads(space.shell("s3-zs3-0", "zs3 nodes --json"))["nodes"]
+    [node] = [each["id"] for each in nodes if each["address"].startswith("s3-zs3-3.")]
+    space.shell("s3-zs3-0", f"zs3 nodes remove {node}")
     space.kubectl("delete", "statefulset/s3-zs3", "--cascade=orphan")
     expect_refusal(space, values, "data-s3-zs3-3 belongs to a node")
     space.kubectl("delete", "pod/s3-zs3-3", "pvc/data-s3-zs3-3")

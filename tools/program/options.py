@@ -173,7 +173,12 @@ CLUSTER_OPTIONS = (
         parse_duration,
         "30d",
     ),
-    Option("forget", "permanently remove these nodes from the cluster", "NODE_ID,...", clean_text),
+    Option(
+        "forget",
+        "remove lost nodes even without a quorum (see zs3 nodes)",
+        "NODE_ID,...",
+        clean_text,
+    ),
 )
 BUILT_IN_OPTIONS = {option.name: option for option in (*SERVER_OPTIONS, *CLUSTER_OPTIONS)}
 ALIASES = {"distributed": ["-d"], "page-port": ["--console-address"]}  # the second is MinIO's name

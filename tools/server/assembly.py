@@ -137,6 +137,7 @@ from .serving.status_report import (
     admit_root,
     admit_root_or_learners,
     admit_root_or_nodes,
+    admit_root_to_change,
     answer_status,
 )
 from .stages import DUE, STARTED
@@ -248,6 +249,7 @@ API.own_routes[STATUS_PATH] = admit_root, answer_status
 API.own_routes["/_zs3/lost"] = admit_root_or_nodes, answer_node
 API.own_routes["/_zs3/blocks/"] = admit_root, answer_node
 API.own_routes["/_zs3/key-fingerprint"] = admit_root, answer_node
+API.own_routes["/_zs3/removal"] = admit_root_to_change, answer_node
 API.own_routes["/_zs3/ping"] = admit_anyone, answer_node
 API.own_routes["/_zs3/peers"] = admit_anyone, answer_node
 API.own_routes["/_zs3/providers/"] = admit_root_or_learners, answer_node

@@ -34,9 +34,15 @@ from .batches import in_batches
 from .cluster import ManagedCluster
 from .configurations import SHARED_SECONDS, spread_configuration
 from .dates import date_after_predecessor
+from .removal import answer_removal
 from .versions import StoredVersions
 
 type Outcome = S3Error | Mapping[str, str] | None  # of a deletion
+
+
+def json_page(status: int, page: object) -> zs3.Response:
+    """Return a response with a JSON document."""
+    return zs3.Response(status, {"Content-Type": "application/json"}, pack(page) + b"\n")
 
 
 class ManagedStore(DistributedStore):
@@ -156,15 +162,16 @@ class ManagedStore(DistributedStore):
             self.closing.wait(min(interval, threading.TIMEOUT_MAX))
 
     def internal(self, request: zs3.Request) -> zs3.Response:
-        """Handle a request below /_zs3/: a read of a status page, or else a peer's message.
+        """Handle a request below /_zs3/: a status page, a removal, or else a peer's message.
 
-        `zs3.Api.own_routes` has already decided whether the client may read the page."""
+        `zs3.Api.own_routes` has already decided whether the client may use the path."""
+        if request.path == "/_zs3/removal":
+            return json_page(200, answer_removal(self.cluster, request))
         if request.method not in ("GET", "HEAD"):
             return super().internal(request)
         if HASH.fullmatch(block := request.path.removeprefix("/_zs3/blocks/")):  # for `zs3 backup`
             return zs3.Response(200, {}, bytes(self.cluster.storage.fetch(block)))
-        status, page = self._page(request)
-        return zs3.Response(status, {"Content-Type": "application/json"}, pack(page) + b"\n")
+        return json_page(*self._page(request))
 
     def _page(self, request: zs3.Request) -> tuple[int, Message]:
         """Return the HTTP status and the JSON of a status page under /_zs3/."""

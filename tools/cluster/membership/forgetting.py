@@ -38,7 +38,7 @@ class Forgetting(Job):
 
     def _read_option(self, text: str) -> None:
         """Note which nodes --forget names, unless an earlier start has carried it out."""
-        form = "node IDs of 40 hex digits (see /_zs3/peers), separated by commas"
+        form = "node IDs of 40 hex digits (see `zs3 nodes --json`), separated by commas"
         named = {int(option("forget", name, NODE, form), 16) for name in text.split(",") if name}
         leaves = self.cluster.own.node in named
         # The setting "forget" stores the last --forget that was carried out. The suffix HANDED_OVER
@@ -49,7 +49,7 @@ class Forgetting(Job):
             LOG.info("--forget was already applied; to repeat it, first start once without it")
             return
         self.cluster.requests.to_forget = named - {self.cluster.own.node}
-        self.state.leaves = leaves  # the job `Departure` acts on this
+        self.state.forgets_itself = leaves  # the job `Departure` acts on this
         if not self.state.has_handed_over:
             self.log.set_meta("forget", "")  # so that the previous --forget can be used again
         if self.cluster.requests.to_forget:
@@ -95,7 +95,7 @@ class Forgetting(Job):
         if is_decided:
             # Record --forget as carried out, so that the next start does not repeat it. If the
             # option names this node too, `Departure` records it once this node has left.
-            if cluster.requests.to_forget and not self.state.leaves:
+            if cluster.requests.to_forget and not self.state.forgets_itself:
                 log.set_meta("forget", self.args.forget)
             cluster.requests.to_forget = set()
 

@@ -1,26 +1,78 @@
 """Hands a node's data over to the other members, and ends its membership."""
 
 import argparse
+import enum
 import itertools
 import math
 import os
+import time
 from pathlib import Path
 
 import zs3_dist
 from zs3 import LOG, warn_once
-from zs3_dist import PROBE_SECONDS, SKIP_SECONDS, PeerState, ids, node_hex
+from zs3_dist import (
+    PROBE_SECONDS,
+    SKIP_SECONDS,
+    Contact,
+    Message,
+    PeerState,
+    ids,
+    message,
+    node_hex,
+)
 
 from ...server.storage.queues import MESSAGE_NAME, Outbox
 from ..database.set_aside import may_be_only_copy
 from ..managed.job import Job
 from ..managed.store import ManagedStore
 from ..node.contacts import members_of
+from ..node.members import LEFT, note_id
+from ..node.phased_cluster import PhasedCluster
+from ..status.overview import HAS_LEFT
 from .forgetting import HANDED_OVER
 
 HAS_NOT_LEFT = "this node has not left its cluster: start it again, and keep its disk"
+LINGER_SECONDS = 3.0  # for which a node that has left can still tell `zs3 nodes remove` so
 
 # The queues in .watch only serve connections, which end with the process anyway.
 WITHOUT_QUEUES = (".cas", ".index", ".tmp", ".watch", ".zfs")
+
+
+class Stage(enum.StrEnum):
+    """How far a departure has come. The setting "departure" has the node's ID and these values."""
+
+    NONE = ""
+    ORDERED = "ordered"
+    HANDED_OVER = "handed over"
+    LEFT = "left"
+
+
+def ordered_stage(cluster: PhasedCluster) -> Stage:
+    """Return the stored stage of a departure that `zs3 nodes remove` has ordered."""
+    node, _, stage = cluster.log.meta("departure").partition(" ")
+    # A copy of a leaving node's directory starts over with a new ID.
+    return Stage(stage) if node == node_hex(cluster.own.node) else Stage.NONE
+
+
+def store_stage(cluster: PhasedCluster, stage: Stage) -> None:
+    """Store the stage of an ordered departure, so that no restart undoes it."""
+    cluster.log.flush(departure=stage and f"{node_hex(cluster.own.node)} {stage}")
+
+
+@message("hand_over", {"is_wanted": bool})
+def on_hand_over(cluster: PhasedCluster, _: Contact, fields: Message) -> Message:
+    """Begin or cancel this node's departure.
+
+    It is never too late to cancel: if "leave" is still committed, this node joins again."""
+    state = cluster.joining
+    with cluster.log.lock:  # see `Departure._reach`
+        if fields["is_wanted"] != bool(ordered_stage(cluster)):
+            store_stage(cluster, Stage.ORDERED if fields["is_wanted"] else Stage.NONE)
+            state.leaves = fields["is_wanted"] or state.forgets_itself
+            state.has_handed_over = state.has_handed_over and state.leaves
+            cluster.changed_state(cluster.own.node)  # each of its blocks may belong elsewhere now
+            LOG.warning("this node is %s its cluster", "leaving" if state.leaves else "staying in")
+    return {"leaves": state.leaves}
 
 
 def unsent_queues(data_directory: str) -> list[str]:
@@ -39,7 +91,10 @@ def unsent_queues(data_directory: str) -> list[str]:
 
 
 class Departure(Job):
-    """A background job that ends the membership of a node whose own ID is in --forget.
+    """A background job that ends this node's membership.
+
+    `zs3 nodes remove` orders that until it is canceled. The node's own ID in --forget orders it
+    only until the node starts without that option.
 
     The node's copies do not count, so `Housekeeping` makes new copies, and deletes each block here
     once the other nodes have verified theirs. This job only waits for that, and for the queues."""
@@ -52,9 +107,36 @@ class Departure(Job):
         self._rest_until = -math.inf  # before this time, block copies are not counted again
         self._count_seconds = 0.0  # how long the last count took
         self._logged = -math.inf  # when the progress was last logged
+        self.state.leaves = self.state.forgets_itself
         if self.state.leaves:
             args.unfinished = HAS_NOT_LEFT  # the error to report if the server stops too early
-            store.jobs.append((self.depart, PROBE_SECONDS))
+        self._resume(ordered_stage(self.cluster))
+        store.jobs.append((self.depart, PROBE_SECONDS))
+
+    def _resume(self, stage: Stage) -> None:
+        """Continue a departure that was ordered before this process started."""
+        if stage is Stage.LEFT and self.cluster.own.node in self.log.member_ids:
+            store_stage(self.cluster, Stage.NONE)  # it has rejoined while it ran release 2.0.0
+        elif stage:
+            self.state.leaves = stage is not Stage.LEFT or self.state.forgets_itself
+            self.state.has_handed_over = stage is not Stage.ORDERED
+            if not self.state.leaves:
+                LOG.warning("%s", HAS_LEFT)
+
+    def _reach(self, stage: Stage) -> bool:
+        """Record a stage. Return False if the departure has just been canceled."""
+        with self.log.lock:
+            if not self.state.leaves:
+                return False
+            if ordered_stage(self.cluster):
+                store_stage(self.cluster, stage)
+            if self.state.forgets_itself:  # see `Forgetting._read_option`
+                option = self.args.forget
+                texts = {Stage.HANDED_OVER: option + HANDED_OVER, Stage.LEFT: option}
+                self.log.flush(forget=texts.get(stage, ""))
+            self.state.leaves = stage in (Stage.ORDERED, Stage.HANDED_OVER)
+            self.state.has_handed_over = stage in (Stage.HANDED_OVER, Stage.LEFT)
+        return True
 
     def depart(self) -> None:
         """Take the next step towards leaving the cluster.
@@ -75,19 +157,23 @@ class Departure(Job):
             if self.state.has_handed_over and self._is_known_to_have_left():
                 self._stop_or_return()
         elif not cluster.others():
-            obstacle = "the only node of a cluster cannot leave"
-            self.state.leaves = False
-            self.state.hint = f"--forget was not applied: {obstacle}. Restart it to try again."
-            LOG.error("%s", self.state.hint)
+            self._stay_alone()
         elif any(map(may_be_only_copy, cluster.audit.saved)):
             warn_once("this node leaves once you have dealt with its saved files: see `zs3 status`")
         elif self._must_wait():
             self._log_progress()
-        elif self._others_have_verified(previous_results):
-            # Record the handover first, so that the node does not join again after a crash.
-            self.log.flush(forget=self.args.forget + HANDED_OVER)
-            self.state.has_handed_over = True
-            cluster.submit("leave", nodes=[node_hex(cluster.own.node)])
+        # Record the handover first, so that the node does not join again after a crash.
+        elif self._others_have_verified(previous_results) and self._reach(Stage.HANDED_OVER):
+            own = node_hex(cluster.own.node)
+            cluster.submit("leave", id=note_id(own, LEFT), nodes=[own])
+
+    def _stay_alone(self) -> None:
+        """End the departure, because no other member is left."""
+        obstacle = "the only node of a cluster cannot leave"
+        self._reach(Stage.NONE)
+        if self.state.forgets_itself:
+            self.state.hint = f"--forget was not applied: {obstacle}. Restart it to try again."
+        LOG.error("%s", self.state.hint or obstacle)
 
     def _stop_or_return(self) -> None:
         """Stop the server now that this node has left, or return to the cluster if work remains.
@@ -95,15 +181,14 @@ class Departure(Job):
         A `zs3.Outbox` may have queued a message at the last moment. Sending the message may need an
         object, which only a member can read."""
         if self.state.unsent:
-            # Erase the record of leaving, so that `Joining` makes this node a member again.
-            self.log.flush(forget="")
-            self.state.has_handed_over = False
+            self._reach(Stage.ORDERED)  # `Joining` then makes this node a member again
             return
-        # Record --forget as carried out, so that the next start does not repeat it.
-        self.log.set_meta("forget", self.args.forget)
-        self.state.leaves = False
+        if not self._reach(Stage.LEFT):
+            return
         self.args.unfinished = ""  # stopping the server no longer counts as a failure
         LOG.warning("this node has left its cluster, and the other nodes have its blocks")
+        if self.cluster.requests.is_followed:
+            time.sleep(LINGER_SECONDS)
         if self.args.stop_server:
             self.args.stop_server()
 

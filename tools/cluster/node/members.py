@@ -128,7 +128,8 @@ def tick_and_update_voters(member: Member) -> Steps[None]:
 
 
 DROPPED = "dropped"  # a note that a node was removed for its silence
-DISMISSED = "dismissed"  # a note that an operator has named a dropped node in --forget
+DISMISSED = "dismissed"  # a note that an operator has removed a dropped node too
+LEFT = "left"  # a note that a node had handed over its data when it was removed
 
 
 def note_id(node: str, note: str) -> str:

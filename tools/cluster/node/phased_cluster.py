@@ -156,7 +156,7 @@ class PhasedCluster(Cluster):
     def update_dropped(self) -> None:
         """Update the list of *dropped* nodes, which were removed for being offline too long.
 
-        A node leaves the list once a member has its address, or --forget has dismissed it."""
+        A node leaves the list once a member has its address, or an operator has dismissed it."""
         if not self.is_withdrawn():
             self.joining.dropped = [
                 contact

@@ -44,6 +44,7 @@ class JoinState:
     seeks_cluster: bool = False  # whether this node was started with --bootstrap or --discover
     zone: str = ""  # --zone, which counts once it is in the log
     leaves: bool = False  # whether this node is leaving, and so takes no more blocks
+    forgets_itself: bool = False  # whether it is leaving because its own ID is in --forget
     has_handed_over: bool = False  # whether the others have its data, so that it must not rejoin
     unsent: list[str] = field(default_factory=list)  # the queues that a leaving node waits for
     stop_reason: str = ""  # why this node serves no more until it restarts: see `Joining.stop`
@@ -77,6 +78,7 @@ class Requests:
 
     to_meet: set[str] = field(default_factory=set)  # addresses of nodes that may have another log
     to_forget: set[int] = field(default_factory=set)  # the nodes in --forget, until they are gone
+    is_followed: bool = False  # whether `zs3 nodes remove` asks this node about its own departure
     file_checks: int = 0  # how often `on_check_files` has asked `Audit` for a check
     audit: float = -math.inf  # garbage collection waits for a check that begins after this time
 
@@ -116,6 +118,7 @@ PHASES: dict[str, Sequence[Phase]] = {
     "hello": ALWAYS,  # describe this node
     "pulse": ALWAYS,  # list the requests that make progress
     "forget": ALWAYS,  # take over a new node's --forget
+    "hand_over": (Phase.SERVING,),  # begin or cancel this node's departure
     "store": ALWAYS,  # store a block
     "fetch": ALWAYS,  # send a block
     "pull": ALWAYS,  # fetch missing blocks

@@ -227,7 +227,7 @@ class ClusterStatus:
                 " is corrupted or outvoted repairs itself. If this persists, compare the objects"
                 " on the nodes. Stop the node that is wrong, move its .index/records.db* away,"
                 " and start it again with --bootstrap. Then restart a node that is right with"
-                " --forget=ID, where ID is the previous ID of the wrong node in /_zs3/peers."
+                " --forget=ID, where ID is the previous ID of the wrong node in `zs3 nodes --json`."
             )
         return problems
 
@@ -326,19 +326,19 @@ class ClusterStatus:
     def _offline_problem(self, row: NodeStatus) -> str:
         """Return the rest of a sentence about a node that is offline or was dropped."""
         contact = Contact(int(row["id"], 16), row["address"])
-        forget = f"restart another node with --forget={row['id']}"
+        removal = self.overview.how_to_remove([contact])
         if obstacle := self.overview.obstacle(contact):
             return f"is running, but {obstacle}."
         if row["state"] == "dropped" and self.cluster.is_running(contact):
             return "was dropped, and is running again. It rejoins once the members have a quorum."
         if row["state"] == "dropped":
-            return f"was dropped after a long time offline. Start it again, or {forget}."
+            return f"was dropped after a long time offline. Start it again, or {removal}."
         if row["replaced"] and self.overview.quorum_problem():
             return "runs without its previous metadata, and cannot join until there is a quorum."
         if row["replaced"]:
             return "runs without its previous metadata, and is joining as a new node."
         if self.overview.may_be_lost(contact):
-            return f"is offline. Start it. If you have lost it permanently, {forget}."
+            return f"is offline. Start it. If you have lost it permanently, {removal}."
         return f"is offline. Start it, or restore its network. See {RECOVERY_GUIDE}."
 
     def _online_problem(self, row: NodeStatus) -> str:

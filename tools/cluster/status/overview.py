@@ -32,9 +32,12 @@ from ..node.members import may_become_voter
 from ..node.phased_cluster import PhasedCluster, phase_of
 from ..node.phases import Phase
 
-FORGET_ADVICE_SECONDS = 180.0  # silence after which an error message suggests --forget
+FORGET_ADVICE_SECONDS = 180.0  # silence after which an error message suggests a removal
 RECOVERY_GUIDE = "docs/cluster/recovery.md"
-HAS_LEFT = "This node has left its cluster: stop it once the others are complete."
+HAS_LEFT = (
+    "This node has left its cluster: stop it once the others are complete. To add it again, start"
+    " it with an empty data directory."
+)
 
 
 class Overview:
@@ -46,19 +49,23 @@ class Overview:
         self.watched_at = -math.inf  # when a health check or an operator last asked for the status
         self._members_at_start = set(self.log.member_ids)
 
-    def advice(self, missing: Collection[Contact], replaced: Collection[Contact] = ()) -> str:
+    def advice(
+        self,
+        missing: Collection[Contact],
+        replaced: Collection[Contact] = (),
+        suggests_forget: bool = False,
+    ) -> str:
         """Name the nodes that must respond again, and tell the operator what to do.
 
         `replaced` are nodes that have lost their disks. They are named only if no other node is
-        missing. A short silence is usually a restart or an overload, so --forget is suggested only
-        after FORGET_ADVICE_SECONDS."""
+        missing. A short silence is usually a restart or an overload, so a removal is suggested only
+        after FORGET_ADVICE_SECONDS, or with `suggests_forget`."""
         if advice := self._advice_if_any_runs(missing):
             return advice
         gone = [*missing, *replaced]
         if not gone:
             return ""
-        gone_ids = ",".join(sorted(map(node_hex, ids(gone))))
-        forget = f"restart a remaining node with --forget={gone_ids}."
+        forget = f"{self.how_to_remove(gone)}."
         if not missing:
             return (
                 f"Running without the previous metadata: {describe_nodes(replaced)}. If you still"
@@ -71,9 +78,16 @@ class Overview:
             f"Unreachable cluster nodes: {describe_nodes(missing)}. Start {them} again, or restore"
             " the network connection."
         )
-        if all(map(self.may_be_lost, gone)):
+        if suggests_forget or all(map(self.may_be_lost, gone)):
             advice += f" If you have lost {them} permanently, and not just the connection, {forget}"
         return advice
+
+    def how_to_remove(self, lost: Collection[Contact]) -> str:
+        """Return the end of a sentence that says how to remove nodes that are lost."""
+        names = sorted(map(node_hex, ids(lost)))
+        if self.has_quorum():
+            return "run " + " and ".join(f"`zs3 nodes remove {name[:8]}`" for name in names)
+        return f"restart a remaining node with --forget={','.join(names)}"
 
     def _advice_if_any_runs(self, missing: Collection[Contact]) -> str:
         """Explain why missing nodes that are running do not respond. Return "" if none runs."""
@@ -97,15 +111,18 @@ class Overview:
 
     def may_be_lost(self, contact: Contact) -> bool:
         """Return whether a node has been silent for long, and no other member reaches it either."""
-        name = node_hex(contact.node)
-        answers = [self.cluster.known[other.node].hello for other in self.cluster.responsive()]
-        is_reached_by_others = any(
-            name in members_of(answer) and name not in answer["silent"]
-            for answer in answers
-            if answer
-        )
         is_long_silent = self.cluster.silence_seconds(contact) >= FORGET_ADVICE_SECONDS
-        return is_long_silent and not is_reached_by_others
+        return is_long_silent and not self.members_that_reach(contact)
+
+    def members_that_reach(self, contact: Contact) -> list[Contact]:
+        """Return the other members that have not missed a node, as far as they have said."""
+        name = node_hex(contact.node)
+        answers = {each: self.cluster.known[each.node].hello for each in self.cluster.responsive()}
+        return [
+            member
+            for member, answer in answers.items()
+            if answer and name in members_of(answer) and name not in answer["silent"]
+        ]
 
     def slow_links(self) -> list[str]:
         """Return the addresses of the members to or from which data has recently moved slowly."""
@@ -136,14 +153,17 @@ class Overview:
             if with_links and others:
                 yield f"Node {address} has a slow link to {', '.join(others)}, so data is queued."
 
-    def quorum_problem(self) -> str:
-        """Return why the members that take part are not a quorum, or ""."""
+    def has_quorum(self) -> bool:
+        """Return whether the members that take part are a quorum."""
+        present = self.log.member_ids - ids(self.cluster.absent())
+        return self.log.is_quorum(present, self.cluster.nodes_with_amnesia())
+
+    def quorum_problem(self, suggests_forget: bool = False) -> str:
+        """Return why the members that take part are not a quorum, or "". See `advice`."""
         cluster = self.cluster
-        members = self.log.member_ids
-        absent = cluster.absent()
-        present = members - ids(absent)
-        if not members or self.log.is_quorum(present, cluster.nodes_with_amnesia()):
+        if not self.log.members or self.has_quorum():
             return ""
+        absent = cluster.absent()
         # An absent member is either silent, or responds but cannot take part.
         silent = set(cluster.silent())
         diverged = [c for c in absent if c not in silent and cluster.known[c.node].has_other_log]
@@ -162,7 +182,7 @@ class Overview:
         if not awaited:
             return f"Removing the nodes of --forget, unless one responds in {SKIP_SECONDS:.0f} s."
         replaced = set(filter(cluster.is_replaced, silent))
-        return self.advice(silent - replaced, replaced)
+        return self.advice(silent - replaced, replaced, suggests_forget)
 
     def disk_problem(self) -> str:
         """Return why this node's disk keeps it from applying changes, or ""."""
@@ -365,7 +385,7 @@ class Overview:
             return self._advice_if_any_runs(absent) or (
                 f"This node does not vote, and waits for absent voters: {addresses_of(absent)}."
                 " Start them, or wait until they have caught up. If you have lost them permanently,"
-                f" restart this node with --forget={','.join(map(node_hex, sorted(ids(absent))))}."
+                f" {self.how_to_remove(absent)}."
             )
         is_wanted = may_become_voter(self.log, cluster.own.node)
         return "This node is about to become a voter." if is_wanted else ""

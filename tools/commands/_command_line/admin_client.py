@@ -22,6 +22,8 @@ MAX_RESPONSE_BYTES = 64 * 2**20
 LOCAL_ADDRESSES = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}  # for wildcard addresses
 USERS_PATH = "/_zs3/users"
 USERS_CODES = ("InvalidArgument", "InvalidRequest", "UnreadableUsers")  # these explain themselves
+REMOVAL_PATH = "/_zs3/removal"
+REMOVAL_CODES = ("InvalidArgument", "InvalidRequest", "SlowDown")  # so do these
 
 CREDENTIAL_CODES = ("InvalidAccessKeyId", "SignatureDoesNotMatch")
 CREDENTIAL_ADVICE = (
@@ -126,6 +128,10 @@ class AdminClient:
         """Return a salted fingerprint of a node's cluster key. Raises ServerError."""
         return str(self._call("GET", "/_zs3/key-fingerprint")["fingerprint"])
 
+    def removal(self, method: str, **query: str) -> dict[str, Any]:
+        """Begin, follow or cancel the removal of a node. Raises ServerError."""
+        return self._call(method, f"{REMOVAL_PATH}?{urlencode(query, quote_via=quote)}")
+
     @contextlib.contextmanager
     def keeping_alive(self) -> Iterator[None]:
         """Share one connection among the GET requests of a `with` block, which may be millions."""
@@ -214,6 +220,8 @@ class AdminClient:
         if ("HTTPS" in message or "requires https://" in message) and not self._uses_https:
             return ServerError(f"{self.url} requires HTTPS. Add --https.")
         if target.startswith(USERS_PATH) and code in USERS_CODES:
+            return ServerError(fields.get("Message", code))
+        if target.startswith(REMOVAL_PATH) and code in REMOVAL_CODES:
             return ServerError(fields.get("Message", code))
         if code == "AccessDenied":
             return ServerError(f"{self.url} denied access: {message}. {CREDENTIAL_ADVICE}")

@@ -96,6 +96,12 @@ def admit_root(service: Service, request: Request) -> None:
         raise S3Error("AccessDenied", "Reading this path needs the credentials of an admin.")
 
 
+def admit_root_to_change(service: Service, request: Request) -> None:
+    """Admit only an admin, with any method."""
+    if not is_from_admin(service, request):
+        raise S3Error("AccessDenied", "This path needs the credentials of an admin.")
+
+
 def admit_root_or_learners(service: Service, request: Request) -> None:
     """Admit an admin, and anyone else who could sign as an admin with the default credentials."""
     check_host(service, request)

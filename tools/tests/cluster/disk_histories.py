@@ -560,6 +560,17 @@ class History(FaultyMachines):
     def rows_lost_everywhere(self) -> set[tuple[Any, ...]]:
         return self.flipped_rows.difference(*(self.disks[name].rows() for name in self.machines))
 
+    def follow_removal(self, node: str, advisers: list[str]) -> None:
+        """Run `zs3 nodes remove`, and --forget if the command says that only that can help."""
+        self.counts["advice: zs3 nodes remove"] += 1
+        try:
+            self.remove_node(advisers[0], node)
+        except S3Error as error:
+            self.say(f"zs3 nodes says {error.message}")
+            if found := re.search("--forget=([0-9a-f,]{40,})", error.message):
+                self.run_node(advisers[0])  # --forget applies to one start only
+                self.run_node(advisers[0], forget=found[1])
+
     def follow_advice(self) -> bool:
         """Do one thing that the nodes ask for. Return False if they ask for a backup."""
         pings = {name: self.ping(name) for name in sorted(self.stores)}
@@ -595,6 +606,8 @@ class History(FaultyMachines):
             for name in stopped:
                 self.rounds(5, 5.0)
                 self.run_node(name)
+        elif found := re.search(r"`zs3 nodes remove (\w+)`", said):
+            self.follow_removal(found[1], [name for name in pings if found[0] in str(pings[name])])
         elif "Stop the node that is wrong" in said and self.lossy in self.stores:
             self.replace_diverged_node()
         elif found := re.search(r"may wait until you delete (\S+)\.", said):

@@ -228,6 +228,21 @@ class Machines:
         status: dict[str, Any] = json.loads(answer.body)
         return status
 
+    def removal(self, name: str, method: str, node: str, **query: str) -> dict[str, Any]:
+        """Send one request of `zs3 nodes remove` to a node. Raises S3Error."""
+        request = zs3.Request(method, "/_zs3/removal", "", {}, zs3.Settings({}, zs3.API))
+        request.query = {"node": node, **query}
+        progress: dict[str, Any] = json.loads(self.stores[name].internal(request).body)
+        return progress
+
+    def remove_node(self, name: str, node: str, **query: str) -> str:
+        """Run `zs3 nodes remove` until the node is leaving or gone. Raises S3Error."""
+        progress = self.removal(name, "PUT", node, **query)
+        while progress["state"] == "checking":
+            self.run(0.5)
+            progress = self.removal(name, "PUT", node, after=progress["after"], **query)
+        return str(progress["state"])
+
     def run(self, seconds: float, until: Callable[[], object] = bool) -> bool:
         """Let time pass, for as long as `until` is false. Returns whether it became true."""
         end = self.now + seconds

@@ -104,13 +104,14 @@ class Orchestrator(Copies):
         return all(is_replicated(self, name) for name in self.stores)
 
     def follow_advice(self):
-        """Restart the first node that suggests --forget with that option."""
+        """Remove the lost nodes that the first node with such advice names."""
         for name, store in sorted(self.stores.items()):
-            if advice := re.search(r"--forget=([\w,]+)", store.unreplicated_reason()):
-                lost = set(advice[1].split(",")) - {self.ping(each)["id"] for each in self.stores}
-                if lost:
-                    self.story.append(f"follow the advice of {name}")
-                    return self.restart_to_forget(name, advice[0])
+            named = set(re.findall(r"`zs3 nodes remove (\w+)`", store.unreplicated_reason()))
+            if lost := named - {self.ping(each)["id"][:8] for each in self.stores}:
+                self.story.append(f"follow the advice of {name}")
+                for node in sorted(lost):
+                    self.require(self.remove_node(name, node) == "removed", f"{node} stays")
+                return
 
     def wait_until_allowed(self, is_allowed):
         """Wait for a check. If that takes long, end the faults, and then call an operator."""

@@ -447,7 +447,7 @@ def test_without_a_quorum_a_mistyped_id_next_to_a_correct_id_is_logged_once(clus
 
 def test_forget_with_a_short_id_says_where_to_find_the_full_id(cluster):
     short = cluster.identity("c")[:8]
-    with pytest.raises(SystemExit, match=f"40 hex digits .*/_zs3/peers.* not {short}"):
+    with pytest.raises(SystemExit, match=f"40 hex digits .*zs3 nodes --json.* not {short}"):
         cluster.restart("a", f"--forget={short}")
 
 

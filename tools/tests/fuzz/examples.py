@@ -408,6 +408,7 @@ PEER_MESSAGES = {
     "copy": {},
     "find": {"hash": HASH},
     "forget": {"nodes": ["0" * 40]},
+    "hand_over": {"is_wanted": False},
     "have": {"hashes": [HASH], "touch": True, "verify": True},
     "hello": {"cluster": "", "done": PLACE, "fingerprint": ""},
     "look": {"after": PLACE},

@@ -27,25 +27,28 @@ UNSUPPORTED = {"/minio/admin/": 501, "/minio/admin/v3/": 501, "/minio/admin/v4/"
 ADMIN_PATHS = {sample.line.split()[1].partition("?")[0] for sample in ADMIN_REQUESTS}
 # Any other row of Api.own_routes or Api.health_paths -> who may use it.
 BACKUP_PATHS = ("/_zs3/blocks/", "/_zs3/key-fingerprint")
-STATUSES = UNSUPPORTED | {"/_zs3/blocks/": 503}  # for those who may ask; no node has that block
+# For those who may ask. No node has that block, and that removal names no node.
+STATUSES = UNSUPPORTED | {"/_zs3/blocks/": 503, "/_zs3/removal": 400}
 OWN_PATHS = {
     **dict.fromkeys([*HEALTH, "/_zs3/health", "/_zs3/ready", "/_localstack/health"], ANYONE),
     **dict.fromkeys(["/_localstack/init", "/_localstack/init/ready"], ANYONE),
     **dict.fromkeys(["/_zs3/ping", "/_zs3/peers", *UNSUPPORTED], ANYONE),
     **dict.fromkeys([*METRICS, "/_zs3/metrics", "/_zs3/usage"], SCRAPERS),
     **dict.fromkeys(["/_zs3/status", "/_zs3/lost", *BACKUP_PATHS], frozenset(["root"])),
+    "/_zs3/removal": frozenset(["root"]),
     "/_zs3/providers/": frozenset(["root"]),  # anyone, with the default credentials
     "/_zs3/": set(),  # only nodes
 }
 # The other paths need only a GET.
 OWN_SAMPLES = {
     "/_zs3/": Example("POST /_zs3/hello", "{}"),
+    "/_zs3/removal": Example("PUT /_zs3/removal"),
     "/_zs3/providers/": Example(f"GET /_zs3/providers/{'0' * 64}"),
     "/_zs3/blocks/": Example(f"GET /_zs3/blocks/{'0' * 64}"),
     **{path: Example(f"GET {path}heal", "", {"user-agent": "madmin"}) for path in UNSUPPORTED},
 }
 CLUSTER_PATHS = {"/_zs3/", "/_zs3/lost", "/_zs3/peers", "/_zs3/ping", "/_zs3/providers/"}
-CLUSTER_PATHS.update(BACKUP_PATHS)
+CLUSTER_PATHS.update(BACKUP_PATHS, ["/_zs3/removal"])
 # These steps run before authentication. A new step could serve a path that is in no table.
 EARLY_STEPS = {
     "answer_checks",  # see console/test_checks.py
